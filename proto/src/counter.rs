@@ -89,10 +89,14 @@ impl AddError {
             Self::Overflow => "the sum would overflow a signed 64-bit integer",
             Self::NotAnInteger => "its value is not a signed 64-bit integer in decimal text",
         };
-        let shown = String::from_utf8_lossy(&key[..key.len().min(KEY_BYTES_SHOWN)]);
-        let ellipsis = if key.len() > KEY_BYTES_SHOWN { "..." } else { "" };
-        format!("cannot add to key {shown:?}{ellipsis}: {reason}; nothing was applied")
+        format!("cannot add to key {}: {reason}; nothing was applied", quoted(key))
     }
+}
+
+/// A key as an error message shows it.
+pub(crate) fn quoted(key: &[u8]) -> String {
+    let shown = String::from_utf8_lossy(&key[..key.len().min(KEY_BYTES_SHOWN)]);
+    format!("{shown:?}{}", if key.len() > KEY_BYTES_SHOWN { "..." } else { "" })
 }
 
 /// Parses a counter. Only what [`format`] writes is accepted: no plus sign, leading zero, whitespace or `-0`. So an

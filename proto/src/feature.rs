@@ -214,6 +214,8 @@ features! {
     StepBatches = 23,
     /// The steps that a shard's leader proposes in one round share a log entry.
     SharedEntries = 23,
+    /// Spread counters.
+    SpreadCounters = 23,
 }
 
 /// The lowest feature version that this release supports.

@@ -11,6 +11,7 @@
 pub mod admin;
 pub mod batch;
 pub mod bundle;
+pub mod cells;
 pub mod condition;
 pub mod counter;
 pub mod encryption_status;

@@ -7,19 +7,24 @@
 
 use std::fmt;
 use std::io::Write as _;
+use std::sync::LazyLock;
 
 use crate::ring::HashRange;
 use crate::routing::ring_position;
+
+/// The position of each tag. Every checkout looks for a tag, so hashing would cost it more as the cluster grows.
+static POSITIONS: LazyLock<Vec<u64>> =
+    LazyLock::new(|| (0..=u16::MAX).map(|it| SpreadTag(it).position()).collect());
 
 /// One of 65,536 hash tags. It is displayed with its braces, as `{~7}`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct SpreadTag(pub u16);
 
 impl SpreadTag {
-    /// The first tag in a hash range; `None` if the range is too narrow to have one. This takes about as many hashes as
-    /// the cluster has shards.
+    /// The first tag in a hash range; `None` if the range is too narrow to have one. This compares about as many
+    /// numbers as the cluster has shards.
     pub fn within(range: HashRange) -> Option<Self> {
-        (0..=u16::MAX).map(Self).find(|tag| range.contains(tag.position()))
+        POSITIONS.iter().position(|position| range.contains(*position)).map(|number| Self(number as u16))
     }
 
     /// The position of the keys with this tag.

@@ -197,6 +197,7 @@ mod tests {
             lock_owner: None,
             standby_epoch: 0,
             waives_claim: false,
+            counters: Default::default(),
         };
         let stored = v1::StoredJob { body: vec![0; 1_000].into(), attempts: 1, ..Default::default() };
         let stored = Bytes::from(stored.encode_to_vec());

@@ -35,7 +35,7 @@ use crate::deadline::Deadline;
 use crate::executor::Scope;
 use crate::gateway::Gateway;
 use crate::settling::{atomic_id, session_slice};
-use crate::{batch_plan, divided_writes, idempotency, locking, queues};
+use crate::{batch_plan, counters, divided_writes, idempotency, locking, queues};
 
 /// The maximum number of requests that one batch has in flight.
 pub(super) const PARTS_AT_ONCE: usize = 64;
@@ -186,7 +186,12 @@ async fn transact(
     limit: Option<Duration>,
     ring: &ShardRing,
 ) -> Result<v1::KeyBatchReply, Failure> {
-    let v1::KeyBatch { mut operations, request_id, timeout_ms, lock_owner, coordinator_key, .. } = request;
+    let v1::KeyBatch {
+        mut operations, request_id, timeout_ms, lock_owner, coordinator_key, spread_adds, ..
+    } = request;
+    if !spread_adds.is_empty() {
+        counters::check_feature(gateway)?;
+    }
     let request_id = request_id.filter(|id| id.session != 0).map(atomic_id);
     if !coordinator_key.is_empty() && request_id.is_some_and(|id| !id.coordinate_by_key) {
         return Err(Failure::invalid(
@@ -205,6 +210,7 @@ async fn transact(
     let of_key =
         |operation: &v1::Operation| operation.key().map_or(SliceNumber::NONE, |key| ring.slice_of(key));
     let slices: Vec<SliceNumber> = routed.iter().map(of_key).collect();
+    let routed = counters::with_anchor(gateway, caller, request_id.as_ref(), routed, &spread_adds);
     let restored = idempotency::restored_slices(gateway, caller).map(|slices| slices.count);
     let slice_count = restored.unwrap_or(ring.slice_count());
     // No retry must find a request that is not recorded, so its coordinator may depend on the ring and the release.
@@ -228,6 +234,8 @@ async fn transact(
         position,
         standby_epoch: 0,
         copies_leases: false,
+        spread_adds,
+        total: None,
     };
     let results = gateway.execute_part(caller, &request, limit, Scope::MainPart).await?.results;
     // Only a transaction of gets has results.
@@ -409,8 +417,16 @@ fn validate(request: &v1::KeyBatch) -> Result<(), Failure> {
             "a batch must have 1 to {BATCH_OPERATIONS_MAX} operations, but has {count}"
         ));
     }
-    if operations.iter().any(|operation| operation.operation.is_none()) {
-        return invalid("an operation in the batch is empty or not supported by this node");
+    match (operations.iter().filter(|it| it.operation.is_none()).count(), request.spread_adds.len()) {
+        (0, 0) => {}
+        (_, 0) => return invalid("an operation in the batch is empty or not supported by this node"),
+        _ if !atomic => {
+            return invalid("a spread add is only allowed in an atomic batch; set atomic to true");
+        }
+        (empty, adds) if empty != adds => {
+            return invalid("a batch must have one empty operation for each spread add");
+        }
+        _ => {}
     }
     if let Some(lock) = lock {
         if *atomic || !operations.iter().all(is_get) {

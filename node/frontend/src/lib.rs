@@ -22,6 +22,7 @@ mod batch_plan;
 mod batch_sender;
 mod batching;
 mod bundles;
+mod counters;
 #[cfg(test)]
 mod counting_tests;
 mod deadline;

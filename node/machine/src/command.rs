@@ -29,6 +29,7 @@
 //!     44     -  the operations
 //!      -     -  for a step, optionally: a clearance (see `unique`)
 //!      -     1  for a step, optionally: 15 = the prepared writes are omitted (see `prepared`)
+//!      -     -  for a step, optionally: a note on spread counters (see `counters`)
 //!      -     -  for a step: the step (see `step`); from format 4 on, then the digest of the whole request (4 bytes)
 //!      -    16  from format 6 on: the scope, as its first and last position
 //!      -    32  from format 7 on: the receipt (see `receipt`)
@@ -68,6 +69,7 @@ use krita_proto::routing::{
 };
 
 mod compression;
+mod counters;
 pub mod digest;
 pub mod history;
 pub mod index;
@@ -88,6 +90,7 @@ pub mod transfer;
 pub mod unique;
 
 pub use compression::is_compressed;
+pub use counters::CounterNote;
 pub use operation::{Action, Condition, Expiry, Operation, PutValue};
 pub(super) use operation::{decode_add_error, encode_add_error};
 use prepared::OMITS_PREPARED;
@@ -363,6 +366,8 @@ pub struct WriteCommand {
     step: Option<Box<Step>>,
     /// For a step, the digest of the client's whole request; 0 = unknown.
     request_digest: u32,
+    /// Only a step has one.
+    counter_note: Option<CounterNote>,
     scope: Option<HashRange>,
     receipt: Option<Box<Receipt>>,
     /// Only a step has one.
@@ -449,6 +454,7 @@ impl WriteCommand {
             operations,
             step,
             request_digest: 0,
+            counter_note: None,
             scope: None,
             receipt: None,
             clearance: None,
@@ -520,6 +526,7 @@ impl WriteCommand {
             + self.operations.iter().map(Operation::encoded_bytes).sum::<usize>()
             + self.clearance.as_ref().map_or(0, |clearance| clearance.encoded_bytes())
             + usize::from(self.omits_prepared)
+            + self.counter_note.as_ref().map_or(0, CounterNote::encoded_bytes)
             + self.step.as_ref().map_or(0, |step| step.encoded_bytes())
             + if self.has_request_digest() { DIGEST_BYTES } else { 0 }
             + self.scope.map_or(0, |_| RANGE_BYTES)
@@ -546,6 +553,7 @@ impl WriteCommand {
             if self.omits_prepared {
                 out.put_u8(OMITS_PREPARED);
             }
+            self.counter_note.iter().for_each(|note| note.encode(&mut out));
             step.encode(&mut out);
         }
         if self.has_request_digest() {
@@ -601,6 +609,7 @@ impl WriteCommand {
         if omits_prepared {
             reader.u8("marker of omitted writes")?;
         }
+        let counter_note = if kind == KIND_STEP { CounterNote::decode(payload, &mut reader)? } else { None };
         let step = if kind == KIND_STEP { Some(Box::new(Step::decode(&mut reader)?)) } else { None };
         let has_digest = step.is_some() && format >= FORMAT_STEP_HAS_DIGEST;
         let request_digest = if has_digest { reader.u32("digest of the request")? } else { 0 };
@@ -626,6 +635,7 @@ impl WriteCommand {
             receipt,
             clearance,
             omits_prepared,
+            counter_note,
         })
     }
 

@@ -14,7 +14,8 @@ use crate::ranks::RANKS;
 /// The operation whose condition or add failed, or the reason why a write was rejected although no operation failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FailedOperation {
-    /// An index into the command's operations. For a transaction, these are the operations in the anchor's slice.
+    /// An index into the command's operations. For a transaction, these are the operations in the anchor's slice, or
+    /// its [chosen cells](crate::command::CounterNote::Cells) if it has any.
     Index(u16),
     /// A rank, which locates the operation relative to the transaction's anchor; see [`ranks`](crate::ranks).
     Rank(u16),

@@ -397,6 +397,7 @@ impl Machine {
         }
         let mut applied = self.change(self.version(), expiry_time_ms, operations, versions);
         ranks::rank_failure(self.placement(), command, &mut applied.outcome);
+        command.report_moved(&mut applied.outcome);
         if !matches!(applied.outcome, Outcome::Locked(_) | Outcome::LostRace) {
             self.sessions.remember(incoming, applied.version, &applied.outcome);
         }

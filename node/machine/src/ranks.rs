@@ -63,7 +63,13 @@ pub(super) fn rank_failure(placement: KeyPlacement, command: &WriteCommand, outc
     if let Outcome::ConditionFailed { operation, .. } | Outcome::AddFailed { operation, .. } = outcome
         && let (Some(Step::Decide { .. }), Some(scope)) = (command.step(), command.scope())
     {
-        let keys = command.operations().iter().map(|operation| &operation.key);
+        // A retry may have other cells of spread counters, so those must not affect any rank.
+        let ranked_count = command.operations_before_cells();
+        if let Some(cell) = operation.number().checked_sub(ranked_count) {
+            *operation = FailedOperation::Index(cell as u16);
+            return;
+        }
+        let keys = command.operations()[..ranked_count].iter().map(|operation| &operation.key);
         let failed = ranked(placement, scope.first(), keys).find(|(_, index)| *index == operation.number());
         *operation = FailedOperation::Rank(failed.expect("an operation of the command has failed").0 as u16);
     }

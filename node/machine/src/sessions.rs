@@ -154,7 +154,7 @@ impl SessionRequest {
     /// Extracts the session request from a command. `slice` is the slice of the command's anchor, or [`UNSLICED`].
     pub fn of(command: &WriteCommand, slice: SliceNumber) -> Self {
         let digest = command.digest();
-        let result_bytes = Remembered::bytes_max(digest, command.operations());
+        let result_bytes = Remembered::bytes_max(digest, command.operations()) + command.noted_result_bytes();
         Self { request: command.request(), slice, result_bytes, digest }
     }
 }

@@ -268,6 +268,9 @@ fn describe_transaction(ring: &ShardRing, transaction: &Transaction, mut work: W
     if transaction.has_jobs() && ends_claims() {
         return Work { lane: Lane { kind: Kind::Commit, ..work.lane }, has_begun: true, ..work };
     }
+    if let Some(total) = transaction.counters.total() {
+        return widen(ring, &KeyRange { start: total.cells.prefix().clone(), end: total.cells.end() }, work);
+    }
     work.has_begun = !transaction.ranges.is_empty() || operations().any(follows_read);
     // A participant never rejects a step, so its lane here is what protects it.
     let participant = operations().map(|it| ring.shard_of(&it.key)).find(|shard| *shard != work.lane.shard);

@@ -55,6 +55,7 @@ use crate::transaction::resolver::READ_WITHIN;
 use crate::transaction::shard_reader::Reads;
 use crate::transaction::snapshot_reads::SnapshotReads;
 use crate::transaction::strategy::{Facts, Plan, Strategy};
+use crate::transaction::totals::moved_amount;
 use crate::transaction::unique_values::UniqueValues;
 use crate::transaction::wire::release_locks;
 
@@ -527,7 +528,8 @@ impl<H: Host> Attempt<'_, H> {
             }
         };
         let step = Step::Decide { transaction: id, others: writers, above };
-        let request = ClientRequest { clearance, ..self.session() };
+        let counter_note = self.request.transaction.counter_note(operations.iter().map(|it| &it.key));
+        let request = ClientRequest { clearance, counter_note, ..self.session() };
         let proposal = self.host.propose(*shard, request, operations, step, *deadline);
         // Release the keys. The log already orders later writes after this one, so they can share its flush.
         drop(guard);
@@ -555,7 +557,8 @@ impl<H: Host> Attempt<'_, H> {
             participants.retain(|participant| participant != shard || holds_own_locks);
             self.finisher.broadcast(id, participants, decision.unwrap_or(Decision::Abort));
         }
-        result_of(self.host, self.request, &outcome).map(|_| results)
+        result_of(self.host, self.request, &outcome)
+            .map(|moved| if moved.is_empty() { results } else { moved })
     }
 }
 
@@ -580,7 +583,7 @@ pub(super) fn result_of(host: &impl Host, request: &Request, outcome: &Outcome) 
         host.ring().map_or(0, |ring| position_in_request(&ring, request, *operation))
     };
     match outcome {
-        Outcome::Applied(_) => Ok(Vec::new()),
+        Outcome::Applied(results) => Ok(moved_amount(request, results)),
         Outcome::ConditionFailed { operation: FailedOperation::Settled, .. } => Err(was_settled().into()),
         Outcome::ConditionFailed { operation, current_version } => {
             Err(condition_failed(position(operation), *current_version).into())
@@ -598,8 +601,9 @@ pub(super) fn result_of(host: &impl Host, request: &Request, outcome: &Outcome) 
 
 /// The position in the client's request of the operation that an outcome names.
 fn position_in_request(ring: &ShardRing, request: &Request, operation: FailedOperation) -> usize {
-    let (operations, anchor) = (&request.transaction.operations, request.transaction.position);
+    let ([operations, cells], anchor) = (request.transaction.split_at_cells(), request.transaction.position);
     match operation {
+        FailedOperation::Index(index) if !cells.is_empty() => position_of(cells, index.into()),
         FailedOperation::Index(index) => {
             let slice = SliceNumber::at(anchor, ring.slice_count());
             let mut in_slice =

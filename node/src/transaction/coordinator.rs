@@ -42,6 +42,7 @@ use crate::transaction::range_order::{RangeOrder, RangeState, Turn};
 use crate::transaction::read_only;
 use crate::transaction::seniority::Retried;
 use crate::transaction::snapshot_reads::SnapshotReads;
+use crate::transaction::totals::run_with_total;
 use crate::transaction::wire::send;
 
 /// The pause between two attempts, before jitter.
@@ -206,6 +207,7 @@ impl<H: Host> Coordinator<H> {
                     add.map(|add| &add.key)
                 });
                 let failure = request.transaction.describe_job_failure(failure);
+                let failure = request.transaction.describe_counter_failure(failure);
                 responder.fail(&describe_range_failure(&request.transaction, failure));
             }
         }
@@ -278,6 +280,9 @@ impl<H: Host> Coordinator<H> {
             let result = match request.transaction.has_patches() {
                 // Boxed, so that other transactions do not pay for the size of its future.
                 true => Box::pin(run_with_patches(attempt)).await,
+                false if request.transaction.counters.total().is_some() => {
+                    Box::pin(run_with_total(attempt)).await
+                }
                 false => attempt.run().await,
             };
             participant.end_attempt(&id);

@@ -60,6 +60,7 @@ mod snapshot;
 mod snapshot_reads;
 pub(crate) mod snapshot_views;
 mod strategy;
+mod totals;
 mod unique_values;
 mod wire;
 

@@ -342,6 +342,6 @@ pub(super) fn split_by_shard(
 }
 
 /// The position in the client's request of a part's operation.
-pub(super) fn position_of(part: &Part, index: usize) -> usize {
+pub(super) fn position_of(part: &[(usize, KeyOperation)], index: usize) -> usize {
     part.get(index).map_or(0, |(position, _)| *position)
 }

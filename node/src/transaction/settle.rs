@@ -71,6 +71,7 @@ async fn outcome(
         digest: 0,
         scope: Some(HashRange::at(settle.position)),
         receipt: None,
+        counter_note: None,
         clearance: None,
     };
     let operation = if settle.divides { FailedOperation::Divided } else { FailedOperation::Settled };

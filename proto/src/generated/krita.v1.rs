@@ -526,6 +526,35 @@ pub struct OperationAdd {
     #[prost(message, optional, tag = "7")]
     pub condition: ::core::option::Option<Condition>,
 }
+/// Adds to a spread counter, whose total is the sum of its cells. A cell is an ordinary counter under the key
+/// `NAME{~NUMBER}`. The node chooses a cell on the transaction's coordinator shard, so the add involves no further
+/// shard. A name with a hash tag has only one cell. Requires write permission on the name, hash tags and feature
+/// version 23.
+///
+/// The message is not a kind of Operation, which cannot grow. Instead, the request has one empty Operation in the place
+/// of each spread add. A node of an earlier release rejects that, and so never ignores the add.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OperationAddSpread {
+    /// The counter's name: 1 to 4,088 bytes. It may contain `{` only if it has a hash tag, and never `{~`.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(sint64, tag = "2")]
+    pub delta: i64,
+    /// The TTL of the cell if this add creates it, in milliseconds.
+    #[prost(uint64, optional, tag = "3")]
+    pub ttl_ms: ::core::option::Option<u64>,
+}
+/// Reads the total of a spread counter, strictly serializably, or moves it. Requires read permission on the name. Fails
+/// with NOT_AN_INTEGER or INTEGER_OVERFLOW if the cells have no total that fits in 64 bits.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CounterTotal {
+    /// The counter's name.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// Also delete the cells and add the total to this key, atomically. Requires write permission on both.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub move_to: ::core::option::Option<::prost::bytes::Bytes>,
+}
 /// A put of a key that expires. It is a separate operation so that a node of an older release rejects it, instead of
 /// ignoring the TTL. A plain put removes the key's deadline.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -882,13 +911,20 @@ pub struct Transact {
     /// With `standby_epoch`: each put with `ttl_ms` creates a lease. From feature version 22.
     #[prost(bool, tag = "71")]
     pub copies_leases: bool,
+    /// One for each empty element of `operations`, in order. Each counter may appear only once, and none of its cells.
+    #[prost(message, repeated, tag = "80")]
+    pub spread_adds: ::prost::alloc::vec::Vec<OperationAddSpread>,
+    /// If this is set, `operations` must be empty.
+    #[prost(message, optional, tag = "81")]
+    pub total: ::core::option::Option<CounterTotal>,
 }
 /// The transaction committed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransactReply {
     #[prost(message, optional, tag = "1")]
     pub served_by: ::core::option::Option<ServedBy>,
-    /// For a transaction of gets: one result per get, in order.
+    /// For a transaction of gets: one result per get, in order. With `Transact.total`: the first value is the total, as
+    /// decimal text. Unless it was moved, the second is an encoded OperationCheckRange that validates the total.
     #[prost(message, repeated, tag = "2")]
     pub results: ::prost::alloc::vec::Vec<OperationResult>,
     /// The positions of the operations that waited for a lock.
@@ -7323,6 +7359,56 @@ pub struct KeyAdd {
     #[prost(uint64, optional, tag = "7")]
     pub ttl_ms: ::core::option::Option<u64>,
 }
+/// The fields are as in OperationAddSpread and Put.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyAddSpread {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(sint64, tag = "2")]
+    pub delta: i64,
+    #[prost(uint64, optional, tag = "3")]
+    pub ttl_ms: ::core::option::Option<u64>,
+    #[prost(message, optional, tag = "4")]
+    pub request_id: ::core::option::Option<RequestId>,
+    #[prost(uint32, tag = "5")]
+    pub timeout_ms: u32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyAddSpreadReply {}
+/// The fields are as in CounterTotal and Put.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyGetTotal {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(uint32, tag = "2")]
+    pub timeout_ms: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyGetTotalReply {
+    #[prost(sint64, tag = "1")]
+    pub total: i64,
+    /// Add this to an atomic batch to require that the counter has not changed.
+    #[prost(message, optional, tag = "2")]
+    pub check_range: ::core::option::Option<OperationCheckRange>,
+}
+/// The fields are as in CounterTotal and Put.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyMoveTotal {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The key that gets the total.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub to: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "3")]
+    pub request_id: ::core::option::Option<RequestId>,
+    #[prost(uint32, tag = "4")]
+    pub timeout_ms: u32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyMoveTotalReply {
+    #[prost(sint64, tag = "1")]
+    pub moved: i64,
+}
 /// The fields are as in OperationPutExpiring and Put.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyPutExpiring {
@@ -7507,6 +7593,9 @@ pub struct KeyBatch {
     /// `coordinate_by_key` set.
     #[prost(bytes = "bytes", tag = "8")]
     pub coordinator_key: ::prost::bytes::Bytes,
+    /// With `atomic`: one for each empty element of `operations`, in order; see OperationAddSpread.
+    #[prost(message, repeated, tag = "9")]
+    pub spread_adds: ::prost::alloc::vec::Vec<OperationAddSpread>,
 }
 /// One outcome per operation, in order.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

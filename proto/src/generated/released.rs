@@ -192,6 +192,19 @@ pub struct IndexInfo {
     #[prost(message, repeated, tag = "41")] pub duplicates: Vec<IndexDuplicate>,
 }
 convert_message!(IndexInfo { name, prefix, field, ready, shards_total, shards_ready, unreachable_shards, keys_built, progress_per_mille, fields, unique, failed, duplicates });
+/// The released shape of [`crate::v1::KeyBatch`].
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyBatch {
+    #[prost(message, repeated, tag = "1")] pub operations: Vec<Operation>,
+    #[prost(message, optional, tag = "2")] pub request_id: Option<RequestId>,
+    #[prost(uint32, tag = "3")] pub timeout_ms: u32,
+    #[prost(enumeration = "Consistency", tag = "4")] pub consistency: i32,
+    #[prost(bool, tag = "5")] pub atomic: bool,
+    #[prost(message, optional, tag = "6")] pub lock: Option<LockRequest>,
+    #[prost(message, optional, tag = "7")] pub lock_owner: Option<LockOwner>,
+    #[prost(bytes = "bytes", tag = "8")] pub coordinator_key: ::prost::bytes::Bytes,
+}
+convert_message!(KeyBatch { operations, request_id, timeout_ms, consistency, atomic, lock, lock_owner, coordinator_key });
 /// The released shape of [`crate::v1::KeyBatchReply`].
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyBatchReply {

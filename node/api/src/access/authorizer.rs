@@ -472,6 +472,9 @@ impl Authorizer {
                         check_operation(permissions, *index, operation.access())?;
                     }
                 }
+                for (index, access) in transaction.counters.accesses() {
+                    check_operation(permissions, index, access)?;
+                }
                 transaction.ranges.iter().try_for_each(|(index, ScannedRange { range, .. })| {
                     let access = KeyAccess::range(OperationKind::Scan, &range.start, &range.end);
                     check_operation(permissions, *index, access)

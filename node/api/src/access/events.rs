@@ -33,7 +33,7 @@ fn decode(kind: OperationKind, body: &Bytes, state: Option<&MetaState>) -> Resul
     let (name, body) = (kind.event_name(), body.clone());
     Ok(match kind {
         OperationKind::Batch => of_operations(name, &v1::Batch::decode(body)?.operations),
-        OperationKind::Transact => of_operations(name, &v1::Transact::decode(body)?.operations),
+        OperationKind::Transact => of_operations(name, &v1::Transact::decode(body)?.described_operations()),
         OperationKind::DeleteRange => of_range_delete(name, &v1::DeleteRange::decode(body)?),
         OperationKind::ChangeQueue => of_queue_change(kind, &v1::ChangeQueue::decode(body)?),
         OperationKind::ClusterChange => of_change(v1::ClusterChange::decode(body)?.change, state),

@@ -39,7 +39,7 @@ impl AuditedPrefixes {
             Kind::Put => v1::Put::decode(body.clone()).map(|it| compares(&it.key, it.condition))?,
             Kind::Delete => v1::Delete::decode(body.clone()).map(|it| compares(&it.key, it.condition))?,
             Kind::Batch => self.are_read_in(&v1::Batch::decode(body.clone())?.operations),
-            Kind::Transact => self.are_read_in(&v1::Transact::decode(body.clone())?.operations),
+            Kind::Transact => self.are_read_in(&v1::Transact::decode(body.clone())?.described_operations()),
             Kind::Scan if v1::Scan::decode(body.clone())?.release => false,
             Kind::Scan | Kind::Query | Kind::Watch | Kind::Snapshot => {
                 range_of(kind, body)?.is_some_and(|(start, end)| self.overlap(&start, &end))

@@ -319,6 +319,7 @@ mod tests {
             lock_owner: None,
             standby_epoch: 0,
             waives_claim: false,
+            counters: Default::default(),
         })
     }
 

@@ -4,6 +4,7 @@
 pub mod backup;
 pub mod claims;
 pub mod condition;
+pub mod counters;
 mod decode;
 mod expiry;
 pub mod index;
@@ -241,6 +242,8 @@ pub struct ClientRequest {
     pub scope: Option<HashRange>,
     /// The receipt of the idempotency key. It is recorded at the first position of `scope`, which must then be set.
     pub receipt: Option<Receipt>,
+    /// Set if the step decides a transaction that uses spread counters.
+    pub counter_note: Option<command::CounterNote>,
     /// Set if the step's puts have been checked against the unique indexes.
     pub clearance: Option<Clearance>,
 }

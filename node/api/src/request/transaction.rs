@@ -18,6 +18,7 @@ use krita_proto::v1;
 use prost::Message as _;
 
 use crate::queue::operations::{EXISTS, translate};
+use crate::request::counters::Counters;
 use crate::request::receipt::{is_waived, receipt_of};
 use crate::request::{
     Action, Checked, ClientRequest, Decoded, KeyOperation, KeyOperationExt as _, Route, ShardOperation,
@@ -45,6 +46,8 @@ pub struct Transaction {
     pub standby_epoch: u64,
     /// The transaction has an idempotency key that was not claimed.
     pub waives_claim: bool,
+    /// The spread counters that some of `operations` stand for.
+    pub counters: Counters,
 }
 
 /// A range of keys over all shards.
@@ -167,7 +170,8 @@ pub enum IfUndecided {
 }
 
 pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
-    let message = v1::Transact::decode(body.clone()).map_err(malformed)?;
+    let mut message = v1::Transact::decode(body.clone()).map_err(malformed)?;
+    let counters = Counters::take(&mut message, ring.placement())?;
     let (route, position) = Route::in_slice(ring, SliceNumber(message.shard), message.position)?;
     let count = message.operations.len();
     if count == 0 || count > BATCH_OPERATIONS_MAX {
@@ -218,7 +222,8 @@ pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
     if operations.iter().any(|operation| matches!(operation.action, Action::Add { return_value: true, .. })) {
         return Err(Failure::invalid("an add in a transaction cannot return its sum: unset return_value"));
     }
-    let is_on = |operation: &KeyOperation| Route::of_key(ring, &operation.key) == route;
+    let is_on =
+        |operation: &KeyOperation| counters.is_empty() && Route::of_key(ring, &operation.key) == route;
     let bytes: usize = operations.iter().map(KeyOperation::entry_bytes).sum();
     if bytes > TRANSACTION_BYTES_MAX && !(ranges.is_empty() && operations.iter().all(is_on)) {
         return Err(Failure::invalid(format!(
@@ -240,10 +245,12 @@ pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
         lock_owner,
         standby_epoch: message.standby_epoch,
         waives_claim: is_waived(body),
+        counters,
     };
     if !jobs.is_empty() {
         transaction.exempt_replacements();
     }
+    transaction.choose_cells(ring, route.shard);
     let operation = ShardOperation::Transact(Box::new(transaction));
     Ok(Checked::new(route, operation, message.timeout_ms).traced(message.trace))
 }

@@ -7,6 +7,7 @@
 //! Requests may be compressed with gzip, which some clients do by default. Responses are never compressed. This module
 //! only translates the protocol, and contains no database logic.
 
+mod counters;
 mod cursor;
 mod data;
 mod framing;
@@ -208,6 +209,9 @@ async fn dispatch(call: Call, body: IncomingBody) -> Result<Response<OutgoingBod
         "/krita.v1.Krita/Get" => data::native(&call, FrameKind::Get, body).await,
         "/krita.v1.Krita/Delete" => data::native(&call, FrameKind::Delete, body).await,
         "/krita.v1.Krita/Add" => data::add(&call, body).await,
+        "/krita.v1.Krita/AddSpread" => Box::pin(counters::add_spread(&call, body)).await,
+        "/krita.v1.Krita/GetTotal" => Box::pin(counters::get_total(&call, body)).await,
+        "/krita.v1.Krita/MoveTotal" => Box::pin(counters::move_total(&call, body)).await,
         "/krita.v1.Krita/PutExpiring" => data::put_expiring(&call, body).await,
         "/krita.v1.Krita/Touch" => data::touch(&call, body).await,
         "/krita.v1.Krita/Acquire" => data::native(&call, FrameKind::Acquire, body).await,

@@ -322,7 +322,7 @@ fn summarize(
         FrameKind::Transact => {
             let mut transact =
                 v1::Transact { lock_owner: None, ..v1::Transact::decode(body).map_err(malformed)? };
-            if !has_writes(&transact.operations) {
+            if !has_writes(&transact.described_operations()) {
                 return Ok(None);
             }
             is_atomic_without_jobs =

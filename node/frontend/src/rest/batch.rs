@@ -69,8 +69,11 @@ impl Operations {
                 return Err(RestError::invalid_at(position, "a batch must not contain the same key twice"));
             }
         }
-        let summary =
-            |operation: &v1::Operation| (ResultKind::of(operation, request.atomic), operation.key().cloned());
+        let mut counters = request.spread_adds.iter().map(|add| add.key.clone());
+        let summary = |operation: &v1::Operation| match operation.operation {
+            None => (ResultKind::Committed, counters.next()),
+            Some(_) => (ResultKind::of(operation, request.atomic), operation.key().cloned()),
+        };
         Ok(Self(request.operations.iter().map(summary).collect()))
     }
 

@@ -1,6 +1,6 @@
 //! The rows of the route table for contended keys: counters and locks.
 
-use super::bodies::counter::{AddBody, Added};
+use super::bodies::counter::{AddBody, AddSpreadBody, Added, MoveTotalBody, Moved, Total};
 use super::bodies::locks::{LockBody, Locked, Locks, ReleaseBody, Released};
 use super::expiry_routes::TTL;
 use super::management_routes::SHARD_MAX;
@@ -12,10 +12,15 @@ use super::routes::{
 use crate::lock_listing::ROWS_MAX;
 
 const ADD_ERRORS: &[u16] = &[400, 401, 403, 408, 409, 412, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
+const SPREAD_ERRORS: &[u16] = &[400, 401, 403, 408, 409, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
+const TOTAL_ERRORS: &[u16] = &[400, 401, 403, 408, 409, 413, 421, 429, 431, 500, 503, 504];
 const LOCK_ERRORS: &[u16] = &[400, 401, 403, 408, 413, 415, 421, 429, 431, 500, 503, 504];
 
 pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/add/{key}", operations: &[ADD] },
+    Route { path: "/v1/add-spread/{key}", operations: &[ADD_SPREAD] },
+    Route { path: "/v1/total/{key}", operations: &[GET_TOTAL] },
+    Route { path: "/v1/move-total/{key}", operations: &[MOVE_TOTAL] },
     Route { path: "/v1/locks", operations: &[LIST_LOCKS, LOCK] },
     Route { path: "/v1/locks/release", operations: &[RELEASE] },
 ];
@@ -51,6 +56,68 @@ const ADD: Operation = Operation {
     body: &[Content::json::<AddBody>()],
     responses: &[ResponseSpec::json::<Added>(200, "The add was applied.").with_etag()],
     errors: ADD_ERRORS,
+};
+
+const COUNTER: Parameter = Parameter {
+    description: "The name of the spread counter: 1 to 4,088 bytes, percent-encoded. It is the rest of the path, \
+                  including slashes.",
+    ..KEY
+};
+
+const ADD_SPREAD: Operation = Operation {
+    endpoint: Endpoint::AddSpread,
+    method: "POST",
+    id: "addSpread",
+    summary: "Add to a spread counter",
+    description: "Adds to one cell of a counter that has cells on many shards. In an atomic batch, add_spread does so \
+                  without involving another shard. Without an Idempotency-Key, a retry may add twice.",
+    access: Access::Token,
+    parameters: &[
+        COUNTER,
+        KEY_ENCODING,
+        TIMEOUT,
+        IDEMPOTENCY_KEY,
+        IDEMPOTENCY_SCOPE,
+        REQUEST_ID,
+        Parameter {
+            description: "The TTL of the cell if this add creates it: seconds, or a duration such as 500ms or 1h30m.",
+            ..TTL
+        },
+    ],
+    body: &[Content::json::<AddSpreadBody>()],
+    responses: &[ResponseSpec {
+        status: 204,
+        description: "The add was applied.",
+        content: &[],
+        has_etag: false,
+    }],
+    errors: SPREAD_ERRORS,
+};
+
+const GET_TOTAL: Operation = Operation {
+    endpoint: Endpoint::GetTotal,
+    method: "GET",
+    id: "getTotal",
+    summary: "Read the total of a spread counter",
+    description: "Returns the exact sum of the counter's cells, strictly serializably. It needs every shard, unless \
+                  the name has a hash tag.",
+    access: Access::Token,
+    parameters: &[COUNTER, KEY_ENCODING, TIMEOUT],
+    body: &[],
+    responses: &[ResponseSpec::json::<Total>(200, "The total; 0 if the counter has no cells.")],
+    errors: TOTAL_ERRORS,
+};
+
+const MOVE_TOTAL: Operation = Operation {
+    endpoint: Endpoint::MoveTotal,
+    id: "moveTotal",
+    summary: "Move the total of a spread counter",
+    description: "Atomically adds the counter's total to another key, and deletes its cells. A retry never moves an \
+                  amount twice, but only one with an Idempotency-Key returns the amount of the first attempt.",
+    parameters: &[COUNTER, KEY_ENCODING, TIMEOUT, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, REQUEST_ID],
+    body: &[Content::json::<MoveTotalBody>()],
+    responses: &[ResponseSpec::json::<Moved>(200, "The total was moved.")],
+    ..ADD_SPREAD
 };
 
 const LOCK: Operation = Operation {

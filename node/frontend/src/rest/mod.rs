@@ -6,7 +6,7 @@
 //!
 //! - `query`, `durations`, `conditions`: parse the URL and the headers. `bodies`: the JSON types.
 //! - `unused`, `nulls`: reject requests that would be partly ignored.
-//! - `kv`, `documents`, `batch`, `scan`, `ranges`, `snapshots`, `indexes`, `watch`, `locks`: data.
+//! - `kv`, `counters`, `documents`, `batch`, `scan`, `ranges`, `snapshots`, `indexes`, `watch`, `locks`: data.
 //! - `access`: roles and tokens. `cors`: which web pages may call.
 //! - `management`, `changes`, `dry_run`, `health`, `metrics`, `monitoring`: the cluster.
 //! - `console`: the files of the admin console, which are not in the table.
@@ -54,6 +54,7 @@ mod conditions;
 pub(super) mod console;
 mod contention_routes;
 pub(super) mod cors;
+mod counters;
 mod documents;
 mod dry_run;
 mod durations;
@@ -396,6 +397,9 @@ async fn handle(
         Endpoint::Batch => batch::batch(gateway, &call, body).await,
         Endpoint::Settle => kv::settle(gateway, &call).await,
         Endpoint::Add => kv::add(gateway, &call, body).await,
+        Endpoint::AddSpread => Box::pin(counters::add_spread(gateway, &call, body)).await,
+        Endpoint::GetTotal => Box::pin(counters::get_total(gateway, &call)).await,
+        Endpoint::MoveTotal => Box::pin(counters::move_total(gateway, &call, body)).await,
         Endpoint::Lock => locks::lock(gateway, &call, body).await,
         Endpoint::ReleaseLocks => locks::release(gateway, &call, body).await,
         Endpoint::ListLocks => locks::list(gateway, &call).await,

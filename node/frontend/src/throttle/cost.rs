@@ -53,7 +53,8 @@ pub(super) fn of_request(kind: FrameKind, body: &Bytes, ring: &ShardRing) -> Opt
             (units, class)
         }
         FrameKind::Transact => {
-            let Cost { units, class } = of_batch(&decode::<v1::Transact>(body).operations, None, ring);
+            let Cost { units, class } =
+                of_batch(&decode::<v1::Transact>(body).described_operations(), None, ring);
             (units, class)
         }
         FrameKind::Scan => (1, essential_if(decode::<v1::Scan>(body).release)),

@@ -184,6 +184,7 @@ impl WriteCommand {
                 operations: operations.to_vec(),
                 step: part.patches.as_ref().map(|(_, step)| Box::new(Step::Patch(step.clone()))),
                 request_digest: part.patches.as_ref().map_or(0, |(digest, _)| *digest),
+                counter_note: None,
                 scope: Some(HashRange::at(part.anchor)),
                 receipt: part.receipt.map(Box::new),
                 clearance: None,

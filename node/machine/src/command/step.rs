@@ -13,7 +13,7 @@
 //!               since feature version 18: 140 to 148: see `unique`; 150 and 151: see `transfer`; 110 = move jobs;
 //!               since feature version 22: 29: see `span`; 14 = like 9, followed by a `predicate` for each range;
 //!               23 = skip an entry, 24 = adopt a replica's state, each with a u64;
-//!               15 is no step: see `prepared`
+//!               since feature version 23: 15, 120 and 121 are no steps: see `prepared` and `counters`
 //!  10, 11 and 12:
 //!      1     8  the version, not 0; then 10 continues like commit and 11 like decide, eight bytes further on
 //!  prepare, commit, abort, decide, settle, freeze, prepare with ranges:

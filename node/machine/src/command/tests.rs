@@ -249,6 +249,7 @@ fn command_with_a_duplicate_key_is_rejected() {
         operations: ["a", "a"].map(|name| Operation::delete(key(name), Condition::None)).to_vec(),
         step: None,
         request_digest: 0,
+        counter_note: None,
         scope: None,
         receipt: None,
         clearance: None,

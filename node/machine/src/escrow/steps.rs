@@ -99,6 +99,7 @@ impl Machine {
             Err(outcome) => outcome.alone(),
         };
         ranks::rank_failure(self.placement(), command, &mut applied.outcome);
+        command.report_moved(&mut applied.outcome);
         self.sessions.remember(incoming, applied.version, &applied.outcome);
         applied
     }

@@ -285,6 +285,7 @@ impl Origin<'_> {
                 (Feature::ExtendedPatches, transaction.has_patches(), "patches in atomic writes"),
                 (Feature::Queues, transaction.has_jobs(), "queues"),
                 (Feature::JobControl, transaction.has_job_control(), "scheduled and canceled jobs"),
+                (Feature::SpreadCounters, !transaction.counters.is_empty(), "spread counters"),
             ],
             Self::Participant | Self::QueueWorker => &[],
         };

@@ -197,6 +197,7 @@ impl Proposer<'_> {
             (Some(_), None) | (None, _) => command,
         });
         let command = command.map(|command| command.with_clearance(request.clearance));
+        let command = command.map(|command| command.with_counter_note(request.counter_note));
         let command = match command.and_then(|command| command.at_feature(stamp.feature).for_one_entry()) {
             Ok(command) => command,
             Err(error) => return waiter.fail(Failure::invalid(error.to_string())),

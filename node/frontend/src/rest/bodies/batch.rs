@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
 use super::condition::{Conditions, Field};
-use super::counter::BatchAdd;
+use super::counter::{BatchAdd, BatchAddSpread};
 use super::encoding::{self, Base64, EncodedValue};
 use super::error::ErrorDetail;
 use super::expiry::{BatchTouch, Deadline, Ttl};
@@ -58,15 +58,16 @@ impl BatchBody {
             return Err(RestError::invalid(message));
         }
         let nulls = if self.atomic { &Nulls::strict() } else { nulls };
-        let mut operations = Vec::with_capacity(count);
+        let (mut operations, mut spread_adds) = (Vec::with_capacity(count), Vec::new());
         for (position, operation) in self.operations.into_iter().enumerate() {
-            let operation = operation.into_wire(nulls);
+            let operation = operation.into_wire(nulls, &mut spread_adds);
             operations
                 .push(operation.map_err(|error| RestError::invalid_at(position, error.failure.message))?);
         }
         Ok(v1::KeyBatch {
             operations,
             atomic: self.atomic,
+            spread_adds,
             lock_owner: self.lock_token.map(LockToken::into_wire).transpose()?,
             coordinator_key: encoding::decode_or_empty(
                 "coordinator_key",
@@ -92,6 +93,7 @@ enum OperationBody {
     #[schemars(schema_with = "CheckedRange::json_schema")]
     CheckRange(CheckedRange),
     Add(BatchAdd),
+    AddSpread(BatchAddSpread),
     Touch(BatchTouch),
     Patch(BatchPatch),
     Send(BatchSend),
@@ -157,7 +159,12 @@ struct BatchGet {
 }
 
 impl OperationBody {
-    fn into_wire(self, nulls: &Nulls) -> Result<v1::Operation, RestError> {
+    /// A spread add goes to `spread_adds`, and leaves an empty operation in its place.
+    fn into_wire(
+        self,
+        nulls: &Nulls,
+        spread_adds: &mut Vec<v1::OperationAddSpread>,
+    ) -> Result<v1::Operation, RestError> {
         let operation = match self {
             Self::Put(put) => put.into_wire(nulls)?,
             Self::Delete(delete) => {
@@ -173,6 +180,10 @@ impl OperationBody {
             }
             Self::CheckRange(range) => Kind::CheckRange(range.into_wire()?),
             Self::Add(add) => Kind::Add(add.into_wire(nulls)?),
+            Self::AddSpread(add) => {
+                spread_adds.push(add.into_wire()?);
+                return Ok(v1::Operation::default());
+            }
             Self::Touch(touch) => Kind::Touch(touch.into_wire(nulls)?),
             Self::Send(send) => send.into_wire()?,
             Self::Ack(ack) => ack.into_wire(),
@@ -195,6 +206,7 @@ impl OperationBody {
             "check" => fields.parse().map(Self::Check),
             "check_range" => fields.parse().map(Self::CheckRange),
             "add" => fields.parse().map(Self::Add),
+            "add_spread" => fields.parse().map(Self::AddSpread),
             "touch" => fields.parse().map(Self::Touch),
             "patch" => fields.parse().map(Self::Patch),
             "send" => fields.parse().map(Self::Send),
@@ -265,9 +277,9 @@ impl<'de> Deserialize<'de> for OperationBody {
 
 struct OperationVisitor;
 
-const NO_OPERATION: &str = "an operation must have one of the fields put, delete, add, touch, patch, get, check, \
-                            check_range, send, ack, nack, extend, cancel, reschedule or check_job, or an op field \
-                            with one of these names";
+const NO_OPERATION: &str = "an operation must have one of the fields put, delete, add, add_spread, touch, patch, \
+                            get, check, check_range, send, ack, nack, extend, cancel, reschedule or check_job, or an \
+                            op field with one of these names";
 
 impl<'de> Visitor<'de> for OperationVisitor {
     type Value = OperationBody;
@@ -418,7 +430,7 @@ pub(crate) enum OperationResult<'a> {
     },
     // A write or a check in an atomic batch.
     Committed {
-        /// The fixed part of the ring that contains the key, not a shard number; 0 for a range check.
+        /// The fixed part of the ring that contains the key, not a shard number; 0 for a range check or a spread add.
         shard: u32,
     },
 }

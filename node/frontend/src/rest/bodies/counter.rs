@@ -1,4 +1,4 @@
-//! The bodies of an add, alone (`/v1/add/{key}`) or as an operation of a batch.
+//! The bodies of an add, alone (`/v1/add/{key}`) or as an operation of a batch, and those for spread counters.
 
 use bytes::Bytes;
 use krita_proto::v1;
@@ -10,6 +10,7 @@ use super::encoding::{self, Base64};
 use super::expiry::Ttl;
 use super::kv::Version;
 use super::rules;
+use super::scan::CheckedRange;
 use crate::rest::error::RestError;
 use crate::rest::nulls::Nulls;
 
@@ -88,6 +89,72 @@ pub(crate) struct Added {
     #[schemars(with = "String")]
     pub(crate) sum_text: Option<String>,
     pub version: Version,
+}
+
+#[derive(Deserialize, JsonSchema, Debug)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct AddSpreadBody {
+    /// The amount to add; a negative one subtracts.
+    pub delta: i64,
+}
+
+/// An add to the spread counter that the key names. It is allowed only in an atomic batch.
+#[derive(Deserialize, JsonSchema, Debug)]
+#[serde(deny_unknown_fields)]
+#[schemars(inline, transform = rules::key)]
+pub(crate) struct BatchAddSpread {
+    key: Option<String>,
+    key_base64: Option<Base64<String>>,
+    /// The amount to add; a negative one subtracts.
+    delta: i64,
+    /// The TTL of the cell if this add creates it: seconds, or a duration such as 500ms or 1h30m.
+    ttl: Option<Ttl>,
+}
+
+impl BatchAddSpread {
+    pub(super) fn into_wire(self) -> Result<v1::OperationAddSpread, RestError> {
+        Ok(v1::OperationAddSpread {
+            key: encoding::decode("key", self.key, self.key_base64)?,
+            delta: self.delta,
+            ttl_ms: self.ttl.map(Ttl::into_ms).transpose()?,
+        })
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct Total {
+    pub total: i64,
+    /// The total as decimal text. Present only if its magnitude is 2^53 or more, where JavaScript rounds numbers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub total_text: Option<String>,
+    pub check_range: CheckedRange,
+}
+
+#[derive(Deserialize, JsonSchema, Debug)]
+#[serde(deny_unknown_fields)]
+#[schemars(transform = rules::destination)]
+pub(crate) struct MoveTotalBody {
+    /// The key that gets the total.
+    to: Option<String>,
+    to_base64: Option<Base64<String>>,
+}
+
+impl MoveTotalBody {
+    pub(crate) fn into_key(self) -> Result<Bytes, RestError> {
+        encoding::decode("to", self.to, self.to_base64)
+    }
+}
+
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct Moved {
+    pub moved: i64,
+    /// The amount as decimal text. Present only if its magnitude is 2^53 or more, where JavaScript rounds numbers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub moved_text: Option<String>,
 }
 
 /// Returns the sum as text if it is so large that a parser with double-precision numbers may round it (RFC 8259,

@@ -19,6 +19,11 @@ pub(super) fn key(schema: &mut Schema) {
     }
 }
 
+/// Exactly one of `to` and `to_base64` is set.
+pub(super) fn destination(schema: &mut Schema) {
+    exactly_one(schema, "to");
+}
+
 /// Exactly one of `value` and `value_base64` is set.
 pub(super) fn value(schema: &mut Schema) {
     exactly_one(schema, "value");

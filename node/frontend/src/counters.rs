@@ -1,0 +1,143 @@
+//! The requests of gRPC and REST for spread counters. Each is a transaction, so this module only chooses its
+//! coordinator. A counter is on no particular shard, so any shard serves, but a retry must reach the same one.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use bytes::Bytes;
+use krita_node_api::access::{Caller, Idempotency};
+use krita_node_base::failure::Failure;
+use krita_proto::counter;
+use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
+use krita_proto::placement::hash_tag;
+use krita_proto::routing::ring_position;
+use krita_proto::sharding::SliceNumber;
+use krita_proto::v1;
+use prost::Message as _;
+
+use crate::gateway::Gateway;
+use crate::settling::{atomic_id, session_slice};
+use crate::{batching, idempotency};
+
+/// Adds to a spread counter. `limit` is the time limit of the transport.
+pub(crate) async fn add_spread(
+    gateway: &Gateway,
+    caller: &Caller,
+    request: v1::KeyAddSpread,
+    limit: Option<Duration>,
+) -> Result<v1::KeyAddSpreadReply, Failure> {
+    let v1::KeyAddSpread { key, delta, ttl_ms, request_id, timeout_ms } = request;
+    let batch = v1::KeyBatch {
+        operations: vec![v1::Operation::default()],
+        spread_adds: vec![v1::OperationAddSpread { key, delta, ttl_ms }],
+        atomic: true,
+        request_id,
+        timeout_ms,
+        ..Default::default()
+    };
+    batching::batch(gateway, caller, batch, limit).await.map(|_| v1::KeyAddSpreadReply {})
+}
+
+/// Reads the total of a spread counter.
+pub(crate) async fn get_total(
+    gateway: &Gateway,
+    caller: &Caller,
+    request: v1::KeyGetTotal,
+    limit: Option<Duration>,
+) -> Result<v1::KeyGetTotalReply, Failure> {
+    let total = v1::CounterTotal { key: request.key, move_to: None };
+    let (total, mut rest) = execute(gateway, caller, total, None, request.timeout_ms, limit).await?;
+    let check = rest.pop().and_then(|result| v1::OperationCheckRange::decode(result.value).ok());
+    Ok(v1::KeyGetTotalReply { total, check_range: Some(check.ok_or_else(missing_result)?) })
+}
+
+/// Moves the total of a spread counter to another key.
+pub(crate) async fn move_total(
+    gateway: &Gateway,
+    caller: &Caller,
+    request: v1::KeyMoveTotal,
+    limit: Option<Duration>,
+) -> Result<v1::KeyMoveTotalReply, Failure> {
+    let v1::KeyMoveTotal { key, to, request_id, timeout_ms } = request;
+    let total = v1::CounterTotal { key, move_to: Some(to) };
+    let request_id = request_id.filter(|id| id.session != 0).map(atomic_id);
+    let (moved, _) = execute(gateway, caller, total, request_id, timeout_ms, limit).await?;
+    Ok(v1::KeyMoveTotalReply { moved })
+}
+
+/// Fails before a request claims its idempotency key, and before an older leader calls it malformed.
+pub(super) fn check_feature(gateway: &Gateway) -> Result<(), Failure> {
+    match gateway.feature() >= Feature::SpreadCounters.version() {
+        true => Ok(()),
+        false => Err(Failure::needs_upgrade("spread counters")),
+    }
+}
+
+/// Returns the operations by which an atomic batch is routed. Spread adds do not count. If there is nothing else, a
+/// made-up key stands in, so that such batches use all shards.
+pub(super) fn with_anchor<'a>(
+    gateway: &Gateway,
+    caller: &Caller,
+    request_id: Option<&v1::RequestId>,
+    operations: Cow<'a, [v1::Operation]>,
+    adds: &[v1::OperationAddSpread],
+) -> Cow<'a, [v1::Operation]> {
+    let key = match adds.first() {
+        _ if adds.len() < operations.len() => return operations,
+        Some(add) if hash_tag(&add.key).is_some() => add.key.clone(),
+        Some(_) | None => Bytes::from(stable_number(gateway, caller, request_id).to_string()),
+    };
+    let delete = v1::operation::Operation::Delete(v1::OperationDelete { key, condition: None });
+    vec![v1::Operation { operation: Some(delete) }].into()
+}
+
+/// A number that differs between callers, and is the same for every retry. It places records, so it must never change.
+fn stable_number(gateway: &Gateway, caller: &Caller, request_id: Option<&v1::RequestId>) -> u64 {
+    match (caller.idempotency(), request_id) {
+        (Some(Idempotency::Key(id, ..)), _) => ring_position(&id.0),
+        (Some(Idempotency::Claimed(receipt)), _) => ring_position(&receipt.id.0),
+        (None, Some(id)) => id.session,
+        (None, None) => gateway.runtime().random_u64(),
+    }
+}
+
+/// Returns the total, and the results that follow it.
+async fn execute(
+    gateway: &Gateway,
+    caller: &Caller,
+    total: v1::CounterTotal,
+    request_id: Option<v1::RequestId>,
+    timeout_ms: u32,
+    limit: Option<Duration>,
+) -> Result<(i64, Vec<v1::OperationResult>), Failure> {
+    check_feature(gateway)?;
+    let ring = gateway.ring()?;
+    let slices = idempotency::restored_slices(gateway, caller).map_or(ring.slice_count(), |it| it.count);
+    let start_of = |slice: SliceNumber| slice.range(slices).first();
+    // As for an atomic batch, a settle looks in the session's slice, and a restored record is in its former slice.
+    let position = match request_id {
+        Some(id) => start_of(session_slice(&id, slices)),
+        None if hash_tag(&total.key).is_some() => ring.position(&total.key),
+        None => start_of(SliceNumber::at(stable_number(gateway, caller, None), slices)),
+    };
+    let slice = SliceNumber::at(position, ring.slice_count());
+    // The start of a slice is omitted, because the digest of an idempotency key omits it after a restore.
+    let is_default = slices == ring.slice_count() && position == start_of(slice);
+    let position = (!is_default).then_some(position);
+    let request = v1::Transact {
+        shard: slice.0,
+        position,
+        request_id,
+        timeout_ms,
+        total: Some(total),
+        ..Default::default()
+    };
+    let mut results = gateway.execute_within(caller, &request, limit).await?.results.into_iter();
+    let total = results.next().and_then(|result| counter::parse(&result.value)).ok_or_else(missing_result)?;
+    Ok((total, results.collect()))
+}
+
+fn missing_result() -> Failure {
+    Failure::new(ErrorCode::Internal, "the coordinator's response does not contain the total")
+}

@@ -1,0 +1,238 @@
+//! Reads or moves the total of a spread counter, on a coordinator. Any shard can have a cell, so both need every shard,
+//! unless the counter's name has a hash tag.
+//!
+//! A **read** adds up the cells in a [snapshot](super::snapshot_reads). It takes effect during the request, locks
+//! nothing and cannot lose a race.
+//!
+//! A **move** is an ordinary transaction: it checks the cells' range, deletes the cells, and adds their sum to the
+//! account. The check alone makes it strictly serializable, but would always fail beside a stream of adds. So each
+//! attempt first takes an advisory lock on the range, with the priority that all attempts share. Younger adds wait for
+//! it, and the older ones come to an end. The decision records the amount, so that a retry returns the same one.
+
+use bytes::Bytes;
+use krita_node_api::request::counters::Total;
+use krita_node_api::request::transaction::{ScannedRange, Transaction};
+use krita_node_api::request::{Action, KeyOperation, KeyOperationExt as _};
+use krita_node_base::failure::Failure;
+use krita_node_base::tenant::Tenant;
+use krita_node_machine::OperationOutcome;
+use krita_node_machine::command::step::KeyRange;
+use krita_node_replica::admission::Origin;
+use krita_proto::cells::{self, CELLS_MAX, Cells};
+use krita_proto::counter::{self, AddError, Addition};
+use krita_proto::error::ErrorCode;
+use krita_proto::ring::HashRange;
+use krita_proto::routing::{BATCH_OPERATIONS_MAX, RangeDigest, TRANSACTION_BYTES_MAX};
+use krita_proto::sharding::{ShardNumber, SliceNumber};
+use krita_proto::v1;
+use krita_runtime::join_all;
+use prost::Message as _;
+
+use crate::transaction::attempt::{Attempt, AttemptResult};
+use crate::transaction::host::{Host, HostExt as _, timeout_ms};
+use crate::transaction::lock_manager::conflict;
+use crate::transaction::prepare::{AttemptError, Request};
+use crate::transaction::wire::{STEP_TIMEOUT, fan_out, range_to_wire};
+
+/// The lease of a move's first locks, in milliseconds. Adds wait this long if the coordinator crashes.
+const LEASE_MS_MIN: u32 = 1_000;
+
+/// The cells as one read has found them.
+struct Found {
+    keys: Vec<Bytes>,
+    total: i64,
+    range: ScannedRange,
+}
+
+/// Runs one attempt of a request for a total.
+pub(super) async fn run_with_total<H: Host>(attempt: Attempt<'_, H>) -> AttemptResult {
+    let request = attempt.request;
+    let Total { cells, move_to } = request.transaction.counters.total().expect("the caller has checked");
+    match move_to {
+        None => read_total(&attempt, cells).await,
+        Some(to) => move_total(attempt, cells, to).await,
+    }
+}
+
+/// The results of a committed transaction: the recorded amount of a move, and otherwise none.
+pub(super) fn moved_amount(request: &Request, recorded: &[OperationOutcome]) -> Vec<v1::OperationResult> {
+    let amount = request.transaction.counters.total().and_then(|_| recorded.first()?.sum);
+    amount.map(|amount| result_with(counter::format(amount))).into_iter().collect()
+}
+
+async fn read_total<H: Host>(attempt: &Attempt<'_, H>, cells: &Cells) -> AttemptResult {
+    let Attempt { host, request, snapshots, .. } = *attempt;
+    request.stages.enter("read");
+    // One read of a single cell is linearizable by itself.
+    let snapshot = match cells.is_pinned() {
+        true => None,
+        false => Some(snapshots.take(request.deadline).await.ok_or_else(|| {
+            AttemptError::Retry(Failure::unavailable("cannot read the total: a shard is unavailable"))
+        })?),
+    };
+    let found = read_cells(host, request, cells, snapshot.as_ref().map(|it| it.reply())).await?;
+    let check = range_to_wire(&found.range).encode_to_vec();
+    Ok(vec![result_with(counter::format(found.total)), result_with(check.into())])
+}
+
+async fn move_total<H: Host>(attempt: Attempt<'_, H>, cells: &Cells, to: &Bytes) -> AttemptResult {
+    let Attempt { host, outages, request, id, ring, .. } = attempt;
+    let Request { shard, ref transaction, .. } = *request;
+    let (session, anchor) = (transaction.request, transaction.position);
+    if host.with_shard(shard, |it| it.machine().remembered(anchor, session.id, session.digest))?.is_some() {
+        // The attempt returns the outcome of the earlier copy, before it looks at any operation.
+        return attempt.run().await;
+    }
+    host.check_owns(shard, HashRange::at(anchor))?;
+    host.check(shard, Origin::Coordinator(transaction, &[]), [].iter())?;
+    let parts: Vec<_> = ring.parts(ring.placement().positions(cells.prefix(), &cells.end())).collect();
+    let shards = || parts.iter().map(|(shard, _)| *shard).chain([ring.shard_of(to)]);
+    outages.check(&attempt, shards()).await?;
+    // While a shard is down, the locks would stop the adds on all others in vain. This read finds that out first.
+    request.stages.enter("read");
+    match read_cells(host, request, cells, None).await {
+        // A sum of cells from different instants proves nothing.
+        Ok(_) | Err(AttemptError::Rejected(_)) => {}
+        Err(error) => return Err(error),
+    }
+
+    let owner = v1::LockOwner { began_ms: id.began_ms, id: id.number.max(1) };
+    let result = async {
+        request.stages.enter("lock");
+        lock_cells(&attempt, cells, &parts, owner).await?;
+        let found = read_cells(host, request, cells, None).await?;
+        let resolved = Request {
+            transaction: Transaction { lock_owner: Some(owner), ..with_cells(transaction, to, found)? },
+            contended: Default::default(),
+            lost_races: request.lost_races.clone(),
+            has_met_violation: request.has_met_violation.clone(),
+            stages: request.stages.clone(),
+            interest: request.interest.clone(),
+            ..*request
+        };
+        let result = Attempt { request: &resolved, ..attempt }.run().await;
+        request.lost_races.swap(&resolved.lost_races);
+        request.has_met_violation.swap(&resolved.has_met_violation);
+        result.map_err(|error| match error {
+            // The only condition is the check of the range, which is not the client's.
+            AttemptError::Rejected(failure) if failure.code == ErrorCode::ConditionFailed => {
+                AttemptError::Retry(conflict())
+            }
+            error => error,
+        })
+    }
+    .await;
+
+    // A participant releases its advisory locks when it prepares, but a failed attempt may not have got that far.
+    attempt.release_advisory_locks(owner, shards().filter(|_| result.is_err()));
+    result
+}
+
+/// Takes advisory locks on the range of the cells, on all of its shards at once.
+async fn lock_cells<H: Host>(
+    attempt: &Attempt<'_, H>,
+    cells: &Cells,
+    parts: &[(ShardNumber, HashRange)],
+    owner: v1::LockOwner,
+) -> Result<(), AttemptError> {
+    let Attempt { host, request, ring, .. } = *attempt;
+    let lock = v1::LockRequest {
+        owner: Some(owner),
+        // The lease grows with the retries, so that it outlasts an attempt on a slow network too.
+        lease_ms: LEASE_MS_MIN.max(timeout_ms(host.now().since(request.began))),
+        ranges: vec![v1::LockRange { start: cells.prefix().clone(), end: cells.end() }],
+        release: false,
+    };
+    let requests = parts.iter().map(|(_, part)| {
+        let batch = v1::Batch {
+            shard: SliceNumber::at(part.first(), ring.slice_count()).0,
+            hash_range: Some(part.to_wire()),
+            lock: Some(lock.clone()),
+            timeout_ms: timeout_ms(STEP_TIMEOUT.min(request.deadline.since(host.now()))),
+            ..v1::Batch::default()
+        };
+        fan_out(host, batch, Tenant::default())
+    });
+    match join_all(requests).await.into_iter().find_map(Result::err) {
+        None => Ok(()),
+        Some(failure) => {
+            let message = format!("cannot lock the cells of the counter: {}", failure.message);
+            Err(AttemptError::Retry(failure.retryable(message)))
+        }
+    }
+}
+
+/// Reads all cells, from a snapshot or else each as it is at some time during the call.
+async fn read_cells(
+    host: &impl Host,
+    request: &Request,
+    cells: &Cells,
+    snapshot: Option<&v1::MomentReply>,
+) -> Result<Found, AttemptError> {
+    let range = KeyRange { start: cells.prefix().clone(), end: cells.end() };
+    let mut query = v1::Query {
+        start: range.start.clone(),
+        end: range.end.clone(),
+        snapshot: snapshot.cloned(),
+        ..v1::Query::default()
+    };
+    let failed =
+        |error: AddError| AttemptError::Rejected(Failure::new(error.code(), cells.total_message(error)));
+    let unread = |reason: &str| {
+        AttemptError::Retry(Failure::unavailable(format!("cannot read the cells of the counter: {reason}")))
+    };
+    let deadline = request.deadline.min(host.now() + STEP_TIMEOUT);
+    let (mut items, mut seen) = (Vec::new(), RangeDigest::default());
+    loop {
+        if host.now() >= deadline {
+            return Err(unread("a shard is slow"));
+        }
+        query.timeout_ms = timeout_ms(deadline.since(host.now()));
+        let page = host.query(&query).await.map_err(|failure| unread(&failure.message))?;
+        if page.stale {
+            return Err(unread("no quorum confirmed the read of a shard"));
+        }
+        // Check each page, so that long values do not accumulate.
+        if page.items.iter().any(|item| counter::parse(&item.value).is_none()) {
+            return Err(failed(AddError::NotAnInteger));
+        }
+        page.items.iter().for_each(|item| seen.add(&item.key, item.version));
+        items.extend(page.items);
+        if items.len() > CELLS_MAX {
+            return Err(too_many_cells());
+        }
+        if page.cursor.is_empty() {
+            break;
+        }
+        query.cursor = page.cursor;
+    }
+    let total = cells::total(items.iter().map(|item| &item.value[..]), 0).map_err(failed)?;
+    let keys = items.into_iter().map(|item| item.key).collect();
+    Ok(Found { keys, total, range: ScannedRange { range, seen, query: Bytes::new() } })
+}
+
+/// Builds the transaction that moves what was found. Its request id, digest and receipt remain those of the client.
+fn with_cells(request: &Transaction, to: &Bytes, found: Found) -> Result<Transaction, AttemptError> {
+    let add =
+        Action::Add { addition: Addition::new(found.total, None, None), return_value: false, ttl_ms: None };
+    let deletes = found.keys.into_iter().map(|key| (key, Action::Delete));
+    // The add comes first, where `Transaction::counter_note` finds the amount.
+    let writes = [(to.clone(), add)].into_iter().chain(deletes);
+    let operations: Vec<_> =
+        writes.map(|(key, action)| KeyOperation { key, action, condition: None }).enumerate().collect();
+    let bytes: usize = operations.iter().map(|(_, operation)| operation.entry_bytes()).sum();
+    if operations.len() > BATCH_OPERATIONS_MAX || bytes > TRANSACTION_BYTES_MAX {
+        return Err(too_many_cells());
+    }
+    let ranges = vec![(operations.len(), found.range)];
+    Ok(Transaction { operations, ranges, ..request.clone() })
+}
+
+fn too_many_cells() -> AttemptError {
+    Failure::invalid("the counter's cells are too many or too long for one request: use a shorter name")
+        .into()
+}
+
+fn result_with(value: Bytes) -> v1::OperationResult {
+    v1::OperationResult { value, ..v1::OperationResult::default() }
+}
