@@ -68,7 +68,7 @@ func (conflictError) Error() string { return "krita: conflict" }
 func (c *Client) transact(ctx context.Context, fence *Lock, fn func(*Tx) error) error {
 	var conflict conflictError
 	for p := (plan{}); ; {
-		tx := &Tx{ctx: ctx, reads: newReadSet(c, p), writes: map[string]buffer{}}
+		tx := &Tx{ctx: ctx, reads: newReadSet(c, p), writes: map[string]buffer{}, spreadAdds: map[string]mutation{}}
 		err := c.attempt(tx, fence, fn)
 		if !errors.As(err, &conflict) {
 			hasWaited := p.strategy != pessimistic && p.attempt < readerConflictsMin
@@ -105,7 +105,7 @@ func (p plan) next(tx *Tx) plan {
 		}
 	}
 	switch {
-	case len(tx.writes)+len(tx.jobs) > 0:
+	case len(tx.writes)+len(tx.jobs)+len(tx.spreadAdds) > 0:
 		next.strategy = pessimistic
 		if next.denied {
 			next.read, next.ranges = nil, nil

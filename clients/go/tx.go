@@ -25,6 +25,8 @@ type Tx struct {
 	reads  *readSet
 	writes map[string]buffer
 	jobs   []operation
+
+	spreadAdds map[string]mutation
 }
 
 type txPhase int
@@ -287,5 +289,5 @@ func (tx *Tx) operations() ([]operation, error) {
 		op.validates = true
 		ops = append(ops, op)
 	}
-	return append(ops, tx.jobs...), nil
+	return slices.Concat(ops, tx.jobs, tx.spreadOperations()), nil
 }

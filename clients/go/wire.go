@@ -17,7 +17,7 @@ type object map[string]any
 type operation struct {
 	name   string
 	fields any
-	key    string // empty for a range or a job
+	key    string // empty for a range, a job or a spread add
 	size   int    // the length of a put's value
 
 	validates bool                // its failure means that something that was read has changed

@@ -98,6 +98,12 @@ final class ConformanceDriver {
             case "wait" -> timeout.isEmpty() ? db.waitFor(c.text("key")).text()
                     : db.waitFor(c.text("key"), timeout.get()).map(Entry::text).orElse(null);
             case "add" -> Long.toString(db.add(c.bytes("key"), c.delta(), options(c, Options.ForAdd[]::new)));
+            case "add_spread" -> {
+                db.addSpread(c.bytes("key"), c.delta(), options(c, Options.ForAdd[]::new));
+                yield null;
+            }
+            case "get_total" -> Long.toString(db.getTotal(c.bytes("key")));
+            case "move_total" -> Long.toString(db.moveTotal(c.text("key"), c.text("to")));
             case "transact" -> transact(db, c);
             case "resolve" -> db.resolve(unknown);
             case "was_applied" -> db.wasApplied(c.text("idempotency_key"));
@@ -181,6 +187,8 @@ final class ConformanceDriver {
             case "put" -> t.put(c.bytes("key"), c.bytes("value"), options(c, Options.ForPut[]::new));
             case "delete" -> t.delete(c.bytes("key"));
             case "add" -> t.add(c.bytes("key"), c.delta(), options(c, Options.ForAdd[]::new));
+            case "add_spread" -> t.addSpread(c.bytes("key"), c.delta());
+            case "get_total" -> results.add(Long.toString(t.getTotal(c.bytes("key"))));
             case "send" -> t.send(client.queue(c.text("queue")), c.text("body"));
             case "ack" -> t.ack(job);
             case "increment" -> {

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kritaclient::{
-    Add, Added, BatchOperation, BatchOutcome, Condition, Consistency, Deleted, Error, ErrorCode, ExpiringPut,
-    Explanation, Index, MemberHealth, Operation, OperationOutcome, Record, RecordRead, ScanOptions, Touch,
-    Written, v1,
+    Add, AddSpread, Added, BatchOperation, BatchOutcome, Condition, Consistency, Deleted, Error, ErrorCode,
+    ExpiringPut, Explanation, Index, MemberHealth, Operation, OperationOutcome, Record, RecordRead,
+    ScanOptions, Touch, Written, v1,
 };
 use pyo3::exceptions::{PyOverflowError, PyTypeError, PyValueError};
 use pyo3::intern;
@@ -121,6 +121,17 @@ pub(crate) fn addition(
     Ok(add)
 }
 
+/// Converts the arguments of an add to a spread counter.
+pub(crate) fn spread_addition(
+    key: &Bound<'_, PyAny>,
+    delta: &Bound<'_, PyAny>,
+    lifetime: Option<&Bound<'_, PyAny>>,
+) -> PyResult<AddSpread> {
+    let mut add = AddSpread::new(data(key)?, integer(delta, "delta")?);
+    add.ttl = lifetime.map(ttl).transpose()?;
+    Ok(add)
+}
+
 pub(crate) fn integer(object: &Bound<'_, PyAny>, name: &str) -> PyResult<i64> {
     let py = object.py();
     match object.extract::<i64>() {
@@ -169,6 +180,10 @@ pub(crate) fn operation(object: &Bound<'_, PyAny>) -> PyResult<BatchOperation> {
             let mut add = addition(&key, &delta, at_least.as_ref(), at_most.as_ref(), lifetime.as_ref())?;
             add.return_value = return_value;
             add.into()
+        }
+        "add_spread" => {
+            let (delta, lifetime): (Any<'_>, Option<_>) = rest.extract()?;
+            spread_addition(&key, &delta, lifetime.as_ref())?.into()
         }
         other => return Err(PyValueError::new_err(format!("unknown operation {other:?}"))),
     })

@@ -415,6 +415,27 @@ impl Handle {
         })
     }
 
+    /// Reads the total of a spread counter.
+    fn get_total(&self, key: &Bound<'_, PyAny>, timeout: Option<f64>) -> PyResult<Call> {
+        let (name, timeout) = (data(key)?, duration(timeout)?);
+        self.call(key.py(), move |client| async move {
+            with_timeout(client, timeout).get_total(name).await.map(Some).map(Reply::Sum)
+        })
+    }
+
+    /// Moves the total of a spread counter to another key. Returns the amount.
+    fn move_total(
+        &self,
+        key: &Bound<'_, PyAny>,
+        to: &Bound<'_, PyAny>,
+        timeout: Option<f64>,
+    ) -> PyResult<Call> {
+        let (name, to, timeout) = (data(key)?, data(to)?, duration(timeout)?);
+        self.call(key.py(), move |client| async move {
+            with_timeout(client, timeout).move_total(name, to).await.map(Some).map(Reply::Sum)
+        })
+    }
+
     /// Lists the oldest locks. Returns `(locks as dictionaries, unreachable shards, truncated)`.
     fn list_locks(&self, py: Python<'_>, limit: u32) -> PyResult<Call> {
         self.call(py, move |client| async move { client.list_locks(limit, None).await.map(Reply::Locks) })

@@ -11,7 +11,7 @@ use pyo3::prelude::*;
 
 use crate::aggregate::{AggregationArguments, aggregation, groups};
 use crate::call::Call;
-use crate::convert::{Reply, addition, condition, confirmed, data, scan_options};
+use crate::convert::{Reply, addition, condition, confirmed, data, scan_options, spread_addition};
 use crate::expiry::{self, ExpiryArguments};
 use crate::patch::PatchArguments;
 use crate::process::{Owned, Process};
@@ -177,6 +177,23 @@ impl Attempt {
     ) -> PyResult<()> {
         let add = addition(key, delta, at_least, at_most, ttl)?;
         self.running().map(|(_, attempt)| attempt.add(&add))
+    }
+
+    /// Buffers an add to a spread counter.
+    fn add_spread(
+        &self,
+        key: &Bound<'_, PyAny>,
+        delta: &Bound<'_, PyAny>,
+        ttl: Optional<'_>,
+    ) -> PyResult<()> {
+        let add = spread_addition(key, delta, ttl.as_ref())?;
+        self.running().map(|(_, attempt)| attempt.add_spread(&add))
+    }
+
+    /// Reads the total of a spread counter.
+    fn get_total(&self, key: &Bound<'_, PyAny>) -> PyResult<Call> {
+        let (key, (process, attempt)) = (data(key)?, self.running()?);
+        Ok(Call::new(process, async move { attempt.get_total(key).await.map(Some).map(Reply::Sum) }))
     }
 
     /// Buffers the sends of jobs. Returns their ids.

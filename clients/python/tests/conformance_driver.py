@@ -150,6 +150,12 @@ class Session:
                 await done(self.client.put(key, command["value"], **writing))
             case "add":
                 return str(await done(self.client.add(key, command["delta"], **writing)))
+            case "add_spread":
+                await done(self.client.add_spread(key, command["delta"], **writing))
+            case "get_total":
+                return str(await done(self.client.get_total(key, **timeout)))
+            case "move_total":
+                return str(await done(self.client.move_total(key, command["to"], **timeout)))
             case "delete":
                 await done(self.client.delete(key))
             case "scan":
@@ -244,6 +250,10 @@ class Session:
                         t.put(step["key"], step["value"], **pick(step, "if_version"))
                     case "add":
                         t.add(step["key"], step["delta"], **pick(step, "at_least"))
+                    case "add_spread":
+                        t.add_spread(step["key"], step["delta"])
+                    case "get_total":
+                        reads.append(str(await done(t.get_total(step["key"]))))
                     case "increment":
                         t.put(step["key"], str(int(await done(t.get(step["key"])) or 0) + step["delta"]))
                     case "send":

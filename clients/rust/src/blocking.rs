@@ -184,6 +184,7 @@ forward! { async Transaction.transaction:
     pub fn get_many_unvalidated(&mut self, keys: Vec<Bytes>) -> Result<Vec<Option<Bytes>>>;
     pub fn batch(&mut self, steps: Vec<TransactionStep>) -> Result<Vec<StepResult>>;
     pub fn scan(&mut self, options: ScanOptions) -> Result<Vec<(Bytes, Bytes)>>;
+    pub fn get_total(&mut self, key: impl Into<Bytes>) -> Result<i64>;
 }
 
 forward! { sync Transaction.transaction:
@@ -193,6 +194,8 @@ forward! { sync Transaction.transaction:
     pub fn delete_if(&mut self, key: impl Into<Bytes>, condition: Condition);
     pub fn add(&mut self, key: impl Into<Bytes>, delta: i64);
     pub fn add_with(&mut self, add: Add);
+    pub fn add_spread(&mut self, key: impl Into<Bytes>, delta: i64);
+    pub fn add_spread_with(&mut self, add: crate::AddSpread);
 }
 
 impl Client {
@@ -319,6 +322,10 @@ forward! { async Client.client:
     pub fn delete_with(&self, key: impl Into<Bytes>, options: WriteOptions) -> Result<Deleted>;
     pub fn add(&self, key: impl Into<Bytes>, delta: i64) -> Result<i64>;
     pub fn add_with(&self, add: Add) -> Result<Added>;
+    pub fn add_spread(&self, key: impl Into<Bytes>, delta: i64) -> Result<()>;
+    pub fn add_spread_with(&self, add: crate::AddSpread) -> Result<()>;
+    pub fn get_total(&self, key: impl Into<Bytes>) -> Result<i64>;
+    pub fn move_total(&self, key: impl Into<Bytes>, to: impl Into<Bytes>) -> Result<i64>;
     pub fn resolve_write(&self, id: crate::WriteId) -> Result<Option<u64>>;
     pub fn batch(&self, operations: Vec<Operation>) -> Vec<Result<OperationOutcome>>;
     pub fn run_batch(&self, operations: Vec<BatchOperation>) -> Vec<Result<BatchOutcome>>;

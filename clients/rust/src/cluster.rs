@@ -255,9 +255,9 @@ impl Cluster {
         let kind = exchange.kind();
         let mut call = exchange.call(self.options.retry, self.now(), self.timeout_ms(timeout));
         let ring = self.with_topology(&mut call, |topology| topology.ring().clone()).await?;
-        let (slice, request) = exchange.into_request_in(&ring);
+        let (slice, request) = exchange.into_wire_in(&ring, || self.state().random.next());
         let claims = self.claims.ended_by(&request);
-        let response = self.run(call, kind, slice, request.into()).await?;
+        let response = self.run(call, kind, slice, request).await?;
         for claim in claims {
             claim.notify_one();
         }

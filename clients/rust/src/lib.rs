@@ -138,9 +138,9 @@ pub use transaction::{
 #[cfg(feature = "tokio")]
 pub use typed::{Decoded, Typed, TypedChange, TypedItem};
 pub use types::{
-    Add, Added, BatchOperation, BatchOutcome, Condition, Consistency, Deleted, Entry, MemberHealth,
-    Operation, OperationOutcome, Patch, Read, ReadOptions, ScanItem, ScanOptions, ScannedRange, ShardVersion,
-    WriteOptions, Written,
+    Add, AddSpread, Added, BatchOperation, BatchOutcome, Condition, Consistency, Deleted, Entry,
+    MemberHealth, Operation, OperationOutcome, Patch, Read, ReadOptions, ScanItem, ScanOptions, ScannedRange,
+    ShardVersion, WriteOptions, Written,
 };
 #[cfg(feature = "tokio")]
 pub use unresolved::WriteId;

@@ -254,6 +254,41 @@ impl Add {
     }
 }
 
+/// An add to a spread counter: a total, such as a fee account, that has a cell on each shard. The add goes to the cell
+/// on a shard that commits anyway, so it has no bounds and returns no sum.
+///
+/// The cells are the ordinary keys `NAME{~NUMBER}`. The key `NAME` itself is not part of the counter.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct AddSpread {
+    /// The counter's name.
+    pub key: Bytes,
+    /// The amount to add, which may be negative.
+    pub delta: i64,
+    /// The cell's TTL if this add creates it.
+    pub ttl: Option<Duration>,
+}
+
+impl AddSpread {
+    /// An add without a TTL.
+    pub fn new(key: impl Into<Bytes>, delta: i64) -> Self {
+        Self { key: key.into(), delta, ttl: None }
+    }
+
+    /// Makes the cell expire after `ttl` if this add creates it. Cells expire one by one, so put the period into the
+    /// counter's name, and read the total before the first one expires.
+    #[must_use]
+    pub fn ttl(self, ttl: Duration) -> Self {
+        Self { ttl: Some(ttl), ..self }
+    }
+
+    pub(crate) fn to_wire(&self) -> crate::Result<krita_proto::v1::OperationAddSpread> {
+        crate::core::transaction::cells_of(&self.key)?;
+        let ttl_ms = self.ttl.map(ttl_ms).transpose()?;
+        Ok(krita_proto::v1::OperationAddSpread { key: self.key.clone(), delta: self.delta, ttl_ms })
+    }
+}
+
 /// The result of an add. The write is durable on a majority of replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Added {
@@ -382,6 +417,8 @@ pub enum BatchOperation {
     GetRecord(Bytes),
     /// A patch. Its outcome is that of a put.
     Patch(Patch),
+    /// An add to a spread counter. Only an atomic commit accepts it.
+    AddSpread(AddSpread),
 }
 
 impl BatchOperation {
@@ -390,6 +427,7 @@ impl BatchOperation {
         match self {
             Self::Basic(operation) => operation.key(),
             Self::Add(Add { key, .. })
+            | Self::AddSpread(AddSpread { key, .. })
             | Self::Put(ExpiringPut { key, .. })
             | Self::Touch(Touch { key, .. })
             | Self::Patch(Patch { key, .. })
@@ -401,7 +439,7 @@ impl BatchOperation {
     pub fn is_write(&self) -> bool {
         match self {
             Self::Basic(operation) => operation.is_write(),
-            Self::Add(_) | Self::Put(_) | Self::Touch(_) | Self::Patch(_) => true,
+            Self::Add(_) | Self::AddSpread(_) | Self::Put(_) | Self::Touch(_) | Self::Patch(_) => true,
             Self::GetRecord(_) => false,
         }
     }
@@ -416,6 +454,12 @@ impl From<Operation> for BatchOperation {
 impl From<Add> for BatchOperation {
     fn from(add: Add) -> Self {
         Self::Add(add)
+    }
+}
+
+impl From<AddSpread> for BatchOperation {
+    fn from(add: AddSpread) -> Self {
+        Self::AddSpread(add)
     }
 }
 

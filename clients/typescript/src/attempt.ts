@@ -4,6 +4,7 @@ import { BufferedWrites } from './buffer.js';
 import type { Call } from './call.js';
 import { clock } from './clock.js';
 import type { Cluster } from './cluster.js';
+import { SpreadAdds } from './counters.js';
 import { type Data, bytesOf, compare, identity } from './data.js';
 import { type Entry, entryOfItem } from './entry.js';
 import { AccessError, KritaError, RequestError } from './errors.js';
@@ -42,6 +43,7 @@ const SCANNED_KEYS_MAX = 100_000;
 export class Attempt {
   readonly reads = new Map<string, { key: Data; entry: Entry | undefined }>();
   readonly writes = new Map<string, BufferedWrites>();
+  readonly spreadAdds = new SpreadAdds();
   readonly spans: Span[] = [];
   /** Those of the spans that a query with a filter has read. */
   readonly filtered = new Set<Span>();
@@ -248,7 +250,7 @@ export class Attempt {
     await this.fetch([...this.writes].flatMap(([id, { key }]) => (blind.has(id) && !blind.get(id) ? [key] : [])));
     return [...this.writes]
       .map(([id, writes]) => blind.get(id) ?? writes.after(this.reads.get(id)?.entry))
-      .concat(this.jobs);
+      .concat(this.jobs, this.spreadAdds.operations());
   }
 
   /** Reads and protects the first `wanted` keys of a range. */

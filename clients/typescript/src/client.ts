@@ -7,6 +7,7 @@ import type { Call, CallOptions } from './call.js';
 import { clock } from './clock.js';
 import { Cluster, type Settings } from './cluster.js';
 import { Coalescer, SHARED_VALUE_BYTES_MAX } from './coalescing.js';
+import { totalRequest } from './counters.js';
 import {
   type Data,
   type KeyRange,
@@ -35,6 +36,7 @@ import { stringifyJson } from './json.js';
 import { type Lock, type LockOptions, acquire } from './lock.js';
 import {
   type AddOptions,
+  type AddSpreadOptions,
   type Condition,
   type Encoded,
   type Expiry,
@@ -302,6 +304,45 @@ export abstract class Client extends Reader implements AsyncDisposable {
       return this.transact(body, { idempotencyKey, timeout, signal });
     }
     return (await this.#one({ ...options, op: 'add', key, delta }, options)).sum as bigint;
+  }
+
+  /**
+   * Adds to a spread counter, exactly once: a total, such as a fee account, that has a cell on each shard. The cells
+   * are the ordinary keys `KEY{~NUMBER}`. In a transaction or an atomic batch, the add involves no further shard.
+   * @throws AddFailed if the cell is not an integer, or would overflow.
+   */
+  async addSpread(
+    key: Data,
+    delta: number | bigint = 1,
+    options: AddSpreadOptions & Idempotent & CallOptions = {},
+  ): Promise<void> {
+    this.#cluster.options.check('addSpread', options);
+    const { ttl, idempotencyKey, timeout, signal } = options;
+    await this.batch([{ op: 'addSpread', key, delta, ttl }], { atomic: true, idempotencyKey, timeout, signal });
+  }
+
+  /**
+   * Returns the exact total of a spread counter. It needs every shard, unless `key` has a hash tag.
+   * @throws AddFailed if a cell is not an integer, or the total overflows.
+   */
+  async getTotal(key: Data, options: CallOptions = {}): Promise<bigint> {
+    this.#cluster.options.check('getTotal', options);
+    const request = totalRequest(checkedKey(key));
+    const reply = await this.#cluster.run(options, (call) => this.#cluster.send(call, request));
+    const { total, total_text: text } = reply.json<Wire['Total']>();
+    return BigInt(text ?? total);
+  }
+
+  /**
+   * Atomically adds the total of a spread counter to the key `to`, resets the counter, and returns the amount.
+   * Concurrent adds wait briefly, and count either in this move or afterwards.
+   */
+  async moveTotal(key: Data, to: Data, options: CallOptions = {}): Promise<bigint> {
+    this.#cluster.options.check('moveTotal', options);
+    const request = totalRequest(checkedKey(key), checkedKey(to));
+    const send = (call: Call) => this.#writer.send<Wire['Moved']>(call, request, to, true);
+    const { moved, moved_text: text } = await this.#cluster.run(options, send);
+    return BigInt(text ?? moved);
   }
 
   /** Makes a key expire `ttl` seconds from now. Returns `false` if it does not exist. */

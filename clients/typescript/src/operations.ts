@@ -35,6 +35,11 @@ export interface AddOptions {
   ttl?: number | undefined;
 }
 
+export interface AddSpreadOptions {
+  /** The cell's TTL in seconds, if this add creates it. Cells expire one by one, so put the period into the name. */
+  ttl?: number | undefined;
+}
+
 /** One operation of a batch. Each works like the client's method of the same name. */
 export type Operation =
   | { op: 'get'; key: Data }
@@ -43,6 +48,7 @@ export type Operation =
   | ({ op: 'patch'; key: Data; patch: object } & Condition & PatchOptions)
   | ({ op: 'delete'; key: Data } & Condition)
   | ({ op: 'add'; key: Data; delta: number | bigint } & AddOptions)
+  | ({ op: 'addSpread'; key: Data; delta: number | bigint } & AddSpreadOptions)
   | { op: 'touch'; key: Data; ttl: number }
   | { op: 'persist'; key: Data }
   | ({ op: 'check'; key: Data } & Condition);
@@ -72,6 +78,8 @@ export interface Encoded {
   size?: number;
   /** The kind of an add. An increment is positive and has no bounds. */
   add?: 'increment' | 'other';
+  /** `key` is the name of a spread counter, so it is on no particular shard. */
+  isSpread?: boolean;
   /** The operation depends on a job that was read by its ID, so its failure is a conflict. */
   isOnReadJob?: boolean;
   /** The operation ends or extends the claim on a job, so its commit is urgent. */
@@ -111,6 +119,8 @@ export function encode(operation: Operation, checker: OptionChecker, atomic = fa
       return encodeConditional(operation.op, key, conditionOf(operation));
     case 'add':
       return encodeAdd(key, additionOf(operation.delta, operation), !atomic);
+    case 'addSpread':
+      return encodeAddSpread(key, additionOf(operation.delta, operation));
     case 'touch':
       return encoded(key, true, { touch: { ...inBody('key', key), ttl: ttlOf(operation.ttl) } });
     case 'persist':
@@ -161,7 +171,13 @@ export function largestPut(operations: Encoded[]): Encoded | undefined {
 /** @internal The key whose shard a node chooses to coordinate an atomic batch. A wrong guess costs only a hop. */
 export function coordinatorKey(operations: Encoded[]): Data | undefined {
   const add = operations.find(({ add }) => add === 'increment') ?? operations.find(({ add }) => add);
-  return (add ?? operations.find(({ isRange }) => isRange) ?? operations[0])?.key;
+  return (add ?? operations.find(({ isRange }) => isRange) ?? operations.find(({ isSpread }) => !isSpread))?.key;
+}
+
+/** @internal */
+export function encodeAddSpread(key: Data, { delta, ttl }: Addition): Encoded {
+  const json = stringifyJson({ add_spread: { ...inBody('key', key), delta, ttl } });
+  return { key, isWrite: true, isSpread: true, json };
 }
 
 /** @internal Returns the body of `/v1/batch`. */

@@ -5,11 +5,13 @@ import { Aggregation, type Group, type Measures } from './aggregate.js';
 import type { Attempt, TransactionScanOptions } from './attempt.js';
 import { conditionFailed } from './buffer.js';
 import type { Call } from './call.js';
+import { cellPrefix } from './counters.js';
 import { type Data, type KeyRange, checked, checkedKey, checkedKeys, natural, withoutPrefix } from './data.js';
 import type { Entry } from './entry.js';
 import { type JsonOptions, stringifyJson } from './json.js';
 import {
   type AddOptions,
+  type AddSpreadOptions,
   type Condition,
   type Encoded,
   type Expiry,
@@ -150,6 +152,24 @@ export class Transaction {
     this.#options.check('t.add', options);
     const addition = additionOf(delta, options);
     this.#use('write').bufferOf(checkedKey(key)).push(addition);
+  }
+
+  /** Adds to a spread counter. It involves no further shard, and does not conflict with other adds. */
+  addSpread(key: Data, delta: number | bigint = 1, options: AddSpreadOptions = {}): void {
+    this.#options.check('t.addSpread', options);
+    const addition = additionOf(delta, options);
+    this.#use('write').spreadAdds.push(checkedKey(key), addition);
+  }
+
+  /** Returns the total of a spread counter. It counts as a `scan` of the cells, so another add causes a retry. */
+  getTotal(key: Data): Promise<bigint>;
+  getTotal(key: Data, mistaken?: unknown): Promise<bigint> {
+    return this.#track(async () => {
+      this.#options.check('t.getTotal', mistaken);
+      const name = checkedKey(key);
+      const cells = withoutPrefix({ prefix: cellPrefix(name) });
+      return this.#read(async (attempt) => attempt.spreadAdds.total(name, await attempt.scan(cells, {})));
+    });
   }
 
   /** Reads a key and writes it back with a patch applied. With an `Increment`, it reads the key for update. */

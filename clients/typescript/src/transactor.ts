@@ -89,7 +89,8 @@ export class Transactor {
       }
       if (!(outcome instanceof Conflict)) return outcome.result;
       conflict = outcome;
-      hasWaited = attempt.writes.size + attempt.jobs.length === 0 && number + 1 < READER_CONFLICTS_MIN;
+      const writeCount = attempt.writes.size + attempt.jobs.length + attempt.spreadAdds.size;
+      hasWaited = writeCount === 0 && number + 1 < READER_CONFLICTS_MIN;
       token = locks.token ?? token;
       denials += Number(attempt.wasDenied);
       if (conflict.key !== undefined && attempt.writes.has(identity(conflict.key))) this.#markHot(conflict.key);
@@ -106,7 +107,7 @@ export class Transactor {
     const writes = operations.filter(({ isWrite }) => isWrite);
     // The coordinator's keys are not locked during the commit, so it should have the busiest one, or else the largest
     // value. With a range, they are locked anyway.
-    const main = writes.find(({ key }) => this.#isHot(key)) ?? largestPut(operations);
+    const main = writes.find(({ key, isSpread }) => !isSpread && this.#isHot(key)) ?? largestPut(operations);
     const named = inBody('coordinator_key', main?.key);
     const json = batchBody(operations, { atomic: true, lock_token: lockToken, ...named });
     const routingKey = main?.key ?? coordinatorKey(operations);
@@ -177,7 +178,7 @@ export class Transactor {
         if (!failed?.isWrite || attempt.reads.has(identity(failed.key))) return new Conflict(failed?.key);
         return await this.#failed(call, attempt, conditionFailed(failed.key, error.currentVersion), 'commit');
       }
-      committed = operations.map(({ key }) => key);
+      committed = operations.filter(({ isSpread }) => !isSpread).map(({ key }) => key);
       results.forEach((outcome, index) => operations[index]?.onCommit?.(outcome));
       if (fence && attempt.writes.get(identity(fence.key))?.endsWithDelete) fence.deleted();
       return { result };
@@ -221,8 +222,8 @@ function fenceChecks(attempt: Attempt, fence: Lock | undefined, checksReads: boo
 
 /** `denials` counts the attempts whose token lacked a permission for their strategy. */
 function nextStrategy(attempt: Attempt, number: number, denials: number): Strategy {
-  const { reads, writes, spans, jobs } = attempt;
-  if (writes.size + jobs.length > 0) {
+  const { reads, writes, spans, jobs, spreadAdds } = attempt;
+  if (writes.size + jobs.length + spreadAdds.size > 0) {
     const keys = [...reads].map(([id, { key }]) => ({ key, shared: !writes.has(id) }));
     // A query with a filter takes its own lock. That costs a request to each shard, so the first retry skips it.
     const skipsFilters = number === 0;

@@ -61,6 +61,22 @@ export interface components {
             return_value?: boolean;
             ttl?: (number | string) | null;
         };
+        AddSpreadBody: {
+            delta: number;
+        };
+        AddSpreadFields: {
+            delta: number;
+            key?: string | null;
+            key_base64?: string | null;
+            ttl?: (number | string) | null;
+        };
+        AddSpreadOperation: {
+            delta: number;
+            key?: string | null;
+            key_base64?: string | null;
+            op: "add_spread";
+            ttl?: (number | string) | null;
+        };
         Added: {
             sum?: number;
             sum_text?: string;
@@ -697,6 +713,14 @@ export interface components {
             from?: string | null;
             to?: string | null;
         };
+        MoveTotalBody: {
+            to?: string | null;
+            to_base64?: string | null;
+        };
+        Moved: {
+            moved: number;
+            moved_text?: string;
+        };
         NackFields: {
             action?: "retry" | "release" | "dead_letter" | null;
             delay?: (number | string) | null;
@@ -743,6 +767,8 @@ export interface components {
         } | {
             add: components["schemas"]["AddFields"];
         } | {
+            add_spread: components["schemas"]["AddSpreadFields"];
+        } | {
             touch: components["schemas"]["TouchFields"];
         } | {
             patch: components["schemas"]["PatchFields"];
@@ -760,7 +786,7 @@ export interface components {
             reschedule: components["schemas"]["RescheduleFields"];
         } | {
             check_job: components["schemas"]["CheckJobFields"];
-        } | components["schemas"]["PutOperation"] | components["schemas"]["DeleteOperation"] | components["schemas"]["GetOperation"] | components["schemas"]["CheckOperation"] | components["schemas"]["CheckRangeOperation"] | components["schemas"]["AddOperation"] | components["schemas"]["TouchOperation"] | components["schemas"]["PatchOperation"] | components["schemas"]["SendOperation"] | components["schemas"]["AckOperation"] | components["schemas"]["NackOperation"] | components["schemas"]["ExtendOperation"] | components["schemas"]["CancelOperation"] | components["schemas"]["RescheduleOperation"] | components["schemas"]["CheckJobOperation"];
+        } | components["schemas"]["PutOperation"] | components["schemas"]["DeleteOperation"] | components["schemas"]["GetOperation"] | components["schemas"]["CheckOperation"] | components["schemas"]["CheckRangeOperation"] | components["schemas"]["AddOperation"] | components["schemas"]["AddSpreadOperation"] | components["schemas"]["TouchOperation"] | components["schemas"]["PatchOperation"] | components["schemas"]["SendOperation"] | components["schemas"]["AckOperation"] | components["schemas"]["NackOperation"] | components["schemas"]["ExtendOperation"] | components["schemas"]["CancelOperation"] | components["schemas"]["RescheduleOperation"] | components["schemas"]["CheckJobOperation"];
         Page: {
             check_range?: components["schemas"]["CheckedRange"];
             cursor: string | null;
@@ -1214,6 +1240,11 @@ export interface components {
                 roles: string[];
                 token: string;
             }[];
+        };
+        Total: {
+            check_range: components["schemas"]["CheckedRange"];
+            total: number;
+            total_text?: string;
         };
         TouchFields: {
             if_value?: string | null;

@@ -12,6 +12,7 @@ interface Command {
   op: string;
   key: string;
   value: string;
+  to: string;
   delta: number | string;
   ttl: number;
   prefix: string;
@@ -143,6 +144,13 @@ class Session {
         return null;
       case 'add':
         return String(await this.#db.add(key, BigInt(command.delta), { ...bound(command), ...writing }));
+      case 'add_spread':
+        await this.#db.addSpread(key, BigInt(command.delta), writing);
+        return null;
+      case 'get_total':
+        return String(await this.#db.getTotal(key, { timeout, signal }));
+      case 'move_total':
+        return String(await this.#db.moveTotal(key, command.to, { timeout, signal }));
       case 'delete':
         await this.#db.delete(data(command, 'key'));
         return null;
@@ -246,6 +254,12 @@ class Session {
           break;
         case 'add':
           t.add(step.key, BigInt(step.delta), bound(step));
+          break;
+        case 'add_spread':
+          t.addSpread(step.key, BigInt(step.delta));
+          break;
+        case 'get_total':
+          reads.push(String(await t.getTotal(step.key)));
           break;
         case 'increment':
           t.put(step.key, String(((await t.get(step.key))?.number() ?? 0) + Number(step.delta)));

@@ -6,6 +6,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "this test drives real processes")]
 
+mod counters;
 mod data;
 mod driver;
 mod losses;

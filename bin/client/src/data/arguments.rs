@@ -9,6 +9,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use kritaclient::{Condition, Consistency};
 
+use super::counters::{AddSpreadArguments, CounterArguments, MoveTotalArguments, SPREAD_HELP};
 use super::expiry::{ExpiryArguments, TOUCH_HELP, TouchArguments, parse_ttl};
 use super::forms::Columns;
 use super::idempotency::IdempotencyArguments;
@@ -82,6 +83,15 @@ Examples:
   kritaclient add stock/apples -3 --at-least 0
   kritaclient add rate/10.1.2.3 1 --ttl 1m")]
     Add(AddArguments),
+    /// Add to a spread counter, which has a cell on each shard.
+    #[command(after_help = SPREAD_HELP)]
+    AddSpread(AddSpreadArguments),
+    /// Print the exact total of a spread counter.
+    #[command(after_help = SPREAD_HELP)]
+    GetTotal(CounterArguments),
+    /// Atomically move the total of a spread counter to a key, and print the amount.
+    #[command(after_help = SPREAD_HELP)]
+    MoveTotal(MoveTotalArguments),
     /// Atomically change some fields of a JSON value.
     #[command(after_help = PATCH_HELP)]
     Patch(PatchArguments),
@@ -315,6 +325,9 @@ impl Command {
             }
             Self::Get(_)
             | Self::Add(_)
+            | Self::AddSpread(_)
+            | Self::GetTotal(_)
+            | Self::MoveTotal(_)
             | Self::Touch(_)
             | Self::Lock(_)
             | Self::Delete(_)

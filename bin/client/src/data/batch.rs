@@ -10,7 +10,7 @@ use krita_proto::ordering::CollectTree as _;
 use krita_toolkit::chunks::{OutcomeResolver, with_duplicate_key};
 use kritaclient::json::{Increments, validate_patch};
 use kritaclient::{
-    Add, Added, AtomicBatch, BatchOperation, BatchOutcome, Condition, Error, ExpiringPut, Expiry,
+    Add, AddSpread, Added, AtomicBatch, BatchOperation, BatchOutcome, Condition, Error, ExpiringPut, Expiry,
     IdempotencyKey, JobUpdate, NewJob, Operation, OperationOutcome, Patch, Record, ScannedRange, Touch,
     Written, v1,
 };
@@ -89,6 +89,11 @@ pub(super) fn run(
         return Err(Failure::Refused(
             "an operation on a job requires --atomic; nothing was applied".to_owned(),
         ));
+    }
+    if atomicity == Atomicity::PerSlice
+        && operations.iter().any(|it| matches!(it, BatchOperation::AddSpread(_)))
+    {
+        return Err(Failure::Refused("a spread add requires --atomic; nothing was applied".to_owned()));
     }
     if atomicity == Atomicity::PerSlice && checked > 0 {
         let reason = "a check requires --atomic, because it must hold across all shards; nothing was applied";
@@ -272,10 +277,11 @@ enum Line {
 
 /// Converts the REST form `{"put": {...}}` to `{"op": "put", ...}`.
 fn flatten(mut object: Map<String, Value>) -> Map<String, Value> {
-    const NAMES: [&str; 15] = [
+    const NAMES: [&str; 16] = [
         "put",
         "patch",
         "add",
+        "add_spread",
         "touch",
         "delete",
         "get",
@@ -328,6 +334,7 @@ fn parse(line: &[u8]) -> Result<Line, String> {
     }
     match object.get("op").and_then(Value::as_str) {
         Some("check_range") => return range_check(&object),
+        Some("add_spread") => return add_spread(&object).map(|add| Line::Operation(add.into())),
         Some("send") => return batch_jobs::send(&object).map(Line::Send),
         Some(op @ ("ack" | "nack" | "extend")) => return batch_jobs::update(op, &object).map(Line::Update),
         Some(op @ ("cancel" | "reschedule" | "check_job")) => {
@@ -371,8 +378,8 @@ fn parse(line: &[u8]) -> Result<Line, String> {
         (Some("get"), None) => Err("a get takes no condition".to_owned()),
         (Some(op @ ("touch" | "delete" | "get" | "check")), Some(_)) => Err(format!("a {op} takes no value")),
         (Some(_) | None, _) => {
-            let names = "put, patch, add, touch, delete, get, check, check_range, send, ack, nack, extend, \
-                         cancel, reschedule or check_job";
+            let names = "put, patch, add, add_spread, touch, delete, get, check, check_range, send, ack, nack, \
+                         extend, cancel, reschedule or check_job";
             Err(format!("\"op\" must be {names}"))
         }
     }
@@ -435,6 +442,14 @@ fn add(object: &Map<String, Value>) -> Result<Add, String> {
     let mut add = Add::new(key(object)?, delta);
     (add.at_least, add.at_most, add.return_value) = (at_least, at_most, return_value);
     add.ttl = ttl(object)?;
+    Ok(add)
+}
+
+fn add_spread(object: &Map<String, Value>) -> Result<AddSpread, String> {
+    check_fields(object, &["op", "key", "key_base64", "delta", "ttl"])?;
+    let Add { key, delta, ttl, .. } = add(object)?;
+    let mut add = AddSpread::new(key, delta);
+    add.ttl = ttl;
     Ok(add)
 }
 

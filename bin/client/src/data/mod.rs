@@ -7,6 +7,7 @@ pub(crate) mod batch;
 mod batch_jobs;
 pub(crate) mod column_types;
 mod converted;
+mod counters;
 mod decode;
 mod delete;
 mod destination;
@@ -73,6 +74,9 @@ fn execute(command: &Command, target: &Target, print: &mut Printer<'_>) -> Resul
     match command {
         Command::Put(put) => write::put(put, target, print),
         Command::Add(add) => write::add(add, target, print),
+        Command::AddSpread(add) => counters::add(add, target, print),
+        Command::GetTotal(counter) => counters::get_total(counter, target, print),
+        Command::MoveTotal(arguments) => counters::move_total(arguments, target, print),
         Command::Touch(touch) => expiry::touch(touch, target, print),
         Command::Get(wanted) => get(wanted, target, print),
         Command::Patch(patch) => patch::run(patch, target, print),

@@ -20,7 +20,7 @@ type object = map[string]any
 // A command is also a step of a transaction.
 type command struct {
 	ID                                            int64
-	Session, Op, Token                            string
+	Session, Op, Token, To                        string
 	Key, Value, Prefix, Where, After, Queue, Body string
 	Hex, Fenced, Cancelable, Settle, Fail         bool
 	TTL, Visibility                               float64

@@ -97,6 +97,14 @@ func (s *session) onKeys(ctx context.Context, db *krita.Client, c command) (any,
 	case "add":
 		sum, err := db.Add(ctx, c.Key, must(c.Delta.Int64()), c.options()...)
 		return strconv.FormatInt(sum, 10), err
+	case "add_spread":
+		return nil, db.AddSpread(ctx, c.Key, must(c.Delta.Int64()), c.options()...)
+	case "get_total":
+		total, err := db.GetTotal(ctx, c.Key)
+		return strconv.FormatInt(total, 10), err
+	case "move_total":
+		moved, err := db.MoveTotal(ctx, c.Key, c.To)
+		return strconv.FormatInt(moved, 10), err
 	case "scan":
 		pairs := []any{}
 		for entry, err := range db.Scan(ctx, krita.Prefix(c.Prefix)) {
@@ -189,7 +197,7 @@ func (s *session) transact(ctx context.Context, c command, job *krita.Job) (resu
 			if err != nil {
 				return err
 			}
-			if step.Op == "get" || step.Op == "scan" {
+			if step.Op == "get" || step.Op == "scan" || step.Op == "get_total" {
 				results = append(results, result)
 			}
 		}
@@ -223,6 +231,11 @@ func (s *session) step(tx *krita.Tx, c command, job *krita.Job) (any, error) {
 		tx.Delete(c.Key)
 	case "add":
 		tx.Add(c.Key, must(c.Delta.Int64()), c.options()...)
+	case "add_spread":
+		tx.AddSpread(c.Key, must(c.Delta.Int64()))
+	case "get_total":
+		total, err := tx.GetTotal(c.Key)
+		return strconv.FormatInt(total, 10), err
 	case "send":
 		tx.Send(c.Queue, krita.NewJob{Body: []byte(c.Body)})
 	case "ack":

@@ -47,6 +47,7 @@ from ._typed import (
 )
 from ._values import (
     Add,
+    AddSpread,
     Data,
     Delete,
     Get,
@@ -105,6 +106,7 @@ __all__ = [
     "AccessError",
     "Add",
     "AddFailed",
+    "AddSpread",
     "AlreadyApplied",
     "AsyncDistributedLock",
     "AsyncJob",

@@ -21,6 +21,7 @@ from ._options import check_argument, guarded
 from ._query import Pager
 from ._resources import Resources
 from ._values import (
+    AddSpread,
     Bytes,
     Consistency,
     Duration,
@@ -435,6 +436,53 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
             marker = Marker(self, self._handle, idempotency_key, timeout)
             return await marker.add(key, delta, at_least, at_most, ttl)
         return await self._run(self._handle.add(key, delta, at_least, at_most, ttl, timeout))
+
+    @guarded()
+    async def add_spread(
+        self,
+        key: Bytes,
+        delta: int = 1,
+        *,
+        ttl: Duration | None = None,
+        idempotency_key: str | IdempotencyKey | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Adds to a spread counter: a total, such as a fee account, that has a cell on each shard.
+
+        The add is applied exactly once, has no bounds, and returns no sum. In a transaction, it goes to the cell on a
+        shard that commits anyway. The cells are the ordinary keys ``KEY{~NUMBER}``, and ``key`` itself is not one.
+
+        :param delta: the amount to add, which may be negative.
+        :param ttl: the cell's TTL if this add creates it. Cells expire one by one, so put the period into ``key``.
+        :param idempotency_key: see :meth:`transact`.
+        :raises kritaclient.AddFailed: the cell is not an integer or would overflow, and nothing was written.
+        :raises kritaclient.OutcomeUnknown: the add may have been applied, or may still be. See :meth:`resolve`.
+        """
+        add = AddSpread(key, delta, ttl=ttl)
+        if idempotency_key is not None:
+            return await Marker(self, self._handle, idempotency_key, timeout).commit([add])
+        return await self._run(self._handle.commit([add._native()], timeout))
+
+    @guarded()
+    async def get_total(self, key: Bytes, *, timeout: float | None = None) -> int:
+        """Returns the exact total of a spread counter, strictly serializably, or 0 if it has no cells.
+
+        It needs every shard, unless ``key`` has a hash tag.
+
+        :raises kritaclient.AddFailed: a cell is not an integer, or the total does not fit in 64 bits.
+        """
+        return await self._run(self._handle.get_total(key, timeout))
+
+    @guarded("key", "to")
+    async def move_total(self, key: Bytes, to: Bytes, *, timeout: float | None = None) -> int:
+        """Atomically adds the total of a spread counter to the key ``to``, resets the counter, and returns the amount.
+
+        Concurrent adds wait briefly, and count either in this move or afterwards.
+
+        :raises kritaclient.AddFailed: a cell or ``to`` is not an integer, or a sum overflows. Nothing was written.
+        :raises kritaclient.OutcomeUnknown: the total may have been moved. It is safe to move again.
+        """
+        return await self._run(self._handle.move_total(key, to, timeout))
 
     async def touch(self, key: Bytes, ttl: Duration, *, timeout: float | None = None) -> bool:
         """Makes a key expire ``ttl`` from now, and keeps its value. Returns ``False`` if the key does not exist.

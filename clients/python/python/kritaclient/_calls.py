@@ -11,6 +11,7 @@ from typing import Any, SupportsIndex, TypeVar, Union
 from . import _native
 from ._values import (
     Add,
+    AddSpread,
     Bytes,
     Data,
     Delete,
@@ -41,7 +42,7 @@ Authority = CaCertificate
 Pairs = Union[Mapping[Any, Bytes], Iterable[tuple[Bytes, Bytes]]]
 
 _STRINGS = (str, bytes, bytearray, memoryview)
-_OPERATIONS = (Put, Delete, Get, Add, Touch, Persist, Patch)
+_OPERATIONS = (Put, Delete, Get, Add, AddSpread, Touch, Persist, Patch)
 
 
 def handle(
@@ -149,7 +150,7 @@ def pairs_of(pairs: Pairs) -> list[tuple[Bytes, Bytes]]:
 
 def operations_of(operations: Iterable[Operation]) -> list[Operation]:
     """Returns the operations of a batch as a list, and rejects anything else."""
-    expected = "operations must be a collection of Put, Delete, Get, Add, Touch, Persist and Patch objects"
+    expected = "operations must be a collection of Put, Delete, Get, Add, AddSpread, Touch, Persist and Patch objects"
     if isinstance(operations, (*_STRINGS, *_OPERATIONS)):
         raise TypeError(f"{expected}, not a single {type(operations).__name__}")
     listed = list(operations)

@@ -154,6 +154,14 @@ class BaseTransaction(Runner):
         """
         self._use().add(key, delta, at_least, at_most, ttl)
 
+    @guarded()
+    def add_spread(self, key: Bytes, delta: int = 1, *, ttl: Duration | None = None) -> None:
+        """Adds to a spread counter when the transaction commits; see :meth:`kritaclient.KritaClient.add_spread`.
+
+        It involves no further shard, and does not conflict with other adds.
+        """
+        self._use().add_spread(key, delta, ttl)
+
 
 class TransactionMethods(BaseTransaction):
     """The transaction methods that wait for the cluster. ``_api`` explains how both APIs share them."""
@@ -206,6 +214,14 @@ class TransactionMethods(BaseTransaction):
             list(map(_calls.item_of, items)) if isinstance(step, ScanRange) else value
             for step, (value, items) in zip(listed, results, strict=True)
         ]
+
+    @guarded()
+    async def get_total(self, key: Bytes) -> int:
+        """Returns the total of a spread counter, including this transaction's own adds.
+
+        It counts as a :meth:`scan` of the cells, so another client's add makes the transaction run again.
+        """
+        return await self._read(lambda attempt: attempt.get_total(key))
 
     async def touch(self, key: Bytes, ttl: Duration) -> bool:
         """Reads a key and writes its value back with a new TTL. Returns ``False`` if the key does not exist."""
@@ -339,6 +355,7 @@ class Transaction(BaseTransaction):
     get_unvalidated = blocking(TransactionMethods.get_unvalidated)
     get_many_unvalidated = blocking(TransactionMethods.get_many_unvalidated)
     batch = blocking(TransactionMethods.batch)
+    get_total = blocking(TransactionMethods.get_total)
     touch = blocking(TransactionMethods.touch)
     persist = blocking(TransactionMethods.persist)
     patch = blocking(TransactionMethods.patch)

@@ -213,6 +213,19 @@ class Add(_Write):
 
 
 @dataclass(frozen=True)
+class AddSpread(_Write):
+    """An add to a spread counter, for an atomic batch; see :meth:`kritaclient.KritaClient.add_spread`."""
+
+    key: Bytes
+    delta: int = 1
+    #: The cell's TTL if this add creates it.
+    ttl: Duration | None = field(default=None, kw_only=True)
+
+    def _native(self) -> tuple[Any, ...]:
+        return ("add_spread", self.key, (self.delta, self.ttl))
+
+
+@dataclass(frozen=True)
 class Touch(_Write):
     """A batch operation that sets a key's TTL; see :meth:`kritaclient.KritaClient.touch`."""
 
@@ -261,7 +274,7 @@ class Patch(_Write):
         return ("patch", self.key, (arguments, (self.if_version, self.if_value)))
 
 
-Operation = Union[Put, Delete, Get, Add, Touch, Persist, Patch]
+Operation = Union[Put, Delete, Get, Add, AddSpread, Touch, Persist, Patch]
 
 
 @dataclass(frozen=True)

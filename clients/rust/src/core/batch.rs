@@ -365,6 +365,9 @@ impl Plannable for BatchOperation {
         Ok(match self.clone() {
             Self::Basic(operation) => return operation.to_wire(),
             Self::GetRecord(key) => return Operation::Get { key }.to_wire(),
+            Self::AddSpread(_) => {
+                return Err(Error::invalid("a spread add is only allowed in an atomic batch"));
+            }
             Self::Add(add) => {
                 add.check()?;
                 let Add { key, delta, at_least, at_most, return_value, ttl } = add;
@@ -414,7 +417,7 @@ pub fn batch_outcome(operation: &BatchOperation, result: v1::OperationResult) ->
         BatchOperation::Put(_) | BatchOperation::Patch(_) => {
             BatchOutcome::Basic(OperationOutcome::Put(Written { version: result.version }))
         }
-        BatchOperation::Add(_) => BatchOutcome::Added(added(&result)),
+        BatchOperation::Add(_) | BatchOperation::AddSpread(_) => BatchOutcome::Added(added(&result)),
         BatchOperation::Touch(_) => BatchOutcome::Touched(touched(&result)),
         BatchOperation::GetRecord(_) => BatchOutcome::Record(Record::of_result(result)),
     }

@@ -382,7 +382,7 @@ impl TransactionAttempt {
         self.shared.transaction().attempt(self.number).map(access)
     }
 
-    fn write(&self, buffer: impl FnOnce(&mut Attempt)) {
+    pub(super) fn write(&self, buffer: impl FnOnce(&mut Attempt)) {
         self.with_attempt(buffer).expect("a write after the attempt has finished would be lost");
     }
 }

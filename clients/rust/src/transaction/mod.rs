@@ -2,6 +2,7 @@
 
 mod atomic_batch;
 mod batch;
+mod counters;
 mod driver;
 mod idempotency;
 

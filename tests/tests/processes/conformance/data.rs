@@ -11,10 +11,11 @@ use kritaclient::TokenPermissions;
 use serde_json::{Value, json};
 
 use super::driver::{REPLY_MAX, hex};
-use super::{CLIENT_TIMEOUT, HOUR, MOMENT, Scenarios, Session};
+use super::{CLIENT_TIMEOUT, HOUR, MOMENT, Scenarios, Session, counters};
 
 pub(super) const ALL: Scenarios = &[
     ("integer_limits", integer_limits),
+    ("spread_limits", counters::spread_limits),
     ("binary_keys", binary_keys),
     ("pages", pages),
     ("random_transactions", random_transactions),

@@ -12,11 +12,14 @@
 //! | `put` | `key`, `value`, `if_version?`, `timeout?`, `idempotency_key?` | |
 //! | `delete` | `key` | |
 //! | `add` | `key`, `delta`, `at_least?`, `timeout?`, `idempotency_key?` | The sum, as a string |
+//! | `add_spread` | `key`, `delta`, `idempotency_key?` | |
+//! | `get_total` | `key` | The total, as a string |
+//! | `move_total` | `key`, `to` | The amount, as a string |
 //! | `scan` | `prefix` | Pairs of a key and a value |
 //! | `query` | `prefix`, `where` | The matching keys |
 //! | `was_applied` | `idempotency_key` | Whether work with this key has committed |
 //! | `resolve` | | Whether the write with the unknown outcome was applied |
-//! | `transact` | `steps`, `fenced?`, `timeout?`, `idempotency_key?` | The results of its gets and scans |
+//! | `transact` | `steps`, `fenced?`, `timeout?`, `idempotency_key?` | The results of its gets, scans and totals |
 //! | `await_pause`, `resume` | | |
 //! | `lock` | `key`, `ttl`, `timeout?` | The fencing number, or null if the lock is taken |
 //! | `held`, `release` | | Whether the lock is, or was still, held |
@@ -32,8 +35,8 @@
 //! | `stop_work` | | Begins a graceful stop |
 //! | `cancel` | | Cancels the running command that has `cancelable`, which then fails with the class `Canceled` |
 //!
-//! The steps of a transaction are `get`, `scan`, `put`, `delete`, `add`, `ack`, `send`, `increment` (`key`, `delta`: a
-//! read and a put) and `pause`, which completes `await_pause` and waits for `resume`.
+//! The steps of a transaction are `get`, `scan`, `put`, `delete`, `add`, `add_spread`, `get_total`, `ack`, `send`,
+//! `increment` (`key`, `delta`: a read and a put) and `pause`, which completes `await_pause` and waits for `resume`.
 //!
 //! With `only_token`, the client's token source returns that token once, and from then on hangs.
 //!

@@ -10,7 +10,7 @@ use krita_tests::proxy::Messages::{Replies, Requests};
 use serde_json::{Value, json};
 
 use super::driver::REPLY_MAX;
-use super::{MOMENT, Phase, Scenarios, Session};
+use super::{MOMENT, Phase, Scenarios, Session, counters};
 
 pub(super) const PHASES: &[Phase] = &[
     Phase::Calm,
@@ -25,6 +25,7 @@ pub(super) const ALL: Scenarios = &[
     ("retried_add", |s| retried(s, &add(s))),
     ("retried_commit", retried_commit),
     ("retried_condition", retried_condition),
+    ("retried_move", counters::retried_move),
     ("unresolved_add", |s| unresolved(s, &add(s))),
     ("unresolved_commit", |s| unresolved(s, &json!({"op": "transact", "steps": [add(s)]}))),
     ("restart_after_commit", restart_after_commit),

@@ -145,6 +145,11 @@ impl Session {
             "add" => {
                 return Ok(json!(limited.add_with(add(command)).await?.value.map(|sum| sum.to_string())));
             }
+            "add_spread" => limited.add_spread(key, add(command).delta).await?,
+            "get_total" => return Ok(json!(limited.get_total(key).await?.to_string())),
+            "move_total" => {
+                return Ok(json!(limited.move_total(key, data(command, "to")).await?.to_string()));
+            }
             "scan" => return scan(&client, command).await,
             "query" => return query(&client, command).await,
             "resolve" => {
@@ -257,6 +262,8 @@ impl Session {
                     );
                 }
                 "add" => t.add_with(add(step)),
+                "add_spread" => t.add_spread(key, add(step).delta),
+                "get_total" => reads.push(json!(t.get_total(key).await?.to_string())),
                 "increment" => {
                     let before: i64 =
                         t.get(key.clone()).await?.map_or(0, |value| lossy(&value).parse().unwrap());

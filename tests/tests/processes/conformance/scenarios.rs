@@ -8,7 +8,7 @@ use kritaclient::{IndexDefinition, Job, LockOptions, ReceiveOptions, parse_path}
 use serde_json::{Value, json};
 
 use super::driver::REPLY_MAX;
-use super::{HOUR, MOMENT, Phase, Scenarios, Session, workers};
+use super::{HOUR, MOMENT, Phase, Scenarios, Session, counters, workers};
 
 pub(super) const PHASES: &[Phase] = &[Phase::BeforeFailover, Phase::Failover, Phase::Outage, Phase::Recovery];
 
@@ -25,6 +25,7 @@ pub(super) const ALL: Scenarios = &[
     ("error_classes", error_classes),
     ("unique_violation", unique_violation),
     ("lost_job", lost_job),
+    ("spread_fees", counters::spread_fees),
     ("ack_after_an_outage", workers::ack_after_an_outage),
 ];
 

@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use krita_proto::cells::Cells;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::released::v1;
 use krita_proto::ring::Ring;
 
+use super::counters::SpreadAdds;
 use super::jobs::JobBuffer;
 use super::query::{QueryKind, QueryRead, has_filter};
 use super::scan::{KeyRange, RangeRead, ScannedItems};
@@ -15,7 +17,7 @@ use crate::core::queue::{JobIds, JobUpdate, NewJob};
 use crate::error::{Error, Result};
 use crate::expiry::{Expiry, Record};
 use crate::query::{Direction, Query};
-use crate::types::{Add, BatchOperation, Condition, Patch, ScanOptions, ScannedRange};
+use crate::types::{Add, AddSpread, BatchOperation, Condition, Patch, ScanOptions, ScannedRange};
 
 /// Where the result of a read came from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -45,6 +47,7 @@ pub struct Attempt {
     writes: BTreeMap<Bytes, Write>,
     /// The caller's conditions on written keys. They refer to the state before the transaction.
     conditions: BTreeMap<Bytes, Condition>,
+    spread_adds: SpreadAdds,
     jobs: JobBuffer,
     job_ids: Option<JobIds>,
     /// The error of the first write that could not be buffered. The commit fails with it.
@@ -228,6 +231,22 @@ impl Attempt {
         self.record_error(result);
     }
 
+    /// Buffers an add to a spread counter. Send the commit with [`Exchange::into_wire_in`](super::Exchange).
+    #[doc(hidden)]
+    pub fn add_spread(&mut self, add: &AddSpread) {
+        let result = self.spread_adds.push(add);
+        self.record_error(result);
+    }
+
+    /// The total of a spread counter, from a scan of its cells, and including the attempt's own adds.
+    ///
+    /// # Errors
+    /// A cell is not an integer, or the total overflows.
+    #[doc(hidden)]
+    pub fn total(&self, cells: &Cells, scanned: &[(Bytes, Record)]) -> Result<i64> {
+        self.spread_adds.total(cells, scanned)
+    }
+
     /// Buffers the send of a job, and returns its id. `ids` must be new, and only the attempt's first send uses it.
     pub fn send_job(&mut self, queue: &str, job: NewJob, ids: JobIds) -> String {
         let id = self.job_ids.get_or_insert(ids).next_id();
@@ -296,7 +315,7 @@ impl Attempt {
     }
 
     pub(super) fn keys_written(&self) -> impl Iterator<Item = &Bytes> {
-        self.writes.keys()
+        self.writes.keys().chain(self.spread_adds.names())
     }
 
     pub(super) fn is_written(&self, key: &Bytes) -> bool {
@@ -322,6 +341,7 @@ impl Attempt {
 
     pub(super) fn discard_writes(&mut self) {
         self.jobs.operations.clear();
+        self.spread_adds = SpreadAdds::default();
         (self.writes, self.conditions, self.write_error) = (BTreeMap::new(), BTreeMap::new(), None);
     }
 
@@ -352,6 +372,7 @@ impl Attempt {
             };
             operations.push(operation);
         }
+        operations.extend(self.spread_adds.operations());
         Ok(operations)
     }
 

@@ -10,6 +10,7 @@ use krita_proto::released::v1;
 use krita_proto::released::v1::operation::Operation as Wire;
 use krita_proto::ring::Ring;
 use krita_proto::routing::choose_coordinator;
+use krita_proto::v1::OperationAddSpread;
 
 use super::exchange::Exchange;
 use super::hot_keys::HotKeys;
@@ -31,6 +32,8 @@ pub(super) enum Subject {
     /// A key that was written without being read. A failure means that the caller's own bound or condition did not
     /// hold.
     Write(Bytes),
+    /// The name of a spread counter, which is on no particular shard. A failure means that its cell rejected the add.
+    Counter(Bytes),
     /// A range that was scanned or queried. A failure is a conflict.
     Range(KeyRange),
 }
@@ -39,7 +42,7 @@ impl Subject {
     fn key(&self) -> Option<&Bytes> {
         match self {
             Self::Read(key) | Self::Write(key) => Some(key),
-            Self::Range(_) => None,
+            Self::Counter(_) | Self::Range(_) => None,
         }
     }
 }
@@ -49,6 +52,7 @@ impl fmt::Display for Subject {
         let text = String::from_utf8_lossy;
         match self {
             Self::Read(key) | Self::Write(key) => write!(f, "key {:?}", text(key)),
+            Self::Counter(name) => write!(f, "counter {:?}", text(name)),
             Self::Range(range) => {
                 write!(f, "the range from {:?} to {:?}", text(&range.start), text(&range.end))
             }
@@ -74,6 +78,8 @@ pub struct Commit {
     write_count: usize,
     /// The ids of the jobs that were read, by the positions of their operations.
     jobs_read: BTreeMap<usize, String>,
+    /// One for each empty element of `operations`.
+    spread_adds: Vec<OperationAddSpread>,
 }
 
 impl Commit {
@@ -119,8 +125,15 @@ impl Commit {
             subjects: Vec::new(),
             write_count: writes.len(),
             jobs_read: BTreeMap::new(),
+            spread_adds: Vec::new(),
         };
         for write in writes {
+            if let BatchOperation::AddSpread(add) = write {
+                commit.spread_adds.push(add.to_wire()?);
+                commit.operations.push(v1::Operation::default());
+                commit.subjects.push(Subject::Counter(add.key));
+                continue;
+            }
             let (key, version) = (write.key().clone(), versions.remove(write.key()));
             let subject = if version.is_some() { Subject::Read(key) } else { Subject::Write(key) };
             commit.push(checked_write(&write, version)?, subject);
@@ -161,7 +174,11 @@ impl Commit {
     /// The commit failed. If an add or a patch caused the failure, the error includes its key.
     pub fn received(&self, response: Result<Response>, hot_keys: &mut HotKeys) -> Result<()> {
         let written = |position: usize| self.subjects[..self.write_count].get(position)?.key();
-        let response = response.map_err(|error| error.with_failed_key(written))?;
+        let named = |position: usize| match self.subjects.get(position)? {
+            Subject::Counter(name) => Some(name),
+            Subject::Read(_) | Subject::Write(_) | Subject::Range(_) => written(position),
+        };
+        let response = response.map_err(|error| error.with_failed_key(named))?;
         if let Response::Transact(reply) = response {
             let contended = reply.contended.iter().filter_map(|position| written(*position as usize));
             contended.for_each(|key| hot_keys.report_contended(key));
@@ -182,6 +199,7 @@ impl Commit {
             .max_by_key(|key| (locks.waited_for(key), hot_keys.recency(key)))
             .or_else(|| hot_keys.most_recently_contended(self.written_keys()))
             .or_else(|| choose_coordinator(&routed, shard_of))
+            .or_else(|| Some(&self.spread_adds.first()?.key))
             .expect("the request is built once, and has an operation")
             .clone();
         // A commit without writes changes nothing, so it needs no request id and cannot have an unknown outcome.
@@ -193,7 +211,8 @@ impl Commit {
         let request = v1::Transact { operations, lock_owner: locks.owner(), ..v1::Transact::default() };
         let writes_a_read_key =
             self.subjects[..self.write_count].iter().any(|subject| matches!(subject, Subject::Read(_)));
-        Exchange::transact(coordinator, kind, request).advising_add(writes_a_read_key)
+        let exchange = Exchange::transact(coordinator, kind, request).advising_add(writes_a_read_key);
+        exchange.with_spread_adds(std::mem::take(&mut self.spread_adds))
     }
 
     /// Attributes an error to an operation, or returns it unchanged if it concerns the whole request.

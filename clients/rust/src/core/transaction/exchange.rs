@@ -2,15 +2,17 @@
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
-use krita_proto::placement::KeyPlacement;
+use krita_proto::placement::{KeyPlacement, hash_tag};
 use krita_proto::released::v1;
 use krita_proto::released::v1::operation::Operation as Wire;
 use krita_proto::ring::{HashRange, Ring, slice_at};
+use krita_proto::v1::{CounterTotal, OperationAddSpread};
 
-use crate::core::Timestamp;
+use super::counters::cells_of;
 use crate::core::call::{Call, CallKind};
-use crate::core::message::{Request, Response};
+use crate::core::message::{Request, Response, check_key};
 use crate::core::retry::RetryPolicy;
+use crate::core::{Timestamp, wire};
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 
@@ -21,6 +23,9 @@ pub struct Exchange {
     message: Message,
     /// True if the transaction reads and writes the same key. The error for a lock timeout then suggests `add`.
     advises_add: bool,
+    /// The fields that the released message does not have.
+    spread_adds: Vec<OperationAddSpread>,
+    total: Option<Box<CounterTotal>>,
 }
 
 #[derive(Clone, PartialEq, Debug)]
@@ -44,12 +49,35 @@ impl Exchange {
         ))
     }
 
+    /// Reads the total of a spread counter, or moves it to another key. Send it with [`Exchange::into_wire_in`].
+    ///
+    /// # Errors
+    /// The name or the key is invalid.
+    #[doc(hidden)]
+    pub fn total(key: Bytes, move_to: Option<Bytes>) -> Result<Self> {
+        cells_of(&key)?;
+        let (coordinator, kind) = match &move_to {
+            Some(to) => check_key(to).map(|()| (to, CallKind::Write { condition_is_remembered: true }))?,
+            None => (&key, CallKind::Read),
+        };
+        let exchange = Self::transact(coordinator.clone(), kind, v1::Transact::default());
+        Ok(Self { total: Some(Box::new(CounterTotal { key, move_to })), ..exchange })
+    }
+
     pub(super) fn transact(coordinator: Bytes, kind: CallKind, request: v1::Transact) -> Self {
-        Self { message: Message::Transact { coordinator, kind, request }, advises_add: false }
+        Self::new(Message::Transact { coordinator, kind, request })
     }
 
     pub(super) fn lock(range: HashRange, request: v1::Batch) -> Self {
-        Self { message: Message::Lock(range, request), advises_add: false }
+        Self::new(Message::Lock(range, request))
+    }
+
+    fn new(message: Message) -> Self {
+        Self { message, advises_add: false, spread_adds: Vec::new(), total: None }
+    }
+
+    pub(super) fn with_spread_adds(self, spread_adds: Vec<OperationAddSpread>) -> Self {
+        Self { spread_adds, ..self }
     }
 
     pub(super) fn advising_add(self, advises_add: bool) -> Self {
@@ -78,6 +106,26 @@ impl Exchange {
     /// Returns the slice to send to, and the request.
     pub fn into_request_in(self, ring: &Ring) -> (u32, Request) {
         self.place(ring.placement(), ring.slice_count())
+    }
+
+    /// Like [`Exchange::into_request_in`], and also supports spread counters. A request that names only counters
+    /// without a hash tag belongs to no shard, so `random` chooses its coordinator.
+    #[doc(hidden)]
+    pub fn into_wire_in(mut self, ring: &Ring, random: impl FnOnce() -> u64) -> (u32, wire::Request) {
+        let (spread_adds, total) = (std::mem::take(&mut self.spread_adds), self.total.take());
+        if let Message::Transact { coordinator, request, .. } = &mut self.message
+            && request.operations.len() == spread_adds.len()
+            && total.as_ref().is_none_or(|total| total.move_to.is_none())
+            && hash_tag(coordinator).is_none()
+        {
+            *coordinator = random().to_string().into();
+        }
+        let (slice, request) = self.into_request_in(ring);
+        let mut request = wire::Request::from(request);
+        if let wire::Request::Transact(transact) = &mut request {
+            (transact.spread_adds, transact.total) = (spread_adds, total.map(|total| *total));
+        }
+        (slice, request)
     }
 
     /// Like [`Exchange::into_request_in`], but ignores hash tags when it chooses the coordinator.

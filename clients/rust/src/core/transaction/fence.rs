@@ -54,7 +54,9 @@ impl Fence {
     pub(super) fn check(&self, failure: Failure) -> Result<Failure> {
         match (&self.0, &failure.subject) {
             (Some((key, _)), Subject::Read(failed)) if failed == key => Err(Error::lock_lost(key, REASON)),
-            (_, Subject::Read(_) | Subject::Write(_) | Subject::Range(_)) => Ok(failure),
+            (_, Subject::Read(_) | Subject::Write(_) | Subject::Counter(_) | Subject::Range(_)) => {
+                Ok(failure)
+            }
         }
     }
 }

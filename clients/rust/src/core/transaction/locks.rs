@@ -263,6 +263,7 @@ impl Locks {
                     let positions = ring.placement().positions(&range.start, &range.end);
                     self.held.shards.retain(|owned| owned.intersection(positions).is_none());
                 }
+                Subject::Counter(_) => {}
             }
         }
     }

@@ -35,6 +35,7 @@
 
 mod attempt;
 mod commit;
+mod counters;
 mod exchange;
 mod fence;
 mod footprint;
@@ -59,6 +60,8 @@ use krita_proto::routing::BATCH_OPERATIONS_MAX;
 pub use self::attempt::{Attempt, Source};
 pub use self::commit::Commit;
 use self::commit::{Failure, Subject};
+pub(crate) use self::counters::cells_of;
+pub use self::counters::total_of;
 pub use self::exchange::{Exchange, entries_of};
 use self::fence::Fence;
 use self::footprint::Footprint;
@@ -512,7 +515,11 @@ impl Transaction {
                 self.locks.release();
                 self.send_validation(Err(error), context)
             }
-            Ok(Failure { subject: Subject::Write(_), error }) => self.done(Err(error)),
+            Ok(Failure { subject: Subject::Counter(_), error }) if self.attempt.has_reads() => {
+                self.locks.release();
+                self.send_validation(Err(error), context)
+            }
+            Ok(Failure { subject: Subject::Write(_) | Subject::Counter(_), error }) => self.done(Err(error)),
             Ok(conflict) => self.conflicted(conflict, context),
             Err(error) => self.failed(error, context.now),
         }
@@ -529,6 +536,7 @@ impl Transaction {
                 self.locks.covers(&KeyRange::of_key(key))
             }
             Subject::Range(range) => self.locks.covers(range),
+            Subject::Counter(_) => false,
         };
         self.conflicts += 1;
         (self.last_conflict, self.read_error) = (Some(conflict), None);
@@ -681,6 +689,7 @@ impl Transaction {
                 String::new()
             }
             Subject::Read(_) | Subject::Write(_) => format!("; {ADD_ADVICE}"),
+            Subject::Counter(_) => String::new(),
             Subject::Range(_) => "; scan a smaller range, or maintain a total with add".to_owned(),
         };
         if let Error::ConditionFailed { detail, .. } = &mut error {

@@ -60,15 +60,6 @@ final class KeyWrites {
             return Stream.concat(shifted, Stream.ofNullable(own));
         }
 
-        /** Like the servers, this rejects a plus sign and leading zeros. */
-        private static long parseCounter(String text) {
-            long counter = Long.parseLong(text);
-            if (!Long.toString(counter).equals(text)) {
-                throw new NumberFormatException();
-            }
-            return counter;
-        }
-
         private NotAppliedException failure(ErrorCode code, String reason) {
             return Failure.local(code, "cannot add to " + key + ": " + reason).about(key).toException();
         }
@@ -159,5 +150,14 @@ final class KeyWrites {
         }
         expectedVersion.ifPresent(version -> operation.fields().put("if_version", version));
         return operation;
+    }
+
+    /** Like the servers, this rejects a plus sign and leading zeros. */
+    static long parseCounter(String text) {
+        long counter = Long.parseLong(text);
+        if (!Long.toString(counter).equals(text)) {
+            throw new NumberFormatException();
+        }
+        return counter;
     }
 }

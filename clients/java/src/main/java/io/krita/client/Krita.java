@@ -153,6 +153,48 @@ public final class Krita extends KeyReader implements AutoCloseable {
         return write(call(), key, request.json(Json.encode(Json.MAPPER, body))).path("sum").asLong();
     }
 
+    /**
+     * Adds to a spread counter: a total, such as a fee account, that has a cell on each shard. The cells are the
+     * ordinary keys <code>KEY{~NUMBER}</code>. The add takes no bounds, and a TTL applies to a cell that it creates.
+     */
+    public void addSpread(String key, long delta, Options.ForAdd... options) {
+        addSpread(Bytes.of(key), delta, options);
+    }
+
+    /** Adds to a spread counter with a binary name. */
+    public void addSpread(Bytes key, long delta, Options.ForAdd... options) {
+        Options given = new Options(options);
+        commit(given, transaction -> {
+            transaction.spreadAdds().add(key, delta, given);
+            return null;
+        });
+    }
+
+    /** Returns the exact total of a spread counter. It needs every shard, unless the name has a hash tag. */
+    public long getTotal(String key) {
+        return getTotal(Bytes.of(key));
+    }
+
+    /** Like {@link #getTotal(String)}, for a binary name. */
+    public long getTotal(Bytes key) {
+        return cluster.fetch(call(), Request.ofKey("GET", "total", key)).path("total").asLong();
+    }
+
+    /**
+     * Atomically adds the total of a spread counter to the key {@code to}, resets the counter, and returns the amount.
+     * Concurrent adds wait briefly, and count either in this move or afterwards.
+     */
+    public long moveTotal(String key, String to) {
+        return moveTotal(Bytes.of(key), Bytes.of(to));
+    }
+
+    /** Like {@link #moveTotal(String, String)}, for binary keys. */
+    public long moveTotal(Bytes key, Bytes to) {
+        Bytes body = Json.encode(Json.MAPPER, Json.object().put("to_base64", to.requireKey().array()));
+        Request request = Request.ofKey("POST", "move-total", key).json(body);
+        return new Write(cluster, request, List.of(key, to)).send(call()).path("moved").asLong();
+    }
+
     /** Gives a key a new TTL. Returns false if the key does not exist. */
     public boolean touch(String key, Duration ttl) {
         return touch(Bytes.of(key), ttl);

@@ -45,6 +45,7 @@ public final class Transaction extends KeyReader {
     private final ObjectMapper mapper;
     private final Thread owner = Thread.currentThread();
     private final Map<Bytes, KeyWrites> writes = new LinkedHashMap<>();
+    private final SpreadAdds spreadAdds = new SpreadAdds();
     private final List<Operation> jobOperations = new ArrayList<>();
     private final Set<Job> acknowledged = new HashSet<>();
     private boolean hasEnded;
@@ -187,6 +188,26 @@ public final class Transaction extends KeyReader {
         writesTo(key).add(delta, given);
     }
 
+    /** Adds to a spread counter, without bounds. It involves no further shard, and does not conflict with adds. */
+    public void addSpread(String key, long delta, Options.ForAdd... options) {
+        addSpread(Bytes.of(key), delta, options);
+    }
+
+    /** Adds to a spread counter with a binary name. */
+    public void addSpread(Bytes key, long delta, Options.ForAdd... options) {
+        spreadAdds().add(key, delta, ofOneWrite(options));
+    }
+
+    /** Returns the total of a spread counter. It counts as a scan of the cells, so another add causes a retry. */
+    public long getTotal(String key) {
+        return getTotal(Bytes.of(key));
+    }
+
+    /** Like {@link #getTotal(String)}, for a binary name. */
+    public long getTotal(Bytes key) {
+        return spreadAdds.total(key, scan(SpreadAdds.cellsOf(key)));
+    }
+
     /** Sends a job if and only if the transaction commits. After the commit, the result supplies the job's ID. */
     public Supplier<String> send(JobQueue queue, String body, Options.ForSend... options) {
         return send(queue, Bytes.of(body), options);
@@ -238,6 +259,11 @@ public final class Transaction extends KeyReader {
         };
     }
 
+    SpreadAdds spreadAdds() {
+        requireActive();
+        return spreadAdds;
+    }
+
     KeyWrites writesTo(Bytes key) {
         requireActive();
         return writes.computeIfAbsent(key.requireKey(), KeyWrites::new);
@@ -260,7 +286,7 @@ public final class Transaction extends KeyReader {
     }
 
     boolean isReadOnly() {
-        return writes.isEmpty() && jobOperations.isEmpty();
+        return writes.isEmpty() && jobOperations.isEmpty() && spreadAdds.isEmpty();
     }
 
     Set<Job> acknowledged() {
@@ -278,7 +304,7 @@ public final class Transaction extends KeyReader {
         reads.fetch(writes.keySet().stream().filter(key -> !blind.containsKey(key)).toList());
         Stream<Operation> onKeys = writes.keySet().stream()
                 .map(key -> blind.containsKey(key) ? blind.get(key) : writes.get(key).after(reads.stored(key)));
-        return Stream.concat(jobOperations.stream(), onKeys).toList();
+        return Stream.concat(Stream.concat(jobOperations.stream(), onKeys), spreadAdds.operations()).toList();
     }
 
     void committed(JsonNode response) {
