@@ -201,7 +201,7 @@ impl Lane {
     }
 
     /// Like [`Self::run`], for a call that has been set up already.
-    pub(crate) async fn run_call(
+    async fn run_call(
         &mut self,
         kind: CallKind,
         call: Call,

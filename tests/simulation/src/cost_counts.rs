@@ -61,7 +61,7 @@ pub fn count(stages: &[Stage]) -> Vec<Counts> {
     counts.collect()
 }
 
-async fn entries_and_messages(runtime: Runtime, addresses: Vec<String>) -> (u64, u64) {
+pub(crate) async fn entries_and_messages(runtime: Runtime, addresses: Vec<String>) -> (u64, u64) {
     let messages = sum_of_metric(&runtime, &addresses, "krita_raft_messages_total{direction=\"sent\"").await;
     let mut entries = 0;
     for address in &addresses {

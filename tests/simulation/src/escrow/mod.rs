@@ -3,9 +3,11 @@
 //!
 //! - `clients`: writers, readers and a watcher. They act in bursts, so that their requests overlap.
 //! - `ledger`: what the clients have observed, and the checks.
+//! - [`fees`]: a spread counter, whose totals and moves must be strictly serializable.
 //! - [`throughput`]: how many payments to hot accounts a healthy cluster completes.
 
 mod clients;
+pub mod fees;
 mod ledger;
 pub mod throughput;
 

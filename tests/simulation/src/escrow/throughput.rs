@@ -14,11 +14,13 @@ use krita_runtime::sim::{Random, Simulation};
 use krita_tests::data::key_on;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};
+use kritaclient::core::transaction::{Commit, Exchange, HotKeys};
 use kritaclient::json::declare_index;
-use kritaclient::{Filter, Path, RetryPolicy};
+use kritaclient::{Add, AddSpread, Filter, Path, RetryPolicy};
 
 use crate::client::{ClientOptions, Lane, Shared};
 use crate::cluster::{CLUSTER_NAME, Cluster};
+use crate::contention::driver::send_on;
 use crate::cost::steady_world;
 use crate::placement::shard_of;
 use crate::plan::Plan;
@@ -30,6 +32,7 @@ const SHARDS: u32 = 3;
 /// The number of clients that pay.
 pub const CLIENTS: usize = 24;
 const DOCUMENTS: &str = "{none}:document/";
+const SPREAD_FEES: &str = "fees";
 const WARM_UP: Duration = Duration::from_millis(10);
 const COUNTED: Duration = Duration::from_millis(30);
 
@@ -60,6 +63,12 @@ pub enum Load {
     PutsWithScans,
     /// Like [`Self::Puts`], while one more client commits writes after a query that none of the documents match.
     PutsBesideQueries,
+    /// Like [`Self::Distinct`], but all fees go to one spread counter.
+    Spread,
+    /// Like [`Self::Spread`], while one more client reads the total without a pause.
+    SpreadWithTotals,
+    /// Like [`Self::Spread`], while one more client moves the total without a pause.
+    SpreadWithMoves,
 }
 
 /// The requests that have completed.
@@ -111,7 +120,12 @@ pub fn run<const N: usize>(loads: [Load; N]) -> [Completed; N] {
         let stage = Rc::new(Stage { load, completed: Cell::default(), is_over: Cell::new(false) });
         for client in 0..CLIENTS {
             let (stage, lane) = (stage.clone(), lane());
-            simulation.spawn_on(host, move |_| stage.pay(lane, client));
+            match load {
+                Load::Spread | Load::SpreadWithTotals | Load::SpreadWithMoves => {
+                    simulation.spawn_on(host, move |_| stage.pay_spread_fees(lane, client))
+                }
+                _ => simulation.spawn_on(host, move |_| stage.pay(lane, client)),
+            };
         }
         let has_reader = matches!(
             load,
@@ -120,6 +134,8 @@ pub fn run<const N: usize>(loads: [Load; N]) -> [Completed; N] {
                 | Load::HotWithQuerier
                 | Load::HotWithAtomicReader
                 | Load::PutsBesideQueries
+                | Load::SpreadWithTotals
+                | Load::SpreadWithMoves
         );
         let readers = if load == Load::HotWithBatchReaders { 8 } else { usize::from(has_reader) };
         for _ in 0..readers {
@@ -179,7 +195,33 @@ impl Stage {
         }
     }
 
+    /// The payers are on all shards, and each coordinates its own payments.
+    async fn pay_spread_fees(self: Rc<Self>, mut lane: Lane, client: usize) {
+        let shard = |offset: usize| 1 + (client + offset) as u32 % SHARDS;
+        let payer = Add::new(key_on("payer", shard(0), SHARDS, client), -10).at_least(-1_000_000);
+        let merchant = Add::new(key_on("merchant", shard(1), SHARDS, client), 9).at_most(1_000_000);
+        let operations = vec![payer.into(), merchant.into(), AddSpread::new(SPREAD_FEES, 1).into()];
+        let mut commit = Commit::new(Vec::new(), Vec::new(), operations).expect("the operations are valid");
+        let payment = commit.request(&HotKeys::default());
+        while !self.is_over.get() {
+            send_on(&mut lane, SHARDS, payment.clone(), 30_000).await.expect("the payment commits");
+            self.completed.update(|done| Completed { payments: done.payments + 1, ..done });
+        }
+    }
+
+    async fn take_totals(&self, mut lane: Lane) {
+        let account = (self.load == Load::SpreadWithMoves).then(|| "payout".into());
+        let total = Exchange::total(SPREAD_FEES.into(), account).expect("the name is valid");
+        while !self.is_over.get() {
+            send_on(&mut lane, SHARDS, total.clone(), 30_000).await.expect("the request succeeds");
+            self.completed.update(|done| Completed { reads: done.reads + 1, ..done });
+        }
+    }
+
     async fn read(self: Rc<Self>, mut lane: Lane) {
+        if matches!(self.load, Load::SpreadWithTotals | Load::SpreadWithMoves) {
+            return self.take_totals(lane).await;
+        }
         let (kind, shard, request) = if self.load == Load::PutsBesideQueries {
             let shard = shard_of(DOCUMENTS.as_bytes(), SHARDS);
             let filter = Some(Filter::parse("n=1").expect("the filter is valid").to_wire());

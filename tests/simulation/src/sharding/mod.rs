@@ -4,6 +4,7 @@
 //! released clients do; a lane adds the hash ranges that a divided slice needs.
 
 pub mod corruption;
+pub mod counters;
 pub mod leases;
 mod resharder;
 mod scripted;

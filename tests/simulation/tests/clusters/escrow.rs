@@ -1,6 +1,7 @@
 //! Concurrent adds of transactions: see `krita_simulation::escrow` for what is checked.
 
 use krita_simulation::escrow::throughput::{self, Load};
+use krita_simulation::sharding::counters;
 use krita_simulation::{Counts, escrow};
 use krita_tests::seeds;
 
@@ -52,4 +53,39 @@ fn unique_index_adds_one_round_to_hot_payments() {
 fn hot_payments_with_a_range_still_run_in_parallel() {
     let [plain, ranged] = throughput::run([Load::Hot, Load::HotWithRanges]).map(|done| done.payments);
     assert!(ranged >= plain * 3 / 4, "{ranged} instead of {plain}");
+}
+
+#[test]
+fn totals_and_moves_of_spread_fees_are_strictly_serializable() {
+    let seeds = seeds::chosen(0..4);
+    let runs = seeds::all(&seeds, ("escrow::totals_and_moves", "KRITA_SEED"), |seed| {
+        escrow::fees::run(*seed, seeds::one().is_some())
+    });
+    let total: Counts = runs.into_iter().sum();
+    println!("{} seeds: {total}", seeds.len());
+    for event in ["payments", "rejected payments", "totals", "moves of several fees", "splits", "merges"] {
+        assert!(seeds.len() < 4 || total.get(event) > 0, "the seeds had no {event}");
+    }
+}
+
+#[test]
+fn spread_fees_run_in_parallel_and_starve_no_total_or_move() {
+    let loads = [Load::Distinct, Load::Spread, Load::SpreadWithTotals, Load::SpreadWithMoves];
+    let completed @ [distinct, spread, with_totals, with_moves] = throughput::run(loads);
+    println!("{completed:?}");
+    assert!(spread.payments >= distinct.payments, "{completed:?}");
+    assert!(with_totals.reads >= 5 && 2 * with_totals.payments >= spread.payments, "{completed:?}");
+    assert!(with_moves.reads >= 3 && 4 * with_moves.payments >= spread.payments, "{completed:?}");
+}
+
+#[test]
+fn payment_in_one_tag_with_a_spread_fee_is_one_log_entry() {
+    let [spread, one_key] = counters::entries_of_payments();
+    println!("{} payments: {spread} entries, and {one_key} with one fee key", counters::PAYMENTS);
+    assert!(spread == counters::PAYMENTS && one_key > spread, "{spread} and {one_key}");
+}
+
+#[test]
+fn retry_of_a_spread_add_or_move_returns_the_first_outcome_after_a_split() {
+    counters::retries_return_the_first_outcome();
 }
