@@ -16,7 +16,6 @@ from machine import BenchmarkError
 from options import ROOT, add_server_options
 from results import print_table
 from workloads import compare, queries, scaling, tpcc
-from workloads.checkout import Case
 from workloads.compare import reports
 from workloads.page import load, render, save
 from workloads.page.origin import common_version
@@ -36,8 +35,7 @@ def printed(header: Sequence[str], rows: Iterable[Sequence[object]] = ()) -> str
 
 def example_page() -> str:
     """Renders made-up parts, in which stripes make PostgreSQL the faster system."""
-    rates = {Case("krita", "tag-per-user"): 3000.0}
-    rates |= {Case("krita", "tag-per-stripe"): 9000.0, Case("postgresql"): 1500.0}
+    rates = {"krita": 3000.0, "postgresql": 1500.0}
     shops = [[merchants, *it] for merchants in ("uniform", "hot") for it in rates.items()]
     shop = printed(["Isolation"]) + printed(["Merchants", "System", RATE], [*shops, ["striped", "postgresql", 4000.0]])
     variants = [[at, *it, 10 + index] for at in ("2 ms", "70 ms") for index, it in enumerate(tpcc.VARIANTS)]
@@ -108,7 +106,7 @@ class Page(unittest.TestCase):
         assert table.where("a").best("C") == 1200
         self.assertRaises(BenchmarkError, table.where, "b")
 
-    def test_goals_compare_the_manuals_model_with_the_best_variant(self) -> None:
+    def test_goals_compare_with_the_best_variant(self) -> None:
         goals = Table.find(example_page(), "Goal").rows
         assert [it["Ratio"] for it in goals] == ["2.00", "0.75", "2.00", "0.75", "0.83", "0.83", "1.00", "2.00", "2.00"]
         assert [it["Goal"] for it in goals[:3]] == ["1.5, met", "1.5, missed", "3, missed"]

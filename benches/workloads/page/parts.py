@@ -30,7 +30,7 @@ PARTS = {
     ),
     "scaling": Part("scaling --cpu 10", f"--keys 1000 --clients 8 {ONE_ROUND}"),
     "long": Part(
-        f"{CHECKOUT} --orders 500000 --models tag-per-user --seconds 4 --long-seconds 600",
+        f"{CHECKOUT} --orders 500000 --seconds 4 --long-seconds 600",
         f"{SMALL_SHOP} --long-seconds 3",
         chart="checkout.svg",
     ),

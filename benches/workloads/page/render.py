@@ -13,8 +13,6 @@ from workloads.page.origin import Origin
 from workloads.page.tables import Table
 
 RATE = "Per second"
-# The summary uses the data model that the manual teaches, whether or not it is the faster one.
-SHOP = "krita, tag-per-user"
 QUERIES = {
     "open-orders": "50 open orders by date",
     "last-orders": "A user's last 20 orders",
@@ -143,7 +141,7 @@ def comparisons(saved: Mapping[str, Saved]) -> Iterator[Comparison]:
 
 def _checkouts(table: Table, *variants: str) -> tuple[float, float]:
     postgresql = max(table.where(merchants, "postgresql").best(RATE) for merchants in variants)
-    return table.where(variants[0], SHOP).best(RATE), postgresql
+    return table.where(variants[0], "krita").best(RATE), postgresql
 
 
 def _scaling(table: Table) -> Iterator[Comparison]:

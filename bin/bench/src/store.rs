@@ -1,5 +1,5 @@
-//! The documents, indexes and queue of the workloads `order`, `query` and `jobs`. Each phase has its own. The main
-//! thread creates, audits and removes them with the client library, whichever protocol is measured.
+//! The documents, indexes, fees and queue of the workloads `order`, `query` and `jobs`. Each phase has its own. The
+//! main thread creates, audits and removes them with the client library, whichever protocol is measured.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -50,6 +50,11 @@ impl Store {
         Effect::Send { queue: self.queue(), body: JOB_BODY }
     }
 
+    /// Each order adds 1 to one spread counter.
+    pub(crate) fn new_fee(&self) -> Effect {
+        Effect::AddSpread { key: self.fees().into(), delta: 1 }
+    }
+
     pub(crate) fn new_order(&self, user: u64, merchant: u64) -> Effect {
         let (key, value) = self.order(self.next_order.fetch_add(1, Ordering::Relaxed), user, merchant);
         Effect::Insert { key, value }
@@ -84,7 +89,7 @@ impl Store {
         Ok(())
     }
 
-    /// Checks the numbers of jobs and orders. If they are wrong, the data stays for inspection.
+    /// Checks the numbers of jobs, orders and fees. If they are wrong, the data stays for inspection.
     pub(crate) async fn audit_and_remove(&self, client: &Client) -> Result<(), Failure> {
         let mut reads = 1;
         while let Err(failure) = self.audit(client).await {
@@ -99,6 +104,7 @@ impl Store {
         }
         client.queue(self.queue()).purge(v1::PurgeScope::Queue).await?;
         client.delete_prefix(self.prefix()).await?;
+        client.delete_prefix(self.fees()).await?;
         Ok(())
     }
 
@@ -111,6 +117,10 @@ impl Store {
             if orders != jobs {
                 return Err(Failure::new(format!("each order must have a job, but {orders} have {jobs}")));
             }
+            let fees = client.get_total(self.fees()).await?;
+            if fees != orders.cast_signed() {
+                return Err(Failure::new(format!("each order must have a fee, but {orders} have {fees}")));
+            }
         }
         let loaded = if self.workload == Workload::Jobs { self.size } else { 0 };
         let change = jobs.cast_signed() - loaded.cast_signed();
@@ -119,6 +129,10 @@ impl Store {
 
     fn prefix(&self) -> String {
         format!("{}_order/", self.name)
+    }
+
+    fn fees(&self) -> String {
+        format!("{}_fees", self.name)
     }
 
     fn order(&self, id: u64, user: u64, merchant: u64) -> (Bytes, Bytes) {

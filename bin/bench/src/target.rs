@@ -187,6 +187,13 @@ pub enum Effect {
     },
     /// Changes a balance.
     Add(Posting),
+    /// Adds to a spread counter.
+    AddSpread {
+        /// The counter's name.
+        key: Bytes,
+        /// The amount to add.
+        delta: i64,
+    },
     /// Sends a job.
     Send {
         /// The queue's name.

@@ -28,6 +28,7 @@ Json = dict[str, Any]
 
 PRICES = {"lamp": 2000, "chair": 4500}  # in cents
 INITIAL_STOCK = 100
+FEE = 30  # cents per order
 SESSION_TTL = 3600  # seconds
 BODY_BYTES_MAX = 4096
 
@@ -108,6 +109,7 @@ def place_order(user: Json, order_id: str, item: str, quantity: int) -> Json:
         # An add does not read the stock, so concurrent orders do not conflict. The commit checks the bound.
         t.add(f"shop/stock/{item}", -quantity, at_least=0)
         t.put_json(key, order)
+        t.add_spread("shop/fees", FEE)  # goes to a shard that commits anyway
         emails.within(t).send({"to": user["email"], "text": f"order {order_id} is confirmed"})
         return order
 
@@ -163,6 +165,8 @@ class Handler(BaseHTTPRequestHandler):
                 return 202, {}
             case "GET", "stock", item:
                 return 200, {"stock": int(db.get(f"shop/stock/{item_of(item)}") or 0)}
+            case "GET", "fees":
+                return 200, {"cents": db.get_total("shop/fees")}
             case "PUT", "orders", order_id if re.fullmatch("[A-Za-z0-9_-]{1,64}", order_id):
                 body, user = self.body(), authenticate(authorization)
                 return 200, place_order(user, order_id, item_of(body.get("item")), quantity_of(body))

@@ -39,6 +39,7 @@ type Json = Record<string, unknown>;
 
 const PRICES = { lamp: 2000, chair: 4500 }; // in cents
 const INITIAL_STOCK = 100;
+const FEE = 30; // cents per order
 const SESSION_TTL = 3600; // seconds
 const BODY_BYTES_MAX = 4096;
 
@@ -121,6 +122,7 @@ async function placeOrder(user: User, id: string, item: Item, quantity: number):
       // An add does not read the stock, so concurrent orders do not conflict. The commit checks the bound.
       t.add(`shop/stock/${item}`, -quantity, { atLeast: 0 });
       orders.within(t).put(`${user.id}/${id}`, order);
+      t.addSpread('shop/fees', FEE); // goes to a shard that commits anyway
       emails.within(t).send({ to: user.email, text: `order ${id} is confirmed` });
       return order;
     });
@@ -178,6 +180,8 @@ async function route(request: IncomingMessage): Promise<[number, object]> {
       return [202, {}];
     case 'GET /stock/ID':
       return [200, { stock: (await db.get(`shop/stock/${itemOf(id)}`))?.number() ?? 0 }];
+    case 'GET /fees':
+      return [200, { cents: Number(await db.getTotal('shop/fees')) }];
     case 'PUT /orders/ID': {
       const body = await bodyOf(request);
       return [200, await placeOrder(await authenticate(request), id!, itemOf(body.item), quantityOf(body))];

@@ -116,6 +116,7 @@ fn shop_keeps_its_invariants_while_a_node_is_killed() {
     assert_eq!(client.scan(ScanOptions::prefix("shop/user/")).map(Result::unwrap).count(), CUSTOMERS);
     for (customer, service) in services.iter().enumerate() {
         assert_eq!(service.call("GET /stock/lamp", "", &Value::Null), (200, json!({"stock": 0})));
+        assert_eq!(service.call("GET /fees", "", &Value::Null), (200, json!({"cents": 30 * orders})));
         log_in_and_expire(service, &services, &client, customer);
     }
 

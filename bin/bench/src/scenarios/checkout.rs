@@ -49,7 +49,7 @@ pub(super) async fn run(connection: kritaclient::Options, options: &Options) -> 
 
 /// Prints `ready`. Then reads the seconds of a round from each line of input, and prints its result as JSON.
 async fn serve_rounds(connection: kritaclient::Options, orders: u64, clients: usize) -> Result<()> {
-    let shop = KritaShop::open(connection, fresh_prefix("shop")?, Variant::of_manual()).await?;
+    let shop = KritaShop::open(connection, fresh_prefix("shop")?, Variant::default()).await?;
     let mut application = Application::load(&shop, orders, clients).await?;
     application.set_workers(clients.div_ceil(CLIENTS_PER_WORKER)).await?;
     writeln!(stdout(), "ready")?;

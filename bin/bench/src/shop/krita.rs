@@ -1,5 +1,5 @@
-//! The shop on Krita. A user's balance and orders share a hash tag with the user's stripe of the fee account, unless
-//! the [`Variant`] gives each user a tag.
+//! The shop on Krita, with the manual's data model. A user's balance and orders share a hash tag, and the fees go to a
+//! spread counter.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use kritaclient::{
     Queue, ReceiveOptions, Receiver, ScanOptions, TokenPermissions, v1,
 };
 
-use super::order::{FIRST_USER, OPENING_BALANCE, Order, fee_stripe};
+use super::order::{MERCHANTS, OPENING_BALANCE, Order};
 use super::{Audit, LISTED_ORDERS, Outcome, Result, Role, Shop};
 
 /// Outlasts any run: the TTL of orders and tokens, and the limit for building an index.
@@ -19,12 +19,12 @@ const DAY: Duration = Duration::from_secs(24 * 3_600);
 /// A worker receives only if a job is ready, so this is in effect the timeout of the call.
 const RECEIVE_WAIT: Duration = Duration::from_secs(30);
 
+/// The account to which the audit moves the fees. It is the first of the stripes that PostgreSQL needs.
+const FEE_ACCOUNT: u64 = MERCHANTS;
+
 /// Departures from the plain checkout. They are flags of `benches/peers`.
 #[derive(Clone, Copy, Default, Debug, clap::Args)]
 pub(crate) struct Variant {
-    /// Each user has a hash tag, and all fees go to one key, as in the manual.
-    #[arg(long = "tag-per-user")]
-    has_tag_per_user: bool,
     /// The unique index spans all hash tags.
     #[arg(long = "global-unique")]
     is_globally_unique: bool,
@@ -34,14 +34,6 @@ pub(crate) struct Variant {
     /// The transaction first queries the user's last order.
     #[arg(long = "query")]
     has_query: bool,
-}
-
-impl Variant {
-    /// The data model of the manual.
-    #[allow(dead_code, reason = "benches/peers does not call it")]
-    pub(crate) fn of_manual() -> Self {
-        Self { has_tag_per_user: true, ..Self::default() }
-    }
 }
 
 pub(crate) struct KritaShop {
@@ -106,17 +98,12 @@ impl KritaShop {
         format!("{}{rest}", self.prefix)
     }
 
-    fn tag(&self, account: u64) -> u64 {
-        if account < FIRST_USER || self.variant.has_tag_per_user { account } else { fee_stripe(account) }
-    }
-
     fn balance_key(&self, account: u64) -> Bytes {
-        let tag = self.tag(account);
-        format!("{}balance/{account:07}/{{{tag}}}", self.prefix).into()
+        format!("{}balance/{account:07}/{{{account}}}", self.prefix).into()
     }
 
     fn orders_of(&self, user: u64) -> String {
-        format!("{}order/{{{}}}/{user:07}/", self.prefix, self.tag(user))
+        format!("{}order/{{{user}}}/", self.prefix)
     }
 
     fn pair(&self, order: &Order) -> (Bytes, Bytes) {
@@ -156,9 +143,8 @@ impl Shop for KritaShop {
     }
 
     fn postings(&self, order: &Order) -> [(u64, i64); 3] {
-        let [payer, (stripe, fee), merchant] = order.postings();
-        let fee_account = if self.variant.has_tag_per_user { fee_stripe(FIRST_USER) } else { stripe };
-        [payer, (fee_account, fee), merchant]
+        let [payer, (_, fee), merchant] = order.postings();
+        [payer, (FEE_ACCOUNT, fee), merchant]
     }
 
     async fn check_out(&self, session: &mut Session, order: &Order) -> Result<Outcome> {
@@ -171,10 +157,10 @@ impl Shop for KritaShop {
                 true => transaction.put_expiring_if(key, value, DAY, Condition::IfVersion(0)),
                 false => transaction.put_if(key, value, Condition::IfVersion(0)),
             }
-            for (account, change) in self.postings(order) {
-                let add = Add::new(self.balance_key(account), change);
-                transaction.add_with(if change < 0 { add.at_least(0) } else { add });
-            }
+            let [(payer, debit), (_, fee), (merchant, credit)] = order.postings();
+            transaction.add_with(Add::new(self.balance_key(payer), debit).at_least(0));
+            transaction.add_spread(self.key("fees"), fee);
+            transaction.add(self.balance_key(merchant), credit);
             session.queue.within(transaction).send(NewJob::new(order.id.to_string()));
             Ok(())
         });
@@ -208,6 +194,7 @@ impl Shop for KritaShop {
     }
 
     async fn audit(&self) -> Result<Audit> {
+        self.admin.move_total(self.key("fees"), self.balance_key(FEE_ACCOUNT)).await?;
         let (mut scan, mut balances) =
             (self.admin.scan(ScanOptions::prefix(self.key("balance/"))), Vec::new());
         while let Some(account) = scan.next().await {

@@ -158,12 +158,12 @@ impl KritaGrpc {
             self.retries.send(route.caller, attempt).await?;
             return Ok(Reply::Posted { conflicts: 0 });
         }
-        self.apply(route, add_operations(postings)).await
+        self.apply(route, v1::KeyBatch { operations: add_operations(postings), ..Default::default() }).await
     }
 
     /// Commits operations that have no reason to conflict.
-    async fn apply(&self, route: Route, operations: Vec<v1::Operation>) -> Result<Reply, Problem> {
-        match self.commit(route, v1::KeyBatch { operations, ..Default::default() }).await? {
+    async fn apply(&self, route: Route, batch: v1::KeyBatch) -> Result<Reply, Problem> {
+        match self.commit(route, batch).await? {
             true => Ok(Reply::Posted { conflicts: 0 }),
             false => Err(Problem::refused("FailedPrecondition")),
         }
@@ -246,7 +246,9 @@ impl KritaGrpc {
             Request::Add(postings) => self.add(route, &postings).await,
             Request::ReadModifyWrite(postings) => self.read_modify_write(route, &postings).await,
             Request::Commit(effects) => {
-                self.apply(route, effects.into_iter().map(operation_of).collect()).await
+                let mut spread_adds = Vec::new();
+                let operations = effects.into_iter().map(|it| operation_of(it, &mut spread_adds)).collect();
+                self.apply(route, v1::KeyBatch { operations, spread_adds, ..Default::default() }).await
             }
             Request::Count { prefix, filter, cursor } => {
                 let query =
@@ -297,7 +299,8 @@ impl KritaGrpc {
     }
 }
 
-fn operation_of(effect: Effect) -> v1::Operation {
+/// A spread add goes to `spread_adds`, and leaves an empty operation in its place.
+fn operation_of(effect: Effect, spread_adds: &mut Vec<v1::OperationAddSpread>) -> v1::Operation {
     match effect {
         Effect::Insert { key, value } => {
             v1::Operation { operation: Some(put_if_unchanged(Change { key, found: None, value })) }
@@ -305,6 +308,10 @@ fn operation_of(effect: Effect) -> v1::Operation {
         Effect::Add(Posting { key, delta, at_least }) => {
             let add = v1::OperationAdd { key, delta, at_least, ..Default::default() };
             v1::Operation { operation: Some(v1::operation::Operation::Add(add)) }
+        }
+        Effect::AddSpread { key, delta } => {
+            spread_adds.push(v1::OperationAddSpread { key, delta, ttl_ms: None });
+            v1::Operation::default()
         }
         Effect::Send { queue, body } => NewJob::new(body).into_operation(&queue, String::new()),
         Effect::Ack { queue, receipt } => JobUpdate::Ack.to_operation(&queue, &receipt),

@@ -20,7 +20,8 @@ use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass, timeout};
 use kritaclient::RetryPolicy;
 use kritaclient::core::connection::{Connection, Event, Greeting};
-use kritaclient::core::message::{Request, Response, ServerError};
+use kritaclient::core::message::{Response, ServerError};
+use kritaclient::core::wire::Request;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 
@@ -147,7 +148,7 @@ impl Link {
         let (sender, receiver) = oneshot::channel();
         let waker = {
             let mut state = self.state.borrow_mut();
-            let sent = state.connection.send(request);
+            let sent = state.connection.send_wire(request, None);
             let correlation =
                 sent.map_err(|error| Problem::new(format!("NOT_SENT ({error})"), Fate::NotSent))?;
             state.waiting.insert(correlation, sender);

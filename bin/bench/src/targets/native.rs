@@ -25,10 +25,10 @@ use kritaclient::core::connection::Greeting;
 use kritaclient::core::merge::{Merge, Merged};
 use kritaclient::core::message::{Request as Wire, Response, ServerError};
 use kritaclient::core::parts::page_in;
-use kritaclient::core::routing::{is_divided, session_for, shard_for};
 use kritaclient::core::session::{LogClock, Sessions, Ticket};
 use kritaclient::core::topology::{Target as Destination, Topology};
 use kritaclient::core::transaction::HotKeys;
+use kritaclient::core::wire;
 use rustls::ClientConfig;
 
 use super::link::Link;
@@ -239,8 +239,8 @@ impl Native {
     }
 
     /// Sends a request once, to the leader of its shard, and updates the map from the response.
-    async fn attempt(&self, caller: Caller, slice: u32, request: &Wire) -> Outcome {
-        let shard = shard_for(self.topology.borrow().ring(), slice, request);
+    async fn attempt(&self, caller: Caller, slice: u32, request: &wire::Request) -> Outcome {
+        let shard = request.route().shard(self.topology.borrow().ring(), slice);
         let group = self.group_of(shard)?;
         let slot = caller.worker as usize % group.slots.len();
         // The kernel accepts connections for a hung core. The handshake must time out while a retry still has time.
@@ -269,7 +269,8 @@ impl Native {
     }
 
     /// Sends a read, and retries it as the client library would.
-    async fn read(&self, caller: Caller, slice: u32, mut request: Wire) -> Outcome {
+    async fn read(&self, caller: Caller, slice: u32, request: impl Into<wire::Request>) -> Outcome {
+        let mut request = request.into();
         let mut retries = Retries::new(CallKind::Read, caller, self.now());
         loop {
             request.set_timeout_ms(retries.remaining_ms(self.now()));
@@ -278,7 +279,7 @@ impl Native {
                 Step::Done(outcome) => return outcome.map_err(Problem::of_read),
                 Step::Retry(retry) => self.prepare_retry(retry).await,
             }
-            retries.check_route(|| is_divided(&self.ring(), slice, &request))?;
+            retries.check_route(|| request.route().is_divided(&self.ring(), slice))?;
         }
     }
 
@@ -323,7 +324,8 @@ impl Native {
 
     /// Sends a write, and retries it as the client library would. Its request id ensures that it is applied at most
     /// once.
-    async fn write(&self, caller: Caller, slice: u32, mut request: Wire) -> Outcome {
+    async fn write(&self, caller: Caller, slice: u32, request: impl Into<wire::Request>) -> Outcome {
+        let mut request = request.into();
         let mut retries = Retries::new(CallKind::Write { condition_is_remembered: true }, caller, self.now());
         let mut write = self.begin_write(slice, &request);
         loop {
@@ -346,14 +348,14 @@ impl Native {
                 write = self.begin_write(slice, &request);
             }
             self.prepare_retry(retry).await;
-            retries.check_route(|| is_divided(&self.ring(), slice, &request))?;
+            retries.check_route(|| request.route().is_divided(&self.ring(), slice))?;
         }
     }
 
     /// Takes a request id from any session whose window has space. Waiting for a window would throttle the load.
-    fn begin_write(&self, slice: u32, request: &Wire) -> OpenWrite {
+    fn begin_write(&self, slice: u32, request: &wire::Request) -> OpenWrite {
         let now = self.now();
-        let scope = session_for(self.topology.borrow().ring(), slice, request);
+        let scope = request.route().session(self.topology.borrow().ring(), slice);
         let begin = |sessions: &Rc<RefCell<Sessions>>| {
             let ticket = sessions.borrow_mut().begin_write(scope, 0, now, self.runtime.random_u64())?;
             Some(OpenWrite { sessions: sessions.clone(), ticket })
@@ -466,7 +468,7 @@ fn greeting(settings: &ClientSettings, core: Option<u16>) -> Greeting {
 }
 
 async fn status(link: &Link) -> Result<v1::ClusterStatusReply, Problem> {
-    match link.call(&Wire::ClusterStatus(v1::ClusterStatus {})).await? {
+    match link.call(&Wire::ClusterStatus(v1::ClusterStatus {}).into()).await? {
         Ok(Response::ClusterStatus(status)) => Ok(status),
         Ok(_) => Err(Problem::unexpected_response()),
         Err(error) => Err(problem(&error)),
@@ -624,7 +626,7 @@ mod tests {
                 None,
                 Topology::new(&status).unwrap(),
             );
-            let outcome = native.attempt(Caller::patient(0), 1, &Wire::Get(v1::Get::default())).await;
+            let outcome = native.attempt(Caller::patient(0), 1, &Wire::Get(v1::Get::default()).into()).await;
             assert_eq!(outcome, Err(Problem::refused("NOT_CONNECTED")));
             assert_eq!(native.now().0 / 1_000, RetryPolicy::default().attempt_timeout.as_secs());
             assert_eq!(native.group_of(1).unwrap().destination.node_number, 2);

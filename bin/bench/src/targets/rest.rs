@@ -442,6 +442,9 @@ fn operation_of(effect: Effect) -> Value {
             add["key_base64"] = STANDARD.encode(&posting.key).into();
             json!({ "add": add })
         }
+        Effect::AddSpread { key, delta } => {
+            json!({ "add_spread": { "key_base64": STANDARD.encode(key), "delta": delta } })
+        }
         Effect::Send { queue, body } => {
             json!({ "send": { "queue": queue, "value_base64": STANDARD.encode(body) } })
         }

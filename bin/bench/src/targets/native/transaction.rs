@@ -12,7 +12,7 @@ use kritaclient::core::message::{Request as Wire, Response};
 use kritaclient::core::queue::JobIds;
 use kritaclient::core::routing::shard_for;
 use kritaclient::core::transaction::{Context, Exchange, FunctionOutcome, Intent, Source, Step, Transaction};
-use kritaclient::{Add, Condition, Error, ErrorCode, JobUpdate, NewJob, Record};
+use kritaclient::{Add, AddSpread, Condition, Error, ErrorCode, JobUpdate, NewJob, Record};
 
 use super::{Native, Slot, add_operations, problem, timeout_ms};
 use crate::accounts::Posting;
@@ -36,7 +36,7 @@ impl Running<'_> {
                 && let Slot::Open(link) =
                     &*group.slots[self.caller.worker as usize % group.slots.len()].borrow()
             {
-                let _response = link.send(&request);
+                let _response = link.send(&request.into());
             }
         }
     }
@@ -82,6 +82,7 @@ impl Native {
                     Effect::Add(Posting { key, delta, at_least: Some(bound) }) => {
                         attempt.add(&Add::new(key, delta).at_least(bound))
                     }
+                    Effect::AddSpread { key, delta } => attempt.add_spread(&AddSpread::new(key, delta)),
                     Effect::Send { queue, body } => {
                         let ids =
                             JobIds::new(self.clock.borrow().estimate(self.now()), self.runtime.random_u64());
@@ -176,7 +177,7 @@ impl Native {
 
     async fn exchange(&self, caller: Caller, exchange: Exchange) -> kritaclient::Result<Response> {
         let kind = exchange.kind();
-        let (shard, request) = exchange.into_request_in(&self.ring());
+        let (shard, request) = exchange.into_wire_in(&self.ring(), || self.runtime.random_u64());
         let outcome: Outcome = match kind {
             CallKind::Read => self.read(caller, shard, request).await,
             CallKind::Write { .. } => self.write(caller, shard, request).await,
