@@ -318,6 +318,26 @@ def test_an_add_is_applied_once_and_within_its_bounds() -> None:
     assert (code, info.reason, get(STUB, key).value) == (grpc.StatusCode.OUT_OF_RANGE, "OUT_OF_BOUNDS", b"7")
 
 
+def test_a_spread_counter_counts_and_moves_each_add_once() -> None:
+    fees, account = fresh_keys(2)
+    add = service_pb2.KeyAddSpread(key=fees, delta=7, request_id=request_id())
+    spread_adds = [data_pb2.OperationAddSpread(key=fees, delta=3)]
+    batch = service_pb2.KeyBatch(operations=[data_pb2.Operation()], spread_adds=spread_adds, atomic=True)
+    once = [*AUTHORIZED, ("idempotency-key", fees.hex())]
+    for stub in STUBS:
+        stub.AddSpread(add, metadata=AUTHORIZED)
+        stub.Batch(batch, metadata=once)
+    total = STUB.GetTotal(service_pb2.KeyGetTotal(key=fees), metadata=AUTHORIZED)
+    assert total.total == 10
+    unchanged = service_pb2.KeyBatch(operations=[operation(check_range=total.check_range)], atomic=True)
+    STUB.Batch(unchanged, metadata=AUTHORIZED)
+
+    move = service_pb2.KeyMoveTotal(key=fees, to=account, request_id=request_id())
+    assert [stub.MoveTotal(move, metadata=AUTHORIZED).moved for stub in STUBS] == [10] * len(STUBS)
+    assert get(STUB, account).value == b"10"
+    assert refused(lambda: STUB.Batch(unchanged, metadata=AUTHORIZED))[1].reason == "CONDITION_FAILED"
+
+
 def test_a_write_commits_above_its_version_floor() -> None:
     floor = 0
     for stub, key in zip(STUBS, fresh_keys(len(STUBS)), strict=True):
