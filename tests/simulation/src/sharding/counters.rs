@@ -64,8 +64,10 @@ pub fn retries_return_the_first_outcome() {
         let mut cases = Vec::new();
         for (at, key) in keys.iter().enumerate() {
             cases.push((commit(vec![fee(), delete(key, 0)]), Ok(None)));
-            let all = keys.iter().map(|other| delete(other, u64::from(other == key)));
-            cases.push((commit([fee()].into_iter().chain(all).collect()), Err(1 + at)));
+            // Each key is the anchor once, so that the cell is sometimes between it and the key that fails.
+            let rotated = keys[at + 1..].iter().chain(&keys[..=at]);
+            let all = rotated.map(|other| delete(other, u64::from(other == key)));
+            cases.push((commit([fee()].into_iter().chain(all).collect()), Err(keys.len())));
         }
         let move_total = Exchange::total(FEES.into(), Some(keys[0].slice(..2))).expect("the name is valid");
         cases.extend([(move_total, Ok(Some(40))), (commit(vec![fee(), delete(&keys[0], 0)]), Ok(None))]);
