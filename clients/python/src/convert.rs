@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kritaclient::{
-    Add, AddSpread, Added, BatchOperation, BatchOutcome, Condition, Consistency, Deleted, Error, ErrorCode,
-    ExpiringPut, Explanation, Index, MemberHealth, Operation, OperationOutcome, Record, RecordRead,
-    ScanOptions, Touch, Written, v1,
+    Add, AddSpread, Added, BatchOperation, BatchOutcome, Client, Condition, Consistency, Deleted, Error,
+    ErrorCode, ExpiringPut, Explanation, Index, MemberHealth, Operation, OperationOutcome, Record,
+    RecordRead, ScanOptions, Touch, Written, v1,
 };
 use pyo3::exceptions::{PyOverflowError, PyTypeError, PyValueError};
 use pyo3::intern;
@@ -104,6 +104,14 @@ pub(crate) fn duration(seconds: Option<f64>) -> PyResult<Option<Duration>> {
     let invalid = || PyValueError::new_err("a timeout or duration must be a positive number of seconds");
     let duration = Duration::try_from_secs_f64(seconds).map_err(|_| invalid())?;
     if duration.is_zero() { Err(invalid()) } else { Ok(Some(duration)) }
+}
+
+/// The client with a call's own timeout, if it has one.
+pub(crate) fn with_timeout(client: Client, timeout: Option<Duration>) -> Client {
+    match timeout {
+        Some(timeout) => client.with_timeout(timeout),
+        None => client,
+    }
 }
 
 /// Converts the arguments of an add. The amount and the bounds must be signed 64-bit integers.

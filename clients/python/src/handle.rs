@@ -16,7 +16,7 @@ use crate::aggregate::{AggregationArguments, aggregation, groups};
 use crate::call::Call;
 use crate::convert::{
     Reply, addition, condition, confirmed, data, duration, failure, operation, parse_consistency,
-    scan_options,
+    scan_options, with_timeout,
 };
 use crate::expiry::{self, ExpiryArguments};
 use crate::lock::Lock;
@@ -696,12 +696,5 @@ impl Handle {
     /// Returns the health of all members as a list of dictionaries.
     fn health(&self, py: Python<'_>) -> PyResult<Call> {
         self.call(py, |client| async move { client.health().await.map(Reply::Health) })
-    }
-}
-
-fn with_timeout(client: Client, timeout: Option<std::time::Duration>) -> Client {
-    match timeout {
-        Some(timeout) => client.with_timeout(timeout),
-        None => client,
     }
 }

@@ -10,8 +10,7 @@ use krita_node_base::failure::Failure;
 use krita_proto::counter;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
-use krita_proto::placement::hash_tag;
-use krita_proto::routing::ring_position;
+use krita_proto::placement::{KeyPlacement, hash_tag};
 use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
 use prost::Message as _;
@@ -95,8 +94,8 @@ pub(super) fn with_anchor<'a>(
 /// A number that differs between callers, and is the same for every retry. It places records, so it must never change.
 fn stable_number(gateway: &Gateway, caller: &Caller, request_id: Option<&v1::RequestId>) -> u64 {
     match (caller.idempotency(), request_id) {
-        (Some(Idempotency::Key(id, ..)), _) => ring_position(&id.0),
-        (Some(Idempotency::Claimed(receipt)), _) => ring_position(&receipt.id.0),
+        (Some(Idempotency::Key(id, ..)), _) => KeyPlacement::WholeKey.position(&id.0),
+        (Some(Idempotency::Claimed(receipt)), _) => KeyPlacement::WholeKey.position(&receipt.id.0),
         (None, Some(id)) => id.session,
         (None, None) => gateway.runtime().random_u64(),
     }

@@ -473,7 +473,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         """
         return await self._run(self._handle.get_total(key, timeout))
 
-    @guarded("key", "to")
+    @guarded()
     async def move_total(self, key: Bytes, to: Bytes, *, timeout: float | None = None) -> int:
         """Atomically adds the total of a spread counter to the key ``to``, resets the counter, and returns the amount.
 

@@ -6,8 +6,9 @@ use krita_node::meta::Setting;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
 use krita_proto::ring::Ring;
+use krita_proto::sharding::SliceNumber;
+use krita_proto::spread::SpreadTag;
 use krita_proto::v1;
-use krita_tests::data::key_on;
 use kritaclient::core::transaction::{Commit, Exchange, HotKeys, total_of};
 use kritaclient::core::wire;
 use kritaclient::{Add, AddSpread, BatchOperation, Condition, Error, Operation};
@@ -56,7 +57,7 @@ pub fn entries_of_payments() -> [u64; 2] {
 pub fn retries_return_the_first_outcome() {
     scripted::run(3, |cluster| {
         cluster.call(async |lane| set(lane, Setting::ClientLevelMin, CLIENT_LEVEL_HASH_RANGES.into()).await);
-        let keys: Vec<Bytes> = (0..8).map(|number| key_on("key", 1, SLICES, number)).collect();
+        let keys = keys_around_the_cell();
         let delete = |key: &Bytes, version| {
             Operation::Delete { key: key.clone(), condition: Condition::IfVersion(version) }.into()
         };
@@ -64,7 +65,7 @@ pub fn retries_return_the_first_outcome() {
         let mut cases = Vec::new();
         for (at, key) in keys.iter().enumerate() {
             cases.push((commit(vec![fee(), delete(key, 0)]), Ok(None)));
-            // Each key is the anchor once, so that the cell is sometimes between it and the key that fails.
+            // Each key is the anchor once, so the cell is often between it and the key that fails.
             let rotated = keys[at + 1..].iter().chain(&keys[..=at]);
             let all = rotated.map(|other| delete(other, u64::from(other == key)));
             cases.push((commit([fee()].into_iter().chain(all).collect()), Err(keys.len())));
@@ -86,6 +87,18 @@ pub fn retries_return_the_first_outcome() {
         cluster.merge(child, 2);
         repeat_all(cluster);
     });
+}
+
+/// Eight keys of the first shard, alternately before and after its cell in the ring.
+fn keys_around_the_cell() -> Vec<Bytes> {
+    let shard = SliceNumber(1).range(SLICES);
+    let cell = SpreadTag::within(shard).expect("the shard is wide").position();
+    let mut keys = (0..).map(|number| Bytes::from(format!("key{number}")));
+    let is_on_side = |key: &Bytes, is_before: bool| {
+        let position = KeyPlacement::HashTag.position(key);
+        shard.contains(position) && (position < cell) == is_before
+    };
+    (0..8).filter_map(|at| keys.find(|key| is_on_side(key, at % 2 == 0))).collect()
 }
 
 async fn log_time_ms(lane: &mut Lane) -> u64 {

@@ -35,6 +35,7 @@
 
 mod attempt;
 mod commit;
+mod contention;
 mod counters;
 mod exchange;
 mod fence;
@@ -669,38 +670,6 @@ impl Transaction {
     /// the timeout of a later request.
     fn unavailable_read(&mut self) -> Option<Error> {
         self.read_error.take().filter(|error| matches!(error, Error::Unavailable(_)))
-    }
-
-    /// Attributes a timeout in a lock queue to the conflicts that preceded it. Other timeouts are not contention.
-    fn explained(&self, error: Error, now: Timestamp) -> Error {
-        if !error.is_lock_timeout() {
-            return error;
-        }
-        self.contention_error(now, &format!("; last error: {}", error.detail().message)).unwrap_or(error)
-    }
-
-    fn contention_error(&self, now: Timestamp, suffix: &str) -> Option<Error> {
-        let Failure { subject, error } = self.last_conflict.as_ref()?;
-        let mut error = error.clone();
-        let advice = match subject {
-            Subject::Read(_) | Subject::Write(_)
-                if self.footprint.read.is_disjoint(&self.footprint.written) =>
-            {
-                String::new()
-            }
-            Subject::Read(_) | Subject::Write(_) => format!("; {ADD_ADVICE}"),
-            Subject::Counter(_) => String::new(),
-            Subject::Range(_) => "; scan a smaller range, or maintain a total with add".to_owned(),
-        };
-        if let Error::ConditionFailed { detail, .. } = &mut error {
-            detail.message = format!(
-                "the transaction ran out of time in attempt {} after {} ms, and nothing was written: \
-                 {subject} is contended{advice}{suffix}",
-                self.conflicts + 1,
-                now.since(self.began),
-            );
-        }
-        Some(error)
     }
 
     fn done(&mut self, result: Result<()>) -> Step {
