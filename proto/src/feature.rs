@@ -216,6 +216,8 @@ features! {
     SharedEntries = 23,
     /// Spread counters.
     SpreadCounters = 23,
+    /// A coordinator stores the jobs of its transaction on its own shard, if necessary in a local partition.
+    PlacedJobs = 23,
 }
 
 /// The lowest feature version that this release supports.

@@ -1,8 +1,12 @@
 //! The rules of queues that clients and nodes share: limits, job ids, receipts, and where a job is stored.
 //! `krita_node::queues` describes the design.
 //!
-//! A queue has [`PARTITIONS`] partitions. The keys of one partition share a prefix with a hash tag, so one shard owns
-//! them all. The choice of a partition and its prefix are part of the disk format, and must never change.
+//! A queue has [`PARTITIONS`] *fixed* partitions. It can also have a *local* partition for each [`SpreadTag`], and so
+//! on any shard. The keys of one partition share a prefix with a hash tag, so one shard owns them all. The choice of a
+//! fixed partition and all prefixes are part of the disk format, and must never change.
+//!
+//! Clients up to 59a6f54 know only the fixed partitions, and validate keys, receipts and handles. So a local partition
+//! has the prefix of partition 0 of a reserved queue, and its number is hidden in the high bits of a receipt's version.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -11,11 +15,22 @@ use bytes::Bytes;
 use twox_hash::XxHash3_64;
 
 use crate::placement::hash_tag;
+use crate::spread::SpreadTag;
 use crate::v1;
 use crate::v1::operation::Operation as Kind;
 
-/// The number of partitions of every queue.
+/// The number of fixed partitions of every queue. Local partitions have the following numbers, in the order of their
+/// tags.
 pub const PARTITIONS: u32 = 8;
+
+/// All partitions have lower numbers, because no others fit in a receipt.
+pub const PARTITIONS_END: u32 = PARTITIONS << (u64::BITS - VERSION_BITS);
+
+/// No version has more bits.
+const VERSION_BITS: u32 = 53;
+
+/// Ends the name of the reserved queue of a local partition.
+const LOCAL_SUFFIX: &str = "}.local";
 
 /// The longest name of a queue, in bytes.
 pub const QUEUE_NAME_BYTES_MAX: usize = 256;
@@ -78,26 +93,6 @@ impl JobIds {
         Self((u128::from(now_ms) << 80) | (u128::from(random) << 16))
     }
 
-    /// Returns ids whose jobs go to a partition of `queue` that `is_near` accepts, given its prefix, if there is one.
-    /// A transaction prefers the shards that it writes anyway, because each other shard costs it two log entries.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn near(self, queue: &str, is_near: impl Fn(&[u8]) -> bool) -> Self {
-        let mut is_far = [false; PARTITIONS as usize];
-        // Only random bits change, so the ids stay unique, and spread evenly over the accepted partitions.
-        for candidate in (0..=u128::from(u8::MAX)).map(|bits| Self(self.0 ^ (bits << 16))) {
-            let partition = partition_of_label(&candidate.clone().next_id()[..ID_PARTITION_DIGITS]);
-            if !is_far[partition as usize] && is_near(&partition_prefix(queue, partition)) {
-                return candidate;
-            }
-            is_far[partition as usize] = true;
-            if !is_far.contains(&false) {
-                break;
-            }
-        }
-        self
-    }
-
     /// Returns the next id.
     pub fn next_id(&mut self) -> String {
         let id = format!("{:032x}", self.0);
@@ -138,7 +133,7 @@ impl Receipt {
 
 impl fmt::Display for Receipt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}-{:x}", self.partition, self.claim, self.version)
+        write_receipt(f, self.partition, &self.claim, self.version)
     }
 }
 
@@ -174,7 +169,7 @@ impl JobHandle {
 
 impl fmt::Display for JobHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}-{:x}", self.partition, self.id, self.version)
+        write_receipt(f, self.partition, &self.id, self.version)
     }
 }
 
@@ -251,6 +246,9 @@ pub fn check_name(name: &[u8]) -> Result<&str, QueueError> {
             "the name of a queue must be 1 to {QUEUE_NAME_BYTES_MAX} bytes of text without control characters"
         ))
     })?;
+    if split_local(text).is_some() {
+        return Err(error("the name is reserved for a part of another queue: choose another"));
+    }
     match text.contains('{') && hash_tag(name).is_none() {
         true => {
             Err(error("a { in the name of a queue must start a hash tag, such as {eu}: close or remove it"))
@@ -290,7 +288,25 @@ pub fn queue_prefix(name: &str) -> Bytes {
 /// The prefix of the keys of one partition. It has their position on the ring. A hash tag in the name takes precedence
 /// over the partition's own, so all partitions of such a queue are on that tag's shard.
 pub fn partition_prefix(name: &str, partition: u32) -> Bytes {
-    format!("{name}/{{{:08x}.{partition}}}/", XxHash3_64::oneshot(name.as_bytes()) >> 32).into()
+    match partition.checked_sub(PARTITIONS) {
+        Some(tag) => partition_prefix(&format!("{name}/{{~{tag}{LOCAL_SUFFIX}"), 0),
+        None => format!("{name}/{{{:08x}.{partition}}}/", XxHash3_64::oneshot(name.as_bytes()) >> 32).into(),
+    }
+}
+
+/// Returns the queue and the partition that have this prefix, if there are any.
+pub fn split_prefix(prefix: &[u8]) -> Option<(&str, u32)> {
+    let (name, tag) = str::from_utf8(prefix).ok()?.strip_suffix("}/")?.rsplit_once("/{")?;
+    let fixed = tag.rsplit_once('.')?.1.parse().ok().filter(|partition| *partition < PARTITIONS)?;
+    let (name, partition) = split_local(name).unwrap_or((name, fixed));
+    (check_name(name.as_bytes()).is_ok() && partition_prefix(name, partition) == prefix)
+        .then_some((name, partition))
+}
+
+/// The number of a queue's local partition with this tag; `None` if the queue cannot have it.
+pub fn local_partition(name: &str, tag: SpreadTag) -> Option<u32> {
+    let is_short = name.len() + "/{~65535".len() + LOCAL_SUFFIX.len() <= QUEUE_NAME_BYTES_MAX;
+    Some(PARTITIONS + u32::from(tag.0)).filter(|it| *it < PARTITIONS_END && is_short && !name.contains('{'))
 }
 
 /// Validates an operation on a job, and returns its queue and partition. Returns `None` for any other operation.
@@ -308,7 +324,24 @@ pub fn partition_of(operation: &v1::Operation) -> Option<Result<(&str, u32), Que
         }
         _ => return None,
     };
-    Some(check_name(queue).and_then(|name| Ok((name, partition?))))
+    Some(
+        check_name(queue)
+            .and_then(|name| check_partition(name, partition?).map(|partition| (name, partition))),
+    )
+}
+
+/// Validates the number of a partition.
+///
+/// # Errors
+/// The queue cannot have it.
+pub fn check_partition(name: &str, partition: u32) -> Result<u32, QueueError> {
+    let is_local = |tag| u16::try_from(tag).is_ok_and(|tag| local_partition(name, SpreadTag(tag)).is_some());
+    match partition.checked_sub(PARTITIONS).is_none_or(is_local) {
+        true => Ok(partition),
+        false => {
+            Err(error("the receipt belongs to another queue: pass the queue that has delivered the job"))
+        }
+    }
 }
 
 /// Replaces each operation on a job by a delete of its partition's prefix. Use the result, which must not be sent, to
@@ -323,6 +356,24 @@ pub fn for_routing(operations: &[v1::Operation]) -> Result<Cow<'_, [v1::Operatio
             let delete = v1::OperationDelete { key: partition_prefix(name, partition), condition: None };
             routed.to_mut()[index].operation = Some(Kind::Delete(delete));
         }
+    }
+    Ok(routed)
+}
+
+/// Like [`for_routing`], but only to choose a coordinator. It leaves out the sends that follow the coordinator to any
+/// shard, unless there is nothing else.
+///
+/// # Errors
+/// An operation on a job is invalid.
+pub fn for_coordinator(operations: &[v1::Operation]) -> Result<Cow<'_, [v1::Operation]>, QueueError> {
+    let follows = |operation: &v1::Operation| {
+        matches!(&operation.operation, Some(Kind::Send(send))
+            if send.group.is_empty() && send.deduplication_id.is_empty() && !send.queue.contains(&b'{'))
+    };
+    let mut routed = for_routing(operations)?;
+    if operations.iter().any(follows) && !operations.iter().all(follows) {
+        let mut originals = operations.iter();
+        routed.to_mut().retain(|_| !originals.next().is_some_and(follows));
     }
     Ok(routed)
 }
@@ -393,8 +444,21 @@ impl From<v1::StoredJob> for v1::QueueJob {
 fn split_receipt(text: &str) -> Option<(u32, &str, u64)> {
     let (partition, rest) = text.split_once('-')?;
     let (name, version) = rest.split_once('-')?;
-    let partition = partition.parse().ok().filter(|partition| *partition < PARTITIONS)?;
-    Some((partition, name, u64::from_str_radix(version, 16).ok().filter(|version| *version != 0)?))
+    let fixed: u32 = partition.parse().ok().filter(|partition| *partition < PARTITIONS)?;
+    let packed = u64::from_str_radix(version, 16).ok()?;
+    let (high, version) = ((packed >> VERSION_BITS) as u32, packed % (1 << VERSION_BITS));
+    (version != 0).then_some((high * PARTITIONS + fixed, name, version))
+}
+
+fn write_receipt(f: &mut fmt::Formatter<'_>, partition: u32, name: &str, version: u64) -> fmt::Result {
+    let packed = (u64::from(partition / PARTITIONS) << VERSION_BITS) | version;
+    write!(f, "{}-{name}-{packed:x}", partition % PARTITIONS)
+}
+
+/// Returns the queue and the local partition for which a name is reserved.
+fn split_local(reserved: &str) -> Option<(&str, u32)> {
+    let (name, tag) = reserved.strip_suffix(LOCAL_SUFFIX)?.rsplit_once("/{~")?;
+    Some((name, local_partition(name, SpreadTag(tag.parse().ok()?))?))
 }
 
 fn partition_of_send(send: &v1::OperationSend) -> Result<u32, QueueError> {
@@ -477,15 +541,37 @@ mod tests {
     }
 
     #[test]
-    fn ids_spread_over_the_near_partitions_or_else_over_all() {
-        let chosen = |near: &[u32]| -> BTreeSet<u32> {
-            let is_near = |prefix: &[u8]| near.iter().any(|it| partition_prefix("q", *it) == prefix);
-            let ids = (0..200).map(|random| JobIds::new(1, random << 8).near("q", is_near).next_id());
-            ids.map(|id| partition(id, "").unwrap()).collect()
+    fn local_partition_is_on_its_tag_and_looks_like_a_fixed_one_to_earlier_clients() {
+        let partition = local_partition("mail", SpreadTag(13)).unwrap();
+        let prefix = partition_prefix("mail", partition);
+        assert_eq!(
+            (hash_tag(&prefix), split_prefix(&prefix)),
+            (Some(&b"~13"[..]), Some(("mail", partition)))
+        );
+        assert_eq!(prefix, partition_prefix("mail/{~13}.local", 0));
+        assert!(check_name(b"mail/{~13}.local").is_err());
+        let receipt = Receipt { partition, claim: "a".repeat(CLAIM_DIGITS), version: 7 };
+        assert_eq!(receipt.to_string(), "5-aaaaaaaaaaaaaaaaaa-40000000000007");
+        for name in ["{ann}/mail", &"q".repeat(QUEUE_NAME_BYTES_MAX - 1)] {
+            assert!(check_partition(name, partition).is_err(), "{name}");
+        }
+    }
+
+    #[test]
+    fn only_a_send_that_cannot_follow_attracts_the_coordinator() {
+        let send = |queue: &'static str, group: &str| {
+            let (id, group) = ("0".repeat(ID_DIGITS), group.to_owned());
+            Kind::Send(v1::OperationSend { queue: queue.into(), id, group, ..Default::default() })
         };
-        assert_eq!(chosen(&[5]), [5].into());
-        assert_eq!(chosen(&[0, 3, 7]), [0, 3, 7].into());
-        assert_eq!(chosen(&[]), (0..PARTITIONS).collect());
+        let count = |kinds: [Kind; 2]| {
+            for_coordinator(&kinds.map(|it| v1::Operation { operation: Some(it) })).unwrap().len()
+        };
+        let delete = || Kind::Delete(v1::OperationDelete::default());
+        assert_eq!(count([send("q", ""), delete()]), 1);
+        for kinds in [[send("q", "g"), delete()], [send("{a}", ""), delete()], [send("q", ""), send("r", "")]]
+        {
+            assert_eq!(count(kinds), 2);
+        }
     }
 
     #[test]
@@ -511,12 +597,14 @@ mod tests {
     #[test]
     fn receipt_round_trips_and_other_text_is_rejected() {
         let receipt = Receipt { partition: 7, claim: format!("{}g", "a".repeat(CLAIM_DIGITS)), version: 300 };
-        assert_eq!(Receipt::parse(&receipt.to_string()), Ok(receipt.clone()));
-        let others = [
-            Receipt { partition: PARTITIONS, ..receipt.clone() },
-            Receipt { version: 0, ..receipt.clone() },
-            Receipt { claim: "../x".to_owned(), ..receipt },
-        ];
+        let last =
+            Receipt { partition: PARTITIONS_END - 1, version: (1 << VERSION_BITS) - 1, ..receipt.clone() };
+        for receipt in [receipt.clone(), last] {
+            assert_eq!(Receipt::parse(&receipt.to_string()), Ok(receipt));
+        }
+        assert!(Receipt::parse(&receipt.to_string().replacen('7', "8", 1)).is_err());
+        let others =
+            [Receipt { version: 0, ..receipt.clone() }, Receipt { claim: "../x".to_owned(), ..receipt }];
         assert!(others.iter().all(|other| Receipt::parse(&other.to_string()).is_err()));
     }
 }

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use crate::queue::{PARTITIONS, check_name, partition_prefix};
+use crate::queue::split_prefix;
 use crate::v1;
 
 /// Precedes a partition's prefix in the key that lists the partition.
@@ -33,10 +33,9 @@ impl<'a> QueueKey<'a> {
             return None;
         }
         key.windows("/{01234567.0}/".len()).enumerate().find_map(|(at, tag)| {
-            let [b'/', b'{', .., b'.', digit, b'}', b'/'] = tag else { return None };
-            let partition = char::from(*digit).to_digit(10).filter(|partition| *partition < PARTITIONS)?;
-            let (queue, prefix) = (check_name(&key[..at]).ok()?, &key[..at + tag.len()]);
-            (partition_prefix(queue, partition) == prefix).then_some(Self { queue, prefix })
+            let [b'/', b'{', .., b'.', _, b'}', b'/'] = tag else { return None };
+            let prefix = &key[..at + tag.len()];
+            split_prefix(prefix).map(|(queue, _)| Self { queue, prefix })
         })
     }
 }
@@ -44,6 +43,21 @@ impl<'a> QueueKey<'a> {
 /// Whether a key holds a job or other state of a queue. Scans and watches return such keys.
 pub fn is_queue_key(key: &[u8]) -> bool {
     QueueKey::parse(key).is_some()
+}
+
+/// Whether a coordinator adds an operation that expects `version` of this key when it places a job on its own shard.
+pub fn is_placement_key(key: &[u8], version: u64) -> bool {
+    split_area(key).is_some_and(|(_, area)| {
+        area == b"gate" || (version == 0 && matches!(area, b"full" | b"new" | b"sent"))
+    })
+}
+
+/// Returns the prefix and the area of a partition's key.
+pub(crate) fn split_area(key: &[u8]) -> Option<(&[u8], &[u8])> {
+    let mut parts = key.strip_suffix(b".kq")?.rsplitn(3, |byte| *byte == b'/');
+    let (area, before) = (parts.nth(1)?, parts.next()?);
+    let prefix = &key[..=before.len()];
+    split_prefix(prefix).map(|_| (prefix, area))
 }
 
 /// Makes a query skip the keys of queues. A query with a filter does so anyway.
@@ -60,12 +74,14 @@ pub fn without_queues(mut query: v1::Query) -> v1::Query {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::queue::{PARTITIONS, partition_prefix};
 
     #[test]
     fn keys_of_partitions_and_of_the_registry_are_recognized() {
-        for queue in ["orders", "eu/{ann}/mail", "a/{01234567.0}/b", "~queues/x"] {
+        let fixed = ["orders", "eu/{ann}/mail", "a/{01234567.0}/b", "~queues/x"].map(|queue| (queue, 7));
+        for (queue, partition) in fixed.into_iter().chain([("orders", PARTITIONS + 20)]) {
             for before in [&b""[..], REGISTRY] {
-                let prefix = [before, &partition_prefix(queue, 7)].concat();
+                let prefix = [before, &partition_prefix(queue, partition)].concat();
                 let key = [&prefix[..], b"ready/1.kq"].concat();
                 assert_eq!(QueueKey::parse(&key), Some(QueueKey { queue, prefix: &prefix }));
             }
@@ -75,7 +91,8 @@ mod tests {
     #[test]
     fn similar_keys_are_not() {
         let renamed = [b"old/", &partition_prefix("orders", 0)[..]].concat();
-        let beyond = partition_prefix("orders", PARTITIONS);
+        let beyond =
+            String::from_utf8_lossy(&partition_prefix("orders", 7)).replace(".7}", ".8}").into_bytes();
         for key in [&b"orders/1.kq"[..], b"orders/{01234567.0}/counts/.kq", b"~queues/a", &renamed, &beyond] {
             assert!(!is_queue_key(key), "{}", key.escape_ascii());
         }

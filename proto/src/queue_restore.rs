@@ -6,17 +6,17 @@
 use bytes::Bytes;
 use prost::Message as _;
 
-use crate::queue::{PARTITIONS, check_name, partition_prefix};
+use crate::queue_keys::split_area;
 use crate::v1;
 
 /// Returns the key that pauses the partition to which `key` belongs, if it belongs to one.
 pub fn pause_key(key: &[u8]) -> Option<Bytes> {
-    split(key).map(|(prefix, _)| [prefix, &b"paused/.kq"[..]].concat().into())
+    split_area(key).map(|(prefix, _)| [prefix, &b"paused/.kq"[..]].concat().into())
 }
 
 /// If a backup's key holds a job that its leader had not moved yet, returns the value to restore instead.
 pub fn with_commit_version(key: &[u8], value: &[u8], version: u64) -> Option<Bytes> {
-    split(key).filter(|(_, area)| *area == b"new")?;
+    split_area(key).filter(|(_, area)| *area == b"new")?;
     let job = v1::StoredJob::decode(value).ok()?;
     Some(v1::StoredJob { sent_at_ms: commit_version(&job, version), ..job }.encode_to_vec().into())
 }
@@ -26,18 +26,10 @@ pub fn commit_version(job: &v1::StoredJob, key_version: u64) -> u64 {
     if job.sent_at_ms == 0 { key_version } else { job.sent_at_ms.min(key_version) }
 }
 
-/// Returns the prefix and the area of a partition's key.
-fn split(key: &[u8]) -> Option<(&[u8], &[u8])> {
-    let mut parts = key.strip_suffix(b".kq")?.rsplitn(3, |byte| *byte == b'/');
-    let (area, before) = (parts.nth(1)?, parts.next()?);
-    let (name, _) = std::str::from_utf8(before).ok()?.rsplit_once("/{")?;
-    let (name, prefix) = (check_name(name.as_bytes()).ok()?, &key[..=before.len()]);
-    (0..PARTITIONS).any(|partition| partition_prefix(name, partition) == prefix).then_some((prefix, area))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::queue::partition_prefix;
 
     fn key(tail: &str) -> Vec<u8> {
         [&partition_prefix("a/{b}", 3)[..], tail.as_bytes()].concat()

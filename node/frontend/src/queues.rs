@@ -1,14 +1,13 @@
 //! Does for REST and gRPC clients what native clients do themselves: assigns the ids of jobs, divides a bulk update by
 //! partition, and changes a job by its id.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use krita_node_api::access::{Caller, Idempotency};
 use krita_node_api::queue::invalid;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
-use krita_proto::ordering::CollectTree as _;
 use krita_proto::queue::{JOBS_MAX, JobEdit, JobIds, PARTITIONS, delay_of, delay_until, partition_of};
 use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
@@ -21,39 +20,27 @@ use crate::gateway::Gateway;
 use crate::{batching, idempotency};
 
 /// Gives an id to each send that has none. The ids of a request that can be retried follow from its identity, so that
-/// every retry is the same transaction. Only other requests can prefer their own shards, because the ring may change.
+/// every retry is the same transaction.
 pub(super) fn assign_ids(
     gateway: &Gateway,
     caller: &Caller,
     request_id: Option<&v1::RequestId>,
     operations: &mut [v1::Operation],
 ) {
-    let first_queue = operations.iter().find_map(|operation| match &operation.operation {
-        Some(Kind::Send(send)) if send.id.is_empty() => Some(&send.queue),
-        _ => None,
-    });
-    let Some(queue) = first_queue else { return };
+    if !operations.iter().any(|it| matches!(&it.operation, Some(Kind::Send(send)) if send.id.is_empty())) {
+        return;
+    }
     let derived = |identity: &[u8]| {
         JobIds::new(
             XxHash3_64::oneshot_with_seed(1, identity) >> 16,
             XxHash3_64::oneshot_with_seed(2, identity),
         )
     };
-    let near = |ids: JobIds| {
-        let Ok(ring) = gateway.ring() else { return ids };
-        let puts =
-            operations.iter().filter(|it| matches!(it.operation, Some(Kind::Put(_) | Kind::PutExpiring(_))));
-        let shards: BTreeSet<_> = puts.filter_map(|it| Some(ring.shard_of(it.key()?))).collect_tree();
-        if shards.is_empty() {
-            return ids;
-        }
-        ids.near(&String::from_utf8_lossy(queue), |prefix| shards.contains(&ring.shard_of(prefix)))
-    };
     let mut ids = match (caller.idempotency(), request_id) {
         (Some(Idempotency::Key(id, ..)), _) => derived(&id.0),
         (Some(Idempotency::Claimed(receipt)), _) => derived(&receipt.id.0),
         (None, Some(id)) => derived(&[id.session.to_le_bytes(), id.sequence.to_le_bytes()].concat()),
-        (None, None) => near(JobIds::new(gateway.management().log_time_ms(), gateway.runtime().random_u64())),
+        (None, None) => JobIds::new(gateway.management().log_time_ms(), gateway.runtime().random_u64()),
     };
     for operation in operations {
         if let Some(Kind::Send(send)) = &mut operation.operation
@@ -192,7 +179,11 @@ async fn update_part(
     let mut lost = Vec::new();
     while !part.is_empty() {
         // Every outcome is recorded, so a retry of the request goes through the same rounds.
-        let caller = idempotency::for_round(caller, lost.len() as u32 * PARTITIONS + partition);
+        let round = match partition < PARTITIONS {
+            true => lost.len() as u32 * PARTITIONS + partition,
+            false => partition * JOBS_MAX as u32 + lost.len() as u32,
+        };
+        let caller = idempotency::for_round(caller, round);
         let operations = part.iter().map(|(_, operation)| operation.clone()).collect();
         match commit(gateway, &caller, operations, 0, Some(deadline.left(gateway.runtime())?)).await {
             Ok(_) => break,

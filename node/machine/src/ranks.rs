@@ -4,12 +4,16 @@
 //! operation to the next owner of the session, whose hash range is different. A **rank** instead counts the operations
 //! between the anchor and the key, in the order of the ring. A shard's range is contiguous and contains the anchor, so
 //! the rank is the same in any shard's part as in the whole transaction.
+//!
+//! The operations with which a coordinator places jobs on its own shard have no rank, because another attempt may place
+//! them differently. Only cells of spread counters follow them, and their conditions are never recorded as failed.
 
 use bytes::Bytes;
 use krita_proto::placement::KeyPlacement;
+use krita_proto::queue_keys::is_placement_key;
 
 use crate::command::step::Step;
-use crate::command::{OPERATIONS_MAX, WriteCommand};
+use crate::command::{Condition, OPERATIONS_MAX, Operation, WriteCommand};
 use crate::{FailedOperation, Outcome};
 
 #[doc(hidden)]
@@ -69,8 +73,15 @@ pub(super) fn rank_failure(placement: KeyPlacement, command: &WriteCommand, outc
             *operation = FailedOperation::Index(cell as u16);
             return;
         }
-        let keys = command.operations()[..ranked_count].iter().map(|operation| &operation.key);
-        let failed = ranked(placement, scope.first(), keys).find(|(_, index)| *index == operation.number());
+        let operations = &command.operations()[..ranked_count];
+        let has_rank = |(index, it): &(usize, &Operation)| {
+            *index == operation.number()
+                || !matches!(it.condition, Condition::IfUnchanged(version) if is_placement_key(&it.key, version))
+        };
+        let failed =
+            operations.iter().enumerate().filter(has_rank).position(|(index, _)| index == operation.number());
+        let keys = operations.iter().enumerate().filter(has_rank).map(|(_, it)| &it.key);
+        let failed = ranked(placement, scope.first(), keys).find(|(_, index)| Some(*index) == failed);
         *operation = FailedOperation::Rank(failed.expect("an operation of the command has failed").0 as u16);
     }
 }

@@ -230,7 +230,10 @@ impl Core {
         let sweeper = Rc::new(Sweeper::new(&handles));
         let leader_links = LeaderLinks::new(&handles, replication.node_removal.clone());
         let stages = Stages::new(&handles, replication.disk_space.clone());
-        let host = TransactionHost::new(&handles, stages.clone(), router.clone(), leader_links.clone());
+        let queue_host = QueueHost { replicas: replicas.clone(), router: router.clone() };
+        let queues = Queues::new(&handles, stages.admission.clone(), queue_host);
+        let host = TransactionHost::new(&handles, stages.clone(), router.clone(), leader_links.clone())
+            .with_queues(queues.service.clone());
         let lock_relay = LockRelay::new(host.clone(), router.clone());
         let transactions = TransactionService::new(host);
         let unique = Unique::new(&handles, replication.disk_space.clone(), &stages.unique);
@@ -254,8 +257,6 @@ impl Core {
         }));
         let (coordinator, shard_cores) =
             (Coordinator::prepare(&handles, memory.clone()), ShardCores::prepare(&handles));
-        let queue_host = QueueHost { replicas: replicas.clone(), router: router.clone() };
-        let queues = Queues::new(&handles, stages.admission.clone(), queue_host);
         let cut_service = Rc::new(CutService::new(&handles));
         let (snapshot_coordinator, snapshot_host) =
             (SnapshotCoordinator::prepare(&handles), ShardCores::prepare(&handles));

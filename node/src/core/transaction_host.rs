@@ -10,6 +10,8 @@ use krita_net::{Lane, Pool, Reservation};
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::context::{Lifecycle, MetaView, RunningConfig};
 use krita_node_api::metrics::CoreMetrics;
+use krita_node_api::queue::layout::Layout;
+use krita_node_api::queue::placement::Destination;
 use krita_node_api::request::transaction::{ScannedRange, Transaction};
 use krita_node_api::request::{ClientRequest, KeyOperation, KeyOperationExt as _, ShardRequest};
 use krita_node_base::failure::Failure;
@@ -38,8 +40,10 @@ use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
 use crate::core::leader_links::{Envelope, LeaderLinks, Start};
+use crate::core::queue_host::QueueHost;
 use crate::core::router::RouterHandle;
 use crate::core::step_links::StepLinks;
+use crate::queues::QueueService;
 use crate::transaction::claimant::Claiming;
 use crate::transaction::{Address, Host, Proposal, Shard, ShardReader, part_moved, shard_left};
 use crate::writes::Stages;
@@ -66,6 +70,7 @@ pub(crate) struct TransactionHost {
     router: Rc<RouterHandle>,
     links: Rc<LeaderLinks>,
     step_links: Rc<StepLinks>,
+    queues: Option<Rc<QueueService<QueueHost>>>,
 }
 
 impl TransactionHost {
@@ -90,7 +95,13 @@ impl TransactionHost {
             router,
             step_links: Rc::new(StepLinks::new(handles, links.clone())),
             links,
+            queues: None,
         }
+    }
+
+    /// Lets the coordinators place jobs on their own shards.
+    pub(super) fn with_queues(self, queues: Rc<QueueService<QueueHost>>) -> Self {
+        Self { queues: Some(queues), ..self }
     }
 
     /// Decodes a request, lets `adjust` change it, and routes it.
@@ -348,6 +359,10 @@ impl Host for TransactionHost {
 
     fn reader(&self) -> Option<&ShardReader> {
         (self.feature() >= Feature::UnlockedReads.version()).then_some(&*self.reader)
+    }
+
+    fn job_destination(&self, shard: ShardNumber, fixed: &Layout) -> Option<Destination> {
+        self.queues.as_ref()?.destination(shard, fixed)
     }
 
     async fn query_here(&self, request: v1::QueryShards) -> Result<v1::QueryShardsReply, Failure> {

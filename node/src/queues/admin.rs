@@ -17,13 +17,14 @@ use krita_node_api::queue::request::{QueueCommand, Visibility};
 use krita_node_api::request::long_poll::to_milliseconds;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
+use krita_node_machine::command::step::SHARDS_MAX;
 use krita_node_replica::context::{Handles, LogClock};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::frame::RequestMessage;
 use krita_proto::keys::successor;
 use krita_proto::ordering::SortCold as _;
-use krita_proto::queue::{JOBS_MAX, PARTITIONS, START_CURSOR, check_name, for_routing};
+use krita_proto::queue::{JOBS_MAX, PARTITIONS, START_CURSOR, check_name, check_partition, for_routing};
 use krita_proto::ring::HashRange;
 use krita_proto::routing::KEY_BYTES_MAX;
 use krita_proto::v1;
@@ -34,6 +35,7 @@ use krita_runtime::{Instant, Runtime, join_all};
 use prost::Message as _;
 
 use crate::queues::Requests;
+use crate::queues::members::{Members, members_of};
 use crate::queues::settings_cursor::SettingsCursor;
 use crate::queues::store::decode_job;
 
@@ -113,6 +115,20 @@ impl<Q: Requests> Administrator<Q> {
             .await
     }
 
+    /// Waits until a partition may have a job, or its active members differ from `members_digest`.
+    pub(super) async fn watch(
+        &self,
+        queue: &str,
+        partition: u32,
+        wait_ms: u32,
+        members_digest: u64,
+        limit: Duration,
+    ) -> PartitionResult {
+        let (timeout_ms, request) =
+            (to_milliseconds(limit), request_for(queue, partition, Action::WatchMs(wait_ms)));
+        self.requests.execute(v1::QueuePartition { timeout_ms, members_digest, ..request }).await
+    }
+
     /// Sends a request to a partition, and repeats it briefly during an election or a transfer.
     pub(super) async fn request(
         &self,
@@ -135,9 +151,9 @@ impl<Q: Requests> Administrator<Q> {
         let mut replies: FuturesUnordered<_> = (0..PARTITIONS).map(find).collect();
         let mut result = Ok(v1::GetJobReply::default());
         while let Some(reply) = replies.next().await {
-            match reply.map(|reply| reply.found) {
-                Ok(Some(found)) => return Ok(found),
-                Ok(None) => {}
+            match reply {
+                Ok(v1::QueuePartitionReply { found: Some(found), .. }) => return Ok(found),
+                Ok(reply) => replies.extend(members_of(&reply).map(find)),
                 Err(failure) => result = Err(failure),
             }
         }
@@ -151,8 +167,9 @@ impl<Q: Requests> Administrator<Q> {
         receive_id: u64,
         deadline: Instant,
     ) -> Result<u64, Failure> {
-        let partitions = (0..PARTITIONS).map(|partition| async move {
-            let claimed = self.request(queue, partition, Action::Withdraw(receive_id), deadline).await?.jobs;
+        let replies = self.ask_all(request_for(queue, 0, Action::Withdraw(receive_id)), deadline).await;
+        let partitions = replies.into_iter().map(|(_, reply)| async move {
+            let claimed = reply?.jobs;
             let mut released = 0;
             for jobs in claimed.chunks(JOBS_MAX) {
                 match self.release(queue, jobs, deadline).await {
@@ -213,20 +230,29 @@ impl<Q: Requests> Administrator<Q> {
     }
 
     /// Makes all partitions reject sends if the queue has `depth_max` jobs, and accept them otherwise. A failure needs
-    /// no handling, because a partition that is full or deep has this called again.
-    pub(super) async fn enforce_depth(&self, queue: &str, depth_max: u64) {
+    /// no handling, because a partition that is full or deep has this called again. Returns the number of partitions.
+    pub(super) async fn enforce_depth(&self, queue: &str, depth_max: u64) -> u32 {
         let deadline = self.runtime.now() + DEPTH_TIMEOUT;
         let reports = self.reports(queue, v1::QueueReport::Estimate, deadline).await;
-        let depths = reports.iter().flatten().map(|report| report.counts.unwrap_or_default().depth());
+        let depths = reports
+            .iter()
+            .flat_map(|(_, report)| report)
+            .map(|report| report.counts.unwrap_or_default().depth());
         let is_full = depth_max != 0 && depths.fold(0, u64::saturating_add) >= depth_max;
-        let changes = Layout::all(queue).zip(&reports).filter_map(|(layout, report)| {
-            let key = layout.key(Area::Full, "");
+        let changes = reports.iter().filter_map(|(partition, report)| {
+            let key = Layout::new(queue, *partition).key(Area::Full, "");
             (report.as_ref().ok()?.full != is_full).then(|| match is_full {
                 true => Kind::Put(v1::OperationPut { key, ..Default::default() }),
                 false => Kind::Delete(v1::OperationDelete { key, condition: None }),
             })
         });
         join_all(changes.map(|change| self.transact(vec![change], deadline))).await;
+        reports.len() as u32
+    }
+
+    /// The most partitions that a queue can have, unless shards have merged while its local partitions had jobs.
+    pub(super) fn partitions_max(&self) -> u32 {
+        PARTITIONS - 1 + self.requests.ring().map_or(1, |ring| ring.shard_count() as u32)
     }
 
     pub(super) async fn inspect(
@@ -235,7 +261,8 @@ impl<Q: Requests> Administrator<Q> {
         report: v1::QueueReport,
         deadline: Instant,
     ) -> Result<v1::QueueInfo, Failure> {
-        let reports = self.reports(queue, report, deadline).await;
+        let reports: Vec<_> =
+            self.reports(queue, report, deadline).await.into_iter().map(|(_, it)| it).collect();
         let Some(first) = reports.iter().flatten().next() else {
             return Err(reports
                 .iter()
@@ -272,14 +299,14 @@ impl<Q: Requests> Administrator<Q> {
         let stop_at = self.runtime.now() + deadline.since(self.runtime.now()) / 2;
         let bounds = match cursor {
             "" | START_CURSOR => self.next_versions(queue, deadline).await?,
-            cursor => decode_bounds(cursor).ok_or_else(invalid_cursor)?,
+            cursor => decode_bounds(queue, cursor).ok_or_else(invalid_cursor)?,
         };
         // An earlier release would not understand the cursor.
         let next_cursor = (!cursor.is_empty() && self.has_job_control()).then(|| encode_bounds(&bounds));
         if let Some(cursor) = next_cursor.clone().filter(|_| cursor == START_CURSOR) {
             return Ok(v1::ChangeQueueReply { more: true, cursor, ..Default::default() });
         }
-        let partitions = (0..).zip(bounds).map(|(partition, before_version)| async move {
+        let change_one = |&(partition, before_version): &(u32, u64)| async move {
             let request =
                 v1::QueuePartition { before_version, ..request_for(queue, partition, action.clone()) };
             let mut jobs = 0;
@@ -290,9 +317,13 @@ impl<Q: Requests> Administrator<Q> {
                     return Ok::<_, Failure>((jobs, reply.more));
                 }
             }
-        });
+        };
+        // A fixed partition stays registered while it lists local ones. One that opens later has only later jobs.
+        let (fixed, local) = bounds.split_at(PARTITIONS as usize);
+        let mut results = join_all(local.iter().map(change_one)).await;
+        results.extend(join_all(fixed.iter().map(change_one)).await);
         let mut reply = v1::ChangeQueueReply::default();
-        for result in join_all(partitions).await {
+        for result in results {
             let (jobs, more) = result.map_err(|failure| Failure {
                 message: format!(
                     "the queue may be partly changed, so repeat the request: {}",
@@ -315,12 +346,30 @@ impl<Q: Requests> Administrator<Q> {
     }
 
     /// For each partition, a version above those of the sends and nacks that were acknowledged before this call.
-    async fn next_versions(&self, queue: &str, deadline: Instant) -> Result<Vec<u64>, Failure> {
-        let reports = (0..PARTITIONS).map(|partition| {
-            let request = request_for(queue, partition, Action::Report(v1::QueueReport::Exact as i32));
-            self.send(v1::QueuePartition { sort_ms: 1, ..request }, deadline)
-        });
-        join_all(reports).await.into_iter().map(|report| Ok(report?.next_version)).collect()
+    async fn next_versions(&self, queue: &str, deadline: Instant) -> Result<Vec<(u32, u64)>, Failure> {
+        let request = v1::QueuePartition {
+            sort_ms: 1,
+            ..request_for(queue, 0, Action::Report(v1::QueueReport::Exact as i32))
+        };
+        let reports = self.ask_all(request, deadline).await;
+        reports.into_iter().map(|(partition, report)| Ok((partition, report?.next_version))).collect()
+    }
+
+    /// Sends a request to the fixed partitions, and to the local ones that they list. The results are in their order.
+    async fn ask_all(&self, request: v1::QueuePartition, deadline: Instant) -> Vec<(u32, PartitionResult)> {
+        let ask = async |partition| {
+            (partition, self.send(v1::QueuePartition { partition, ..request.clone() }, deadline).await)
+        };
+        let with_members = async |fixed| {
+            let own = ask(fixed).await;
+            let mut results = join_all(own.1.iter().flat_map(members_of).map(&ask)).await;
+            results.push(own);
+            results
+        };
+        let mut results: Vec<_> =
+            join_all((0..PARTITIONS).map(&with_members)).await.into_iter().flatten().collect();
+        results.sort_cold_by(|(one, _), (other, _)| one.cmp(other));
+        results
     }
 
     pub(super) fn has_job_control(&self) -> bool {
@@ -392,7 +441,8 @@ impl<Q: Requests> Administrator<Q> {
         })
     }
 
-    /// Writes settings to all partitions atomically, unless they have changed since `base`.
+    /// Writes settings to the fixed partitions atomically, unless they have changed since `base`, and then to the local
+    /// ones.
     async fn write_settings(
         &self,
         queue: &str,
@@ -402,11 +452,62 @@ impl<Q: Requests> Administrator<Q> {
     ) -> Result<(), Failure> {
         let unchanged = v1::Condition { condition: Some(v1::condition::Condition::IfVersion(base.version)) };
         let (value, mut condition) = (Bytes::from(settings.encode_to_vec()), Some(unchanged));
-        let puts = Layout::all(queue).map(|layout| {
+        let puts = Layout::fixed(queue).map(|layout| {
             let key = layout.key(Area::Settings, "");
             Kind::Put(v1::OperationPut { key, value: value.clone(), condition: condition.take() })
         });
-        self.transact_once(puts.collect(), base.request_id(), deadline).await
+        // The local partitions come and go, but every attempt of one request must have the same keys.
+        self.transact_once(puts.collect(), base.request_id(), deadline).await?;
+        self.copy_settings(queue, deadline).await.map_err(|failure| Failure {
+            message: format!(
+                "some partitions may lack the new settings, so repeat the request: {}",
+                failure.message
+            ),
+            partly_applied: true,
+            ..failure
+        })
+    }
+
+    /// Copies the current settings to the local partitions. One that is listed later copies them itself.
+    async fn copy_settings(&self, queue: &str, deadline: Instant) -> Result<(), Failure> {
+        let get = async |partition, area| {
+            let key = Layout::new(queue, partition).key(area, "");
+            self.retry(deadline, |timeout_ms| {
+                Ok(v1::Get { key: key.clone(), timeout_ms, ..Default::default() })
+            })
+            .await
+        };
+        let mut keys = Vec::new();
+        for (fixed, stored) in
+            (0..).zip(join_all((0..PARTITIONS).map(|fixed| get(fixed, Area::Members))).await)
+        {
+            let members =
+                Members::new(queue, fixed, v1::QueueMembers::decode(stored?.value).unwrap_or_default());
+            keys.extend(
+                members.at(u64::MAX).0.into_iter().map(|it| Layout::new(queue, it).key(Area::Settings, "")),
+            );
+        }
+        for keys in keys.chunks(SHARDS_MAX) {
+            loop {
+                let v1::GetReply { value, version, .. } = get(0, Area::Settings).await?;
+                let condition =
+                    Some(v1::Condition { condition: Some(v1::condition::Condition::IfVersion(version)) });
+                let check = Kind::Check(v1::OperationCheck {
+                    key: Layout::new(queue, 0).key(Area::Settings, ""),
+                    condition,
+                });
+                let put = |key: &Bytes| {
+                    Kind::Put(v1::OperationPut { key: key.clone(), value: value.clone(), condition: None })
+                };
+                match self.transact([check].into_iter().chain(keys.iter().map(put)).collect(), deadline).await
+                {
+                    // Another request has changed them. The deadline ends this loop.
+                    Err(failure) if failure.code == ErrorCode::ConditionFailed => {}
+                    result => break result?,
+                }
+            }
+        }
+        Ok(())
     }
 
     async fn list(
@@ -450,7 +551,11 @@ impl<Q: Requests> Administrator<Q> {
         loop {
             let page =
                 self.retry(deadline, |timeout_ms| Ok(v1::Query { timeout_ms, ..query.clone() })).await?;
-            let layouts = page.items.iter().filter_map(|item| Layout::of_registration(&item.key));
+            let layouts = page
+                .items
+                .iter()
+                .filter_map(|item| Layout::of_registration(&item.key))
+                .filter(|it| !it.is_local());
             names.extend(
                 layouts.map(|layout| layout.queue().to_owned()).filter(|name| visibility.includes(name)),
             );
@@ -480,9 +585,13 @@ impl<Q: Requests> Administrator<Q> {
             v1::QueueJobState::InFlight => Area::Claimed,
             v1::QueueJobState::Dead => Area::Dead,
         };
-        let pages = Layout::all(queue).map(|layout| async move {
-            let (partition, range) = (layout.partition(), layout.range(area, ""));
-            self.request(queue, partition, Action::Report(v1::QueueReport::Exact as i32), deadline).await?;
+        let reports = self
+            .ask_all(request_for(queue, 0, Action::Report(v1::QueueReport::Exact as i32)), deadline)
+            .await;
+        let pages = reports.into_iter().map(|(partition, report)| async move {
+            report?;
+            let layout = Layout::new(queue, partition);
+            let range = layout.range(area, "");
             let start = after.as_ref().map_or_else(
                 || range.start.clone(),
                 |(tail, last)| {
@@ -515,15 +624,20 @@ impl<Q: Requests> Administrator<Q> {
         Ok(merge_pages(join_all(pages).await.into_iter().collect::<Result<_, _>>()?, jobs_max))
     }
 
-    async fn reports(&self, queue: &str, report: v1::QueueReport, deadline: Instant) -> Vec<PartitionResult> {
+    async fn reports(
+        &self,
+        queue: &str,
+        report: v1::QueueReport,
+        deadline: Instant,
+    ) -> Vec<(u32, PartitionResult)> {
         // Leave time to report the partitions that have responded.
         let deadline = self.runtime.now() + deadline.since(self.runtime.now()) / 2;
         let sort_ms = to_milliseconds(deadline.since(self.runtime.now()) / 4).max(1);
-        let request = |partition| {
-            let request = request_for(queue, partition, Action::Report(report as i32));
-            self.send(v1::QueuePartition { sort_ms, ..request }, deadline)
-        };
-        join_all((0..PARTITIONS).map(request)).await
+        self.ask_all(
+            v1::QueuePartition { sort_ms, ..request_for(queue, 0, Action::Report(report as i32)) },
+            deadline,
+        )
+        .await
     }
 
     /// Executes the request that `build` returns for a timeout, again after each error that an election or a transfer
@@ -556,15 +670,30 @@ fn request_for(queue: &str, partition: u32, action: Action) -> v1::QueuePartitio
     v1::QueuePartition { queue: queue.to_owned(), partition, action: Some(action), ..Default::default() }
 }
 
-/// The cursor of a redrive or a purge: the `before_version` of each partition.
-fn encode_bounds(bounds: &[u64]) -> String {
-    bounds.iter().map(|version| format!("{version:x}")).collect::<Vec<_>>().join("-")
+/// The cursor of a redrive or a purge: the `before_version` of each partition. A local one also has its number.
+fn encode_bounds(bounds: &[(u32, u64)]) -> String {
+    let encode = |&(partition, version): &(u32, u64)| match partition < PARTITIONS {
+        true => format!("{version:x}"),
+        false => format!("{partition}.{version:x}"),
+    };
+    bounds.iter().map(encode).collect::<Vec<_>>().join("-")
 }
 
-fn decode_bounds(cursor: &str) -> Option<Vec<u64>> {
-    let versions =
-        cursor.splitn(PARTITIONS as usize, '-').map(|version| u64::from_str_radix(version, 16).ok());
-    versions.collect::<Option<Vec<u64>>>().filter(|bounds| bounds.len() == PARTITIONS as usize)
+fn decode_bounds(queue: &str, cursor: &str) -> Option<Vec<(u32, u64)>> {
+    let mut bounds: Vec<(u32, u64)> = Vec::new();
+    for (index, text) in (0..).zip(cursor.split('-')) {
+        let (partition, version) = match index < PARTITIONS {
+            true => (index, text),
+            false => {
+                text.split_once('.').and_then(|(number, version)| Some((number.parse().ok()?, version)))?
+            }
+        };
+        check_partition(queue, partition)
+            .ok()
+            .filter(|_| bounds.last().is_none_or(|(last, _)| *last < partition))?;
+        bounds.push((partition, u64::from_str_radix(version, 16).ok()?));
+    }
+    (bounds.len() >= PARTITIONS as usize).then_some(bounds)
 }
 
 /// The position of a key in a peek: the part after its area's prefix, and its partition.
@@ -583,16 +712,24 @@ fn merge_pages(pages: Vec<Page>, jobs_max: usize) -> v1::PeekJobsReply {
     let has_more = bound.is_some() || known > jobs_max;
     items.truncate(known.min(jobs_max));
     let last = items.last().filter(|_| has_more);
-    let cursor = last.map(|((tail, partition), _)| format!("{partition}{}", URL_SAFE_NO_PAD.encode(tail)));
+    let cursor = last.map(|((tail, partition), _)| {
+        format!(
+            "{partition}{}{}",
+            if *partition < PARTITIONS { "" } else { "." },
+            URL_SAFE_NO_PAD.encode(tail)
+        )
+    });
     let jobs = items.into_iter().filter_map(|(_, job)| job).collect();
     v1::PeekJobsReply { jobs, cursor: cursor.unwrap_or_default() }
 }
 
 fn decode_cursor(cursor: &str) -> Option<Order> {
-    let (partition, tail) = cursor.split_at_checked(1)?;
+    let fixed =
+        || cursor.split_at_checked(1).filter(|(digit, _)| digit.parse().is_ok_and(|it: u32| it < PARTITIONS));
+    let (partition, tail) = cursor.split_once('.').or_else(fixed)?;
     // No job has a longer tail, and this one still fits in a key after the prefix of any queue.
     let tail = URL_SAFE_NO_PAD.decode(tail).ok().filter(|tail| tail.len() <= KEY_BYTES_MAX / 2)?;
-    Some((tail.into(), partition.parse().ok().filter(|partition| *partition < PARTITIONS)?))
+    Some((tail.into(), partition.parse().ok()?))
 }
 
 fn invalid_cursor() -> Failure {

@@ -16,6 +16,7 @@ use krita_proto::v1::queue_partition::Action;
 use krita_runtime::{Instant, Notify};
 
 use crate::queues::alias_sweep::AliasSweep;
+use crate::queues::gate::Demand;
 use crate::queues::partition::MOVES_MAX;
 use crate::queues::store::{CACHED_BYTES_MAX, Item, decode_job};
 
@@ -43,6 +44,8 @@ pub(super) struct Request {
     /// A redrive or a purge affects only the jobs that arrived before this version.
     pub(super) before_version: u64,
     pub(super) deadline: Instant,
+    /// The active members that a watch knows.
+    pub(super) members_digest: u64,
     /// When an exact report stops waiting for new jobs to be moved.
     pub(super) sort_until: Option<Instant>,
     /// Whether the edits from before the request are applied.
@@ -81,6 +84,9 @@ pub(super) struct Mailbox {
     pub(super) has_new_settings: Cell<bool>,
     /// A client has changed the key that marks the queue as full, or the key in the registry.
     pub(super) is_reconfigured: Cell<bool>,
+    /// Whether the partition rejects sends, as far as is known. Coordinators then place no jobs in it.
+    pub(super) is_full: Cell<bool>,
+    pub(super) demand: Demand,
     /// A client, such as a restore, has changed a key that only the leader normally writes.
     pub(super) is_disturbed: Cell<bool>,
     /// The worker's last report, with the sends and acks since. It answers for a worker that is busy sorting a burst.
@@ -110,6 +116,8 @@ impl Mailbox {
             withdrawn: RefCell::default(),
             has_new_settings: Cell::new(false),
             is_reconfigured: Cell::new(false),
+            is_full: Cell::new(false),
+            demand: Demand::default(),
             is_disturbed: Cell::new(false),
             running_report: RefCell::default(),
             backlog: Cell::default(),
@@ -149,13 +157,26 @@ impl Mailbox {
             (Area::Timer, Some(deadline_ms)) => self.record_claim(key.item, Some(deadline_ms)),
             (Area::Result, Some(_)) => self.record_claim(key.item, Some(0)),
             (Area::Settings, _) => self.has_new_settings.set(true),
-            (Area::Full, _) => self.is_reconfigured.set(true),
+            (Area::Full, deadline_ms) => {
+                self.is_full.set(deadline_ms.is_some());
+                self.is_reconfigured.set(true);
+            }
             (Area::Timer | Area::Result | Area::Edit | Area::Alias, None)
             | (Area::Order | Area::Deduplication, _) => {
                 return;
             }
-            (Area::New | Area::Claimed | Area::Paused | Area::Index | Area::Id, _)
+            (
+                Area::New
+                | Area::Claimed
+                | Area::Paused
+                | Area::Index
+                | Area::Id
+                | Area::Members
+                | Area::Gate,
+                _,
+            )
             | (Area::Ready | Area::Delayed | Area::Blocked | Area::Dead | Area::Group | Area::Counts, _) => {
+                self.demand.withhold();
                 self.is_disturbed.set(true);
             }
         }

@@ -15,9 +15,17 @@
 //! | `worker` | The same | Decides when a partition takes a step, and answers the requests |
 //! | `partition`, `plan`, `maintenance` | The same | The life cycle of jobs: what a step changes |
 //! | `claims` | The same | The claims in flight, and which request gets which job |
+//! | `gate` | The same | Opens a local partition while its shard sends jobs, and closes it afterwards |
+//! | `members` | The same | The directory of local partitions that a fixed one keeps |
 //! | `by_id` | The same | The index of ids: finds, cancels and reschedules jobs |
 //! | `deduplication`, `alias_sweep` | The same | Drops duplicates, and maps their ids to the jobs that were kept |
 //! | `store` | The same | Reads and commits the keys of one partition |
+//!
+//! # Partitions
+//!
+//! A group or a deduplication id selects one of the fixed partitions. Any other job is stored on the shard that
+//! coordinates its transaction: in a fixed partition if the shard has one, and otherwise in its local partition, once
+//! that is open. So a busy queue has a partition on every shard that sends to it, and an idle one only the fixed ones.
 //!
 //! # Invariants
 //!
@@ -27,7 +35,8 @@
 //!    joins its group only when it is due, after the jobs that were sent until then.
 //! 3. A group is ordered by commit. The worker moves new jobs by version and id, and a send locks its group, because
 //!    the clocks of two coordinators could otherwise invert their versions.
-//! 4. A receive reports that there is no job only after a linearizable read of every partition.
+//! 4. A receive reports that there is no job only after a linearizable read of every partition that can have one.
+//! 5. A local partition accepts jobs only while its fixed partition lists it as active, and is listed while it has any.
 //!
 //! # Trade-offs
 //!
@@ -54,8 +63,10 @@ mod alias_sweep;
 mod by_id;
 mod claims;
 mod deduplication;
+mod gate;
 mod mailbox;
 mod maintenance;
+mod members;
 mod partition;
 mod plan;
 mod receivers;
@@ -68,7 +79,7 @@ mod worker;
 
 use admin::Administrator;
 use receivers::Receivers;
-use service::QueueService;
+pub(crate) use service::QueueService;
 
 /// How the components reach the shards.
 pub(crate) trait Requests: 'static {

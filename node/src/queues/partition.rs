@@ -16,7 +16,9 @@ use prost::Message as _;
 
 use crate::queues::by_id::Index;
 use crate::queues::claims::{ClaimIds, Claims, Grants};
+use crate::queues::gate::Gate;
 use crate::queues::mailbox::{Mailbox, NewJobs};
+use crate::queues::members::Members;
 use crate::queues::plan::{Allowance, COUNTED, Plan, count_of};
 use crate::queues::store::{Cursor, Store};
 
@@ -61,12 +63,16 @@ pub(super) struct Partition<'a> {
     delayed: Cursor,
     pub(super) claims: Claims,
     pub(super) index: Index,
+    members: Members,
+    pub(super) gate: Gate,
+    pub(super) gate_version: u64,
     /// When the first job in `ready` became ready, and when the first in `delayed` will.
     first_ready_ms: Option<u64>,
     first_delayed_ms: Option<u64>,
     is_first_isolated: bool,
-    /// The shard's version at the last refresh.
+    /// The shard's version and log time at the last refresh.
     version: u64,
+    refreshed_ms: u64,
     /// Since when there have been new jobs.
     new_since_ms: Option<u64>,
 }
@@ -88,6 +94,16 @@ impl<'a> Partition<'a> {
         mailbox.alias_sweep.borrow_mut().record_change();
         let layout = &store.layout;
         let stored_counts = store.message(layout.key(Area::Counts, "")).await?.unwrap_or_default();
+        let members = store.message(layout.key(Area::Members, "")).await?.unwrap_or_default();
+        let (gate, gate_version) = match Gate::load(store).await? {
+            // The client may have changed the directory too.
+            (_, version @ 1..) if stored == StoredCounts::Suspect => (Gate::Sealed, version),
+            stored => stored,
+        };
+        if gate == Gate::Open {
+            // The sends to the previous leader are unknown.
+            mailbox.demand.hold(store.runtime().now());
+        }
         let mut partition = Self {
             store,
             mailbox,
@@ -105,7 +121,11 @@ impl<'a> Partition<'a> {
             first_ready_ms: None,
             first_delayed_ms: None,
             is_first_isolated: false,
+            members: Members::new(layout.queue(), layout.partition(), members),
+            gate,
+            gate_version,
             version: 0,
+            refreshed_ms: 0,
             index: Index::load(store, mailbox, stored).await?,
             new_since_ms: None,
         };
@@ -127,6 +147,9 @@ impl<'a> Partition<'a> {
         if mailbox.is_reconfigured.take() {
             self.is_full = store.get(store.layout.key(Area::Full, "")).await?.is_some();
             self.is_registered = store.get(store.layout.registration()).await?.is_some();
+            if !mailbox.is_reconfigured.get() {
+                mailbox.is_full.set(self.is_full);
+            }
         }
         if mailbox.new_jobs.borrow().needs_scan() {
             self.scan_new_jobs().await?;
@@ -136,7 +159,7 @@ impl<'a> Partition<'a> {
             self.claims.set(&claim, due_ms);
         }
         let (now_ms, version) = store.clocks()?;
-        self.version = version;
+        (self.version, self.refreshed_ms) = (version, now_ms);
         mailbox.acknowledged.borrow_mut().retain(|claim| self.claims.contains(claim));
         if self.claims.count() > 0 && store.lack_of_space().is_some() {
             mailbox.full_disk_version.set(version);
@@ -182,7 +205,10 @@ impl<'a> Partition<'a> {
         let delayed = self.counts.delayed.saturating_add(unsorted_delayed);
         let first_new_ms = new_jobs.first_version().map(|version| version / VERSIONS_PER_MS);
         let free_claims = if self.is_paused { 0 } else { CLAIMS_MAX.saturating_sub(in_flight) };
+        let (active_members, idle_members) = self.members.at(self.refreshed_ms);
         v1::QueuePartitionReply {
+            active_members,
+            idle_members,
             counts: Some(v1::QueueCounts { ready, delayed, in_flight: in_flight as u64, ..self.counts }),
             // The delay of a new job may have passed.
             claimable: ready.saturating_add(unsorted_delayed).min(free_claims as u64),
@@ -194,6 +220,34 @@ impl<'a> Partition<'a> {
             next_version: self.version + 1,
             ..Default::default()
         }
+    }
+
+    /// The log time before which no job can need a receiver; `None` if there are no jobs and no dead letters.
+    pub(super) fn idle_until_ms(&self) -> Option<u64> {
+        let is_busy =
+            self.counts.ready > 0 || self.claims.count() > 0 || self.mailbox.new_jobs.borrow().count() > 0;
+        if is_busy || self.has_index_work() {
+            return Some(0);
+        }
+        self.first_delayed_ms.or((self.counts != v1::QueueCounts::default()).then_some(u64::MAX))
+    }
+
+    /// Whether the partition has any of the keys that outlast its jobs.
+    pub(super) fn has_traces(&self) -> bool {
+        self.is_registered || self.is_full || self.settings.is_some()
+    }
+
+    /// Changes the directory as local partitions have requested.
+    pub(super) async fn enlist(
+        &mut self,
+        requests: impl Iterator<Item = v1::QueueMember>,
+    ) -> Result<(), Failure> {
+        let mut plan = self.plan()?;
+        requests.for_each(|member| self.members.enlist(member));
+        self.members.write(self.store, &mut plan);
+        self.commit(plan).await?;
+        // A change of the settings that has missed a new member has committed by now, and the reply must include it.
+        self.refresh().await.map(drop)
     }
 
     /// Why the partition must take no step, if it must not.
@@ -321,7 +375,8 @@ impl<'a> Partition<'a> {
 
     fn needs_registration(&self) -> bool {
         let has_jobs = self.new_since_ms.is_some() || self.counts != v1::QueueCounts::default();
-        !self.is_registered && (has_jobs || self.claims.count() > 0 || self.settings.is_some())
+        !self.is_registered
+            && (has_jobs || self.claims.count() > 0 || self.settings.is_some() || !self.members.is_empty())
     }
 
     fn new_jobs_due_ms(&self) -> Option<u64> {

@@ -4,6 +4,9 @@
 //! being *watched*, by one long poll to its leader, however many receivers there are. A receiver *claims* from the
 //! partitions whose hints show the oldest jobs. A watch changes nothing and a claim never waits, so a job is claimed
 //! only for a client that has just been found present.
+//!
+//! The replies of the fixed partitions name the active local ones. No others have hints, so an idle queue costs the
+//! same in a cluster of any size.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -17,6 +20,7 @@ use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::quota::{Quota, QuotaLimits, QuotaSlot};
 use krita_node_base::tenant::Tenant;
+use krita_proto::ordering::CollectTree as _;
 use krita_proto::queue::PARTITIONS;
 use krita_proto::v1;
 use krita_proto::v1::queue_partition::Action;
@@ -24,6 +28,7 @@ use krita_runtime::{Instant, Notify, Runtime, TaskClass, join_all, timeout};
 
 use crate::queues::Requests;
 use crate::queues::admin::{Administrator, PartitionResult};
+use crate::queues::members;
 use crate::queues::partition::PAUSED;
 
 /// How many queues the clients of one core may receive from at a time.
@@ -65,7 +70,8 @@ pub(crate) struct Receivers<Q> {
 /// What this core knows about one queue.
 struct Queue {
     name: String,
-    hints: RefCell<[Hint; PARTITIONS as usize]>,
+    /// By partition. The fixed ones always have a hint.
+    hints: RefCell<BTreeMap<u32, Hint>>,
     /// The receivers that wait for a hint, by the number of their arrival.
     parked: RefCell<BTreeMap<u64, Notify>>,
     arrivals: Cell<u64>,
@@ -91,6 +97,11 @@ struct Hint {
     /// The number of jobs that this core's claims in flight are requesting.
     reserved: u64,
     is_watched: bool,
+    /// Of a fixed partition: the digest of its active members, and the version as of which they are known.
+    members_digest: u64,
+    members_version: u64,
+    /// Of a local partition: it is no longer active. The hint stays empty, until its claims and its watch have ended.
+    is_retired: bool,
 }
 
 /// The result of one round of claims.
@@ -113,8 +124,8 @@ impl Queue {
     fn reserve(&self, jobs_max: u32) -> Vec<(u32, u32)> {
         let (mut hints, mut shares, mut left) = (self.hints.borrow_mut(), Vec::new(), jobs_max);
         while left > 0 {
-            let available = (0..).zip(hints.iter_mut()).filter(|(_, hint)| hint.unreserved() > 0);
-            let Some((partition, hint)) = available.min_by_key(|(_, hint)| hint.oldest_ready_at_ms) else {
+            let available = hints.iter_mut().filter(|(_, hint)| hint.unreserved() > 0);
+            let Some((&partition, hint)) = available.min_by_key(|(_, hint)| hint.oldest_ready_at_ms) else {
                 break;
             };
             if hint.is_isolated {
@@ -132,7 +143,7 @@ impl Queue {
         // More jobs may have arrived since the hints.
         if let Some((partition, jobs)) = shares.first_mut() {
             *jobs += left;
-            hints[*partition as usize].reserved += u64::from(left);
+            hints.get_mut(partition).expect("it has just been chosen").reserved += u64::from(left);
         }
         shares
     }
@@ -140,7 +151,12 @@ impl Queue {
     /// Renews a partition's hint, and returns the result. A pause is returned as a failure.
     fn record(&self, partition: u32, result: PartitionResult) -> PartitionResult {
         let mut hints = self.hints.borrow_mut();
-        let hint = &mut hints[partition as usize];
+        if let Ok(reply) = &result
+            && partition < PARTITIONS
+        {
+            record_members(&mut hints, partition, reply);
+        }
+        let Some(hint) = hints.get_mut(&partition).filter(|hint| !hint.is_retired) else { return result };
         hint.is_paused = result.as_ref().is_ok_and(|reply| reply.paused);
         let result = if hint.is_paused { Err(Failure::unavailable(PAUSED)) } else { result };
         (hint.claimable, hint.oldest_ready_at_ms) =
@@ -153,8 +169,9 @@ impl Queue {
     /// Like [`Self::record`], for a reply that a quorum has confirmed at `time` or later.
     fn record_confirmed(&self, partition: u32, result: PartitionResult, time: Instant) -> PartitionResult {
         let result = self.record(partition, result);
-        if result.as_ref().is_ok_and(|reply| reply.claimable == 0) {
-            let hint = &mut self.hints.borrow_mut()[partition as usize];
+        if result.as_ref().is_ok_and(|reply| reply.claimable == 0)
+            && let Some(hint) = self.hints.borrow_mut().get_mut(&partition)
+        {
             hint.empty_at = hint.empty_at.max(Some(time));
         }
         result
@@ -162,7 +179,7 @@ impl Queue {
 
     /// Wakes the first parked receiver if there is a job for it. That receiver then calls this in turn.
     fn wake_next(&self) {
-        if self.hints.borrow().iter().any(|hint| hint.unreserved() > 0)
+        if self.hints.borrow().values().any(|hint| hint.unreserved() > 0)
             && let Some((_, wake)) = self.parked.borrow_mut().pop_first()
         {
             wake.notify();
@@ -173,13 +190,45 @@ impl Queue {
     fn unconfirmed(&self, since: Instant) -> Vec<u32> {
         let hints = self.hints.borrow();
         let is_open = |hint: &Hint| hint.failure.is_some() || hint.empty_at.is_none_or(|time| time <= since);
-        (0..).zip(hints.iter()).filter(|(_, hint)| is_open(hint)).map(|(partition, _)| partition).collect()
+        hints
+            .iter()
+            .filter(|(_, hint)| !hint.is_retired && is_open(hint))
+            .map(|(partition, _)| *partition)
+            .collect()
     }
 
     /// The last failure of any partition.
     fn outage(&self) -> Option<Failure> {
-        self.hints.borrow().iter().find_map(|hint| hint.failure.clone())
+        self.hints.borrow().values().find_map(|hint| hint.failure.clone())
     }
+}
+
+/// Gives each active member of a fixed partition a hint, unless a later reply has arrived first.
+fn record_members(hints: &mut BTreeMap<u32, Hint>, fixed: u32, reply: &v1::QueuePartitionReply) {
+    let (hint, digest) = (hints.entry(fixed).or_default(), members::digest(&reply.active_members));
+    // A watch that has timed out reports nothing.
+    if reply.next_version < hint.members_version.max(1) {
+        return;
+    }
+    hint.members_version = reply.next_version;
+    if std::mem::replace(&mut hint.members_digest, digest) == digest {
+        return;
+    }
+    for member in &reply.active_members {
+        hints.entry(*member).or_default().is_retired = false;
+    }
+    hints.retain(|partition, hint| {
+        if *partition != fixed && partition % PARTITIONS == fixed && !reply.active_members.contains(partition)
+        {
+            *hint = Hint {
+                is_retired: true,
+                reserved: hint.reserved,
+                is_watched: hint.is_watched,
+                ..Hint::default()
+            };
+        }
+        !hint.is_retired || hint.reserved > 0 || hint.is_watched
+    });
 }
 
 impl<Q: Requests> Receivers<Q> {
@@ -237,7 +286,7 @@ impl<Q: Requests> Receivers<Q> {
         })?;
         let queue = Rc::new(Queue {
             name: name.to_owned(),
-            hints: RefCell::default(),
+            hints: RefCell::new((0..PARTITIONS).map(|fixed| (fixed, Hint::default())).collect_tree()),
             parked: RefCell::default(),
             arrivals: Cell::new(0),
             receivers: Cell::new(0),
@@ -304,7 +353,7 @@ impl<Q: Requests> Receivers<Q> {
                     client.release_permit();
                     probed = Some(probe.await);
                 }
-            } else if queue.hints.borrow().iter().any(|hint| hint.claimable > 0 && hint.reserved > 0) {
+            } else if queue.hints.borrow().values().any(|hint| hint.claimable > 0 && hint.reserved > 0) {
                 // Other receivers have reserved the jobs, but may get only some of them.
                 if now >= until + grace / 2 {
                     return Err(Failure::unavailable(BUSY));
@@ -336,7 +385,8 @@ impl<Q: Requests> Receivers<Q> {
             let action =
                 Action::Claim(v1::QueueClaim { jobs_max, visibility_ms, prefetch, shared, receive_id });
             let result = self.admin.request_once(&queue.name, partition, action, limit).await;
-            queue.hints.borrow_mut()[partition as usize].reserved -= u64::from(jobs_max);
+            queue.hints.borrow_mut().get_mut(&partition).expect("a reservation keeps it").reserved -=
+                u64::from(jobs_max);
             let result = queue.record(partition, result);
             self.start_watches(queue);
             result
@@ -385,46 +435,63 @@ impl<Q: Requests> Receivers<Q> {
     /// Reads the partitions linearizably, unless they were found empty after `since`. Returns one of the failures.
     async fn probe(&self, queue: &Queue, since: Instant, limit: Duration) -> Option<Failure> {
         let now = self.runtime.now();
-        let probes = queue.unconfirmed(since).into_iter().map(|partition| async move {
+        let probe = async |partition| {
             let action = Action::Report(v1::QueueReport::Confirmed as i32);
             let result = self.admin.request(&queue.name, partition, action, now + limit).await;
             let result = queue.record_confirmed(partition, result, now);
             queue.wake_next();
             result.err()
-        });
-        join_all(probes).await.into_iter().flatten().next()
+        };
+        // A job that was sent before this call is in a partition that its fixed one lists afterwards.
+        let with_members = async |fixed| {
+            let failure = if queue.unconfirmed(since).contains(&fixed) { probe(fixed).await } else { None };
+            let members =
+                queue.unconfirmed(since).into_iter().filter(|it| *it != fixed && it % PARTITIONS == fixed);
+            join_all(members.map(&probe)).await.into_iter().flatten().next().or(failure)
+        };
+        join_all((0..PARTITIONS).map(&with_members)).await.into_iter().flatten().next()
     }
 
     fn start_watches(self: &Rc<Self>, queue: &Rc<Queue>) {
-        for (partition, hint) in (0..).zip(queue.hints.borrow_mut().iter_mut()) {
+        for (partition, hint) in queue.hints.borrow_mut().iter_mut().filter(|(_, hint)| !hint.is_retired) {
             if hint.claimable == 0 && !std::mem::replace(&mut hint.is_watched, true) {
                 self.runtime.spawn(
                     TaskClass::Foreground,
                     "watch-queue",
-                    self.clone().watch(queue.clone(), partition),
+                    self.clone().watch(queue.clone(), *partition),
                 );
             }
         }
     }
 
-    /// Watches a partition until it has a job, or until the queue has no receiver on this core.
+    /// Watches a partition until it has a job or is retired, or until the queue has no receiver on this core.
     async fn watch(self: Rc<Self>, queue: Rc<Queue>, partition: u32) {
         let limit = Duration::from_millis(WATCH_MS.into()) + ROUND_TIMEOUT;
         loop {
-            let is_paused = queue.hints.borrow()[partition as usize].is_paused;
+            let (is_paused, digest) = {
+                let hint = &queue.hints.borrow()[&partition];
+                (hint.is_paused, hint.members_digest)
+            };
             let wait_ms = if is_paused { PAUSED_WATCH_MS } else { WATCH_MS };
-            // A watch without a job ends after its wait, with a read that a quorum confirms.
             let end = self.runtime.now() + Duration::from_millis(wait_ms.into());
-            let result =
-                self.admin.request_once(&queue.name, partition, Action::WatchMs(wait_ms), limit).await;
-            let result = queue.record_confirmed(partition, result, end.min(self.runtime.now()));
+            let result = self.admin.watch(&queue.name, partition, wait_ms, digest, limit).await;
+            // A watch without news ends after its wait, with a read that a quorum confirms.
+            let result = match result.as_ref().is_ok_and(|reply| reply.next_version == 0) {
+                true => queue.record_confirmed(partition, result, end.min(self.runtime.now())),
+                false => queue.record(partition, result),
+            };
+            if queue.receivers.get() > 0 {
+                self.start_watches(&queue);
+            }
             queue.wake_next();
-            if result.is_err() {
+            // A deposed leader would report its outdated members again at once.
+            let version = queue.hints.borrow()[&partition].members_version;
+            if !result.is_ok_and(|reply| reply.claimable > 0 || !(1..version).contains(&reply.next_version)) {
                 self.runtime.sleep(RETRY_INTERVAL).await;
             }
             let mut hints = queue.hints.borrow_mut();
-            let hint = &mut hints[partition as usize];
-            if hint.claimable > 0 || queue.receivers.get() == 0 {
+            let hint = hints.get_mut(&partition).expect("a watch keeps it");
+            if hint.claimable > 0 || hint.is_retired || queue.receivers.get() == 0 {
                 hint.is_watched = false;
                 return;
             }

@@ -1,7 +1,7 @@
 //! Runs the partitions of the shards that this core leads. A partition's worker starts when a request or a change
 //! arrives for it, or when a new leader finds it in the registry.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use krita_node_api::context::MetaView;
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::metrics::queues::Backlog;
 use krita_node_api::queue::layout::{self, Area, Layout, REGISTRY, with_prefix};
+use krita_node_api::queue::placement::Destination;
 use krita_node_base::failure::Failure;
 use krita_node_replica::admission::Admission;
 use krita_node_replica::context::leader_handle::deposed;
@@ -19,8 +20,11 @@ use krita_node_replica::context::{Handles, LeaderHandle, LogClock, ReplicaSet};
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::queues::KeyChange;
 use krita_proto::feature::Feature;
+use krita_proto::placement::KeyPlacement;
+use krita_proto::queue::{PARTITIONS, local_partition};
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
+use krita_proto::spread::SpreadTag;
 use krita_proto::v1;
 use krita_proto::v1::queue_partition::Action;
 use krita_runtime::{Instant, Runtime, TaskClass, timeout};
@@ -62,6 +66,8 @@ pub(crate) struct QueueService<Q> {
 struct LedShard {
     leadership: Rc<Leadership>,
     range: Option<HashRange>,
+    /// The tag of the local partitions that take new jobs.
+    tag: OnceCell<Option<SpreadTag>>,
     /// By prefix. A worker removes its own entry when it ends.
     mailboxes: RefCell<BTreeMap<Bytes, Rc<Mailbox>>>,
 }
@@ -125,6 +131,39 @@ impl<Q: Requests> QueueService<Q> {
         self.metrics.queues.set_backlogs(backlogs, self.clock.now_ms());
     }
 
+    /// Where `shard` can store the jobs that are sent to a fixed partition: there, in another one, or in its local one.
+    pub(crate) fn destination(self: &Rc<Self>, shard: ShardNumber, fixed: &Layout) -> Option<Destination> {
+        let led = self.led_shard(shard)?;
+        // A shard that has never been split or merged stores no range.
+        let range = led.range.or_else(|| self.replicas.cluster()?.ring().range_of(shard))?;
+        let queue = fixed.queue();
+        let is_here = |layout: &Layout| range.contains(KeyPlacement::HashTag.position(layout.prefix()));
+        if is_here(fixed) {
+            return Some(Destination { layout: fixed.clone(), gate_version: None });
+        }
+        let mut others =
+            (1..PARTITIONS).map(|offset| Layout::new(queue, (fixed.partition() + offset) % PARTITIONS));
+        let layout = others.find(is_here).or_else(|| {
+            let tag = (*led.tag.get_or_init(|| SpreadTag::within(range)))?;
+            Some(Layout::new(queue, local_partition(queue, tag)?))
+        })?;
+        self.offer(shard, layout)
+    }
+
+    /// Returns the partition as a destination, if it accepts jobs. A local one opens if it is asked for often enough.
+    pub(super) fn offer(self: &Rc<Self>, shard: ShardNumber, layout: Layout) -> Option<Destination> {
+        let mailbox = self.open(&self.led_shard(shard)?, layout.clone())?;
+        let mut gate_version = None;
+        if layout.is_local() {
+            gate_version = mailbox.demand.record_send(self.runtime.now());
+            if gate_version.is_none() {
+                mailbox.notify_of_use();
+                return None;
+            }
+        }
+        (!mailbox.is_full.get()).then_some(Destination { layout, gate_version })
+    }
+
     /// Serves a validated request on the leader of `shard`.
     pub(crate) async fn serve(
         self: Rc<Self>,
@@ -167,6 +206,7 @@ impl<Q: Requests> QueueService<Q> {
             version,
             before_version,
             deadline,
+            members_digest: request.members_digest,
             sort_until,
             is_edited: !mailbox.has_edits(),
             is_stepped: false,
@@ -226,7 +266,8 @@ impl<Q: Requests> QueueService<Q> {
                 admission: self.admission.clone(),
                 has_ended: Cell::new(false),
             });
-            let shard = Rc::new(LedShard { leadership, range, mailboxes: RefCell::default() });
+            let shard =
+                Rc::new(LedShard { leadership, range, tag: OnceCell::new(), mailboxes: RefCell::default() });
             let (service, subscriber) = (Rc::downgrade(self), Subscriber(Rc::downgrade(&shard)));
             let early_keys = replica.role_mut()?.queues.listen(Box::new(move |change: KeyChange<'_>| {
                 if let (Some(service), Some(shard)) = (service.upgrade(), subscriber.shard()) {

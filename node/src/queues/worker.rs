@@ -16,8 +16,10 @@ use crate::queues::Requests;
 use crate::queues::admin::Administrator;
 use crate::queues::alias_sweep::sweep_page;
 use crate::queues::by_id::Lookup;
+use crate::queues::gate::{self, Gate};
 use crate::queues::mailbox::{Mailbox, Request};
 use crate::queues::maintenance::{self, Limits, Progress};
+use crate::queues::members;
 use crate::queues::partition::{PAUSED, Partition, StoredCounts};
 use crate::queues::store::Store;
 
@@ -65,6 +67,8 @@ pub(super) struct Worker<Q> {
     /// When the last check of the queue's depth began, and this partition's depth at that time.
     depth_check: Cell<Option<(Instant, u64)>>,
     is_checking_depth: Rc<Cell<bool>>,
+    /// The number of the queue's partitions at that check.
+    partitions: Rc<Cell<u32>>,
 }
 
 impl<Q: Requests> Worker<Q> {
@@ -84,6 +88,7 @@ impl<Q: Requests> Worker<Q> {
             offers: Cell::new(None),
             depth_check: Cell::new(None),
             is_checking_depth: Rc::default(),
+            partitions: Rc::new(Cell::new(PARTITIONS)),
         }
     }
 
@@ -152,6 +157,7 @@ impl<Q: Requests> Worker<Q> {
                         Box::pin(maintenance::repair_groups(&mut partition)).await?;
                     }
                     self.step(&mut partition, now_ms).await?;
+                    self.enlist(&mut partition).await?;
                     let lookups = mailbox
                         .take_requests(|it| matches!(it.action, Action::Find(_) | Action::Withdraw(_)));
                     for request in lookups {
@@ -165,6 +171,7 @@ impl<Q: Requests> Worker<Q> {
             if self.maintain(&mut partition, load_time).await? {
                 return Ok(Exit::Outdated);
             }
+            let until_tending = if obstacle.is_none() { self.tend_gate(&mut partition).await? } else { None };
             let now_ms = partition.refresh().await?;
             let report = partition.report();
             let counts = report.counts.unwrap_or_default();
@@ -179,6 +186,7 @@ impl<Q: Requests> Worker<Q> {
             let pauses = [
                 until_due,
                 until_sweep,
+                until_tending,
                 self.answer_watches(&report),
                 self.check_depth(&report, &partition.settings()),
             ];
@@ -275,15 +283,45 @@ impl<Q: Requests> Worker<Q> {
         Ok(())
     }
 
+    /// Serves the requests of local partitions with one step.
+    async fn enlist(&self, partition: &mut Partition<'_>) -> Result<(), Failure> {
+        let member_of =
+            |it: &Request| if let Action::Enlist(member) = it.action { Some(member) } else { None };
+        let requests = self.mailbox.take_requests(|request| member_of(request).is_some());
+        if !requests.is_empty() {
+            Box::pin(partition.enlist(requests.iter().filter_map(member_of))).await?;
+            requests.into_iter().for_each(|request| request.respond(Ok(partition.report())));
+        }
+        Ok(())
+    }
+
+    async fn tend_gate(&self, partition: &mut Partition<'_>) -> Result<Option<Duration>, Failure> {
+        if self.store.layout.is_local() {
+            Box::pin(gate::tend(partition, &self.admin)).await
+        } else {
+            Ok(None)
+        }
+    }
+
+    /// Makes an idle local partition active before a client makes one of its jobs ready, so that the next receive
+    /// finds that job.
+    async fn activate(&self, partition: &mut Partition<'_>) -> Result<(), Failure> {
+        self.mailbox.demand.hold(self.store.runtime().now());
+        self.tend_gate(partition).await.map(drop)
+    }
+
     /// Serves a request for a job or for the claims of a receive, or leaves it for the next round.
     async fn look_up(&self, partition: &mut Partition<'_>, request: Request) -> Result<(), Failure> {
-        let mut reply = v1::QueuePartitionReply::default();
+        let mut reply = partition.report();
         if let Action::Withdraw(receive_id) = request.action {
             self.mailbox.withdraw(receive_id);
             reply.jobs = partition.claimed_by(receive_id).await?;
         } else if let Action::Find(id) = &request.action {
             match partition.find(id, request.version).await? {
-                Lookup::Found(found) => reply.found = Some(*found),
+                Lookup::Found(found) => {
+                    self.activate(partition).await?;
+                    reply.found = Some(*found);
+                }
                 Lookup::Missing => {}
                 Lookup::Pending => {
                     self.mailbox.requests.borrow_mut().push(request);
@@ -314,20 +352,41 @@ impl<Q: Requests> Worker<Q> {
         // Boxed, so that the task of every partition does not carry these futures.
         let (Progress { jobs, has_more }, is_outdated) = match &request.action {
             Action::Redrive(redrive) => {
+                if partition.counts.dead > 0 {
+                    self.activate(partition).await?;
+                }
                 (Box::pin(maintenance::redrive(partition, redrive, limits(MAINTENANCE_SLICE))).await?, false)
             }
             Action::Purge(purge) => {
                 let limits = limits(purge_slice(load_time, request.deadline.since(now)));
-                (Box::pin(maintenance::purge(partition, purge.scope(), limits)).await?, true)
+                let progress = Box::pin(maintenance::purge(partition, purge.scope(), limits)).await?;
+                if purge.scope() == v1::PurgeScope::Queue
+                    && !progress.has_more
+                    && self.store.layout.is_local()
+                {
+                    Box::pin(self.close_at_once()).await?;
+                }
+                (progress, true)
             }
             Action::WatchMs(_)
             | Action::Claim(_)
             | Action::Report(_)
             | Action::Find(_)
+            | Action::Enlist(_)
+            | Action::Peek(_)
             | Action::Withdraw(_) => unreachable!("they were not taken"),
         };
         request.respond(Ok(v1::QueuePartitionReply { changed: jobs, more: has_more, ..Default::default() }));
         Ok(is_outdated)
+    }
+
+    /// Removes the local partition of a deleted queue from the directory, unless it has kept later jobs.
+    async fn close_at_once(&self) -> Result<(), Failure> {
+        let mut partition =
+            Partition::load(&self.store, &self.mailbox, &self.metrics.queues, StoredCounts::Trusted).await?;
+        partition.gate = Gate::Sealed;
+        self.mailbox.demand.release();
+        self.tend_gate(&mut partition).await.map(drop)
     }
 
     /// A confirmed report waits for a step that is due, which may free a job after an ack or a nack. An exact report
@@ -351,7 +410,13 @@ impl<Q: Requests> Worker<Q> {
     /// Notifies one watcher of each claimable job, so that the cores do not all race for it. Returns how soon the
     /// others must be notified.
     fn answer_watches(&self, report: &v1::QueuePartitionReply) -> Option<Duration> {
-        let now = self.store.runtime().now();
+        let (now, digest) = (self.store.runtime().now(), members::digest(&report.active_members));
+        let is_outdated =
+            |it: &Request| matches!(it.action, Action::WatchMs(_)) && it.members_digest != digest;
+        self.mailbox
+            .take_requests(is_outdated)
+            .into_iter()
+            .for_each(|request| request.respond(Ok(report.clone())));
         let (mut open, until, limit) = match self.offers.take().filter(|(open, _)| *open > 0) {
             _ if report.claimable == 0 => return None,
             Some((_, until)) if now >= until => (0, now + OFFER, u64::MAX),
@@ -379,19 +444,22 @@ impl<Q: Requests> Worker<Q> {
         settings: &v1::QueueSettings,
     ) -> Option<Duration> {
         let (depth, depth_max) = (report.counts.unwrap_or_default().depth(), settings.max_depth());
-        if !report.full && (depth_max == 0 || depth.saturating_mul(PARTITIONS.into()) < depth_max) {
+        let partitions_max = self.admin.partitions_max().max(self.partitions.get());
+        if !report.full && (depth_max == 0 || depth.saturating_mul(partitions_max.into()) < depth_max) {
             return None;
         }
         let (runtime, now) = (self.store.runtime(), self.store.runtime().now());
         let due = self.depth_check.get().map_or(now, |(at, before)| {
-            at + if before == depth { DEPTH_CHECK_UNCHANGED } else { DEPTH_CHECK_CHANGED }
+            // Each check asks all partitions, and all may be checking.
+            let interval = if before == depth { DEPTH_CHECK_UNCHANGED } else { DEPTH_CHECK_CHANGED };
+            at + interval * (self.partitions.get() / PARTITIONS)
         });
         if now >= due && !self.is_checking_depth.replace(true) {
             self.depth_check.set(Some((now, depth)));
             let (admin, is_checking) = (self.admin.clone(), self.is_checking_depth.clone());
-            let queue = self.store.layout.queue().to_owned();
+            let (queue, partitions) = (self.store.layout.queue().to_owned(), self.partitions.clone());
             runtime.spawn(TaskClass::Foreground, "queue-depth", async move {
-                admin.enforce_depth(&queue, depth_max).await;
+                partitions.set(admin.enforce_depth(&queue, depth_max).await);
                 is_checking.set(false);
             });
         }

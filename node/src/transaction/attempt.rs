@@ -611,8 +611,7 @@ fn position_in_request(ring: &ShardRing, request: &Request, operation: FailedOpe
             in_slice.nth(usize::from(index)).map_or(0, |(position, _)| *position)
         }
         FailedOperation::Rank(rank) => {
-            let keys = operations.iter().map(|(_, operation)| &operation.key);
-            ranks::index_of(ring.placement(), anchor, keys, usize::from(rank))
+            ranks::index_of(ring.placement(), anchor, request.transaction.ranked_keys(), usize::from(rank))
                 .map_or(0, |index| position_of(operations, index))
         }
         FailedOperation::InRequest(_) | FailedOperation::Divided | FailedOperation::Settled => {

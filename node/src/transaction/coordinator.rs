@@ -30,6 +30,7 @@ use krita_runtime::{Backoff, Instant, jitter, timeout};
 use crate::transaction::attempt::{Attempt, AttemptResult, not_applied_if_read_only, result_of};
 use crate::transaction::finisher::Finisher;
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
+use crate::transaction::jobs::run_with_jobs;
 use crate::transaction::lanes::LaneBudget;
 use crate::transaction::lock_manager::{LockManager, conflict};
 use crate::transaction::lock_queue::Priority;
@@ -279,6 +280,7 @@ impl<H: Host> Coordinator<H> {
             participant.begin_attempt(&id);
             let result = match request.transaction.has_patches() {
                 // Boxed, so that other transactions do not pay for the size of its future.
+                _ if request.transaction.has_jobs() => Box::pin(run_with_jobs(attempt)).await,
                 true => Box::pin(run_with_patches(attempt)).await,
                 false if request.transaction.counters.total().is_some() => {
                     Box::pin(run_with_total(attempt)).await

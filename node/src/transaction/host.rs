@@ -7,6 +7,8 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_net::Reservation;
 use krita_node_api::metrics::CoreMetrics;
+use krita_node_api::queue::layout::Layout;
+use krita_node_api::queue::placement::Destination;
 use krita_node_api::rejection::refusal_on;
 use krita_node_api::request::transaction::{ScannedRange, Transaction};
 use krita_node_api::request::{ClientRequest, KeyOperation};
@@ -229,6 +231,11 @@ pub(crate) trait Host: Clone + 'static {
 
     /// Reads this core's shards without locks; `None` if the cluster cannot do that yet.
     fn reader(&self) -> Option<&ShardReader>;
+
+    /// Where a shard that this core leads can store the jobs that are sent to a fixed partition.
+    fn job_destination(&self, _shard: ShardNumber, _fixed: &Layout) -> Option<Destination> {
+        None
+    }
 
     /// Queries replicas of this core.
     async fn query_here(&self, request: v1::QueryShards) -> Result<v1::QueryShardsReply, Failure>;

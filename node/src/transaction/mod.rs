@@ -36,6 +36,7 @@ mod finisher;
 mod freezes;
 mod gets;
 mod host;
+mod jobs;
 mod lanes;
 mod listing;
 mod lock_manager;

@@ -5607,7 +5607,10 @@ pub struct QueuePartition {
     /// An exact report waits at most this long for new jobs to be moved; 0 = no limit.
     #[prost(uint32, tag = "12")]
     pub sort_ms: u32,
-    #[prost(oneof = "queue_partition::Action", tags = "3, 4, 5, 6, 7, 9, 10")]
+    /// A watch also ends once the active members have another digest than this; 0 = there are none.
+    #[prost(fixed64, tag = "15")]
+    pub members_digest: u64,
+    #[prost(oneof = "queue_partition::Action", tags = "3, 4, 5, 6, 7, 9, 10, 13, 14")]
     pub action: ::core::option::Option<queue_partition::Action>,
 }
 /// Nested message and enum types in `QueuePartition`.
@@ -5632,7 +5635,74 @@ pub mod queue_partition {
         /// As in ChangeQueue. Requires feature version 21.
         #[prost(uint64, tag = "10")]
         Withdraw(u64),
+        /// From a local partition to its fixed one: changes its entry among the members. Requires feature version 23.
+        #[prost(message, tag = "13")]
+        Enlist(super::QueueMember),
+        /// Lists the jobs that are stored where they were sent. Requires feature version 23.
+        #[prost(message, tag = "14")]
+        Peek(super::QueuePeek),
     }
+}
+/// The entry of a local partition in the directory of a fixed one.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueueMember {
+    #[prost(uint32, tag = "1")]
+    pub partition: u32,
+    /// No job can be claimed before this log time; 0 = the partition is active.
+    #[prost(uint64, tag = "2")]
+    pub idle_until_ms: u64,
+    /// A version of the local partition's shard. It orders the changes of the entry.
+    #[prost(uint64, tag = "3")]
+    pub stamp: u64,
+    /// Only in a request: removes the entry.
+    #[prost(bool, tag = "4")]
+    pub leaves: bool,
+}
+/// The directory of a fixed partition.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueueMembers {
+    /// In the order of their partitions.
+    #[prost(message, repeated, tag = "1")]
+    pub members: ::prost::alloc::vec::Vec<QueueMember>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueuePeek {
+    /// Lists the leased jobs instead of the waiting ones.
+    #[prost(bool, tag = "1")]
+    pub in_flight: bool,
+    /// The lowest name to list.
+    #[prost(uint64, tag = "2")]
+    pub from: u64,
+    #[prost(uint32, tag = "3")]
+    pub jobs_max: u32,
+}
+/// The jobs that one step has delivered without moving them.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueueLease {
+    #[prost(message, repeated, tag = "1")]
+    pub jobs: ::prost::alloc::vec::Vec<LeasedJob>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeasedJob {
+    /// The item of the job's key.
+    #[prost(fixed64, tag = "1")]
+    pub name: u64,
+    /// The version of that key when the job was leased.
+    #[prost(fixed64, tag = "2")]
+    pub version: u64,
+    /// As in StoredJob.
+    #[prost(bool, tag = "3")]
+    pub prefetched: bool,
+    #[prost(uint64, tag = "4")]
+    pub receive_id: u64,
+}
+/// The number of waiting jobs whose names are below a bound.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueueTally {
+    #[prost(uint64, tag = "1")]
+    pub below: u64,
+    #[prost(uint64, tag = "2")]
+    pub jobs: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QueueClaim {
@@ -5652,7 +5722,7 @@ pub struct QueueClaim {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QueuePartitionReply {
-    /// The claimed jobs. After `withdraw`, only their receipts.
+    /// The claimed jobs. After `withdraw`, only their receipts. After `peek`, their names take the place of the receipts.
     #[prost(message, repeated, tag = "1")]
     pub jobs: ::prost::alloc::vec::Vec<QueueJob>,
     #[prost(message, optional, tag = "2")]
@@ -5688,6 +5758,11 @@ pub struct QueuePartitionReply {
     /// The reply to `find`, if the partition has the job.
     #[prost(message, optional, tag = "13")]
     pub found: ::core::option::Option<GetJobReply>,
+    /// The local partitions that a fixed one lists, as of `next_version`: those that may have a job to claim, and the others.
+    #[prost(uint32, repeated, tag = "14")]
+    pub active_members: ::prost::alloc::vec::Vec<u32>,
+    #[prost(uint32, repeated, tag = "15")]
+    pub idle_members: ::prost::alloc::vec::Vec<u32>,
 }
 /// A job as its partition stores it. The first nine fields are those of QueueJob.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

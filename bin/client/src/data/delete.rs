@@ -113,7 +113,8 @@ impl Selection {
     /// Whether the range can contain keys of this queue.
     fn overlaps(&self, queue: &str) -> bool {
         let ScanOptions { start, end, .. } = &self.range;
-        let mut prefixes = (0..PARTITIONS).map(|partition| partition_prefix(queue, partition));
+        let local = (!queue.contains('{')).then(|| Bytes::from(format!("{queue}/{{~")));
+        let mut prefixes = (0..PARTITIONS).map(|partition| partition_prefix(queue, partition)).chain(local);
         prefixes.any(|prefix| *start < prefix_end(&prefix) && (end.is_empty() || start.max(&prefix) < end))
     }
 

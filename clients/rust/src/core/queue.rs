@@ -514,23 +514,6 @@ mod tests {
     }
 
     #[test]
-    fn job_goes_to_a_shard_that_its_transaction_writes() {
-        let ring = Ring::plain(3).with_placement(krita_proto::placement::KeyPlacement::HashTag);
-        for number in 0..50 {
-            let (mut transaction, key) = (Transaction::new(Timestamp(0), 10_000), format!("order/{number}"));
-            let attempt = transaction.attempt(0).unwrap();
-            attempt.put(key.clone().into(), Bytes::new(), crate::types::Condition::None);
-            let id = attempt.send_job_in(Some(&ring), "emails", NewJob::new(""), JobIds::new(1, number << 8));
-            let send = NewJob::new("").into_operation("emails", id);
-            let (queue, partition) = rules::partition_of(&send).unwrap().unwrap();
-            assert_eq!(
-                ring.shard_of(&rules::partition_prefix(queue, partition)),
-                ring.shard_of(key.as_bytes())
-            );
-        }
-    }
-
-    #[test]
     fn failed_function_sends_nothing() {
         let mut hot_keys = HotKeys::default();
         let context = &mut Context { now: Timestamp(0), random: 1, ring: None, hot_keys: &mut hot_keys };

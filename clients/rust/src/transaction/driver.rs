@@ -187,8 +187,7 @@ impl TransactionAttempt {
     /// See [`crate::QueueTransaction::send`].
     pub fn send_job(&self, queue: &str, job: NewJob) -> String {
         let (ids, mut id) = (self.shared.client.job_ids(), String::new());
-        let ring = self.shared.client.cluster().ring();
-        self.write(|attempt| id = attempt.send_job_in(ring.as_deref(), queue, job, ids));
+        self.write(|attempt| id = attempt.send_job(queue, job, ids));
         id
     }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::keys::prefix_end;
 use krita_proto::queue::{
-    CLAIM_DIGITS, ID_DIGITS, PARTITIONS, check_name, is_claim, is_hex, partition_prefix,
+    CLAIM_DIGITS, ID_DIGITS, PARTITIONS, is_claim, is_hex, partition_prefix, split_prefix,
 };
 
 /// The end of every key of a partition. A leader tests it for each key that it applies, so that test must be cheap.
@@ -63,10 +63,14 @@ pub enum Area {
     Edit,
     /// `ID`: the id of the job that was kept when the job with this id was dropped as its duplicate.
     Alias,
+    /// The local partitions that a fixed one lists.
+    Members,
+    /// How a local partition is listed. A send to it expects the version of this key.
+    Gate,
 }
 
 /// The name of each area, indexed by [`Area`].
-const AREAS: [(Area, &str); 19] = [
+const AREAS: [(Area, &str); 21] = [
     (Area::New, "new"),
     (Area::Ready, "ready"),
     (Area::Delayed, "delayed"),
@@ -86,6 +90,8 @@ const AREAS: [(Area, &str); 19] = [
     (Area::Id, "id"),
     (Area::Edit, "edit"),
     (Area::Alias, "alias"),
+    (Area::Members, "members"),
+    (Area::Gate, "gate"),
 ];
 
 impl Area {
@@ -104,7 +110,13 @@ impl Area {
             Self::Claimed | Self::Timer | Self::Result => is_claim(item.as_bytes()),
             Self::Dead => is_hex(item.as_bytes(), PLACE_DIGITS + ID_DIGITS),
             Self::Group | Self::Order | Self::Deduplication => !item.is_empty(),
-            Self::Counts | Self::Settings | Self::Full | Self::Paused | Self::Index => item.is_empty(),
+            Self::Counts
+            | Self::Settings
+            | Self::Full
+            | Self::Paused
+            | Self::Index
+            | Self::Members
+            | Self::Gate => item.is_empty(),
         }
     }
 }
@@ -131,16 +143,14 @@ impl Layout {
         Self { queue: queue.to_owned(), partition, prefix: partition_prefix(queue, partition) }
     }
 
-    /// The layouts of all partitions of a queue, in order.
-    pub fn all(queue: &str) -> impl Iterator<Item = Self> {
+    /// The layouts of the fixed partitions of a queue, in order.
+    pub fn fixed(queue: &str) -> impl Iterator<Item = Self> {
         (0..PARTITIONS).map(move |partition| Self::new(queue, partition))
     }
 
     /// Returns the layout that has this prefix, if there is one.
     pub fn of_prefix(prefix: &[u8]) -> Option<Self> {
-        let (name, tag) = std::str::from_utf8(prefix).ok()?.strip_suffix("}/")?.rsplit_once("/{")?;
-        let partition = tag.rsplit_once('.')?.1.parse().ok().filter(|partition| *partition < PARTITIONS)?;
-        Some(Self::new(check_name(name.as_bytes()).ok()?, partition)).filter(|layout| layout.prefix == prefix)
+        split_prefix(prefix).map(|(queue, partition)| Self::new(queue, partition))
     }
 
     /// Returns the layout whose [`Self::registration`] is `key`, if there is one.
@@ -154,6 +164,10 @@ impl Layout {
 
     pub fn partition(&self) -> u32 {
         self.partition
+    }
+
+    pub fn is_local(&self) -> bool {
+        self.partition >= PARTITIONS
     }
 
     pub fn prefix(&self) -> &Bytes {
@@ -212,7 +226,11 @@ mod tests {
 
     #[test]
     fn keys_lead_back_to_their_partition_and_share_its_position() {
-        for layout in ["emails", "a/b", "eu/{ann}/mail", "a/{b}"].into_iter().flat_map(Layout::all) {
+        for layout in ["emails", "a/b", "eu/{ann}/mail", "a/{b}"]
+            .into_iter()
+            .flat_map(Layout::fixed)
+            .chain([Layout::new("emails", 99)])
+        {
             let key = layout.key(Area::Group, &label("a/{b}"));
             let parsed = parse(&key).unwrap();
             assert_eq!((parsed.area, parsed.item), (Area::Group, "612f7b627d"));

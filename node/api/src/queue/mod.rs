@@ -3,6 +3,7 @@
 
 pub mod layout;
 pub mod operations;
+pub mod placement;
 pub mod request;
 
 use krita_node_base::failure::Failure;

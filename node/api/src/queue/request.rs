@@ -9,8 +9,8 @@ use krita_node_meta::Rights;
 use krita_node_meta::permissions::Permissions;
 use krita_proto::frame::FrameKind;
 use krita_proto::queue::{
-    JOBS_MAX, PARTITIONS, START_CURSOR, check_id, check_name, check_visibility, partition_prefix,
-    queue_prefix,
+    JOBS_MAX, PARTITIONS, START_CURSOR, check_id, check_name, check_partition, check_visibility,
+    partition_prefix, queue_prefix,
 };
 use krita_proto::routing::TIMEOUT_MS_MAX;
 use krita_proto::sharding::ShardRing;
@@ -164,15 +164,22 @@ pub(crate) fn decode_partition(body: &Bytes, ring: &ShardRing) -> Decoded {
     check_name(request.queue.as_bytes()).map_err(invalid)?;
     // Only a node that has seen hash tags turned on sends this, so this node's map is about to follow.
     require_hash_tags(ring.placement()).map_err(|failure| Failure::not_ready(failure.message))?;
-    match request.action.as_mut().filter(|_| request.partition < PARTITIONS) {
+    check_partition(&request.queue, request.partition).map_err(invalid)?;
+    match &mut request.action {
         Some(Action::Claim(claim)) => {
             claim.visibility_ms = check_visibility(claim.visibility_ms).map_err(invalid)?
         }
         Some(Action::Redrive(redrive)) => check_redrive(redrive)?,
         Some(Action::Purge(purge)) => check_purge(purge)?,
         Some(Action::Find(id)) => check_id(id).map_err(invalid)?,
+        Some(Action::Enlist(member)) => {
+            let local = check_partition(&request.queue, member.partition).map_err(invalid)?;
+            if local < PARTITIONS || local % PARTITIONS != request.partition {
+                return Err(Failure::invalid("a local partition must enlist with its own fixed partition"));
+            }
+        }
         Some(Action::WatchMs(_) | Action::Report(_) | Action::Withdraw(_)) => {}
-        None => return Err(unsupported("request for a partition")),
+        Some(Action::Peek(_)) | None => return Err(unsupported("request for a partition")),
     }
     let route = Route::of_key(ring, &partition_prefix(&request.queue, request.partition));
     let timeout_ms = request.timeout_ms;

@@ -171,7 +171,7 @@ fn job_waits_for_settings_that_are_only_prepared() {
     run(async |test| {
         let settings = v1::QueueSettings { deduplication_window_ms: Some(5_000), ..Default::default() };
         let mut prepared = Vec::new();
-        for (number, layout) in (1..).zip(Layout::all(QUEUE)) {
+        for (number, layout) in (1..).zip(Layout::fixed(QUEUE)) {
             let put = Action::Put(settings.encode_to_vec().into());
             prepared.push(test.shard.prepare(number, operation(layout.key(Area::Settings, ""), put)).await);
         }

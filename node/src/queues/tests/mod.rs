@@ -4,6 +4,7 @@
 mod by_id;
 mod deduplication;
 mod limits;
+mod local;
 mod truthfulness;
 
 use std::cell::{Cell, RefCell};
@@ -15,6 +16,7 @@ use bytes::Bytes;
 use futures_util::future::join;
 use krita_node_api::queue::layout::{Area, Layout, parse};
 use krita_node_api::rejection::refusal_of;
+use krita_node_api::request::transaction::Transaction;
 use krita_node_api::request::{Action, ClientRequest, ShardOperation, ShardRequest};
 use krita_node_api::responder::{ReplySink, Responder};
 use krita_node_base::failure::Failure;
@@ -53,6 +55,37 @@ struct Router {
     service: Rc<RefCell<Weak<Service>>>,
     frozen: Rc<Cell<Option<u32>>>,
     requests: Rc<Cell<u32>>,
+    local: Rc<Cell<Option<u32>>>,
+}
+
+impl Router {
+    /// Executes a transaction as its coordinator would.
+    async fn transact(&self, transaction: &Transaction, deadline: Instant) -> Result<(), Failure> {
+        let leader = LeaderHandle::new(&self.shard.context.handles());
+        for _ in 0..100 {
+            let placed = transaction.place_sends(|fixed| {
+                let service = self.service.borrow().upgrade()?;
+                match self.local.get() {
+                    Some(local) => service.offer(SHARD, Layout::new(fixed.queue(), local)),
+                    None => service.destination(SHARD, fixed),
+                }
+            });
+            let placed = placed.map_or_else(|| transaction.operations.clone(), |it| it.operations);
+            let operations = ADMITTED.convert(placed.iter().map(|(_, it)| it.clone()));
+            // A step, because a plain write cannot have checks.
+            let (step, id) = (Step::Patch(PatchStep::Apply(Vec::new())), ClientRequest::default());
+            match leader.propose(SHARD, id, operations, step, deadline).unwrap().await.unwrap()? {
+                Outcome::Applied(_) => return Ok(()),
+                Outcome::LostRace => {}
+                outcome => {
+                    let failure = refusal_of(&outcome, 0);
+                    let operation = placed[failure.operation as usize].0 as u32;
+                    return Err(transaction.describe_job_failure(Failure { operation, ..failure }));
+                }
+            }
+        }
+        panic!("the transaction loses every race")
+    }
 }
 
 impl Requests for Router {
@@ -81,18 +114,7 @@ impl Requests for Router {
                 get.result::<v1::GetReply>().await.map_err(Failure::from_wire)?.encode_to_vec()
             }
             ShardOperation::Transact(transaction) => {
-                let operations = ADMITTED.convert(transaction.operations.iter().map(|(_, it)| it.clone()));
-                // A step, because a plain write cannot have checks.
-                let (step, id) = (Step::Patch(PatchStep::Apply(Vec::new())), ClientRequest::default());
-                let leader = LeaderHandle::new(&self.shard.context.handles());
-                let outcome =
-                    leader.propose(SHARD, id, operations, step, deadline).unwrap().await.unwrap()?;
-                if !matches!(outcome, Outcome::Applied(_)) {
-                    let failure = refusal_of(&outcome, 0);
-                    let operation = transaction.operations[failure.operation as usize].0 as u32;
-                    return Err(transaction.describe_job_failure(Failure { operation, ..failure }));
-                }
-                Vec::new()
+                self.transact(&transaction, deadline).await.map(|()| Vec::new())?
             }
             other => panic!("unexpected request: {other:?}"),
         };
@@ -123,6 +145,8 @@ struct Test {
     /// A partition that does not respond.
     frozen: Rc<Cell<Option<u32>>>,
     requests: Rc<Cell<u32>>,
+    /// The local partition that sends ask for, as on a shard without a fixed one.
+    local: Rc<Cell<Option<u32>>>,
 }
 
 fn run(test: impl AsyncFnOnce(Test) + 'static) {
@@ -163,7 +187,9 @@ impl Test {
         let service = Rc::new(RefCell::new(Weak::new()));
         let frozen = Rc::new(Cell::new(None));
         let requests = Rc::new(Cell::new(0));
+        let local = Rc::new(Cell::new(None));
         let router = Router {
+            local: local.clone(),
             shard: shard.clone(),
             service: service.clone(),
             frozen: frozen.clone(),
@@ -173,7 +199,7 @@ impl Test {
         let queues = Queues::new(&shard.context.handles(), admission.into(), router);
         service.replace(Rc::downgrade(&queues.service));
         queues.service.tick(shard.context.runtime.now());
-        Self { shard, queues, frozen, requests }
+        Self { shard, queues, frozen, requests, local }
     }
 
     fn deadline(&self) -> Instant {

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use krita_proto::counter::Addition;
 use krita_proto::placement::KeyPlacement;
-use krita_proto::queue::{JobIds, for_routing};
+use krita_proto::queue::{JobIds, PARTITIONS, Receipt, for_routing};
 use krita_proto::released::v1;
 use krita_proto::released::v1::cluster_change::Change;
 use krita_proto::released::v1::operation::Operation as Wire;
@@ -123,6 +123,8 @@ async fn ship(client: &mut Client) -> usize {
         return 0;
     };
     for job in &reply.jobs {
+        let is_local = Receipt::parse(&job.receipt).is_ok_and(|receipt| receipt.partition >= PARTITIONS);
+        client.add("jobs from local partitions", u64::from(is_local));
         let shipment = Wire::Add(Addition::new(1, None, None).to_wire(shipments_of(&job.body)));
         let ack = Wire::Ack(v1::OperationAck { queue: QUEUE.into(), receipt: job.receipt.clone() });
         let shipped = transact(client, vec![shipment, ack]).await;

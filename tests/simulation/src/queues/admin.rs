@@ -11,7 +11,7 @@ use kritaclient::core::message::{Request, Response};
 
 use super::history::{Outcome, Update};
 use super::writes::{EFFECTS, Form, effect_key};
-use super::{ATTEMPTS_MAX, BACKOFF_MS, Board, QUEUE, editor, workers};
+use super::{ATTEMPTS_MAX, BACKOFF_MS, Board, editor, queue_name, workers};
 use crate::scenario::Phase;
 use crate::scenario::client::Client;
 use crate::scenario::clocks::Clocks;
@@ -85,15 +85,15 @@ pub(super) async fn check_keys(board: Board, mut client: Client) {
         }
     }
 
-    let mut stored = keys(&mut client, queue_prefix(QUEUE)).await;
+    let mut stored = keys(&mut client, queue_prefix(queue_name())).await;
     let is_in = |key: &Bytes, area: &str| key.split(|byte| *byte == b'/').nth(2) == Some(area.as_bytes());
-    // Aliases are deleted in the background, within seconds.
-    for _ in 0..30 {
-        if !stored.iter().any(|key| is_in(key, "alias")) {
+    // Aliases and local partitions are deleted in the background, within seconds.
+    for _ in 0..40 {
+        if stored.iter().all(|key| ["settings", "index", "dedup"].iter().any(|area| is_in(key, area))) {
             break;
         }
         client.pause(400, 600).await;
-        stored = keys(&mut client, queue_prefix(QUEUE)).await;
+        stored = keys(&mut client, queue_prefix(queue_name())).await;
     }
     let (ids, others): (Vec<Bytes>, Vec<Bytes>) = stored
         .into_iter()
@@ -116,7 +116,7 @@ pub(super) async fn check_keys(board: Board, mut client: Client) {
     }
 
     complete(&mut client, Change::Purge(v1::QueuePurge { scope: v1::PurgeScope::Queue as i32 })).await;
-    for prefix in [queue_prefix(QUEUE), REGISTRY.into()] {
+    for prefix in [queue_prefix(queue_name()), REGISTRY.into()] {
         let left = keys(&mut client, prefix).await;
         if !left.is_empty() {
             client.violation(format!("the deleted queue has left {left:?}"));
@@ -138,7 +138,7 @@ fn announce_redrive(board: &Board, client: &Client, dead: &[usize]) -> Vec<Strin
 /// Records the dead letters, and returns their numbers; `None` if a request fails.
 async fn peek_dead(board: &Board, client: &mut Client) -> Option<Vec<usize>> {
     let (state, mut dead) = (v1::QueueJobState::Dead as i32, Vec::new());
-    let mut peek = v1::PeekJobs { queue: QUEUE.into(), state, ..Default::default() };
+    let mut peek = v1::PeekJobs { queue: queue_name().into(), state, ..Default::default() };
     loop {
         let Response::PeekJobs(page) = client.read(1, Request::PeekJobs(peek.clone())).await.ok()? else {
             panic!("unexpected response to a peek");
@@ -157,7 +157,7 @@ async fn peek_dead(board: &Board, client: &mut Client) -> Option<Vec<usize>> {
 
 /// Returns `None` unless every partition responds.
 async fn counts(client: &mut Client) -> Option<v1::QueueCounts> {
-    let request = Request::ListQueues(v1::ListQueues { queue: QUEUE.into(), ..Default::default() });
+    let request = Request::ListQueues(v1::ListQueues { queue: queue_name().into(), ..Default::default() });
     let Response::ListQueues(mut reply) = client.read(1, request).await.ok()? else {
         panic!("unexpected response to a listing of queues");
     };
@@ -165,7 +165,7 @@ async fn counts(client: &mut Client) -> Option<v1::QueueCounts> {
 }
 
 async fn change(client: &mut Client, change: Change) -> Option<v1::ChangeQueueReply> {
-    let request = v1::ChangeQueue { queue: QUEUE.into(), change: Some(change), timeout_ms: 0 };
+    let request = v1::ChangeQueue { queue: queue_name().into(), change: Some(change), timeout_ms: 0 };
     match client.read(1, Request::ChangeQueue(request)).await.ok()? {
         Response::ChangeQueue(reply) => Some(reply),
         other => panic!("unexpected response to a change of the queue: {other:?}"),

@@ -6,7 +6,7 @@ use kritaclient::core::wire::{Request, Response};
 
 use super::history::{Edit, History, Outcome, Update};
 use super::writes::{self, Form};
-use super::{Board, QUEUE};
+use super::{Board, queue_name};
 use crate::scenario::Phase;
 use crate::scenario::client::Client;
 
@@ -55,7 +55,7 @@ pub(super) async fn reschedule_distant_jobs(board: &Board, client: &mut Client) 
             let (kind, form) = (JobEdit::Reschedule(0), Form::Standalone);
             let write = writes::begin(board, client, form);
             board.borrow_mut().jobs[job].edit = Some(Edit { kind, version: handle.version, write });
-            let operation = kind.to_operation(QUEUE.into(), handle.to_string());
+            let operation = kind.to_operation(queue_name().into(), handle.to_string());
             writes::commit(board, client, write, form, vec![operation]).await;
         }
     }
@@ -66,7 +66,7 @@ pub(super) async fn reschedule_distant_jobs(board: &Board, client: &mut Client) 
 async fn look_up(board: &Board, client: &mut Client, job: usize) -> Option<(usize, Box<v1::GetJobReply>)> {
     let (id, started) = (board.borrow().jobs[job].send.id.clone(), client.now());
     let response = client
-        .read_wire(1, Request::GetJob(v1::GetJob { queue: QUEUE.into(), id, timeout_ms: 0 }))
+        .read_wire(1, Request::GetJob(v1::GetJob { queue: queue_name().into(), id, timeout_ms: 0 }))
         .await
         .ok()?;
     let Response::GetJob(reply) = response else { panic!("unexpected response to a lookup") };
@@ -113,7 +113,7 @@ async fn edit(board: &Board, client: &mut Client, job: usize, handle: &JobHandle
     if state == v1::QueueJobState::Dead {
         board.borrow_mut().jobs[job].redriven.get_or_insert(client.now());
     }
-    let operation = kind.to_operation(QUEUE.into(), handle.to_string());
+    let operation = kind.to_operation(queue_name().into(), handle.to_string());
     match writes::commit(board, client, write, form, vec![operation]).await {
         Outcome::Applied if kind == JobEdit::Cancel => client.count("canceled jobs"),
         Outcome::Applied => client.count("rescheduled jobs"),

@@ -1,4 +1,5 @@
 //! Producers and workers share one queue under faults, wrong clocks and operator actions, while shards split and merge.
+//! Some seeds begin with the layout of the previous release, and are upgraded under load.
 //!
 //! - `producers`, `workers`: send, receive and update jobs, and record what they did in the `history`.
 //! - `editor`: reads, cancels and reschedules jobs by id.
@@ -17,14 +18,17 @@ mod writes;
 use std::cell::RefCell;
 use std::ops::ControlFlow;
 use std::rc::Rc;
+use std::sync::LazyLock;
+
+use krita_proto::feature::Feature;
+use krita_proto::placement::KeyPlacement;
+use krita_proto::queue::{PARTITIONS, partition_prefix};
 
 use crate::scenario::{Harness, Phase, Running};
 use crate::sharding::Resharder;
 use crate::trace::{self, EventLog};
 use crate::{Counts, RECOVERS_WITHIN};
 use history::History;
-
-const QUEUE: &str = "mail";
 
 const PRODUCERS: usize = 2;
 const WORKERS: usize = 4;
@@ -36,6 +40,18 @@ const BACKOFF_MS: u64 = 150;
 /// The history, which all clients of a run write to.
 type Board = Rc<RefCell<History>>;
 
+/// A queue whose fixed partitions are all in the first half of the ring, so that the other shards need local ones.
+fn queue_name() -> &'static str {
+    static NAME: LazyLock<String> = LazyLock::new(|| {
+        let is_low = |name: &str, partition| {
+            KeyPlacement::HashTag.position(&partition_prefix(name, partition)) < u64::MAX / 2
+        };
+        let mut names = (0..100_000).map(|number| format!("mail{number}"));
+        names.find(|name| (0..PARTITIONS).all(|it| is_low(name, it))).expect("one name in 256 is such")
+    });
+    &NAME
+}
+
 /// Runs one seed. `shown`: the nodes' logs go to standard error, filtered by `RUST_LOG`.
 ///
 /// # Errors
@@ -43,7 +59,8 @@ type Board = Rc<RefCell<History>>;
 pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
     let (event_log, resharder) = (EventLog::default(), Rc::new(Resharder::draw(seed)));
     let outcome = trace::listen(&event_log, shown, || {
-        run_on(Harness::new(seed, event_log.clone()).resharded_by(resharder.clone()))
+        let harness = Harness::new(seed, event_log.clone()).resharded_by(resharder.clone());
+        run_on(if seed % 4 == 1 { harness.upgraded_to(Feature::PlacedJobs) } else { harness })
     });
     let counts = outcome.map_err(|violations| format!("{violations}\nwith {resharder}"))?;
     Ok([counts, resharder.counts()].into_iter().sum())

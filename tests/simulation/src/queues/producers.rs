@@ -6,7 +6,7 @@ use krita_proto::v1::operation::Operation as Wire;
 
 use super::history::{Job, Outcome};
 use super::writes::{self, Form};
-use super::{Board, QUEUE};
+use super::{Board, queue_name};
 use crate::scenario::Phase;
 use crate::scenario::client::Client;
 
@@ -36,7 +36,7 @@ pub(super) async fn work(board: Board, mut client: Client) {
             Form::Standalone => "standalone sends",
         };
         client.count(event);
-        client.pause(50, 600).await;
+        client.pause(30, 450).await;
     }
 }
 
@@ -46,7 +46,7 @@ fn draw_job(board: &Board, client: &Client, id: String, write: usize) -> Wire {
     let (jobs, random) = (&mut board.borrow_mut().jobs, client.random());
     let number = jobs.len();
     let send = v1::OperationSend {
-        queue: QUEUE.into(),
+        queue: queue_name().into(),
         // A large body is neither stored inline nor cached with its key.
         body: format!("{number}{}", " ".repeat(client.pick(&[0, 0, 0, 1_500]))).into(),
         id,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use krita_node::machine::versions::VERSIONS_PER_MS;
-use krita_proto::queue::{Receipt, scheduled_time_ms};
+use krita_proto::queue::{PARTITIONS, Receipt, scheduled_time_ms};
 use krita_proto::v1;
 use krita_proto::v1::NackAction;
 use krita_proto::v1::operation::Operation as Wire;
@@ -12,7 +12,7 @@ use kritaclient::core::wire::{Request, Response};
 
 use super::history::{Delivery, Outcome, Update};
 use super::writes::{self, Form};
-use super::{Board, QUEUE};
+use super::{Board, queue_name};
 use crate::scenario::Phase;
 use crate::scenario::client::Client;
 
@@ -44,7 +44,7 @@ pub(super) async fn work(board: Board, mut client: Client) {
 }
 
 pub(super) fn receive_request(jobs_max: u32, visibility_ms: u32, wait_ms: u32) -> v1::ReceiveJobs {
-    v1::ReceiveJobs { queue: QUEUE.into(), jobs_max, visibility_ms, wait_ms, ..Default::default() }
+    v1::ReceiveJobs { queue: queue_name().into(), jobs_max, visibility_ms, wait_ms, ..Default::default() }
 }
 
 /// Returns no jobs if the request fails.
@@ -63,7 +63,7 @@ pub(super) async fn update(
     update: Update,
     form: Form,
 ) -> Outcome {
-    let (queue, receipt) = (QUEUE.into(), held.receipt.clone());
+    let (queue, receipt) = (queue_name().into(), held.receipt.clone());
     let (event, operation) = match update {
         Update::Ack => {
             let event = if form == Form::Standalone { "standalone acks" } else { "transactional acks" };
@@ -93,7 +93,7 @@ async fn disconnect(board: &Board, client: &mut Client, visibility_ms: u32) {
         Ok(response) => drop(record(board, client, &request, requested, response)),
         Err(Attempt::TimedOut) if receive_id != 0 => {
             let withdrawal =
-                v1::ChangeQueue { queue: QUEUE.into(), withdraw: receive_id, ..Default::default() };
+                v1::ChangeQueue { queue: queue_name().into(), withdraw: receive_id, ..Default::default() };
             let response = client.read_wire(1, Request::ChangeQueue(withdrawal)).await;
             client.add("withdrawn receives", u64::from(response.is_ok()));
         }
@@ -161,7 +161,9 @@ fn record(
     let (mut history, mut held) = (board.borrow_mut(), Vec::new());
     for received in reply.jobs {
         let job = history.identify(&received);
-        let version = Receipt::parse(&received.receipt).expect("a node has issued the receipt").version;
+        let Receipt { partition, version, .. } =
+            Receipt::parse(&received.receipt).expect("a node has issued the receipt");
+        client.add("jobs from local partitions", u64::from(partition >= PARTITIONS));
         // This is in log time, so it holds however wrong the clocks are.
         let delay_ms =
             if history.is_edited_before(job, version) { 0 } else { history.jobs[job].send.delay_ms };

@@ -60,6 +60,11 @@ pub(super) async fn commit(
         let routed = for_routing(&operations).expect("the operations are valid");
         // Any participant may coordinate.
         let key = coordinator_key(&routed[client.random().index(routed.len())..]).expect("each has a key");
+        // So may any other shard. One does for a while, so that its local partition opens and closes.
+        let mut keys = (0..100).map(|number| Bytes::from(format!("coordinator/{number}")));
+        let other = keys.find(|key| KeyPlacement::HashTag.position(key) > u64::MAX / 4 * 3);
+        let is_its_turn = (client.now().as_secs() / 7).is_multiple_of(2) && client.random().chance(0.7);
+        let key = other.as_ref().filter(|_| is_its_turn).unwrap_or(key);
         (client.shard_of(key), Some(KeyPlacement::HashTag.position(key)))
     };
     let request = Request::Transact(v1::Transact { shard, position, operations, ..Default::default() });

@@ -180,7 +180,7 @@ async fn put(lane: &mut Lane) {
 }
 
 async fn transact(session: &mut Session, workload: Workload) {
-    let (random, ring, now_ms) = (&session.lane.random, session.lane.ring(), session.lane.now().0);
+    let (random, now_ms) = (&session.lane.random, session.lane.now().0);
     let (user, merchant, reference) = (random.below(USERS), USERS + random.below(MERCHANTS), random.next());
     let payee = if workload == Workload::TransferInTag {
         format!("savings/{{{user}}}")
@@ -197,7 +197,7 @@ async fn transact(session: &mut Session, workload: Workload) {
             attempt.add(&Add::new(fee, 2));
             put_order(attempt, user, reference, now_ms);
             let job = NewJob::new(format!("{reference:016x}"));
-            attempt.send_job_in(ring.as_deref(), QUEUE, job, JobIds::new(now_ms, reference));
+            attempt.send_job(QUEUE, job, JobIds::new(now_ms, reference));
         }
         Ok(Ok::<_, Infallible>(()))
     };

@@ -16,6 +16,7 @@ use std::ops::ControlFlow;
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_proto::feature::Feature;
 use krita_runtime::sim::Random;
 
 use crate::client::Shared;
@@ -180,6 +181,9 @@ impl Harness {
 
     /// Injects faults for [`LOAD`]. Then enters [`Phase::Calm`], and waits until the cluster serves again.
     pub(crate) fn run_faults(&mut self) -> ControlFlow<()> {
+        if self.run.cluster.feature_version_max.take().is_some() {
+            self.restart_each_node();
+        }
         match self.lasting.clone() {
             Some(fault) => fault.begin(self)?,
             None => self.run.nemesis.run_with_some_faults(),
@@ -190,6 +194,24 @@ impl Harness {
         self.await_end(&disturbing, "the operator's changes are not undone")?;
         self.run.require_within(SERVES_WITHIN, "the cluster does not serve again", checks::every_key_serves);
         ControlFlow::Continue(())
+    }
+
+    /// Forms the cluster at the version before `feature`. [`Self::run_faults`] then begins with a rolling upgrade.
+    pub(crate) fn upgraded_to(self, feature: Feature) -> Self {
+        self.run.cluster.feature_version_max.set(Some(feature.version() - 1));
+        self
+    }
+
+    /// Restarts the nodes one by one under load. The faults begin as the last one returns.
+    fn restart_each_node(&mut self) {
+        for position in self.run.cluster.in_state(State::Up) {
+            self.run.nemesis.settle(Duration::from_secs(2));
+            if self.run.cluster.nodes[position].state.get() == State::Up {
+                self.run.cluster.kill(position);
+            }
+            self.run.nemesis.settle(Duration::from_millis(200));
+        }
+        self.world.counts.borrow_mut().add("upgrades", 1);
     }
 
     /// Makes the shards split and merge during the faults.

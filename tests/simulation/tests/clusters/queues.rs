@@ -21,6 +21,8 @@ fn no_job_is_lost_or_acknowledged_twice_and_groups_stay_in_order() {
             "faults",
             "splits",
             "merges",
+            "upgrades",
+            "jobs from local partitions",
             "standalone sends",
             "bulk sends",
             "transactional sends",

@@ -86,7 +86,7 @@ impl Native {
                     Effect::Send { queue, body } => {
                         let ids =
                             JobIds::new(self.clock.borrow().estimate(self.now()), self.runtime.random_u64());
-                        attempt.send_job_in(Some(&self.ring()), &queue, NewJob::new(body), ids);
+                        attempt.send_job(&queue, NewJob::new(body), ids);
                     }
                     Effect::Ack { queue, receipt } => attempt.update_job(&queue, &receipt, &JobUpdate::Ack),
                 }

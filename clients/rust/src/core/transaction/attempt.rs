@@ -1,12 +1,10 @@
 //! The read set and the write set of one attempt. Together they determine what the transaction's function reads.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use krita_proto::cells::Cells;
-use krita_proto::ordering::CollectTree as _;
 use krita_proto::released::v1;
-use krita_proto::ring::Ring;
 
 use super::counters::SpreadAdds;
 use super::jobs::JobBuffer;
@@ -252,21 +250,6 @@ impl Attempt {
         let id = self.job_ids.get_or_insert(ids).next_id();
         self.jobs.operations.push(job.into_operation(queue, id.clone()));
         id
-    }
-
-    /// Like [`Attempt::send_job`], but prefers a partition on the shard of a put that the attempt has buffered.
-    #[doc(hidden)]
-    pub fn send_job_in(&mut self, ring: Option<&Ring>, queue: &str, job: NewJob, mut ids: JobIds) -> String {
-        if let (Some(ring), None) = (ring, &self.job_ids) {
-            // Counters and read keys are often shared, so they would attract all jobs to one busy shard.
-            let puts = self.writes.iter().filter(|(_, write)| matches!(write, Write::Put(..)));
-            let shards: BTreeSet<u32> = puts.map(|(key, _)| ring.shard_of(key)).collect_tree();
-            if shards.is_empty() {
-                return self.send_job(queue, job, ids);
-            }
-            ids = ids.near(queue, |prefix| shards.contains(&ring.shard_of(prefix)));
-        }
-        self.send_job(queue, job, ids)
     }
 
     /// Buffers an ack, a nack or an extension.

@@ -5,7 +5,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use krita_proto::placement::KeyPlacement;
-use krita_proto::queue::{JOBS_MAX, JobHandle, for_routing};
+use krita_proto::queue::{JOBS_MAX, JobHandle, for_coordinator, for_routing};
 use krita_proto::released::v1;
 use krita_proto::released::v1::operation::Operation as Wire;
 use krita_proto::ring::Ring;
@@ -189,7 +189,7 @@ impl Commit {
     /// Builds the request, and prefers the shard of the most contended key as the coordinator, and otherwise the one
     /// with the most data. The coordinator applies its own writes without locking them, and before the other shards.
     pub(super) fn exchange(&mut self, locks: &Locks, hot_keys: &HotKeys, ring: Option<&Ring>) -> Exchange {
-        let routed = for_routing(&self.operations).expect("the operations on jobs are valid");
+        let routed = for_coordinator(&self.operations).expect("the operations on jobs are valid");
         // Without a ring, only the keys of one hash tag are known to share a shard.
         let shard_of = |key: &[u8]| {
             ring.map_or_else(|| KeyPlacement::HashTag.position(key), |it| it.shard_of(key).into())

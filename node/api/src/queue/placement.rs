@@ -1,0 +1,129 @@
+//! Moves the sends of a transaction to the shard that coordinates it, anew for each attempt.
+//!
+//! The translation of a send names a fixed partition, so that the request's digest and permissions depend on neither
+//! the ring nor the release. A job without a group or a deduplication id can be stored in any partition, though.
+//!
+//! The operations that a placement adds come last, and all have [`Condition::Unchanged`]. So they only make the attempt
+//! retry, and have no [rank](krita_node_machine::ranks). The others keep their ranks, because a placement removes
+//! operations only from other shards.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use krita_proto::ordering::CollectTree as _;
+use krita_proto::queue_keys::is_placement_key;
+use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX};
+use krita_proto::v1;
+use prost::Message as _;
+
+use crate::queue::layout::{Area, Layout, SUFFIX, parse};
+use crate::request::transaction::Transaction;
+use crate::request::{Action, Condition, KeyOperation, KeyOperationExt as _};
+
+/// A partition on the coordinator's shard that accepts jobs.
+pub struct Destination {
+    pub layout: Layout,
+    /// For a local partition, the version of its open [`Area::Gate`].
+    pub gate_version: Option<u64>,
+}
+
+/// The operations of one attempt.
+pub struct Placed {
+    pub operations: Vec<(usize, KeyOperation)>,
+    /// The positions of the sends whose conditions are no longer those of the request.
+    pub moved: BTreeSet<usize>,
+}
+
+/// The operations of a request that send jobs to one fixed partition.
+#[derive(Default)]
+struct Sends<'a> {
+    /// The index of the check of [`Area::Full`]. Without one, a client has put the keys itself, as a restore does.
+    check: Option<usize>,
+    /// The index, the id and the value of each job that any partition can store.
+    jobs: Vec<(usize, &'a str, &'a Bytes)>,
+    /// Another operation needs this partition.
+    is_pinned: bool,
+}
+
+impl Transaction {
+    /// Places the sends. `choose` returns the destination for the jobs of a fixed partition, which is that partition
+    /// itself if it is on the coordinator's shard. Returns `None` if nothing changes.
+    pub fn place_sends(&self, mut choose: impl FnMut(&Layout) -> Option<Destination>) -> Option<Placed> {
+        let (mut removed, mut added) = (BTreeSet::new(), Vec::new());
+        let mut guards = BTreeMap::new();
+        for (prefix, Sends { check, jobs, is_pinned }) in self.sends() {
+            let (Some(check), Some(fixed)) = (check, Layout::of_prefix(prefix)) else { continue };
+            let destination = (!is_pinned).then(|| choose(&fixed)).flatten();
+            let Some(Destination { layout, gate_version }) = destination.filter(|it| it.layout != fixed)
+            else {
+                continue;
+            };
+            // The leader offers a gate only while its partition is not full.
+            let (area, version) = gate_version.map_or((Area::Full, 0), |version| (Area::Gate, version));
+            guards.insert(layout.key(area, ""), (self.operations[check].0, version));
+            removed.insert(check);
+            for (index, id, value) in jobs {
+                removed.insert(index);
+                added.push((
+                    self.operations[index].0,
+                    placed(layout.key(Area::New, id), Action::Put(value.clone()), 0),
+                ));
+            }
+        }
+        if added.is_empty() {
+            return None;
+        }
+        let moved = removed.iter().map(|index| self.operations[*index].0).collect_tree();
+        let kept = self.operations.iter().enumerate().filter(|(index, _)| !removed.contains(index));
+        let mut operations: Vec<_> = kept.map(|(_, operation)| operation.clone()).collect();
+        let mut taken: BTreeSet<Bytes> = operations
+            .iter()
+            .filter(|(_, it)| it.key.ends_with(SUFFIX))
+            .map(|(_, it)| it.key.clone())
+            .collect_tree();
+        // Another send of the request may check the same partition.
+        guards.retain(|key, (_, version)| *version != 0 || !taken.contains(key));
+        added
+            .extend(guards.into_iter().map(|(key, (at, version))| (at, placed(key, Action::Check, version))));
+        let bytes: usize = self.operations.iter().map(|(_, operation)| operation.entry_bytes()).sum();
+        let fits = operations.len() + added.len() <= BATCH_OPERATIONS_MAX && bytes <= ENTRY_BYTES_MAX / 2;
+        // A client can name any key itself, and no key may occur twice.
+        let is_valid = fits && added.iter().all(|(_, it)| taken.insert(it.key.clone()));
+        operations.append(&mut added);
+        is_valid.then_some(Placed { operations, moved })
+    }
+
+    /// The keys of the operations that have a rank, in their order.
+    pub fn ranked_keys(&self) -> impl Iterator<Item = &Bytes> {
+        let is_placed = |it: &KeyOperation| matches!(it.condition, Some(Condition::Unchanged(version)) if is_placement_key(&it.key, version));
+        self.operations.iter().take_while(move |(_, it)| !is_placed(it)).map(|(_, it)| &it.key)
+    }
+
+    fn sends(&self) -> BTreeMap<&[u8], Sends<'_>> {
+        let mut partitions = BTreeMap::<_, Sends<'_>>::new();
+        for (index, (_, operation)) in self.operations.iter().enumerate() {
+            let Some(key) = parse(&operation.key) else { continue };
+            match (key.area, &operation.action) {
+                (Area::Full, _) if self.is_part_of_next(index) => {
+                    partitions.entry(key.prefix).or_default().check = Some(index);
+                }
+                (Area::New, Action::Put(value)) if operation.condition.is_none() => {
+                    let sends = partitions.entry(key.prefix).or_default();
+                    match v1::StoredJob::decode(value.clone()) {
+                        Ok(job) if job.group.is_empty() && job.deduplication_id.is_empty() => {
+                            sends.jobs.push((index, key.item, value));
+                        }
+                        Ok(_) | Err(_) => sends.is_pinned = true,
+                    }
+                }
+                _ => {}
+            }
+        }
+        partitions
+    }
+}
+
+fn placed(key: Bytes, action: Action, version: u64) -> KeyOperation {
+    debug_assert!(is_placement_key(&key, version), "the operation must have no rank");
+    KeyOperation { key, action, condition: Some(Condition::Unchanged(version)) }
+}
