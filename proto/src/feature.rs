@@ -216,7 +216,8 @@ features! {
     SharedEntries = 23,
     /// Spread counters.
     SpreadCounters = 23,
-    /// A coordinator stores the jobs of its transaction on its own shard, if necessary in a local partition.
+    /// A coordinator stores the jobs of its transaction on its own shard, if necessary in a local partition. A plain
+    /// job stays under its key, and is leased there.
     PlacedJobs = 23,
 }
 

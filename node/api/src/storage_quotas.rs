@@ -19,6 +19,7 @@ use prost::Message as _;
 
 use crate::context::MetaView;
 use crate::queue::layout::{Area, Layout, parse};
+use crate::queue::leased::is_extension;
 use crate::queue::operations::queue_of;
 use crate::rejection::shown;
 use crate::request::transaction::Transaction;
@@ -43,7 +44,7 @@ pub struct Credit {
 impl Credit {
     /// The credit for one of [`Transaction::removals`], whose version has this value.
     pub fn new(key: &Bytes, value: &Bytes) -> Self {
-        let bytes = match queue_of(key, Area::Claimed) {
+        let bytes = match queue_of(key, &[Area::Claimed, Area::Sent]) {
             Some(queue) => v1::StoredJob::decode(value.clone()).map_or(0, |job| job_bytes(&queue, &job)),
             None => key.len() + value.len(),
         };
@@ -116,14 +117,14 @@ impl Transaction {
         None
     }
 
-    /// The operations to which quotas apply. The result that an ack or a nack stores is exempt, because a tenant must
-    /// be able to drain its queues. A client's own put of such a key is not.
+    /// The operations to which quotas apply. What an ack, a nack or an extension stores is exempt, because a tenant
+    /// must be able to drain its queues. A client's own put of such a key is not.
     fn quota_operations(&self) -> impl Iterator<Item = &KeyOperation> + Clone {
         self.operations.iter().enumerate().filter_map(|(index, (_, operation))| {
             let is_result = index > 0
                 && self.is_part_of_next(index - 1)
                 && parse(&operation.key).is_some_and(|key| matches!(key.area, Area::Result | Area::Edit));
-            (!is_result).then_some(operation)
+            (!is_result && !is_extension(operation)).then_some(operation)
         })
     }
 }
@@ -151,7 +152,7 @@ fn stored_bytes(KeyOperation { key, action, .. }: &KeyOperation) -> Option<usize
             .then(|| key.len() + action.value().map_or(COUNTER_BYTES_MAX, Bytes::len));
     }
     // A client's own put of a claim or a timer could earn a credit twice.
-    let queue = queue_of(key, Area::New)?;
+    let queue = queue_of(key, &[Area::New, Area::Sent])?;
     let value = action.value()?;
     let job = v1::StoredJob::decode(value.clone()).ok()?;
     // A deduplication id outlasts its job, in hexadecimal.

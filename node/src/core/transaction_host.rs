@@ -361,8 +361,8 @@ impl Host for TransactionHost {
         (self.feature() >= Feature::UnlockedReads.version()).then_some(&*self.reader)
     }
 
-    fn job_destination(&self, shard: ShardNumber, fixed: &Layout) -> Option<Destination> {
-        self.queues.as_ref()?.destination(shard, fixed)
+    fn job_destination(&self, attempt: &TransactionId, fixed: &Layout, jobs: usize) -> Option<Destination> {
+        self.queues.as_ref()?.destination(attempt, fixed, jobs)
     }
 
     async fn query_here(&self, request: v1::QueryShards) -> Result<v1::QueryShardsReply, Failure> {

@@ -12,7 +12,7 @@ use futures_util::stream::FuturesUnordered;
 use krita_node_api::context::MetaView;
 use krita_node_api::metrics::queues::Backlog;
 use krita_node_api::queue::invalid;
-use krita_node_api::queue::layout::{Area, Layout, REGISTRY};
+use krita_node_api::queue::layout::{Area, Layout, NAME_DIGITS, REGISTRY, parse_name};
 use krita_node_api::queue::request::{QueueCommand, Visibility};
 use krita_node_api::request::long_poll::to_milliseconds;
 use krita_node_api::responder::Responder;
@@ -589,7 +589,17 @@ impl<Q: Requests> Administrator<Q> {
             .ask_all(request_for(queue, 0, Action::Report(v1::QueueReport::Exact as i32)), deadline)
             .await;
         let pages = reports.into_iter().map(|(partition, report)| async move {
-            report?;
+            let counts = report?.counts.unwrap_or_default();
+            let in_flight = state == v1::QueueJobState::InFlight;
+            let has_plain = self.meta.feature() >= Feature::PlacedJobs.version()
+                && ((in_flight && counts.in_flight > 0)
+                    || (state == v1::QueueJobState::Ready && counts.ready > 0));
+            let plain = match has_plain {
+                true => {
+                    self.peek_plain(queue, partition, in_flight, jobs_max, after.as_ref(), deadline).await?
+                }
+                false => Page::default(),
+            };
             let layout = Layout::new(queue, partition);
             let range = layout.range(area, "");
             let start = after.as_ref().map_or_else(
@@ -619,9 +629,33 @@ impl<Q: Requests> Administrator<Q> {
                     layout.item(&item.key).and_then(|_| decode_job(item.value.clone())).map(Into::into),
                 )
             });
-            Ok::<_, Failure>((items.collect::<Vec<_>>(), page.more))
+            Ok::<_, Failure>([plain, (items.collect(), page.more)])
         });
-        Ok(merge_pages(join_all(pages).await.into_iter().collect::<Result<_, _>>()?, jobs_max))
+        let pages: Vec<_> = join_all(pages).await.into_iter().collect::<Result<_, _>>()?;
+        Ok(merge_pages(pages.into_iter().flatten().collect(), jobs_max))
+    }
+
+    /// Reads a page of a partition's plain jobs. Only its leader knows which of them are in flight.
+    async fn peek_plain(
+        &self,
+        queue: &str,
+        partition: u32,
+        in_flight: bool,
+        jobs_max: usize,
+        after: Option<&Order>,
+        deadline: Instant,
+    ) -> Result<Page, Failure> {
+        // The cursor may name the first of these jobs, or a place that starts with its name.
+        let from = after
+            .and_then(|(tail, _)| parse_name(str::from_utf8(tail.get(..NAME_DIGITS)?).ok()?))
+            .unwrap_or(0);
+        let peek = v1::QueuePeek { in_flight, from, jobs_max: jobs_max as u32 + 1 };
+        let reply = self.request(queue, partition, Action::Peek(peek), deadline).await?;
+        let items = reply
+            .jobs
+            .into_iter()
+            .map(|mut job| ((Bytes::from(std::mem::take(&mut job.receipt)), partition), Some(job)));
+        Ok((items.filter(|(order, _)| after.is_none_or(|after| order > after)).collect(), reply.more))
     }
 
     async fn reports(

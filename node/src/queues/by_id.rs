@@ -2,6 +2,7 @@
 //!
 //! The first lookup builds an index of the jobs that are not in flight, and every later step maintains it. So the jobs
 //! of earlier releases need no migration, and a queue without lookups has no index unless `alias_sweep` needs one.
+//! Plain jobs are not indexed where they were sent, so a lookup that finds nothing first moves those that are waiting.
 //!
 //! A client changes a job by storing an *edit*, on condition that the job's key in the index is unchanged. A claim
 //! deletes that key, on condition that the job has no edit. So exactly one of the two succeeds.
@@ -123,13 +124,15 @@ impl Partition<'_> {
             if get(Area::Timer, &claim).await?.is_none() && get(Area::Result, &claim).await?.is_some() {
                 return Ok(Lookup::Pending);
             }
-            if let Some(item) = get(Area::Claimed, &claim).await?
-                && let Some(job) = store.job(&item).await?
-            {
+            if let Some((_, Some(job), _)) = self.claimed_job(&claim).await? {
                 return found(job, v1::QueueJobState::InFlight, String::new());
             }
         }
-        if self.are_all_jobs_indexed() {
+        // A job's name is below the version of its commit.
+        let may_be_plain = self.line.first_name().is_some_and(|name| name <= version);
+        if may_be_plain {
+            self.index_through = self.index_through.max(version);
+        } else if self.are_all_jobs_indexed() {
             return Ok(Lookup::Missing);
         }
         self.begin_index().await?;

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use krita_node_api::queue::layout::Area;
 use krita_node_base::failure::Failure;
 use krita_proto::v1;
 
@@ -72,8 +71,7 @@ impl Claims {
         let mut names = Vec::new();
         for (name, claim) in &mut self.by_name {
             if claim.ids.is_none() {
-                claim.ids =
-                    store.message(store.layout.key(Area::Claimed, name)).await?.as_ref().map(ClaimIds::of);
+                claim.ids = store.message(store.layout.claimed_key(name)).await?.as_ref().map(ClaimIds::of);
             }
             if claim.ids.as_ref().is_some_and(&mut is_wanted) {
                 names.push(name.clone());

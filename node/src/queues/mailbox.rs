@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_node_api::metrics::queues::Backlog;
-use krita_node_api::queue::layout::{Area, Layout, ParsedKey};
+use krita_node_api::queue::layout::{Area, Layout, ParsedKey, parse_name};
 use krita_node_base::failure::Failure;
 use krita_node_replica::replica::queues::KeyChange;
 use krita_proto::queue_restore::commit_version;
@@ -17,6 +17,7 @@ use krita_runtime::{Instant, Notify};
 
 use crate::queues::alias_sweep::AliasSweep;
 use crate::queues::gate::Demand;
+use crate::queues::line::Arrivals;
 use crate::queues::partition::MOVES_MAX;
 use crate::queues::store::{CACHED_BYTES_MAX, Item, decode_job};
 
@@ -67,7 +68,9 @@ pub(super) struct Mailbox {
     pub(super) wake: Notify,
     pub(super) requests: RefCell<Vec<Request>>,
     pub(super) new_jobs: RefCell<NewJobs>,
-    /// Claims, each with the log time at which it now needs the leader; `None` if it is gone.
+    pub(super) arrivals: Arrivals,
+    /// Claims, each with the log time at which it now needs the leader; `None` if it is gone. For the deletion of a
+    /// plain job, it has the job's name instead.
     pub(super) claim_changes: RefCell<Vec<(String, Option<u64>)>>,
     /// The claims whose ack waits for a step. An ack can earn credit under a quota, so it must hold even if a client
     /// deletes its result key.
@@ -107,6 +110,7 @@ impl Mailbox {
             wake: Notify::new(),
             requests: RefCell::default(),
             new_jobs: RefCell::default(),
+            arrivals: Arrivals::default(),
             claim_changes: RefCell::default(),
             acknowledged: RefCell::default(),
             full_disk_version: Cell::new(0),
@@ -131,10 +135,10 @@ impl Mailbox {
         if let Some(counts) =
             self.running_report.borrow_mut().as_mut().and_then(|report| report.counts.as_mut())
         {
-            let is_put = change.deadline_ms.is_some();
-            counts.ready = counts.ready.saturating_add(u64::from(key.area == Area::New && is_put));
-            counts.in_flight =
-                counts.in_flight.saturating_sub(u64::from(key.area == Area::Claimed && !is_put));
+            let is_send = matches!(key.area, Area::New | Area::Sent) && change.value.is_some();
+            let is_ack = matches!(key.area, Area::Claimed | Area::Sent) && change.deadline_ms.is_none();
+            counts.ready = counts.ready.saturating_add(u64::from(is_send));
+            counts.in_flight = counts.in_flight.saturating_sub(u64::from(is_ack));
         }
         if let Some(value) = change.value {
             let mut acknowledged = self.acknowledged.borrow_mut();
@@ -150,6 +154,12 @@ impl Mailbox {
             (Area::New, Some(0)) => {
                 self.new_jobs.borrow_mut().insert_sent(change.version, change.key, change.value)
             }
+            (Area::Sent, Some(0)) => match parse_name(key.item).filter(|_| change.value.is_some()) {
+                Some(name) => self.arrivals.record(name),
+                // A nack or an extension has touched the job, and its other key tells the rest.
+                None => return,
+            },
+            (Area::Sent, None) => self.record_claim(key.item, None),
             (Area::Edit, Some(_)) => self.record_edit(key.item),
             (Area::Alias, Some(_)) => self.alias_sweep.borrow_mut().record_alias(),
             // The ack of a job with a group leaves it to the leader to delete the job.
@@ -175,6 +185,7 @@ impl Mailbox {
                 | Area::Gate,
                 _,
             )
+            | (Area::Sent | Area::Lease | Area::Tally, _)
             | (Area::Ready | Area::Delayed | Area::Blocked | Area::Dead | Area::Group | Area::Counts, _) => {
                 self.demand.withhold();
                 self.is_disturbed.set(true);

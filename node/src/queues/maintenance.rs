@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use krita_node_api::queue::layout::{Area, PLACE_DIGITS, label};
+use krita_node_api::queue::layout::{Area, PLACE_DIGITS, label, parse_name};
 use krita_node_api::request::Action;
 use krita_node_base::failure::Failure;
 use krita_proto::ordering::CollectTree as _;
@@ -20,11 +20,13 @@ use crate::queues::store::{Cursor, Item, Store};
 
 /// The areas that a purge of jobs empties. The blocked jobs go first, so that deleting a group's first job releases
 /// only a job that is kept.
-const JOB_AREAS: [Area; 5] = [Area::Blocked, Area::New, Area::Ready, Area::Delayed, Area::Claimed];
+const JOB_AREAS: [Area; 6] =
+    [Area::Blocked, Area::New, Area::Sent, Area::Ready, Area::Delayed, Area::Claimed];
 
 /// The areas without jobs: those that the deletion of a queue empties up to its bound, and those that kept jobs need.
 const OTHER_AREAS: [Area; 4] = [Area::Deduplication, Area::Settings, Area::Full, Area::Paused];
-const DEPENDENT_AREAS: [Area; 5] = [Area::Group, Area::Index, Area::Id, Area::Edit, Area::Alias];
+const DEPENDENT_AREAS: [Area; 8] =
+    [Area::Group, Area::Index, Area::Id, Area::Edit, Area::Alias, Area::Lease, Area::Timer, Area::Tally];
 
 /// The most groups that a repair has in memory.
 const REPAIR_GROUPS_MAX: usize = 64 * 1024;
@@ -113,6 +115,13 @@ pub(super) async fn purge(
             while allowance.is_left()
                 && let Some(item) = cursor.take(store).await?
             {
+                if area == Area::Sent {
+                    let is_deleted = delete_plain(partition, &mut plan, &item, before_version);
+                    has_kept |= !is_deleted;
+                    jobs += u64::from(is_deleted);
+                    allowance.jobs -= usize::from(is_deleted);
+                    continue;
+                }
                 let is_read = has_jobs && (needs_values || item.version >= before_version);
                 let job = if is_read { store.job(&item).await? } else { None };
                 // A job is never newer than its key.
@@ -214,6 +223,30 @@ async fn delete_ids(
         }
     }
     partition.free_deduplication_id(plan, job).await
+}
+
+/// Deletes a plain job and the other keys of its claim, unless it was sent later. An extension changes the version of
+/// its key, but not its name.
+fn delete_plain(
+    partition: &mut Partition<'_>,
+    plan: &mut Plan<'_>,
+    item: &Item,
+    before_version: u64,
+) -> bool {
+    let layout = &partition.store.layout;
+    let Some(name) = layout.item(&item.key).and_then(parse_name).filter(|name| *name < before_version) else {
+        return false;
+    };
+    match partition.leases.get(name) {
+        Some((claim, ..)) => {
+            for area in [Area::Timer, Area::Result] {
+                plan.write(layout.key(area, &claim.to_string()), Action::Delete, None);
+            }
+        }
+        None => partition.line.uncount(name),
+    }
+    plan.write(item.key.clone(), Action::Delete, None);
+    true
 }
 
 /// Deletes a key, and the other keys of its claim.

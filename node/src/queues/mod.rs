@@ -14,6 +14,8 @@
 //! | `mailbox` | The same | Collects what arrives for a partition while its worker is busy |
 //! | `worker` | The same | Decides when a partition takes a step, and answers the requests |
 //! | `partition`, `plan`, `maintenance` | The same | The life cycle of jobs: what a step changes |
+//! | `line` | The same | The plain jobs that wait where they were sent: their order and their number |
+//! | `leases` | The same | The plain jobs that are in flight there |
 //! | `claims` | The same | The claims in flight, and which request gets which job |
 //! | `gate` | The same | Opens a local partition while its shard sends jobs, and closes it afterwards |
 //! | `members` | The same | The directory of local partitions that a fixed one keeps |
@@ -26,6 +28,13 @@
 //! A group or a deduplication id selects one of the fixed partitions. Any other job is stored on the shard that
 //! coordinates its transaction: in a fixed partition if the shard has one, and otherwise in its local partition, once
 //! that is open. So a busy queue has a partition on every shard that sends to it, and an idle one only the fixed ones.
+//!
+//! # Plain jobs
+//!
+//! A job without a group, a deduplication id or a delay costs two writes: the put of its send and the delete of its
+//! ack. Its coordinator gives it an ascending name, and one *lease* claims all such jobs that a step delivers. The
+//! leader moves it like any other job only if that first attempt fails, or if a lookup needs it in the index of ids. A
+//! plain job that cannot be stored on its coordinator's shard is moved too.
 //!
 //! # Invariants
 //!
@@ -64,6 +73,8 @@ mod by_id;
 mod claims;
 mod deduplication;
 mod gate;
+mod leases;
+mod line;
 mod mailbox;
 mod maintenance;
 mod members;

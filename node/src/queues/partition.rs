@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use krita_node_api::metrics::queues::{JobEvent, QueueMetrics};
-use krita_node_api::queue::layout::{Area, TIME_DIGITS};
+use krita_node_api::queue::layout::{Area, LeaseClaim, NAME_DIGITS, TIME_DIGITS, parse_name};
 use krita_node_api::request::Action;
 use krita_node_base::failure::Failure;
 use krita_node_machine::versions::VERSIONS_PER_MS;
@@ -17,19 +17,21 @@ use prost::Message as _;
 use crate::queues::by_id::Index;
 use crate::queues::claims::{ClaimIds, Claims, Grants};
 use crate::queues::gate::Gate;
+use crate::queues::leases::Leases;
+use crate::queues::line::{Line, Names, plain_job};
 use crate::queues::mailbox::{Mailbox, NewJobs};
 use crate::queues::members::Members;
 use crate::queues::plan::{Allowance, COUNTED, Plan, count_of};
-use crate::queues::store::{Cursor, Store};
+use crate::queues::store::{Cursor, Item, Store};
 
 /// The most jobs of one partition that are in flight.
-const CLAIMS_MAX: usize = 16 * 1024;
+pub(super) const CLAIMS_MAX: usize = 16 * 1024;
 
 /// The most jobs that one step moves for one reason, other than claims.
 pub(super) const MOVES_MAX: usize = 256;
 
 /// The number of keys that are read at a time: from the front of a waiting line, and when a whole area is read.
-const FRONT_ITEMS: usize = 64;
+pub(super) const FRONT_ITEMS: usize = 64;
 pub(super) const PAGE_ITEMS: usize = 512;
 
 /// How long the end of a claim is postponed while a transaction has locked it.
@@ -61,6 +63,10 @@ pub(super) struct Partition<'a> {
     stored_counts: v1::QueueCounts,
     ready: Cursor,
     delayed: Cursor,
+    pub(super) line: Line<'a>,
+    pub(super) leases: Leases,
+    /// A lookup needs the plain jobs up to this name in the index of ids.
+    pub(super) index_through: u64,
     pub(super) claims: Claims,
     pub(super) index: Index,
     members: Members,
@@ -69,7 +75,8 @@ pub(super) struct Partition<'a> {
     /// When the first job in `ready` became ready, and when the first in `delayed` will.
     first_ready_ms: Option<u64>,
     first_delayed_ms: Option<u64>,
-    is_first_isolated: bool,
+    /// If the first job in `ready` is isolated, the start of its place.
+    isolated_stamp: Option<u64>,
     /// The shard's version and log time at the last refresh.
     version: u64,
     refreshed_ms: u64,
@@ -104,6 +111,14 @@ impl<'a> Partition<'a> {
             // The sends to the previous leader are unknown.
             mailbox.demand.hold(store.runtime().now());
         }
+        let mut claims = Claims::default();
+        let (leases, gone) = Leases::load(store, &mut claims).await?;
+        // These acks have overtaken the scan.
+        mailbox
+            .claim_changes
+            .borrow_mut()
+            .retain(|(item, _)| parse_name(item).is_none_or(|it| !gone.contains(&it)));
+        let line = Line::load(store, &mailbox.arrivals, &leases, stored).await?;
         let mut partition = Self {
             store,
             mailbox,
@@ -117,10 +132,13 @@ impl<'a> Partition<'a> {
             stored_counts,
             ready: Cursor::new(layout.range(Area::Ready, ""), FRONT_ITEMS),
             delayed: Cursor::new(layout.range(Area::Delayed, ""), FRONT_ITEMS),
-            claims: Claims::default(),
+            line,
+            leases,
+            index_through: 0,
+            claims,
             first_ready_ms: None,
             first_delayed_ms: None,
-            is_first_isolated: false,
+            isolated_stamp: None,
             members: Members::new(layout.queue(), layout.partition(), members),
             gate,
             gate_version,
@@ -154,11 +172,17 @@ impl<'a> Partition<'a> {
         if mailbox.new_jobs.borrow().needs_scan() {
             self.scan_new_jobs().await?;
         }
-        for (claim, due_ms) in mailbox.claim_changes.take() {
-            mailbox.alias_sweep.borrow_mut().record_change();
-            self.claims.set(&claim, due_ms);
-        }
         let (now_ms, version) = store.clocks()?;
+        for (item, due_ms) in mailbox.claim_changes.take() {
+            mailbox.alias_sweep.borrow_mut().record_change();
+            match parse_name(&item).map(|name| self.leases.remove(name, now_ms)) {
+                None => self.claims.set(&item, due_ms),
+                Some(Some(claim)) => self.claims.set(&claim.to_string(), None),
+                // No ack deletes a job that is waiting.
+                Some(None) => mailbox.is_disturbed.set(true),
+            }
+        }
+        (0..mailbox.arrivals.uncounted.take()).for_each(|_| self.metrics.count(JobEvent::Sent));
         (self.version, self.refreshed_ms) = (version, now_ms);
         mailbox.acknowledged.borrow_mut().retain(|claim| self.claims.contains(claim));
         if self.claims.count() > 0 && store.lack_of_space().is_some() {
@@ -188,22 +212,34 @@ impl<'a> Partition<'a> {
 
     /// The log time at which a step has work to do, even without a request.
     pub(super) fn due_ms(&self) -> Option<u64> {
-        let is_outdated =
-            self.needs_registration() || self.counts != self.stored_counts || self.has_index_work();
+        let is_outdated = self.needs_registration()
+            || self.counts != self.stored_counts
+            || self.has_index_work()
+            || self.must_index_line();
         let of_claims = self.claims.first_due().map(|(due_ms, _)| *due_ms);
-        [is_outdated.then_some(0), self.new_jobs_due_ms(), self.first_delayed_ms, of_claims]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            is_outdated.then_some(0),
+            self.new_jobs_due_ms(),
+            self.first_delayed_ms,
+            of_claims,
+            self.line.due_ms(),
+            self.leases.due_ms(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// The state as a reply reports it.
     pub(super) fn report(&self) -> v1::QueuePartitionReply {
         let (new_jobs, in_flight) = (self.mailbox.new_jobs.borrow(), self.claims.count());
         let (unsorted, unsorted_delayed) = (new_jobs.count() as u64, new_jobs.delayed_count() as u64);
-        let ready = self.counts.ready.saturating_add(unsorted - unsorted_delayed);
+        let ready =
+            self.counts.ready.saturating_add(unsorted - unsorted_delayed).saturating_add(self.line.count());
         let delayed = self.counts.delayed.saturating_add(unsorted_delayed);
         let first_new_ms = new_jobs.first_version().map(|version| version / VERSIONS_PER_MS);
+        let first_name = self.line.first_name();
+        let first_plain_ms = first_name.map(|name| (name / VERSIONS_PER_MS).min(self.refreshed_ms));
         let free_claims = if self.is_paused { 0 } else { CLAIMS_MAX.saturating_sub(in_flight) };
         let (active_members, idle_members) = self.members.at(self.refreshed_ms);
         v1::QueuePartitionReply {
@@ -212,11 +248,17 @@ impl<'a> Partition<'a> {
             counts: Some(v1::QueueCounts { ready, delayed, in_flight: in_flight as u64, ..self.counts }),
             // The delay of a new job may have passed.
             claimable: ready.saturating_add(unsorted_delayed).min(free_claims as u64),
-            oldest_ready_at_ms: self.first_ready_ms.or(first_new_ms).unwrap_or(0),
+            oldest_ready_at_ms: self
+                .first_ready_ms
+                .or(first_new_ms)
+                .into_iter()
+                .chain(first_plain_ms)
+                .min()
+                .unwrap_or(0),
             settings: self.settings,
             full: self.is_full,
             paused: self.is_paused,
-            isolated: self.is_first_isolated,
+            isolated: self.isolated_stamp.is_some_and(|stamp| first_name.is_none_or(|name| stamp <= name)),
             next_version: self.version + 1,
             ..Default::default()
         }
@@ -226,7 +268,7 @@ impl<'a> Partition<'a> {
     pub(super) fn idle_until_ms(&self) -> Option<u64> {
         let is_busy =
             self.counts.ready > 0 || self.claims.count() > 0 || self.mailbox.new_jobs.borrow().count() > 0;
-        if is_busy || self.has_index_work() {
+        if is_busy || self.line.count() > 0 || !self.leases.is_empty() || self.has_index_work() {
             return Some(0);
         }
         self.first_delayed_ms.or((self.counts != v1::QueueCounts::default()).then_some(u64::MAX))
@@ -278,7 +320,63 @@ impl<'a> Partition<'a> {
                 jobs.push(v1::QueueJob { receipt: receipt.to_string(), ..Default::default() });
             }
         }
+        let leased =
+            self.leases.starting_at(0).filter(|(_, job)| receive_id != 0 && job.receive_id == receive_id);
+        jobs.extend(leased.map(|(claim, job)| {
+            let receipt = Receipt {
+                partition: store.layout.partition(),
+                claim: claim.to_string(),
+                version: job.version,
+            };
+            v1::QueueJob { receipt: receipt.to_string(), ..Default::default() }
+        }));
         Ok(jobs)
+    }
+
+    /// Reads the job of a claim, with its key and the version at which it was claimed.
+    pub(super) async fn claimed_job(
+        &self,
+        claim: &str,
+    ) -> Result<Option<(Item, Option<v1::StoredJob>, u64)>, Failure> {
+        let Some(item) = self.store.get(self.store.layout.claimed_key(claim)).await? else { return Ok(None) };
+        let (job, version) = match LeaseClaim::parse(claim).and_then(|claim| self.leases.get(claim.name)) {
+            None => (self.store.job(&item).await?, item.version),
+            Some((_, leased, version)) => {
+                let job = plain_job(self.store, leased.name, &item).await?;
+                (job.map(|job| v1::StoredJob { attempts: 1, prefetched: leased.prefetched, ..job }), version)
+            }
+        };
+        Ok(Some((item, job, version)))
+    }
+
+    /// Lists plain jobs, each with its name in the place of the receipt.
+    pub(super) async fn peek(&self, peek: v1::QueuePeek) -> Result<v1::QueuePartitionReply, Failure> {
+        let from = if peek.in_flight { Some(0) } else { self.line.first_name() };
+        let from = from.map_or(u64::MAX, |first| first.max(peek.from));
+        let (mut leased, mut names) =
+            (self.leases.starting_at(from), Names::new(self.store, from, FRONT_ITEMS));
+        let (mut jobs, mut allowance) = (Vec::new(), Allowance::new(peek.jobs_max as usize));
+        while allowance.is_left() {
+            let (name, job) = if peek.in_flight {
+                let Some((claim, _)) = leased.next() else { break };
+                (claim.name, self.claimed_job(&claim.to_string()).await?.and_then(|(_, job, _)| job))
+            } else {
+                let Some((name, item)) = names.next().await? else { break };
+                (
+                    name,
+                    if self.leases.contains(name) {
+                        None
+                    } else {
+                        plain_job(self.store, name, &item).await?
+                    },
+                )
+            };
+            if let Some(job) = job {
+                allowance.spend(Some(&job));
+                jobs.push(v1::QueueJob { receipt: format!("{name:014x}"), ..job.into() });
+            }
+        }
+        Ok(v1::QueuePartitionReply { jobs, more: !allowance.is_left(), ..Default::default() })
     }
 
     /// Does the work that is due and serves the requests, with at most one log entry. Returns each request's jobs.
@@ -288,6 +386,8 @@ impl<'a> Partition<'a> {
         requests: &[v1::QueueClaim],
         flush_through: u64,
     ) -> Result<Vec<Vec<v1::QueueJob>>, Failure> {
+        self.line.rewind();
+        self.line.extend_tally(&self.leases, self.refreshed_ms).await?;
         let mut plan = self.plan()?;
         let wanted = requests.iter().map(|request| request.jobs_max as usize).fold(0, usize::saturating_add);
         let mut allowance =
@@ -298,28 +398,49 @@ impl<'a> Partition<'a> {
         let mut assign = |job: &mut v1::StoredJob| {
             if edits.borrow().contains(&job.id) { None } else { grants.assign(job) }
         };
-        let mut claim = |plan: &mut Plan<'_>, position: usize, mut job| {
-            granted[position].push((plan.claim(&mut job, requests[position].visibility_ms), job));
+        // A leased job comes with the version of its key. That of any other will be the step's.
+        let mut claim = |plan: &mut Plan<'_>, position: usize, mut job, leased: Option<(LeaseClaim, u64)>| {
+            let name = match leased {
+                Some((claim, _)) => claim.to_string(),
+                None => plan.claim(&mut job, requests[position].visibility_ms),
+            };
+            granted[position].push((name, leased.map(|(_, version)| version), job));
         };
         if self.needs_registration() {
             plan.write(self.store.layout.registration(), Action::Put(Bytes::new()), None);
             self.is_registered = true;
         }
         while allowance.is_left()
-            && let Some(item) = self.ready.peek(self.store).await?
+            && let Some((name, item)) = self.first_waiting().await?
         {
-            if let Some(mut job) = self.store.job(item).await? {
+            let job = match name {
+                Some(name) => plain_job(self.store, name, &item).await?,
+                None => self.store.job(&item).await?,
+            };
+            if let Some(mut job) = job {
                 let Some(position) = assign(&mut job) else {
                     // No later job overtakes this one.
                     allowance.jobs = 0;
                     break;
                 };
-                plan.delete(Area::Ready, item, &job);
                 allowance.spend(Some(&job));
-                claim(&mut plan, position, job);
+                if let Some(name) = name {
+                    let v1::StoredJob { prefetched, receive_id, .. } = job;
+                    let leased = v1::LeasedJob { name, version: item.version, prefetched, receive_id };
+                    let leased = (self.leases.grant(leased, requests[position].visibility_ms), item.version);
+                    claim(&mut plan, position, v1::StoredJob { attempts: 1, ..job }, Some(leased));
+                } else {
+                    plan.delete(Area::Ready, &item, &job);
+                    claim(&mut plan, position, job, None);
+                }
             }
-            self.ready.take(self.store).await?;
+            match name {
+                Some(_) => self.line.pop(),
+                None => drop(self.ready.take(self.store).await?),
+            }
         }
+        self.index_line(&mut plan).await?;
+        // The line must not be read after this, because it would find the jobs whose leases end here.
         self.end_claims(&mut plan).await?;
         let demand = if allowance.is_left() { allowance.jobs } else { 0 };
         self.admit_new_jobs(&mut plan, demand, flush_through).await?;
@@ -328,18 +449,21 @@ impl<'a> Partition<'a> {
             && let Some(job) = plan.arrivals.pop_front()
         {
             allowance.spend(Some(&job));
-            claim(&mut plan, position, job);
+            claim(&mut plan, position, job, None);
         }
+        self.leases.write(self.store, &mut plan);
         // The plan may include a job or a nack that followed a change of the settings.
         if self.has_outdated_settings() {
             return Err(Failure::unavailable("the queue's settings have changed; retry"));
         }
         let version = self.commit(plan).await?;
+        self.leases.committed(version);
         // The timers started before this time, so no claim is ended early.
         let (now_ms, _) = self.store.clocks()?;
         let mut delivered = Vec::with_capacity(requests.len());
         for (request, granted) in requests.iter().zip(granted) {
-            let jobs = granted.into_iter().map(|(claim, job)| {
+            let jobs = granted.into_iter().map(|(claim, leased_version, job)| {
+                let version = leased_version.unwrap_or(version);
                 self.metrics.count(JobEvent::Delivered);
                 self.claims.insert(
                     claim.clone(),
@@ -354,11 +478,46 @@ impl<'a> Partition<'a> {
         Ok(delivered)
     }
 
+    /// The older of the first ready job and the first plain one. Only the latter has a name.
+    async fn first_waiting(&mut self) -> Result<Option<(Option<u64>, Item)>, Failure> {
+        let ready = self.ready.peek(self.store).await?;
+        Ok(match self.line.peek(&self.leases).await? {
+            Some((name, item)) if ready.is_none_or(|ready| *name < stamp_of(self.store, ready)) => {
+                Some((Some(*name), item.clone()))
+            }
+            Some(_) | None => ready.map(|item| (None, item.clone())),
+        })
+    }
+
+    /// Whether a plain job is waiting that a lookup needs in the index of ids.
+    pub(super) fn must_index_line(&self) -> bool {
+        self.index_through > 0 && self.line.first_name().is_some_and(|name| name <= self.index_through)
+    }
+
+    /// Moves such jobs among the ready ones.
+    async fn index_line(&mut self, plan: &mut Plan<'_>) -> Result<(), Failure> {
+        let mut allowance = Allowance::new(PAGE_ITEMS);
+        while allowance.is_left()
+            && self.must_index_line()
+            && let Some((name, item)) = self.line.peek(&self.leases).await?.cloned()
+        {
+            let job = plain_job(self.store, name, &item).await?;
+            allowance.spend(job.as_ref());
+            self.line.pop();
+            if let Some(job) = job {
+                plan.delete(Area::Sent, &item, &job);
+                plan.arrivals.push_back(job);
+            }
+        }
+        Ok(())
+    }
+
     /// Commits a plan, and returns its version; 0 if it was empty.
-    pub(super) async fn commit(&mut self, plan: Plan<'_>) -> Result<u64, Failure> {
+    pub(super) async fn commit(&mut self, mut plan: Plan<'_>) -> Result<u64, Failure> {
         if self.mailbox.is_disturbed.get() {
             return Err(Failure::unavailable("a client has changed the keys of the queue; retry"));
         }
+        self.line.write(&mut plan);
         let mut version = 0;
         if let Some(committed) = plan.commit(self.stored_counts).await? {
             (version, self.counts, self.stored_counts) =
@@ -374,7 +533,8 @@ impl<'a> Partition<'a> {
     }
 
     fn needs_registration(&self) -> bool {
-        let has_jobs = self.new_since_ms.is_some() || self.counts != v1::QueueCounts::default();
+        let has_jobs =
+            self.new_since_ms.is_some() || self.line.count() > 0 || self.counts != v1::QueueCounts::default();
         !self.is_registered
             && (has_jobs || self.claims.count() > 0 || self.settings.is_some() || !self.members.is_empty())
     }
@@ -476,6 +636,9 @@ impl<'a> Partition<'a> {
         {
             let due_ms = self.end_claim(plan, &claim, &mut allowance).await?;
             self.claims.set(&claim, due_ms);
+            if let Some(leased) = LeaseClaim::parse(&claim).filter(|_| due_ms.is_none()) {
+                self.leases.remove(leased.name, plan.now_ms);
+            }
         }
         Ok(())
     }
@@ -492,16 +655,17 @@ impl<'a> Partition<'a> {
         if let Some(timer) = timer.as_ref().filter(|timer| timer.deadline_ms > plan.now_ms) {
             return Ok(Some(timer.deadline_ms));
         }
-        if store.is_locked(&key(Area::Timer)) {
+        if store.is_locked(&key(Area::Timer)) || store.is_locked(&store.layout.claimed_key(claim)) {
             return Ok(Some(plan.now_ms + LOCKED_PAUSE_MS));
         }
-        let claimed = store.get(key(Area::Claimed)).await?;
-        let job = match &claimed {
-            Some(claimed) => plan.remove(Area::Claimed, claimed).await?,
-            None => None,
+        let claimed = self.claimed_job(claim).await?;
+        allowance.spend(claimed.as_ref().and_then(|(_, job, _)| job.as_ref()));
+        let Some((claimed, job, claim_version)) = claimed else {
+            // The ack of a leased job is in the mailbox, and must find its lease.
+            return Ok(LeaseClaim::parse(claim).map(|_| plan.now_ms + LOCKED_PAUSE_MS));
         };
-        allowance.spend(job.as_ref());
-        let (Some(claimed), Some(job)) = (claimed, job) else { return Ok(None) };
+        let Some(job) = job else { return Ok(None) };
+        plan.write(claimed.key, Action::Delete, Some(claimed.version));
         // These conditions fail the step if an extension, an ack or a nack commits first. An expired key is absent.
         let live_version = timer.filter(|timer| timer.deadline_ms == 0).map_or(0, |timer| timer.version);
         plan.write(key(Area::Timer), Action::Delete, Some(live_version));
@@ -515,7 +679,7 @@ impl<'a> Partition<'a> {
             false => result.and_then(|item| v1::QueueResult::decode(item.value?).ok()),
         };
         let group = job.group.clone();
-        if self.apply_result(plan, job, claimed.version, result) == Fate::Left && !group.is_empty() {
+        if self.apply_result(plan, job, claim_version, result) == Fate::Left && !group.is_empty() {
             plan.continue_group(&group, allowance).await?;
         }
         Ok(None)
@@ -580,13 +744,15 @@ impl<'a> Partition<'a> {
 
     /// Finds the first ready and the first delayed job, and corrects a count that contradicts them.
     async fn inspect_fronts(&mut self) -> Result<(), Failure> {
-        (self.first_ready_ms, self.is_first_isolated) = (None, false);
+        self.line.inspect(&self.leases).await?;
+        (self.first_ready_ms, self.isolated_stamp) = (None, None);
         while self.first_ready_ms.is_none()
             && let Some(item) = self.ready.peek(self.store).await?
         {
             match self.store.job(item).await? {
                 Some(job) => {
-                    (self.first_ready_ms, self.is_first_isolated) = (Some(job.ready_at_ms), job.isolated)
+                    (self.first_ready_ms, self.isolated_stamp) =
+                        (Some(job.ready_at_ms), job.isolated.then(|| stamp_of(self.store, item)))
                 }
                 None => drop(self.ready.take(self.store).await?),
             }
@@ -624,6 +790,9 @@ impl<'a> Partition<'a> {
             && let Some(item) = claimed.take(store).await?
         {
             let claim = store.layout.item(&item.key).expect("a cursor returns only the partition's keys");
+            if LeaseClaim::parse(claim).is_some() {
+                continue;
+            }
             let timer = store.get(store.layout.key(Area::Timer, claim)).await?;
             self.claims.insert(claim.to_owned(), timer.map_or(0, |timer| timer.deadline_ms), None);
         }
@@ -647,6 +816,11 @@ impl<'a> Partition<'a> {
 enum Fate {
     Stays,
     Left,
+}
+
+/// The start of a ready job's place, which compares with the name of a plain job.
+fn stamp_of(store: &Store, ready: &Item) -> u64 {
+    store.layout.item(&ready.key).and_then(|place| parse_name(place.get(..NAME_DIGITS)?)).unwrap_or(0)
 }
 
 /// When a job is due, given the time of a commit and its field `delay_ms`.

@@ -12,7 +12,7 @@ use krita_node_api::request::{Action, Condition, KeyOperation};
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::Expiry;
 use krita_node_machine::command::step::KeyRange;
-use krita_node_machine::versions::version_at;
+use krita_node_machine::versions::{VERSION_MAX, version_at};
 use krita_proto::queue::is_hex;
 use krita_proto::v1;
 use prost::Message as _;
@@ -98,6 +98,13 @@ impl<'a> Plan<'a> {
     pub(super) fn write(&mut self, key: Bytes, action: Action, if_version: Option<u64>) {
         let condition = if_version.map(Condition::Version);
         self.operations.insert(key.clone(), KeyOperation { key, action, condition });
+    }
+
+    /// Like [`Self::write`] without a version, but also removes the key's earlier deadline, which a blind put would
+    /// leave to the sweeper.
+    pub(super) fn replace(&mut self, key: Bytes, action: Action) {
+        let always = Some(Condition::NotVersion(VERSION_MAX));
+        self.operations.insert(key.clone(), KeyOperation { key, action, condition: always });
     }
 
     /// The value that this step stores under a key.

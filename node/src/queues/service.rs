@@ -14,6 +14,9 @@ use krita_node_api::metrics::queues::Backlog;
 use krita_node_api::queue::layout::{self, Area, Layout, REGISTRY, with_prefix};
 use krita_node_api::queue::placement::Destination;
 use krita_node_base::failure::Failure;
+use krita_node_machine::command::step::TransactionId;
+use krita_node_machine::transactions::ATTEMPT_TTL_MS;
+use krita_node_machine::versions::version_at;
 use krita_node_replica::admission::Admission;
 use krita_node_replica::context::leader_handle::deposed;
 use krita_node_replica::context::{Handles, LeaderHandle, LogClock, ReplicaSet};
@@ -68,8 +71,23 @@ struct LedShard {
     range: Option<HashRange>,
     /// The tag of the local partitions that take new jobs.
     tag: OnceCell<Option<SpreadTag>>,
+    /// No plain job has got this name or a higher one in this term.
+    next_name: Cell<u64>,
     /// By prefix. A worker removes its own entry when it ends.
     mailboxes: RefCell<BTreeMap<Bytes, Rc<Mailbox>>>,
+}
+
+impl LedShard {
+    /// Returns the first of `jobs` new names. Those of earlier terms are below the shard's version, and a tally relies
+    /// on a name being no older than its attempt.
+    fn reserve_names(&self, attempt: &TransactionId, jobs: usize) -> Option<u64> {
+        let version =
+            self.leadership.term.inspect(|replica| Some(replica.led_machine()?.version())).ok()??;
+        let began = version_at(attempt.deadline_ms.saturating_sub(ATTEMPT_TTL_MS));
+        let first = self.next_name.get().max(version + 1).max(began);
+        self.next_name.set(first + jobs as u64);
+        Some(first)
+    }
 }
 
 /// A replica's reference to its [`LedShard`]. Dropping it ends the shard's workers.
@@ -131,15 +149,25 @@ impl<Q: Requests> QueueService<Q> {
         self.metrics.queues.set_backlogs(backlogs, self.clock.now_ms());
     }
 
-    /// Where `shard` can store the jobs that are sent to a fixed partition: there, in another one, or in its local one.
-    pub(crate) fn destination(self: &Rc<Self>, shard: ShardNumber, fixed: &Layout) -> Option<Destination> {
-        let led = self.led_shard(shard)?;
+    /// Where a coordinator can store the jobs that it sends to a fixed partition: there, in another one, or in the
+    /// local one of its shard.
+    pub(crate) fn destination(
+        self: &Rc<Self>,
+        attempt: &TransactionId,
+        fixed: &Layout,
+        jobs: usize,
+    ) -> Option<Destination> {
+        let led = self.led_shard(attempt.coordinator)?;
         // A shard that has never been split or merged stores no range.
-        let range = led.range.or_else(|| self.replicas.cluster()?.ring().range_of(shard))?;
+        let range = led.range.or_else(|| self.replicas.cluster()?.ring().range_of(attempt.coordinator))?;
         let queue = fixed.queue();
         let is_here = |layout: &Layout| range.contains(KeyPlacement::HashTag.position(layout.prefix()));
         if is_here(fixed) {
-            return Some(Destination { layout: fixed.clone(), gate_version: None });
+            return Some(Destination {
+                layout: fixed.clone(),
+                gate_version: None,
+                first_name: led.reserve_names(attempt, jobs)?,
+            });
         }
         let mut others =
             (1..PARTITIONS).map(|offset| Layout::new(queue, (fixed.partition() + offset) % PARTITIONS));
@@ -147,12 +175,18 @@ impl<Q: Requests> QueueService<Q> {
             let tag = (*led.tag.get_or_init(|| SpreadTag::within(range)))?;
             Some(Layout::new(queue, local_partition(queue, tag)?))
         })?;
-        self.offer(shard, layout)
+        self.offer(attempt, layout, jobs)
     }
 
     /// Returns the partition as a destination, if it accepts jobs. A local one opens if it is asked for often enough.
-    pub(super) fn offer(self: &Rc<Self>, shard: ShardNumber, layout: Layout) -> Option<Destination> {
-        let mailbox = self.open(&self.led_shard(shard)?, layout.clone())?;
+    pub(super) fn offer(
+        self: &Rc<Self>,
+        attempt: &TransactionId,
+        layout: Layout,
+        jobs: usize,
+    ) -> Option<Destination> {
+        let led = self.led_shard(attempt.coordinator)?;
+        let mailbox = self.open(&led, layout.clone())?;
         let mut gate_version = None;
         if layout.is_local() {
             gate_version = mailbox.demand.record_send(self.runtime.now());
@@ -161,7 +195,8 @@ impl<Q: Requests> QueueService<Q> {
                 return None;
             }
         }
-        (!mailbox.is_full.get()).then_some(Destination { layout, gate_version })
+        let first_name = led.reserve_names(attempt, jobs).filter(|_| !mailbox.is_full.get())?;
+        Some(Destination { layout, gate_version, first_name })
     }
 
     /// Serves a validated request on the leader of `shard`.
@@ -266,8 +301,13 @@ impl<Q: Requests> QueueService<Q> {
                 admission: self.admission.clone(),
                 has_ended: Cell::new(false),
             });
-            let shard =
-                Rc::new(LedShard { leadership, range, tag: OnceCell::new(), mailboxes: RefCell::default() });
+            let shard = Rc::new(LedShard {
+                leadership,
+                range,
+                tag: OnceCell::new(),
+                next_name: Cell::new(0),
+                mailboxes: RefCell::default(),
+            });
             let (service, subscriber) = (Rc::downgrade(self), Subscriber(Rc::downgrade(&shard)));
             let early_keys = replica.role_mut()?.queues.listen(Box::new(move |change: KeyChange<'_>| {
                 if let (Some(service), Some(shard)) = (service.upgrade(), subscriber.shard()) {

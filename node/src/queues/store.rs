@@ -136,6 +136,11 @@ impl Store {
         }))
     }
 
+    /// Like [`Self::get`], but does not read a large value.
+    pub(super) async fn find(&self, key: Bytes) -> Result<Option<Item>, Failure> {
+        Ok(self.leadership.scan(&KeyRange { end: successor(&key), start: key }, 1).await?.0.pop())
+    }
+
     /// Reads a key's value as a message. A key that is absent or malformed gives `None`.
     pub(super) async fn message<M: prost::Message + Default>(
         &self,

@@ -168,6 +168,7 @@ impl<Q: Requests> Worker<Q> {
                     }
                 }
             }
+            self.answer_peeks(&partition).await?;
             if self.maintain(&mut partition, load_time).await? {
                 return Ok(Exit::Outdated);
             }
@@ -220,19 +221,26 @@ impl<Q: Requests> Worker<Q> {
     /// partition all the time, so nothing is kept in memory. The stored counts are those of the primary.
     async fn serve_read_only(&self, read_only: &Failure) {
         let mailbox = &*self.mailbox;
-        self.fail(|request| !matches!(request.action, Action::Report(_)), read_only);
-        let reports = mailbox.take_requests(|_| true);
-        if reports.is_empty() {
+        self.fail(|request| !matches!(request.action, Action::Report(_) | Action::Peek(_)), read_only);
+        let requests = mailbox.take_requests(|_| true);
+        if requests.is_empty() {
             let _ = timeout(self.store.runtime(), SPACE_CHECK, mailbox.wake.notified()).await;
             return;
         }
-        let report = async {
+        let loaded = async {
             let mut partition =
                 Partition::load(&self.store, mailbox, &self.metrics.queues, StoredCounts::Trusted).await?;
-            partition.refresh().await.map(|_| partition.report())
+            partition.refresh().await.map(|_| partition)
         };
-        let report = report.await;
-        reports.into_iter().for_each(|request| request.respond(report.clone()));
+        let loaded = loaded.await;
+        for request in requests {
+            let result = match (&loaded, &request.action) {
+                (Err(failure), _) => Err(failure.clone()),
+                (Ok(partition), Action::Peek(peek)) => partition.peek(*peek).await,
+                (Ok(partition), _) => Ok(partition.report()),
+            };
+            request.respond(result);
+        }
     }
 
     /// Rejects the requests that need a step. Receivers learn of a pause from a report, because they treat it unlike
@@ -245,7 +253,10 @@ impl<Q: Requests> Worker<Q> {
                 request.respond(Ok(partition.report()));
             }
         }
-        self.fail(|request| !matches!(request.action, Action::Report(_) | Action::Purge(_)), obstacle);
+        self.fail(
+            |request| !matches!(request.action, Action::Report(_) | Action::Peek(_) | Action::Purge(_)),
+            obstacle,
+        );
     }
 
     /// Takes a step if anything needs one, and answers the claims.
@@ -279,6 +290,14 @@ impl<Q: Requests> Worker<Q> {
         let report = partition.report();
         for (request, jobs) in requests.into_iter().zip(delivered) {
             request.respond(Ok(v1::QueuePartitionReply { jobs, ..report.clone() }));
+        }
+        Ok(())
+    }
+
+    async fn answer_peeks(&self, partition: &Partition<'_>) -> Result<(), Failure> {
+        for request in self.mailbox.take_requests(|request| matches!(request.action, Action::Peek(_))) {
+            let Action::Peek(peek) = request.action else { unreachable!("no others were taken") };
+            request.respond(Ok(Box::pin(partition.peek(peek)).await?));
         }
         Ok(())
     }

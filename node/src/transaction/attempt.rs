@@ -527,6 +527,7 @@ impl<H: Host> Attempt<'_, H> {
                 return Err(failure.into());
             }
         };
+        let above = above.max(self.request.transaction.last_job_name());
         let step = Step::Decide { transaction: id, others: writers, above };
         let counter_note = self.request.transaction.counter_note(operations.iter().map(|it| &it.key));
         let request = ClientRequest { clearance, counter_note, ..self.session() };

@@ -280,7 +280,7 @@ impl<H: Host> Coordinator<H> {
             participant.begin_attempt(&id);
             let result = match request.transaction.has_patches() {
                 // Boxed, so that other transactions do not pay for the size of its future.
-                _ if request.transaction.has_jobs() => Box::pin(run_with_jobs(attempt)).await,
+                _ if request.transaction.has_jobs() => Box::pin(run_with_jobs(attempt, failures)).await,
                 true => Box::pin(run_with_patches(attempt)).await,
                 false if request.transaction.counters.total().is_some() => {
                     Box::pin(run_with_total(attempt)).await

@@ -232,8 +232,13 @@ pub(crate) trait Host: Clone + 'static {
     /// Reads this core's shards without locks; `None` if the cluster cannot do that yet.
     fn reader(&self) -> Option<&ShardReader>;
 
-    /// Where a shard that this core leads can store the jobs that are sent to a fixed partition.
-    fn job_destination(&self, _shard: ShardNumber, _fixed: &Layout) -> Option<Destination> {
+    /// Where a shard that this core leads can store a number of jobs that an attempt sends to a fixed partition.
+    fn job_destination(
+        &self,
+        _attempt: &TransactionId,
+        _fixed: &Layout,
+        _jobs: usize,
+    ) -> Option<Destination> {
         None
     }
 

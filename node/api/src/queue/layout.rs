@@ -2,6 +2,8 @@
 //! `docs/internals/disk_format.md` lists their values. A key that does not have exactly this form is not part of a
 //! queue.
 
+use std::fmt;
+
 use bytes::Bytes;
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::keys::prefix_end;
@@ -21,6 +23,12 @@ pub const TIME_DIGITS: usize = 12;
 
 /// The number of hexadecimal digits of a *place*, which orders the keys that a partition's leader creates.
 pub const PLACE_DIGITS: usize = CLAIM_DIGITS;
+
+/// The number of hexadecimal digits of the *name* of a job in [`Area::Sent`], which is also the start of a place.
+pub const NAME_DIGITS: usize = 14;
+
+/// The number of leases that a partition can have. No place starts with a number that high.
+pub const SLOTS: u16 = 0x8000;
 
 /// A range of a partition's keys that have the same purpose. Each variant names the form of its items.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -67,10 +75,16 @@ pub enum Area {
     Members,
     /// How a local partition is listed. A send to it expects the version of this key.
     Gate,
+    /// `NAME`: a plain job, which stays there while it waits and while it is first delivered.
+    Sent,
+    /// `SLOT`: the jobs in [`Area::Sent`] that one step has delivered.
+    Lease,
+    /// The number of older jobs that wait in [`Area::Sent`].
+    Tally,
 }
 
 /// The name of each area, indexed by [`Area`].
-const AREAS: [(Area, &str); 21] = [
+const AREAS: [(Area, &str); 24] = [
     (Area::New, "new"),
     (Area::Ready, "ready"),
     (Area::Delayed, "delayed"),
@@ -92,6 +106,9 @@ const AREAS: [(Area, &str); 21] = [
     (Area::Alias, "alias"),
     (Area::Members, "members"),
     (Area::Gate, "gate"),
+    (Area::Sent, "sent"),
+    (Area::Lease, "lease"),
+    (Area::Tally, "tally"),
 ];
 
 impl Area {
@@ -102,6 +119,8 @@ impl Area {
     fn allows(self, item: &str) -> bool {
         match self {
             Self::New | Self::Id | Self::Edit | Self::Alias => is_hex(item.as_bytes(), ID_DIGITS),
+            Self::Sent => is_hex(item.as_bytes(), NAME_DIGITS),
+            Self::Lease => is_hex(item.as_bytes(), CLAIM_DIGITS - NAME_DIGITS),
             Self::Ready => is_hex(item.as_bytes(), PLACE_DIGITS),
             Self::Delayed => is_hex(item.as_bytes(), TIME_DIGITS + PLACE_DIGITS),
             Self::Blocked => {
@@ -116,8 +135,32 @@ impl Area {
             | Self::Paused
             | Self::Index
             | Self::Members
-            | Self::Gate => item.is_empty(),
+            | Self::Gate
+            | Self::Tally => item.is_empty(),
         }
+    }
+}
+
+/// The claim of a job that is leased under its key in [`Area::Sent`]. It is displayed as a receipt has it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LeaseClaim {
+    /// The lease; below [`SLOTS`].
+    pub slot: u16,
+    /// The job. No job has the name 0, so that claim stands for the whole lease.
+    pub name: u64,
+}
+
+impl LeaseClaim {
+    /// Returns `None` for the claim of a job in [`Area::Claimed`].
+    pub fn parse(claim: &str) -> Option<Self> {
+        let (slot, name) = claim.split_at_checked(CLAIM_DIGITS - NAME_DIGITS)?;
+        Some(Self { slot: u16::from_str_radix(slot, 16).ok()?.checked_sub(SLOTS)?, name: parse_name(name)? })
+    }
+}
+
+impl fmt::Display for LeaseClaim {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:04x}{:014x}", SLOTS + self.slot, self.name)
     }
 }
 
@@ -178,6 +221,21 @@ impl Layout {
         [&self.prefix[..], area.name(), b"/", item.as_bytes(), SUFFIX].concat().into()
     }
 
+    /// The key of a job in [`Area::Sent`].
+    pub fn sent_key(&self, name: u64) -> Bytes {
+        self.key(Area::Sent, &format!("{name:014x}"))
+    }
+
+    /// The key that holds the job of a claim.
+    pub fn claimed_key(&self, claim: &str) -> Bytes {
+        LeaseClaim::parse(claim).map_or_else(|| self.key(Area::Claimed, claim), |it| self.sent_key(it.name))
+    }
+
+    /// The key whose TTL is the visibility timeout of a lease.
+    pub fn lease_timer(&self, slot: u16) -> Bytes {
+        self.key(Area::Timer, &LeaseClaim { slot, name: 0 }.to_string())
+    }
+
     /// The keys of an area whose items start with `item_prefix`.
     pub fn range(&self, area: Area, item_prefix: &str) -> KeyRange {
         with_prefix([&self.prefix[..], area.name(), b"/", item_prefix.as_bytes()].concat().into())
@@ -200,6 +258,11 @@ pub fn parse(key: &[u8]) -> Option<ParsedKey<'_>> {
     let (item, name, before) = (std::str::from_utf8(parts.next()?).ok()?, parts.next()?, parts.next()?);
     let (area, _) = *AREAS.iter().find(|(_, known)| known.as_bytes() == name)?;
     area.allows(item).then(|| ParsedKey { prefix: &key[..=before.len()], area, item })
+}
+
+/// Reads the item of a key in [`Area::Sent`].
+pub fn parse_name(item: &str) -> Option<u64> {
+    u64::from_str_radix(item, 16).ok().filter(|_| item.len() == NAME_DIGITS)
 }
 
 /// The range of all keys with a prefix.

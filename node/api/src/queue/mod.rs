@@ -2,6 +2,7 @@
 //! operations on jobs into operations on those keys, and validated requests. All are plain data or pure functions.
 
 pub mod layout;
+pub mod leased;
 pub mod operations;
 pub mod placement;
 pub mod request;

@@ -2,8 +2,8 @@
 //! the transaction's path does not know about queues.
 //!
 //! The translation is a pure function of the request, so every retry has the same keys and the same digest. The
-//! operations that stand for one job are consecutive and share its position, and the one with a condition on a version
-//! is the first.
+//! operations that stand for one job are consecutive and share its position, and the first has a condition. `placement`
+//! and `leased` adapt them to each attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,8 +16,8 @@ use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
 use prost::Message as _;
 
-use crate::queue::layout::{Area, Layout, label, parse};
-use crate::queue::{invalid, require_hash_tags};
+use crate::queue::layout::{Area, Layout, LeaseClaim, label, parse};
+use crate::queue::{invalid, leased, require_hash_tags};
 use crate::request::transaction::Transaction;
 use crate::request::{Action, Condition, KeyOperation};
 
@@ -73,11 +73,15 @@ impl Transaction {
     pub fn acknowledged_keys(&self) -> impl Iterator<Item = &Bytes> {
         self.operations.chunk_by(|one, next| one.0 == next.0).filter_map(|job| {
             let (claimed, is_ack) = match job {
+                [(_, timer), .., (_, sent)] if matches!(timer.condition, Some(Condition::Unchanged(_))) => {
+                    (sent, sent.action == Action::Delete)
+                }
                 [(_, claimed), _] => (claimed, claimed.action == Action::Delete),
                 [(_, claimed), _, (_, result)] => (claimed, result.action == put_result(None)),
                 _ => return None,
             };
-            (is_ack && parse(&claimed.key)?.area == Area::Claimed).then_some(&claimed.key)
+            (is_ack && matches!(parse(&claimed.key)?.area, Area::Claimed | Area::Sent))
+                .then_some(&claimed.key)
         })
     }
 
@@ -87,7 +91,8 @@ impl Transaction {
     /// All releases must agree on a request's digest and on the ranks of its keys. So call this after computing the
     /// digest. It removes only the condition of a check.
     pub(crate) fn exempt_replacements(&mut self) {
-        let mut sent = self.operations.iter().filter_map(|(_, it)| queue_of(&it.key, Area::New)).peekable();
+        let mut sent =
+            self.operations.iter().filter_map(|(_, it)| queue_of(&it.key, &[Area::New])).peekable();
         if self.acknowledged_keys().next().is_none() || sent.peek().is_none() {
             return;
         }
@@ -95,12 +100,12 @@ impl Transaction {
         for queue in sent {
             *growth.entry(queue).or_default() += 1;
         }
-        for queue in self.acknowledged_keys().filter_map(|key| queue_of(key, Area::Claimed)) {
+        for queue in self.acknowledged_keys().filter_map(|key| queue_of(key, &[Area::Claimed, Area::Sent])) {
             *growth.entry(queue).or_default() -= 1;
         }
         for job in self.operations.chunk_by_mut(|one, next| one.0 == next.0) {
             if let [(_, check), _, ..] = job
-                && let Some(queue) = queue_of(&check.key, Area::Full)
+                && let Some(queue) = queue_of(&check.key, &[Area::Full])
                 && growth.get(&queue).is_some_and(|jobs| *jobs <= 0)
             {
                 check.condition = None;
@@ -126,9 +131,9 @@ impl Transaction {
     }
 }
 
-/// The queue that has `key` in this area.
-pub(crate) fn queue_of(key: &[u8], area: Area) -> Option<String> {
-    let parsed = parse(key).filter(|parsed| parsed.area == area)?;
+/// The queue that has `key` in one of these areas.
+pub(crate) fn queue_of(key: &[u8], areas: &[Area]) -> Option<String> {
+    let parsed = parse(key).filter(|parsed| areas.contains(&parsed.area))?;
     Some(Layout::of_prefix(parsed.prefix)?.queue().to_owned())
 }
 
@@ -196,8 +201,17 @@ impl Translator {
         }
         let receipt = Receipt::parse(receipt).map_err(invalid)?;
         let key = |area| layout.key(area, &receipt.claim);
-        if !self.keys.insert(key(Area::Claimed)) {
+        if !self.keys.insert(layout.claimed_key(&receipt.claim)) {
             return Err(Failure::invalid("a request must not use the same receipt twice"));
+        }
+        if let Some(claim) = LeaseClaim::parse(&receipt.claim) {
+            let update = match update {
+                Update::End(None) => leased::Update::Ack,
+                Update::End(nack) => leased::Update::Nack(put_result(nack)),
+                Update::Extend(visibility_ms) => leased::Update::Extend { visibility_ms },
+            };
+            let checks_lease = self.keys.insert(layout.lease_timer(claim.slot));
+            return Ok(leased::translate(&layout, claim, receipt.version, update, checks_lease));
         }
         let claimed =
             |action| operation(key(Area::Claimed), action, Some(Condition::Version(receipt.version)));

@@ -179,7 +179,8 @@ pub(crate) fn decode_partition(body: &Bytes, ring: &ShardRing) -> Decoded {
             }
         }
         Some(Action::WatchMs(_) | Action::Report(_) | Action::Withdraw(_)) => {}
-        Some(Action::Peek(_)) | None => return Err(unsupported("request for a partition")),
+        Some(Action::Peek(peek)) => peek.jobs_max = peek.jobs_max.min(JOBS_MAX as u32 + 1),
+        None => return Err(unsupported("request for a partition")),
     }
     let route = Route::of_key(ring, &partition_prefix(&request.queue, request.partition));
     let timeout_ms = request.timeout_ms;

@@ -203,7 +203,7 @@ pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
         }
         if operations.len() > BATCH_OPERATIONS_MAX {
             return Err(Failure::invalid(
-                "the transaction has too many operations: each job counts as up to three",
+                "the transaction has too many operations: each job counts as up to four",
             ));
         }
         check_distinct(&operations)?;

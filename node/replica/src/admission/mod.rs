@@ -12,6 +12,7 @@ use krita_engine::{ShardId, Slot, Store};
 use krita_node_api::context::MetaView;
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::metrics::idempotency::Claim;
+use krita_node_api::queue::leased::is_extension;
 use krita_node_api::request::transaction::Transaction;
 use krita_node_api::request::{Action, Condition, KeyOperation, KeyOperationExt as _, Write};
 use krita_node_api::storage_quotas::{self, Credit};
@@ -177,9 +178,10 @@ impl Admission {
         operations: impl Operations<'a>,
     ) -> Result<(), Failure> {
         match origin {
-            Origin::Write(_) | Origin::Shrinking(_) | Origin::Coordinator(..) | Origin::Participant => {
-                self.disk_space.rejection(replica, operations).map_or(Ok(()), Err)
-            }
+            Origin::Write(_) | Origin::Shrinking(_) | Origin::Coordinator(..) | Origin::Participant => self
+                .disk_space
+                .rejection(replica, operations.filter(|it| !is_extension(it)))
+                .map_or(Ok(()), Err),
             Origin::QueueWorker => Ok(()),
         }
     }

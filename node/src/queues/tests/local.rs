@@ -53,7 +53,7 @@ fn partition_opens_for_repeated_sends_and_leaves_nothing_behind() {
         let jobs = [test.receive(1, 0).await, test.receive(1, 0).await].concat();
         let local: Vec<_> = jobs.iter().filter(|job| partition_of(job) == LOCAL).cloned().collect();
         assert_eq!((jobs.len(), bodies(&local)), (2, vec!["a"]));
-        test.shard.pass(8_000).await;
+        test.shard.pass(6_000).await;
         test.commit(jobs.iter().map(ack).collect()).await.unwrap();
         test.shard.pass(6_000).await;
         assert!(!test.has_local_keys().await);
@@ -66,7 +66,7 @@ fn waiting_receiver_finds_a_partition_that_opens_later() {
         let sending = async {
             test.shard.pass(500).await;
             for _ in 0..3 {
-                test.queues.service.offer(SHARD, Layout::new(QUEUE, LOCAL));
+                test.queues.service.offer(&attempt(&test.shard), Layout::new(QUEUE, LOCAL), 1);
             }
             test.shard.pass(100).await;
             test.local.set(Some(LOCAL));
@@ -162,8 +162,11 @@ fn send_that_was_placed_before_the_partition_closed_does_not_commit() {
         let ShardOperation::Transact(transaction) = request.unwrap().unwrap().operation else {
             unreachable!()
         };
-        let placed =
-            transaction.place_sends(|_| test.queues.service.offer(SHARD, Layout::new(QUEUE, LOCAL))).unwrap();
+        let placed = transaction
+            .place_sends(&transaction.operations, |_, _| {
+                test.queues.service.offer(&attempt(&test.shard), Layout::new(QUEUE, LOCAL), 1)
+            })
+            .unwrap();
         test.shard.pass(8_000).await;
         let operations = ADMITTED.convert(placed.operations.into_iter().map(|(_, it)| it));
         let (leader, step) =
@@ -178,11 +181,11 @@ fn partition_stays_closed_while_its_fixed_one_is_silent() {
     run(async |test| {
         test.frozen.set(Some(LOCAL % PARTITIONS));
         for _ in 0..20 {
-            assert!(test.queues.service.offer(SHARD, Layout::new(QUEUE, LOCAL)).is_none());
+            assert!(test.queues.service.offer(&attempt(&test.shard), Layout::new(QUEUE, LOCAL), 1).is_none());
             test.shard.pass(200).await;
         }
         test.frozen.set(None);
         test.shard.pass(2_000).await;
-        assert!(test.queues.service.offer(SHARD, Layout::new(QUEUE, LOCAL)).is_some());
+        assert!(test.queues.service.offer(&attempt(&test.shard), Layout::new(QUEUE, LOCAL), 1).is_some());
     });
 }

@@ -5,6 +5,7 @@ mod by_id;
 mod deduplication;
 mod limits;
 mod local;
+mod plain;
 mod truthfulness;
 
 use std::cell::{Cell, RefCell};
@@ -15,6 +16,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::join;
 use krita_node_api::queue::layout::{Area, Layout, parse};
+use krita_node_api::queue::operations::job_lost;
 use krita_node_api::rejection::refusal_of;
 use krita_node_api::request::transaction::Transaction;
 use krita_node_api::request::{Action, ClientRequest, ShardOperation, ShardRequest};
@@ -23,7 +25,9 @@ use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::patch::PatchStep;
-use krita_node_machine::command::step::Step;
+use krita_node_machine::command::step::{Step, TransactionId};
+use krita_node_machine::transactions::ATTEMPT_TTL_MS;
+use krita_node_machine::versions::version_at;
 use krita_node_meta::MetaState;
 use krita_node_meta::testing::raise_feature;
 use krita_node_replica::admission::Admission;
@@ -58,19 +62,39 @@ struct Router {
     local: Rc<Cell<Option<u32>>>,
 }
 
+fn attempt(shard: &Fixture) -> TransactionId {
+    TransactionId { coordinator: SHARD, deadline_ms: shard.now_ms() + ATTEMPT_TTL_MS, ..Default::default() }
+}
+
 impl Router {
+    async fn read(&self, key: Bytes) -> v1::GetReply {
+        self.shard.send_read(|responder| Read::Get { key, responder }).result().await.unwrap()
+    }
+
     /// Executes a transaction as its coordinator would.
     async fn transact(&self, transaction: &Transaction, deadline: Instant) -> Result<(), Failure> {
         let leader = LeaderHandle::new(&self.shard.context.handles());
-        for _ in 0..100 {
-            let placed = transaction.place_sends(|fixed| {
-                let service = self.service.borrow().upgrade()?;
+        for failures in 0..100 {
+            let mut operations = transaction.operations.clone();
+            for update in transaction.leased_updates().iter().filter(|_| failures > 0) {
+                let found = join_all(update.keys.iter().map(|key| self.read(key.clone()))).await;
+                if !update.resolve(&mut operations, [0, 1, 2].map(|at| found[at].version), &found[0].value) {
+                    return Err(job_lost());
+                }
+            }
+            let placed = transaction.place_sends(&operations, |fixed, jobs| {
+                let (service, attempt) = (self.service.borrow().upgrade()?, attempt(&self.shard));
                 match self.local.get() {
-                    Some(local) => service.offer(SHARD, Layout::new(fixed.queue(), local)),
-                    None => service.destination(SHARD, fixed),
+                    Some(local) => service.offer(&attempt, Layout::new(fixed.queue(), local), jobs),
+                    None => service.destination(&attempt, fixed, jobs),
                 }
             });
-            let placed = placed.map_or_else(|| transaction.operations.clone(), |it| it.operations);
+            let placed = placed.map_or(operations, |it| it.operations);
+            let last_name = Transaction { operations: placed.clone(), ..transaction.clone() }.last_job_name();
+            // A real coordinator commits above the names.
+            while last_name >= version_at(self.shard.now_ms()) {
+                self.shard.context.runtime.sleep(std::time::Duration::from_millis(1)).await;
+            }
             let operations = ADMITTED.convert(placed.iter().map(|(_, it)| it.clone()));
             // A step, because a plain write cannot have checks.
             let (step, id) = (Step::Patch(PatchStep::Apply(Vec::new())), ClientRequest::default());
@@ -282,6 +306,7 @@ fn job_is_delivered_once_and_leaves_only_its_registration() {
         assert_eq!(test.commit(vec![ack(&jobs[0])]).await, Ok(()));
         assert_eq!(test.commit(vec![ack(&jobs[0])]).await, Err(ErrorCode::JobLost));
         assert_eq!(test.counts().await, [0; 5]);
+        test.shard.pass(2_500).await;
         let partition = Receipt::parse(&jobs[0].receipt).unwrap().partition;
         assert_eq!(test.stored_keys().await, [Layout::new(QUEUE, partition).registration()]);
     });
@@ -302,19 +327,21 @@ fn partition_in_use_registers_again_after_a_client_has_deleted_the_registry() {
 
 #[test]
 fn ack_after_the_timeout_fails_although_no_leader_has_noticed() {
-    run(async |test| {
-        test.send([job("a", "")]).await.unwrap();
-        let jobs = test.receive(1, 0).await;
-        // Replacing the listener ends the partition's worker. A watch that arrived later would start another.
-        test.shard.pass(100).await;
-        test.shard.replica(|replica| replica.role_mut().unwrap().queues.listen(Box::new(|_| {})));
-        test.shard.pass(10_000).await;
-        let is_claim = |key: &Bytes| parse(key).is_some_and(|key| key.area == Area::Claimed);
-        assert!(test.stored_keys().await.iter().any(is_claim), "no worker has ended the claim");
-        assert_eq!(test.commit(vec![ack(&jobs[0])]).await, Err(ErrorCode::JobLost));
-        let again = test.receive(1, 2_000).await;
-        assert_eq!((&again[0].id, again[0].attempts), (&jobs[0].id, 2));
-    });
+    for (group, area) in [("", Area::Sent), ("g", Area::Claimed)] {
+        run(async move |test| {
+            test.send([job("a", group)]).await.unwrap();
+            let jobs = test.receive(1, 0).await;
+            // Replacing the listener ends the partition's worker. A watch that arrived later would start another.
+            test.shard.pass(100).await;
+            test.shard.replica(|replica| replica.role_mut().unwrap().queues.listen(Box::new(|_| {})));
+            test.shard.pass(10_000).await;
+            let is_claim = |key: &Bytes| parse(key).is_some_and(|key| key.area == area);
+            assert!(test.stored_keys().await.iter().any(is_claim), "no worker has ended the claim");
+            assert_eq!(test.commit(vec![ack(&jobs[0])]).await, Err(ErrorCode::JobLost));
+            let again = test.receive(1, 2_000).await;
+            assert_eq!((&again[0].id, again[0].attempts), (&jobs[0].id, 2));
+        });
+    }
 }
 
 #[test]
@@ -474,16 +501,24 @@ fn new_leader_continues_from_the_keys() {
 #[test]
 fn restored_claim_rejects_its_old_receipt_and_malformed_keys_are_ignored() {
     run(async |test| {
-        test.send([job("a", "")]).await.unwrap();
+        test.send([job("a", "g")]).await.unwrap();
         let job = test.receive(1, 0).await.remove(0);
         let receipt = Receipt::parse(&job.receipt).unwrap();
         let layout = Layout::new(QUEUE, receipt.partition);
         let stored = v1::QueueJob { receipt: String::new(), ..job.clone() }.encode_to_vec();
         let put = |key, value: &[u8]| operation(key, Action::Put(Bytes::copy_from_slice(value)));
         let mut puts = vec![put(layout.key(Area::Claimed, &receipt.claim), &stored)];
-        for (area, digits) in
-            [(Area::New, 32), (Area::Ready, 18), (Area::Ready, 3), (Area::Delayed, 30), (Area::Counts, 0)]
-        {
+        for (area, digits) in [
+            (Area::New, 32),
+            (Area::Sent, 14),
+            (Area::Lease, 4),
+            (Area::Tally, 0),
+            (Area::Members, 0),
+            (Area::Ready, 18),
+            (Area::Ready, 3),
+            (Area::Delayed, 30),
+            (Area::Counts, 0),
+        ] {
             puts.push(put(layout.key(area, &"0".repeat(digits)), b"\xffnot a job"));
         }
         test.shard.write_all(puts).await.unwrap();

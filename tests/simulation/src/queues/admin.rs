@@ -87,7 +87,7 @@ pub(super) async fn check_keys(board: Board, mut client: Client) {
 
     let mut stored = keys(&mut client, queue_prefix(queue_name())).await;
     let is_in = |key: &Bytes, area: &str| key.split(|byte| *byte == b'/').nth(2) == Some(area.as_bytes());
-    // Aliases and local partitions are deleted in the background, within seconds.
+    // Aliases, leases and local partitions are deleted in the background, within seconds.
     for _ in 0..40 {
         if stored.iter().all(|key| ["settings", "index", "dedup"].iter().any(|area| is_in(key, area))) {
             break;

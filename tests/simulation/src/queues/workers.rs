@@ -161,9 +161,11 @@ fn record(
     let (mut history, mut held) = (board.borrow_mut(), Vec::new());
     for received in reply.jobs {
         let job = history.identify(&received);
-        let Receipt { partition, version, .. } =
+        // For a leased job, this is the version of its send.
+        let Receipt { partition, claim, version } =
             Receipt::parse(&received.receipt).expect("a node has issued the receipt");
         client.add("jobs from local partitions", u64::from(partition >= PARTITIONS));
+        client.add("leased jobs", u64::from(claim.starts_with('8')));
         // This is in log time, so it holds however wrong the clocks are.
         let delay_ms =
             if history.is_edited_before(job, version) { 0 } else { history.jobs[job].send.delay_ms };

@@ -23,6 +23,7 @@ fn no_job_is_lost_or_acknowledged_twice_and_groups_stay_in_order() {
             "merges",
             "upgrades",
             "jobs from local partitions",
+            "leased jobs",
             "standalone sends",
             "bulk sends",
             "transactional sends",
