@@ -15,11 +15,12 @@ MARKERS_MAX = 20
 
 @dataclass(frozen=True)
 class Line:
-    """A series of (x, y), and its entry in the legend."""
+    """A series of (x, y), and its entry in the legend. A simulated one is dashed, with hollow markers."""
 
     label: str
     color: str
     points: list[tuple[float, float]]
+    is_simulated: bool = False
 
 
 @dataclass(frozen=True)
@@ -68,9 +69,11 @@ def _panel(panel: Panel) -> list[str]:
     for index, line in enumerate(panel.lines):
         points = [(x(across), y(up)) for across, up in line.points]
         path = "L".join(f"{across} {down}" for across, down in points)
-        parts.append(f'<path d="M{path}" fill="none" stroke="{line.color}" stroke-width="2"/>')
+        dashes = ' stroke-dasharray="5 4"' if line.is_simulated else ""
+        parts.append(f'<path d="M{path}" fill="none" stroke="{line.color}" stroke-width="2"{dashes}/>')
+        paint = f'fill="white" stroke="{line.color}"' if line.is_simulated else f'fill="{line.color}"'
         if len(points) <= MARKERS_MAX:
-            parts += [f'<circle cx="{across}" cy="{down}" r="3" fill="{line.color}"/>' for across, down in points]
+            parts += [f'<circle cx="{across}" cy="{down}" r="3" {paint}/>' for across, down in points]
         row = LEGEND_TOP + index * LEGEND_ROW_HEIGHT
         parts.append(f'<text x="{LEFT}" y="{row}" fill="{line.color}">{escape(line.label)}</text>')
     return parts

@@ -15,13 +15,13 @@ from pathlib import Path
 from machine import BenchmarkError
 from options import ROOT, add_server_options
 from results import print_table
+from tables import Table
 from workloads import compare, queries, scaling, tpcc
 from workloads.compare import reports
 from workloads.page import load, render, save
 from workloads.page.origin import common_version
 from workloads.page.parts import PARTS
 from workloads.page.render import RATE, Saved
-from workloads.page.tables import Table
 
 VERSION = "1.0.0 (0123456789 2030-01-01)"
 ORIGIN = {"krita": VERSION, "postgresql": "1", "etcd": "1", "machine": "one CPU"}
@@ -48,7 +48,8 @@ def example_page() -> str:
         "scaling": printed(
             scaling.HEADER[:3],
             ([it, name, 1000.0 * sum(nodes)] for it in scaling.CLIENTS for name, nodes in scaling.GROUPS.items()),
-        ),
+        )
+        + printed(scaling.SIMULATED_HEADER),
         "tpcc": printed(["Between nodes", "System", "Isolation", "Totals", RATE], variants),
         "throughput": throughput.getvalue(),
         "queries": printed(

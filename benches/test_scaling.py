@@ -4,7 +4,7 @@ import threading
 import unittest
 from collections import Counter
 
-from workloads.scaling import BASELINE, CONTROL, HEADER, LARGE, Runner, Sample, compare
+from workloads.scaling import BASELINE, CONTROL, HEADER, LARGE, Runner, Sample, chart, compare, predictions
 
 
 def runner(*rates: float, nodes: int = 3) -> Runner:
@@ -42,6 +42,19 @@ class Scaling(unittest.TestCase):
             return runner(1)()
 
         assert table({BASELINE: [meet], LARGE: [meet], CONTROL: [meet]}, 1)[LARGE]["Ratio"] == 1
+
+    def test_the_chart_marks_simulated_points(self) -> None:
+        output = (
+            "running 1 test\n| Workload | Nodes \u00d7 cores | Ratio | Busiest core / mean | Entries | Sends |\n|---|\n"
+            "| Put | 3 \u00d7 1 | 1 | 1 | 1 | 1 |\n"
+            "| Transfer | 3 \u00d7 1 | 1 | 1 | 2 | 1 |\n| Transfer | 24 \u00d7 1 | 6.5 | 1.1 | 3 | 2 |\n"
+        )
+        simulated = predictions(output, ["transfers"])
+        assert simulated == [["transfers", 3, 1, 1, 2, 1], ["transfers", 24, 6.5, 1.1, 3, 2]]
+        measured = [["transfers", BASELINE, 100, None], ["transfers", LARGE, 160, 1.6], ["transfers", CONTROL, 200, 2]]
+        for rows, dashed, hollow in (simulated, 1, 2), ([], 0, 0):
+            svg = chart(measured, rows)
+            assert (svg.count("stroke-dasharray"), svg.count('r="3" fill="white"')) == (dashed, hollow)
 
 
 if __name__ == "__main__":

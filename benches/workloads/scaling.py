@@ -1,6 +1,7 @@
 """Compare six nodes with three, at the same time and with clients in proportion. Separate clusters are the control."""
 
 import os
+import subprocess
 import time
 from argparse import ArgumentParser, Namespace
 from collections import Counter
@@ -8,13 +9,16 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 
+import charts
 import generators
 from machine import BenchmarkError, usage
-from options import at_least, some_of
+from options import BUILD_ENVIRONMENT, ROOT, at_least, some_of
 from results import Round, cell, log, print_table
 from systems.cluster import Setup, launch
 from systems.krita import Krita
+from tables import Table
 
 # The workloads, with their clients per core.
 CLIENTS = {"puts": 96, "transfers": 96, "checkouts": 32}
@@ -36,6 +40,9 @@ COSTS = {
     "log_byte": "Log bytes",
 }
 HEADER = ["Workload", "Cluster", "Per second", "Ratio", "Range", "Busiest node / mean", *COSTS.values()]
+# The simulator's names of the workloads.
+SIMULATED = {"puts": "Put", "transfers": "Transfer", "checkouts": "Checkout, one fee key"}
+SIMULATED_HEADER = ["Simulated workload", "Nodes", "Ratio", "Busiest core / mean", "Entries", "Sends"]
 
 
 @dataclass(frozen=True)
@@ -59,6 +66,8 @@ def add_options(parser: ArgumentParser) -> None:
     add("--keys", type=at_least(1000), default=10_000, help="Use this many keys or accounts, or load this many orders")
     add("--rounds", type=at_least(1), default=5, help="Report the round with the median ratio of this many")
     add("--seconds", type=at_least(1), default=5, help="Start operations for this long in each round")
+    add("--simulate", type=_sizes, default=[], metavar="NODES,...", help="Also simulate three nodes and these sizes")
+    add("--chart", type=Path, metavar="FILE.svg", help="Draw throughput against nodes")
 
 
 def run(options: Namespace) -> None:
@@ -74,6 +83,38 @@ def run(options: Namespace) -> None:
             rows += ([workload, *row] for row in _measure(workload, groups, options))
     print(f"Each node has {options.cpu}% of a CPU.\n" if options.cpu else "The nodes share all CPUs.\n")
     print_table(HEADER, rows)
+    simulated = predictions(_simulate(options.simulate, options.cores), options.workloads) if options.simulate else []
+    if simulated:
+        print_table(SIMULATED_HEADER, simulated)
+    if options.chart:
+        options.chart.write_text(chart(rows, simulated))
+
+
+def predictions(output: str, workloads: Sequence[str]) -> list[list[object]]:
+    """Returns rows of `SIMULATED_HEADER` from what the simulator has printed."""
+    table = Table.find(output, "Busiest core / mean")
+    return [
+        [name, int(row["Nodes × cores"].split()[0]), *(float(row[it]) for it in SIMULATED_HEADER[2:])]  # noqa: RUF001
+        for name in workloads
+        for row in table.where(SIMULATED[name]).rows
+    ]
+
+
+def chart(measured: list[list[object]], simulated: list[list[object]]) -> str:
+    """Returns an SVG chart of each workload's throughput, relative to that of three nodes."""
+    panels = []
+    for workload, _, _, ratio, *_ in (row for row in measured if row[1] == LARGE):
+        real = [(3.0, 1.0), (6.0, float(str(ratio)))]
+        predicted = [(float(str(row[1])), float(str(row[2]))) for row in simulated if row[0] == workload]
+        nodes = max(it for it, _ in real + predicted)
+        lines = [charts.Line("In proportion to the nodes", charts.COLORS[5], [(0, 0), (nodes, nodes / 3)])]
+        if predicted:
+            lines.append(charts.Line("Simulated (dashed)", charts.COLORS[1], predicted, is_simulated=True))
+        lines.append(charts.Line("Measured", charts.COLORS[0], real))
+        y_ticks = charts.ticks(max(it for line in lines for _, it in line.points))
+        title = f"{str(workload).capitalize()} per second, relative to three nodes"
+        panels.append(charts.Panel(title, "Nodes", [*range(0, int(nodes) + 3, 3)], y_ticks, lines))
+    return charts.draw(panels)
 
 
 def compare(runners: dict[str, list[Runner]], rounds: int) -> list[list[object]]:
@@ -91,6 +132,21 @@ def compare(runners: dict[str, list[Runner]], rounds: int) -> list[list[object]]
         spread = f"{cell(_ratio(ordered[0]))} to {cell(_ratio(ordered[-1]))}"
         rows.append([name, sum(it.per_second for it in median[1:]), _ratio(median), spread, *_costs(median[1:])])
     return rows
+
+
+def _sizes(text: str) -> list[int]:
+    return sorted({3, *map(at_least(3), text.split(","))})
+
+
+def _simulate(sizes: list[int], cores: int) -> str:
+    log("simulating")
+    test = "test -p krita-simulation --test clusters scale::throughput -- --nocapture"
+    environment = {**BUILD_ENVIRONMENT, "KRITA_SIZES": ",".join(f"{it}x{cores}" for it in sizes)}
+    command = [os.environ.get("CARGO", "cargo"), *test.split()]
+    result = subprocess.run(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True)
+    if result.returncode != 0:
+        raise BenchmarkError(f"cannot simulate the clusters:\n{result.stdout}")
+    return result.stdout
 
 
 def _together(runners: Sequence[Runner]) -> list[Sample]:

@@ -28,7 +28,9 @@ PARTS = {
     "quotas": Part(
         f"{CHECKOUT} --orders 100000 --cpu 20 --clients 16,32,64,128,256 --rounds 3 --seconds 4", SMALL_SHOP
     ),
-    "scaling": Part("scaling --cpu 10", f"--keys 1000 --clients 8 {ONE_ROUND}"),
+    "scaling": Part(
+        "scaling --cpu 10 --simulate 6,9,24", f"--keys 1000 --clients 8 --simulate 6 {ONE_ROUND}", chart="scaling.svg"
+    ),
     "long": Part(
         f"{CHECKOUT} --orders 500000 --seconds 4 --long-seconds 600",
         f"{SMALL_SHOP} --long-seconds 3",

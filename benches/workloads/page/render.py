@@ -7,10 +7,10 @@ from string import Template
 from typing import NamedTuple
 
 from results import cell
+from tables import Table
 
 from workloads import scaling
 from workloads.page.origin import Origin
-from workloads.page.tables import Table
 
 RATE = "Per second"
 QUERIES = {
@@ -100,6 +100,7 @@ def page(saved: Mapping[str, Saved]) -> str:
         **{name.lower(): saved["throughput"].table(name) for name in ("Puts", "Gets", "Transfers")},
         "goals": _ratios([*(it for it in compared if it.goal), *_scaling(saved["scaling"].table(RATE))], "Baseline"),
         "losses": _ratios(losses, "PostgreSQL") if losses else "There are none in this run.",
+        "simulated": saved["scaling"].table(scaling.SIMULATED_HEADER[0]),
         "disclosures": saved["checkout"].table("Isolation"),
         "queries": _ratios((it._replace(goal=None) for it in _queries(saved["queries"].table(RATE))), "PostgreSQL"),
         "documents": saved["documents"].table("Phase").select(*DOCUMENTS),
