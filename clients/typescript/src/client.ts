@@ -8,28 +8,9 @@ import { clock } from './clock.js';
 import { Cluster, type Settings } from './cluster.js';
 import { Coalescer, SHARED_VALUE_BYTES_MAX } from './coalescing.js';
 import { totalRequest } from './counters.js';
-import {
-  type Data,
-  type KeyRange,
-  checked,
-  checkedKey,
-  checkedKeys,
-  identity,
-  inUrl,
-  natural,
-  rangeInUrl,
-} from './data.js';
+import { type Data, type KeyRange, checked, checkedKey, checkedKeys, inUrl, natural, rangeInUrl } from './data.js';
 import { type Entry, entryOfResult } from './entry.js';
-import {
-  KritaError,
-  NotApplied,
-  OutcomeUnknown,
-  RequestError,
-  UnavailableError,
-  UniqueViolation,
-  allOrThrow,
-  throwPartial,
-} from './errors.js';
+import { OutcomeUnknown, RequestError, throwPartial } from './errors.js';
 import { type IdempotencyKey, type Idempotent, Marker } from './idempotency.js';
 import { Indexes } from './indexes.js';
 import { stringifyJson } from './json.js';
@@ -40,7 +21,6 @@ import {
   type Condition,
   type Encoded,
   type Expiry,
-  type ExpiryFields,
   type Operation,
   type Result,
   type Success,
@@ -57,6 +37,7 @@ import { exactRange, warn } from './options.js';
 import { fetchChange } from './paging.js';
 import { Changes, type PatchOptions, type Validate } from './patch.js';
 import { Patcher } from './patcher.js';
+import { Putter, versionOf } from './putter.js';
 import { Queue, type QueueInfo, listQueues } from './queue.js';
 import { type ReadOptions, Reader } from './reader.js';
 import { Snapshot, type SnapshotOptions, openSnapshot } from './snapshot.js';
@@ -67,7 +48,7 @@ import type { Fetch, Wire } from './transport.js';
 import { Typed, type TypedOptions } from './typed.js';
 import { Watch, type WatchOptions } from './watch.js';
 import { type Handler, type WorkOptions, work } from './worker.js';
-import { Writer, canceled } from './writer.js';
+import { Writer } from './writer.js';
 
 /** How to reach a cluster. On Node.js, the environment and the profile supply what is missing. */
 export interface ClientOptions {
@@ -108,10 +89,6 @@ export interface ClientOptions {
 
 export type PutOptions = Condition & Expiry & Idempotent & CallOptions;
 
-const CHUNK_OPERATIONS_MAX = 1000;
-const CHUNK_CHARACTERS_MAX = 256 * 1024;
-const CHUNKS_AT_ONCE = 4;
-
 /**
  * A client of a Krita cluster. Share one in the whole program. It connects on its first call, fails over between nodes,
  * and retries without applying a write twice. All durations are in seconds.
@@ -123,6 +100,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
   readonly #writer: Writer;
   readonly #transactor: Transactor;
   readonly #patcher: Patcher;
+  readonly #putter: Putter;
   readonly #shared: { gets: Coalescer; puts: Coalescer } | undefined;
 
   /** @internal */
@@ -134,6 +112,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
     this.#writer = writer;
     this.#transactor = new Transactor(cluster, writer);
     this.#patcher = new Patcher(cluster, writer);
+    this.#putter = new Putter(cluster, writer);
     this.indexes = new Indexes(cluster);
     this.admin = new Admin(cluster);
     if (settings.coalesce ?? true) {
@@ -186,7 +165,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
         const shared = await this.#shared?.puts.submit(call, encodePut(validKey, validValue, condition, expiry));
         if (shared) return versionOf(shared);
       }
-      return this.#putAlone(call, validKey, validValue, condition, expiry);
+      return this.#putter.alone(call, validKey, validValue, condition, expiry);
     });
   }
 
@@ -206,32 +185,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
   ): Promise<number[]> {
     this.#cluster.options.check('putMany', options);
     const expiry = expiryOf(options);
-    const listed = Symbol.iterator in pairs ? [...pairs] : Object.entries(pairs);
-    const puts = listed.map(([key, value]) => ({ key: checkedKey(key), value: checked(value, 'a value') }));
-    if (new Set(puts.map(({ key }) => identity(key))).size < puts.length) {
-      throw new RequestError('putMany must not contain the same key twice');
-    }
-    const results = new Array<number | KritaError>(puts.length);
-    const chunks = chunksOf(puts);
-    let outage: KritaError | undefined;
-    const work = async (parent: Call) => {
-      for (const { at, chunk } of chunks) {
-        const outcomes = outage ? chunk.map(() => outage as KritaError) : await this.#putChunk(parent, chunk, expiry);
-        const isOutage = (outcome: number | KritaError) =>
-          (outcome instanceof UnavailableError && outcome.retryable) || outcome instanceof OutcomeUnknown;
-        if (outcomes.every(isOutage)) {
-          outage ??= new UnavailableError('the write was not sent, because earlier ones failed', {
-            cause: outcomes[0],
-          });
-        }
-        outcomes.forEach((outcome, index) => (results[at + index] = outcome));
-      }
-    };
-    await this.#cluster.run(options, async (call) => {
-      await Promise.all(Array.from({ length: CHUNKS_AT_ONCE }, () => work(call)));
-      if (results.every((result) => result instanceof NotApplied)) call.throwIfCanceled();
-    });
-    return allOrThrow(results);
+    return this.#putter.many(pairs, expiry, options);
   }
 
   /**
@@ -564,64 +518,4 @@ export abstract class Client extends Reader implements AsyncDisposable {
     const encoded = encode(operation, this.#cluster.options);
     return successOf(encoded.key, await this.#cluster.run(options, (call) => this.#writer.one(call, encoded)));
   }
-
-  async #putAlone(call: Call, key: Data, value: Data, condition: Condition, expiry: ExpiryFields): Promise<number> {
-    const { ifVersion, ifValue } = condition;
-    if (ifValue !== undefined) return versionOf(await this.#writer.one(call, encodePut(key, value, condition, expiry)));
-    const headers: Record<string, string> = {};
-    if (ifVersion === 0) headers['if-none-match'] = '*';
-    else if (ifVersion !== undefined) headers['if-match'] = `"${ifVersion}"`;
-    const [path, query] = [`/v1/kv/${inUrl(key)}`, { key_encoding: 'base64url', ...expiry }];
-    const request = { method: 'PUT', path, query, headers, body: value, routingKey: key } as const;
-    return (await this.#writer.send<Wire['Written']>(call, request, key)).version;
-  }
-
-  /** A violation of a unique index fails other puts of its batch too, so this bisects until only duplicates fail. */
-  async #putChunk(parent: Call, chunk: Pair[], expiry: ExpiryFields): Promise<(number | KritaError)[]> {
-    const outcomes = await this.#putBatch(parent.renewed(), chunk, expiry);
-    const failed = chunk.filter((_, index) => outcomes[index] instanceof UniqueViolation);
-    if (failed.length === 0 || chunk.length === 1) return outcomes;
-    const halves = [failed.slice(0, failed.length >> 1), failed.slice(failed.length >> 1)];
-    const retried: (number | KritaError)[] = [];
-    for (const half of halves) if (half.length > 0) retried.push(...(await this.#putChunk(parent, half, expiry)));
-    return outcomes.map((outcome) => (outcome instanceof UniqueViolation ? (retried.shift() ?? outcome) : outcome));
-  }
-
-  async #putBatch(call: Call, chunk: Pair[], expiry: ExpiryFields): Promise<(number | KritaError)[]> {
-    try {
-      const [first] = chunk;
-      if (first && chunk.length === 1) return [await this.#putAlone(call, first.key, first.value, {}, expiry)];
-      const outcomes = await this.#writer.batch(
-        call,
-        chunk.map(({ key, value }) => encodePut(key, value, {}, expiry)),
-      );
-      return outcomes.map((outcome) => (outcome instanceof KritaError ? outcome : versionOf(outcome)));
-    } catch (cause) {
-      const error = cause instanceof KritaError ? cause : canceled(cause);
-      return chunk.map(() => error);
-    }
-  }
-}
-
-interface Pair {
-  key: Data;
-  value: Data;
-}
-
-/** Divides puts into the requests of `putMany`. A large value is alone in its chunk. */
-function* chunksOf(puts: Pair[]): Generator<{ at: number; chunk: Pair[] }> {
-  let [at, size] = [0, 0];
-  for (const [index, { key, value }] of puts.entries()) {
-    size += key.length + value.length;
-    if (index > at && (size > CHUNK_CHARACTERS_MAX || index - at === CHUNK_OPERATIONS_MAX)) {
-      const chunk = { at, chunk: puts.slice(at, index) };
-      [at, size] = [index, key.length + value.length];
-      yield chunk;
-    }
-  }
-  if (at < puts.length) yield { at, chunk: puts.slice(at) };
-}
-
-function versionOf(result: Wire['Result']): number {
-  return (result as Wire['Written']).version;
 }
