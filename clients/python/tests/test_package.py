@@ -58,6 +58,7 @@ def test_public_objects_can_be_copied_and_pickled() -> None:
     ]
     lock = kritaclient.Lock(1, "write", 7, 2, 0.5, kritaclient.Data(b"k"), 1, 0)
     made += [lock, kritaclient.LockList([lock], [3], False), kritaclient.Add("k", 2, at_least=0)]
+    made += [kritaclient.AddSpread("k", 2)]
     made += [kritaclient.GetForUpdate("k"), kritaclient.GetUnvalidated("k"), kritaclient.ScanRange("k", limit=1)]
     made.append(kritaclient.Shard(3, 0, 9, [1, 2], None))
     made += [kritaclient.Touch("k", 60), kritaclient.Persist("k"), errors.LockLost("why", kritaclient.Data(b"k"))]
