@@ -59,8 +59,11 @@ pub(super) fn every_client_command_has_every_format(world: &World) {
     let (export, manual) = (world.file("format.jsonl"), world.file("pages"));
     world.client(&["export", &export, "--prefix", "fruit-"]).expect(OK);
     let batch = b"{\"op\":\"get\",\"key\":\"fruit-1\"}\n{\"op\":\"get\",\"key\":\"absent\"}\n";
-    let rows: [Row<'_>; 19] = [
+    let rows: [Row<'_>; 22] = [
         ("add", vec!["add", "format-count", "1"], b"", OK),
+        ("add-spread", vec!["add-spread", "format-fees", "1"], b"", OK),
+        ("get-total", vec!["get-total", "format-fees"], b"", OK),
+        ("move-total", vec!["move-total", "format-fees", "format-count"], b"", OK),
         ("put", vec!["put", "format", "v"], b"", OK),
         ("get", vec!["get", "format"], b"", OK),
         ("touch", vec!["touch", "format", "--ttl", "1h"], b"", OK),
