@@ -516,7 +516,7 @@ pub(crate) async fn seal(inner: &Rc<Inner>) {
 async fn write_placed(inner: &Rc<Inner>, placed: &[Placed], used: usize, flags: u32) -> Result<(), LogError> {
     let (file, header) = {
         let log = inner.log.borrow();
-        let records = placed.iter().filter(|placed| placed.header_of(&log).is_some()).count();
+        let records = placed.iter().filter(|placed| placed.is_record(&log)).count();
         let header = BatchHeader {
             log: inner.options.log,
             segment: log.head.segment,
@@ -552,6 +552,11 @@ async fn write_placed(inner: &Rc<Inner>, placed: &[Placed], used: usize, flags: 
 impl Placed {
     fn source<'a>(&'a self, log: &'a Log) -> Option<&'a Item> {
         self.item.as_ref().or(log.large.as_ref())
+    }
+
+    /// Whether anything is written for it. Nothing is for a barrier.
+    fn is_record(&self, log: &Log) -> bool {
+        self.source(log).is_some_and(|item| !matches!(item.work, Work::Barrier))
     }
 
     fn header_of(&self, log: &Log) -> Option<RecordHeader> {
@@ -594,7 +599,7 @@ fn finish_batch(inner: &Rc<Inner>, placed: Vec<Placed>) {
         let mut log = inner.log.borrow_mut();
         let segment = log.head.segment;
         // The head has already advanced past the batch, unless the batch had only barriers and so was not written.
-        let wrote = placed.iter().any(|placed| placed.header_of(&log).is_some());
+        let wrote = placed.iter().any(|placed| placed.is_record(&log));
         let place = LogPosition { segment, sequence: log.head.sequence - u64::from(wrote) };
         let batch_offset = inner.last_batch_offset(&log, &placed);
         for mut placed in placed {
@@ -631,7 +636,7 @@ fn finish_batch(inner: &Rc<Inner>, placed: Vec<Placed>) {
 impl Inner {
     /// The offset in its segment of the batch that holds `placed`. The head has already advanced past that batch.
     fn last_batch_offset(&self, log: &Log, placed: &[Placed]) -> u32 {
-        let end = placed.iter().filter(|placed| placed.header_of(log).is_some());
+        let end = placed.iter().filter(|placed| placed.is_record(log));
         let used = end.map(|placed| placed.offset as usize + record_bytes(placed.length)).max();
         log.head.offset - used.map_or(0, |used| length_u32(padded(used)))
     }

@@ -533,7 +533,8 @@ fn known_slot(now: Now) -> Option<Option<Slot>> {
 /// Validates a batch against the shards' state, and converts it to items for the write queue, in order.
 fn to_work(inner: &Inner, batch: &Batch) -> Result<Vec<(ShardId, ReplicaId, Work)>, LogError> {
     let mut shards = inner.shards.borrow_mut();
-    for id in batch.hard_states.keys().chain(batch.changes.iter().map(|(id, _)| id)) {
+    let changed = batch.changes.chunk_by(|(a, _), (b, _)| a == b).map(|changes| &changes[0].0);
+    for id in batch.hard_states.keys().chain(changed) {
         match shards.get(id) {
             None => return Err(LogError::UnknownShard(*id)),
             Some(shard) if shard.discard == Discard::Pending => {
