@@ -141,10 +141,9 @@ impl Table {
 
     /// Decides whether to apply a command, without evicting or registering a session.
     fn decide(&mut self, incoming: SessionRequest, now_ms: u64, bytes_max: usize) -> Admission {
-        let admission = match self.by_id.contains_key(&incoming.request.session) {
-            true => self.admit_known(incoming, now_ms),
-            false => self.admit_unknown(incoming.request, now_ms),
-        };
+        let admission = self
+            .admit_known(incoming, now_ms)
+            .unwrap_or_else(|| self.admit_unknown(incoming.request, now_ms));
         let fits = self.result_bytes + incoming.result_bytes <= RESULT_BYTES_MAX
             && self.bytes() + SESSION_BYTES + incoming.result_bytes <= bytes_max;
         match admission {
@@ -153,10 +152,10 @@ impl Table {
         }
     }
 
-    fn admit_known(&mut self, incoming: SessionRequest, now_ms: u64) -> Admission {
+    /// Returns `None` if the session is unknown.
+    fn admit_known(&mut self, incoming: SessionRequest, now_ms: u64) -> Option<Admission> {
         let request = incoming.request;
-        let session =
-            self.by_id.get_mut(&request.session).expect("the caller has checked that the session exists");
+        let session = self.by_id.get_mut(&request.session)?;
         session.last_used_ms = now_ms;
         if request.lowest_unacknowledged > session.watermark {
             session.watermark = request.lowest_unacknowledged;
@@ -167,18 +166,18 @@ impl Table {
             }
         }
         if request.sequence < session.watermark {
-            return Admission::Respond(Outcome::SessionUnknown);
+            return Some(Admission::Respond(Outcome::SessionUnknown));
         }
         if let Some(remembered) = session.results.get(&request.sequence) {
-            return Admission::Respond(remembered.outcome_for(incoming.digest));
+            return Some(Admission::Respond(remembered.outcome_for(incoming.digest)));
         }
         if session.is_closed {
-            return Admission::Respond(Outcome::SessionUnknown);
+            return Some(Admission::Respond(Outcome::SessionUnknown));
         }
         if request.sequence - session.watermark >= SEQUENCE_WINDOW {
-            return Admission::Respond(Outcome::SequenceOutOfWindow);
+            return Some(Admission::Respond(Outcome::SequenceOutOfWindow));
         }
-        Admission::Apply
+        Some(Admission::Apply)
     }
 
     fn admit_unknown(&self, request: RequestId, now_ms: u64) -> Admission {
@@ -200,7 +199,8 @@ impl Table {
     /// Forgets a few expired sessions. The session `requested` is always among them if it has expired.
     pub(super) fn expire(&mut self, requested: u64, now_ms: u64) {
         for _ in 0..EXPIRED_PER_COMMAND {
-            let Some(id) = self.longest_unused(SESSION_TTL_MS, now_ms) else { break };
+            // If the oldest session has not expired, neither has the requested one.
+            let Some(id) = self.longest_unused(SESSION_TTL_MS, now_ms) else { return };
             self.forget(id);
         }
         if self.by_id.get(&requested).is_some_and(|session| now_ms - session.last_used_ms > SESSION_TTL_MS) {
