@@ -69,7 +69,11 @@ pub(super) struct Attempt<'a, H: Host> {
     pub(super) outbox: &'a Rc<Outbox<H>>,
     pub(super) outages: &'a Outages,
     pub(super) snapshots: &'a Rc<SnapshotReads<H>>,
+    /// The request with this attempt's operations, in which jobs are placed, and patches and moves are resolved.
     pub(super) request: &'a Request,
+    /// The request as it was decoded. An outcome may be that of an attempt with other operations, so only these ranks
+    /// can identify its failed operation.
+    pub(super) original: &'a Request,
     pub(super) id: TransactionId,
     /// The ring by which this attempt is planned. Each shard checks that it owns its part.
     pub(super) ring: &'a ShardRing,
@@ -99,7 +103,7 @@ impl<H: Host> Attempt<'_, H> {
     pub(super) async fn run(mut self) -> AttemptResult {
         self.request.stages.enter("prepare");
         if let Some(outcome) = self.deduplicate()? {
-            return result_of(self.host, self.request, &outcome);
+            return result_of(self.host, self.original, &outcome);
         }
         let plan = Plan::new(&self.request.transaction, self.request.shard, self.ring);
         let mut facts = self.facts(&plan);
@@ -558,7 +562,7 @@ impl<H: Host> Attempt<'_, H> {
             participants.retain(|participant| participant != shard || holds_own_locks);
             self.finisher.broadcast(id, participants, decision.unwrap_or(Decision::Abort));
         }
-        result_of(self.host, self.request, &outcome)
+        result_of(self.host, self.original, &outcome)
             .map(|moved| if moved.is_empty() { results } else { moved })
     }
 }
@@ -577,7 +581,7 @@ pub(super) fn not_applied_if_read_only(request: &Request, failure: Failure) -> F
     }
 }
 
-/// Converts an outcome on the coordinator's shard to the client's result.
+/// Converts an outcome on the coordinator's shard to the client's result. `request` must be as it was decoded.
 pub(super) fn result_of(host: &impl Host, request: &Request, outcome: &Outcome) -> AttemptResult {
     let shard = request.shard;
     let position = |operation: &FailedOperation| {
@@ -612,7 +616,8 @@ fn position_in_request(ring: &ShardRing, request: &Request, operation: FailedOpe
             in_slice.nth(usize::from(index)).map_or(0, |(position, _)| *position)
         }
         FailedOperation::Rank(rank) => {
-            ranks::index_of(ring.placement(), anchor, request.transaction.ranked_keys(), usize::from(rank))
+            let keys = operations.iter().map(|(_, operation)| &operation.key);
+            ranks::index_of(ring.placement(), anchor, keys, usize::from(rank))
                 .map_or(0, |index| position_of(operations, index))
         }
         FailedOperation::InRequest(_) | FailedOperation::Divided | FailedOperation::Settled => {

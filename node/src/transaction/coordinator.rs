@@ -275,8 +275,18 @@ impl<H: Host> Coordinator<H> {
             if id.escrow && host.feature() >= Feature::MoreLanes.version() {
                 id.lane_doublings = self.lanes.doublings(&ring, request.shard, || host.now());
             }
-            let attempt =
-                Attempt { host, locks, finisher, outbox, outages, snapshots, request, id, ring: &ring };
+            let attempt = Attempt {
+                host,
+                locks,
+                finisher,
+                outbox,
+                outages,
+                snapshots,
+                request,
+                original: request,
+                id,
+                ring: &ring,
+            };
             participant.begin_attempt(&id);
             let result = match request.transaction.has_patches() {
                 // Boxed, so that other transactions do not pay for the size of its future.

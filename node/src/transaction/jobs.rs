@@ -109,24 +109,10 @@ async fn run_adapted<H: Host>(
     operations: Vec<(usize, KeyOperation)>,
 ) -> AttemptResult {
     let (request, transaction) = (attempt.request, &attempt.request.transaction);
-    let adapted = Request {
-        transaction: Transaction {
-            operations,
-            ranges: transaction.ranges.clone(),
-            counters: transaction.counters.clone(),
-            ..*transaction
-        },
-        contended: request.contended.clone(),
-        lost_races: request.lost_races.clone(),
-        has_met_violation: request.has_met_violation.clone(),
-        stages: request.stages.clone(),
-        interest: request.interest.clone(),
-        ..*request
-    };
+    let (ranges, counters) = (transaction.ranges.clone(), transaction.counters.clone());
+    let adapted = request.adapted(Transaction { operations, ranges, counters, ..*transaction });
     let result = run(Attempt { request: &adapted, ..attempt }).await;
-    request.contended.swap(&adapted.contended);
-    request.lost_races.swap(&adapted.lost_races);
-    request.has_met_violation.swap(&adapted.has_met_violation);
+    request.absorb(&adapted);
     result
 }
 

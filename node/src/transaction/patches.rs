@@ -61,21 +61,10 @@ pub(super) async fn run_with_patches<H: Host>(attempt: Attempt<'_, H>) -> Attemp
             AttemptError::Retry(Failure::shed("cannot patch: too many large values are being patched"))
         })?;
         let operations = resolve(host, transaction, stored, bytes_max(request, ring)).await?;
-        let transaction = Transaction { operations, lock_owner: Some(owner), ..transaction.clone() };
-        let (contended, lost_races) = (request.contended.clone(), request.lost_races.clone());
-        let resolved = Request {
-            transaction,
-            contended,
-            lost_races,
-            has_met_violation: request.has_met_violation.clone(),
-            stages: request.stages.clone(),
-            interest: request.interest.clone(),
-            ..*request
-        };
+        let resolved =
+            request.adapted(Transaction { operations, lock_owner: Some(owner), ..transaction.clone() });
         let result = Attempt { request: &resolved, ..attempt }.run().await;
-        request.contended.swap(&resolved.contended);
-        request.lost_races.swap(&resolved.lost_races);
-        request.has_met_violation.swap(&resolved.has_met_violation);
+        request.absorb(&resolved);
         result.map_err(|error| retry_if_changed(&resolved.transaction, error))
     }
     .await;

@@ -60,6 +60,26 @@ pub(super) struct Request {
 }
 
 impl Request {
+    /// This request with the transaction of one attempt. Pass it to [`Self::absorb`] after the attempt.
+    pub(super) fn adapted(&self, transaction: Transaction) -> Self {
+        Self {
+            transaction,
+            contended: self.contended.clone(),
+            lost_races: self.lost_races.clone(),
+            has_met_violation: self.has_met_violation.clone(),
+            stages: self.stages.clone(),
+            interest: self.interest.clone(),
+            ..*self
+        }
+    }
+
+    /// Keeps what an attempt has recorded in an adapted request, for the next attempt and the response.
+    pub(super) fn absorb(&self, adapted: &Self) {
+        self.contended.swap(&adapted.contended);
+        self.lost_races.swap(&adapted.lost_races);
+        self.has_met_violation.swap(&adapted.has_met_violation);
+    }
+
     /// Whether the next attempt may do without some exclusive locks.
     pub(super) fn may_race(&self) -> bool {
         self.lost_races.get() < LOST_RACES_MAX

@@ -101,18 +101,12 @@ async fn move_total<H: Host>(attempt: Attempt<'_, H>, cells: &Cells, to: &Bytes)
         request.stages.enter("lock");
         lock_cells(&attempt, cells, &parts, owner).await?;
         let found = read_cells(host, request, cells, None).await?;
-        let resolved = Request {
-            transaction: Transaction { lock_owner: Some(owner), ..with_cells(transaction, to, found)? },
-            contended: Default::default(),
-            lost_races: request.lost_races.clone(),
-            has_met_violation: request.has_met_violation.clone(),
-            stages: request.stages.clone(),
-            interest: request.interest.clone(),
-            ..*request
-        };
+        let resolved =
+            request.adapted(Transaction { lock_owner: Some(owner), ..with_cells(transaction, to, found)? });
         let result = Attempt { request: &resolved, ..attempt }.run().await;
-        request.lost_races.swap(&resolved.lost_races);
-        request.has_met_violation.swap(&resolved.has_met_violation);
+        // The client's request has no operations that could be reported as contended.
+        resolved.contended.take();
+        request.absorb(&resolved);
         result.map_err(|error| match error {
             // The only condition is the check of the range, which is not the client's.
             AttemptError::Rejected(failure) if failure.code == ErrorCode::ConditionFailed => {

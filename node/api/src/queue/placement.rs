@@ -127,11 +127,6 @@ impl Transaction {
         added.filter_map(|(_, it)| parse_name(parse(&it.key)?.item)).max().unwrap_or(0)
     }
 
-    /// The keys of the operations that have a rank, in their order.
-    pub fn ranked_keys(&self) -> impl Iterator<Item = &Bytes> {
-        self.split_at_cells()[0].iter().take_while(|(_, it)| !is_placed(it)).map(|(_, it)| &it.key)
-    }
-
     fn sends(&self) -> BTreeMap<&[u8], Sends<'_>> {
         let mut partitions = BTreeMap::<_, Sends<'_>>::new();
         for (index, (_, operation)) in self.operations.iter().enumerate() {

@@ -173,13 +173,14 @@ impl Transaction {
     /// Makes the failure of an add name its counter instead of a cell.
     pub fn describe_counter_failure(&self, failure: Failure) -> Failure {
         let Some(error) = AddError::from_code(failure.code) else { return failure };
-        let message = match (self.counters.total(), self.counters.added_at(failure.operation as usize)) {
-            (Some(Total { cells, move_to: Some(to) }), _) => cells.move_message(to, error),
-            (Some(Total { cells, move_to: None }), _) => cells.total_message(error),
-            (None, Some(cells)) => error.message(cells.name()),
-            (None, None) => return failure,
-        };
-        Failure { message, ..failure }
+        let (operation, message) =
+            match (self.counters.total(), self.counters.added_at(failure.operation as usize)) {
+                (Some(Total { cells, move_to: Some(to) }), _) => (0, cells.move_message(to, error)),
+                (Some(Total { cells, move_to: None }), _) => (0, cells.total_message(error)),
+                (None, Some(cells)) => (failure.operation, error.message(cells.name())),
+                (None, None) => return failure,
+            };
+        Failure { operation, message, ..failure }
     }
 }
 
