@@ -210,7 +210,8 @@ async fn transact(
     let of_key =
         |operation: &v1::Operation| operation.key().map_or(SliceNumber::NONE, |key| ring.slice_of(key));
     let slices: Vec<SliceNumber> = routed.iter().map(of_key).collect();
-    let routed = counters::with_anchor(gateway, caller, request_id.as_ref(), routed, &spread_adds);
+    let anchor = counters::anchor(gateway, caller, request_id.as_ref(), &operations, &spread_adds);
+    let routed = anchor.map_or(routed, |anchor| vec![anchor].into());
     let restored = idempotency::restored_slices(gateway, caller).map(|slices| slices.count);
     let slice_count = restored.unwrap_or(ring.slice_count());
     // No retry must find a request that is not recorded, so its coordinator may depend on the ring and the release.
@@ -218,9 +219,10 @@ async fn transact(
     let chosen = is_free.then(|| choose_coordinator(&routed, |key| ring.shard_of(key))).flatten();
     let named_key = chosen.unwrap_or(&coordinator_key);
     let slice = coordinator_slice(&routed, named_key, request_id.as_ref(), ring.placement(), slice_count);
-    // A settle finds the position of a tag by a key that the client names, and a client does not know the keys of jobs.
-    let is_by_key =
-        request_id.is_none_or(|id| id.coordinate_by_key && !operations.iter().any(v1::Operation::is_on_job));
+    // A settle finds the position of a tag by a key that the client names, and a client does not know the keys of jobs
+    // or of a counter's cells.
+    let knows_keys = spread_adds.is_empty() && !operations.iter().any(v1::Operation::is_on_job);
+    let is_by_key = request_id.is_none_or(|id| id.coordinate_by_key && knows_keys);
     let position = position_of_tag(&routed, ring).filter(|_| is_by_key);
     let position = position.or(restored.map(|count| slice.range(count).first()));
     drop(routed);

@@ -1,16 +1,15 @@
 //! The requests of gRPC and REST for spread counters. Each is a transaction, so this module only chooses its
 //! coordinator. A counter is on no particular shard, so any shard serves, but a retry must reach the same one.
 
-use std::borrow::Cow;
 use std::time::Duration;
 
-use bytes::Bytes;
 use krita_node_api::access::{Caller, Idempotency};
 use krita_node_base::failure::Failure;
 use krita_proto::counter;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::placement::{KeyPlacement, hash_tag};
+use krita_proto::queue::for_coordinator;
 use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
 use prost::Message as _;
@@ -73,22 +72,23 @@ pub(super) fn check_feature(gateway: &Gateway) -> Result<(), Failure> {
     }
 }
 
-/// Returns the operations by which an atomic batch is routed. Spread adds do not count. If there is nothing else, a
-/// made-up key stands in, so that such batches use all shards.
-pub(super) fn with_anchor<'a>(
+/// Returns the operation by which to route an atomic batch that has only spread adds, and sends that follow their
+/// coordinator. Unless a counter has a hash tag, its key is made up, so that such batches use all shards.
+pub(super) fn anchor(
     gateway: &Gateway,
     caller: &Caller,
     request_id: Option<&v1::RequestId>,
-    operations: Cow<'a, [v1::Operation]>,
+    operations: &[v1::Operation],
     adds: &[v1::OperationAddSpread],
-) -> Cow<'a, [v1::Operation]> {
-    let key = match adds.first() {
-        _ if adds.len() < operations.len() => return operations,
-        Some(add) if hash_tag(&add.key).is_some() => add.key.clone(),
-        Some(_) | None => Bytes::from(stable_number(gateway, caller, request_id).to_string()),
-    };
+) -> Option<v1::Operation> {
+    if adds.is_empty() || for_coordinator(operations).ok()?.iter().any(|it| it.operation.is_some()) {
+        return None;
+    }
+    let pinned = adds.iter().map(|add| &add.key).find(|name| hash_tag(name).is_some());
+    let key =
+        pinned.cloned().unwrap_or_else(|| stable_number(gateway, caller, request_id).to_string().into());
     let delete = v1::operation::Operation::Delete(v1::OperationDelete { key, condition: None });
-    vec![v1::Operation { operation: Some(delete) }].into()
+    Some(v1::Operation { operation: Some(delete) })
 }
 
 /// A number that differs between callers, and is the same for every retry. It places records, so it must never change.
@@ -139,4 +139,64 @@ async fn execute(
 
 fn missing_result() -> Failure {
     Failure::new(ErrorCode::Internal, "the coordinator's response does not contain the total")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use krita_proto::queue::PARTITIONS;
+    use krita_proto::sharding::ShardRing;
+    use krita_proto::v1::operation::Operation as Kind;
+
+    use super::*;
+    use crate::settling::settle;
+    use crate::testing::{TestServer, run};
+
+    fn id(session: u64) -> Option<v1::RequestId> {
+        Some(v1::RequestId { session, sequence: 1, coordinate_by_key: true, ..Default::default() })
+    }
+
+    /// Adds to the counter `fees` in a batch with one other operation, and returns the transaction's anchor.
+    async fn anchor_with(server: &TestServer, session: u64, other: Kind) -> u64 {
+        server.load_newest_metadata();
+        server.backend.set_ring(Some(ShardRing::plain(64).with_placement(KeyPlacement::HashTag)));
+        server.backend.respond(&v1::TransactReply::default());
+        let batch = v1::KeyBatch {
+            operations: vec![v1::Operation::default(), v1::Operation { operation: Some(other) }],
+            spread_adds: vec![v1::OperationAddSpread { key: "fees".into(), delta: 1, ttl_ms: None }],
+            atomic: true,
+            request_id: id(session),
+            ..Default::default()
+        };
+        batching::batch(&server.gateway(), &server.admin(), batch, None).await.unwrap();
+        let sent = server.backend.messages::<v1::Transact>().pop().unwrap();
+        sent.position.unwrap_or_else(|| SliceNumber(sent.shard).range(64).first())
+    }
+
+    #[test]
+    fn batches_of_spread_adds_and_sends_use_more_shards_than_a_queue_has_partitions() {
+        run("", async |server| {
+            let send = Kind::Send(v1::OperationSend { queue: "mail".into(), ..Default::default() });
+            let mut anchors = BTreeSet::new();
+            for session in 1..=32 {
+                let anchor = anchor_with(&server, session, send.clone()).await;
+                assert_eq!(anchor_with(&server, session, send.clone()).await, anchor);
+                anchors.insert(anchor);
+            }
+            assert!(anchors.len() > PARTITIONS as usize, "{anchors:?}");
+        });
+    }
+
+    #[test]
+    fn settle_by_the_name_of_a_counter_reaches_the_anchor() {
+        run("", async |server| {
+            let put = Kind::Put(v1::OperationPut { key: "order/{ann}".into(), ..Default::default() });
+            let anchor = anchor_with(&server, 1, put).await;
+            (0..64).for_each(|_| server.backend.respond(&v1::SettleReply::default()));
+            let request = v1::Settle { key: "fees".into(), request_id: id(1), ..Default::default() };
+            settle(&server.gateway(), &server.admin(), request, Some(true), None).await.unwrap();
+            assert!(server.backend.messages::<v1::Settle>().iter().any(|it| it.position == Some(anchor)));
+        });
+    }
 }

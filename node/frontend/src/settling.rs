@@ -4,7 +4,7 @@
 //! Only the coordinator records the outcome of an atomic batch. By default, the session id determines the coordinator.
 //! If the request id has `coordinate_by_key`, a key determines it, but the id does not say which key. The result "not
 //! applied" is then certain only after every slice has confirmed it. Such a batch is anchored at the first position of
-//! its slice, or at its hash tag if it is inside one.
+//! its slice, or at its hash tag if it is inside one and has no jobs or spread adds.
 //!
 //! A plain batch records the writes of a slice at the first key that it writes there. The client may name another, so
 //! "not applied" is certain only after every shard that owns a part of the slice has confirmed it.
