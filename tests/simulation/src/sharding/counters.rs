@@ -1,26 +1,36 @@
 //! Scripts for spread counters: what an add costs, and what a retry returns after a split has changed its cell.
 
+use std::convert::Infallible;
+
 use bytes::Bytes;
 use futures_util::future::join_all;
 use krita_node::meta::Setting;
+use krita_proto::cells::Cells;
 use krita_proto::placement::KeyPlacement;
+use krita_proto::queue::{JobIds, PARTITIONS, partition_of, partition_prefix};
 use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
 use krita_proto::ring::Ring;
 use krita_proto::sharding::SliceNumber;
 use krita_proto::spread::SpreadTag;
 use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Kind;
+use kritaclient::core::message::Response;
 use kritaclient::core::transaction::{Commit, Exchange, HotKeys, total_of};
 use kritaclient::core::wire;
-use kritaclient::{Add, AddSpread, BatchOperation, Condition, Error, Operation};
+use kritaclient::{Add, AddSpread, BatchOperation, Condition, Error, NewJob, Operation};
+use prost::Message as _;
 
 use super::scripted::{self, SLICES, Scripted};
 use super::set;
 use crate::client::Lane;
-use crate::contention::driver::send_on;
+use crate::contention::driver::{Driver, Session, send_on};
 use crate::cost_counts::entries_and_messages;
 
 const FEES: &str = "fees";
 const TIMEOUT_MS: u64 = 10_000;
+
+/// The moved amount, if any, or else the position of the operation that has failed.
+type Ended = Result<Option<i64>, usize>;
 
 /// How many payments [`entries_of_payments`] sends at once.
 pub const PAYMENTS: u64 = 24;
@@ -73,20 +83,162 @@ pub fn retries_return_the_first_outcome() {
         let move_total = Exchange::total(FEES.into(), Some(keys[0].slice(..2))).expect("the name is valid");
         cases.extend([(move_total, Ok(Some(40))), (commit(vec![fee(), delete(&keys[0], 0)]), Ok(None))]);
 
-        let register_until_ms = 25_000 + cluster.call(log_time_ms);
-        let repeat_all = |cluster: &mut Scripted| {
-            for (session, (exchange, expected)) in (1..).zip(cases.clone()) {
-                let id = v1::RequestId { session, sequence: 1, register_until_ms, ..Default::default() };
-                assert_eq!(cluster.call(async move |lane| send_as(lane, id, exchange).await), expected);
-            }
-            assert_eq!(total(cluster), 5);
-        };
-        repeat_all(cluster);
-        let child = cluster.split(1);
-        repeat_all(cluster);
-        cluster.merge(child, 2);
-        repeat_all(cluster);
+        let ring = Ring::plain(SLICES).with_placement(KeyPlacement::HashTag);
+        let cases = cases.into_iter().map(|(exchange, expected)| match exchange.into_wire_in(&ring, || 0) {
+            (_, wire::Request::Transact(request)) => (request, expected),
+            (_, other) => unreachable!("{other:?} is a transaction"),
+        });
+        repeat_across_transfers(cluster, cases.collect(), |cluster| assert_eq!(total(cluster), 5));
     });
+}
+
+/// Repeats transactions with spread adds, sends and a patch, in which one operation fails. The first copy stores jobs
+/// in two partitions of its shard. After the split, one is on another shard, so a retry places its job elsewhere.
+///
+/// # Panics
+/// Unless every copy names the operation that has failed.
+pub fn failures_beside_jobs_name_their_operation() {
+    scripted::run(3, |cluster| {
+        cluster.call(async |lane| set(lane, Setting::ClientLevelMin, CLIENT_LEVEL_HASH_RANGES.into()).await);
+        let shard = SliceNumber(1).range(SLICES);
+        let broken = Cells::of(b"broken").expect("the name is valid");
+        let cell = broken.key(SpreadTag::within(shard).expect("the shard is wide"));
+        let put = commit(vec![Operation::put(cell, "text").into()]);
+        cluster.call(async |lane| send_on(lane, SLICES, put, TIMEOUT_MS).await).expect("the put succeeds");
+
+        let queue = name_in_eighths("queue", &[1, 6], |name| {
+            (0..PARTITIONS).map(|partition| partition_prefix(name, partition)).collect()
+        });
+        let key_in = |eighth| name_in_eighths("key", &[eighth], |name| vec![name.to_owned().into()]);
+        let mut cases = Vec::new();
+        // The ends of the shard are the anchors, and the keys lie before, between and after the partitions.
+        let (start, end) = (shard.first(), shard.last());
+        for (anchor, is_patched) in [(start, false), (end, false), (start, true), (end, true)] {
+            let with = |counter: &'static str, last: Kind| {
+                let patch = v1::OperationPatch { key: key_in(4), patch: "{}".into(), condition: None };
+                let sends = (0..PARTITIONS).map(|partition| Some(send_to(&queue, partition)));
+                let write = if is_patched { Kind::Patch(patch) } else { delete(key_in(4), 0) };
+                let kinds = [None, Some(write)].into_iter().chain(sends).chain([None, Some(last)]);
+                let add =
+                    |key: &'static str| v1::OperationAddSpread { key: key.into(), delta: 5, ttl_ms: None };
+                v1::Transact {
+                    shard: 1,
+                    position: Some(anchor),
+                    operations: kinds.map(|operation| v1::Operation { operation }).collect(),
+                    spread_adds: vec![add(FEES), add(counter)],
+                    ..Default::default()
+                }
+            };
+            let last = PARTITIONS as usize + 3;
+            for key in [0, 3, 7].map(key_in) {
+                let debit =
+                    v1::OperationAdd { key: key.clone(), delta: -1, at_least: Some(0), ..Default::default() };
+                cases.push((with("tips", delete(key, 1)), Err(last)));
+                cases.push((with("tips", Kind::Add(debit)), Err(last)));
+            }
+            cases.push((with("broken", delete(key_in(0), 0)), Err(last - 1)));
+            if (anchor, is_patched) == (end, true) {
+                cases.push((with("tips", delete(key_in(0), 0)), Ok(None)));
+            }
+        }
+        repeat_across_transfers(cluster, cases, |cluster| {
+            assert_eq!((total(cluster), depth(cluster, queue.clone())), (5, PARTITIONS.into()));
+        });
+    });
+}
+
+/// Returns how many cells result from transactions that have only a spread add and a send.
+///
+/// # Panics
+/// If a request fails.
+pub fn cells_of_adds_with_sends() -> u64 {
+    let mut cells = 0;
+    scripted::run(3, |cluster| {
+        cells = cluster.call(async |lane| {
+            let mut session =
+                Session { lane: lane.sibling(), shard_count: SLICES, hot_keys: HotKeys::default() };
+            for number in 0..PAYMENTS {
+                let function = async |driver: &mut Driver<'_>| {
+                    driver.attempt().add_spread(&AddSpread::new(FEES, 1));
+                    driver.attempt().send_job("mail", NewJob::new("paid"), JobIds::new(1, number));
+                    Ok(Ok::<_, Infallible>(()))
+                };
+                let Ok(()) = session.transact(TIMEOUT_MS, function).await.result.expect("it commits");
+            }
+            let exchange = Exchange::total(FEES.into(), None).expect("the name is valid");
+            match send_on(lane, SLICES, exchange, TIMEOUT_MS).await {
+                Ok(Response::Transact(reply)) => {
+                    v1::OperationCheckRange::decode(reply.results[1].value.clone())
+                        .expect("it is a check")
+                        .keys
+                }
+                other => panic!("unexpected response: {other:?}"),
+            }
+        });
+    });
+    cells
+}
+
+/// Sends the requests, and repeats them with their ids after a split of the first shard, and after a merge.
+fn repeat_across_transfers(
+    cluster: &mut Scripted,
+    cases: Vec<(v1::Transact, Ended)>,
+    check: impl Fn(&mut Scripted),
+) {
+    let register_until_ms = 25_000 + cluster.call(log_time_ms);
+    let repeat_all = |cluster: &mut Scripted, stage: &str| {
+        for (session, (request, expected)) in (1..).zip(cases.clone()) {
+            let id = v1::RequestId { session, sequence: 1, register_until_ms, ..Default::default() };
+            let request = v1::Transact { request_id: Some(id), ..request };
+            assert_eq!(
+                cluster.call(async move |lane| send(lane, request).await),
+                expected,
+                "case {session} {stage}"
+            );
+        }
+        check(cluster);
+    };
+    repeat_all(cluster, "at first");
+    let child = cluster.split(1);
+    repeat_all(cluster, "after the split");
+    cluster.merge(child, 2);
+    repeat_all(cluster, "after the merge");
+}
+
+/// Finds a name that has one of its `keys` in each of these eighths of the first shard.
+fn name_in_eighths(prefix: &str, eighths: &[u64], keys: impl Fn(&str) -> Vec<Bytes>) -> Bytes {
+    let width = SliceNumber(1).range(SLICES).last() / 8;
+    let fits = |name: &String| {
+        let found: Vec<u64> =
+            keys(name).iter().map(|key| KeyPlacement::HashTag.position(key) / width).collect();
+        eighths.iter().all(|eighth| found.contains(eighth))
+    };
+    (0..10_000).map(|number| format!("{prefix}{number}")).find(fits).expect("such names are common").into()
+}
+
+fn send_to(queue: &Bytes, partition: u32) -> Kind {
+    let send = |number| {
+        let id = JobIds::new(1, number).next_id();
+        v1::Operation {
+            operation: Some(Kind::Send(v1::OperationSend { queue: queue.clone(), id, ..Default::default() })),
+        }
+    };
+    let found =
+        (0..1_000).map(send).find(|it| matches!(partition_of(it), Some(Ok((_, of))) if of == partition));
+    found.and_then(|it| it.operation).expect("the ids cover all partitions")
+}
+
+fn delete(key: Bytes, version: u64) -> Kind {
+    let condition = v1::Condition { condition: Some(v1::condition::Condition::IfVersion(version)) };
+    Kind::Delete(v1::OperationDelete { key, condition: Some(condition) })
+}
+
+fn depth(cluster: &mut Scripted, queue: Bytes) -> u64 {
+    let request = wire::Request::ListQueues(v1::ListQueues { queue, ..Default::default() });
+    match cluster.call(async |lane| lane.read_wire(1, request).await) {
+        Ok(wire::Response::ListQueues(reply)) => reply.queues[0].counts.unwrap_or_default().depth(),
+        other => panic!("unexpected response: {other:?}"),
+    }
 }
 
 /// Eight keys of the first shard, alternately before and after its cell in the ring.
@@ -128,16 +280,10 @@ fn total(cluster: &mut Scripted) -> i64 {
     })
 }
 
-/// Returns the moved amount, if any, or else the position of the failed condition.
-async fn send_as(lane: &mut Lane, id: v1::RequestId, exchange: Exchange) -> Result<Option<i64>, usize> {
-    let ring = Ring::plain(SLICES).with_placement(KeyPlacement::HashTag);
-    let (slice, wire::Request::Transact(request)) = exchange.into_wire_in(&ring, || 0) else {
-        unreachable!("it is a transaction");
-    };
-    let request = wire::Request::Transact(v1::Transact { request_id: Some(id), ..request });
-    match lane.read_wire(slice, request).await {
+async fn send(lane: &mut Lane, request: v1::Transact) -> Ended {
+    match lane.read_wire(request.shard, wire::Request::Transact(request)).await {
         Ok(response) => Ok(total_of(Ok(response.into_released()), &FEES.into()).ok()),
-        Err(Error::ConditionFailed { operation, .. }) => Err(operation),
+        Err(Error::ConditionFailed { operation, .. } | Error::AddFailed { operation, .. }) => Err(operation),
         Err(error) => panic!("the request fails with {error}"),
     }
 }

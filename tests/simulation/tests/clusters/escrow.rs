@@ -89,3 +89,13 @@ fn payment_in_one_tag_with_a_spread_fee_is_one_log_entry() {
 fn retry_of_a_spread_add_or_move_returns_the_first_outcome_after_a_split() {
     counters::retries_return_the_first_outcome();
 }
+
+#[test]
+fn failure_beside_spread_adds_and_jobs_names_its_operation_after_a_split() {
+    counters::failures_beside_jobs_name_their_operation();
+}
+
+#[test]
+fn transactions_with_only_spread_adds_and_sends_use_every_shard() {
+    assert_eq!(counters::cells_of_adds_with_sends(), 3);
+}

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
-use krita_proto::placement::KeyPlacement;
+use krita_proto::placement::{KeyPlacement, hash_tag};
 use krita_proto::queue::{JOBS_MAX, JobHandle, for_coordinator, for_routing};
 use krita_proto::released::v1;
 use krita_proto::released::v1::operation::Operation as Wire;
@@ -189,6 +189,7 @@ impl Commit {
     /// Builds the request, and prefers the shard of the most contended key as the coordinator, and otherwise the one
     /// with the most data. The coordinator applies its own writes without locking them, and before the other shards.
     pub(super) fn exchange(&mut self, locks: &Locks, hot_keys: &HotKeys, ring: Option<&Ring>) -> Exchange {
+        assert!(!self.operations.is_empty(), "the request is built once, and has an operation");
         let routed = for_coordinator(&self.operations).expect("the operations on jobs are valid");
         // Without a ring, only the keys of one hash tag are known to share a shard.
         let shard_of = |key: &[u8]| {
@@ -199,9 +200,8 @@ impl Commit {
             .max_by_key(|key| (locks.waited_for(key), hot_keys.recency(key)))
             .or_else(|| hot_keys.most_recently_contended(self.written_keys()))
             .or_else(|| choose_coordinator(&routed, shard_of))
-            .or_else(|| Some(&self.spread_adds.first()?.key))
-            .expect("the request is built once, and has an operation")
-            .clone();
+            .or_else(|| self.spread_adds.iter().map(|add| &add.key).find(|name| hash_tag(name).is_some()))
+            .cloned();
         // A commit without writes changes nothing, so it needs no request id and cannot have an unknown outcome.
         let kind = match self.write_count {
             0 if !self.operations.last().is_some_and(v1::Operation::is_on_job) => CallKind::Read,

@@ -30,8 +30,8 @@ pub struct Exchange {
 
 #[derive(Clone, PartialEq, Debug)]
 enum Message {
-    /// A request to the shard of the key `coordinator`.
-    Transact { coordinator: Bytes, kind: CallKind, request: v1::Transact },
+    /// A request to the shard of the key `coordinator`, or to any shard if none of its keys has a fixed place.
+    Transact { coordinator: Option<Bytes>, kind: CallKind, request: v1::Transact },
     /// A request to the shard that owns the hash range.
     Lock(HashRange, v1::Batch),
 }
@@ -43,7 +43,7 @@ impl Exchange {
         let get = |key: &Bytes| Wire::Get(v1::OperationGet { key: key.clone(), shared: false });
         let operations = keys.iter().map(|key| v1::Operation { operation: Some(get(key)) }).collect();
         Some(Self::transact(
-            coordinator,
+            Some(coordinator),
             CallKind::Read,
             v1::Transact { operations, ..v1::Transact::default() },
         ))
@@ -57,14 +57,16 @@ impl Exchange {
     pub fn total(key: Bytes, move_to: Option<Bytes>) -> Result<Self> {
         cells_of(&key)?;
         let (coordinator, kind) = match &move_to {
-            Some(to) => check_key(to).map(|()| (to, CallKind::Write { condition_is_remembered: true }))?,
-            None => (&key, CallKind::Read),
+            Some(to) => {
+                check_key(to).map(|()| (Some(to), CallKind::Write { condition_is_remembered: true }))?
+            }
+            None => (hash_tag(&key).map(|_| &key), CallKind::Read),
         };
-        let exchange = Self::transact(coordinator.clone(), kind, v1::Transact::default());
+        let exchange = Self::transact(coordinator.cloned(), kind, v1::Transact::default());
         Ok(Self { total: Some(Box::new(CounterTotal { key, move_to })), ..exchange })
     }
 
-    pub(super) fn transact(coordinator: Bytes, kind: CallKind, request: v1::Transact) -> Self {
+    pub(super) fn transact(coordinator: Option<Bytes>, kind: CallKind, request: v1::Transact) -> Self {
         Self::new(Message::Transact { coordinator, kind, request })
     }
 
@@ -108,17 +110,13 @@ impl Exchange {
         self.place(ring.placement(), ring.slice_count())
     }
 
-    /// Like [`Exchange::into_request_in`], and also supports spread counters. A request that names only counters
-    /// without a hash tag belongs to no shard, so `random` chooses its coordinator.
+    /// Like [`Exchange::into_request_in`], and also supports spread counters. If a request belongs to no shard,
+    /// `random` chooses its coordinator.
     #[doc(hidden)]
     pub fn into_wire_in(mut self, ring: &Ring, random: impl FnOnce() -> u64) -> (u32, wire::Request) {
         let (spread_adds, total) = (std::mem::take(&mut self.spread_adds), self.total.take());
-        if let Message::Transact { coordinator, request, .. } = &mut self.message
-            && request.operations.len() == spread_adds.len()
-            && total.as_ref().is_none_or(|total| total.move_to.is_none())
-            && hash_tag(coordinator).is_none()
-        {
-            *coordinator = random().to_string().into();
+        if let Message::Transact { coordinator, .. } = &mut self.message {
+            coordinator.get_or_insert_with(|| random().to_string().into());
         }
         let (slice, request) = self.into_request_in(ring);
         let mut request = wire::Request::from(request);
@@ -136,7 +134,7 @@ impl Exchange {
     fn place(self, placement: KeyPlacement, slice_count: u32) -> (u32, Request) {
         match self.message {
             Message::Transact { coordinator, request, .. } => {
-                let position = placement.position(&coordinator);
+                let position = placement.position(&coordinator.unwrap_or_default());
                 let shard = slice_at(position, slice_count);
                 (shard, Request::Transact(v1::Transact { shard, position: Some(position), ..request }))
             }
