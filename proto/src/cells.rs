@@ -37,6 +37,9 @@ pub enum NameError {
     /// It has a brace that would keep the tags of its cells from taking effect.
     #[error("the name of a spread counter must not contain `{{~`, nor `{{` unless it has a hash tag")]
     Brace,
+    /// Its cells would share their prefix with the local partitions of a queue.
+    #[error("the name of a spread counter must not end with `/`")]
+    Slash,
 }
 
 /// The cells of one counter, whose name is valid.
@@ -53,6 +56,9 @@ impl Cells {
         }
         if name.contains(&b'{') && (hash_tag(name).is_none() || memmem::find(name, SEPARATOR).is_some()) {
             return Err(NameError::Brace);
+        }
+        if name.ends_with(b"/") {
+            return Err(NameError::Slash);
         }
         Ok(Self { prefix: [name, SEPARATOR].concat().into() })
     }
@@ -147,6 +153,7 @@ mod tests {
 
     use super::*;
     use crate::placement::KeyPlacement;
+    use crate::queue::{local_partition, partition_prefix};
 
     fn name() -> impl Strategy<Value = Vec<u8>> {
         prop::collection::vec(prop::sample::select(b"{}~a".to_vec()), 0..6)
@@ -157,6 +164,14 @@ mod tests {
         assert_eq!(Cells::of(&[b'a'; NAME_BYTES_MAX]).unwrap().key(SpreadTag(u16::MAX)).len(), KEY_BYTES_MAX);
         assert_eq!(Cells::of(&[b'a'; NAME_BYTES_MAX + 1]), Err(NameError::Length(NAME_BYTES_MAX + 1)));
         assert_eq!(Cells::of(b"fees").unwrap().key(SpreadTag(7)), "fees{~7}");
+    }
+
+    #[test]
+    fn no_counter_includes_the_keys_of_a_queue() {
+        let key = partition_prefix("mail", local_partition("mail", SpreadTag(7)).unwrap());
+        for cells in (0..=key.len()).filter_map(|length| Cells::of(&key[..length]).ok()) {
+            assert!(!key.starts_with(cells.prefix()), "{cells:?}");
+        }
     }
 
     #[test]
