@@ -41,7 +41,7 @@ COSTS = {
 }
 HEADER = ["Workload", "Cluster", "Per second", "Ratio", "Range", "Busiest node / mean", *COSTS.values()]
 # The simulator's names of the workloads.
-SIMULATED = {"puts": "Put", "transfers": "Transfer", "checkouts": "Checkout, one fee key"}
+SIMULATED = {"puts": "Put", "transfers": "Transfer", "checkouts": "Checkout"}
 SIMULATED_HEADER = ["Simulated workload", "Nodes", "Ratio", "Busiest core / mean", "Entries", "Sends"]
 
 

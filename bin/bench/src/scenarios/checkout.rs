@@ -23,7 +23,7 @@ pub(super) struct Options {
     /// Measure uniform merchants and a hot merchant for this many seconds each.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=3_600))]
     seconds: u64,
-    /// Run a round with this many clients for each line of input, with one fee key and without listings.
+    /// Run a round with this many clients for each line of input, without listings.
     #[arg(long, hide = true, value_name = "CLIENTS", value_parser = clap::value_parser!(u16).range(1..))]
     serve_rounds: Option<u16>,
 }

@@ -18,7 +18,7 @@ use kritaclient::core::message::{Request, Response};
 use kritaclient::core::queue::Updates;
 use kritaclient::core::transaction::{Attempt, HotKeys};
 use kritaclient::json::Uniqueness;
-use kritaclient::{Add, Condition, JobUpdate, NewJob, Path};
+use kritaclient::{Add, AddSpread, Condition, JobUpdate, NewJob, Path};
 
 use super::world::{SLICES, WRITE, World};
 use crate::client::Lane;
@@ -54,19 +54,16 @@ pub enum Workload {
     TransferInTag,
     /// Add to two random accounts.
     Transfer,
-    /// Like [`Self::Checkout`], with a fee key in each user's tag.
-    StripedCheckout,
-    /// Store an order with two indexes, debit its user, credit a merchant and the one fee key, and send a job.
+    /// Store an order with two indexes, debit its user, credit a merchant and a spread fee counter, and send a job.
     Checkout,
 }
 
 impl Workload {
-    /// All workloads. Those with indexes come last, so that the others can run on the same cluster without any.
-    pub const ALL: [Self; 5] =
-        [Self::Put, Self::TransferInTag, Self::Transfer, Self::StripedCheckout, Self::Checkout];
+    /// All workloads. The one with indexes comes last, so that the others can run on the same cluster without any.
+    pub const ALL: [Self; 4] = [Self::Put, Self::TransferInTag, Self::Transfer, Self::Checkout];
 
     pub(super) fn has_orders(self) -> bool {
-        matches!(self, Self::StripedCheckout | Self::Checkout)
+        self == Self::Checkout
     }
 
     /// Clients grow with the cluster. Otherwise a larger cluster would have smaller batches for that reason alone.
@@ -81,8 +78,7 @@ impl fmt::Display for Workload {
             Self::Put => "Put",
             Self::TransferInTag => "Transfer inside a tag",
             Self::Transfer => "Transfer",
-            Self::StripedCheckout => "Checkout, fee in the user's tag",
-            Self::Checkout => "Checkout, one fee key",
+            Self::Checkout => "Checkout",
         })
     }
 }
@@ -192,9 +188,7 @@ async fn transact(session: &mut Session, workload: Workload) {
         attempt.add(&Add::new(format!("account/{{{user}}}"), -100).at_least(BALANCE_MIN));
         attempt.add(&Add::new(payee.clone(), 98));
         if workload.has_orders() {
-            let fee =
-                if workload == Workload::Checkout { "fee".to_owned() } else { format!("fee/{{{user}}}") };
-            attempt.add(&Add::new(fee, 2));
+            attempt.add_spread(&AddSpread::new("fees", 2));
             put_order(attempt, user, reference, now_ms);
             let job = NewJob::new(format!("{reference:016x}"));
             attempt.send_job(QUEUE, job, JobIds::new(now_ms, reference));

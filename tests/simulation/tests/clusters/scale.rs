@@ -1,6 +1,6 @@
 //! Clusters with automatic sharding: see `krita_simulation::scale`. `KRITA_LONG=1` grows the cluster to 50 nodes, and
-//! `KRITA_NODES` to any other number. For the throughput, `KRITA_LONG=1` adds 24 nodes, and `KRITA_SIZES=3x8,24x8` runs
-//! every workload on other sizes.
+//! `KRITA_NODES` to any other number. For the throughput, `KRITA_LONG=1` adds 9 and 24 nodes, and
+//! `KRITA_SIZES=3x8,24x8` runs every workload on other sizes.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ fn throughput_needs_few_entries_and_sends_and_loads_the_cores_evenly() {
     let (sizes, workloads) = match seeds::environment("KRITA_SIZES") {
         Some(sizes) => (sizes, &Workload::ALL[..]),
         None => {
-            let sizes = if seeds::is_long() { "3x1,6x1,24x1" } else { "3x1,6x1" };
+            let sizes = if seeds::is_long() { "3x1,6x1,9x1,24x1" } else { "3x1,6x1" };
             (sizes.to_owned(), &[Workload::Transfer, Workload::Checkout][..])
         }
     };
