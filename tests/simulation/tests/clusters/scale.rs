@@ -16,13 +16,15 @@ const LEADER_TRANSFER_MAX: Duration = Duration::from_millis(200);
 
 /// The upper bounds for saturated clusters of one-core nodes: the workload, the nodes, the log entries and the sends
 /// per transaction, and the busiest core's CPU time relative to the mean. Lower a bound when its count falls.
-const LIMITS: [(Workload, u16, [f64; 3]); 6] = [
-    (Workload::Transfer, 3, [2.45, 0.6, 1.05]),
-    (Workload::Transfer, 6, [2.75, 1.35, 1.05]),
-    (Workload::Transfer, 24, [3.0, 2.9, 1.05]),
-    (Workload::Checkout, 3, [3.5, 1.85, 1.05]),
-    (Workload::Checkout, 6, [5.1, 4.3, 1.05]),
-    (Workload::Checkout, 24, [10.0, 15.5, 1.5]),
+const LIMITS: [(Workload, u16, [f64; 3]); 8] = [
+    (Workload::Transfer, 3, [0.18, 0.45, 1.05]),
+    (Workload::Transfer, 6, [0.2, 0.95, 1.05]),
+    (Workload::Transfer, 9, [0.2, 1.3, 1.05]),
+    (Workload::Transfer, 24, [0.2, 2.25, 1.05]),
+    (Workload::Checkout, 3, [0.55, 1.35, 1.05]),
+    (Workload::Checkout, 6, [0.6, 2.5, 1.05]),
+    (Workload::Checkout, 9, [0.6, 3.15, 1.05]),
+    (Workload::Checkout, 24, [0.6, 4.4, 1.05]),
 ];
 
 #[test]
