@@ -16,15 +16,17 @@ pub(crate) const SPACES_VERSION: u16 = 5;
 pub(crate) const COMPRESSED_VERSION: u16 = 6;
 /// The version of the manifest of a log whose runs may consist of several files, or of parts of files.
 pub(crate) const SLICES_VERSION: u16 = 7;
+/// The version of the manifest of a log whose segments may hold copied entries.
+pub(crate) const COPIES_VERSION: u16 = 8;
 
 /// Whether a run or a manifest of this version can be read.
 pub(crate) fn is_readable(version: u16) -> bool {
-    (FORMAT_VERSION..=SLICES_VERSION).contains(&version)
+    (FORMAT_VERSION..=COPIES_VERSION).contains(&version)
 }
 
 /// The supported versions, for error messages.
 pub(crate) fn what_is_read() -> String {
-    format!("this version of Krita reads formats {FORMAT_VERSION} to {SLICES_VERSION}")
+    format!("this version of Krita reads formats {FORMAT_VERSION} to {COPIES_VERSION}")
 }
 
 /// Alignment of everything that is written, in bytes.

@@ -76,7 +76,7 @@ impl Store {
         self.inner.run_format() == RunFormat::Compressed
     }
 
-    async fn upgrade_format(&self, version: u16) -> Result<(), LogError> {
+    pub(crate) async fn upgrade_format(&self, version: u16) -> Result<(), LogError> {
         let inner = self.inner.clone();
         self.detached(TaskClass::Foreground, "new format", async move { inner.upgrade_format(version).await })
             .await

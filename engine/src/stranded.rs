@@ -25,7 +25,7 @@ use krita_runtime::{Instant, TaskClass};
 
 use crate::discard::Discard;
 use crate::error::LogError;
-use crate::format::BLOCK;
+use crate::format::{BLOCK, COPIES_VERSION};
 use crate::inner::Inner;
 use crate::log::{SpaceLimit, Work};
 use crate::record::{RECORD_HEADER_BYTES, RecordKind, record_bytes};
@@ -48,7 +48,6 @@ const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// The state of a log's moves. It runs one at a time, because only the oldest entries keep a segment from being reused.
 #[derive(Default)]
 pub(crate) struct Stranded {
-    is_enabled: Cell<bool>,
     is_running: Cell<bool>,
     not_before: Cell<Instant>,
     /// The shard of the running move, unless that was canceled.
@@ -82,19 +81,23 @@ impl Stranded {
 }
 
 impl Store {
-    /// Lets the log copy the entries that retain old segments, until the store is closed. Releases before feature
-    /// version 23 take such a copy for corruption.
-    pub fn enable_entry_copies(&self) {
-        if !self.inner.stranded.is_enabled.replace(true) {
-            self.inner.maintenance_wake.notify();
-        }
+    /// Like [`Store::enable_slices`], for format 8: the log copies the entries that retain old segments. An earlier
+    /// release must refuse such a log. It would take a copy for corruption, and discard the entries of all shards.
+    pub async fn enable_entry_copies(&self) -> Result<(), LogError> {
+        self.upgrade_format(COPIES_VERSION).await.inspect(|()| self.inner.maintenance_wake.notify())
+    }
+
+    /// Whether the log may copy entries.
+    pub fn copies_entries(&self) -> bool {
+        self.inner.manifest.version() >= COPIES_VERSION
     }
 }
 
 /// Starts to move the entries that retain the oldest segments, if that frees enough.
 pub(crate) fn start_moves_if_due(inner: &Rc<Inner>) {
     let stranded = &inner.stranded;
-    let may_start = stranded.is_enabled.get() && inner.runtime.now() >= stranded.not_before.get();
+    let may_start =
+        inner.manifest.version() >= COPIES_VERSION && inner.runtime.now() >= stranded.not_before.get();
     if !may_start || due(inner).is_none() || stranded.is_running.replace(true) {
         return;
     }

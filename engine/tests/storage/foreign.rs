@@ -64,7 +64,7 @@ fn unsupported_format_version_is_refused_and_named_in_the_error() {
     let world = world_with_log();
     let manifest = world.files("manifest-").remove(0);
     let own = u16::from_le_bytes(world.read(&manifest)[12..14].try_into().unwrap());
-    for version in [own + 5, own - 1, 999] {
+    for version in [own + 6, own - 1, 999] {
         write_as_version(&world, &manifest, version);
         let message = refused(&world, options());
         assert!(

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_engine::{CheckpointMeta, EntryRecord, HardState, Index, ShardId, Store, Term};
+use krita_engine::{CheckpointMeta, CorruptionReport, EntryRecord, HardState, Index, ShardId, Store, Term};
 
 use crate::common::node::Node;
 use crate::common::*;
@@ -48,6 +48,11 @@ fn write_others(world: &World, node: &Node, segments: u64) -> u64 {
     })
 }
 
+fn enable_copies(world: &World, node: &Node) {
+    let store = node.store.clone();
+    world.run(async move { store.enable_entry_copies().await.unwrap() });
+}
+
 fn in_use(store: &Store) -> u64 {
     store.statistics().segments - store.statistics().segments_spare
 }
@@ -69,7 +74,7 @@ fn unapplied_entries_retain_few_segments_and_survive() {
     for restarts in [false, true] {
         let world = World::new(1);
         let mut node = with_stranded_entries(&world);
-        node.store.enable_entry_copies();
+        enable_copies(&world, &node);
         let most = write_others(&world, &node, 40);
         assert!(most <= 8, "{most} segments");
         if restarts {
@@ -93,7 +98,7 @@ fn entries_without_a_checkpoint_retain_few_segments() {
     let world = World::new(2);
     let node = with_stranded_entries(&world);
     apply_all(&world, &node);
-    node.store.enable_entry_copies();
+    enable_copies(&world, &node);
     let most = write_others(&world, &node, 40);
     assert!(most <= 16, "{most} segments");
     world.simulation.crash(world.host);
@@ -106,13 +111,12 @@ fn moves_of_many_shards_do_not_cause_each_other() {
     let node = Node::create(options(), &world);
     let store = node.store.clone();
     world.run(async move {
-        store.enable_compression().await.unwrap();
+        store.enable_entry_copies().await.unwrap();
         for shard in (10..40).map(ShardId) {
             store.create_shard(shard, REPLICA, CheckpointMeta::default()).await.unwrap();
             write_entries(&store, shard, vec![entry(1, 1, &[put("k", vec![1; 20_000])])]).await;
         }
     });
-    node.store.enable_entry_copies();
     let most = write_others(&world, &node, 60);
     world.simulation.run_for(Duration::from_secs(1));
     let written = node.store.statistics().log_bytes;
@@ -128,6 +132,38 @@ fn log_has_no_copies_until_they_are_enabled() {
     assert!(write_others(&world, &with_stranded_entries(&world), 12) >= 12);
 }
 
+/// A release that reads only format 7 opens its logs before it learns the cluster's feature version.
+#[test]
+fn log_with_copies_has_a_format_that_earlier_releases_refuse() {
+    let world = World::new(1);
+    let node = with_stranded_entries(&world);
+    enable_copies(&world, &node);
+    world.simulation.crash(world.host);
+    assert_eq!(world.format_version(), 8);
+    let node = Node { store: world.open().0, ..node };
+    assert!(write_others(&world, &node, 20) <= 8, "the copies continue after a restart");
+}
+
+/// A corrupt entry cannot be copied. Only recovery drops it, because it marks the replica as suspect in the same step.
+#[test]
+fn corrupt_entry_retains_the_log_until_a_restart() {
+    let world = World::new(1);
+    let node = with_stranded_entries(&world);
+    write_others(&world, &node, 1);
+    let (first, start) = (world.files("segment-").remove(0), stranded_entry(5, 1).payload.slice(..32));
+    let offset = world.read(&first).windows(32).position(|window| window == start).unwrap();
+    world.simulation.disk(world.host).flip_byte(&first, offset as u64);
+    enable_copies(&world, &node);
+    assert!(write_others(&world, &node, 12) >= 12);
+    let reports = node.store.take_corruption_reports();
+    assert!(matches!(reports[..], [CorruptionReport::Log { shard: SHARD, .. }]), "{reports:?}");
+    world.simulation.crash(world.host);
+    let (store, shards) = world.open();
+    world.simulation.run_for(Duration::from_secs(1));
+    assert!(shards[0].suspect.is_some() && in_use(&store) <= 4, "{} segments", in_use(&store));
+    assert_eq!(log_of(&world, &store), stranded_entries()[..4]);
+}
+
 /// Changes the shard's log during a move, and cuts the power at every point.
 fn crash_during_move(seed: u64, delay_writes: u64, writes: Vec<EntryRecord>) {
     // The acknowledged log, and the log after the write in flight.
@@ -140,7 +176,7 @@ fn crash_during_move(seed: u64, delay_writes: u64, writes: Vec<EntryRecord>) {
     };
     let written = logs.clone();
     let work = async move |store: Store| {
-        store.enable_entry_copies();
+        store.enable_entry_copies().await.unwrap();
         let pass_time = async || write_hard_state(&store, SHARD, HardState::default()).await;
         for _ in 0..delay_writes {
             pass_time().await;
@@ -193,7 +229,7 @@ fn unfinished_move_does_not_hide_the_loss_of_entries() {
         world.run(async move { write_hard_state(&store, SHARD, HardState::default()).await });
         write_others(&world, &node, 6);
         let first = world.files("segment-").remove(0);
-        node.store.enable_entry_copies();
+        enable_copies(&world, &node);
         world.simulation.run_for(Duration::from_micros(700) * steps);
         world.simulation.crash(world.host);
         // All entries from the second on are lost, unless the move has completed.
@@ -217,7 +253,7 @@ fn move_completes_while_the_shard_always_has_a_write_in_flight() {
     write_others(&world, &node, 8);
     let store = node.store.clone();
     let last = world.run(async move {
-        store.enable_entry_copies();
+        store.enable_entry_copies().await.unwrap();
         let mut index = STRANDED;
         while in_use(&store) > 5 {
             index += 1;

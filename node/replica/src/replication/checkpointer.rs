@@ -144,9 +144,6 @@ impl Checkpointer {
         let store = self.replicas.serving().as_ref().map(|serving| serving.logs[log].store.clone());
         let Some(store) = store else { return Vec::new() };
         self.retain_entries(&store);
-        if self.meta.feature() >= Feature::CopiedEntries.version() {
-            store.enable_entry_copies();
-        }
         // After a failure, the next round retries. If the log is poisoned, the node shuts down.
         if let Some(upgraded) = self.upgrade_format(&store).await {
             self.replicas.task_failures().record(
@@ -174,7 +171,9 @@ impl Checkpointer {
     /// Converts the log to the newest format that all members can read; `None` if it has that format.
     async fn upgrade_format(&self, store: &Store) -> Option<Result<(), LogError>> {
         let has = |feature: Feature| self.meta.feature() >= feature.version();
-        if has(Feature::SlicedRuns) && !store.has_slices() {
+        if has(Feature::CopiedEntries) && !store.copies_entries() {
+            Some(store.enable_entry_copies().await)
+        } else if has(Feature::SlicedRuns) && !store.has_slices() {
             Some(store.enable_slices().await)
         } else if has(Feature::CompressedRuns) && !store.compresses() {
             Some(store.enable_compression().await)
