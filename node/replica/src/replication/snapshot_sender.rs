@@ -23,7 +23,7 @@ use krita_proto::routing::{PAGE_BYTES_MAX, VALUE_BYTES_MAX};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::{Index, ReplicaId, ReplicationMode};
-use krita_runtime::{Instant, Rate, RateLimiter, Runtime, TaskClass};
+use krita_runtime::{Backoff, Instant, Rate, RateLimiter, Runtime, TaskClass};
 use prost::Message;
 
 use crate::context::ReplicaSet;
@@ -48,8 +48,12 @@ const CAUGHT_UP_LAG_MAX: u64 = 2_000;
 /// The longest pause before a chunk, so that the receiver does not abort the snapshot as idle.
 const THROTTLE_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// The pause after a failed snapshot to a follower that is short of disk space, or for which a checkpoint was written.
-const RETRY_PAUSE: Duration = Duration::from_secs(2);
+/// The pause after a failed snapshot. Without it, each heartbeat would cost an offer, and perhaps a checkpoint and all
+/// the chunks before the one that fails. Failures that are further apart than the second time are unrelated.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(25), Duration::from_secs(2)).with_factor(4);
+const FAILURE_LIFETIME: Duration = Duration::from_secs(10);
+
+const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The most bytes of the encoded state machine in one message.
 const MACHINE_PART_BYTES: usize = 8 << 20;
@@ -98,13 +102,9 @@ impl SnapshotSender {
         let (sender, shard, store) = (self.clone(), replica.shard(), replica.store().clone());
         let transfer = self.transfers.begin(shard, to);
         self.runtime.spawn(TaskClass::Background, "send-snapshot", async move {
-            // A follower rejects every offer while it waits for a read error to pass. Without a pause, each heartbeat
-            // would cost a checkpoint.
-            let writes_checkpoint = sender.needs_new_checkpoint(&store, transfer);
             let sent = sender.send_checkpoint(&store, transfer).await;
-            if sent.is_err() && (writes_checkpoint || !sender.peers.space_of(node_of(to).0, shard).is_ample())
-            {
-                sender.runtime.sleep(RETRY_PAUSE).await;
+            if sent.is_err() {
+                sender.runtime.sleep(sender.transfers.record_failure(sender.runtime.now(), transfer)).await;
             }
             // A newer transfer has replaced this one, and will report to Raft instead.
             if !sender.transfers.is_newest(transfer) {
@@ -223,11 +223,9 @@ impl SnapshotSender {
             "sending a snapshot"
         );
         let reply = self.peers.request(node, shard, &begin, CHUNK_TIMEOUT).await;
-        // Even an ample disk may be too small. Without a pause, each heartbeat would repeat the offer.
-        if matches!(&reply, Err(RequestError::Refused(error)) if error.code == ErrorCode::ResourceExhausted as u32)
-            && space.is_ample()
-        {
-            self.runtime.sleep(RETRY_PAUSE).await;
+        // The follower is busy with other snapshots, and must not idle once it has installed them.
+        if matches!(&reply, Err(RequestError::Refused(error)) if error.code == ErrorCode::Overloaded as u32) {
+            self.transfers.forget_failures(transfer);
         }
         if reply.map_err(|error| error.to_string())?.installed {
             return Ok(source);
@@ -241,9 +239,7 @@ impl SnapshotSender {
             if chunk.is_err() {
                 // The follower ignores appends until it aborts, which a chunk out of order makes it do at once.
                 let abort = v1::SnapshotChunk { snapshot, sequence: sequence + 1, ..Default::default() };
-                drop(self.peers.request(node, shard, &abort, RETRY_PAUSE).await);
-                // The block may be lost, and each attempt sends everything before it.
-                self.runtime.sleep(RETRY_PAUSE).await;
+                drop(self.peers.request(node, shard, &abort, ABORT_TIMEOUT).await);
             }
             let chunk = chunk?;
             let last = chunk.last;
@@ -325,6 +321,8 @@ struct Transfer {
 struct Transfers {
     newest: RefCell<BTreeMap<(ShardNumber, ReplicaId), Newest>>,
     next_number: Cell<u64>,
+    /// How many transfers to a follower have failed in a row, and when the last one did.
+    failures: RefCell<BTreeMap<(ShardNumber, ReplicaId), (u32, Instant)>>,
 }
 
 struct Newest {
@@ -349,6 +347,19 @@ impl Transfers {
         if let Some(newest) = self.newest.borrow_mut().get_mut(&(transfer.shard, transfer.to)) {
             newest.is_next_urgent = true;
         }
+    }
+
+    /// Returns the pause before the next transfer.
+    fn record_failure(&self, now: Instant, transfer: Transfer) -> Duration {
+        let mut failures = self.failures.borrow_mut();
+        failures.retain(|_, (_, at)| now.since(*at) < FAILURE_LIFETIME);
+        let (count, at) = failures.entry((transfer.shard, transfer.to)).or_default();
+        (*count, *at) = (*count + 1, now);
+        RETRY_BACKOFF.delay(*count)
+    }
+
+    fn forget_failures(&self, transfer: Transfer) {
+        self.failures.borrow_mut().remove(&(transfer.shard, transfer.to));
     }
 
     fn end(&self, transfer: Transfer) {

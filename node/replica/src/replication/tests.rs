@@ -432,6 +432,24 @@ fn shorter_election_timeout_of_a_peer_shortens_leases_on_all_cores() {
 }
 
 #[test]
+fn snapshot_that_keeps_failing_is_resent_at_growing_intervals() {
+    run(1, async |node| {
+        node.elect().await;
+        let (sender, runtime) = (&node.replication.snapshot_sender, &node.context.runtime);
+        let mut seconds = Vec::new();
+        for _ in 0..7 {
+            let began = runtime.now();
+            node.replica(|replica| sender.send(replica, id(2, 0)));
+            while sender.is_sending(SHARD, id(2, 0)) && runtime.now().since(began).as_secs() < 9 {
+                runtime.sleep(Duration::from_millis(10)).await;
+            }
+            seconds.push(runtime.now().since(began).as_secs());
+        }
+        assert_eq!(seconds, [0, 0, 0, 1, 2, 2, 2]);
+    });
+}
+
+#[test]
 fn snapshot_replaces_the_state() {
     run(3, async |node| {
         node.begin_snapshot().await;
