@@ -203,7 +203,7 @@ impl SnapshotReceiver {
             (replica.applied(), is_needed)
         });
         let (applied, is_needed) = about.ok_or_else(rejected)?;
-        let target = Target { shard, applied, free_bytes };
+        let target = Target { shard, applied, free_bytes, received_bytes: 0 };
         if !is_needed {
             return Ok(target);
         }
@@ -262,6 +262,7 @@ impl SnapshotReceiver {
             }
             incoming.next_sequence += 1;
             incoming.items += item_count(&chunk);
+            incoming.target.received_bytes += prost::Message::encoded_len(&chunk) as u64;
             if incoming.machine.add(&chunk.machine).is_none() {
                 return Err(Failure::invalid("the snapshot's state machine is larger than announced"));
             }

@@ -43,12 +43,13 @@ pub(super) struct Shortage {
     free_bytes: u64,
 }
 
-/// A replica that is offered a snapshot, and the bytes that are free for it.
+/// A replica that is offered a snapshot, the bytes that are free for it, and those that it has received.
 #[derive(Clone, Copy)]
 pub(super) struct Target {
     pub(super) shard: ShardNumber,
     pub(super) applied: Index,
     pub(super) free_bytes: u64,
+    pub(super) received_bytes: u64,
 }
 
 impl Misfits {
@@ -74,6 +75,10 @@ impl Misfits {
     pub(super) fn record_overflow(&mut self, now: Instant, target: Target) {
         let misfit = self.record(now, target);
         misfit.overflows += 1;
+        // Such a transfer has lacked inodes or quota, which the free bytes do not show. It is cheap to repeat.
+        if target.received_bytes < target.free_bytes / GROWTH_DIVISOR {
+            return;
+        }
         misfit.needed_bytes = target.free_bytes.saturating_add(target.free_bytes / GROWTH_DIVISOR + 1);
         misfit.needed_until = now + OVERFLOW_COUNTS_FOR.delay(misfit.overflows);
     }
@@ -121,7 +126,17 @@ mod tests {
     }
 
     fn with_free(mebibytes: u64) -> Target {
-        Target { shard: ShardNumber(1), applied: Index(7), free_bytes: mebibytes * MIB }
+        let free_bytes = mebibytes * MIB;
+        Target { shard: ShardNumber(1), applied: Index(7), free_bytes, received_bytes: free_bytes }
+    }
+
+    #[test]
+    fn lack_of_inodes_does_not_delay_the_next_snapshot() {
+        let mut misfits = Misfits::default();
+        for seconds in 0..600 {
+            assert_eq!(misfits.check(at(seconds), with_free(8_000), 100 * MIB), Ok(()));
+            misfits.record_overflow(at(seconds), Target { received_bytes: MIB, ..with_free(8_000) });
+        }
     }
 
     #[test]
