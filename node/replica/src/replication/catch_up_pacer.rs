@@ -5,11 +5,13 @@
 //! Small writes are never delayed: most of their cost is the leader's.
 //!
 //! A node that returns therefore limits bulk writes to a quarter of the rate at which it has missed entries. It then
-//! needs at most a third longer than it was down. The limit ends early, so that a faulty node costs little:
+//! needs at most a third longer than it was down. The limit must cost little if there is spare capacity, or if the node
+//! is faulty:
 //!
 //! | The node | The limit |
 //! |---|---|
-//! | Is down, or is only slow and was never down | Does not apply |
+//! | Is down or starting, or is only slow and was never down | Does not apply |
+//! | Gains fast enough to catch up in as long as it was down | Does not apply |
 //! | Has applied what was committed a moment ago, also by other leaders | Ends |
 //! | Does not gain on its leaders | Ends after [`PATIENCE`] |
 //! | Gains too slowly | Ends after twice the time in which it has missed writes, or after [`PACED_MAX`] |
@@ -43,8 +45,13 @@ const MISSED_MIN: Duration = Duration::from_secs(2);
 
 /// A node gains nothing while it receives a snapshot, or writes a large checkpoint.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// The limit outlasts this many reports without a lag, so that a readiness probe sees the node before the load returns.
+
+/// A node has caught up after this many reports without a lag.
 const CURRENT_REPORTS: u32 = 4;
+
+/// The limit outlasts a report of too little gain by this time, so that a readiness probe sees the node before the load
+/// returns.
+const LIMIT_LASTS: Duration = Duration::from_secs(2);
 
 const PACED_MAX: Duration = Duration::from_secs(300);
 
@@ -66,9 +73,11 @@ struct Absence {
     missed_bytes: u64,
     /// For how long the node was down while there were writes.
     missed_for: Duration,
-    is_back: bool,
-    paced_for: Duration,
-    /// The fewest entries that it has lacked since it came back, and the value of `paced_for` then.
+    back_for: Duration,
+    /// The value of `back_for` at which the limit ends.
+    limited_until: Duration,
+    last_lag: Option<u64>,
+    /// The fewest entries that it has lacked since it came back, and the value of `back_for` then.
     best: Option<(u64, Duration)>,
     current_reports: u32,
     limiter: RateLimiter,
@@ -79,8 +88,9 @@ impl Absence {
         Self {
             missed_bytes: 0,
             missed_for: Duration::ZERO,
-            is_back: false,
-            paced_for: Duration::ZERO,
+            back_for: Duration::ZERO,
+            limited_until: Duration::ZERO,
+            last_lag: None,
             best: None,
             current_reports: 0,
             limiter: RateLimiter::with_debt_max(HOLD_MAX),
@@ -88,23 +98,31 @@ impl Absence {
     }
 
     fn record_missed(&mut self, bytes: u64, elapsed: Duration) {
-        (self.is_back, self.best) = (false, None);
+        (self.limited_until, self.last_lag, self.best) = (Duration::ZERO, None, None);
         if bytes > 0 {
             self.missed_bytes += bytes;
             self.missed_for += elapsed;
         }
     }
 
-    /// Records that the node is up, and lacks this many entries; `u64::MAX` if that is unknown. Returns whether the
-    /// limit still applies.
+    /// Records that the node is up, and lacks this many entries; `u64::MAX` if that is unknown. Returns false once
+    /// it can cause no further limit.
     fn record_lag(&mut self, lag: u64, elapsed: Duration) -> bool {
-        self.is_back = true;
-        self.paced_for += elapsed;
-        let best = self.best.filter(|(least, _)| *least <= lag).unwrap_or((lag, self.paced_for));
+        self.back_for += elapsed;
+        let reports_left = self.missed_for.saturating_sub(self.back_for).div_duration_f64(elapsed);
+        let gain = self.last_lag.replace(lag).map(|last| last.saturating_sub(lag));
+        if gain.is_some_and(|gain| gain as f64 * reports_left < lag as f64) {
+            self.limited_until = self.back_for + LIMIT_LASTS;
+        }
+        let best = self.best.filter(|(least, _)| *least <= lag).unwrap_or((lag, self.back_for));
         self.best = Some(best);
         self.current_reports += u32::from(lag == 0);
         self.current_reports < CURRENT_REPORTS
-            && self.paced_for < (best.1 + PATIENCE).min(2 * self.missed_for).min(PACED_MAX)
+            && self.back_for < (best.1 + PATIENCE).min(2 * self.missed_for).min(PACED_MAX)
+    }
+
+    fn is_limiting(&self) -> bool {
+        self.back_for < self.limited_until
     }
 
     fn rate(&self) -> Rate {
@@ -127,7 +145,7 @@ impl CatchUpPacer {
     /// Whether [`Self::hold`] can delay any write.
     #[inline]
     pub fn is_pacing(&self) -> bool {
-        self.absences.borrow().values().any(|absence| absence.is_back)
+        self.absences.borrow().values().any(Absence::is_limiting)
     }
 
     /// How long a bulk write to a shard must still wait. Otherwise `other_hold` decides, and if that lets the write
@@ -140,7 +158,8 @@ impl CatchUpPacer {
     ) -> Option<Duration> {
         let (absences, now) = (self.absences.borrow(), self.runtime.now());
         let follows = |node: u32| self.replicas.inspect(shard, |it| followers(it).any(|other| other == node));
-        let returning = || absences.iter().filter(|(node, it)| it.is_back && follows(**node) == Some(true));
+        let returning =
+            || absences.iter().filter(|(node, it)| it.is_limiting() && follows(**node) == Some(true));
         let delay = returning().map(|(_, absence)| absence.limiter.delay(now)).max();
         let hold = delay.filter(|delay| !delay.is_zero()).or_else(other_hold);
         for (_, absence) in returning().filter(|_| hold.is_none()) {
@@ -208,8 +227,12 @@ impl CatchUpPacer {
         self.peers.health().excuse(node);
         let request = v1::NodeStatus { shards: true, ..Default::default() };
         let report = self.peers.request_any_core(node, &request, REPORT_TIMEOUT).await;
+        // The node is still opening its logs.
+        if report.as_ref().is_ok_and(|report| report.shards.is_empty()) {
+            return;
+        }
         let lag = report.map_or(u64::MAX, |report| self.lag(node, commits, &report.shards));
-        tracing::debug!(node, lag, "slowing bulk writes while a node catches up");
+        tracing::debug!(node, lag, "a node is catching up");
         let mut absences = self.absences.borrow_mut();
         if absences.get_mut(&node).is_some_and(|it| !it.record_lag(lag, self.runtime.now().since(began))) {
             absences.remove(&node);
@@ -257,6 +280,18 @@ mod tests {
     #[test]
     fn bulk_writes_keep_a_quarter_of_the_missed_rate() {
         assert_eq!(absence(15).rate().cost(1 << 20), SECOND);
+    }
+
+    #[test]
+    fn limit_applies_only_while_the_node_gains_too_slowly() {
+        let limited_seconds = |lag: fn(u64) -> u64| {
+            let mut absence = absence(15);
+            let mut record = |second| absence.record_lag(lag(second), SECOND).then(|| absence.is_limiting());
+            (1..100).map_while(&mut record).filter(|is_limiting| *is_limiting).count()
+        };
+        assert_eq!(limited_seconds(|second| 10_u64.saturating_sub(second)), 0);
+        assert_eq!(limited_seconds(|second| 20_u64.saturating_sub(second)), 19);
+        assert_eq!(limited_seconds(|_| u64::MAX), 14);
     }
 
     #[test]
