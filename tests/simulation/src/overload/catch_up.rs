@@ -29,7 +29,7 @@ const SLOWDOWN: u32 = 2;
 /// The node is ready within 25 s, while the import keeps a fifth of its rate. Returns a line of figures.
 pub fn node_catches_up(seed: u64) -> String {
     trace::listen(&EventLog::default(), seeds::one().is_some(), || {
-        let import = Import::with_returning_node(seed, SLOWDOWN);
+        let import = Import::with_returning_node(seed, SLOWDOWN, Duration::ZERO);
         let began = import.cluster.simulation.now();
         let meanwhile = import.rate_during(|| {
             while !import.cluster.has_caught_up(import.node)
@@ -51,11 +51,27 @@ pub fn node_catches_up(seed: u64) -> String {
 /// A node that comes back too slow to catch up limits the import only briefly. Returns a line of figures.
 pub fn slow_node_limits_writes_briefly(seed: u64) -> String {
     trace::listen(&EventLog::default(), seeds::one().is_some(), || {
-        let import = Import::with_returning_node(seed, 8 * SLOWDOWN);
+        let import = Import::with_returning_node(seed, 8 * SLOWDOWN, Duration::ZERO);
         let (before, meanwhile) = (import.rate_before, import.rate_for(20 * SECOND));
         let after = import.rate_for(4 * SECOND);
         let figures = format!("{before:.0}, {meanwhile:.0} and {after:.0} batches per second");
         assert!(meanwhile >= before / 5.0 && after >= 0.7 * before, "{figures}");
+        figures
+    })
+}
+
+/// An import that leaves the cluster spare capacity is not limited. Returns a line of figures.
+pub fn light_import_is_not_limited(seed: u64) -> String {
+    trace::listen(&EventLog::default(), seeds::one().is_some(), || {
+        let import = Import::with_returning_node(seed, SLOWDOWN, 2 * SECOND);
+        let (before, meanwhile) = (import.rate_before, import.rate_for(6 * SECOND));
+        let figures = format!("{before:.1} and {meanwhile:.1} batches per second");
+        // A probe compares with the commits that the previous one saw, so the first can fail beside any write.
+        let is_ready = (0..2).any(|_| {
+            import.cluster.simulation.run_for(SECOND);
+            import.cluster.has_caught_up(import.node)
+        });
+        assert!(meanwhile >= 0.85 * before && is_ready, "{figures}; ready: {is_ready}");
         figures
     })
 }
@@ -69,8 +85,8 @@ struct Import {
 }
 
 impl Import {
-    /// Starts the writers, and restarts a node after [`ABSENCE`], with this slowdown.
-    fn with_returning_node(seed: u64, slowdown: u32) -> Self {
+    /// Starts writers that pause after each batch, and restarts a node after [`ABSENCE`], with this slowdown.
+    fn with_returning_node(seed: u64, slowdown: u32, pause: Duration) -> Self {
         let plan = Plan::import();
         let cluster = Cluster::form(seed, &plan);
         let costs = |slowdown: u32| {
@@ -82,7 +98,7 @@ impl Import {
         let node = cluster.nodes[2];
         let mut import = Self { cluster, node, batches: Rc::default(), rate_before: 0.0 };
         // Even seeds write large batches, and odd ones batches that are bulk only by their number of keys.
-        import.start_writers(if seed.is_multiple_of(2) { 4_000 } else { 1_900 }, plan.shards);
+        import.start_writers(if seed.is_multiple_of(2) { 4_000 } else { 1_900 }, plan.shards, pause);
         import.cluster.simulation.run_for(3 * SECOND);
         import.cluster.simulation.kill(node);
         import.rate_before = import.rate_for(ABSENCE);
@@ -91,7 +107,7 @@ impl Import {
         import
     }
 
-    fn start_writers(&self, value_bytes: usize, shards: u32) {
+    fn start_writers(&self, value_bytes: usize, shards: u32, pause: Duration) {
         let (client, random) = (self.cluster.client(FLOOD), self.cluster.simulation.random());
         // The values must not compress, or a snapshot would cost nothing.
         let noise: Bytes = (0..1 << 16).flat_map(|_| random.next().to_le_bytes()).collect();
@@ -101,6 +117,11 @@ impl Import {
             let runtime = self.cluster.runtime.clone();
             self.cluster.runtime.spawn(TaskClass::Foreground, "import", async move {
                 for number in 0_u64.. {
+                    if !pause.is_zero() {
+                        runtime
+                            .sleep(if number == 0 { pause * writer as u32 / WRITERS as u32 } else { pause })
+                            .await;
+                    }
                     let keys: Vec<Bytes> =
                         (0..8).map(|key| format!("{{{writer}-{number}}}{key}").into()).collect();
                     let shard = shard_of(&keys[0], shards);

@@ -32,6 +32,13 @@ fn returning_node_catches_up_under_an_import() {
 }
 
 #[test]
+fn returning_node_does_not_limit_a_light_import() {
+    for seed in seeds::chosen(seeds::sample(0..4, 1)) {
+        println!("{seed}: {}", overload::catch_up::light_import_is_not_limited(seed));
+    }
+}
+
+#[test]
 fn returning_node_that_is_slow_limits_an_import_briefly() {
     for seed in seeds::chosen(seeds::sample(0..4, 1)) {
         println!("{seed}: {}", overload::catch_up::slow_node_limits_writes_briefly(seed));
