@@ -18,6 +18,7 @@ use krita_node_api::request::long_poll::to_milliseconds;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::SHARDS_MAX;
+use krita_node_machine::versions::version_at;
 use krita_node_replica::context::{Handles, LogClock};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
@@ -113,6 +114,29 @@ impl<Q: Requests> Administrator<Q> {
         self.requests
             .execute(v1::QueuePartition { timeout_ms, ..request_for(queue, partition, action) })
             .await
+    }
+
+    /// Claims jobs within `limit`. The claim expires somewhat earlier, because the jobs of one that was delayed on its
+    /// way would reach no client, but stay hidden and lose an attempt.
+    pub(super) async fn claim(
+        &self,
+        queue: &str,
+        partition: u32,
+        claim: v1::QueueClaim,
+        limit: Duration,
+    ) -> PartitionResult {
+        let deadline = self.runtime.now() + limit;
+        let send = async |now_ms: u64| {
+            let timeout_ms = to_milliseconds(deadline.since(self.runtime.now())).max(1);
+            let before_version = version_at(now_ms + u64::from(timeout_ms - timeout_ms / 4));
+            let request = request_for(queue, partition, Action::Claim(claim));
+            self.requests.execute(v1::QueuePartition { timeout_ms, before_version, ..request }).await
+        };
+        match send(self.clock.now_ms()).await {
+            // This node's clock may be behind the shard's, which must not stop its receives.
+            Err(failure) if failure.log_time_ms != 0 => send(failure.log_time_ms).await,
+            result => result,
+        }
     }
 
     /// Waits until a partition may have a job, or its active members differ from `members_digest`.

@@ -42,7 +42,8 @@ pub(super) struct Request {
     pub(super) action: Action,
     /// The shard's version when the request arrived.
     pub(super) version: u64,
-    /// A redrive or a purge affects only the jobs that arrived before this version.
+    /// A redrive or a purge affects only the jobs that arrived before this version. A claim expires when the log
+    /// time reaches it.
     pub(super) before_version: u64,
     pub(super) deadline: Instant,
     /// The active members that a watch knows.

@@ -118,6 +118,7 @@ pub(super) async fn purge(
                 if area == Area::Sent {
                     let is_deleted = delete_plain(partition, &mut plan, &item, before_version);
                     has_kept |= !is_deleted;
+                    has_deleted |= is_deleted;
                     jobs += u64::from(is_deleted);
                     allowance.jobs -= usize::from(is_deleted);
                     continue;

@@ -382,9 +382,8 @@ impl<Q: Requests> Receivers<Q> {
             Some((partition, jobs_max, prefetch))
         });
         let claims = shares.map(|(partition, jobs_max, prefetch)| async move {
-            let action =
-                Action::Claim(v1::QueueClaim { jobs_max, visibility_ms, prefetch, shared, receive_id });
-            let result = self.admin.request_once(&queue.name, partition, action, limit).await;
+            let claim = v1::QueueClaim { jobs_max, visibility_ms, prefetch, shared, receive_id };
+            let result = self.admin.claim(&queue.name, partition, claim, limit).await;
             queue.hints.borrow_mut().get_mut(&partition).expect("a reservation keeps it").reserved -=
                 u64::from(jobs_max);
             let result = queue.record(partition, result);

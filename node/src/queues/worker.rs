@@ -7,6 +7,7 @@ use std::time::Duration;
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::metrics::queues::Backlog;
 use krita_node_base::failure::Failure;
+use krita_node_machine::versions::version_at;
 use krita_proto::queue::PARTITIONS;
 use krita_proto::v1;
 use krita_proto::v1::queue_partition::Action;
@@ -265,6 +266,11 @@ impl<Q: Requests> Worker<Q> {
             |it: &Request| claim_of(it).is_some_and(|claim| self.mailbox.is_withdrawn(claim.receive_id));
         for request in self.mailbox.take_requests(is_withdrawn) {
             request.respond(Ok(v1::QueuePartitionReply { withdrawn: true, ..partition.report() }));
+        }
+        let is_expired = |it: &Request| claim_of(it).is_some() && version_at(now_ms) >= it.before_version;
+        for request in self.mailbox.take_requests(is_expired) {
+            let failure = Failure::unavailable("the claim reached the queue's partition too late; retry");
+            request.respond(Err(Failure { log_time_ms: now_ms, ..failure }));
         }
         let requests = self.mailbox.take_requests(|request| matches!(request.action, Action::Claim(_)));
         let claims: Vec<v1::QueueClaim> = requests.iter().filter_map(claim_of).collect();

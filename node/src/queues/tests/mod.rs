@@ -3,6 +3,7 @@
 
 mod by_id;
 mod deduplication;
+mod late;
 mod limits;
 mod local;
 mod plain;
@@ -60,7 +61,11 @@ struct Router {
     frozen: Rc<Cell<Option<u32>>>,
     requests: Rc<Cell<u32>>,
     local: Rc<Cell<Option<u32>>>,
+    on_claim: OnClaim,
 }
+
+/// Changes a claim on its way to the partition. If it returns false, the claim gets no response.
+type OnClaim = Rc<RefCell<Box<dyn FnMut(&mut v1::QueuePartition) -> bool>>>;
 
 fn attempt(shard: &Fixture) -> TransactionId {
     TransactionId { coordinator: SHARD, deadline_ms: shard.now_ms() + ATTEMPT_TTL_MS, ..Default::default() }
@@ -128,7 +133,12 @@ impl Requests for Router {
                 self.shard.context.runtime.sleep(request.timeout).await;
                 return Err(Failure::deadline());
             }
-            ShardOperation::Queue(request) => {
+            ShardOperation::Queue(mut request) => {
+                let is_claim = matches!(request.action, Some(v1::queue_partition::Action::Claim(_)));
+                if is_claim && !self.on_claim.borrow_mut()(&mut request) {
+                    self.shard.context.runtime.sleep(deadline.since(self.shard.context.runtime.now())).await;
+                    return Err(Failure::deadline());
+                }
                 let service =
                     self.service.borrow().upgrade().ok_or_else(|| Failure::unavailable("replaced"))?;
                 service.serve(SHARD, *request, deadline).await?.encode_to_vec()
@@ -171,6 +181,7 @@ struct Test {
     requests: Rc<Cell<u32>>,
     /// The local partition that sends ask for, as on a shard without a fixed one.
     local: Rc<Cell<Option<u32>>>,
+    on_claim: OnClaim,
 }
 
 fn run(test: impl AsyncFnOnce(Test) + 'static) {
@@ -212,7 +223,9 @@ impl Test {
         let frozen = Rc::new(Cell::new(None));
         let requests = Rc::new(Cell::new(0));
         let local = Rc::new(Cell::new(None));
+        let on_claim: OnClaim = Rc::new(RefCell::new(Box::new(|_: &mut v1::QueuePartition| true)));
         let router = Router {
+            on_claim: on_claim.clone(),
             local: local.clone(),
             shard: shard.clone(),
             service: service.clone(),
@@ -223,7 +236,7 @@ impl Test {
         let queues = Queues::new(&shard.context.handles(), admission.into(), router);
         service.replace(Rc::downgrade(&queues.service));
         queues.service.tick(shard.context.runtime.now());
-        Self { shard, queues, frozen, requests, local }
+        Self { shard, queues, frozen, requests, local, on_claim }
     }
 
     fn deadline(&self) -> Instant {
