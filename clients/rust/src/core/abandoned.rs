@@ -78,8 +78,10 @@ fn is_unconditional_order(order: &wire::ShardOrder) -> bool {
 fn is_unconditional_step(step: &Step) -> bool {
     match step {
         Step::DeleteRecords(_) | Step::Restore(_) | Step::RecordSlices(_) | Step::Mirror(_) => true,
-        // A record never changes, a fence only rises, and the standby record has a revision.
-        Step::WriteRecords(_) | Step::Fence(_) | Step::Standby(_) => false,
+        // A later restore may have deleted the records. They would then answer retries whose writes it lacks.
+        Step::WriteRecords(_) => true,
+        // A fence only rises, and the standby record has a revision.
+        Step::Fence(_) | Step::Standby(_) => false,
         Step::ReadRecords(_) | Step::ReadState(_) | Step::ReadLeases(_) => false,
     }
 }
@@ -146,8 +148,11 @@ impl ChangeAttempts {
 
 #[cfg(test)]
 mod tests {
+    use krita_proto::released::v1;
+
     use super::*;
     use crate::core::call::{Call, CallKind, Next};
+    use crate::core::message::ServerError;
     use crate::core::retry::RetryPolicy;
 
     fn call(kind: CallKind) -> Call {
@@ -177,6 +182,18 @@ mod tests {
         assert!(
             matches!(call.failed(lost(), Timestamp(500), 0), Next::Retry(retry) if retry.pause_ms == 1_500)
         );
+    }
+
+    #[test]
+    fn attempt_that_arrived_after_its_deadline_gets_a_longer_retry() {
+        let mut call = call(CallKind::Read);
+        let first_ms = call.attempt_ms(Timestamp(0)).unwrap();
+        let late = v1::Error { code: ErrorCode::Unavailable as u32, log_time_ms: 7, ..Default::default() };
+        assert!(matches!(
+            call.failed(Attempt::Refused(ServerError::new(late)), Timestamp(0), 0),
+            Next::Retry(_)
+        ));
+        assert_eq!(call.attempt_ms(Timestamp(0)), Some(2 * first_ms));
     }
 
     #[test]

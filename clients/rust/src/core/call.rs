@@ -426,9 +426,10 @@ impl Call {
             }
         }
         self.last = Some(last);
-        if error.message.contended {
+        let was_late = error.code == ErrorCode::Unavailable && error.message.log_time_ms != 0;
+        if error.message.contended || was_late {
             // The node is responsive, so double the timeout. Each attempt that times out loses its place in the lock
-            // queue.
+            // queue, and on a slow link a large request would miss every deadline.
             self.policy.attempt_timeout = self.policy.attempt_timeout.saturating_mul(2);
         }
         let rule = v1::Error { code: error.code as u32, ..error.message.clone() }.retry_rule();
