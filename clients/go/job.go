@@ -52,6 +52,8 @@ func (j *Job) Extend(ctx context.Context) error {
 		method:  http.MethodPost,
 		path:    c.queue.path("/extend"),
 		json:    object{"receipts": []string{c.receipt}, "visibility": millis(c.visibility)},
+		id:      randomID(), // A late attempt must not restart the timeout again.
+		scoped:  true,
 		into:    &reply,
 		lane:    urgent,
 		patient: true,

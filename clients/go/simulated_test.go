@@ -506,3 +506,17 @@ func TestGrantToAbandonedAttemptIsReleased(t *testing.T) {
 		equal(t, requests, []string{"POST", "POST", "POST", `DELETE"7"`})
 	})
 }
+
+func TestAttemptsOfAnExtensionShareAnIdempotencyKey(t *testing.T) {
+	var keys []string
+	simulate(t, func(r *http.Request) (int, string) {
+		keys = append(keys, r.Header.Get("Idempotency-Key"))
+		return []int{0, 200}[len(keys)-1], `{"lost":[]}`
+	}, func(t *testing.T, c *Client) {
+		job := wireJob{Receipt: "r"}.decode(&Queue{client: c, name: "q"}, time.Minute)
+		is(t, job.Extend(t.Context()), nil)
+		if len(keys) != 2 || keys[0] == "" || keys[0] != keys[1] {
+			t.Fatalf("the attempts have the keys %q", keys)
+		}
+	})
+}
