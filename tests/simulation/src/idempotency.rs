@@ -314,6 +314,7 @@ pub(crate) async fn send_http(
     stream.write_all(text.as_bytes()).await.ok()?;
     let mut response = String::new();
     stream.read_to_string(&mut response).await.ok()?;
-    let (head, body) = response.split_once("\r\n\r\n").filter(|(_, body)| body.ends_with("}\n"))?;
-    Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
+    let (head, body) = response.split_once("\r\n\r\n")?;
+    let status = head.split(' ').nth(1)?.parse().ok()?;
+    (status == 204 || body.ends_with("}\n")).then(|| (status, body.to_owned()))
 }

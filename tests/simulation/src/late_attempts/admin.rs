@@ -174,10 +174,17 @@ async fn copies(world: &mut World) {
     let restore = |phase: Phase| {
         Step::Restore(v1::MetaRestore { phase: phase as u32, source: 1, ..Default::default() })
     };
+    // The cases of REST have left idempotency records on some shard.
+    let mut page = v1::BackupStepReply { next: Bytes::from_static(&[0; 24]), ..Default::default() };
+    while page.records.is_empty() {
+        page = world.step(Step::ReadRecords(page.next), 0).await;
+    }
+    let first = page.records[0].key.clone();
     world.arm();
     world.step(restore(Phase::Keys), 0).await;
     world.step(Step::RecordSlices(SHARDS + 1), 0).await;
-    world.step(Step::DeleteRecords(Bytes::from_static(&[0; 24])), 0).await;
+    world.step(Step::WriteRecords(v1::IdempotencyRecords { records: page.records }), 0).await;
+    world.step(Step::DeleteRecords(first), 0).await;
     world.disarm();
     world.step(Step::RecordSlices(SHARDS), 0).await;
     world.step(restore(Phase::Abandoned), 0).await;

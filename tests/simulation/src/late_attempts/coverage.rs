@@ -88,8 +88,7 @@ classify!(of_order, ORDERS, "order ", v1::shard_order::Action {
 classify!(of_step, STEPS, "step ", v1::backup_step::Step {
     ReadRecords | ReadState | ReadLeases => Read,
     Standby | Fence => Once,
-    Restore | RecordSlices | Mirror | DeleteRecords => Deadline,
-    WriteRecords => Exempt("it only adds idempotency records, whose contents never change"),
+    Restore | RecordSlices | Mirror | DeleteRecords | WriteRecords => Deadline,
 });
 
 classify!(of_node_order, NODE_ORDERS, "node ", v1::node_order::Order {
@@ -99,12 +98,16 @@ classify!(of_node_order, NODE_ORDERS, "node ", v1::node_order::Order {
 /// The requests that a plain field selects.
 const WITHDRAW: Kind = ("queue withdraw", Once);
 const DROP_LOST: Kind = ("order drop_lost", Deadline);
+const ADD_SPREAD: Kind = ("operation AddSpread", Once);
+const GET_TOTAL: Kind = ("total", Read);
+const MOVE_TOTAL: Kind = ("move of a total", Once);
 
 /// The gRPC methods. Each either reads, or is protected like its REST counterpart in `http`.
 const GRPC_READS: &str = "Get Wait Watch Scan Query Aggregate ListIndexes ListQueues PeekJobs GetJob Status \
-                          NodeStatus ListLocks OpenSnapshot GetSnapshot QuerySnapshot CloseSnapshot";
+                          NodeStatus ListLocks OpenSnapshot GetSnapshot QuerySnapshot CloseSnapshot GetTotal";
 const GRPC_CHANGES: &str = "Put Delete Add PutExpiring Touch Acquire Renew Batch Settle DeleteRange Patch \
-                            PatchExtended CreateIndex DropIndex SendJobs ReceiveJobs UpdateJobs ChangeJob ChangeQueue";
+                            PatchExtended CreateIndex DropIndex SendJobs ReceiveJobs UpdateJobs ChangeJob \
+                            ChangeQueue AddSpread MoveTotal";
 
 /// The kinds of a request and of its contents. The first decides how it is protected.
 pub(super) fn kinds_of(request: &Request) -> Vec<Kind> {
@@ -112,12 +115,42 @@ pub(super) fn kinds_of(request: &Request) -> Vec<Kind> {
         let kinds = operations.iter().filter_map(|it| it.operation.as_ref()).map(of_operation);
         [of_request(request)].into_iter().chain(kinds).collect()
     };
+    // The released enums cannot grow, so these messages get new kinds as fields. The patterns name every field.
     let contents = match request {
         Request::Batch(batch) => return with_operations(&batch.operations),
-        Request::Transact(transaction) => return with_operations(&transaction.operations),
-        Request::ChangeQueue(it) => Some(it.change.as_ref().map_or(WITHDRAW, of_queue_change)),
+        Request::Transact(v1::Transact {
+            operations,
+            spread_adds,
+            total,
+            shard: _,
+            position: _,
+            request_id: _,
+            timeout_ms: _,
+            lock_owner: _,
+            trace: _,
+            standby_epoch: _,
+            copies_leases: _,
+        }) => match total {
+            Some(total) => Some(if total.move_to.is_some() { MOVE_TOTAL } else { GET_TOTAL }),
+            None => return [with_operations(operations), vec![ADD_SPREAD; spread_adds.len()]].concat(),
+        },
+        Request::ChangeQueue(v1::ChangeQueue {
+            change,
+            withdraw: _,
+            queue: _,
+            cursor: _,
+            cursor_first: _,
+            timeout_ms: _,
+        }) => Some(change.as_ref().map_or(WITHDRAW, of_queue_change)),
+        Request::ShardOrder(v1::ShardOrder {
+            action,
+            drop_lost: _,
+            shard: _,
+            configuration_index: _,
+            timeout_ms: _,
+            attempt_deadline_ms: _,
+        }) => Some(action.as_ref().map_or(DROP_LOST, of_order)),
         Request::ClusterChange(it) => it.change.as_ref().map(of_change),
-        Request::ShardOrder(it) => Some(it.action.as_ref().map_or(DROP_LOST, of_order)),
         Request::BackupStep(it) => it.step.as_ref().map(of_step),
         Request::NodeOrder(it) => it.order.as_ref().map(of_node_order),
         _ => None,
@@ -133,8 +166,8 @@ pub(super) fn class_of(request: &Request) -> Class {
 
 /// The kinds that need a case, but are not among those that were `tapped`.
 pub(super) fn missing(tapped: &BTreeSet<&'static str>) -> Vec<&'static str> {
-    let all =
-        [REQUESTS, OPERATIONS, QUEUE_CHANGES, CHANGES, ORDERS, STEPS, NODE_ORDERS, &[WITHDRAW, DROP_LOST]];
+    let by_field = [WITHDRAW, DROP_LOST, ADD_SPREAD, MOVE_TOTAL];
+    let all = [REQUESTS, OPERATIONS, QUEUE_CHANGES, CHANGES, ORDERS, STEPS, NODE_ORDERS, &by_field];
     let needs_case = |(name, class): &Kind| match class {
         Once | Deadline => !tapped.contains(name),
         Exempt(reason) => reason.is_empty(),

@@ -1,4 +1,4 @@
-//! The cases of writes, leases and range deletes.
+//! The cases of writes, counters, leases and range deletes.
 
 use bytes::Bytes;
 use krita_proto::frame::FrameKind;
@@ -7,11 +7,12 @@ use krita_proto::v1::operation::Operation;
 use krita_tests::data::key_on;
 use kritaclient::core::query::RangeDelete;
 use kritaclient::core::wire::{Request, Response};
+use kritaclient::{ErrorCode, KeyPlacement};
 use prost::Message as _;
 
 use super::SHARDS;
 use super::tap::Fault;
-use super::world::{HOUR_MS, World, slice_of};
+use super::world::{HOUR_MS, World, slice_of, transaction};
 
 const TTL_MS: u64 = HOUR_MS as u64;
 
@@ -29,6 +30,8 @@ pub(super) async fn run(world: &mut World) {
     world.deliver("delete").await;
 
     operations(world).await;
+    refusals(world).await;
+    spread_counter(world).await;
     bundle(world).await;
     leases(world).await;
     range_delete(world).await;
@@ -64,6 +67,65 @@ async fn operations(world: &mut World) {
         world.transact(overwrite()).await;
         world.deliver("operations").await;
     }
+}
+
+/// A transaction that fails its condition runs again, and so its call can succeed. The failed commit must not be
+/// applied once the condition holds.
+async fn refusals(world: &mut World) {
+    use v1::condition::Condition::IfVersion;
+    for shards in [1, SHARDS] {
+        let (guard, other) = (key_on("guard", shards, SHARDS, 0), key_on("guarded", 1, SHARDS, 0));
+        world.put(guard.clone(), "taken").await;
+        let put = |key: &Bytes, condition| {
+            Operation::Put(v1::OperationPut { key: key.clone(), value: "late".into(), condition })
+        };
+        let if_absent = Some(v1::Condition { condition: Some(IfVersion(0)) });
+        let commit = transaction(vec![put(&other, None), put(&guard, if_absent)]);
+        world.tap.arm(Some(Fault::Hold));
+        let refused = world.try_write(&other, Request::Transact(commit)).await;
+        assert_eq!(refused.map_err(|error| error.code()), Err(ErrorCode::ConditionFailed));
+        world.disarm();
+        world.delete_outside_session(guard).await;
+        world.deliver("failed commit").await;
+    }
+}
+
+async fn spread_counter(world: &mut World) {
+    const COUNTER: Bytes = Bytes::from_static(b"fees");
+    let account = |slice: u32| key_on("account", slice, SHARDS, 0);
+    // The add gets the cell on the shard of the put.
+    let add = async |world: &mut World, slice: u32, delta: i64| {
+        let key = key_on("payment", slice, SHARDS, 0);
+        let put = Operation::Put(v1::OperationPut { key: key.clone(), ..Default::default() });
+        let mut commit = transaction(vec![put]);
+        commit.operations.push(v1::Operation::default());
+        commit.spread_adds.push(v1::OperationAddSpread { key: COUNTER, delta, ttl_ms: None });
+        world.write(&key, Request::Transact(commit)).await;
+    };
+    let move_total = async |world: &mut World, to: Bytes| {
+        let total = Some(v1::CounterTotal { key: COUNTER, move_to: Some(to.clone()) });
+        let (shard, position) = (slice_of(&to), Some(KeyPlacement::HashTag.position(&to)));
+        let request = v1::Transact { shard, position, total, ..Default::default() };
+        match world.write(&to, Request::Transact(request)).await {
+            Response::Transact(reply) => reply.results[0].value.clone(),
+            other => panic!("unexpected response: {other:?}"),
+        }
+    };
+    // The second move finds nothing, and must not move later adds either.
+    for slice in 1..=SHARDS {
+        world.arm();
+        add(world, slice, slice.into()).await;
+    }
+    for expected in ["3", "0"] {
+        world.arm();
+        assert_eq!(move_total(world, account(1)).await, expected);
+    }
+    world.disarm();
+    add(world, 2, 10).await;
+    world.deliver("spread adds and moves").await;
+    assert_eq!(move_total(world, account(2)).await, "10");
+    // The mass deliveries must find a total to move.
+    add(world, 1, 100).await;
 }
 
 /// A batch on the first slice.
@@ -128,8 +190,7 @@ async fn leases(world: &mut World) {
     world.tap.arm(Some(Fault::Hold));
     assert_eq!(acquire(world, 0).await, None);
     world.disarm();
-    let delete = v1::Delete { key: KEY.into(), ..Default::default() };
-    world.lane.read_wire(slice_of(KEY.as_bytes()), Request::Delete(delete)).await.expect("the shard serves");
+    world.delete_outside_session(KEY).await;
     world.deliver(&format!("acquire behind version {version}")).await;
 }
 

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use krita_proto::v1;
 use serde_json::Value;
 
-use super::queues::{self, QUEUE};
+use super::queues::{self, Job, QUEUE};
 use super::world::World;
 use crate::grpc::GrpcClient;
 use crate::idempotency::send_http;
@@ -47,11 +47,14 @@ impl HttpCopy {
         Self { head: format!("{target} HTTP/1.1\r\ncontent-type: application/json{headers}"), body }
     }
 
-    /// Sends the request to any node, and returns the status and the body.
+    /// Sends the request to any node, and returns the status and the body. Every success has the status 200.
     pub(super) async fn deliver(&self, world: &World) -> (u16, Value) {
         let response = send_http(&world.runtime, &world.tap.any_address(), &self.head, self.body).await;
         let (status, body) = response.unwrap_or_else(|| panic!("{self:?} has no response"));
-        (status, serde_json::from_str(&body).expect("the body is JSON"))
+        match status {
+            204 => (200, Value::Null),
+            _ => (status, serde_json::from_str(&body).expect("the body is JSON")),
+        }
     }
 }
 
@@ -132,7 +135,7 @@ async fn cursors(world: &mut World) {
         let cursor = first["cursor"].as_str().expect("the first response has a cursor");
         duplicate(world, HttpCopy::new(&format!("{target}cursor={cursor}"), &[], body), field).await;
         once(world, &format!("PATCH {queue}"), r#"{"max_attempts":8}"#).await;
-        queues::send(world).await;
+        queues::send(world, Job::Plain).await;
         world.put("http/key", "value").await;
         world.deliver("REST cursor").await;
     }
@@ -149,6 +152,13 @@ async fn deadlines(world: &mut World) {
     world.delete("http-lease").await;
     let add = HttpCopy::new("POST /v1/add/http-counter", &headers(world, "add"), r#"{"delta":1}"#);
     duplicate(world, add, "version").await;
+    for (key, target, body, field) in [
+        ("spread", "POST /v1/add-spread/http-fees", r#"{"delta":1}"#, "version"),
+        ("move", "POST /v1/move-total/http-fees", r#"{"to":"http-account"}"#, "moved"),
+    ] {
+        duplicate(world, HttpCopy::new(target, &headers(world, key), body), field).await;
+    }
+    once(world, "POST /v1/add-spread/http-fees", r#"{"delta":1}"#).await;
     world.deliver("REST idempotency key").await;
 
     let receive = format!("POST /v1/queues/{QUEUE}/receive");

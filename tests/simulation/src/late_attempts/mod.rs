@@ -21,6 +21,7 @@ mod admin;
 mod coverage;
 mod data;
 mod http;
+mod links;
 mod queues;
 mod tap;
 mod world;
@@ -51,10 +52,14 @@ pub fn run(seed: u64) {
     }
     let (client, addresses, random) =
         (simulation.add_host("client"), cluster.addresses(), simulation.random());
+    let nodes: Vec<_> = cluster.nodes.iter().map(|node| (node.host, node.address.clone())).collect();
+    let network = simulation.network();
     let mut world = simulation.block_on(client, async move |runtime| {
         let mut world = World::enter(runtime, random, addresses, seed).await;
         data::run(&mut world).await;
         queues::run(&mut world).await;
+        // This also leaves a job for the mass deliveries to claim or to purge.
+        links::run(&mut world, &network, &nodes).await;
         http::run(&mut world).await;
         admin::run(&mut world).await;
         admin::change_all_leaders(&mut world).await;

@@ -9,30 +9,45 @@ use krita_proto::v1::operation::Operation;
 use kritaclient::ErrorCode;
 use kritaclient::core::wire::{Request, Response};
 
-use super::world::{HOUR_MS, World};
+use super::tap::Fault;
+use super::world::{HOUR_MS, World, transaction};
 
 pub(super) const QUEUE: &str = "jobs";
 
+/// The two ways in which a partition stores a job.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Job {
+    /// It stays under one key, and a lease claims it.
+    Plain,
+    /// It moves from key to key. Each such job has a group of its own.
+    Grouped,
+}
+
 pub(super) async fn run(world: &mut World) {
-    jobs(world).await;
-    maintenance(world).await;
+    for kind in [Job::Plain, Job::Grouped] {
+        jobs(world, kind).await;
+        maintenance(world, kind).await;
+        change(world, purge(v1::PurgeScope::Jobs)).await;
+    }
     settings(world).await;
 }
 
-async fn jobs(world: &mut World) {
+async fn jobs(world: &mut World, kind: Job) {
     world.arm();
-    send(world).await;
+    send(world, kind).await;
     world.disarm();
     let receipt = receive(world).await;
+    let has_lease = world.keys().await.iter().any(|key| key.contains("/lease/"));
+    assert_eq!(has_lease, kind == Job::Plain);
     world.arm();
     world.transact(vec![Operation::Ack(v1::OperationAck { queue: QUEUE.into(), receipt })]).await;
     world.deliver("send and ack").await;
 
-    send(world).await;
+    send(world, kind).await;
     world.arm();
     let receipt = receive(world).await;
     world.disarm();
-    send(world).await;
+    send(world, kind).await;
     world.deliver("receive").await;
 
     let extend =
@@ -46,13 +61,23 @@ async fn jobs(world: &mut World) {
     world.arm();
     nack(world, receipt, v1::NackAction::Release).await;
     world.disarm();
-    receive(world).await;
+    let receipt = receive(world).await;
     world.deliver("nack").await;
+
+    // Nodes and the TypeScript client release jobs without a request id, so the receipt alone must stop the copy.
+    let action = v1::NackAction::Release as i32;
+    let release = v1::OperationNack { queue: QUEUE.into(), receipt, action, ..Default::default() };
+    let release = transaction(vec![Operation::Nack(release)]);
+    world.tap.arm(Some(Fault::Hold));
+    world.lane.read_wire(release.shard, Request::Transact(release)).await.expect("the job is claimed");
+    world.disarm();
+    receive(world).await;
+    world.deliver("release").await;
 }
 
-async fn maintenance(world: &mut World) {
+async fn maintenance(world: &mut World, kind: Job) {
     let add_dead_letter = async |world: &mut World| {
-        send(world).await;
+        send(world, kind).await;
         let receipt = receive(world).await;
         nack(world, receipt, v1::NackAction::DeadLetter).await;
     };
@@ -68,7 +93,7 @@ async fn maintenance(world: &mut World) {
         world.arm();
         change(world, purge(scope)).await;
         world.disarm();
-        send(world).await;
+        send(world, kind).await;
         world.deliver("purge").await;
     }
 }
@@ -96,15 +121,13 @@ async fn settings(world: &mut World) {
     );
     change(world, configure(6)).await;
     world.deliver("deletion of a queue").await;
-    // The mass deliveries must find a job to claim or to purge.
-    send(world).await;
 }
 
-pub(super) async fn send(world: &mut World) {
+pub(super) async fn send(world: &mut World, kind: Job) {
     let id = format!("{:016x}{:016x}", world.lane.random.next(), world.lane.random.next());
-    world
-        .transact(vec![Operation::Send(v1::OperationSend { queue: QUEUE.into(), id, ..Default::default() })])
-        .await;
+    let group = if kind == Job::Grouped { id.clone() } else { String::new() };
+    let send = v1::OperationSend { queue: QUEUE.into(), id, group, ..Default::default() };
+    world.transact(vec![Operation::Send(send)]).await;
     // The partition takes the job in after a moment.
     world.runtime.sleep(Duration::from_millis(300)).await;
 }

@@ -120,15 +120,18 @@ impl Tap {
 
     /// Sends a request once, on a new connection.
     pub(super) async fn deliver(&self, address: &str, request: &Request, limit: Duration) -> Answer {
+        self.connect(address, limit).await?.call_wire(&self.runtime, request, limit).await
+    }
+
+    pub(super) async fn connect(&self, address: &str, limit: Duration) -> Result<Link, Attempt> {
         let greeting = Greeting {
             cluster_name: CLUSTER_NAME.to_owned(),
             token: String::new(),
             core: None,
             client_name: "tap".to_owned(),
         };
-        let (mut link, _) =
-            Link::open(&self.runtime, address, &greeting, limit).await.map_err(Attempt::NotSent)?;
-        link.call_wire(&self.runtime, request, limit).await
+        let opened = Link::open(&self.runtime, address, &greeting, limit).await;
+        opened.map(|(link, _)| link).map_err(Attempt::NotSent)
     }
 }
 

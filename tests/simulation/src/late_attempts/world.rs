@@ -167,8 +167,8 @@ impl World {
         panic!("the state keeps changing");
     }
 
-    /// One line for each key and for each part of the metadata.
-    async fn state(&mut self) -> BTreeSet<String> {
+    /// One line for each key.
+    pub(super) async fn keys(&mut self) -> BTreeSet<String> {
         let (mut lines, mut query) = (BTreeSet::new(), v1::Query::default());
         loop {
             let Response::Query(page) = self.call(Request::Query(Box::new(query.clone()))).await else {
@@ -178,10 +178,15 @@ impl World {
             let items = page.items.iter().filter(|item| !item.key.windows(8).any(|part| part == b"/counts/"));
             lines.extend(items.map(|item| format!("{:?} version {}", item.key, item.version)));
             if page.cursor.is_empty() {
-                break;
+                return lines;
             }
             query.cursor = page.cursor;
         }
+    }
+
+    /// One line for each key and for each part of the metadata.
+    async fn state(&mut self) -> BTreeSet<String> {
+        let mut lines = self.keys().await;
         let (mut all, backups) =
             (self.metadata().await, self.step(v1::backup_step::Step::ReadState(true), 0).await);
         all.applied_index = 0;
@@ -244,9 +249,13 @@ impl World {
 
     /// Makes a call with a request id, in the session of `key`.
     pub(super) async fn write(&mut self, key: &[u8], request: Request) -> Response {
-        let call = self.lane.new_call(WRITE).with_wait(request.wait_ms(), self.lane.now());
-        let response = self.lane.run_wire(WRITE, call, slice_of(key), request.clone()).await;
+        let response = self.try_write(key, request.clone()).await;
         response.unwrap_or_else(|error| panic!("{request:?} has failed: {error}"))
+    }
+
+    pub(super) async fn try_write(&mut self, key: &[u8], request: Request) -> kritaclient::Result<Response> {
+        let call = self.lane.new_call(WRITE).with_wait(request.wait_ms(), self.lane.now());
+        self.lane.run_wire(WRITE, call, slice_of(key), request).await
     }
 
     pub(super) async fn put(&mut self, key: impl Into<Bytes>, value: &'static str) {
@@ -260,16 +269,15 @@ impl World {
     }
 
     pub(super) async fn transact(&mut self, operations: Vec<Operation>) {
-        let operations: Vec<_> =
-            operations.into_iter().map(|it| v1::Operation { operation: Some(it) }).collect();
-        let routed = for_routing(&operations).expect("the operations are valid");
-        let key = routed[0].key().expect("the operation has a key").clone();
-        let (shard, position) = (slice_of(&key), Some(KeyPlacement::HashTag.position(&key)));
-        self.write(
-            &key,
-            Request::Transact(v1::Transact { shard, position, operations, ..Default::default() }),
-        )
-        .await;
+        let commit = transaction(operations);
+        self.write(&anchor_of(&commit.operations), Request::Transact(commit)).await;
+    }
+
+    /// Deletes a key without a request id. A write in the session would acknowledge the earlier ones, and so stop their
+    /// late attempts.
+    pub(super) async fn delete_outside_session(&mut self, key: impl Into<Bytes>) {
+        let delete = v1::Delete { key: key.into(), ..Default::default() };
+        self.lane.read_wire(slice_of(&delete.key), Request::Delete(delete)).await.expect("the shard serves");
     }
 
     /// Changes the metadata through any node, with the attempts that the client library would make.
@@ -294,6 +302,19 @@ impl World {
     pub(super) async fn set(&mut self, setting: Setting, value: u64) {
         self.change(Change::Setting(v1::ClusterSetting { setting: setting.number(), value })).await;
     }
+}
+
+/// A transaction that the shard of its first operation coordinates.
+pub(super) fn transaction(operations: Vec<Operation>) -> v1::Transact {
+    let operations: Vec<_> = operations.into_iter().map(|it| v1::Operation { operation: Some(it) }).collect();
+    let key = anchor_of(&operations);
+    let (shard, position) = (slice_of(&key), Some(KeyPlacement::HashTag.position(&key)));
+    v1::Transact { shard, position, operations, ..Default::default() }
+}
+
+fn anchor_of(operations: &[v1::Operation]) -> Bytes {
+    let routed = for_routing(operations).expect("the operations are valid");
+    routed[0].key().expect("the operation has a key").clone()
 }
 
 pub(super) fn slice_of(key: &[u8]) -> u32 {
