@@ -5601,7 +5601,8 @@ pub struct QueuePartition {
     /// The timeout, including `watch_ms`.
     #[prost(uint32, tag = "8")]
     pub timeout_ms: u32,
-    /// A redrive or a purge affects only the jobs that arrived before this version; 0 = all.
+    /// A redrive or a purge affects only the jobs that arrived before this version; 0 = all. A claim fails, with the
+    /// shard's log time, once that time has reached this version.
     #[prost(uint64, tag = "11")]
     pub before_version: u64,
     /// An exact report waits at most this long for new jobs to be moved; 0 = no limit.
