@@ -11,7 +11,6 @@ use std::rc::Rc;
 use krita_node_api::request::ClientRequest;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
-use krita_node_machine::transactions::Transactions;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
@@ -85,38 +84,28 @@ impl<H: Host> Finisher<H> {
         }
     }
 
-    /// Applies or discards prepared writes on a shard that this core leads, and releases their locks. The entries are
-    /// proposed together, in order. After an error, some of the transactions may not be finished.
+    /// Applies or discards prepared writes on a shard that this core leads, and releases their locks.
     pub(super) async fn finish(
         &self,
         shard: ShardNumber,
-        decisions: &[(TransactionId, Decision)],
+        transaction: TransactionId,
+        decision: Decision,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        let are_prepared = |known: &Transactions| decisions.iter().all(|(id, _)| known.is_prepared(id));
-        if self.host.transactions(shard, are_prepared) != Some(true) {
+        let is_prepared = || self.host.transactions(shard, |known| known.is_prepared(&transaction));
+        if is_prepared() != Some(true) {
             // A new leader may not have applied its predecessor's prepare yet.
             self.host.barrier(shard, deadline).await?;
         }
-        let mut proposals = Vec::with_capacity(decisions.len());
-        for &(transaction, decision) in decisions {
-            let is_prepared = self.host.transactions(shard, |known| known.is_prepared(&transaction));
-            // An abort is recorded even without a prepare, which may still arrive. If the shard has no capacity for
-            // that, the resolver asks the coordinator about a late prepare.
-            if is_prepared.ok_or_else(shard_left)?
-                || (!decision.commits() && self.host.admits(shard, &transaction))
-            {
-                proposals.push((transaction, self.propose(shard, transaction, decision, deadline)));
-            }
+        // An abort is recorded even without a prepare, which may still arrive. If the shard has no capacity for that,
+        // the resolver asks the coordinator about a late prepare.
+        if is_prepared().ok_or_else(shard_left)?
+            || (!decision.commits() && self.host.admits(shard, &transaction))
+        {
+            outcome_of(self.propose(shard, transaction, decision, deadline)).await?;
+            self.freezes.end(transaction, self.host.now());
         }
-        let mut result = Ok(());
-        for (transaction, proposal) in proposals {
-            match outcome_of(proposal).await {
-                Ok(_) => self.freezes.end(transaction, self.host.now()),
-                Err(failure) => result = Err(failure),
-            }
-        }
-        result
+        Ok(())
     }
 
     /// Proposes one finish. For a commit, the shard must have applied the transaction's prepare.

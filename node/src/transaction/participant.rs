@@ -178,8 +178,8 @@ impl<H: Host> Participant<H> {
             || self.host.transactions(shard, |known| known.is_prepared(&transaction)) == Some(true);
         let started = match &request.action {
             // Without its prepare, a finish must wait until the shard has applied all earlier entries.
-            StepAction::Finish(decisions) if decisions.len() == 1 && is_prepared() => {
-                let proposal = self.finisher.propose(shard, transaction, decisions[0].1, deadline);
+            StepAction::Finish(decision) if is_prepared() => {
+                let proposal = self.finisher.propose(shard, transaction, *decision, deadline);
                 return proposal
                     .map_or_else(|| Start::Done(Err(shard_left())), |it| Start::Proposed(it, None));
             }
@@ -249,9 +249,8 @@ impl<H: Host> Participant<H> {
                 ..finished()
             }),
             StepAction::Freeze => self.freeze(shard, transaction, scope()?, deadline).await,
-            StepAction::Finish(decisions) => {
-                self.finisher.finish(shard, &decisions, deadline).await?;
-                Ok(v1::TransactionStepReply { more_finished: decisions.len() as u32 - 1, ..finished() })
+            StepAction::Finish(decision) => {
+                self.finisher.finish(shard, transaction, decision, deadline).await.map(|()| finished())
             }
             StepAction::Settle(if_undecided) => self.settle(shard, transaction, if_undecided, deadline).await,
             StepAction::AdvanceClock(version) => {

@@ -144,7 +144,7 @@ impl<H: Host> Resolver<H> {
             if let Some(decision) = resolver.decision_on(shard, transaction, if_undecided).await {
                 let deadline = resolver.host.now() + STEP_TIMEOUT;
                 // After a failure, a later pass asks again.
-                let _ = resolver.finisher.finish(shard, &[(transaction, decision)], deadline).await;
+                let _ = resolver.finisher.finish(shard, transaction, decision, deadline).await;
             }
             resolver.resolving.borrow_mut().remove(&(shard, transaction));
         });

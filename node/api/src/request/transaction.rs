@@ -25,9 +25,6 @@ use crate::request::{
     batch_operation, check_distinct, check_range, malformed,
 };
 
-/// The most decisions in one step.
-pub const DECISIONS_MAX: usize = 256;
-
 /// Operations on the keys of any shards, which apply atomically.
 #[derive(Clone, Debug)]
 pub struct Transaction {
@@ -131,8 +128,8 @@ pub enum StepAction {
     Read { operations: Vec<KeyOperation>, ranges: Vec<ScannedRange>, round: ReadRound },
     /// Blocks writes to the shard.
     Freeze,
-    /// Applies the decisions of the step's transaction and of any others, in order.
-    Finish(Vec<(TransactionId, Decision)>),
+    /// Applies the coordinator's decision.
+    Finish(Decision),
     /// Like `PassVersion`, and also ends the shard's recordings, as a restore requires.
     AdvanceClock(u64),
     /// Makes every later version greater than this one. This step does not belong to a transaction.
@@ -289,10 +286,9 @@ pub fn step_from_wire(message: v1::TransactionStep) -> Result<StepRequest, Failu
             },
             ranges: prepare.ranges.into_iter().map(scanned).collect::<Result<_, _>>()?,
         },
-        Step::Commit(commit) => {
-            let first = (transaction, decision_of(commit, message.commit_version));
-            StepAction::Finish(decisions_of(first, message.more_decisions)?)
-        }
+        // An earlier release may add `more_decisions`. It sends each alone if the reply does not count them.
+        Step::Commit(true) => StepAction::Finish(Decision::Commit { version: message.commit_version }),
+        Step::Commit(false) => StepAction::Finish(Decision::Abort),
         Step::AdvanceClock(version) => StepAction::AdvanceClock(version),
         Step::PassVersion(version) => StepAction::PassVersion(version),
         Step::Settle(true) => StepAction::Settle(IfUndecided::Abort),
@@ -316,28 +312,6 @@ fn with_leases(mut operations: Vec<KeyOperation>) -> Result<Vec<KeyOperation>, F
         }
     }
     Ok(operations)
-}
-
-fn decision_of(commit: bool, version: u64) -> Decision {
-    if commit { Decision::Commit { version } } else { Decision::Abort }
-}
-
-fn decisions_of(
-    first: (TransactionId, Decision),
-    more: Vec<v1::TransactionDecision>,
-) -> Result<Vec<(TransactionId, Decision)>, Failure> {
-    if more.len() >= DECISIONS_MAX {
-        return Err(Failure::invalid(format!(
-            "a transaction step must have at most {DECISIONS_MAX} decisions"
-        )));
-    }
-    let mut decisions = Vec::with_capacity(1 + more.len());
-    decisions.push(first);
-    for v1::TransactionDecision { transaction, commit, commit_version } in more {
-        let id = transaction.ok_or_else(|| Failure::invalid("a decision must name its transaction"))?;
-        decisions.push((id_from_wire(id), decision_of(commit, commit_version)));
-    }
-    Ok(decisions)
 }
 
 fn scanned(wire: v1::OperationCheckRange) -> Result<ScannedRange, Failure> {

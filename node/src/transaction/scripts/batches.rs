@@ -150,7 +150,7 @@ fn leader_that_is_behind_acknowledges_no_commit_of_a_batch_without_its_prepare()
 }
 
 #[test]
-fn decisions_that_an_earlier_release_sends_in_one_request_are_all_applied() {
+fn earlier_release_is_told_to_send_its_further_decisions_alone() {
     run(async |cluster| {
         let ids = [prepare(&cluster, 1).await, prepare(&cluster, 2).await, prepare(&cluster, 3).await];
         let more = [(&ids[1], false), (&ids[2], true)].map(|(id, commit)| v1::TransactionDecision {
@@ -161,8 +161,10 @@ fn decisions_that_an_earlier_release_sends_in_one_request_are_all_applied() {
         let first =
             step_message(PARTICIPANT, &ids[0], v1::transaction_step::Step::Commit(true), STEP_TIMEOUT);
         let request = v1::TransactionStep { more_decisions: more.into(), ..first };
-        assert_eq!(send_step(&cluster.host(1), request).await.unwrap().more_finished, 2);
-        assert_eq!(finished_values(&cluster, 0).await, "13");
+        assert_eq!(send_step(&cluster.host(1), request).await.unwrap().more_finished, 0);
+        let prepared =
+            cluster.host(2).transactions(PARTICIPANT, |known| ids.map(|id| known.is_prepared(&id)));
+        assert_eq!(prepared, Some([false, true, true]));
     });
 }
 
@@ -174,8 +176,8 @@ fn leader_that_is_behind_finishes_only_what_it_has_prepared() {
         cluster.shard(2).is_behind.set(true);
         let finisher = Finisher::new(cluster.host(2), Rc::new(Outbox::new(cluster.host(2))), Rc::default());
         let deadline = cluster.runtime.now() + STEP_TIMEOUT;
-        assert!(finisher.finish(PARTICIPANT, &[(known, COMMIT), (unknown, COMMIT)], deadline).await.is_err());
-        assert!(finisher.finish(PARTICIPANT, &[(known, COMMIT)], deadline).await.is_ok());
+        assert!(finisher.finish(PARTICIPANT, unknown, COMMIT, deadline).await.is_err());
+        assert!(finisher.finish(PARTICIPANT, known, COMMIT, deadline).await.is_ok());
     });
 }
 
