@@ -37,7 +37,7 @@ impl KeyCount {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use krita_node_machine::command::WriteCommand;
     use krita_node_machine::command::transfer::{Outgoing, TransferAction, TransferId, TransferStep};
     use krita_node_machine::{KeyVersions, Machine};
@@ -45,7 +45,7 @@ mod tests {
 
     use super::*;
 
-    struct NoKeys;
+    pub(crate) struct NoKeys;
 
     impl KeyVersions for NoKeys {
         fn version(&self, _: &[u8]) -> Option<u64> {

@@ -64,7 +64,7 @@ pub mod hashes;
 pub mod history;
 pub mod indexing;
 pub mod install;
-mod key_count;
+pub(crate) mod key_count;
 pub mod key_sample;
 pub mod leader;
 pub mod lifecycle;

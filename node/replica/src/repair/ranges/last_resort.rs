@@ -128,15 +128,16 @@ impl Target {
             let records = self.read_log(last.next(), through).await?;
             let last = Index(records.last().ok_or_else(unusable)?.index.0);
             self.change(|replica| {
-                let Some(unapplied) = &mut replica.damage.unapplied else { return };
+                let Some(mut unapplied) = replica.damage.unapplied.take() else { return };
                 for record in records.iter().filter(|it| kind_of(it.kind.into()) == Some(EntryKind::Command))
                 {
-                    match commands_of(record) {
+                    match replica.machine().data().and_then(|machine| whole_commands_of(record, machine)) {
                         Some(commands) => commands.into_iter().for_each(|it| unapplied.add(Some(it))),
                         None => unapplied.add(None),
                     }
                 }
                 unapplied.through = last;
+                replica.damage.unapplied = Some(unapplied);
             })?;
         }
         Ok(())
@@ -313,9 +314,15 @@ impl Target {
     }
 }
 
-pub(super) fn commands_of(record: &EntryRecord) -> Option<Commands> {
+fn commands_of(record: &EntryRecord) -> Option<Commands> {
     kind_of(record.kind.into()).filter(|kind| *kind == EntryKind::Command)?;
     decode_commands(&record.payload).ok()
+}
+
+/// The commands of an unapplied entry, with the writes that they omit. Those of a transaction that `machine` has not
+/// prepared are in an earlier unapplied entry.
+pub(super) fn whole_commands_of(record: &EntryRecord, machine: &Machine) -> Option<Commands> {
+    Some(commands_of(record)?.into_iter().map(|it| it.with_prepared_writes(machine.transactions())).collect())
 }
 
 /// Whether a command's proposer copes with it having no effect. The commit of a prepared transaction, for example, must
@@ -373,9 +380,38 @@ fn digest_of(listing: &v1::ShardView) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use krita_node_base::wire::kind_number;
     use krita_node_machine::command::span::Span;
+    use krita_node_machine::command::step::{Decision, TransactionId};
+    use krita_node_machine::command::{Condition, Operation, share_entry};
+    use krita_proto::feature::FEATURE_MAX;
 
     use super::*;
+    use crate::replica::key_count::tests::NoKeys;
+
+    #[test]
+    fn stalled_log_names_the_keys_of_all_steps_of_an_entry_and_those_that_a_finish_omits() {
+        let id = |number| TransactionId { number, deadline_ms: 9, ..TransactionId::default() };
+        let command = |key: &'static str, step| {
+            let delete = Operation::delete(key.into(), Condition::None);
+            WriteCommand::of_step(1, Default::default(), vec![delete], step).unwrap().at_feature(FEATURE_MAX)
+        };
+        let mut machine = Machine::new();
+        machine.apply(1, &command("a", Step::Prepare(id(1))), &NoKeys);
+        let finish =
+            command("a", Step::Finish { transaction: id(1), decision: Decision::Commit { version: 5 } })
+                .without_prepared_writes(machine.transactions(), 0);
+        assert!(finish.operations().is_empty());
+        let record = EntryRecord {
+            index: krita_engine::Index(2),
+            term: krita_engine::Term(1),
+            kind: kind_number(EntryKind::Command),
+            payload: share_entry(&finish.encode(), &command("b", Step::Prepare(id(2))).encode()).unwrap(),
+        };
+        let commands = whole_commands_of(&record, &machine).unwrap();
+        let keys = commands.iter().flat_map(WriteCommand::operations).map(|it| &it.key);
+        assert_eq!(keys.collect::<Vec<_>>(), ["a", "b"]);
+    }
 
     #[test]
     fn range_delete_may_be_skipped_but_an_adoption_may_not() {

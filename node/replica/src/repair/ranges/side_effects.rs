@@ -9,7 +9,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::WriteCommand;
 use krita_raft::Index;
 
-use super::last_resort::commands_of;
+use super::last_resort::whole_commands_of;
 use super::{Target, unusable};
 use crate::replica::Replica;
 use crate::replica::damage::Stall;
@@ -64,7 +64,8 @@ impl Target {
                     ));
                     return Ok(lines);
                 }
-                for command in commands_of(record).unwrap_or_default() {
+                let commands = self.inspect(|it| whole_commands_of(record, it.machine().data()?))?;
+                for command in commands.unwrap_or_default() {
                     if index == first || affects_all || affected.is_used_by(&command) {
                         let line = format!(
                             "log entry {} may change its outcome: {}",
