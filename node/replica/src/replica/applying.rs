@@ -219,8 +219,8 @@ impl Replica {
         let outcome = match (entry.kind, machine) {
             (EntryKind::Command, ShardMachine::Keys(_)) => {
                 let mut commands = decode_commands(payload).map_err(|error| unknown(&error))?;
-                // A skip replaces all commands of the entry by one.
-                if commands.len() > 1 && self.damage.skipped != Some(entry.index) {
+                self.replace_if_skipped(entry.index, &mut commands);
+                if commands.len() > 1 {
                     return Ok(self.apply_shared(entry, commands).is_some());
                 }
                 let Some(outcome) = self.apply_command(entry, commands.swap_remove(0)) else {

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use krita_engine::{DamagedRange, KeyRange, Space};
 use krita_node_base::failure::Failure;
-use krita_node_machine::command::WriteCommand;
+use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::step::Step;
+use krita_node_machine::command::{Commands, WriteCommand};
 use krita_proto::error::ErrorCode;
 use krita_proto::lost_range::space_name;
 use krita_proto::sharding::ShardNumber;
@@ -124,17 +125,19 @@ impl Replica {
         })
     }
 
-    /// Returns what to apply for the next entry's command, or `None` if the entry must wait for a snapshot.
+    /// Replaces the next entry's commands if the shard has skipped it.
+    #[inline]
+    pub(super) fn replace_if_skipped(&mut self, index: Index, commands: &mut Commands) {
+        if self.damage.skipped == Some(index) {
+            // The skip is not durable yet, and another copy of the request may have been applied.
+            self.proposals.fail_entry(index, &Failure::unknown_outcome(lost_failure().message));
+            *commands = no_ops_for(index, commands);
+        }
+    }
+
+    /// Returns the next entry's command, or `None` if the entry must wait for a snapshot.
     #[inline]
     pub(super) fn screen(&mut self, entry: Position, command: WriteCommand) -> Option<WriteCommand> {
-        if self.damage.skipped == Some(entry.index) {
-            // The skip is not durable yet, and another copy of the request may have been applied.
-            self.proposals.fail_entry(entry.index, &Failure::unknown_outcome(lost_failure().message));
-            // The no-op has the same log time, on which promises to watches rely.
-            let step = Step::Skip(entry.index.0);
-            let no_op = WriteCommand::of_step(command.log_time_ms(), Default::default(), Vec::new(), step);
-            return Some(no_op.expect("the step has no limits"));
-        }
         if matches!(command.step(), Some(Step::Adopt(chosen)) if *chosen != self.id().0)
             && entry.index > self.damage.adopted_at
         {
@@ -181,5 +184,47 @@ impl Replica {
             space_name(lost.space.0.into()),
             lost.cause
         ))
+    }
+}
+
+/// What a replica applies instead of the commands of a skipped entry.
+#[cold]
+fn no_ops_for(index: Index, commands: &[WriteCommand]) -> Commands {
+    // A get may have returned a sum at the version of a skipped finish, so no later add may get a lower version.
+    let finishes =
+        commands.iter().filter_map(WriteCommand::step).filter(|it| matches!(it, Step::Finish { .. }));
+    let advance = finishes.map(Step::version).max().map(|it| Step::History(HistoryStep::Advance(it)));
+    // The no-ops have the same log time, on which promises to watches rely.
+    let no_op = |step| WriteCommand::of_step(commands[0].log_time_ms(), Default::default(), Vec::new(), step);
+    [Step::Skip(index.0)].into_iter().chain(advance).map(|it| no_op(it).expect("the step is valid")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use krita_node_machine::command::step::{Decision, TransactionId};
+    use krita_node_machine::{EntryCursor, Machine};
+    use krita_proto::feature::FEATURE_MAX;
+
+    use super::*;
+    use crate::replica::key_count::tests::NoKeys;
+
+    #[test]
+    fn skipped_finish_keeps_its_locks_but_advances_the_clock() {
+        let [first, second] =
+            [1, 2].map(|number| TransactionId { number, deadline_ms: 9, ..Default::default() });
+        let command = |step| {
+            WriteCommand::of_step(1, Default::default(), Vec::new(), step).unwrap().at_feature(FEATURE_MAX)
+        };
+        let mut machine = Machine::new();
+        machine.apply(1, &command(Step::Prepare(first)), &NoKeys);
+        let finish = Step::Finish { transaction: first, decision: Decision::Commit { version: 70_000 } };
+        let entry = [Step::Prepare(second), finish].map(command);
+        let mut cursor = EntryCursor::new(2);
+        for no_op in no_ops_for(Index(2), &entry) {
+            machine.apply_next(&mut cursor, &no_op, &NoKeys);
+        }
+        assert!(machine.version() >= 70_000);
+        assert_eq!(machine.transactions().prepared().collect::<Vec<_>>(), [first]);
+        assert_eq!(no_ops_for(Index(2), &entry[..1]).len(), 1, "as in earlier releases");
     }
 }
