@@ -48,7 +48,7 @@ impl Store {
         index: Index,
         changes: impl IntoIterator<Item = (Index, Change)>,
     ) {
-        let mut keys = 0;
+        let mut keys = self.inner.uncounted_keys.take();
         self.inner.apply_entry(shard, index, |shard, payload| {
             for (version, change) in changes {
                 self.inner.apply_change(shard, payload, version, change);
@@ -72,6 +72,7 @@ impl Store {
         let payload = shard.entry(index).expect("the entry has just been applied").payload.clone();
         for (version, change) in changes {
             self.inner.apply_change(shard, &payload, version, change);
+            self.inner.uncounted_keys.update(|keys| keys + 1);
         }
     }
 

@@ -116,6 +116,8 @@ pub(crate) struct Inner {
     inline_value_bytes: Cell<Option<usize>>,
     /// The format version that the applied changes need. The next checkpoint converts the log to it.
     pub(crate) format_needed: Cell<u16>,
+    /// The keys that `Store::apply_more` has changed. The runtime's statistics get them with the next entry.
+    pub(crate) uncounted_keys: Cell<u64>,
     /// True once the store's last handle was dropped.
     pub(crate) closed: Cell<bool>,
     /// The number of tasks that may still change files of this log. `task_ended` is notified when one ends.
@@ -193,6 +195,7 @@ impl Inner {
             is_disk_low: Cell::new(false),
             inline_value_bytes: Cell::new(inline_value_bytes),
             format_needed: Cell::new(FORMAT_VERSION),
+            uncounted_keys: Cell::new(0),
             closed: Cell::new(false),
             tasks: Cell::new(0),
             task_ended: Notify::new(),

@@ -47,6 +47,11 @@ impl Throughput {
         self.per_operation(self.usage.entries) / self.replicas()
     }
 
+    /// The changed keys per operation, each counted once for all replicas.
+    pub fn keys(&self) -> f64 {
+        self.per_operation(self.usage.keys) / self.replicas()
+    }
+
     /// The nodes' writes to sockets per operation, including those to clients.
     pub fn sends(&self) -> f64 {
         self.per_operation(self.usage.sends)

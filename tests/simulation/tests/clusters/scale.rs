@@ -44,6 +44,7 @@ fn throughput_needs_few_entries_and_sends_and_loads_the_cores_evenly() {
         for (workload, nodes, limits) in LIMITS {
             let size = counts::Size { nodes, cores: 1 };
             for result in results.iter().filter(|result| (result.workload, result.size) == (workload, size)) {
+                assert!(result.keys() >= 1.95, "seed {seed}: {workload} does not pay for all its keys");
                 let found = [result.entries(), result.sends(), result.busiest];
                 let is_within =
                     found.into_iter().zip(limits).all(|(found, limit)| 0.0 < found && found <= limit);
