@@ -172,6 +172,48 @@ pub struct Restored {
 }
 
 impl Restored {
+    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
+        let later = &self.memberships_after_applied;
+        let are_well_formed = later.iter().all(|one| one.configuration.is_well_formed());
+        if !self.membership.configuration.is_well_formed() || !are_well_formed {
+            return Err(ConfigError::Configuration);
+        }
+        let problem = |problem| Err(ConfigError::Restored { problem });
+        let start = self.log_start;
+        if self.membership.set_by.index > self.applied {
+            return problem("the membership must be that of the last applied entry");
+        }
+        let mut set_by = self.applied;
+        for membership in later {
+            if membership.set_by.index <= set_by || membership.set_by.index > self.last {
+                return problem("later memberships must be in log order");
+            }
+            set_by = membership.set_by.index;
+        }
+        if self.applied < start.index || self.applied > self.last {
+            return problem("the applied index must be inside the log");
+        }
+        if self.terms.is_empty() != (self.last == start.index) {
+            return problem("the terms must cover the log");
+        }
+        if self.terms.first().is_some_and(|run| run.first != start.index.next()) {
+            return problem("the terms must begin after the log's start");
+        }
+        let mut before = (start.index, start.term);
+        for run in &self.terms {
+            if run.first <= before.0 || run.term < before.1 || run.first > self.last {
+                return problem("the terms must increase along the log");
+            }
+            before = (run.first, run.term);
+        }
+        if before.1 > self.hard_state.term.max(start.term) && self.suspect.is_none() {
+            return problem("the log holds a newer term than the hard state");
+        }
+        Ok(())
+    }
+}
+
+impl Restored {
     /// Returns the state of a replica that has never run: an empty log and term 0. Such a replica may vote at once.
     pub fn first_start(configuration: Configuration) -> Self {
         Restored {

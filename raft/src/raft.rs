@@ -51,7 +51,7 @@ impl<P: Payload> Raft<P> {
     /// provably committed (recorded, applied, or removed from the log), but never after the last entry.
     pub fn new(config: Config, restored: Restored, now: Time) -> Result<Self, ConfigError> {
         config.validate()?;
-        validate_restored(&restored)?;
+        restored.validate()?;
         let mut hard_state = restored.hard_state;
         let mut commit = hard_state.commit.max(restored.applied).min(restored.last);
         if restored.suspect.is_some() {
@@ -666,44 +666,4 @@ impl<P: Payload> Raft<P> {
     pub fn entries(&self, from: Index, through: Index) -> impl Iterator<Item = &Entry<P>> {
         self.core.log.from(from).take_while(move |entry| entry.index <= through)
     }
-}
-
-fn validate_restored(restored: &Restored) -> Result<(), ConfigError> {
-    let later = &restored.memberships_after_applied;
-    let are_well_formed = later.iter().all(|one| one.configuration.is_well_formed());
-    if !restored.membership.configuration.is_well_formed() || !are_well_formed {
-        return Err(ConfigError::Configuration);
-    }
-    let problem = |problem| Err(ConfigError::Restored { problem });
-    let start = restored.log_start;
-    if restored.membership.set_by.index > restored.applied {
-        return problem("the membership must be that of the last applied entry");
-    }
-    let mut set_by = restored.applied;
-    for membership in later {
-        if membership.set_by.index <= set_by || membership.set_by.index > restored.last {
-            return problem("later memberships must be in log order");
-        }
-        set_by = membership.set_by.index;
-    }
-    if restored.applied < start.index || restored.applied > restored.last {
-        return problem("the applied index must be inside the log");
-    }
-    if restored.terms.is_empty() != (restored.last == start.index) {
-        return problem("the terms must cover the log");
-    }
-    if restored.terms.first().is_some_and(|run| run.first != start.index.next()) {
-        return problem("the terms must begin after the log's start");
-    }
-    let mut before = (start.index, start.term);
-    for run in &restored.terms {
-        if run.first <= before.0 || run.term < before.1 || run.first > restored.last {
-            return problem("the terms must increase along the log");
-        }
-        before = (run.first, run.term);
-    }
-    if before.1 > restored.hard_state.term.max(start.term) && restored.suspect.is_none() {
-        return problem("the log holds a newer term than the hard state");
-    }
-    Ok(())
 }
