@@ -6526,7 +6526,7 @@ pub struct TransactionStepReply {
     /// With `contended`: the coordinator shard of the lock's holder; 0 = it has none.
     #[prost(uint32, tag = "7")]
     pub blocking_shard: u32,
-    /// The number of `more_decisions` that the shard has applied: all of them, or none in an earlier release.
+    /// The number of `more_decisions` that the shard has applied. Only releases up to feature version 22 apply any.
     #[prost(uint32, tag = "74")]
     pub more_finished: u32,
     /// The leader proposed the prepare, but an entry that was still in flight took a conflicting lock first.
