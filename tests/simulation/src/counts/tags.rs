@@ -154,7 +154,7 @@ pub fn unique_value_of_a_tag_costs_no_entry(seed: u64) {
     }
 }
 
-/// A put and a job commit in one entry. The queue takes another to make the job ready.
+/// A put and a job commit in one entry, and the job needs no other until it is received.
 pub fn job_commits_in_the_entry_of_its_transaction(seed: u64) {
     let cluster = Cluster::form(seed, Size { nodes: 3, cores: 1 }).0;
     for order in 0..10 {
@@ -163,7 +163,7 @@ pub fn job_commits_in_the_entry_of_its_transaction(seed: u64) {
         let check_out = || drop(cluster.rest(TAGGED, "POST /v1/batch", &batch));
         // The first job of a partition also registers it.
         entries_of(&cluster, || (0..20).for_each(|_| check_out()));
-        assert_eq!(entries_of(&cluster, check_out), 2, "order {order}");
+        assert_eq!(entries_of(&cluster, check_out), 1, "order {order}");
     }
 }
 
