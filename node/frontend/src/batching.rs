@@ -19,7 +19,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::placement::{KeyPlacement, hash_tag};
-use krita_proto::queue::for_routing;
+use krita_proto::queue::{for_coordinator, for_routing};
 use krita_proto::ring::HashRange;
 use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, choose_coordinator, coordinator_key};
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
@@ -210,12 +210,13 @@ async fn transact(
     let of_key =
         |operation: &v1::Operation| operation.key().map_or(SliceNumber::NONE, |key| ring.slice_of(key));
     let slices: Vec<SliceNumber> = routed.iter().map(of_key).collect();
+    // No retry must find a request that is not recorded, so its coordinator may depend on the ring and the release.
+    let is_free = coordinator_key.is_empty() && request_id.is_none() && caller.idempotency().is_none();
+    let routed = if is_free { for_coordinator(&operations).map_err(queue::invalid)? } else { routed };
     let anchor = counters::anchor(gateway, caller, request_id.as_ref(), &operations, &spread_adds);
     let routed = anchor.map_or(routed, |anchor| vec![anchor].into());
     let restored = idempotency::restored_slices(gateway, caller).map(|slices| slices.count);
     let slice_count = restored.unwrap_or(ring.slice_count());
-    // No retry must find a request that is not recorded, so its coordinator may depend on the ring and the release.
-    let is_free = coordinator_key.is_empty() && request_id.is_none() && caller.idempotency().is_none();
     let chosen = is_free.then(|| choose_coordinator(&routed, |key| ring.shard_of(key))).flatten();
     let named_key = chosen.unwrap_or(&coordinator_key);
     let slice = coordinator_slice(&routed, named_key, request_id.as_ref(), ring.placement(), slice_count);

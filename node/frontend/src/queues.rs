@@ -225,7 +225,7 @@ mod tests {
     use krita_proto::sharding::ShardRing;
 
     use super::*;
-    use crate::testing::{SHARD_COUNT, TestServer, run};
+    use crate::testing::{SHARD_COUNT, TestServer, key_on, run};
 
     fn use_hash_tags(server: &TestServer) {
         server.backend.set_ring(Some(ShardRing::plain(SHARD_COUNT).with_placement(KeyPlacement::HashTag)));
@@ -254,6 +254,22 @@ mod tests {
                 (id.value.len(), &replies[0].outcomes[1].outcome),
                 (32, &Some(Outcome::Result(id.clone())))
             );
+        });
+    }
+
+    #[test]
+    fn send_does_not_attract_the_coordinator_of_a_batch() {
+        run("", async |server| {
+            use_hash_tags(&server);
+            for slice in 1..=SHARD_COUNT {
+                server.backend.respond(&v1::TransactReply::default());
+                let send = Kind::Send(v1::OperationSend { queue: "q".into(), ..Default::default() });
+                let delete = Kind::Delete(v1::OperationDelete { key: key_on(slice), condition: None });
+                let operations = [send, delete].map(|it| v1::Operation { operation: Some(it) }).into();
+                commit(&server.gateway(), &server.admin(), operations, 0, None).await.unwrap();
+            }
+            let coordinators = server.backend.messages::<v1::Transact>().into_iter().map(|it| it.shard);
+            assert!(coordinators.eq(1..=SHARD_COUNT));
         });
     }
 
