@@ -124,7 +124,8 @@ impl Transaction {
             let is_result = index > 0
                 && self.is_part_of_next(index - 1)
                 && parse(&operation.key).is_some_and(|key| matches!(key.area, Area::Result | Area::Edit));
-            (!is_result && !is_extension(operation)).then_some(operation)
+            let is_exempt = is_result || (self.is_part_of_next(index) && is_extension(operation));
+            (!is_exempt).then_some(operation)
         })
     }
 }

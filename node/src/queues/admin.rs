@@ -346,6 +346,10 @@ impl<Q: Requests> Administrator<Q> {
         let (fixed, local) = bounds.split_at(PARTITIONS as usize);
         let mut results = join_all(local.iter().map(change_one)).await;
         results.extend(join_all(fixed.iter().map(change_one)).await);
+        // A local partition that is still in use has copied the settings before they were deleted.
+        if matches!(change, Change::Purge(purge) if purge.scope() == v1::PurgeScope::Queue) {
+            results.push(self.copy_settings(queue, deadline).await.map(|()| (0, false)));
+        }
         let mut reply = v1::ChangeQueueReply::default();
         for result in results {
             let (jobs, more) = result.map_err(|failure| Failure {

@@ -9,6 +9,9 @@
 //! 3. The gate takes its new state, and the partition copies the queue's settings.
 //!
 //! A leader that finds the gate sealed starts again. While the gate is not open, sends use a fixed partition.
+//!
+//! The directory is on another shard, which can be lost or rolled back alone. So a listed partition repeats its request
+//! at intervals.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -23,7 +26,7 @@ use krita_runtime::Instant;
 use prost::Message as _;
 
 use crate::queues::Requests;
-use crate::queues::admin::Administrator;
+use crate::queues::admin::{Administrator, PartitionResult};
 use crate::queues::by_id::Index;
 use crate::queues::partition::Partition;
 use crate::queues::store::Store;
@@ -40,6 +43,10 @@ const LEAD_MS: u64 = 5_000;
 /// How long the worker waits for the fixed partition, and how long it serves its own jobs before it asks again.
 const ENLIST_TIMEOUT: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The shortest intervals at which an open and an idle partition renew their entries in the directory.
+const RENEWAL_OPEN: Duration = Duration::from_secs(10);
+const RENEWAL_IDLE: Duration = Duration::from_secs(600);
 
 /// How the directory lists a local partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -70,6 +77,10 @@ impl Gate {
         };
         Ok((gate, item.version))
     }
+
+    fn idle_until_ms(self) -> u64 {
+        if let Self::Idle { until_ms } = self { until_ms } else { 0 }
+    }
 }
 
 /// What the coordinators of a shard and the worker of its local partition tell each other.
@@ -80,6 +91,8 @@ pub(super) struct Demand {
     /// The time of the last send, and the number of sends since the last pause.
     sends: Cell<Option<(Instant, u32)>>,
     retry_at: Cell<Option<Instant>>,
+    /// When the worker has started, or has last sent a request to the directory.
+    enlisted_at: Cell<Option<Instant>>,
 }
 
 impl Demand {
@@ -133,6 +146,15 @@ pub(super) async fn tend<Q: Requests>(
         }
     }
     demand.open_version.set((partition.gate == Gate::Open).then_some(partition.gate_version));
+    demand.enlisted_at.update(|at| at.or(Some(runtime.now())));
+    let renewal = if partition.gate == Gate::Open { RENEWAL_OPEN } else { RENEWAL_IDLE };
+    if partition.gate != Gate::Absent
+        && demand.enlisted_at.get().is_some_and(|at| runtime.now() >= at + renewal)
+    {
+        // The next renewal makes up for a failure. Meanwhile the jobs may have changed, so the gate is tended again.
+        let _ = enlist(partition, admin, partition.gate, partition.gate_version).await;
+        return Ok(Some(Duration::ZERO));
+    }
     Ok(match partition.gate {
         Gate::Open => demand.wanted_until(runtime.now()).map(|until| until.since(runtime.now())),
         Gate::Idle { until_ms } => Some(Duration::from_millis(until_ms.saturating_sub(now_ms + LEAD_MS))),
@@ -165,13 +187,9 @@ async fn change<Q: Requests>(partition: &mut Partition<'_>, admin: &Administrato
     // A send may have committed just before the seal.
     let now_ms = partition.refresh().await?;
     let gate = wanted(partition, now_ms);
-    let idle_until_ms = if let Gate::Idle { until_ms } = gate { until_ms } else { 0 };
-    let member =
-        v1::QueueMember { partition: layout.partition(), idle_until_ms, stamp, leaves: gate == Gate::Absent };
     // Once the partition is listed, a change of the settings includes it, and the copy below must not undo that.
     let settings_version = store.get(key(Area::Settings)).await?.map_or(0, |item| item.version);
-    let (fixed, enlist) = (layout.partition() % PARTITIONS, v1::queue_partition::Action::Enlist(member));
-    let Ok(reply) = admin.request_once(layout.queue(), fixed, enlist, ENLIST_TIMEOUT).await else {
+    let Ok(reply) = enlist(partition, admin, gate, stamp).await else {
         mailbox.demand.retry_at.set(Some(store.runtime().now() + RETRY_INTERVAL));
         return Ok(());
     };
@@ -190,7 +208,7 @@ async fn change<Q: Requests>(partition: &mut Partition<'_>, admin: &Administrato
         let settings =
             reply.settings.map_or(Action::Delete, |settings| Action::Put(settings.encode_to_vec().into()));
         plan.write(key(Area::Settings), settings, Some(settings_version));
-        plan.write(key(Area::Gate), Action::Put(idle_until_ms.to_string().into()), Some(stamp));
+        plan.write(key(Area::Gate), Action::Put(gate.idle_until_ms().to_string().into()), Some(stamp));
         if reply.full {
             plan.write(key(Area::Full), Action::Put(Bytes::new()), None);
         }
@@ -200,4 +218,23 @@ async fn change<Q: Requests>(partition: &mut Partition<'_>, admin: &Administrato
     mailbox.has_new_settings.set(true);
     mailbox.is_reconfigured.set(true);
     Ok(())
+}
+
+/// Asks the fixed partition to list this one as `gate` says. `stamp` is a version of the gate's key.
+async fn enlist<Q: Requests>(
+    partition: &Partition<'_>,
+    admin: &Administrator<Q>,
+    gate: Gate,
+    stamp: u64,
+) -> PartitionResult {
+    let (store, number) = (partition.store, partition.store.layout.partition());
+    partition.mailbox.demand.enlisted_at.set(Some(store.runtime().now()));
+    let (idle_until_ms, leaves) = (gate.idle_until_ms(), gate == Gate::Absent);
+    let action = v1::queue_partition::Action::Enlist(v1::QueueMember {
+        partition: number,
+        idle_until_ms,
+        stamp,
+        leaves,
+    });
+    admin.request_once(store.layout.queue(), number % PARTITIONS, action, ENLIST_TIMEOUT).await
 }

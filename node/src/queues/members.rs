@@ -11,7 +11,7 @@ use crate::queues::plan::Plan;
 use crate::queues::store::Store;
 
 /// In the order of their partitions.
-#[derive(Default)]
+#[derive(Clone, Default, PartialEq)]
 pub(super) struct Members(Vec<v1::QueueMember>);
 
 impl Members {

@@ -284,9 +284,11 @@ impl<'a> Partition<'a> {
         &mut self,
         requests: impl Iterator<Item = v1::QueueMember>,
     ) -> Result<(), Failure> {
-        let mut plan = self.plan()?;
+        let (mut plan, stored) = (self.plan()?, self.members.clone());
         requests.for_each(|member| self.members.enlist(member));
-        self.members.write(self.store, &mut plan);
+        if self.members != stored {
+            self.members.write(self.store, &mut plan);
+        }
         self.commit(plan).await?;
         // A change of the settings that has missed a new member has committed by now, and the reply must include it.
         self.refresh().await.map(drop)

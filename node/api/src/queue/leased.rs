@@ -56,10 +56,10 @@ pub(super) fn translate(
     operations.into_iter().flatten().collect()
 }
 
-/// Whether the operation stores the timer of a leased job. Like any extension, it needs no free space.
+/// Whether the operation stores the timer of a leased job. Like any extension, it needs no free space. The condition
+/// does not tell, because a prepare and a decision change it.
 pub fn is_extension(operation: &KeyOperation) -> bool {
     matches!(&operation.action, Action::PutExpiring(value, _) if value.len() == size_of::<u64>())
-        && matches!(operation.condition, Some(Condition::Unchanged(_)))
         && parse(&operation.key).is_some_and(|key| key.area == Area::Timer)
 }
 

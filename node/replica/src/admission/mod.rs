@@ -177,13 +177,14 @@ impl Admission {
         origin: Origin<'_>,
         operations: impl Operations<'a>,
     ) -> Result<(), Failure> {
-        match origin {
-            Origin::Write(_) | Origin::Shrinking(_) | Origin::Coordinator(..) | Origin::Participant => self
-                .disk_space
-                .rejection(replica, operations.filter(|it| !is_extension(it)))
-                .map_or(Ok(()), Err),
-            Origin::QueueWorker => Ok(()),
-        }
+        let rejection = match origin {
+            Origin::Write(_) | Origin::Shrinking(_) => self.disk_space.rejection(replica, operations),
+            Origin::Coordinator(..) | Origin::Participant => {
+                self.disk_space.rejection(replica, operations.filter(|it| !is_extension(it)))
+            }
+            Origin::QueueWorker => None,
+        };
+        rejection.map_or(Ok(()), Err)
     }
 
     #[inline]

@@ -1,6 +1,8 @@
 //! Tests the claims of a partition whose steps a full disk delays.
 
 use krita_engine::Headroom;
+use krita_node_api::request::{Condition, KeyOperation};
+use krita_node_replica::admission::Origin;
 use krita_node_replica::peers::free_space::FreeSpace;
 
 use super::*;
@@ -20,6 +22,33 @@ fn timeout_on_a_full_disk_costs_no_attempt() {
         assert_eq!(test.receive(1, 2_000).await[0].attempts, 1);
         test.shard.pass(11_000).await;
         assert_eq!(test.receive(1, 2_000).await[0].attempts, 2);
+    });
+}
+
+#[test]
+fn participant_admits_the_extension_of_a_leased_job_on_a_full_disk() {
+    run(async |test| {
+        test.send([job("a", "")]).await.unwrap();
+        let transaction = decode(vec![super::plain::extend(&test.receive(1, 0).await[0], 1_000)]);
+        // A prepare has only the conditions that a client can send.
+        let as_prepared = |(_, operation): (usize, KeyOperation)| match operation.condition {
+            Some(Condition::Unchanged(version)) => {
+                KeyOperation { condition: Some(Condition::Version(version)), ..operation }
+            }
+            _ => operation,
+        };
+        let mut operations: Vec<_> = transaction.operations.into_iter().map(as_prepared).collect();
+        set_headroom(&test, Headroom::Full);
+        let admission =
+            Admission::new(&test.shard.context.handles(), test.shard.replication.disk_space.clone());
+        let check = |operations: &[KeyOperation]| {
+            let checked =
+                test.shard.replica(|it| admission.check(it, Origin::Participant, operations.iter()));
+            checked.map_err(|failure| failure.code)
+        };
+        assert_eq!(check(&operations), Ok(()));
+        operations[0].key = "other".into();
+        assert_eq!(check(&operations), Err(ErrorCode::ResourceExhausted));
     });
 }
 

@@ -1,6 +1,6 @@
 //! Local partitions: they open and close with the demand, and every request for the queue reaches them.
 
-use krita_proto::queue::{JobEdit, PARTITIONS};
+use krita_proto::queue::{JobEdit, PARTITIONS, START_CURSOR};
 
 use super::by_id::id;
 use super::*;
@@ -151,17 +151,7 @@ fn send_that_was_placed_before_the_partition_closed_does_not_commit() {
     run(async |test| {
         test.open(LOCAL).await;
         let send = Kind::Send(v1::OperationSend { id: id(1), ..job("late", "") });
-        let request = v1::Transact {
-            shard: 1,
-            operations: vec![v1::Operation { operation: Some(send) }],
-            ..Default::default()
-        };
-        let ring = ShardRing::plain(1).with_placement(KeyPlacement::HashTag);
-        let request =
-            ShardRequest::decode(FrameKind::Transact, &request.encode_to_vec().into(), false, &ring, TIMEOUT);
-        let ShardOperation::Transact(transaction) = request.unwrap().unwrap().operation else {
-            unreachable!()
-        };
+        let transaction = decode(vec![send]);
         let placed = transaction
             .place_sends(&transaction.operations, |_, _| {
                 test.queues.service.offer(&attempt(&test.shard), Layout::new(QUEUE, LOCAL), 1)
@@ -188,4 +178,42 @@ fn partition_stays_closed_while_its_fixed_one_is_silent() {
         test.shard.pass(2_000).await;
         assert!(test.queues.service.offer(&attempt(&test.shard), Layout::new(QUEUE, LOCAL), 1).is_some());
     });
+}
+
+#[test]
+fn partition_that_outlasts_the_deletion_of_its_queue_loses_the_settings() {
+    run(async |test| {
+        test.change(Change::Configure(v1::QueueSettings { max_attempts: Some(1), ..Default::default() }))
+            .await;
+        test.open(LOCAL).await;
+        let delete = Change::Purge(v1::QueuePurge { scope: v1::PurgeScope::Queue as i32 });
+        let request =
+            async |cursor: &str| test.queues.admin.change(QUEUE, &delete, cursor, test.deadline()).await;
+        let cursor = request(START_CURSOR).await.unwrap().cursor;
+        test.send([job("later", "")]).await.unwrap();
+        assert!(!request(&cursor).await.unwrap().more);
+        let job = test.receive(1, 0).await.remove(0);
+        assert_eq!(partition_of(&job), LOCAL);
+        test.commit(vec![nack(&job, v1::NackAction::Retry)]).await.unwrap();
+        assert_eq!(test.counts().await, [0, 1, 0, 0, 0]);
+    });
+}
+
+/// The loss or the rollback of the fixed partition's shard has this effect too.
+#[test]
+fn partition_returns_to_a_directory_that_was_lost() {
+    for (delay_ms, wait_ms, counts) in [(0, 45_000, [1, 0, 0, 0, 0]), (3_600_000, 660_000, [0, 1, 0, 0, 0])] {
+        run(async move |test| {
+            test.open(LOCAL).await;
+            test.send([v1::OperationSend { delay_ms, ..job("a", "") }]).await.unwrap();
+            test.shard.pass(8_000).await;
+            let directory = Layout::new(QUEUE, LOCAL % PARTITIONS).key(Area::Members, "");
+            test.shard.write_all(vec![operation(directory, Action::Delete)]).await.unwrap();
+            test.shard.pass(wait_ms).await;
+            assert_eq!(test.counts().await, counts);
+            let entries = test.entries();
+            test.shard.pass(wait_ms).await;
+            assert_eq!(test.entries(), entries, "an intact directory is not written again");
+        });
+    }
 }

@@ -212,6 +212,17 @@ fn nack(job: &v1::QueueJob, action: v1::NackAction) -> Kind {
     Kind::Nack(v1::OperationNack { queue, receipt, action: action as i32, delay_ms: None, error })
 }
 
+/// A request as its coordinator gets it.
+fn decode(operations: Vec<Kind>) -> Transaction {
+    let operations = operations.into_iter().map(|it| v1::Operation { operation: Some(it) }).collect();
+    let request = v1::Transact { shard: 1, operations, ..Default::default() }.encode_to_vec().into();
+    let ring = ShardRing::plain(1).with_placement(KeyPlacement::HashTag);
+    let request =
+        ShardRequest::decode(FrameKind::Transact, &request, false, &ring, TIMEOUT).unwrap().unwrap();
+    let ShardOperation::Transact(transaction) = request.operation else { unreachable!() };
+    *transaction
+}
+
 fn bodies(jobs: &[v1::QueueJob]) -> Vec<&str> {
     jobs.iter().map(|job| str::from_utf8(&job.body).unwrap()).collect()
 }

@@ -5,7 +5,7 @@ use krita_node_api::queue::placement::Destination;
 use super::by_id::id;
 use super::*;
 
-fn extend(job: &v1::QueueJob, visibility_ms: u32) -> Kind {
+pub(super) fn extend(job: &v1::QueueJob, visibility_ms: u32) -> Kind {
     Kind::Extend(v1::OperationExtend { queue: QUEUE.into(), receipt: job.receipt.clone(), visibility_ms })
 }
 
@@ -167,6 +167,22 @@ fn purge_keeps_later_plain_jobs_and_deletes_extended_ones() {
 }
 
 #[test]
+fn deletion_removes_a_registration_that_is_later_than_its_jobs() {
+    run(async |test| {
+        let delete = Change::Purge(v1::QueuePurge { scope: v1::PurgeScope::Queue as i32 });
+        let request =
+            async |cursor: &str| test.queues.admin.change(QUEUE, &delete, cursor, test.deadline()).await;
+        test.send_plain(0..1).await;
+        let cursor = request(krita_proto::queue::START_CURSOR).await.unwrap().cursor;
+        let is_registration = |key: &Bytes| Layout::of_registration(key).is_some();
+        let registration = test.stored_keys().await.into_iter().find(is_registration).unwrap();
+        test.shard.write_all(vec![operation(registration, Action::Put(Bytes::new()))]).await.unwrap();
+        assert_eq!(request(&cursor).await.unwrap().jobs, 1);
+        assert_eq!(test.stored_keys().await, Vec::<Bytes>::new());
+    });
+}
+
+#[test]
 fn lookup_moves_only_the_jobs_that_were_waiting() {
     run(async |test| {
         test.send_plain(0..3).await;
@@ -229,18 +245,12 @@ fn placement_on_the_same_shard_changes_no_rank() {
     let delete =
         |number| Kind::Delete(v1::OperationDelete { key: format!("key/{number}").into(), condition: None });
     let sends = (0..3).map(|number| Kind::Send(v1::OperationSend { id: id(number), ..job(number, "") }));
-    let operations =
-        sends.chain((0..20).map(delete)).map(|it| v1::Operation { operation: Some(it) }).collect();
-    let request = v1::Transact { shard: 1, operations, ..Default::default() }.encode_to_vec().into();
-    let ring = ShardRing::plain(1).with_placement(KeyPlacement::HashTag);
-    let request =
-        ShardRequest::decode(FrameKind::Transact, &request, false, &ring, TIMEOUT).unwrap().unwrap();
-    let ShardOperation::Transact(sent) = request.operation else { unreachable!() };
+    let sent = decode(sends.chain((0..20).map(delete)).collect());
     let here =
         |fixed: &Layout, _| Some(Destination { layout: fixed.clone(), gate_version: None, first_name: 7 });
     let placed = Transaction {
         operations: sent.place_sends(&sent.operations, here).unwrap().operations,
-        ..*sent.clone()
+        ..sent.clone()
     };
     let keys = |of: &Transaction| of.operations.iter().map(|(_, it)| it.key.clone()).collect::<Vec<_>>();
     assert!(keys(&placed).starts_with(&keys(&sent)));
