@@ -22,7 +22,7 @@ const TESTS: [(&str, &str, &str); 20] = [
     (
         "upgrade",
         "Upgrades, rollbacks and current clients with the servers of earlier releases",
-        "test(/^(rolling_upgrade|frozen|recovery::upgrade)::long_/)",
+        "test(/^(rolling_upgrade|queue_upgrade|frozen|recovery::upgrade)::long_/)",
     ),
     ("released-clients", "The clients of earlier releases", "test(/^released_clients::long_/)"),
     ("released-suites", "The client tests of earlier releases", "test(/^released_suites::long_/)"),

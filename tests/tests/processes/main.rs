@@ -62,6 +62,7 @@ mod python;
 mod queue_claims;
 mod queue_clients;
 mod queue_suspects;
+mod queue_upgrade;
 mod queue_workers;
 mod rates;
 mod recovery;

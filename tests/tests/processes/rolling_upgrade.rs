@@ -25,7 +25,7 @@ const VERSION_MAX: &str = "KRITA_FEATURE_VERSION_MAX";
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// The cluster's feature version.
-fn feature(client: &Client) -> u32 {
+pub(crate) fn feature(client: &Client) -> u32 {
     let state = wait_until("the cluster's state is readable", LIMIT, || client.read_cluster(true).ok());
     state.unwrap_or_else(|error| panic!("{error}")).feature
 }
@@ -94,7 +94,7 @@ fn upgrade_roll_back_and_upgrade(commit: &str, released_feature: u32) {
 /// Restarts the three nodes with `server`, one at a time.
 ///
 /// While node 2 is down or paused, every commit needs node 1 and node 3, which run different releases.
-fn roll(cluster: &mut Cluster, server: &Path, await_progress: &dyn Fn()) {
+pub(crate) fn roll(cluster: &mut Cluster, server: &Path, await_progress: &dyn Fn()) {
     let restart = |cluster: &mut Cluster, node: u16| {
         await_progress();
         println!("starting node {node} with {}", server.display());
