@@ -55,7 +55,7 @@ pub(super) async fn empty(board: Board, mut client: Client) {
             continue;
         }
         let Some(counts) = counts(&mut client).await.filter(|counts| counts.depth() == 0) else {
-            if client.world.clocks == Clocks::MajorityWrong {
+            if client.world.clocks == Clocks::MajorityWrong || board.borrow().has_distant_jobs {
                 editor::reschedule_distant_jobs(&board, &mut client).await;
             }
             continue;

@@ -27,6 +27,7 @@ pub(super) async fn work(board: Board, mut client: Client) {
         if let Some((job, reply)) = look_up(&board, &mut client, job).await
             && let Some(handle) = JobHandle::parse(&reply.handle)
             && board.borrow().edit_of(job).is_none()
+            && !board.borrow().is_distant(job)
         {
             edit(&board, &mut client, job, &handle, reply.state()).await;
         }

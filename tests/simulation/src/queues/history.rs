@@ -14,6 +14,8 @@ pub(super) struct History {
     pub(super) deliveries: Vec<Delivery>,
     /// A recent log time.
     pub(super) log_time_ms: Option<u64>,
+    /// See [`super::DISTANT_JOB_SEED`].
+    pub(super) has_distant_jobs: bool,
 }
 
 /// One transaction.
@@ -118,6 +120,11 @@ impl History {
     /// The job's edit, unless it is known to have failed.
     pub(super) fn edit_of(&self, job: usize) -> Option<Edit> {
         self.jobs[job].edit.filter(|edit| self.writes[edit.write].may_be_applied())
+    }
+
+    /// Whether a producer that schedules this job does so by a log time that is a day ahead.
+    pub(super) fn is_distant(&self, job: usize) -> bool {
+        self.has_distant_jobs && job.is_multiple_of(2)
     }
 
     /// Whether the job may have been edited before the claim with this version.

@@ -42,7 +42,8 @@ pub(super) async fn work(board: Board, mut client: Client) {
 
 /// Records a new job, and returns the operation that sends it.
 fn draw_job(board: &Board, client: &Client, id: String, write: usize) -> Wire {
-    let log_time_ms = board.borrow().log_time_ms;
+    let lead_ms = if board.borrow().is_distant(board.borrow().jobs.len()) { 86_400_000 } else { 0 };
+    let log_time_ms = board.borrow().log_time_ms.map(|time_ms| time_ms + lead_ms);
     let (jobs, random) = (&mut board.borrow_mut().jobs, client.random());
     let number = jobs.len();
     let send = v1::OperationSend {

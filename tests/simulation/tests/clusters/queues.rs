@@ -1,10 +1,8 @@
 //! Queues under faults, splits and merges: see `krita_simulation::queues` for what is checked.
 
-use krita_simulation::{Counts, queues};
+use krita_simulation::Counts;
+use krita_simulation::queues::{self, DISTANT_JOB_SEED};
 use krita_tests::seeds;
-
-/// This seed schedules a job by a log time that is a day ahead of its own shard's.
-const DISTANT_JOB_SEED: u64 = 798_985_000_000_842;
 
 /// A claim times out while a disk is full, and a job is sent while new settings are only prepared on its shard.
 const REGRESSION_SEEDS: [u64; 2] = [798_985_000_000_042, 798_985_000_000_362];
@@ -52,10 +50,7 @@ fn no_job_is_lost_or_acknowledged_twice_and_groups_stay_in_order() {
         }
     }
     if seeds.contains(&DISTANT_JOB_SEED) {
-        assert!(
-            total.get("distant jobs") > 0,
-            "the timing has changed, so DISTANT_JOB_SEED needs a new value"
-        );
+        assert!(total.get("distant jobs") > 0, "no distant job was rescheduled at the end");
     }
     if seeds.len() >= 50 {
         assert!(total.get("settled writes") > 0, "the seeds had no settled writes");
