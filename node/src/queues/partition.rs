@@ -508,7 +508,7 @@ impl<'a> Partition<'a> {
             self.line.pop();
             if let Some(job) = job {
                 plan.delete(Area::Sent, &item, &job);
-                plan.arrivals.push_back(job);
+                plan.keep_ready(name, &job);
             }
         }
         Ok(())

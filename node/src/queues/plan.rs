@@ -173,6 +173,12 @@ impl<'a> Plan<'a> {
         self.delay(&job);
     }
 
+    /// Stores a plain job among the ready ones, at the place that its name has in their order. No step uses the
+    /// counter 0.
+    pub(super) fn keep_ready(&mut self, name: u64, job: &v1::StoredJob) {
+        self.store_job(Area::Ready, &format!("{name:014x}0000"), job);
+    }
+
     /// Stores a job until its `ready_at_ms`.
     pub(super) fn delay(&mut self, job: &v1::StoredJob) {
         let item = format!("{:012x}{}", job.ready_at_ms.min(TIME_MS_MAX), self.next_place());
