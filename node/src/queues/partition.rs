@@ -1,18 +1,14 @@
 //! What the leader knows about one partition, and the step that moves its jobs. The state in memory is only a cache: it
 //! is dropped after any failure, and loaded again from the keys.
 
-use std::collections::VecDeque;
-
 use bytes::Bytes;
 use krita_node_api::metrics::queues::{JobEvent, QueueMetrics};
 use krita_node_api::queue::layout::{Area, LeaseClaim, NAME_DIGITS, TIME_DIGITS, parse_name};
 use krita_node_api::request::Action;
 use krita_node_base::failure::Failure;
 use krita_node_machine::versions::VERSIONS_PER_MS;
-use krita_proto::queue::{ERROR_BYTES_MAX, JOBS_MAX, Receipt, TIMED_OUT, scheduled_time_ms};
-use krita_proto::queue_restore::commit_version;
+use krita_proto::queue::{JOBS_MAX, Receipt, scheduled_time_ms};
 use krita_proto::v1;
-use prost::Message as _;
 
 use crate::queues::by_id::Index;
 use crate::queues::claims::{ClaimIds, Claims, Grants};
@@ -24,6 +20,9 @@ use crate::queues::members::Members;
 use crate::queues::plan::{Allowance, COUNTED, Plan, count_of};
 use crate::queues::store::{Cursor, Item, Store};
 
+mod arrivals;
+mod endings;
+
 /// The most jobs of one partition that are in flight.
 pub(super) const CLAIMS_MAX: usize = 16 * 1024;
 
@@ -33,9 +32,6 @@ pub(super) const MOVES_MAX: usize = 256;
 /// The number of keys that are read at a time: from the front of a waiting line, and when a whole area is read.
 pub(super) const FRONT_ITEMS: usize = 64;
 pub(super) const PAGE_ITEMS: usize = 512;
-
-/// How long the end of a claim is postponed while a transaction has locked it.
-const LOCKED_PAUSE_MS: u64 = 20;
 
 /// Why a paused partition rejects a request.
 pub(super) const PAUSED: &str =
@@ -546,204 +542,6 @@ impl<'a> Partition<'a> {
         self.new_since_ms.map(|since_ms| if linger_ms == 0 { 0 } else { since_ms + linger_ms })
     }
 
-    /// Moves new jobs to their states: all if they are due, and otherwise only until `demand` jobs have arrived. The
-    /// delayed jobs that are due go between them, by time.
-    async fn admit_new_jobs(
-        &mut self,
-        plan: &mut Plan<'_>,
-        demand: usize,
-        flush_through: u64,
-    ) -> Result<(), Failure> {
-        let is_due =
-            [self.new_jobs_due_ms(), self.first_delayed_ms].into_iter().flatten().any(|ms| ms <= plan.now_ms);
-        let (mut allowance, mut promotions) =
-            (Allowance::new(MOVES_MAX.max(demand)), Allowance::new(MOVES_MAX));
-        // The new scheduled jobs that are already due, by time. A plan cannot read them back from `delayed`.
-        let mut overdue = VecDeque::new();
-        while allowance.is_left() && self.promote_delayed(plan, &mut overdue, &mut promotions).await? {
-            let first_version = self.mailbox.new_jobs.borrow().first_version();
-            let is_wanted = |version| is_due || version <= flush_through || plan.arrivals.len() < demand;
-            let item = first_version.is_some_and(is_wanted).then(|| self.mailbox.new_jobs.borrow_mut().pop());
-            let Some(item) = item.flatten() else { break };
-            let job = plan.remove(Area::New, &item).await?;
-            allowance.spend(job.as_ref());
-            let Some(mut job) = job else { continue };
-            if self.deduplicate(plan, &job, item.version).await? {
-                self.metrics.count(JobEvent::Deduplicated);
-                continue;
-            }
-            job.arrival_version = commit_version(&job, item.version);
-            // A version tells the time of its commit, unless the version clock is ahead.
-            job.sent_at_ms = (job.arrival_version / VERSIONS_PER_MS).min(plan.now_ms);
-            // Even if its time has passed by now, a job follows the jobs of its group that were sent until then.
-            let joins_ms = if job.group.is_empty() { plan.now_ms } else { job.sent_at_ms };
-            job.scheduled = scheduled_time_ms(job.ready_at_ms).is_some_and(|time_ms| time_ms > joins_ms);
-            job.ready_at_ms = due_ms(job.sent_at_ms, job.ready_at_ms);
-            self.metrics.count(JobEvent::Sent);
-            if !job.scheduled {
-                plan.admit(job).await?;
-            } else if job.ready_at_ms <= plan.now_ms {
-                overdue.insert(overdue.partition_point(|it| it.ready_at_ms <= job.ready_at_ms), job);
-            } else {
-                plan.delay(&job);
-            }
-        }
-        overdue.iter().for_each(|job| plan.delay(job));
-        if self.mailbox.new_jobs.borrow().count() == 0 {
-            self.new_since_ms = None;
-        }
-        Ok(())
-    }
-
-    /// Moves the delayed and `overdue` jobs that were due before the first new job was sent. Returns whether all have
-    /// moved, so that the new job overtakes none.
-    async fn promote_delayed(
-        &mut self,
-        plan: &mut Plan<'_>,
-        overdue: &mut VecDeque<v1::StoredJob>,
-        allowance: &mut Allowance,
-    ) -> Result<bool, Failure> {
-        let first_new_ms =
-            self.mailbox.new_jobs.borrow().first_version().unwrap_or(u64::MAX) / VERSIONS_PER_MS;
-        loop {
-            let stored_ms = self.next_delayed_ms().await?.unwrap_or(u64::MAX);
-            let due_ms = overdue.front().map_or(stored_ms, |job| job.ready_at_ms.min(stored_ms));
-            if due_ms > plan.now_ms || due_ms >= first_new_ms {
-                return Ok(true);
-            }
-            let job = if due_ms < stored_ms {
-                overdue.pop_front()
-            } else if allowance.is_left()
-                && let Some(item) = self.delayed.take(self.store).await?
-            {
-                let job = plan.remove(Area::Delayed, &item).await?;
-                allowance.spend(job.as_ref());
-                job
-            } else {
-                return Ok(false);
-            };
-            match job {
-                Some(job) if job.scheduled => plan.admit(v1::StoredJob { scheduled: false, ..job }).await?,
-                job => plan.arrivals.extend(job),
-            }
-        }
-    }
-
-    /// Ends the claims that have a result or have timed out.
-    async fn end_claims(&mut self, plan: &mut Plan<'_>) -> Result<(), Failure> {
-        let mut allowance = Allowance::new(MOVES_MAX);
-        while allowance.is_left()
-            && let Some((_, claim)) =
-                self.claims.first_due().filter(|(due_ms, _)| *due_ms <= plan.now_ms).cloned()
-        {
-            let due_ms = self.end_claim(plan, &claim, &mut allowance).await?;
-            self.claims.set(&claim, due_ms);
-            if let Some(leased) = LeaseClaim::parse(&claim).filter(|_| due_ms.is_none()) {
-                self.leases.remove(leased.name, plan.now_ms);
-            }
-        }
-        Ok(())
-    }
-
-    /// Ends one claim. If it turns out to be alive, returns when to check it again.
-    async fn end_claim(
-        &self,
-        plan: &mut Plan<'_>,
-        claim: &str,
-        allowance: &mut Allowance,
-    ) -> Result<Option<u64>, Failure> {
-        let (store, key) = (self.store, |area| self.store.layout.key(area, claim));
-        let timer = store.get(key(Area::Timer)).await?;
-        if let Some(timer) = timer.as_ref().filter(|timer| timer.deadline_ms > plan.now_ms) {
-            return Ok(Some(timer.deadline_ms));
-        }
-        if store.is_locked(&key(Area::Timer)) || store.is_locked(&store.layout.claimed_key(claim)) {
-            return Ok(Some(plan.now_ms + LOCKED_PAUSE_MS));
-        }
-        let claimed = self.claimed_job(claim).await?;
-        allowance.spend(claimed.as_ref().and_then(|(_, job, _)| job.as_ref()));
-        let Some((claimed, job, claim_version)) = claimed else {
-            // The ack of a leased job is in the mailbox, and must find its lease.
-            return Ok(LeaseClaim::parse(claim).map(|_| plan.now_ms + LOCKED_PAUSE_MS));
-        };
-        let Some(job) = job else { return Ok(None) };
-        plan.write(claimed.key, Action::Delete, Some(claimed.version));
-        // These conditions fail the step if an extension, an ack or a nack commits first. An expired key is absent.
-        let live_version = timer.filter(|timer| timer.deadline_ms == 0).map_or(0, |timer| timer.version);
-        plan.write(key(Area::Timer), Action::Delete, Some(live_version));
-        let result = store.get(key(Area::Result)).await?;
-        let result_version =
-            result.as_ref().map_or(Some(0), |item| (item.deadline_ms == 0).then_some(item.version));
-        plan.write(key(Area::Result), Action::Delete, result_version);
-        let is_acknowledged = self.mailbox.acknowledged.borrow().contains(claim);
-        let result = match is_acknowledged {
-            true => Some(v1::QueueResult { nack: None }),
-            false => result.and_then(|item| v1::QueueResult::decode(item.value?).ok()),
-        };
-        let group = job.group.clone();
-        if self.apply_result(plan, job, claim_version, result) == Fate::Left && !group.is_empty() {
-            plan.continue_group(&group, allowance).await?;
-        }
-        Ok(None)
-    }
-
-    /// Decides what becomes of a job whose claim has ended. Without a result, it has timed out.
-    fn apply_result(
-        &self,
-        plan: &mut Plan<'_>,
-        mut job: v1::StoredJob,
-        claim_version: u64,
-        result: Option<v1::QueueResult>,
-    ) -> Fate {
-        let settings = self.settings();
-        let was_prefetched = std::mem::take(&mut job.prefetched);
-        job.receive_id = 0;
-        let (event, nack) = match result {
-            Some(v1::QueueResult { nack: None }) => return Fate::Left,
-            Some(v1::QueueResult { nack: Some(nack) }) => (JobEvent::Nacked, nack),
-            // The job may never have started. If it has crashed its client, the next attempt shows that.
-            None if was_prefetched => {
-                job.isolated = true;
-                let action = v1::NackAction::Release as i32;
-                (JobEvent::TimedOut, v1::OperationNack { action, ..Default::default() })
-            }
-            // A full disk rejects every result, so the client may have been unable to end the claim.
-            None if claim_version <= self.mailbox.full_disk_version.get() => {
-                // This tells a worker that its earlier handler may still run.
-                job.last_error = TIMED_OUT.to_owned();
-                let action = v1::NackAction::Release as i32;
-                (JobEvent::TimedOut, v1::OperationNack { action, ..Default::default() })
-            }
-            None => {
-                // Another job of its batch may have crashed the client. One crash alone does not break up the batch.
-                job.isolated |= job.attempts >= 2 || settings.max_attempts() == 2;
-                let error = TIMED_OUT.to_owned();
-                (JobEvent::TimedOut, v1::OperationNack { delay_ms: Some(0), error, ..Default::default() })
-            }
-        };
-        self.metrics.count(event);
-        let is_last_attempt = settings.max_attempts() != 0 && job.attempts >= settings.max_attempts();
-        if nack.action() != v1::NackAction::Release && nack.error.len() <= ERROR_BYTES_MAX {
-            job.last_error.clone_from(&nack.error);
-        }
-        let delay_ms = match nack.action() {
-            v1::NackAction::Release => {
-                job.attempts = job.attempts.saturating_sub(1);
-                nack.delay_ms()
-            }
-            v1::NackAction::Retry if !is_last_attempt => {
-                nack.delay_ms.unwrap_or_else(|| backoff_ms(&settings, job.attempts))
-            }
-            v1::NackAction::Retry | v1::NackAction::DeadLetter => {
-                self.metrics.count(JobEvent::DeadLettered);
-                plan.bury(job);
-                return Fate::Left;
-            }
-        };
-        plan.schedule(v1::StoredJob { ready_at_ms: plan.now_ms.saturating_add(delay_ms), ..job });
-        Fate::Stays
-    }
-
     /// Finds the first ready and the first delayed job, and corrects a count that contradicts them.
     async fn inspect_fronts(&mut self) -> Result<(), Failure> {
         self.line.inspect(&self.leases).await?;
@@ -813,13 +611,6 @@ impl<'a> Partition<'a> {
     }
 }
 
-/// Whether a job still holds up its group after its claim has ended.
-#[derive(PartialEq, Eq)]
-enum Fate {
-    Stays,
-    Left,
-}
-
 /// The start of a ready job's place, which compares with the name of a plain job.
 fn stamp_of(store: &Store, ready: &Item) -> u64 {
     store.layout.item(&ready.key).and_then(|place| parse_name(place.get(..NAME_DIGITS)?)).unwrap_or(0)
@@ -828,10 +619,4 @@ fn stamp_of(store: &Store, ready: &Item) -> u64 {
 /// When a job is due, given the time of a commit and its field `delay_ms`.
 pub(super) fn due_ms(commit_ms: u64, delay_ms: u64) -> u64 {
     scheduled_time_ms(delay_ms).unwrap_or(commit_ms.saturating_add(delay_ms)).max(commit_ms)
-}
-
-/// The delay after a job's attempt with this number has failed.
-fn backoff_ms(settings: &v1::QueueSettings, attempts: u32) -> u64 {
-    let factor = 2_u64.saturating_pow(attempts.saturating_sub(1));
-    settings.backoff_ms().saturating_mul(factor).min(settings.max_backoff_ms())
 }
