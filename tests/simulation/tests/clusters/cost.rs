@@ -142,7 +142,12 @@ fn a_transaction_on_one_shard_costs_little_more_than_a_batch() {
 /// sends. With 64 clients: 0.66 entries, 2.2 Raft messages and 1.4 sends.
 #[test]
 fn transfers_share_entries_and_sends_under_load_and_a_lone_one_never_waits() {
-    let transfers = [1, 64, 16].map(|clients| Stage { work: Work::Transfer, clients, calls_each: 10 });
+    // With few clients, a short stage depends on the order of tasks.
+    let transfers = [(1, 10), (64, 10), (16, 80)].map(|(clients, calls_each)| Stage {
+        work: Work::Transfer,
+        clients,
+        calls_each,
+    });
     let counts = cost_counts::count(&transfers);
     println!("{counts:#?}");
     let (lone, busy, moderate) = (counts[0], counts[1], counts[2]);
