@@ -15,6 +15,7 @@ use krita_proto::v1::operation::Operation as Kind;
 use krita_runtime::join_all;
 use twox_hash::XxHash3_64;
 
+use crate::anchors::Anchor;
 use crate::deadline::Deadline;
 use crate::gateway::Gateway;
 use crate::{batching, idempotency};
@@ -25,23 +26,23 @@ pub(super) fn assign_ids(
     gateway: &Gateway,
     caller: &Caller,
     request_id: Option<&v1::RequestId>,
+    anchor: Option<&Anchor>,
     operations: &mut [v1::Operation],
 ) {
     if !operations.iter().any(|it| matches!(&it.operation, Some(Kind::Send(send)) if send.id.is_empty())) {
         return;
     }
     let derived = |identity: &[u8]| {
-        JobIds::new(
-            XxHash3_64::oneshot_with_seed(1, identity) >> 16,
-            XxHash3_64::oneshot_with_seed(2, identity),
-        )
+        (XxHash3_64::oneshot_with_seed(1, identity) >> 16, XxHash3_64::oneshot_with_seed(2, identity))
     };
-    let mut ids = match (caller.idempotency(), request_id) {
+    let (high, low) = match (caller.idempotency(), request_id) {
         (Some(Idempotency::Key(id, ..)), _) => derived(&id.0),
         (Some(Idempotency::Claimed(receipt)), _) => derived(&receipt.id.0),
         (None, Some(id)) => derived(&[id.session.to_le_bytes(), id.sequence.to_le_bytes()].concat()),
-        (None, None) => JobIds::new(gateway.management().log_time_ms(), gateway.runtime().random_u64()),
+        (None, None) => (gateway.management().log_time_ms(), gateway.runtime().random_u64()),
     };
+    let series = |number: u64| JobIds::new(high, low.wrapping_add(number));
+    let mut ids = anchor.and_then(|anchor| anchor.choose_job_ids(series)).unwrap_or_else(|| series(0));
     for operation in operations {
         if let Some(Kind::Send(send)) = &mut operation.operation
             && send.id.is_empty()

@@ -61,7 +61,7 @@ pub enum Idempotency {
 pub enum IdempotencyScope {
     /// All requests of the token, which takes a claim.
     Token,
-    /// Only the single-key writes of the same key.
+    /// Only the requests that are recorded at the same position, such as the writes of one key.
     Key,
 }
 

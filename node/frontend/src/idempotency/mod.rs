@@ -62,8 +62,7 @@ struct Summary {
     has_tagged_key: bool,
     /// Whether the write is one operation, which no split can divide, so that its leader can claim the key.
     is_single: bool,
-    /// Whether one record covers the whole write, and nothing else depends on the idempotency key. The IDs of jobs
-    /// do, so a reused key could give two jobs the same ID.
+    /// Whether one record covers the whole write.
     may_waive_claim: bool,
     request_id: Option<v1::RequestId>,
     timeout_ms: u32,
@@ -194,9 +193,11 @@ pub(super) fn receipt_of_write(caller: &Caller, key: &[u8]) -> Receipt {
 /// Returns the caller for one of the transactions of a request that has several. Each has its own key, derived from the
 /// client's. Receipts are stored, so the derivation must never change.
 pub(super) fn for_round(caller: &Caller, round: u32) -> Caller {
-    let Some(Idempotency::Key(id, token, _, retain_ms)) = caller.idempotency() else { return caller.clone() };
+    let Some(Idempotency::Key(id, token, scope, retain_ms)) = caller.idempotency() else {
+        return caller.clone();
+    };
     let id = hash_to_id(&[&id.0[..], &round.to_le_bytes()].concat());
-    caller.with_idempotency(Idempotency::Key(id, *token, IdempotencyScope::Token, *retain_ms))
+    caller.with_idempotency(Idempotency::Key(id, *token, *scope, *retain_ms))
 }
 
 /// The error for a range delete with an idempotency key.
@@ -255,7 +256,7 @@ fn waives_claim(gateway: &Gateway, summary: &Summary) -> Result<bool, Failure> {
     Ok(summary.may_waive_claim && gateway.feature() >= Feature::WaivedClaims.version())
 }
 
-fn tag_phase(gateway: &Gateway) -> TagPhase {
+pub(super) fn tag_phase(gateway: &Gateway) -> TagPhase {
     gateway.meta().state().as_ref().map_or(TagPhase::Off, |state| state.tag_phase())
 }
 
@@ -278,7 +279,6 @@ fn summarize(
 ) -> Result<Option<Summary>, Failure> {
     let body = body.clone();
     let mut is_single = matches!(kind, FrameKind::Put | FrameKind::Delete);
-    let mut is_atomic_without_jobs = false;
     let (timeout_ms, request_id, digest, has_tagged_key) = match kind {
         FrameKind::Put => {
             let mut put = v1::Put { trace: false, ..v1::Put::decode(body).map_err(malformed)? };
@@ -325,8 +325,6 @@ fn summarize(
             if !has_writes(&transact.described_operations()) {
                 return Ok(None);
             }
-            is_atomic_without_jobs =
-                !transact.operations.iter().any(|it| matches!(it.operation, Some(Kind::Send(_))));
             if let Some((slices, anchor)) = slices.zip(transact.position) {
                 let slice = SliceNumber::at(anchor, slices.count);
                 transact.shard = slice.0;
@@ -342,7 +340,7 @@ fn summarize(
         FrameKind::DeleteRange => return Err(not_for_range_deletes()),
         _ => return Ok(None),
     };
-    let may_waive_claim = is_single || is_atomic_without_jobs;
+    let may_waive_claim = is_single || matches!(kind, FrameKind::Transact | FrameKind::Acquire);
     Ok(Some(Summary { digest, has_tagged_key, is_single, may_waive_claim, request_id, timeout_ms }))
 }
 

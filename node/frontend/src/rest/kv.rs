@@ -21,6 +21,7 @@ use super::conditions::{self, ReadConditions, ReadVerdict};
 use super::error::RestError;
 use super::response::{self, BYTES, JSON};
 use super::{Call, RequestBody, RestResult, bodies, documents, durations, snapshots};
+use crate::anchors::Anchor;
 use crate::gateway::Gateway;
 use crate::{batching, settling};
 
@@ -143,6 +144,10 @@ pub(crate) async fn settle(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult
         timeout_ms: call.query.timeout_ms()?,
         position: None,
         divide: false,
+    };
+    let request = match call.query.key("anchor_key")? {
+        Some(key) => Anchor::new(key)?.direct(request, gateway.slice_count()?),
+        None => request,
     };
     let settled = settling::settle(gateway, &call.caller, request, atomic, None).await?;
     // An atomic batch has no single version: its keys may have different ones.

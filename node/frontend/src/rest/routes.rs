@@ -324,7 +324,7 @@ pub(super) const IDEMPOTENCY_KEY: Parameter = Parameter::header(
 pub(super) const IDEMPOTENCY_SCOPE: Parameter = Parameter {
     name: "Krita-Idempotency-Scope",
     kind: Kind::OneOf(&["token", "key"]),
-    description: "With `key`, a write or an atomic batch saves a commit, and a different request with the same \
+    description: "With `key`, any write except a plain batch saves a commit, and a different request with the same \
                   Idempotency-Key may be applied instead of failing with 422. The default is `token`.",
     ..IDEMPOTENCY_KEY
 };
@@ -522,6 +522,11 @@ const SETTLE: Operation = Operation {
             "atomic",
             Kind::Flag,
             "Whether the write was an atomic batch. If omitted, the outcome may remain unknown.",
+        ),
+        Parameter::query(
+            "anchor_key",
+            Kind::Text { min: 1, max: KEY_TEXT_MAX },
+            "Required if the write was an atomic batch with an anchor_key: that key.",
         ),
         KEY_ENCODING,
         TIMEOUT,
