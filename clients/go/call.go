@@ -47,6 +47,9 @@ type request struct {
 	id     string // the Idempotency-Key; newCall chooses it for a write
 	scoped bool   // the record of id may be stored with the data, which saves a commit
 
+	route string // the key to whose leader the request should go, if any
+	only  string // the node of every attempt, if the client must not choose
+
 	lane      lane
 	limit     time.Duration // for an attempt, if the default does not fit
 	waitUntil time.Time     // makes it a long poll
@@ -62,6 +65,7 @@ type call struct {
 	started time.Time
 
 	node   string      // of the last attempt
+	failed string      // the last node that may have caused a failure
 	token  *credential // of the last attempt
 	sentAt time.Time   // of the last attempt
 
@@ -81,6 +85,8 @@ func (c *Client) newCall(req request) *call {
 	if req.write {
 		req.id = randomID()
 	}
+	// A write keeps its scope, because only a claim reveals to a retry that hash tags have been turned on.
+	req.scoped = req.scoped || c.anchors.Load()
 	return &call{request: req, client: c, started: time.Now()}
 }
 
@@ -181,9 +187,14 @@ func (c *call) attempt(ctx context.Context) (*response, *Error) {
 	} else if elapsed(c.uncertainSince) > maxUncertainty {
 		return nil, errorf(ErrOutcomeUnknown, "the cluster may no longer remember it")
 	}
-	c.node = c.client.nodes.current()
+	if c.node = c.only; c.node == "" {
+		c.node = c.client.nodes.choose(c.client.routes.leader(c.route), c.failed)
+	}
 	c.sentAt = time.Now()
 	resp, e := c.exchange(ctx)
+	if c.only == "" && (e == nil || e.Code == ErrNotFound || e.Outcome == OutcomeNeverApplied) {
+		c.client.nodes.served(c.node, c.waitUntil.IsZero() && time.Since(c.sentAt) > slowResponse)
+	}
 	if e == nil || !e.Retry {
 		throttle.succeeded()
 		if c.budgeted {
@@ -259,6 +270,7 @@ func (c *call) prepareRetry(ctx context.Context, e *Error) *Error {
 	// After overload or contention, another node would only forward the request to the same leader.
 	if ctx.Err() == nil && !e.atLimit() && !e.contended {
 		c.client.nodes.leave(c.node)
+		c.failed = c.node
 	}
 	if e.reason == reasonLostShard && !c.patient {
 		return e

@@ -74,6 +74,9 @@ func (c *call) exchange(ctx context.Context) (*response, *Error) {
 		resp.header = head.Header
 		c.client.floor.learn(head.Header, floor)
 		c.client.clock.learn(head.Header)
+		if hint := head.Header.Get("Krita-Leader"); hint != "" {
+			c.client.routes.learn(hint, c.node)
+		}
 		if c.stream && head.StatusCode == http.StatusOK {
 			resp.stream = &stream{body: head.Body, abort: abort}
 			return resp, nil
@@ -88,12 +91,6 @@ func (c *call) exchange(ctx context.Context) (*response, *Error) {
 			e.Outcome = OutcomeUnknown
 		}
 		return nil, e
-	}
-	if !c.probe && time.Since(c.sentAt) > wait+slowResponse {
-		select {
-		case c.client.slow <- struct{}{}:
-		default:
-		}
 	}
 	return resp, c.interpret(head.StatusCode, resp)
 }
@@ -147,6 +144,9 @@ func (c *call) setHeaders(h http.Header, limit time.Duration) (floor uint64) {
 	}
 	if name := c.client.config.ClusterName; name != "" {
 		h.Set("Krita-Cluster", name)
+	}
+	if config := &c.client.config; c.route != "" && (!config.DisableDiscovery || len(config.Nodes) > 1) {
+		h.Set("Krita-Routing", "node")
 	}
 	if c.json != nil {
 		h.Set("Content-Type", "application/json")

@@ -192,6 +192,7 @@ func keyRequest(method, route, key string) request {
 		method: method,
 		path:   "/v1/" + route + "/" + inURL(key),
 		query:  url.Values{"key_encoding": {"base64url"}},
+		route:  key,
 	}
 }
 

@@ -1,6 +1,7 @@
 package krita
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"maps"
@@ -101,7 +102,8 @@ func (s *readSet) end() {
 	if s.lockToken != "" && len(s.lockedKeys)+len(ranges) > 0 {
 		body := lockBody(distinct(s.lockedKeys), nil, ranges)
 		body["lock_token"] = s.lockToken
-		s.client.cleanUp(request{method: http.MethodPost, path: "/v1/locks/release", json: body})
+		req := request{method: http.MethodPost, path: "/v1/locks/release", json: body, route: cmp.Or(s.lockedKeys...)}
+		s.client.cleanUp(req)
 	}
 }
 
@@ -150,7 +152,7 @@ func (s *readSet) fetch(ctx context.Context, keys []string) error {
 		}
 		var reply struct{ Results []result }
 		body := batch{Operations: getOperations(chunk)}
-		err := s.do(ctx, request{method: http.MethodPost, path: "/v1/batch", json: body, into: &reply})
+		err := s.do(ctx, request{method: http.MethodPost, path: "/v1/batch", json: body, into: &reply, route: chunk[0]})
 		if err != nil && !errors.Is(err, ErrInvalidArgument) {
 			return err
 		}
@@ -215,7 +217,8 @@ func (s *readSet) scan(ctx context.Context, sel selection) ([]Entry, error) {
 			return nil, errorf(ErrInvalidArgument, "a transaction must scan at most %d keys", maxScanned)
 		}
 		if sel.checked {
-			s.rangeChecks = append(s.rangeChecks, operation{name: "check_range", fields: p.Check, validates: true})
+			check := operation{name: "check_range", fields: p.Check, start: sel.Start, validates: true}
+			s.rangeChecks = append(s.rangeChecks, check)
 		}
 		for _, item := range p.Items {
 			entries = append(entries, item.entry(string(item.Key)))
@@ -284,6 +287,7 @@ func (s *readSet) acquire(ctx context.Context, body object, keys []string, range
 	}
 	req := request{method: http.MethodPost, path: "/v1/locks", json: body, into: &reply, lane: locking}
 	req.limit = maxReadLease + time.Second/2 // A new request would lose its place in the queue.
+	req.route = cmp.Or(keys...)
 	if err := s.do(ctx, req); err != nil {
 		return err
 	}

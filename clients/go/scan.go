@@ -185,7 +185,7 @@ func (s selection) pages(ctx context.Context, do func(context.Context, request) 
 func (s selection) request(cursor string, limit int) request {
 	// Only a query returns a check for a page in reverse order.
 	if s.isQuery() || s.inTx && s.reverse {
-		return request{method: http.MethodPost, path: "/v1/query", json: s.queryBody(cursor, limit)}
+		return request{method: http.MethodPost, path: "/v1/query", json: s.queryBody(cursor, limit), route: s.route()}
 	}
 	query := s.inURL()
 	query.Set("limit", strconv.Itoa(limit))
@@ -194,7 +194,7 @@ func (s selection) request(cursor string, limit int) request {
 	if cursor != "" {
 		query.Set("cursor", cursor)
 	}
-	return request{method: http.MethodGet, path: "/v1/scan", query: query}
+	return request{method: http.MethodGet, path: "/v1/scan", query: query, route: s.route()}
 }
 
 func (s selection) queryBody(cursor string, limit int) object {

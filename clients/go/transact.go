@@ -214,7 +214,14 @@ func (c *Client) commit(ctx context.Context, b batch) ([]result, error) {
 	}
 	b.Atomic = true
 	reply := batchReply{expected: len(b.Operations)}
-	req := request{method: http.MethodPost, path: "/v1/batch", json: b, into: &reply, scoped: true}
+	route := string(b.Coordinator)
+	if route == "" {
+		route = defaultCoordinator(b.Operations)
+	}
+	if c.anchors.Load() && len(route) <= maxKeyBytes {
+		b.Anchor, b.Coordinator = []byte(route), nil
+	}
+	req := request{method: http.MethodPost, path: "/v1/batch", json: b, into: &reply, scoped: true, route: route}
 	for _, op := range b.Operations {
 		req.write = req.write || op.writes()
 		req.scoped = req.scoped && mayScope(op.key)

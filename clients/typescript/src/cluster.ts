@@ -17,7 +17,7 @@ import {
 } from './errors.js';
 import { VersionFloor } from './floor.js';
 import { Nearest } from './nearest.js';
-import { Nodes } from './nodes.js';
+import { Nodes, baseUrl } from './nodes.js';
 import { OptionChecker } from './options.js';
 import { type Hash, Routes } from './routes.js';
 import { type LaneName, type Load, Throttle } from './throttle.js';
@@ -45,8 +45,10 @@ export interface Request {
   path: string;
   query?: Record<string, string | number | boolean | undefined>;
   headers?: Record<string, string>;
-  /** The first attempt goes to the leader of this key, if that is known. */
+  /** The request goes to the leader of this key, if that is known. */
   routingKey?: Data;
+  /** The `anchor_key` of an atomic batch, which its settle must repeat. */
+  anchorKey?: Data;
   /** The first attempt of a stale read goes to this node instead of the nearest. */
   staleNode?: string;
   /** A raw value. */
@@ -109,6 +111,9 @@ const PROBE_MS_MAX = 1500;
 const POLL_MS_MAX = 5000;
 const CLOSE_MS = 2000;
 
+/** The feature version from which every node accepts an anchor key. */
+const ANCHOR_FEATURE = 23;
+
 /** An attempt that fails sooner than this has met a fault, not a queue. */
 const QUEUED_MS_MIN = 100;
 
@@ -120,6 +125,8 @@ export class Cluster {
   readonly resources = new Set<Resource>();
   readonly floor = new VersionFloor();
   readonly throttle = new Throttle();
+  /** Hash tags are on, and every node accepts an anchor key. */
+  acceptsAnchors = false;
   readonly #nodes: Nodes;
   readonly #nearest = new Nearest(
     (node) => this.#isReady(node),
@@ -156,7 +163,8 @@ export class Cluster {
       Math.min(ATTEMPT_MS_MAX, Math.max(ATTEMPT_MS_MIN, this.timeoutMs)),
       this.#closed.signal,
     );
-    if (discover && settings.loadHash) this.#routes = new Routes(settings.loadHash, (node) => this.#isMember(node));
+    const isUsable = async (node: string) => (await this.#isMember(node)) && this.#isReady(node);
+    if (discover && settings.loadHash) this.#routes = new Routes(settings.loadHash, isUsable);
     this.#traceSource = { traceparent: settings.traceparent, tracestate: settings.tracestate };
     if (clusterName) this.#headers['krita-cluster'] = clusterName;
   }
@@ -176,6 +184,10 @@ export class Cluster {
 
   set logTimeMs(reported: number) {
     this.#clockOffsetMs = reported - clock.now();
+  }
+
+  get hash(): Hash | undefined {
+    return this.#routes?.hash;
   }
 
   /** The node that would receive a request with this `routingKey`. */
@@ -354,6 +366,8 @@ export class Cluster {
     this.#id = cluster.cluster_id;
     this.logTimeMs = logTimeMs;
     if (this.#discovers) this.#nodes.learn(members.map((member) => member.address));
+    this.#routes?.learnMembers(members.map(({ address }) => baseUrl(address, reply.node.startsWith('http:'))));
+    this.acceptsAnchors = cluster.hash_tags === true && (cluster.feature_version ?? 0) >= ANCHOR_FEATURE;
     this.#greetedAt = clock.now();
   }
 
@@ -398,7 +412,10 @@ export class Cluster {
     this.floor.learn(reply.head, floor);
     const logTimeMs = request.expires ? Number(reply.head.header('krita-log-time')) : 0;
     if (logTimeMs > 0) this.logTimeMs = logTimeMs;
-    if (request.waitUntil === undefined) this.#nodes.observe(node, clock.now() - sentAt);
+    if (request.waitUntil === undefined) {
+      this.#nodes.observe(node, clock.now() - sentAt);
+      this.#routes?.observe(node, clock.now() - sentAt);
+    }
     const hint = request.routingKey && reply.head.header('krita-leader');
     if (hint) this.#routes?.learn(hint, node);
     if (reply.head.status < 300) {
@@ -442,18 +459,18 @@ export class Cluster {
     if (request.expires) headers['krita-attempt-deadline'] = String(this.logTimeMs + limitMs);
     const body = request.json ?? request.body;
     if (body !== undefined) headers['content-type'] = `application/${request.json ? 'json' : 'octet-stream'}`;
-    let node = this.#nodes.current;
-    // A route may be outdated, so the call must have time for another attempt.
-    const mayRoute = call.failures === 0 && call.remainingMs >= attemptMs + ATTEMPT_MS_MIN;
-    if (this.#routes && request.routingKey) {
-      headers['krita-routing'] = 'node';
-      if (mayRoute) node = this.leaderOf(request.routingKey);
-    } else if (call.failures === 0 && request.query?.consistency === 'any') {
-      node = request.staleNode ?? this.#nearest.choose(this.#nodes.all, node);
-    }
+    if (this.#routes && request.routingKey) headers['krita-routing'] = 'node';
+    const node = this.#choose(call, request);
     const url = node + request.path + (query.length > 0 ? `?${query.join('&')}` : '');
     const exchange = this.transport.send(url, { method: request.method, headers, body });
     return { node, exchange, limitMs, floor, authorization: headers.authorization };
+  }
+
+  /** A failure drops its node from the routes, so a retry goes to another node only if that may help. */
+  #choose(call: Call, { routingKey, query, staleNode }: Request): string {
+    const { all, current } = this.#nodes;
+    if (call.failures === 0 && query?.consistency === 'any') return staleNode ?? this.#nearest.choose(all, current);
+    return (routingKey && this.#routes?.leaderOf(routingKey)) || (this.#routes?.next() ?? current);
   }
 
   /** Waits for a step of an exchange. If that fails, ends the exchange and classifies the error. */

@@ -85,7 +85,7 @@ export class ReadLocks {
       if (!this.#token || keys.length + this.#spans.length === 0) return;
       const json = JSON.stringify({ ...subjects(keys, this.#spans), lock_token: this.#token });
       this.#cluster.inBackground((call) =>
-        this.#cluster.attempt(call, { method: 'POST', path: '/v1/locks/release', json, unqueued: true }),
+        this.#cluster.attempt(call, { method: 'POST', path: '/v1/locks/release', json, routingKey: keys[0]?.key, unqueued: true }),
       );
     });
   }

@@ -39,6 +39,8 @@ final class Call {
     private boolean isBudgeted;
     /** Null until the call needs a request after its deadline. */
     private Deadline overtime;
+    /** The last node that may have caused a failure of the current request, or null. */
+    private String failedNode;
 
     Call(Kind kind, long timeoutMs, RetryBudget budget, Lifetime lifetime) {
         this.kind = kind;
@@ -60,6 +62,14 @@ final class Call {
 
     long attemptMs(long firstMs) {
         return firstMs << doublings;
+    }
+
+    String failedNode() {
+        return failedNode;
+    }
+
+    void avoid(String node) {
+        failedNode = node;
     }
 
     boolean isWait() {
@@ -108,6 +118,7 @@ final class Call {
     <T> T retry(Supplier<T> attempt) {
         backoffMs = BACKOFF_MS_MIN;
         doublings = 0;
+        failedNode = null;
         while (true) {
             try {
                 return attempt.get();

@@ -8,6 +8,7 @@ import java.net.http.HttpTimeoutException;
 import java.security.cert.CertificateException;
 import java.time.Duration;
 import java.util.HashMap;
+import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
@@ -29,9 +30,14 @@ final class Cluster {
     /** Even the shortest wait gets this long to reach the cluster. */
     private static final long WAIT_MS_MIN = 2000;
     private static final long WAIT_EXCESS_MS = 500;
+    /** From this latency on, the client probes a node. */
+    private static final long SLOW_MS = 50;
+    /** The feature version from which every node accepts an anchor key. */
+    private static final int ANCHOR_FEATURE = 23;
 
     private final Transport transport;
     private final Nodes nodes;
+    private final Routes routes = new Routes();
     private final Tokens tokens;
     private final boolean discovers;
     private final Lifetime lifetime = new Lifetime();
@@ -42,6 +48,7 @@ final class Cluster {
     /** Null until a node has responded. */
     private final AtomicReference<Deadline> nextDiscovery = new AtomicReference<>();
     private volatile String name;
+    private volatile boolean acceptsAnchors;
 
     static {
         // A class whose initialization meets a full heap stays unusable, and that is when the first failure may occur.
@@ -86,28 +93,71 @@ final class Cluster {
     }
 
     private void discover(Call call) {
-        JsonNode cluster = fetch(call, new Request("GET", "cluster").untimed());
+        Request request = new Request("GET", "cluster").untimed();
+        Reply reply = call.retry(() -> {
+            Reply received = attempt(call, request);
+            jsonOf(call, received);
+            return received;
+        });
+        JsonNode cluster = reply.json();
         // Later requests name the cluster, because an address may pass to another one.
         name = Json.text(cluster, "cluster_name").orElseThrow(
-                () -> Failure.local(ErrorCode.WRONG_CLUSTER, nodes.current() + " is not a Krita node").toException());
-        if (discovers) {
-            nodes.learn(Json.elements(cluster, "members").map(member -> member.path("address").asText()).toList());
-        }
+                () -> Failure.local(ErrorCode.WRONG_CLUSTER, reply.node() + " is not a Krita node").toException());
+        acceptsAnchors =
+                cluster.path("hash_tags").asBoolean() && cluster.path("feature_version").asInt() >= ANCHOR_FEATURE;
+        List<String> members = Json.elements(cluster, "members").filter(member -> discovers)
+                .flatMap(member -> memberUrl(member.path("address").asText(), reply.node()).stream()).toList();
+        nodes.learn(members, node -> Background.POOL.execute(() -> probe(node)));
         nextDiscovery.set(Deadline.afterMs(DISCOVERY_INTERVAL_MS));
         identify(tokens.current(), call.remainingMs());
     }
 
+    private static Optional<String> memberUrl(String address, String sender) {
+        Optional<String> url = Nodes.memberUrl(address, sender);
+        if (url.isEmpty()) {
+            Background.LOG.log(Level.WARNING, "cannot use a member: its address is not a valid host: " + address);
+        }
+        return url;
+    }
+
+    /** Whether hash tags are on, and every node accepts an anchor key. */
+    boolean acceptsAnchors() {
+        return acceptsAnchors;
+    }
+
+    /** Finds out whether a node of this cluster is ready at an address. */
+    private void probe(String node) {
+        Call call = waitCall(Deadline.afterMs(0));
+        Function<String, Reply> get = path -> exchange(new Transport.Message(
+                call, node, "GET", path, headers(tokens.current(), 0), Bytes.EMPTY, Request.ATTEMPT_MS, 0));
+        try {
+            Reply cluster = get.apply("/v1/cluster");
+            if (cluster.failure().filter(it -> it.code() == ErrorCode.UNAUTHENTICATED || it.isLimit()).isPresent()) {
+                nodes.served(node, false);
+            } else if (Json.parse(cluster.body()).path("cluster_name").asText().equals(name)) {
+                // A proxy may not pass this path on, which is no fault of its node.
+                nodes.probed(node, get.apply("/readyz").status() < 500 ? Nodes.Health.READY : Nodes.Health.RESPONDING);
+            } else {
+                nodes.markDown(node);
+            }
+        } catch (KritaException e) {
+            Background.LOG.log(Level.DEBUG, "cannot probe a node", e);
+        }
+    }
+
     /** Sends a request that is safe to repeat, until it succeeds or the call ends. */
     JsonNode fetch(Call call, Request request) {
-        return call.retry(() -> {
-            Reply reply = attempt(call, request);
-            try {
-                return reply.json();
-            } catch (UnavailableException e) {
-                nodes.leave(reply.node());
-                throw e;
-            }
-        });
+        return call.retry(() -> jsonOf(call, attempt(call, request)));
+    }
+
+    private JsonNode jsonOf(Call call, Reply reply) {
+        try {
+            return reply.json();
+        } catch (UnavailableException e) {
+            nodes.leave(reply.node());
+            call.avoid(reply.node());
+            throw e;
+        }
     }
 
     Reply attempt(Call call, Request request) {
@@ -121,7 +171,14 @@ final class Cluster {
         rediscoverIfDue();
         // A read sends 0, which only asks for the node's report.
         long sentFloor = request.isGet() ? 0 : floor.get();
-        Reply reply = exchange(request.toMessage(call, nodes.current(), headers(token, sentFloor), clock));
+        Map<String, String> headers = headers(token, sentFloor);
+        if (request.routingKey() != null && nodes.hasChoice()) {
+            headers.put("Krita-Routing", "node");
+        }
+        String node = nodes.choose(routes.leaderOf(request.routingKey()), call.failedNode());
+        Deadline slow = Deadline.afterMs(SLOW_MS);
+        Reply reply = exchange(request.toMessage(call, node, headers, clock));
+        routes.learn(reply);
         clock.learn(reply);
         long reported = reply.number(FLOOR_HEADER);
         // A lower report refutes the floor that was sent: it stems from a cluster that had this address before.
@@ -132,8 +189,11 @@ final class Cluster {
         if (failure.filter(Failure::retry).isEmpty()) {
             call.recordSuccess();
         }
+        if (failure.filter(it -> it.code() != ErrorCode.NOT_FOUND && it.outcome() != Outcome.NEVER_APPLIED).isEmpty()) {
+            nodes.served(node, slow.hasPassed() && !request.isLongPoll());
+        }
         if (failure.isPresent()) {
-            throw blame(reply.node(), failure.get()).toException();
+            throw blame(call, node, failure.get()).toException();
         }
         return reply;
     }
@@ -189,6 +249,19 @@ final class Cluster {
         floor.accumulateAndGet(version, Math::max);
     }
 
+    private Failure blame(Call call, String node, Failure failure) {
+        Failure blamed = blame(node, failure);
+        if (mayBeFaultOfNode(blamed)) {
+            call.avoid(node);
+        }
+        return blamed;
+    }
+
+    /** After overload or contention, another node would only forward the request to the same leader. */
+    private static boolean mayBeFaultOfNode(Failure failure) {
+        return failure.retry() && failure.status() != 429 && !failure.isShed() && !failure.isContended();
+    }
+
     /** Leaves a node that may be at fault. Returns the failure that the call should act on. */
     Failure blame(String node, Failure failure) {
         if (failure.code() == ErrorCode.WRONG_CLUSTER && nextDiscovery.get() != null) {
@@ -196,8 +269,7 @@ final class Cluster {
             nodes.markDown(node);
             return Failure.local(ErrorCode.UNAVAILABLE, failure.message());
         }
-        // After overload or contention, another node would only forward the request to the same leader.
-        if (failure.retry() && failure.status() != 429 && !failure.isShed() && !failure.isContended()) {
+        if (mayBeFaultOfNode(failure)) {
             nodes.leave(node);
         }
         return failure;
@@ -226,7 +298,8 @@ final class Cluster {
             throw Failure.local(ErrorCode.UNAVAILABLE, e.getMessage()).toException(e);
         } catch (IOException e) {
             nodes.markDown(message.node());
-            throw blame(message.node(), classify("cannot reach " + message.node() + ": " + e, e)).toException(e);
+            Failure failure = classify("cannot reach " + message.node() + ": " + e, e);
+            throw blame(message.call(), message.node(), failure).toException(e);
         }
     }
 
@@ -244,7 +317,7 @@ final class Cluster {
 
     private void rediscoverIfDue() {
         Deadline due = nextDiscovery.get();
-        if (discovers && due != null && due.hasPassed()
+        if (due != null && due.hasPassed()
                 && nextDiscovery.compareAndSet(due, Deadline.afterMs(DISCOVERY_INTERVAL_MS))) {
             Background.POOL.execute(() -> {
                 try {

@@ -118,7 +118,7 @@ public final class JobQueue {
 
     /** Sends an operation on a claimed job. */
     JsonNode update(Operation operation) {
-        Request request = Request.post("batch", Operation.batch(List.of(operation)).put("atomic", true));
+        Request request = Coordinators.batch(cluster, List.of(operation));
         return new Write(cluster, request, List.of(operation.key())).send(cluster.urgentCall(client.timeout()));
     }
 

@@ -80,7 +80,8 @@ final class Json {
     }
 
     static Optional<Bytes> bytes(JsonNode object, String name) {
-        return text(object, name + "_base64").map(encoded -> new Bytes(Base64.getDecoder().decode(encoded)));
+        return Optional.of(object.path(name + "_base64")).filter(it -> it.isTextual() || it.isBinary())
+                .map(encoded -> new Bytes(Base64.getDecoder().decode(encoded.asText())));
     }
 
     static Stream<JsonNode> elements(JsonNode object, String name) {

@@ -31,6 +31,7 @@ final class Request {
     private Deadline pollEnd;
     private long silenceMs;
     private boolean isTimed = true;
+    private Bytes routingKey;
 
     Request(String method, String route) {
         this.method = method;
@@ -38,11 +39,12 @@ final class Request {
     }
 
     static Request ofKey(String method, String route, Bytes key) {
-        return new Request(method, route + "/" + key.requireKey().base64Url()).parameter("key_encoding", "base64url");
+        return new Request(method, route + "/" + key.requireKey().base64Url()).parameter("key_encoding", "base64url")
+                .routedBy(key);
     }
 
     static Request ofRange(String method, String route, Range range) {
-        return new Request(method, route)
+        return new Request(method, route).within(range.start())
                 .parameter("key_encoding", "base64url")
                 .parameter("start", range.start().isEmpty() ? null : range.start().base64Url())
                 .parameter("end", range.end().isEmpty() ? null : range.end().base64Url());
@@ -110,6 +112,25 @@ final class Request {
     Request untimed() {
         isTimed = false;
         return this;
+    }
+
+    /** Prefers the leader of a key, or any node if it is null. */
+    Request routedBy(Bytes key) {
+        routingKey = key;
+        return this;
+    }
+
+    /** Routes the request for a range by its start. Outside a hash tag, a range needs all shards. */
+    Request within(Bytes start) {
+        return routedBy(start.hashTag().isPresent() ? start : null);
+    }
+
+    Bytes routingKey() {
+        return routingKey;
+    }
+
+    boolean isLongPoll() {
+        return pollEnd != null;
     }
 
     boolean isGet() {

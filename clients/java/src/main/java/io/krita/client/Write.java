@@ -38,7 +38,7 @@ final class Write {
                 .header("Idempotency-Key", UUID.randomUUID().toString().replace("-", ""))
                 .header("Krita-Idempotency-TTL", Long.toString(RETENTION.toSeconds()));
         // This scope saves a commit. A cluster whose hash tags are off rejects it for keys that look tagged.
-        if (keys.stream().noneMatch(Bytes::mayHaveHashTag)) {
+        if (cluster.acceptsAnchors() || keys.stream().noneMatch(Bytes::mayHaveHashTag)) {
             request.header("Krita-Idempotency-Scope", "key");
         }
     }
