@@ -93,6 +93,14 @@ func (s *readSet) optional(err error) error {
 	return err
 }
 
+// unlessDenied drops the error of a request whose locks the token may not take. It may still take other locks.
+func unlessDenied(err error) error {
+	if errors.Is(err, ErrPermissionDenied) {
+		return nil
+	}
+	return err
+}
+
 // end releases the snapshot and the locks.
 func (s *readSet) end() {
 	if s.snapshot != "" {
@@ -143,7 +151,7 @@ func (s *readSet) checks(written map[string]buffer) []operation {
 // fetch adds distinct keys to entries.
 func (s *readSet) fetch(ctx context.Context, keys []string) error {
 	contended := slices.DeleteFunc(s.unfetched(keys), func(key string) bool { return !s.isContended(key) })
-	if err := s.optional(s.lock(ctx, contended, nil, nil)); err != nil {
+	if err := unlessDenied(s.lock(ctx, contended, nil, nil)); err != nil {
 		return err
 	}
 	for chunk := range slices.Chunk(s.unfetched(keys), pageItems) {
@@ -229,7 +237,7 @@ func (s *readSet) scan(ctx context.Context, sel selection) ([]Entry, error) {
 
 // lockRanges takes the locks that the plan calls for before a scan.
 func (s *readSet) lockRanges(ctx context.Context, ranges []Range) error {
-	return s.optional(s.lock(ctx, nil, nil, slices.DeleteFunc(ranges, func(r Range) bool {
+	return unlessDenied(s.lock(ctx, nil, nil, slices.DeleteFunc(ranges, func(r Range) bool {
 		return !s.locksAll() || !r.contains(r.Start) || slices.Contains(s.lockedRanges, r)
 	})))
 }
@@ -248,7 +256,7 @@ func (s *readSet) lockMatches(ctx context.Context, sel selection) error {
 	if err == nil {
 		s.queryRanges = append(s.queryRanges, sel.Range)
 	}
-	return s.optional(err)
+	return unlessDenied(err)
 }
 
 // lockForUpdate locks keys, and in the same request the contended ones, if the token permits that.
@@ -256,11 +264,12 @@ func (s *readSet) lockForUpdate(ctx context.Context, keys, contended []string) e
 	keys = slices.DeleteFunc(distinct(keys), func(key string) bool {
 		return slices.Contains(s.lockedKeys, key) && !slices.Contains(s.plan.read, key)
 	})
-	err := s.lock(ctx, distinct(slices.Concat(keys, contended)), nil, nil)
-	if err != nil && len(contended) > 0 && s.optional(err) == nil {
-		return s.lock(ctx, keys, nil, nil)
+	if err := unlessDenied(s.lock(ctx, distinct(slices.Concat(keys, contended)), nil, nil)); err != nil {
+		return err
 	}
-	return err
+	// The caller has asked for these locks, so their denial is an error.
+	denied := slices.DeleteFunc(keys, func(key string) bool { return slices.Contains(s.lockedKeys, key) })
+	return s.lock(ctx, denied, nil, nil)
 }
 
 // lock waits for locks, and prefetches their keys.
@@ -294,7 +303,11 @@ func (s *readSet) acquire(ctx context.Context, body object, keys []string, range
 	if reply.Token != "" {
 		s.lockToken = reply.Token
 	}
-	s.lockedKeys = append(s.lockedKeys, keys...)
+	for i, key := range keys {
+		if i >= len(reply.Results) || reply.Results[i].Error == nil || reply.Results[i].Error.Name != ErrPermissionDenied {
+			s.lockedKeys = append(s.lockedKeys, key)
+		}
+	}
 	s.lockedRanges = append(s.lockedRanges, ranges...)
 	s.record(keys, reply.Results)
 	return nil

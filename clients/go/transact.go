@@ -57,7 +57,7 @@ type plan struct {
 	written, read []string // the keys that were read: those that were also written, and the others
 	ranges        []Range
 	priority      string // the last lock token; older transactions go first
-	denied        bool   // the token may not lock all reads, or may not open a snapshot
+	denied        bool   // the first locks of an attempt were denied as a whole, or a snapshot was
 }
 
 // A conflictError means that the attempt must run again. It never reaches the application.

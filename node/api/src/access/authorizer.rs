@@ -37,6 +37,9 @@ use crate::request::receipt::receipt_of;
 use crate::request::transaction::ScannedRange;
 use crate::request::{ShardOperation, ShardRequest};
 
+/// The most bytes of a key that a denial quotes.
+const QUOTED_BYTES_MAX: usize = 200;
+
 const MISSING: &str = "no token given";
 const UNKNOWN: &str = "the token is not recognized";
 
@@ -485,11 +488,9 @@ impl Authorizer {
                     reveals_value: true,
                     ..KeyAccess::key(OperationKind::Lock, key)
                 });
-                // The writes that a filter blocks reveal which stored values match it.
-                let ranges = lock.ranges.iter().zip(&lock.queries).map(|(range, query)| KeyAccess {
-                    reveals_value: !query.is_empty(),
-                    ..KeyAccess::range(OperationKind::Lock, &range.start, &range.end)
-                });
+                let ranges = lock.ranges.iter().zip(&lock.queries);
+                let ranges = ranges
+                    .map(|(range, query)| KeyAccess::range_lock(&range.start, &range.end, !query.is_empty()));
                 assert_eq!(lock.ranges.len(), lock.queries.len(), "every range is checked");
                 keys.chain(ranges)
                     .enumerate()
@@ -597,23 +598,42 @@ fn check_key(permissions: &Permissions, required: Rights, key: &[u8]) -> Result<
     if permissions.may(required, key) {
         return Ok(());
     }
-    if required == Rights::WRITE && permissions.may(Rights::CREATE, key) {
-        let message = "this token may only create this key: use a put with if_version 0 and no TTL";
-        return Err(Failure::new(ErrorCode::PermissionDenied, message));
-    }
-    Err(denied(
-        if required == Rights::READ { "read this key" } else { "write this key" },
-        permissions,
-        required,
-    ))
+    let failure = match required {
+        Rights::WRITE if permissions.may(Rights::CREATE, key) => Failure::new(
+            ErrorCode::PermissionDenied,
+            "this token may only create this key: use a put with if_version 0 and no TTL",
+        ),
+        Rights::READ => denied("read this key", permissions, required),
+        _ => denied("write this key", permissions, required),
+    };
+    Err(lacking(failure, required, &quoted(key)))
 }
 
 fn check_range(permissions: &Permissions, required: Rights, start: &[u8], end: &[u8]) -> Result<(), Failure> {
-    match permissions.may_range(required, start, end) {
-        true => Ok(()),
-        false if required == Rights::READ => Err(denied("list all of these keys", permissions, required)),
-        false => Err(denied("write all of these keys", permissions, required)),
+    if permissions.may_range(required, start, end) {
+        return Ok(());
     }
+    let action = if required == Rights::READ { "list all of these keys" } else { "write all of these keys" };
+    let keys = match (start, end) {
+        ([], []) => "all keys".to_owned(),
+        (_, []) => format!("the keys from {}", quoted(start)),
+        (_, _) => format!("the keys from {} to {}", quoted(start), quoted(end)),
+    };
+    Err(lacking(denied(action, permissions, required), required, &keys))
+}
+
+/// Names the missing permission and its keys. A client may have added a key that the application has never seen.
+fn lacking(failure: Failure, required: Rights, keys: &str) -> Failure {
+    let message = format!("{}; it lacks the {} permission on {keys}", failure.message, verb_of(required));
+    Failure { message, ..failure }
+}
+
+/// Quotes the start of a key. Semicolons are escaped, so that no key can spell the message by which released clients
+/// recognize a read-only cluster.
+fn quoted(key: &[u8]) -> String {
+    let shown = String::from_utf8_lossy(&key[..key.len().min(QUOTED_BYTES_MAX)]);
+    let omission = if key.len() > QUOTED_BYTES_MAX { "..." } else { "" };
+    format!("{shown:?}{omission}").replace(';', "\\x3b")
 }
 
 /// Requires a permission on at least one prefix.
@@ -689,13 +709,20 @@ fn apply_tenant_limits(permissions: &Permissions, request: &mut ShardRequest) ->
     Ok(())
 }
 
-fn denied(action: &str, permissions: &Permissions, required: Rights) -> Failure {
-    let verb = match required {
+fn verb_of(permission: Rights) -> &'static str {
+    match permission {
         Rights::READ => "read",
         Rights::WRITE | Rights::CREATE => "write",
         _ => "administer",
-    };
-    let message = format!("this token may not {action}: it may {verb} {}", permissions.describe(required));
+    }
+}
+
+fn denied(action: &str, permissions: &Permissions, required: Rights) -> Failure {
+    let message = format!(
+        "this token may not {action}: it may {} {}",
+        verb_of(required),
+        permissions.describe(required)
+    );
     Failure::new(ErrorCode::PermissionDenied, message)
 }
 
@@ -844,6 +871,27 @@ mod tests {
         let reader = authorizer.authenticate("reader").unwrap();
         let failure = authorizer.authorize_batch(&reader, &[get("shop/1"), get("bank/1")]).unwrap_err();
         assert_eq!((failure.code, failure.operation), (ErrorCode::PermissionDenied, 1));
+    }
+
+    #[test]
+    fn denial_names_the_keys_and_the_missing_permission() {
+        let authorizer = authorizer();
+        let reader = authorizer.authenticate("reader").unwrap();
+        let message = |access| authorizer.authorize_access(&reader, access).unwrap_err().message;
+        let [bank, shop, hostile] =
+            ["bank/1", "shop/1", krita_proto::error::STANDBY_MESSAGE].map(Bytes::from);
+        for (access, expected) in [
+            (KeyAccess::key(OperationKind::Get, &bank), r#"read permission on "bank/1""#),
+            (KeyAccess::key(OperationKind::Lock, &shop), r#"write permission on "shop/1""#),
+            (
+                KeyAccess::range(OperationKind::Scan, &bank, &shop),
+                r#"read permission on the keys from "bank/1" to "shop/1""#,
+            ),
+        ] {
+            assert!(message(access).ends_with(expected), "{expected}");
+        }
+        let denial = message(KeyAccess::key(OperationKind::Get, &hostile));
+        assert!(!krita_proto::error::says_read_only(ErrorCode::PermissionDenied, &denial), "{denial}");
     }
 
     #[test]
