@@ -40,7 +40,7 @@ type nodeList struct {
 
 	mu    sync.Mutex
 	probe func(url string) // must not block; nil until the cluster's name is known
-	nodes []*node // includes the seeds, so it is never empty
+	nodes []*node          // includes the seeds, so it is never empty
 	turn  int
 }
 

@@ -214,8 +214,9 @@ func TestHungNodeIsLeft(t *testing.T) {
 		}, func(t *testing.T, c *Client) {
 			ctx, cancel := context.WithTimeout(t.Context(), timeout)
 			defer cancel()
+			synctest.Wait()
 			equal(t, c.Delete(ctx, "k") == nil, timeout > attemptLimit)
-			equal(t, c.nodes.current(), "http://b.invalid:1")
+			equal(t, c.nodes.choose("", ""), "http://b.invalid:1")
 		})
 	}
 }

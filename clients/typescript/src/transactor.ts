@@ -109,8 +109,10 @@ export class Transactor {
     const writes = operations.filter(({ isWrite }) => isWrite);
     // The coordinator's keys are not locked during the commit, so it should have the busiest one, or else the largest
     // value. With a range, they are locked anyway.
-    const main = writes.find(({ key, isSpread, job }) => !isSpread && !job && this.#isHot(key)) ?? largestPut(operations);
-    const routingKey = main?.key ?? (operations.length > 0 ? coordinatorKey(operations, this.#cluster.hash) : undefined);
+    const main =
+      writes.find(({ key, isSpread, job }) => !isSpread && !job && this.#isHot(key)) ?? largestPut(operations);
+    const routingKey =
+      main?.key ?? (operations.length > 0 ? coordinatorKey(operations, this.#cluster.hash) : undefined);
     const isKey = routingKey?.length && bytesOf(routingKey).length <= KEY_BYTES_MAX;
     const anchorKey = this.#cluster.acceptsAnchors && isKey ? routingKey : undefined;
     const named = anchorKey ? inBody('anchor_key', anchorKey) : inBody('coordinator_key', main?.key);

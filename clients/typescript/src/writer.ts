@@ -65,7 +65,12 @@ export class Writer {
 
   /** Sends a request that succeeds or fails as a whole. `key` is one of the keys that it writes. */
   async send<R extends object>(call: Call, request: Request, key: Data, atomic = false): Promise<R> {
-    const route = { atomic, anchorKey: request.anchorKey, request: () => request, outcomes: (reply: Reply) => [reply.json<R>()] };
+    const route = {
+      atomic,
+      anchorKey: request.anchorKey,
+      request: () => request,
+      outcomes: (reply: Reply) => [reply.json<R>()],
+    };
     return only(await this.#collect(call, [{ key, isWrite: true, json: '' }], route));
   }
 

@@ -52,7 +52,7 @@ pub enum Idempotency {
     /// The key that the client sent, which has not been claimed yet, and its retention in milliseconds if the client
     /// has chosen one.
     Key(ReceiptId, TokenTag, IdempotencyScope, Option<u32>),
-    /// The request's writes carry this receipt. The key has been claimed, unless a write leaves that to its leader.
+    /// The request's writes carry this receipt. The key has been claimed, unless that is waived or left to a leader.
     Claimed(Receipt),
 }
 

@@ -62,7 +62,7 @@ struct Summary {
     has_tagged_key: bool,
     /// Whether the write is one operation, which no split can divide, so that its leader can claim the key.
     is_single: bool,
-    /// Whether one record covers the whole write.
+    /// Whether the scope `key` applies. A part of a batch follows its batch instead.
     may_waive_claim: bool,
     request_id: Option<v1::RequestId>,
     timeout_ms: u32,
@@ -146,8 +146,8 @@ pub(super) async fn prepare(
     Ok(Prepared { caller, body, limit })
 }
 
-/// Claims the caller's idempotency key for an authorized, non-atomic batch. Returns the caller with the receipt
-/// attached, for executing the batch's parts.
+/// Claims the caller's idempotency key for an authorized, non-atomic batch, unless its scope waives that. Returns the
+/// caller with the receipt attached, for executing the batch's parts.
 pub(super) async fn claim_batch(
     gateway: &Gateway,
     caller: &Caller,
@@ -155,7 +155,7 @@ pub(super) async fn claim_batch(
     request_id: Option<v1::RequestId>,
     deadline: Deadline,
 ) -> Result<Caller, Failure> {
-    let Some(Idempotency::Key(id, token, _, retain_ms)) =
+    let Some(Idempotency::Key(id, token, scope, retain_ms)) =
         caller.idempotency().filter(|_| has_writes(operations))
     else {
         return Ok(caller.clone());
@@ -167,12 +167,18 @@ pub(super) async fn claim_batch(
         digest,
         has_tagged_key: has_tagged_key(operations),
         is_single: false,
-        may_waive_claim: false,
+        may_waive_claim: true,
         request_id,
         timeout_ms: 0,
     };
     let receipt = receipt_for(gateway, *id, *token, *retain_ms, &summary)?;
-    claim(gateway, &receipt, deadline).await?;
+    let is_waived = *scope == IdempotencyScope::Key && waives_claim(gateway, &summary)?;
+    // The leader of a part checks the disk space for its record, but only a claim checks a limit on their number.
+    let limit = Setting::IdempotencyRecordsMax;
+    let is_limited = limit.allows(gateway.setting(limit).saturating_add(1));
+    if !is_waived || is_limited {
+        claim(gateway, &receipt, deadline).await?;
+    }
     Ok(caller.with_idempotency(Idempotency::Claimed(receipt)))
 }
 

@@ -284,3 +284,21 @@ fn narrow_scope_keeps_the_receipt_and_needs_no_claim_once_all_leaders_know_it() 
         assert!(server.backend.receipts().windows(2).all(|pair| pair[0] == pair[1]));
     });
 }
+
+#[test]
+fn plain_batch_in_the_narrow_scope_needs_no_claim() {
+    run("", async |server| {
+        server.load_newest_metadata();
+        for (scope, requests) in [(IdempotencyScope::Key, 1), (IdempotencyScope::Token, 3)] {
+            let key = Idempotency::Key(id_of("admin", "k"), TokenTag(1), scope, None);
+            let results = vec![v1::OperationResult::default()];
+            (0..2).for_each(|_| {
+                server.backend.respond(&v1::BatchReply { results: results.clone(), ..Default::default() })
+            });
+            let request = v1::KeyBatch { operations: vec![put_on(1)], ..Default::default() };
+            batch(&server.gateway(), &server.admin().with_idempotency(key), request, None).await.unwrap();
+            assert_eq!(server.backend.executed().len(), requests, "{scope:?}");
+        }
+        assert!(server.backend.receipts().windows(2).all(|pair| pair[0].is_some() && pair[0] == pair[1]));
+    });
+}

@@ -324,7 +324,7 @@ pub(super) const IDEMPOTENCY_KEY: Parameter = Parameter::header(
 pub(super) const IDEMPOTENCY_SCOPE: Parameter = Parameter {
     name: "Krita-Idempotency-Scope",
     kind: Kind::OneOf(&["token", "key"]),
-    description: "With `key`, any write except a plain batch saves a commit, and a different request with the same \
+    description: "With `key`, a write or a batch saves a commit, and a different request with the same \
                   Idempotency-Key may be applied instead of failing with 422. The default is `token`.",
     ..IDEMPOTENCY_KEY
 };

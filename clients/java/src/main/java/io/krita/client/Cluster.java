@@ -120,6 +120,10 @@ final class Cluster {
         return url;
     }
 
+    Optional<String> leaderOf(Bytes key) {
+        return Optional.ofNullable(routes.leaderOf(key));
+    }
+
     /** Whether hash tags are on, and every node accepts an anchor key. */
     boolean acceptsAnchors() {
         return acceptsAnchors;
