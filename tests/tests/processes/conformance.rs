@@ -3,9 +3,12 @@
 //! Each client has a [`driver`] that executes commands. Every pair of a scenario and a client runs in its own thread,
 //! with its own keys and its own client object. The pairs of a cluster pass through its [`Phase`]s together,
 //! so the suite waits for each fault only once. A failure names its thread, as in `typescript/resumed_watch`.
+//!
+//! Equal results can hide unequal costs, so [`costs`] compares those too.
 
 #![allow(clippy::disallowed_methods, reason = "this test drives real processes")]
 
+mod costs;
 mod counters;
 mod data;
 mod driver;
@@ -174,6 +177,15 @@ fn all_clients_behave_alike() {
     let on_one_node = [data::ALL, workers::ALL, losses::ALL].concat();
     failed.extend(run(&mut programs, cluster, Some(&proxy), &on_one_node, losses::PHASES));
     assert!(failed.is_empty(), "failed scenarios:\n{}", failed.join("\n"));
+}
+
+#[test]
+fn no_client_costs_more_than_the_rust_client() {
+    let output = TestDirectory::new("drivers");
+    let mut programs: Vec<_> =
+        clients::NAMES.into_iter().filter_map(|name| Program::build(name, output.path())).collect();
+    let failed = costs::compare(&mut programs);
+    assert!(failed.is_empty(), "failed comparisons:\n{}", failed.join("\n"));
 }
 
 /// Runs each scenario with each client, and returns the name and the message of each pair that has failed.

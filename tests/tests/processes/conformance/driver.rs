@@ -127,7 +127,7 @@ pub(super) struct Pending {
 
 impl Driver {
     /// Starts the driver of the Rust client in a thread.
-    fn in_process(cluster: &Cluster, port: u16) -> Self {
+    pub(super) fn in_process(cluster: &Cluster, port: u16) -> Self {
         let (commands, received) = unbounded_channel();
         let driver = Self::new("rust", commands, None);
         let options = kritaclient::Options::new(cluster.cluster_name(), [format!("127.0.0.1:{port}")]);
