@@ -303,9 +303,9 @@ func (s *readSet) acquire(ctx context.Context, body object, keys []string, range
 	if reply.Token != "" {
 		s.lockToken = reply.Token
 	}
-	for i, key := range keys {
-		if i >= len(reply.Results) || reply.Results[i].Error == nil || reply.Results[i].Error.Name != ErrPermissionDenied {
-			s.lockedKeys = append(s.lockedKeys, key)
+	for i, r := range reply.Results[:min(len(reply.Results), len(keys))] {
+		if r.Error == nil || r.Error.Name != ErrPermissionDenied {
+			s.lockedKeys = append(s.lockedKeys, keys[i])
 		}
 	}
 	s.lockedRanges = append(s.lockedRanges, ranges...)

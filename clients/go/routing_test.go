@@ -137,8 +137,10 @@ func TestOnlyNodesOfThisReleaseGetAnchorsAndWaivedClaimsForTags(t *testing.T) {
 
 func TestHintReplacesTheRoutesThatItOverlaps(t *testing.T) {
 	var routes routeTable
-	for _, hint := range []string{"address=a, first=0, last=9", "address=b, first=a, last=f", "address=c, first=5, last=9",
-		"address=d, first=9, last=0", "address=e", ""} {
+	for _, hint := range []string{
+		"address=a, first=0, last=9", "address=b, first=a, last=f", "address=c, first=5, last=9",
+		"address=d, first=9, last=0", "address=e", "",
+	} {
 		routes.learn(hint, "http://sender")
 	}
 	equal(t, routes.routes, []route{{5, 9, "http://c:8080"}, {10, 15, "http://b:8080"}})
