@@ -27,7 +27,8 @@ use crate::expiry::Record;
 const LEASE_MS_MIN: u64 = 1_000;
 const LEASE_MS_MAX: u64 = 6_000;
 
-/// After this many denials, a transaction narrows its [`Scope`] instead, because each costs a round trip.
+/// Each denial costs a round trip. After this many, a transaction gives up all locks of a denied request, except those
+/// that it was granted before or has conflicted on.
 const DENIALS_MAX: u32 = 32;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -41,10 +42,7 @@ pub(super) enum LockMode {
 enum Scope {
     #[default]
     All,
-    /// Lock only written keys. A lock needs write permission, and the token lacks it on many keys or ranges that
-    /// the transaction only reads.
-    WrittenKeys,
-    /// Lock nothing, because the token may not lock or the cluster does not support locks.
+    /// Lock nothing, because the cluster does not support locks.
     Nothing,
 }
 
@@ -117,9 +115,13 @@ pub(super) struct Locks {
     began_ms: Option<u64>,
     lease_ms: u64,
     scope: Scope,
-    /// The ranges and the single keys that the token may not lock.
+    /// The ranges and the single keys that the token may not lock, or that were given up with such a lock.
     denied: Vec<KeyRange>,
     denials: u32,
+    /// The ranges and the single keys on which earlier attempts conflicted.
+    conflicted: Vec<KeyRange>,
+    /// The keys that earlier attempts locked.
+    granted: BTreeMap<Bytes, LockMode>,
     held: HeldLocks,
     releases: Vec<Exchange>,
 }
@@ -264,18 +266,35 @@ impl Locks {
 
     fn handle_denial(&mut self, plan: &mut LockPlan, mut request: LockRequest) {
         self.denials += 1;
-        if request.len() == 1 {
-            self.denied.extend(request.keys.iter().map(|(key, _)| KeyRange::of_key(key)));
-            self.denied.extend(request.ranges.iter().cloned());
+        let keys = request.keys.iter().map(|(key, _)| KeyRange::of_key(key));
+        let mut denied: Vec<KeyRange> = keys.chain(request.ranges.iter().cloned()).collect();
+        if request.len() > 1 {
+            denied.retain(|lock| self.denials > DENIALS_MAX && !self.is_preferred(lock));
         }
-        if self.denials > DENIALS_MAX {
-            let has_shared = !request.ranges.is_empty() || request.has(LockMode::Shared);
-            self.scope = if has_shared { Scope::WrittenKeys } else { Scope::Nothing };
-        } else if request.len() > 1 {
+        if denied.is_empty() {
             plan.requests.push_front(request.split_off());
         }
+        self.denied.append(&mut denied);
         plan.requests.push_front(request);
         self.narrow(plan);
+    }
+
+    fn is_preferred(&self, lock: &KeyRange) -> bool {
+        self.conflicted.contains(lock)
+            || (self.granted.contains_key(&lock.start) && *lock == KeyRange::of_key(&lock.start))
+    }
+
+    /// Records that the attempt has conflicted on `lock`, and releases its locks.
+    pub(super) fn release_after_conflict(&mut self, lock: Option<KeyRange>) {
+        if let Some(lock) = lock.filter(|lock| !self.conflicted.contains(lock)) {
+            if self.denials > DENIALS_MAX {
+                // It may only have shared a request with a denied lock.
+                self.denied.retain(|denied| *denied != lock);
+            }
+            self.conflicted.push(lock);
+        }
+        self.granted.append(&mut self.held.keys);
+        self.release();
     }
 
     /// The owner to send with a commit, if the attempt may hold a lock.
@@ -357,14 +376,9 @@ impl Locks {
     fn narrow(&self, plan: &mut LockPlan) {
         if plan.intent == Intent::Read && (self.scope != Scope::All || !self.denied.is_empty()) {
             plan.retain_ranges(|range| self.scope == Scope::All && !self.denied.contains(range));
-            let is_in_scope = |mode: LockMode| match self.scope {
-                Scope::All => true,
-                Scope::WrittenKeys => mode == LockMode::Exclusive,
-                Scope::Nothing => false,
-            };
             for request in &mut plan.requests {
-                request.keys.retain(|(key, mode)| {
-                    is_in_scope(*mode) && !self.denied.contains(&KeyRange::of_key(key))
+                request.keys.retain(|(key, _)| {
+                    self.scope == Scope::All && !self.denied.contains(&KeyRange::of_key(key))
                 });
             }
         }

@@ -135,15 +135,16 @@ fn denied_shared_lock_is_not_requested_again() {
     assert_eq!(driver.log.last().unwrap(), "lock x");
 }
 
-/// Plays a first attempt that updates `keys` and conflicts. Then denies each request that locks a key under `ledger`.
-fn deny_the_ledger(keys: &[String]) -> Driver {
+/// Plays a first attempt that updates `keys` and conflicts on the one at `position`. Then denies each request that
+/// locks a key under `ledger`.
+fn deny_the_ledger(keys: &[String], position: u32) -> Driver {
     let mut driver = Driver::new();
     for key in keys {
         driver.get(key);
         driver.put(key);
     }
     driver.returns();
-    driver.conflict(0);
+    driver.conflict(position);
     while let Some(request) = driver.log.last().filter(|line| line.starts_with("lock ")) {
         match (request.contains("ledger"), request.split(' ').count() - 1) {
             (true, _) => driver.reject(ErrorCode::PermissionDenied, 0),
@@ -155,7 +156,7 @@ fn deny_the_ledger(keys: &[String]) -> Driver {
 
 #[test]
 fn denied_exclusive_lock_costs_only_that_lock() {
-    let driver = deny_the_ledger(&["account", "ledger", "total"].map(String::from));
+    let driver = deny_the_ledger(&["account", "ledger", "total"].map(String::from), 0);
     let expected = [
         "lock account ledger total",
         "lock account",
@@ -169,8 +170,17 @@ fn denied_exclusive_lock_costs_only_that_lock() {
 
 #[test]
 fn search_for_denied_locks_is_bounded() {
-    let driver = deny_the_ledger(&(0..500).map(|number| format!("ledger{number}")).collect::<Vec<_>>());
-    assert_eq!(driver.log.iter().filter(|line| line.starts_with("lock ")).count(), 33);
+    let driver = deny_the_ledger(&(0..500).map(|number| format!("ledger{number}")).collect::<Vec<_>>(), 0);
+    // After 32 halvings and single keys, each remaining half is denied once.
+    assert_eq!(driver.log.iter().filter(|line| line.starts_with("lock ")).count(), 39);
+}
+
+#[test]
+fn key_that_conflicted_is_locked_despite_many_denials() {
+    let mut keys: Vec<String> = (10..50).map(|number| format!("ledger{number}")).collect();
+    keys.push("total".to_owned());
+    let driver = deny_the_ledger(&keys, 40);
+    assert_eq!(driver.log[driver.log.len() - 2..], ["lock total", "run"]);
 }
 
 #[test]
