@@ -3,7 +3,9 @@ package krita
 import (
 	"context"
 	"math/rand/v2"
+	"net"
 	"net/http"
+	neturl "net/url"
 	"slices"
 	"sync"
 	"time"
@@ -29,6 +31,8 @@ type node struct {
 	url      string
 	health   health
 	spare    bool // another address of the list may lead to the same node
+	doubtful bool // the address may belong to a stranger, who would see the token
+	failed   bool // since it last passed a probe
 	wasSlow  bool // since the last probe
 	probedAt time.Time
 }
@@ -81,6 +85,7 @@ func (n *nodeList) learn(members []string) {
 	if len(members) < 2 { // There is nothing to spread over, and a seed may be a proxy.
 		preferred = n.seeds
 	}
+	isDirect := slices.ContainsFunc(n.seeds, func(seed string) bool { return slices.Contains(members, seed) })
 	var nodes []*node
 	for _, url := range distinct(slices.Concat(n.seeds, members)) {
 		it := n.find(url)
@@ -88,6 +93,7 @@ func (n *nodeList) learn(members []string) {
 			it = &node{url: url, health: unreached}
 		}
 		it.spare = !slices.Contains(preferred, url)
+		it.doubtful = !isDirect && !slices.Contains(n.seeds, url) && isExposed(url)
 		nodes = append(nodes, it)
 	}
 	n.nodes = nodes
@@ -107,15 +113,17 @@ func (n *nodeList) served(url string, wasSlow bool) {
 
 // leave avoids a node that could not serve a request, until it passes a probe.
 func (n *nodeList) leave(url string) {
-	n.update(url, func(it *node) { it.health = max(it.health, responding) })
+	n.update(url, func(it *node) { it.health, it.failed = max(it.health, responding), true })
 }
 
 // markDown avoids a node that did not respond.
 func (n *nodeList) markDown(url string) {
-	n.update(url, func(it *node) { it.health = max(it.health, down) })
+	n.update(url, func(it *node) { it.health, it.failed = max(it.health, down), true })
 }
 
-func (n *nodeList) probed(url string, h health) { n.update(url, func(it *node) { it.health = h }) }
+func (n *nodeList) probed(url string, h health) {
+	n.update(url, func(it *node) { it.health, it.failed = h, h != ready })
+}
 
 func (n *nodeList) update(url string, change func(*node)) {
 	n.mu.Lock()
@@ -137,7 +145,12 @@ func (n *nodeList) probeDue() {
 		return
 	}
 	isServed := slices.ContainsFunc(n.nodes, func(it *node) bool { return it.health <= responding })
+	hasAlternative := slices.ContainsFunc(n.nodes, func(it *node) bool { return it.health != unreached && !it.failed })
 	for _, it := range n.nodes {
+		// Behind a tunnel, a member's address is one of another network. Try it only as a last resort.
+		if it.doubtful && it.health == unreached && hasAlternative {
+			continue
+		}
 		interval := probeInterval
 		if it.health == unreached && isServed {
 			interval = unreachedProbeInterval
@@ -170,6 +183,12 @@ func (c *Client) probe(ctx context.Context, url string) {
 	default:
 		c.nodes.markDown(url)
 	}
+}
+
+// isExposed reports whether a request to url leaves this host without TLS.
+func isExposed(url string) bool {
+	u, err := neturl.Parse(url)
+	return err != nil || u.Scheme == "http" && u.Hostname() != "localhost" && !net.ParseIP(u.Hostname()).IsLoopback()
 }
 
 // distinct returns a sorted copy without duplicates.

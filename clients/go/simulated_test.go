@@ -45,7 +45,6 @@ func simulate(t *testing.T, s script, test func(*testing.T, *Client)) {
 		var tokens atomic.Int32
 		c, err := Connect(t.Context(), Config{
 			Nodes:         []string{"a.invalid:1"},
-			Insecure:      true,
 			TokenFunc:     func(context.Context) (string, error) { return fmt.Sprint(tokens.Add(1)), nil },
 			WrapTransport: func(http.RoundTripper) http.RoundTripper { return s },
 		})
@@ -216,7 +215,7 @@ func TestHungNodeIsLeft(t *testing.T) {
 			defer cancel()
 			synctest.Wait()
 			equal(t, c.Delete(ctx, "k") == nil, timeout > attemptLimit)
-			equal(t, c.nodes.choose("", ""), "http://b.invalid:1")
+			equal(t, c.nodes.choose("", ""), "https://b.invalid:1")
 		})
 	}
 }

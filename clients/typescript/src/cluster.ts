@@ -379,6 +379,7 @@ export class Cluster {
   }
 
   async #isMember(node: string): Promise<boolean> {
+    if (this.#nodes.isDoubtful(node)) return false;
     const reply = await this.#probe(node, '/v1/cluster', { ...this.#headers, ...this.#tokens.headers });
     return reply?.json<Partial<Wire['Cluster']>>().cluster_name === this.#headers['krita-cluster'];
   }

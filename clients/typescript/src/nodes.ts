@@ -12,6 +12,9 @@ const SLOW_MS = 50;
 /** The shortest time between two probes of the current node, or of an avoided one. */
 const PROBE_INTERVAL_MS = 2000;
 
+/** The URLs whose requests leave this host without TLS. */
+const EXPOSED = /^http:\/\/(?!(localhost|127(\.\d+){3}|\[::1\])(:\d+)?$)/;
+
 /** @internal Returns the base URL of a URL, a `host:port` or a host. */
 export function baseUrl(address: string, insecure = false, port = DEFAULT_PORT): string {
   let text = address;
@@ -37,6 +40,8 @@ export class Nodes {
   readonly #probedAt = new Map<string, number>();
   #all: string[];
   #current: string;
+  /** A seed is itself a member, so the client shares a network with the members. */
+  #isDirect = false;
 
   /** `isReady` probes a node, and never rejects. */
   constructor(seeds: string[], isReady: (node: string) => Promise<boolean>) {
@@ -59,7 +64,14 @@ export class Nodes {
   /** Replaces the discovered nodes. The seeds always stay. */
   learn(addresses: string[]): void {
     const insecure = this.#current.startsWith('http:');
-    this.#all = [...new Set([...this.#seeds, ...addresses.map((address) => baseUrl(address, insecure))])];
+    const members = addresses.map((address) => baseUrl(address, insecure));
+    this.#all = [...new Set([...this.#seeds, ...members])];
+    this.#isDirect = members.some((member) => this.#seeds.includes(member));
+  }
+
+  /** Whether an address may belong to a stranger, who would see the token. That is the case behind a tunnel. */
+  isDoubtful(node: string): boolean {
+    return !this.#isDirect && !this.#seeds.includes(node) && EXPOSED.test(node);
   }
 
   /** Moves on from a node that could not serve a request, unless another request has already done so. */

@@ -10,6 +10,7 @@ import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.function.Consumer;
+import java.util.regex.Pattern;
 import java.util.stream.Stream;
 
 /**
@@ -22,6 +23,10 @@ final class Nodes {
     private static final long PROBE_INTERVAL_MS = 2000;
     /** An address that has never responded may be hidden by a load balancer, so it is rarely probed. */
     private static final long UNREACHED_PROBE_INTERVAL_MS = 10_000;
+
+    /** The URLs whose requests leave this host without TLS. */
+    private static final Pattern EXPOSED =
+            Pattern.compile("http://(?!(localhost|127(\\.\\d+){3}|\\[::1])(:\\d+)?$).*");
 
     /** From the best to the worst. */
     enum Health {
@@ -39,6 +44,10 @@ final class Nodes {
         private Health health;
         /** Another address of the list may lead to the same node. */
         private boolean isSpare;
+        /** The address may belong to a stranger, who would see the token. */
+        private boolean isDoubtful;
+        /** Since it last passed a probe. */
+        private boolean hasFailed;
         private boolean wasSlow;
         /** Null before the first probe. */
         private Deadline probedAt;
@@ -105,8 +114,11 @@ final class Nodes {
         List<String> preferred = members.size() < 2 ? seeds : members;
         List<String> all = Stream.concat(seeds.stream(), members.stream()).toList();
         nodes.keySet().retainAll(all);
+        boolean isDirect = !Collections.disjoint(seeds, members);
         for (String url : all) {
-            nodes.computeIfAbsent(url, unused -> new Node(Health.UNREACHED)).isSpare = !preferred.contains(url);
+            Node node = nodes.computeIfAbsent(url, unused -> new Node(Health.UNREACHED));
+            node.isSpare = !preferred.contains(url);
+            node.isDoubtful = !isDirect && EXPOSED.matcher(url).matches();
         }
         probe = prober;
         probeDue();
@@ -126,16 +138,25 @@ final class Nodes {
 
     /** Avoids a node that could not serve a request, until it passes a probe. */
     void leave(String url) {
-        update(url, node -> node.health = node.health == Health.READY ? Health.RESPONDING : node.health);
+        update(url, node -> {
+            node.health = node.health == Health.READY ? Health.RESPONDING : node.health;
+            node.hasFailed = true;
+        });
     }
 
     /** Avoids a node that did not respond. */
     void markDown(String url) {
-        update(url, node -> node.health = node.health == Health.UNREACHED ? Health.UNREACHED : Health.DOWN);
+        update(url, node -> {
+            node.health = node.health == Health.UNREACHED ? Health.UNREACHED : Health.DOWN;
+            node.hasFailed = true;
+        });
     }
 
     void probed(String url, Health health) {
-        update(url, node -> node.health = health);
+        update(url, node -> {
+            node.health = health;
+            node.hasFailed = health != Health.READY;
+        });
     }
 
     private synchronized void update(String url, Consumer<Node> change) {
@@ -148,6 +169,11 @@ final class Nodes {
         }
         nodes.forEach((url, node) -> {
             if (node.health == Health.READY && !node.wasSlow) {
+                return;
+            }
+            // Behind a tunnel, a member's address is one of another network. Try it only as a last resort.
+            if (node.isDoubtful && node.health == Health.UNREACHED
+                    && nodes.values().stream().anyMatch(it -> it.health != Health.UNREACHED && !it.hasFailed)) {
                 return;
             }
             boolean isRare = node.health == Health.UNREACHED

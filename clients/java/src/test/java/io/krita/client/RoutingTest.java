@@ -52,6 +52,24 @@ class RoutingTest {
     }
 
     @Test
+    void plainHttpProbesDoubtfulMembersOnlyAfterTheSeedFails() {
+        String seed = "http://localhost:1";
+        Nodes tunneled = new Nodes(List.of(seed));
+        tunneled.served(seed, false);
+        tunneled.learn(List.of("http://a.invalid:1", "http://127.0.0.1:2"), probed::add);
+        assertEquals(seed, tunneled.choose("http://a.invalid:1", null));
+        assertEquals(List.of(seed, "http://127.0.0.1:2"), probed);
+        tunneled.markDown(seed);
+        tunneled.choose(null, seed);
+        assertEquals(List.of(seed, "http://127.0.0.1:2", "http://a.invalid:1"), probed);
+
+        probed.clear();
+        List<String> members = List.of("http://a.invalid:1", "http://b.invalid:1");
+        new Nodes(members.subList(0, 1)).learn(members, probed::add);
+        assertEquals(members, probed);
+    }
+
+    @Test
     void hintReplacesTheRoutesThatItOverlaps() throws Exception {
         Routes routes = new Routes();
         Transport.Message from = new Transport.Message(null, "https://x:1", "GET", "", null, Bytes.EMPTY, 0, 0);
