@@ -46,6 +46,7 @@ type request struct {
 	write  bool   // must apply at most once
 	id     string // the Idempotency-Key; newCall chooses it for a write
 	scoped bool   // the record of id may be stored with the data, which saves a commit
+	unique bool   // like scoped, but also for batches, jobs and leases
 
 	route string // the key to whose leader the request should go, if any
 	only  string // the node of every attempt, if the client must not choose
@@ -86,7 +87,7 @@ func (c *Client) newCall(req request) *call {
 		req.id = randomID()
 	}
 	// A write keeps its scope, because only a claim reveals to a retry that hash tags have been turned on.
-	req.scoped = req.scoped || c.anchors.Load()
+	req.unique = c.anchors.Load()
 	return &call{request: req, client: c, started: time.Now()}
 }
 

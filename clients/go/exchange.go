@@ -154,7 +154,9 @@ func (c *call) setHeaders(h http.Header, limit time.Duration) (floor uint64) {
 	if c.id != "" {
 		h.Set("Idempotency-Key", c.id)
 		h.Set("Krita-Idempotency-Ttl", recordTTL)
-		if c.scoped {
+		if c.unique {
+			h.Set("Krita-Idempotency-Scope", "unique")
+		} else if c.scoped {
 			h.Set("Krita-Idempotency-Scope", "key")
 		}
 	}

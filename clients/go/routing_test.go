@@ -65,7 +65,7 @@ func (f *fleet) run(t *testing.T, test func(t *testing.T, c *Client, unrouted fu
 	f.served = map[string]int{}
 	synctest.Test(t, func(t *testing.T) {
 		wrap := func(http.RoundTripper) http.RoundTripper { return f }
-		c := Must(Connect(t.Context(), Config{Nodes: []string{"lb"}, Insecure: true, Token: "t", WrapTransport: wrap}))
+		c := Must(Connect(t.Context(), Config{Nodes: []string{"lb"}, Token: "t", WrapTransport: wrap}))
 		defer c.Close()
 		synctest.Wait()
 		test(t, c, func() error { return c.do(t.Context(), request{method: http.MethodGet, path: "/v1/queues"}) })
@@ -111,9 +111,28 @@ func TestImpairedAndHiddenMembersGetNoCalls(t *testing.T) {
 	})
 }
 
+func TestPlainHTTPProbesDoubtfulMembersOnlyAfterTheSeedFails(t *testing.T) {
+	for _, c := range []struct{ seed, member, atOnce string }{
+		{"http://localhost:1", "http://a.invalid:1", "http://localhost:1"},
+		{"http://localhost:1", "http://[::1]:2", "http://[::1]:2 http://localhost:1"},
+		{"http://b.invalid:1", "http://a.invalid:1", "http://a.invalid:1 http://b.invalid:1"},
+	} {
+		var probed []string
+		nodes := newNodeList([]string{c.seed})
+		nodes.served(c.seed, false)
+		nodes.learn([]string{c.member, "http://b.invalid:1"})
+		nodes.startProbing(func(url string) { probed = append(probed, url) })
+		equal(t, nodes.choose(c.member, ""), c.seed)
+		equal(t, strings.Join(probed, " "), c.atOnce)
+		nodes.markDown(c.seed)
+		nodes.choose("", c.seed)
+		equal(t, strings.Contains(strings.Join(probed, " "), c.member), true)
+	}
+}
+
 func TestOnlyNodesOfThisReleaseGetAnchorsAndWaivedClaimsForTags(t *testing.T) {
 	for cluster, want := range map[string][]string{
-		`"feature_version":23,"hash_tags":true,`:  {"key", "{a}", ""},
+		`"feature_version":23,"hash_tags":true,`:  {"unique", "{a}", ""},
 		`"feature_version":23,"hash_tags":false,`: {"", "", "{a}"},
 		`"feature_version":22,"hash_tags":true,`:  {"", "", "{a}"},
 		``:                                        {"", "", "{a}"},

@@ -155,7 +155,7 @@ export class Writer {
       const { atomic, anchorKey } = route;
       sent ??= { id: this.#sessions.begin(this.#cluster.logTimeMs, this.#cluster.id), atomic, anchorKey, writes };
       for (const write of pending) write.sent = sent;
-      return sent.id.headers(route.atomic);
+      return sent.id.headers(atomic, anchorKey !== undefined);
     };
     while (pending.length > 0) {
       const failed = await this.#attempt(call, pending, route, stamp);
@@ -231,7 +231,8 @@ export class Writer {
     const { id, atomic, anchorKey } = write.sent;
     const key = inUrl(await this.#anchor(call, write, write.sent));
     const query = { key, key_encoding: 'base64url', atomic, anchor_key: anchorKey && inUrl(anchorKey) };
-    const request: Request = { method: 'POST', path: '/v1/settle', query, headers: id.headers(atomic) };
+    const headers = id.headers(atomic, anchorKey !== undefined);
+    const request: Request = { method: 'POST', path: '/v1/settle', query, headers };
     for (;;) {
       try {
         return (await this.#cluster.attempt(call, request)).json();

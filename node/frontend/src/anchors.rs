@@ -69,8 +69,8 @@ mod tests {
     use super::*;
     use crate::testing::{ADMIN_TOKEN, SHARD_COUNT, TestServer, run};
 
-    const REQUEST_ID: &str = "krita-request-id: session=7, sequence=1, coordinate_by_key=true\r\n";
-    const RANDOM_KEY: &str = "idempotency-key: k\r\nkrita-idempotency-scope: key\r\n";
+    const REQUEST_ID: &str = "krita-request-id: session=7, sequence=1, anchored=true\r\n";
+    const RANDOM_KEY: &str = "idempotency-key: k\r\nkrita-idempotency-scope: unique\r\n";
 
     fn prepare(server: &TestServer) {
         server.load_newest_metadata();
@@ -124,6 +124,47 @@ mod tests {
                 assert_eq!(commit(&server, RANDOM_KEY, &anchor, send).await.operations, sent.operations);
             }
             assert_eq!(server.backend.executed().len(), 2 * PARTITIONS as usize);
+        });
+    }
+
+    #[test]
+    fn request_id_must_say_whether_its_batch_has_an_anchor() {
+        run("", async |server| {
+            prepare(&server);
+            let plain = "krita-request-id: session=7, sequence=1\r\n";
+            let mut body = json!({"atomic": true, "operations": [{"delete": {"key": "b"}}]});
+            let mut responses = vec![post(&server, REQUEST_ID, &body).await];
+            body["anchor_key"] = json!("b");
+            responses.push(post(&server, plain, &body).await);
+            for (request, id) in [
+                ("POST /v1/settle?key=b&atomic=true", REQUEST_ID),
+                ("POST /v1/settle?key=b&anchor_key=b", plain),
+                ("PUT /v1/kv/b", REQUEST_ID),
+            ] {
+                let headers = format!("token: {ADMIN_TOKEN}\r\ncontent-length: 0\r\n{id}");
+                responses.push(server.http_with_headers(request, &headers).await);
+            }
+            for response in responses {
+                assert!(
+                    response.starts_with("HTTP/1.1 400") && response.contains("anchored=true"),
+                    "{response}"
+                );
+            }
+            assert!(server.backend.executed().is_empty());
+        });
+    }
+
+    #[test]
+    fn reused_key_without_a_claim_gives_a_different_job_another_id() {
+        run("", async |server| {
+            prepare(&server);
+            let mut ids = std::collections::BTreeSet::new();
+            for (anchor, value) in [("a", "1"), ("a", "2"), ("b", "1")] {
+                let send = json!([{"send": {"queue": "q", "value": value}}]);
+                let sent = commit(&server, RANDOM_KEY, anchor, send).await;
+                let Some(Kind::Send(job)) = &sent.operations[0].operation else { panic!("not a send") };
+                assert!(ids.insert(job.id.clone()), "{anchor} {value}");
+            }
         });
     }
 

@@ -200,6 +200,7 @@ async fn transact(
     limit: Option<Duration>,
     ring: &ShardRing,
 ) -> Result<v1::KeyBatchReply, Failure> {
+    let salt = queues::id_salt(caller, &request, named_anchor);
     let v1::KeyBatch {
         mut operations, request_id, timeout_ms, lock_owner, coordinator_key, spread_adds, ..
     } = request;
@@ -217,7 +218,7 @@ async fn transact(
         // An older node would send a retry or a settle to a different shard.
         return Err(Failure::needs_upgrade("request ids with coordinate_by_key"));
     }
-    queues::assign_ids(gateway, caller, request_id.as_ref(), named_anchor, &mut operations);
+    queues::assign_ids(gateway, caller, request_id.as_ref(), named_anchor, &salt, &mut operations);
     let committed: Vec<v1::OperationResult> = operations.iter().map(queues::committed_result).collect();
     let routed = for_routing(&operations).map_err(queue::invalid)?;
     // A range check has keys in all slices, so its outcome reports slice 0.

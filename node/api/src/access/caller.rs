@@ -63,6 +63,8 @@ pub enum IdempotencyScope {
     Token,
     /// Only the requests that are recorded at the same position, such as the writes of one key.
     Key,
+    /// Like `Key`, but also for the requests that `Key` always checks: plain batches, jobs and leases.
+    Unique,
 }
 
 /// The connection that a request arrived on.

@@ -62,8 +62,10 @@ struct Summary {
     has_tagged_key: bool,
     /// Whether the write is one operation, which no split can divide, so that its leader can claim the key.
     is_single: bool,
-    /// Whether the scope `key` applies. A part of a batch follows its batch instead.
+    /// Whether the scope `key` applies. Released clients rely on the claim of every other request.
     may_waive_claim: bool,
+    /// Whether the scope `unique` applies. A part of a batch follows its batch instead.
+    is_whole: bool,
     request_id: Option<v1::RequestId>,
     timeout_ms: u32,
 }
@@ -123,7 +125,7 @@ pub(super) async fn prepare(
     };
     let receipt = receipt_for(gateway, id, token, retain_ms, &summary)?;
     let caller = caller.with_idempotency(Idempotency::Claimed(receipt));
-    if scope == IdempotencyScope::Key && waives_claim(gateway, &summary)? {
+    if waives_claim(gateway, scope, &summary)? {
         return Ok(Prepared { caller, body: prepend_waived(&receipt, &body), limit });
     }
     if summary.is_single && gateway.feature() >= Feature::LeaderClaims.version() {
@@ -167,12 +169,13 @@ pub(super) async fn claim_batch(
         digest,
         has_tagged_key: has_tagged_key(operations),
         is_single: false,
-        may_waive_claim: true,
+        may_waive_claim: false,
+        is_whole: true,
         request_id,
         timeout_ms: 0,
     };
     let receipt = receipt_for(gateway, *id, *token, *retain_ms, &summary)?;
-    let is_waived = *scope == IdempotencyScope::Key && waives_claim(gateway, &summary)?;
+    let is_waived = waives_claim(gateway, *scope, &summary)?;
     // The leader of a part checks the disk space for its record, but only a claim checks a limit on their number.
     let limit = Setting::IdempotencyRecordsMax;
     let is_limited = limit.allows(gateway.setting(limit).saturating_add(1));
@@ -203,7 +206,8 @@ pub(super) fn for_round(caller: &Caller, round: u32) -> Caller {
         return caller.clone();
     };
     let id = hash_to_id(&[&id.0[..], &round.to_le_bytes()].concat());
-    caller.with_idempotency(Idempotency::Key(id, *token, *scope, *retain_ms))
+    let scope = if *scope == IdempotencyScope::Key { IdempotencyScope::Token } else { *scope };
+    caller.with_idempotency(Idempotency::Key(id, *token, scope, *retain_ms))
 }
 
 /// The error for a range delete with an idempotency key.
@@ -232,8 +236,9 @@ fn scope_of(headers: &HeaderMap) -> Result<IdempotencyScope, Failure> {
     match (values.next().map(|value| value.as_bytes().trim_ascii()), values.next()) {
         (None | Some(b"token"), None) => Ok(IdempotencyScope::Token),
         (Some(b"key"), None) => Ok(IdempotencyScope::Key),
+        (Some(b"unique"), None) => Ok(IdempotencyScope::Unique),
         _ => Err(Failure::invalid(
-            "Krita-Idempotency-Scope must be given at most once, and be `token` or `key`",
+            "Krita-Idempotency-Scope must be given at most once, and be `token`, `key` or `unique`",
         )),
     }
 }
@@ -249,17 +254,22 @@ fn retain_ms_of(headers: &HeaderMap) -> Result<Option<u32>, Failure> {
     }
 }
 
-/// Whether a write in the narrow scope goes without a claim. Its receipt is the same either way, so a retry through an
+/// Whether a write in this scope goes without a claim. Its receipt is the same either way, so a retry through an
 /// older node finds the record too.
-fn waives_claim(gateway: &Gateway, summary: &Summary) -> Result<bool, Failure> {
+fn waives_claim(gateway: &Gateway, scope: IdempotencyScope, summary: &Summary) -> Result<bool, Failure> {
+    let name = match scope {
+        IdempotencyScope::Key if summary.may_waive_claim => "key",
+        IdempotencyScope::Unique if summary.is_whole => "unique",
+        IdempotencyScope::Token | IdempotencyScope::Key | IdempotencyScope::Unique => return Ok(false),
+    };
     // Turning on hash tags would separate the write from its record, which only a claim could reveal to a retry.
-    if summary.may_waive_claim && summary.has_tagged_key && tag_phase(gateway) != TagPhase::On {
-        return Err(Failure::invalid(
-            "Krita-Idempotency-Scope: key cannot be used for a key with braces while hash tags are off; if this is a \
-             retry after a restore, check whether the write was applied before you send it in the default scope",
-        ));
+    if summary.has_tagged_key && tag_phase(gateway) != TagPhase::On {
+        return Err(Failure::invalid(format!(
+            "Krita-Idempotency-Scope: {name} cannot be used for a key with braces while hash tags are off; if this is \
+             a retry after a restore, check whether the write was applied before you send it in the default scope",
+        )));
     }
-    Ok(summary.may_waive_claim && gateway.feature() >= Feature::WaivedClaims.version())
+    Ok(gateway.feature() >= Feature::WaivedClaims.version())
 }
 
 pub(super) fn tag_phase(gateway: &Gateway) -> TagPhase {
@@ -285,6 +295,7 @@ fn summarize(
 ) -> Result<Option<Summary>, Failure> {
     let body = body.clone();
     let mut is_single = matches!(kind, FrameKind::Put | FrameKind::Delete);
+    let mut is_atomic_without_jobs = false;
     let (timeout_ms, request_id, digest, has_tagged_key) = match kind {
         FrameKind::Put => {
             let mut put = v1::Put { trace: false, ..v1::Put::decode(body).map_err(malformed)? };
@@ -331,6 +342,8 @@ fn summarize(
             if !has_writes(&transact.described_operations()) {
                 return Ok(None);
             }
+            is_atomic_without_jobs =
+                !transact.operations.iter().any(|it| matches!(it.operation, Some(Kind::Send(_))));
             if let Some((slices, anchor)) = slices.zip(transact.position) {
                 let slice = SliceNumber::at(anchor, slices.count);
                 transact.shard = slice.0;
@@ -346,8 +359,9 @@ fn summarize(
         FrameKind::DeleteRange => return Err(not_for_range_deletes()),
         _ => return Ok(None),
     };
-    let may_waive_claim = is_single || matches!(kind, FrameKind::Transact | FrameKind::Acquire);
-    Ok(Some(Summary { digest, has_tagged_key, is_single, may_waive_claim, request_id, timeout_ms }))
+    let may_waive_claim = is_single || is_atomic_without_jobs;
+    let is_whole = is_single || matches!(kind, FrameKind::Transact | FrameKind::Acquire);
+    Ok(Some(Summary { digest, has_tagged_key, is_single, may_waive_claim, is_whole, request_id, timeout_ms }))
 }
 
 fn is_tagged(key: &[u8]) -> bool {

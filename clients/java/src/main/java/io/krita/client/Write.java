@@ -37,8 +37,10 @@ final class Write {
         this.request = request
                 .header("Idempotency-Key", UUID.randomUUID().toString().replace("-", ""))
                 .header("Krita-Idempotency-TTL", Long.toString(RETENTION.toSeconds()));
-        // This scope saves a commit. A cluster whose hash tags are off rejects it for keys that look tagged.
-        if (cluster.acceptsAnchors() || keys.stream().noneMatch(Bytes::mayHaveHashTag)) {
+        // These scopes save a commit. A cluster whose hash tags are off rejects them for keys that look tagged.
+        if (cluster.acceptsAnchors()) {
+            request.header("Krita-Idempotency-Scope", "unique");
+        } else if (keys.stream().noneMatch(Bytes::mayHaveHashTag)) {
             request.header("Krita-Idempotency-Scope", "key");
         }
     }
