@@ -57,6 +57,10 @@ type request struct {
 	patient   bool          // also waits for a shard that has lost its quorum
 	stream    bool          // the caller reads the response's body
 	probe     bool          // asks about the node itself, and takes no timeout
+
+	header  http.Header // further headers
+	untimed bool        // the route may reject timeout_ms
+	raw     bool        // the application interprets the response, which may be stale
 }
 
 // A call is the state of a request between its attempts.
@@ -121,6 +125,7 @@ func (c *Client) do(ctx context.Context, req request) error {
 //
 // With nodes of release 0ab8f97, Resolve and all retries require an idempotency_retain_ms of at least 600000.
 func (c *Client) Resolve(ctx context.Context, unknown error) (applied bool, err error) {
+	defer c.trace(&ctx, "Resolve")(&err)
 	unresolved := details(unknown).unresolved
 	if unresolved == nil || unresolved.client != c {
 		return false, errorf(ErrInvalidArgument, "the error to resolve must be an ErrOutcomeUnknown of this client")

@@ -2,7 +2,6 @@ package krita
 
 import (
 	"context"
-	"net"
 	"net/http"
 	"sync/atomic"
 	"time"
@@ -22,7 +21,7 @@ type Client struct {
 	tokens    *tokenSource
 	nodes     *nodeList
 	throttle  *throttle
-	puts      *putBatcher // nil with middleware, which must see the context of each put
+	puts      *putBatcher // nil with middleware or a hook, which must see the context of each put
 	floor     versionFloor
 	clock     logClock
 	hot       hotKeys
@@ -36,6 +35,7 @@ func Connect(ctx context.Context, config Config) (*Client, error) {
 	if err := config.resolve(); err != nil {
 		return nil, errorf(ErrConfiguration, "cannot configure the client: %w", err)
 	}
+	dialer := newDialer(config)
 	c := &Client{
 		config:   config,
 		nodes:    newNodeList(config.Nodes),
@@ -43,23 +43,17 @@ func Connect(ctx context.Context, config Config) (*Client, error) {
 		tasks:    newTaskGroup(),
 		// This is HTTP/1.1, where canceling a request also discards its connection, which may be dead.
 		pool: &http.Transport{
-			DialContext:         (&net.Dialer{Timeout: 5 * time.Second}).DialContext,
-			TLSClientConfig:     config.TLS.Clone(),
-			TLSHandshakeTimeout: 10 * time.Second,
+			DialContext:         dialer.dial,
+			DialTLSContext:      dialer.dialTLS,
 			MaxIdleConnsPerHost: ordinarySlots + lockingSlots,
 			IdleConnTimeout:     time.Minute, // less than a node's
 			DisableCompression:  true,
 		},
 	}
-	if config.CAFile != "" {
-		c.pool.DialTLSContext = clusterCA{config.TLS.RootCAs}.dial
-	} else if config.TLS != nil {
-		c.pool.TLSClientConfig.NextProtos = nil // Another transport may have added HTTP/2.
-	}
 	c.transport = c.pool
 	if config.WrapTransport != nil {
 		c.transport = config.WrapTransport(c.pool)
-	} else {
+	} else if config.OnCall == nil {
 		c.puts = &putBatcher{client: c}
 	}
 	ctx, cancel := c.bounded(ctx)
@@ -86,8 +80,8 @@ func Must[T any](value T, err error) T {
 	return value
 }
 
-// Close releases the client's locks and connections, within a few seconds. Calls that wait for an event fail with
-// [ErrClosed], as do new calls. Other calls in progress run to their end.
+// Close releases the client's locks, snapshots and connections, within a few seconds. Calls that wait for an event
+// fail with [ErrClosed], as do new calls. Other calls in progress run to their end.
 func (c *Client) Close() {
 	c.tasks.close()
 	c.pool.CloseIdleConnections()

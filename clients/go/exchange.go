@@ -10,9 +10,12 @@ import (
 	"encoding/json"
 	"errors"
 	"io"
+	"maps"
 	"net/http"
 	"net/http/httptrace"
+	"slices"
 	"strconv"
+	"strings"
 	"sync/atomic"
 	"time"
 )
@@ -35,6 +38,7 @@ const (
 
 type response struct {
 	node   string
+	status int
 	header http.Header
 	body   []byte
 	stream *stream // replaces body if the request asks for it
@@ -64,6 +68,8 @@ func (c *call) exchange(ctx context.Context) (*response, *Error) {
 	if err != nil {
 		return nil, errorf(ErrInvalidArgument, "cannot create the request: %w", err)
 	}
+	maps.Copy(req.Header, traceHeader(ctx))
+	maps.Copy(req.Header, c.header)
 	floor := c.setHeaders(req.Header, limit)
 
 	head, err := c.client.transport.RoundTrip(req)
@@ -92,6 +98,7 @@ func (c *call) exchange(ctx context.Context) (*response, *Error) {
 		}
 		return nil, e
 	}
+	resp.status = head.StatusCode
 	return resp, c.interpret(head.StatusCode, resp)
 }
 
@@ -106,7 +113,7 @@ func (c *call) interpret(status int, resp *response) *Error {
 		e = c.verdict(resp.body)
 	}
 	// With the setting read_fallback, a node answers even without a quorum.
-	if isPage && p.stale() || resp.header.Get("Krita-Stale") == "true" {
+	if isPage && p.stale() || !c.raw && resp.header.Get("Krita-Stale") == "true" {
 		e = errorf(ErrUnavailable, "no quorum has confirmed the read at %s", c.node)
 	}
 	return e
@@ -126,6 +133,9 @@ func (c *call) timeLimits(ctx context.Context) (wait, timeout time.Duration) {
 func (c *call) url(wait, timeout time.Duration) string {
 	if c.probe {
 		return c.node + c.path
+	}
+	if c.untimed {
+		return strings.TrimSuffix(c.node+c.path+"?"+c.query.Encode(), "?")
 	}
 	var rest string
 	if len(c.query) > 0 {
@@ -205,13 +215,34 @@ func (c *call) decode(status int, body []byte) *Error {
 			return e
 		}
 	}
-	if (succeeded || status == c.accept) && (c.into == nil || json.Unmarshal(body, c.into) == nil) {
+	// A lease that is busy and a value that is unchanged are results.
+	accepted := status == c.accept || c.raw && (status == http.StatusNotModified ||
+		status == http.StatusConflict && json.Valid(body))
+	if (succeeded || accepted) && (c.into == nil || json.Unmarshal(body, c.into) == nil) {
 		return nil
 	}
-	// A proxy may have forwarded the request before it failed.
+	return c.foreignError(status, body)
+}
+
+// foreignError classifies a response that is not from a node. All REST clients have these rules.
+func (c *call) foreignError(status int, body []byte) *Error {
 	e := errorf(ErrUnavailable, "the response of %s is not from a Krita node: status %d, %.80q", c.node, status, body)
-	e.Outcome = OutcomeUnknown
 	e.status = status
+	switch {
+	case status < 300 || status >= 500 || status == http.StatusRequestTimeout || status == http.StatusTooManyRequests:
+		e.Outcome = OutcomeUnknown // A proxy may have forwarded the request before it failed.
+	case status == http.StatusRequestEntityTooLarge || status == http.StatusRequestURITooLong:
+		e = errorf(ErrConfiguration, "a proxy at %s has refused the request as too large: status %d", c.node, status)
+		e.Action = "raise the proxy's limit"
+	case c.only != "": // The caller is a probe, which draws its own conclusion.
+	default:
+		c.client.nodes.markDown(c.node)
+		// A member's address may have passed to another server. A proxy may lack its route for a moment, which must
+		// not end a watch or a worker.
+		if slices.Contains(c.client.config.Nodes, c.node) && (!c.patient || status != http.StatusNotFound) {
+			e.Code, e.Retry = ErrConfiguration, false
+		}
+	}
 	return e
 }
 

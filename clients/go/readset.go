@@ -6,7 +6,6 @@ import (
 	"errors"
 	"maps"
 	"net/http"
-	"net/url"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -222,7 +221,8 @@ func (s *readSet) scan(ctx context.Context, sel selection) ([]Entry, error) {
 			return nil, err
 		}
 		if s.scanned.Add(int64(len(p.Items))) > maxScanned {
-			return nil, errorf(ErrInvalidArgument, "a transaction must scan at most %d keys", maxScanned)
+			return nil, errorf(ErrInvalidArgument,
+				"a transaction must scan at most %d keys: use a snapshot", maxScanned)
 		}
 		if sel.checked {
 			check := operation{name: "check_range", fields: p.Check, start: sel.Start, validates: true}
@@ -316,9 +316,7 @@ func (s *readSet) acquire(ctx context.Context, body object, keys []string, range
 // within makes a request part of the attempt.
 func (s *readSet) within(req request) request {
 	if s.snapshot != "" {
-		query := url.Values{"snapshot": {s.snapshot}}
-		maps.Copy(query, req.query)
-		req.query = query
+		req = req.inSnapshot(s.snapshot)
 	}
 	if s.lockToken != "" {
 		req.lane = urgent // Others wait for this attempt.

@@ -17,7 +17,8 @@ import (
 // After a conflict, fn runs again, so it must have no side effects. Such an attempt may have read a state that never
 // existed, so Transact returns an error of fn only after validating its reads. A panic passes through at once, and
 // commits nothing.
-func (c *Client) Transact(ctx context.Context, fn func(*Tx) error, opts ...Option) error {
+func (c *Client) Transact(ctx context.Context, fn func(*Tx) error, opts ...Option) (err error) {
+	defer c.trace(&ctx, "Transact")(&err)
 	o, err := collect(opts, optIdempotency, optFence)
 	if err != nil {
 		return err
@@ -136,7 +137,7 @@ func (c *Client) attempt(tx *Tx, fence *Lock, fn func(*Tx) error) error {
 		ops, err = tx.operations()
 	}
 	switch {
-	case errors.Is(tx.err, errSnapshotEnded):
+	case errors.Is(tx.err, ErrSnapshotEnded):
 		return conflictError{}
 	case details(tx.err).Outcome == OutcomeNeverApplied && !tx.reads.consistent():
 		return c.validate(tx, tx.err) // Int has rejected a value.
