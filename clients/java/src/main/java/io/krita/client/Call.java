@@ -1,5 +1,6 @@
 package io.krita.client;
 
+import java.util.Map;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Future;
 import java.util.concurrent.ThreadLocalRandom;
@@ -31,6 +32,7 @@ final class Call {
     private final Deadline deadline;
     private final RetryBudget budget;
     private final Lifetime lifetime;
+    private final Map<String, String> traceHeaders = Tracer.headers();
     private Kind kind;
     private long backoffMs = BACKOFF_MS_MIN;
     /** How often the time limit of an attempt has doubled, as a slow link or a busy key needs. */
@@ -70,6 +72,10 @@ final class Call {
 
     void avoid(String node) {
         failedNode = node;
+    }
+
+    Map<String, String> traceHeaders() {
+        return traceHeaders;
     }
 
     boolean isWait() {

@@ -39,6 +39,8 @@ final class Cluster {
     private final Nodes nodes;
     private final Routes routes = new Routes();
     private final Tokens tokens;
+    private final Tracer tracer;
+    private final List<String> configured;
     private final boolean discovers;
     private final Lifetime lifetime = new Lifetime();
     private final RetryBudget budget = new RetryBudget(System::nanoTime);
@@ -55,8 +57,10 @@ final class Cluster {
         Failure.closed().toException();
     }
 
-    Cluster(Profile settings, Transport transport, boolean discovers, Duration timeout) {
+    Cluster(Profile settings, Transport transport, boolean discovers, Duration timeout, Tracer tracer) {
         this.transport = transport;
+        this.tracer = tracer;
+        configured = settings.urls();
         this.discovers = discovers;
         nodes = new Nodes(settings.urls());
         tokens = new Tokens(Objects.requireNonNullElse(settings.token(), () -> ""),
@@ -71,6 +75,16 @@ final class Cluster {
 
     Lifetime lifetime() {
         return lifetime;
+    }
+
+    Tracer tracer() {
+        return tracer;
+    }
+
+    /** Returns the cluster's time, or this machine's if no node has reported it. */
+    long logTimeMs() {
+        long estimate = clock.after(0);
+        return estimate > 0 ? estimate : System.currentTimeMillis();
     }
 
     Call call(Duration timeout) {
@@ -136,7 +150,7 @@ final class Cluster {
                 call, node, "GET", path, headers(tokens.current(), 0), Bytes.EMPTY, Request.ATTEMPT_MS, 0));
         try {
             Reply cluster = get.apply("/v1/cluster");
-            if (cluster.failure().filter(it -> it.code() == ErrorCode.UNAUTHENTICATED || it.isLimit()).isPresent()) {
+            if (cluster.failure(false).filter(e -> e.code() == ErrorCode.UNAUTHENTICATED || e.isLimit()).isPresent()) {
                 nodes.served(node, false);
             } else if (Json.parse(cluster.body()).path("cluster_name").asText().equals(name)) {
                 // A proxy may not pass this path on, which is no fault of its node.
@@ -189,7 +203,10 @@ final class Cluster {
         if (reported > 0 && !floor.compareAndSet(sentFloor, reported)) {
             observe(reported);
         }
-        Optional<Failure> failure = reply.failure();
+        if (reply.isRefusal()) {
+            throw refusal(call, reply).toException();
+        }
+        Optional<Failure> failure = reply.failure(request.allowsStale());
         if (failure.filter(Failure::retry).isEmpty()) {
             call.recordSuccess();
         }
@@ -277,6 +294,19 @@ final class Cluster {
             nodes.leave(node);
         }
         return failure;
+    }
+
+    private Failure refusal(Call call, Reply reply) {
+        String message = reply.node() + " responded with status " + reply.status();
+        if (reply.isTooLarge()) {
+            return Failure.local(ErrorCode.WRONG_CLUSTER, message + ": the request is too large for a proxy");
+        }
+        nodes.markDown(reply.node());
+        // A member's address may have passed to another server. A proxy may lack its route for a moment, which must not
+        // end a watch or a worker.
+        boolean isOutage = !configured.contains(reply.node()) || (call.isWait() && reply.status() == 404);
+        ErrorCode code = isOutage ? ErrorCode.UNAVAILABLE : ErrorCode.WRONG_CLUSTER;
+        return Failure.local(code, message + " and no Krita error");
     }
 
     private Map<String, String> headers(String token, long sentFloor) {

@@ -213,6 +213,12 @@ final class ReadSet {
         return Source.sum(checkedQuery(range, filter, pager), "count");
     }
 
+    List<Aggregation.Group> aggregate(Range range, Filter filter, Aggregation aggregation) {
+        Source.Pager pager =
+                source.aggregator(() -> call, aggregation.toJson(range, filter).put("for_check", !isSnapshot()));
+        return Aggregation.groupsOf((range.isEmpty() ? pager : checkedQuery(range, filter, pager)).fetch(null, 0));
+    }
+
     private List<Entry> collect(Source.Pager pager, long limit) {
         return source.entries(pager, limit, Source.PAGE_ITEMS_MAX).toList();
     }
@@ -237,7 +243,7 @@ final class ReadSet {
         return (cursor, items) -> {
             JsonNode page = pager.fetch(cursor, items);
             if (scannedKeys.addAndGet(page.path("items").size()) > SCANNED_KEYS_MAX) {
-                String message = "a transaction must read at most " + SCANNED_KEYS_MAX + " keys in ranges";
+                String message = "a transaction must read at most " + SCANNED_KEYS_MAX + " keys: use a snapshot";
                 throw Failure.local(ErrorCode.INVALID_ARGUMENT, message).toException();
             }
             if (page.get("check_range") instanceof ObjectNode check) {

@@ -5,15 +5,17 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.net.URLEncoder;
-import java.util.HashMap;
 import java.util.LinkedHashMap;
 import java.util.Map;
 import java.util.StringJoiner;
+import java.util.TreeMap;
 
 /** Builds a REST request, without the parts that differ between its attempts. */
 final class Request {
     /** A node that hangs must leave time to try the others. */
     static final long ATTEMPT_MS = 2000;
+    /** The longest timeout that a node accepts. */
+    static final long TIMEOUT_MS_MAX = 600_000;
 
     /** How long after its own time limit a node may respond. A late error is better than an unknown outcome. */
     private static final long GRACE_MS = 400;
@@ -25,13 +27,14 @@ final class Request {
     private final String method;
     private final String path;
     private final Map<String, String> parameters = new LinkedHashMap<>();
-    private final Map<String, String> headers = new HashMap<>();
+    private final Map<String, String> headers = new TreeMap<>(String.CASE_INSENSITIVE_ORDER);
     private Bytes body = Bytes.EMPTY;
     private long attemptMs = ATTEMPT_MS;
     private Deadline pollEnd;
     private long silenceMs;
     private boolean isTimed = true;
     private Bytes routingKey;
+    private boolean allowsStale;
 
     Request(String method, String route) {
         this.method = method;
@@ -133,8 +136,22 @@ final class Request {
         return pollEnd != null;
     }
 
+    /** Accepts a read that no quorum has confirmed. */
+    Request allowingStale() {
+        allowsStale = true;
+        return this;
+    }
+
+    boolean allowsStale() {
+        return allowsStale;
+    }
+
+    static boolean isRead(String method) {
+        return method.equals("GET") || method.equals("HEAD");
+    }
+
     boolean isGet() {
-        return method.equals("GET");
+        return isRead(method);
     }
 
     /** The longest time for which a node accepts one of the call's attempts so far. */
@@ -151,10 +168,12 @@ final class Request {
             query.add("wait=" + waitMs + "ms");
         }
         if (isTimed) {
-            query.add("timeout_ms=" + timeoutMs);
+            query.add("timeout_ms=" + Math.min(TIMEOUT_MS_MAX, timeoutMs));
         }
-        Map<String, String> all = new HashMap<>(clientHeaders);
+        Map<String, String> all = new TreeMap<>(String.CASE_INSENSITIVE_ORDER);
+        all.putAll(call.traceHeaders());
         all.putAll(headers);
+        all.putAll(clientHeaders);
         long limitMs = waitMs + timeoutMs + GRACE_MS;
         // A read sends 0, which only asks for the node's time.
         all.put(LogClock.DEADLINE_HEADER, Long.toString(isGet() ? 0 : clock.after(limitMs)));

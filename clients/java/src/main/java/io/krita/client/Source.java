@@ -17,7 +17,7 @@ import java.util.stream.Stream;
 import java.util.stream.StreamSupport;
 
 /**
- * The requests that read keys, for clients and transactions.
+ * The requests that read keys, for clients, snapshots and transactions.
  *
  * @param snapshot the token of the snapshot to read, or null for the current state
  */
@@ -104,6 +104,12 @@ record Source(Cluster cluster, ObjectMapper mapper, String snapshot) {
 
     Pager counter(Supplier<Call> calls, ObjectNode selection) {
         return (cursor, items) -> post(calls.get(), "query", selection.put("count", true).put("cursor", cursor));
+    }
+
+    /** There is one page. Another attempt would start from the beginning, so the first gets all the time. */
+    Pager aggregator(Supplier<Call> calls, ObjectNode body) {
+        Request request = Request.post("aggregate", body).within(Json.bytes(body, "start").orElse(Bytes.EMPTY));
+        return (cursor, items) -> fetch(calls.get(), request.attemptMs(Request.TIMEOUT_MS_MAX));
     }
 
     /** Adds up a field of all pages. */

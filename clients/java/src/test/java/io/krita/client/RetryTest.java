@@ -96,6 +96,7 @@ class RetryTest {
     @Test
     void proxyErrorIsNotTakenForMissingKey() {
         Krita db = new FakeCluster(reply(404, "<html>"), reply(200, "v", "ETag", "W/\"3\"")).connect();
+        assertEquals(ErrorCode.WRONG_CLUSTER, assertThrows(NotAppliedException.class, () -> db.get("k")).code());
         assertEquals(3, db.get("k").orElseThrow().version());
     }
 
