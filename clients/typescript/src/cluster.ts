@@ -128,6 +128,7 @@ export class Cluster {
   /** Hash tags are on, and every node accepts an anchor key. */
   acceptsAnchors = false;
   readonly #nodes: Nodes;
+  readonly #seeds: string[];
   readonly #nearest = new Nearest(
     (node) => this.#isReady(node),
     (node) => this.#isMember(node),
@@ -157,6 +158,7 @@ export class Cluster {
     this.transport = transport;
     this.options = new OptionChecker(settings);
     this.#nodes = new Nodes(nodes, (node) => this.#isReady(node));
+    this.#seeds = nodes;
     this.#discovers = discover;
     this.#tokens = new Tokens(
       settings,
@@ -293,7 +295,7 @@ export class Cluster {
     this.#tokens.observe(head.status);
     if (head.status !== 200) {
       const body = await this.#await(call, node, exchange, head.bytes(), limitMs);
-      throw await this.#tokens.retryIfRotated(call, this.#rejection(new Reply(node, head, body)), authorization);
+      throw await this.#tokens.retryIfRotated(call, this.#rejection(call, new Reply(node, head, body)), authorization);
     }
     this.floor.learn(head, 0);
     const chunk = (reading: Call) =>
@@ -381,6 +383,7 @@ export class Cluster {
   async #isMember(node: string): Promise<boolean> {
     if (this.#nodes.isDoubtful(node)) return false;
     const reply = await this.#probe(node, '/v1/cluster', { ...this.#headers, ...this.#tokens.headers });
+    this.#nodes.recordProbe(node, reply !== undefined);
     return reply?.json<Partial<Wire['Cluster']>>().cluster_name === this.#headers['krita-cluster'];
   }
 
@@ -426,7 +429,7 @@ export class Cluster {
     // A proxy's 404 must not pass for a missing key.
     const isFromNode = reply.head.status === 304 || reply.head.header('content-type') === 'application/json';
     if (isFromNode && request.accept?.includes(reply.head.status)) return reply;
-    const error = await this.#tokens.retryIfRotated(call, this.#rejection(reply), authorization);
+    const error = await this.#tokens.retryIfRotated(call, this.#rejection(call, reply), authorization);
     // A short-lived token may also expire during the next long poll, so that no response would show it to be valid.
     const isRotated = reply.head.status === 401 && error instanceof UnavailableError;
     if (isRotated && request.waitUntil !== undefined) {
@@ -497,7 +500,7 @@ export class Cluster {
     }
   }
 
-  #rejection(reply: Reply): Error {
+  #rejection(call: Call, reply: Reply): Error {
     const { node, head } = reply;
     let detail: Wire['ErrorDetail'] | undefined;
     try {
@@ -505,16 +508,26 @@ export class Cluster {
     } catch {
       // The response is not from a node.
     }
-    let error: Error;
-    const isRouted = this.#routes?.isHinted(node) && node !== this.#nodes.current;
-    if (typeof detail?.name === 'string') error = errorOf(detail);
-    else if (isRouted || head.status >= 500 || head.status === 408 || head.status === 429) {
-      error = new Inconclusive(`a proxy at ${node} responded with status ${head.status}`);
-    } else error = new ConfigurationError(`${node} responded with status ${head.status}, and is not a Krita node`);
+    let error: Error = typeof detail?.name === 'string' ? errorOf(detail) : this.#foreignError(call, node, head.status);
     // Once the cluster has been found, a foreign server at one address is only an outage of that node.
     if (detail?.name === 'WRONG_CLUSTER' && this.#greetedAt !== undefined) error = new UnavailableError(error.message);
     this.blame(node, error);
     return error;
+  }
+
+  /** Classifies a response that is not from a node. All REST clients have these rules. */
+  #foreignError(call: Call, node: string, status: number): Error {
+    const message = `a proxy at ${node} responded with status ${status}`;
+    // A proxy may have forwarded the request before it failed.
+    if (status >= 500 || status === 408 || status === 429) return new Inconclusive(message);
+    if (status === 413 || status === 414) return new ConfigurationError(`${message}: the request is too large for it`);
+    this.#nodes.markDown(node);
+    // A member's address may have passed to another server. A proxy may lack its route for a moment, which must not end
+    // a watch or a worker.
+    const isWait = call.isPatient || call.timeoutMs === Infinity;
+    const isOutage = !this.#seeds.includes(node) || (status === 404 && isWait && this.#greetedAt !== undefined);
+    if (isOutage) return new UnavailableError(message);
+    return new ConfigurationError(`${node} responded with status ${status}, and is not a Krita node`);
   }
 }
 

@@ -87,10 +87,6 @@ export class Routes {
     if (!this.#reachable.has(node)) this.#checkIfDue(node);
   }
 
-  isHinted(node: string): boolean {
-    return this.#checkedAt.has(node);
-  }
-
   /** Stops routing to a node until it has passed another check. */
   drop(node: string): void {
     if (this.#reachable.delete(node)) this.#checkedAt.set(node, clock.now());

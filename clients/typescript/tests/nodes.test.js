@@ -110,6 +110,16 @@ test('nodes are tried in turn once all have failed', async (t) => {
   assert.equal(await attempts(3), '-bb');
 });
 
+test('a member that has never responded to a probe is skipped', async () => {
+  const { Nodes } = await import(`${PACKAGE}dist/nodes.js`);
+  const nodes = new Nodes(['http://balancer:1'], async () => false);
+  nodes.learn(['hidden:1', 'member:1']);
+  nodes.recordProbe('http://hidden:1', false);
+  for (const hasResponded of [true, false]) nodes.recordProbe('http://member:1', hasResponded);
+  const tried = range(3).map(() => (nodes.markDown(nodes.current), nodes.current));
+  assert.deepEqual(tried, ['http://member:1', 'http://balancer:1', 'http://member:1']);
+});
+
 test('close cancels a probe, and starts no other', async (t) => {
   const { cluster, attempts, probed, canceled } = await connect(t, { a: { ...IMPAIRED, readyz: 'hangs' }, b: {} });
   await attempts(1);
