@@ -13,7 +13,9 @@ mod counters;
 mod data;
 mod driver;
 mod losses;
+mod networks;
 mod payments;
+mod reports;
 mod rust_driver;
 mod scenarios;
 mod workers;
@@ -34,7 +36,7 @@ use serde_json::{Value, json};
 
 use self::driver::{Driver, Pending, Program, REPLY_MAX};
 
-/// A scenario starts with a connected client and a healthy cluster.
+/// A scenario starts with a healthy cluster and, except in [`networks`], a connected client.
 type Scenario = fn(&Session<'_>);
 type Scenarios = &'static [(&'static str, Scenario)];
 
@@ -174,8 +176,12 @@ fn all_clients_behave_alike() {
         clients::NAMES.into_iter().filter_map(|name| Program::build(name, output.path())).collect();
     let mut failed = run(&mut programs, Cluster::start_automatic(3), None, scenarios::ALL, scenarios::PHASES);
     let (cluster, proxy) = Cluster::start_proxied(1);
-    let on_one_node = [data::ALL, workers::ALL, losses::ALL].concat();
+    let on_one_node = [data::ALL, reports::ALL, workers::ALL, losses::ALL].concat();
     failed.extend(run(&mut programs, cluster, Some(&proxy), &on_one_node, losses::PHASES));
+    let (machine, (cluster, proxy)) = (networks::Machine::new(), Cluster::start_proxied(3));
+    programs.iter_mut().for_each(|program| program.move_to(&machine));
+    failed.extend(run(&mut programs, cluster, Some(&proxy), networks::ALL, networks::PHASES));
+    machine.assert_web_proxy_is_unused();
     assert!(failed.is_empty(), "failed scenarios:\n{}", failed.join("\n"));
 }
 
@@ -213,7 +219,9 @@ fn run(
                     Session { name: name.clone(), driver, other: &other, rest, token_file, ready, phases };
                 let thread = thread::Builder::new().name(name.clone()).spawn_scoped(scope, move || {
                     caught(|| {
-                        session.connect();
+                        if !driver.needs_profile {
+                            session.connect();
+                        }
                         run(&session);
                         Ok(())
                     })
