@@ -166,7 +166,7 @@ func (c *call) run(ctx context.Context) (*response, error) {
 func (c *call) uncertain() bool { return !c.uncertainSince.IsZero() }
 
 func (c *call) markUncertain() {
-	if c.write && !c.uncertain() {
+	if (c.write || c.raw && c.method != http.MethodGet) && !c.uncertain() {
 		c.uncertainSince = c.sentAt
 		c.lane = urgent
 	}

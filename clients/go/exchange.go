@@ -231,6 +231,8 @@ func (c *call) foreignError(status int, body []byte) *Error {
 	switch {
 	case status < 300 || status >= 500 || status == http.StatusRequestTimeout || status == http.StatusTooManyRequests:
 		e.Outcome = OutcomeUnknown // A proxy may have forwarded the request before it failed.
+	case status < 400 && status != http.StatusNotModified && c.method != http.MethodGet:
+		e.Outcome = OutcomeUnknown // A proxy may redirect to an error page after its node has failed.
 	case status == http.StatusRequestEntityTooLarge || status == http.StatusRequestURITooLong:
 		e = errorf(ErrConfiguration, "a proxy at %s has refused the request as too large: status %d", c.node, status)
 		e.Action = "raise the proxy's limit"

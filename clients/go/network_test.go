@@ -24,6 +24,8 @@ func TestRefusalOfAProxyIsNotAnUnknownOutcome(t *testing.T) {
 		{[]int{403}, ErrConfiguration},
 		{[]int{408, 429, 502, 200}, nil},
 		{[]int{0, 413}, ErrOutcomeUnknown},
+		{[]int{302, 200}, nil},
+		{[]int{302, 403}, ErrOutcomeUnknown},
 	} {
 		sent := 0
 		simulate(t, func(*http.Request) (int, string) {
@@ -47,6 +49,8 @@ func TestForeignServerAtADiscoveredAddressIsAnOutage(t *testing.T) {
 		call.node, call.patient = "http://a.invalid:1", true
 		is(t, call.foreignError(http.StatusForbidden, nil), ErrConfiguration)
 		is(t, call.foreignError(http.StatusNotFound, nil), ErrUnavailable)
+		call.method = http.MethodGet
+		is(t, call.foreignError(http.StatusFound, nil), ErrConfiguration)
 	})
 }
 
@@ -56,6 +60,9 @@ func TestRawRequestIsRepeatedOnlyIfThatIsSafe(t *testing.T) {
 		409: refusal(ErrOutOfBounds, false, OutcomeNeverApplied),
 		503: refusal(ErrUnavailable, true, OutcomeAttemptNotApplied),
 		507: refusal(ErrQuotaExceeded, false, OutcomeAttemptNotApplied),
+	}
+	with := func(header string) Request {
+		return Request{Method: http.MethodPut, Idempotent: true, Header: http.Header{header: {"1"}}}
 	}
 	for _, test := range []struct {
 		request  Request
@@ -67,7 +74,11 @@ func TestRawRequestIsRepeatedOnlyIfThatIsSafe(t *testing.T) {
 		{Request{Method: http.MethodPost}, []int{503, 200}, nil},
 		{Request{Method: http.MethodPost}, []int{503, 0}, ErrOutcomeUnknown},
 		{Request{Method: http.MethodPost, Idempotent: true}, []int{0, 200}, nil},
-		{Request{Method: http.MethodPost, Idempotent: true}, []int{0, 409}, ErrOutOfBounds},
+		{with("If-Match"), []int{409}, ErrOutOfBounds},
+		{with("If-Match"), []int{0, 409}, ErrOutcomeUnknown},
+		{with("Idempotency-Key"), []int{0, 409}, ErrOutOfBounds},
+		{with("Krita-Change-Id"), []int{0, 409}, ErrOutOfBounds},
+		{Request{Method: http.MethodHead}, nil, ErrInvalidArgument},
 		{Request{Method: http.MethodPost, Idempotent: true}, []int{0, 507}, ErrOutcomeUnknown},
 	} {
 		sent := 0
@@ -82,6 +93,34 @@ func TestRawRequestIsRepeatedOnlyIfThatIsSafe(t *testing.T) {
 			equal(t, sent, len(test.statuses))
 		})
 	}
+}
+
+func TestUncertainRawWriteKeepsTheNameOfItsToken(t *testing.T) {
+	var tokens []string
+	simulate(t, func(r *http.Request) (int, string) {
+		if tokens = append(tokens, r.Header.Get("Authorization")); len(tokens) == 1 {
+			return 0, ""
+		}
+		return 401, refusal(ErrUnauthenticated, false, OutcomeAttemptNotApplied)
+	}, func(t *testing.T, c *Client) {
+		_, err := c.Do(t.Context(), Request{Method: http.MethodPost, Path: "/v1/route", Idempotent: true})
+		is(t, err, ErrOutcomeUnknown)
+		equal(t, tokens, []string{"Bearer 1", "Bearer 1", "Bearer 2"}) // The third secret has another name.
+		_, err = c.Resolve(t.Context(), err)
+		is(t, err, ErrInvalidArgument)
+	})
+}
+
+func TestPanicOfTheHookDoesNotAffectTheCall(t *testing.T) {
+	simulate(t, func(*http.Request) (int, string) { return 200, "{}" }, func(t *testing.T, c *Client) {
+		for _, hook := range []CallHook{
+			func(context.Context, string, http.Header) func(error) { panic("start") },
+			func(context.Context, string, http.Header) func(error) { return func(error) { panic("end") } },
+		} {
+			c.config.OnCall = hook
+			is(t, c.Delete(t.Context(), "k"), nil)
+		}
+	})
 }
 
 func TestAttemptsOfAChangeShareAnID(t *testing.T) {

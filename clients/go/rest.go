@@ -13,7 +13,7 @@ import (
 
 // A Request is a request to any route of the REST API.
 type Request struct {
-	Method string      // the default is GET
+	Method string      // the default is GET; HEAD is not supported
 	Path   string      // starts with /v1/, is percent-encoded, and has no query
 	Query  url.Values  // optional
 	Header http.Header // optional; the default Content-Type of a body is application/json
@@ -34,6 +34,9 @@ type Response struct {
 	Body   Value
 }
 
+// rawKeyHeader is in lowercase. Under its canonical name, it lets net/http resend a request and hide the first attempt.
+var rawKeyHeader = strings.ToLower("Idempotency-Key")
+
 var (
 	httpToken   = regexp.MustCompile(`^[\w-]+$`)
 	headerValue = regexp.MustCompile(`^[ -~]*$`)
@@ -44,35 +47,44 @@ var (
 //
 // Do repeats a request that certainly was not applied. If an attempt may have been, Do continues only with an
 // idempotent request. Otherwise, or if no later attempt decides it, a request other than a GET fails with
-// [ErrOutcomeUnknown], which [Client.Resolve] does not accept.
+// [ErrOutcomeUnknown], which [Client.Resolve] does not accept. An error decides it only if the request has an
+// Idempotency-Key or a Krita-Change-Id.
 func (c *Client) Do(ctx context.Context, r Request) (_ Response, err error) {
 	defer c.trace(&ctx, "Do")(&err)
 	req, err := r.encode()
 	if err != nil {
 		return Response{}, err
 	}
-	isRead := req.method == http.MethodGet || req.method == http.MethodHead
-	if !isRead && !r.Idempotent {
+	if req.method != http.MethodGet && !r.Idempotent {
 		req.limit = cmp.Or(req.limit, maxTimeout)
 	}
+	// Without a record, never_applied covers only its own attempt, whose condition an earlier one may have broken.
+	recorded := len(req.header[rawKeyHeader]) > 0 || req.header.Get("Krita-Change-Id") != ""
 	ctx, cancel := c.bounded(ctx)
 	defer cancel()
-	for call, uncertain := c.newCall(req), false; ; {
+	for call := c.newCall(req); ; {
 		resp, e := call.attempt(ctx)
 		if e == nil {
 			return Response{Status: resp.status, Header: resp.header, Body: resp.body}, nil
 		}
-		uncertain = uncertain || !isRead && e.Outcome == OutcomeUnknown
-		if err = e; !uncertain || r.Idempotent {
+		if e.Outcome == OutcomeUnknown {
+			call.markUncertain()
+		}
+		if err = e; !call.uncertain() || r.Idempotent {
 			err = call.backOff(ctx, e)
 		}
-		if err != nil && uncertain && e.Outcome != OutcomeNeverApplied {
-			unknown := unknownOutcome(details(err), nil)
-			unknown.Action = "repeat it if that is safe"
-			return Response{}, unknown
-		} else if err != nil {
+		if err == nil {
+			continue
+		}
+		if !call.uncertain() || recorded && e.Outcome == OutcomeNeverApplied {
 			return Response{}, err
 		}
+		unknown := details(err)
+		if unknown.unresolved == nil {
+			unknown = unknownOutcome(unknown, nil)
+		}
+		unknown.unresolved, unknown.Action = nil, "repeat it if that is safe"
+		return Response{}, unknown
 	}
 }
 
@@ -85,6 +97,8 @@ func (r Request) encode() (request, error) {
 	switch {
 	case !strings.HasPrefix(r.Path, "/v1/") || strings.ContainsAny(r.Path, "?#"):
 		return req, errorf(ErrInvalidArgument, "a path must start with /v1/ and have no query, unlike %q", r.Path)
+	case r.Method == http.MethodHead:
+		return req, errorf(ErrInvalidArgument, "cannot send HEAD, whose errors have no body: use GET")
 	case r.AttemptTimeout < 0:
 		return req, errorf(ErrInvalidArgument, "the timeout of an attempt must not be negative")
 	case len(r.Body) > maxValueBytes:
@@ -99,10 +113,9 @@ func (r Request) encode() (request, error) {
 	if len(r.Body) > 0 && req.header.Get("Content-Type") == "" {
 		req.header.Set("Content-Type", "application/json")
 	}
-	// Under its canonical name, this header lets net/http resend the request, and hide the first attempt.
 	if key := req.header["Idempotency-Key"]; key != nil {
 		req.header.Del("Idempotency-Key")
-		req.header[strings.ToLower("Idempotency-Key")] = key
+		req.header[rawKeyHeader] = key
 	}
 	return req, nil
 }

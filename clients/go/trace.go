@@ -3,12 +3,13 @@ package krita
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"net/http"
 	"sync/atomic"
 )
 
 // A CallHook runs on the caller's goroutine at the start of each call. Its result, unless it is nil, runs at the end,
-// with the call's error.
+// with the call's error. A panic in either is logged with [slog], and does not affect the call.
 //
 // The name is that of the method, such as "Put" or "Transact". A call includes its retries, and a transaction its
 // reads. An iterator makes a call for each page, and a watch only for its start. The renewals of a lock and the polls
@@ -35,25 +36,37 @@ func (c *Client) trace(ctx *context.Context, name string) func(*error) {
 		return func(*error) {}
 	}
 	header, s := http.Header{}, &span{header: http.Header{}}
-	end := c.config.OnCall(*ctx, name, header)
+	var end func(error)
+	runHook(*ctx, name, func() { end = c.config.OnCall(*ctx, name, header) })
 	for _, field := range []string{"Traceparent", "Tracestate"} {
 		// A malformed header must not fail the call.
 		if value := header.Get(field); value != "" && headerValue.MatchString(value) {
 			s.header.Set(field, value)
 		}
 	}
-	*ctx = context.WithValue(*ctx, spanKey{}, s)
+	traced := context.WithValue(*ctx, spanKey{}, s)
+	*ctx = traced
 	return func(err *error) {
 		s.ended.Store(true)
 		if end == nil {
 			return
 		}
 		if value := recover(); value != nil {
-			end(errPanicked)
+			runHook(traced, name, func() { end(errPanicked) })
 			panic(value)
 		}
-		end(*err)
+		runHook(traced, name, func() { end(*err) })
 	}
+}
+
+// runHook contains a panic, which would hide a commit from the caller, or leak a lock.
+func runHook(ctx context.Context, name string, hook func()) {
+	defer func() {
+		if value := recover(); value != nil {
+			slog.WarnContext(ctx, "krita: the OnCall hook has panicked", "call", name, "panic", value)
+		}
+	}()
+	hook()
 }
 
 func spanOf(ctx context.Context) *span {

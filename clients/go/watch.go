@@ -122,6 +122,9 @@ func (w *Watch) Changes() iter.Seq2[Change, error] {
 }
 
 // Cursor returns the position after the last change that was delivered. It also advances while Next waits.
+//
+// Do not save it from another goroutine: it may be past a change that is still being processed, which a crash would
+// then skip. Set [WatchOptions.Progress] instead, and save each change's Cursor after processing it.
 func (w *Watch) Cursor() string { return *w.delivered.Load() }
 
 // Close ends the watch.

@@ -295,7 +295,8 @@ export class Cluster {
     this.#tokens.observe(head.status);
     if (head.status !== 200) {
       const body = await this.#await(call, node, exchange, head.bytes(), limitMs);
-      throw await this.#tokens.retryIfRotated(call, this.#rejection(call, new Reply(node, head, body)), authorization);
+      const rejection = this.#rejection(call, request, new Reply(node, head, body));
+      throw await this.#tokens.retryIfRotated(call, rejection, authorization);
     }
     this.floor.learn(head, 0);
     const chunk = (reading: Call) =>
@@ -429,7 +430,7 @@ export class Cluster {
     // A proxy's 404 must not pass for a missing key.
     const isFromNode = reply.head.status === 304 || reply.head.header('content-type') === 'application/json';
     if (isFromNode && request.accept?.includes(reply.head.status)) return reply;
-    const error = await this.#tokens.retryIfRotated(call, this.#rejection(call, reply), authorization);
+    const error = await this.#tokens.retryIfRotated(call, this.#rejection(call, request, reply), authorization);
     // A short-lived token may also expire during the next long poll, so that no response would show it to be valid.
     const isRotated = reply.head.status === 401 && error instanceof UnavailableError;
     if (isRotated && request.waitUntil !== undefined) {
@@ -500,26 +501,27 @@ export class Cluster {
     }
   }
 
-  #rejection(call: Call, reply: Reply): Error {
-    const { node, head } = reply;
+  #rejection(call: Call, request: Request, reply: Reply): Error {
     let detail: Wire['ErrorDetail'] | undefined;
     try {
       detail = reply.json<Wire['Error']>().error;
     } catch {
       // The response is not from a node.
     }
-    let error: Error = typeof detail?.name === 'string' ? errorOf(detail) : this.#foreignError(call, node, head.status);
+    let error: Error = typeof detail?.name === 'string' ? errorOf(detail) : this.#foreignError(call, request, reply);
     // Once the cluster has been found, a foreign server at one address is only an outage of that node.
     if (detail?.name === 'WRONG_CLUSTER' && this.#greetedAt !== undefined) error = new UnavailableError(error.message);
-    this.blame(node, error);
+    this.blame(reply.node, error);
     return error;
   }
 
   /** Classifies a response that is not from a node. All REST clients have these rules. */
-  #foreignError(call: Call, node: string, status: number): Error {
+  #foreignError(call: Call, { method }: Request, { node, head: { status } }: Reply): Error {
     const message = `a proxy at ${node} responded with status ${status}`;
     // A proxy may have forwarded the request before it failed.
     if (status >= 500 || status === 408 || status === 429) return new Inconclusive(message);
+    // It may also redirect to an error page after its node has failed.
+    if (status < 400 && status !== 304 && method !== 'GET') return new Inconclusive(message);
     if (status === 413 || status === 414) return new ConfigurationError(`${message}: the request is too large for it`);
     this.#nodes.markDown(node);
     // A member's address may have passed to another server. A proxy may lack its route for a moment, which must not end

@@ -8,6 +8,7 @@ import { PACKAGE, range } from './support.js';
 
 const { clock } = await import(`${PACKAGE}dist/clock.js`);
 const { Cluster } = await import(`${PACKAGE}dist/cluster.js`);
+const { ConfigurationError, Inconclusive } = await import(`${PACKAGE}dist/errors.js`);
 
 const IMPAIRED = { latencyMs: 300, readyz: 503 };
 
@@ -27,6 +28,7 @@ async function connect(t, nodes) {
     if (isDown) throw new Error('refused');
     if (pathname === '/readyz') return readyz === 'hangs' ? new Promise(() => {}) : reply(readyz, {});
     if (pathname === '/v1/cluster') return reply(200, { cluster_name: 'mock', log_time_ms: 1, members });
+    if (pathname === '/redirected') return reply(302, {});
     await nextTurn();
     now += latencyMs;
     return pathname === '/lost' ? reply(503, { error: { name: 'UNAVAILABLE', message: '' } }) : reply(200, hostname);
@@ -165,4 +167,11 @@ test('a read of a few keys sends one batch to each leader', async () => {
       [11, 21, 12],
     ],
   );
+});
+
+test('a redirect by a proxy leaves a write inconclusive', async (t) => {
+  const { cluster } = await connect(t, { a: {} });
+  const attempt = (method) => cluster.run({}, (call) => cluster.attempt(call, { method, path: '/redirected' }));
+  await assert.rejects(attempt('POST'), Inconclusive);
+  await assert.rejects(attempt('GET'), ConfigurationError);
 });

@@ -72,7 +72,7 @@ final class Addresses {
             }
         }
 
-        /** Returns whether the name was replaced, and keeps it from now on, because a proxy may route by it. */
+        /** Returns whether the name was replaced, and keeps it until it fails, because a proxy may route by it. */
         boolean restoreName() {
             if (host == null || url.equals(host.node)) {
                 return false;
@@ -133,7 +133,7 @@ final class Addresses {
             }
             chosen = known.contains(chosen) ? chosen : known.get(0);
             if (needsName || (isCurrent && chosen.equals(known.get(0)))) {
-                return new Target(node, this, chosen);
+                return new Target(node, this, known.get(0));
             }
             int port = uri.getPort() >= 0 ? uri.getPort() : uri.getScheme().equals("https") ? 443 : 80;
             synchronized (Addresses.this) {
@@ -143,6 +143,7 @@ final class Addresses {
         }
 
         private synchronized void leave(String address) {
+            needsName = false;
             if (address.equals(chosen)) {
                 chosen = known.get((known.indexOf(address) + 1) % known.size());
             }

@@ -4,7 +4,7 @@ import java.util.Map;
 
 /**
  * Is told about each call of a client, for traces and metrics. Both of its parts run on the caller's thread. Their
- * exceptions are logged, and do not affect the call.
+ * exceptions and errors are logged, and do not affect the call.
  *
  * <p>A call includes its retries, and a transaction its reads. A stream makes a call for each page, and a watch only
  * for its start. The renewals of locks and jobs are not reported.

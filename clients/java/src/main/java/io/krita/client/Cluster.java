@@ -203,7 +203,7 @@ final class Cluster {
         if (reported > 0 && !floor.compareAndSet(sentFloor, reported)) {
             observe(reported);
         }
-        if (reply.isRefusal()) {
+        if (reply.isRefusal(request.isGet())) {
             throw refusal(call, reply).toException();
         }
         Optional<Failure> failure = reply.failure(request.allowsStale());

@@ -71,7 +71,8 @@ final class HttpTransport implements Transport {
             };
             permit.runInBackground(() -> start(addressed, handlerFor(message.node(), stream, reply), reply));
             Reply received = message.call().await(reply, end.remainingMs());
-            if (received.isRefusal() && !received.isTooLarge() && target.get().restoreName()) {
+            boolean isRenamed = received.isRefusalOrRedirect() && !received.isTooLarge() && target.get().restoreName();
+            if (isRenamed && received.isRefusal(Request.isRead(message.method()))) {
                 throw new ConnectException("status " + received.status() + " for an address in place of the name");
             }
             isReturned = true;

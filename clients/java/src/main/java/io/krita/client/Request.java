@@ -72,6 +72,10 @@ final class Request {
         return this;
     }
 
+    boolean hasHeader(String name) {
+        return headers.containsKey(name);
+    }
+
     Request ifVersion(long version) {
         return version == 0 ? header("If-None-Match", "*") : header("If-Match", "\"" + version + "\"");
     }
@@ -147,7 +151,7 @@ final class Request {
     }
 
     static boolean isRead(String method) {
-        return method.equals("GET") || method.equals("HEAD");
+        return method.equals("GET");
     }
 
     boolean isGet() {

@@ -28,8 +28,11 @@ public final class RestRequest {
         isIdempotent = Request.isRead(method);
     }
 
-    /** Starts a request. The path starts with {@code /v1/}, is percent-encoded, and has no query. */
+    /** Starts a request other than HEAD. The path starts with {@code /v1/}, is percent-encoded, and has no query. */
     public static RestRequest of(String method, String path) {
+        if (method.equals("HEAD")) {
+            throw new IllegalArgumentException("cannot send HEAD, whose errors have no body: use GET");
+        }
         if (!path.startsWith(PREFIX) || !path.equals(URI.create(path).getRawPath())) {
             throw new IllegalArgumentException("a path must start with /v1/ and have no query, unlike " + path);
         }
@@ -95,19 +98,24 @@ public final class RestRequest {
 
     /** Sends a request whose outcome the client cannot look up later. */
     static Reply send(Cluster cluster, Call call, Request request, boolean isIdempotent) {
-        boolean isUncertain = false;
+        if (request.isGet()) {
+            return call.retry(() -> cluster.attempt(call, request));
+        }
+        // Without a record, never_applied covers only its own attempt, whose condition an earlier one may have broken.
+        boolean hasRecord = request.hasHeader("Idempotency-Key") || request.hasHeader("Krita-Change-Id");
+        Write write = new Write(cluster, request);
         while (true) {
             try {
-                return cluster.attempt(call, request);
+                return write.attempt(call, reply -> reply);
             } catch (NotAppliedException e) {
-                isUncertain |= !request.isGet() && Write.leavesDoubt(e.failure());
                 try {
-                    if (isUncertain && !isIdempotent) {
+                    if (write.isUncertain() && !isIdempotent) {
                         throw e;
                     }
                     call.backOff(e);
                 } catch (NotAppliedException last) {
-                    throw isUncertain && !last.isRecorded() ? new OutcomeUnknownException(last) : last;
+                    boolean isDecided = !write.isUncertain() || (hasRecord && last.isRecorded());
+                    throw isDecided ? last : new OutcomeUnknownException(last);
                 }
             }
         }

@@ -49,7 +49,7 @@ record Tracer(CallListener listener) {
     private CallListener.End start(String name, Map<String, String> headers) {
         try {
             return listener.onCall(name, headers);
-        } catch (RuntimeException e) {
+        } catch (Throwable e) {
             Background.LOG.log(Level.WARNING, "cannot report the start of a call", e);
             return null;
         }
@@ -61,7 +61,7 @@ record Tracer(CallListener listener) {
             if (end != null) {
                 end.accept(failure);
             }
-        } catch (RuntimeException e) {
+        } catch (Throwable e) {
             Background.LOG.log(Level.WARNING, "cannot report the end of a call", e);
         }
     }

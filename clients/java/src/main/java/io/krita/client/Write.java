@@ -32,10 +32,15 @@ final class Write {
     private ErrorCode recordedCode;
     private volatile Doubt doubt;
 
-    Write(Cluster cluster, Request request, List<Bytes> keys) {
+    /** Adds no idempotency key, so the caller must decide whether another {@link #attempt} is safe. */
+    Write(Cluster cluster, Request request) {
         this.cluster = cluster;
-        this.request = request
-                .header("Idempotency-Key", UUID.randomUUID().toString().replace("-", ""))
+        this.request = request;
+    }
+
+    Write(Cluster cluster, Request request, List<Bytes> keys) {
+        this(cluster, request);
+        request.header("Idempotency-Key", UUID.randomUUID().toString().replace("-", ""))
                 .header("Krita-Idempotency-TTL", Long.toString(RETENTION.toSeconds()));
         // These scopes save a commit. A cluster whose hash tags are off rejects them for keys that look tagged.
         if (cluster.acceptsAnchors()) {

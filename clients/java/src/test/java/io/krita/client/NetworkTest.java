@@ -15,10 +15,12 @@ import java.net.InetAddress;
 import java.net.UnknownHostException;
 import java.util.ArrayList;
 import java.util.Arrays;
+import java.util.Iterator;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.Function;
 import javax.net.ssl.SSLContext;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
@@ -54,6 +56,59 @@ class NetworkTest {
         assertEquals(Set.of("Bearer secret"), Set.copyOf(cluster.headers("Authorization")));
         for (String path : List.of("@elsewhere.invalid/v1/", "/v1/scan?limit=1", "/v1/kv/%")) {
             assertThrows(IllegalArgumentException.class, () -> RestRequest.of("GET", path));
+        }
+    }
+
+    @Test
+    void redirectLeavesAWriteUncertain() {
+        Transport redirect = reply(302, "<html>");
+        FakeCluster cluster = new FakeCluster(redirect, WRITTEN, redirect, TOO_LARGE, redirect);
+        Krita db = cluster.connect(Krita.builder().discover(false));
+        db.delete("k");
+        assertThrows(OutcomeUnknownException.class, () -> db.delete("k"));
+        assertThrowsExactly(NotAppliedException.class, () -> db.get("k"));
+        assertEquals(5, cluster.sent().size());
+    }
+
+    @Test
+    void onlyARecordDecidesAnUncertainRawWrite() {
+        Transport failed = error(412, "CONDITION_FAILED");
+        Krita db = new FakeCluster(failed, LOST, failed, LOST, failed, LOST, failed).connect();
+        Function<String, RestRequest> with = name -> RestRequest.of("PUT", "/v1/kv/k").header(name, "1").idempotent();
+        assertThrows(ConditionFailedException.class, () -> db.request(with.apply("If-Match")));
+        assertThrows(OutcomeUnknownException.class, () -> db.request(with.apply("If-Match")));
+        assertThrows(ConditionFailedException.class, () -> db.request(with.apply("idempotency-key")));
+        assertThrows(ConditionFailedException.class, () -> db.request(with.apply("Krita-Change-Id")));
+    }
+
+    @Test
+    void uncertainRawWriteKeepsTheNameOfItsToken() {
+        Transport rejected = error(401, "UNAUTHENTICATED");
+        FakeCluster cluster = new FakeCluster(LOST, rejected, WRITTEN, LOST, rejected, WRITTEN);
+        Iterator<String> tokens = List.of("a.1", "a.2", "b.1").iterator();
+        Krita db = cluster.connect(Krita.builder().tokenSource(tokens::next));
+        RestRequest add = RestRequest.of("POST", "/v1/add/k").header("Idempotency-Key", "1").idempotent();
+        assertEquals(200, db.request(add).status());
+        assertThrows(OutcomeUnknownException.class, () -> db.request(add));
+        assertEquals("[Bearer a.1, Bearer a.1, Bearer a.2, Bearer a.2, Bearer a.2]",
+                cluster.headers("Authorization").toString());
+    }
+
+    @Test
+    void rawHeadIsRejected() {
+        assertThrows(IllegalArgumentException.class, () -> RestRequest.of("HEAD", "/v1/kv/k"));
+    }
+
+    @Test
+    void errorOfTheListenerDoesNotAffectTheCall() {
+        CallListener.End failing = error -> {
+            throw new NoClassDefFoundError();
+        };
+        CallListener atStart = (name, headers) -> {
+            throw new NoClassDefFoundError();
+        };
+        for (CallListener listener : List.<CallListener>of(atStart, (name, headers) -> failing)) {
+            assertEquals(7, new FakeCluster(WRITTEN).connect(Krita.builder().listener(listener)).put("k", "v"));
         }
     }
 
@@ -115,6 +170,9 @@ class NetworkTest {
         }
         assertEquals("https://127.0.0.2:443/path", remembered.url());
         assertTrue(remembered.restoreName());
-        assertEquals(node, addresses.targetOf(node).url());
+        Addresses.Target restored = addresses.targetOf(node);
+        assertEquals(node, restored.url());
+        restored.fail();
+        assertEquals(second.url(), addresses.targetOf(node).url());
     }
 }
