@@ -14,7 +14,6 @@
 
 mod admission;
 mod aggregating;
-mod anchors;
 mod attempts;
 mod audited_sink;
 pub mod backend;

@@ -26,9 +26,6 @@ type command struct {
 	TTL, Visibility                               float64
 	Timeout                                       *float64
 	Concurrency                                   int
-	Profile, Name, Field, Cursor                  string
-	Reverse, Unique                               bool
-	Limit                                         int
 	Steps                                         []command
 	Delta                                         json.Number
 
@@ -81,8 +78,6 @@ var classes = []struct {
 	{krita.ErrNotAnInteger, "NotAnInteger"},
 	{krita.ErrIntegerOverflow, "IntegerOverflow"},
 	{krita.ErrUniqueViolation, "UniqueViolation"},
-	{krita.ErrSnapshotEnded, "SnapshotEnded"},
-	{krita.ErrConfiguration, "ConfigurationError"},
 	{krita.ErrJobLost, "JobLost"},
 	{krita.ErrLockLost, "LockLost"},
 	{krita.ErrQueueFull, "QueueFull"},
@@ -102,9 +97,6 @@ func describe(c command, err error) object {
 	}
 	if name == "ConditionFailed" && c.Op == "transact" {
 		name = "WriteConditionFailed"
-	}
-	if name == "UniqueViolation" && c.Op == "create_index" {
-		name = "IndexBuildFailed"
 	}
 	e := &krita.Error{}
 	errors.As(err, &e)

@@ -6,7 +6,6 @@
 mod auditor;
 mod authorizer;
 mod caller;
-mod checks;
 mod demotion;
 pub mod events;
 mod jwt;

@@ -529,20 +529,19 @@ impl Transaction {
     /// Chooses how the next attempt avoids the conflict.
     fn conflicted(&mut self, conflict: Failure, context: &mut Context<'_>) -> Step {
         let now = context.now;
-        let lock = match &conflict.subject {
+        let was_locked = match &conflict.subject {
             Subject::Read(key) | Subject::Write(key) => {
                 if self.attempt.is_written(key) {
                     context.hot_keys.lock_for_a_while(key, self.attempt.keys_read().count(), now);
                 }
-                Some(KeyRange::of_key(key))
+                self.locks.covers(&KeyRange::of_key(key))
             }
-            Subject::Range(range) => Some(range.clone()),
-            Subject::Counter(_) => None,
+            Subject::Range(range) => self.locks.covers(range),
+            Subject::Counter(_) => false,
         };
-        let was_locked = lock.as_ref().is_some_and(|lock| self.locks.covers(lock));
         self.conflicts += 1;
         (self.last_conflict, self.read_error) = (Some(conflict), None);
-        self.locks.release_after_conflict(lock);
+        self.locks.release();
         if self.conflicts < CONFLICTS_BEFORE_PRIORITY {
             self.locks.forget_priority();
         }

@@ -113,11 +113,7 @@ final class PutBatcher {
         queue.clear();
         Background.POOL.execute(() -> {
             try {
-                // One batch goes to each leader.
-                CompletableFuture.allOf(batch.stream()
-                        .collect(Collectors.groupingBy(put -> cluster.leaderOf(put.key()))).values().stream()
-                        .map(puts -> CompletableFuture.runAsync(() -> send(puts), Background.POOL))
-                        .toArray(CompletableFuture<?>[]::new)).join();
+                send(batch);
             } finally {
                 requestEnded(slots);
             }
@@ -174,7 +170,7 @@ final class PutBatcher {
     /** Completes every put of a batch. */
     void send(List<Put> batch) {
         ObjectNode body = Operation.batch(batch.stream().map(put -> Operation.put(put.key(), put.value())).toList());
-        Request request = Request.post("batch", body).attemptMs(ATTEMPT_MS).routedBy(batch.get(0).key());
+        Request request = Request.post("batch", body).attemptMs(ATTEMPT_MS);
         Write write = new Write(cluster, request, batch.stream().map(Put::key).toList());
         long timeoutMs = batch.stream().mapToLong(put -> put.deadline().remainingMs()).max().orElseThrow();
         Call call = cluster.urgentCall(Duration.ofMillis(timeoutMs));
