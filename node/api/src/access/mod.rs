@@ -6,6 +6,7 @@
 mod auditor;
 mod authorizer;
 mod caller;
+mod checks;
 mod demotion;
 pub mod events;
 mod jwt;
