@@ -554,7 +554,6 @@ impl Placed {
         self.item.as_ref().or(log.large.as_ref())
     }
 
-    /// Whether anything is written for it. Nothing is for a barrier.
     fn is_record(&self, log: &Log) -> bool {
         self.source(log).is_some_and(|item| !matches!(item.work, Work::Barrier))
     }
@@ -607,7 +606,7 @@ fn finish_batch(inner: &Rc<Inner>, placed: Vec<Placed>) {
             let Some(mut item) = placed.item.take().or_else(|| log.large.take()) else { continue };
             let offset = batch_offset + placed.offset + RECORD_HEADER_BYTES as u32;
             let extent = Extent { segment, offset, length: length_u32(placed.length) };
-            item.first.get_or_insert(place);
+            let first = *item.first.get_or_insert(place);
             item.written += placed.length;
             if !is_unsplit && item.written < item.work.payload_bytes() {
                 item.extents.push(extent);
@@ -615,7 +614,6 @@ fn finish_batch(inner: &Rc<Inner>, placed: Vec<Placed>) {
                 continue;
             }
             log.queue_bytes = log.queue_bytes.saturating_sub(item.work.payload_bytes() + RECORD_HEADER_BYTES);
-            let first = item.first.unwrap_or(place);
             let (shard, submission) = (item.shard, item.submission.clone());
             let payload = match item.extents.is_empty() {
                 true => Extents::One(extent),
