@@ -1,5 +1,5 @@
 //! The directory of a fixed partition: the local partitions whose numbers have the same remainder. Every report has
-//! it, so whoever asks the fixed partitions finds all others. `gate` has the other side.
+//! it, so a request to the fixed partitions finds all others. `gate` has the other side.
 
 use krita_node_api::queue::layout::Area;
 use krita_node_api::request::Action;

@@ -5,7 +5,7 @@
 //! - The key still has that version, and the timer of the lease exists. The jobs of a lease share that timer.
 //! - The job has a timer of its own, whose value is that version. An extension creates it.
 //!
-//! An extension or a nack touches the job's key, which ends the first way for good. Conditions cannot express the
+//! An extension or a nack touches the job's key, which ends the first way permanently. Conditions cannot express the
 //! choice, so the translation assumes the first way, on [`Condition::Unchanged`] that the job has no timer. After a
 //! failed attempt, the coordinator reads the keys and [chooses](LeasedUpdate::resolve). Both forms have the same keys,
 //! and so the same ranks.

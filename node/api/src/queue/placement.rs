@@ -1,4 +1,4 @@
-//! Moves the sends of a transaction to the shard that coordinates it, anew for each attempt.
+//! Moves the sends of a transaction to the shard that coordinates it, again for each attempt.
 //!
 //! The translation of a send names a fixed partition, so that the request's digest and permissions depend on neither
 //! the ring nor the release. A job without a group or a deduplication id can be stored in any partition, though. One
