@@ -132,7 +132,7 @@ func (b *putBatcher) requestEnded(slots int) {
 	}
 }
 
-// flush sends the queue. The caller holds the mutex.
+// flush sends the queue, as one batch for each leader. The caller holds the mutex.
 func (b *putBatcher) flush() {
 	queue := b.queue
 	if b.queue = nil; len(queue) == 0 {
@@ -146,16 +146,27 @@ func (b *putBatcher) flush() {
 	b.inFlight += slots
 	b.client.tasks.start(func() {
 		defer b.requestEnded(slots)
-		b.send(queue)
+		byLeader := map[string][]*queuedPut{}
+		for key, p := range queue {
+			leader := b.client.routes.leader(key)
+			byLeader[leader] = append(byLeader[leader], p)
+		}
+		var sends []func() error
+		for _, puts := range byLeader {
+			sends = append(sends, func() error {
+				b.send(puts)
+				return nil
+			})
+		}
+		_ = concurrently(sends)
 	})
 }
 
 // send finishes every put.
-func (b *putBatcher) send(queue map[string]*queuedPut) {
-	puts := make([]*queuedPut, 0, len(queue))
+func (b *putBatcher) send(puts []*queuedPut) {
 	var deadline time.Time
-	for _, p := range queue {
-		if puts = append(puts, p); p.deadline.After(deadline) {
+	for _, p := range puts {
+		if p.deadline.After(deadline) {
 			deadline = p.deadline
 		}
 	}
@@ -198,6 +209,7 @@ func batchOfPuts(puts []*queuedPut) request {
 		json:   json.RawMessage(body),
 		body:   body,
 		write:  true,
+		route:  puts[0].key,
 		limit:  batchAttemptLimit,
 	}
 }

@@ -46,6 +46,10 @@ type request struct {
 	write  bool   // must apply at most once
 	id     string // the Idempotency-Key; newCall chooses it for a write
 	scoped bool   // the record of id may be stored with the data, which saves a commit
+	unique bool   // like scoped, but also for batches, jobs and leases
+
+	route string // the key to whose leader the request should go, if any
+	only  string // the node of every attempt, if the client must not choose
 
 	lane      lane
 	limit     time.Duration // for an attempt, if the default does not fit
@@ -53,6 +57,10 @@ type request struct {
 	patient   bool          // also waits for a shard that has lost its quorum
 	stream    bool          // the caller reads the response's body
 	probe     bool          // asks about the node itself, and takes no timeout
+
+	header  http.Header // further headers
+	untimed bool        // the route may reject timeout_ms
+	raw     bool        // the application interprets the response, which may be stale
 }
 
 // A call is the state of a request between its attempts.
@@ -62,6 +70,7 @@ type call struct {
 	started time.Time
 
 	node   string      // of the last attempt
+	failed string      // the last node that may have caused a failure
 	token  *credential // of the last attempt
 	sentAt time.Time   // of the last attempt
 
@@ -81,6 +90,8 @@ func (c *Client) newCall(req request) *call {
 	if req.write {
 		req.id = randomID()
 	}
+	// A write keeps its scope, because only a claim reveals to a retry that hash tags have been turned on.
+	req.unique = c.anchors.Load()
 	return &call{request: req, client: c, started: time.Now()}
 }
 
@@ -114,6 +125,7 @@ func (c *Client) do(ctx context.Context, req request) error {
 //
 // With nodes of release 0ab8f97, Resolve and all retries require an idempotency_retain_ms of at least 600000.
 func (c *Client) Resolve(ctx context.Context, unknown error) (applied bool, err error) {
+	defer c.trace(&ctx, "Resolve")(&err)
 	unresolved := details(unknown).unresolved
 	if unresolved == nil || unresolved.client != c {
 		return false, errorf(ErrInvalidArgument, "the error to resolve must be an ErrOutcomeUnknown of this client")
@@ -154,7 +166,7 @@ func (c *call) run(ctx context.Context) (*response, error) {
 func (c *call) uncertain() bool { return !c.uncertainSince.IsZero() }
 
 func (c *call) markUncertain() {
-	if c.write && !c.uncertain() {
+	if (c.write || c.raw && c.method != http.MethodGet) && !c.uncertain() {
 		c.uncertainSince = c.sentAt
 		c.lane = urgent
 	}
@@ -181,9 +193,14 @@ func (c *call) attempt(ctx context.Context) (*response, *Error) {
 	} else if elapsed(c.uncertainSince) > maxUncertainty {
 		return nil, errorf(ErrOutcomeUnknown, "the cluster may no longer remember it")
 	}
-	c.node = c.client.nodes.current()
+	if c.node = c.only; c.node == "" {
+		c.node = c.client.nodes.choose(c.client.routes.leader(c.route), c.failed)
+	}
 	c.sentAt = time.Now()
 	resp, e := c.exchange(ctx)
+	if c.only == "" && (e == nil || e.Code == ErrNotFound || e.Outcome == OutcomeNeverApplied) {
+		c.client.nodes.served(c.node, c.waitUntil.IsZero() && time.Since(c.sentAt) > slowResponse)
+	}
 	if e == nil || !e.Retry {
 		throttle.succeeded()
 		if c.budgeted {
@@ -259,6 +276,7 @@ func (c *call) prepareRetry(ctx context.Context, e *Error) *Error {
 	// After overload or contention, another node would only forward the request to the same leader.
 	if ctx.Err() == nil && !e.atLimit() && !e.contended {
 		c.client.nodes.leave(c.node)
+		c.failed = c.node
 	}
 	if e.reason == reasonLostShard && !c.patient {
 		return e

@@ -2,15 +2,13 @@ package krita
 
 import (
 	"context"
-	"net"
 	"net/http"
-	"strings"
+	"sync/atomic"
 	"time"
 )
 
 const (
 	discoveryInterval = time.Minute
-	probeInterval     = 2 * time.Second
 	cleanupTimeout    = 3 * time.Second
 )
 
@@ -23,11 +21,12 @@ type Client struct {
 	tokens    *tokenSource
 	nodes     *nodeList
 	throttle  *throttle
-	puts      *putBatcher // nil with middleware, which must see the context of each put
+	puts      *putBatcher // nil with middleware or a hook, which must see the context of each put
 	floor     versionFloor
 	clock     logClock
 	hot       hotKeys
-	slow      chan struct{} // signals a slow response
+	routes    routeTable
+	anchors   atomic.Bool // hash tags are on, and every node accepts an anchor key
 	tasks     *taskGroup
 }
 
@@ -36,31 +35,25 @@ func Connect(ctx context.Context, config Config) (*Client, error) {
 	if err := config.resolve(); err != nil {
 		return nil, errorf(ErrConfiguration, "cannot configure the client: %w", err)
 	}
+	dialer := newDialer(config)
 	c := &Client{
 		config:   config,
 		nodes:    newNodeList(config.Nodes),
 		throttle: newThrottle(),
-		slow:     make(chan struct{}, 1),
 		tasks:    newTaskGroup(),
 		// This is HTTP/1.1, where canceling a request also discards its connection, which may be dead.
 		pool: &http.Transport{
-			DialContext:         (&net.Dialer{Timeout: 5 * time.Second}).DialContext,
-			TLSClientConfig:     config.TLS.Clone(),
-			TLSHandshakeTimeout: 10 * time.Second,
+			DialContext:         dialer.dial,
+			DialTLSContext:      dialer.dialTLS,
 			MaxIdleConnsPerHost: ordinarySlots + lockingSlots,
 			IdleConnTimeout:     time.Minute, // less than a node's
 			DisableCompression:  true,
 		},
 	}
-	if config.CAFile != "" {
-		c.pool.DialTLSContext = clusterCA{config.TLS.RootCAs}.dial
-	} else if config.TLS != nil {
-		c.pool.TLSClientConfig.NextProtos = nil // Another transport may have added HTTP/2.
-	}
 	c.transport = c.pool
 	if config.WrapTransport != nil {
 		c.transport = config.WrapTransport(c.pool)
-	} else {
+	} else if config.OnCall == nil {
 		c.puts = &putBatcher{client: c}
 	}
 	ctx, cancel := c.bounded(ctx)
@@ -74,6 +67,7 @@ func Connect(ctx context.Context, config Config) (*Client, error) {
 		c.Close()
 		return nil, err
 	}
+	c.nodes.startProbing(func(url string) { c.tasks.start(func() { c.probe(c.tasks.closing, url) }) })
 	c.tasks.start(c.maintain)
 	return c, nil
 }
@@ -86,8 +80,8 @@ func Must[T any](value T, err error) T {
 	return value
 }
 
-// Close releases the client's locks and connections, within a few seconds. Calls that wait for an event fail with
-// [ErrClosed], as do new calls. Other calls in progress run to their end.
+// Close releases the client's locks, snapshots and connections, within a few seconds. Calls that wait for an event
+// fail with [ErrClosed], as do new calls. Other calls in progress run to their end.
 func (c *Client) Close() {
 	c.tasks.close()
 	c.pool.CloseIdleConnections()
@@ -127,12 +121,16 @@ func (c *Client) cleanUp(req request) {
 	})
 }
 
+type clusterReply struct {
+	Name     string `json:"cluster_name"`
+	Feature  int    `json:"feature_version"`
+	HashTags bool   `json:"hash_tags"`
+	Members  []struct{ Address string }
+}
+
 // discover learns the cluster's members, and returns its name.
 func (c *Client) discover(ctx context.Context) (string, error) {
-	var cluster struct {
-		Name    string `json:"cluster_name"`
-		Members []struct{ Address string }
-	}
+	var cluster clusterReply
 	resp, err := c.send(ctx, request{method: http.MethodGet, path: "/v1/cluster", into: &cluster, probe: true})
 	if err != nil {
 		return "", err
@@ -140,10 +138,11 @@ func (c *Client) discover(ctx context.Context) (string, error) {
 	if cluster.Name == "" {
 		return "", errorf(ErrConfiguration, "%s is not a Krita node", resp.node)
 	}
+	c.anchors.Store(cluster.HashTags && cluster.Feature >= anchorFeature)
 	if !c.config.DisableDiscovery {
 		var members []string
 		for _, member := range cluster.Members {
-			if node, err := baseURL(member.Address, "8080", strings.HasPrefix(resp.node, "http:")); err == nil {
+			if node, err := memberURL(member.Address, resp.node); err == nil {
 				members = append(members, node)
 			}
 		}
@@ -153,21 +152,10 @@ func (c *Client) discover(ctx context.Context) (string, error) {
 	return cluster.Name, nil
 }
 
-// maintain follows changes of membership, and leaves an impaired node. Such a node still serves requests, slowly, and
-// only its readiness tells it from a distant or busy one.
+// maintain follows changes of membership.
 func (c *Client) maintain() {
-	discovery := time.Tick(discoveryInterval)
-	for ctx := c.tasks.closing; sleep(ctx, probeInterval); {
-		select {
-		case <-ctx.Done():
-		case <-discovery:
-			c.refresh()
-		case <-c.slow:
-			probe := c.newCall(request{method: http.MethodGet, path: "/readyz", probe: true, lane: urgent})
-			if _, e := probe.attempt(ctx); e != nil && e.status >= http.StatusInternalServerError {
-				c.nodes.markDown(probe.node)
-			}
-		}
+	for sleep(c.tasks.closing, discoveryInterval) {
+		c.refresh()
 	}
 }
 

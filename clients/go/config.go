@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"net"
@@ -15,6 +16,7 @@ import (
 	"regexp"
 	"strings"
 	"time"
+	"unicode/utf16"
 )
 
 // Config has the settings of a [Client]. What it leaves empty comes from the environment variables that are named
@@ -22,7 +24,7 @@ import (
 type Config struct {
 	// Nodes are some of the cluster's addresses, as host, host:port or URL (KRITA_HOST, KRITA_PORT).
 	Nodes []string
-	// DisableDiscovery restricts the client to Nodes. Set it behind a load balancer.
+	// DisableDiscovery restricts the client to Nodes.
 	DisableDiscovery bool
 	// ClusterName guards against using another cluster (KRITA_CLUSTER_NAME).
 	ClusterName string
@@ -52,7 +54,9 @@ type Config struct {
 	IdempotencyPrefix string
 	// IdempotencyTTL is how long those markers last. The default is 24 hours.
 	IdempotencyTTL time.Duration
-	// WrapTransport adds middleware, such as tracing. The middleware must not retry requests.
+	// OnCall is told about each call, for traces and metrics.
+	OnCall CallHook
+	// WrapTransport adds middleware, which sees each attempt of each request, and must not retry it.
 	WrapTransport func(http.RoundTripper) http.RoundTripper
 }
 
@@ -128,12 +132,12 @@ func (c *Config) loadCA() error {
 		return nil
 	}
 	path := cmp.Or(findFile(c.CAFile, "ca.crt"), c.CAFile)
-	pem, err := os.ReadFile(path)
+	pem, err := readText(path)
 	if err != nil {
 		return err
 	}
 	c.TLS = &tls.Config{RootCAs: x509.NewCertPool()}
-	if !c.TLS.RootCAs.AppendCertsFromPEM(pem) {
+	if !c.TLS.RootCAs.AppendCertsFromPEM([]byte(indentation.ReplaceAllString(pem, ""))) {
 		return fmt.Errorf("%s must contain a certificate in PEM form", path)
 	}
 	return nil
@@ -186,21 +190,30 @@ func profileConfig(name string) (c Config, port string, err error) {
 }
 
 var (
-	yamlComment = regexp.MustCompile(`(?m)(^|[ \t])#.*`)
-	yamlSetting = regexp.MustCompile(`(?m)^(\w+):(.*(?:\n+[ \t-].*)*)`)
-	yamlPeer    = regexp.MustCompile(`(?:(\w+):\s+["']?)?((?:\[[\da-fA-F]*:[\da-fA-F:.]*\]|\w[\w.-]*)(?::\d+)?)`)
+	indentation  = regexp.MustCompile(`(?m)^[ \t]+`)
+	yamlComment  = regexp.MustCompile(`(?m)(^|[ \t])#.*`)
+	yamlFirstKey = regexp.MustCompile(`\A(?:(?:%.*|---)?[ \t]*\n)*( *)["']?\w+["']? *:`)
+	yamlSetting  = regexp.MustCompile(`(?m)^["']?(\w+)["']? *:(.*(?:\n+[ \t-].*)*)`)
+	yamlPeer     = regexp.MustCompile(`(?:(\w+):\s+["']?)?((?:\[[\da-fA-F]*:[\da-fA-F:.]*\]|\w[\w.-]*)(?::\d+)?)`)
 )
 
 // readNodeFile reads a node's configuration. The standard library has no YAML parser, so it understands only
 // top-level scalars and the list of peers.
 func (c *Config) readNodeFile(path string) (port string, err error) {
-	data, err := os.ReadFile(path)
+	text, err := readText(path)
 	if err != nil {
 		return "", err
 	}
-	text := strings.NewReplacer("\r", "", "\ufeff", "").Replace(string(data))
+	text = yamlComment.ReplaceAllString(text, "")
+	// The first key's indentation is that of the top level.
+	if first := yamlFirstKey.FindStringSubmatch(text); first != nil {
+		text = strings.ReplaceAll("\n"+text, "\n"+first[1], "\n")
+	} else if strings.Contains(text, ":") {
+		// Ignoring the file would lead to another address.
+		return "", fmt.Errorf("%s must have one top-level key per line", path)
+	}
 	settings := map[string]string{}
-	for _, match := range yamlSetting.FindAllStringSubmatch(yamlComment.ReplaceAllString(text, ""), -1) {
+	for _, match := range yamlSetting.FindAllStringSubmatch(text, -1) {
 		settings[match[1]] = strings.Trim(match[2], " \t\n\"'")
 	}
 	for _, match := range yamlPeer.FindAllStringSubmatch(settings["peers"], -1) {
@@ -221,8 +234,32 @@ func (c *Config) readNodeFile(path string) (port string, err error) {
 		c.CAFile = findFile(dir, "ca.crt")
 	}
 	c.ClusterName = settings["cluster_name"]
-	c.Insecure = settings["insecure"] == "true"
+	c.Insecure = strings.EqualFold(settings["insecure"], "true")
 	return settings["port"], nil
+}
+
+// readText reads a file in UTF-8 or UTF-16, with or without a byte-order mark, and with any line endings. Nodes and the
+// other clients read the same files, and detect the encoding by the same rule.
+func readText(path string) (string, error) {
+	data, err := os.ReadFile(path)
+	text := string(data)
+	var order binary.ByteOrder
+	switch {
+	case len(data) < 2:
+	case text[:2] == "\xff\xfe" || data[0] != 0 && data[1] == 0:
+		order = binary.LittleEndian
+	case text[:2] == "\xfe\xff" || data[0] == 0 && data[1] != 0:
+		order = binary.BigEndian
+	}
+	if order != nil {
+		units := make([]uint16, len(data)/2)
+		for i := range units {
+			units[i] = order.Uint16(data[2*i:])
+		}
+		text = string(utf16.Decode(units))
+	}
+	// Files that were joined have a mark each.
+	return strings.NewReplacer("\r\n", "\n", "\r", "\n", "\ufeff", "").Replace(text), err
 }
 
 // findFile returns the path of the first of names that exists in dir, or "".

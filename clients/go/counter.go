@@ -14,7 +14,8 @@ import (
 
 // AddSpread adds to a spread counter: a total, such as a fee account, that has a cell on each shard. The cells are the
 // ordinary keys "KEY{~NUMBER}". It accepts [TTL], for a cell that it creates, and [IdempotencyKey].
-func (c *Client) AddSpread(ctx context.Context, key string, delta int64, opts ...Option) error {
+func (c *Client) AddSpread(ctx context.Context, key string, delta int64, opts ...Option) (err error) {
+	defer c.trace(&ctx, "AddSpread")(&err)
 	o, err := collect(opts, optTTL, optIdempotency)
 	if err != nil {
 		return err
@@ -29,27 +30,29 @@ func (c *Client) AddSpread(ctx context.Context, key string, delta int64, opts ..
 
 // GetTotal reads the exact total of a spread counter, strictly serializably. It needs every shard, unless key has a
 // hash tag.
-func (c *Client) GetTotal(ctx context.Context, key string) (int64, error) {
+func (c *Client) GetTotal(ctx context.Context, key string) (_ int64, err error) {
+	defer c.trace(&ctx, "GetTotal")(&err)
 	if err := checkKey(key); err != nil {
 		return 0, err
 	}
 	var reply struct{ Total int64 }
 	req := keyRequest(http.MethodGet, "total", key)
 	req.into = &reply
-	err := c.do(ctx, req)
+	err = c.do(ctx, req)
 	return reply.Total, err
 }
 
 // MoveTotal atomically adds the total of a spread counter to the key to, resets the counter, and returns the amount.
 // Concurrent adds wait briefly, and count either in this move or afterwards.
-func (c *Client) MoveTotal(ctx context.Context, key, to string) (int64, error) {
+func (c *Client) MoveTotal(ctx context.Context, key, to string) (_ int64, err error) {
+	defer c.trace(&ctx, "MoveTotal")(&err)
 	if err := cmp.Or(checkKey(key), checkKey(to)); err != nil {
 		return 0, err
 	}
 	var reply struct{ Moved int64 }
 	req := keyRequest(http.MethodPost, "move-total", key)
 	req.json, req.into, req.write = object{"to_base64": []byte(to)}, &reply, true
-	err := c.do(ctx, req)
+	err = c.do(ctx, req)
 	return reply.Moved, err
 }
 

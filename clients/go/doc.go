@@ -1,8 +1,9 @@
 // Package krita is the Go client of Krita, a distributed key-value database with ACID transactions.
 //
 // [Connect] returns a [Client], which reads and writes keys, and is the entry to transactions ([Client.Transact]),
-// watches ([Client.Watch]), locks ([Client.Lock]) and queues ([Client.Queue], [Client.Work]). A key is a string of
-// 1 to 4,096 arbitrary bytes, and a value has at most 16 MiB.
+// snapshots ([Client.Snapshot]), watches ([Client.Watch]), locks ([Client.Lock]) and queues ([Client.Queue],
+// [Client.Work]). [Client.Do] reaches every other route of the REST API. A key is a string of 1 to 4,096 arbitrary
+// bytes, and a value has at most 16 MiB.
 //
 // # Outcomes
 //
@@ -16,5 +17,5 @@
 // # Time limits
 //
 // A call retries until its context ends, or for [Config.Timeout] if the context has no deadline. That default does not
-// apply to calls that wait for a key, a change, a lock or a job, which outlast any outage.
+// apply to calls that wait for a key, a change, a lock, a job or an index, which outlast any outage.
 package krita

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
+	"net/url"
 	"time"
 
 	"krita.internal/krita"
@@ -163,4 +165,72 @@ func ExampleClient_Work() {
 	opts := krita.WorkOptions{Concurrency: 8, IdleTimeout: time.Second}
 	check(db.Work(ctx, map[string]krita.Handler{"emails": deliver}, opts))
 	// Output: order/7 1
+}
+
+func ExampleClient_QueryPage() {
+	ctx, db := connect()
+	defer db.Close()
+	for day := range 3 {
+		krita.Must(db.PutJSON(ctx, fmt.Sprint("entry/", day), map[string]int{"day": day}))
+	}
+
+	index := krita.IndexDefinition{Name: "entry_day", Prefix: "entry/", Fields: []string{"day"}}
+	check(db.CreateIndex(ctx, index)) // has no effect if the index exists
+	check(db.WaitForIndex(ctx, index.Name))
+	newest := []krita.ScanOption{krita.OrderBy("day"), krita.Reverse(), krita.Limit(2)}
+	first, err := db.QueryPage(ctx, krita.Prefix("entry/"), krita.Filter{}, "", newest...)
+	check(err)
+	second, err := db.QueryPage(ctx, krita.Prefix("entry/"), krita.Filter{}, first.Cursor, newest...)
+	check(err)
+	fmt.Println(first.Entries, second.Entries, second.Cursor == "")
+	// Output: [{"day":2} {"day":1}] [{"day":0}] true
+}
+
+func ExampleClient_Snapshot() {
+	ctx, db := connect()
+	defer db.Close()
+	krita.Must(db.Add(ctx, "book/balance/ann", -70))
+	krita.Must(db.Add(ctx, "book/balance/bob", 70))
+	krita.Must(db.Put(ctx, "book/transfer/1", []byte(`{"currency":"EUR","amount":70}`)))
+
+	snapshot, err := db.Snapshot(ctx, krita.Prefix("book/"))
+	check(err)
+	defer snapshot.Close()
+	var total int64
+	for entry, err := range snapshot.Scan(ctx, krita.Prefix("book/balance/")) {
+		check(err)
+		balance, err := entry.Int()
+		check(err)
+		total += balance
+	}
+	turnover := krita.Aggregation{GroupBy: []string{"currency"}, Sum: []string{"amount"}}
+	groups, err := snapshot.Aggregate(ctx, krita.Prefix("book/transfer/"), krita.Filter{}, turnover)
+	check(err)
+	fmt.Println(total, groups[0].Key["currency"], groups[0].Sum["amount"])
+	// Output: 0 "EUR" 70
+}
+
+func ExampleClient_Do() {
+	ctx, db := connect()
+	defer db.Close()
+
+	response, err := db.Do(ctx, krita.Request{Path: "/v1/count", Query: url.Values{"prefix": {"nothing/"}}})
+	check(err)
+	var page struct{ Count int64 }
+	check(response.Body.JSON(&page))
+	fmt.Println(response.Status, page.Count)
+	// Output: 200 0
+}
+
+func ExampleCallHook() {
+	ctx := context.Background()
+
+	timed := func(_ context.Context, name string, _ http.Header) func(error) {
+		start := time.Now()
+		return func(err error) { fmt.Println(name, time.Since(start) > 0, err) }
+	}
+	db := krita.Must(krita.Connect(ctx, krita.Config{OnCall: timed}))
+	defer db.Close()
+	krita.Must(db.Add(ctx, "timed", 1))
+	// Output: Add true <nil>
 }

@@ -10,9 +10,12 @@ import (
 	"encoding/json"
 	"errors"
 	"io"
+	"maps"
 	"net/http"
 	"net/http/httptrace"
+	"slices"
 	"strconv"
+	"strings"
 	"sync/atomic"
 	"time"
 )
@@ -35,6 +38,7 @@ const (
 
 type response struct {
 	node   string
+	status int
 	header http.Header
 	body   []byte
 	stream *stream // replaces body if the request asks for it
@@ -64,6 +68,8 @@ func (c *call) exchange(ctx context.Context) (*response, *Error) {
 	if err != nil {
 		return nil, errorf(ErrInvalidArgument, "cannot create the request: %w", err)
 	}
+	maps.Copy(req.Header, traceHeader(ctx))
+	maps.Copy(req.Header, c.header)
 	floor := c.setHeaders(req.Header, limit)
 
 	head, err := c.client.transport.RoundTrip(req)
@@ -74,6 +80,9 @@ func (c *call) exchange(ctx context.Context) (*response, *Error) {
 		resp.header = head.Header
 		c.client.floor.learn(head.Header, floor)
 		c.client.clock.learn(head.Header)
+		if hint := head.Header.Get("Krita-Leader"); hint != "" {
+			c.client.routes.learn(hint, c.node)
+		}
 		if c.stream && head.StatusCode == http.StatusOK {
 			resp.stream = &stream{body: head.Body, abort: abort}
 			return resp, nil
@@ -89,12 +98,7 @@ func (c *call) exchange(ctx context.Context) (*response, *Error) {
 		}
 		return nil, e
 	}
-	if !c.probe && time.Since(c.sentAt) > wait+slowResponse {
-		select {
-		case c.client.slow <- struct{}{}:
-		default:
-		}
-	}
+	resp.status = head.StatusCode
 	return resp, c.interpret(head.StatusCode, resp)
 }
 
@@ -109,7 +113,7 @@ func (c *call) interpret(status int, resp *response) *Error {
 		e = c.verdict(resp.body)
 	}
 	// With the setting read_fallback, a node answers even without a quorum.
-	if isPage && p.stale() || resp.header.Get("Krita-Stale") == "true" {
+	if isPage && p.stale() || !c.raw && resp.header.Get("Krita-Stale") == "true" {
 		e = errorf(ErrUnavailable, "no quorum has confirmed the read at %s", c.node)
 	}
 	return e
@@ -130,6 +134,9 @@ func (c *call) url(wait, timeout time.Duration) string {
 	if c.probe {
 		return c.node + c.path
 	}
+	if c.untimed {
+		return strings.TrimSuffix(c.node+c.path+"?"+c.query.Encode(), "?")
+	}
 	var rest string
 	if len(c.query) > 0 {
 		rest = "&" + c.query.Encode()
@@ -148,13 +155,18 @@ func (c *call) setHeaders(h http.Header, limit time.Duration) (floor uint64) {
 	if name := c.client.config.ClusterName; name != "" {
 		h.Set("Krita-Cluster", name)
 	}
+	if config := &c.client.config; c.route != "" && (!config.DisableDiscovery || len(config.Nodes) > 1) {
+		h.Set("Krita-Routing", "node")
+	}
 	if c.json != nil {
 		h.Set("Content-Type", "application/json")
 	}
 	if c.id != "" {
 		h.Set("Idempotency-Key", c.id)
 		h.Set("Krita-Idempotency-Ttl", recordTTL)
-		if c.scoped {
+		if c.unique {
+			h.Set("Krita-Idempotency-Scope", "unique")
+		} else if c.scoped {
 			h.Set("Krita-Idempotency-Scope", "key")
 		}
 	}
@@ -203,13 +215,36 @@ func (c *call) decode(status int, body []byte) *Error {
 			return e
 		}
 	}
-	if (succeeded || status == c.accept) && (c.into == nil || json.Unmarshal(body, c.into) == nil) {
+	// A lease that is busy and a value that is unchanged are results.
+	accepted := status == c.accept || c.raw && (status == http.StatusNotModified ||
+		status == http.StatusConflict && json.Valid(body))
+	if (succeeded || accepted) && (c.into == nil || json.Unmarshal(body, c.into) == nil) {
 		return nil
 	}
-	// A proxy may have forwarded the request before it failed.
+	return c.foreignError(status, body)
+}
+
+// foreignError classifies a response that is not from a node. All REST clients have these rules.
+func (c *call) foreignError(status int, body []byte) *Error {
 	e := errorf(ErrUnavailable, "the response of %s is not from a Krita node: status %d, %.80q", c.node, status, body)
-	e.Outcome = OutcomeUnknown
 	e.status = status
+	switch {
+	case status < 300 || status >= 500 || status == http.StatusRequestTimeout || status == http.StatusTooManyRequests:
+		e.Outcome = OutcomeUnknown // A proxy may have forwarded the request before it failed.
+	case status < 400 && status != http.StatusNotModified && c.method != http.MethodGet:
+		e.Outcome = OutcomeUnknown // A proxy may redirect to an error page after its node has failed.
+	case status == http.StatusRequestEntityTooLarge || status == http.StatusRequestURITooLong:
+		e = errorf(ErrConfiguration, "a proxy at %s has refused the request as too large: status %d", c.node, status)
+		e.Action = "raise the proxy's limit"
+	case c.only != "": // The caller is a probe, which draws its own conclusion.
+	default:
+		c.client.nodes.markDown(c.node)
+		// A member's address may have passed to another server. A proxy may lack its route for a moment, which must
+		// not end a watch or a worker.
+		if slices.Contains(c.client.config.Nodes, c.node) && (!c.patient || status != http.StatusNotFound) {
+			e.Code, e.Retry = ErrConfiguration, false
+		}
+	}
 	return e
 }
 

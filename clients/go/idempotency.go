@@ -10,7 +10,8 @@ import (
 
 // WasApplied reports whether a call with this [IdempotencyKey] has committed. True is final, until the marker expires.
 // False means not yet, because a commit may still be on its way.
-func (c *Client) WasApplied(ctx context.Context, idempotencyKey string) (bool, error) {
+func (c *Client) WasApplied(ctx context.Context, idempotencyKey string) (_ bool, err error) {
+	defer c.trace(&ctx, "WasApplied")(&err)
 	if _, err := collect([]Option{IdempotencyKey(idempotencyKey)}, optIdempotency); err != nil {
 		return false, err
 	}

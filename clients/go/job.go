@@ -27,28 +27,35 @@ type Job struct {
 }
 
 // Ack completes and deletes the job. To do so together with writes, use [Tx.Ack].
-func (j *Job) Ack(ctx context.Context) error { return j.settle(ctx, "ack", object{}) }
+func (j *Job) Ack(ctx context.Context) (err error) {
+	defer j.claim.queue.client.trace(&ctx, "Ack")(&err)
+	return j.settle(ctx, "ack", object{})
+}
 
 // Nack reports a failed attempt. The job returns after a backoff, or becomes a dead letter after its last attempt.
-func (j *Job) Nack(ctx context.Context, reason error) error {
+func (j *Job) Nack(ctx context.Context, reason error) (err error) {
+	defer j.claim.queue.client.trace(&ctx, "Nack")(&err)
 	return j.decline(ctx, object{"action": "retry"}, reason)
 }
 
 // Release returns the job to its queue after a delay, without counting this attempt.
-func (j *Job) Release(ctx context.Context, delay time.Duration) error {
+func (j *Job) Release(ctx context.Context, delay time.Duration) (err error) {
+	defer j.claim.queue.client.trace(&ctx, "Release")(&err)
 	return j.decline(ctx, object{"action": "release", "delay": millis(max(0, delay))}, nil)
 }
 
 // DeadLetter makes the job a dead letter now, because another attempt cannot succeed.
-func (j *Job) DeadLetter(ctx context.Context, reason error) error {
+func (j *Job) DeadLetter(ctx context.Context, reason error) (err error) {
+	defer j.claim.queue.client.trace(&ctx, "DeadLetter")(&err)
 	return j.decline(ctx, object{"action": "dead_letter"}, reason)
 }
 
 // Extend restarts the visibility timeout.
-func (j *Job) Extend(ctx context.Context) error {
+func (j *Job) Extend(ctx context.Context) (err error) {
+	defer j.claim.queue.client.trace(&ctx, "Extend")(&err)
 	c := j.claim
 	var reply struct{ Lost []int }
-	err := c.queue.client.do(ctx, request{
+	err = c.queue.client.do(ctx, request{
 		method:  http.MethodPost,
 		path:    c.queue.path("/extend"),
 		json:    object{"receipts": []string{c.receipt}, "visibility": millis(c.visibility)},

@@ -68,14 +68,16 @@ func (e Entry) Int() (int64, error) {
 }
 
 // Get reads a key, or fails with [ErrNotFound]. It sees every write that completed before the call.
-func (c *Client) Get(ctx context.Context, key string) (Entry, error) {
+func (c *Client) Get(ctx context.Context, key string) (_ Entry, err error) {
+	defer c.trace(&ctx, "Get")(&err)
 	ctx, cancel := c.bounded(ctx)
 	defer cancel()
 	return existing(c.read(ctx, key, keyRequest(http.MethodGet, "kv", key)))
 }
 
 // GetTogether reads keys atomically. It returns an entry for each, in order; see [Entry.Exists].
-func (c *Client) GetTogether(ctx context.Context, keys ...string) ([]Entry, error) {
+func (c *Client) GetTogether(ctx context.Context, keys ...string) (_ []Entry, err error) {
+	defer c.trace(&ctx, "GetTogether")(&err)
 	ctx, cancel := c.bounded(ctx)
 	defer cancel()
 	found, err := c.readTogether(ctx, distinct(keys))
@@ -90,13 +92,14 @@ func (c *Client) GetTogether(ctx context.Context, keys ...string) ([]Entry, erro
 }
 
 // Wait reads a key as soon as it exists.
-func (c *Client) Wait(ctx context.Context, key string) (Entry, error) {
+func (c *Client) Wait(ctx context.Context, key string) (_ Entry, err error) {
+	defer c.trace(&ctx, "Wait")(&err)
 	ctx, cancel := c.untilClosed(ctx)
 	defer cancel()
 	req := keyRequest(http.MethodGet, "wait", key)
 	req.lane, req.patient = urgent, true
 	var entry Entry
-	err := poll(ctx, func(until time.Time) (found bool, err error) {
+	err = poll(ctx, func(until time.Time) (found bool, err error) {
 		req.waitUntil = until
 		entry, err = c.read(ctx, key, req)
 		return entry.Exists, err
@@ -107,8 +110,10 @@ func (c *Client) Wait(ctx context.Context, key string) (Entry, error) {
 // Put stores a value, and returns its version. It accepts [IfVersion], [IfAbsent], [TTL], [KeepTTL] and
 // [IdempotencyKey]. With the last, the version takes another read, and is 0 if that fails.
 //
-// Concurrent puts of small values without options share requests, unless [Config.WrapTransport] is set.
-func (c *Client) Put(ctx context.Context, key string, value []byte, opts ...Option) (Version, error) {
+// Concurrent puts of small values without options share requests, unless [Config.OnCall] or [Config.WrapTransport] is
+// set.
+func (c *Client) Put(ctx context.Context, key string, value []byte, opts ...Option) (_ Version, err error) {
+	defer c.trace(&ctx, "Put")(&err)
 	o, err := collect(opts, optCondition, optTTL, optKeepTTL, optIdempotency)
 	if err = cmp.Or(err, checkValue(value)); err != nil {
 		return 0, err
@@ -141,7 +146,8 @@ func (c *Client) PutJSON(ctx context.Context, key string, value any, opts ...Opt
 }
 
 // Delete removes a key, if it exists. It accepts [IfVersion] and [IdempotencyKey].
-func (c *Client) Delete(ctx context.Context, key string, opts ...Option) error {
+func (c *Client) Delete(ctx context.Context, key string, opts ...Option) (err error) {
+	defer c.trace(&ctx, "Delete")(&err)
 	o, err := collect(opts, optCondition, optIdempotency)
 	if err != nil {
 		return err
@@ -155,7 +161,8 @@ func (c *Client) Delete(ctx context.Context, key string, opts ...Option) error {
 
 // Add adds to a counter, and returns the sum. It accepts [AtLeast], [AtMost], [TTL] and [IdempotencyKey]. With the
 // last, it locks the key to learn the sum, so prefer [Tx.Add] for a busy key.
-func (c *Client) Add(ctx context.Context, key string, delta int64, opts ...Option) (int64, error) {
+func (c *Client) Add(ctx context.Context, key string, delta int64, opts ...Option) (_ int64, err error) {
+	defer c.trace(&ctx, "Add")(&err)
 	o, err := collect(opts, optAtLeast, optAtMost, optTTL, optIdempotency)
 	if err != nil {
 		return 0, err
@@ -171,7 +178,8 @@ func (c *Client) Add(ctx context.Context, key string, delta int64, opts ...Optio
 }
 
 // Touch gives a key a new TTL without changing its value, or fails with [ErrNotFound].
-func (c *Client) Touch(ctx context.Context, key string, ttl time.Duration) error {
+func (c *Client) Touch(ctx context.Context, key string, ttl time.Duration) (err error) {
+	defer c.trace(&ctx, "Touch")(&err)
 	o, err := collect([]Option{TTL(ttl)}, optTTL)
 	if err == nil {
 		_, err = c.write(ctx, key, keyRequest(http.MethodPost, "touch", key), o)
@@ -180,10 +188,11 @@ func (c *Client) Touch(ctx context.Context, key string, ttl time.Duration) error
 }
 
 // Persist removes a key's TTL, or fails with [ErrNotFound].
-func (c *Client) Persist(ctx context.Context, key string) error {
+func (c *Client) Persist(ctx context.Context, key string) (err error) {
+	defer c.trace(&ctx, "Persist")(&err)
 	req := keyRequest(http.MethodPost, "touch", key)
 	req.query.Set("persist", "true")
-	_, err := c.write(ctx, key, req, options{})
+	_, err = c.write(ctx, key, req, options{})
 	return err
 }
 
@@ -192,6 +201,7 @@ func keyRequest(method, route, key string) request {
 		method: method,
 		path:   "/v1/" + route + "/" + inURL(key),
 		query:  url.Values{"key_encoding": {"base64url"}},
+		route:  key,
 	}
 }
 

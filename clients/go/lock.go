@@ -32,12 +32,14 @@ type Lock struct {
 // Lock waits in line for the lock on key. The lock outlives a dead holder by ttl, which should be 5 seconds or more.
 // The context limits only the wait. If its deadline passes while another holder has the lock, the error is
 // [ErrLockHeld].
-func (c *Client) Lock(ctx context.Context, key string, ttl time.Duration) (*Lock, error) {
+func (c *Client) Lock(ctx context.Context, key string, ttl time.Duration) (_ *Lock, err error) {
+	defer c.trace(&ctx, "Lock")(&err)
 	return lease{client: c, key: key, ttl: ttl}.acquire(ctx, remaining(ctx))
 }
 
 // TryLock is like [Client.Lock], but fails with [ErrLockHeld] instead of waiting.
-func (c *Client) TryLock(ctx context.Context, key string, ttl time.Duration) (*Lock, error) {
+func (c *Client) TryLock(ctx context.Context, key string, ttl time.Duration) (_ *Lock, err error) {
+	defer c.trace(&ctx, "TryLock")(&err)
 	ctx, cancel := c.bounded(ctx)
 	defer cancel()
 	return lease{client: c, key: key, ttl: ttl}.acquire(ctx, 0)
@@ -60,14 +62,15 @@ func (l *Lock) Held() bool {
 
 // Release releases the lock, or fails with [ErrLockLost] if it was no longer held. It ignores the cancellation of ctx,
 // so it can be deferred, and takes at most [Config.Timeout]. If it fails, the lock expires after its TTL.
-func (l *Lock) Release(ctx context.Context) error {
+func (l *Lock) Release(ctx context.Context) (err error) {
+	defer l.client.trace(&ctx, "Release")(&err)
 	if !l.Held() || l.released.Swap(true) {
 		return l.lost()
 	}
 	l.end(l.notHeld("it was released"))
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), l.client.config.Timeout)
 	defer cancel()
-	_, err := l.client.send(ctx, l.request(http.MethodDelete))
+	_, err = l.client.send(ctx, l.request(http.MethodDelete))
 	if errors.Is(err, ErrConditionFailed) {
 		return l.notHeld(leaseEnded)
 	}

@@ -1,66 +1,194 @@
 package krita
 
 import (
-	"maps"
+	"context"
 	"math/rand/v2"
+	"net"
+	"net/http"
+	neturl "net/url"
 	"slices"
 	"sync"
 	"time"
 )
 
-// avoidFor is how long a node that did not respond is the last choice.
-const avoidFor = 10 * time.Second
+const (
+	probeInterval = 2 * time.Second
+	// An address that has never responded may be hidden by a load balancer, so it is rarely probed.
+	unreachedProbeInterval = 10 * time.Second
+)
 
-// A nodeList chooses among the base URLs of the cluster. All requests go to one node until it fails.
+// A health is what the client knows about a node, from the best to the worst.
+type health int
+
+const (
+	ready      health = iota // it has passed a probe, and has not failed since
+	responding               // it is impaired, or has reported an outage
+	down                     // it did not respond, or is a seed that has not been tried
+	unreached                // it is a member that has never responded
+)
+
+type node struct {
+	url      string
+	health   health
+	spare    bool // another address of the list may lead to the same node
+	doubtful bool // the address may belong to a stranger, who would see the token
+	failed   bool // since it last passed a probe
+	wasSlow  bool // since the last probe
+	probedAt time.Time
+}
+
+// A nodeList chooses among the base URLs of the cluster. Only the healthiest nodes get requests, and the others are
+// probed in the background, so that no call waits to find out whether a node is back.
 type nodeList struct {
 	seeds []string
 
-	mu     sync.Mutex
-	all    []string // includes the seeds, so it is never empty
-	chosen string
-	downAt map[string]time.Time
+	mu    sync.Mutex
+	probe func(url string) // must not block; nil until the cluster's name is known
+	nodes []*node          // includes the seeds, so it is never empty
+	turn  int
 }
 
 func newNodeList(seeds []string) *nodeList {
-	// A random start spreads many clients over the nodes.
-	n := &nodeList{seeds: seeds, chosen: seeds[rand.N(len(seeds))], downAt: map[string]time.Time{}}
-	n.learn(nil)
+	n := &nodeList{seeds: seeds, turn: rand.N(1 << 16)}
+	for _, url := range distinct(seeds) {
+		n.nodes = append(n.nodes, &node{url: url, health: down})
+	}
 	return n
 }
 
-func (n *nodeList) current() string {
+// choose returns leader, unless another node is healthier. Otherwise the nodes take turns. A retry avoids the node
+// that has failed it.
+func (n *nodeList) choose(leader, failed string) string {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.chosen
+	n.probeDue()
+	rank := func(it *node) int {
+		return 8*int(it.health) + 4*countTrue(it.url == failed) + 2*countTrue(it.url != leader) + countTrue(it.spare)
+	}
+	best := n.turn % len(n.nodes)
+	for i := range n.nodes {
+		if next := (n.turn + i) % len(n.nodes); rank(n.nodes[next]) < rank(n.nodes[best]) {
+			best = next
+		}
+	}
+	if n.nodes[best].url != leader {
+		n.turn = best + 1
+	}
+	return n.nodes[best].url
 }
 
 // learn replaces the discovered nodes.
 func (n *nodeList) learn(members []string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.all = distinct(slices.Concat(n.seeds, members))
-	maps.DeleteFunc(n.downAt, func(_ string, at time.Time) bool { return time.Since(at) > avoidFor })
+	preferred := members
+	if len(members) < 2 { // There is nothing to spread over, and a seed may be a proxy.
+		preferred = n.seeds
+	}
+	isDirect := slices.ContainsFunc(n.seeds, func(seed string) bool { return slices.Contains(members, seed) })
+	var nodes []*node
+	for _, url := range distinct(slices.Concat(n.seeds, members)) {
+		it := n.find(url)
+		if it == nil {
+			it = &node{url: url, health: unreached}
+		}
+		it.spare = !slices.Contains(preferred, url)
+		it.doubtful = !isDirect && !slices.Contains(n.seeds, url) && isExposed(url)
+		nodes = append(nodes, it)
+	}
+	n.nodes = nodes
 }
 
-// markDown moves on from a node that did not respond.
-func (n *nodeList) markDown(node string) {
-	n.mu.Lock()
-	n.downAt[node] = time.Now()
-	n.mu.Unlock()
-	n.leave(node)
-}
-
-// leave moves on from a node that could not serve a request, unless another request has already done so.
-func (n *nodeList) leave(node string) {
+func (n *nodeList) startProbing(probe func(url string)) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if node != n.chosen {
+	n.probe = probe
+	n.probeDue()
+}
+
+// served records a response. Only readiness tells an impaired node from a distant or busy one.
+func (n *nodeList) served(url string, wasSlow bool) {
+	n.update(url, func(it *node) { it.health, it.wasSlow = min(it.health, responding), it.wasSlow || wasSlow })
+}
+
+// leave avoids a node that could not serve a request, until it passes a probe.
+func (n *nodeList) leave(url string) {
+	n.update(url, func(it *node) { it.health, it.failed = max(it.health, responding), true })
+}
+
+// markDown avoids a node that did not respond.
+func (n *nodeList) markDown(url string) {
+	n.update(url, func(it *node) { it.health, it.failed = max(it.health, down), true })
+}
+
+func (n *nodeList) probed(url string, h health) {
+	n.update(url, func(it *node) { it.health, it.failed = h, h != ready })
+}
+
+func (n *nodeList) update(url string, change func(*node)) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if it := n.find(url); it != nil {
+		change(it)
+	}
+}
+
+func (n *nodeList) find(url string) *node {
+	if i := slices.IndexFunc(n.nodes, func(it *node) bool { return it.url == url }); i >= 0 {
+		return n.nodes[i]
+	}
+	return nil
+}
+
+func (n *nodeList) probeDue() {
+	if n.probe == nil || len(n.nodes) == 1 {
 		return
 	}
-	next := slices.Index(n.all, node) + 1
-	order := slices.Concat(n.all[next:], n.all[:next])
-	up := slices.IndexFunc(order, func(node string) bool { return time.Since(n.downAt[node]) > avoidFor })
-	n.chosen = order[max(0, up)]
+	isServed := slices.ContainsFunc(n.nodes, func(it *node) bool { return it.health <= responding })
+	hasAlternative := slices.ContainsFunc(n.nodes, func(it *node) bool { return it.health != unreached && !it.failed })
+	for _, it := range n.nodes {
+		// Behind a tunnel, a member's address is one of another network. Try it only as a last resort.
+		if it.doubtful && it.health == unreached && hasAlternative {
+			continue
+		}
+		interval := probeInterval
+		if it.health == unreached && isServed {
+			interval = unreachedProbeInterval
+		}
+		if (it.health != ready || it.wasSlow) && time.Since(it.probedAt) >= interval {
+			it.wasSlow, it.probedAt = false, time.Now()
+			n.probe(it.url)
+		}
+	}
+}
+
+// probe finds out whether a node of this cluster is ready at url.
+func (c *Client) probe(ctx context.Context, url string) {
+	get := func(path string, into any) *Error {
+		req := request{method: http.MethodGet, path: path, into: into, probe: true, lane: urgent, only: url}
+		_, e := c.newCall(req).attempt(ctx)
+		return e
+	}
+	var cluster clusterReply
+	switch e := get("/v1/cluster", &cluster); {
+	case e == nil && cluster.Name == c.config.ClusterName:
+		// A proxy may not pass this path on, which is no fault of its node.
+		if e = get("/readyz", nil); e == nil || e.status > 0 && e.status < http.StatusInternalServerError {
+			c.nodes.probed(url, ready)
+		} else if e.status > 0 {
+			c.nodes.probed(url, responding)
+		}
+	case e != nil && (e.Code == ErrUnauthenticated || e.atLimit()):
+		c.nodes.served(url, false)
+	default:
+		c.nodes.markDown(url)
+	}
+}
+
+// isExposed reports whether a request to url leaves this host without TLS.
+func isExposed(url string) bool {
+	u, err := neturl.Parse(url)
+	return err != nil || u.Scheme == "http" && u.Hostname() != "localhost" && !net.ParseIP(u.Hostname()).IsLoopback()
 }
 
 // distinct returns a sorted copy without duplicates.

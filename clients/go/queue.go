@@ -73,6 +73,7 @@ func (j NewJob) operation(queue string) (op operation, err error) {
 // Send sends a job exactly once, and returns its ID. It accepts [IdempotencyKey] and [Fence]. To send many jobs
 // atomically, use [Tx.Send].
 func (q *Queue) Send(ctx context.Context, job NewJob, opts ...Option) (id string, err error) {
+	defer q.client.trace(&ctx, "Send")(&err)
 	sent := &SentJob{}
 	err = q.client.Transact(ctx, func(tx *Tx) error {
 		sent = tx.Send(q.name, job)
@@ -83,6 +84,7 @@ func (q *Queue) Send(ctx context.Context, job NewJob, opts ...Option) (id string
 
 // Cancel deletes a waiting job or a dead letter. It returns false if the job is in flight or does not exist.
 func (q *Queue) Cancel(ctx context.Context, id string) (canceled bool, err error) {
+	defer q.client.trace(&ctx, "Cancel")(&err)
 	ctx, cancel := q.client.bounded(ctx)
 	defer cancel()
 	for {
@@ -107,11 +109,12 @@ type ReceiveOptions struct {
 
 // Receive waits for at least one job. The caller must extend and acknowledge the jobs, which [Client.Work] does by
 // itself. If the queue stays empty until the deadline, the error is that of the context.
-func (q *Queue) Receive(ctx context.Context, opts ReceiveOptions) ([]*Job, error) {
+func (q *Queue) Receive(ctx context.Context, opts ReceiveOptions) (_ []*Job, err error) {
+	defer q.client.trace(&ctx, "Receive")(&err)
 	ctx, cancel := q.client.untilClosed(ctx)
 	defer cancel()
 	var jobs []*Job
-	err := poll(ctx, func(until time.Time) (found bool, err error) {
+	err = poll(ctx, func(until time.Time) (found bool, err error) {
 		jobs, err = q.claim(ctx, opts, until)
 		return len(jobs) > 0, err
 	})

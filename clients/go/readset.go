@@ -1,11 +1,11 @@
 package krita
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"maps"
 	"net/http"
-	"net/url"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -92,6 +92,14 @@ func (s *readSet) optional(err error) error {
 	return err
 }
 
+// unlessDenied drops the error of a request whose locks the token may not take. It may still take other locks.
+func unlessDenied(err error) error {
+	if errors.Is(err, ErrPermissionDenied) {
+		return nil
+	}
+	return err
+}
+
 // end releases the snapshot and the locks.
 func (s *readSet) end() {
 	if s.snapshot != "" {
@@ -101,7 +109,8 @@ func (s *readSet) end() {
 	if s.lockToken != "" && len(s.lockedKeys)+len(ranges) > 0 {
 		body := lockBody(distinct(s.lockedKeys), nil, ranges)
 		body["lock_token"] = s.lockToken
-		s.client.cleanUp(request{method: http.MethodPost, path: "/v1/locks/release", json: body})
+		req := request{method: http.MethodPost, path: "/v1/locks/release", json: body, route: cmp.Or(s.lockedKeys...)}
+		s.client.cleanUp(req)
 	}
 }
 
@@ -141,7 +150,7 @@ func (s *readSet) checks(written map[string]buffer) []operation {
 // fetch adds distinct keys to entries.
 func (s *readSet) fetch(ctx context.Context, keys []string) error {
 	contended := slices.DeleteFunc(s.unfetched(keys), func(key string) bool { return !s.isContended(key) })
-	if err := s.optional(s.lock(ctx, contended, nil, nil)); err != nil {
+	if err := unlessDenied(s.lock(ctx, contended, nil, nil)); err != nil {
 		return err
 	}
 	for chunk := range slices.Chunk(s.unfetched(keys), pageItems) {
@@ -150,7 +159,7 @@ func (s *readSet) fetch(ctx context.Context, keys []string) error {
 		}
 		var reply struct{ Results []result }
 		body := batch{Operations: getOperations(chunk)}
-		err := s.do(ctx, request{method: http.MethodPost, path: "/v1/batch", json: body, into: &reply})
+		err := s.do(ctx, request{method: http.MethodPost, path: "/v1/batch", json: body, into: &reply, route: chunk[0]})
 		if err != nil && !errors.Is(err, ErrInvalidArgument) {
 			return err
 		}
@@ -212,10 +221,12 @@ func (s *readSet) scan(ctx context.Context, sel selection) ([]Entry, error) {
 			return nil, err
 		}
 		if s.scanned.Add(int64(len(p.Items))) > maxScanned {
-			return nil, errorf(ErrInvalidArgument, "a transaction must scan at most %d keys", maxScanned)
+			return nil, errorf(ErrInvalidArgument,
+				"a transaction must scan at most %d keys: use a snapshot", maxScanned)
 		}
 		if sel.checked {
-			s.rangeChecks = append(s.rangeChecks, operation{name: "check_range", fields: p.Check, validates: true})
+			check := operation{name: "check_range", fields: p.Check, start: sel.Start, validates: true}
+			s.rangeChecks = append(s.rangeChecks, check)
 		}
 		for _, item := range p.Items {
 			entries = append(entries, item.entry(string(item.Key)))
@@ -226,7 +237,7 @@ func (s *readSet) scan(ctx context.Context, sel selection) ([]Entry, error) {
 
 // lockRanges takes the locks that the plan calls for before a scan.
 func (s *readSet) lockRanges(ctx context.Context, ranges []Range) error {
-	return s.optional(s.lock(ctx, nil, nil, slices.DeleteFunc(ranges, func(r Range) bool {
+	return unlessDenied(s.lock(ctx, nil, nil, slices.DeleteFunc(ranges, func(r Range) bool {
 		return !s.locksAll() || !r.contains(r.Start) || slices.Contains(s.lockedRanges, r)
 	})))
 }
@@ -245,7 +256,7 @@ func (s *readSet) lockMatches(ctx context.Context, sel selection) error {
 	if err == nil {
 		s.queryRanges = append(s.queryRanges, sel.Range)
 	}
-	return s.optional(err)
+	return unlessDenied(err)
 }
 
 // lockForUpdate locks keys, and in the same request the contended ones, if the token permits that.
@@ -253,11 +264,12 @@ func (s *readSet) lockForUpdate(ctx context.Context, keys, contended []string) e
 	keys = slices.DeleteFunc(distinct(keys), func(key string) bool {
 		return slices.Contains(s.lockedKeys, key) && !slices.Contains(s.plan.read, key)
 	})
-	err := s.lock(ctx, distinct(slices.Concat(keys, contended)), nil, nil)
-	if err != nil && len(contended) > 0 && s.optional(err) == nil {
-		return s.lock(ctx, keys, nil, nil)
+	if err := unlessDenied(s.lock(ctx, distinct(slices.Concat(keys, contended)), nil, nil)); err != nil {
+		return err
 	}
-	return err
+	// The caller has asked for these locks, so their denial is an error.
+	denied := slices.DeleteFunc(keys, func(key string) bool { return slices.Contains(s.lockedKeys, key) })
+	return s.lock(ctx, denied, nil, nil)
 }
 
 // lock waits for locks, and prefetches their keys.
@@ -284,13 +296,18 @@ func (s *readSet) acquire(ctx context.Context, body object, keys []string, range
 	}
 	req := request{method: http.MethodPost, path: "/v1/locks", json: body, into: &reply, lane: locking}
 	req.limit = maxReadLease + time.Second/2 // A new request would lose its place in the queue.
+	req.route = cmp.Or(keys...)
 	if err := s.do(ctx, req); err != nil {
 		return err
 	}
 	if reply.Token != "" {
 		s.lockToken = reply.Token
 	}
-	s.lockedKeys = append(s.lockedKeys, keys...)
+	for i, r := range reply.Results[:min(len(reply.Results), len(keys))] {
+		if r.Error == nil || r.Error.Name != ErrPermissionDenied {
+			s.lockedKeys = append(s.lockedKeys, keys[i])
+		}
+	}
 	s.lockedRanges = append(s.lockedRanges, ranges...)
 	s.record(keys, reply.Results)
 	return nil
@@ -299,9 +316,7 @@ func (s *readSet) acquire(ctx context.Context, body object, keys []string, range
 // within makes a request part of the attempt.
 func (s *readSet) within(req request) request {
 	if s.snapshot != "" {
-		query := url.Values{"snapshot": {s.snapshot}}
-		maps.Copy(query, req.query)
-		req.query = query
+		req = req.inSnapshot(s.snapshot)
 	}
 	if s.lockToken != "" {
 		req.lane = urgent // Others wait for this attempt.

@@ -30,8 +30,17 @@ func Prefix(prefix string) Range {
 // Only returns the range of one key.
 func Only(key string) Range { return Range{key, key + "\x00"} }
 
-// After returns the part of the range that follows key, which continues a scan.
+// After returns the part of the range that follows key, which continues a scan in ascending order.
 func (r Range) After(key string) Range { return Range{max(r.Start, key+"\x00"), r.End} }
+
+// Before returns the part of the range that precedes key, which continues a scan with [Reverse].
+func (r Range) Before(key string) Range {
+	end := max(key, "\x00") // An empty End would be open.
+	if r.End != "" {
+		end = min(end, r.End)
+	}
+	return Range{r.Start, end}
+}
 
 func (r Range) contains(key string) bool { return key >= r.Start && (r.End == "" || key < r.End) }
 
@@ -82,20 +91,58 @@ func OrderBy(field string) ScanOption { return func(s *selection) { s.orderBy = 
 func Select(fields ...string) ScanOption { return func(s *selection) { s.fields = fields } }
 
 // Scan iterates over a range in key order. It fetches pages on demand, and ends after an error. [Config.Timeout]
-// applies to each page. The scan is not atomic; [Tx.Scan] is.
+// applies to each page. The scan is not atomic; [Snapshot.Scan] and [Tx.Scan] are.
 func (c *Client) Scan(ctx context.Context, r Range, opts ...ScanOption) iter.Seq2[Entry, error] {
-	return c.entries(ctx, newSelection(r, nil, opts))
+	return c.reader().entries(ctx, newSelection(r, nil, opts))
 }
 
 // Query is like [Client.Scan], but returns only the matches of a filter, and skips the keys in which queues store
 // their jobs. The cluster chooses an index by itself.
 func (c *Client) Query(ctx context.Context, r Range, where Filter, opts ...ScanOption) iter.Seq2[Entry, error] {
-	return c.entries(ctx, newSelection(r, &where, opts))
+	return c.reader().entries(ctx, newSelection(r, &where, opts))
 }
 
-func (c *Client) entries(ctx context.Context, s selection) iter.Seq2[Entry, error] {
+// A Page is a part of the results of a scan or a query.
+type Page struct {
+	Entries []Entry
+	Cursor  string // continues after Entries, in any process; empty at the end
+}
+
+// ScanPage returns the entries of a scan that follow a cursor, or its first ones if the cursor is empty. A page has as
+// many entries as [Limit] states, or else 1,000. Only the last has fewer, perhaps none. Keep the range and the order
+// of the call that has returned the cursor.
+func (c *Client) ScanPage(ctx context.Context, r Range, cursor string, opts ...ScanOption) (Page, error) {
+	return c.reader().page(ctx, newSelection(r, nil, opts), cursor)
+}
+
+// QueryPage is like [Client.ScanPage] for the matches of a filter.
+func (c *Client) QueryPage(
+	ctx context.Context, r Range, where Filter, cursor string, opts ...ScanOption,
+) (Page, error) {
+	return c.reader().page(ctx, newSelection(r, &where, opts), cursor)
+}
+
+// Count returns the number of entries that [Client.Query] would return.
+func (c *Client) Count(ctx context.Context, r Range, where Filter) (int64, error) {
+	return c.reader().count(ctx, r, where)
+}
+
+// A reader reads ranges outside a transaction, from the current state or from a snapshot.
+type reader struct {
+	client *Client
+	do     func(context.Context, request) error
+}
+
+func (c *Client) reader() reader { return reader{c, c.do} }
+
+func (r reader) entries(ctx context.Context, s selection) iter.Seq2[Entry, error] {
+	// Each page is a call, because the application's own work lies between them.
+	do := func(ctx context.Context, req request) (err error) {
+		defer r.client.trace(&ctx, s.name())(&err)
+		return r.do(ctx, req)
+	}
 	return func(yield func(Entry, error) bool) {
-		for p, err := range s.pages(ctx, c.do) {
+		for p, err := range s.pages(ctx, do) {
 			if err != nil {
 				yield(Entry{}, err)
 				return
@@ -109,21 +156,51 @@ func (c *Client) entries(ctx context.Context, s selection) iter.Seq2[Entry, erro
 	}
 }
 
-// Count returns the number of entries that [Client.Query] would return.
-func (c *Client) Count(ctx context.Context, r Range, where Filter) (int64, error) {
-	s := newSelection(r, &where, nil)
-	s.count = true
-	var total int64
-	for p, err := range s.pages(ctx, c.do) {
+func (r reader) page(ctx context.Context, s selection, cursor string) (Page, error) {
+	switch s.limit {
+	case 0:
+		return Page{}, errorf(ErrInvalidArgument, "the limit of a page must be positive")
+	case math.MaxInt:
+		s.limit = pageItems
+	}
+	var result Page
+	s.cursor = cursor
+	s.onPage = func(p page) { result.Cursor = p.Cursor }
+	for entry, err := range r.entries(ctx, s) {
 		if err != nil {
-			return 0, err
+			return Page{}, err
 		}
-		total += p.Count
+		result.Entries = append(result.Entries, entry)
+	}
+	return result, nil
+}
+
+func (r reader) count(ctx context.Context, keys Range, where Filter) (total int64, err error) {
+	if err := r.drain(ctx, "Count", counting(keys, where, &total)); err != nil {
+		return 0, err
 	}
 	return total, nil
 }
 
-// A selection describes a scan, a query or a count.
+// drain reads the pages of a selection that has no entries.
+func (r reader) drain(ctx context.Context, name string, s selection) (err error) {
+	defer r.client.trace(&ctx, name)(&err)
+	for _, err := range s.pages(ctx, r.do) {
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func counting(r Range, where Filter, total *int64) selection {
+	s := newSelection(r, &where, nil)
+	s.count = true
+	s.onPage = func(p page) { *total += p.Count }
+	return s
+}
+
+// A selection describes a scan, a query, a count or an aggregation.
 type selection struct {
 	Range
 	where    *Filter // nil for a scan
@@ -136,11 +213,16 @@ type selection struct {
 	pageSize int
 	inTx     bool
 	checked  bool // each page needs a check for a commit
+
+	cursor      string       // where the first page starts
+	aggregation *Aggregation // makes it one page of groups
+	onPage      func(page)   // optional
 }
 
 type page struct {
 	Items  []result        `json:"items"`
 	Count  int64           `json:"count"`
+	Groups []wireGroup     `json:"groups"`
 	Cursor string          `json:"cursor"`
 	Check  json.RawMessage `json:"check_range"`
 	Stale  bool            `json:"stale"`
@@ -164,16 +246,27 @@ func (s selection) isQuery() bool {
 	return s.where != nil || s.orderBy != "" || len(s.fields) > 0
 }
 
+func (s selection) name() string {
+	if s.where != nil {
+		return "Query"
+	}
+	return "Scan"
+}
+
 func (s selection) pages(ctx context.Context, do func(context.Context, request) error) iter.Seq2[page, error] {
 	return func(yield func(page, error) bool) {
 		if s.limit < 0 {
 			yield(page{}, errorf(ErrInvalidArgument, "a limit must not be negative"))
 		}
-		for left, cursor := s.limit, ""; left > 0 && s.contains(s.Start); {
+		for left, cursor := s.limit, s.cursor; left > 0 && s.contains(s.Start); {
 			var p page
 			req := s.request(cursor, min(left, s.pageSize))
 			req.into = &p
-			if err := do(ctx, req); !yield(p, err) || err != nil || p.Cursor == "" {
+			err := do(ctx, req)
+			if err == nil && s.onPage != nil {
+				s.onPage(p)
+			}
+			if !yield(p, err) || err != nil || p.Cursor == "" {
 				return
 			}
 			left -= len(p.Items)
@@ -183,9 +276,14 @@ func (s selection) pages(ctx context.Context, do func(context.Context, request) 
 }
 
 func (s selection) request(cursor string, limit int) request {
+	if s.aggregation != nil {
+		req := s.aggregation.request(s.matches())
+		req.route = s.route()
+		return req
+	}
 	// Only a query returns a check for a page in reverse order.
 	if s.isQuery() || s.inTx && s.reverse {
-		return request{method: http.MethodPost, path: "/v1/query", json: s.queryBody(cursor, limit)}
+		return request{method: http.MethodPost, path: "/v1/query", json: s.queryBody(cursor, limit), route: s.route()}
 	}
 	query := s.inURL()
 	query.Set("limit", strconv.Itoa(limit))
@@ -194,15 +292,21 @@ func (s selection) request(cursor string, limit int) request {
 	if cursor != "" {
 		query.Set("cursor", cursor)
 	}
-	return request{method: http.MethodGet, path: "/v1/scan", query: query}
+	return request{method: http.MethodGet, path: "/v1/scan", query: query, route: s.route()}
 }
 
-func (s selection) queryBody(cursor string, limit int) object {
+// matches returns the fields of a request that select its values.
+func (s selection) matches() object {
 	body := s.inBody()
 	body["for_check"] = s.checked
 	if s.where != nil && s.where.node != nil {
 		body["where"] = s.where
 	}
+	return body
+}
+
+func (s selection) queryBody(cursor string, limit int) object {
+	body := s.matches()
 	if cursor != "" {
 		body["cursor"] = cursor
 	}

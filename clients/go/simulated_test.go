@@ -45,7 +45,6 @@ func simulate(t *testing.T, s script, test func(*testing.T, *Client)) {
 		var tokens atomic.Int32
 		c, err := Connect(t.Context(), Config{
 			Nodes:         []string{"a.invalid:1"},
-			Insecure:      true,
 			TokenFunc:     func(context.Context) (string, error) { return fmt.Sprint(tokens.Add(1)), nil },
 			WrapTransport: func(http.RoundTripper) http.RoundTripper { return s },
 		})
@@ -214,8 +213,9 @@ func TestHungNodeIsLeft(t *testing.T) {
 		}, func(t *testing.T, c *Client) {
 			ctx, cancel := context.WithTimeout(t.Context(), timeout)
 			defer cancel()
+			synctest.Wait()
 			equal(t, c.Delete(ctx, "k") == nil, timeout > attemptLimit)
-			equal(t, c.nodes.current(), "http://b.invalid:1")
+			equal(t, c.nodes.choose("", ""), "https://b.invalid:1")
 		})
 	}
 }

@@ -1,11 +1,8 @@
 package krita
 
 import (
-	"context"
 	"crypto/tls"
 	"crypto/x509"
-	"net"
-	"time"
 )
 
 // nodeName matches the certificate of every node, whose address may have changed since it was issued.
@@ -14,19 +11,12 @@ const nodeName = "any.node.krita.internal"
 // A clusterCA trusts the certificates that it has issued for the dialed host, or for nodeName.
 type clusterCA struct{ roots *x509.CertPool }
 
-func (ca clusterCA) dial(ctx context.Context, network, address string) (net.Conn, error) {
-	host, _, err := net.SplitHostPort(address)
-	if err != nil {
-		return nil, err
+func (ca clusterCA) config(host string) *tls.Config {
+	return &tls.Config{
+		ServerName:         host,
+		InsecureSkipVerify: true, // VerifyConnection replaces the standard check, which takes only one name.
+		VerifyConnection:   func(s tls.ConnectionState) error { return ca.verify(s.PeerCertificates, host) },
 	}
-	dialer := tls.Dialer{
-		NetDialer: &net.Dialer{Timeout: 10 * time.Second},
-		Config: &tls.Config{
-			InsecureSkipVerify: true, // VerifyConnection replaces the standard check, which takes only one name.
-			VerifyConnection:   func(s tls.ConnectionState) error { return ca.verify(s.PeerCertificates, host) },
-		},
-	}
-	return dialer.DialContext(ctx, network, address)
 }
 
 // verify checks a server's chain, which crypto/tls never leaves empty.

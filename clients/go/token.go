@@ -3,7 +3,6 @@ package krita
 import (
 	"context"
 	"net/http"
-	"os"
 	"path/filepath"
 	"strings"
 	"sync/atomic"
@@ -52,10 +51,7 @@ func newTokenSource(ctx context.Context, config Config) (*tokenSource, error) {
 		if err != nil {
 			return nil, errorf(ErrConfiguration, "cannot find the token file: %w", err)
 		}
-		s.load = func(context.Context) (string, error) {
-			data, err := os.ReadFile(path)
-			return string(data), err
-		}
+		s.load = func(context.Context) (string, error) { return readText(path) }
 	} else if s.load == nil {
 		s.load = func(context.Context) (string, error) { return config.Token, nil }
 	}

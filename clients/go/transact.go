@@ -17,7 +17,8 @@ import (
 // After a conflict, fn runs again, so it must have no side effects. Such an attempt may have read a state that never
 // existed, so Transact returns an error of fn only after validating its reads. A panic passes through at once, and
 // commits nothing.
-func (c *Client) Transact(ctx context.Context, fn func(*Tx) error, opts ...Option) error {
+func (c *Client) Transact(ctx context.Context, fn func(*Tx) error, opts ...Option) (err error) {
+	defer c.trace(&ctx, "Transact")(&err)
 	o, err := collect(opts, optIdempotency, optFence)
 	if err != nil {
 		return err
@@ -57,7 +58,7 @@ type plan struct {
 	written, read []string // the keys that were read: those that were also written, and the others
 	ranges        []Range
 	priority      string // the last lock token; older transactions go first
-	denied        bool   // the token may not lock all reads, or may not open a snapshot
+	denied        bool   // the first locks of an attempt were denied as a whole, or a snapshot was
 }
 
 // A conflictError means that the attempt must run again. It never reaches the application.
@@ -136,7 +137,7 @@ func (c *Client) attempt(tx *Tx, fence *Lock, fn func(*Tx) error) error {
 		ops, err = tx.operations()
 	}
 	switch {
-	case errors.Is(tx.err, errSnapshotEnded):
+	case errors.Is(tx.err, ErrSnapshotEnded):
 		return conflictError{}
 	case details(tx.err).Outcome == OutcomeNeverApplied && !tx.reads.consistent():
 		return c.validate(tx, tx.err) // Int has rejected a value.
@@ -214,7 +215,14 @@ func (c *Client) commit(ctx context.Context, b batch) ([]result, error) {
 	}
 	b.Atomic = true
 	reply := batchReply{expected: len(b.Operations)}
-	req := request{method: http.MethodPost, path: "/v1/batch", json: b, into: &reply, scoped: true}
+	route := string(b.Coordinator)
+	if route == "" {
+		route = defaultCoordinator(b.Operations)
+	}
+	if c.anchors.Load() && len(route) <= maxKeyBytes {
+		b.Anchor, b.Coordinator = []byte(route), nil
+	}
+	req := request{method: http.MethodPost, path: "/v1/batch", json: b, into: &reply, scoped: true, route: route}
 	for _, op := range b.Operations {
 		req.write = req.write || op.writes()
 		req.scoped = req.scoped && mayScope(op.key)

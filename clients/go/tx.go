@@ -90,6 +90,14 @@ func (tx *Tx) Query(r Range, where Filter, opts ...ScanOption) ([]Entry, error) 
 	return tx.entries(newSelection(r, &where, opts))
 }
 
+// Count returns the number of entries that [Tx.Query] would return, however many they are.
+func (tx *Tx) Count(r Range, where Filter) (total int64, err error) {
+	if _, err := tx.entries(counting(r, where, &total)); err != nil {
+		return 0, err
+	}
+	return total, nil
+}
+
 func (tx *Tx) entries(s selection) (entries []Entry, err error) {
 	err = tx.read(func() error {
 		entries, err = tx.scan(s)

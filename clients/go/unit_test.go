@@ -118,6 +118,12 @@ func TestProfile(t *testing.T) {
 		equal(t, c.ClusterName, "shop")
 		equal(t, c.Nodes, []string{"http://a:1", "http://[::1]:2", "http://b:9"})
 	}
+	for text, want := range map[string]bool{"# note\n---\n  'port' : 9\n": true, "{\n  \"port\": 9\n}": false} {
+		path := filepath.Join(t.TempDir(), "krita.yaml")
+		is(t, os.WriteFile(path, []byte(text), 0o600), nil)
+		port, err := new(Config).readNodeFile(path)
+		equal(t, []bool{port == "9", err == nil}, []bool{want, want})
+	}
 	other := Config{Nodes: []string{"other"}}
 	is(t, other.resolve(), nil)
 	equal(t, other.Nodes, []string{"https://other:9"})

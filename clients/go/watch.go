@@ -12,6 +12,7 @@ import (
 	"net/http"
 	"net/url"
 	"strconv"
+	"sync/atomic"
 	"time"
 )
 
@@ -24,6 +25,10 @@ type WatchOptions struct {
 	After        string   // resume after this cursor, which a watch of the same range and filter has returned
 	AfterVersion *Version // start with the first change that has a greater version
 	Where        string   // a filter in text form, which a value must match before or after its change
+
+	// Progress delivers a ChangeProgress about every two seconds while nothing changes. Set it if you save cursors:
+	// that of the last change expires with the history, however quiet the range is.
+	Progress bool
 }
 
 // A ChangeKind is what has happened to a key.
@@ -36,6 +41,8 @@ const (
 	ChangeExpire ChangeKind = "expire"
 	ChangeLeave  ChangeKind = "leave" // a put whose value no longer matches Where
 	ChangeReady  ChangeKind = "ready" // the end of the initial state; it has no key
+
+	ChangeProgress ChangeKind = "progress" // has only a Cursor; see WatchOptions.Progress
 )
 
 // A Change is one write to a key.
@@ -51,7 +58,7 @@ type Change struct {
 }
 
 // A Watch delivers the changes to a range, each once and in order, through any failover or outage. A slow consumer
-// holds the node back. Only Close may be called concurrently with its other methods.
+// holds the node back. Only Close and Cursor may be called concurrently with its other methods.
 type Watch struct {
 	client *Client
 	ctx    context.Context
@@ -62,19 +69,21 @@ type Watch struct {
 	call      *call
 	stream    *stream
 	lines     *bufio.Scanner
-	received  string // the cursor of the last event, where a new stream starts
-	delivered string // behind received only while a change is pending
+	received  string                 // the cursor of the last event, where a new stream starts
+	delivered atomic.Pointer[string] // behind received only while a change is pending
 	pending   *Change
 	err       error
 }
 
 // Watch returns once the watch is established, so it delivers every write that starts later. The watch lasts until
 // ctx ends or it is closed.
-func (c *Client) Watch(ctx context.Context, r Range, opts WatchOptions) (*Watch, error) {
+func (c *Client) Watch(ctx context.Context, r Range, opts WatchOptions) (_ *Watch, err error) {
+	defer c.trace(&ctx, "Watch")(&err)
 	if countTrue(opts.Initial, opts.After != "", opts.AfterVersion != nil) > 1 {
 		return nil, errorf(ErrInvalidArgument, "set at most one of Initial, After and AfterVersion")
 	}
-	w := &Watch{client: c, keys: r, opts: opts, received: opts.After, delivered: opts.After}
+	w := &Watch{client: c, keys: r, opts: opts, received: opts.After}
+	w.delivered.Store(&opts.After)
 	w.ctx, w.cancel = c.untilClosed(ctx)
 	w.call = c.newCall(request{method: http.MethodGet, path: "/v1/watch", lane: urgent, patient: true, stream: true})
 	if err := w.advance(); err != nil {
@@ -96,7 +105,7 @@ func (w *Watch) Next() (Change, error) {
 	}
 	change := *w.pending
 	w.pending = nil
-	w.delivered = change.Cursor
+	w.delivered.Store(&change.Cursor)
 	return change, nil
 }
 
@@ -113,7 +122,10 @@ func (w *Watch) Changes() iter.Seq2[Change, error] {
 }
 
 // Cursor returns the position after the last change that was delivered. It also advances while Next waits.
-func (w *Watch) Cursor() string { return w.delivered }
+//
+// Do not save it from another goroutine: it may be past a change that is still being processed, which a crash would
+// then skip. Set [WatchOptions.Progress] instead, and save each change's Cursor after processing it.
+func (w *Watch) Cursor() string { return *w.delivered.Load() }
 
 // Close ends the watch.
 func (w *Watch) Close() { w.cancel() }
@@ -199,7 +211,10 @@ func (w *Watch) handle(name string, data []byte) *Error {
 		w.opts.Initial = false // Every later stream has this event too.
 		w.pending = &Change{Kind: ChangeReady, Cursor: event.Cursor}
 	default:
-		w.delivered = event.Cursor
+		w.delivered.Store(&event.Cursor)
+		if w.opts.Progress {
+			w.pending = &Change{Kind: ChangeProgress, Cursor: event.Cursor}
+		}
 	}
 	return nil
 }

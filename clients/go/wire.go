@@ -18,6 +18,7 @@ type operation struct {
 	name   string
 	fields any
 	key    string // empty for a range, a job or a spread add
+	start  string // of a range
 	size   int    // the length of a put's value
 
 	validates bool                // its failure means that something that was read has changed
@@ -49,6 +50,7 @@ type batch struct {
 	Atomic      bool        `json:"atomic,omitempty"`
 	LockToken   string      `json:"lock_token,omitempty"`
 	Coordinator []byte      `json:"coordinator_key_base64,omitempty"`
+	Anchor      []byte      `json:"anchor_key_base64,omitempty"`
 }
 
 // A batchReply accepts only a response with a result for each operation.

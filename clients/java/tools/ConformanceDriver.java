@@ -3,12 +3,15 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.node.ObjectNode;
+import io.krita.client.Aggregation;
 import io.krita.client.Bytes;
 import io.krita.client.Change;
 import io.krita.client.ConditionFailedException;
 import io.krita.client.DistributedLock;
 import io.krita.client.Entry;
+import io.krita.client.EntryPage;
 import io.krita.client.Filter;
+import io.krita.client.Indexes;
 import io.krita.client.Job;
 import io.krita.client.KeyReader;
 import io.krita.client.Krita;
@@ -17,6 +20,7 @@ import io.krita.client.NotAppliedException;
 import io.krita.client.Options;
 import io.krita.client.OutcomeUnknownException;
 import io.krita.client.Range;
+import io.krita.client.Snapshot;
 import io.krita.client.Transaction;
 import io.krita.client.UnavailableException;
 import io.krita.client.Watch;
@@ -58,6 +62,7 @@ final class ConformanceDriver {
     private volatile Krita client;
     private volatile DistributedLock lock;
     private volatile Watch watch;
+    private volatile Snapshot snapshot;
     private volatile Job job;
     private volatile OutcomeUnknownException unknown;
 
@@ -104,6 +109,7 @@ final class ConformanceDriver {
             }
             case "get_total" -> Long.toString(db.getTotal(c.bytes("key")));
             case "move_total" -> Long.toString(db.moveTotal(c.text("key"), c.text("to")));
+            case "snapshot_get", "snapshot_sum", "page", "aggregate", "idle_cursor" -> report(db, c);
             case "transact" -> transact(db, c);
             case "resolve" -> db.resolve(unknown);
             case "was_applied" -> db.wasApplied(c.text("idempotency_key"));
@@ -129,6 +135,13 @@ final class ConformanceDriver {
             case "close" -> db.close();
             case "put" -> db.put(c.bytes("key"), c.bytes("value"), options(c, Options.ForPut[]::new));
             case "delete" -> db.delete(c.bytes("key"), options(c, Options.ForWrite[]::new));
+            case "snapshot" -> snapshot = db.snapshot(c.prefix());
+            case "close_snapshot" -> snapshot.close();
+            case "create_index" -> {
+                Indexes.Definition index = Indexes.Definition.of(c.text("name"), c.text("prefix"), c.text("field"));
+                db.indexes().create(c.flag("unique") ? index.unique() : index);
+                db.indexes().await(index.name());
+            }
             case "await_pause" -> paused.await();
             case "resume" -> resumed.countDown();
             case "await_loss" -> lock.onEnd().toCompletableFuture().join();
@@ -143,9 +156,34 @@ final class ConformanceDriver {
         }
     }
 
+    private Object report(Krita db, Command c) throws InterruptedException {
+        switch (c.text("op")) {
+            case "snapshot_get":
+                return snapshot.get(c.text("key")).map(Entry::text).orElse(null);
+            case "snapshot_sum":
+                return Long.toString(snapshot.scan(c.prefix()).mapToLong(Entry::asLong).sum());
+            case "page":
+                EntryPage page = db.queryPage(c.prefix(), Filter.expression(c.text("where")),
+                        c.optional("cursor").orElse(null), options(c, Options.ForQuery[]::new));
+                return Map.of("keys", page.entries().stream().map(it -> it.key().text()).toList(),
+                        "cursor", page.cursor().orElse(""));
+            case "aggregate":
+                Aggregation sums = Aggregation.COUNT.groupBy(c.text("name")).sum(c.text("field"));
+                return db.aggregate(c.prefix(), Filter.expression(c.text("where")), sums).stream()
+                        .map(it -> List.of(it.key(c.text("name")), it.count(), it.sum(c.text("field")).toString()))
+                        .toList();
+            default:
+                while (watch.cursor().equals(c.optional("after"))) {
+                    watch.next(Duration.ofMillis(100));
+                }
+                return watch.cursor().orElseThrow();
+        }
+    }
+
     private void connect(Command c) {
         Krita.Builder builder = Krita.builder().timeout(c.seconds("timeout").orElseThrow());
         c.optional("token").ifPresent(builder::token);
+        c.optional("profile").ifPresent(builder::profile);
         c.optional("token_file").map(Path::of).ifPresent(builder::tokenFile);
         c.optional("only_token").ifPresent(secret -> {
             Semaphore once = new Semaphore(1);
@@ -236,6 +274,11 @@ final class ConformanceDriver {
         c.optional("idempotency_key").map(Options::idempotencyKey).ifPresent(options::add);
         c.optional("after").map(Options::after).ifPresent(options::add);
         c.seconds("ttl").map(Options::ttl).ifPresent(options::add);
+        c.optional("limit").map(Long::valueOf).map(Options::limit).ifPresent(options::add);
+        c.optional("field").map(Options::orderBy).ifPresent(options::add);
+        if (c.flag("reverse")) {
+            options.add(Options.reverse());
+        }
         if (c.flag("fenced")) {
             options.add(Options.fence(lock));
         }
@@ -278,7 +321,9 @@ final class ConformanceDriver {
             case CONDITION_FAILED -> c.text("op").equals("transact") ? "WriteConditionFailed" : "ConditionFailed";
             case NOT_AN_INTEGER -> "NotAnInteger";
             case INTEGER_OVERFLOW -> "IntegerOverflow";
-            case UNIQUE_VIOLATION -> "UniqueViolation";
+            case UNIQUE_VIOLATION -> c.text("op").equals("create_index") ? "IndexBuildFailed" : "UniqueViolation";
+            case SNAPSHOT_ENDED -> "SnapshotEnded";
+            case WRONG_CLUSTER -> "ConfigurationError";
             case QUEUE_FULL -> "QueueFull";
             case INVALID_ARGUMENT -> "RequestError";
             default -> error.getClass().getSimpleName().replace("Exception", "");

@@ -27,6 +27,7 @@ IS_ASYNC = sys.argv[1:] == ["asyncio"]
 #: The error classes that all clients have. An error is reported as the most specific of them.
 CLASSES = {
     *("AccessError", "ConditionFailed", "IntegerOverflow", "JobLost", "LockLost", "NotAnInteger", "OutOfBounds"),
+    "IndexBuildFailed",
     *("OutcomeUnknown", "QueueFull", "RequestError", "UnavailableError", "UniqueViolation", "WriteConditionFailed"),
 }
 
@@ -100,6 +101,7 @@ class Session:
     client: Any
     lock: Any
     watch: Any
+    snapshot: Any
     job: Any
     unknown: KritaError
     cancel: Callable[[], object]
@@ -134,7 +136,7 @@ class Session:
         writing = pick(command, "if_version", "at_least", "timeout", "idempotency_key")
         match command["op"]:
             case "connect":
-                options = pick(command, "timeout", "token", "token_file")
+                options = pick(command, "timeout", "token", "token_file", "profile")
                 if "only_token" in command:
                     tokens: queue.SimpleQueue[str] = queue.SimpleQueue()
                     tokens.put(command["only_token"])
@@ -216,6 +218,38 @@ class Session:
                 await done(self.cancelable.wait())
                 self.cancelable.clear()
                 self.cancel()
+            case _:
+                return await self.report(command)
+        return None
+
+    async def report(self, command: Command) -> object:
+        prefix, name, field = command.get("prefix"), command.get("name"), command.get("field")
+        match command["op"]:
+            case "snapshot":
+                snapshot = self.client.snapshot(prefix)
+                self.snapshot = await snapshot.__aenter__() if IS_ASYNC else snapshot.__enter__()
+            case "close_snapshot":
+                await done((self.snapshot.__aexit__ if IS_ASYNC else self.snapshot.__exit__)(None, None, None))
+            case "snapshot_get":
+                return text(await done(self.snapshot.get(command["key"])))
+            case "snapshot_sum":
+                return str(sum(int(item.value) for item in await all_of(self.snapshot.scan(prefix))))
+            case "page":
+                query = self.client.query(
+                    prefix, order_by=field, **pick(command, "where", "reverse", "limit", "cursor")
+                )
+                return {"keys": [text(item.key) for item in await all_of(query)], "cursor": query.cursor or ""}
+            case "aggregate":
+                groups = await done(self.client.aggregate(prefix, where=command["where"], group_by=name, sum=field))
+                return [[group.key[name], group.count, str(group.sum[field])] for group in groups]
+            case "create_index":
+                await done(self.client.create_index(name, **pick(command, "prefix", "field", "unique")))
+                await done(self.client.wait_for_index(name))
+            case "idle_cursor":
+                pages = self.watch.pages()
+                while (cursor := (await next_of(pages)).cursor) == command["after"]:
+                    pass
+                return cursor
             case _:
                 raise ValueError(f"unknown command: {command}")
         return None

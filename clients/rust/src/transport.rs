@@ -4,9 +4,10 @@
 //! The TLS server name selects the core that serves the connection (`c<core>.node.krita.internal`). Every node's
 //! certificate is valid for all of these names.
 
+mod dial;
+
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
-use std::net::{SocketAddr, ToSocketAddrs};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -15,11 +16,9 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use krita_proto::error::ErrorCode;
-use krita_proto::routing::{CORE_DOMAIN, TIMEOUT_MS_MAX, server_name_for_core};
+use krita_proto::routing::TIMEOUT_MS_MAX;
 use krita_proto::trace_context::TraceContext;
-use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -33,9 +32,7 @@ use crate::core::wire::{Event, Request, Response};
 use crate::error::{Error, Result};
 use crate::options::{Options, Security};
 use crate::resolver::Resolver;
-use crate::staggered::{HEAD_START, first_success};
 use crate::tls::tls_configuration;
-use crate::tls_error::handshake_error;
 use crate::token::TokenSource;
 use crate::traceparent::TraceSource;
 use crate::v1;
@@ -228,8 +225,11 @@ impl Connector {
         let mut is_retry = false;
         loop {
             let token = self.token.load().await?;
-            let connecting = self.connect_unbounded(address, core, &token, is_accepted);
-            let Ok(connected) = timeout(self.connect_timeout, connecting).await else {
+            let accepted = Arc::new(AtomicBool::new(false));
+            let connecting = self.connect_unbounded(address, core, &token, &accepted);
+            let ended = timeout(self.connect_timeout, connecting).await;
+            *is_accepted |= accepted.load(Ordering::Relaxed);
+            let Ok(connected) = ended else {
                 let waited = self.connect_timeout.as_millis();
                 return Err(unreachable_node(address, format!("the connection timed out after {waited} ms")));
             };
@@ -245,25 +245,9 @@ impl Connector {
         address: &str,
         core: Option<u16>,
         token: &str,
-        is_accepted: &mut bool,
+        is_accepted: &Arc<AtomicBool>,
     ) -> Result<Link> {
-        let tcp = self.connect_to_any(address).await.map_err(|error| match error.kind() {
-            ErrorKind::ConnectionRefused => {
-                unreachable_node(address, format!("{error}; check that a node is running at this address"))
-            }
-            _other => unreachable_node(address, error),
-        })?;
-        *is_accepted = true;
-        tcp.set_nodelay(true).map_err(|error| unreachable_node(address, error))?;
-        let mut stream: Box<dyn Stream> = match &self.tls {
-            None => Box::new(tcp),
-            Some(connector) => {
-                let name = core.map_or_else(|| format!("any.{CORE_DOMAIN}"), server_name_for_core);
-                let name = ServerName::try_from(name).expect("a fixed domain with a number is a name");
-                let tls = connector.connect(name, tcp).await;
-                Box::new(tls.map_err(|error| handshake_error(address, &error))?)
-            }
-        };
+        let mut stream = self.dial(address, core, is_accepted).await?;
         let greeting = Greeting {
             cluster_name: self.cluster_name.clone(),
             token: token.to_owned(),
@@ -275,25 +259,6 @@ impl Connector {
         let hello = greeted.map_err(|error| self.explained(error, token))?;
         let token = Some((greeting.token, self.token.clone()));
         Ok(Link { token, trace_source: self.trace_source.clone(), ..Link::start(stream, connection, &hello) })
-    }
-
-    /// Tries all addresses of a host name. Some may be unresponsive, for example if a firewall drops IPv6.
-    async fn connect_to_any(&self, address: &str) -> std::io::Result<TcpStream> {
-        let lookup = |address: &str| {
-            let found =
-                with_zone(address).map_or_else(|| address.to_socket_addrs(), |it| it.to_socket_addrs());
-            found.map(Iterator::collect)
-        };
-        let found = self.resolver.resolve(address, lookup).await?;
-        // Shorten the head start so that every address is tried within the timeout.
-        let turns = u32::try_from(found.len()).unwrap_or(u32::MAX).max(1);
-        let head_start = HEAD_START.min(self.connect_timeout / turns);
-        let connected = first_success(found, head_start, TcpStream::connect::<SocketAddr>).await;
-        connected.map_err(|mut errors| {
-            errors.pop().unwrap_or_else(|| {
-                std::io::Error::new(ErrorKind::NotFound, "the host name does not resolve to an address")
-            })
-        })
     }
 
     /// Extends a handshake error with advice: where to find a token if none was given, or a note that this client has

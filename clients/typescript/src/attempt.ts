@@ -9,7 +9,7 @@ import { type Data, bytesOf, compare, identity } from './data.js';
 import { type Entry, entryOfItem } from './entry.js';
 import { AccessError, KritaError, RequestError } from './errors.js';
 import { type Encoded, encodeConditional } from './operations.js';
-import type { KeyLock, ReadLocks, Span } from './readlocks.js';
+import type { KeyLock, Locked, ReadLocks, Span } from './readlocks.js';
 import { closeSnapshot, openSnapshot } from './snapshot.js';
 import { Source, distinct } from './source.js';
 import type { Wire } from './transport.js';
@@ -51,7 +51,7 @@ export class Attempt {
   readonly jobs: Encoded[] = [];
   /** The errors of failed reads, which say nothing about the data. */
   readonly readErrors = new Set<unknown>();
-  /** The token lacks a permission that the strategy needs. */
+  /** The first locks were denied as a whole, or a snapshot was. */
   wasDenied = false;
   readonly #call: Call;
   readonly #locks: ReadLocks;
@@ -93,8 +93,11 @@ export class Attempt {
 
   async begin(strategy: Strategy): Promise<void> {
     const { cluster } = this.#source;
-    const prefetch = (keys: Data[], entries: (Entry | undefined)[]) =>
-      keys.forEach((key, index) => this.#prefetched.set(identity(key), entries[index]));
+    const prefetch = (keys: Data[], entries: Locked[]) =>
+      keys.forEach((key, index) => {
+        const entry = entries[index];
+        if (!(entry instanceof AccessError)) this.#prefetched.set(identity(key), entry);
+      });
     try {
       if (strategy.kind === 'lock' && strategy.keys.length + strategy.spans.length > 0) {
         const entries = await this.#locks.acquire(this.#call, strategy.keys, strategy.spans);
@@ -164,9 +167,11 @@ export class Attempt {
 
   /** Adds the stored state of keys to `reads`. The first read of a key stays. */
   async fetch(keys: Data[], forUpdate = false): Promise<void> {
-    const record = (some: Data[], entries: (Entry | undefined)[]) =>
+    const record = (some: Data[], entries: Locked[]) =>
       some.forEach((key, index) => {
-        if (!this.reads.has(identity(key))) this.reads.set(identity(key), { key, entry: entries[index] });
+        const entry = entries[index];
+        if (entry instanceof AccessError || this.reads.has(identity(key))) return;
+        this.reads.set(identity(key), { key, entry });
       });
     const known = keys.filter((key) => this.#prefetched.has(identity(key)));
     record(
@@ -313,15 +318,15 @@ export class Attempt {
     return this.#mayLock() && this.#strategy.kind === 'lock' && this.#strategy.locksAll;
   }
 
-  /** Returns `undefined` if the token may not take locks that the caller has not asked for. */
+  /** Returns `undefined` if the token may take none of the locks, and the caller has not asked for them. */
   async #lock(keys: KeyLock[], spans: Span[], isRequired: boolean) {
     // A locked read sees the current state, which a snapshot does not cover.
     if (this.#strategy.kind === 'snapshot') return undefined;
     try {
-      return await this.#reading(this.#locks.acquire(this.#call, keys, spans));
+      const locked = this.#locks.acquire(this.#call, keys, spans);
+      return await this.#reading<Locked[]>(isRequired ? locked.then(throwFirst) : locked);
     } catch (error) {
       if (isRequired || !(error instanceof AccessError)) throw error;
-      this.wasDenied = true;
       return undefined;
     }
   }

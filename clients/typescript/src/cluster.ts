@@ -17,7 +17,7 @@ import {
 } from './errors.js';
 import { VersionFloor } from './floor.js';
 import { Nearest } from './nearest.js';
-import { Nodes } from './nodes.js';
+import { Nodes, baseUrl } from './nodes.js';
 import { OptionChecker } from './options.js';
 import { type Hash, Routes } from './routes.js';
 import { type LaneName, type Load, Throttle } from './throttle.js';
@@ -45,8 +45,10 @@ export interface Request {
   path: string;
   query?: Record<string, string | number | boolean | undefined>;
   headers?: Record<string, string>;
-  /** The first attempt goes to the leader of this key, if that is known. */
+  /** The request goes to the leader of this key, if that is known. */
   routingKey?: Data;
+  /** The `anchor_key` of an atomic batch, which its settle must repeat. */
+  anchorKey?: Data;
   /** The first attempt of a stale read goes to this node instead of the nearest. */
   staleNode?: string;
   /** A raw value. */
@@ -109,6 +111,9 @@ const PROBE_MS_MAX = 1500;
 const POLL_MS_MAX = 5000;
 const CLOSE_MS = 2000;
 
+/** The feature version from which every node accepts an anchor key. */
+const ANCHOR_FEATURE = 23;
+
 /** An attempt that fails sooner than this has met a fault, not a queue. */
 const QUEUED_MS_MIN = 100;
 
@@ -120,7 +125,10 @@ export class Cluster {
   readonly resources = new Set<Resource>();
   readonly floor = new VersionFloor();
   readonly throttle = new Throttle();
+  /** Hash tags are on, and every node accepts an anchor key. */
+  acceptsAnchors = false;
   readonly #nodes: Nodes;
+  readonly #seeds: string[];
   readonly #nearest = new Nearest(
     (node) => this.#isReady(node),
     (node) => this.#isMember(node),
@@ -150,13 +158,15 @@ export class Cluster {
     this.transport = transport;
     this.options = new OptionChecker(settings);
     this.#nodes = new Nodes(nodes, (node) => this.#isReady(node));
+    this.#seeds = nodes;
     this.#discovers = discover;
     this.#tokens = new Tokens(
       settings,
       Math.min(ATTEMPT_MS_MAX, Math.max(ATTEMPT_MS_MIN, this.timeoutMs)),
       this.#closed.signal,
     );
-    if (discover && settings.loadHash) this.#routes = new Routes(settings.loadHash, (node) => this.#isMember(node));
+    const isUsable = async (node: string) => (await this.#isMember(node)) && this.#isReady(node);
+    if (discover && settings.loadHash) this.#routes = new Routes(settings.loadHash, isUsable);
     this.#traceSource = { traceparent: settings.traceparent, tracestate: settings.tracestate };
     if (clusterName) this.#headers['krita-cluster'] = clusterName;
   }
@@ -176,6 +186,10 @@ export class Cluster {
 
   set logTimeMs(reported: number) {
     this.#clockOffsetMs = reported - clock.now();
+  }
+
+  get hash(): Hash | undefined {
+    return this.#routes?.hash;
   }
 
   /** The node that would receive a request with this `routingKey`. */
@@ -281,7 +295,8 @@ export class Cluster {
     this.#tokens.observe(head.status);
     if (head.status !== 200) {
       const body = await this.#await(call, node, exchange, head.bytes(), limitMs);
-      throw await this.#tokens.retryIfRotated(call, this.#rejection(new Reply(node, head, body)), authorization);
+      const rejection = this.#rejection(call, request, new Reply(node, head, body));
+      throw await this.#tokens.retryIfRotated(call, rejection, authorization);
     }
     this.floor.learn(head, 0);
     const chunk = (reading: Call) =>
@@ -354,6 +369,8 @@ export class Cluster {
     this.#id = cluster.cluster_id;
     this.logTimeMs = logTimeMs;
     if (this.#discovers) this.#nodes.learn(members.map((member) => member.address));
+    this.#routes?.learnMembers(members.map(({ address }) => baseUrl(address, reply.node.startsWith('http:'))));
+    this.acceptsAnchors = cluster.hash_tags === true && (cluster.feature_version ?? 0) >= ANCHOR_FEATURE;
     this.#greetedAt = clock.now();
   }
 
@@ -365,7 +382,9 @@ export class Cluster {
   }
 
   async #isMember(node: string): Promise<boolean> {
+    if (this.#nodes.isDoubtful(node)) return false;
     const reply = await this.#probe(node, '/v1/cluster', { ...this.#headers, ...this.#tokens.headers });
+    this.#nodes.recordProbe(node, reply !== undefined);
     return reply?.json<Partial<Wire['Cluster']>>().cluster_name === this.#headers['krita-cluster'];
   }
 
@@ -398,7 +417,10 @@ export class Cluster {
     this.floor.learn(reply.head, floor);
     const logTimeMs = request.expires ? Number(reply.head.header('krita-log-time')) : 0;
     if (logTimeMs > 0) this.logTimeMs = logTimeMs;
-    if (request.waitUntil === undefined) this.#nodes.observe(node, clock.now() - sentAt);
+    if (request.waitUntil === undefined) {
+      this.#nodes.observe(node, clock.now() - sentAt);
+      this.#routes?.observe(node, clock.now() - sentAt);
+    }
     const hint = request.routingKey && reply.head.header('krita-leader');
     if (hint) this.#routes?.learn(hint, node);
     if (reply.head.status < 300) {
@@ -408,7 +430,7 @@ export class Cluster {
     // A proxy's 404 must not pass for a missing key.
     const isFromNode = reply.head.status === 304 || reply.head.header('content-type') === 'application/json';
     if (isFromNode && request.accept?.includes(reply.head.status)) return reply;
-    const error = await this.#tokens.retryIfRotated(call, this.#rejection(reply), authorization);
+    const error = await this.#tokens.retryIfRotated(call, this.#rejection(call, request, reply), authorization);
     // A short-lived token may also expire during the next long poll, so that no response would show it to be valid.
     const isRotated = reply.head.status === 401 && error instanceof UnavailableError;
     if (isRotated && request.waitUntil !== undefined) {
@@ -442,18 +464,18 @@ export class Cluster {
     if (request.expires) headers['krita-attempt-deadline'] = String(this.logTimeMs + limitMs);
     const body = request.json ?? request.body;
     if (body !== undefined) headers['content-type'] = `application/${request.json ? 'json' : 'octet-stream'}`;
-    let node = this.#nodes.current;
-    // A route may be outdated, so the call must have time for another attempt.
-    const mayRoute = call.failures === 0 && call.remainingMs >= attemptMs + ATTEMPT_MS_MIN;
-    if (this.#routes && request.routingKey) {
-      headers['krita-routing'] = 'node';
-      if (mayRoute) node = this.leaderOf(request.routingKey);
-    } else if (call.failures === 0 && request.query?.consistency === 'any') {
-      node = request.staleNode ?? this.#nearest.choose(this.#nodes.all, node);
-    }
+    if (this.#routes && request.routingKey) headers['krita-routing'] = 'node';
+    const node = this.#choose(call, request);
     const url = node + request.path + (query.length > 0 ? `?${query.join('&')}` : '');
     const exchange = this.transport.send(url, { method: request.method, headers, body });
     return { node, exchange, limitMs, floor, authorization: headers.authorization };
+  }
+
+  /** A failure drops its node from the routes, so a retry goes to another node only if that may help. */
+  #choose(call: Call, { routingKey, query, staleNode }: Request): string {
+    const { all, current } = this.#nodes;
+    if (call.failures === 0 && query?.consistency === 'any') return staleNode ?? this.#nearest.choose(all, current);
+    return (routingKey && this.#routes?.leaderOf(routingKey)) || (this.#routes?.next() ?? current);
   }
 
   /** Waits for a step of an exchange. If that fails, ends the exchange and classifies the error. */
@@ -479,24 +501,35 @@ export class Cluster {
     }
   }
 
-  #rejection(reply: Reply): Error {
-    const { node, head } = reply;
+  #rejection(call: Call, request: Request, reply: Reply): Error {
     let detail: Wire['ErrorDetail'] | undefined;
     try {
       detail = reply.json<Wire['Error']>().error;
     } catch {
       // The response is not from a node.
     }
-    let error: Error;
-    const isRouted = this.#routes?.isHinted(node) && node !== this.#nodes.current;
-    if (typeof detail?.name === 'string') error = errorOf(detail);
-    else if (isRouted || head.status >= 500 || head.status === 408 || head.status === 429) {
-      error = new Inconclusive(`a proxy at ${node} responded with status ${head.status}`);
-    } else error = new ConfigurationError(`${node} responded with status ${head.status}, and is not a Krita node`);
+    let error: Error = typeof detail?.name === 'string' ? errorOf(detail) : this.#foreignError(call, request, reply);
     // Once the cluster has been found, a foreign server at one address is only an outage of that node.
     if (detail?.name === 'WRONG_CLUSTER' && this.#greetedAt !== undefined) error = new UnavailableError(error.message);
-    this.blame(node, error);
+    this.blame(reply.node, error);
     return error;
+  }
+
+  /** Classifies a response that is not from a node. All REST clients have these rules. */
+  #foreignError(call: Call, { method }: Request, { node, head: { status } }: Reply): Error {
+    const message = `a proxy at ${node} responded with status ${status}`;
+    // A proxy may have forwarded the request before it failed.
+    if (status >= 500 || status === 408 || status === 429) return new Inconclusive(message);
+    // It may also redirect to an error page after its node has failed.
+    if (status < 400 && status !== 304 && method !== 'GET') return new Inconclusive(message);
+    if (status === 413 || status === 414) return new ConfigurationError(`${message}: the request is too large for it`);
+    this.#nodes.markDown(node);
+    // A member's address may have passed to another server. A proxy may lack its route for a moment, which must not end
+    // a watch or a worker.
+    const isWait = call.isPatient || call.timeoutMs === Infinity;
+    const isOutage = !this.#seeds.includes(node) || (status === 404 && isWait && this.#greetedAt !== undefined);
+    if (isOutage) return new UnavailableError(message);
+    return new ConfigurationError(`${node} responded with status ${status}, and is not a Krita node`);
   }
 }
 

@@ -254,7 +254,8 @@ export function checkTransaction(transaction: Transaction): void {
 
 /** @internal The queue's prefix stands in for the keys of the job: a settle request is authorized by it. */
 export function encode(name: string, queue: string, fields: object): Encoded {
-  return { key: `${queue}/`, isWrite: true, json: JSON.stringify({ [name]: { queue, ...fields } }) };
+  const job = { queue, ...fields };
+  return { key: `${queue}/`, isWrite: true, job, json: JSON.stringify({ [name]: job }) };
 }
 
 /** Describes any thrown value within the limit, so that no text makes a nack fail. */

@@ -88,6 +88,7 @@ class Lease {
       path: `/v1/leases/${inUrl(this.key)}`,
       query: { key_encoding: 'base64url', ...query },
       headers: version === undefined ? undefined : { 'if-match': `"${version}"` },
+      routingKey: this.key,
       unqueued: true,
     };
   }

@@ -12,6 +12,9 @@ const SLOW_MS = 50;
 /** The shortest time between two probes of the current node, or of an avoided one. */
 const PROBE_INTERVAL_MS = 2000;
 
+/** The URLs whose requests leave this host without TLS. */
+const EXPOSED = /^http:\/\/(?!(localhost|127(\.\d+){3}|\[::1\])(:\d+)?$)/;
+
 /** @internal Returns the base URL of a URL, a `host:port` or a host. */
 export function baseUrl(address: string, insecure = false, port = DEFAULT_PORT): string {
   let text = address;
@@ -35,8 +38,12 @@ export class Nodes {
   /** The nodes that did not respond or were not ready. Only a probe clears one, so that no call waits to find out. */
   readonly #avoided = new Set<string>();
   readonly #probedAt = new Map<string, number>();
+  /** Whether a probed address has ever responded. Behind a load balancer, the members' own addresses do not. */
+  readonly #hasResponded = new Map<string, boolean>();
   #all: string[];
   #current: string;
+  /** A seed is itself a member, so the client shares a network with the members. */
+  #isDirect = false;
 
   /** `isReady` probes a node, and never rejects. */
   constructor(seeds: string[], isReady: (node: string) => Promise<boolean>) {
@@ -59,7 +66,19 @@ export class Nodes {
   /** Replaces the discovered nodes. The seeds always stay. */
   learn(addresses: string[]): void {
     const insecure = this.#current.startsWith('http:');
-    this.#all = [...new Set([...this.#seeds, ...addresses.map((address) => baseUrl(address, insecure))])];
+    const members = addresses.map((address) => baseUrl(address, insecure));
+    this.#all = [...new Set([...this.#seeds, ...members])];
+    this.#isDirect = members.some((member) => this.#seeds.includes(member));
+    for (const node of this.#hasResponded.keys()) if (!this.#all.includes(node)) this.#hasResponded.delete(node);
+  }
+
+  /** Whether an address may belong to a stranger, who would see the token. That is the case behind a tunnel. */
+  isDoubtful(node: string): boolean {
+    return !this.#isDirect && !this.#seeds.includes(node) && EXPOSED.test(node);
+  }
+
+  recordProbe(node: string, hasResponded: boolean): void {
+    if (!this.#hasResponded.get(node)) this.#hasResponded.set(node, hasResponded);
   }
 
   /** Moves on from a node that could not serve a request, unless another request has already done so. */
@@ -91,10 +110,11 @@ export class Nodes {
     if (!this.#avoided.has(next) && (await this.#probe(next)) && node === this.#current) this.#current = next;
   }
 
-  /** The next node in turn. It is an avoided one only if all are. */
+  /** The next node in turn. It is an avoided one only if all are, and never a member that this client cannot reach. */
   #next(): string {
     const after = this.#all.indexOf(this.#current) + 1;
-    const order = [...this.#all.slice(after), ...this.#all.slice(0, after)];
+    const isReachable = (node: string) => this.#seeds.includes(node) || this.#hasResponded.get(node) !== false;
+    const order = [...this.#all.slice(after), ...this.#all.slice(0, after)].filter(isReachable);
     return order.find((node) => !this.#avoided.has(node)) ?? order[0] ?? this.#current;
   }
 

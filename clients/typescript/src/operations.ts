@@ -80,6 +80,8 @@ export interface Encoded {
   add?: 'increment' | 'other';
   /** `key` is the name of a spread counter, so it is on no particular shard. */
   isSpread?: boolean;
+  /** The fields of an operation on a job that determine its partition. */
+  job?: { queue: string; receipt?: string; handle?: string; group?: string; deduplication_id?: string };
   /** The operation depends on a job that was read by its ID, so its failure is a conflict. */
   isOnReadJob?: boolean;
   /** The operation ends or extends the claim on a job, so its commit is urgent. */
@@ -166,12 +168,6 @@ export function encodeAdd(key: Data, { delta, atLeast, atMost, ttl }: Addition, 
 export function largestPut(operations: Encoded[]): Encoded | undefined {
   if (operations.some(({ isRange }) => isRange)) return undefined;
   return operations.reduce<Encoded | undefined>((a, b) => ((b.size ?? 0) > (a?.size ?? 0) ? b : a), undefined);
-}
-
-/** @internal The key whose shard a node chooses to coordinate an atomic batch. A wrong guess costs only a hop. */
-export function coordinatorKey(operations: Encoded[]): Data | undefined {
-  const add = operations.find(({ add }) => add === 'increment') ?? operations.find(({ add }) => add);
-  return (add ?? operations.find(({ isRange }) => isRange) ?? operations.find(({ isSpread }) => !isSpread))?.key;
 }
 
 /** @internal */

@@ -5,7 +5,7 @@ import type { Call } from './call.js';
 import type { Cluster } from './cluster.js';
 import { type Data, identity, inBody } from './data.js';
 import type { Entry } from './entry.js';
-import { AccessError, RequestError } from './errors.js';
+import { AccessError, RequestError, errorOf } from './errors.js';
 import { stringifyJson } from './json.js';
 import { entriesOf } from './source.js';
 import type { Wire } from './transport.js';
@@ -24,12 +24,15 @@ export interface KeyLock {
   shared: boolean;
 }
 
+/** @internal The entry of a locked key, or the denial of its lock. */
+export type Locked = Entry | undefined | AccessError;
+
 /** A call of `acquire` whose request has not been sent. */
 interface Waiter {
   keys: KeyLock[];
   spans: Span[];
   /** Returns its part of a shared request's outcome. */
-  entries?: () => Promise<(Entry | undefined)[]>;
+  entries?: () => Promise<Locked[]>;
 }
 
 const LEASE_MS_FIRST = 1000;
@@ -65,7 +68,7 @@ export class ReadLocks {
   }
 
   /** Waits for the locks, and returns the entries of `keys`. Concurrent calls share a request. */
-  acquire(call: Call, keys: KeyLock[], spans: Span[]): Promise<(Entry | undefined)[]> {
+  acquire(call: Call, keys: KeyLock[], spans: Span[]): Promise<Locked[]> {
     const waiter: Waiter = { keys, spans };
     this.#waiters.push(waiter);
     const acquired = this.#last.then(async () => {
@@ -85,7 +88,13 @@ export class ReadLocks {
       if (!this.#token || keys.length + this.#spans.length === 0) return;
       const json = JSON.stringify({ ...subjects(keys, this.#spans), lock_token: this.#token });
       this.#cluster.inBackground((call) =>
-        this.#cluster.attempt(call, { method: 'POST', path: '/v1/locks/release', json, unqueued: true }),
+        this.#cluster.attempt(call, {
+          method: 'POST',
+          path: '/v1/locks/release',
+          json,
+          routingKey: keys[0]?.key,
+          unqueued: true,
+        }),
       );
     });
   }
@@ -110,7 +119,7 @@ export class ReadLocks {
     }
   }
 
-  async #acquire(call: Call, keys: KeyLock[], spans: Span[]): Promise<(Entry | undefined)[]> {
+  async #acquire(call: Call, keys: KeyLock[], spans: Span[]): Promise<Locked[]> {
     for (;;) {
       const owner = this.#token ? { lock_token: this.#token } : { previous_lock_token: this.#previous };
       const body: Wire['LockBody'] = { ...subjects(keys, spans), ...owner, lease_ms: this.#leaseMs };
@@ -126,12 +135,16 @@ export class ReadLocks {
         });
         const { lock_token: token, results } = reply.json<Wire['Locked']>();
         this.#token = token ?? this.#token;
-        for (const lock of keys) this.#keys.set(identity(lock.key), lock);
+        const errors = results.map((result) => ('error' in result ? errorOf(result.error) : undefined));
+        const isGranted = (_: unknown, index: number) => !(errors[index] instanceof AccessError);
+        const granted = keys.filter(isGranted);
+        for (const lock of granted) this.#keys.set(identity(lock.key), lock);
         this.#spans.push(...spans.filter((span) => !this.#spans.includes(span)).map(withoutFilter));
-        return entriesOf(
-          keys.map(({ key }) => key),
-          results,
-        );
+        const entries = entriesOf(
+          granted.map(({ key }) => key),
+          results.filter(isGranted),
+        ).reverse();
+        return errors.map((error) => (error instanceof AccessError ? error : entries.pop()));
       } catch (error) {
         // An earlier release can lock only whole ranges.
         if (error instanceof RequestError && spans.some(({ where }) => where !== undefined)) {

@@ -1,5 +1,5 @@
 // The leaders of the shards, as learned from routing hints; see docs/develop/routing.md. A route only saves a hop, so
-// any doubt drops it.
+// any doubt drops it. Requests without a leader take turns on the nodes that have passed a check.
 
 import { clock } from './clock.js';
 import { type Data, bytesOf } from './data.js';
@@ -9,7 +9,10 @@ import { baseUrl } from './nodes.js';
 export type Hash = (bytes: Uint8Array) => string;
 
 /** The shortest time between two checks of an address, and from its failure to the next check. */
-const CHECK_INTERVAL_MS = 10_000;
+const CHECK_INTERVAL_MS = 5000;
+
+/** A response that takes this long is a reason to check its node again. */
+const SLOW_MS = 50;
 
 const POSITION = /^[0-9a-f]{16}$/;
 const [OPENING_BRACE, CLOSING_BRACE] = [0x7b, 0x7d];
@@ -31,16 +34,42 @@ export class Routes {
   #routes: Route[] = [];
   #hash: Hash | undefined;
   #usesTags = false;
+  #members: string[] = [];
+  #turn = Math.floor(Math.random() * 2 ** 16);
 
-  /** `isMember` checks that a node of this cluster responds at an address. */
+  /** `isMember` checks that a node of this cluster is ready at an address. */
   constructor(loadHash: () => Promise<Hash>, isMember: (node: string) => Promise<boolean>) {
     this.#loadHash = loadHash;
     this.#isMember = isMember;
   }
 
+  /** Undefined until a node has passed a check. */
+  get hash(): Hash | undefined {
+    return this.#hash;
+  }
+
+  /** With one member there is nothing to spread over, and a seed may be a proxy. */
+  learnMembers(members: string[]): void {
+    this.#members = members.length > 1 ? members : [];
+    for (const node of this.#members) if (!this.#reachable.has(node)) this.#checkIfDue(node);
+  }
+
+  /** Returns the next member in turn. */
+  next(): string | undefined {
+    for (const node of this.#members) if (!this.#reachable.has(node)) this.#checkIfDue(node);
+    const usable = this.#members.filter((node) => this.#reachable.has(node));
+    return usable[this.#turn++ % usable.length];
+  }
+
+  /** Records how long a node took to respond. */
+  observe(node: string, latencyMs: number): void {
+    if (latencyMs >= SLOW_MS && this.#reachable.has(node)) this.#checkIfDue(node);
+  }
+
   leaderOf(key: Data): string | undefined {
     if (!this.#hash) return undefined;
-    const position = this.#hash(this.#usesTags ? tagOrKey(bytesOf(key)) : bytesOf(key));
+    const bytes = bytesOf(key);
+    const position = this.#hash((this.#usesTags && hashTag(bytes)) || bytes);
     const route = this.#routes[this.#firstReaching(position)];
     return route && route.first <= position && this.#reachable.has(route.node) ? route.node : undefined;
   }
@@ -55,23 +84,23 @@ export class Routes {
     this.#usesTags = fields.get('hash_tags') === 'true';
     this.#routes = this.#routes.filter((route) => route.last < first || last < route.first);
     this.#routes.splice(this.#firstReaching(first), 0, { first, last, node });
-    const isDue = clock.now() - (this.#checkedAt.get(node) ?? -Infinity) >= CHECK_INTERVAL_MS;
-    // If the check fails, for example without WebAssembly, the nodes keep forwarding.
-    if (isDue && !this.#reachable.has(node)) this.#check(node).catch(() => undefined);
+    if (!this.#reachable.has(node)) this.#checkIfDue(node);
   }
 
-  isHinted(node: string): boolean {
-    return this.#checkedAt.has(node);
-  }
-
-  /** Stops routing to a node until a later hint names it and it has passed a check. */
+  /** Stops routing to a node until it has passed another check. */
   drop(node: string): void {
     if (this.#reachable.delete(node)) this.#checkedAt.set(node, clock.now());
   }
 
-  async #check(node: string): Promise<void> {
+  #checkIfDue(node: string): void {
+    if (clock.now() - (this.#checkedAt.get(node) ?? -Infinity) < CHECK_INTERVAL_MS) return;
     this.#checkedAt.set(node, clock.now());
-    if (!(await this.#isMember(node))) return;
+    // If the check fails, for example without WebAssembly, the nodes keep forwarding.
+    this.#check(node).catch(() => undefined);
+  }
+
+  async #check(node: string): Promise<void> {
+    if (!(await this.#isMember(node))) return this.drop(node);
     this.#hash ??= await this.#loadHash();
     this.#reachable.add(node);
   }
@@ -88,8 +117,9 @@ export class Routes {
   }
 }
 
-function tagOrKey(key: Uint8Array): Uint8Array {
+/** @internal */
+export function hashTag(key: Uint8Array): Uint8Array | undefined {
   const start = key.indexOf(OPENING_BRACE) + 1;
   const end = key.indexOf(CLOSING_BRACE, start);
-  return start > 0 && end > start ? key.subarray(start, end) : key;
+  return start > 0 && end > start ? key.subarray(start, end) : undefined;
 }

@@ -45,11 +45,11 @@ export class RequestId {
   }
 
   /** Returns the headers for an attempt, or for settling it. */
-  headers(atomic: boolean): Record<string, string> {
+  headers(atomic: boolean, isAnchored: boolean): Record<string, string> {
     const { id, lowest, openedMs, clusterId } = this.#session;
     const sequence = this.#sequence;
     const fields = `session=${id}, sequence=${sequence}, lowest_unacknowledged=${Math.min(lowest, sequence)}`;
-    const coordinator = atomic ? ', coordinate_by_key=true' : '';
+    const coordinator = (atomic ? ', coordinate_by_key=true' : '') + (isAnchored ? ', anchored=true' : '');
     return {
       'krita-request-id': `${fields}, register_until_ms=${openedMs + REGISTRATION_MS}${coordinator}`,
       ...(clusterId && { 'krita-cluster-id': clusterId }),

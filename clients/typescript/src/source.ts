@@ -2,11 +2,12 @@
 
 import type { Call } from './call.js';
 import type { Cluster, Reply } from './cluster.js';
-import { type Bounds, type Data, identity, inUrl, rangeInUrl, textOf } from './data.js';
+import { type Bounds, type Data, bytesOf, identity, inUrl, rangeInUrl, textOf } from './data.js';
 import { Entry, entryOfResult } from './entry.js';
 import { KritaError, RequestError, errorOf } from './errors.js';
 import { stringifyJson } from './json.js';
 import { batchBody, encodeGet } from './operations.js';
+import { hashTag } from './routes.js';
 import type { Wire } from './transport.js';
 
 /**
@@ -90,7 +91,10 @@ export class Source {
   ) {
     const query = { ...this.parameters, ...rangeInUrl(bounds), ...options };
     const staleNode = scanNodes.get(bounds);
-    const reply = await this.cluster.send(call, { method: 'GET', path: '/v1/scan', query, staleNode });
+    // Outside a hash tag, a range needs all shards.
+    const start = bounds.prefix ?? bounds.start;
+    const routingKey = this.#needsLeader && start && hashTag(bytesOf(start)) ? start : undefined;
+    const reply = await this.cluster.send(call, { method: 'GET', path: '/v1/scan', query, staleNode, routingKey });
     scanNodes.set(bounds, reply.node);
     return reply.json<Wire['Page']>();
   }

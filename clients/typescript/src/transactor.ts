@@ -15,7 +15,8 @@ import { conditionFailed } from './buffer.js';
 import type { Call, CallOptions } from './call.js';
 import { clock } from './clock.js';
 import type { Cluster, Request } from './cluster.js';
-import { type Data, describe, identity, inBody, textOf } from './data.js';
+import { coordinatorKey } from './coordinator.js';
+import { type Data, bytesOf, describe, identity, inBody, textOf } from './data.js';
 import {
   AddFailed,
   ConditionFailed,
@@ -27,7 +28,7 @@ import {
 } from './errors.js';
 import type { Idempotent, Marker } from './idempotency.js';
 import type { Lock } from './lock.js';
-import { type Encoded, batchBody, coordinatorKey, encodeConditional, largestPut } from './operations.js';
+import { type Encoded, batchBody, encodeConditional, largestPut } from './operations.js';
 import { ReadLocks } from './readlocks.js';
 import { Transaction } from './transaction.js';
 import type { Wire } from './transport.js';
@@ -42,6 +43,7 @@ export interface TransactOptions extends CallOptions, Idempotent {
 /** For this long after a conflict on a key, transactions lock it from their first attempt. */
 const HOT_MS = 2000;
 const HOT_KEYS_MAX = 1024;
+const KEY_BYTES_MAX = 4096;
 
 /**
  * A transaction that only reads escapes conflicts through a snapshot. If it times out after fewer than this many, it
@@ -107,11 +109,16 @@ export class Transactor {
     const writes = operations.filter(({ isWrite }) => isWrite);
     // The coordinator's keys are not locked during the commit, so it should have the busiest one, or else the largest
     // value. With a range, they are locked anyway.
-    const main = writes.find(({ key, isSpread }) => !isSpread && this.#isHot(key)) ?? largestPut(operations);
-    const named = inBody('coordinator_key', main?.key);
+    const main =
+      writes.find(({ key, isSpread, job }) => !isSpread && !job && this.#isHot(key)) ?? largestPut(operations);
+    const routingKey =
+      main?.key ?? (operations.length > 0 ? coordinatorKey(operations, this.#cluster.hash) : undefined);
+    const isKey = routingKey?.length && bytesOf(routingKey).length <= KEY_BYTES_MAX;
+    const anchorKey = this.#cluster.acceptsAnchors && isKey ? routingKey : undefined;
+    const named = anchorKey ? inBody('anchor_key', anchorKey) : inBody('coordinator_key', main?.key);
     const json = batchBody(operations, { atomic: true, lock_token: lockToken, ...named });
-    const routingKey = main?.key ?? coordinatorKey(operations);
-    const request: Request = { method: 'POST', path: '/v1/batch', json, routingKey, unqueued: lockToken !== undefined };
+    const unqueued = lockToken !== undefined;
+    const request: Request = { method: 'POST', path: '/v1/batch', json, routingKey, anchorKey, unqueued };
     call.isUrgent ||= writes.some(({ isOnClaim }) => isOnClaim);
     const [first] = writes;
     if (!first) return (await this.#cluster.send(call, request)).json();

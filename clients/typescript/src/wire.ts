@@ -136,6 +136,8 @@ export interface components {
             [key: string]: unknown;
         };
         BatchBody: {
+            anchor_key?: string | null;
+            anchor_key_base64?: string | null;
             atomic?: boolean;
             coordinator_key?: string | null;
             coordinator_key_base64?: string | null;
@@ -238,6 +240,8 @@ export interface components {
             cluster_id: string;
             cluster_name: string;
             epoch: number;
+            feature_version?: number;
+            hash_tags?: boolean;
             log_time_ms: number;
             members: {
                 address: string;

@@ -39,12 +39,14 @@ export class Write<R> {
 interface Sent {
   id: RequestId;
   atomic: boolean;
+  anchorKey: Data | undefined;
   writes: Pick<Write<unknown>, 'operation' | 'slice'>[];
 }
 
 /** How to send some writes. */
 interface Route<R> {
   atomic: boolean;
+  anchorKey?: Data | undefined;
   /** Finish a write at its first definite error, instead of retrying it. */
   returnsErrors?: boolean;
   request(writes: Write<R>[]): Request;
@@ -63,7 +65,12 @@ export class Writer {
 
   /** Sends a request that succeeds or fails as a whole. `key` is one of the keys that it writes. */
   async send<R extends object>(call: Call, request: Request, key: Data, atomic = false): Promise<R> {
-    const route = { atomic, request: () => request, outcomes: (reply: Reply) => [reply.json<R>()] };
+    const route = {
+      atomic,
+      anchorKey: request.anchorKey,
+      request: () => request,
+      outcomes: (reply: Reply) => [reply.json<R>()],
+    };
     return only(await this.#collect(call, [{ key, isWrite: true, json: '' }], route));
   }
 
@@ -115,7 +122,7 @@ export class Writer {
       atomic: false,
       request: (writes) => {
         const json = batchBody(writes.map((write) => write.operation));
-        return { method: 'POST', path: '/v1/batch', json, ...limits?.() };
+        return { method: 'POST', path: '/v1/batch', json, routingKey: writes[0]?.operation.key, ...limits?.() };
       },
       outcomes: (reply, writes) => {
         const { results } = reply.json<Wire['BatchResults']>();
@@ -145,9 +152,10 @@ export class Writer {
     let sent: Sent | undefined;
     let pending = writes;
     const stamp = () => {
-      sent ??= { id: this.#sessions.begin(this.#cluster.logTimeMs, this.#cluster.id), atomic: route.atomic, writes };
+      const { atomic, anchorKey } = route;
+      sent ??= { id: this.#sessions.begin(this.#cluster.logTimeMs, this.#cluster.id), atomic, anchorKey, writes };
       for (const write of pending) write.sent = sent;
-      return sent.id.headers(route.atomic);
+      return sent.id.headers(atomic, anchorKey !== undefined);
     };
     while (pending.length > 0) {
       const failed = await this.#attempt(call, pending, route, stamp);
@@ -220,9 +228,11 @@ export class Writer {
   async #settle(call: Call, write: Pick<Write<unknown>, 'operation' | 'slice' | 'sent'>): Promise<Wire['Settled']> {
     if (!write.sent) return { applied: false, version: null };
     call.isUrgent = true;
-    const { id, atomic } = write.sent;
-    const query = { key: inUrl(await this.#anchor(call, write, write.sent)), key_encoding: 'base64url', atomic };
-    const request: Request = { method: 'POST', path: '/v1/settle', query, headers: id.headers(atomic) };
+    const { id, atomic, anchorKey } = write.sent;
+    const key = inUrl(await this.#anchor(call, write, write.sent));
+    const query = { key, key_encoding: 'base64url', atomic, anchor_key: anchorKey && inUrl(anchorKey) };
+    const headers = id.headers(atomic, anchorKey !== undefined);
+    const request: Request = { method: 'POST', path: '/v1/settle', query, headers };
     for (;;) {
       try {
         return (await this.#cluster.attempt(call, request)).json();

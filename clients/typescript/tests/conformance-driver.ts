@@ -21,7 +21,14 @@ interface Command {
   visibility: number;
   concurrency: number;
   where: string;
+  name: string;
+  field: string;
   steps?: Command[];
+  profile?: string;
+  cursor?: string;
+  limit?: number;
+  reverse?: boolean;
+  unique?: boolean;
   timeout?: number;
   token?: string;
   token_file?: string;
@@ -42,6 +49,8 @@ const CLASSES = [
   'AccessError',
   'WriteConditionFailed',
   'ConditionFailed',
+  'ConfigurationError',
+  'IndexBuildFailed',
   'IntegerOverflow',
   'JobLost',
   'LockLost',
@@ -102,6 +111,8 @@ function mailbox<T>() {
 class Session {
   #db!: krita.Krita;
   #lock!: krita.Lock;
+  #snapshot!: krita.Snapshot;
+  #watch!: krita.Watch;
   #changes!: AsyncIterator<krita.Change, unknown>;
   #job!: krita.Job;
   #unknown!: krita.OutcomeUnknown;
@@ -127,10 +138,10 @@ class Session {
     const writing = { timeout, signal, ...(idempotencyKey !== undefined && { idempotencyKey }) };
     switch (command.op) {
       case 'connect': {
-        const { token, token_file: tokenFile, only_token: onlyToken } = command;
+        const { token, token_file: tokenFile, only_token: onlyToken, profile } = command;
         const tokens = [onlyToken];
         const tokenCallback = onlyToken ? () => tokens.pop() ?? new Promise<string>(() => undefined) : undefined;
-        this.#db = await new krita.Krita({ timeout, token, tokenFile, tokenCallback }).connect();
+        this.#db = await new krita.Krita({ timeout, token, tokenFile, tokenCallback, profile }).connect();
         return null;
       }
       case 'close':
@@ -185,9 +196,8 @@ class Session {
       case 'release':
         return this.#lock.release();
       case 'watch':
-        this.#changes = (await this.#db.watch(command.prefix, { after: command.after }).start())[
-          Symbol.asyncIterator
-        ]();
+        this.#watch = await this.#db.watch(command.prefix, { after: command.after }).start();
+        this.#changes = this.#watch[Symbol.asyncIterator]();
         return null;
       case 'next_change': {
         const { done, value: change } = await this.#changes.next();
@@ -217,6 +227,38 @@ class Session {
         return this.#stop.abort();
       case 'cancel':
         return this.#cancel.abort(CANCELED);
+      default:
+        return this.#report(command);
+    }
+  }
+
+  async #report(command: Command): Promise<unknown> {
+    const { prefix, where, name, field, reverse, limit, cursor, unique = false } = command;
+    switch (command.op) {
+      case 'snapshot':
+        this.#snapshot = await this.#db.snapshot(prefix);
+        return null;
+      case 'close_snapshot':
+        return this.#snapshot.close();
+      case 'snapshot_get':
+        return (await this.#snapshot.get(command.key))?.text();
+      case 'snapshot_sum':
+        return String((await this.#snapshot.scan(prefix).toArray()).reduce((sum, entry) => sum + entry.number(), 0));
+      case 'page': {
+        const page = await this.#db.query(prefix, { where, orderBy: field, reverse, limit, cursor }).toPage();
+        return { keys: page.items.map((entry) => entry.key), cursor: page.cursor ?? '' };
+      }
+      case 'aggregate': {
+        const groups = await this.#db.aggregate(prefix, { where, groupBy: name, sum: field });
+        return groups.map((group) => [group.key[name], group.count, String(group.sum[field])]);
+      }
+      case 'create_index':
+        await this.#db.indexes.create(name, { prefix, field, unique });
+        await this.#db.indexes.wait(name);
+        return null;
+      case 'idle_cursor':
+        while (this.#watch.cursor === command.after) await this.#watch.poll({ timeout: 0.1 });
+        return this.#watch.cursor;
       default:
         throw new TypeError(`unknown command: ${command.op}`);
     }

@@ -8,6 +8,7 @@ import { PACKAGE, range } from './support.js';
 
 const { clock } = await import(`${PACKAGE}dist/clock.js`);
 const { Cluster } = await import(`${PACKAGE}dist/cluster.js`);
+const { ConfigurationError, Inconclusive } = await import(`${PACKAGE}dist/errors.js`);
 
 const IMPAIRED = { latencyMs: 300, readyz: 503 };
 
@@ -27,6 +28,7 @@ async function connect(t, nodes) {
     if (isDown) throw new Error('refused');
     if (pathname === '/readyz') return readyz === 'hangs' ? new Promise(() => {}) : reply(readyz, {});
     if (pathname === '/v1/cluster') return reply(200, { cluster_name: 'mock', log_time_ms: 1, members });
+    if (pathname === '/redirected') return reply(302, {});
     await nextTurn();
     now += latencyMs;
     return pathname === '/lost' ? reply(503, { error: { name: 'UNAVAILABLE', message: '' } }) : reply(200, hostname);
@@ -110,6 +112,16 @@ test('nodes are tried in turn once all have failed', async (t) => {
   assert.equal(await attempts(3), '-bb');
 });
 
+test('a member that has never responded to a probe is skipped', async () => {
+  const { Nodes } = await import(`${PACKAGE}dist/nodes.js`);
+  const nodes = new Nodes(['http://balancer:1'], async () => false);
+  nodes.learn(['hidden:1', 'member:1']);
+  nodes.recordProbe('http://hidden:1', false);
+  for (const hasResponded of [true, false]) nodes.recordProbe('http://member:1', hasResponded);
+  const tried = range(3).map(() => (nodes.markDown(nodes.current), nodes.current));
+  assert.deepEqual(tried, ['http://member:1', 'http://balancer:1', 'http://member:1']);
+});
+
 test('close cancels a probe, and starts no other', async (t) => {
   const { cluster, attempts, probed, canceled } = await connect(t, { a: { ...IMPAIRED, readyz: 'hangs' }, b: {} });
   await attempts(1);
@@ -155,4 +167,11 @@ test('a read of a few keys sends one batch to each leader', async () => {
       [11, 21, 12],
     ],
   );
+});
+
+test('a redirect by a proxy leaves a write inconclusive', async (t) => {
+  const { cluster } = await connect(t, { a: {} });
+  const attempt = (method) => cluster.run({}, (call) => cluster.attempt(call, { method, path: '/redirected' }));
+  await assert.rejects(attempt('POST'), Inconclusive);
+  await assert.rejects(attempt('GET'), ConfigurationError);
 });

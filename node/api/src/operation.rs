@@ -225,6 +225,11 @@ impl<'a> KeyAccess<'a> {
         Self { range_end: Some(end), ..Self::key(kind, start) }
     }
 
+    /// The lock of a range. The writes that a filter blocks reveal which stored values match it.
+    pub fn range_lock(start: &'a Bytes, end: &'a Bytes, has_filter: bool) -> Self {
+        Self { reveals_value: has_filter, ..Self::range(OperationKind::Lock, start, end) }
+    }
+
     /// Describes one operation of a batch. `None`: it is empty, or unknown to this release.
     pub(crate) fn of_wire(operation: &'a v1::Operation) -> Option<Self> {
         use v1::operation::Operation;

@@ -28,6 +28,7 @@ use krita_proto::v1::key_outcome::Outcome;
 use krita_proto::v1::operation::Operation as Kind;
 use prost::Message as _;
 
+use crate::anchors::Anchor;
 use crate::batch_audit::AuditedBatch;
 use crate::batch_plan::{Identity, Next, Plan};
 use crate::batch_sender::{PartReply, Sender};
@@ -51,9 +52,20 @@ pub(super) async fn batch(
     request: v1::KeyBatch,
     limit: Option<Duration>,
 ) -> Result<v1::KeyBatchReply, Failure> {
+    anchored_batch(gateway, caller, request, None, limit).await
+}
+
+/// Like [`batch`]. An atomic batch is coordinated at `anchor`, if there is one.
+pub(super) async fn anchored_batch(
+    gateway: &Gateway,
+    caller: &Caller,
+    request: v1::KeyBatch,
+    anchor: Option<&Anchor>,
+    limit: Option<Duration>,
+) -> Result<v1::KeyBatchReply, Failure> {
     let kind = if request.atomic { FrameKind::Transact } else { FrameKind::Batch };
     let meter = gateway.meter(caller, kind, request.operations.iter().filter_map(v1::Operation::key));
-    let reply = meter.observe(execute_batch(gateway, caller, request, limit).await)?;
+    let reply = meter.observe(execute_batch(gateway, caller, request, anchor, limit).await)?;
     meter.set_error(worst_error(&reply));
     Ok(reply)
 }
@@ -72,6 +84,7 @@ async fn execute_batch(
     gateway: &Gateway,
     caller: &Caller,
     mut request: v1::KeyBatch,
+    anchor: Option<&Anchor>,
     limit: Option<Duration>,
 ) -> Result<v1::KeyBatchReply, Failure> {
     let ring = gateway.ring()?;
@@ -90,8 +103,8 @@ async fn execute_batch(
     }
     match request.lock.take() {
         Some(lock) if lock.release => locking::release(gateway, caller, request, lock, limit).await,
-        Some(lock) => locking::read_for_update(gateway, caller, request, lock, &filters, limit).await,
-        None if request.atomic => transact(gateway, caller, request, limit, &ring).await,
+        Some(lock) => locking::read_for_update(gateway, caller, request, lock, filters, limit).await,
+        None if request.atomic => transact(gateway, caller, request, anchor, limit, &ring).await,
         None => execute_by_slice(gateway, caller, request, limit).await,
     }
 }
@@ -111,7 +124,7 @@ pub(super) async fn get_together(
     let atomic = operations.len() > 1 && consistency == v1::Consistency::Linearizable as i32;
     let request = v1::KeyBatch { operations, timeout_ms, consistency, atomic, ..Default::default() };
     for v1::KeyOutcome { outcome, stale_at, .. } in
-        Box::pin(execute_batch(gateway, caller, request, None)).await?.outcomes
+        Box::pin(execute_batch(gateway, caller, request, None, None)).await?.outcomes
     {
         match outcome {
             Some(Outcome::Result(result)) => reply.results.push(result),
@@ -183,9 +196,11 @@ async fn transact(
     gateway: &Gateway,
     caller: &Caller,
     request: v1::KeyBatch,
+    named_anchor: Option<&Anchor>,
     limit: Option<Duration>,
     ring: &ShardRing,
 ) -> Result<v1::KeyBatchReply, Failure> {
+    let salt = queues::id_salt(caller, &request, named_anchor);
     let v1::KeyBatch {
         mut operations, request_id, timeout_ms, lock_owner, coordinator_key, spread_adds, ..
     } = request;
@@ -203,7 +218,7 @@ async fn transact(
         // An older node would send a retry or a settle to a different shard.
         return Err(Failure::needs_upgrade("request ids with coordinate_by_key"));
     }
-    queues::assign_ids(gateway, caller, request_id.as_ref(), &mut operations);
+    queues::assign_ids(gateway, caller, request_id.as_ref(), named_anchor, &salt, &mut operations);
     let committed: Vec<v1::OperationResult> = operations.iter().map(queues::committed_result).collect();
     let routed = for_routing(&operations).map_err(queue::invalid)?;
     // A range check has keys in all slices, so its outcome reports slice 0.
@@ -226,6 +241,7 @@ async fn transact(
     let is_by_key = request_id.is_none_or(|id| id.coordinate_by_key && knows_keys);
     let position = position_of_tag(&routed, ring).filter(|_| is_by_key);
     let position = position.or(restored.map(|count| slice.range(count).first()));
+    let position = named_anchor.map(Anchor::position).or(position);
     drop(routed);
     let request = v1::Transact {
         shard: position.map_or(slice, |position| SliceNumber::at(position, ring.slice_count())).0,

@@ -14,6 +14,7 @@
 
 mod admission;
 mod aggregating;
+mod anchors;
 mod attempts;
 mod audited_sink;
 pub mod backend;

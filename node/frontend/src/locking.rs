@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _};
 use krita_node_api::access::Caller;
+use krita_node_api::access::events::of_batch;
+use krita_node_api::operation::{KeyAccess, OperationKind};
 use krita_node_base::failure::Failure;
 use krita_proto::batch::Part;
 use krita_proto::error::ErrorCode;
@@ -27,25 +29,30 @@ const PARTS_AT_ONCE: usize = 4_096;
 /// Executes a validated batch of gets that has `lock`. `filters` narrow its ranges.
 ///
 /// If a later shard fails, the response still contains the lock owner, and each get without a lock has the error as
-/// its outcome.
+/// its outcome. So has a get whose key the caller may not lock. A range that it may not lock is left out.
 ///
 /// # Errors
-/// The first shard failed, or a later one failed and there is no remaining get whose outcome could report that. Any
-/// locks that were granted expire with their lease, or are released if the client cannot know their owner.
+/// The caller may take none of the locks, the first shard failed, or a later one failed and there is no remaining get
+/// whose outcome could report that. Any locks that were granted expire with their lease, or are released if the client
+/// cannot know their owner.
 pub(super) async fn read_for_update(
     gateway: &Gateway,
     caller: &Caller,
     request: v1::KeyBatch,
     mut lock: v1::LockRequest,
-    filters: &[v1::Operation],
+    mut filters: Vec<v1::Operation>,
     limit: Option<Duration>,
 ) -> Result<v1::KeyBatchReply, Failure> {
     let v1::KeyBatch { operations, timeout_ms, .. } = request;
     let (deadline, get_count) = (gateway.deadline(timeout_ms, limit), operations.len());
-    let plan = Plan { gets: &operations, ranges: lock.ranges.clone(), ring: gateway.ring()? };
     let mut outcomes = Outcomes::new(get_count);
+    let permitted =
+        keep_permitted(gateway, caller, &operations, &mut lock.ranges, &mut filters, &mut outcomes);
+    let filters = &filters;
+    let plan = Plan { gets: &operations, ranges: lock.ranges.clone(), ring: gateway.ring()? };
     // The parts are in reverse order, so that `pop` yields the next one.
-    let mut parts: Vec<_> = plan.all(&*gateway.ring()?).into_iter().rev().collect();
+    let mut parts = plan.parts(&plan.ring, HashRange::ALL, &permitted.gets);
+    parts.reverse();
     parts.sort_by_key(|(_, part)| part.operations.iter().any(is_exclusive));
     let mut lock_owner = None;
     let owner = lock.owner.get_or_insert_default();
@@ -87,7 +94,7 @@ pub(super) async fn read_for_update(
         match gateway.ring_after(failure, deadline).await {
             Ok(ring) => parts.extend(plan.parts(&ring, range, &positions).into_iter().rev()),
             Err(failure) => {
-                let operation = position_in_request(failure.operation, &positions, get_count);
+                let operation = position_in_request(failure.operation, &positions, &permitted.ranges);
                 let failure = Failure { operation, ..failure };
                 let mut remaining = positions;
                 for (range, part) in parts {
@@ -115,6 +122,63 @@ pub(super) async fn read_for_update(
     }
     requested.parts.clear();
     Ok(v1::KeyBatchReply { lock_owner, ..plan.reply(outcomes) })
+}
+
+/// The positions in a request of the locks to take.
+struct Permitted {
+    gets: Vec<usize>,
+    ranges: Vec<usize>,
+}
+
+/// Leaves out the locks that the caller may not take, so that they do not cost it the others. If it may take none,
+/// nothing is left out, and the first shard denies the request.
+fn keep_permitted(
+    gateway: &Gateway,
+    caller: &Caller,
+    gets: &[v1::Operation],
+    ranges: &mut Vec<v1::LockRange>,
+    filters: &mut Vec<v1::Operation>,
+    outcomes: &mut Outcomes,
+) -> Permitted {
+    let narrows = |filter: &v1::Operation, range: &v1::LockRange| {
+        matches!(&filter.operation, Some(v1::operation::Operation::CheckRange(check))
+            if (&check.start, &check.end) == (&range.start, &range.end))
+    };
+    let of_keys =
+        gets.iter().filter_map(v1::Operation::key).map(|key| KeyAccess::key(OperationKind::Lock, key));
+    let of_ranges = ranges.iter().map(|range| {
+        KeyAccess::range_lock(&range.start, &range.end, filters.iter().any(|filter| narrows(filter, range)))
+    });
+    let denial = |(position, access)| {
+        let failure = gateway.authorizer().authorize_access(caller, access).err()?;
+        (failure.code == ErrorCode::PermissionDenied).then_some((position, failure))
+    };
+    let mut denials: BTreeMap<usize, Failure> = BTreeMap::new();
+    denials.extend(of_keys.chain(of_ranges).enumerate().filter_map(denial));
+    let count = gets.len() + ranges.len();
+    if denials.len() == count {
+        denials.clear();
+    }
+    let (kept_gets, kept_ranges) =
+        (0..count).filter(|at| !denials.contains_key(at)).partition(|at| *at < gets.len());
+    if let Some(first) = denials.values().next() {
+        let denied: Vec<_> = denials.keys().filter_map(|position| gets.get(*position).cloned()).collect();
+        gateway.auditor().record_denial(caller, || of_batch(&denied), first);
+    }
+    // In descending order, so that a removal does not shift the later ones.
+    for (position, failure) in denials.into_iter().rev() {
+        match position.checked_sub(gets.len()) {
+            None => {
+                let failure = Failure { operation: position as u32, ..failure };
+                outcomes.insert_error(SliceNumber::NONE, &[position], &failure);
+            }
+            Some(index) => {
+                let range = ranges.remove(index);
+                filters.retain(|filter| !narrows(filter, &range));
+            }
+        }
+    }
+    Permitted { gets: kept_gets, ranges: kept_ranges }
 }
 
 fn is_exclusive(operation: &v1::Operation) -> bool {
@@ -264,14 +328,16 @@ impl Plan<'_> {
 
 /// Translates an operation's position in a shard's part into its position in the request. In both, the ranges are
 /// numbered after the gets.
-fn position_in_request(position: u32, gets_of_part: &[usize], get_count: usize) -> u32 {
-    let position = position as usize;
-    let range = || get_count + position - gets_of_part.len();
-    u32::try_from(gets_of_part.get(position).copied().unwrap_or_else(range)).unwrap_or(u32::MAX)
+fn position_in_request(position: u32, gets_of_part: &[usize], ranges: &[usize]) -> u32 {
+    let in_request = gets_of_part.iter().chain(ranges).nth(position as usize);
+    in_request.and_then(|position| u32::try_from(*position).ok()).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]
 mod tests {
+    use krita_node_api::access::testing::state_with_tokens;
+    use krita_node_meta::testing::apply;
+    use krita_node_meta::{Command, Grant, MetaState, Rights};
     use krita_proto::v1::key_outcome::Outcome;
     use krita_proto::v1::operation::Operation;
 
@@ -324,6 +390,32 @@ mod tests {
                 sent[..],
                 [(1, Some(v1::LockOwner { began_ms: 0, id: 1.. })), (3, Some(OWNER))]
             ));
+        });
+    }
+
+    #[test]
+    fn denied_lock_costs_only_that_lock() {
+        run("", async |server| {
+            let mut state = MetaState::clone(&state_with_tokens(&[("till", "acct/", Rights::WRITE)]));
+            let mut terms = state.tokens()["till"].terms.clone();
+            terms.grants.insert(0, Grant { key_prefix: "".into(), rights: Rights::READ });
+            let expected = state.tokens()["till"].version;
+            apply(&mut state, &Command::PutToken { name: "till".to_owned(), expected, terms }).unwrap();
+            server.authorizer.follow(&state.into());
+            let (gateway, till) = (server.gateway(), server.authorizer.authenticate("till").unwrap());
+            let request = |keys: &[&'static str]| {
+                let get = |key: &&'static str| v1::OperationGet { key: (*key).into(), shared: false };
+                let operations =
+                    keys.iter().map(|key| v1::Operation { operation: Some(Operation::Get(get(key))) });
+                let ranges = vec![v1::LockRange { start: "price/".into(), end: "price0".into() }];
+                let lock = Some(v1::LockRequest { ranges, ..Default::default() });
+                v1::KeyBatch { operations: operations.collect(), lock, ..Default::default() }
+            };
+            server.backend.respond(&grant(10));
+            let reply = batch(&gateway, &till, request(&["ledger/1", "acct/1"]), None).await.unwrap();
+            assert_eq!((outcomes(&reply), reply.lock_owner), (vec![Err(0), Ok(10)], Some(OWNER)));
+            let failure = batch(&gateway, &till, request(&["ledger/1"]), None).await.unwrap_err();
+            assert_eq!((failure.code, server.backend.executed().len()), (ErrorCode::PermissionDenied, 1));
         });
     }
 

@@ -85,6 +85,8 @@ pub(super) fn leader_in(kind: FrameKind, reply: Bytes) -> Option<v1::ServedBy> {
         FrameKind::Put | FrameKind::Delete => v1::WriteReply::decode(reply).ok()?.served_by,
         FrameKind::Batch => v1::BatchReply::decode(reply).ok().filter(|reply| !reply.stale)?.served_by,
         FrameKind::Transact => v1::TransactReply::decode(reply).ok()?.served_by,
+        FrameKind::Scan => v1::ScanReply::decode(reply).ok().filter(|reply| !reply.stale)?.served_by,
+        FrameKind::Acquire => v1::AcquireReply::decode(reply).ok()?.served_by,
         _ => None,
     }
 }

@@ -77,7 +77,12 @@ async fn recorded_grant(
             Ok(Some(v1::AcquireReply { acquired: true, version, ..Default::default() }))
         }
         Some(refused) => Err(refusal_of(&refused, 0)),
-        None => Ok(None),
+        None => {
+            // The key may have no claim, which would have enforced the token's limits.
+            let check = |replica: &Replica| core.stages.admission.check_waived_key(replica, receipt.token);
+            core.replicas.inspect(shard, |replica| check(replica)).transpose()?;
+            Ok(None)
+        }
     }
 }
 

@@ -3,14 +3,19 @@
 //! Each client has a [`driver`] that executes commands. Every pair of a scenario and a client runs in its own thread,
 //! with its own keys and its own client object. The pairs of a cluster pass through its [`Phase`]s together,
 //! so the suite waits for each fault only once. A failure names its thread, as in `typescript/resumed_watch`.
+//!
+//! Equal results can hide unequal costs, so [`costs`] compares those too.
 
 #![allow(clippy::disallowed_methods, reason = "this test drives real processes")]
 
+mod costs;
 mod counters;
 mod data;
 mod driver;
 mod losses;
+mod networks;
 mod payments;
+mod reports;
 mod rust_driver;
 mod scenarios;
 mod workers;
@@ -31,7 +36,7 @@ use serde_json::{Value, json};
 
 use self::driver::{Driver, Pending, Program, REPLY_MAX};
 
-/// A scenario starts with a connected client and a healthy cluster.
+/// A scenario starts with a healthy cluster and, except in [`networks`], a connected client.
 type Scenario = fn(&Session<'_>);
 type Scenarios = &'static [(&'static str, Scenario)];
 
@@ -171,9 +176,22 @@ fn all_clients_behave_alike() {
         clients::NAMES.into_iter().filter_map(|name| Program::build(name, output.path())).collect();
     let mut failed = run(&mut programs, Cluster::start_automatic(3), None, scenarios::ALL, scenarios::PHASES);
     let (cluster, proxy) = Cluster::start_proxied(1);
-    let on_one_node = [data::ALL, workers::ALL, losses::ALL].concat();
+    let on_one_node = [data::ALL, reports::ALL, workers::ALL, losses::ALL].concat();
     failed.extend(run(&mut programs, cluster, Some(&proxy), &on_one_node, losses::PHASES));
+    let (machine, (cluster, proxy)) = (networks::Machine::new(), Cluster::start_proxied(3));
+    programs.iter_mut().for_each(|program| program.move_to(&machine));
+    failed.extend(run(&mut programs, cluster, Some(&proxy), networks::ALL, networks::PHASES));
+    machine.assert_web_proxy_is_unused();
     assert!(failed.is_empty(), "failed scenarios:\n{}", failed.join("\n"));
+}
+
+#[test]
+fn no_client_costs_more_than_the_rust_client() {
+    let output = TestDirectory::new("drivers");
+    let mut programs: Vec<_> =
+        clients::NAMES.into_iter().filter_map(|name| Program::build(name, output.path())).collect();
+    let failed = costs::compare(&mut programs);
+    assert!(failed.is_empty(), "failed comparisons:\n{}", failed.join("\n"));
 }
 
 /// Runs each scenario with each client, and returns the name and the message of each pair that has failed.
@@ -201,7 +219,9 @@ fn run(
                     Session { name: name.clone(), driver, other: &other, rest, token_file, ready, phases };
                 let thread = thread::Builder::new().name(name.clone()).spawn_scoped(scope, move || {
                     caught(|| {
-                        session.connect();
+                        if !driver.needs_profile {
+                            session.connect();
+                        }
                         run(&session);
                         Ok(())
                     })

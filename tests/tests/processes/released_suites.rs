@@ -1,17 +1,21 @@
 //! Runs the clients of earlier releases, with their own tests from git history, against the current server.
 //!
-//! The Python package wraps the Rust client, whose own tests use a fake server.
+//! The Python package wraps the Rust client, whose own tests use a fake server. The Go and Java clients need no
+//! build of their release, so their tests are in the extended suite. Those also compile the release's programs against
+//! the current clients.
 
 #![allow(clippy::disallowed_methods, reason = "these tests run real processes")]
 
+use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use krita_tests::clients::tool;
+use krita_tests::clients::{java_program, tool};
 use krita_tests::npm::with_tools;
 use krita_tests::process::{Cluster, TestDirectory, command_path};
 use krita_tests::python::{run, with_package};
 use krita_tests::release;
+use krita_tests::source::root;
 
 use crate::go_and_java::maven_verify;
 use crate::python::with_cluster;
@@ -55,15 +59,37 @@ fn long_typescript_tests_of_59a6f54_pass() {
 }
 
 #[test]
-#[ignore = "long suite"]
-fn long_go_tests_of_59a6f54_pass() {
+fn go_tests_of_59a6f54_pass() {
     go_tests_pass("59a6f54");
 }
 
 #[test]
-#[ignore = "long suite"]
-fn long_java_tests_of_59a6f54_pass() {
+fn java_tests_of_59a6f54_pass() {
     java_tests_pass("59a6f54");
+}
+
+/// The release's tools, examples and tests of the public API use more of it than the frozen programs do.
+#[test]
+fn go_programs_of_59a6f54_compile() {
+    let (Some(source), Some(mut go)) = (release::source("59a6f54"), tool("go", "go")) else { return };
+    let (released, module) = (source.join("clients/go"), TestDirectory::new("released-go"));
+    let programs = ["internal", "examples", "example_test.go", "cluster_test.go"].map(|it| released.join(it));
+    succeed(Command::new("cp").arg("-r").args(programs).arg(module.path()));
+    let client = root().join("clients/go");
+    let manifest =
+        "module programs\ngo 1.23\nrequire krita.internal/krita v0.0.0\nreplace krita.internal/krita =>";
+    fs::write(module.path().join("go.mod"), format!("{manifest} {client:?}\n")).unwrap();
+    succeed(go.args(["vet", "./..."]).current_dir(module.path()));
+}
+
+#[test]
+fn java_programs_of_59a6f54_compile() {
+    let (Some(source), output) = (release::source("59a6f54"), TestDirectory::new("released-java")) else {
+        return;
+    };
+    for (folder, class) in [("tools", "ConformanceDriver"), ("tools", "PutBench"), ("examples", "Transfer")] {
+        java_program(&source.join("clients/java").join(folder).to_string_lossy(), class, output.path());
+    }
 }
 
 fn python_tests_pass(commit: &str) {

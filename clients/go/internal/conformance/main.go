@@ -26,6 +26,9 @@ type command struct {
 	TTL, Visibility                               float64
 	Timeout                                       *float64
 	Concurrency                                   int
+	Profile, Name, Field, Cursor                  string
+	Reverse, Unique                               bool
+	Limit                                         int
 	Steps                                         []command
 	Delta                                         json.Number
 
@@ -78,6 +81,8 @@ var classes = []struct {
 	{krita.ErrNotAnInteger, "NotAnInteger"},
 	{krita.ErrIntegerOverflow, "IntegerOverflow"},
 	{krita.ErrUniqueViolation, "UniqueViolation"},
+	{krita.ErrSnapshotEnded, "SnapshotEnded"},
+	{krita.ErrConfiguration, "ConfigurationError"},
 	{krita.ErrJobLost, "JobLost"},
 	{krita.ErrLockLost, "LockLost"},
 	{krita.ErrQueueFull, "QueueFull"},
@@ -97,6 +102,9 @@ func describe(c command, err error) object {
 	}
 	if name == "ConditionFailed" && c.Op == "transact" {
 		name = "WriteConditionFailed"
+	}
+	if name == "UniqueViolation" && c.Op == "create_index" {
+		name = "IndexBuildFailed"
 	}
 	e := &krita.Error{}
 	errors.As(err, &e)

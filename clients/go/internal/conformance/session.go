@@ -15,6 +15,7 @@ type session struct {
 	client   atomic.Pointer[krita.Client]
 	lock     atomic.Pointer[krita.Lock]
 	watch    atomic.Pointer[krita.Watch]
+	snapshot atomic.Pointer[krita.Snapshot]
 	job      atomic.Pointer[krita.Job]
 	unknown  atomic.Pointer[error]
 	stopWork atomic.Pointer[context.CancelFunc]
@@ -48,6 +49,7 @@ func (s *session) run(c command) (any, error) {
 	switch c.Op {
 	case "connect":
 		config := krita.Config{Timeout: seconds(*c.Timeout), Token: c.Token, TokenFile: c.TokenFile}
+		config.Profile = c.Profile
 		if c.OnlyToken != "" {
 			tokens := make(chan string, 1)
 			tokens <- c.OnlyToken
@@ -153,13 +155,17 @@ func (s *session) onResources(ctx context.Context, db *krita.Client, c command) 
 		err := s.lock.Load().Release(ctx)
 		return err == nil, except(err, krita.ErrLockLost)
 	case "watch":
-		watch, err := db.Watch(context.Background(), krita.Prefix(c.Prefix), krita.WatchOptions{After: c.After})
+		opts := krita.WatchOptions{After: c.After, Progress: true}
+		watch, err := db.Watch(context.Background(), krita.Prefix(c.Prefix), opts)
 		if old := s.watch.Swap(watch); old != nil {
 			old.Close()
 		}
 		return nil, err
 	case "next_change":
 		change, err := s.watch.Load().Next()
+		for err == nil && change.Kind == krita.ChangeProgress {
+			change, err = s.watch.Load().Next()
+		}
 		if err != nil {
 			return nil, except(err, krita.ErrClosed)
 		}
@@ -181,7 +187,7 @@ func (s *session) onResources(ctx context.Context, db *krita.Client, c command) 
 	case "ack":
 		return nil, s.job.Load().Ack(ctx)
 	default:
-		return nil, fmt.Errorf("unknown command %q", c.Op)
+		return s.onReports(ctx, db, c)
 	}
 }
 

@@ -905,6 +905,21 @@ mod tests {
         }
     }
 
+    #[test]
+    fn declared_read_only_takes_precedence_over_the_message() {
+        use krita_proto::error::DEMOTED_MESSAGE;
+        use krita_proto::v1::{Error, ErrorOutcome as O};
+        for (outcome, read_only, message, expected) in [
+            (O::AttemptNotApplied, true, "another wording", true),
+            (O::AttemptNotApplied, false, DEMOTED_MESSAGE, false),
+            (O::Unspecified, false, DEMOTED_MESSAGE, true),
+        ] {
+            let (code, outcome) = (ErrorCode::PermissionDenied as u32, outcome.into());
+            let error = Error { code, outcome, read_only, message: message.into(), ..Default::default() };
+            assert_eq!(ServerError::from_wire(error).to_error().is_read_only(), expected, "{message}");
+        }
+    }
+
     fn any_attempt() -> impl Strategy<Value = Attempt> {
         prop_oneof![
             (1u32..=14).prop_map(|number| refused(ErrorCode::from_number(number))),

@@ -1,8 +1,8 @@
 //! Request and response types, and the limits that the client checks before sending.
 
-use krita_proto::error::ErrorCode;
+use krita_proto::error::{ErrorCode, STANDBY_MESSAGE, says_read_only};
 use krita_proto::routing::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
-use krita_proto::v1::ErrorCause;
+use krita_proto::v1::{ErrorCause, ErrorOutcome};
 
 use crate::error::{Detail, Error, Result};
 use crate::types::Condition;
@@ -145,14 +145,27 @@ impl ServerError {
         Self { code: message.error_code(), message }
     }
 
-    /// Converts an error to the released shape, which has no field for the cause. The delay stands for the cause there,
-    /// so a declared cause replaces a delay that implies another.
+    /// Converts an error to the released shape.
     pub(crate) fn from_wire(mut error: super::wire::Error) -> Self {
-        let cause = error.error_cause();
-        if cause != ErrorCause::implied_by(error.error_code(), error.retry_after_ms) {
+        Self::preserve_cause(&mut error);
+        Self::new(error.into())
+    }
+
+    /// Makes an error's declared cause survive the conversion to the released types, which have no fields for it. There
+    /// the delay stands for the cause, and a fixed sentence for `read_only`. A node that declares these fields may
+    /// therefore choose any delay and any wording.
+    pub(crate) fn preserve_cause(error: &mut super::wire::Error) {
+        let (code, cause) = (error.error_code(), error.error_cause());
+        if cause != ErrorCause::implied_by(code, error.retry_after_ms) {
             error.retry_after_ms = cause.delay_ms();
         }
-        Self::new(error.into())
+        // `outcome` and `read_only` came with the same release.
+        let declares = error.outcome() != ErrorOutcome::Unspecified;
+        match (error.read_only, says_read_only(code, &error.message)) {
+            (true, false) => error.message = format!("{STANDBY_MESSAGE} ({})", error.message),
+            (false, true) if declares => error.message = error.message.replace(';', ","),
+            (_, _) => {}
+        }
     }
 
     /// Whether the shard rejected the session as unknown and too old to register. *This attempt* was not applied, but

@@ -148,11 +148,17 @@ function pemOf(ca: string): string {
   throw new ConfigurationError(`${isText ? 'ca' : ca} must contain a certificate in PEM form`);
 }
 
-/** Reads UTF-8, or UTF-16 with a byte-order mark, as PowerShell writes it. */
+/**
+ * Reads UTF-8 or UTF-16, with or without a byte-order mark, and with any line endings. Nodes and the other clients read
+ * the same files, and detect the encoding by the same rule.
+ */
 function read(path: string): string {
   try {
     const bytes = readFileSync(path);
-    return new TextDecoder(bytes[0] === 0xff && bytes[1] === 0xfe ? 'utf-16le' : 'utf-8').decode(bytes);
+    const head = bytes.subarray(0, 2).toString('hex');
+    const encoding = /^(fffe|..00)$/.test(head) ? 'utf-16le' : /^(feff|00..)$/.test(head) ? 'utf-16be' : 'utf-8';
+    // Files that were joined have a mark each.
+    return new TextDecoder(encoding).decode(bytes).replaceAll('\ufeff', '').replace(/\r\n?/g, '\n');
   } catch (cause) {
     throw new ConfigurationError(`cannot read ${path}: ${(cause as Error).message}`, { cause });
   }

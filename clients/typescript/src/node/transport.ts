@@ -11,7 +11,7 @@ import { ConfigurationError } from '../errors.js';
 import { type Exchange, type HttpRequest, type HttpResponse, type Transport, WRONG_PEER } from '../transport.js';
 import { setImmediate } from './clock.js';
 import { Pacer } from './pacer.js';
-import { cachingLookup } from './resolver.js';
+import { type Resolver, cachingResolver } from './resolver.js';
 
 /** A name in every node's certificate. With the cluster's own CA, it identifies a node at any address. */
 const NODE_NAME = 'any.node.krita.internal';
@@ -21,7 +21,8 @@ const IDLE_MS = 30_000;
 
 /** @internal `ca` is PEM text. Without it, the system's CAs are trusted. */
 export function nodeTransport(ca: string | undefined): Transport {
-  const pooling = { keepAlive: true, timeout: IDLE_MS, lookup: cachingLookup() };
+  const { lookup, demote } = cachingResolver();
+  const pooling = { keepAlive: true, timeout: IDLE_MS, lookup };
   const trust = ca === undefined ? {} : { secureContext: createSecureContext({ ca }), checkServerIdentity: checkNode };
   const agents = { plain: new http.Agent(pooling), secure: new https.Agent({ ...pooling, ...trust }) };
   const agentOf = (url: URL): http.Agent => (url.protocol === 'https:' ? agents.secure : agents.plain);
@@ -35,7 +36,8 @@ export function nodeTransport(ca: string | undefined): Transport {
         pacer = new Pacer(() => idleSockets(agent, url).some((socket) => !socket.destroyed));
         pacers.set(url.origin, pacer);
       }
-      return pacer.tryStart() ? start(agent, url, request) : startLater(pacer, () => start(agent, url, request));
+      const startNow = () => start(agent, url, request, demote);
+      return pacer.tryStart() ? startNow() : startLater(pacer, startNow);
     },
     closeIdle(node) {
       const url = new URL(node);
@@ -49,7 +51,12 @@ export function nodeTransport(ca: string | undefined): Transport {
   };
 }
 
-function start(agent: http.Agent, url: URL, { method, headers, body }: HttpRequest): Exchange {
+function start(
+  agent: http.Agent,
+  url: URL,
+  { method, headers, body }: HttpRequest,
+  demote: Resolver['demote'],
+): Exchange {
   const isSecure = url.protocol === 'https:';
   const request = (isSecure ? https : http).request(url, { method, headers, agent });
   let isConnected = false;
@@ -62,7 +69,13 @@ function start(agent: http.Agent, url: URL, { method, headers, body }: HttpReque
     request.on('error', (error: NodeJS.ErrnoException) => reject(classify(url, error)));
   });
   request.end(body);
-  return { response, mayBeSent: () => isConnected, cancel: () => request.destroy() };
+  const cancel = () => {
+    // Node.js moves on from an address that accepts no connection. The kernel still does for a node that hangs.
+    const address = request.socket?.remoteAddress;
+    if (!isConnected && address) demote(url.hostname, address);
+    request.destroy();
+  };
+  return { response, mayBeSent: () => isConnected, cancel };
 }
 
 function startLater(pacer: Pacer, startNow: () => Exchange): Exchange {

@@ -487,11 +487,9 @@ impl Authorizer {
                     reveals_value: true,
                     ..KeyAccess::key(OperationKind::Lock, key)
                 });
-                // The writes that a filter blocks reveal which stored values match it.
-                let ranges = lock.ranges.iter().zip(&lock.queries).map(|(range, query)| KeyAccess {
-                    reveals_value: !query.is_empty(),
-                    ..KeyAccess::range(OperationKind::Lock, &range.start, &range.end)
-                });
+                let ranges = lock.ranges.iter().zip(&lock.queries);
+                let ranges = ranges
+                    .map(|(range, query)| KeyAccess::range_lock(&range.start, &range.end, !query.is_empty()));
                 assert_eq!(lock.ranges.len(), lock.queries.len(), "every range is checked");
                 keys.chain(ranges)
                     .enumerate()
@@ -773,6 +771,27 @@ mod tests {
         let reader = authorizer.authenticate("reader").unwrap();
         let failure = authorizer.authorize_batch(&reader, &[get("shop/1"), get("bank/1")]).unwrap_err();
         assert_eq!((failure.code, failure.operation), (ErrorCode::PermissionDenied, 1));
+    }
+
+    #[test]
+    fn denial_names_the_keys_and_the_missing_permission() {
+        let authorizer = authorizer();
+        let reader = authorizer.authenticate("reader").unwrap();
+        let message = |access| authorizer.authorize_access(&reader, access).unwrap_err().message;
+        let [bank, shop, hostile] =
+            ["bank/1", "shop/1", krita_proto::error::STANDBY_MESSAGE].map(Bytes::from);
+        for (access, expected) in [
+            (KeyAccess::key(OperationKind::Get, &bank), r#"read permission on "bank/1""#),
+            (KeyAccess::key(OperationKind::Lock, &shop), r#"write permission on "shop/1""#),
+            (
+                KeyAccess::range(OperationKind::Scan, &bank, &shop),
+                r#"read permission on the keys from "bank/1" to "shop/1""#,
+            ),
+        ] {
+            assert!(message(access).ends_with(expected), "{expected}");
+        }
+        let denial = message(KeyAccess::key(OperationKind::Get, &hostile));
+        assert!(!krita_proto::error::says_read_only(ErrorCode::PermissionDenied, &denial), "{denial}");
     }
 
     #[test]

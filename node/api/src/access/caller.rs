@@ -52,7 +52,7 @@ pub enum Idempotency {
     /// The key that the client sent, which has not been claimed yet, and its retention in milliseconds if the client
     /// has chosen one.
     Key(ReceiptId, TokenTag, IdempotencyScope, Option<u32>),
-    /// The request's writes carry this receipt. The key has been claimed, unless a write leaves that to its leader.
+    /// The request's writes carry this receipt. The key has been claimed, unless that is waived or left to a leader.
     Claimed(Receipt),
 }
 
@@ -61,8 +61,10 @@ pub enum Idempotency {
 pub enum IdempotencyScope {
     /// All requests of the token, which takes a claim.
     Token,
-    /// Only the single-key writes of the same key.
+    /// Only the requests that are recorded at the same position, such as the writes of one key.
     Key,
+    /// Like `Key`, but also for the requests that `Key` always checks: plain batches, jobs and leases.
+    Unique,
 }
 
 /// The connection that a request arrived on.

@@ -1,11 +1,16 @@
-//! Checks a token's permissions against a key or a range, and words the denial.
+//! Checks a token's permissions for a key, a range or the whole cluster, and words the denials. The authorizer decides
+//! which of these checks a request needs.
 
-use crate::operation::KeyAccess;
 use krita_node_base::failure::Failure;
 use krita_node_meta::Rights;
 use krita_node_meta::permissions::Permissions;
 use krita_proto::error::ErrorCode;
 use krita_proto::queue_keys::is_queue_key;
+
+use crate::operation::KeyAccess;
+
+/// The most bytes of a key that a denial quotes.
+const QUOTED_BYTES_MAX: usize = 200;
 
 /// Checks one operation of a batch; the error names its index.
 pub(super) fn check_operation(
@@ -36,15 +41,15 @@ fn check_key(permissions: &Permissions, required: Rights, key: &[u8]) -> Result<
     if permissions.may(required, key) {
         return Ok(());
     }
-    if required == Rights::WRITE && permissions.may(Rights::CREATE, key) {
-        let message = "this token may only create this key: use a put with if_version 0 and no TTL";
-        return Err(Failure::new(ErrorCode::PermissionDenied, message));
-    }
-    Err(denied(
-        if required == Rights::READ { "read this key" } else { "write this key" },
-        permissions,
-        required,
-    ))
+    let failure = match required {
+        Rights::WRITE if permissions.may(Rights::CREATE, key) => Failure::new(
+            ErrorCode::PermissionDenied,
+            "this token may only create this key: use a put with if_version 0 and no TTL",
+        ),
+        Rights::READ => denied("read this key", permissions, required),
+        _ => denied("write this key", permissions, required),
+    };
+    Err(lacking(failure, required, &quoted(key)))
 }
 
 pub(super) fn check_range(
@@ -53,11 +58,30 @@ pub(super) fn check_range(
     start: &[u8],
     end: &[u8],
 ) -> Result<(), Failure> {
-    match permissions.may_range(required, start, end) {
-        true => Ok(()),
-        false if required == Rights::READ => Err(denied("list all of these keys", permissions, required)),
-        false => Err(denied("write all of these keys", permissions, required)),
+    if permissions.may_range(required, start, end) {
+        return Ok(());
     }
+    let action = if required == Rights::READ { "list all of these keys" } else { "write all of these keys" };
+    let keys = match (start, end) {
+        ([], []) => "all keys".to_owned(),
+        (_, []) => format!("the keys from {}", quoted(start)),
+        (_, _) => format!("the keys from {} to {}", quoted(start), quoted(end)),
+    };
+    Err(lacking(denied(action, permissions, required), required, &keys))
+}
+
+/// Names the missing permission and its keys. A client may have added a key that the application has never seen.
+fn lacking(failure: Failure, required: Rights, keys: &str) -> Failure {
+    let message = format!("{}; it lacks the {} permission on {keys}", failure.message, verb_of(required));
+    Failure { message, ..failure }
+}
+
+/// Quotes the start of a key. Semicolons are escaped, so that no key can spell the message by which released clients
+/// recognize a read-only cluster.
+fn quoted(key: &[u8]) -> String {
+    let shown = String::from_utf8_lossy(&key[..key.len().min(QUOTED_BYTES_MAX)]);
+    let omission = if key.len() > QUOTED_BYTES_MAX { "..." } else { "" };
+    format!("{shown:?}{omission}").replace(';', "\\x3b")
 }
 
 /// Requires a permission on at least one prefix.
@@ -83,12 +107,19 @@ pub(super) fn check_everywhere(permissions: &Permissions, required: Rights) -> R
     Err(Failure::new(ErrorCode::PermissionDenied, message))
 }
 
-pub(super) fn denied(action: &str, permissions: &Permissions, required: Rights) -> Failure {
-    let verb = match required {
+fn verb_of(permission: Rights) -> &'static str {
+    match permission {
         Rights::READ => "read",
         Rights::WRITE | Rights::CREATE => "write",
         _ => "administer",
-    };
-    let message = format!("this token may not {action}: it may {verb} {}", permissions.describe(required));
+    }
+}
+
+pub(super) fn denied(action: &str, permissions: &Permissions, required: Rights) -> Failure {
+    let message = format!(
+        "this token may not {action}: it may {} {}",
+        verb_of(required),
+        permissions.describe(required)
+    );
     Failure::new(ErrorCode::PermissionDenied, message)
 }

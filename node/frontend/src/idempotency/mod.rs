@@ -62,9 +62,10 @@ struct Summary {
     has_tagged_key: bool,
     /// Whether the write is one operation, which no split can divide, so that its leader can claim the key.
     is_single: bool,
-    /// Whether one record covers the whole write, and nothing else depends on the idempotency key. The IDs of jobs
-    /// do, so a reused key could give two jobs the same ID.
+    /// Whether the scope `key` applies. Released clients rely on the claim of every other request.
     may_waive_claim: bool,
+    /// Whether the scope `unique` applies. A part of a batch follows its batch instead.
+    is_whole: bool,
     request_id: Option<v1::RequestId>,
     timeout_ms: u32,
 }
@@ -124,7 +125,7 @@ pub(super) async fn prepare(
     };
     let receipt = receipt_for(gateway, id, token, retain_ms, &summary)?;
     let caller = caller.with_idempotency(Idempotency::Claimed(receipt));
-    if scope == IdempotencyScope::Key && waives_claim(gateway, &summary)? {
+    if waives_claim(gateway, scope, &summary)? {
         return Ok(Prepared { caller, body: prepend_waived(&receipt, &body), limit });
     }
     if summary.is_single && gateway.feature() >= Feature::LeaderClaims.version() {
@@ -147,8 +148,8 @@ pub(super) async fn prepare(
     Ok(Prepared { caller, body, limit })
 }
 
-/// Claims the caller's idempotency key for an authorized, non-atomic batch. Returns the caller with the receipt
-/// attached, for executing the batch's parts.
+/// Claims the caller's idempotency key for an authorized, non-atomic batch, unless its scope waives that. Returns the
+/// caller with the receipt attached, for executing the batch's parts.
 pub(super) async fn claim_batch(
     gateway: &Gateway,
     caller: &Caller,
@@ -156,7 +157,7 @@ pub(super) async fn claim_batch(
     request_id: Option<v1::RequestId>,
     deadline: Deadline,
 ) -> Result<Caller, Failure> {
-    let Some(Idempotency::Key(id, token, _, retain_ms)) =
+    let Some(Idempotency::Key(id, token, scope, retain_ms)) =
         caller.idempotency().filter(|_| has_writes(operations))
     else {
         return Ok(caller.clone());
@@ -169,11 +170,18 @@ pub(super) async fn claim_batch(
         has_tagged_key: has_tagged_key(operations),
         is_single: false,
         may_waive_claim: false,
+        is_whole: true,
         request_id,
         timeout_ms: 0,
     };
     let receipt = receipt_for(gateway, *id, *token, *retain_ms, &summary)?;
-    claim(gateway, &receipt, deadline).await?;
+    let is_waived = waives_claim(gateway, *scope, &summary)?;
+    // The leader of a part checks the disk space for its record, but only a claim checks a limit on their number.
+    let limit = Setting::IdempotencyRecordsMax;
+    let is_limited = limit.allows(gateway.setting(limit).saturating_add(1));
+    if !is_waived || is_limited {
+        claim(gateway, &receipt, deadline).await?;
+    }
     Ok(caller.with_idempotency(Idempotency::Claimed(receipt)))
 }
 
@@ -194,9 +202,12 @@ pub(super) fn receipt_of_write(caller: &Caller, key: &[u8]) -> Receipt {
 /// Returns the caller for one of the transactions of a request that has several. Each has its own key, derived from the
 /// client's. Receipts are stored, so the derivation must never change.
 pub(super) fn for_round(caller: &Caller, round: u32) -> Caller {
-    let Some(Idempotency::Key(id, token, _, retain_ms)) = caller.idempotency() else { return caller.clone() };
+    let Some(Idempotency::Key(id, token, scope, retain_ms)) = caller.idempotency() else {
+        return caller.clone();
+    };
     let id = hash_to_id(&[&id.0[..], &round.to_le_bytes()].concat());
-    caller.with_idempotency(Idempotency::Key(id, *token, IdempotencyScope::Token, *retain_ms))
+    let scope = if *scope == IdempotencyScope::Key { IdempotencyScope::Token } else { *scope };
+    caller.with_idempotency(Idempotency::Key(id, *token, scope, *retain_ms))
 }
 
 /// The error for a range delete with an idempotency key.
@@ -225,8 +236,9 @@ fn scope_of(headers: &HeaderMap) -> Result<IdempotencyScope, Failure> {
     match (values.next().map(|value| value.as_bytes().trim_ascii()), values.next()) {
         (None | Some(b"token"), None) => Ok(IdempotencyScope::Token),
         (Some(b"key"), None) => Ok(IdempotencyScope::Key),
+        (Some(b"unique"), None) => Ok(IdempotencyScope::Unique),
         _ => Err(Failure::invalid(
-            "Krita-Idempotency-Scope must be given at most once, and be `token` or `key`",
+            "Krita-Idempotency-Scope must be given at most once, and be `token`, `key` or `unique`",
         )),
     }
 }
@@ -242,20 +254,25 @@ fn retain_ms_of(headers: &HeaderMap) -> Result<Option<u32>, Failure> {
     }
 }
 
-/// Whether a write in the narrow scope goes without a claim. Its receipt is the same either way, so a retry through an
+/// Whether a write in this scope goes without a claim. Its receipt is the same either way, so a retry through an
 /// older node finds the record too.
-fn waives_claim(gateway: &Gateway, summary: &Summary) -> Result<bool, Failure> {
+fn waives_claim(gateway: &Gateway, scope: IdempotencyScope, summary: &Summary) -> Result<bool, Failure> {
+    let name = match scope {
+        IdempotencyScope::Key if summary.may_waive_claim => "key",
+        IdempotencyScope::Unique if summary.is_whole => "unique",
+        IdempotencyScope::Token | IdempotencyScope::Key | IdempotencyScope::Unique => return Ok(false),
+    };
     // Turning on hash tags would separate the write from its record, which only a claim could reveal to a retry.
-    if summary.may_waive_claim && summary.has_tagged_key && tag_phase(gateway) != TagPhase::On {
-        return Err(Failure::invalid(
-            "Krita-Idempotency-Scope: key cannot be used for a key with braces while hash tags are off; if this is a \
-             retry after a restore, check whether the write was applied before you send it in the default scope",
-        ));
+    if summary.has_tagged_key && tag_phase(gateway) != TagPhase::On {
+        return Err(Failure::invalid(format!(
+            "Krita-Idempotency-Scope: {name} cannot be used for a key with braces while hash tags are off; if this is \
+             a retry after a restore, check whether the write was applied before you send it in the default scope",
+        )));
     }
-    Ok(summary.may_waive_claim && gateway.feature() >= Feature::WaivedClaims.version())
+    Ok(gateway.feature() >= Feature::WaivedClaims.version())
 }
 
-fn tag_phase(gateway: &Gateway) -> TagPhase {
+pub(super) fn tag_phase(gateway: &Gateway) -> TagPhase {
     gateway.meta().state().as_ref().map_or(TagPhase::Off, |state| state.tag_phase())
 }
 
@@ -343,7 +360,8 @@ fn summarize(
         _ => return Ok(None),
     };
     let may_waive_claim = is_single || is_atomic_without_jobs;
-    Ok(Some(Summary { digest, has_tagged_key, is_single, may_waive_claim, request_id, timeout_ms }))
+    let is_whole = is_single || matches!(kind, FrameKind::Transact | FrameKind::Acquire);
+    Ok(Some(Summary { digest, has_tagged_key, is_single, may_waive_claim, is_whole, request_id, timeout_ms }))
 }
 
 fn is_tagged(key: &[u8]) -> bool {

@@ -284,3 +284,54 @@ fn narrow_scope_keeps_the_receipt_and_needs_no_claim_once_all_leaders_know_it() 
         assert!(server.backend.receipts().windows(2).all(|pair| pair[0] == pair[1]));
     });
 }
+
+#[test]
+fn plain_batch_needs_no_claim_only_in_the_scope_unique() {
+    run("", async |server| {
+        server.load_newest_metadata();
+        for (scope, requests) in
+            [(IdempotencyScope::Unique, 1), (IdempotencyScope::Token, 3), (IdempotencyScope::Key, 5)]
+        {
+            let key = Idempotency::Key(id_of("admin", "k"), TokenTag(1), scope, None);
+            let results = vec![v1::OperationResult::default()];
+            (0..2).for_each(|_| {
+                server.backend.respond(&v1::BatchReply { results: results.clone(), ..Default::default() })
+            });
+            let request = v1::KeyBatch { operations: vec![put_on(1)], ..Default::default() };
+            batch(&server.gateway(), &server.admin().with_idempotency(key), request, None).await.unwrap();
+            assert_eq!(server.backend.executed().len(), requests, "{scope:?}");
+        }
+        assert!(server.backend.receipts().windows(2).all(|pair| pair[0].is_some() && pair[0] == pair[1]));
+    });
+}
+
+#[test]
+fn scope_key_claims_for_batches_jobs_and_leases_even_with_braces() {
+    run("", async |server| {
+        server.load_newest_metadata();
+        let (gateway, key) = (server.gateway(), Bytes::from_static(b"{a}"));
+        assert!(tag_phase(&gateway) != TagPhase::On);
+        let [put, send] = [
+            Kind::Put(v1::OperationPut { key: key.clone(), ..Default::default() }),
+            Kind::Send(v1::OperationSend::default()),
+        ]
+        .map(|kind| v1::Operation { operation: Some(kind) });
+        let transact = v1::Transact { operations: vec![put.clone(), send], ..Default::default() };
+        let acquire = v1::Acquire { key, ..Default::default() };
+        for (kind, body) in
+            [(FrameKind::Transact, transact.encode_to_vec()), (FrameKind::Acquire, acquire.encode_to_vec())]
+        {
+            let summary = summarize(kind, &body.into(), None).unwrap().unwrap();
+            assert!(!waives_claim(&gateway, IdempotencyScope::Key, &summary).unwrap());
+            assert!(waives_claim(&gateway, IdempotencyScope::Unique, &summary).is_err());
+        }
+
+        let key = Idempotency::Key(id_of("admin", "k"), TokenTag(1), IdempotencyScope::Key, None);
+        let caller = server.admin().with_idempotency(key);
+        let round = for_round(&caller, 0);
+        assert!(matches!(round.idempotency(), Some(Idempotency::Key(_, _, IdempotencyScope::Token, _))));
+        server.backend.respond(&v1::BatchReply::default());
+        claim_batch(&gateway, &caller, &[put], None, gateway.deadline(0, None)).await.unwrap();
+        assert_eq!(server.backend.executed(), [FrameKind::Batch]);
+    });
+}

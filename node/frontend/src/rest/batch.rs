@@ -24,18 +24,18 @@ use crate::gateway::Gateway;
 pub(crate) async fn batch(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     // Check the content type first, because a 415 takes precedence over errors in the other headers and the query.
     require_json(call.headers)?;
-    let request = v1::KeyBatch {
-        request_id: conditions::request_id(call.headers)?,
-        timeout_ms: call.query.timeout_ms()?,
-        consistency: call.query.consistency()? as i32,
-        ..parse_json::<BatchBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire(&call.nulls)?
-    };
+    let (request_id, timeout_ms) = (conditions::parse_request_id(call.headers)?, call.query.timeout_ms()?);
+    let consistency = call.query.consistency()? as i32;
+    let mut body = parse_json::<BatchBody>(call, body, JSON_BODY_BYTES_MAX).await?;
+    let anchor = body.take_anchor()?;
+    let request_id = request_id.map(|id| id.check(anchor.is_some())).transpose()?;
+    let request = v1::KeyBatch { request_id, timeout_ms, consistency, ..body.into_wire(&call.nulls)? };
     let operations = Operations::validate(&request)?;
     let reply = match snapshots::named(gateway, call)? {
         Some(snapshot) => snapshots::batch(gateway, call, snapshot, request).await?,
         None => {
             gateway.authorizer().begin_batch(&call.caller);
-            let reply = batching::batch(gateway, &call.caller, request, None).await;
+            let reply = batching::anchored_batch(gateway, &call.caller, request, anchor.as_ref(), None).await;
             reply.map_err(|failure| operations.error(failure))?
         }
     };

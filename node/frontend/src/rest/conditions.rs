@@ -189,7 +189,31 @@ fn single<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>, Res
 /// `session=1f00aa…, sequence=1, lowest_unacknowledged=1, register_until_ms=1700000000000`. The session is hexadecimal.
 /// The last two fields are optional, and default to 1 and 0.
 pub(crate) fn request_id(headers: &HeaderMap) -> Result<Option<v1::RequestId>, RestError> {
+    parse_request_id(headers)?.map(|id| id.check(false)).transpose()
+}
+
+/// A request id, and whether it has `anchored=true`.
+pub(crate) struct ParsedRequestId(v1::RequestId, bool);
+
+impl ParsedRequestId {
+    /// Only the anchor's shard records a batch, so a settle without the anchor would report it as not applied.
+    pub(crate) fn check(self, has_anchor: bool) -> Result<v1::RequestId, RestError> {
+        match (self.1, has_anchor) {
+            (true, false) => Err(RestError::invalid(
+                "a Krita-Request-Id with anchored=true requires the anchor_key of its atomic batch",
+            )),
+            (false, true) => Err(RestError::invalid(
+                "the Krita-Request-Id of a request with anchor_key must have anchored=true",
+            )),
+            (true, true) | (false, false) => Ok(self.0),
+        }
+    }
+}
+
+/// Like [`request_id`], for a request that may have an anchor key.
+pub(crate) fn parse_request_id(headers: &HeaderMap) -> Result<Option<ParsedRequestId>, RestError> {
     let Some(text) = single(headers, REQUEST_ID_HEADER)? else { return Ok(None) };
+    let mut is_anchored = false;
     let mut id = v1::RequestId { lowest_unacknowledged: 1, ..Default::default() };
     let mut given: Vec<&str> = Vec::new();
     for field in text.split(',') {
@@ -203,13 +227,14 @@ pub(crate) fn request_id(headers: &HeaderMap) -> Result<Option<v1::RequestId>, R
             "sequence" => number(value).map(|sequence| id.sequence = sequence),
             "lowest_unacknowledged" => number(value).map(|lowest| id.lowest_unacknowledged = lowest),
             "register_until_ms" => number(value).map(|until| id.register_until_ms = until),
-            "coordinate_by_key" => {
+            "coordinate_by_key" | "anchored" => {
                 let invalid = |_| {
                     RestError::invalid(format!(
                         "Krita-Request-Id: {name} must be true or false, not {value:?}"
                     ))
                 };
-                id.coordinate_by_key = value.parse().map_err(invalid)?;
+                let flag = if name == "anchored" { &mut is_anchored } else { &mut id.coordinate_by_key };
+                *flag = value.parse().map_err(invalid)?;
                 continue;
             }
             _ => return Err(RestError::invalid(format!("Krita-Request-Id has an unknown field {name:?}"))),
@@ -225,7 +250,7 @@ pub(crate) fn request_id(headers: &HeaderMap) -> Result<Option<v1::RequestId>, R
             "Krita-Request-Id must have a session and a sequence, and only register_until_ms may be 0",
         ));
     }
-    Ok(Some(id))
+    Ok(Some(ParsedRequestId(id, is_anchored)))
 }
 
 /// Parses a decimal number without a sign.

@@ -127,7 +127,8 @@ const LOCK: Operation = Operation {
     summary: "Read keys for update",
     description: "Waits for locks on the keys and ranges, then returns the keys' values and a lock token. Other writes \
                   wait until the token is committed or released, or its lease expires. The locks are advisory: the \
-                  commit must still check the versions. Requires the read and write permissions.",
+                  commit must still check the versions. Requires the read and write permissions. If the token may \
+                  take only some of the locks, it gets those, and each other key has an error as its result.",
     access: Access::Token,
     parameters: &[TIMEOUT],
     body: &[Content::json::<LockBody>()],

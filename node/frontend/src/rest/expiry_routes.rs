@@ -103,6 +103,7 @@ const ACQUIRE: Operation = Operation {
         KEY_ENCODING,
         TIMEOUT_AFTER_WAIT,
         IDEMPOTENCY_KEY,
+        IDEMPOTENCY_SCOPE,
         REQUEST_ID,
     ],
     body: &[Content::raw(BYTES)],
@@ -121,7 +122,7 @@ const RENEW: Operation = Operation {
     description: "Extends the lease without changing its version. The response is 412 if the lease has ended. Safe to \
                   repeat.",
     access: Access::Token,
-    parameters: &[PATH_KEY, LEASE_TTL, KEY_ENCODING, TIMEOUT, FENCE, IDEMPOTENCY_KEY],
+    parameters: &[PATH_KEY, LEASE_TTL, KEY_ENCODING, TIMEOUT, FENCE, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE],
     body: &[],
     responses: &[ResponseSpec::json::<Written>(
         200,
@@ -137,7 +138,7 @@ const RELEASE: Operation = Operation {
     id: "releaseLease",
     summary: "Release a lease",
     description: "Deletes the key if it has this version. The response is 412 if the lease has already ended.",
-    parameters: &[PATH_KEY, KEY_ENCODING, TIMEOUT, FENCE, IDEMPOTENCY_KEY, REQUEST_ID],
+    parameters: &[PATH_KEY, KEY_ENCODING, TIMEOUT, FENCE, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, REQUEST_ID],
     responses: &[ResponseSpec::json::<Deleted>(200, "The lease was released.")],
     ..RENEW
 };

@@ -21,6 +21,7 @@ use super::conditions::{self, ReadConditions, ReadVerdict};
 use super::error::RestError;
 use super::response::{self, BYTES, JSON};
 use super::{Call, RequestBody, RestResult, bodies, documents, durations, snapshots};
+use crate::anchors::Anchor;
 use crate::gateway::Gateway;
 use crate::{batching, settling};
 
@@ -130,7 +131,9 @@ pub(crate) async fn settle(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult
     let key = call.query.key("key")?.ok_or_else(|| {
         RestError::invalid("the key query parameter is required: pass the key that was written")
     })?;
-    let request_id = conditions::request_id(call.headers)?;
+    let anchor = call.query.key("anchor_key")?;
+    let request_id =
+        conditions::parse_request_id(call.headers)?.map(|id| id.check(anchor.is_some())).transpose()?;
     let request_id = Some(request_id.ok_or_else(|| {
         RestError::invalid("the Krita-Request-Id header is required: pass the id of the write")
     })?);
@@ -143,6 +146,10 @@ pub(crate) async fn settle(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult
         timeout_ms: call.query.timeout_ms()?,
         position: None,
         divide: false,
+    };
+    let request = match anchor {
+        Some(key) => Anchor::new(key)?.direct(request, gateway.slice_count()?),
+        None => request,
     };
     let settled = settling::settle(gateway, &call.caller, request, atomic, None).await?;
     // An atomic batch has no single version: its keys may have different ones.

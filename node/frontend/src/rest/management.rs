@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use krita_node_meta::TagPhase;
 use krita_proto::ordering::{CollectTree as _, SortCold as _};
 use krita_proto::{condition, v1};
 use krita_runtime::{join_all, timeout};
@@ -10,6 +11,7 @@ use krita_runtime::{join_all, timeout};
 use super::bodies::cluster::{Cluster, Gossip, Member, MemberDetails, MemberStatus, Nodes, Shards};
 use super::{RestResult, response};
 use crate::gateway::Gateway;
+use crate::idempotency;
 use crate::monitoring::{MEMBER_TIMEOUT, member_status, own_status};
 
 /// The status that a member has reported, or why it did not respond.
@@ -59,7 +61,8 @@ impl MemberReport {
 /// `GET /v1/cluster`.
 pub(crate) async fn cluster(gateway: &Rc<Gateway>) -> RestResult {
     let status = gateway.execute_as_node(&v1::ClusterStatus {}).await?;
-    Ok(response::ok(&Cluster::from_wire(&status, gateway.slice_count()?)))
+    let hash_tags = idempotency::tag_phase(gateway) == TagPhase::On;
+    Ok(response::ok(&Cluster::from_wire(&status, gateway.slice_count()?, hash_tags)))
 }
 
 /// `GET /v1/shards`.

@@ -10,8 +10,8 @@ use super::bodies::queues::{
 };
 use super::durations::DURATION_PATTERN;
 use super::routes::{
-    Access, Content, Endpoint, IDEMPOTENCY_KEY, Kind, Operation, Parameter, READ_ERRORS, ResponseSpec, Route,
-    TIMEOUT,
+    Access, Content, Endpoint, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, Kind, Operation, Parameter, READ_ERRORS,
+    ResponseSpec, Route, TIMEOUT,
 };
 
 /// Selects the handler of an operation on queues.
@@ -196,7 +196,7 @@ const SEND: Operation = Operation {
     summary: "Send jobs",
     description: "Adds all of the jobs or none. A queue needs no creation step. To send jobs together with other \
                   writes, use an atomic batch. Requires write permission.",
-    parameters: &[NAME, TIMEOUT, IDEMPOTENCY_KEY],
+    parameters: &[NAME, TIMEOUT, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE],
     body: &[Content::json::<QueueSendBody>()],
     responses: &[ResponseSpec::json::<QueueJobsSent>(200, "The jobs are stored.")],
     errors: CHANGE_ERRORS,

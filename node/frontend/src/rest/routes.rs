@@ -323,9 +323,10 @@ pub(super) const IDEMPOTENCY_KEY: Parameter = Parameter::header(
 );
 pub(super) const IDEMPOTENCY_SCOPE: Parameter = Parameter {
     name: "Krita-Idempotency-Scope",
-    kind: Kind::OneOf(&["token", "key"]),
-    description: "With `key`, a write or an atomic batch saves a commit, and a different request with the same \
-                  Idempotency-Key may be applied instead of failing with 422. The default is `token`.",
+    kind: Kind::OneOf(&["token", "key", "unique"]),
+    description: "With `key`, a write of one key or an atomic batch without sends saves a commit, and a different \
+                  request with the same Idempotency-Key may be applied instead of failing with 422. `unique` extends \
+                  that to other batches, jobs and leases. The default is `token`.",
     ..IDEMPOTENCY_KEY
 };
 /// A parameter of every operation that takes [`IDEMPOTENCY_KEY`].
@@ -338,12 +339,12 @@ pub(super) const REQUEST_ID: Parameter = Parameter::header(
     "Krita-Request-Id",
     Kind::Pattern(
         "^session=[0-9A-Fa-f]{1,16}, ?sequence=[1-9][0-9]{0,19}(, ?lowest_unacknowledged=[1-9][0-9]{0,19})?\
-         (, ?register_until_ms=[0-9]{1,20})?(, ?coordinate_by_key=(true|false))?$",
+         (, ?register_until_ms=[0-9]{1,20})?(, ?coordinate_by_key=(true|false))?(, ?anchored=(true|false))?$",
         20,
     ),
     "Request id that makes a retried write apply only once: session=<hexadecimal>, sequence=<n>, \
                   lowest_unacknowledged=<n>, register_until_ms=<log time>, coordinate_by_key=true. \
-                  See docs/develop/rest.md.",
+                  With an anchor_key, and only then, add anchored=true. See docs/develop/rest.md.",
 );
 const VERBOSE: Parameter =
     Parameter::query("verbose", Kind::Flag, "Include the individual checks in the response.");
@@ -522,6 +523,11 @@ const SETTLE: Operation = Operation {
             "atomic",
             Kind::Flag,
             "Whether the write was an atomic batch. If omitted, the outcome may remain unknown.",
+        ),
+        Parameter::query(
+            "anchor_key",
+            Kind::Text { min: 1, max: KEY_TEXT_MAX },
+            "Required if the write was an atomic batch with an anchor_key: that key.",
         ),
         KEY_ENCODING,
         TIMEOUT,

@@ -1,12 +1,13 @@
 //! Sends commands to the driver of one client. A driver only translates; all expectations are in the scenarios.
 //!
 //! A driver reads one JSON command per line, and runs its commands concurrently. A command has an `id`, an `op` and a
-//! `session`. A session owns one client, and its latest lock, watch, job and unknown outcome. The reply is a line with
-//! the `id` and either `result` or `error`. Durations are seconds, and `?` marks an optional argument.
+//! `session`. A session owns one client, and its latest lock, watch, snapshot, job and unknown outcome. The reply is a
+//! line with the `id` and either `result` or `error`. Durations are seconds, and `?` marks an optional
+//! argument.
 //!
 //! | `op` | Arguments | Result |
 //! |---|---|---|
-//! | `connect` | `timeout`, `token?`, `token_file?`, `only_token?` | |
+//! | `connect` | `timeout`, `token?`, `token_file?`, `only_token?`, `profile?` | |
 //! | `close` | | |
 //! | `get`, `wait` | `key`, `timeout?` | The value or null. `wait` waits for the key to exist. |
 //! | `put` | `key`, `value`, `if_version?`, `timeout?`, `idempotency_key?` | |
@@ -17,6 +18,11 @@
 //! | `move_total` | `key`, `to` | The amount, as a string |
 //! | `scan` | `prefix` | Pairs of a key and a value |
 //! | `query` | `prefix`, `where` | The matching keys |
+//! | `page` | `prefix`, `where`, `field` (to order by), `reverse`, `limit`, `cursor?` | `keys`, and `cursor` or `""` |
+//! | `aggregate` | `prefix`, `where`, `name` (to group by), `field` | Each group's key, count, and sum as a string |
+//! | `create_index` | `name`, `prefix`, `field`, `unique?` | Replies when the index is ready |
+//! | `snapshot`, `close_snapshot` | `prefix` to open it | |
+//! | `snapshot_get`, `snapshot_sum` | `key` or `prefix` | The value or null, or the sum of a scan as a string |
 //! | `was_applied` | `idempotency_key` | Whether work with this key has committed |
 //! | `resolve` | | Whether the write with the unknown outcome was applied |
 //! | `transact` | `steps`, `fenced?`, `timeout?`, `idempotency_key?` | The results of its gets, scans and totals |
@@ -26,6 +32,7 @@
 //! | `await_loss` | | |
 //! | `watch` | `prefix`, `after?` | |
 //! | `next_change` | | `kind`, `key`, `value` and `cursor`, or null at the end |
+//! | `idle_cursor` | `after` | The next other cursor of a watch that has no changes |
 //! | `send` | `queue`, `body` | |
 //! | `receive` | `queue`, `visibility` | `body` and `attempts`, or null at the end |
 //! | `ack` | `queue` | |
@@ -64,6 +71,7 @@ use krita_tests::source::root;
 use serde_json::{Value, json};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
+use super::networks::Machine;
 use super::rust_driver;
 use crate::python::with_cluster;
 
@@ -79,6 +87,7 @@ pub(super) struct Program {
     name: &'static str,
     /// The Rust driver has none.
     command: Option<Command>,
+    needs_profile: bool,
 }
 
 impl Program {
@@ -86,7 +95,7 @@ impl Program {
     pub(super) fn build(name: &'static str, output: &Path) -> Option<Self> {
         let command = match name {
             _ if !is_selected(name) => return None,
-            "rust" => return Some(Self { name, command: None }),
+            "rust" => return Some(Self { name, command: None, needs_profile: false }),
             "typescript" => typescript_program("clients/typescript/tests/conformance-driver.ts")?,
             "go" => go_program("./internal/conformance", output)?,
             "java" => java_program("tools", "ConformanceDriver", output)?,
@@ -96,19 +105,34 @@ impl Program {
                 command
             }
         };
-        Some(Self { name, command: Some(command) })
+        Some(Self { name, command: Some(command), needs_profile: false })
+    }
+
+    /// Makes later drivers run on a machine that has no settings for the clients.
+    pub(super) fn move_to(&mut self, machine: &Machine) {
+        self.command = self.command.as_ref().map(|command| machine.host(command));
+        self.needs_profile = true;
     }
 
     /// Starts a driver whose clients are configured with only this port.
     pub(super) fn start(&mut self, cluster: &Cluster, port: u16) -> Driver {
-        let Some(command) = &mut self.command else { return Driver::in_process(cluster, port) };
-        Driver::spawn(self.name, with_cluster(command, cluster).env("KRITA_PORT", port.to_string()))
+        let mut driver = match &mut self.command {
+            None => Driver::in_process(cluster, port),
+            Some(command) if self.needs_profile => Driver::spawn(self.name, command),
+            Some(command) => {
+                Driver::spawn(self.name, with_cluster(command, cluster).env("KRITA_PORT", port.to_string()))
+            }
+        };
+        driver.needs_profile = self.needs_profile;
+        driver
     }
 }
 
 /// The driver of one client. Dropping it ends the driver.
 pub(super) struct Driver {
     pub(super) name: &'static str,
+    /// A client connects only with a `profile`.
+    pub(super) needs_profile: bool,
     commands: UnboundedSender<Value>,
     replies: Replies,
     next_id: AtomicU64,
@@ -127,7 +151,7 @@ pub(super) struct Pending {
 
 impl Driver {
     /// Starts the driver of the Rust client in a thread.
-    fn in_process(cluster: &Cluster, port: u16) -> Self {
+    pub(super) fn in_process(cluster: &Cluster, port: u16) -> Self {
         let (commands, received) = unbounded_channel();
         let driver = Self::new("rust", commands, None);
         let options = kritaclient::Options::new(cluster.cluster_name(), [format!("127.0.0.1:{port}")]);
@@ -158,7 +182,14 @@ impl Driver {
     }
 
     fn new(name: &'static str, commands: UnboundedSender<Value>, process: Option<Child>) -> Self {
-        Self { name, commands, replies: Replies::default(), next_id: AtomicU64::new(0), process }
+        Self {
+            name,
+            needs_profile: false,
+            commands,
+            replies: Replies::default(),
+            next_id: AtomicU64::new(0),
+            process,
+        }
     }
 
     pub(super) fn start(&self, mut command: Value) -> Pending {

@@ -7,9 +7,9 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use kritaclient::{
-    Add, Client, Condition, Error, ErrorCode, Fence, Job, Lock, LockOptions, Once, Options, Query, Queue,
-    ReceiveOptions, Result, ScanOptions, Shutdown, Transaction, Watch, WatchOptions, WorkOptions,
-    parse_filter,
+    Add, Aggregation, Client, Condition, Error, ErrorCode, Fence, IndexDefinition, Job, Lock, LockOptions,
+    Once, Options, Profile, Query, Queue, ReceiveOptions, Result, ScanOptions, Shutdown, Snapshot,
+    Transaction, Watch, WatchOptions, WorkOptions, parse_filter, parse_path,
 };
 use serde_json::{Value, json};
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -39,6 +39,7 @@ struct Session {
     client: RefCell<Option<Client>>,
     lock: RefCell<Option<Lock>>,
     watch: RefCell<Option<Watch>>,
+    snapshot: RefCell<Option<Rc<Snapshot>>>,
     receipt: RefCell<String>,
     unknown: RefCell<Option<Error>>,
     paused: Notify,
@@ -95,7 +96,8 @@ impl Session {
     async fn execute(&self, options: Options, command: &Value) -> Result<Value> {
         let (op, timeout) = (text(command, "op"), seconds(command, "timeout"));
         if op == "connect" {
-            let mut options = options.timeout(timeout.unwrap());
+            let profile = command["profile"].as_str().map(|folder| Profile::named(folder)?.options());
+            let mut options = profile.unwrap_or(Ok(options))?.timeout(timeout.unwrap());
             if let Some(token) = command["token"].as_str() {
                 options = options.token(token);
             }
@@ -208,6 +210,66 @@ impl Session {
             "finish_job" => self.job_endings.push(command.clone()),
             "stop_work" => self.shutdown.begin(),
             "cancel" => self.canceled.notify_one(),
+            _ => return Box::pin(self.report(&client, command)).await,
+        }
+        Ok(Value::Null)
+    }
+
+    async fn report(&self, client: &Client, command: &Value) -> Result<Value> {
+        let (prefix, name) = (text(command, "prefix"), text(command, "name"));
+        let snapshot = || self.snapshot.borrow().clone().expect("a snapshot is open");
+        let field = || parse_path(&text(command, "field"));
+        let matches =
+            || parse_filter(&text(command, "where")).map(|it| Query::prefix(prefix.clone()).filter(it));
+        match text(command, "op").as_str() {
+            "snapshot" => {
+                let opened = client.snapshot_of(ScanOptions::prefix(prefix)).await?;
+                self.snapshot.replace(Some(Rc::new(opened)));
+            }
+            "close_snapshot" => drop(self.snapshot.take()),
+            "snapshot_get" => {
+                return Ok(json!(snapshot().get(text(command, "key")).await?.map(|it| lossy(&it.value))));
+            }
+            "snapshot_sum" => {
+                let (mut scan, mut sum) = (snapshot().scan(ScanOptions::prefix(prefix)), 0);
+                while let Some(item) = scan.next().await.transpose()? {
+                    sum += lossy(&item.value).parse::<i64>().unwrap();
+                }
+                return Ok(json!(sum.to_string()));
+            }
+            "page" => {
+                let mut query = matches()?.order_by(field()?).limit(command["limit"].as_u64().unwrap());
+                if command["reverse"] == true {
+                    query = query.reverse();
+                }
+                if let Some(cursor) = command["cursor"].as_str() {
+                    query = query.after(cursor);
+                }
+                let (mut results, mut keys) = (client.query(query), Vec::new());
+                while let Some(item) = results.next().await.transpose()? {
+                    keys.push(lossy(&item.key));
+                }
+                return Ok(json!({"keys": keys, "cursor": results.cursor().unwrap_or_default()}));
+            }
+            "aggregate" => {
+                let sums = Aggregation::default().group_by(parse_path(&name)?).sum(field()?);
+                let groups = client.aggregate(matches()?, &sums).await?.groups;
+                let rows =
+                    groups.iter().map(|it| json!([it.key[0].trim_matches('"'), it.count, it.values[0].json]));
+                return Ok(rows.collect());
+            }
+            "create_index" => {
+                let index = IndexDefinition::new(prefix, [field()?]);
+                client
+                    .create_index_with(&name, if command["unique"] == true { index.unique() } else { index })
+                    .await?;
+                client.wait_for_index(&name, Duration::MAX).await?;
+            }
+            "idle_cursor" => {
+                let mut watch = self.watch.take().expect("a watch is open");
+                while watch.next_page().await?.cursor == text(command, "after") {}
+                return Ok(json!(watch.cursor()));
+            }
             _ => panic!("unknown command: {command}"),
         }
         Ok(Value::Null)
@@ -327,6 +389,7 @@ fn describe(error: &Error) -> Value {
         Error::Unavailable(_) => json!({"class": "UnavailableError"}),
         Error::UnknownOutcome(_) => json!({"class": "OutcomeUnknown"}),
         Error::LockLost { .. } => json!({"class": "LockLost"}),
+        Error::IndexBuildFailed { .. } => json!({"class": "IndexBuildFailed"}),
         Error::QueueFull(_) => json!({"class": "QueueFull"}),
         Error::JobLost { .. } => json!({"class": "JobLost"}),
         Error::UniqueViolation { index, .. } => json!({"class": "UniqueViolation", "index": index}),

@@ -8,7 +8,7 @@ use kritaclient::{IndexDefinition, Job, LockOptions, ReceiveOptions, parse_path}
 use serde_json::{Value, json};
 
 use super::driver::REPLY_MAX;
-use super::{HOUR, MOMENT, Phase, Scenarios, Session, counters, workers};
+use super::{HOUR, MOMENT, Phase, Scenarios, Session, counters, reports, workers};
 
 pub(super) const PHASES: &[Phase] = &[Phase::BeforeFailover, Phase::Failover, Phase::Outage, Phase::Recovery];
 
@@ -22,6 +22,7 @@ pub(super) const ALL: Scenarios = &[
     ("deleted_lock", deleted_lock),
     ("lock_lost_in_an_outage", lock_lost_in_an_outage),
     ("resumed_watch", resumed_watch),
+    ("quiet_watch", reports::quiet_watch),
     ("error_classes", error_classes),
     ("unique_violation", unique_violation),
     ("lost_job", lost_job),

@@ -3,6 +3,9 @@
 //! A lock request is a batch of gets on one shard, which the leader answers once it has granted the locks. Leaders
 //! prevent deadlocks by wound-wait, so the shards can safely be locked in any order. A transaction first queues
 //! on the first shard where it needs an exclusive lock, and then locks all other shards at once.
+//!
+//! A lock needs write permission, and a node denies a request as a whole. The transaction then halves the request until
+//! it has found the denied locks, and reads those keys without one.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -24,6 +27,10 @@ use crate::expiry::Record;
 const LEASE_MS_MIN: u64 = 1_000;
 const LEASE_MS_MAX: u64 = 6_000;
 
+/// Each denial costs a round trip. After this many, a transaction gives up all locks of a denied request, except those
+/// that it was granted before or has conflicted on.
+const DENIALS_MAX: u32 = 32;
+
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum LockMode {
     Shared,
@@ -35,24 +42,54 @@ pub(super) enum LockMode {
 enum Scope {
     #[default]
     All,
-    /// Lock only written keys. A lock needs write permission, and the token lacks it on a key or range that the
-    /// transaction only reads.
-    WrittenKeys,
-    /// Lock nothing, because the token may not lock or the cluster does not support locks.
+    /// Lock nothing, because the cluster does not support locks.
     Nothing,
 }
 
 /// The lock requests that one read or one attempt still needs.
 #[derive(Debug)]
 pub struct LockPlan {
-    /// The keys to lock, grouped by their shard's hash range. The first entry is the request in flight, or the next
-    /// one.
-    shards: VecDeque<(HashRange, Vec<(Bytes, LockMode)>)>,
-    /// The ranges to lock on each of these shards.
+    /// The first is the request in flight, or the next one.
+    requests: VecDeque<LockRequest>,
+    /// The ranges that are locked once all requests are granted.
     ranges: Vec<KeyRange>,
     /// The encoded query whose filter narrows the locks on `ranges`.
     pub(super) query: Option<Bytes>,
     intent: Intent,
+}
+
+/// The locks to request from one shard.
+#[derive(Debug)]
+struct LockRequest {
+    shard: HashRange,
+    keys: Vec<(Bytes, LockMode)>,
+    ranges: Vec<KeyRange>,
+}
+
+impl LockRequest {
+    fn len(&self) -> usize {
+        self.keys.len() + self.ranges.len()
+    }
+
+    fn has(&self, wanted: LockMode) -> bool {
+        self.keys.iter().any(|(_, mode)| *mode == wanted)
+    }
+
+    /// Takes some of several locks away: the ranges, or else the shared locks, or else half. Those are denied more
+    /// often than the locks of written keys.
+    fn split_off(&mut self) -> Self {
+        let (mut keys, mut ranges) = (Vec::new(), Vec::new());
+        if self.keys.is_empty() {
+            ranges = self.ranges.split_off(self.ranges.len() / 2);
+        } else if !self.ranges.is_empty() {
+            ranges = std::mem::take(&mut self.ranges);
+        } else if self.has(LockMode::Exclusive) && self.has(LockMode::Shared) {
+            (self.keys, keys) = self.keys.drain(..).partition(|(_, mode)| *mode == LockMode::Exclusive);
+        } else {
+            keys = self.keys.split_off(self.keys.len() / 2);
+        }
+        Self { shard: self.shard, keys, ranges }
+    }
 }
 
 /// The locks of the current attempt.
@@ -78,6 +115,13 @@ pub(super) struct Locks {
     began_ms: Option<u64>,
     lease_ms: u64,
     scope: Scope,
+    /// The ranges and the single keys that the token may not lock, or that were given up with such a lock.
+    denied: Vec<KeyRange>,
+    denials: u32,
+    /// The ranges and the single keys on which earlier attempts conflicted.
+    conflicted: Vec<KeyRange>,
+    /// The keys that earlier attempts locked.
+    granted: BTreeMap<Bytes, LockMode>,
     held: HeldLocks,
     releases: Vec<Exchange>,
 }
@@ -92,7 +136,7 @@ impl Locks {
         ring: Option<&Ring>,
     ) -> LockPlan {
         ranges.retain(|range| !range.is_empty() && !self.covers(range));
-        let mut plan = LockPlan { shards: VecDeque::new(), ranges, query: None, intent };
+        let mut plan = LockPlan { requests: VecDeque::new(), ranges, query: None, intent };
         let Some(ring) = ring else { return plan };
         let mut shards: BTreeMap<HashRange, Vec<(Bytes, LockMode)>> = BTreeMap::new();
         for range in &plan.ranges {
@@ -107,21 +151,21 @@ impl Locks {
                 shards.entry(owned).or_default().push((key, mode));
             }
         }
-        plan.shards.extend(shards);
-        plan.shards
-            .make_contiguous()
-            .sort_by_key(|(_, keys)| keys.iter().all(|(_, mode)| *mode == LockMode::Shared));
+        let requests =
+            shards.into_iter().map(|(shard, keys)| LockRequest { shard, keys, ranges: plan.ranges.clone() });
+        plan.requests.extend(requests);
+        plan.requests.make_contiguous().sort_by_key(|request| !request.has(LockMode::Exclusive));
         self.narrow(&mut plan);
         plan
     }
 
     /// Returns the plan's next request, or `None` if it is complete.
     pub(super) fn next(&mut self, plan: &mut LockPlan, random: u64) -> Option<Exchange> {
-        let (shard, keys) = plan.shards.front()?;
+        let request = plan.requests.front()?;
         if self.held.id == 0 {
             self.held.id = random.max(1);
         }
-        Some(self.request(*shard, keys, plan))
+        Some(self.request(request, plan))
     }
 
     /// Returns the requests that follow the one in flight, to be sent with it. They need the transaction's priority.
@@ -129,24 +173,25 @@ impl Locks {
         if self.began_ms.is_none() {
             return Vec::new();
         }
-        plan.shards.iter().skip(1).map(|(shard, keys)| self.request(*shard, keys, plan)).collect()
+        plan.requests.iter().skip(1).map(|request| self.request(request, plan)).collect()
     }
 
     /// Builds a request, and records that its shard may grant locks.
-    fn request(&mut self, shard: HashRange, keys: &[(Bytes, LockMode)], plan: &LockPlan) -> Exchange {
+    fn request(&mut self, locks: &LockRequest, plan: &LockPlan) -> Exchange {
+        let LockRequest { shard, ref keys, ref ranges } = *locks;
         self.held.shards.insert(shard);
         self.held.requests += 1;
         let operations = keys.iter().map(|(key, mode)| {
             let get = v1::OperationGet { key: key.clone(), shared: *mode == LockMode::Shared };
             v1::Operation { operation: Some(Wire::Get(get)) }
         });
-        let operations = operations.chain(plan.ranges.iter().filter_map(|range| {
+        let operations = operations.chain(ranges.iter().filter_map(|range| {
             let KeyRange { start, end } = range.clone();
             let check =
                 v1::OperationCheckRange { start, end, query: plan.query.clone()?, ..Default::default() };
             Some(v1::Operation { operation: Some(Wire::CheckRange(check)) })
         }));
-        let ranges = plan.ranges.iter().cloned().map(|KeyRange { start, end }| v1::LockRange { start, end });
+        let ranges = ranges.iter().cloned().map(|KeyRange { start, end }| v1::LockRange { start, end });
         let lock = v1::LockRequest {
             owner: Some(self.current_owner()),
             lease_ms: self.lease_ms.clamp(LEASE_MS_MIN, LEASE_MS_MAX) as u32,
@@ -154,7 +199,7 @@ impl Locks {
             release: false,
         };
         let request = v1::Batch { operations: operations.collect(), lock: Some(lock), ..Default::default() };
-        Exchange::lock(shard, request).advising_add(keys.iter().any(|(_, mode)| *mode == LockMode::Exclusive))
+        Exchange::lock(shard, request).advising_add(locks.has(LockMode::Exclusive))
     }
 
     /// Records the response to the plan's request in flight. Returns the keys that it read, and their entries.
@@ -163,24 +208,20 @@ impl Locks {
         plan: &mut LockPlan,
         response: Result<Response>,
     ) -> Result<(Vec<Bytes>, Vec<Option<Record>>)> {
-        let (shard, keys) = plan.shards.pop_front().expect("a lock request is in flight");
+        let request = plan.requests.pop_front().expect("a lock request is in flight");
         let reply = match response {
-            Ok(Response::Batch(reply)) if reply.results.len() == keys.len() => reply,
+            Ok(Response::Batch(reply)) if reply.results.len() == request.keys.len() => reply,
             Ok(_) => {
                 return Err(Error::new(ErrorCode::Internal, "the response does not match the lock request"));
             }
             Err(Error::Denied(_)) if plan.intent == Intent::Read => {
-                let has_shared =
-                    !plan.ranges.is_empty() || keys.iter().any(|(_, mode)| *mode == LockMode::Shared);
-                self.scope = if has_shared { Scope::WrittenKeys } else { Scope::Nothing };
-                plan.shards.push_front((shard, keys));
-                self.narrow(plan);
+                self.handle_denial(plan, request);
                 return Ok(Default::default());
             }
             // A node of an earlier release can lock only whole ranges.
             Err(Error::InvalidRequest(_)) if plan.query.is_some() => {
                 plan.query = None;
-                plan.shards.push_front((shard, keys));
+                plan.requests.push_front(request);
                 return Ok(Default::default());
             }
             // The request or its values are too large, an old node has rejected a batch without gets, or the shard has
@@ -188,7 +229,7 @@ impl Locks {
             Err(error)
                 if matches!(error, Error::InvalidRequest(_)) || error.code() == ErrorCode::RangeMoved =>
             {
-                plan.ranges.clear();
+                plan.retain_ranges(|_| false);
                 self.narrow(plan);
                 return Ok(Default::default());
             }
@@ -201,6 +242,7 @@ impl Locks {
                 return Err(error);
             }
         };
+        let LockRequest { shard, keys, .. } = request;
         match &reply.lock_owner {
             Some(owner) => {
                 self.began_ms.get_or_insert(owner.began_ms);
@@ -209,17 +251,50 @@ impl Locks {
                 if reply.waited {
                     self.held.waited.extend(keys.iter().map(|(key, _)| key.clone()));
                 }
-                if plan.shards.is_empty() && plan.query.is_none() {
+                if plan.requests.is_empty() && plan.query.is_none() {
                     self.held.ranges.append(&mut plan.ranges);
                 }
             }
             None => {
                 self.held.shards.remove(&shard);
                 self.scope = Scope::Nothing;
-                plan.shards.clear();
+                plan.requests.clear();
             }
         }
         Ok((keys.into_iter().map(|(key, _)| key).collect(), entries(reply.results)))
+    }
+
+    fn handle_denial(&mut self, plan: &mut LockPlan, mut request: LockRequest) {
+        self.denials += 1;
+        let keys = request.keys.iter().map(|(key, _)| KeyRange::of_key(key));
+        let mut denied: Vec<KeyRange> = keys.chain(request.ranges.iter().cloned()).collect();
+        if request.len() > 1 {
+            denied.retain(|lock| self.denials > DENIALS_MAX && !self.is_preferred(lock));
+        }
+        if denied.is_empty() {
+            plan.requests.push_front(request.split_off());
+        }
+        self.denied.append(&mut denied);
+        plan.requests.push_front(request);
+        self.narrow(plan);
+    }
+
+    fn is_preferred(&self, lock: &KeyRange) -> bool {
+        self.conflicted.contains(lock)
+            || (self.granted.contains_key(&lock.start) && *lock == KeyRange::of_key(&lock.start))
+    }
+
+    /// Records that the attempt has conflicted on `lock`, and releases its locks.
+    pub(super) fn release_after_conflict(&mut self, lock: Option<KeyRange>) {
+        if let Some(lock) = lock.filter(|lock| !self.conflicted.contains(lock)) {
+            if self.denials > DENIALS_MAX {
+                // It may only have shared a request with a denied lock.
+                self.denied.retain(|denied| *denied != lock);
+            }
+            self.conflicted.push(lock);
+        }
+        self.granted.append(&mut self.held.keys);
+        self.release();
     }
 
     /// The owner to send with a commit, if the attempt may hold a lock.
@@ -297,21 +372,24 @@ impl Locks {
         v1::LockOwner { began_ms: self.began_ms.unwrap_or(0), id: self.held.id }
     }
 
-    /// Removes the locks that are outside the scope from a plan, and drops the requests that become empty.
+    /// Removes the locks that are denied or outside the scope from a plan, and drops the requests that become empty.
     fn narrow(&self, plan: &mut LockPlan) {
-        match (plan.intent, self.scope) {
-            (Intent::Update, _) | (Intent::Read, Scope::All) => {}
-            (Intent::Read, Scope::WrittenKeys) => {
-                plan.ranges.clear();
-                plan.shards
-                    .iter_mut()
-                    .for_each(|(_, keys)| keys.retain(|(_, mode)| *mode == LockMode::Exclusive));
+        if plan.intent == Intent::Read && (self.scope != Scope::All || !self.denied.is_empty()) {
+            plan.retain_ranges(|range| self.scope == Scope::All && !self.denied.contains(range));
+            for request in &mut plan.requests {
+                request.keys.retain(|(key, _)| {
+                    self.scope == Scope::All && !self.denied.contains(&KeyRange::of_key(key))
+                });
             }
-            (Intent::Read, Scope::Nothing) => plan.shards.clear(),
         }
-        if plan.ranges.is_empty() {
-            plan.shards.retain(|(_, keys)| !keys.is_empty());
-        }
+        plan.requests.retain(|request| request.len() > 0);
+    }
+}
+
+impl LockPlan {
+    fn retain_ranges(&mut self, is_kept: impl Fn(&KeyRange) -> bool) {
+        self.ranges.retain(&is_kept);
+        self.requests.iter_mut().for_each(|request| request.ranges.retain(&is_kept));
     }
 }
 

@@ -529,19 +529,20 @@ impl Transaction {
     /// Chooses how the next attempt avoids the conflict.
     fn conflicted(&mut self, conflict: Failure, context: &mut Context<'_>) -> Step {
         let now = context.now;
-        let was_locked = match &conflict.subject {
+        let lock = match &conflict.subject {
             Subject::Read(key) | Subject::Write(key) => {
                 if self.attempt.is_written(key) {
                     context.hot_keys.lock_for_a_while(key, self.attempt.keys_read().count(), now);
                 }
-                self.locks.covers(&KeyRange::of_key(key))
+                Some(KeyRange::of_key(key))
             }
-            Subject::Range(range) => self.locks.covers(range),
-            Subject::Counter(_) => false,
+            Subject::Range(range) => Some(range.clone()),
+            Subject::Counter(_) => None,
         };
+        let was_locked = lock.as_ref().is_some_and(|lock| self.locks.covers(lock));
         self.conflicts += 1;
         (self.last_conflict, self.read_error) = (Some(conflict), None);
-        self.locks.release();
+        self.locks.release_after_conflict(lock);
         if self.conflicts < CONFLICTS_BEFORE_PRIORITY {
             self.locks.forget_priority();
         }

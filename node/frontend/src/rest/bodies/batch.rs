@@ -27,6 +27,7 @@ use super::patch::{BatchPatch, json_text};
 use super::queues::{BatchAck, BatchExtend, BatchNack, BatchSend};
 use super::rules;
 use super::scan::CheckedRange;
+use crate::anchors::Anchor;
 use crate::rest::durations;
 use crate::rest::error::RestError;
 use crate::rest::nulls::Nulls;
@@ -48,9 +49,27 @@ pub(crate) struct BatchBody {
     /// same key in every retry. Default: the node chooses, and prefers an add.
     coordinator_key: Option<String>,
     coordinator_key_base64: Option<Base64<String>>,
+    /// With atomic, instead of coordinator_key: coordinate the transaction exactly at the position of this key, which
+    /// need not be in the batch. Name the same key in every retry, and in a settle. Nodes before release 0.4.0 reject
+    /// this field.
+    anchor_key: Option<String>,
+    anchor_key_base64: Option<Base64<String>>,
 }
 
 impl BatchBody {
+    pub(crate) fn take_anchor(&mut self) -> Result<Option<Anchor>, RestError> {
+        let (text, base64) = (self.anchor_key.take(), self.anchor_key_base64.take());
+        if text.is_none() && base64.is_none() {
+            return Ok(None);
+        }
+        if !self.atomic || self.coordinator_key.is_some() || self.coordinator_key_base64.is_some() {
+            return Err(RestError::invalid(
+                "a batch with anchor_key must be atomic, and have no coordinator_key",
+            ));
+        }
+        Ok(Some(Anchor::new(encoding::decode_or_empty("anchor_key", text, base64)?)?))
+    }
+
     pub(crate) fn into_wire(self, nulls: &Nulls) -> Result<v1::KeyBatch, RestError> {
         let count = self.operations.len();
         if count == 0 || count > BATCH_OPERATIONS_MAX {

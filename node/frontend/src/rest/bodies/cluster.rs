@@ -17,6 +17,14 @@ pub(crate) struct Cluster<'a> {
     shards: u32,
     /// The number of equal parts of the ring, which the hash formula needs. It never changes.
     slices: u32,
+    /// The feature version that all nodes support. Absent before release 0.4.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u32")]
+    feature_version: Option<u32>,
+    /// Whether keys are placed by their hash tags. Absent before release 0.4.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "bool")]
+    hash_tags: Option<bool>,
     members: Vec<ClusterMember<'a>>,
 }
 
@@ -29,7 +37,7 @@ struct ClusterMember<'a> {
 }
 
 impl<'a> Cluster<'a> {
-    pub(crate) fn from_wire(status: &'a v1::ClusterStatusReply, slices: u32) -> Self {
+    pub(crate) fn from_wire(status: &'a v1::ClusterStatusReply, slices: u32, hash_tags: bool) -> Self {
         let members = status.members.iter().map(|member| ClusterMember {
             node_number: member.node_number,
             node_id: &member.node_id,
@@ -42,6 +50,8 @@ impl<'a> Cluster<'a> {
             log_time_ms: status.log_time_ms,
             shards: u32::try_from(status.places().count()).expect("shard numbers have 32 bits"),
             slices,
+            feature_version: Some(status.feature_version),
+            hash_tags: Some(hash_tags),
             members: members.collect(),
         }
     }

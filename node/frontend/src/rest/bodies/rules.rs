@@ -82,6 +82,7 @@ pub(super) fn index_fields(schema: &mut Schema) {
 /// The coordinator's key is set as text, as base64 or not at all.
 pub(super) fn coordinator_key(schema: &mut Schema) {
     not_both(schema, is_set("coordinator_key"), is_set("coordinator_key_base64"));
+    not_both(schema, is_set("anchor_key"), is_set("anchor_key_base64"));
 }
 
 /// A put has at most one of `ttl` and `keep_ttl`.

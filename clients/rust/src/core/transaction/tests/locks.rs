@@ -124,12 +124,63 @@ fn rejected_lock_request_needs_a_release_only_after_a_grant() {
 }
 
 #[test]
-fn denied_shared_lock_narrows_locking_to_written_keys() {
+fn denied_shared_lock_is_not_requested_again() {
     let mut driver = Driver::after_conflict();
     driver.reject(ErrorCode::PermissionDenied, 0);
     driver.respond(Ok(granted(1)));
+    driver.reject(ErrorCode::PermissionDenied, 0);
     driver.update_x();
-    driver.expect(&["lock x", "run", "commit x=5@2 price@1"]);
+    driver.expect(&["lock x", "lock price?", "run", "commit x=5@2 price@1"]);
+    driver.conflict(0);
+    assert_eq!(driver.log.last().unwrap(), "lock x");
+}
+
+/// Plays a first attempt that updates `keys` and conflicts on the one at `position`. Then denies each request that
+/// locks a key under `ledger`.
+fn deny_the_ledger(keys: &[String], position: u32) -> Driver {
+    let mut driver = Driver::new();
+    for key in keys {
+        driver.get(key);
+        driver.put(key);
+    }
+    driver.returns();
+    driver.conflict(position);
+    while let Some(request) = driver.log.last().filter(|line| line.starts_with("lock ")) {
+        match (request.contains("ledger"), request.split(' ').count() - 1) {
+            (true, _) => driver.reject(ErrorCode::PermissionDenied, 0),
+            (false, count) => driver.respond(Ok(granted(count))),
+        }
+    }
+    driver
+}
+
+#[test]
+fn denied_exclusive_lock_costs_only_that_lock() {
+    let driver = deny_the_ledger(&["account", "ledger", "total"].map(String::from), 0);
+    let expected = [
+        "lock account ledger total",
+        "lock account",
+        "lock ledger total",
+        "lock ledger",
+        "lock total",
+        "run",
+    ];
+    assert_eq!(driver.log[1..], expected);
+}
+
+#[test]
+fn search_for_denied_locks_is_bounded() {
+    let driver = deny_the_ledger(&(0..500).map(|number| format!("ledger{number}")).collect::<Vec<_>>(), 0);
+    // After 32 halvings and single keys, each remaining half is denied once.
+    assert_eq!(driver.log.iter().filter(|line| line.starts_with("lock ")).count(), 39);
+}
+
+#[test]
+fn key_that_conflicted_is_locked_despite_many_denials() {
+    let mut keys: Vec<String> = (10..50).map(|number| format!("ledger{number}")).collect();
+    keys.push("total".to_owned());
+    let driver = deny_the_ledger(&keys, 40);
+    assert_eq!(driver.log[driver.log.len() - 2..], ["lock total", "run"]);
 }
 
 #[test]

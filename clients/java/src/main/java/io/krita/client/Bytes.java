@@ -1,5 +1,6 @@
 package io.krita.client;
 
+import static java.nio.charset.StandardCharsets.ISO_8859_1;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import java.nio.ByteBuffer;
@@ -107,9 +108,22 @@ public final class Bytes implements Comparable<Bytes> {
         return IntStream.range(0, bytes.length).anyMatch(index -> bytes[index] == '{');
     }
 
+    /** Returns the bytes between the first opening brace and the next closing one, unless there are none. */
+    Optional<Bytes> hashTag() {
+        String text = new String(bytes, ISO_8859_1);
+        int start = text.indexOf('{') + 1;
+        int end = text.indexOf('}', start);
+        return start > 0 && end > start
+                ? Optional.of(new Bytes(Arrays.copyOfRange(bytes, start, end))) : Optional.empty();
+    }
+
+    boolean isKey() {
+        return !isEmpty() && size() <= KEY_BYTES_MAX;
+    }
+
     /** Fails as a node would. A key that is far too long for a URL would not reach the node's own check. */
     Bytes requireKey() {
-        if (isEmpty() || size() > KEY_BYTES_MAX) {
+        if (!isKey()) {
             String message = "a key must be 1 to " + KEY_BYTES_MAX + " bytes, not " + size();
             throw Failure.local(ErrorCode.INVALID_ARGUMENT, message).toException();
         }

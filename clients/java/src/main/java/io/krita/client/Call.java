@@ -1,5 +1,6 @@
 package io.krita.client;
 
+import java.util.Map;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Future;
 import java.util.concurrent.ThreadLocalRandom;
@@ -31,6 +32,7 @@ final class Call {
     private final Deadline deadline;
     private final RetryBudget budget;
     private final Lifetime lifetime;
+    private final Map<String, String> traceHeaders = Tracer.headers();
     private Kind kind;
     private long backoffMs = BACKOFF_MS_MIN;
     /** How often the time limit of an attempt has doubled, as a slow link or a busy key needs. */
@@ -39,6 +41,8 @@ final class Call {
     private boolean isBudgeted;
     /** Null until the call needs a request after its deadline. */
     private Deadline overtime;
+    /** The last node that may have caused a failure of the current request, or null. */
+    private String failedNode;
 
     Call(Kind kind, long timeoutMs, RetryBudget budget, Lifetime lifetime) {
         this.kind = kind;
@@ -60,6 +64,18 @@ final class Call {
 
     long attemptMs(long firstMs) {
         return firstMs << doublings;
+    }
+
+    String failedNode() {
+        return failedNode;
+    }
+
+    void avoid(String node) {
+        failedNode = node;
+    }
+
+    Map<String, String> traceHeaders() {
+        return traceHeaders;
     }
 
     boolean isWait() {
@@ -108,6 +124,7 @@ final class Call {
     <T> T retry(Supplier<T> attempt) {
         backoffMs = BACKOFF_MS_MIN;
         doublings = 0;
+        failedNode = null;
         while (true) {
             try {
                 return attempt.get();

@@ -8,6 +8,7 @@ import java.net.http.HttpTimeoutException;
 import java.security.cert.CertificateException;
 import java.time.Duration;
 import java.util.HashMap;
+import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
@@ -29,10 +30,17 @@ final class Cluster {
     /** Even the shortest wait gets this long to reach the cluster. */
     private static final long WAIT_MS_MIN = 2000;
     private static final long WAIT_EXCESS_MS = 500;
+    /** From this latency on, the client probes a node. */
+    private static final long SLOW_MS = 50;
+    /** The feature version from which every node accepts an anchor key. */
+    private static final int ANCHOR_FEATURE = 23;
 
     private final Transport transport;
     private final Nodes nodes;
+    private final Routes routes = new Routes();
     private final Tokens tokens;
+    private final Tracer tracer;
+    private final List<String> configured;
     private final boolean discovers;
     private final Lifetime lifetime = new Lifetime();
     private final RetryBudget budget = new RetryBudget(System::nanoTime);
@@ -42,14 +50,17 @@ final class Cluster {
     /** Null until a node has responded. */
     private final AtomicReference<Deadline> nextDiscovery = new AtomicReference<>();
     private volatile String name;
+    private volatile boolean acceptsAnchors;
 
     static {
         // A class whose initialization meets a full heap stays unusable, and that is when the first failure may occur.
         Failure.closed().toException();
     }
 
-    Cluster(Profile settings, Transport transport, boolean discovers, Duration timeout) {
+    Cluster(Profile settings, Transport transport, boolean discovers, Duration timeout, Tracer tracer) {
         this.transport = transport;
+        this.tracer = tracer;
+        configured = settings.urls();
         this.discovers = discovers;
         nodes = new Nodes(settings.urls());
         tokens = new Tokens(Objects.requireNonNullElse(settings.token(), () -> ""),
@@ -64,6 +75,16 @@ final class Cluster {
 
     Lifetime lifetime() {
         return lifetime;
+    }
+
+    Tracer tracer() {
+        return tracer;
+    }
+
+    /** Returns the cluster's time, or this machine's if no node has reported it. */
+    long logTimeMs() {
+        long estimate = clock.after(0);
+        return estimate > 0 ? estimate : System.currentTimeMillis();
     }
 
     Call call(Duration timeout) {
@@ -86,28 +107,75 @@ final class Cluster {
     }
 
     private void discover(Call call) {
-        JsonNode cluster = fetch(call, new Request("GET", "cluster").untimed());
+        Request request = new Request("GET", "cluster").untimed();
+        Reply reply = call.retry(() -> {
+            Reply received = attempt(call, request);
+            jsonOf(call, received);
+            return received;
+        });
+        JsonNode cluster = reply.json();
         // Later requests name the cluster, because an address may pass to another one.
         name = Json.text(cluster, "cluster_name").orElseThrow(
-                () -> Failure.local(ErrorCode.WRONG_CLUSTER, nodes.current() + " is not a Krita node").toException());
-        if (discovers) {
-            nodes.learn(Json.elements(cluster, "members").map(member -> member.path("address").asText()).toList());
-        }
+                () -> Failure.local(ErrorCode.WRONG_CLUSTER, reply.node() + " is not a Krita node").toException());
+        acceptsAnchors =
+                cluster.path("hash_tags").asBoolean() && cluster.path("feature_version").asInt() >= ANCHOR_FEATURE;
+        List<String> members = Json.elements(cluster, "members").filter(member -> discovers)
+                .flatMap(member -> memberUrl(member.path("address").asText(), reply.node()).stream()).toList();
+        nodes.learn(members, node -> Background.POOL.execute(() -> probe(node)));
         nextDiscovery.set(Deadline.afterMs(DISCOVERY_INTERVAL_MS));
         identify(tokens.current(), call.remainingMs());
     }
 
+    private static Optional<String> memberUrl(String address, String sender) {
+        Optional<String> url = Nodes.memberUrl(address, sender);
+        if (url.isEmpty()) {
+            Background.LOG.log(Level.WARNING, "cannot use a member: its address is not a valid host: " + address);
+        }
+        return url;
+    }
+
+    Optional<String> leaderOf(Bytes key) {
+        return Optional.ofNullable(routes.leaderOf(key));
+    }
+
+    /** Whether hash tags are on, and every node accepts an anchor key. */
+    boolean acceptsAnchors() {
+        return acceptsAnchors;
+    }
+
+    /** Finds out whether a node of this cluster is ready at an address. */
+    private void probe(String node) {
+        Call call = waitCall(Deadline.afterMs(0));
+        Function<String, Reply> get = path -> exchange(new Transport.Message(
+                call, node, "GET", path, headers(tokens.current(), 0), Bytes.EMPTY, Request.ATTEMPT_MS, 0));
+        try {
+            Reply cluster = get.apply("/v1/cluster");
+            if (cluster.failure(false).filter(e -> e.code() == ErrorCode.UNAUTHENTICATED || e.isLimit()).isPresent()) {
+                nodes.served(node, false);
+            } else if (Json.parse(cluster.body()).path("cluster_name").asText().equals(name)) {
+                // A proxy may not pass this path on, which is no fault of its node.
+                nodes.probed(node, get.apply("/readyz").status() < 500 ? Nodes.Health.READY : Nodes.Health.RESPONDING);
+            } else {
+                nodes.markDown(node);
+            }
+        } catch (KritaException e) {
+            Background.LOG.log(Level.DEBUG, "cannot probe a node", e);
+        }
+    }
+
     /** Sends a request that is safe to repeat, until it succeeds or the call ends. */
     JsonNode fetch(Call call, Request request) {
-        return call.retry(() -> {
-            Reply reply = attempt(call, request);
-            try {
-                return reply.json();
-            } catch (UnavailableException e) {
-                nodes.leave(reply.node());
-                throw e;
-            }
-        });
+        return call.retry(() -> jsonOf(call, attempt(call, request)));
+    }
+
+    private JsonNode jsonOf(Call call, Reply reply) {
+        try {
+            return reply.json();
+        } catch (UnavailableException e) {
+            nodes.leave(reply.node());
+            call.avoid(reply.node());
+            throw e;
+        }
     }
 
     Reply attempt(Call call, Request request) {
@@ -121,19 +189,32 @@ final class Cluster {
         rediscoverIfDue();
         // A read sends 0, which only asks for the node's report.
         long sentFloor = request.isGet() ? 0 : floor.get();
-        Reply reply = exchange(request.toMessage(call, nodes.current(), headers(token, sentFloor), clock));
+        Map<String, String> headers = headers(token, sentFloor);
+        if (request.routingKey() != null && nodes.hasChoice()) {
+            headers.put("Krita-Routing", "node");
+        }
+        String node = nodes.choose(routes.leaderOf(request.routingKey()), call.failedNode());
+        Deadline slow = Deadline.afterMs(SLOW_MS);
+        Reply reply = exchange(request.toMessage(call, node, headers, clock));
+        routes.learn(reply);
         clock.learn(reply);
         long reported = reply.number(FLOOR_HEADER);
         // A lower report refutes the floor that was sent: it stems from a cluster that had this address before.
         if (reported > 0 && !floor.compareAndSet(sentFloor, reported)) {
             observe(reported);
         }
-        Optional<Failure> failure = reply.failure();
+        if (reply.isRefusal(request.isGet())) {
+            throw refusal(call, reply).toException();
+        }
+        Optional<Failure> failure = reply.failure(request.allowsStale());
         if (failure.filter(Failure::retry).isEmpty()) {
             call.recordSuccess();
         }
+        if (failure.filter(it -> it.code() != ErrorCode.NOT_FOUND && it.outcome() != Outcome.NEVER_APPLIED).isEmpty()) {
+            nodes.served(node, slow.hasPassed() && !request.isLongPoll());
+        }
         if (failure.isPresent()) {
-            throw blame(reply.node(), failure.get()).toException();
+            throw blame(call, node, failure.get()).toException();
         }
         return reply;
     }
@@ -189,6 +270,19 @@ final class Cluster {
         floor.accumulateAndGet(version, Math::max);
     }
 
+    private Failure blame(Call call, String node, Failure failure) {
+        Failure blamed = blame(node, failure);
+        if (mayBeFaultOfNode(blamed)) {
+            call.avoid(node);
+        }
+        return blamed;
+    }
+
+    /** After overload or contention, another node would only forward the request to the same leader. */
+    private static boolean mayBeFaultOfNode(Failure failure) {
+        return failure.retry() && failure.status() != 429 && !failure.isShed() && !failure.isContended();
+    }
+
     /** Leaves a node that may be at fault. Returns the failure that the call should act on. */
     Failure blame(String node, Failure failure) {
         if (failure.code() == ErrorCode.WRONG_CLUSTER && nextDiscovery.get() != null) {
@@ -196,11 +290,23 @@ final class Cluster {
             nodes.markDown(node);
             return Failure.local(ErrorCode.UNAVAILABLE, failure.message());
         }
-        // After overload or contention, another node would only forward the request to the same leader.
-        if (failure.retry() && failure.status() != 429 && !failure.isShed() && !failure.isContended()) {
+        if (mayBeFaultOfNode(failure)) {
             nodes.leave(node);
         }
         return failure;
+    }
+
+    private Failure refusal(Call call, Reply reply) {
+        String message = reply.node() + " responded with status " + reply.status();
+        if (reply.isTooLarge()) {
+            return Failure.local(ErrorCode.WRONG_CLUSTER, message + ": the request is too large for a proxy");
+        }
+        nodes.markDown(reply.node());
+        // A member's address may have passed to another server. A proxy may lack its route for a moment, which must not
+        // end a watch or a worker.
+        boolean isOutage = !configured.contains(reply.node()) || (call.isWait() && reply.status() == 404);
+        ErrorCode code = isOutage ? ErrorCode.UNAVAILABLE : ErrorCode.WRONG_CLUSTER;
+        return Failure.local(code, message + " and no Krita error");
     }
 
     private Map<String, String> headers(String token, long sentFloor) {
@@ -226,7 +332,8 @@ final class Cluster {
             throw Failure.local(ErrorCode.UNAVAILABLE, e.getMessage()).toException(e);
         } catch (IOException e) {
             nodes.markDown(message.node());
-            throw blame(message.node(), classify("cannot reach " + message.node() + ": " + e, e)).toException(e);
+            Failure failure = classify("cannot reach " + message.node() + ": " + e, e);
+            throw blame(message.call(), message.node(), failure).toException(e);
         }
     }
 
@@ -244,7 +351,7 @@ final class Cluster {
 
     private void rediscoverIfDue() {
         Deadline due = nextDiscovery.get();
-        if (discovers && due != null && due.hasPassed()
+        if (due != null && due.hasPassed()
                 && nextDiscovery.compareAndSet(due, Deadline.afterMs(DISCOVERY_INTERVAL_MS))) {
             Background.POOL.execute(() -> {
                 try {

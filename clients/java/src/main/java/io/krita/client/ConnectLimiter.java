@@ -63,6 +63,7 @@ final class ConnectLimiter {
         private final AtomicInteger holders = new AtomicInteger(1);
         private final Gate gate;
         private final BodyPublisher body;
+        private volatile boolean hasConnected;
 
         private Permit(Gate gate, BodyPublisher body) {
             this.gate = gate;
@@ -86,8 +87,13 @@ final class ConnectLimiter {
             }
         }
 
+        boolean hasConnected() {
+            return hasConnected;
+        }
+
         @Override
         public long contentLength() {
+            hasConnected = true;
             gate.connected().incrementAndGet();
             release();
             return body.contentLength();

@@ -68,7 +68,8 @@ public final class DistributedLock implements AutoCloseable {
         // A task that was canceled must still release its lock.
         boolean wasInterrupted = Thread.interrupted();
         try {
-            return isHeld() && end("it was released") && lease.release(fencingNumber);
+            return isHeld() && end("it was released")
+                    && lease.cluster().tracer().trace("unlock", () -> lease.release(fencingNumber));
         } finally {
             if (wasInterrupted) {
                 Thread.currentThread().interrupt();

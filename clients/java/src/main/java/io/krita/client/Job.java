@@ -146,7 +146,8 @@ public final class Job extends Value {
     private void end(Operation.Kind kind, ObjectNode arguments) {
         // Even a nack that fails must not be followed by the worker's ack.
         isSettled = true;
-        settle(List.of(this), () -> queue.update(operation(kind, arguments)));
+        queue.trace(kind == Operation.Kind.ACK ? "ack" : "nack",
+                () -> settle(List.of(this), () -> queue.update(operation(kind, arguments))));
     }
 
     /** Fits any text into the limit, so that no message makes a nack fail. */

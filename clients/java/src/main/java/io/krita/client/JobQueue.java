@@ -6,6 +6,7 @@ import java.util.List;
 import java.util.Optional;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
+import java.util.function.Supplier;
 
 /**
  * A queue of background jobs, which its first job creates. A job is sent exactly once and delivered at least once. Most
@@ -51,7 +52,7 @@ public final class JobQueue {
     /** Sends a job with a binary body. */
     public String send(Bytes body, Options.ForSend... options) {
         Options given = new Options(options);
-        return client.commit(given, transaction -> transaction.enqueue(this, body, given)).get();
+        return client.commit("send", given, transaction -> transaction.enqueue(this, body, given)).get();
     }
 
     /** Sends a job whose body is an object as JSON. */
@@ -61,7 +62,7 @@ public final class JobQueue {
 
     /** Deletes a job or a dead letter. Returns false if it is in flight or does not exist. */
     public boolean cancel(String id) {
-        return client.transactAndGet(transaction -> transaction.cancel(this, id));
+        return client.commit("cancel", new Options(), transaction -> transaction.cancel(this, id));
     }
 
     /**
@@ -80,6 +81,10 @@ public final class JobQueue {
      * @throws UnavailableException if an outage outlasts the wait by the client's timeout
      */
     public List<Job> receiveBatch(int limit, Duration visibility, Duration wait) throws InterruptedException {
+        return client.trace("receive", () -> awaitJobs(limit, visibility, wait));
+    }
+
+    private List<Job> awaitJobs(int limit, Duration visibility, Duration wait) throws InterruptedException {
         Request request = request("POST", "/receive")
                 .parameter("limit", requireJobCount(limit, "the limit"))
                 .parameter("visibility", Json.duration(Deadline.positive(visibility, "the visibility timeout")));
@@ -101,7 +106,7 @@ public final class JobQueue {
 
     /** Counts the jobs. A queue that was never used is empty. */
     public Counts counts() {
-        JsonNode queue = describe(client.timeout());
+        JsonNode queue = client.trace("counts", () -> describe(client.timeout()));
         JsonNode counts = queue.path("counts");
         return new Counts(counts.path("ready").asLong(), counts.path("delayed").asLong(),
                 counts.path("blocked").asLong(), counts.path("in_flight").asLong(), counts.path("dead").asLong(),
@@ -116,9 +121,13 @@ public final class JobQueue {
         return new Request(method, "queues/" + Request.escape(name) + route);
     }
 
+    JsonNode trace(String call, Supplier<JsonNode> body) {
+        return client.trace(call, body::get);
+    }
+
     /** Sends an operation on a claimed job. */
     JsonNode update(Operation operation) {
-        Request request = Request.post("batch", Operation.batch(List.of(operation)).put("atomic", true));
+        Request request = Coordinators.batch(cluster, List.of(operation));
         return new Write(cluster, request, List.of(operation.key())).send(cluster.urgentCall(client.timeout()));
     }
 

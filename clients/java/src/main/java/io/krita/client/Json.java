@@ -24,6 +24,8 @@ final class Json {
             .setNodeFactory(new JsonNodeFactory(true))
             .enable(DeserializationFeature.USE_BIG_DECIMAL_FOR_FLOATS)
             .enable(DeserializationFeature.FAIL_ON_TRAILING_TOKENS)
+            // During a rolling deployment, old programs read the values of new ones.
+            .disable(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES)
             .disable(DeserializationFeature.ACCEPT_FLOAT_AS_INT);
 
     private static final int LARGE_BYTES_MIN = 4 << 20;
@@ -80,7 +82,8 @@ final class Json {
     }
 
     static Optional<Bytes> bytes(JsonNode object, String name) {
-        return text(object, name + "_base64").map(encoded -> new Bytes(Base64.getDecoder().decode(encoded)));
+        return Optional.of(object.path(name + "_base64")).filter(it -> it.isTextual() || it.isBinary())
+                .map(encoded -> new Bytes(Base64.getDecoder().decode(encoded.asText())));
     }
 
     static Stream<JsonNode> elements(JsonNode object, String name) {

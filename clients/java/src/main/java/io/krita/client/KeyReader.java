@@ -5,7 +5,7 @@ import java.util.List;
 import java.util.Optional;
 import java.util.stream.Stream;
 
-/** The reads that a {@link Krita} client and a {@link Transaction} have in common. */
+/** The reads that a {@link Krita} client, a {@link Snapshot} and a {@link Transaction} have in common. */
 public abstract class KeyReader {
     KeyReader() {}
 
@@ -19,7 +19,7 @@ public abstract class KeyReader {
         return getMany(List.of(key)).get(0);
     }
 
-    /** Reads keys in few round trips, and returns a result for each. Only a transaction reads them atomically. */
+    /** Reads keys in few round trips, and returns a result for each. A client does not read them atomically. */
     public final List<Optional<Entry>> getMany(String... keys) {
         return getMany(Arrays.stream(keys).map(Bytes::of).toList());
     }
@@ -35,4 +35,10 @@ public abstract class KeyReader {
 
     /** Counts the entries of a range that match a filter. */
     public abstract long count(Range range, Filter filter);
+
+    /**
+     * Computes counts, sums, averages, minimums and maximums of the JSON values that match a filter. Returns the groups
+     * in the order of their keys. Without {@link Aggregation#groupBy}, there is exactly one.
+     */
+    public abstract List<Aggregation.Group> aggregate(Range range, Filter filter, Aggregation aggregation);
 }

@@ -6,12 +6,10 @@ import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
-import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
 import java.util.function.LongSupplier;
 import java.util.function.Supplier;
-import java.util.stream.Stream;
 
 /**
  * A client of one cluster. Share it in the whole program, because each client has its own connections and retry budget.
@@ -29,7 +27,7 @@ import java.util.stream.Stream;
  * {@link OutcomeUnknownException}. An interrupt ends a call with one of these and remains set, unless the method
  * declares {@code InterruptedException}.
  */
-public final class Krita extends KeyReader implements AutoCloseable {
+public final class Krita extends RangeReader implements AutoCloseable {
     static final Duration DEFAULT_TIMEOUT = Duration.ofSeconds(10);
 
     private final Cluster cluster;
@@ -61,29 +59,18 @@ public final class Krita extends KeyReader implements AutoCloseable {
         return new Krita(source, markers, batcher, Deadline.positive(limit, "a timeout"));
     }
 
-    @Override
-    public List<Optional<Entry>> getMany(List<Bytes> keys) {
-        Map<Bytes, Optional<Entry>> entries = source.getMany(call(), keys.stream().distinct().toList());
-        return keys.stream().map(entries::get).toList();
+    /**
+     * Opens a snapshot of a range. It waits up to 3 seconds for an unavailable shard, and then
+     * {@linkplain Snapshot#missingShards omits} it.
+     */
+    public Snapshot snapshot(Range range) {
+        return trace("snapshot", () -> Snapshot.open(this, Request.ofRange("POST", "snapshots", range)));
     }
 
-    /** {@inheritDoc} Pages are fetched on demand, each with its own timeout, and so are not one snapshot. */
-    @Override
-    public Stream<Entry> scan(Range range, Options.ForScan... options) {
-        Options given = new Options(options);
-        return entries(range, source.scanner(this::call, range, given), given);
-    }
-
-    /** {@inheritDoc} Pages are fetched as in a scan. */
-    @Override
-    public Stream<Entry> query(Range range, Filter filter, Options.ForQuery... options) {
-        Options given = new Options(options);
-        return entries(range, source.querier(this::call, filter.toJson(range), given), given);
-    }
-
-    @Override
-    public long count(Range range, Filter filter) {
-        return range.isEmpty() ? 0 : Source.sum(source.counter(this::call, filter.toJson(range)), "count");
+    /** Like {@link #snapshot}, but fails instead of omitting a shard. */
+    public Snapshot completeSnapshot(Range range) {
+        Request request = Request.ofRange("POST", "snapshots", range).parameter("complete", true);
+        return trace("snapshot", () -> Snapshot.open(this, request));
     }
 
     /** Stores text. Returns the key's new version, or 0 with an idempotency key or a fence. */
@@ -96,16 +83,19 @@ public final class Krita extends KeyReader implements AutoCloseable {
         Objects.requireNonNull(value, "value");
         Options given = new Options(options);
         if (given.needsTransaction()) {
-            return commit(given, transaction -> {
+            return commit("put", given, transaction -> {
                 transaction.writesTo(key).put(value, given);
                 return 0L;
             });
         }
-        Call call = call();
-        LongSupplier alone = () ->
-                write(call, key, Request.ofKey("PUT", "kv", key).options(given).value(value)).path("version").asLong();
-        boolean mayShare = batcher.isPresent() && options.length == 0;
-        return mayShare ? batcher.get().put(call, key, value, alone) : alone.getAsLong();
+        return trace("put", () -> {
+            Call call = call();
+            LongSupplier alone = () -> write(call, key, Request.ofKey("PUT", "kv", key).options(given).value(value))
+                    .path("version").asLong();
+            // A shared request cannot belong to each caller's trace.
+            boolean mayShare = batcher.isPresent() && options.length == 0 && call.traceHeaders().isEmpty();
+            return mayShare ? batcher.get().put(call, key, value, alone) : alone.getAsLong();
+        });
     }
 
     /** Stores an object as JSON. Returns the key's new version, or 0 with an idempotency key or a fence. */
@@ -122,13 +112,14 @@ public final class Krita extends KeyReader implements AutoCloseable {
     public boolean delete(Bytes key, Options.ForWrite... options) {
         Options given = new Options(options);
         if (given.needsTransaction()) {
-            return commit(given, transaction -> {
+            return commit("delete", given, transaction -> {
                 boolean existed = transaction.get(key).isPresent();
                 transaction.writesTo(key).delete(given);
                 return existed;
             });
         }
-        return write(call(), key, Request.ofKey("DELETE", "kv", key).options(given)).path("existed").asBoolean();
+        Request request = Request.ofKey("DELETE", "kv", key).options(given);
+        return trace("delete", () -> write(call(), key, request)).path("existed").asBoolean();
     }
 
     /**
@@ -143,14 +134,15 @@ public final class Krita extends KeyReader implements AutoCloseable {
     public long add(Bytes key, long delta, Options.ForAdd... options) {
         Options given = new Options(options);
         if (given.needsTransaction()) {
-            return commit(given, transaction -> {
+            return commit("add", given, transaction -> {
                 transaction.writesTo(key).add(delta, given);
                 return transaction.get(key).orElseThrow().asLong();
             });
         }
         ObjectNode body = given.toJson().put("delta", delta).put("return_value", true).without("ttl");
         Request request = Request.ofKey("POST", "add", key).parameter("ttl", given.text("ttl").orElse(null));
-        return write(call(), key, request.json(Json.encode(Json.MAPPER, body))).path("sum").asLong();
+        request.json(Json.encode(Json.MAPPER, body));
+        return trace("add", () -> write(call(), key, request)).path("sum").asLong();
     }
 
     /**
@@ -164,7 +156,7 @@ public final class Krita extends KeyReader implements AutoCloseable {
     /** Adds to a spread counter with a binary name. */
     public void addSpread(Bytes key, long delta, Options.ForAdd... options) {
         Options given = new Options(options);
-        commit(given, transaction -> {
+        commit("addSpread", given, transaction -> {
             transaction.spreadAdds().add(key, delta, given);
             return null;
         });
@@ -177,7 +169,8 @@ public final class Krita extends KeyReader implements AutoCloseable {
 
     /** Like {@link #getTotal(String)}, for a binary name. */
     public long getTotal(Bytes key) {
-        return cluster.fetch(call(), Request.ofKey("GET", "total", key)).path("total").asLong();
+        Request request = Request.ofKey("GET", "total", key);
+        return trace("getTotal", () -> cluster.fetch(call(), request)).path("total").asLong();
     }
 
     /**
@@ -192,7 +185,8 @@ public final class Krita extends KeyReader implements AutoCloseable {
     public long moveTotal(Bytes key, Bytes to) {
         Bytes body = Json.encode(Json.MAPPER, Json.object().put("to_base64", to.requireKey().array()));
         Request request = Request.ofKey("POST", "move-total", key).json(body);
-        return new Write(cluster, request, List.of(key, to)).send(call()).path("moved").asLong();
+        return trace("moveTotal", () -> new Write(cluster, request, List.of(key, to)).send(call()))
+                .path("moved").asLong();
     }
 
     /** Gives a key a new TTL. Returns false if the key does not exist. */
@@ -202,7 +196,7 @@ public final class Krita extends KeyReader implements AutoCloseable {
 
     /** Gives a binary key a new TTL. Returns false if the key does not exist. */
     public boolean touch(Bytes key, Duration ttl) {
-        return setExpiry(key, "ttl", Json.duration(Deadline.positive(ttl, "a TTL")));
+        return trace("touch", () -> setExpiry(key, "ttl", Json.duration(Deadline.positive(ttl, "a TTL"))));
     }
 
     /** Removes a key's TTL. Returns false if the key does not exist. */
@@ -212,7 +206,7 @@ public final class Krita extends KeyReader implements AutoCloseable {
 
     /** Removes a binary key's TTL. Returns false if the key does not exist. */
     public boolean persist(Bytes key) {
-        return setExpiry(key, "persist", "true");
+        return trace("persist", () -> setExpiry(key, "persist", "true"));
     }
 
     /**
@@ -231,12 +225,12 @@ public final class Krita extends KeyReader implements AutoCloseable {
     /** Like {@link #transact}, and returns the result of the attempt that has committed. */
     public <T, X extends Exception> T transactAndGet(Transaction.Computation<T, X> body, Options.ForCommit... options)
             throws X {
-        return commit(new Options(options), body);
+        return commit("transact", new Options(options), body);
     }
 
     /** Returns whether a call with this idempotency key has committed. If not, one that is in flight still may. */
     public boolean wasApplied(String idempotencyKey) {
-        return markers.exists(call(), Options.requireIdempotencyKey(idempotencyKey));
+        return trace("wasApplied", () -> markers.exists(call(), Options.requireIdempotencyKey(idempotencyKey)));
     }
 
     /**
@@ -248,7 +242,7 @@ public final class Krita extends KeyReader implements AutoCloseable {
      * @throws AlreadyAppliedException if another call with its idempotency key has committed instead
      */
     public boolean resolve(OutcomeUnknownException unknown) {
-        return unknown.resolve(cluster.urgentCall(timeout));
+        return trace("resolve", () -> unknown.resolve(cluster.urgentCall(timeout)));
     }
 
     /** Waits until a key exists, through any outage. */
@@ -258,12 +252,13 @@ public final class Krita extends KeyReader implements AutoCloseable {
 
     /** Waits until a key exists. Returns nothing after the wait, or throws if the wait ends during an outage. */
     public Optional<Entry> waitFor(String key, Duration wait) throws InterruptedException {
-        return cluster.lifetime().runWait(() -> source.await(Bytes.of(key), Deadline.after(wait)));
+        Deadline end = Deadline.after(wait);
+        return trace("waitFor", () -> cluster.lifetime().runWait(() -> source.await(Bytes.of(key), end)));
     }
 
     /** Opens a watch. Every write to the range that starts after this returns is delivered. */
     public Watch watch(Range range, Options.ForWatch... options) {
-        return new Watch(source, range, new Options(options)).establish(Deadline.after(timeout));
+        return trace("watch", () -> new Watch(source, range, new Options(options)).establish(Deadline.after(timeout)));
     }
 
     /**
@@ -278,12 +273,29 @@ public final class Krita extends KeyReader implements AutoCloseable {
     /** Like {@link #lock}, but returns nothing if another client holds the lock for the whole wait, which may be 0. */
     public Optional<DistributedLock> tryLock(String key, Duration ttl, Duration wait) throws InterruptedException {
         Lease lease = new Lease(cluster, Bytes.of(key), Deadline.millis(Deadline.positive(ttl, "a TTL")), timeout);
-        return cluster.lifetime().runWait(() -> lease.acquire(Deadline.after(wait)));
+        return trace("lock", () -> cluster.lifetime().runWait(() -> lease.acquire(Deadline.after(wait))));
     }
 
     /** Returns the queue with this name, without a request. */
     public JobQueue queue(String name) {
         return new JobQueue(this, name);
+    }
+
+    /** Returns the calls that manage secondary indexes, without a request. */
+    public Indexes indexes() {
+        return new Indexes(this);
+    }
+
+    /**
+     * Sends a request to any route of the REST API, with the client's connections, token and failover. It reads the
+     * whole response, so it cannot serve a watch. The client repeats a request that certainly was not applied. If an
+     * attempt may have been, it continues only with an {@linkplain RestRequest#idempotent idempotent} one.
+     *
+     * @throws NotAppliedException if the response is an error
+     * @throws OutcomeUnknownException if a request other than a GET may have been applied; {@link #resolve} rejects it
+     */
+    public RestResponse request(RestRequest request) {
+        return trace("request", () -> request.send(source, call()));
     }
 
     /** Returns the builder of a worker. */
@@ -292,14 +304,15 @@ public final class Krita extends KeyReader implements AutoCloseable {
     }
 
     /**
-     * Releases the client's locks, and ends its waits and watches. Other calls in progress finish, and new ones fail.
-     * Workers stop too, so close them first to let their handlers finish.
+     * Releases the client's locks and snapshots, and ends its waits and watches. Other calls in progress finish, and
+     * new ones fail. Workers stop too, so close them first to let their handlers finish.
      */
     @Override
     public void close() {
         cluster.lifetime().close();
     }
 
+    @Override
     Source source() {
         return source;
     }
@@ -308,16 +321,13 @@ public final class Krita extends KeyReader implements AutoCloseable {
         return timeout;
     }
 
-    <T, X extends Exception> T commit(Options options, Transaction.Computation<T, X> body) throws X {
-        return markers.transact(call(), body, options);
+    <T, X extends Exception> T commit(String name, Options options, Transaction.Computation<T, X> body) throws X {
+        return trace(name, () -> markers.transact(call(), body, options));
     }
 
-    private Call call() {
+    @Override
+    Call call() {
         return cluster.call(timeout);
-    }
-
-    private Stream<Entry> entries(Range range, Source.Pager pager, Options options) {
-        return source.entries(pager, range.isEmpty() ? 0 : options.entriesMax(), Source.PAGE_ITEMS_DEFAULT);
     }
 
     private JsonNode write(Call call, Bytes key, Request request) {
@@ -352,6 +362,7 @@ public final class Krita extends KeyReader implements AutoCloseable {
         private boolean discovers = true;
         private boolean coalesces = true;
         private Duration timeout = DEFAULT_TIMEOUT;
+        private CallListener listener;
         private ObjectMapper mapper = Json.MAPPER;
         private String markerPrefix = "~idempotency/";
         private Duration markerTtl = Duration.ofHours(24);
@@ -411,7 +422,7 @@ public final class Krita extends KeyReader implements AutoCloseable {
             return this;
         }
 
-        /** Sets whether to fail over to all members, as by default. Turn it off behind a load balancer. */
+        /** Sets whether to fail over to all members, as by default. */
         public Builder discover(boolean enabled) {
             discovers = enabled;
             return this;
@@ -430,11 +441,18 @@ public final class Krita extends KeyReader implements AutoCloseable {
         }
 
         /**
-         * Sets the mapper for values and job bodies. The default reads untyped fractions as {@code BigDecimal}, and
-         * maps {@code Instant}, {@code OffsetDateTime} and {@code ZonedDateTime} to RFC 3339 strings.
+         * Sets the mapper for values and job bodies. The default ignores unknown members, reads untyped fractions as
+         * {@code BigDecimal}, and maps {@code Instant}, {@code OffsetDateTime} and {@code ZonedDateTime} to RFC 3339
+         * strings.
          */
         public Builder objectMapper(ObjectMapper objectMapper) {
             mapper = Objects.requireNonNull(objectMapper, "objectMapper");
+            return this;
+        }
+
+        /** Reports each call, for traces and metrics. */
+        public Builder listener(CallListener callListener) {
+            listener = Objects.requireNonNull(callListener, "callListener");
             return this;
         }
 
@@ -460,7 +478,7 @@ public final class Krita extends KeyReader implements AutoCloseable {
         }
 
         Krita connect(Profile settings, Transport transport) {
-            Cluster cluster = new Cluster(settings, transport, discovers, timeout);
+            Cluster cluster = new Cluster(settings, transport, discovers, timeout, new Tracer(listener));
             cluster.connect(cluster.call(timeout));
             Source source = new Source(cluster, mapper, null);
             Markers markers = new Markers(source, new Transactor(source), markerPrefix, markerTtl);

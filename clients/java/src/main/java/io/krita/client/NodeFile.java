@@ -8,6 +8,21 @@ import java.util.regex.Pattern;
 /** Reads top-level scalars and the peers from {@code krita.yaml}, which spares applications a YAML library. */
 record NodeFile(String yaml) {
     private static final Pattern ADDRESS = Pattern.compile("(?:\\[[\\p{XDigit}:.]+]|[\\w.-]+):\\d+");
+    private static final Pattern FIRST_KEY = Pattern.compile("(?:(?:%.*|---)?[ \\t]*\\n)*+( *)[\"']?\\w+[\"']? *:");
+
+    /** Removes the comments, and the indentation of the top level, which is that of the first key. */
+    static NodeFile parse(String text) {
+        String yaml = text.replaceAll("(?m)(^|[ \\t])#.*", "");
+        Matcher first = FIRST_KEY.matcher(yaml);
+        if (first.lookingAt()) {
+            return new NodeFile(yaml.replaceAll("(?m)^" + first.group(1), ""));
+        }
+        // Ignoring the file would lead to another address.
+        if (yaml.contains(":")) {
+            throw new IllegalArgumentException("krita.yaml must have one top-level key per line");
+        }
+        return new NodeFile("");
+    }
 
     Optional<String> scalar(String key) {
         return Optional.of(block(key).replaceFirst("^([\"'])(.*)\\1$", "$2")).filter(value -> !value.isEmpty());
@@ -19,10 +34,10 @@ record NodeFile(String yaml) {
         return peers.isEmpty() ? List.of(own) : peers;
     }
 
-    /** Returns the text from a key to the next top-level key, without comments. */
+    /** Returns the text from a key to the next top-level key. */
     private String block(String key) {
         Pattern pattern = Pattern.compile("(?ms)^[\"']?" + key + "[\"']? *:(.*?)(?=^[\\w\"']|\\z)");
-        Matcher matcher = pattern.matcher(yaml.replaceAll("(?m)(^|[ \\t])#.*", ""));
+        Matcher matcher = pattern.matcher(yaml);
         return matcher.find() ? matcher.group(1).strip() : "";
     }
 }

@@ -1,5 +1,8 @@
 package io.krita.client;
 
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import java.io.ByteArrayInputStream;
 import java.io.IOException;
 import java.io.InputStream;
 import java.net.Socket;
@@ -36,7 +39,7 @@ final class NodeTrust extends X509ExtendedTrustManager {
 
     static SSLContext contextOf(Path ca) {
         Path file = Files.isDirectory(ca) ? ca.resolve("ca.crt") : ca;
-        try (InputStream pem = Files.newInputStream(file)) {
+        try (InputStream pem = new ByteArrayInputStream(certificatesIn(file))) {
             KeyStore anchors = KeyStore.getInstance(KeyStore.getDefaultType());
             anchors.load(null, null);
             for (Certificate certificate : CertificateFactory.getInstance("X.509").generateCertificates(pem)) {
@@ -94,6 +97,12 @@ final class NodeTrust extends X509ExtendedTrustManager {
     @Override
     public X509Certificate[] getAcceptedIssuers() {
         return standard.getAcceptedIssuers();
+    }
+
+    /** Returns PEM without its indentation, and any other form, such as DER, as it is. */
+    private static byte[] certificatesIn(Path file) throws IOException {
+        String text = Profile.read(file).replaceAll("(?m)^[ \\t]+|[ \\t]+$", "");
+        return text.contains("-----BEGIN") ? text.getBytes(UTF_8) : Files.readAllBytes(file);
     }
 
     private static boolean isNodeName(List<?> name) {

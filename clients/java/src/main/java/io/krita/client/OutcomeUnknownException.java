@@ -18,6 +18,15 @@ public final class OutcomeUnknownException extends KritaException {
         this.resolver = resolver;
     }
 
+    /** For a request that cannot be resolved. */
+    OutcomeUnknownException(NotAppliedException cause) {
+        super(Failure.local(ErrorCode.UNKNOWN_OUTCOME,
+                "the request may have been applied: " + cause.getMessage() + "; repeat it if that is safe"), cause);
+        resolver = call -> {
+            throw new IllegalArgumentException("cannot resolve a raw request or a change of an index");
+        };
+    }
+
     boolean resolve(Call call) {
         if (resolver == null) {
             throw new IllegalArgumentException("cannot resolve an exception that was serialized");

@@ -1,9 +1,12 @@
 package io.krita.client;
 
-import static java.nio.charset.StandardCharsets.UTF_16;
+import static java.nio.charset.StandardCharsets.ISO_8859_1;
+import static java.nio.charset.StandardCharsets.UTF_16BE;
+import static java.nio.charset.StandardCharsets.UTF_16LE;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import java.io.IOException;
+import java.nio.charset.Charset;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.List;
@@ -79,7 +82,7 @@ record Profile(List<String> nodes, Integer port, String clusterName, Supplier<St
 
     private static Profile ofDirectory(Path directory) {
         Optional<Path> file = find(directory, NODE_FILES);
-        NodeFile node = new NodeFile(file.map(Profile::read).orElse(""));
+        NodeFile node = NodeFile.parse(file.map(Profile::read).orElse(""));
         Optional<Path> configuredCa = file
                 .flatMap(path -> node.scalar("tls_cert_path").map(path::resolveSibling))
                 .flatMap(certificates -> find(certificates, List.of("ca.crt")));
@@ -116,12 +119,18 @@ record Profile(List<String> nodes, Integer port, String clusterName, Supplier<St
         return Integer.parseInt(text);
     }
 
-    /** Reads UTF-8, or UTF-16 with a byte-order mark, as PowerShell writes it. */
-    private static String read(Path file) {
+    /**
+     * Reads UTF-8 or UTF-16, with or without a byte-order mark, and with any line endings. Nodes and the other clients
+     * read the same files, and detect the encoding by the same rule.
+     */
+    static String read(Path file) {
         try {
             byte[] bytes = Files.readAllBytes(file);
-            boolean isWide = bytes.length > 0 && bytes[0] == (byte) 0xff;
-            return new String(bytes, isWide ? UTF_16 : UTF_8).replace("\ufeff", "");
+            String head = new String(bytes, 0, Math.min(2, bytes.length), ISO_8859_1);
+            Charset charset = head.matches("\\xff\\xfe|[^\\x00]\\x00") ? UTF_16LE
+                    : head.matches("\\xfe\\xff|\\x00[^\\x00]") ? UTF_16BE : UTF_8;
+            // Files that were joined have a mark each.
+            return new String(bytes, charset).replace("\ufeff", "").replaceAll("\r\n?", "\n");
         } catch (IOException e) {
             throw new IllegalArgumentException("cannot read " + file + ": " + e, e);
         }

@@ -113,7 +113,11 @@ final class PutBatcher {
         queue.clear();
         Background.POOL.execute(() -> {
             try {
-                send(batch);
+                // One batch goes to each leader.
+                CompletableFuture.allOf(batch.stream()
+                        .collect(Collectors.groupingBy(put -> cluster.leaderOf(put.key()))).values().stream()
+                        .map(puts -> CompletableFuture.runAsync(() -> send(puts), Background.POOL))
+                        .toArray(CompletableFuture<?>[]::new)).join();
             } finally {
                 requestEnded(slots);
             }
@@ -170,7 +174,7 @@ final class PutBatcher {
     /** Completes every put of a batch. */
     void send(List<Put> batch) {
         ObjectNode body = Operation.batch(batch.stream().map(put -> Operation.put(put.key(), put.value())).toList());
-        Request request = Request.post("batch", body).attemptMs(ATTEMPT_MS);
+        Request request = Request.post("batch", body).attemptMs(ATTEMPT_MS).routedBy(batch.get(0).key());
         Write write = new Write(cluster, request, batch.stream().map(Put::key).toList());
         long timeoutMs = batch.stream().mapToLong(put -> put.deadline().remainingMs()).max().orElseThrow();
         Call call = cluster.urgentCall(Duration.ofMillis(timeoutMs));

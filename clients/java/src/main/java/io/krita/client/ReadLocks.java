@@ -81,7 +81,7 @@ final class ReadLocks {
     private JsonNode send(Call call, ObjectNode body) {
         body.put("lease_ms", leaseMs);
         body.put("previous_lock_token", token == null && conflicts >= CONFLICTS_BEFORE_PRIORITY ? previousToken : null);
-        JsonNode response = source.cluster().fetch(call, Request.post("locks", body).attemptMs(ATTEMPT_MS));
+        JsonNode response = source.cluster().fetch(call, request("locks", body).attemptMs(ATTEMPT_MS));
         token = Json.text(response, "lock_token").orElse(token);
         return response;
     }
@@ -96,7 +96,7 @@ final class ReadLocks {
         heldRanges.addAll(queryRanges);
         queryRanges.clear();
         if (token != null && heldKeys.size() + heldRanges.size() > 0) {
-            source.cluster().release(Request.post("locks/release", body(heldKeys, key -> false, heldRanges)));
+            source.cluster().release(request("locks/release", body(heldKeys, key -> false, heldRanges)));
         }
         heldKeys.clear();
         heldRanges.clear();
@@ -104,6 +104,10 @@ final class ReadLocks {
         token = null;
         conflicts++;
         leaseMs = Math.min(LEASE_MS_MAX, 2 * leaseMs);
+    }
+
+    private static Request request(String route, ObjectNode body) {
+        return Request.post(route, body).routedBy(Json.bytes(body.path("keys").path(0), "key").orElse(null));
     }
 
     private ObjectNode body(Collection<Bytes> keys, Predicate<Bytes> isShared, Collection<Range> ranges) {

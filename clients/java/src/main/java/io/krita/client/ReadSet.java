@@ -54,21 +54,22 @@ final class ReadSet {
         locksQueries = conflicts >= CONFLICTS_BEFORE_QUERY_LOCKS;
         List<Range> wanted = new ArrayList<>(earlier.ranges);
         earlier.queried.forEach(wanted::remove);
-        lock(List.copyOf(earlier.keys()), isWritten.negate(), wanted);
+        // A node before release 0.4.0 denies all of these locks for the sake of one.
+        wasDenied = !lock(List.copyOf(earlier.keys()), isWritten.negate(), wanted);
     }
 
     /** Starts with one atomic read of the keys that an earlier attempt has read. */
     void readTogether(ReadSet earlier) {
         locksKey = key -> false;
         if (!earlier.keys().isEmpty()) {
-            ifPermitted(() -> prefetched.putAll(source.getTogether(call, List.copyOf(earlier.keys()))));
+            wasDenied = !ifPermitted(() -> prefetched.putAll(source.getTogether(call, List.copyOf(earlier.keys()))));
             readTimes++;
         }
     }
 
     /** Starts by opening a snapshot, from which all reads are made. */
     void readSnapshot() {
-        ifPermitted(() -> {
+        wasDenied = !ifPermitted(() -> {
             Request request = new Request("POST", "snapshots").attemptMs(SNAPSHOT_ATTEMPT_MS);
             String snapshot = source.cluster().fetch(call, request).path("snapshot").asText();
             source = new Source(source.cluster(), source.mapper(), snapshot);
@@ -104,7 +105,7 @@ final class ReadSet {
         return !ranges.isEmpty();
     }
 
-    /** Whether the token lacks a permission for a lock or a snapshot. */
+    /** Whether the first locks were denied as a whole, or a snapshot was. */
     boolean wasDenied() {
         return wasDenied;
     }
@@ -212,6 +213,12 @@ final class ReadSet {
         return Source.sum(checkedQuery(range, filter, pager), "count");
     }
 
+    List<Aggregation.Group> aggregate(Range range, Filter filter, Aggregation aggregation) {
+        Source.Pager pager =
+                source.aggregator(() -> call, aggregation.toJson(range, filter).put("for_check", !isSnapshot()));
+        return Aggregation.groupsOf((range.isEmpty() ? pager : checkedQuery(range, filter, pager)).fetch(null, 0));
+    }
+
     private List<Entry> collect(Source.Pager pager, long limit) {
         return source.entries(pager, limit, Source.PAGE_ITEMS_MAX).toList();
     }
@@ -236,7 +243,7 @@ final class ReadSet {
         return (cursor, items) -> {
             JsonNode page = pager.fetch(cursor, items);
             if (scannedKeys.addAndGet(page.path("items").size()) > SCANNED_KEYS_MAX) {
-                String message = "a transaction must read at most " + SCANNED_KEYS_MAX + " keys in ranges";
+                String message = "a transaction must read at most " + SCANNED_KEYS_MAX + " keys: use a snapshot";
                 throw Failure.local(ErrorCode.INVALID_ARGUMENT, message).toException();
             }
             if (page.get("check_range") instanceof ObjectNode check) {
@@ -254,22 +261,25 @@ final class ReadSet {
         return source.snapshot() != null;
     }
 
-    private void lock(List<Bytes> keys, Predicate<Bytes> isShared, List<Range> lockedRanges) {
+    /** Returns false if all of the locks were denied. That does not keep the attempt from taking others. */
+    private boolean lock(List<Bytes> keys, Predicate<Bytes> isShared, List<Range> lockedRanges) {
         // A locked read sees the current state, which a snapshot does not cover.
-        if (!isSnapshot() && !wasDenied) {
-            readTimes += keys.size();
-            ifPermitted(() -> prefetched.putAll(locks.acquire(call, keys, isShared, lockedRanges)));
+        if (isSnapshot() || wasDenied) {
+            return true;
         }
+        readTimes += keys.size();
+        return ifPermitted(() -> prefetched.putAll(locks.acquire(call, keys, isShared, lockedRanges)));
     }
 
-    private void ifPermitted(Runnable optimization) {
+    private static boolean ifPermitted(Runnable optimization) {
         try {
             optimization.run();
+            return true;
         } catch (NotAppliedException e) {
             if (e.code() != ErrorCode.PERMISSION_DENIED) {
                 throw e;
             }
-            wasDenied = true;
+            return false;
         }
     }
 }

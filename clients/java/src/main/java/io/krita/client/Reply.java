@@ -32,8 +32,28 @@ record Reply(String node, int status, HttpHeaders headers, byte[] body, InputStr
         return matcher.matches() ? Long.parseUnsignedLong(matcher.group(1)) : 0;
     }
 
-    Optional<Failure> failure() {
-        if (headers.allValues("Krita-Stale").contains("true")) {
+    /**
+     * Whether a proxy has answered, and has not forwarded a write. It may redirect to an error page after its node has
+     * failed. All REST clients have this rule.
+     */
+    boolean isRefusal(boolean isRead) {
+        return (isRead || status >= 400) && isRefusalOrRedirect();
+    }
+
+    boolean isRefusalOrRedirect() {
+        if (status < 300 || status >= 500 || status == 304 || status == 408 || status == 429) {
+            return false;
+        }
+        JsonNode json = Json.parse(body);
+        return !json.path("error").has("name") && !json.has("ticket");
+    }
+
+    boolean isTooLarge() {
+        return status == 413 || status == 414;
+    }
+
+    Optional<Failure> failure(boolean allowsStale) {
+        if (!allowsStale && headers.allValues("Krita-Stale").contains("true")) {
             return Optional.of(stale());
         }
         if (status < 300 || status == 304) {

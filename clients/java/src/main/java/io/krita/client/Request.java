@@ -5,15 +5,17 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.net.URLEncoder;
-import java.util.HashMap;
 import java.util.LinkedHashMap;
 import java.util.Map;
 import java.util.StringJoiner;
+import java.util.TreeMap;
 
 /** Builds a REST request, without the parts that differ between its attempts. */
 final class Request {
     /** A node that hangs must leave time to try the others. */
     static final long ATTEMPT_MS = 2000;
+    /** The longest timeout that a node accepts. */
+    static final long TIMEOUT_MS_MAX = 600_000;
 
     /** How long after its own time limit a node may respond. A late error is better than an unknown outcome. */
     private static final long GRACE_MS = 400;
@@ -25,12 +27,14 @@ final class Request {
     private final String method;
     private final String path;
     private final Map<String, String> parameters = new LinkedHashMap<>();
-    private final Map<String, String> headers = new HashMap<>();
+    private final Map<String, String> headers = new TreeMap<>(String.CASE_INSENSITIVE_ORDER);
     private Bytes body = Bytes.EMPTY;
     private long attemptMs = ATTEMPT_MS;
     private Deadline pollEnd;
     private long silenceMs;
     private boolean isTimed = true;
+    private Bytes routingKey;
+    private boolean allowsStale;
 
     Request(String method, String route) {
         this.method = method;
@@ -38,11 +42,12 @@ final class Request {
     }
 
     static Request ofKey(String method, String route, Bytes key) {
-        return new Request(method, route + "/" + key.requireKey().base64Url()).parameter("key_encoding", "base64url");
+        return new Request(method, route + "/" + key.requireKey().base64Url()).parameter("key_encoding", "base64url")
+                .routedBy(key);
     }
 
     static Request ofRange(String method, String route, Range range) {
-        return new Request(method, route)
+        return new Request(method, route).within(range.start())
                 .parameter("key_encoding", "base64url")
                 .parameter("start", range.start().isEmpty() ? null : range.start().base64Url())
                 .parameter("end", range.end().isEmpty() ? null : range.end().base64Url());
@@ -65,6 +70,10 @@ final class Request {
     Request header(String name, String value) {
         headers.put(name, value);
         return this;
+    }
+
+    boolean hasHeader(String name) {
+        return headers.containsKey(name);
     }
 
     Request ifVersion(long version) {
@@ -112,8 +121,41 @@ final class Request {
         return this;
     }
 
-    boolean isGet() {
+    /** Prefers the leader of a key, or any node if it is null. */
+    Request routedBy(Bytes key) {
+        routingKey = key;
+        return this;
+    }
+
+    /** Routes the request for a range by its start. Outside a hash tag, a range needs all shards. */
+    Request within(Bytes start) {
+        return routedBy(start.hashTag().isPresent() ? start : null);
+    }
+
+    Bytes routingKey() {
+        return routingKey;
+    }
+
+    boolean isLongPoll() {
+        return pollEnd != null;
+    }
+
+    /** Accepts a read that no quorum has confirmed. */
+    Request allowingStale() {
+        allowsStale = true;
+        return this;
+    }
+
+    boolean allowsStale() {
+        return allowsStale;
+    }
+
+    static boolean isRead(String method) {
         return method.equals("GET");
+    }
+
+    boolean isGet() {
+        return isRead(method);
     }
 
     /** The longest time for which a node accepts one of the call's attempts so far. */
@@ -130,10 +172,12 @@ final class Request {
             query.add("wait=" + waitMs + "ms");
         }
         if (isTimed) {
-            query.add("timeout_ms=" + timeoutMs);
+            query.add("timeout_ms=" + Math.min(TIMEOUT_MS_MAX, timeoutMs));
         }
-        Map<String, String> all = new HashMap<>(clientHeaders);
+        Map<String, String> all = new TreeMap<>(String.CASE_INSENSITIVE_ORDER);
+        all.putAll(call.traceHeaders());
         all.putAll(headers);
+        all.putAll(clientHeaders);
         long limitMs = waitMs + timeoutMs + GRACE_MS;
         // A read sends 0, which only asks for the node's time.
         all.put(LogClock.DEADLINE_HEADER, Long.toString(isGet() ? 0 : clock.after(limitMs)));

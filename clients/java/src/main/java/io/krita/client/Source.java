@@ -17,7 +17,7 @@ import java.util.stream.Stream;
 import java.util.stream.StreamSupport;
 
 /**
- * The requests that read keys, for clients and transactions.
+ * The requests that read keys, for clients, snapshots and transactions.
  *
  * @param snapshot the token of the snapshot to read, or null for the current state
  */
@@ -54,7 +54,8 @@ record Source(Cluster cluster, ObjectMapper mapper, String snapshot) {
         for (int from = 0; from + 1 < keys.size(); from += KEYS_PER_REQUEST) {
             List<Bytes> chunk = keys.subList(from, Math.min(keys.size(), from + KEYS_PER_REQUEST));
             try {
-                entries.putAll(resultsOf(chunk, post(call, "batch", gets(chunk))));
+                Request request = Request.post("batch", Operation.batch(gets(chunk))).routedBy(chunk.get(0));
+                entries.putAll(resultsOf(chunk, fetch(call, request)));
             } catch (NotAppliedException e) {
                 // The values may be too large for one response.
                 if (e.code() != ErrorCode.INVALID_ARGUMENT) {
@@ -69,7 +70,7 @@ record Source(Cluster cluster, ObjectMapper mapper, String snapshot) {
 
     /** Reads distinct keys atomically. */
     Map<Bytes, Optional<Entry>> getTogether(Call call, List<Bytes> keys) {
-        Map<Bytes, Optional<Entry>> entries = resultsOf(keys, post(call, "batch", gets(keys).put("atomic", true)));
+        Map<Bytes, Optional<Entry>> entries = resultsOf(keys, fetch(call, Coordinators.batch(cluster, gets(keys))));
         if (entries.size() < keys.size()) {
             throw Failure.inconclusive("the response lacks a confirmed result").toException();
         }
@@ -103,6 +104,12 @@ record Source(Cluster cluster, ObjectMapper mapper, String snapshot) {
 
     Pager counter(Supplier<Call> calls, ObjectNode selection) {
         return (cursor, items) -> post(calls.get(), "query", selection.put("count", true).put("cursor", cursor));
+    }
+
+    /** There is one page. Another attempt would start from the beginning, so the first gets all the time. */
+    Pager aggregator(Supplier<Call> calls, ObjectNode body) {
+        Request request = Request.post("aggregate", body).within(Json.bytes(body, "start").orElse(Bytes.EMPTY));
+        return (cursor, items) -> fetch(calls.get(), request.attemptMs(Request.TIMEOUT_MS_MAX));
     }
 
     /** Adds up a field of all pages. */
@@ -144,11 +151,15 @@ record Source(Cluster cluster, ObjectMapper mapper, String snapshot) {
     }
 
     private JsonNode post(Call call, String route, ObjectNode body) {
-        return cluster.fetch(call, Request.post(route, body).parameter("snapshot", snapshot));
+        return fetch(call, Request.post(route, body).within(Json.bytes(body, "start").orElse(Bytes.EMPTY)));
     }
 
-    private static ObjectNode gets(List<Bytes> keys) {
-        return Operation.batch(keys.stream().map(key -> Operation.on(Operation.Kind.GET, key)).toList());
+    private JsonNode fetch(Call call, Request request) {
+        return cluster.fetch(call, request.parameter("snapshot", snapshot));
+    }
+
+    private static List<Operation> gets(List<Bytes> keys) {
+        return keys.stream().map(key -> Operation.on(Operation.Kind.GET, key)).toList();
     }
 
     private Optional<Reply> sendGet(Call call, Request request) {

@@ -149,6 +149,17 @@ public final class Transaction extends KeyReader {
         return range.isEmpty() ? 0 : reads.count(range, filter);
     }
 
+    /**
+     * {@inheritDoc} A change to the matches causes another attempt.
+     *
+     * @throws UnsupportedOperationException if the transaction has written a key in the range
+     */
+    @Override
+    public List<Aggregation.Group> aggregate(Range range, Filter filter, Aggregation aggregation) {
+        requireUnwritten(range);
+        return reads.aggregate(range, filter, aggregation);
+    }
+
     /** Stores text. */
     public void put(String key, String value, Options.ForPut... options) {
         put(Bytes.of(key), Bytes.of(value), options);

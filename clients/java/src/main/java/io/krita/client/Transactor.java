@@ -1,7 +1,6 @@
 package io.krita.client;
 
 import com.fasterxml.jackson.databind.JsonNode;
-import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.util.ArrayList;
 import java.util.LinkedHashMap;
 import java.util.List;
@@ -223,7 +222,7 @@ final class Transactor {
             List<Operation> checks = reads.checks(key -> false);
             try {
                 if (!checks.isEmpty()) {
-                    source.cluster().fetch(call, Request.post("batch", Operation.batch(checks).put("atomic", true)));
+                    source.cluster().fetch(call, Coordinators.batch(source.cluster(), checks));
                 }
             } catch (ConditionFailedException e) {
                 throw new Conflict(Operation.failed(checks, e));
@@ -231,14 +230,11 @@ final class Transactor {
         }
 
         private JsonNode send(List<Operation> operations) {
-            ObjectNode body = Operation.batch(operations).put("atomic", true);
-            locks.token().ifPresent(token -> body.put("lock_token", token));
             // The coordinator's keys are not locked during the commit, so it should have the busiest one, or else the
             // largest value. With a range, they are locked anyway.
-            operations.stream().filter(it -> it.writesKey() && isHot(it.key())).findFirst()
-                    .or(() -> Operation.largestPut(operations))
-                    .ifPresent(chosen -> body.put("coordinator_key_base64", chosen.key().array()));
-            Request request = Request.post("batch", body);
+            Optional<Bytes> named = operations.stream().filter(it -> it.writesKey() && isHot(it.key())).findFirst()
+                    .or(() -> Operation.largestPut(operations)).map(Operation::key);
+            Request request = Coordinators.batch(source.cluster(), operations, named, locks.token());
             if (transaction.isReadOnly()) {
                 return source.cluster().fetch(call, request);
             }

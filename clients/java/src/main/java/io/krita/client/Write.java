@@ -32,13 +32,20 @@ final class Write {
     private ErrorCode recordedCode;
     private volatile Doubt doubt;
 
-    Write(Cluster cluster, Request request, List<Bytes> keys) {
+    /** Adds no idempotency key, so the caller must decide whether another {@link #attempt} is safe. */
+    Write(Cluster cluster, Request request) {
         this.cluster = cluster;
-        this.request = request
-                .header("Idempotency-Key", UUID.randomUUID().toString().replace("-", ""))
+        this.request = request;
+    }
+
+    Write(Cluster cluster, Request request, List<Bytes> keys) {
+        this(cluster, request);
+        request.header("Idempotency-Key", UUID.randomUUID().toString().replace("-", ""))
                 .header("Krita-Idempotency-TTL", Long.toString(RETENTION.toSeconds()));
-        // This scope saves a commit. A cluster whose hash tags are off rejects it for keys that look tagged.
-        if (keys.stream().noneMatch(Bytes::mayHaveHashTag)) {
+        // These scopes save a commit. A cluster whose hash tags are off rejects them for keys that look tagged.
+        if (cluster.acceptsAnchors()) {
+            request.header("Krita-Idempotency-Scope", "unique");
+        } else if (keys.stream().noneMatch(Bytes::mayHaveHashTag)) {
             request.header("Krita-Idempotency-Scope", "key");
         }
     }

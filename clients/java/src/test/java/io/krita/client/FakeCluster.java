@@ -10,6 +10,7 @@ import java.util.Arrays;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.BlockingQueue;
+import java.util.concurrent.CancellationException;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.stream.Collectors;
@@ -51,7 +52,7 @@ final class FakeCluster implements Transport {
     }
 
     Krita connect(Krita.Builder builder) {
-        return builder.connect(builder.nodes("a:1").settings(), this);
+        return builder.connect(builder.nodes("a:1", "b:1").settings(), this);
     }
 
     List<Message> sent() {
@@ -68,6 +69,10 @@ final class FakeCluster implements Transport {
 
     @Override
     public Reply send(Message message) throws IOException, InterruptedException {
+        if (!message.headers().containsKey(LogClock.DEADLINE_HEADER)) {
+            // This is a probe. Canceling it leaves the choice of nodes to the script.
+            throw new CancellationException();
+        }
         if (message.target().equals("/v1/cluster")) {
             return reply(200, "{'cluster_name':'test','members':[{'address':'a:1'},{'address':'b:1'}]}").send(message);
         }

@@ -30,6 +30,7 @@ class GuideTest {
             import java.nio.file.Path;
             import java.time.Duration;
             import java.time.Instant;
+            import java.util.Map;
             public class Guide {
                 public static void run(Krita db, java.io.PrintStream out) throws Exception { %s }
             }

@@ -17,6 +17,7 @@ import java.net.ServerSocket;
 import java.net.Socket;
 import java.net.SocketAddress;
 import java.net.URI;
+import java.net.UnknownHostException;
 import java.net.http.HttpTimeoutException;
 import java.util.List;
 import java.util.Map;
@@ -91,33 +92,43 @@ class HttpTransportTest {
         }
     }
 
-    /** The library chooses a proxy where it also looks up the name: on the sending thread, without a time limit. */
     @Test
     void lookupThatHangsTimesOutAndKeepsItsPermit() throws Exception {
-        CompletableFuture<URI> asked = new CompletableFuture<>();
+        CompletableFuture<String> asked = new CompletableFuture<>();
         Semaphore hang = new Semaphore(0);
+        HttpTransport hanging = new HttpTransport(Optional.empty(), host -> {
+            asked.complete(host);
+            hang.acquireUninterruptibly();
+            throw new UnknownHostException(host);
+        });
+        try {
+            for (int i = 0; i < ConnectLimiter.PERMITS; i++) {
+                assertThrows(HttpTimeoutException.class, () -> hanging.send(message("localhost", 2, 0)));
+            }
+            assertThrowsExactly(ConnectException.class, () -> hanging.send(message("localhost", 2, 0)));
+            assertEquals("localhost", asked.get());
+        } finally {
+            hang.release();
+        }
+    }
+
+    @Test
+    void proxyOfTheJvmIsNotAsked() throws Exception {
         ProxySelector original = ProxySelector.getDefault();
         ProxySelector.setDefault(new ProxySelector() {
             @Override
             public List<Proxy> select(URI uri) {
-                asked.complete(uri);
-                hang.acquireUninterruptibly();
-                return List.of(Proxy.NO_PROXY);
+                throw new AssertionError("the proxy was asked for " + uri);
             }
 
             @Override
             public void connectFailed(URI uri, SocketAddress address, IOException error) {}
         });
         try {
-            HttpTransport hanging = new HttpTransport(Optional.empty());
-            for (int i = 0; i < ConnectLimiter.PERMITS; i++) {
-                assertThrows(HttpTimeoutException.class, () -> hanging.send(message(2, 0)));
-            }
-            assertThrowsExactly(ConnectException.class, () -> hanging.send(message(2, 0)));
-            assertEquals(server.getLocalPort(), asked.get().getPort());
+            respond(WHOLE);
+            assertEquals(200, new HttpTransport(Optional.empty()).send(message(LONG_MS, 0)).status());
         } finally {
             ProxySelector.setDefault(original);
-            hang.release(ConnectLimiter.PERMITS);
         }
     }
 
@@ -135,7 +146,11 @@ class HttpTransportTest {
     }
 
     private Transport.Message message(long limitMs, long silenceMs) {
-        String node = Nodes.urlOf(server.getInetAddress().getHostAddress(), "http", server.getLocalPort());
+        return message(server.getInetAddress().getHostAddress(), limitMs, silenceMs);
+    }
+
+    private Transport.Message message(String host, long limitMs, long silenceMs) {
+        String node = Nodes.urlOf(host, "http", server.getLocalPort());
         Call call = new Call(Call.Kind.ORDINARY, limitMs, new RetryBudget(() -> 0), new Lifetime());
         return new Transport.Message(call, node, "GET", "/", Map.of(), Bytes.EMPTY, limitMs, silenceMs);
     }

@@ -31,8 +31,14 @@ class ProfileTest {
     @Test
     void readsEveryFormOfPeers() {
         for (String peers : List.of(" a:1,[::1]:2", " ['a:1', '[::1]:2']", "\n- a:1\n# - c:3\n- address: '[::1]:2'")) {
-            assertEquals(List.of("a:1", "[::1]:2"), new NodeFile("peers:" + peers + "\njoin: [d:4]").addresses());
+            assertEquals(List.of("a:1", "[::1]:2"), NodeFile.parse("peers:" + peers + "\njoin: [d:4]").addresses());
         }
+    }
+
+    @Test
+    void fileThatCannotBeUnderstoodIsNotIgnored() {
+        assertEquals(List.of("a:1"), NodeFile.parse("# note\n---\n  'peers' :\n  - a:1\n  join: [d:4]").addresses());
+        assertThrows(IllegalArgumentException.class, () -> NodeFile.parse("{\n  \"port\": 9\n}"));
     }
 
     @Test

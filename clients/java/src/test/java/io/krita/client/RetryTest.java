@@ -8,6 +8,7 @@ import static io.krita.client.FakeCluster.reply;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertInstanceOf;
+import static org.junit.jupiter.api.Assertions.assertNotEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
@@ -53,7 +54,7 @@ class RetryTest {
         FakeCluster cluster = new FakeCluster(LOST, WRITTEN);
         assertEquals(7, cluster.connect().put("k", "v"));
         assertEquals(1, Set.copyOf(cluster.headers("Idempotency-Key")).size());
-        assertEquals("https://b:1", cluster.sent().get(1).node());
+        assertNotEquals(cluster.sent().get(0).node(), cluster.sent().get(1).node());
     }
 
     @Test
@@ -95,6 +96,7 @@ class RetryTest {
     @Test
     void proxyErrorIsNotTakenForMissingKey() {
         Krita db = new FakeCluster(reply(404, "<html>"), reply(200, "v", "ETag", "W/\"3\"")).connect();
+        assertEquals(ErrorCode.WRONG_CLUSTER, assertThrows(NotAppliedException.class, () -> db.get("k")).code());
         assertEquals(3, db.get("k").orElseThrow().version());
     }
 
@@ -104,7 +106,7 @@ class RetryTest {
                 error(429, "OVERLOADED", "'retry_after_ms':11"), error(429, "OVERLOADED", "'retry_after_ms':60000"));
         KritaException error = assertThrows(UnavailableException.class, () -> cluster.connect().put("k", "v"));
         assertEquals(Duration.ofMinutes(1), error.retryAfter());
-        assertEquals("https://a:1", cluster.sent().get(1).node());
+        assertEquals(cluster.sent().get(0).node(), cluster.sent().get(1).node());
     }
 
     @Test

@@ -1,0 +1,68 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+
+	"krita.internal/krita"
+)
+
+func (s *session) onReports(ctx context.Context, db *krita.Client, c command) (any, error) {
+	r := krita.Prefix(c.Prefix)
+	switch c.Op {
+	case "snapshot":
+		snapshot, err := db.Snapshot(ctx, r)
+		s.snapshot.Store(snapshot)
+		return nil, err
+	case "close_snapshot":
+		s.snapshot.Load().Close()
+		return nil, nil
+	case "snapshot_get":
+		return c.value(s.snapshot.Load().Get(ctx, c.Key))
+	case "snapshot_sum":
+		var total int64
+		for entry, err := range s.snapshot.Load().Scan(ctx, r) {
+			if err != nil {
+				return nil, err
+			}
+			total += must(entry.Int())
+		}
+		return strconv.FormatInt(total, 10), nil
+	case "page":
+		opts := []krita.ScanOption{krita.Limit(c.Limit), krita.OrderBy(c.Field)}
+		if c.Reverse {
+			opts = append(opts, krita.Reverse())
+		}
+		page, err := db.QueryPage(ctx, r, krita.Where(c.Where), c.Cursor, opts...)
+		keys := []string{}
+		for _, entry := range page.Entries {
+			keys = append(keys, entry.Key)
+		}
+		return object{"keys": keys, "cursor": page.Cursor}, err
+	case "aggregate":
+		sums := krita.Aggregation{GroupBy: []string{c.Name}, Sum: []string{c.Field}}
+		groups, err := db.Aggregate(ctx, r, krita.Where(c.Where), sums)
+		rows := []any{}
+		for _, group := range groups {
+			var key string
+			must(0, group.Key[c.Name].JSON(&key))
+			rows = append(rows, []any{key, group.Count, group.Sum[c.Field].String()})
+		}
+		return rows, err
+	case "create_index":
+		index := krita.IndexDefinition{Name: c.Name, Prefix: c.Prefix, Fields: []string{c.Field}, Unique: c.Unique}
+		if err := db.CreateIndex(ctx, index); err != nil {
+			return nil, err
+		}
+		return nil, db.WaitForIndex(ctx, c.Name)
+	case "idle_cursor":
+		for {
+			if change, err := s.watch.Load().Next(); err != nil || change.Cursor != c.After {
+				return change.Cursor, err
+			}
+		}
+	default:
+		return nil, fmt.Errorf("unknown command %q", c.Op)
+	}
+}
