@@ -6,7 +6,7 @@ from argparse import Namespace
 import charts
 from results import Round
 from turns import Contender, Load, compare
-from workloads.checkout import Shop, intervals, measure, ratio
+from workloads.checkout import Case, Shop, intervals, measure, ratios
 
 
 def shop(best_clients: int, **rates: int) -> Shop:
@@ -15,13 +15,15 @@ def shop(best_clients: int, **rates: int) -> Shop:
 
 class Checkout(unittest.TestCase):
     def test_ratios_compare_the_best_variants_at_their_best_numbers_of_clients(self) -> None:
+        six = Case("krita", "tag-per-user", 6)
         shops = {
-            "krita": shop(32, uniform=800, hot=600),
-            "postgresql": shop(8, uniform=200, hot=50, striped=300),
+            Case("krita", "tag-per-user"): shop(16, uniform=400, hot=400),
+            six: shop(32, uniform=800, hot=600),
+            Case("postgresql"): shop(8, uniform=200, hot=50, striped=300),
         }
         results = measure(shops, Namespace(clients=[8, 16, 32], rounds=1, seconds=1))
-        assert [results["hot", system]["load"].clients for system in shops] == [32, 8]
-        assert [ratio(results, merchants, "krita") for merchants in ("uniform", "hot")] == [4, 2]
+        assert [results["hot", case]["load"].clients for case in shops] == [16, 32, 8]
+        assert [ratios(results, merchants, six) for merchants in ("uniform", "hot")] == [[4, 2], [2, 1.5]]
 
     def test_striped_postgresql_takes_turns_with_hot_krita_at_its_best_commit_delay(self) -> None:
         calls = []
@@ -30,7 +32,7 @@ class Checkout(unittest.TestCase):
             calls.append((merchants, load.commit_delay_us))
             return {"per_second": 1 + load.commit_delay_us}
 
-        measure({"krita": record, "postgresql": record}, Namespace(clients=[8], rounds=2, seconds=1))
+        measure({Case("krita"): record, Case("postgresql"): record}, Namespace(clients=[8], rounds=2, seconds=1))
         assert calls[-6:] == [("hot", 0), ("hot", 1000), ("striped", 1000)] * 2
 
     def test_neither_the_sweep_nor_the_warm_ups_count(self) -> None:

@@ -35,7 +35,7 @@ def printed(header: Sequence[str], rows: Iterable[Sequence[object]] = ()) -> str
 
 def example_page() -> str:
     """Renders made-up parts, in which stripes make PostgreSQL the faster system."""
-    rates = {"krita": 3000.0, "postgresql": 1500.0}
+    rates = {"krita, tag-per-user, 3 nodes": 3000.0, "postgresql": 1500.0}
     shops = [[merchants, *it] for merchants in ("uniform", "hot") for it in rates.items()]
     shop = printed(["Isolation"]) + printed(["Merchants", "System", RATE], [*shops, ["striped", "postgresql", 4000.0]])
     variants = [[at, *it, 10 + index] for at in ("2 ms", "70 ms") for index, it in enumerate(tpcc.VARIANTS)]

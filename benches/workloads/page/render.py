@@ -13,6 +13,7 @@ from workloads import scaling
 from workloads.page.origin import Origin
 
 RATE = "Per second"
+SHOP = "krita, tag-per-user, 3 nodes"
 QUERIES = {
     "open-orders": "50 open orders by date",
     "last-orders": "A user's last 20 orders",
@@ -142,7 +143,7 @@ def comparisons(saved: Mapping[str, Saved]) -> Iterator[Comparison]:
 
 def _checkouts(table: Table, *variants: str) -> tuple[float, float]:
     postgresql = max(table.where(merchants, "postgresql").best(RATE) for merchants in variants)
-    return table.where(variants[0], "krita").best(RATE), postgresql
+    return table.where(variants[0], SHOP).best(RATE), postgresql
 
 
 def _scaling(table: Table) -> Iterator[Comparison]:

@@ -10,7 +10,7 @@ use kritaclient::{
     Queue, ReceiveOptions, Receiver, ScanOptions, TokenPermissions, v1,
 };
 
-use super::order::{MERCHANTS, OPENING_BALANCE, Order};
+use super::order::{FIRST_USER, MERCHANTS, OPENING_BALANCE, Order, fee_stripe};
 use super::{Audit, LISTED_ORDERS, Outcome, Result, Role, Shop};
 
 /// Outlasts any run: the TTL of orders and tokens, and the limit for building an index.
@@ -25,6 +25,9 @@ const FEE_ACCOUNT: u64 = MERCHANTS;
 /// Departures from the plain checkout. They are flags of `benches/peers`.
 #[derive(Clone, Copy, Default, Debug, clap::Args)]
 pub(crate) struct Variant {
+    /// The fee account is striped, and a user shares the hash tag of a stripe.
+    #[arg(long = "tag-per-stripe")]
+    has_tag_per_stripe: bool,
     /// The unique index spans all hash tags.
     #[arg(long = "global-unique")]
     is_globally_unique: bool,
@@ -98,12 +101,19 @@ impl KritaShop {
         format!("{}{rest}", self.prefix)
     }
 
+    fn tag(&self, account: u64) -> u64 {
+        if self.variant.has_tag_per_stripe && account >= FIRST_USER { fee_stripe(account) } else { account }
+    }
+
     fn balance_key(&self, account: u64) -> Bytes {
-        format!("{}balance/{account:07}/{{{account}}}", self.prefix).into()
+        format!("{}balance/{account:07}/{{{}}}", self.prefix, self.tag(account)).into()
     }
 
     fn orders_of(&self, user: u64) -> String {
-        format!("{}order/{{{user}}}/", self.prefix)
+        match self.variant.has_tag_per_stripe {
+            true => format!("{}order/{{{}}}/{user:07}/", self.prefix, self.tag(user)),
+            false => format!("{}order/{{{user}}}/", self.prefix),
+        }
     }
 
     fn pair(&self, order: &Order) -> (Bytes, Bytes) {
@@ -143,8 +153,8 @@ impl Shop for KritaShop {
     }
 
     fn postings(&self, order: &Order) -> [(u64, i64); 3] {
-        let [payer, (_, fee), merchant] = order.postings();
-        [payer, (FEE_ACCOUNT, fee), merchant]
+        let [payer, (stripe, fee), merchant] = order.postings();
+        [payer, (if self.variant.has_tag_per_stripe { stripe } else { FEE_ACCOUNT }, fee), merchant]
     }
 
     async fn check_out(&self, session: &mut Session, order: &Order) -> Result<Outcome> {
@@ -157,9 +167,13 @@ impl Shop for KritaShop {
                 true => transaction.put_expiring_if(key, value, DAY, Condition::IfVersion(0)),
                 false => transaction.put_if(key, value, Condition::IfVersion(0)),
             }
-            let [(payer, debit), (_, fee), (merchant, credit)] = order.postings();
+            let [(payer, debit), (stripe, fee), (merchant, credit)] = order.postings();
             transaction.add_with(Add::new(self.balance_key(payer), debit).at_least(0));
-            transaction.add_spread(self.key("fees"), fee);
+            if self.variant.has_tag_per_stripe {
+                transaction.add(self.balance_key(stripe), fee);
+            } else {
+                transaction.add_spread(self.key("fees"), fee);
+            }
             transaction.add(self.balance_key(merchant), credit);
             session.queue.within(transaction).send(NewJob::new(order.id.to_string()));
             Ok(())

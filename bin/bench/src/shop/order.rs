@@ -37,7 +37,7 @@ impl Order {
 
     /// The accounts of the payer, the fee and the merchant, each with its change. The hottest is the last.
     pub(crate) fn postings(&self) -> [(u64, i64); 3] {
-        let (stripe, fee) = (MERCHANTS + self.user % FEE_STRIPES, self.cents / 50);
+        let (stripe, fee) = (fee_stripe(self.user), self.cents / 50);
         [(self.user, -self.cents), (stripe, fee), (self.merchant, self.cents - fee)]
     }
 
@@ -61,6 +61,11 @@ impl Order {
         }
         write!(json, r#"],"address":{{"name":"Customer {user}","street":"{user} Main Street"}},"note":""#)
     }
+}
+
+/// The account that receives a user's fees, if they are striped.
+pub(super) fn fee_stripe(user: u64) -> u64 {
+    MERCHANTS + user % FEE_STRIPES
 }
 
 pub(super) fn reference(id: u64) -> String {
