@@ -148,18 +148,35 @@ impl ObservedCluster {
         self.call(node, core, Request::Watch(watch));
     }
 
+    /// Lets every node run for only a tenth of each period, as a CPU quota does, while one client sends queries to the
+    /// first node. Returns how many connections the nodes open meanwhile.
+    pub fn throttle(&self, period: Duration, periods: u32) -> u64 {
+        let (simulation, address) = (&self.simulation, self.cluster.nodes[0].address.clone());
+        simulation.spawn_on(self.client, move |runtime| async move {
+            let mut link = open(&runtime, &address, 0).await;
+            let query = Request::Query(Box::new(v1::Query { items_max: 1, ..Default::default() }));
+            while link.call(&runtime, &query, REQUEST_TIMEOUT).await.is_ok() {
+                runtime.sleep(period).await;
+            }
+        });
+        simulation.run_for(Duration::from_secs(1));
+        let (before, nodes) = (simulation.statistics().connections, self.cores.len());
+        (0..nodes).for_each(|node| simulation.pause(self.host(node)));
+        for node in (0..nodes).cycle().take(nodes * periods as usize) {
+            simulation.resume(self.host(node));
+            simulation.run_for(period / 10);
+            simulation.pause(self.host(node));
+            simulation.run_for(period / nodes as u32 - period / 10);
+        }
+        (0..nodes).for_each(|node| simulation.resume(self.host(node)));
+        simulation.statistics().connections - before
+    }
+
     fn call(&self, node: usize, core: u16, request: Request) -> Duration {
         let (simulation, address) = (&self.simulation, self.cluster.nodes[node].address.clone());
         let began = simulation.now();
         simulation.block_on(self.client, move |runtime| async move {
-            let greeting = Greeting {
-                cluster_name: CLUSTER_NAME.to_owned(),
-                token: String::new(),
-                core: Some(core),
-                client_name: "links".to_owned(),
-            };
-            let opened = Link::open(&runtime, &address, &greeting, REQUEST_TIMEOUT).await;
-            let (mut link, _) = opened.unwrap_or_else(|error| panic!("{address}: {error}"));
+            let mut link = open(&runtime, &address, core).await;
             if let Err(error) = link.call(&runtime, &request, REQUEST_TIMEOUT).await {
                 panic!("core {core} of {address}: {error:?}");
             }
@@ -192,4 +209,15 @@ impl ObservedCluster {
             sum_of_metric(&runtime, &addresses, name).await
         })
     }
+}
+
+async fn open(runtime: &krita_runtime::Runtime, address: &str, core: u16) -> Link {
+    let greeting = Greeting {
+        cluster_name: CLUSTER_NAME.to_owned(),
+        token: String::new(),
+        core: Some(core),
+        client_name: "links".to_owned(),
+    };
+    let opened = Link::open(runtime, address, &greeting, REQUEST_TIMEOUT).await;
+    opened.unwrap_or_else(|error| panic!("{address}: {error}")).0
 }

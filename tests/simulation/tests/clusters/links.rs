@@ -124,3 +124,11 @@ fn log_of_sole_replicas_has_two_witnesses_that_report_after_a_restart() {
         assert!(greeted.iter().any(|core| core.host == cluster.host(0)), "{witness:?} sent no hello");
     }
 }
+
+#[test]
+fn nodes_that_wait_for_the_cpu_do_not_test_other_paths() {
+    let cluster = ObservedCluster::form(&[1, 1, 1], 3, |_, _| {});
+    let opened = cluster.throttle(Duration::from_millis(30), 500);
+    // Each of the six links may run one trial, of three connections, before it has noticed the lag.
+    assert!(opened <= 18, "the nodes opened {opened} connections");
+}
