@@ -2,12 +2,15 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
+use krita_node_api::queue::layout::{self, Area, Layout};
 use krita_proto::queue::START_CURSOR;
 use krita_proto::v1;
 use krita_proto::v1::change_queue::Change;
 use krita_proto::v1::operation::Operation;
 use kritaclient::ErrorCode;
 use kritaclient::core::wire::{Request, Response};
+use prost::Message as _;
 
 use super::tap::Fault;
 use super::world::{HOUR_MS, World, transaction};
@@ -159,6 +162,19 @@ async fn nack(world: &mut World, receipt: String, action: v1::NackAction) {
     let nack =
         v1::OperationNack { queue: QUEUE.into(), receipt, action: action as i32, ..Default::default() };
     world.transact(vec![Operation::Nack(nack)]).await;
+}
+
+/// The keys of the leases whose jobs are all gone. They claim nothing, and their partition deletes them after a while.
+pub(super) fn spent_leases(items: &[v1::ScanItem]) -> Vec<Bytes> {
+    let keys_if_spent = |record: &v1::ScanItem| {
+        let parsed = layout::parse(&record.key).filter(|parsed| parsed.area == Area::Lease)?;
+        let (layout, slot) = (Layout::of_prefix(parsed.prefix)?, u16::from_str_radix(parsed.item, 16).ok()?);
+        let lease = v1::QueueLease::decode(record.value.clone()).expect("a lease is valid");
+        assert!(!lease.jobs.is_empty(), "a lease names its jobs");
+        let exists = |job: &v1::LeasedJob| items.iter().any(|item| item.key == layout.sent_key(job.name));
+        (!lease.jobs.iter().any(exists)).then(|| [record.key.clone(), layout.lease_timer(slot)])
+    };
+    items.iter().filter_map(keys_if_spent).flatten().collect()
 }
 
 fn purge(scope: v1::PurgeScope) -> Change {

@@ -167,21 +167,24 @@ impl World {
         panic!("the state keeps changing");
     }
 
-    /// One line for each key.
+    /// One line for each key, except those that a queue's partition changes in the background.
     pub(super) async fn keys(&mut self) -> BTreeSet<String> {
-        let (mut lines, mut query) = (BTreeSet::new(), v1::Query::default());
+        let (mut items, mut query) = (Vec::new(), v1::Query::default());
         loop {
             let Response::Query(page) = self.call(Request::Query(Box::new(query.clone()))).await else {
                 panic!("a query has a page");
             };
-            // A partition stores its counts in the background.
-            let items = page.items.iter().filter(|item| !item.key.windows(8).any(|part| part == b"/counts/"));
-            lines.extend(items.map(|item| format!("{:?} version {}", item.key, item.version)));
+            items.extend(page.items);
             if page.cursor.is_empty() {
-                return lines;
+                break;
             }
             query.cursor = page.cursor;
         }
+        let spent = super::queues::spent_leases(&items);
+        items.retain(|item| {
+            !item.key.windows(8).any(|part| part == b"/counts/") && !spent.contains(&item.key)
+        });
+        items.iter().map(|item| format!("{:?} version {}", item.key, item.version)).collect()
     }
 
     /// One line for each key and for each part of the metadata.
