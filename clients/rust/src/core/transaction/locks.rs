@@ -27,8 +27,8 @@ use crate::expiry::Record;
 const LEASE_MS_MIN: u64 = 1_000;
 const LEASE_MS_MAX: u64 = 6_000;
 
-/// Each denial costs a round trip. After this many, a transaction gives up all locks of a denied request, except those
-/// that it was granted before or has conflicted on.
+/// Each denial costs a round trip. After this many, a transaction requests only the locks that it was granted before or
+/// has conflicted on.
 const DENIALS_MAX: u32 = 32;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -115,11 +115,11 @@ pub(super) struct Locks {
     began_ms: Option<u64>,
     lease_ms: u64,
     scope: Scope,
-    /// The ranges and the single keys that the token may not lock, or that were given up with such a lock.
-    denied: Vec<KeyRange>,
+    /// The ranges and the single keys that the token may not lock.
+    denied: BTreeSet<KeyRange>,
     denials: u32,
     /// The ranges and the single keys on which earlier attempts conflicted.
-    conflicted: Vec<KeyRange>,
+    conflicted: BTreeSet<KeyRange>,
     /// The keys that earlier attempts locked.
     granted: BTreeMap<Bytes, LockMode>,
     held: HeldLocks,
@@ -266,33 +266,26 @@ impl Locks {
 
     fn handle_denial(&mut self, plan: &mut LockPlan, mut request: LockRequest) {
         self.denials += 1;
-        let keys = request.keys.iter().map(|(key, _)| KeyRange::of_key(key));
-        let mut denied: Vec<KeyRange> = keys.chain(request.ranges.iter().cloned()).collect();
-        if request.len() > 1 {
-            denied.retain(|lock| self.denials > DENIALS_MAX && !self.is_preferred(lock));
-        }
-        if denied.is_empty() {
+        if request.len() == 1 {
+            self.denied.extend(request.keys.iter().map(|(key, _)| KeyRange::of_key(key)));
+            self.denied.extend(request.ranges);
+        } else {
             plan.requests.push_front(request.split_off());
+            plan.requests.push_front(request);
         }
-        self.denied.append(&mut denied);
-        plan.requests.push_front(request);
         self.narrow(plan);
     }
 
-    fn is_preferred(&self, lock: &KeyRange) -> bool {
-        self.conflicted.contains(lock)
-            || (self.granted.contains_key(&lock.start) && *lock == KeyRange::of_key(&lock.start))
+    fn may_request(&self, lock: &KeyRange) -> bool {
+        let was_granted = || self.granted.contains_key(&lock.start) && *lock == KeyRange::of_key(&lock.start);
+        self.scope == Scope::All
+            && !self.denied.contains(lock)
+            && (self.denials <= DENIALS_MAX || self.conflicted.contains(lock) || was_granted())
     }
 
     /// Records that the attempt has conflicted on `lock`, and releases its locks.
     pub(super) fn release_after_conflict(&mut self, lock: Option<KeyRange>) {
-        if let Some(lock) = lock.filter(|lock| !self.conflicted.contains(lock)) {
-            if self.denials > DENIALS_MAX {
-                // It may only have shared a request with a denied lock.
-                self.denied.retain(|denied| *denied != lock);
-            }
-            self.conflicted.push(lock);
-        }
+        self.conflicted.extend(lock);
         self.granted.append(&mut self.held.keys);
         self.release();
     }
@@ -374,12 +367,10 @@ impl Locks {
 
     /// Removes the locks that are denied or outside the scope from a plan, and drops the requests that become empty.
     fn narrow(&self, plan: &mut LockPlan) {
-        if plan.intent == Intent::Read && (self.scope != Scope::All || !self.denied.is_empty()) {
-            plan.retain_ranges(|range| self.scope == Scope::All && !self.denied.contains(range));
+        if plan.intent == Intent::Read && (self.scope != Scope::All || self.denials > 0) {
+            plan.retain_ranges(|range| self.may_request(range));
             for request in &mut plan.requests {
-                request.keys.retain(|(key, _)| {
-                    self.scope == Scope::All && !self.denied.contains(&KeyRange::of_key(key))
-                });
+                request.keys.retain(|(key, _)| self.may_request(&KeyRange::of_key(key)));
             }
         }
         plan.requests.retain(|request| request.len() > 0);

@@ -15,7 +15,7 @@ use crate::query::Direction;
 use crate::types::{ScanOptions, ScannedRange};
 
 /// A range of keys. The default is all keys.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct KeyRange {
     /// The start of the range, inclusive.
     pub start: Bytes,
