@@ -95,6 +95,26 @@ func TestRawRequestIsRepeatedOnlyIfThatIsSafe(t *testing.T) {
 	}
 }
 
+func TestRawResponseDoesNotHideAnEarlierAttempt(t *testing.T) {
+	for status, body := range map[int]string{
+		200: `{"results":[{"version":1},` + refusal(ErrUnavailable, true, OutcomeAttemptNotApplied) + `]}`,
+		409: `{"ticket":"1"}`,
+	} {
+		sent := 0
+		simulate(t, func(*http.Request) (int, string) {
+			if sent++; sent == 2 {
+				return 0, ""
+			}
+			return status, body
+		}, func(t *testing.T, c *Client) {
+			for _, want := range []error{nil, ErrOutcomeUnknown} {
+				_, err := c.Do(t.Context(), Request{Method: http.MethodPost, Path: "/v1/route", Idempotent: true})
+				is(t, err, want)
+			}
+		})
+	}
+}
+
 func TestUncertainRawWriteKeepsTheNameOfItsToken(t *testing.T) {
 	var tokens []string
 	simulate(t, func(r *http.Request) (int, string) {

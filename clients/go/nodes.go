@@ -32,7 +32,7 @@ type node struct {
 	health   health
 	spare    bool // another address of the list may lead to the same node
 	doubtful bool // the address may belong to a stranger, who would see the token
-	failed   bool // since it last passed a probe
+	failed   bool // it did not respond, and has not responded to a probe since
 	wasSlow  bool // since the last probe
 	probedAt time.Time
 }
@@ -113,7 +113,7 @@ func (n *nodeList) served(url string, wasSlow bool) {
 
 // leave avoids a node that could not serve a request, until it passes a probe.
 func (n *nodeList) leave(url string) {
-	n.update(url, func(it *node) { it.health, it.failed = max(it.health, responding), true })
+	n.update(url, func(it *node) { it.health = max(it.health, responding) })
 }
 
 // markDown avoids a node that did not respond.
@@ -122,7 +122,7 @@ func (n *nodeList) markDown(url string) {
 }
 
 func (n *nodeList) probed(url string, h health) {
-	n.update(url, func(it *node) { it.health, it.failed = h, h != ready })
+	n.update(url, func(it *node) { it.health, it.failed = h, false })
 }
 
 func (n *nodeList) update(url string, change func(*node)) {

@@ -4,9 +4,11 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"encoding/json"
 	"net/http"
 	"net/url"
 	"regexp"
+	"slices"
 	"strings"
 	"time"
 )
@@ -33,6 +35,8 @@ type Response struct {
 	Header http.Header
 	Body   Value
 }
+
+const repeatAction = "repeat it if that is safe"
 
 // rawKeyHeader is in lowercase. Under its canonical name, it lets net/http resend a request and hide the first attempt.
 var rawKeyHeader = strings.ToLower("Idempotency-Key")
@@ -64,6 +68,11 @@ func (c *Client) Do(ctx context.Context, r Request) (_ Response, err error) {
 	defer cancel()
 	for call := c.newCall(req); ; {
 		resp, e := call.attempt(ctx)
+		if e == nil && call.uncertain() && !coversEarlierAttempts(resp) {
+			unknown := unknownOutcome(errorf(ErrUnavailable, "an earlier attempt has no response"), nil)
+			unknown.Action = repeatAction
+			return Response{}, unknown
+		}
 		if e == nil {
 			return Response{Status: resp.status, Header: resp.header, Body: resp.body}, nil
 		}
@@ -83,9 +92,18 @@ func (c *Client) Do(ctx context.Context, r Request) (_ Response, err error) {
 		if unknown.unresolved == nil {
 			unknown = unknownOutcome(unknown, nil)
 		}
-		unknown.unresolved, unknown.Action = nil, "repeat it if that is safe"
+		unknown.unresolved, unknown.Action = nil, repeatAction
 		return Response{}, unknown
 	}
+}
+
+// coversEarlierAttempts is false for a busy lease, and for a batch with an error that no shard has recorded.
+func coversEarlierAttempts(resp *response) bool {
+	var batch struct{ Results []result }
+	_ = json.Unmarshal(resp.body, &batch) // Any other body has no results.
+	return resp.status != http.StatusConflict && !slices.ContainsFunc(batch.Results, func(r result) bool {
+		return r.Error != nil && r.Error.Outcome != OutcomeNeverApplied && r.Error.Name != ErrNotFound
+	})
 }
 
 // encode rejects what net/http would, because its error would count as a failure of the node.

@@ -122,6 +122,7 @@ func TestPlainHTTPProbesDoubtfulMembersOnlyAfterTheSeedFails(t *testing.T) {
 		nodes.served(c.seed, false)
 		nodes.learn([]string{c.member, "http://b.invalid:1"})
 		nodes.startProbing(func(url string) { probed = append(probed, url) })
+		nodes.leave(c.seed) // An error from the seed shows that it leads to the cluster.
 		equal(t, nodes.choose(c.member, ""), c.seed)
 		equal(t, strings.Join(probed, " "), c.atOnce)
 		nodes.markDown(c.seed)

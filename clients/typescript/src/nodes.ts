@@ -95,6 +95,11 @@ export class Nodes {
     this.#avoided.add(node);
     this.#probedAt.set(node, clock.now());
     this.leave(node);
+    if (!this.#seeds.every((seed) => this.#avoided.has(seed))) return;
+    // Doubtful members are the last resort. This probe has no token, and no call waits for an address that is hidden.
+    for (const member of this.#all.filter((it) => this.isDoubtful(it) && this.#mayProbe(it))) {
+      void this.#probe(member).then((isReady) => this.recordProbe(member, isReady));
+    }
   }
 
   /** Records how long a node took to respond. */
@@ -113,7 +118,8 @@ export class Nodes {
   /** The next node in turn. It is an avoided one only if all are, and never a member that this client cannot reach. */
   #next(): string {
     const after = this.#all.indexOf(this.#current) + 1;
-    const isReachable = (node: string) => this.#seeds.includes(node) || this.#hasResponded.get(node) !== false;
+    const isReachable = (node: string) =>
+      this.#seeds.includes(node) || (this.#hasResponded.get(node) ?? !this.isDoubtful(node));
     const order = [...this.#all.slice(after), ...this.#all.slice(0, after)].filter(isReachable);
     return order.find((node) => !this.#avoided.has(node)) ?? order[0] ?? this.#current;
   }

@@ -175,3 +175,16 @@ test('a redirect by a proxy leaves a write inconclusive', async (t) => {
   await assert.rejects(attempt('POST'), Inconclusive);
   await assert.rejects(attempt('GET'), ConfigurationError);
 });
+
+test('a doubtful member is used only after the seed has failed, and after it has passed a probe', async () => {
+  const { Nodes } = await import(`${PACKAGE}dist/nodes.js`);
+  const nodes = new Nodes(['http://balancer:1'], async (node) => node === 'http://b:1');
+  nodes.learn(['a:1', 'b:1']);
+  nodes.leave(nodes.current);
+  await nextTurn();
+  nodes.markDown(nodes.current);
+  assert.equal(nodes.current, 'http://balancer:1');
+  await nextTurn();
+  nodes.markDown(nodes.current);
+  assert.equal(nodes.current, 'http://b:1');
+});

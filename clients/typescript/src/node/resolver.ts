@@ -42,10 +42,12 @@ export function cachingResolver(): Resolver {
     if (names.size > NAMES_MAX) names.delete(oldest);
     name.pending ??= refresh(name, host, { ...options, all: true });
     const rank = ({ address }: LookupAddress) => name.demoted?.indexOf(address) ?? -1;
-    name.pending.then((all) => [...all].sort((a, b) => rank(a) - rank(b))).then(
-      (all) => (options.all || !all[0] ? callback(null, all) : callback(null, all[0].address, all[0].family)),
-      (error: unknown) => callback(error as Error, []),
-    );
+    name.pending
+      .then((all) => [...all].sort((a, b) => rank(a) - rank(b)))
+      .then(
+        (all) => (options.all || !all[0] ? callback(null, all) : callback(null, all[0].address, all[0].family)),
+        (error: unknown) => callback(error as Error, []),
+      );
   };
   const demote = (host: string, address: string) => {
     const name = names.get(host);

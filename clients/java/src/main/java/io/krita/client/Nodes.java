@@ -46,7 +46,7 @@ final class Nodes {
         private boolean isSpare;
         /** The address may belong to a stranger, who would see the token. */
         private boolean isDoubtful;
-        /** Since it last passed a probe. */
+        /** It did not respond, and has not responded to a probe since. */
         private boolean hasFailed;
         private boolean wasSlow;
         /** Null before the first probe. */
@@ -138,10 +138,7 @@ final class Nodes {
 
     /** Avoids a node that could not serve a request, until it passes a probe. */
     void leave(String url) {
-        update(url, node -> {
-            node.health = node.health == Health.READY ? Health.RESPONDING : node.health;
-            node.hasFailed = true;
-        });
+        update(url, node -> node.health = node.health == Health.READY ? Health.RESPONDING : node.health);
     }
 
     /** Avoids a node that did not respond. */
@@ -155,7 +152,7 @@ final class Nodes {
     void probed(String url, Health health) {
         update(url, node -> {
             node.health = health;
-            node.hasFailed = health != Health.READY;
+            node.hasFailed = false;
         });
     }
 

@@ -1,5 +1,6 @@
 package io.krita.client;
 
+import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.ObjectMapper;
 import java.net.URI;
 import java.time.Duration;
@@ -106,7 +107,12 @@ public final class RestRequest {
         Write write = new Write(cluster, request);
         while (true) {
             try {
-                return write.attempt(call, reply -> reply);
+                Reply reply = write.attempt(call, Function.identity());
+                if (write.isUncertain() && !coversEarlierAttempts(reply)) {
+                    Failure lost = Failure.inconclusive("an earlier attempt has no response");
+                    throw new OutcomeUnknownException(lost.toException());
+                }
+                return reply;
             } catch (NotAppliedException e) {
                 try {
                     if (write.isUncertain() && !isIdempotent) {
@@ -119,5 +125,18 @@ public final class RestRequest {
                 }
             }
         }
+    }
+
+    /** False for a busy lease, and for a batch with an error that no shard has recorded. */
+    private static boolean coversEarlierAttempts(Reply reply) {
+        for (JsonNode result : Json.parse(reply.body()).path("results")) {
+            if (result.path("error").has("name")) {
+                Failure failure = Failure.parse(result.get("error"), reply.status());
+                if (failure.outcome() != Outcome.NEVER_APPLIED && failure.code() != ErrorCode.NOT_FOUND) {
+                    return false;
+                }
+            }
+        }
+        return reply.status() != 409;
     }
 }

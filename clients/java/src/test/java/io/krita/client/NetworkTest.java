@@ -60,6 +60,17 @@ class NetworkTest {
     }
 
     @Test
+    void rawResponseDoesNotHideAnEarlierAttempt() {
+        Transport partial = reply(200, "{'results':[{'version':1},{'error':{'name':'UNAVAILABLE'}}]}");
+        RestRequest post = RestRequest.of("POST", "/v1/route").idempotent();
+        for (Transport response : List.of(partial, reply(409, "{'ticket':'1'}"))) {
+            Krita db = new FakeCluster(response, LOST, response).connect();
+            db.request(post);
+            assertThrows(OutcomeUnknownException.class, () -> db.request(post));
+        }
+    }
+
+    @Test
     void redirectLeavesAWriteUncertain() {
         Transport redirect = reply(302, "<html>");
         FakeCluster cluster = new FakeCluster(redirect, WRITTEN, redirect, TOO_LARGE, redirect);
