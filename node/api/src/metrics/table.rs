@@ -113,7 +113,7 @@ metrics! {
     IndexEntriesRemoved, Counter, "krita_secondary_index_entries_removed_total", [],
         "Entries of secondary indexes that were stale or dropped, and that this node has removed one by one.";
     IndexSweeps, Counter, "krita_secondary_index_sweeps_total", [],
-        "Sweeps of a shard's secondary indexes for stale entries. Below feature version 21, an election or a backlog starts one.";
+        "Sweeps of a shard's secondary indexes for stale entries.";
     UniqueViolations, Counter, "krita_unique_violations_total", [], "Writes for which this node has found a value of a unique index taken.";
     UniqueClaimsRegistered, Counter, "krita_unique_claims_registered_total", [],
         "Claims on values of unique indexes that were stored on the shards that this node leads.";
