@@ -23,7 +23,8 @@ type Job struct {
 	LastError string // why the previous attempt failed, if known
 	SentAt    time.Time
 
-	claim *claim
+	suspect *bool // whether a worker should run the job alone, if the node has said so
+	claim   *claim
 }
 
 // Ack completes and deletes the job. To do so together with writes, use [Tx.Ack].
@@ -137,6 +138,7 @@ type wireJob struct {
 	LastError string `json:"last_error"`
 	SentAtMs  int64  `json:"sent_at_ms"`
 	Receipt   string `json:"receipt"`
+	Suspect   *bool  `json:"suspect"`
 }
 
 func (w wireJob) decode(q *Queue, visibility time.Duration) *Job {
@@ -148,6 +150,7 @@ func (w wireJob) decode(q *Queue, visibility time.Duration) *Job {
 		Group:     w.Group,
 		LastError: w.LastError,
 		SentAt:    timeOf(w.SentAtMs),
+		suspect:   w.Suspect,
 		claim:     &claim{queue: q, receipt: w.Receipt, visibility: visibility, ended: make(chan struct{})},
 	}
 }

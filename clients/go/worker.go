@@ -183,7 +183,10 @@ func (w *worker) claim(ctx context.Context, s *source) []*Job {
 
 // isSuspect reports whether a job has timed out in its second or a later attempt, or with one attempt left.
 func (w *worker) isSuspect(job *Job, delivered int) bool {
-	// The cluster delivers a suspect alone, so other jobs need no request.
+	if job.suspect != nil {
+		return *job.suspect
+	}
+	// Earlier releases leave the decision to the worker. They deliver a suspect alone, so other jobs need no request.
 	if job.LastError != timedOut || job.Attempts != 2 || delivered > 1 {
 		return job.LastError == timedOut && job.Attempts > 2
 	}

@@ -65,7 +65,8 @@ const ID_PARTITION_DIGITS: usize = 28;
 /// The number of hexadecimal digits of [`Receipt::claim`].
 pub const CLAIM_DIGITS: usize = 18;
 
-/// The `last_error` of a job whose visibility timeout has passed. Workers rely on it, so it must never change.
+/// The `last_error` of a job whose visibility timeout has passed. Released workers rely on it, so it must never
+/// change.
 pub const TIMED_OUT: &str = "the visibility timeout passed";
 
 /// The cursor with which a client asks for the first cursor of a redrive or a purge.
@@ -424,6 +425,14 @@ impl v1::QueueCounts {
     }
 }
 
+impl v1::StoredJob {
+    /// Whether this claimed job may crash its worker; see [`v1::QueueJob::suspect`].
+    pub fn is_suspect(&self, settings: &v1::QueueSettings) -> bool {
+        let has_timed_out = !self.nacked && self.last_error == TIMED_OUT;
+        has_timed_out && (self.attempts > 2 || (self.attempts == 2 && settings.max_attempts() == 2))
+    }
+}
+
 impl From<v1::StoredJob> for v1::QueueJob {
     fn from(job: v1::StoredJob) -> Self {
         Self {
@@ -436,6 +445,7 @@ impl From<v1::StoredJob> for v1::QueueJob {
             sent_at_ms: job.sent_at_ms,
             ready_at_ms: job.ready_at_ms,
             last_error: job.last_error,
+            suspect: None,
         }
     }
 }

@@ -424,8 +424,9 @@ fn job_tuples(py: Python<'_>, jobs: Vec<Job>) -> PyResult<Vec<Py<PyAny>>> {
     let tuple = |job: Job| {
         let (body, sent_at, ready_at) =
             (PyBytes::new(py, &job.body), timestamp(job.sent_at), timestamp(job.ready_at));
-        let Job { id, attempts, group, deduplication_id, last_error, receipt, .. } = job;
-        (id, body, attempts, group, deduplication_id, last_error, sent_at, ready_at, receipt).into_py_any(py)
+        let Job { id, attempts, group, deduplication_id, last_error, receipt, suspect, .. } = job;
+        (id, body, attempts, group, deduplication_id, last_error, sent_at, ready_at, receipt, suspect)
+            .into_py_any(py)
     };
     jobs.into_iter().map(tuple).collect()
 }

@@ -104,6 +104,7 @@ export class JobInfo<T = unknown> {
 export class Job<T = unknown> extends JobInfo<T> {
   /** The proof of this delivery. */
   readonly receipt: string;
+  readonly #suspect: boolean | undefined;
   readonly #queue: string;
   readonly #visibility: number;
   readonly #commit: Commit;
@@ -115,6 +116,7 @@ export class Job<T = unknown> extends JobInfo<T> {
   constructor(wire: Wire['QueueJob'], queue: string, visibility: number, commit: Commit, options: OptionChecker) {
     super(wire);
     this.receipt = wire.receipt ?? '';
+    this.#suspect = wire.suspect ?? undefined;
     this.#queue = queue;
     this.#visibility = visibility;
     this.#commit = commit;
@@ -124,6 +126,11 @@ export class Job<T = unknown> extends JobInfo<T> {
   /** Aborts with `JobLost` when `work` finds that the claim is lost. Another worker may have the job, so stop early. */
   get signal(): AbortSignal {
     return this.#claim.signal;
+  }
+
+  /** @internal Whether a worker should run the job alone, if the node has said so. */
+  get suspect(): boolean | undefined {
+    return this.#suspect;
   }
 
   /** @internal */

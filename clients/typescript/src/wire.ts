@@ -943,6 +943,7 @@ export interface components {
             ready_at_ms: number;
             receipt: string | null;
             sent_at_ms: number;
+            suspect?: boolean | null;
             value: string | null;
             value_base64: string;
         };

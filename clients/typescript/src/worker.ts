@@ -198,6 +198,8 @@ async function serve(lane: Lane, concurrency: number, round: Round, activity: Ac
 
 /** Whether a job has timed out in its second or a later attempt, or with one attempt left. */
 async function isSuspect({ queue, claims }: Lane, job: Job, delivered: number): Promise<boolean> {
+  if (job.suspect !== undefined) return job.suspect;
+  // Earlier releases leave the decision to the worker.
   const hasTimedOut = job.lastError === TIMED_OUT;
   // The cluster delivers a suspect alone, so other jobs need no request.
   if (hasTimedOut && job.attempts === 2 && delivered === 1) {

@@ -458,6 +458,7 @@ impl<'a> Partition<'a> {
         self.leases.committed(version);
         // The timers started before this time, so no claim is ended early.
         let (now_ms, _) = self.store.clocks()?;
+        let settings = self.settings();
         let mut delivered = Vec::with_capacity(requests.len());
         for (request, granted) in requests.iter().zip(granted) {
             let jobs = granted.into_iter().map(|(claim, leased_version, job)| {
@@ -469,7 +470,8 @@ impl<'a> Partition<'a> {
                     Some(ClaimIds::of(&job)),
                 );
                 let receipt = Receipt { partition: self.store.layout.partition(), claim, version };
-                v1::QueueJob { receipt: receipt.to_string(), ..job.into() }
+                let suspect = Some(job.is_suspect(&settings));
+                v1::QueueJob { receipt: receipt.to_string(), suspect, ..job.into() }
             });
             delivered.push(jobs.collect());
         }

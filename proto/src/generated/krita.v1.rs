@@ -1655,6 +1655,10 @@ pub struct QueueJob {
     /// Why the last attempt failed; empty = unknown, or none has failed.
     #[prost(string, tag = "9")]
     pub last_error: ::prost::alloc::string::String,
+    /// Only in the reply to ReceiveJobs: the job may crash its worker, which should run it alone. It has timed out in its
+    /// second or a later attempt, or with one attempt left. Releases before 0.4.0 omit this field.
+    #[prost(bool, optional, tag = "10")]
+    pub suspect: ::core::option::Option<bool>,
 }
 /// Lists the queues that the caller may read, with their settings and counts. Any node serves it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5801,6 +5805,9 @@ pub struct StoredJob {
     /// The `receive_id` with which the job is claimed.
     #[prost(uint64, tag = "104")]
     pub receive_id: u64,
+    /// `last_error` is the text of a nack, whatever it says.
+    #[prost(bool, tag = "105")]
+    pub nacked: bool,
 }
 /// The value with which an ack or a nack leaves its result for the leader of the job's partition.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

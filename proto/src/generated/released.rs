@@ -335,6 +335,14 @@ pub struct NodeOrderReply {
 }
 convert_message!(NodeOrderReply { compaction });
 frame_message!(NodeOrderReply);
+/// The released shape of [`crate::v1::PeekJobsReply`].
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PeekJobsReply {
+    #[prost(message, repeated, tag = "1")] pub jobs: Vec<QueueJob>,
+    #[prost(string, tag = "2")] pub cursor: String,
+}
+convert_message!(PeekJobsReply { jobs: repeated, cursor });
+frame_message!(PeekJobsReply);
 /// The released shape of [`crate::v1::QueryNodeReply`].
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QueryNodeReply {
@@ -359,6 +367,20 @@ pub struct QueueClaim {
     #[prost(uint32, tag = "2")] pub visibility_ms: u32,
 }
 convert_message!(QueueClaim { jobs_max, visibility_ms });
+/// The released shape of [`crate::v1::QueueJob`].
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QueueJob {
+    #[prost(string, tag = "1")] pub id: String,
+    #[prost(bytes = "bytes", tag = "2")] pub body: ::prost::bytes::Bytes,
+    #[prost(string, tag = "3")] pub receipt: String,
+    #[prost(uint32, tag = "4")] pub attempts: u32,
+    #[prost(string, tag = "5")] pub group: String,
+    #[prost(string, tag = "6")] pub deduplication_id: String,
+    #[prost(uint64, tag = "7")] pub sent_at_ms: u64,
+    #[prost(uint64, tag = "8")] pub ready_at_ms: u64,
+    #[prost(string, tag = "9")] pub last_error: String,
+}
+convert_message!(QueueJob { id, body, receipt, attempts, group, deduplication_id, sent_at_ms, ready_at_ms, last_error });
 /// The released shape of [`crate::v1::QueuePartition`].
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QueuePartition {
@@ -382,7 +404,7 @@ pub struct QueuePartitionReply {
     #[prost(bool, tag = "8")] pub more: bool,
     #[prost(bool, tag = "9")] pub paused: bool,
 }
-convert_message!(QueuePartitionReply { jobs, counts, claimable, oldest_ready_at_ms, settings, full, changed, more, paused });
+convert_message!(QueuePartitionReply { jobs: repeated, counts, claimable, oldest_ready_at_ms, settings, full, changed, more, paused });
 frame_message!(QueuePartitionReply);
 /// The released shape of [`crate::v1::ReadHistoryReply`].
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -402,6 +424,13 @@ pub struct ReceiveJobs {
 }
 convert_message!(ReceiveJobs { queue, jobs_max, visibility_ms, wait_ms, timeout_ms });
 frame_message!(ReceiveJobs);
+/// The released shape of [`crate::v1::ReceiveJobsReply`].
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReceiveJobsReply {
+    #[prost(message, repeated, tag = "1")] pub jobs: Vec<QueueJob>,
+}
+convert_message!(ReceiveJobsReply { jobs: repeated });
+frame_message!(ReceiveJobsReply);
 /// The released shape of [`crate::v1::RelayHistoryReply`].
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RelayHistoryReply {

@@ -141,7 +141,7 @@ def arguments_of_many(jobs: Iterable[object], codec: Codec[Any] | None) -> list[
 
 def job_fields(native: tuple[Any, ...]) -> tuple[Any, ...]:
     """Converts a native job to the fields of :class:`JobInfo`, followed by its receipt."""
-    return native[0], Data(native[1]), *native[2:]
+    return native[0], Data(native[1]), *native[2:-1]
 
 
 def status_of(native: tuple[Any, ...] | None, codec: Codec[Any] | None) -> JobStatus | None:

@@ -48,6 +48,8 @@ class BaseJob(JobInfo):
     #: The kinds of updates that the application has requested, for a worker.
     _requested: set[str] = field(default_factory=set, repr=False, compare=False, kw_only=True)
     _claim: Claim = field(default_factory=Claim, repr=False, compare=False, kw_only=True)
+    #: Whether a worker should run the job alone, if the node has said so.
+    _suspect: bool | None = field(default=None, repr=False, compare=False, kw_only=True)
     _is_lost: bool = field(default=False, repr=False, compare=False, kw_only=True)
 
     @property
@@ -268,8 +270,8 @@ class BaseQueue(Runner, Generic[JobT]):
         delivery = await self._run(receiver.claim(limit, wait))
         if delivery is None:
             return []
-        arguments = [(*_jobs.job_fields(job), self, visibility) for job in delivery.take()]
-        return [self._job_class(*fields, _codec=self._codec) for fields in arguments]
+        jobs = [((*_jobs.job_fields(job), self, visibility), job[-1]) for job in delivery.take()]
+        return [self._job_class(*fields, _codec=self._codec, _suspect=suspect) for fields, suspect in jobs]
 
     async def _update(self, receipts: list[str], update: Update, timeout: float | None) -> list[KritaError | None]:
         errors = await self._run(self._queue.update(receipts, update, timeout))

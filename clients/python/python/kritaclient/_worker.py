@@ -219,6 +219,9 @@ class Lane(ABC, Generic[JobT]):
 
     async def _is_suspect(self, job: JobT, delivered: int) -> bool:
         """Whether a job has timed out in its second or a later attempt, or with one attempt left."""
+        if job._suspect is not None:
+            return job._suspect
+        # Earlier releases leave the decision to the worker.
         has_timed_out = job.last_error == _TIMED_OUT
         # The cluster delivers a suspect alone, so other jobs need no request.
         if has_timed_out and job.attempts == 2 and delivered == 1:

@@ -149,6 +149,9 @@ pub struct Job {
     pub sent_at: SystemTime,
     /// When the job became or becomes ready. For a dead letter, when it became one.
     pub ready_at: SystemTime,
+    /// Whether a worker should run the job alone, if the node has said so.
+    #[doc(hidden)]
+    pub suspect: Option<bool>,
     pub(crate) lost: LostFlag,
 }
 
@@ -194,8 +197,16 @@ impl From<v1::QueueJob> for Job {
             last_error: optional(job.last_error),
             sent_at: time_of(job.sent_at_ms),
             ready_at: time_of(job.ready_at_ms),
+            suspect: None,
             lost: LostFlag::default(),
         }
+    }
+}
+
+#[doc(hidden)]
+impl From<krita_proto::v1::QueueJob> for Job {
+    fn from(job: krita_proto::v1::QueueJob) -> Self {
+        Self { suspect: job.suspect, ..v1::QueueJob::from(job).into() }
     }
 }
 

@@ -316,6 +316,10 @@ async fn claim<'a>(
 /// Whether a job has timed out in its second or a later attempt, or with one attempt left. It came in a batch of
 /// `delivered` jobs.
 async fn is_suspect(queue: &Queue, job: &Job, delivered: usize, visibility: Duration) -> bool {
+    if let Some(is_suspect) = job.suspect {
+        return is_suspect;
+    }
+    // Earlier releases leave the decision to the worker.
     let has_timed_out = job.last_error.as_deref() == Some(TIMED_OUT);
     // The cluster delivers a suspect alone, so other jobs need no request.
     if has_timed_out && job.attempts == 2 && delivered == 1 {

@@ -96,7 +96,7 @@ impl Partition<'_> {
             // A full disk rejects every result, so the client may have been unable to end the claim.
             None if claim_version <= self.mailbox.full_disk_version.get() => {
                 // This tells a worker that its earlier handler may still run.
-                job.last_error = TIMED_OUT.to_owned();
+                (job.last_error, job.nacked) = (TIMED_OUT.to_owned(), false);
                 let action = v1::NackAction::Release as i32;
                 (JobEvent::TimedOut, v1::OperationNack { action, ..Default::default() })
             }
@@ -111,6 +111,7 @@ impl Partition<'_> {
         let is_last_attempt = settings.max_attempts() != 0 && job.attempts >= settings.max_attempts();
         if nack.action() != v1::NackAction::Release && nack.error.len() <= ERROR_BYTES_MAX {
             job.last_error.clone_from(&nack.error);
+            job.nacked = matches!(event, JobEvent::Nacked);
         }
         let delay_ms = match nack.action() {
             v1::NackAction::Release => {

@@ -31,6 +31,31 @@ fn job_that_crashes_its_client_becomes_a_dead_letter_alone() {
 }
 
 #[test]
+fn only_a_job_that_has_timed_out_is_a_suspect() {
+    for (attempts_max, expected) in [(2, &[false, true][..]), (5, &[false, false, true])] {
+        for is_nacked in [false, true] {
+            run(async move |test| {
+                let settings = v1::QueueSettings { max_attempts: Some(attempts_max), ..Default::default() };
+                test.change(Change::Configure(settings)).await;
+                test.send([job("a", "")]).await.unwrap();
+                for is_suspect in expected {
+                    let [job] = &test.receive(1, 2_000).await[..] else { panic!("not one job") };
+                    assert_eq!(job.suspect, Some(*is_suspect && !is_nacked), "{job:?}");
+                    if is_nacked {
+                        let Kind::Nack(plain) = nack(job, v1::NackAction::Retry) else { unreachable!() };
+                        let error = krita_proto::queue::TIMED_OUT.to_owned();
+                        let nack = v1::OperationNack { error, delay_ms: Some(0), ..plain };
+                        test.commit(vec![Kind::Nack(nack)]).await.unwrap();
+                    } else {
+                        test.shard.pass(10_500).await;
+                    }
+                }
+            });
+        }
+    }
+}
+
+#[test]
 fn withdrawn_receive_returns_its_jobs_and_claims_no_more() {
     run(async |test| {
         test.send([job("a", ""), job("b", "")]).await.unwrap();

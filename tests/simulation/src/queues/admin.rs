@@ -144,7 +144,7 @@ async fn peek_dead(board: &Board, client: &mut Client) -> Option<Vec<usize>> {
             panic!("unexpected response to a peek");
         };
         for job in &page.jobs {
-            let number = board.borrow().identify(job);
+            let number = board.borrow().identify(&job.clone().into());
             board.borrow_mut().jobs[number].deaths.push(job.attempts);
             dead.push(number);
         }

@@ -466,6 +466,9 @@ pub(crate) struct QueueJob<'a> {
     sent_at_ms: u64,
     /// When the job became or becomes ready. For a dead letter, when it became one.
     ready_at_ms: u64,
+    /// Only for a received job: it may crash its worker, which should run it alone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    suspect: Option<bool>,
 }
 
 impl<'a> QueueJob<'a> {
@@ -480,6 +483,7 @@ impl<'a> QueueJob<'a> {
             last_error: unless_empty(&job.last_error),
             sent_at_ms: job.sent_at_ms,
             ready_at_ms: job.ready_at_ms,
+            suspect: job.suspect,
         }
     }
 }

@@ -42,6 +42,11 @@ final class Delivery {
 
     /** Whether the job may have crashed a worker: it timed out after its first attempt, or has one attempt left. */
     boolean isSuspect(int jobsReceived) {
+        return job.suspect().orElseGet(() -> looksSuspect(jobsReceived));
+    }
+
+    /** Decides for earlier releases, which leave that to the worker. */
+    private boolean looksSuspect(int jobsReceived) {
         if (!job.lastError().equals(TIMED_OUT)) {
             return false;
         }

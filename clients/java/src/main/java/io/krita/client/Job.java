@@ -61,6 +61,11 @@ public final class Job extends Value {
         return Json.text(fields, "last_error");
     }
 
+    /** Returns whether a worker should run the job alone, if the node has said so. */
+    Optional<Boolean> suspect() {
+        return Optional.of(fields.path("suspect")).filter(JsonNode::isBoolean).map(JsonNode::asBoolean);
+    }
+
     /** Returns when the job was sent, by the cluster's clock. */
     public Instant sentAt() {
         return Instant.ofEpochMilli(fields.path("sent_at_ms").asLong());
