@@ -33,7 +33,7 @@ func TestRefusalOfAProxyIsNotAnUnknownOutcome(t *testing.T) {
 			return test.statuses[sent-1], "{}"
 		}, func(t *testing.T, c *Client) {
 			synctest.Wait()
-			c.config.Nodes = append(c.config.Nodes, "http://b.invalid:1")
+			c.config.Nodes = append(c.config.Nodes, "https://b.invalid:1")
 			is(t, c.Delete(t.Context(), "k"), test.want)
 			equal(t, sent, len(test.statuses))
 		})
@@ -43,10 +43,10 @@ func TestRefusalOfAProxyIsNotAnUnknownOutcome(t *testing.T) {
 func TestForeignServerAtADiscoveredAddressIsAnOutage(t *testing.T) {
 	simulate(t, nil, func(t *testing.T, c *Client) {
 		call := c.newCall(request{})
-		call.node = "http://b.invalid:1"
+		call.node = "https://b.invalid:1"
 		e := call.foreignError(http.StatusForbidden, nil)
 		equal(t, []any{e.Retry, e.Outcome}, []any{true, OutcomeAttemptNotApplied})
-		call.node, call.patient = "http://a.invalid:1", true
+		call.node, call.patient = "https://a.invalid:1", true
 		is(t, call.foreignError(http.StatusForbidden, nil), ErrConfiguration)
 		is(t, call.foreignError(http.StatusNotFound, nil), ErrUnavailable)
 		call.method = http.MethodGet

@@ -96,8 +96,11 @@ impl Session<'_> {
         entry.map(|entry| String::from_utf8_lossy(&entry.value).into_owned())
     }
 
+    /// Counts omit a partition that is electing its leader.
     fn counts(&self, queue: &str) -> v1::QueueCounts {
-        self.other.queue(queue).info().unwrap().counts.unwrap()
+        let complete =
+            || Some(self.other.queue(queue).info().unwrap()).filter(|it| it.unavailable_partitions == 0);
+        wait_until("all partitions respond", REPLY_MAX, complete).unwrap().counts.unwrap()
     }
 
     /// Replaces the session's client.

@@ -133,7 +133,7 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 32] = [
     ("tests", &["client", "engine", "net", "proto", "runtime"], "these tests start real nodes as processes"),
     (
         "tests/simulation",
-        &["client", "engine", "net", "node", "proto", "raft", "runtime", "tests"],
+        &["client", "engine", "net", "node", "node-api", "proto", "raft", "runtime", "tests"],
         "simulated clusters see everything",
     ),
     ("bin/features", &["runtime"], "it only unifies the features of third-party crates"),
