@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"strings"
 	"time"
 )
 
@@ -100,7 +101,7 @@ func (e *Error) Error() string {
 	if e.Key != "" {
 		text += fmt.Sprintf(" (key %.100q)", e.Key)
 	}
-	if e.Action != "" {
+	if !strings.Contains(e.Message, e.Action) {
 		text += "; " + e.Action
 	}
 	return text
