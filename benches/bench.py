@@ -20,6 +20,7 @@ WORKLOADS = [
     "matrix",
     "queries",
     "clients",
+    "languages",
     "documents",
     "distance",
     "tpcc",

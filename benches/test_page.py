@@ -60,7 +60,9 @@ def example_page() -> str:
         "watches": printed(features, ([*key, it, 1] for key in render.WATCHES.values() for it in ("krita", "etcd"))),
         "queues": printed(features, (["1 worker", it, "krita", 1] for it in render.QUEUES.values())),
         "overload": printed(render.OVERLOAD),
-        **dict.fromkeys(["failures", "backup", "standby"], printed(["Part", "Seconds", "Pause"])),
+        **dict.fromkeys(
+            ["failures", "backup", "standby", "languages"], printed(["Part", "Client", "Seconds", "Pause"])
+        ),
     }
     return render.page({name: Saved(ORIGIN, part.words, outputs[name]) for name, part in PARTS.items()})
 

@@ -31,6 +31,7 @@ PARTS = {
     "scaling": Part(
         "scaling --cpu 10 --simulate 6,9,24", f"--keys 1000 --clients 8 --simulate 6 {ONE_ROUND}", chart="scaling.svg"
     ),
+    "languages": Part("languages", ONE_ROUND, needs_package=True),
     "long": Part(
         f"{CHECKOUT} --orders 500000 --seconds 4 --long-seconds 600",
         f"{SMALL_SHOP} --long-seconds 3",

@@ -102,6 +102,7 @@ def page(saved: Mapping[str, Saved]) -> str:
         "goals": _ratios([*(it for it in compared if it.goal), *_scaling(saved["scaling"].table(RATE))], "Baseline"),
         "losses": _ratios(losses, "PostgreSQL") if losses else "There are none in this run.",
         "simulated": saved["scaling"].table(scaling.SIMULATED_HEADER[0]),
+        "languages": saved["languages"].table("Client"),
         "disclosures": saved["checkout"].table("Isolation"),
         "queries": _ratios((it._replace(goal=None) for it in _queries(saved["queries"].table(RATE))), "PostgreSQL"),
         "documents": saved["documents"].table("Phase").select(*DOCUMENTS),
