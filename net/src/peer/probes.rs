@@ -21,11 +21,11 @@ const INTERVAL_WAITING: Duration = Duration::from_secs(2);
 /// A probe is late if it takes this much longer than twice the connection's fastest.
 const LATE_AFTER: Duration = Duration::from_millis(15);
 
-/// A core that waits for the CPU delays a probe by up to this multiple of its timers' lag, and so do peers with the same
-/// load. No other path avoids that, and the handshakes of a trial would take more of the CPU time that is short.
+/// A core that waits for the CPU delays a probe by up to this multiple of its timers' lag, and so do peers with the
+/// same load. No other path avoids that, and the handshakes of a trial would take more of the CPU time that is short.
 const LAGS_PER_PROBE: u32 = 4;
 
-/// A longer lag is a pause of the process, which says nothing about later probes.
+/// A longer lag counts as this one, so that a pause of the process hides a slow path for only about 20 probes.
 const LAG_MAX: Duration = Duration::from_millis(50);
 
 /// A link is stalled if a probe takes this long. The alarm repeats at doubling intervals.
