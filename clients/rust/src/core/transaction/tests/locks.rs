@@ -171,8 +171,8 @@ fn denied_exclusive_lock_costs_only_that_lock() {
 #[test]
 fn search_for_denied_locks_is_bounded() {
     let driver = deny_the_ledger(&(0..500).map(|number| format!("ledger{number}")).collect::<Vec<_>>(), 0);
-    // After 32 halvings and single keys, each remaining half is denied once.
-    assert_eq!(driver.log.iter().filter(|line| line.starts_with("lock ")).count(), 39);
+    // The 33rd denial ends the search.
+    assert_eq!(driver.log.iter().filter(|line| line.starts_with("lock ")).count(), 33);
 }
 
 #[test]
