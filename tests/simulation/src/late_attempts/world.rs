@@ -34,6 +34,9 @@ const LIMIT: Duration = Duration::from_secs(5);
 /// The state counts as quiet if it does not change for this long.
 const QUIET: Duration = Duration::from_millis(100);
 
+/// The line of a state in which the cluster is changing by itself.
+const JOB_IS_ACTIVE: &str = "a job is active";
+
 /// Bounds every loop that waits for the cluster.
 const ROUNDS_MAX: u32 = 600;
 
@@ -159,7 +162,10 @@ impl World {
         for _ in 0..ROUNDS_MAX {
             self.runtime.sleep(QUIET).await;
             let next = self.state().await;
-            if next == last {
+            if next.contains(JOB_IS_ACTIVE) {
+                // The planner has started a job since the first wait, and that job may pause for longer than `QUIET`.
+                self.await_jobs().await;
+            } else if next == last {
                 return next;
             }
             last = next;
@@ -193,6 +199,7 @@ impl World {
         let (mut all, backups) =
             (self.metadata().await, self.step(v1::backup_step::Step::ReadState(true), 0).await);
         all.applied_index = 0;
+        lines.extend(all.jobs.iter().any(is_active).then(|| JOB_IS_ACTIVE.to_owned()));
         // The cluster measures quotas, and records configurations that have already changed, in the background.
         all.quotas.iter_mut().for_each(|quota| (quota.used_bytes, quota.measured) = (0, false));
         lines.extend(std::mem::take(&mut all.members).iter().map(|it| format!("{it:?}")));
