@@ -247,9 +247,10 @@ impl Metadata {
     }
 
     /// Whether these are the fields of an index per hash tag, which this cluster cannot have.
-    pub(crate) fn lacks_tags_for(&self, fields: &[String]) -> bool {
+    pub(crate) fn lacks_tags_for(&self, fields: &[String], is_unique: bool) -> bool {
+        let needed = if is_unique { Feature::UniquePerTag } else { Feature::TagIndexes };
         fields.last().is_some_and(|last| last == kritaclient::json::TAG_FIELD)
-            && (!self.has_hash_tags || self.feature < Feature::UniquePerTag.version())
+            && (!self.has_hash_tags || self.feature < needed.version())
     }
 
     /// Plans the changes that add this metadata to a cluster whose current metadata is `present`.
@@ -361,7 +362,7 @@ impl Metadata {
                 "an older kritactl made the backup, and could not store its fields; create it again"
             } else if index.field.is_empty() && present.feature < Feature::CompoundIndexes.version() {
                 "compound, element and unique indexes require feature version 18; upgrade the cluster, then create it"
-            } else if present.lacks_tags_for(&index.fields) {
+            } else if present.lacks_tags_for(&index.fields, index.unique) {
                 NO_HASH_TAGS
             } else if present.indexes.get(name).is_some_and(|other| other != index) {
                 "a different index has this name"

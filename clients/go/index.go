@@ -17,7 +17,7 @@ type IndexDefinition struct {
 	Prefix string
 	Fields []string // up to 8, in the order in which the index sorts by them; one may have []
 	Unique bool     // a write fails with ErrUniqueViolation if another key has the same values in Fields
-	PerTag bool     // with Unique: compare only keys that have the same hash tag, which saves a commit
+	PerTag bool     // speed up only queries inside one hash tag, which costs less; Unique then holds per tag
 }
 
 // An Index is a secondary index, and the state of its build.

@@ -140,6 +140,7 @@ impl Inner {
 
     #[inline]
     pub(crate) fn apply_change(&self, shard: &mut Shard, payload: &Extents, version: Index, change: Change) {
+        self.statistics.borrow_mut().keys_written += 1;
         match change {
             Change::Put { key, payload_offset, payload_length, checksum, value, should_cache, deadline } => {
                 assert!(key.len() <= KEY_BYTES_MAX && payload_length >= VALUE_CHECKSUM_BYTES);

@@ -5,6 +5,7 @@
 //!
 //! 1. The entries of a changed key's previous value, which is in the runs.
 //! 2. The entries that were inserted since the last checkpoint. These include those of values that never reached a run.
+//!    A key that was put only once has none of those, so the document of a new key is not parsed.
 //!
 //! Those that the key's present value does not need get a tombstone in the checkpoint's own runs. So if one checkpoint
 //! has no stale entry, neither has the next: a crash or a Raft snapshot loses no work, and each replica cleans alone. A
@@ -56,6 +57,9 @@ pub trait Derivation {
 
     /// The part of an entry that is its data key; `None` if the entry must be left alone.
     fn key_of<'a>(&self, entry: &'a [u8]) -> Option<&'a [u8]>;
+
+    /// Whether a log entry after `index` may have inserted entries for a key that it did not put, as a build does.
+    fn has_built_after(&self, index: Index) -> bool;
 }
 
 impl Store {
@@ -73,6 +77,8 @@ pub(crate) struct Cleaner {
     inner: Rc<Inner>,
     shard: ShardId,
     derivation: Rc<dyn Derivation>,
+    /// Whether every inserted entry comes from a put in the checkpoint's memtables.
+    are_entries_of_puts: bool,
     /// The checkpoint's state. The view also keeps the previous values that are in the log.
     data: IndexView,
     entries: IndexView,
@@ -105,6 +111,7 @@ impl Cleaner {
         Some(Self {
             inner: inner.clone(),
             shard,
+            are_entries_of_puts: !derivation.has_built_after(state.checkpoint.applied),
             derivation,
             data,
             entries,
@@ -159,9 +166,14 @@ impl Cleaner {
 
     async fn group_inserted(&mut self) {
         let mut cursor = self.entries.unflushed();
-        while let Some((entry, item)) = cursor.next().await.expect("memtables need no I/O") {
-            if let (Some(key), Entry::Put(_)) = (self.derivation.key_of(&entry), item) {
-                self.inserted.get_mut().entry(entry.slice_ref(key)).or_default().push(entry.clone());
+        while cursor.advance().await.expect("memtables need no I/O") {
+            let key = self.derivation.key_of(cursor.key()).filter(|_| cursor.entry().slot().is_some());
+            if let Some(key) = key.filter(|key| !(self.are_entries_of_puts && self.data.has_only_put(key))) {
+                self.inserted
+                    .get_mut()
+                    .entry(Bytes::copy_from_slice(key))
+                    .or_default()
+                    .push(cursor.to_item().0);
             }
         }
     }
@@ -169,10 +181,10 @@ impl Cleaner {
     /// The next keys to check; empty at the end.
     async fn next_keys(&self, changed: &mut MergeCursor) -> Vec<Bytes> {
         let mut keys = Vec::new();
-        while keys.len() < BATCH_KEYS
-            && let Some((key, _)) = changed.next().await.expect("memtables need no I/O")
-        {
-            keys.extend(self.derivation.covers(&key).then_some(key));
+        while keys.len() < BATCH_KEYS && changed.advance().await.expect("memtables need no I/O") {
+            let key = changed.key();
+            let is_suspect = || self.inserted.borrow().contains_key(key) || self.data.may_be_flushed(key);
+            keys.extend((self.derivation.covers(key) && is_suspect()).then(|| changed.to_item().0));
         }
         // The build of an index inserts entries for keys that have not changed.
         if keys.is_empty() {

@@ -306,7 +306,14 @@ impl Inner {
     }
 
     pub(crate) fn run_identity(&self, shard: ShardId, space: Space, number: u64) -> RunIdentity {
-        RunIdentity { log: self.options.log, shard, space, number, nonce: self.nonce() }
+        RunIdentity {
+            log: self.options.log,
+            shard,
+            space,
+            number,
+            nonce: self.nonce(),
+            prefix_of: self.options.prefix_of,
+        }
     }
 
     pub(crate) fn checkpoint_identity(&self, shard: ShardId, number: u64) -> CheckpointIdentity {

@@ -82,6 +82,7 @@
 mod apply;
 mod backlog;
 mod batch;
+mod borrowed;
 mod bulk_delete;
 mod cache;
 mod chain;
@@ -127,6 +128,7 @@ mod replayed;
 mod retention;
 mod run;
 mod salvage;
+mod scan;
 mod scrub;
 mod segment;
 mod shard;
@@ -142,6 +144,7 @@ mod types;
 mod unlinked;
 
 pub use backlog::{Backlog, BacklogCause};
+pub use borrowed::SlotRef;
 pub use bulk_delete::BULK_DELETES_MIN;
 pub use derived::{Derivation, ENTRIES_UNCHECKED};
 pub use erase::{Erasure, ErasureRemainder};
@@ -160,6 +163,7 @@ pub use range::{Direction, KeyRange, ScanPage, ScanRange};
 pub use range_repair::{DamagedRange, RangeCopy};
 pub use read_watch::ReadHealth;
 pub use salvage::note_lost_writes;
+pub use scan::{Finder, NotCached, Scan};
 pub use snapshot::{Installer, RunPart, SnapshotSource};
 pub use statistics::Statistics;
 pub use store::{NewShard, Store, open};
@@ -167,7 +171,7 @@ pub use submission::Batch;
 pub use types::{
     Budgets, Change, CheckpointMeta, Deadline, EntryRecord, Extent, Extents, HardState, Headroom,
     INLINE_DATA_BYTES_MAX, INLINE_VALUE_BYTES_MAX, Index, KEY_BYTES_MAX, KeyRegion, KeyState,
-    LiveValueSearch, LogId, Options, PAYLOAD_BYTES_MAX, RecoveredShard, RegionsOf, ReplicaId,
+    LiveValueSearch, LogId, Options, PAYLOAD_BYTES_MAX, PrefixOf, RecoveredShard, RegionsOf, ReplicaId,
     SPACE_KEY_BYTES_MAX, SegmentId, ShardId, Slot, SlotContent, SnapshotItem, Space, StateNow, Term,
     VALUE_CHECKSUM_BYTES, value_checksum,
 };

@@ -214,7 +214,7 @@ impl<'a> Merge<'a> {
             }
             let mut cursor =
                 MergeCursor::over_runs(&self.inner.runtime, &[part], keys.forward(), Use::Rewrite);
-            while !self.inner.closed.get() && cursor.next().await?.is_some() {}
+            while !self.inner.closed.get() && cursor.advance().await? {}
             file.is_prechecked.set(true);
         }
         Ok(())
@@ -224,8 +224,8 @@ impl<'a> Merge<'a> {
     /// often spans many files in which it changes nothing.
     async fn has_other_key(&self, own: &Rc<Run>, range: &KeyRange) -> Result<bool, ReadError> {
         for run in self.inputs.iter().filter(|run| !Rc::ptr_eq(run, own)) {
-            let first = RunCursor::new(run, range.forward(), Use::Merge, Some(0)).next().await?;
-            if first.is_some_and(|(key, _)| range.contains(&key)) {
+            let mut cursor = RunCursor::new(run, range.forward(), Use::Merge, Some(0));
+            if cursor.advance().await? && range.contains(cursor.key()) {
                 return Ok(true);
             }
         }

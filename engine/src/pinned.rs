@@ -8,6 +8,8 @@ use crate::error::ReadError;
 use crate::index::{Generation, IndexView, PageLimits};
 use crate::inner::Inner;
 use crate::range::{ScanPage, ScanRange};
+use crate::run::Entry;
+use crate::scan::{Finder, Scan, prefix_end};
 use crate::shard::Shard;
 use crate::spaces::SpaceView;
 use crate::store::Store;
@@ -91,6 +93,61 @@ impl PinnedView {
         items_max: usize,
     ) -> Result<ScanPage<(Bytes, Slot)>, ReadError> {
         self.inner.page(self.shard, Space::DATA, &self.view, range, PageLimits::bounded(items_max)).await
+    }
+
+    /// Lends the keys of a range. The first reads of the runs are sized for about `expected` keys.
+    pub fn scan_keys(&self, range: ScanRange<'_>, expected: usize) -> Scan<'_> {
+        let cursor = (!range.is_empty()).then(|| self.view.page_cursor(range, expected));
+        Scan::new(&self.inner, (self.shard, Space::DATA), range, cursor)
+    }
+
+    /// Like [`Self::scan_keys`], for a derived space. It may leave out entries that are stale in this view.
+    pub fn scan_entries(&self, space: Space, range: ScanRange<'_>, expected: usize) -> Scan<'_> {
+        let view = self.space(space);
+        let range = view.map_or(range, |view| view.live_part(range));
+        let cursor = view.filter(|_| !range.is_empty()).map(|view| view.index().page_cursor(range, expected));
+        Scan::new(&self.inner, (self.shard, space), range, cursor)
+    }
+
+    /// Like [`Self::scan_entries`], for the keys from `start` on for which [`crate::PrefixOf`] returns `prefix`. If
+    /// there is none, it reads almost nothing.
+    pub async fn probe(&self, space: Space, prefix: &[u8], start: &[u8]) -> Scan<'_> {
+        let end = prefix_end(prefix);
+        let range = ScanRange::forward(start.max(prefix), end.as_deref());
+        let Some(view) = self.space(space) else {
+            return Scan::new(&self.inner, (self.shard, space), range, None);
+        };
+        let range = view.live_part(range);
+        let cursor =
+            if range.is_empty() { None } else { Some(view.index().prefix_cursor(prefix, range).await) };
+        Scan::new(&self.inner, (self.shard, space), range, cursor)
+    }
+
+    /// Looks up keys in memory.
+    pub fn finder(&self) -> Finder<'_> {
+        Finder::new(&self.view)
+    }
+
+    /// Writes a key in this view only; `None` deletes it. The slot may point into a segment that is newer than the
+    /// view, because the view delays the reuse of every segment that becomes dead while it exists.
+    pub fn overlay(&mut self, space: Space, key: &[u8], slot: Option<Slot>) {
+        let entry = slot.map_or(Entry::Tombstone(Index(0)), Entry::Put);
+        if space == Space::DATA {
+            return self.view.overlay(key, entry);
+        }
+        if self.space(space).is_none() {
+            self.spaces.push(SpaceView::empty(&self.inner.runtime, space));
+        }
+        self.spaces
+            .iter_mut()
+            .find(|view| view.space() == space)
+            .expect("it was just added")
+            .overlay(key, entry);
+    }
+
+    /// The memory that [`Self::overlay`] has taken, in bytes.
+    pub fn overlay_bytes(&self) -> usize {
+        self.view.overlay_bytes() + self.spaces.iter().map(|view| view.index().overlay_bytes()).sum::<usize>()
     }
 
     /// The slot of each key, in the order of `keys`.

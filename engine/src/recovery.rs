@@ -318,7 +318,14 @@ impl Recovery<'_> {
         let all: Vec<(ShardId, RunRecord)> = all.collect();
         let opening = all.iter().map(|(shard, run)| async move {
             let (log, number, nonce) = (self.options.log, run.number, self.nonce);
-            let identity = RunIdentity { log, shard: *shard, space: run.space, number, nonce };
+            let identity = RunIdentity {
+                log,
+                shard: *shard,
+                space: run.space,
+                number,
+                nonce,
+                prefix_of: self.options.prefix_of,
+            };
             RunFile::open(
                 self.runtime,
                 &self.options.directory,

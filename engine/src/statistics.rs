@@ -67,6 +67,8 @@ pub struct Statistics {
     pub tombstones: u64,
     /// Tombstones that scans have skipped.
     pub tombstones_skipped: u64,
+    /// Puts and deletes that entries have applied, in all key spaces.
+    pub keys_written: u64,
     /// Entries that were applied since their shards' last checkpoints: a restart would apply them again.
     pub entries_to_replay: u64,
     /// Bytes in the cache of index blocks.

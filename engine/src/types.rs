@@ -105,6 +105,10 @@ pub const INLINE_VALUE_BYTES_MAX: usize = 4096;
 /// Given an entry's kind and payload, returns the position in the payload of each key and value that the entry writes.
 pub type RegionsOf = fn(kind: u8, payload: &[u8]) -> Vec<KeyRegion>;
 
+/// Returns the prefix by which readers [probe](crate::PinnedView::probe) for a key of a secondary space, if they do.
+/// Runs store Bloom filters of these prefixes, so the function is a disk format: its result for a key must never change.
+pub type PrefixOf = for<'a> fn(Space, key: &'a [u8]) -> Option<&'a [u8]>;
+
 /// A key and its value's region inside an entry's payload, in bytes from the payload's start.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct KeyRegion {
@@ -432,10 +436,10 @@ impl SlotContent {
         }
     }
 
-    /// Whether the value has several extents, or is too long to be inline. Such values are few, so each layer of an
+    /// Whether a value has several extents, or is too long to be inline. Such values are few, so each layer of an
     /// index lists them for garbage collection.
-    pub(crate) fn is_large(&self) -> bool {
-        match self.extents() {
+    pub(crate) fn is_large(extents: &[Extent]) -> bool {
+        match extents {
             [] => false,
             [one] => one.length as usize > INLINE_DATA_BYTES_MAX + VALUE_CHECKSUM_BYTES as usize,
             _ => true,
@@ -466,6 +470,12 @@ pub struct Slot {
 }
 
 impl Slot {
+    /// The slot of a key of a secondary space that has an empty value.
+    pub fn empty(key: &[u8]) -> Self {
+        let content = SlotContent::Inline(Rc::new([]));
+        Self { version: Index(0), checksum: value_checksum(key, &[]), content, deadline: Deadline::NONE }
+    }
+
     /// The key's version and deadline.
     pub fn state(&self) -> KeyState {
         KeyState { version: self.version, deadline: self.deadline }
@@ -479,19 +489,13 @@ impl Slot {
 
     /// The length of the value in bytes.
     pub fn value_length(&self) -> u64 {
-        match &self.content {
-            SlotContent::Inline(value) => value.len() as u64,
-            SlotContent::InLog(region) => region.length() - u64::from(VALUE_CHECKSUM_BYTES),
-        }
+        self.borrowed().value_length()
     }
 
     /// The value, if it is inline and matches its checksum. [`crate::Store::value`] reads any value, and reports
     /// corruption.
     pub fn inline_value(&self, key: &[u8]) -> Option<&[u8]> {
-        match &self.content {
-            SlotContent::Inline(value) if value_checksum(key, value) == self.checksum => Some(value),
-            SlotContent::Inline(_) | SlotContent::InLog(_) => None,
-        }
+        self.borrowed().inline_value(key)
     }
 
     /// The value's extents in the log; empty if it is inline.

@@ -3,7 +3,7 @@
 //! Programs that predate compound indexes know only `MetaIndex.field`, and ignore the rest. It is therefore set only if
 //! it describes the index completely. They reject an index without it.
 //!
-//! An index that is unique per hash tag is stored with the tag as its last field, which is also the only form that
+//! An index per hash tag is stored with the tag as its last field, which is also the only form that
 //! release 0ab8f97 knows. A node converts the option `per_tag` of a request to that form.
 
 use krita_proto::released::v1;
@@ -27,46 +27,85 @@ pub enum Uniqueness {
     PerTag = 2,
 }
 
-impl Uniqueness {
-    /// Combines the options `unique` and `per_tag` of a request.
-    pub fn from_options(unique: bool, per_tag: bool) -> Result<Self, Error> {
-        match (unique, per_tag) {
-            (false, false) => Ok(Self::None),
-            (false, true) => Err(Error::new("an index per hash tag must be unique: set `unique` too")),
-            (true, false) => Ok(Self::Global),
-            (true, true) => Ok(Self::PerTag),
-        }
-    }
+/// The options `unique` and `per_tag` of an index.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct IndexKind {
+    /// No two keys may have the same values in the fields.
+    pub is_unique: bool,
+    /// The index serves queries, and compares keys, only inside each hash tag.
+    pub is_per_tag: bool,
+}
 
-    /// The uniqueness that an index declares.
+impl IndexKind {
+    /// The kind that an index declares.
     pub fn of(index: &v1::MetaIndex) -> Self {
-        match &index.fields[..] {
-            _ if !index.unique => Self::None,
-            [_, .., last] if last == TAG_FIELD => Self::PerTag,
-            _ => Self::Global,
-        }
+        let is_per_tag = matches!(&index.fields[..], [_, .., last] if last == TAG_FIELD);
+        Self { is_unique: index.unique, is_per_tag }
     }
 
-    /// Like [`declare_index`], with this uniqueness.
+    /// Returns the kind of a listed index, and its fields without the tag.
+    pub fn of_listed(index: &v1::IndexInfo) -> (Self, &[v1::JsonPath]) {
+        let is_per_tag = index.fields.last().is_some_and(|last| last.text == LISTED_TAG_FIELD);
+        (
+            Self { is_unique: index.unique, is_per_tag },
+            &index.fields[..index.fields.len() - usize::from(is_per_tag)],
+        )
+    }
+
+    /// Like [`declare_index`], for this kind.
     pub fn declare(self, fields: &[Path]) -> v1::MetaIndex {
-        let mut index = declare_index(fields, self != Self::None);
-        index.fields.extend((self == Self::PerTag).then(|| TAG_FIELD.to_owned()));
-        index
+        let mut index = declare_index(fields, self.is_unique || self.is_per_tag);
+        index.fields.extend(self.is_per_tag.then(|| TAG_FIELD.to_owned()));
+        v1::MetaIndex { unique: self.is_unique, ..index }
     }
 
     /// Returns `IndexInfo.fields`.
     pub fn list(self, fields: &[Path]) -> Vec<v1::JsonPath> {
         let tag = || v1::JsonPath { names: Vec::new(), text: LISTED_TAG_FIELD.to_owned() };
-        fields.iter().map(Path::to_wire).chain((self == Self::PerTag).then(tag)).collect()
+        fields.iter().map(Path::to_wire).chain(self.is_per_tag.then(tag)).collect()
     }
 
-    /// Returns the uniqueness of a listed index, and its fields without the tag.
-    pub fn of_listed(index: &v1::IndexInfo) -> (Self, &[v1::JsonPath]) {
-        match &index.fields[..] {
-            fields if !index.unique => (Self::None, fields),
-            [fields @ .., last] if last.text == LISTED_TAG_FIELD => (Self::PerTag, fields),
-            fields => (Self::Global, fields),
+    /// Which keys must differ.
+    pub fn uniqueness(self) -> Uniqueness {
+        match (self.is_unique, self.is_per_tag) {
+            (false, _) => Uniqueness::None,
+            (true, false) => Uniqueness::Global,
+            (true, true) => Uniqueness::PerTag,
         }
+    }
+}
+
+/// These methods are released. Those of [`IndexKind`] also cover an index per tag that is not unique.
+impl Uniqueness {
+    /// Combines the options `unique` and `per_tag` of a request.
+    pub fn from_options(is_unique: bool, is_per_tag: bool) -> Result<Self, Error> {
+        let uniqueness = (is_unique || !is_per_tag).then(|| IndexKind { is_unique, is_per_tag }.uniqueness());
+        uniqueness.ok_or_else(|| Error::new("an index per hash tag must be unique: set `unique` too"))
+    }
+
+    /// See [`IndexKind::of`].
+    pub fn of(index: &v1::MetaIndex) -> Self {
+        IndexKind::of(index).uniqueness()
+    }
+
+    /// See [`IndexKind::declare`].
+    pub fn declare(self, fields: &[Path]) -> v1::MetaIndex {
+        self.kind().declare(fields)
+    }
+
+    /// See [`IndexKind::list`].
+    pub fn list(self, fields: &[Path]) -> Vec<v1::JsonPath> {
+        self.kind().list(fields)
+    }
+
+    /// See [`IndexKind::of_listed`].
+    pub fn of_listed(index: &v1::IndexInfo) -> (Self, &[v1::JsonPath]) {
+        let (kind, fields) = IndexKind::of_listed(index);
+        (kind.uniqueness(), fields)
+    }
+
+    fn kind(self) -> IndexKind {
+        IndexKind { is_unique: self != Self::None, is_per_tag: self == Self::PerTag }
     }
 }
 
@@ -86,8 +125,7 @@ pub fn declare_index(fields: &[Path], unique: bool) -> v1::MetaIndex {
 
 /// Returns the fields of an index. There is at least one.
 pub fn declared_fields(index: &v1::MetaIndex) -> Result<Vec<Path>, Error> {
-    let fields =
-        &index.fields[..index.fields.len() - usize::from(Uniqueness::of(index) == Uniqueness::PerTag)];
+    let fields = &index.fields[..index.fields.len() - usize::from(IndexKind::of(index).is_per_tag)];
     match (index.field.is_empty(), fields.is_empty()) {
         (true, true) => Err(Error::new("an index must have at least one field")),
         (true, false) if fields.len() > crate::INDEX_FIELDS_MAX => {
@@ -106,18 +144,15 @@ mod tests {
     #[test]
     fn tag_is_never_mistaken_for_a_field_of_that_name() {
         let fields = [Path::parse("a").unwrap(), Path::new([TAG_FIELD]).unwrap()];
-        for uniqueness in [Uniqueness::None, Uniqueness::Global, Uniqueness::PerTag] {
-            let index = uniqueness.declare(&fields);
-            assert_eq!(
-                (Uniqueness::of(&index), &declared_fields(&index).unwrap()[..]),
-                (uniqueness, &fields[..])
-            );
-            let info = v1::IndexInfo {
-                fields: uniqueness.list(&fields),
-                unique: index.unique,
-                ..Default::default()
-            };
-            assert_eq!(Uniqueness::of_listed(&info), (uniqueness, &info.fields[..2]));
+        for (is_unique, is_per_tag) in [(false, false), (false, true), (true, false), (true, true)] {
+            let kind = IndexKind { is_unique, is_per_tag };
+            let index = kind.declare(&fields);
+            assert_eq!((IndexKind::of(&index), &declared_fields(&index).unwrap()[..]), (kind, &fields[..]));
+            assert_eq!(declared_fields(&kind.declare(&fields[..1])).unwrap(), fields[..1]);
+            let info =
+                v1::IndexInfo { fields: kind.list(&fields), unique: index.unique, ..Default::default() };
+            assert_eq!(IndexKind::of_listed(&info), (kind, &info.fields[..2]));
+            assert_eq!(Uniqueness::of_listed(&info).0, Uniqueness::of(&index));
             assert!(
                 info.fields.iter().all(|field| Path::from_wire(field).is_ok()),
                 "earlier clients parse them"

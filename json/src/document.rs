@@ -77,7 +77,11 @@ pub(crate) fn is_object(text: &str) -> bool {
 /// JSON. `paths` must be sorted, distinct and without elements. Each object on the paths is parsed once.
 pub(crate) fn find_fields<'a>(value: &'a [u8], paths: &[Path], found: &mut [Option<&'a str>]) -> Option<()> {
     assert_eq!(paths.len(), found.len());
-    find_at_depth(str::from_utf8(value).ok()?, 0, paths, found)
+    let text = str::from_utf8(value).ok()?;
+    // The whole value sorts first.
+    let whole = usize::from(paths.first().is_some_and(Path::is_whole_value));
+    found[..whole].fill(Some(text.trim_ascii()));
+    find_at_depth(text, 0, &paths[whole..], &mut found[whole..])
 }
 
 /// Calls `visit` with the text of each field that `path` names, until it returns true. Returns whether it did. `stem`

@@ -86,6 +86,7 @@ impl Increment {
 
     fn validate(&self) -> Result<(), Error> {
         let Self { path, at_least, at_most, .. } = self;
+        path.validate()?;
         if path.has_elements() {
             return Err(Error::new(format!("cannot increment {path}: the path must not enter an array")));
         }

@@ -213,8 +213,18 @@ impl IndexFields {
 
     /// Splits `bytes` into the compound term at its start and the rest. Returns `None` if it does not start with one.
     pub fn split<'a>(&self, bytes: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
-        let rest = self.paths.iter().try_fold(bytes, |rest, _| Some(split_field(rest)?.1))?;
+        Self::split_fields(self.paths.len(), bytes)
+    }
+
+    /// Like [`Self::split`], for any index with this many fields.
+    pub fn split_fields(count: usize, bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+        let rest = (0..count).try_fold(bytes, |rest, _| Some(split_field(rest)?.1))?;
         Some(bytes.split_at(bytes.len() - rest.len()))
+    }
+
+    /// Whether every value with a term in the ranges of `access` satisfies the filter for which that was planned.
+    pub fn implies(&self, access: &Access, filter: &Filter) -> bool {
+        filter.only_fixes(&self.paths[..access.fixed])
     }
 
     /// Returns the term of the field `path` within `bytes`, which start with a compound term. Returns `None` if the

@@ -39,7 +39,7 @@ pub use aggregate::{
     SkipCounter,
 };
 pub use arithmetic::{NUMBER_DIGITS_MAX, Number, QUOTIENT_DIGITS, Quotient};
-pub use declaration::{TAG_FIELD, Uniqueness, declare_index, declared_fields};
+pub use declaration::{IndexKind, TAG_FIELD, Uniqueness, declare_index, declared_fields};
 #[doc(hidden)]
 pub use document::Document;
 pub use document::{is_json, validate_json};

@@ -14,14 +14,18 @@ use crate::{Error, PATH_BYTES_MAX, PATH_DEPTH_MAX};
 /// array. Only filters, indexes and aggregates accept such a path.
 ///
 /// The text form joins the names with dots, and quotes those that are not plain words: `a.b."c.d"`, `lines[].sku`.
+/// A single dot names the whole value, such as a counter. Only aggregates accept that.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Path {
-    /// The member names, outermost first. The list is never empty.
+    /// The member names, outermost first. The list is empty only for the whole value.
     names: Vec<String>,
     /// For each `[]`, the number of names before it. The list is sorted, and never empty: comparing two empty lists
     /// calls `memcmp` with dangling pointers, which is very slow with AVX-512.
     elements: Option<Vec<usize>>,
 }
+
+/// The text form of the whole value.
+const WHOLE_VALUE: &str = ".";
 
 impl Path {
     /// Builds a path from literal member names. Fails if `names` is empty, or if the path exceeds a limit.
@@ -34,6 +38,9 @@ impl Path {
 
     /// Parses the text form.
     pub fn parse(text: &str) -> Result<Self, Error> {
+        if text == WHOLE_VALUE {
+            return Ok(Self { names: Vec::new(), elements: None });
+        }
         let mut cursor = Cursor::new(text);
         let path = cursor.path()?;
         if !cursor.is_at_end() {
@@ -44,6 +51,9 @@ impl Path {
 
     /// Parses one or more paths, separated by commas.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, Error> {
+        if text == WHOLE_VALUE {
+            return Ok(vec![Self::parse(text)?]);
+        }
         let mut cursor = Cursor::new(text);
         let mut paths = vec![cursor.path()?];
         while cursor.take(",") {
@@ -66,14 +76,14 @@ impl Path {
 
     /// Returns the wire form.
     pub fn to_wire(&self) -> v1::JsonPath {
-        if self.has_elements() {
+        if self.has_elements() || self.is_whole_value() {
             // A node that does not know `text` must find no names, or it would read another field.
             return v1::JsonPath { names: Vec::new(), text: self.to_string() };
         }
         v1::JsonPath { names: self.names.clone(), text: String::new() }
     }
 
-    /// The member names, outermost first. There is at least one. They identify the path only if it has no elements.
+    /// The member names, outermost first. Only the whole value has none. They identify the path only if it has no elements.
     pub fn names(&self) -> &[String] {
         &self.names
     }
@@ -83,14 +93,19 @@ impl Path {
         self.elements.is_some()
     }
 
-    /// Fails if the path has elements. `action` completes "cannot ... FIELD", as `order by` does.
+    /// Whether the path is a single dot.
+    pub fn is_whole_value(&self) -> bool {
+        self.names.is_empty()
+    }
+
+    /// Fails if the path has elements, or is the whole value. `action` completes "cannot ... FIELD", as `order by` does.
     pub fn reject_elements(&self, action: &str) -> Result<(), Error> {
         if self.has_elements() {
             return Err(Error::new(format!(
                 "cannot {action} {self}: only filters, indexes and aggregates accept `[]`"
             )));
         }
-        Ok(())
+        self.validate()
     }
 
     /// The part of the path before its first `[]`.
@@ -139,7 +154,9 @@ impl Path {
 
     pub(crate) fn validate(&self) -> Result<(), Error> {
         if self.names.is_empty() {
-            return Err(Error::new("a field path must have at least one name"));
+            return Err(Error::new(
+                "a field path must have at least one name: only aggregates accept a single dot",
+            ));
         }
         check_limit("a field path", self.names.len() + self.elements().len(), PATH_DEPTH_MAX, "names")?;
         check_limit("a field path", self.bytes(), PATH_BYTES_MAX, "bytes")
@@ -156,6 +173,9 @@ impl FromStr for Path {
 
 impl fmt::Display for Path {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_whole_value() {
+            return f.write_str(WHOLE_VALUE);
+        }
         for (depth, name) in self.names.iter().enumerate() {
             if depth > 0 {
                 f.write_str(".")?;

@@ -225,6 +225,10 @@ features! {
     JwtUnions = 23,
     /// A settle may name its write by a receipt.
     CanceledReceipts = 23,
+    /// An index per hash tag has no global entries and needs no claims. It need not be unique.
+    TagIndexes = 23,
+    /// An aggregate can read whole values, such as counters.
+    WholeValues = 23,
 }
 
 /// The lowest feature version that this release supports.

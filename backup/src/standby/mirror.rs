@@ -75,7 +75,7 @@ impl<'a> Mirror<'a> {
         let mut has_indexes = true;
         for change in wanted.mirror(&present) {
             match &change {
-                Change::CreateIndex(index) if present.lacks_tags_for(&index.fields) => {
+                Change::CreateIndex(index) if present.lacks_tags_for(&index.fields, index.unique) => {
                     if !is_known {
                         self.observer
                             .warn(&format!("the standby lacks the index {:?}: {NO_HASH_TAGS}", index.name));

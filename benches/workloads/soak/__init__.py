@@ -43,12 +43,11 @@ def run(options: Namespace) -> None:
     upgrade_rate = min(rate, _half_capacity(options, options.older))
     events = plan.events(options.minutes * 60, options.seed)
     steps = plan.steps(events, options.minutes * 60, upgrade_rate, rate)
-    checkouts = int(sum(offered * seconds for offered, seconds in steps))
     quota = f"{options.cpu}% of a CPU" if options.cpu else "no CPU quota"
     print(f"{options.minutes} minutes, seed {options.seed}. Per node: {options.cache_mib} MiB of caches, {quota}.")
     print(f"Checkouts per second: {upgrade_rate:,} during the upgrade, and then {rate:,}.\n", flush=True)
     with tempfile.TemporaryDirectory(prefix="bench-archive-", dir=options.directory.resolve()) as archive:
-        with open_site(options, options.older, checkouts) as site, ExitStack() as stack:
+        with open_site(options, options.older) as site, ExitStack() as stack:
             log("loading the old orders")
             shop.load(site)
             site.archive_to(Path(archive))

@@ -27,8 +27,6 @@ SECTOR_BYTES = 512
 # In a run file of this size, the first half holds only data blocks.
 RUN_BYTES_MIN = 64 << 10
 CORRUPTION_ATTEMPTS_MAX = 5
-# A filter takes 10 bits per key, and each checkout adds an order and a job.
-FILTER_BYTES_PER_CHECKOUT = 3
 DETECTED = "krita_storage_damages_total"
 REPAIRED = "krita_storage_ranges_repaired_total"
 
@@ -184,17 +182,13 @@ class Site(Krita):
 
 
 @contextmanager
-def open_site(options: Namespace, older: Path | None = None, checkouts: int = 0) -> Iterator[Site]:
-    """Runs an encrypted cluster, or an unencrypted one with the programs in `older`. Its CPU quotas start lifted.
-
-    The filters have space for the keys of `checkouts`. If they ran out of it during the calm stage, the additional
-    disk reads would look like a leak in the CPU trend.
-    """
+def open_site(options: Namespace, older: Path | None = None) -> Iterator[Site]:
+    """Runs an encrypted cluster, or an unencrypted one with the programs in `older`. Its CPU quotas start lifted."""
     eighth = options.cache_mib * MIB // 8
     settings = {
         "memtable_bytes": 3 * eighth,
         "block_cache_bytes": 3 * eighth,
-        "filter_bytes": 2 * eighth + FILTER_BYTES_PER_CHECKOUT * checkouts,
+        "filter_bytes": 2 * eighth,
         "value_cache_bytes": 0,  # The shop has no value that is large enough for this cache.
         # The log must reach its full size early, even at a low rate.
         "segment_bytes": SEGMENT_MIB * MIB,

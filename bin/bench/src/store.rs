@@ -144,8 +144,8 @@ impl Store {
         if self.workload != Workload::Order {
             return Vec::new();
         }
-        let by = |field| IndexDefinition::new(self.prefix(), [path("user"), path(field)]);
+        let by = |field| IndexDefinition::new(self.prefix(), [path(field)]).per_tag();
         let name = |field| format!("{}_{field}", self.name);
-        vec![(name("reference"), by("reference").unique_per_tag()), (name("created"), by("created"))]
+        vec![(name("reference"), by("reference").unique()), (name("created"), by("created"))]
     }
 }

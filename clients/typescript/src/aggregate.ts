@@ -8,8 +8,8 @@ import { warnOnce } from './options.js';
 import { type FieldName, type Path, type Step, fieldOf, pathText, stepsOf, valuesAt } from './paths.js';
 import type { Wire } from './transport.js';
 
-/** One path, or a list of fields. */
-export type FieldList<T = unknown> = Path<T> | readonly FieldName<T>[];
+/** One path, or a list of fields. A single dot is the whole value, such as a counter. */
+export type FieldList<T = unknown> = Path<T> | '.' | readonly FieldName<T>[];
 
 /** What to compute. A field with `[]` contributes each of its elements. */
 export interface Measures<T = unknown> extends JsonOptions {
@@ -83,7 +83,7 @@ export class Aggregation<T> {
   fromWire(groups: Wire['AggregateGroup'][]): Group[] {
     // The server may spell a path differently.
     const spellings = new Map<string, string>();
-    const idOf = (path: string) => spellings.get(path) ?? spellings.set(path, pathText(stepsOf(path))).get(path);
+    const idOf = (path: string) => spellings.get(path) ?? spellings.set(path, pathText(columnOf(path).steps)).get(path);
     return groups.map(({ key, count, sum, min, max, avg, count_of: countOf, rounded = [], skipped = {} }) => {
       const texts = { groupBy: key, sum, min, max, avg, countOf };
       const textOf = (role: Role, { label }: Column) =>
@@ -168,7 +168,7 @@ const MEASURES: Record<Exclude<Role, 'groupBy'>, (fields: unknown[]) => unknown>
 };
 
 function columnOf(name: FieldName): Column {
-  const [wire, steps] = [fieldOf(name), stepsOf(name)];
+  const [wire, steps] = [fieldOf(name), name === '.' ? [] : stepsOf(name)];
   return { label: typeof name === 'string' ? name : pathText(steps, 'needed'), steps, wire };
 }
 

@@ -15,7 +15,7 @@ export type IndexDefinition<T = unknown> = {
   prefix: Data;
   /** Reject with `UniqueViolation` every write that would give two keys the same values in the fields. */
   unique?: boolean;
-  /** With `unique`: compare only keys that have the same hash tag. That saves a commit. */
+  /** Speed up only queries inside one hash tag, which costs less. `unique` then holds within each tag. */
   perTag?: boolean;
 } & (
   | { field: FieldName<T>; fields?: never }
@@ -34,7 +34,7 @@ export interface Index {
   field: string;
   fields: string[];
   unique: boolean;
-  /** Set if the index is unique only within each hash tag. */
+  /** Set if the index is per hash tag. */
   perTag?: true;
   /** The build of this unique index has found duplicates, so it never becomes ready. */
   failed: boolean;

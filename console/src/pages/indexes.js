@@ -42,7 +42,7 @@ export function indexesPage({ session, signal }) {
           kind: 'key',
           cell: (index) => [
             h('strong', {}, index.name),
-            index.unique && detail(index.per_tag ? 'Unique per tag' : 'Unique'),
+            index.unique ? detail(index.per_tag ? 'Unique per tag' : 'Unique') : index.per_tag && detail('Per tag'),
           ],
         },
         { title: 'Prefix', kind: 'key', cell: (index) => prefixText(index.prefix_base64) },
@@ -110,7 +110,7 @@ export function createIndex(session, done, draft) {
       'One may name array elements, as tags[] or lines[].sku do.',
   });
   const uniqueness = checkbox('Unique: no two keys may have the same values in these fields');
-  const scope = checkbox('Per tag: compare only keys with the same hash tag');
+  const scope = checkbox('Per tag: serve queries, and compare keys, only inside each hash tag');
   function prepare() {
     const name = required(nameField.input, 'a name');
     const prefix = parseKey(range.input.value);
@@ -118,7 +118,6 @@ export function createIndex(session, done, draft) {
     if (list.length === 0) throw new InputError('Enter a field.');
     const unique = uniqueness.input.checked;
     const perTag = scope.input.checked;
-    if (perTag && !unique) throw new InputError('An index per tag must be unique.');
     const json = { name, prefix_base64: toBase64(prefix), fields: list, unique, per_tag: perTag || undefined };
     return {
       command: command(

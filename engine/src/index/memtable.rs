@@ -101,6 +101,8 @@ struct State {
     /// The bytes of the keys and values in `newest`, excluding tombstones.
     data_bytes: u64,
     tombstones: usize,
+    /// A bit for each key, which is set if the key has been written more than once. Missing words are 0.
+    rewritten: Vec<u64>,
     /// The keys whose newest value is large.
     large: BTreeSet<KeyId>,
     /// Whether every value that was ever in the log is large.
@@ -126,6 +128,7 @@ impl Memtable {
                 bytes: 0,
                 data_bytes: 0,
                 tombstones: 0,
+                rewritten: Vec::new(),
                 large: BTreeSet::new(),
                 lists_log_values: true,
                 segments: BTreeMap::new(),
@@ -173,6 +176,9 @@ impl Memtable {
         for (key, newest) in self.state.borrow().newest.range(&[], None) {
             if !newer.iter().any(|memtable| memtable.contains(key)) {
                 other.set(key, newest.entry.to_entry());
+                // The older memtables may have the key too.
+                let mut state = other.state.borrow_mut();
+                state.newest.find(key).into_iter().for_each(|id| state.mark_rewritten(id));
             }
         }
         self.flush_at.get().into_iter().for_each(|at| other.flush_by(at));
@@ -189,6 +195,16 @@ impl Memtable {
     /// Whether the key has a value or a tombstone here.
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
         self.state.borrow().newest.find(key).is_some() || self.predicates.tombstone(key).is_some()
+    }
+
+    /// Whether the key has a value here, and has not been written here before that.
+    pub(super) fn has_only_put(&self, key: &[u8]) -> bool {
+        let state = self.state.borrow();
+        state.newest.find(key).is_some_and(|id| {
+            let is_rewritten =
+                state.rewritten.get(id.number() / 64).is_some_and(|word| word >> (id.number() % 64) & 1 == 1);
+            !is_rewritten && !is_tombstone(&state.newest.at(id).1.entry)
+        })
     }
 
     /// The bytes of the current keys and values, including values that are stored in the log.
@@ -338,6 +354,7 @@ impl State {
             self.bytes += KEY_COST + key.len();
             return;
         };
+        self.mark_rewritten(id);
         self.tombstones -= usize::from(is_tombstone(&old.entry));
         self.data_bytes -= data_bytes(key, &old.entry);
         let owner = self.view_groups.last_entry().filter(|group| *group.key() >= old.since);
@@ -351,6 +368,11 @@ impl State {
         // By default the first push reserves four versions, of which only one is counted.
         self.old_versions.entry(id).or_insert_with(|| Vec::with_capacity(1)).push(version);
         self.bytes += OLD_VERSION_COST;
+    }
+
+    fn mark_rewritten(&mut self, id: KeyId) {
+        self.rewritten.resize(self.rewritten.len().max(id.number() / 64 + 1), 0);
+        self.rewritten[id.number() / 64] |= 1 << (id.number() % 64);
     }
 
     fn get(&self, key: &[u8], sequence: Option<Sequence>) -> Option<Entry> {
@@ -479,7 +501,7 @@ fn data_bytes(key: &[u8], entry: &Stored) -> u64 {
 }
 
 fn is_large(entry: &Stored) -> bool {
-    entry.content().is_some_and(SlotContent::is_large)
+    SlotContent::is_large(entry.extents())
 }
 
 /// An entry's heap memory: its deadline, and either its inline value or its extent list and its key in `large`.

@@ -1,4 +1,4 @@
-//! Merges layers: when to merge runs, the cursor over several layers, and writing a run.
+//! Merges layers: when to merge runs, and writing a run.
 //!
 //! # Policy
 //!
@@ -17,20 +17,20 @@
 //! for 64, and 7.7 for 1024. With inline values, it is about 1 + d + 1.
 
 use std::io;
-use std::ops::{Bound, Range};
+use std::ops::Range;
 use std::path::Path;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
 use krita_runtime::Runtime;
 
 use super::FileSize;
-use super::memtable::{Memtable, MemtableView, Slice, Walk};
+use super::cursor::{LayerCursor, MergeCursor};
+use super::memtable::Memtable;
 use crate::error::ReadError;
 use crate::predicate::Predicates;
-use crate::range::{Direction, KeyRange, ScanRange};
-use crate::run::{Entry, Run, RunCursor, RunFormat, RunIdentity, RunRecord, RunWriter, Sample, Sampler, Use};
+use crate::range::{KeyRange, ScanRange};
+use crate::run::{Run, RunFormat, RunIdentity, RunRecord, RunWriter, Sample, Sampler, Use};
 
 /// The maximum number of young runs when no merge is due.
 pub(crate) const YOUNG_MAX: usize = 7;
@@ -40,12 +40,6 @@ const RATIO_STEP: f64 = 0.125;
 const BASE_SHARE: u64 = 4;
 /// A run whose average item is longer than this consists mostly of inline values.
 const POINTER_ITEM_BYTES_MAX: u64 = 96;
-/// How many keys a cursor returns between two pauses, and the most that it copies from a memtable at once.
-const STEPS: usize = 128;
-/// How many keys a cursor takes from a memtable at first. The number doubles, so a short scan copies few keys.
-const FIRST_STEPS: usize = 4;
-/// How many keys [`MergeCursor::find`] looks up between two pauses. Each lookup skips about ten other keys.
-const FINDS: usize = 16;
 
 /// Whether a run consists mostly of inline values.
 pub(crate) fn holds_values(run: &Run) -> bool {
@@ -151,217 +145,6 @@ fn size_ratio(flushes: f64) -> f64 {
     ratio
 }
 
-/// One layer of a merge.
-pub(super) struct LayerCursor {
-    layer: Layer,
-    /// The next key of this layer, if it was read already.
-    head: Option<(Bytes, Entry)>,
-    ended: bool,
-}
-
-enum Layer {
-    /// The view is held as long as the cursor exists.
-    View(MemtableView, MemtableWalk),
-    Memtable(Rc<Memtable>, MemtableWalk),
-    Run(Box<RunCursor>),
-}
-
-/// A cursor's position in a memtable.
-struct MemtableWalk {
-    from: Bound<Bytes>,
-    direction: Direction,
-    /// The maximum number of keys in the next slice that is read from the memtable.
-    steps_max: usize,
-    items: std::vec::IntoIter<(Bytes, Entry)>,
-    exhausted: bool,
-}
-
-impl MemtableWalk {
-    fn new(from: Bound<&[u8]>, direction: Direction) -> Self {
-        let (from, items) = (from.map(Bytes::copy_from_slice), Vec::new().into_iter());
-        Self { from, direction, steps_max: FIRST_STEPS, items, exhausted: false }
-    }
-
-    /// Returns the next item. `slice` reads several items at once, starting at the walk's position.
-    fn next(&mut self, slice: impl Fn(Walk<'_>) -> Slice) -> Option<(Bytes, Entry)> {
-        loop {
-            if let Some(item) = self.items.next() {
-                return Some(item);
-            }
-            if self.exhausted {
-                return None;
-            }
-            let from = self.from.as_ref().map(|key| &key[..]);
-            let slice = slice(Walk { from, direction: self.direction, steps_max: self.steps_max });
-            self.steps_max = (2 * self.steps_max).min(STEPS);
-            match slice.last {
-                Some(last) => self.from = Bound::Excluded(last),
-                None => self.exhausted = true,
-            }
-            self.items = slice.items.into_iter();
-        }
-    }
-}
-
-impl LayerCursor {
-    pub(super) fn view(view: MemtableView, from: Bound<&[u8]>, direction: Direction) -> Self {
-        Self::new(Layer::View(view, MemtableWalk::new(from, direction)))
-    }
-
-    /// A cursor over a memtable that no longer changes.
-    pub(super) fn memtable(memtable: &Rc<Memtable>, from: Bound<&[u8]>, direction: Direction) -> Self {
-        Self::new(Layer::Memtable(memtable.clone(), MemtableWalk::new(from, direction)))
-    }
-
-    pub(super) fn run(cursor: RunCursor) -> Self {
-        Self::new(Layer::Run(Box::new(cursor)))
-    }
-
-    fn new(layer: Layer) -> Self {
-        Self { layer, head: None, ended: false }
-    }
-
-    fn has_predicates(&self) -> bool {
-        match &self.layer {
-            Layer::View(view, _) => !view.memtable().predicates.is_empty(),
-            Layer::Memtable(memtable, _) => !memtable.predicates.is_empty(),
-            Layer::Run(cursor) => cursor.run().has_predicates(),
-        }
-    }
-
-    fn predicate_tombstone(&self, key: &[u8]) -> Option<Entry> {
-        match &self.layer {
-            Layer::View(view, _) => view.memtable().predicates.tombstone(key),
-            Layer::Memtable(memtable, _) => memtable.predicates.tombstone(key),
-            Layer::Run(cursor) => cursor.run().predicate_tombstone(key),
-        }
-    }
-
-    async fn fill(&mut self) -> Result<(), ReadError> {
-        if self.head.is_some() || self.ended {
-            return Ok(());
-        }
-        self.head = match &mut self.layer {
-            Layer::View(view, walk) => walk.next(|walk| view.slice(walk)),
-            Layer::Memtable(memtable, walk) => walk.next(|walk| memtable.slice(walk, None)),
-            Layer::Run(cursor) => cursor.next().await?,
-        };
-        self.ended = self.head.is_none();
-        Ok(())
-    }
-
-    /// Looks up a key in this layer. A run's cursor moves past all lower keys.
-    async fn find(&mut self, key: &[u8]) -> Result<Option<Entry>, ReadError> {
-        let cursor = match &mut self.layer {
-            Layer::View(view, _) => return Ok(view.get(key)),
-            Layer::Memtable(memtable, _) => return Ok(memtable.get(key)),
-            Layer::Run(cursor) => cursor,
-        };
-        if self.head.as_ref().is_none_or(|(head, _)| &head[..] < key) && !self.ended {
-            cursor.skip_to(key).await?;
-            self.head = cursor.next().await?;
-            self.ended = self.head.is_none();
-        }
-        let found = self.head.as_ref().filter(|(head, _)| head == key).map(|(_, entry)| entry.clone());
-        Ok(found.or_else(|| self.predicate_tombstone(key)))
-    }
-}
-
-/// A merging iterator over several layers, in either direction. For each key, it returns the newest layer's entry. It
-/// yields periodically, and must not be used after an error.
-pub(crate) struct MergeCursor {
-    runtime: Runtime,
-    /// The cursors of the merged layers, newest first.
-    sources: Vec<LayerCursor>,
-    /// The direction of this cursor and of all its sources.
-    direction: Direction,
-    steps: usize,
-    /// The position in `sources` of the layer that supplied the key which [`MergeCursor::next`] returned last.
-    at: usize,
-    has_predicates: bool,
-}
-
-impl MergeCursor {
-    pub(super) fn new(runtime: &Runtime, sources: Vec<LayerCursor>, direction: Direction) -> Self {
-        let has_predicates = sources.iter().any(LayerCursor::has_predicates);
-        Self { runtime: runtime.clone(), sources, direction, steps: 0, at: 0, has_predicates }
-    }
-
-    /// A background cursor over `runs`, ordered newest first. It is valid only within the range, which is ascending.
-    pub(crate) fn over_runs(runtime: &Runtime, runs: &[Rc<Run>], range: ScanRange<'_>, purpose: Use) -> Self {
-        let runs = runs.iter().filter(|run| run.overlaps(range));
-        let sources = runs.map(|run| LayerCursor::run(RunCursor::new(run, range, purpose, None)));
-        Self::new(runtime, sources.collect(), Direction::Forward)
-    }
-
-    /// Lets the first search of the active memtable yield about this many keys. The range may end much earlier, so
-    /// the number is capped.
-    pub(super) fn expecting_newest(mut self, keys: usize) -> Self {
-        if let Layer::View(_, walk) = &mut self.sources[0].layer {
-            walk.steps_max = keys.clamp(FIRST_STEPS, STEPS / 4);
-        }
-        self
-    }
-
-    /// Whether the last key of [`MergeCursor::next`] came from a run and not from a memtable.
-    pub(super) fn is_at_run(&self) -> bool {
-        matches!(self.sources[self.at].layer, Layer::Run(_))
-    }
-
-    /// Looks up a key's entry, which may be a tombstone. Keys must be passed in ascending order; those in between are
-    /// skipped without being decoded. Do not mix this with [`MergeCursor::next`].
-    pub(crate) async fn find(&mut self, key: &[u8]) -> Result<Option<Entry>, ReadError> {
-        if self.steps.is_multiple_of(FINDS) {
-            self.runtime.pause().await;
-        }
-        self.steps += 1;
-        for source in &mut self.sources {
-            if let Some(entry) = source.find(key).await? {
-                return Ok(Some(entry));
-            }
-        }
-        Ok(None)
-    }
-
-    /// The next key, including tombstones; `None` at the end.
-    pub(crate) async fn next(&mut self) -> Result<Option<(Bytes, Entry)>, ReadError> {
-        if self.steps == 0 {
-            // Read the first blocks of all layers at the same time.
-            try_join_all(self.sources.iter_mut().map(LayerCursor::fill)).await?;
-        } else if self.steps.is_multiple_of(STEPS) {
-            self.runtime.pause().await;
-        }
-        self.steps += 1;
-        for source in self.sources.iter_mut().filter(|source| source.head.is_none() && !source.ended) {
-            source.fill().await?;
-        }
-        let mut first: Option<(usize, &[u8])> = None;
-        for (position, source) in self.sources.iter().enumerate() {
-            let Some((key, _)) = &source.head else { continue };
-            // If several layers have the same key, the newest layer wins.
-            if first.is_none_or(|(_, first_key)| self.direction.precedes(key, first_key)) {
-                first = Some((position, &key[..]));
-            }
-        }
-        let Some((first, _)) = first else { return Ok(None) };
-        self.at = first;
-        let mut found = self.sources[first].head.take();
-        if let Some((key, entry)) = &mut found {
-            // A hidden key is returned as a tombstone, so that the caller can bound its work.
-            if self.has_predicates
-                && let Some(tombstone) =
-                    self.sources[..first].iter().find_map(|it| it.predicate_tombstone(key))
-            {
-                *entry = tombstone;
-            }
-            for source in &mut self.sources[first + 1..] {
-                source.head.take_if(|(other, _)| other == key);
-            }
-        }
-        Ok(found)
-    }
-}
-
 /// Where a run is written to.
 pub(crate) struct RunTarget<'a> {
     pub(crate) runtime: &'a Runtime,
@@ -429,10 +212,9 @@ pub(crate) async fn write_file(
     if !predicates.is_empty() && !below.is_empty() {
         writer = Some(create().await?.with_predicates(predicates));
     }
-    while let Some((key, entry)) = cursor.next().await?
-        && end.as_ref().is_none_or(|end| key < end)
-    {
-        if matches!(entry, Entry::Tombstone(_)) && !below.iter().any(|run| run.may_hold(&key)) {
+    while cursor.advance().await? && end.as_ref().is_none_or(|end| *cursor.key() < **end) {
+        let (key, entry) = (cursor.key(), cursor.entry());
+        if entry.slot().is_none() && !below.iter().any(|run| run.may_hold(key)) {
             continue;
         }
         let writer = match &mut writer {
@@ -440,11 +222,11 @@ pub(crate) async fn write_file(
             None => writer.insert(create().await?),
         };
         if writer.is_full() {
-            end = Some(key);
+            end = Some(Bytes::copy_from_slice(key));
             break;
         }
-        writer.add(&key, &entry).await?;
-        sampler.add(&key, &entry);
+        writer.add(key, entry).await?;
+        sampler.add(key, entry);
     }
     let file = match writer {
         Some(writer) => Some((writer.finish().await?, sampler.finish())),

@@ -15,6 +15,7 @@
 //! This module publishes nothing: before calling [`ShardIndex::flushed`] or [`ShardIndex::merged`], the caller must
 //! have made the new run durable and recorded it in the manifest.
 
+mod cursor;
 mod emptied;
 mod files;
 mod hot_ranges;
@@ -42,17 +43,17 @@ use crate::range::{Direction, ScanRange};
 use crate::run::{Entry, Now, Run, RunFile, splice};
 use crate::types::{Deadline, Index, KeyState, SegmentId, Slot, SlotContent};
 
+pub(crate) use cursor::MergeCursor;
 pub(crate) use files::{FileSize, MergeLimits};
 use hot_ranges::HotRange;
 use known::PrefetchCache;
 pub(crate) use memtable::Memtable;
 pub(crate) use merge::{
-    FlushSizes, MergeCursor, RunInput, RunTarget, WriteError, YOUNG_MAX, merge_plan, newest_to_merge,
-    write_file,
+    FlushSizes, RunInput, RunTarget, WriteError, YOUNG_MAX, merge_plan, newest_to_merge, write_file,
 };
 pub(crate) use tombstones::Skipped;
 use tombstones::{CHECKPOINT_DELAY, Counts, DERIVED_DELAY, DERIVED_INSERTS, SkipTotals};
-pub(crate) use view::{IndexView, PageLimits, Prefetched, in_runs};
+pub(crate) use view::{IndexView, PAGE_TOMBSTONES_MAX, PageLimits, Prefetched, in_runs};
 
 /// If there are more frozen memtables than this, they are combined into one.
 const FROZEN_MAX: usize = 8;

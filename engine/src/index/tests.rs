@@ -150,7 +150,14 @@ impl Bench {
     /// Writes and opens a run; `None` if there was nothing to write.
     async fn write(&mut self, input: RunInput<'_>, below: &[Rc<Run>], keys: &KeyRange) -> Option<Slice> {
         let number = self.take_number();
-        let identity = RunIdentity { log: LogId(0), shard: SHARD, space: Space::DATA, number, nonce: 77 };
+        let identity = RunIdentity {
+            log: LogId(0),
+            shard: SHARD,
+            space: Space::DATA,
+            number,
+            nonce: 77,
+            prefix_of: None,
+        };
         let (runtime, directory) = (&self.runtime, &self.directory);
         let target = RunTarget {
             runtime,

@@ -113,7 +113,7 @@ pub(crate) struct Skipped {
     pub(crate) in_memtables: u64,
     pub(crate) in_runs: u64,
     /// The key of the last one in a run.
-    last_in_runs: Option<Bytes>,
+    last_in_runs: Vec<u8>,
 }
 
 impl Skipped {
@@ -121,11 +121,11 @@ impl Skipped {
         self.in_memtables + self.in_runs
     }
 
-    /// Counts the tombstone that a cursor has just returned.
-    pub(crate) fn count(&mut self, cursor: &MergeCursor, key: Bytes) {
+    /// Counts the tombstone at which a cursor is.
+    pub(crate) fn count(&mut self, cursor: &MergeCursor) {
         if cursor.is_at_run() {
             self.in_runs += 1;
-            self.last_in_runs = Some(key);
+            cursor.key().clone_into(&mut self.last_in_runs);
         } else {
             self.in_memtables += 1;
         }
@@ -134,7 +134,7 @@ impl Skipped {
     /// The part of the scan's range from its origin through the last tombstone in a run. Starting at the first one
     /// instead would leave an empty slice between each two merges of a backlog's head.
     pub(super) fn range_in_runs(&self, scan: ScanRange<'_>) -> Option<KeyRange> {
-        let last = self.last_in_runs.as_ref()?;
+        let last = Some(&self.last_in_runs).filter(|_| self.in_runs > 0)?;
         Some(match scan.direction {
             Direction::Forward => {
                 KeyRange { start: Bytes::copy_from_slice(scan.start), end: Some(successor(last)) }

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use krita_runtime::Runtime;
 
+use super::cursor::{LayerCursor, MergeCursor};
 use super::memtable::{Memtable, MemtableView};
-use super::merge::{LayerCursor, MergeCursor};
 use super::tombstones::Skipped;
 use super::{Generation, Now};
 use crate::epochs::Epoch;
@@ -22,7 +22,7 @@ use crate::types::{INLINE_DATA_BYTES_MAX, SegmentId, Slot};
 const READS_AT_ONCE: usize = 16;
 
 /// The most tombstones that a page with [`PageLimits::bounded`] skips.
-const PAGE_TOMBSTONES_MAX: u64 = 4096;
+pub(crate) const PAGE_TOMBSTONES_MAX: u64 = 4096;
 
 /// A page with [`PageLimits::bounded`] ends once its inline values take this many bytes.
 const PAGE_VALUE_BYTES_MAX: usize = 1 << 20;
@@ -58,6 +58,8 @@ pub(crate) struct Prefetched<T> {
 /// A point-in-time view of the index; see the module. Its async methods may be cancelled.
 pub(crate) struct IndexView {
     runtime: Runtime,
+    /// Writes that only this view has, above all its other layers.
+    overlay: Option<Rc<Memtable>>,
     active: MemtableView,
     frozen: Rc<[Rc<Memtable>]>,
     runs: Rc<[Rc<Run>]>,
@@ -70,6 +72,7 @@ impl Clone for IndexView {
     fn clone(&self) -> Self {
         Self {
             runtime: self.runtime.clone(),
+            overlay: self.overlay.clone(),
             active: self.active.clone(),
             frozen: self.frozen.clone(),
             runs: self.runs.clone(),
@@ -89,7 +92,25 @@ impl IndexView {
         generation: Generation,
     ) -> Self {
         let active = MemtableView::new(active);
-        Self { runtime: runtime.clone(), active, frozen, runs, generation, _epoch: Rc::new(epoch) }
+        Self {
+            runtime: runtime.clone(),
+            overlay: None,
+            active,
+            frozen,
+            runs,
+            generation,
+            _epoch: Rc::new(epoch),
+        }
+    }
+
+    /// Writes a key in this view only.
+    pub(crate) fn overlay(&mut self, key: &[u8], entry: Entry) {
+        self.overlay.get_or_insert_with(|| Rc::new(Memtable::new())).set(key, entry);
+    }
+
+    /// The memory of the overlay, in bytes.
+    pub(crate) fn overlay_bytes(&self) -> usize {
+        self.overlay.as_ref().map_or(0, |overlay| overlay.bytes())
     }
 
     /// The generation of the index when the view was taken.
@@ -136,6 +157,11 @@ impl IndexView {
         Ok(in_runs(&self.runs, key).await?.and_then(Entry::into_slot))
     }
 
+    /// False if no run has an item for the key. No I/O.
+    pub(crate) fn may_be_flushed(&self, key: &[u8]) -> bool {
+        self.runs.iter().filter_map(|run| run.file_for(key)).any(|file| file.locate(key).is_some())
+    }
+
     /// Walks the keys that have changed since the last checkpoint, including tombstones.
     pub(crate) fn unflushed(&self) -> MergeCursor {
         self.merged(Bound::Unbounded, Direction::Forward, std::iter::empty())
@@ -155,7 +181,16 @@ impl IndexView {
     }
 
     pub(crate) fn in_memtables(&self, key: &[u8]) -> Option<Entry> {
-        self.active.get(key).or_else(|| self.frozen.iter().find_map(|memtable| memtable.get(key)))
+        let overlaid = self.overlay.as_ref().and_then(|overlay| overlay.get(key));
+        overlaid
+            .or_else(|| self.active.get(key))
+            .or_else(|| self.frozen.iter().find_map(|memtable| memtable.get(key)))
+    }
+
+    /// Whether the frozen memtables have one write of the key, which is a put.
+    pub(crate) fn has_only_put(&self, key: &[u8]) -> bool {
+        let mut with_key = self.frozen.iter().filter(|memtable| memtable.contains(key));
+        with_key.next().is_some_and(|memtable| memtable.has_only_put(key)) && with_key.next().is_none()
     }
 
     /// Looks up a key's slot. Completes at the first poll if that needs no I/O.
@@ -223,19 +258,16 @@ impl IndexView {
         let item_bytes = (self.run_plain_bytes() / self.run_items().max(1)).max(1) as usize;
         let mut cursor = self.page_cursor(range, limits.items_max.min(limits.value_bytes_max / item_bytes));
         let mut value_bytes = 0;
-        while let Some((key, entry)) = cursor.next().await?.filter(|(key, _)| !range.is_passed_at(key)) {
-            match entry {
-                Entry::Put(slot) => {
-                    value_bytes += slot.content.inline_bytes();
-                    page.items.push((key, slot));
+        while cursor.advance().await? && !range.is_passed_at(cursor.key()) {
+            if cursor.entry().slot().is_none() {
+                skipped.count(&cursor);
+                if skipped.total() >= limits.tombstones_max {
+                    page.examined_to = Some(Bytes::copy_from_slice(cursor.key()));
+                    break;
                 }
-                Entry::Tombstone(_) => {
-                    page.examined_to = (skipped.total() + 1 >= limits.tombstones_max).then(|| key.clone());
-                    skipped.count(&cursor, key);
-                    if page.examined_to.is_some() {
-                        break;
-                    }
-                }
+            } else if let (key, Entry::Put(slot)) = cursor.to_item() {
+                value_bytes += slot.content.inline_bytes();
+                page.items.push((key, slot));
             }
             if page.items.len() == limits.items_max || value_bytes >= limits.value_bytes_max {
                 page.examined_to = page.items.last().map(|(key, _)| key.clone());
@@ -246,7 +278,7 @@ impl IndexView {
     }
 
     /// A cursor over the layers that overlap a range, which reads ahead for about `items` keys.
-    fn page_cursor(&self, range: ScanRange<'_>, items: usize) -> MergeCursor {
+    pub(crate) fn page_cursor(&self, range: ScanRange<'_>, items: usize) -> MergeCursor {
         let all = self.run_items().max(1);
         let runs = self.runs.iter().filter(|run| run.overlaps(range));
         let runs = runs.map(|run| {
@@ -257,6 +289,18 @@ impl IndexView {
         let in_memory = self.active.memtable().len() as u64;
         let expected = (items as u64).saturating_mul(in_memory).div_ceil(in_memory + all) as usize;
         self.merged(range.origin(), range.direction, runs).expecting_newest(expected)
+    }
+
+    /// A cursor over a range whose keys all have this [prefix](crate::PrefixOf). It leaves out the runs whose filters
+    /// rule the prefix out.
+    pub(crate) async fn prefix_cursor(&self, prefix: &[u8], range: ScanRange<'_>) -> MergeCursor {
+        let mut runs = Vec::new();
+        for run in self.runs.iter() {
+            if run.may_hold_prefix(prefix, range).await {
+                runs.push(LayerCursor::run(RunCursor::new(run, range, Use::Scan, Some(0))));
+            }
+        }
+        self.merged(range.origin(), range.direction, runs.into_iter())
     }
 
     /// Walks all keys from a given bound on, including tombstones.
@@ -290,7 +334,9 @@ impl IndexView {
         direction: Direction,
         runs: impl Iterator<Item = LayerCursor>,
     ) -> MergeCursor {
-        let mut sources = vec![LayerCursor::view(self.active.clone(), from, direction)];
+        let mut sources = Vec::with_capacity(2 + self.frozen.len() + self.runs.len());
+        sources.extend(self.overlay.iter().map(|overlay| LayerCursor::memtable(overlay, from, direction)));
+        sources.push(LayerCursor::view(self.active.clone(), from, direction));
         sources.extend(self.frozen.iter().map(|memtable| LayerCursor::memtable(memtable, from, direction)));
         sources.extend(runs);
         MergeCursor::new(&self.runtime, sources, direction)

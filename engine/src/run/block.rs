@@ -22,6 +22,7 @@ use krita_runtime::{BLOCK_SIZE, ByteReader};
 
 use super::Entry;
 use super::envelope::{BlockKind, Codec, Envelope, RUN_HEADER_BYTES, reopen};
+use crate::borrowed::{ContentRef, EntryRef, SlotRef};
 use crate::format::{FORMAT_VERSION, SPACES_VERSION, VALUES_VERSION, padded};
 use crate::log::CHUNK_BYTES_MIN;
 use crate::types::{
@@ -82,7 +83,18 @@ impl<'a> Varints<'a> {
         self.0.rest()
     }
 
+    #[inline]
     pub(super) fn number(&mut self) -> Option<u64> {
+        match *self.rest() {
+            [byte @ ..0x80, ref rest @ ..] => {
+                *self = Self::new(rest);
+                Some(byte.into())
+            }
+            _ => self.long_number(),
+        }
+    }
+
+    fn long_number(&mut self) -> Option<u64> {
         let mut value = 0;
         for (position, byte) in self.rest().iter().take(10).enumerate() {
             let bits = u64::from(byte & 0x7f);
@@ -124,17 +136,18 @@ impl<'a> Varints<'a> {
         Some(Deadline { at_ms: self.number()?, lease_ms: self.narrow()? })
     }
 
-    pub(super) fn entry(&mut self, head: &Head<'_>) -> Option<Entry> {
+    /// Decodes the rest of an item. The reader must be over a part of `block`.
+    pub(super) fn entry(&mut self, head: &Head<'_>, block: &[u8]) -> Option<Located> {
         let (version, deadline) = (Index(self.number()?), self.deadline(head)?);
         if head.form == FORM_TOMBSTONE {
-            return Some(Entry::Tombstone(version));
+            return Some(Located::Other(Entry::Tombstone(version)));
         }
         let checksum = self.0.u32()?;
         let region = match head.form {
             FORM_INLINE => {
                 let length = self.length()?;
-                let content = SlotContent::Inline(self.take(length)?.into());
-                return Some(Entry::Put(Slot { version, checksum, content, deadline }));
+                let start = self.take(length)?.as_ptr().addr() - block.as_ptr().addr();
+                return Some(Located::Inline { version, checksum, deadline, value: start..start + length });
             }
             FORM_ONE => Extents::One(self.extent()?),
             FORM_MANY => {
@@ -149,12 +162,8 @@ impl<'a> Varints<'a> {
             _ => return None,
         };
         let has_checksum = region.length() >= u64::from(VALUE_CHECKSUM_BYTES);
-        has_checksum.then_some(Entry::Put(Slot {
-            version,
-            checksum,
-            content: SlotContent::InLog(region),
-            deadline,
-        }))
+        let content = SlotContent::InLog(region);
+        has_checksum.then_some(Located::Other(Entry::Put(Slot { version, checksum, content, deadline })))
     }
 
     /// Skips an entry, which is cheaper than decoding it.
@@ -190,6 +199,30 @@ impl<'a> Varints<'a> {
     }
 }
 
+/// A decoded entry, whose inline value stays in its block.
+pub(super) enum Located {
+    Inline { version: Index, checksum: u32, deadline: Deadline, value: Range<usize> },
+    Other(Entry),
+}
+
+impl Located {
+    /// The entry of a cursor that has not found an item yet.
+    pub(super) const NONE: Self = Self::Other(Entry::Tombstone(Index(0)));
+
+    #[inline]
+    pub(super) fn within<'a>(&'a self, block: &'a [u8]) -> EntryRef<'a> {
+        match *self {
+            Self::Inline { version, checksum, deadline, ref value } => EntryRef::Put(SlotRef {
+                version,
+                checksum,
+                deadline,
+                content: ContentRef::Inline(&block[value.clone()]),
+            }),
+            Self::Other(ref entry) => entry.borrowed(),
+        }
+    }
+}
+
 /// The fields of an item that precede its version.
 pub(super) struct Head<'a> {
     pub(super) shared: usize,
@@ -203,28 +236,28 @@ pub(super) fn shared_prefix(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
-fn encode(out: &mut Vec<u8>, shared: usize, key: &[u8], entry: &Entry) {
+fn encode(out: &mut Vec<u8>, shared: usize, key: &[u8], entry: EntryRef<'_>) {
     let suffix = &key[shared..];
-    let form = match entry {
-        Entry::Tombstone(_) => FORM_TOMBSTONE,
-        Entry::Put(slot) => match &slot.content {
-            SlotContent::Inline(_) => FORM_INLINE,
-            SlotContent::InLog(region) if region.as_slice().len() == 1 => FORM_ONE,
-            SlotContent::InLog(_) => FORM_MANY,
+    let (form, version) = match entry {
+        EntryRef::Tombstone(version) => (FORM_TOMBSTONE, version),
+        EntryRef::Put(slot) => match slot.extents() {
+            [] => (FORM_INLINE, slot.version),
+            [_] => (FORM_ONE, slot.version),
+            _ => (FORM_MANY, slot.version),
         },
     };
-    let deadline = entry.state().map(|state| state.deadline).filter(|deadline| !deadline.is_none());
+    let deadline = entry.slot().map(|slot| slot.deadline).filter(|deadline| !deadline.is_none());
     put_varint(out, (shared + deadline.map_or(0, |_| HAS_DEADLINE)) as u64);
     put_varint(out, (suffix.len() as u64) << 2 | form);
     out.extend_from_slice(suffix);
-    put_varint(out, entry.version().0);
+    put_varint(out, version.0);
     if let Some(Deadline { at_ms, lease_ms }) = deadline {
         put_varint(out, at_ms);
         put_varint(out, u64::from(lease_ms));
     }
-    let Entry::Put(slot) = entry else { return };
+    let Some(slot) = entry.slot() else { return };
     out.extend_from_slice(&slot.checksum.to_le_bytes());
-    if let SlotContent::Inline(value) = &slot.content {
+    if let Some(value) = slot.unchecked_value() {
         put_varint(out, value.len() as u64);
         out.extend_from_slice(value);
     }
@@ -239,11 +272,11 @@ fn encode(out: &mut Vec<u8>, shared: usize, key: &[u8], entry: &Entry) {
 }
 
 /// The oldest format version that can express an entry.
-fn version_for(entry: &Entry) -> u16 {
-    match entry {
-        Entry::Put(slot) if !slot.deadline.is_none() => SPACES_VERSION,
-        Entry::Put(Slot { content: SlotContent::Inline(_), .. }) => VALUES_VERSION,
-        Entry::Put(Slot { content: SlotContent::InLog(_), .. }) | Entry::Tombstone(_) => FORMAT_VERSION,
+fn version_for(entry: EntryRef<'_>) -> u16 {
+    match entry.slot() {
+        Some(slot) if !slot.deadline.is_none() => SPACES_VERSION,
+        Some(slot) if slot.extents().is_empty() => VALUES_VERSION,
+        Some(_) | None => FORMAT_VERSION,
     }
 }
 
@@ -281,7 +314,7 @@ impl BlockBuilder {
     }
 
     /// Appends an item if it fits. It always fits into an empty block.
-    pub(super) fn add(&mut self, key: &[u8], entry: &Entry) -> bool {
+    pub(super) fn add(&mut self, key: &[u8], entry: EntryRef<'_>) -> bool {
         let restart = self.count.is_multiple_of(RESTART_ITEMS);
         let shared = if restart { 0 } else { shared_prefix(&self.last, key) };
         self.item.clear();
@@ -312,7 +345,7 @@ impl BlockBuilder {
 
     /// Returns the block and resets the builder.
     pub(super) fn take(&mut self) -> Built {
-        let mut payload = std::mem::take(&mut self.items);
+        let mut payload = std::mem::replace(&mut self.items, Vec::with_capacity(WIDE_BYTES));
         for restart in self.restarts.drain(..) {
             payload.extend_from_slice(&restart.to_le_bytes());
         }
@@ -401,6 +434,11 @@ impl<'a> Items<'a> {
 
 /// Looks up a key in a complete, verified block.
 pub(super) fn search(block: &[u8], key: &[u8]) -> Result<Option<Entry>, Malformed> {
+    Ok(locate(block, key)?.map(|found| found.within(block).to_entry()))
+}
+
+/// Like [`search`], without a copy.
+pub(super) fn locate(block: &[u8], key: &[u8]) -> Result<Option<Located>, Malformed> {
     let items = Items::of(block)?;
     if items.count == 0 {
         return Ok(None);
@@ -420,7 +458,7 @@ pub(super) fn search(block: &[u8], key: &[u8]) -> Result<Option<Entry>, Malforme
             Ordering::Equal => {
                 let rest = &key[common..];
                 match head.suffix.cmp(rest) {
-                    Ordering::Equal => return reader.entry(&head).map(Some).ok_or(Malformed),
+                    Ordering::Equal => return reader.entry(&head, block).map(Some).ok_or(Malformed),
                     Ordering::Greater => return Ok(None),
                     Ordering::Less => common += shared_prefix(head.suffix, rest),
                 }
@@ -438,32 +476,42 @@ pub(super) struct BlockCursor {
     /// Items read so far.
     read: u32,
     key: Vec<u8>,
-    /// An item that a seek found, to be returned next.
-    found: Option<Entry>,
+    entry: Located,
+    /// Whether a seek has found the current item, so that the next advance stays at it.
+    is_pending: bool,
 }
 
 impl BlockCursor {
     /// Creates a cursor over `block`, which includes its header and was verified when it was read.
     pub(super) fn new(block: Bytes) -> Self {
-        Self { block, offset: 0, read: 0, key: Vec::new(), found: None }
+        Self { block, offset: 0, read: 0, key: Vec::new(), entry: Located::NONE, is_pending: false }
     }
 
-    /// The key of the item that [`BlockCursor::next`] returned last.
+    /// The key of the current item.
+    #[inline]
     pub(super) fn key(&self) -> &[u8] {
         &self.key
     }
 
-    /// Returns the next item's entry; its key is [`BlockCursor::key`]. After a malformed item, every call fails.
-    pub(super) fn next(&mut self) -> Result<Option<Entry>, Malformed> {
-        self.next_where(|_| true)
+    #[inline]
+    pub(super) fn entry(&self) -> EntryRef<'_> {
+        self.entry.within(&self.block)
     }
 
-    /// The next entry whose key satisfies `is_wanted`. Earlier entries are skipped without being decoded.
-    fn next_where(&mut self, is_wanted: impl Fn(&[u8]) -> bool) -> Result<Option<Entry>, Malformed> {
-        if let Some(entry) = self.found.take()
-            && is_wanted(&self.key)
-        {
-            return Ok(Some(entry));
+    /// Moves to the next item. Returns false at the end. After a malformed item, every call fails.
+    pub(super) fn advance(&mut self) -> Result<bool, Malformed> {
+        self.advance_to(|_| true)
+    }
+
+    /// Advances, and returns a copy of the entry.
+    pub(super) fn next(&mut self) -> Result<Option<Entry>, Malformed> {
+        Ok(self.advance()?.then(|| self.entry().to_entry()))
+    }
+
+    /// Moves to the next item whose key satisfies `is_wanted`. Earlier entries are skipped without being decoded.
+    fn advance_to(&mut self, is_wanted: impl Fn(&[u8]) -> bool) -> Result<bool, Malformed> {
+        if std::mem::take(&mut self.is_pending) && is_wanted(&self.key) {
+            return Ok(true);
         }
         let items = Items::of(&self.block)?;
         while self.read < items.count {
@@ -474,32 +522,28 @@ impl BlockCursor {
             }
             self.key.truncate(head.shared);
             self.key.extend_from_slice(head.suffix);
-            let entry = match is_wanted(&self.key) {
-                true => Some(reader.entry(&head).ok_or(Malformed)?),
-                false => reader.skip_entry(&head).map(|()| None).ok_or(Malformed)?,
-            };
+            let is_found = is_wanted(&self.key);
+            match is_found {
+                true => self.entry = reader.entry(&head, &self.block).ok_or(Malformed)?,
+                false => reader.skip_entry(&head).ok_or(Malformed)?,
+            }
             self.offset = items.items.len() - reader.rest().len();
             self.read += 1;
-            if entry.is_some() {
-                return Ok(entry);
+            if is_found {
+                return Ok(true);
             }
         }
-        if self.offset == items.items.len() { Ok(None) } else { Err(Malformed) }
+        if self.offset == items.items.len() { Ok(false) } else { Err(Malformed) }
     }
 
-    /// The key of the next item, without consuming it.
-    pub(super) fn peek_key(&mut self) -> Result<Option<&[u8]>, Malformed> {
-        self.found = self.next()?;
-        Ok(self.found.is_some().then_some(&self.key[..]))
-    }
-
-    /// Skips the items below `key` without allocating memory for them. Returns false if nothing is left.
+    /// Makes the first item at or after `key` the current one, and also that of the next advance. Returns false if
+    /// there is none.
     pub(super) fn skip_to(&mut self, key: &[u8]) -> Result<bool, Malformed> {
-        self.found = self.next_where(|other| other >= key)?;
-        Ok(self.found.is_some())
+        self.is_pending = self.advance_to(|other| other >= key)?;
+        Ok(self.is_pending)
     }
 
-    /// Goes to the first item within the bound, which [`BlockCursor::next`] then returns.
+    /// Goes to the first item within the bound, at which the next advance then stays.
     pub(super) fn seek(&mut self, from: Bound<&[u8]>) -> Result<(), Malformed> {
         let key = match from {
             Bound::Included(key) | Bound::Excluded(key) => key,
@@ -512,7 +556,7 @@ impl BlockCursor {
         let restart = items.restart_before(key)?;
         self.offset = items.restart(restart).ok_or(Malformed)?;
         self.read = u32::try_from(restart).map_err(|_| Malformed)? * RESTART_ITEMS;
-        self.found = self.next_where(|key| match from {
+        self.is_pending = self.advance_to(|key| match from {
             Bound::Included(from) => key >= from,
             Bound::Excluded(from) => key > from,
             Bound::Unbounded => true,

@@ -210,7 +210,7 @@ impl Blocks {
         let (mut low, mut high) = (0, self.groups.len());
         while low < high {
             let middle = low + (high - low) / 2;
-            if self.starts_by(middle, key) {
+            if self.starts_by(middle * GROUP, key) {
                 low = middle + 1;
             } else {
                 high = middle;
@@ -256,13 +256,20 @@ impl Blocks {
         &self.bytes[base + start as usize..base + self.ends[separator] as usize]
     }
 
-    /// Whether the first separator of a group is at or below a key.
-    fn starts_by(&self, group: usize, key: &[u8]) -> bool {
+    /// Whether only this block may hold a key.
+    pub(super) fn is_within(&self, block: u32, key: &[u8]) -> bool {
+        self.starts_by(block as usize, key)
+            && (block + 1 == self.count() || !self.starts_by(block as usize + 1, key))
+    }
+
+    /// Whether a block's separator is at or below a key.
+    fn starts_by(&self, block: usize, key: &[u8]) -> bool {
+        let group = block / GROUP;
         let prefix = self.prefix(&self.groups[group]);
         let (front, rest) = key.split_at(prefix.len().min(key.len()));
         match prefix.cmp(front) {
             Ordering::Less => true,
-            Ordering::Equal => self.own(group, group * GROUP) <= rest,
+            Ordering::Equal => self.own(group, block) <= rest,
             Ordering::Greater => false,
         }
     }

@@ -89,15 +89,11 @@ impl RunCaches {
         self.blocks.borrow_mut().insert(key, block);
     }
 
-    /// Reserves `bytes` of the filter budget, if available. The filters of tables must leave half of the budget for the
-    /// filters of data runs. Every filter saves one read per lookup, whatever its size, so a table's filter must also
-    /// leave space for several smaller filters.
+    /// Reserves `bytes` of the filter budget, if available. Those of secondary spaces must leave half of it for the
+    /// data, whose checkpoints can drop a tombstone only with a filter in memory.
     pub(super) fn lease(self: &Rc<Self>, space: Space, bytes: usize) -> Option<FilterLease> {
         let sum = self.filter_bytes.get().checked_add(bytes)?;
-        let sum_max = match space.is_table() {
-            true => (self.filter_bytes_max / 2).saturating_sub(bytes.saturating_mul(2)),
-            false => self.filter_bytes_max,
-        };
+        let sum_max = if space == Space::DATA { self.filter_bytes_max } else { self.filter_bytes_max / 2 };
         (sum <= sum_max).then(|| {
             self.filter_bytes.set(sum);
             FilterLease { caches: self.clone(), bytes }
@@ -108,7 +104,7 @@ impl RunCaches {
 /// A filter's share of the budget, returned when it is dropped.
 pub(super) struct FilterLease {
     caches: Rc<RunCaches>,
-    pub(super) bytes: usize,
+    bytes: usize,
 }
 
 impl Drop for FilterLease {

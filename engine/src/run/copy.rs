@@ -23,8 +23,14 @@ use crate::types::{INLINE_DATA_BYTES_MAX, LogId, ShardId, Space};
 
 const PLACEMENT_MAGIC: &[u8] = b"KPLC";
 
-const IN_TRANSIT: RunIdentity =
-    RunIdentity { log: LogId(0), shard: ShardId(0), space: Space::DATA, number: 0, nonce: 0 };
+const IN_TRANSIT: RunIdentity = RunIdentity {
+    log: LogId(0),
+    shard: ShardId(0),
+    space: Space::DATA,
+    number: 0,
+    nonce: 0,
+    prefix_of: None,
+};
 
 /// A run that is being read for a copy.
 pub(crate) struct RunExport {

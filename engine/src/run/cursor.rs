@@ -5,9 +5,10 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
+use super::RunFile;
 use super::block::{BlockCursor, Malformed};
 use super::read_ahead::{ReadAhead, Use};
-use super::{Entry, RunFile};
+use crate::borrowed::EntryRef;
 use crate::error::ReadError;
 use crate::range::Direction;
 
@@ -49,37 +50,47 @@ impl FileCursor {
         self
     }
 
-    /// Returns the next key and its entry, or `None` once the run is exhausted. After an error, every call fails. The
-    /// future may be dropped at any time.
-    pub(crate) async fn next(&mut self) -> Result<Option<(Bytes, Entry)>, ReadError> {
-        let take = |block: &mut BlockCursor| {
-            let entry = block.next()?;
-            Ok(entry.map(|entry| (Bytes::copy_from_slice(block.key()), entry)))
-        };
-        let item = self.in_blocks(take).await?;
-        Ok(item.map(|(key, entry)| (key, self.run().footer.resolve(entry))))
+    /// Moves to the next item. Returns false once the run is exhausted. After an error, every call fails. The future
+    /// may be dropped at any time.
+    pub(crate) async fn advance(&mut self) -> Result<bool, ReadError> {
+        self.in_blocks(BlockCursor::advance).await
+    }
+
+    /// Moves to the next item if the current block has it.
+    #[inline]
+    pub(super) fn advance_in_block(&mut self) -> bool {
+        self.block.as_mut().is_some_and(|block| block.advance() == Ok(true))
+    }
+
+    #[inline]
+    pub(crate) fn key(&self) -> &[u8] {
+        self.block.as_ref().expect("the cursor is at an item").key()
+    }
+
+    #[inline]
+    pub(crate) fn entry(&self) -> EntryRef<'_> {
+        self.run().footer.resolve_ref(self.block.as_ref().expect("the cursor is at an item").entry())
     }
 
     pub(crate) fn run(&self) -> &RunFile {
         self.reader.run()
     }
 
-    /// Skips the items below `key`.
-    pub(crate) async fn skip_to(&mut self, key: &[u8]) -> Result<(), ReadError> {
-        self.in_blocks(|block| Ok(block.skip_to(key)?.then_some(()))).await.map(drop)
+    /// See [`BlockCursor::skip_to`].
+    pub(crate) async fn skip_to(&mut self, key: &[u8]) -> Result<bool, ReadError> {
+        self.in_blocks(|block| block.skip_to(key)).await
     }
 
-    /// Calls `find` on each block from the current one until it returns a result. The current block may be partly
-    /// consumed.
-    async fn in_blocks<T>(
+    /// Calls `find` on each block from the current one until it returns true. The current block may be partly consumed.
+    async fn in_blocks(
         &mut self,
-        find: impl Fn(&mut BlockCursor) -> Result<Option<T>, Malformed>,
-    ) -> Result<Option<T>, ReadError> {
+        find: impl Fn(&mut BlockCursor) -> Result<bool, Malformed>,
+    ) -> Result<bool, ReadError> {
         loop {
             if let Some(block) = &mut self.block {
                 match find(block) {
-                    Ok(Some(found)) => return Ok(Some(found)),
-                    Ok(None) => {
+                    Ok(true) => return Ok(true),
+                    Ok(false) => {
                         self.done = Some(block.key().to_vec());
                         self.block = None;
                         self.next += 1;
@@ -89,7 +100,7 @@ impl FileCursor {
             }
             self.next = self.reader.first_needed(self.next);
             if self.next >= self.end {
-                return Ok(None);
+                return Ok(false);
             }
             let bytes = self.reader.load(self.next).await?;
             self.enter(bytes).map_err(|Malformed| self.reader.run().malformed(self.next))?;
@@ -101,8 +112,7 @@ impl FileCursor {
         let mut block = BlockCursor::new(bytes);
         if let Some(done) = &self.done {
             // Verify that keys ascend across blocks.
-            let first = block.peek_key()?;
-            if first.is_none_or(|first| first <= done.as_slice()) {
+            if !block.skip_to(&[])? || block.key() <= done.as_slice() {
                 return Err(Malformed);
             }
         } else {

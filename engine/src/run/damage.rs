@@ -53,18 +53,16 @@ impl RunFile {
     /// Takes [`Self::since`] from the manifest. Without its filter, the file may hold keys whose tombstones were
     /// dropped because of that filter, so the recorded index does not apply.
     pub(super) fn restore_since(&self, recorded: Option<Index>) {
-        self.health
-            .since
-            .set(recorded.filter(|_| self.filter.is_some() || !self.source.identity.uses_filter()));
+        self.health.since.set(
+            recorded.filter(|_| self.filter.resident().is_some() || !self.source.identity.uses_filter()),
+        );
     }
 
     /// A filter that accepts all keys that the file may hold. It is empty if it accepts every key.
     pub(crate) fn key_filter(&self) -> Bytes {
-        let filter = self.filter.as_ref().filter(|(filter, _)| filter.bytes() <= SENT_FILTER_BYTES_MAX);
+        let filter = self.key_filter_in_memory().filter(|filter| filter.bytes() <= SENT_FILTER_BYTES_MAX);
         let seed = self.footer.filter_seed.unwrap_or(self.source.identity.nonce).to_le_bytes();
-        filter.map_or(Bytes::new(), |(filter, _)| {
-            [&seed[..], &filter.encode(0..filter.lines())].concat().into()
-        })
+        filter.map_or(Bytes::new(), |filter| [&seed[..], &filter.encode(0..filter.lines())].concat().into())
     }
 
     /// Whether the file has bad bytes, so that it must be rewritten and cannot be copied.

@@ -123,7 +123,7 @@ pub(super) fn seal(
 pub(super) struct Envelope<'a> {
     pub(super) kind: BlockKind,
     pub(super) codec: Codec,
-    /// The number of items in a block of items, otherwise 0.
+    /// The number of items in a block of items. Otherwise 0, or [`super::file_filter::HAS_PREFIXES`].
     pub(super) count: u32,
     /// The oldest format version that can express all its items.
     pub(super) version: u16,

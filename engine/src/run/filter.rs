@@ -30,7 +30,7 @@ pub(super) struct Filter {
 }
 
 /// Maps a hash to one of `lines` lines. Halving `lines` halves the result, which is why folding works.
-fn line_of(hash: u64, lines: usize) -> usize {
+pub(super) fn line_of(hash: u64, lines: usize) -> usize {
     // Both factors are below 2^32, so the upper half of their product is below `lines`.
     (((hash >> 32) * lines as u64) >> 32) as usize
 }
@@ -43,6 +43,11 @@ fn probes(hash: u64) -> impl Iterator<Item = (usize, u64)> {
         bits <<= 9;
         ((bit >> 6) as usize, 1 << (bit & 63))
     })
+}
+
+/// Like [`Filter::may_hold`], for the hash's line as it is stored.
+pub(super) fn line_holds(line: &[u8; LINE_BYTES], hash: u64) -> bool {
+    probes(hash).all(|(word, mask)| u64::from_le_bytes(line.as_chunks().0[word]) & mask != 0)
 }
 
 fn lines_for(items: u64) -> u64 {

@@ -4,6 +4,7 @@ use krita_runtime::{BLOCK_SIZE, ByteReader};
 
 use super::envelope::BlockKind;
 use super::{Entry, RunFormat};
+use crate::borrowed::EntryRef;
 use crate::format::DiskFields as _;
 
 /// Length of the footer's payload. That of a compressed run has more fields.
@@ -102,11 +103,20 @@ impl Footer {
     /// those of the values that were live.
     #[inline]
     pub(super) fn resolve(&self, entry: Entry) -> Entry {
+        match self.resolve_ref(entry.borrowed()) {
+            EntryRef::Put(_) => entry,
+            EntryRef::Tombstone(version) => Entry::Tombstone(version),
+        }
+    }
+
+    /// Like [`Self::resolve`].
+    #[inline]
+    pub(super) fn resolve_ref<'a>(&self, entry: EntryRef<'a>) -> EntryRef<'a> {
         match entry {
-            Entry::Put(slot) if self.is_copy() && !slot.extents().is_empty() => {
-                Entry::Tombstone(slot.version)
+            EntryRef::Put(slot) if self.is_copy() && !slot.extents().is_empty() => {
+                EntryRef::Tombstone(slot.version)
             }
-            Entry::Put(_) | Entry::Tombstone(_) => entry,
+            EntryRef::Put(_) | EntryRef::Tombstone(_) => entry,
         }
     }
 
@@ -125,8 +135,12 @@ impl Footer {
         self.filter_end() + self.index_bytes
     }
 
+    pub(super) fn filter_start(&self) -> u64 {
+        self.large_end() + self.segments_bytes
+    }
+
     fn filter_end(&self) -> u64 {
-        self.large_end() + self.segments_bytes + self.filter_bytes
+        self.filter_start() + self.filter_bytes
     }
 
     /// The kind of block that belongs at this position.
@@ -134,7 +148,7 @@ impl Footer {
         let ends = [
             (self.data_bytes, BlockKind::Data),
             (self.large_end(), BlockKind::Large),
-            (self.large_end() + self.segments_bytes, BlockKind::Segments),
+            (self.filter_start(), BlockKind::Segments),
             (self.filter_end(), BlockKind::Filter),
             (self.index_end(), BlockKind::Index),
         ];

@@ -150,7 +150,14 @@ fn identity(footer: &[u8], name: &str, context: LogContext) -> RunIdentity {
     let number = ByteReader::new(footer.get(24..).unwrap_or(&[])).u64().unwrap_or(0);
     let (shard, number) = parse_name(name.as_ref()).unwrap_or((shard, number));
     // The file does not record its key space, and the checks do not depend on the space.
-    RunIdentity { log: context.log.unwrap_or(log), shard, space: Space::DATA, number, nonce: context.nonce }
+    RunIdentity {
+        log: context.log.unwrap_or(log),
+        shard,
+        space: Space::DATA,
+        number,
+        nonce: context.nonce,
+        prefix_of: None,
+    }
 }
 
 fn without_footer(block: &[u8]) -> String {
@@ -288,7 +295,7 @@ impl Walk<'_, '_> {
             let version = entry.version();
             match &entry {
                 Entry::Tombstone(_) => self.sums.tombstones += 1,
-                Entry::Put(slot) => count_segments(&mut self.sums.segments, key, slot),
+                Entry::Put(slot) => count_segments(&mut self.sums.segments, key, slot.borrowed()),
             }
             (self.visit)(RunItem { key, version, slot: self.footer.resolve(entry).into_slot().as_ref() })?;
         }

@@ -2,8 +2,8 @@
 //! inline value or a pointer into the log. [`slices`] composes a run of files; this module reads one file.
 //!
 //! A file is written sequentially and flushed with its directory entry before it is published in the manifest, whose
-//! record has a checksum of the entire file. A Bloom filter and a compact block index stay in memory, so a point lookup
-//! reads at most one block.
+//! record has a checksum of the entire file. With its compact block index and its [Bloom filter](file_filter), a point
+//! lookup reads at most one data block.
 //!
 //! ```text
 //!   │ data │ data │ … │ large │ segments │ filter │ index │ footer │
@@ -28,11 +28,12 @@ use bytes::Bytes;
 use futures_util::future::{FutureExt as _, LocalBoxFuture, WeakShared};
 use krita_runtime::{BLOCK_SIZE, Runtime, TaskClass};
 
+use crate::borrowed::SlotRef;
 use crate::cache::BlockKey;
 use crate::error::{Corruption, ReadError};
 use crate::predicate::{DecodePredicate, Predicates};
 use crate::range::ScanRange;
-use crate::types::{Index, KeyState, LogId, SegmentId, ShardId, Slot, Space};
+use crate::types::{Index, KeyState, LogId, PrefixOf, SegmentId, ShardId, Slot, Space};
 
 mod block;
 mod blocks;
@@ -43,8 +44,10 @@ mod copy;
 mod cursor;
 mod damage;
 mod envelope;
+mod file_filter;
 mod filter;
 mod footer;
+mod held;
 pub(crate) mod inspect;
 mod placement;
 mod read_ahead;
@@ -71,6 +74,7 @@ pub(crate) use envelope::RUN_HEADER_BYTES;
 pub(crate) use envelope::{BlockKind, RUN_MAGIC};
 #[cfg(test)]
 pub(crate) use footer::FOOTER_BYTES;
+pub(crate) use held::HeldBlock;
 pub(crate) use placement::{PlacedFile, Placement, assemble, records};
 pub(crate) use read_ahead::Use;
 pub(crate) use sample::{Sample, Sampler};
@@ -80,11 +84,11 @@ pub(crate) use writer::{FILE_ITEMS_MAX, RunWriter};
 
 use block::BlockCursor;
 use blocks::{Blocks, BlocksDecoder};
-use caches::FilterLease;
 use cleared::ClearedBlocks;
 use cursor::FileCursor;
 use damage::FileHealth;
 use envelope::{content_seed, fold};
+use file_filter::{FileFilter, Verdict};
 use filter::Filter;
 use footer::Footer;
 use reverse::ReverseFileCursor;
@@ -156,7 +160,7 @@ impl Entry {
 }
 
 /// Identifies a run's file. Every block's header repeats it. Numbers are never reused within a log.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct RunIdentity {
     pub(crate) log: LogId,
     pub(crate) shard: ShardId,
@@ -165,13 +169,20 @@ pub(crate) struct RunIdentity {
     pub(crate) number: u64,
     /// The log's seed for checksums and filters.
     pub(crate) nonce: u64,
+    /// The log's option.
+    pub(crate) prefix_of: Option<PrefixOf>,
 }
 
 impl RunIdentity {
-    /// Whether lookups use this run's filter. Spaces other than the data and tables are only scanned, so their runs
-    /// have a minimal filter that is never loaded.
+    /// Whether the run's filter has whole keys. That of any other space has prefixes, or is minimal and never loaded.
     fn uses_filter(&self) -> bool {
         self.space == Space::DATA || self.space.is_table()
+    }
+
+    /// The part of a key that the filter has; `None` if the filter does not cover the key.
+    #[inline]
+    fn filtered<'a>(&self, key: &'a [u8]) -> Option<&'a [u8]> {
+        if self.uses_filter() { Some(key) } else { self.prefix_of?(self.space, key) }
     }
 
     /// The number of keys to size the filter for, in a run with `items` items.
@@ -226,7 +237,7 @@ pub(crate) struct RunFile {
     seed: u64,
     blocks: Blocks,
     first_key: Box<[u8]>,
-    filter: Option<(Filter, FilterLease)>,
+    filter: FileFilter,
     predicates: Predicates,
     segments: BTreeMap<SegmentId, u64>,
     caches: Rc<RunCaches>,
@@ -243,8 +254,7 @@ pub(crate) struct RunFile {
 }
 
 impl RunFile {
-    /// Reads and verifies everything except the data blocks. If the filter exceeds the budget of `caches`, it is not
-    /// loaded, and looking up an absent key then reads a block.
+    /// Reads and verifies everything except the data blocks.
     pub(crate) async fn open(
         runtime: &Runtime,
         directory: &Path,
@@ -256,11 +266,8 @@ impl RunFile {
         let source = Source::open(runtime, directory, identity, &record, caches.reads.clone()).await?;
         let (footer, footer_sum) = read_footer(&source, &record).await?;
         let seed = content_seed(identity.nonce, footer.salt);
-        let filter_bytes = usize::try_from(footer.filter_bytes).ok().filter(|_| identity.uses_filter());
-        let lease = filter_bytes.and_then(|bytes| caches.lease(identity.space, bytes));
         let mut parts = Parts { root: footer.data_root, ..Parts::default() };
-        let mut filter = lease
-            .map(|lease| (Filter::empty(footer.filter_seed.unwrap_or(identity.nonce), lease.bytes), lease));
+        let mut filter = FileFilter::new(footer.filter_seed.unwrap_or(identity.nonce));
         let span = Walk {
             class: TaskClass::Background,
             start: footer.large_start(),
@@ -273,13 +280,13 @@ impl RunFile {
             if block.content.kind != footer.kind_at(position) {
                 return Err("a block has the wrong type for its position");
             }
-            match (block.content.kind, &mut filter) {
-                (BlockKind::Segments, _) => parts.segments.extend_from_slice(block.content.payload),
-                (BlockKind::Index, _) => parts.index.extend_from_slice(block.content.payload),
-                (BlockKind::Filter, Some((filter, _))) => {
-                    filter.decode(block.content.payload).ok_or("an invalid Bloom filter block")?;
-                }
-                (BlockKind::Filter | BlockKind::Large | BlockKind::Data | BlockKind::Footer, _) => {}
+            match block.content.kind {
+                BlockKind::Segments => parts.segments.extend_from_slice(block.content.payload),
+                BlockKind::Index => parts.index.extend_from_slice(block.content.payload),
+                BlockKind::Filter => filter
+                    .add(block, footer.filter_bytes as usize, &identity, caches)
+                    .ok_or("an invalid Bloom filter block")?,
+                BlockKind::Large | BlockKind::Data | BlockKind::Footer => {}
             }
             Ok(())
         });
@@ -338,9 +345,15 @@ impl RunFile {
         }
     }
 
-    /// Looks up a key with at most one read. The future may be dropped.
+    /// Looks up a key. It reads at most one data block, and a part of the filter. The future may be dropped.
     pub(crate) async fn get(self: &Rc<Self>, key: &[u8]) -> Result<Option<Entry>, ReadError> {
         let Some(block) = self.locate(key) else { return Ok(self.predicates.tombstone(key)) };
+        if let (Verdict::Unloaded(part), Some(filtered)) =
+            (self.verdict(key), self.source.identity.filtered(key))
+            && !self.passes_after_loading(part, filtered).await
+        {
+            return Ok(self.predicates.tombstone(key));
+        }
         let bytes = self.block(block).await?;
         let found = block::search(&bytes, key).map_err(|block::Malformed| self.malformed(block))?;
         Ok(found.map(|entry| self.footer.resolve(entry)).or_else(|| self.predicates.tombstone(key)))
@@ -355,9 +368,15 @@ impl RunFile {
         !self.predicates.is_empty()
     }
 
-    /// False if the filter or the block index proves that the run has no item for this key. No I/O.
+    /// False if the block index, or a resident filter of whole keys, proves that the run has no item for this key.
+    /// Range repair needs an answer that stays the same while the file is open, so the cache has no part in it.
     pub(crate) fn may_hold(&self, key: &[u8]) -> bool {
-        self.locate(key).is_some()
+        self.key_filter_in_memory().is_none_or(|filter| filter.may_hold(key))
+            && self.blocks.find(key).is_some()
+    }
+
+    fn key_filter_in_memory(&self) -> Option<&Filter> {
+        self.filter.resident().filter(|_| self.source.identity.uses_filter())
     }
 
     pub(crate) fn first_key(&self) -> &[u8] {
@@ -394,16 +413,15 @@ impl RunFile {
     }
 
     /// The block that may hold a key; `None` if the filter or the block index rules the key out.
-    fn locate(&self, key: &[u8]) -> Option<u32> {
-        let passes = self.filter.as_ref().is_none_or(|(filter, _)| filter.may_hold(key));
-        if passes { self.blocks.find(key) } else { None }
+    pub(crate) fn locate(&self, key: &[u8]) -> Option<u32> {
+        if self.verdict(key) == Verdict::Absent { None } else { self.blocks.find(key) }
     }
 
     fn block_key(&self, block: u32) -> BlockKey {
         BlockKey { run: self.opened, block }
     }
 
-    /// A verified data block, from the cache or the disk. A block from the disk is added to the cache.
+    /// A verified data block or part of the filter, from the cache or the disk. A block from the disk is added to the cache.
     async fn block(self: &Rc<Self>, block: u32) -> Result<Bytes, ReadError> {
         if let Some(bytes) = self.caches.cached(self.block_key(block)) {
             return Ok(bytes);
@@ -421,6 +439,9 @@ impl RunFile {
     }
 
     async fn read_block(&self, block: u32) -> Result<Bytes, ReadError> {
+        if block >= self.blocks.count() {
+            return self.read_filter_part(block).await;
+        }
         self.check_not_lost(block)?;
         self.count_miss(block);
         if let Some(bytes) = self.read_through_window(block).await {
@@ -499,7 +520,7 @@ impl RunFile {
 
     /// Memory that this run takes, without cached blocks, in bytes.
     pub(crate) fn resident_bytes(&self) -> usize {
-        let filter = self.filter.as_ref().map_or(0, |(filter, _)| filter.bytes());
+        let filter = self.filter.resident().map_or(0, Filter::bytes);
         size_of::<Self>()
             + filter
             + self.first_key.len()
@@ -611,7 +632,7 @@ async fn read_footer(source: &Source, record: &RunRecord) -> Result<(Footer, u64
 }
 
 /// Adds the bytes of an item's key and region to the per-segment totals.
-fn count_segments(segments: &mut BTreeMap<SegmentId, u64>, key: &[u8], slot: &Slot) {
+fn count_segments(segments: &mut BTreeMap<SegmentId, u64>, key: &[u8], slot: SlotRef<'_>) {
     let mut key_bytes = key.len() as u64;
     for extent in slot.extents() {
         *segments.entry(extent.segment).or_default() +=

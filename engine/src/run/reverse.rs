@@ -9,9 +9,10 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-use super::block::{Items, Malformed, RESTART_ITEMS, Varints};
+use super::RunFile;
+use super::block::{Items, Located, Malformed, RESTART_ITEMS, Varints};
 use super::read_ahead::{ReadAhead, Use};
-use super::{Entry, RunFile};
+use crate::borrowed::EntryRef;
 use crate::error::ReadError;
 use crate::range::Direction;
 
@@ -50,43 +51,58 @@ impl ReverseFileCursor {
         self
     }
 
-    /// Returns the next lower key and its entry, or `None` once the run is exhausted. After an error, every call fails.
-    /// The future may be dropped at any time.
-    pub(crate) async fn next(&mut self) -> Result<Option<(Bytes, Entry)>, ReadError> {
+    /// Moves to the next lower item. Returns false once the run is exhausted. After an error, every call fails. The
+    /// future may be dropped at any time.
+    pub(crate) async fn advance(&mut self) -> Result<bool, ReadError> {
         while let Some(number) = self.blocks_left.checked_sub(1).filter(|number| *number >= self.lowest) {
             let found = match &mut self.block {
-                Some(block) => block.next(),
+                Some(block) => block.advance(),
                 None => {
                     let bytes = self.reader.load(number).await?;
                     self.enter(bytes)
                 }
             };
-            match found.map_err(|Malformed| self.reader.run().malformed(number))? {
-                Some((key, entry)) => return Ok(Some((key, self.run().footer.resolve(entry)))),
-                None => {
-                    self.done = self.block.take().map(ReverseBlockCursor::into_first_key);
-                    self.blocks_left = number;
-                }
+            if found.map_err(|Malformed| self.reader.run().malformed(number))? {
+                return Ok(true);
             }
+            self.done = self.block.take().map(ReverseBlockCursor::into_first_key);
+            self.blocks_left = number;
         }
-        Ok(None)
+        Ok(false)
+    }
+
+    /// Moves to the next lower item if the current block has it.
+    #[inline]
+    pub(super) fn advance_in_block(&mut self) -> bool {
+        self.block.as_mut().is_some_and(|block| block.advance() == Ok(true))
+    }
+
+    #[inline]
+    pub(crate) fn key(&self) -> &[u8] {
+        self.block.as_ref().expect("the cursor is at an item").key()
+    }
+
+    #[inline]
+    pub(crate) fn entry(&self) -> EntryRef<'_> {
+        let block = self.block.as_ref().expect("the cursor is at an item");
+        self.run().footer.resolve_ref(block.entry.within(&block.block))
     }
 
     pub(crate) fn run(&self) -> &RunFile {
         self.reader.run()
     }
 
-    /// Starts reading a block, and returns its last item within the bound.
-    fn enter(&mut self, bytes: Bytes) -> Result<Option<(Bytes, Entry)>, Malformed> {
+    /// Starts reading a block, at its last item within the bound. Returns false if it has none.
+    fn enter(&mut self, bytes: Bytes) -> Result<bool, Malformed> {
         let end = if self.done.is_none() { self.end.as_deref() } else { None };
         let mut block = ReverseBlockCursor::new(bytes, end)?;
-        let last = block.next()?;
+        let has_item = block.advance()?;
         // Verify that keys ascend across blocks.
-        if self.done.as_ref().is_some_and(|done| last.as_ref().is_none_or(|(key, _)| key[..] >= done[..])) {
+        if self.done.as_ref().is_some_and(|done| !has_item || block.key() >= &done[..]) {
             return Err(Malformed);
         }
         self.block = Some(block);
-        Ok(last)
+        Ok(has_item)
     }
 }
 
@@ -101,6 +117,9 @@ pub(super) struct ReverseBlockCursor {
     first_key_bytes: usize,
     /// The group's items that were not returned yet, ascending.
     pending: Vec<Pending>,
+    /// The current item: its key in `keys`, and its entry.
+    key: Range<usize>,
+    entry: Located,
 }
 
 /// An item whose key is decoded.
@@ -123,26 +142,32 @@ impl ReverseBlockCursor {
         };
         let (keys, pending) =
             (Vec::with_capacity(GROUP_KEY_BYTES), Vec::with_capacity(RESTART_ITEMS as usize));
-        let mut cursor = Self { block, group, keys, first_key_bytes: 0, pending };
+        let mut cursor =
+            Self { block, group, keys, first_key_bytes: 0, pending, key: 0..0, entry: Located::NONE };
         cursor.decode_group(group, end)?;
         Ok(cursor)
     }
 
-    /// Returns the next lower item. After a malformed item, every call fails.
-    pub(super) fn next(&mut self) -> Result<Option<(Bytes, Entry)>, Malformed> {
+    fn key(&self) -> &[u8] {
+        &self.keys[self.key.clone()]
+    }
+
+    /// Moves to the next lower item. Returns false at the end. After a malformed item, every call fails.
+    pub(super) fn advance(&mut self) -> Result<bool, Malformed> {
         if self.pending.is_empty()
             && let Some(group) = self.group.checked_sub(1)
         {
             self.decode_group(group, None).inspect_err(|Malformed| self.pending.clear())?;
         }
-        let Some(&Pending { offset, key_start, key_end }) = self.pending.last() else { return Ok(None) };
+        let Some(&Pending { offset, key_start, key_end }) = self.pending.last() else { return Ok(false) };
         let mut reader = Items::of(&self.block)?.reader_at(offset)?;
-        let entry = reader.head().and_then(|head| reader.entry(&head)).ok_or(Malformed)?;
+        self.entry = reader.head().and_then(|head| reader.entry(&head, &self.block)).ok_or(Malformed)?;
         self.pending.pop();
-        Ok(Some((Bytes::copy_from_slice(&self.keys[key_start..key_end]), entry)))
+        self.key = key_start..key_end;
+        Ok(true)
     }
 
-    /// The block's first key, once [`ReverseBlockCursor::next`] has returned `None`.
+    /// The block's first key, once [`ReverseBlockCursor::advance`] has returned false.
     fn into_first_key(mut self) -> Vec<u8> {
         self.keys.truncate(self.first_key_bytes);
         self.keys

@@ -9,10 +9,10 @@
 use bytes::Bytes;
 use krita_runtime::TaskClass;
 
+use super::RunFile;
 use super::block::{BlockCursor, Malformed};
-use super::{Entry, RunFile};
+use crate::borrowed::EntryRef;
 use crate::error::ReadError;
-use crate::types::Slot;
 
 /// The exclusive upper limit on a sample's points. A sample has at least half this many, unless its run is small.
 const POINTS_MAX: usize = 512;
@@ -69,9 +69,9 @@ impl Sampler {
 
     /// Adds the next entry of the run.
     #[inline]
-    pub(crate) fn add(&mut self, key: &[u8], entry: &Entry) {
-        if let Entry::Put(Slot { content, .. }) = entry {
-            self.bytes += key.len() as u64 + content.bytes();
+    pub(crate) fn add(&mut self, key: &[u8], entry: EntryRef<'_>) {
+        if let EntryRef::Put(slot) = entry {
+            self.bytes += key.len() as u64 + slot.content_bytes();
             if self.next_point < self.bytes {
                 self.add_points(Bytes::copy_from_slice(key));
             }
@@ -182,7 +182,7 @@ impl RunFile {
             let mut cursor = BlockCursor::new(bytes);
             while let Some(entry) = cursor.next().map_err(|Malformed| self.malformed(block))? {
                 let entry = self.footer.resolve(entry);
-                sampler.add(cursor.key(), &entry);
+                sampler.add(cursor.key(), entry.borrowed());
                 if let Some(slot) = entry.into_slot().filter(|slot| !slot.extents().is_empty()) {
                     log_bytes += cursor.key().len() as u64 + slot.content.bytes();
                 }
@@ -198,6 +198,8 @@ impl RunFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::run::Entry;
+    use crate::types::Slot;
     use crate::types::{Deadline, Index, SlotContent};
 
     /// The sample of keys of 8 bytes with values of these sizes.
@@ -206,7 +208,7 @@ mod tests {
         for (key, bytes) in (0_u64..).zip(value_bytes) {
             let content = SlotContent::Inline(vec![0; bytes].into());
             let slot = Slot { version: Index(1), checksum: 0, content, deadline: Deadline::NONE };
-            sampler.add(&key.to_be_bytes(), &Entry::Put(slot));
+            sampler.add(&key.to_be_bytes(), Entry::Put(slot).borrowed());
         }
         sampler.finish()
     }

@@ -3,9 +3,8 @@
 use std::ops::{Bound, Range};
 use std::rc::Rc;
 
-use bytes::Bytes;
-
-use super::{Entry, FileCursor, ReverseFileCursor, Run, Use};
+use super::{FileCursor, ReverseFileCursor, Run, Use};
+use crate::borrowed::EntryRef;
 use crate::error::ReadError;
 use crate::range::{Direction, KeyRange, ScanRange};
 
@@ -55,33 +54,74 @@ impl RunCursor {
         &self.run
     }
 
-    /// Returns the next key and its entry, or `None` at the end. After an error, every call fails. The future may be
-    /// dropped at any time.
-    pub(crate) async fn next(&mut self) -> Result<Option<(Bytes, Entry)>, ReadError> {
-        while let Some((position, cursor)) = &mut self.current {
-            let item = match cursor {
-                InFile::Forward(cursor) => cursor.next().await?,
-                InFile::Backward(cursor) => cursor.next().await?,
+    /// Moves to the next item. Returns false at the end. After an error, every call fails. The future may be dropped at
+    /// any time.
+    pub(crate) async fn advance(&mut self) -> Result<bool, ReadError> {
+        while let Some((_, cursor)) = &mut self.current {
+            let has_item = match cursor {
+                InFile::Forward(cursor) => cursor.advance().await?,
+                InFile::Backward(cursor) => cursor.advance().await?,
             };
-            let slice = &self.run.slices()[*position];
-            if item.as_ref().is_some_and(|(key, _)| slice.is_whole() || slice.range().contains(key)) {
-                return Ok(item);
+            if has_item && self.is_in_slice() {
+                return Ok(true);
             }
             self.open_next(self.range.clone().forward());
         }
-        Ok(None)
+        Ok(false)
     }
 
-    /// Skips the items below `key`.
-    pub(crate) async fn skip_to(&mut self, key: &[u8]) -> Result<(), ReadError> {
+    /// Moves to the next item if that needs no other block. Otherwise the caller must call [`Self::advance`].
+    #[inline]
+    pub(crate) fn advance_in_block(&mut self) -> bool {
+        let has_item = match &mut self.current {
+            Some((_, InFile::Forward(cursor))) => cursor.advance_in_block(),
+            Some((_, InFile::Backward(cursor))) => cursor.advance_in_block(),
+            None => false,
+        };
+        if has_item && !self.is_in_slice() {
+            self.open_next(self.range.clone().forward());
+            return false;
+        }
+        has_item
+    }
+
+    /// The key of the current item.
+    #[inline]
+    pub(crate) fn key(&self) -> &[u8] {
+        match &self.current.as_ref().expect("the cursor is at an item").1 {
+            InFile::Forward(cursor) => cursor.key(),
+            InFile::Backward(cursor) => cursor.key(),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn entry(&self) -> EntryRef<'_> {
+        match &self.current.as_ref().expect("the cursor is at an item").1 {
+            InFile::Forward(cursor) => cursor.entry(),
+            InFile::Backward(cursor) => cursor.entry(),
+        }
+    }
+
+    /// Moves to the first item at or after `key`, which may be the current one. Returns false if there is none. Do not
+    /// mix this with [`Self::advance`].
+    pub(crate) async fn skip_to(&mut self, key: &[u8]) -> Result<bool, ReadError> {
         while let Some((position, cursor)) = &mut self.current {
             let InFile::Forward(cursor) = cursor else { unreachable!("only a forward cursor skips keys") };
-            if !self.run.slices()[*position].range().ends_by(key) {
-                return cursor.skip_to(key).await;
+            if !self.run.slices()[*position].range().ends_by(key)
+                && cursor.skip_to(key).await?
+                && self.is_in_slice()
+            {
+                return Ok(true);
             }
             self.open_next(self.range.clone().forward());
         }
-        Ok(())
+        Ok(false)
+    }
+
+    #[inline]
+    fn is_in_slice(&self) -> bool {
+        let slice = self.current.as_ref().map(|(position, _)| &self.run.slices()[*position]);
+        slice.is_some_and(|slice| slice.is_whole() || slice.range().contains(self.key()))
     }
 
     fn open_next(&mut self, range: ScanRange<'_>) {

@@ -188,6 +188,16 @@ impl Run {
         self.file_for(key).is_some_and(|file| file.may_hold(key))
     }
 
+    /// Whether the run may have or hide a key of this range, all of whose keys have one [prefix](crate::PrefixOf).
+    pub(crate) async fn may_hold_prefix(&self, prefix: &[u8], range: ScanRange<'_>) -> bool {
+        for slice in &self.slices[self.positions(range)] {
+            if slice.file.has_predicates() || slice.file.may_hold_prefix(prefix).await {
+                return true;
+            }
+        }
+        false
+    }
+
     /// The tombstone with which a predicate of this run hides the key in older runs.
     pub(crate) fn predicate_tombstone(&self, key: &[u8]) -> Option<Entry> {
         if self.has_predicates { self.file_for(key)?.predicates.tombstone(key) } else { None }

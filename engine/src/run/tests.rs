@@ -17,8 +17,14 @@ use crate::types::{
 };
 
 const DIRECTORY: &str = "/data/log0";
-const IDENTITY: RunIdentity =
-    RunIdentity { log: LogId(3), shard: ShardId(7), space: Space::DATA, number: 42, nonce: 0x5eed };
+const IDENTITY: RunIdentity = RunIdentity {
+    log: LogId(3),
+    shard: ShardId(7),
+    space: Space::DATA,
+    number: 42,
+    nonce: 0x5eed,
+    prefix_of: None,
+};
 
 const FORMATS: [RunFormat; 2] = [RunFormat::Plain, RunFormat::Compressed];
 
@@ -55,7 +61,7 @@ impl World {
             let directory = Path::new(DIRECTORY);
             let mut writer = RunWriter::create(&runtime, directory, identity, format, items_expected).await?;
             for (key, entry) in &model {
-                writer.add(key, entry).await?;
+                writer.add(key, entry.borrowed()).await?;
             }
             writer.finish().await
         };
@@ -94,10 +100,8 @@ impl World {
     fn take(&self, mut cursor: FileCursor, items_max: usize) -> Result<Vec<(Bytes, Entry)>, ReadError> {
         self.run(move |_| async move {
             let mut items = Vec::new();
-            while items.len() < items_max
-                && let Some(item) = cursor.next().await?
-            {
-                items.push(item);
+            while items.len() < items_max && cursor.advance().await? {
+                items.push((Bytes::copy_from_slice(cursor.key()), cursor.entry().to_entry()));
             }
             Ok(items)
         })
@@ -111,10 +115,8 @@ impl World {
     ) -> Result<Vec<(Bytes, Entry)>, ReadError> {
         self.run(move |_| async move {
             let mut items = Vec::new();
-            while items.len() < items_max
-                && let Some(item) = cursor.next().await?
-            {
-                items.push(item);
+            while items.len() < items_max && cursor.advance().await? {
+                items.push((Bytes::copy_from_slice(cursor.key()), cursor.entry().to_entry()));
             }
             Ok(items)
         })
@@ -288,7 +290,7 @@ proptest! {
                 let key_bytes = if number == 0 { key.len() as u64 } else { 0 };
                 *segments.entry(extent.segment).or_default() += u64::from(extent.length) + key_bytes;
                 let large = many.entry(extent.segment).or_default();
-                let is_listed = world.format == RunFormat::Compressed && slot.content.is_large();
+                let is_listed = world.format == RunFormat::Compressed && SlotContent::is_large(slot.extents());
                 if (is_listed || slot.extents().len() > 1) && large.last().is_none_or(|(last, _)| last != key) {
                     large.push((key.clone(), slot.clone()));
                 }
@@ -320,7 +322,7 @@ proptest! {
         let bytes = Bytes::from(bytes);
         for end in [None, Some(&key[..])] {
             let Ok(mut cursor) = reverse::ReverseBlockCursor::new(bytes.clone(), end) else { continue };
-            while let Ok(Some(_)) = cursor.next() {}
+            while cursor.advance() == Ok(true) {}
         }
         let mut cursor = BlockCursor::new(bytes);
         let _ = cursor.seek(Bound::Included(&key));
@@ -521,9 +523,10 @@ fn reads_can_be_cancelled() {
         assert!(futures_util::poll!(&mut get).is_pending());
         drop(get);
         let mut cursor = reader.cursor(Bound::Unbounded, Use::Merge);
-        assert!(futures_util::poll!(Box::pin(cursor.next())).is_pending());
+        assert!(futures_util::poll!(Box::pin(cursor.advance())).is_pending());
         // The next call repeats the cancelled read.
-        assert_eq!(cursor.next().await.unwrap().unwrap(), model(1).pop_first().unwrap());
+        assert!(cursor.advance().await.unwrap());
+        assert_eq!((cursor.key().to_vec().into(), cursor.entry().to_entry()), model(1).pop_first().unwrap());
     });
     assert_eq!(world.simulation.statistics().dropped_operations, 0);
 }
@@ -668,7 +671,7 @@ fn io_errors_are_not_corruption() {
         let directory = Path::new(DIRECTORY);
         let mut writer =
             RunWriter::create(&runtime, directory, other, RunFormat::Compressed, 1).await.unwrap();
-        writer.add(b"key", &put(1)).await.unwrap();
+        writer.add(b"key", put(1).borrowed()).await.unwrap();
         let failed = writer.finish().await;
         remove_failed(&runtime, directory, &other).await;
         failed

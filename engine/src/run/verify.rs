@@ -7,6 +7,7 @@ use krita_runtime::TaskClass;
 
 use super::block::{BlockCursor, Malformed};
 use super::envelope::{BlockKind, Checked, fold};
+use super::file_filter::Verdict;
 use super::source::Walk;
 use super::{Entry, RunFile, count_segments, read_footer};
 use crate::error::ReadError;
@@ -96,7 +97,7 @@ impl RunFile {
             if sums.items == items_before {
                 check_indexed(key)?;
             }
-            if self.filter.as_ref().is_some_and(|(filter, _)| !filter.may_hold(key)) {
+            if self.verdict(key) == Verdict::Absent {
                 return Err("a key is missing from the Bloom filter");
             }
             let last = sums.last_key.get_or_insert_default();
@@ -111,7 +112,7 @@ impl RunFile {
                     {
                         return Err("a value does not match its checksum");
                     }
-                    count_segments(&mut sums.segments, key, slot);
+                    count_segments(&mut sums.segments, key, slot.borrowed());
                 }
             }
         }

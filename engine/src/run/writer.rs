@@ -11,13 +11,15 @@ use krita_runtime::{BLOCK_SIZE, File, OpenOptions, Runtime};
 use super::block::{BlockBuilder, Built};
 use super::blocks::BlocksBuilder;
 use super::codec::Compressor;
-use super::envelope::{BlockKind, Codec, Envelope, PART_BYTES, content_seed, fold, seal};
+use super::envelope::{BlockKind, Codec, Envelope, PART_BYTES, RUN_HEADER_BYTES, content_seed, fold, seal};
+use super::file_filter::HAS_PREFIXES;
 use super::filter::{Filter, LINE_BYTES};
 use super::footer::Footer;
-use super::{Entry, RunFormat, RunIdentity, RunRecord, count_segments, table};
+use super::{RunFormat, RunIdentity, RunRecord, count_segments, table};
+use crate::borrowed::EntryRef;
 use crate::format::{COMPRESSED_VERSION, FORMAT_VERSION};
 use crate::predicate::Predicates;
-use crate::types::{SPACE_KEY_BYTES_MAX, SegmentId};
+use crate::types::{SPACE_KEY_BYTES_MAX, SegmentId, SlotContent};
 
 /// A file with a filter is also cut at this many items, which bounds the memory for their hashes.
 pub(crate) const FILE_ITEMS_MAX: u64 = 1 << 20;
@@ -27,8 +29,8 @@ const SLICE_HASHES: usize = 4096;
 const WRITE_BYTES: usize = 256 << 10;
 /// How many bytes are compressed between two pauses.
 const SLICE_BYTES: u64 = 64 << 10;
-/// Lines of the filter in one block.
-const FILTER_PART_LINES: usize = PART_BYTES / LINE_BYTES;
+/// Lines of the filter in one block. The block is one page, because a lookup may read it alone.
+const FILTER_PART_LINES: usize = (BLOCK_SIZE - RUN_HEADER_BYTES) / LINE_BYTES;
 
 /// Writes one run from items in strictly ascending order of keys. Its futures must not be dropped before they end.
 pub(crate) struct RunWriter {
@@ -51,7 +53,7 @@ pub(crate) struct RunWriter {
     before: Option<Vec<u8>>,
     blocks: BlocksBuilder,
     filter: Filter,
-    /// The hashes of the keys, if the filter is built at the end.
+    /// The hashes of the keys or of their prefixes, if the filter is built at the end.
     hashes: Option<Vec<u64>>,
     /// The size of the data blocks at which the file is full.
     bytes_max: u64,
@@ -121,13 +123,15 @@ impl RunWriter {
         bytes_max: u64,
     ) -> io::Result<Self> {
         let writer = Self::create(runtime, directory, identity, RunFormat::Compressed, 0).await?;
-        Ok(Self { hashes: identity.uses_filter().then(Vec::new), bytes_max, ..writer })
+        let has_filter =
+            identity.uses_filter() || (identity.prefix_of.is_some() && !identity.space.is_queue());
+        Ok(Self { hashes: has_filter.then(Vec::new), bytes_max, ..writer })
     }
 
     /// Whether the next item belongs into a new file.
     pub(crate) fn is_full(&self) -> bool {
         self.written + self.collected.len() as u64 >= self.bytes_max
-            || (self.hashes.is_some() && self.footer.items >= FILE_ITEMS_MAX)
+            || self.hashes.as_ref().is_some_and(|hashes| hashes.len() as u64 >= FILE_ITEMS_MAX)
     }
 
     /// Gives the run these predicate tombstones.
@@ -137,7 +141,7 @@ impl RunWriter {
     }
 
     /// Appends an item. It writes to disk only when the buffer is full.
-    pub(crate) async fn add(&mut self, key: &[u8], entry: &Entry) -> io::Result<()> {
+    pub(crate) async fn add(&mut self, key: &[u8], entry: EntryRef<'_>) -> io::Result<()> {
         assert!(key.len() <= SPACE_KEY_BYTES_MAX, "request validation bounds a key's length");
         assert!(self.footer.items == 0 || self.last_key() < key, "a run's keys ascend");
         if !self.block.add(key, entry) {
@@ -145,18 +149,20 @@ impl RunWriter {
             assert!(self.block.add(key, entry), "an empty block takes any item");
         }
         match &mut self.hashes {
-            Some(hashes) => hashes.push(self.filter.hash(key)),
+            Some(hashes) => hashes.extend(self.identity.filtered(key).map(|part| self.filter.hash(part))),
             None => self.filter.add(key),
         }
         self.footer.items += 1;
         match entry {
-            Entry::Tombstone(_) => self.footer.tombstones += 1,
-            Entry::Put(slot) => {
+            EntryRef::Tombstone(_) => self.footer.tombstones += 1,
+            EntryRef::Put(slot) => {
                 count_segments(&mut self.segments, key, slot);
                 if !slot.extents().is_empty() {
                     self.footer.shortest_in_log = self.footer.shortest_in_log.min(slot.value_length());
                 }
-                if slot.extents().len() > 1 || (self.compressor.is_some() && slot.content.is_large()) {
+                if slot.extents().len() > 1
+                    || (self.compressor.is_some() && SlotContent::is_large(slot.extents()))
+                {
                     self.add_large(key, entry);
                 }
             }
@@ -170,7 +176,7 @@ impl RunWriter {
         Ok(())
     }
 
-    fn add_large(&mut self, key: &[u8], entry: &Entry) {
+    fn add_large(&mut self, key: &[u8], entry: EntryRef<'_>) {
         if !self.large.add(key, entry) {
             self.large_closed.push(self.large.take());
             assert!(self.large.add(key, entry), "an empty block takes any item");
@@ -313,18 +319,22 @@ impl RunWriter {
     }
 
     async fn finish_filter(&mut self) -> io::Result<()> {
+        let (mut items, mut count) = (self.footer.items, 0);
         if let Some(hashes) = self.hashes.take() {
-            self.filter = Filter::new(self.identity.nonce, self.footer.items);
+            (items, count) =
+                (hashes.len() as u64, if self.identity.uses_filter() { 0 } else { HAS_PREFIXES });
+            self.filter = Filter::new(self.identity.nonce, items);
             for hashes in hashes.chunks(SLICE_HASHES) {
                 hashes.iter().for_each(|hash| self.filter.add_hash(*hash));
                 self.runtime.pause().await;
             }
         }
-        self.filter.shrink(self.footer.items);
+        self.filter.shrink(items);
         let lines = if self.footer.items == 0 { 0 } else { self.filter.lines() };
         for start in (0..lines).step_by(FILTER_PART_LINES) {
             let part = self.filter.encode(start..lines.min(start + FILTER_PART_LINES));
-            self.footer.filter_bytes += self.seal(Envelope::part(BlockKind::Filter, &part)) as u64;
+            self.footer.filter_bytes +=
+                self.seal(Envelope { count, ..Envelope::part(BlockKind::Filter, &part) }) as u64;
             self.flush_full().await?;
         }
         Ok(())

@@ -246,7 +246,7 @@ impl Staged {
         }
         if let Some(writing) = &mut self.writing {
             writing.bytes_left = writing.bytes_left.saturating_sub(key.len() as u64 + slot.value_length());
-            writing.writer.add(key, &Entry::Put(slot)).await?;
+            writing.writer.add(key, Entry::Put(slot).borrowed()).await?;
             writing.items += 1;
         }
         Ok(())

@@ -10,8 +10,10 @@
 //!
 //! A space that is not a queue ([`Space::is_queue`]) is written in any order, so all its runs overlap, and a seek reads
 //! a block of each. Its runs are therefore merged like those of the data, which keeps eight at most. In a table
-//! ([`Space::is_table`]), Bloom filters spare a lookup by key most of those reads.
+//! ([`Space::is_table`]), Bloom filters spare a lookup by key most of those reads. Elsewhere, they do so for a probe of
+//! a [prefix](crate::PrefixOf).
 
+mod dead;
 mod policy;
 mod view;
 
@@ -29,6 +31,7 @@ use crate::run::Run;
 use crate::types::{
     Deadline, INLINE_VALUE_BYTES_MAX, Index, SPACE_KEY_BYTES_MAX, Slot, SlotContent, Space, value_checksum,
 };
+use dead::DeadRanges;
 use policy::RunSize;
 pub(crate) use policy::{Urgency, installed_run_bytes};
 pub(crate) use view::SpaceView;
@@ -51,6 +54,7 @@ pub(crate) struct KeySpace {
     trimmed_memtable_bytes: usize,
     /// Shared by all empty values, such as those of index entries, which saves each an allocation.
     empty_value: Rc<[u8]>,
+    dead: DeadRanges,
 }
 
 /// Rebuilds the data index and the secondary spaces from a checkpoint's runs. Within a space, the newest run comes
@@ -164,12 +168,14 @@ impl KeySpace {
             trimmed_since: None,
             trimmed_memtable_bytes: 0,
             empty_value: Rc::new([]),
+            dead: DeadRanges::default(),
         }
     }
 
     pub(crate) fn insert(&mut self, key: &[u8], value: &[u8]) {
         assert!(key.len() <= SPACE_KEY_BYTES_MAX && value.len() <= INLINE_VALUE_BYTES_MAX);
         if *key >= *self.floor {
+            self.dead.record_insert(key);
             let checksum = value_checksum(key, value);
             let content =
                 SlotContent::Inline(if value.is_empty() { self.empty_value.clone() } else { value.into() });

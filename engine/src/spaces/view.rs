@@ -1,9 +1,12 @@
 //! Reads secondary key spaces: fixed views, lookups, scans and sizes.
 
+use std::rc::Rc;
+
 use bytes::Bytes;
-use krita_runtime::TaskClass;
+use krita_runtime::{Runtime, TaskClass};
 
 use super::KeySpace;
+use super::dead::{DeadRange, skip_dead};
 use crate::error::ReadError;
 use crate::index::{IndexView, PageLimits, Skipped};
 use crate::inner::Inner;
@@ -108,11 +111,28 @@ pub(crate) struct SpaceView {
     space: Space,
     floor: Bytes,
     index: IndexView,
+    dead: Rc<Vec<DeadRange>>,
 }
 
 impl SpaceView {
     pub(super) fn new(space: Space, keys: &KeySpace) -> Self {
-        Self { space, floor: keys.floor.clone(), index: keys.index.view() }
+        Self { space, floor: keys.floor.clone(), index: keys.index.view(), dead: keys.dead.known() }
+    }
+
+    /// A view of a space that is not in use.
+    pub(crate) fn empty(runtime: &Runtime, space: Space) -> Self {
+        Self::new(space, &KeySpace::new(runtime, Vec::new(), Bytes::new()))
+    }
+
+    /// Writes a key in this view only.
+    pub(crate) fn overlay(&mut self, key: &[u8], entry: Entry) {
+        self.dead = Rc::default();
+        self.index.overlay(key, entry);
+    }
+
+    /// The part of a range that is neither trimmed nor known to start with dead entries.
+    pub(crate) fn live_part<'a>(&'a self, range: ScanRange<'a>) -> ScanRange<'a> {
+        skip_dead(&self.dead, ScanRange { start: range.start.max(&self.floor), ..range })
     }
 
     pub(crate) fn space(&self) -> Space {
@@ -181,7 +201,7 @@ impl SpaceView {
                         bytes += key.len() + value.len();
                         items.push((key, value));
                     }
-                    Some((key, Entry::Tombstone(_))) => skipped.count(&cursor, key),
+                    Some((_, Entry::Tombstone(_))) => skipped.count(&cursor),
                     None => break,
                 }
             }

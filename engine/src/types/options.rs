@@ -50,8 +50,8 @@ pub struct Options {
     pub memtable_bytes: usize,
     /// Budget of the cache of index blocks, in bytes.
     pub block_cache_bytes: usize,
-    /// Budget of the runs' filters, in bytes. A run that is opened after the budget is used up does not load its
-    /// filter.
+    /// Budget of the runs' filters, in bytes. The filter of a file that is opened after the budget is used up is read
+    /// through the block cache instead.
     pub filter_bytes: usize,
     /// The most bytes of log after a snapshot that are retained for its receiver while the snapshot is being sent.
     pub snapshot_floor_bytes: u64,
@@ -63,6 +63,8 @@ pub struct Options {
     pub is_client_write: fn(kind: u8, payload: &[u8]) -> bool,
     /// Interprets predicate tombstones. A run with one that this rejects is corrupt.
     pub decode_predicate: crate::DecodePredicate,
+    /// Without it, new runs have no filters of prefixes, and probes ignore those of existing runs.
+    pub prefix_of: Option<crate::PrefixOf>,
     /// How large the log may grow before compaction, as a multiple of the bytes that are certainly live.
     pub compaction_factor: f32,
     /// How compaction finds a segment's live values.
@@ -142,6 +144,7 @@ impl Options {
             regions_of: None,
             is_client_write: |_, _| true,
             decode_predicate: |_| None,
+            prefix_of: None,
             compaction_factor: 1.75,
             compaction_search: LiveValueSearch::Cheaper,
             compaction_bytes_per_second: 64 << 20,

@@ -15,6 +15,11 @@ use crate::common::*;
 
 const ENTRIES: Space = Space(4);
 
+thread_local! {
+    /// The last log entry that has inserted an index entry as a build does.
+    static LAST_BUILD: std::cell::Cell<Index> = const { std::cell::Cell::new(Index(0)) };
+}
+
 /// An entry is one of the first eight bytes of a value, followed by the key.
 struct FirstBytes;
 
@@ -35,6 +40,10 @@ impl Derivation for FirstBytes {
     fn key_of<'a>(&self, entry: &'a [u8]) -> Option<&'a [u8]> {
         entry.get(1..)
     }
+
+    fn has_built_after(&self, index: Index) -> bool {
+        LAST_BUILD.get() > index
+    }
 }
 
 fn insert(key: Bytes) -> Change {
@@ -42,6 +51,7 @@ fn insert(key: Bytes) -> Change {
 }
 
 fn apply(store: &Store, index: Index, payload: &Bytes, built: Option<Change>) {
+    built.iter().for_each(|_| LAST_BUILD.set(LAST_BUILD.get().max(index)));
     let data = changes(index, payload, &mut State::new(), false);
     let entries = data.iter().flat_map(|change| match change {
         Change::Put { key, value, .. } => FirstBytes.entries_of(key, value),

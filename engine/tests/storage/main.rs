@@ -20,6 +20,7 @@ mod model;
 mod pages;
 mod pinned;
 mod points;
+mod probes;
 mod range_repair;
 mod repair;
 mod retention;

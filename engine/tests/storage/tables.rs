@@ -71,7 +71,7 @@ fn lookup_finds_the_newest_value_and_rarely_reads_for_an_absent_key() {
 #[test]
 fn only_small_runs_load_their_filters_if_the_filter_budget_is_small() {
     let shard = with_runs(Options { filter_bytes: 64 << 10, ..roomy() });
-    assert!((1_000..1_100).contains(&blocks_for_absent_keys(&shard)), "only the base is read");
+    assert!(blocks_for_absent_keys(&shard) < 100, "the base's filter is read through the cache");
     assert!(shard.store.statistics().filter_bytes <= 32 << 10);
 }
 

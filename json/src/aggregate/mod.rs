@@ -12,6 +12,7 @@ mod tests;
 
 use std::fmt;
 
+use krita_proto::feature::Feature;
 use krita_proto::released::v1;
 
 pub use groups::Groups;
@@ -63,7 +64,7 @@ pub enum Function {
 }
 
 impl Aggregation {
-    /// Adds a measure. A field with `[]` contributes each of its elements.
+    /// Adds a measure. A field with `[]` contributes each of its elements, and `.` the whole value.
     #[must_use]
     pub fn measure(mut self, function: Function, field: Path) -> Self {
         self.measures.push((function, field));
@@ -118,6 +119,11 @@ impl Aggregation {
     /// The fields to group by, in the order of each group's key.
     pub fn group_fields(&self) -> &[Path] {
         &self.group_fields
+    }
+
+    /// The feature that the cluster needs for this aggregation.
+    pub fn required_feature(&self) -> Feature {
+        if self.fields().any(Path::is_whole_value) { Feature::WholeValues } else { Feature::Aggregates }
     }
 
     /// Checks the limits, and that the fields do not combine the elements of unrelated arrays.

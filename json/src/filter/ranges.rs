@@ -34,6 +34,34 @@ impl Filter {
     ) -> Option<Vec<TermRange>> {
         of_node(&self.root, path, Times { kind, spelling })
     }
+
+    /// Whether the filter consists only of equalities on these fields, which their terms decide exactly.
+    pub(crate) fn only_fixes(&self, fields: &[Path]) -> bool {
+        let nodes = match &self.root {
+            Node::List(Junction::And, nodes) => &nodes[..],
+            Node::List(Junction::Or, _) | Node::Condition(..) | Node::Not(_) => {
+                std::slice::from_ref(&self.root)
+            }
+        };
+        nodes.iter().all(|node| {
+            let Node::Condition(path, predicate) = node else { return false };
+            let constants = match predicate {
+                Predicate::Compare(Comparison::Equal, constant) => std::slice::from_ref(constant),
+                Predicate::OneOf(constants) => &constants[..],
+                Predicate::Compare(..) | Predicate::StartsWith(_) | Predicate::Exists => return false,
+            };
+            fields.contains(path) && !path.has_elements() && constants.iter().all(has_own_term)
+        })
+    }
+}
+
+/// Whether only equal values have the constant's term. Long values share terms, and so do the spellings of a time.
+fn has_own_term(constant: &Scalar) -> bool {
+    let value = constant.value();
+    let term = Term::encode(&value);
+    let may_be_time =
+        Term::may_be_time(term.as_bytes()) && matches!(&value, Value::String(text) if text.contains(&b':'));
+    !constant.is_time() && !term.may_be_truncated() && !may_be_time
 }
 
 fn of_node(node: &Node, indexed: &Path, times: Times) -> Option<Vec<TermRange>> {

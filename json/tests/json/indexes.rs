@@ -224,3 +224,16 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn index_implies_only_equalities_that_its_terms_decide() {
+    let (fields, long) = (index("a,b,c[]"), format!("a = \"{}\"", "x".repeat(400)));
+    let implied = ["a = 1", r#"a in ("12345", null) and b = true"#, "a = 1 and a = 2"];
+    let others =
+        ["a > 1", "a = 1 and d = 2", "a = 1 or a = 2 and b = 3", "a = 1 and b = 1 and c[] = 1", &long];
+    for text in implied.into_iter().chain(others).chain([r#"a = "2026-01-01T12:00:00Z""#]) {
+        let filter = filter(text);
+        let access = fields.access(Some(&filter), None).unwrap();
+        assert_eq!(fields.implies(&access, &filter), implied.contains(&text), "{text}");
+    }
+}

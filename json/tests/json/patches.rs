@@ -103,3 +103,13 @@ proptest! {
         prop_assert_eq!(patched(&result, &patch), result, "a patch is idempotent");
     }
 }
+
+#[test]
+fn only_aggregates_accept_the_whole_value() {
+    let whole = || krita_json::Path::parse(".").unwrap();
+    assert!(krita_json::Increments::parse(".=1").is_err());
+    assert!(krita_json::Projection::new(vec![whole()]).is_err());
+    assert!(krita_json::IndexFields::new(krita_json::TermKind::Instant, vec![whole()]).is_err());
+    assert!(krita_json::Filter::parse(". = 1").is_err());
+    assert!(krita_json::Aggregation::default().sum(whole()).validate().is_ok());
+}

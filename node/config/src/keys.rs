@@ -233,8 +233,8 @@ pub const KEYS: [Key; 62] = [
         "Memory for caching blocks of sorted runs. Total for all cores. auto: 1/8 of memory_bytes, at least 16 \
          MiB."),
     key("filter_bytes", Kind::BytesOrAuto { min: MIB, max: 1024 * GIB }, Some("auto"),
-        "Memory for the filters that avoid disk reads for missing keys, about 10 bits per key. Total for all cores. \
-         auto: 1/16 of memory_bytes, at least 16 MiB."),
+        "Memory for the filters that avoid disk reads for missing keys, about 10 bits per key. The rest are read \
+         through the block cache. Total for all cores. auto: 1/16 of memory_bytes, at least 16 MiB."),
     key("value_cache_bytes", Kind::BytesOrAuto { min: 0, max: 1024 * GIB }, Some("auto"),
         "Memory for caching values longer than inline_value_bytes. Total for all cores. auto: 1/8 of \
          memory_bytes, at least 16 MiB."),

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use krita_json::{Uniqueness, declared_fields};
+use krita_json::{IndexKind, declared_fields};
 use krita_node_api::access::{Authorizer, Caller};
 use krita_node_base::failure::Failure;
 use krita_node_meta::Rights;
@@ -128,8 +128,8 @@ fn summarize(
             .collect(),
         keys_built: parts.fold(0, |keys, part| keys.saturating_add(part.keys_built)),
         progress_per_mille: progress / shards_total.max(1),
-        fields: Uniqueness::of(&index).list(&fields),
-        per_tag: Uniqueness::of(&index) == Uniqueness::PerTag,
+        fields: IndexKind::of(&index).list(&fields),
+        per_tag: IndexKind::of(&index).is_per_tag,
         name: index.name,
         prefix: index.prefix,
         field: Some(v1::JsonPath { names, ..Default::default() }),

@@ -359,10 +359,10 @@ impl Machine {
             self.write_sums(&mut applied);
         }
         if !self.indexes.live().is_empty() {
-            self.add_to_indexes(&mut applied.changes);
+            self.add_to_indexes(command, &mut applied);
         }
         if let (Some(claims), Outcome::Applied(_) | Outcome::Prepared { .. }) = (claims, &applied.outcome) {
-            self.register(&claims, &mut applied.changes);
+            self.register_carried(command, claims, &mut applied.changes);
         }
         self.record_outcome(command, versions, &mut applied);
         if let Stage::Offered(outgoing) = self.ownership.stage() {

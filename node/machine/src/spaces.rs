@@ -16,3 +16,12 @@ pub const JOURNAL: Space = Space(5);
 pub const RECEIPTS: Space = Space(6);
 /// The claims on the values of unique indexes, in the order of the ring.
 pub const CLAIMS: Space = Space(7);
+
+/// Implements [`krita_engine::PrefixOf`]: a probe looks for all claims on a unique value, or for all its entries.
+pub fn probed_prefix(space: Space, key: &[u8]) -> Option<&[u8]> {
+    match space {
+        CLAIMS => key.get(..crate::unique::VALUE_BYTES),
+        INDEXES => crate::indexes::probed_prefix(key),
+        _ => None,
+    }
+}

@@ -56,6 +56,7 @@ use krita_proto::sharding::ShardNumber;
 use crate::MachineError;
 use crate::command::predicate::{Predicate, Written};
 use crate::command::step::{Decision, KeyRange, SHARDS_MAX, Step, TRANSACTION_BYTES, TransactionId};
+use crate::command::unique::Clearance;
 use crate::command::{Action, Operation, Reader, RequestId, WriteCommand};
 
 mod lock_table;
@@ -126,7 +127,8 @@ impl LockTime {
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Transactions {
     /// The prepare command of each prepared transaction, without its conditions. The command's log time is the
-    /// transaction's [`LockTime`]. It has an add only if that is in escrow.
+    /// transaction's [`LockTime`]. It has an add only if that is in escrow, and a clearance only after
+    /// [`Self::imply_claims`].
     prepared: BTreeMap<TransactionId, WriteCommand>,
     /// The locks of the transactions in `prepared`, and no others.
     locks: LockTable,
@@ -279,6 +281,17 @@ impl Transactions {
         true
     }
 
+    /// Records that a prepare stands for the claims that its clearance carried. Returns false if a limit is reached.
+    pub(super) fn imply_claims(&mut self, transaction: &TransactionId, clearance: Clearance) -> bool {
+        let Some(command) = self.prepared.get_mut(transaction) else { return false };
+        let marked = command.clone().with_clearance(Some(clearance));
+        let bytes = self.prepared_bytes - command.encoded_bytes() + marked.encoded_bytes();
+        if bytes <= PREPARED_BYTES_MAX {
+            (self.prepared_bytes, *command) = (bytes, marked);
+        }
+        bytes <= PREPARED_BYTES_MAX
+    }
+
     /// Releases the transaction's locks and records that it has ended. Returns whether it was prepared.
     pub(super) fn finish(&mut self, transaction: TransactionId, log_time_ms: u64) -> bool {
         let command = self.prepared.remove(&transaction);
@@ -383,7 +396,10 @@ impl Transactions {
             };
             let is_free = transactions.locks.can_lock(command.operations()) && range_conflict.is_none();
             let lock = LockTime { at_ms: command.log_time_ms(), holder: *transaction };
-            if !is_free || !transactions.prepare(lock, step, command.operations()) {
+            if !is_free
+                || !transactions.prepare(lock, step, command.operations())
+                || command.clearance().is_some_and(|it| !transactions.imply_claims(transaction, *it))
+            {
                 return Err(MachineError("prepared transactions hold conflicting locks"));
             }
         }

@@ -378,6 +378,11 @@ impl Command {
             Self::FailTransfer { .. } => Feature::TransferFailures.version(),
             Self::Quota(_) => Feature::StorageQuotas.version(),
             Self::PutFeed(_) | Self::DeleteFeed { .. } => Feature::Watch.version(),
+            Self::CreateIndex(index) | Self::CreateTenantIndex(index)
+                if index.definition.scope == krita_node_machine::indexes::Scope::Tags =>
+            {
+                Feature::TagIndexes.version()
+            }
             Self::CreateIndex(index) | Self::CreateTenantIndex(index) if index.definition.is_per_tag() => {
                 Feature::UniquePerTag.version()
             }

@@ -9,10 +9,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use krita_json::{IndexFields, TermKind, Uniqueness, declared_fields};
+use krita_json::{IndexFields, IndexKind, TermKind, declared_fields};
 use krita_node_base::failure::Failure;
 use krita_node_machine::indexes::{
-    Definition, FIELDS_BYTES_MAX, INDEXES_MAX, IndexId, PREFIX_BYTES_MAX, TEXT_INDEXES_MAX,
+    Definition, FIELDS_BYTES_MAX, INDEXES_MAX, IndexId, PREFIX_BYTES_MAX, Scope, TEXT_INDEXES_MAX,
 };
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
@@ -28,8 +28,7 @@ use crate::types::NAME_BYTES_MAX;
 
 const NAME_TAKEN: &str = "cannot create the index: an index with another definition has this name; drop it, or \
                           choose another name";
-const NEEDS_TAGS: &str =
-    "cannot create an index that is unique per hash tag: turn on the cluster's hash tags first";
+const NEEDS_TAGS: &str = "cannot create an index per hash tag: turn on the cluster's hash tags first";
 const NO_SUCH_INDEX: &str = "there is no index with this name and prefix";
 
 /// One index of the cluster.
@@ -44,7 +43,11 @@ pub struct NamedIndex {
 impl NamedIndex {
     /// Decodes an index. Fails if its fields are invalid. The other limits are checked when the index is created.
     pub fn from_wire(wire: v1::MetaIndex) -> Result<Self, Failure> {
+        let has_only_tag_entries = wire.per_tag;
         let wire = krita_proto::released::v1::MetaIndex::from(wire);
+        let options = IndexKind::of(&wire);
+        let is_tags = options.is_per_tag && (has_only_tag_entries || !options.is_unique);
+        let scope = if is_tags { Scope::Tags } else { Scope::All };
         let is_text = !wire.instant_terms && !wire.field.is_empty();
         let kind = if is_text { TermKind::Text } else { TermKind::Instant };
         let fields = declared_fields(&wire)
@@ -52,19 +55,21 @@ impl NamedIndex {
             .map_err(|error| Failure::invalid(format!("cannot index this field: {error}")))?;
         // Copy the prefix, so that the state pins no frame in memory.
         let prefix = Bytes::copy_from_slice(&wire.prefix);
-        let definition = Definition { id: IndexId(wire.id), prefix, fields, unique: Uniqueness::of(&wire) };
+        let definition =
+            Definition { id: IndexId(wire.id), prefix, fields, unique: options.uniqueness(), scope };
         Ok(Self { name: wire.name, definition })
     }
 
     /// The wire form.
     pub fn to_wire(&self) -> v1::MetaIndex {
-        let Definition { id, prefix, fields, unique } = &self.definition;
+        let Definition { id, prefix, fields, scope, .. } = &self.definition;
         v1::MetaIndex {
             id: id.0,
             name: self.name.clone(),
             prefix: prefix.clone(),
             instant_terms: !self.definition.has_text_terms(),
-            ..unique.declare(fields.paths()).into()
+            per_tag: *scope == Scope::Tags,
+            ..self.definition.kind().declare(fields.paths()).into()
         }
     }
 
@@ -82,10 +87,11 @@ impl NamedIndex {
         self
     }
 
-    /// Whether a user would call both the same index. The id and the kind of terms are the cluster's choice.
+    /// Whether a user would call both the same index. The id, the kind of terms and the scope of a unique
+    /// index are the cluster's choice.
     fn is_declared_like(&self, other: &Self) -> bool {
         let (own, other) = (&self.definition, &other.definition);
-        own.prefix == other.prefix && own.fields.paths() == other.fields.paths() && own.unique == other.unique
+        own.prefix == other.prefix && own.fields.paths() == other.fields.paths() && own.kind() == other.kind()
     }
 
     fn check(&self) -> Result<(), Refusal> {
@@ -374,10 +380,16 @@ impl IndexChange {
                 Some(_) => Err(Failure::new(ErrorCode::ConditionFailed, NAME_TAKEN)),
                 None => {
                     index.check().map_err(|refusal| Failure::invalid(refusal.to_string()))?;
-                    if index.definition.is_per_tag() && state.tag_phase() != crate::TagPhase::On {
-                        return Err(Failure::invalid(NEEDS_TAGS));
+                    let mut index = index.with_id(IndexId(now_ms));
+                    if index.definition.kind().is_per_tag {
+                        if state.tag_phase() != crate::TagPhase::On {
+                            return Err(Failure::invalid(NEEDS_TAGS));
+                        }
+                        // Earlier releases can have a unique one, with global entries. They reject any other.
+                        let is_released =
+                            index.definition.is_unique() && state.feature < Feature::TagIndexes.version();
+                        index.definition.scope = if is_released { Scope::All } else { Scope::Tags };
                     }
-                    let index = index.with_id(IndexId(now_ms));
                     Ok(Some(match creator {
                         _ if state.feature < Feature::CompoundIndexes.version() => {
                             Command::CreateIndex(index)
@@ -398,7 +410,7 @@ impl IndexChange {
 
 #[cfg(test)]
 mod tests {
-    use krita_json::Path;
+    use krita_json::{Path, Uniqueness};
 
     use super::*;
     use crate::index_limits::INDEXES_PER_KEY_MAX;

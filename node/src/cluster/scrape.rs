@@ -495,6 +495,7 @@ fn sample_storage(statistics: &Statistics, sample: &mut CoreSample) {
         corruptions,
         tombstones,
         tombstones_skipped,
+        keys_written,
         entries_to_replay,
     } = *statistics;
     for (cause, time) in BacklogCause::ALL.into_iter().zip(throttled) {
@@ -517,6 +518,7 @@ fn sample_storage(statistics: &Statistics, sample: &mut CoreSample) {
         (Id::ReplayEntries, &[], entries_to_replay),
         (Id::Tombstones, &[], tombstones),
         (Id::TombstonesSkipped, &[], tombstones_skipped),
+        (Id::KeysWritten, &[], keys_written),
         (Id::ManifestFrames, &[], manifest_frames),
         (Id::IndexRuns, &[], runs),
         (Id::IndexRunBytes, &[], run_bytes),

@@ -20,7 +20,7 @@ use krita_node_frontend::executor::decode_failure;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::expiry::Queue;
-use krita_node_machine::unique::Demands;
+use krita_node_machine::unique::{Claim, Demands};
 use krita_node_machine::{Machine, Outcome, command};
 use krita_node_meta::ShardNumber;
 use krita_node_replica::admission::{Operations, Origin};
@@ -282,6 +282,15 @@ impl Host for TransactionHost {
         claiming: Claiming,
     ) -> Result<(Clearance, Demands), Failure> {
         self.stages.unique.check_per_tag(shard, operations, claiming).await
+    }
+
+    async fn rivals(
+        &self,
+        shard: ShardNumber,
+        demands: &Demands,
+        version: u64,
+    ) -> Result<Vec<Claim>, Failure> {
+        self.stages.unique.rivals(shard, demands, version).await
     }
 
     async fn digest_ranges(

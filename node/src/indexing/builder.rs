@@ -21,6 +21,7 @@ pub(super) async fn build(worker: &Worker, id: IndexId) -> Result<(), Failure> {
     cleaner::clean(worker).await?;
     let Some((view, index)) = worker.view()?.only(id) else { return Ok(()) };
     let Phase::Building { next: from } = index.phase else { return Ok(()) };
+    let view = view.for_build(&index.definition);
     let page = view.page_of_keys(&KeyRange { start: from.clone(), end: index.definition.keys().end }).await?;
     let keys = page.items.len() as u32;
     let bytes = page.items.iter().flatten().map(Bytes::len).sum();

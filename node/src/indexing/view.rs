@@ -13,7 +13,9 @@ use krita_net::Pool;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::index::STEP_ENTRIES_MAX;
 use krita_node_machine::command::step::KeyRange;
-use krita_node_machine::indexes::{Definition, IndexId, LiveIndexes, ShardIndex, VALUE_ENTRIES_MAX};
+use krita_node_machine::indexes::{
+    Definition, IndexId, LiveIndexes, Scope, ShardIndex, Stamp, VALUE_ENTRIES_MAX,
+};
 use krita_node_machine::spaces::INDEXES;
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::reads::read_failure;
@@ -58,6 +60,8 @@ pub(super) struct IndexedView {
     reading: Pool,
     bytes_read: Cell<u64>,
     has_other_spelling: Cell<bool>,
+    /// Whether each entry is followed by its stamp, as a build needs it.
+    appends_stamps: bool,
 }
 
 impl IndexedView {
@@ -78,6 +82,7 @@ impl IndexedView {
             reading,
             bytes_read: Cell::new(0),
             has_other_spelling: Cell::new(false),
+            appends_stamps: false,
         })
     }
 
@@ -91,6 +96,11 @@ impl IndexedView {
         let index = self.indexes.get(id)?.clone();
         self.indexes = Arc::new(LiveIndexes::from_iter([index.clone()]));
         Some((self, index))
+    }
+
+    /// Makes the view return the entries of `index` as a build batch has them.
+    pub(super) fn for_build(self, index: &Definition) -> Self {
+        Self { appends_stamps: index.scope == Scope::Tags, ..self }
     }
 
     pub(super) fn source(&self) -> &ReadSource {
@@ -210,7 +220,11 @@ impl IndexedView {
         let value = self.source.value(key, slot).await?;
         self.bytes_read.update(|bytes| bytes + slot.value_length());
         let record = |_| self.has_other_spelling.set(true);
-        Ok(self.indexes.entries_with_spelling(self.placement, key, &value, record).into())
+        let mut entries = self.indexes.entries_with_spelling(self.placement, key, &value, record);
+        for entry in entries.iter_mut().filter(|_| self.appends_stamps) {
+            *entry = [&entry[..], Stamp::new(slot.version.0, slot.checksum).as_bytes()].concat().into();
+        }
+        Ok(entries.into())
     }
 }
 

@@ -99,6 +99,13 @@ impl Reports {
 fn describe(request: &ClientQuery, plan: &Plan<'_>, used: Option<&Candidate<'_>>, sorted: bool) -> String {
     let Some(Candidate { index, read }) = used else {
         let names: Vec<&str> = plan.candidates.iter().map(|it| it.index.name.as_str()).collect();
+        if let Some(index) = plan.outside_tag.filter(|_| names.is_empty()) {
+            return format!(
+                "{} all keys of the range, because the index {} is per tag, and the range is not inside one hash tag",
+                if request.query.order_by.is_some() { "scanned and sorted" } else { "scanned" },
+                index.name
+            );
+        }
         return match (sorted, &request.index_use) {
             (true, _) => "sorted all keys of the range, because they are few compared with the index".into(),
             (false, IndexUse::Forbidden) => "scanned the keys, because the query forbids indexes".into(),

@@ -1,8 +1,10 @@
 //! Decides whether a nominated key matches, and collects the matches of a shard's part: as items, as a count, or in an
 //! aggregator. Every match passes through here exactly once, whichever way the shard has found it. No I/O.
 
+use std::cell::OnceCell;
+
 use bytes::BytesMut;
-use krita_engine::Slot;
+use krita_engine::SlotRef;
 use krita_json::{Aggregator, OrderedFilter, TermKind};
 use krita_node_api::range::query::Query;
 use krita_node_base::failure::Failure;
@@ -11,7 +13,7 @@ use krita_proto::v1::{self, QueryOutput};
 
 use crate::query::aggregates::aggregation_failure;
 use crate::query::merge::Limits;
-use crate::query::progress::Nominee;
+use crate::query::progress::SortKey;
 
 /// The most values that one part checks for a type mismatch.
 pub(super) const TYPE_CHECKS_MAX: usize = 8;
@@ -21,8 +23,9 @@ const BUFFER_BYTES_MAX: usize = 4 << 10;
 
 pub(super) struct Matches<'a> {
     query: &'a Query,
-    /// The filter of an ordered query.
-    ordered: Option<OrderedFilter<'a>>,
+    /// The filter of an ordered query, once a value has needed it.
+    ordered: OnceCell<OrderedFilter<'a>>,
+    terms: TermKind,
     limits: Limits,
     part: v1::ShardPage,
     aggregator: Option<Aggregator<'a>>,
@@ -37,10 +40,8 @@ impl<'a> Matches<'a> {
     pub(super) fn new(query: &'a Query, terms: TermKind, limits: Limits) -> Self {
         Self {
             query,
-            ordered: query
-                .order_by
-                .as_ref()
-                .map(|field| OrderedFilter::new(query.filter.as_ref(), field, terms)),
+            ordered: OnceCell::new(),
+            terms,
             limits,
             part: v1::ShardPage::default(),
             aggregator: query.aggregation.as_ref().map(|it| Aggregator::new(it, query.filter.as_ref())),
@@ -54,33 +55,36 @@ impl<'a> Matches<'a> {
     /// Adds a key if the query does not need its value. Returns whether it has done so.
     pub(super) fn add_unread(
         &mut self,
-        nominee: &Nominee,
-        slot: &Slot,
+        sort_key: SortKey<'_>,
+        slot: SlotRef<'_>,
         deadline: impl FnOnce() -> Option<v1::Deadline>,
     ) -> bool {
         let returns_value = self.query.output == QueryOutput::Values;
         if self.query.inspects_values() || (returns_value && !self.omits(slot.value_length() as usize)) {
             return false;
         }
-        self.record(nominee, slot, if returns_value { None } else { Some(&[]) }, deadline);
+        self.record(sort_key, slot, if returns_value { None } else { Some(&[]) }, deadline);
         true
     }
 
-    /// Adds a key if its value matches. Returns whether it does.
+    /// Adds a key if its value matches. Returns whether it does. `is_proven`: a current index entry shows that it does.
     pub(super) fn add(
         &mut self,
-        nominee: &Nominee,
-        slot: &Slot,
-        value: &[u8],
+        sort_key: SortKey<'_>,
+        slot: SlotRef<'_>,
+        (value, is_proven): (&[u8], bool),
         deadline: impl FnOnce() -> Option<v1::Deadline>,
     ) -> Result<bool, Failure> {
         let query = self.query;
         // The aggregator and the order apply the filter, so that the value is parsed once.
-        let is_match = match (&mut self.aggregator, &self.ordered) {
+        let is_match = match (&mut self.aggregator, &query.order_by) {
             (Some(aggregator), _) => aggregator.add(value).map_err(aggregation_failure)?,
+            (None, _) if is_proven => true,
             // Ignore a stale entry. Otherwise the key would also appear at the position of an earlier value.
-            (None, Some(ordered)) => {
-                ordered.term_of_match(value).is_some_and(|term| term.as_bytes() == nominee.term())
+            (None, Some(field)) => {
+                let ordered =
+                    self.ordered.get_or_init(|| OrderedFilter::new(query.filter.as_ref(), field, self.terms));
+                ordered.term_of_match(value).is_some_and(|term| term.as_bytes() == sort_key.term())
             }
             (None, None) => query.filter.as_ref().is_none_or(|filter| filter.matches(value)),
         };
@@ -99,7 +103,7 @@ impl<'a> Matches<'a> {
         };
         let value =
             if query.output == QueryOutput::Values { projected.as_deref().unwrap_or(value) } else { &[] };
-        self.record(nominee, slot, Some(value).filter(|value| !self.omits(value.len())), deadline);
+        self.record(sort_key, slot, Some(value).filter(|value| !self.omits(value.len())), deadline);
         Ok(true)
     }
 
@@ -145,8 +149,8 @@ impl<'a> Matches<'a> {
     /// Records a match. `value` is `None` if it is omitted. The bytes are copied, so that they pin no blocks.
     fn record(
         &mut self,
-        nominee: &Nominee,
-        slot: &Slot,
+        sort_key: SortKey<'_>,
+        slot: SlotRef<'_>,
         value: Option<&[u8]>,
         deadline: impl FnOnce() -> Option<v1::Deadline>,
     ) {
@@ -154,20 +158,20 @@ impl<'a> Matches<'a> {
         if self.query.output == QueryOutput::Count {
             return;
         }
-        self.bytes += nominee.key().len() + value.map_or(self.limits.bytes_max, <[u8]>::len);
-        let bytes = nominee.sort_key.len() + value.map_or(0, <[u8]>::len);
+        self.bytes += sort_key.key().len() + value.map_or(self.limits.bytes_max, <[u8]>::len);
+        let bytes = sort_key.bytes.len() + value.map_or(0, <[u8]>::len);
         if self.buffer.capacity() < bytes {
             // An eighth is spare, because the items differ in size.
             let items = self.missing().min(BUFFER_BYTES_MAX / bytes);
             self.buffer = BytesMut::with_capacity(bytes.max(items * bytes * 9 / 8));
             self.part.items.reserve(items);
         }
-        self.buffer.extend_from_slice(&nominee.sort_key);
+        self.buffer.extend_from_slice(sort_key.bytes);
         self.buffer.extend_from_slice(value.unwrap_or_default());
         let mut copy = self.buffer.split().freeze();
-        self.part.terms.extend(self.query.order_by.as_ref().map(|_| copy.split_to(nominee.term_bytes)));
+        self.part.terms.extend(self.query.order_by.as_ref().map(|_| copy.split_to(sort_key.term_bytes)));
         self.part.items.push(v1::ScanItem {
-            key: copy.split_to(nominee.key().len()),
+            key: copy.split_to(sort_key.key().len()),
             value: copy,
             version: slot.version.0,
             omitted: value.is_none(),

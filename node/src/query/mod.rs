@@ -19,6 +19,7 @@
 //! | `shard_read`, `matches` | The shards' core | Read one shard's part, and collect its matches |
 //! | `race` | The shards' core | Chooses among a scan and the indexes, by their cost so far |
 //! | `stream`, `sort` | The shards' core | Nominate keys: by reading in order, or by sorting a narrow range |
+//! | `select` | The shards' core | Nominates keys for an order that no index has across hash tags |
 //! | `progress`, `view_reader` | The shards' core | The position that those share, and their reads of the view |
 //! | `slice` | The shards' core | Keeps long reads from delaying other requests |
 //!
@@ -44,6 +45,7 @@ mod plan;
 mod progress;
 mod race;
 mod rounds;
+mod select;
 mod service;
 mod shapes;
 mod shard_read;

@@ -6,11 +6,12 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
-use krita_engine::{Direction, Slot};
+use krita_engine::Direction;
 use krita_json::TermKind;
 use krita_node_api::range::position::Position;
 use krita_node_api::range::query::Query;
 use krita_node_machine::command::step::KeyRange;
+use krita_node_machine::indexes::Stamp;
 use krita_proto::keys::successor;
 
 /// The memory that a nominated key takes, besides its bytes.
@@ -21,10 +22,17 @@ pub(super) struct Nominee {
     /// In an ordered query, a term and then the key; otherwise only the key.
     pub(super) sort_key: Bytes,
     pub(super) term_bytes: usize,
-    /// The key's slot, if the key comes from a scan.
-    pub(super) slot: Option<Slot>,
+    /// The stamp of the key's entry, if the key matches at this sort key for as long as it has that stamp.
+    pub(super) stamp: Option<Stamp>,
     /// Whether the key was already counted as examined when its entry was read.
     pub(super) is_counted: bool,
+}
+
+/// A borrowed sort key.
+#[derive(Clone, Copy)]
+pub(super) struct SortKey<'a> {
+    pub(super) bytes: &'a [u8],
+    pub(super) term_bytes: usize,
 }
 
 /// A position among the sort keys of one round.
@@ -32,13 +40,14 @@ pub(super) struct Nominee {
 pub(super) struct Progress {
     direction: Direction,
     bounds: KeyRange,
-    reached: Option<Bytes>,
+    /// Empty at the start. No sort key is empty.
+    reached: Vec<u8>,
 }
 
 impl Nominee {
     pub(super) fn new(term: &[u8], key: Bytes) -> Self {
         let sort_key = if term.is_empty() { key } else { [term, &key[..]].concat().into() };
-        Self { sort_key, term_bytes: term.len(), slot: None, is_counted: false }
+        Self { sort_key, term_bytes: term.len(), stamp: None, is_counted: false }
     }
 
     pub(super) fn counted(self) -> Self {
@@ -46,15 +55,29 @@ impl Nominee {
     }
 
     pub(super) fn term(&self) -> &[u8] {
-        &self.sort_key[..self.term_bytes]
+        self.borrowed().term()
     }
 
     pub(super) fn key(&self) -> &[u8] {
-        &self.sort_key[self.term_bytes..]
+        self.borrowed().key()
+    }
+
+    pub(super) fn borrowed(&self) -> SortKey<'_> {
+        SortKey { bytes: &self.sort_key, term_bytes: self.term_bytes }
+    }
+}
+
+impl<'a> SortKey<'a> {
+    pub(super) fn term(self) -> &'a [u8] {
+        &self.bytes[..self.term_bytes]
+    }
+
+    pub(super) fn key(self) -> &'a [u8] {
+        &self.bytes[self.term_bytes..]
     }
 
     /// Whether the key belongs at this sort key, given its value.
-    pub(super) fn is_current(&self, query: &Query, terms: TermKind, value: &[u8]) -> bool {
+    pub(super) fn is_current(self, query: &Query, terms: TermKind, value: &[u8]) -> bool {
         let is_current =
             |field| terms.term_of(value, field).is_some_and(|term| term.as_bytes() == self.term());
         query.order_by.as_ref().is_none_or(is_current)
@@ -70,7 +93,7 @@ impl Progress {
             Direction::Forward => KeyRange { start: beyond(after), end: beyond(until) },
             Direction::Backward => KeyRange { start: until, end: after },
         };
-        Self { direction, bounds, reached: None }
+        Self { direction, bounds, reached: Vec::new() }
     }
 
     pub(super) fn direction(&self) -> Direction {
@@ -80,21 +103,24 @@ impl Progress {
     /// The sort keys that are still to be read. The range may be empty.
     pub(super) fn rest(&self) -> KeyRange {
         let mut rest = self.bounds.clone();
-        if let Some(reached) = &self.reached {
-            continue_after(self.direction, &mut rest, reached.clone());
+        if !self.reached.is_empty() {
+            continue_after(self.direction, &mut rest, Bytes::copy_from_slice(&self.reached));
         }
         rest
     }
 
     /// Whether the sort key is in [`Self::rest`].
     pub(super) fn is_ahead(&self, sort_key: &[u8]) -> bool {
-        self.bounds.contains(sort_key)
-            && self.reached.as_ref().is_none_or(|reached| self.compare(reached, sort_key).is_lt())
+        self.bounds.contains(sort_key) && !self.has_reached(sort_key)
     }
 
-    pub(super) fn advance(&mut self, sort_key: Bytes) {
-        debug_assert!(self.is_ahead(&sort_key));
-        self.reached = Some(sort_key);
+    pub(super) fn has_reached(&self, sort_key: &[u8]) -> bool {
+        !self.reached.is_empty() && self.compare(&self.reached, sort_key).is_ge()
+    }
+
+    pub(super) fn advance(&mut self, sort_key: &[u8]) {
+        debug_assert!(self.is_ahead(sort_key));
+        sort_key.clone_into(&mut self.reached);
     }
 
     /// Compares two sort keys in the query's order.

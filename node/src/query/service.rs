@@ -1,12 +1,13 @@
 //! Answers `QueryShards` for the replicas of this core. One task pins a view of each shard of a request, decides
 //! which indexes that view has, and has [`ShardRead`] read it.
 
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_util::future::{FutureExt as _, LocalBoxFuture};
+use krita_engine::Direction;
 use krita_json::{Spelling, TermKind};
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::range::planning::IndexRead;
@@ -15,7 +16,7 @@ use krita_node_api::range::query::Query;
 use krita_node_api::responder::{Interest, Responder};
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
-use krita_node_machine::indexes::{Definition, INDEXES_MAX, IndexId, entry_prefix_for};
+use krita_node_machine::indexes::{Definition, INDEXES_MAX, IndexId};
 use krita_node_replica::context::fan_out::{BATCH_SHARDS_MAX, requested_part};
 use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_node_replica::replica::range_reads::PendingView;
@@ -34,6 +35,8 @@ use crate::query::race::{ReadyIndex, Rules};
 use crate::query::rounds::PeerRequests;
 use crate::query::shard_read::{Bounds, ShardRead};
 use crate::query::slice::Slice;
+use crate::query::sort::Sortable;
+use crate::query::stream::FREE_SEEKS_MAX;
 use crate::query::view_reader::ViewReader;
 
 /// The shards' byte limits in one request add up to at most this.
@@ -46,6 +49,9 @@ const SHARD_SORT_BYTES_MAX: usize = 8 << 20;
 
 /// A shard stops reading after this time, or after a quarter of the request's timeout.
 const READ_TIME_MAX: Duration = Duration::from_millis(250);
+
+/// A part that passes this many stale or deleted index entries looks for a way to skip them.
+const MISSES_MAX: usize = 16;
 
 /// Pins a part of a shard linearizably, without stopping the adds to a key range. `None`: read the current state.
 type PinBesideAdds = Box<
@@ -288,10 +294,28 @@ impl QueryService {
                 stop_at,
                 deadline: *deadline,
             };
-            let reader = ViewReader { source: &source, view: &view, part: view.filter(part), slice };
+            let reader = ViewReader {
+                source: &source,
+                view: &view,
+                part: view.filter(part),
+                slice,
+                misses: Cell::new(0),
+            };
             let read = ShardRead::new(query, request.rules, &reader, &keys, progress.clone(), bounds);
             match read.run(&indexes, position.budget.unwrap_or_default()).await {
-                Ok(page) => return Ok(page),
+                Ok(page) => {
+                    let used = |index: &&ReadyIndex<'_>| {
+                        page.report.as_ref().is_some_and(|it| it.index_id == index.read.id.0)
+                    };
+                    if reader.misses.get() >= MISSES_MAX
+                        && let Some(index) = indexes.iter().find(used)
+                    {
+                        let ranges =
+                            Sortable::of_index(index.read, &index.prefix, &query.range).into_ranges();
+                        self.find_dead_entries(ShardNumber(position.shard), ranges, query.direction);
+                    }
+                    return Ok(page);
+                }
                 Err(Stopped::Failed(failure)) if failure.code == ErrorCode::NotReady => {
                     return Err(Failure::unavailable(failure.message));
                 }
@@ -305,6 +329,22 @@ impl QueryService {
                 }
             }
         }
+    }
+
+    /// Lets the next query of these ranges start after the stale entries that this one has passed.
+    fn find_dead_entries(&self, shard: ShardNumber, ranges: Vec<KeyRange>, direction: Direction) {
+        let found = self
+            .replicas
+            .inspect(shard, |it| Some((it.source().clone(), it.machine().data()?.index_derivation()?)));
+        let Some((source, derivation)) = found.flatten().filter(|_| ranges.len() <= FREE_SEEKS_MAX) else {
+            return;
+        };
+        // The search is short, and saves the foreground more than it costs.
+        self.runtime.spawn(TaskClass::Foreground, "find-dead-entries", async move {
+            for range in ranges {
+                source.store.find_dead_entries(source.shard, range.to_scan(direction), &*derivation).await;
+            }
+        });
     }
 
     /// Returns `None` unless [`Self::pin`] would wait for adds in escrow, and eventually stop them.
@@ -391,7 +431,7 @@ impl QueryService {
     /// Returns those of the request's indexes of which the view has all entries.
     ///
     /// # Errors
-    /// The query is ordered, and none of them follows its order.
+    /// The query is ordered, and has indexes, but none of the ready ones follows its order.
     fn ready_indexes<'a>(
         &self,
         request: &'a Request,
@@ -407,7 +447,7 @@ impl QueryService {
                     let plan = || request.plan(&index.definition, index.spelling);
                     Some(ReadyIndex {
                         read: read[index.spelling as usize].get_or_init(plan).as_deref()?,
-                        prefix: entry_prefix_for(*id, view.placement(), &query.range),
+                        prefix: index.definition.entry_prefix_for(view.placement(), &query.range),
                         is_named: request.first_is_named && rank == 0,
                     })
                 });
@@ -418,7 +458,7 @@ impl QueryService {
         let has_order =
             |ready: &[ReadyIndex<'_>]| ready.iter().any(|index| index.read.follows_order(rules.terms));
         let ready = ready_at(view.keys.applied().0);
-        match query.order_by.as_ref().filter(|_| !has_order(&ready)) {
+        match query.order_by.as_ref().filter(|_| !request.indexes.is_empty() && !has_order(&ready)) {
             None => Ok(ready),
             Some(field) if request.snapshot_id.is_some() && has_order(&ready_at(u64::MAX)) => {
                 Err(Failure::invalid(format!(

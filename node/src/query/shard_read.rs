@@ -1,34 +1,41 @@
 //! Reads one shard's part of a query from a pinned view, on the shard's core.
 //!
 //! Streams nominate keys in the query's order, and [`Race`] decides whose turn it is, or that a range is to be sorted
-//! instead. An index entry only nominates a key, and may be stale. The key's value in the view decides, as in a scan:
-//! every match passes through [`Matches`].
+//! instead. An index entry only nominates a key, and may be stale. The key's value in the view decides, as in a scan,
+//! unless the entry's stamp shows that it is current. Every match passes through [`Matches`], which copies it out of the
+//! block or memtable that has lent it.
 //!
 //! A query inside one hash tag reads only the entries of that tag.
 
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use krita_engine::{Direction, Slot, Space};
+use krita_engine::{Direction, Finder, NotCached, Scan, SlotRef};
+use krita_json::Path;
 use krita_net::{Lane, Reservation};
 use krita_node_api::range::planning::IndexRead;
 use krita_node_api::range::query::Query;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
-use krita_node_replica::replica::reads::Stopped;
+use krita_node_machine::indexes::Stamp;
+use krita_node_replica::replica::reads::{Stopped, index_failure};
 use krita_proto::queue_keys::QueueKey;
 use krita_proto::v1;
 use krita_runtime::Instant;
 
 use crate::query::matches::{Matches, TYPE_CHECKS_MAX};
 use crate::query::merge::Limits;
-use crate::query::progress::{Nominee, Progress};
+use crate::query::progress::{Nominee, Progress, SortKey};
 use crate::query::race::{Race, ReadyIndex, Rules, SortAttempt, Tally};
+use crate::query::select::select;
 use crate::query::sort::{Sorted, Sorter};
-use crate::query::view_reader::{CHUNK_MAX, LOOKUPS_MAX, ViewReader};
+use crate::query::view_reader::{CHUNK_MAX, LOOKUPS_MAX, TOMBSTONE_RUN_KEYS, ViewReader};
 
-/// The fewest keys that a scan reads at once if a filter may reject some.
+/// The fewest keys for which a scan reads ahead if a filter may reject some.
 const FILTERED_CHUNK_MIN: usize = 32;
+
+/// The memory that is charged for each match that a selection is to find.
+const SELECTED_BYTES: usize = 1 << 10;
 
 /// The longest value, and the longest filter, that count as quick to examine.
 const QUICK_BYTES_MAX: usize = 1 << 10;
@@ -54,8 +61,10 @@ pub(super) struct ShardRead<'a> {
     bounds: Bounds,
     progress: Progress,
     matches: Matches<'a>,
-    /// The last sort key at which the part may end. It is `None` until the part has advanced.
-    end: Option<Bytes>,
+    /// The last sort key at which the part may end. It is empty until the part has advanced.
+    end: Vec<u8>,
+    /// The cursor of the scan between its turns.
+    scan: Option<Scan<'a>>,
     /// The keys and entries that have been examined.
     examined: usize,
     /// Those of them that count against `limits.examined_max`: not the work of sorting, nor that before the part first
@@ -77,16 +86,32 @@ impl<'a> ShardRead<'a> {
         bounds: Bounds,
     ) -> Self {
         let matches = Matches::new(query, rules.terms, bounds.limits);
-        Self { query, rules, reader, keys, bounds, progress, matches, end: None, examined: 0, charged: 0 }
+        Self {
+            query,
+            rules,
+            reader,
+            keys,
+            bounds,
+            progress,
+            matches,
+            end: Vec::new(),
+            scan: None,
+            examined: 0,
+            charged: 0,
+        }
     }
 
-    /// Reads the part. It always advances, even if nothing matches and the time is up. With `order_by`, one of the
-    /// indexes must follow the order.
+    /// Reads the part. It advances even if nothing matches and the time is up. With `order_by`, one of the indexes must
+    /// follow the order. If there are none, the part must read all its keys before the deadline.
     pub(super) async fn run(
         mut self,
         indexes: &[ReadyIndex<'_>],
         budget: v1::SortBudget,
     ) -> Result<v1::ShardPage, Stopped> {
+        if let Some(field) = self.query.order_by.as_ref().filter(|_| indexes.is_empty()) {
+            let flow = Box::pin(self.examine_selection(field)).await?;
+            return Ok(self.finish(flow, None, true, budget));
+        }
         let mut race = Race::new(self.query, self.rules.terms, indexes, self.keys, budget);
         let (flow, index, sorted) = loop {
             if let Some((index, nominees, _memory)) = self.try_sort(&mut race).await? {
@@ -106,15 +131,44 @@ impl<'a> ShardRead<'a> {
         if self.query.check_types && index.is_some() && self.matches.wants_type_checks() {
             Box::pin(self.check_types()).await?;
         }
+        Ok(self.finish(flow, index, sorted, race.budget()))
+    }
+
+    fn finish(
+        self,
+        flow: ControlFlow<()>,
+        index: Option<&IndexRead>,
+        sorted: bool,
+        budget: v1::SortBudget,
+    ) -> v1::ShardPage {
         let (part, type_mismatch) = self.matches.finish();
         let index_id = index.map_or(0, |index| index.id.0);
-        Ok(v1::ShardPage {
+        v1::ShardPage {
             examined: self.examined as u64,
-            examined_to: self.end.filter(|_| flow.is_break()).unwrap_or_default(),
+            examined_to: if flow.is_break() { self.end.into() } else { Bytes::new() },
             used_index: index.is_some(),
-            report: Some(v1::ShardReport { budget: Some(race.budget()), index_id, sorted, type_mismatch }),
+            report: Some(v1::ShardReport { budget: Some(budget), index_id, sorted, type_mismatch }),
             ..part
-        })
+        }
+    }
+
+    /// Reads an ordered part without an index.
+    async fn examine_selection(&mut self, field: &Path) -> Flow {
+        let limits = (self.matches.missing(), self.bounds.sort_bytes_max);
+        let _memory = self
+            .reader
+            .source
+            .peers
+            .budget()
+            .charge(Lane::Sorts, limits.1.min(limits.0.saturating_mul(SELECTED_BYTES)));
+        let selection =
+            select(self.reader, (self.query, field, self.rules.terms), self.keys, &self.progress, limits)
+                .await?;
+        self.examined += selection.examined;
+        // The next part would read the whole range again, so only the items and the bytes limit this one.
+        (self.bounds.limits.examined_max, self.bounds.stop_at) = (usize::MAX, self.bounds.deadline);
+        let flow = self.examine_all(&selection.nominees, None, &mut Tally::default()).await?;
+        Ok(if selection.is_truncated { ControlFlow::Break(()) } else { flow })
     }
 
     /// Sorts a range if that has become the cheapest way. Returns its index, and all remaining nominees.
@@ -153,79 +207,145 @@ impl<'a> ShardRead<'a> {
     /// Examines up to `count` nominees of one runner.
     async fn take_turn(&mut self, race: &mut Race<'_>, number: usize, count: usize) -> Flow {
         let runner = race.runner(number);
-        let is_filtered_scan = runner.index.is_none() && self.query.inspects_values();
-        let expected = self.expected().max(if is_filtered_scan { FILTERED_CHUNK_MIN } else { 1 });
-        let count = count.min(expected);
-        let batch = runner.stream.next(self.reader, &self.progress, self.keys, count, expected).await?;
-        let narrower = runner.index.filter(|_| runner.is_narrower);
-        let mut turn = Tally { examined: batch.overhead, stale: batch.overhead, ..Tally::default() };
-        self.examined += batch.overhead;
-        self.charged += if self.end.is_some() { batch.overhead } else { 0 };
-        let flow = self.examine_all(&batch.nominees, narrower, &mut turn).await?;
+        let mut turn = Tally::default();
+        let flow = if let Some(index) = runner.index {
+            let expected = self.expected();
+            let batch = runner
+                .stream
+                .next(self.reader, &self.progress, self.keys, count.min(expected), expected)
+                .await?;
+            self.add_overhead(batch.overhead, &mut turn);
+            self.examine_all(&batch.nominees, runner.is_narrower.then_some(index), &mut turn).await?
+        } else {
+            let flow = self.scan(count, &mut turn).await?;
+            flow.unwrap_or_else(|| {
+                runner.stream.finish();
+                ControlFlow::Continue(())
+            })
+        };
         race.record(number, turn);
         Ok(if self.is_complete() { ControlFlow::Break(()) } else { flow })
+    }
+
+    fn add_overhead(&mut self, keys: usize, turn: &mut Tally) {
+        turn.examined += keys;
+        turn.stale += keys;
+        self.examined += keys;
+        self.charged += if self.end.is_empty() { 0 } else { keys };
+    }
+
+    /// Examines up to `count` keys in key order, as the view lends them. Returns `None` at the end of the range.
+    async fn scan(&mut self, count: usize, turn: &mut Tally) -> Result<Option<ControlFlow<()>>, Stopped> {
+        let reader = self.reader;
+        let mut scan = match (self.scan.take(), self.keys.intersection(&self.progress.rest())) {
+            (_, None) => return Ok(None),
+            (Some(scan), Some(_)) => scan,
+            (None, Some(rest)) => {
+                reader.slice.proceed().await?;
+                reader.slice.charge_seeks(1);
+                let least = if self.query.inspects_values() { FILTERED_CHUNK_MIN } else { 1 };
+                reader.view.keys.scan_keys(rest.to_scan(self.query.direction), self.expected().max(least))
+            }
+        };
+        for _ in 0..count {
+            reader.slice.proceed().await?;
+            let Some((key, slot)) = scan.next().await.map_err(|error| index_failure(&error))? else {
+                return Ok(None);
+            };
+            // Another stream has passed the cursor, or a queue was skipped. The next turn seeks.
+            if self.progress.has_reached(key) {
+                return Ok(Some(ControlFlow::Continue(())));
+            }
+            reader.slice.charge_keys(if slot.is_some() { 1 } else { TOMBSTONE_RUN_KEYS });
+            self.add_overhead(if slot.is_some() { 0 } else { TOMBSTONE_RUN_KEYS }, turn);
+            turn.examined += 1;
+            self.examined += 1;
+            self.examine(SortKey { bytes: key, term_bytes: 0 }, slot, None, None, turn).await?;
+            if self.ends_after(slot) {
+                return Ok(Some(ControlFlow::Break(())));
+            }
+        }
+        self.scan = Some(scan);
+        Ok(Some(ControlFlow::Continue(())))
     }
 
     /// Examines nominees in order, and adds the work to `turn`. Stale entries of `narrower` are told from other misses.
     async fn examine_all(
         &mut self,
-        mut nominees: &[Nominee],
+        nominees: &[Nominee],
         narrower: Option<&IndexRead>,
         turn: &mut Tally,
     ) -> Flow {
-        let keys = self.keys;
-        while !nominees.is_empty() {
-            let (now, later) = nominees.split_at(self.expected().min(LOOKUPS_MAX).min(nominees.len()));
-            let needs_lookup = |nominee: &Nominee| nominee.slot.is_none() && keys.contains(nominee.key());
-            let looked_up: Vec<&[u8]> = now.iter().filter(|it| needs_lookup(it)).map(Nominee::key).collect();
-            let mut slots = self.reader.slots(&looked_up).await?.into_iter();
-            for nominee in now {
-                let found = if needs_lookup(nominee) { slots.next().flatten() } else { None };
-                let slot = nominee.slot.as_ref().or(found.as_ref());
-                let (work, matches) = (usize::from(!nominee.is_counted), turn.matches);
-                turn.examined += work;
-                self.examined += work;
-                // Several entries can nominate a key, if the index is on elements or they are stale.
-                if self.progress.is_ahead(&nominee.sort_key) {
-                    self.progress.advance(nominee.sort_key.clone());
-                    if !self.rules.is_confined || keys.contains(nominee.key()) {
-                        self.end = Some(nominee.sort_key.clone());
+        let (reader, keys) = (self.reader, self.keys);
+        let mut finder: Finder<'_> = reader.view.keys.finder();
+        // The slots of the next nominees, which were read together because one of them was not cached.
+        let mut loaded = Vec::new().into_iter();
+        for (position, nominee) in nominees.iter().enumerate() {
+            let (key, matches) = (nominee.key(), turn.matches);
+            let is_inside = keys.contains(key);
+            let mut owned = if is_inside { loaded.next() } else { Some(None) };
+            let mut slot = None;
+            if owned.is_none() {
+                reader.slice.proceed().await?;
+                reader.slice.charge_seeks(1);
+                match finder.find(key) {
+                    Ok(found) => slot = found,
+                    Err(NotCached) => {
+                        let next = nominees[position..].iter().take(self.expected().min(LOOKUPS_MAX));
+                        let next: Vec<&[u8]> =
+                            next.map(Nominee::key).filter(|key| keys.contains(key)).collect();
+                        loaded = Box::pin(reader.slots(&next)).await?.into_iter();
+                        owned = loaded.next();
                     }
-                    turn.redeemed += usize::from(nominee.is_counted);
-                    match slot {
-                        Some(slot) => self.examine(nominee, slot, narrower, turn).await?,
-                        None => turn.stale += 1,
-                    }
-                }
-                if turn.matches == matches && needs_lookup(nominee) {
-                    self.reader.record_miss(nominee.key());
-                }
-                self.charged += usize::from(self.end.is_some());
-                // A short value takes too little time to read the clock for each. But whole turns of all
-                // shards can exceed the deadline on a busy core.
-                let is_quick = !self.charged.is_multiple_of(16)
-                    && self.query.filter_bytes <= QUICK_BYTES_MAX
-                    && slot.is_some_and(|slot| {
-                        slot.extents().is_empty() && slot.value_length() as usize <= QUICK_BYTES_MAX
-                    });
-                if self.is_at_limit() || (!is_quick && self.is_complete()) {
-                    return Ok(ControlFlow::Break(()));
                 }
             }
-            nominees = later;
+            let slot = slot.or_else(|| Some(owned.as_ref()?.as_ref()?.borrowed()));
+            turn.examined += usize::from(!nominee.is_counted);
+            self.examined += usize::from(!nominee.is_counted);
+            // Several entries can nominate a key, if the index is on elements or they are stale.
+            if self.progress.is_ahead(&nominee.sort_key) {
+                turn.redeemed += usize::from(nominee.is_counted);
+                self.examine(nominee.borrowed(), slot, nominee.stamp, narrower, turn).await?;
+            }
+            if turn.matches == matches && is_inside {
+                reader.record_miss(key);
+            }
+            if self.ends_after(slot) {
+                return Ok(ControlFlow::Break(()));
+            }
         }
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Adds the nominee to the part if it matches.
+    /// Charges the part for a key that it has examined. Returns whether the part ends there.
+    fn ends_after(&mut self, slot: Option<SlotRef<'_>>) -> bool {
+        self.charged += usize::from(!self.end.is_empty());
+        // A short value takes too little time to read the clock for each. But whole turns of all shards can exceed the
+        // deadline on a busy core.
+        let is_quick = !self.charged.is_multiple_of(16)
+            && self.query.filter_bytes <= QUICK_BYTES_MAX
+            && slot.and_then(SlotRef::unchecked_value).is_some_and(|value| value.len() <= QUICK_BYTES_MAX);
+        self.is_at_limit() || (!is_quick && self.is_complete())
+    }
+
+    /// Advances to a sort key, and adds its key to the part if it matches. `stamp` is that of the entry that led here.
     async fn examine(
         &mut self,
-        nominee: &Nominee,
-        slot: &Slot,
+        sort_key: SortKey<'_>,
+        slot: Option<SlotRef<'_>>,
+        stamp: Option<Stamp>,
         narrower: Option<&IndexRead>,
         turn: &mut Tally,
     ) -> Result<(), Stopped> {
-        let (reader, key, terms) = (self.reader, nominee.key(), self.rules.terms);
+        self.progress.advance(sort_key.bytes);
+        if !self.rules.is_confined || self.keys.contains(sort_key.key()) {
+            sort_key.bytes.clone_into(&mut self.end);
+        }
+        let Some(slot) = slot else {
+            turn.stale += 1;
+            return Ok(());
+        };
+        let (reader, key, terms) = (self.reader, sort_key.key(), self.rules.terms);
         if self.query.skips_queues()
             && let Some(QueueKey { prefix, .. }) = QueueKey::parse(key)
         {
@@ -236,17 +356,18 @@ impl<'a> ShardRead<'a> {
             return Ok(());
         }
         let deadline = || reader.source.deadline_to_wire(slot.deadline, &reader.view.time);
-        if self.matches.add_unread(nominee, slot, deadline) {
+        if self.matches.add_unread(sort_key, slot, deadline) {
             turn.matches += 1;
             return Ok(());
         }
+        let is_proven = stamp == Some(Stamp::new(slot.version.0, slot.checksum));
         let (query, matches) = (self.query, &mut self.matches);
         let inspect = |value: &[u8]| -> Result<(), Failure> {
             let is_stale = |index: &IndexRead| {
                 index.access.first_term(&index.fields.stored_terms(key, value)).is_none()
-                    || !nominee.is_current(query, terms, value)
+                    || !sort_key.is_current(query, terms, value)
             };
-            match matches.add(nominee, slot, value, deadline)? {
+            match matches.add(sort_key, slot, (value, is_proven), deadline)? {
                 true => turn.matches += 1,
                 false => turn.stale += usize::from(narrower.is_some_and(is_stale)),
             }
@@ -257,26 +378,27 @@ impl<'a> ShardRead<'a> {
 
     /// Moves past a prefix in which nothing matches, so that the work does not grow with the depth of a queue.
     fn skip_prefix(&mut self, prefix: &[u8]) {
-        let last = Bytes::from(match self.query.direction {
+        let last = match self.query.direction {
             Direction::Forward => [prefix, &[u8::MAX]].concat(),
             Direction::Backward => prefix.to_vec(),
-        });
+        };
         if self.query.order_by.is_none() && self.keys.contains(&last) && self.progress.is_ahead(&last) {
-            self.progress.advance(last.clone());
-            self.end = Some(last);
+            self.progress.advance(&last);
+            self.end = last;
         }
     }
 
     /// Checks the first values of the range for a type mismatch. An index does not lead to values of another type.
     async fn check_types(&mut self) -> Result<(), Stopped> {
         let (reader, query) = (self.reader, self.query);
-        for (key, slot) in reader.read(Space::DATA, self.keys, query.direction, TYPE_CHECKS_MAX).await?.items
-        {
-            if let Some(slot) = slot
-                && reader.is_visible(&key, &slot)?
-            {
+        let mut scan = reader.view.keys.scan_keys(self.keys.to_scan(query.direction), TYPE_CHECKS_MAX);
+        for _ in 0..TYPE_CHECKS_MAX {
+            let Some((key, Some(slot))) = scan.next().await.map_err(|error| index_failure(&error))? else {
+                break;
+            };
+            if reader.is_visible(key, slot)? {
                 reader
-                    .with_value(&key, &slot, query.filter_bytes, |value| self.matches.check_types(value))
+                    .with_value(key, slot, query.filter_bytes, |value| self.matches.check_types(value))
                     .await?;
             }
         }
@@ -284,11 +406,11 @@ impl<'a> ShardRead<'a> {
     }
 
     fn is_complete(&self) -> bool {
-        self.is_at_limit() || (self.end.is_some() && self.reader.now() >= self.bounds.stop_at)
+        self.is_at_limit() || (!self.end.is_empty() && self.reader.now() >= self.bounds.stop_at)
     }
 
     fn is_at_limit(&self) -> bool {
-        self.end.is_some() && (self.matches.is_full() || self.charged >= self.bounds.limits.examined_max)
+        !self.end.is_empty() && (self.matches.is_full() || self.charged >= self.bounds.limits.examined_max)
     }
 
     /// How many keys the part will probably need next: as many as it lacks, or as it has rejected. At least 1.

@@ -90,6 +90,10 @@ impl<'a> Sortable<'a> {
         seeks + reader.estimate(self.space(), &self.ranges, items_max - seeks)
     }
 
+    pub(super) fn into_ranges(self) -> Vec<KeyRange> {
+        self.ranges
+    }
+
     fn space(&self) -> Space {
         if self.index.is_some() { INDEXES } else { Space::DATA }
     }
@@ -201,10 +205,13 @@ impl Sorter<'_> {
                     self.reader.record_miss(nominee.key());
                     continue;
                 };
-                if !self.reader.is_visible(key, &slot)? {
+                if !self.reader.is_visible(key, slot.borrowed())? {
                     continue;
                 }
-                let term = self.reader.with_value(key, &slot, self.query.filter_bytes, term_of_match).await?;
+                let term = self
+                    .reader
+                    .with_value(key, slot.borrowed(), self.query.filter_bytes, term_of_match)
+                    .await?;
                 if term.is_none() {
                     self.reader.record_miss(key);
                 }

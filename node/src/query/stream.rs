@@ -63,6 +63,8 @@ struct Segment<'a> {
     /// The suffixes that are left to read.
     suffixes: KeyRange,
     layout: Layout<'a>,
+    /// See [`IndexRead::is_exact`].
+    is_exact: bool,
 }
 
 enum Layout<'a> {
@@ -76,7 +78,7 @@ enum Layout<'a> {
 }
 
 impl<'a> Stream<'a> {
-    /// Scans the keys.
+    /// Stands for the scan in a race. Only its estimate is used, because the scan lends its keys and needs no nominees.
     pub(super) fn of_keys(keys: &KeyRange) -> Self {
         Self::new(vec![VecDeque::from([Segment::of_keys(Vec::new(), keys)])], 0)
     }
@@ -120,6 +122,11 @@ impl<'a> Stream<'a> {
     /// Whether the stream has nominated everything, which completes the shard's part.
     pub(super) fn is_finished(&self) -> bool {
         self.empty.is_empty() && self.ready.is_empty()
+    }
+
+    /// Records that the scan has reached the end of the keys.
+    pub(super) fn finish(&mut self) {
+        self.empty.clear();
     }
 
     /// A low estimate of the items that are left, up to `items_max`.
@@ -203,11 +210,12 @@ impl Lane<'_> {
             continue_after(progress.direction(), &mut segment.suffixes, last.slice(segment.prefix.len()..));
         }
         self.nominees.reserve(chunk.items.len());
-        for (item, slot) in chunk.items {
+        for (item, stamp) in chunk.items {
             // An entry cannot be malformed, because it has a checksum.
             let Some(nominee) = segment.nominee(item) else { continue };
+            let nominee = Nominee { stamp: stamp.filter(|_| segment.is_exact), ..nominee };
             if !is_tied {
-                self.nominees.push_back(Nominee { slot, ..nominee });
+                self.nominees.push_back(nominee);
                 continue;
             }
             if self.ties.last().is_some_and(|tie| tie.term() != nominee.term()) {
@@ -243,7 +251,13 @@ impl Lane<'_> {
 
 impl<'a> Segment<'a> {
     fn of_keys(term: Vec<u8>, keys: &KeyRange) -> Self {
-        Self { space: Space::DATA, prefix: Vec::new(), suffixes: keys.clone(), layout: Layout::Key { term } }
+        Self {
+            space: Space::DATA,
+            prefix: Vec::new(),
+            suffixes: keys.clone(),
+            layout: Layout::Key { term },
+            is_exact: false,
+        }
     }
 
     fn of_range(
@@ -253,12 +267,12 @@ impl<'a> Segment<'a> {
         order_by: Option<&Path>,
         keys: &KeyRange,
     ) -> Self {
-        let IndexRead { fields, access, .. } = index;
+        let (IndexRead { fields, access, .. }, is_exact) = (index, index.is_exact);
         if access.fixed == fields.paths().len() {
             let term = order_by.and_then(|path| fields.field_term(&range.start, path));
             let layout = Layout::Key { term: term.unwrap_or_default().to_vec() };
             let prefix = [prefix, &range.start[..]].concat();
-            return Self { space: INDEXES, prefix, suffixes: keys.clone(), layout };
+            return Self { space: INDEXES, prefix, suffixes: keys.clone(), layout, is_exact };
         }
         // The fields before that of the order are fixed, so both bounds start with their terms or overflow markers.
         let earlier = fields.paths().iter().take_while(|path| Some(*path) != order_by);
@@ -274,6 +288,7 @@ impl<'a> Segment<'a> {
             prefix: [prefix, &range.start[..fixed_bytes]].concat(),
             suffixes: KeyRange { start: suffix(&range.start), end: suffix(&range.end) },
             layout,
+            is_exact,
         }
     }
 

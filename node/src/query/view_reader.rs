@@ -1,10 +1,12 @@
 //! Reads keys, index entries and values from a shard's view, and charges the work to the request's slice.
 
+use std::cell::Cell;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_engine::{Direction, Slot, Space};
+use krita_engine::{Direction, Slot, SlotRef, Space};
 use krita_node_machine::command::step::KeyRange;
+use krita_node_machine::indexes::Stamp;
 use krita_node_replica::replica::reads::{Stopped, index_failure};
 use krita_node_replica::replica::source::{ReadSource, ShardView};
 use krita_proto::placement::PlacedRange;
@@ -19,7 +21,7 @@ pub(super) const CHUNK_MAX: usize = 256;
 pub(super) const LOOKUPS_MAX: usize = 32;
 
 /// The work, counted in keys, that is charged when a run of a few thousand tombstones ends a read of the view early.
-const TOMBSTONE_RUN_KEYS: usize = 1_024;
+pub(super) const TOMBSTONE_RUN_KEYS: usize = 1_024;
 
 pub(super) struct ViewReader<'a> {
     pub(super) source: &'a Rc<ReadSource>,
@@ -27,12 +29,14 @@ pub(super) struct ViewReader<'a> {
     /// The hash range to read; `None` if the view has no keys outside it.
     pub(super) part: Option<PlacedRange>,
     pub(super) slice: &'a Slice<'a>,
+    /// The index entries that were deleted, or have led to no match.
+    pub(super) misses: Cell<usize>,
 }
 
 /// The result of one read.
 pub(super) struct Chunk {
-    /// Data keys with their slots, or index entries. The last item may be a deleted one, which has no slot.
-    pub(super) items: Vec<(Bytes, Option<Slot>)>,
+    /// Data keys, or index entries with their stamps. The last item may be a deleted one.
+    pub(super) items: Vec<(Bytes, Option<Stamp>)>,
     /// Whether the range has nothing after the items. Otherwise there is at least one item.
     pub(super) is_last: bool,
     /// The work that was spent on skipping tombstones, in keys.
@@ -46,6 +50,7 @@ impl ViewReader<'_> {
 
     /// Reports that an index entry has led to a key that does not match. A checkpoint removes it if it is stale.
     pub(super) fn record_miss(&self, key: &[u8]) {
+        self.misses.update(|misses| misses + 1);
         self.source.store.record_stale_lookup(self.source.shard, key);
     }
 
@@ -62,25 +67,27 @@ impl ViewReader<'_> {
         // Charge before the read. Otherwise all shards of the request would start their reads in one slice, and finish
         // together. A range of entries is often much shorter than `wanted`.
         self.slice.charge_seeks(1);
-        let (mut items, examined_to): (Vec<_>, _) = if space == Space::DATA {
-            self.slice.charge_keys(wanted);
-            let page = self.view.keys.page(range, wanted).await.map_err(|error| index_failure(&error))?;
-            (page.items.into_iter().map(|(key, slot)| (key, Some(slot))).collect(), page.examined_to)
-        } else {
-            let page =
-                self.view.keys.index_entries(range, wanted).await.map_err(|error| index_failure(&error))?;
-            self.slice.charge_keys(page.items.len());
-            (page.items.into_iter().map(|entry| (entry, None)).collect(), page.examined_to)
-        };
-        let is_last = examined_to.is_none();
-        let tombstone = examined_to.filter(|last| items.last().is_none_or(|(item, _)| item != last));
-        let skipped = if tombstone.is_some() { TOMBSTONE_RUN_KEYS } else { 0 };
-        self.slice.charge_keys(skipped);
-        // Like a stale entry, a deleted one harms no result. It carries the position past the tombstones.
-        if let Some(last) = tombstone {
-            items.push((last, None));
+        let is_data = space == Space::DATA;
+        self.slice.charge_keys(if is_data { wanted } else { 0 });
+        let keys = &self.view.keys;
+        let mut scan =
+            if is_data { keys.scan_keys(range, wanted) } else { keys.scan_entries(space, range, wanted) };
+        let mut chunk =
+            Chunk { items: Vec::with_capacity(wanted.min(LOOKUPS_MAX)), is_last: false, skipped: 0 };
+        while !chunk.is_last && chunk.items.len() < wanted && chunk.skipped == 0 {
+            let item = scan.next().await.map_err(|error| index_failure(&error))?;
+            chunk.is_last = item.is_none();
+            // Like a stale entry, a deleted one harms no result. It carries the position past the tombstones.
+            chunk.items.extend(item.map(|(item, slot)| {
+                chunk.skipped = if slot.is_none() { TOMBSTONE_RUN_KEYS } else { 0 };
+                let stamp =
+                    slot.filter(|_| !is_data).and_then(SlotRef::unchecked_value).and_then(Stamp::decode);
+                (Bytes::copy_from_slice(item), stamp)
+            }));
         }
-        Ok(Chunk { items, is_last, skipped })
+        self.slice.charge_keys(chunk.skipped + if is_data { 0 } else { chunk.items.len() });
+        self.misses.update(|misses| misses + scan.tombstones() as usize);
+        Ok(chunk)
     }
 
     /// A low estimate of the items in these ranges, up to `items_max`. It describes the current state, not the view.
@@ -109,7 +116,7 @@ impl ViewReader<'_> {
     }
 
     /// Whether the key is in the hash range to read, and has not expired.
-    pub(super) fn is_visible(&self, key: &[u8], slot: &Slot) -> Result<bool, Stopped> {
+    pub(super) fn is_visible(&self, key: &[u8], slot: SlotRef<'_>) -> Result<bool, Stopped> {
         Ok(self.part.is_none_or(|part| part.contains_key(key))
             && self.view.time.is_live(key, slot.deadline).map_err(Stopped::Postponed)?)
     }
@@ -118,7 +125,7 @@ impl ViewReader<'_> {
     pub(super) async fn with_value<T>(
         &self,
         key: &[u8],
-        slot: &Slot,
+        slot: SlotRef<'_>,
         filter_bytes: usize,
         inspect: impl FnOnce(&[u8]) -> T,
     ) -> Result<T, Stopped> {
@@ -126,7 +133,7 @@ impl ViewReader<'_> {
         self.slice.charge_bytes(slot.value_length() as usize + filter_bytes);
         Ok(match slot.inline_value(key) {
             Some(value) => inspect(value),
-            None => inspect(&Box::pin(self.source.pinned_value(key, slot)).await?[..]),
+            None => inspect(&Box::pin(self.source.pinned_value(key, &slot.to_slot())).await?[..]),
         })
     }
 }

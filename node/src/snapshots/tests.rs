@@ -240,7 +240,7 @@ impl Fixture {
     /// The live keys and values of a view of shard 1.
     async fn contents(&self, scan_id: u64, version: u64) -> String {
         let (view, mut items) = (self.view(scan_id, version), Vec::new());
-        for (key, slot) in view.keys.scan(b"", None, 100).await.unwrap().items {
+        for (key, slot) in view.keys.scan(b"", None, 100).await.unwrap() {
             assert!(slot.version.0 <= version);
             let value = self.context.store().value(ShardId(1), &key, &slot).await.unwrap();
             if view.time.is_live(&key, slot.deadline).unwrap() {
@@ -357,7 +357,7 @@ fn prepared_transaction_is_included_if_it_commits_at_or_below_the_version() {
         let slots = view.keys.get_many(&["a", "b"]).await.unwrap();
         assert_eq!((slots[0].as_ref().map(|slot| slot.version.0), slots[1].is_none()), (Some(version), true));
         let all = ScanRange { start: b"", end: None, direction: Direction::Forward };
-        let entries = view.keys.index_entries(all, 10).await.unwrap().items;
+        let entries = view.keys.space_keys(krita_node_machine::spaces::INDEXES, all, 10).await.unwrap().items;
         assert_eq!(entries, [index.entry_of(b"a", document.as_bytes()).unwrap()]);
     });
 }

@@ -78,10 +78,13 @@ pub(crate) async fn claim<H: Host>(
     }
     let mut handled = Handled::default();
     let verdict = contest(host, demands, &mut handled, deadline).await;
-    let Handled { own, mut obsolete, crowding, mut above } = handled;
+    let Handled { own, mut obsolete, mut crowding, mut above } = handled;
     if !matches!(verdict, Ok(Verdict::Free { .. })) {
         obsolete.extend(own);
     }
+    // An implied claim is not stored, and has no version.
+    obsolete.retain(|claim| claim.version != 0);
+    crowding.retain(|claim| claim.version != 0);
     if !obsolete.is_empty() || !crowding.is_empty() {
         // Whatever this task fails to remove is left to later claimants and to the sweeper.
         let owned = host.clone();
@@ -125,7 +128,14 @@ async fn contest(
 ) -> Result<Verdict, Failure> {
     let wanted: BTreeMap<UniqueValue, &Demand> =
         demands.wanted().iter().map(|demand| (demand.value, demand)).collect_tree();
-    let (earlier, is_truncated) = register(host, demands, handled, deadline).await?;
+    let (mut earlier, is_truncated) = register(host, demands, handled, deadline).await?;
+    if let Some((probed, _)) = demands.probes().next() {
+        let shard = host.ring()?.shard_at(probed.value.position);
+        let own = handled.own.iter().filter(|claim| demands.is_probed(&claim.value));
+        let registered = own.map(|claim| claim.version).max().unwrap_or_default();
+        // A rival is the likeliest holder, so it is challenged first.
+        earlier.splice(..0, Box::pin(host.rivals(shard, demands, registered)).await.map_err(of_other_shard)?);
+    }
     let (mut same_key, mut replaced, mut oldest, mut others) =
         (Vec::<Claim>::new(), Vec::<Claim>::new(), Vec::new(), Vec::new());
     let mut challenged = BTreeSet::new();
@@ -202,15 +212,19 @@ async fn register(
     }
     match failed {
         None => Ok((earlier.into_iter().collect::<Option<_>>().ok_or_else(malformed)?, is_truncated)),
-        Some(failure) if failure.code == ErrorCode::ResourceExhausted => {
-            Err(Failure { hint: None, ..failure })
-        }
-        // The code and the hint of the failure concern another shard, and would mislead the client.
-        Some(failure) => Err(Failure::unavailable(format!(
-            "cannot check a unique value: its shard has failed with {}; this attempt was not applied",
-            failure.code
-        ))),
+        Some(failure) => Err(of_other_shard(failure)),
     }
+}
+
+/// The code and the hint of a failure that concerns the shard of a value would mislead the client.
+fn of_other_shard(failure: Failure) -> Failure {
+    if failure.code == ErrorCode::ResourceExhausted {
+        return Failure { hint: None, ..failure };
+    }
+    Failure::unavailable(format!(
+        "cannot check a unique value: its shard has failed with {}; this attempt was not applied",
+        failure.code
+    ))
 }
 
 /// Sends each claim to the shard of its key for a challenge, and otherwise to the shard of its value. The requests

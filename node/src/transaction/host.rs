@@ -17,7 +17,7 @@ use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::transactions::Transactions;
-use krita_node_machine::unique::Demands;
+use krita_node_machine::unique::{Claim, Demands};
 use krita_node_machine::{Machine, Outcome, command};
 use krita_node_replica::admission::{Operations, Origin};
 use krita_node_replica::replica::proposer::Admitted;
@@ -197,6 +197,15 @@ pub(crate) trait Host: Clone + 'static {
         operations: &[KeyOperation],
         claiming: Claiming,
     ) -> Result<(Clearance, Demands), Failure>;
+
+    /// The claims that other keys imply on the wanted values of probed indexes, as of `version` or later. This core must
+    /// lead the shard of those values.
+    async fn rivals(
+        &self,
+        shard: ShardNumber,
+        demands: &Demands,
+        version: u64,
+    ) -> Result<Vec<Claim>, Failure>;
 
     /// Digests the keys in `part` of each range, which the transaction has locked. It does not read the range of a
     /// query.

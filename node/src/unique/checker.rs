@@ -20,7 +20,7 @@ use krita_node_machine::command::patch::PatchStep;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::unique::{Clearance, UniqueStep};
 use krita_node_machine::indexes::Definition;
-use krita_node_machine::unique::{Demand, Demands, Enforced, UniqueValue, Verification};
+use krita_node_machine::unique::{Claim, Demand, Demands, Enforced, Verification};
 use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::patch::Attempt;
@@ -70,7 +70,7 @@ struct Start {
     /// The indexes of `demands` in which every key of the shard has claims on its values.
     verified: Vec<Definition>,
     /// The values that the entry may claim itself, in the order of the bits of [`Clearance::claimed`].
-    carriable: Vec<UniqueValue>,
+    carriable: Vec<Demand>,
 }
 
 impl UniqueChecker {
@@ -140,21 +140,43 @@ impl UniqueChecker {
         }
     }
 
+    /// See [`Host::rivals`].
+    pub(crate) async fn rivals(
+        &self,
+        shard: ShardNumber,
+        demands: &Demands,
+        version: u64,
+    ) -> Result<Vec<Claim>, Failure> {
+        let view = self.replicas.inspect(shard, |replica| {
+            let machine = led_machine(replica)?;
+            // Another leader may have registered the claims, and the entries of a range leave with it.
+            let owns_all = demands.probes().all(|(demand, _)| machine.ownership().owns_key(&demand.key));
+            if machine.version() < version || !owns_all {
+                return Err(shard_left());
+            }
+            Ok(KeyView::pin(replica, machine.log_time_ms(), &self.reading)?.with_prepared(machine, demands))
+        });
+        view.ok_or_else(shard_left)??.rivals(demands).await
+    }
+
     fn start(&self, replica: &Replica, demands: Demands, claiming: Claiming) -> Result<Start, Failure> {
         let machine = led_machine(replica)?;
-        let values = demands.wanted().iter().map(|demand| demand.value);
-        let mut carriable: Vec<UniqueValue> =
-            values.filter(|value| machine.is_per_tag(value.index)).collect();
+        let per_tag = demands.wanted().iter().filter(|demand| machine.is_per_tag(demand.value.index));
+        let mut carriable: Vec<Demand> = per_tag.cloned().collect();
         // Only the claimant finds a value that the write gives to two keys.
         let has_duplicates = carriable.len() > 1 && !demands.duplicates().is_empty();
-        if claiming == Claiming::Separately || carriable.len() > u64::BITS as usize || has_duplicates {
+        // Earlier releases read only 64 bits, but they have no probed index.
+        let is_too_long = carriable.len() > u64::BITS as usize && carriable.len() > demands.probes().count();
+        if claiming == Claiming::Separately || is_too_long || has_duplicates {
             carriable.clear();
         }
         let ids: BTreeSet<_> = demands.wanted().iter().map(|demand| demand.value.index).collect_tree();
         let verified = ids
             .into_iter()
             .filter(|id| machine.unique().get(*id).is_some_and(|it| it.verification == Verification::Passed))
-            .filter_map(|id| Some(machine.indexes().get(id)?.definition.clone()))
+            .filter_map(|id| {
+                Some(&machine.indexes().get(id)?.definition).filter(|it| !it.is_probed()).cloned()
+            })
             .collect();
         Ok(Start {
             clearance: Clearance {
@@ -162,8 +184,9 @@ impl UniqueChecker {
                 ..Clearance::of_transaction(machine.enforced().last_id())
             },
             carriable,
+            view: KeyView::pin(replica, machine.log_time_ms(), &self.reading)?
+                .with_prepared(machine, &demands),
             demands,
-            view: KeyView::pin(replica, machine.log_time_ms(), &self.reading)?,
             verified,
         })
     }
@@ -173,10 +196,27 @@ impl Start {
     /// Reads the view. Returns the clearance, and the demands that are left for the claimant.
     async fn read(self) -> Result<(Clearance, Demands), Failure> {
         let Self { mut clearance, mut demands, view, verified, carriable } = self;
-        let are_claimed = try_join_all(carriable.iter().map(|value| view.is_claimed(value))).await?;
-        for (bit, (value, _)) in carriable.iter().zip(are_claimed).enumerate().filter(|(_, (_, it))| !it) {
-            clearance.claimed |= 1 << bit;
-            demands.keep(|demand| demand.value == *value);
+        if !carriable.is_empty() {
+            let mut contested: BTreeSet<_> =
+                view.rivals(&demands).await?.iter().map(|it| it.value).collect_tree();
+            // In a probed index, a put that keeps its value carries a claim too, although its key may have a stored one.
+            let probed: BTreeSet<_> = demands.probes().map(|(demand, _)| demand.value).collect_tree();
+            let checks = carriable
+                .iter()
+                .map(|it| view.is_claimed(&it.value, probed.contains(&it.value).then_some(&it.key)));
+            let are_claimed = carriable.iter().zip(try_join_all(checks).await?);
+            contested
+                .extend(are_claimed.filter(|(_, is_claimed)| *is_claimed).map(|(demand, _)| demand.value));
+            if !contested.is_disjoint(&probed) {
+                contested.extend(probed);
+            }
+            // The bits can name some of 64 values, or all of any number.
+            if carriable.len() <= u64::BITS as usize || contested.is_empty() {
+                let free = || (0..).zip(&carriable).filter(|(_, demand)| !contested.contains(&demand.value));
+                clearance.claimed = free().fold(0, |bits, (bit, _)| bits | 1_u64.unbounded_shl(bit));
+                let free: BTreeSet<_> = free().map(|(_, demand)| demand.value).collect_tree();
+                demands.keep(|demand| free.contains(&demand.value));
+            }
         }
         keep_held(&mut demands, view, &verified).await?;
         Ok((clearance, demands))

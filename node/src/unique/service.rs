@@ -31,7 +31,7 @@ use krita_runtime::{Instant, Runtime, jitter};
 
 use crate::transaction::{part_moved, shard_left};
 use crate::unique::earlier::EarlierClaims;
-use crate::unique::view::{KeyState, KeyView, led_machine, pin, read_claims};
+use crate::unique::view::{KeyState, KeyView, led_machine, pin, read_claims_on};
 
 /// The most claims that are read at a time.
 const PAGE_CLAIMS_MAX: usize = 256;
@@ -125,9 +125,10 @@ impl ClaimService {
         })??;
         let mut earlier = EarlierClaims::default();
         for value in values {
-            let (mut start, end) = (Bytes::from(value.claims_from(0)), value.claims_from(version));
+            let mut start = Bytes::new();
             while !earlier.is_truncated() {
-                let page = read_claims(&view, &start, Some(&end[..]), PAGE_CLAIMS_MAX).await?;
+                let mut page = read_claims_on(&view, &value, &start, PAGE_CLAIMS_MAX).await?;
+                page.retain(|claim| claim.version < version);
                 page.iter().for_each(|claim| earlier.add(claim));
                 let Some(last) = page.get(PAGE_CLAIMS_MAX - 1) else { break };
                 start = successor(&last.encode());

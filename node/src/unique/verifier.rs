@@ -3,7 +3,8 @@
 //! The position is replicated, so a new leader continues from it. A key that is written meanwhile gets its claims from
 //! that write. A batch needs no clearance: it changes no key, and a claim on a value that its key has lost is harmless.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use krita_node_replica::context::leader_handle::LeaderTerm;
 use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
 use krita_node_replica::replica::Replica;
 use krita_proto::keys::successor;
+use krita_proto::ordering::CollectTree as _;
 use krita_runtime::{Runtime, TaskClass, join_all};
 
 use crate::transaction::Host;
@@ -165,18 +167,29 @@ impl Verifier {
                 batch.next = items[0].0.clone();
                 break;
             }
-            let reads =
-                items.iter().map(|(key, slot)| view.state(key, Some(slot), std::slice::from_ref(index)));
-            for ((key, slot), state) in items.iter().zip(join_all(reads).await) {
-                let state = state?;
-                bytes += slot.value_length();
-                if state.overflows {
+            let (demands, live) =
+                (RefCell::new(&mut batch.demands), items.iter().filter(|(_, slot)| view.is_live(slot)));
+            let first = batch.versions.len();
+            let reads = (first..).zip(live.clone()).map(|(position, (key, slot))| {
+                let demands = &demands;
+                view.with_value(key, slot, move |json| {
+                    demands.borrow_mut().want(position, key, [index], json)
+                })
+            });
+            for ((key, slot), wanted) in live.zip(join_all(reads).await) {
+                if wanted?.is_err() {
                     batch.overflowing = Some(key.clone());
                 }
-                batch.demands.want(batch.versions.len(), key, state.values);
-                batch.versions.insert(key.clone(), state.version);
+                bytes += slot.value_length();
+                batch.versions.insert(key.clone(), slot.version.0);
             }
             self.runtime.pause().await;
+        }
+        if index.is_probed() {
+            // A key's entry is its claim, so only a value that another key has too needs the claimant.
+            let contested: BTreeSet<_> =
+                view.rivals(&batch.demands).await?.iter().map(|it| it.value).collect_tree();
+            batch.demands.keep(|demand| !contested.contains(&demand.value));
         }
         Ok(batch)
     }

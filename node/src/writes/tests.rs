@@ -225,6 +225,7 @@ async fn enforce_unique_index(leader: &Leader) {
         prefix: "k".into(),
         fields: fields.unwrap(),
         unique: krita_json::Uniqueness::Global,
+        scope: krita_node_machine::indexes::Scope::All,
     };
     leader.shard.step(Vec::new(), Step::Index(IndexStep::Add(index))).await;
     leader.shard.step(Vec::new(), Step::Unique(UniqueStep::Enforce { id, name: "n".to_owned() })).await;

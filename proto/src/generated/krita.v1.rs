@@ -1482,8 +1482,8 @@ pub struct IndexInfo {
     /// No two keys may have the same values in the fields.
     #[prost(bool, tag = "26")]
     pub unique: bool,
-    /// `unique` holds only within each hash tag. For earlier clients, `fields` then ends with an extra one whose `text` is
-    /// `"{tag}"`. Releases before 0.3.0 send only that.
+    /// The index is per hash tag, and so is `unique`. For earlier clients, `fields` then ends with an extra one whose
+    /// `text` is `"{tag}"`. Releases before 0.3.0 send only that.
     #[prost(bool, tag = "27")]
     pub per_tag: bool,
     /// The build of this unique index has found duplicates. The index never becomes ready: drop it, correct the data, and
@@ -4155,8 +4155,9 @@ pub struct MetaIndex {
     /// Set by the node that authorizes a request: the caller administers only some prefixes, so a tenant's limits apply.
     #[prost(bool, tag = "28")]
     pub by_tenant: bool,
-    /// Only in requests: `unique` holds within each hash tag. The cluster stores this option as a last field `{tag}`.
+    /// In a request: the index is per hash tag, and so is `unique`. The cluster stores this option as a last field `{tag}`.
     /// Releases before 0.3.0 know only that form, so a client that may reach one must send both.
+    /// In the cluster's metadata: the index has no global entries.
     #[prost(bool, tag = "29")]
     pub per_tag: bool,
 }
@@ -7958,8 +7959,9 @@ pub struct IndexCreate {
     /// the request.
     #[prost(bool, tag = "26")]
     pub unique: bool,
-    /// `unique` holds only within each hash tag. Requires feature version 21. Releases before 0.3.0 ignore this field: if
-    /// the node may run one, also append a field whose `text` is `{tag}`, which it obeys or rejects.
+    /// The index speeds up only queries inside one hash tag, and `unique` holds within each tag. Requires feature version
+    /// 23, or 21 with `unique`. Releases before 0.3.0 ignore this field: if the node may run one, also append a field
+    /// whose `text` is `{tag}`, which it obeys or rejects.
     #[prost(bool, tag = "27")]
     pub per_tag: bool,
 }

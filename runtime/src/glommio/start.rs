@@ -131,6 +131,7 @@ where
         let core_options = options.clone();
         let name = format!("{}-{}", options.thread_name, core.0);
         let thread = thread::Builder::new().name(name).spawn(move || {
+            crate::allocator::keep_freed_blocks();
             let end =
                 run_core(core, &core_options, &core_node, &starts, |runtime| main(runtime, Rc::new(mesh)));
             core_node.beats[usize::from(core.0)].end();

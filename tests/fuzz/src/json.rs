@@ -37,7 +37,11 @@ pub fn json(input: &[u8]) {
         Err(PatchError::NotJson) => assert!(!is_json(value)),
         Err(PatchError::InvalidPatch(_)) => {}
     }
-    let projected = Projection::new(paths).expect("few fields").apply(value);
+    let projection = Projection::new(paths).expect("few fields");
+    let projected = projection.apply(value);
+    // Only an object that is long enough, and starts with its brace, is scanned with vector instructions.
+    let (scalar, vector) = ([b" ", value].concat(), [value, &[b' '; 256]].concat());
+    assert!(!value.starts_with(b"{") || projection.apply(&scalar) == projection.apply(&vector));
     assert_eq!(projected.is_some_and(|projected| is_json(&projected)), is_json(value));
 }
 

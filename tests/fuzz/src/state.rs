@@ -18,7 +18,7 @@ use krita_node::machine::command::{
 use krita_node::machine::indexes::{Definition, IndexId, id_of};
 use krita_node::machine::ownership::journal::{self, JournalPosition};
 use krita_node::machine::sessions::SessionCursor;
-use krita_node::machine::{FailedOperation, KeyVersions, Machine};
+use krita_node::machine::{FailedOperation, KeyVersions, Machine, spaces};
 use krita_node::meta::placement::{Candidate, place};
 use krita_node::meta::{Command, Join, MetaState, NamedIndex, NodeDescription};
 use krita_node::parsers;
@@ -267,6 +267,10 @@ pub fn command_examples() -> Vec<Vec<u8>> {
 /// Decodes a shard's sessions and transactions from a checkpoint or a snapshot. A decoded state must also apply
 /// commands.
 pub fn machine(input: &[u8]) {
+    for space in [spaces::INDEXES, spaces::CLAIMS] {
+        let prefix = spaces::probed_prefix(space, input);
+        assert!(prefix.is_none_or(|it| spaces::probed_prefix(space, it) == prefix && input.starts_with(it)));
+    }
     if let Some(matches) = krita_node::machine::ownership::decode_predicate(&input.to_vec().into()) {
         matches(input);
     }

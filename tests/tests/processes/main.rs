@@ -87,6 +87,7 @@ mod security_drill;
 mod service;
 mod shop;
 mod snapshots;
+mod storage_costs;
 mod storage_faults;
 mod storage_soak;
 mod support_bundle;

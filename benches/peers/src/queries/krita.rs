@@ -22,7 +22,7 @@ impl System for Client {
         create_index(self, "email", IndexDefinition::new("user/", [path("email")]).unique()).await?;
         // The copy that `last_orders_in_tag` reads.
         put_all(self, orders, |order| tagged_prefix(&order.user) + &order.key).await?;
-        create_index(self, "tagged", IndexDefinition::new("tagged/", [path("user"), path("created")])).await
+        create_index(self, "tagged", IndexDefinition::new("tagged/", [path("created")]).per_tag()).await
     }
 
     async fn open_orders(&self, _client: usize) -> Result<Vec<u64>> {
@@ -34,8 +34,8 @@ impl System for Client {
     }
 
     async fn last_orders_in_tag(&self, _client: usize, user: &str) -> Result<Vec<u64>> {
-        let (mut query, prefix) = (last_orders(user), tagged_prefix(user));
-        query.prefix = prefix.clone().into();
+        let prefix = tagged_prefix(user);
+        let query = Query::prefix(prefix.clone()).order_by(path("created")).reverse().limit(USER_LIMIT);
         numbers(self, &prefix, query).await
     }
 

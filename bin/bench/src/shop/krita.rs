@@ -88,13 +88,20 @@ impl KritaShop {
     }
 
     fn indexes(&self) -> [(String, IndexDefinition); 2] {
-        let by = |field| IndexDefinition::new(self.key("order/"), [path("user"), path(field)]);
-        let unique = match self.variant.is_globally_unique {
-            true => by("reference").unique(),
-            false => by("reference").unique_per_tag(),
+        let by = |field, has_user: bool| {
+            IndexDefinition::new(
+                self.key("order/"),
+                has_user.then(|| path("user")).into_iter().chain([path(field)]),
+            )
+        };
+        // If users share a tag, the indexes must tell them apart.
+        let Variant { has_tag_per_stripe, is_globally_unique, .. } = self.variant;
+        let unique = match is_globally_unique {
+            true => by("reference", true).unique(),
+            false => by("reference", has_tag_per_stripe).unique_per_tag(),
         };
         let name = |field| self.key(field).replace('/', "_");
-        [(name("reference"), unique), (name("created"), by("created"))]
+        [(name("reference"), unique), (name("created"), by("created", has_tag_per_stripe).per_tag())]
     }
 
     fn key(&self, rest: &str) -> String {
@@ -121,8 +128,8 @@ impl KritaShop {
     }
 
     fn newest_first(&self, user: u64) -> Query {
-        let of_user = Query::prefix(self.orders_of(user)).filter(Field::new("user").equals(user));
-        of_user.order_by(path("created")).reverse()
+        let newest = Query::prefix(self.orders_of(user)).order_by(path("created")).reverse();
+        if self.variant.has_tag_per_stripe { newest.filter(Field::new("user").equals(user)) } else { newest }
     }
 }
 

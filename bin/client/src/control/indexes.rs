@@ -69,8 +69,8 @@ pub struct CreateArguments {
     /// Reject a write that would give two keys the same values in the fields.
     #[arg(long)]
     unique: bool,
-    /// Require uniqueness only among keys with the same hash tag, which saves a commit.
-    #[arg(long, requires = "unique")]
+    /// Speed up only queries inside one hash tag, which costs less. With --unique, compare only keys with the same tag.
+    #[arg(long)]
     per_tag: bool,
     /// Return at once, while the build continues.
     #[arg(long)]
@@ -181,6 +181,8 @@ fn write_line(out: &mut dyn Write, index: &Index) -> io::Result<()> {
     write!(out, "{}  {}  {}  {}", index.name, label(&index.prefix), fields(index).join(","), state(index))?;
     if index.is_unique {
         write!(out, "  unique{}", if index.is_per_tag { " per tag" } else { "" })?;
+    } else if index.is_per_tag {
+        write!(out, "  per tag")?;
     }
     if !index.is_ready && !index.has_failed {
         write!(out, "  {} %, {}", index.progress_per_mille / 10, shards(index))?;
@@ -198,6 +200,8 @@ fn write_details(out: &mut dyn Write, index: &Index) -> io::Result<()> {
     )?;
     if index.is_unique {
         writeln!(out, "unique: {}", if index.is_per_tag { "per tag" } else { "yes" })?;
+    } else if index.is_per_tag {
+        writeln!(out, "per tag: yes")?;
     }
     writeln!(out, "state: {}, {}", state(index), shards(index))?;
     writeln!(out, "build: {} %, {} keys examined", index.progress_per_mille / 10, index.keys_built)?;

@@ -19,7 +19,7 @@ pub(super) struct AggregateArguments {
     /// Print one row for each combination of these fields, separated by commas.
     #[arg(long, value_name = "FIELDS")]
     group_by: Vec<String>,
-    /// Print the exact sums of these fields.
+    /// Print the exact sums of these fields. A single dot sums whole values, such as counters.
     #[arg(long, value_name = "FIELDS")]
     sum: Vec<String>,
     /// Print the least values of these fields.

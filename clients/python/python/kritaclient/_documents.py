@@ -48,7 +48,7 @@ class Index:
     failed: bool = False
     #: If it has failed: up to 10 pairs of keys with the same value, of those that the token may read.
     duplicates: list[tuple[Data, Data]] = dataclasses.field(default_factory=list)
-    #: Whether it is unique only within each hash tag.
+    #: Whether it is per hash tag.
     per_tag: bool = False
 
 
@@ -227,7 +227,7 @@ class RangeAndIndexMethods(Runner):
         :param fields: up to 8 fields. The index serves equality on its leading fields, with a range and an order on
             the next. One field may refer to array elements, as ``lines[].sku`` does.
         :param unique: reject a write that would give two keys the same values in the fields.
-        :param per_tag: with ``unique``, compare only keys that have the same hash tag. That saves a commit.
+        :param per_tag: speed up only queries inside one hash tag, which costs less. ``unique`` then holds per tag.
         :raises kritaclient.ConditionFailed: the name belongs to an index with another definition.
         """
         if field is not None and fields is None:

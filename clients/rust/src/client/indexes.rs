@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_json::{IndexFields, Path, TermKind, Uniqueness};
+use krita_json::{IndexFields, IndexKind, Path, TermKind};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 
@@ -46,7 +46,7 @@ pub struct IndexDefinition {
     pub fields: Vec<Path>,
     /// No two keys may have the same values in the fields.
     pub is_unique: bool,
-    /// With `is_unique`: only keys with the same hash tag must differ.
+    /// The index speeds up only queries inside one hash tag. With `is_unique`, only keys with the same tag must differ.
     pub is_per_tag: bool,
 }
 
@@ -71,7 +71,13 @@ impl IndexDefinition {
     /// no other.
     #[must_use]
     pub fn unique_per_tag(self) -> Self {
-        Self { is_per_tag: true, ..self.unique() }
+        self.unique().per_tag()
+    }
+
+    /// Makes the index speed up only queries inside one hash tag. It then writes half as many entries.
+    #[must_use]
+    pub fn per_tag(self) -> Self {
+        Self { is_per_tag: true, ..self }
     }
 }
 
@@ -89,7 +95,7 @@ pub struct Index {
     pub fields: Vec<Path>,
     /// No two keys may have the same values in the fields.
     pub is_unique: bool,
-    /// The index is unique only within each hash tag.
+    /// See [`IndexDefinition::is_per_tag`].
     pub is_per_tag: bool,
     /// True if every shard has built the index.
     pub is_ready: bool,
@@ -114,7 +120,7 @@ impl Index {
     fn from_wire(info: wire::IndexInfo) -> Result<Self> {
         // Every release lists the tag as a field, whereas only later ones set `per_tag`.
         let info = v1::IndexInfo::from(info);
-        let (uniqueness, fields) = Uniqueness::of_listed(&info);
+        let (kind, fields) = IndexKind::of_listed(&info);
         // A node of an earlier release reports only `field`.
         let first = [info.field.clone().unwrap_or_default()];
         let fields = if fields.is_empty() { &first } else { fields };
@@ -132,7 +138,7 @@ impl Index {
             field: fields[0].clone(),
             fields,
             is_unique: info.unique,
-            is_per_tag: uniqueness == Uniqueness::PerTag,
+            is_per_tag: kind.is_per_tag,
             is_ready: info.ready,
             has_failed: info.failed,
             duplicates: info.duplicates.into_iter().map(|pair| (pair.key, pair.other_key)).collect(),
@@ -190,16 +196,22 @@ impl Client {
         let IndexDefinition { prefix, fields, is_unique, is_per_tag } = definition;
         let invalid = |error| Error::invalid(format!("cannot create the index: {error}"));
         let fields = IndexFields::new(TermKind::Instant, fields).map_err(invalid)?;
-        let uniqueness = Uniqueness::from_options(is_unique, is_per_tag).map_err(invalid)?;
-        let index = v1::MetaIndex { name: name.to_owned(), prefix, ..uniqueness.declare(fields.paths()) };
+        let kind = IndexKind { is_unique, is_per_tag };
+        let index = v1::MetaIndex { name: name.to_owned(), prefix, ..kind.declare(fields.paths()) };
         let needs_new_release = index.field.is_empty();
         // The declaration ends with the tag too, because an earlier release would ignore the field.
-        let index = wire::MetaIndex { per_tag: uniqueness == Uniqueness::PerTag, ..index.into() };
+        let index = wire::MetaIndex { per_tag: is_per_tag, ..index.into() };
         let change = wire::cluster_change::Change::CreateIndex(index);
         match self.cluster.change_cluster(change, self.default_timeout()).await {
             Ok(_) => Ok(()),
             Err(error @ Error::InvalidRequest(_)) if needs_new_release => match self.read_cluster(true).await
             {
+                Ok(state) if is_per_tag && !is_unique && state.feature < Feature::TagIndexes.version() => {
+                    Err(Error::new(
+                        ErrorCode::NotReady,
+                        "an index per hash tag that is not unique requires feature version 23: upgrade every node",
+                    ))
+                }
                 Ok(state) if is_per_tag && state.feature < Feature::UniquePerTag.version() => {
                     Err(Error::new(
                         ErrorCode::NotReady,

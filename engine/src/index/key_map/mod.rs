@@ -29,6 +29,12 @@ const SHARED_BYTES_MAX: usize = 4 << 10;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct KeyId(u32);
 
+impl KeyId {
+    pub(super) fn number(self) -> usize {
+        self.0 as usize
+    }
+}
+
 /// A map from byte strings to `V`; see the module.
 pub(super) struct KeyMap<V> {
     arena: Arena<V>,

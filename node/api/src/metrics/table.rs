@@ -228,6 +228,8 @@ metrics! {
     ReplayEntries, Gauge, "krita_replay_entries", [], "Log entries applied since the last checkpoints, which a restart would replay.";
     Tombstones, Gauge, "krita_index_tombstones", [], "Tombstones in memtables and sorted runs.";
     TombstonesSkipped, Counter, "krita_index_tombstones_skipped_total", [], "Tombstones that scans have skipped.";
+    KeysWritten, Counter, "krita_keys_written_total", [],
+        "Keys that this node's replicas have put or deleted, including index entries, deadlines and history.";
     ManifestFrames, Counter, "krita_manifest_frames_total", [], "Frames appended to manifest files.";
     IndexRuns, Gauge, "krita_index_runs", [], "Sorted runs (SSTables) in the indexes.";
     IndexRunBytes, Gauge, "krita_index_run_bytes", [], "Size of the sorted runs on disk.";

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use krita_json::{Access, IndexFields, Path, RangeOrder, Spelling, TermKind};
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
-use krita_node_machine::indexes::{Definition, IndexId};
+use krita_node_machine::indexes::{Definition, IndexId, Scope};
 use krita_node_meta::indexes::NamedIndex;
 use krita_proto::feature::Feature;
 use krita_proto::placement::{KeyPlacement, common_hash_tag, through_hash_tag};
@@ -23,7 +23,8 @@ pub const MERGED_RANGES_MAX: usize = 64;
 /// The indexes among which the shards choose.
 #[derive(Debug)]
 pub struct Plan<'a> {
-    /// The most promising index comes first. With `order_by`, at least one follows the order.
+    /// The most promising index comes first. With `order_by`, at least one follows the order, or there is none
+    /// and `outside_tag` is set.
     pub candidates: Vec<Candidate<'a>>,
     /// The terms by which `order_by` sorts.
     pub terms: TermKind,
@@ -32,6 +33,8 @@ pub struct Plan<'a> {
     /// Whether the shards may pass over entries of keys that the caller cannot read. Their work then depends on those
     /// keys, so the reply must not describe it.
     pub is_confined: bool,
+    /// An index per tag that would serve the query if its range were inside one tag.
+    pub outside_tag: Option<&'a NamedIndex>,
 }
 
 /// An index that can serve a query.
@@ -54,6 +57,8 @@ pub struct IndexRead {
     pub access: Access,
     /// Whether the index also covers keys outside the query's range.
     pub is_wider: bool,
+    /// Whether every key with a current entry in the ranges matches the filter.
+    pub is_exact: bool,
 }
 
 impl IndexRead {
@@ -64,6 +69,12 @@ impl IndexRead {
 
     /// Like [`Self::new`], on a shard that knows how the index's times are spelled.
     pub fn with_spelling(query: &Query, index: &Definition, spelling: Spelling) -> Option<Self> {
+        let has_entries =
+            index.scope == Scope::All || common_hash_tag(&query.range.start, &query.range.end).is_some();
+        Self::in_any_scope(query, index, spelling).filter(|_| has_entries)
+    }
+
+    fn in_any_scope(query: &Query, index: &Definition, spelling: Spelling) -> Option<Self> {
         let KeyRange { start, end } = &query.range;
         // Most indexes belong to other prefixes, and are ruled out here without an allocation.
         if !start.starts_with(&index.prefix) && !query.range.is_empty() {
@@ -75,7 +86,16 @@ impl IndexRead {
         }
         let access =
             index.fields.access_with_spelling(query.filter.as_ref(), query.order_by.as_ref(), spelling)?;
-        Some(Self { id: index.id, fields: index.fields.clone(), access, is_wider: keys != query.range })
+        // Only an index per tag has the stamps that prove an entry current.
+        let is_exact = index.scope == Scope::Tags
+            && query.filter.as_ref().is_none_or(|it| index.fields.implies(&access, it));
+        Some(Self {
+            id: index.id,
+            fields: index.fields.clone(),
+            access,
+            is_wider: keys != query.range,
+            is_exact,
+        })
     }
 
     /// Whether the entries can be read in the query's order, if `order_by` sorts by these terms.
@@ -107,8 +127,9 @@ impl Plan<'_> {
 }
 
 impl ClientQuery {
-    /// Returns one or two plans. The second orders by text terms, and serves if a shard lacks the indexes of the first,
-    /// which may still be building.
+    /// Returns the plans to try in turn. The second orders by text terms, and serves if a shard lacks the indexes of the first,
+    /// which may still be building. If only an index per tag has the order of a query across tags, a last plan has no
+    /// index, and the shards sort all matches.
     ///
     /// # Errors
     /// No index follows the query's order, or the named index cannot serve the query.
@@ -122,13 +143,21 @@ impl ClientQuery {
         let is_safe = |candidate: &Candidate<'_>| {
             candidate.read.stays_in_range()
                 || self.may_read(&candidate.index.definition.prefix)
-                || self.reads_own_tag(placement)
+                // A probed index mixes the entries of all prefixes that have one tag.
+                || (self.reads_own_tag(placement) && !candidate.index.definition.is_probed())
         };
-        let usable =
-            indexes.into_iter().filter(|_| self.index_use != IndexUse::Forbidden).filter_map(|index| {
-                Some(Candidate { index, read: Rc::new(IndexRead::new(&self.query, &index.definition)?) })
-            });
-        let (mut usable, others): (Vec<_>, Vec<_>) = usable.partition(is_safe);
+        let indexes = indexes.into_iter().filter(|_| self.index_use != IndexUse::Forbidden);
+        let mut usable: Vec<_> = indexes
+            .filter_map(|index| {
+                let read = IndexRead::in_any_scope(&self.query, &index.definition, Spelling::Any)?;
+                Some(Candidate { index, read: Rc::new(read) })
+            })
+            .collect();
+        let is_inside_tag = common_hash_tag(&self.query.range.start, &self.query.range.end).is_some();
+        let per_tag: Vec<_> =
+            usable.extract_if(.., |it| it.index.definition.scope == Scope::Tags && !is_inside_tag).collect();
+        let outside_tag = per_tag.iter().find(|it| self.names(it)).or(per_tag.first()).map(|it| it.index);
+        let (mut usable, others): (Vec<_>, Vec<_>) = usable.into_iter().partition(is_safe);
         // An index that would confine the query is no better than one that the caller may read, with the same fields.
         let is_needed = |other: &Candidate<'_>| {
             self.names(other) || usable.iter().all(|safe| safe.read.fields != other.read.fields)
@@ -139,7 +168,7 @@ impl ClientQuery {
             if !shards_choose {
                 return Err(Failure::needs_upgrade("queries that name an index"));
             }
-            if !usable.iter().any(|candidate| self.names(candidate)) {
+            if !usable.iter().chain(&per_tag).any(|candidate| self.names(candidate)) {
                 return Err(Failure::invalid(format!(
                     "cannot use the index {}: it must exist, its prefix must cover the query's range, and the filter \
                      or the order must use its first field",
@@ -158,9 +187,23 @@ impl ClientQuery {
                 candidates.truncate(1);
             }
             let is_confined = !candidates.iter().all(is_safe);
-            Some(Plan { candidates, terms, first_is_named, is_confined })
+            Some(Plan { candidates, terms, first_is_named, is_confined, outside_tag })
         });
-        let plans: Vec<_> = plans.collect();
+        let mut plans: Vec<_> = plans.collect();
+        let terms = TermKind::Instant;
+        let has_order = |it: &&Candidate<'_>| {
+            self.query.order_by.is_some() && kinds.contains(&terms) && it.read.follows_order(terms)
+        };
+        if let Some(Candidate { index, .. }) = per_tag.iter().find(has_order) {
+            let outside_tag = Some(*index);
+            plans.push(Plan {
+                candidates: Vec::new(),
+                terms,
+                first_is_named: false,
+                is_confined: false,
+                outside_tag,
+            });
+        }
         match self.query.order_by.as_ref().filter(|_| plans.is_empty()) {
             None => Ok(plans),
             Some(field) => Err(self.cannot_order(field, &usable, shards_choose)),

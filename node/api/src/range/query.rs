@@ -178,8 +178,14 @@ impl ClientQuery {
         if filter_feature.is_some_and(|needed| feature_version < needed.version()) {
             return Err(Failure::needs_upgrade("filters on array elements and times"));
         }
-        if self.query.aggregation.is_some() && feature_version < Feature::Aggregates.version() {
-            return Err(Failure::needs_upgrade("aggregates"));
+        if self.query.aggregation.as_ref().is_some_and(|it| feature_version < it.required_feature().version())
+        {
+            let is_known = feature_version >= Feature::Aggregates.version();
+            return Err(Failure::needs_upgrade(if is_known {
+                "aggregates of whole values"
+            } else {
+                "aggregates"
+            }));
         }
         let is_in_transaction =
             self.for_check.is_some() || self.query.except_keys.iter().any(|key| !key.is_empty());

@@ -1,6 +1,6 @@
 //! The methods of `krita.v1.Krita` that create and drop a secondary index. Each sends the command of `kritactl index`.
 
-use krita_json::{Path, TAG_FIELD, Uniqueness};
+use krita_json::{IndexKind, Path, TAG_FIELD};
 use krita_net::http::{Done, IncomingBody, OutgoingBody, Response};
 use krita_node_api::access::Caller;
 use krita_node_base::failure::Failure;
@@ -25,11 +25,10 @@ pub(super) async fn create(call: &Call, body: IncomingBody) -> Result<Response<O
     }
     // Release 0ab8f97 has this field instead of `per_tag`.
     let has_tag_field = fields.pop_if(|last| last.names.is_empty() && last.text == TAG_FIELD).is_some();
-    let unique = Uniqueness::from_options(unique, per_tag || has_tag_field)
-        .map_err(|error| Failure::invalid(error.to_string()))?;
+    let kind = IndexKind { is_unique: unique, is_per_tag: per_tag || has_tag_field };
     let fields: Result<Vec<Path>, _> = field.iter().chain(&fields).map(Path::from_wire).collect();
     let fields = fields.map_err(|error| Failure::invalid(format!("cannot index this field: {error}")))?;
-    let index = v1::MetaIndex { name, prefix, ..unique.declare(&fields).into() };
+    let index = v1::MetaIndex { name, prefix, ..kind.declare(&fields).into() };
     execute(call, &caller, Change::CreateIndex(index), timeout_ms).await
 }
 

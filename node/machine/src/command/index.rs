@@ -86,7 +86,7 @@ pub struct BuildBatch {
     pub next: Bytes,
     /// The number of keys examined between `from` and `next`.
     pub keys: u32,
-    /// The index entries for the examined keys.
+    /// The index entries for the examined keys. If the index has stamps, each entry is followed by its stamp.
     pub entries: Vec<Bytes>,
     /// The spelling of their times. It is `Any` unless the index was added with [`IndexStep::AddUtc`].
     pub spelling: Spelling,

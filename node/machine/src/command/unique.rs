@@ -64,7 +64,7 @@ pub struct Clearance {
     /// The check relied on the command to take a value away from one of its own keys.
     pub moves_values: bool,
     /// Bit n is set if the command itself claims its nth value in the indexes per hash tag. The values are numbered by
-    /// operation, and within one in ascending order.
+    /// operation, and within one in ascending order. If all bits are set, so are those of any further values.
     pub claimed: u64,
 }
 

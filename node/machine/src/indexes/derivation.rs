@@ -4,10 +4,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use krita_engine::{Derivation, Space};
+use krita_engine::{Derivation, Index, Space};
 use krita_proto::placement::KeyPlacement;
 
-use super::LiveIndexes;
+use super::{LiveIndexes, Phase};
 use crate::Machine;
 use crate::spaces::INDEXES;
 
@@ -41,5 +41,9 @@ impl Derivation for IndexDerivation {
 
     fn key_of<'a>(&self, entry: &'a [u8]) -> Option<&'a [u8]> {
         self.live.key_of(entry)
+    }
+
+    fn has_built_after(&self, index: Index) -> bool {
+        self.live.all().iter().any(|live| !matches!(live.phase, Phase::Ready { since } if since <= index.0))
     }
 }

@@ -1,4 +1,4 @@
-//! What an index is, and how its entries are encoded. An entry is a key of the [`INDEXES`] space with an empty value:
+//! What an index is, and how its entries are encoded. An entry is a key of the [`INDEXES`] space:
 //!
 //! ```text
 //! size  field
@@ -14,18 +14,24 @@
 //! byte `FF`, with which no term starts, and an 8-byte hash of the key up to the tag's closing brace. The tag entries
 //! of such a prefix are adjacent too, so a query inside a tag does not pass over the entries of other tags.
 //!
+//! An index with [`Scope::Tags`] has only tag entries, and each has a [`Stamp`](super::Stamp) as its value. If it
+//! [is probed](Definition::is_probed), the hash is that of the tag alone, so that all keys that must differ are
+//! adjacent. The byte before the hash is then `F0` plus the number of fields, which lets [`probed_prefix`] find the end
+//! of the term without the definition.
+//!
 //! [`INDEXES`]: crate::spaces::INDEXES
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::SPACE_KEY_BYTES_MAX;
 use krita_json::{
-    COMPOUND_TERM_BYTES_MAX, INDEX_ELEMENTS_MAX, INDEX_FIELDS_MAX, IndexFields, PATH_DEPTH_MAX, Path,
-    TermKind, Uniqueness, declare_index,
+    COMPOUND_TERM_BYTES_MAX, INDEX_ELEMENTS_MAX, INDEX_FIELDS_MAX, IndexFields, IndexKind, PATH_DEPTH_MAX,
+    Path, TermKind, Uniqueness, declare_index,
 };
 use krita_proto::keys::prefix_end;
-use krita_proto::placement::{KeyPlacement, common_hash_tag, through_hash_tag};
+use krita_proto::placement::{KeyPlacement, common_hash_tag, hash_tag, through_hash_tag};
 use krita_proto::routing::KEY_BYTES_MAX;
 
+use super::Stamp;
 use crate::command::step::KeyRange;
 use crate::command::{CommandError, Reader};
 
@@ -47,8 +53,16 @@ pub(super) const DEFINITION_BYTES_MAX: usize =
 /// The byte that follows the id in a tag entry, and the length of that byte and the hash.
 const TAG_ENTRY: u8 = 0xff;
 const TAG_BYTES: usize = 1 + size_of::<u64>();
+/// The same byte in a probed entry, less the number of fields.
+const PROBED_ENTRY: u8 = 0xf0;
 
-const _: () = assert!(ID_BYTES + TAG_BYTES + COMPOUND_TERM_BYTES_MAX + KEY_BYTES_MAX <= SPACE_KEY_BYTES_MAX);
+/// Added to the encoded uniqueness of an index with [`Scope::Tags`].
+const TAGS_ONLY: u8 = 4;
+
+const _: () = assert!(PROBED_ENTRY as usize + INDEX_FIELDS_MAX < TAG_ENTRY as usize);
+const _: () = assert!(
+    ID_BYTES + TAG_BYTES + COMPOUND_TERM_BYTES_MAX + KEY_BYTES_MAX + Stamp::BYTES <= SPACE_KEY_BYTES_MAX
+);
 
 /// Identifies an index in the cluster. Ids increase, and are never reused. 0 is no index.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
@@ -82,6 +96,18 @@ pub struct Definition {
     pub fields: IndexFields,
     /// Which keys must differ in the fields. A unique index has instant terms.
     pub unique: Uniqueness,
+    /// Which queries the index serves.
+    pub scope: Scope,
+}
+
+/// Which entries an index has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Scope {
+    /// Global entries, and tag entries too. Below feature version 23, an index that is unique per tag has these.
+    All,
+    /// Only tag entries, which serve only queries inside one tag. The index has instant terms, and is not globally
+    /// unique.
+    Tags,
 }
 
 impl Definition {
@@ -91,7 +117,7 @@ impl Definition {
     /// If the field has elements.
     pub fn with_text_terms(id: IndexId, prefix: Bytes, field: Path) -> Self {
         let fields = IndexFields::new(TermKind::Text, vec![field]).expect("the field has no elements");
-        Self { id, prefix, fields, unique: Uniqueness::None }
+        Self { id, prefix, fields, unique: Uniqueness::None, scope: Scope::All }
     }
 
     /// Whether the index is unique, in the cluster or within each hash tag.
@@ -102,6 +128,16 @@ impl Definition {
     /// Whether the index is unique within each hash tag.
     pub fn is_per_tag(&self) -> bool {
         self.unique == Uniqueness::PerTag
+    }
+
+    /// Whether the entries take the place of unique claims. Those on elements cannot, because they may overflow.
+    pub fn is_probed(&self) -> bool {
+        self.scope == Scope::Tags && self.is_unique() && !self.fields.has_elements()
+    }
+
+    /// The options with which the index was declared.
+    pub fn kind(&self) -> IndexKind {
+        IndexKind { is_unique: self.is_unique(), is_per_tag: self.is_per_tag() || self.scope == Scope::Tags }
     }
 
     /// Whether the index was created below feature version 18, and orders times as text.
@@ -138,7 +174,38 @@ impl Definition {
         self.entries_of(KeyPlacement::WholeKey, key, value).next()
     }
 
-    /// All entries that a key with this value must have: one for each term, and a tag entry for each if it has a tag.
+    /// What precedes the key in the entries of all keys with this key's tag and unique value; `None` unless the index
+    /// [is probed](Self::is_probed) and lists the key.
+    pub fn probe_of(&self, key: &[u8], value: &[u8]) -> Option<Bytes> {
+        let tag_prefix = self.tag_prefix(key).filter(|_| self.is_probed())?;
+        Some([&tag_prefix[..], self.terms_of(key, value).first()?].concat().into())
+    }
+
+    /// What precedes the term in the entries from which `keys` are read: tag entries, if they are inside one tag.
+    pub fn entry_prefix_for(&self, placement: KeyPlacement, keys: &KeyRange) -> Vec<u8> {
+        let is_inside_tag =
+            self.has_tag_entries(placement) && common_hash_tag(&keys.start, &keys.end).is_some();
+        let of_tag = self.tag_prefix(&keys.start).filter(|_| is_inside_tag);
+        of_tag.map_or_else(|| entry_prefix(self.id).to_vec(), Vec::from)
+    }
+
+    fn has_tag_entries(&self, placement: KeyPlacement) -> bool {
+        placement.uses_tags() || self.scope == Scope::Tags
+    }
+
+    /// What the tag entry of a key starts with; `None` if the key has no hash tag.
+    fn tag_prefix(&self, key: &[u8]) -> Option<[u8; ID_BYTES + TAG_BYTES]> {
+        let (marker, hashed) = match self.is_probed() {
+            true => (PROBED_ENTRY + self.fields.paths().len() as u8, hash_tag(key)?),
+            false => (TAG_ENTRY, through_hash_tag(key)?),
+        };
+        let mut prefix = [marker; ID_BYTES + TAG_BYTES];
+        prefix[..ID_BYTES].copy_from_slice(&entry_prefix(self.id));
+        prefix[ID_BYTES + 1..].copy_from_slice(&KeyPlacement::WholeKey.position(hashed).to_be_bytes());
+        Some(prefix)
+    }
+
+    /// All entries that a key with this value must have: for each term, a global entry, a tag entry, or both.
     pub fn entries_of<'a>(
         &self,
         placement: KeyPlacement,
@@ -154,19 +221,19 @@ impl Definition {
         key: &'a [u8],
         terms: Vec<Vec<u8>>,
     ) -> impl Iterator<Item = Bytes> + use<'a> {
-        let id = self.id;
-        let tag_prefix = placement.uses_tags().then(|| tag_entry_prefix(id, key)).flatten();
+        let global = (self.scope == Scope::All).then_some(self.id);
+        let tag_prefix = self.has_tag_entries(placement).then(|| self.tag_prefix(key)).flatten();
         terms.into_iter().flat_map(move |term| {
             let of_tag =
                 tag_prefix.as_ref().map(|prefix| Bytes::from([&prefix[..], &term[..], key].concat()));
-            std::iter::once(entry_key(id, &term, key)).chain(of_tag)
+            global.map(|id| entry_key(id, &term, key)).into_iter().chain(of_tag)
         })
     }
 
     /// The compound term and the data key of one of this index's entries; `None` if it is malformed.
     pub fn split<'a>(&self, entry: &'a [u8]) -> Option<(&'a [u8], &'a [u8])> {
         let rest = entry.strip_prefix(&entry_prefix(self.id)[..])?;
-        let rest = if rest.first() == Some(&TAG_ENTRY) { rest.get(TAG_BYTES..)? } else { rest };
+        let rest = if rest.first() >= Some(&PROBED_ENTRY) { rest.get(TAG_BYTES..)? } else { rest };
         self.fields.split(rest).filter(|(_, key)| (1..=KEY_BYTES_MAX).contains(&key.len()))
     }
 
@@ -175,6 +242,7 @@ impl Definition {
             && self.prefix.len() <= PREFIX_BYTES_MAX
             && self.fields_bytes() <= FIELDS_BYTES_MAX
             && !(self.is_unique() && self.has_text_terms())
+            && (self.scope == Scope::All || (self.unique != Uniqueness::Global && !self.has_text_terms()))
     }
 
     pub(crate) fn encoded_bytes(&self) -> usize {
@@ -193,7 +261,8 @@ impl Definition {
     ///    -  the path
     ///  or, with instant terms (since feature version 18):
     ///    2  0, which earlier releases reject as an empty path
-    ///    1  0 = not unique, 1 = unique; since feature version 21: 2 = unique per hash tag
+    ///    1  0 = not unique, 1 = unique; since feature version 21: 2 = unique per hash tag; since 23: plus 4 if
+    ///       the index has only tag entries
     ///    1  number of paths; then each path
     /// ```
     ///
@@ -204,7 +273,8 @@ impl Definition {
         put_string(out, &self.prefix);
         if !self.has_text_terms() {
             out.put_u16_le(0);
-            out.put_slice(&[self.unique as u8, self.fields.paths().len() as u8]);
+            let scope = if self.scope == Scope::Tags { TAGS_ONLY } else { 0 };
+            out.put_slice(&[self.unique as u8 | scope, self.fields.paths().len() as u8]);
         }
         self.fields.paths().iter().for_each(|path| put_path(out, path));
     }
@@ -214,11 +284,14 @@ impl Definition {
     pub fn decode(reader: &mut Reader<'_>) -> Result<Self, CommandError> {
         let id = IndexId(reader.u64("index id")?);
         let prefix = Bytes::copy_from_slice(&take_string(reader, "index prefix")?);
+        let mut scope = Scope::All;
         let (kind, unique, paths) = match reader.u16("number of field names")? {
             0 => {
                 let [unique, count] = reader.u16("uniqueness and number of fields")?.to_le_bytes();
                 let known = [Uniqueness::None, Uniqueness::Global, Uniqueness::PerTag];
-                let unique = *known.get(usize::from(unique)).ok_or(CommandError::InvalidIndexStep)?;
+                scope = if unique & TAGS_ONLY == 0 { Scope::All } else { Scope::Tags };
+                let unique =
+                    *known.get(usize::from(unique & !TAGS_ONLY)).ok_or(CommandError::InvalidIndexStep)?;
                 let paths = (0..count).map(|_| {
                     let names = reader.u16("number of field names")?;
                     take_path(reader, names)
@@ -228,7 +301,7 @@ impl Definition {
             names => (TermKind::Text, Uniqueness::None, vec![take_path(reader, names)?]),
         };
         let fields = IndexFields::new(kind, paths).map_err(|_| CommandError::InvalidIndexStep)?;
-        Ok(Self { id, prefix, fields, unique })
+        Ok(Self { id, prefix, fields, unique, scope })
     }
 }
 
@@ -237,22 +310,11 @@ pub fn entry_prefix(id: IndexId) -> [u8; ID_BYTES] {
     id.0.to_be_bytes()
 }
 
-/// What precedes the term in the entries from which `keys` are read. It selects tag entries if they are inside one tag.
-pub fn entry_prefix_for(id: IndexId, placement: KeyPlacement, keys: &KeyRange) -> Vec<u8> {
-    let is_inside_tag = placement.uses_tags() && common_hash_tag(&keys.start, &keys.end).is_some();
-    is_inside_tag
-        .then(|| tag_entry_prefix(id, &keys.start))
-        .flatten()
-        .map_or_else(|| entry_prefix(id).to_vec(), Vec::from)
-}
-
-/// What the tag entry of a key starts with; `None` if the key has no hash tag.
-fn tag_entry_prefix(id: IndexId, key: &[u8]) -> Option<[u8; ID_BYTES + TAG_BYTES]> {
-    let hash = KeyPlacement::WholeKey.position(through_hash_tag(key)?);
-    let mut prefix = [TAG_ENTRY; ID_BYTES + TAG_BYTES];
-    prefix[..ID_BYTES].copy_from_slice(&entry_prefix(id));
-    prefix[ID_BYTES + 1..].copy_from_slice(&hash.to_be_bytes());
-    Some(prefix)
+/// An entry up to the end of its term, if its index is probed. This is a disk format; see [`krita_engine::PrefixOf`].
+pub fn probed_prefix(entry: &[u8]) -> Option<&[u8]> {
+    let fields = entry.get(ID_BYTES)?.checked_sub(PROBED_ENTRY).map(usize::from)?;
+    let terms = entry.get(ID_BYTES + TAG_BYTES..).filter(|_| fields <= INDEX_FIELDS_MAX)?;
+    Some(&entry[..ID_BYTES + TAG_BYTES + IndexFields::split_fields(fields, terms)?.0.len()])
 }
 
 /// The entry of a key whose value has this term.

@@ -28,7 +28,7 @@ use krita_json::Spelling;
 use krita_proto::routing::KEY_BYTES_MAX;
 
 use crate::command::index::{BuildBatch, CLEANING_ENDS, IndexStep};
-use crate::command::{CommandError, Reader};
+use crate::command::{CommandError, Reader, WriteCommand};
 use crate::spaces::INDEXES;
 use crate::{Applied, Changes, Machine, MachineError, OperationOutcome, Outcome};
 
@@ -37,17 +37,19 @@ mod entry;
 mod last_inserts;
 mod live;
 mod prefix_tree;
+mod stamp;
 #[cfg(test)]
 mod tests;
 
 pub use entry::{
-    Definition, FIELDS_BYTES_MAX, ID_BYTES, IndexId, PREFIX_BYTES_MAX, VALUE_ENTRIES_MAX, entry_key,
-    entry_prefix, entry_prefix_for, id_of,
+    Definition, FIELDS_BYTES_MAX, ID_BYTES, IndexId, PREFIX_BYTES_MAX, Scope, VALUE_ENTRIES_MAX, entry_key,
+    entry_prefix, id_of, probed_prefix,
 };
 pub(super) use entry::{put_string, take_string};
 use last_inserts::{EntryHash, LastInserts};
 pub use live::LiveIndexes;
 pub use prefix_tree::PrefixTree;
+pub use stamp::Stamp;
 
 /// The most indexes in a cluster.
 pub const INDEXES_MAX: usize = 1024;
@@ -280,7 +282,11 @@ impl Indexes {
             true => Phase::Ready { since: log_index },
             false => Phase::Building { next: Bytes::copy_from_slice(&batch.next) },
         };
-        changes.extend(batch.entries.iter().cloned().map(insert));
+        let stamp_bytes = if index.definition.scope == Scope::Tags { Stamp::BYTES } else { 0 };
+        changes.extend(batch.entries.iter().cloned().map(|mut entry| {
+            let stamp = entry.split_off(entry.len().saturating_sub(stamp_bytes));
+            insert(entry, stamp)
+        }));
     }
 
     /// Drops an index. If its id is below that of the oldest live index, its entries are trimmed at once. Otherwise the
@@ -336,7 +342,17 @@ impl Machine {
         match step {
             IndexStep::Add(definition) => indexes.add(definition, Spelling::Any),
             IndexStep::AddUtc(definition) => indexes.add(definition, Spelling::Utc),
-            IndexStep::Build(batch) => indexes.build(batch, log_index, &mut applied.changes),
+            IndexStep::Build(batch) => {
+                indexes.build(batch, log_index, &mut applied.changes);
+                let is_complete = |index: &ShardIndex| index.phase == Phase::Ready { since: log_index };
+                if indexes
+                    .get(batch.id)
+                    .is_some_and(|index| index.definition.is_probed() && is_complete(index))
+                {
+                    // A write in flight may have probed for an entry that was not built yet.
+                    self.void_clearances();
+                }
+            }
             IndexStep::Drop(id) => indexes.drop_index(*id, &mut applied.changes),
             IndexStep::Forget(id) => indexes.dropped.retain(|dropped| dropped != id),
             IndexStep::Purge(id) => indexes.purge(*id, &mut applied.changes),
@@ -357,22 +373,37 @@ impl Machine {
 
     /// Appends the index entries to the changes of a command that has just been applied.
     #[inline(never)]
-    pub(super) fn add_to_indexes(&mut self, changes: &mut Changes) {
+    pub(super) fn add_to_indexes(
+        &mut self,
+        command: &WriteCommand,
+        Applied { changes, version, .. }: &mut Applied,
+    ) {
         let placement = self.placement();
         let Indexes { live, last_write, last_inserts, .. } = &mut self.indexes;
         let (mut digest, mut respelled) = (0_u64, Vec::new());
-        for position in 0..changes.len() {
+        let versions = command.imported_versions().chain(std::iter::repeat(*version));
+        for (position, version) in (0..changes.len()).zip(versions) {
             let Some((key, value)) = written(&changes[position]) else { continue };
             if live.covering(key).next().is_none() {
                 continue;
             }
             *last_write = self.applied_index;
-            let Some(value) = value else { continue };
+            let (Some(value), Change::Put { checksum, .. } | Change::Computed { checksum, .. }) =
+                (value, &changes[position])
+            else {
+                continue;
+            };
+            let stamp = Stamp::new(version, *checksum);
             for entry in live.entries_with_spelling(placement, key, value, |id| respelled.push(id)) {
                 let hash = EntryHash::of(&entry);
                 last_inserts.record(hash, self.applied_index);
                 digest = digest.wrapping_add(hash.0);
-                changes.push(insert(entry));
+                let index = id_of(&entry).and_then(|id| live.get(id)).expect("the entry is of a live index");
+                let is_stamped = index.definition.scope == Scope::Tags;
+                changes.push(insert(
+                    entry,
+                    if is_stamped { Bytes::copy_from_slice(stamp.as_bytes()) } else { Bytes::new() },
+                ));
             }
         }
         for id in respelled {
@@ -401,6 +432,6 @@ pub fn written(change: &Change) -> Option<(&Bytes, Option<&Bytes>)> {
     }
 }
 
-fn insert(entry: Bytes) -> Change {
-    Change::Insert { space: INDEXES, key: entry, value: Bytes::new() }
+fn insert(entry: Bytes, stamp: Bytes) -> Change {
+    Change::Insert { space: INDEXES, key: entry, value: stamp }
 }

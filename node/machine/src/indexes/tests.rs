@@ -327,7 +327,7 @@ fn key_with_a_tag_has_a_tag_entry_only_where_keys_are_placed_by_tag() {
     assert!(IndexId(1).entries().contains(of_tag) && index.split(&of_tag[..ID_BYTES + 5]).is_none());
     let is_read_for = |start: &'static str, end: &'static str| {
         let keys = crate::command::step::KeyRange { start: start.into(), end: end.into() };
-        of_tag.starts_with(&entry_prefix_for(IndexId(1), HashTag, &keys))
+        of_tag.starts_with(&definition(1).entry_prefix_for(HashTag, &keys))
     };
     assert!(is_read_for("a/{t}/", "a/{t}0") && !is_read_for("a/{u}/", "a/{u}0"));
 }

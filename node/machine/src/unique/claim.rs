@@ -27,7 +27,9 @@ use crate::command::transfer::CURSOR_BYTES_MAX;
 use crate::indexes::{Definition, IndexId};
 
 const DIGEST_BYTES: usize = 16;
-const HEADER_BYTES: usize = 8 + 8 + DIGEST_BYTES + 8;
+/// The length of what all claims on one value start with.
+pub const VALUE_BYTES: usize = 8 + 8 + DIGEST_BYTES;
+const HEADER_BYTES: usize = VALUE_BYTES + 8;
 
 /// A claim must also fit in an item of a transfer's journal, and in its cursor.
 const _: () = {
@@ -111,6 +113,11 @@ impl UniqueValue {
 }
 
 impl Claim {
+    /// The claim that an index entry or a prepared put stands for. It is never stored.
+    pub fn implied(value: UniqueValue, key: Bytes) -> Self {
+        Self { value, version: 0, key }
+    }
+
     /// The claim's key in its key space. Steps and messages carry the same bytes.
     pub fn encode(&self) -> Bytes {
         [&self.value.claims_from(self.version)[..], &self.key[..]].concat().into()
@@ -145,7 +152,13 @@ mod tests {
     #[test]
     fn each_element_is_hashed_between_the_other_fields() {
         let fields = IndexFields::new(TermKind::Instant, Path::parse_list("c,b[],a").unwrap()).unwrap();
-        let index = Definition { id: IndexId(7), prefix: Bytes::new(), fields, unique: Uniqueness::Global };
+        let index = Definition {
+            id: IndexId(7),
+            prefix: Bytes::new(),
+            fields,
+            unique: Uniqueness::Global,
+            scope: crate::indexes::Scope::All,
+        };
         let expected = [b"sx", b"sy"].map(|element| {
             let mut input = 7_u64.to_be_bytes().to_vec();
             for identity in [b"sc", element, b"sa"] {

@@ -45,6 +45,8 @@ pub struct Demands {
     wanted: Vec<Demand>,
     /// The values that their keys have already, each with that key.
     kept: BTreeMap<UniqueValue, Bytes>,
+    /// For each value of a probed index, what its entries start with.
+    probes: BTreeMap<UniqueValue, Bytes>,
     /// The covered keys that the write puts or deletes, each with the position of its operation.
     replaced: BTreeMap<Bytes, usize>,
     /// Each operation must be valid after only those before it.
@@ -91,18 +93,37 @@ impl Demands {
     ) -> Result<(), TooManyValues> {
         if indexes.cover(key) {
             self.replaced.insert(key.clone(), operation);
-            self.want(
-                operation,
-                key,
-                UniqueValue::all(indexes.covering(key), key, json.unwrap_or_default())?,
-            );
+            self.want(operation, key, indexes.covering(key), json.unwrap_or_default())?;
         }
         Ok(())
     }
 
-    /// Adds values that need a claim for a key.
-    pub fn want(&mut self, operation: usize, key: &Bytes, values: BTreeSet<UniqueValue>) {
+    /// Adds the values that a key with this JSON value has in these indexes.
+    pub fn want<'a>(
+        &mut self,
+        operation: usize,
+        key: &Bytes,
+        indexes: impl IntoIterator<Item = &'a Definition>,
+        json: &[u8],
+    ) -> Result<(), TooManyValues> {
+        let mut values = BTreeSet::new();
+        for index in indexes {
+            let mut of_index = UniqueValue::all([index], key, json)?;
+            self.probes.extend(of_index.first().and_then(|value| Some((*value, index.probe_of(key, json)?))));
+            values.append(&mut of_index);
+        }
         self.wanted.extend(values.into_iter().map(|value| Demand { operation, key: key.clone(), value }));
+        Ok(())
+    }
+
+    /// Whether one of the write's values is in a probed index.
+    pub fn is_probed(&self, value: &UniqueValue) -> bool {
+        self.probes.contains_key(value)
+    }
+
+    /// The wanted values of probed indexes, each with what its entries start with.
+    pub fn probes(&self) -> impl Iterator<Item = (&Demand, &Bytes)> {
+        self.wanted.iter().filter_map(|demand| Some((demand, self.probes.get(&demand.value)?)))
     }
 
     /// Marks the values that the claimant can skip: their keys have them already, or the write's entry claims them.

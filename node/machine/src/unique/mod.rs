@@ -6,7 +6,7 @@
 //!
 //! Invariant: from the step that enforces an index, the shard applies or prepares a put with a value in that index only
 //! if its clearance includes the index, and is newer than the key's last fence. The keys from before that step are
-//! **verified** in batches, by the same claims and challenges. `per_tag` saves the claim's commit within a hash tag.
+//! **verified** in batches, by the same claims and challenges. Within a hash tag, `per_tag` needs no claim.
 //!
 //! # Why no two keys get one value
 //!
@@ -49,7 +49,7 @@ mod per_tag;
 #[cfg(test)]
 mod tests;
 
-pub use claim::{Claim, TooManyValues, UniqueValue};
+pub use claim::{Claim, TooManyValues, UniqueValue, VALUE_BYTES};
 pub use demands::{Conflict, Demand, Demands, Enforced};
 use fences::Fences;
 
@@ -337,20 +337,27 @@ impl Machine {
         }
     }
 
-    /// Whether the shard has learned of every index that the source of a transfer has verified.
+    /// Whether the shard has learned of every index that the source of a transfer has verified. It must also have
+    /// built those that are probed, because their entries stand for the claims that other indexes transfer.
     pub(crate) fn enforces_all(&self, passed: &[IndexId]) -> bool {
-        passed.iter().all(|id| *id <= self.unique.last_id)
+        let lacks_entries =
+            |id| self.indexes.get(id).is_some_and(|it| it.definition.is_probed() && it.is_building());
+        passed.iter().all(|id| *id <= self.unique.last_id && !lacks_entries(*id))
+    }
+
+    /// Makes every write in flight repeat its check.
+    pub(crate) fn void_clearances(&mut self) {
+        if self.unique.is_active() {
+            let version = self.version();
+            self.unique.fences.add_all(version);
+            self.void_carried_claims();
+        }
     }
 
     /// Prepares for owning a range whose keys have claims only in the indexes `passed`.
     pub(crate) fn take_over_unique(&mut self, passed: &[IndexId]) {
-        if !self.unique.is_active() {
-            return;
-        }
         // The range may have left the shard and returned since a write was cleared.
-        let version = self.version();
-        self.unique.fences.add_all(version);
-        self.void_carried_claims();
+        self.void_clearances();
         for index in self.unique.enforced.iter_mut().filter(|index| !passed.contains(&index.id)) {
             if !matches!(index.verification, Verification::Failed(_)) {
                 index.verification = Verification::Running { round: self.applied_index, next: Bytes::new() };

@@ -56,7 +56,13 @@ impl KeyVersions for Keys {
 
 fn definition(id: IndexId, fields: &str) -> Definition {
     let fields = IndexFields::new(TermKind::Instant, Path::parse_list(fields).unwrap()).unwrap();
-    Definition { id, prefix: "user/".into(), fields, unique: krita_json::Uniqueness::Global }
+    Definition {
+        id,
+        prefix: "user/".into(),
+        fields,
+        unique: krita_json::Uniqueness::Global,
+        scope: crate::indexes::Scope::All,
+    }
 }
 
 fn put(key: &'static str, value: &'static str) -> Operation {
@@ -412,4 +418,59 @@ fn failed_write_claims_nothing() {
     let outcome = shard
         .write(vec![Operation { condition: Condition::IfVersion(1), ..put("user/{a}/1", ANN) }], clearance);
     assert!(matches!(outcome, Outcome::ConditionFailed { .. }) && shard.claims.is_empty());
+}
+
+fn probed() -> Definition {
+    Definition { scope: crate::indexes::Scope::Tags, ..per_tag(ID) }
+}
+
+fn probing_shard() -> Shard {
+    let mut shard = Shard::default();
+    shard.step(Vec::new(), Step::Index(IndexStep::Add(probed())), None);
+    shard.unique(UniqueStep::Enforce { id: ID, name: "by_email".to_owned() });
+    shard
+}
+
+#[test]
+fn probed_index_stores_no_claim_but_voids_a_rival_and_lists_a_prepared_one() {
+    let mut shard = probing_shard();
+    let clearance = Clearance { claimed: 1, ..shard.clearance() };
+    assert!(is_applied(&shard.write(vec![put("user/{a}/1", ANN)], clearance)));
+    assert_eq!(shard.write(vec![put("user/other/{a}", ANN)], clearance), Outcome::LostRace);
+    shard.step(vec![put("user/{b}/1", ANN)], Step::Prepare(TRANSACTION), Some(clearance));
+    let separate = TransactionId { number: 8, ..TRANSACTION };
+    shard.step(vec![put("user/{c}/2", ANN)], Step::Prepare(separate), Some(shard.clearance()));
+    assert!(shard.claims.is_empty() && shard.machine.transactions().is_prepared(&separate));
+    let rivals = |key: &'static str| {
+        let mut demands = Demands::default();
+        demands.add(&shard.machine.enforced(), 0, &key.into(), Some(ANN.as_bytes())).unwrap();
+        Vec::from_iter(shard.machine.prepared_rivals(&demands).into_iter().map(|claim| claim.key))
+    };
+    assert_eq!(rivals("user/other/{b}"), ["user/{b}/1"]);
+    assert!(rivals("user/{b}/1").is_empty() && rivals("user/{c}/1").is_empty());
+}
+
+#[test]
+fn end_of_a_probed_build_voids_the_writes_in_flight() {
+    let mut shard = probing_shard();
+    let clearance = Clearance { claimed: 1, ..shard.clearance() };
+    assert!(!shard.machine.enforces_all(&[ID]));
+    let (from, next, spelling) = (probed().prefix, Bytes::new(), krita_json::Spelling::Any);
+    let batch =
+        crate::command::index::BuildBatch { id: ID, from, next, keys: 0, entries: Vec::new(), spelling };
+    shard.step(Vec::new(), Step::Index(IndexStep::Build(batch)), None);
+    assert!(shard.machine.enforces_all(&[ID]));
+    assert_eq!(shard.write(vec![put("user/{a}/1", ANN)], clearance), Outcome::LostRace);
+}
+
+#[test]
+fn filtered_prefix_of_an_entry_is_what_a_write_probes() {
+    let index = Definition { fields: definition(ID, "email, n").fields, ..probed() };
+    let (key, json) = (b"user/x/{a}/1", br#"{"email": "ann", "n": 1.0}"#);
+    let entries = Vec::from_iter(index.entries_of(krita_proto::placement::KeyPlacement::HashTag, key, json));
+    let probe = index.probe_of(b"user/{a}/2", br#"{"n": 1, "email": "\u0061nn"}"#).unwrap();
+    assert_eq!(entries, [[&probe[..], key].concat()]);
+    assert_eq!(crate::spaces::probed_prefix(crate::spaces::INDEXES, &entries[0]), Some(&probe[..]));
+    assert_eq!(index.split(&entries[0]).map(|(_, key)| key), Some(&key[..]));
+    assert_eq!(index.entries_of(krita_proto::placement::KeyPlacement::HashTag, b"user/1", json).count(), 0);
 }

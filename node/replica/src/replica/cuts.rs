@@ -13,7 +13,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_engine::{Slot, SlotContent};
+use krita_engine::{Slot, SlotContent, Space};
 use krita_node_api::request::ClientRequest;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Machine;
@@ -22,6 +22,7 @@ use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId}
 use krita_node_machine::command::{Operation, WriteCommand};
 use krita_node_machine::escrow::{LANES, Sum};
 use krita_node_machine::expiry::has_expired;
+use krita_node_machine::spaces::INDEXES;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
@@ -360,9 +361,11 @@ impl PinnedCut {
             content: SlotContent::Inline(sum.value[..].into()),
             deadline: sum.deadline,
         };
-        self.view
-            .keys
-            .write(sum.key.clone(), Some(slot).filter(|_| !has_expired(sum.deadline, self.log_time_ms)));
+        self.view.keys.overlay(
+            Space::DATA,
+            &sum.key,
+            Some(slot).filter(|_| !has_expired(sum.deadline, self.log_time_ms)),
+        );
     }
 
     /// Copies the result of a write that the store has just applied. The key has been locked since the marker, so no
@@ -381,11 +384,16 @@ impl PinnedCut {
         }
         if let Some(put) = write.action.value() {
             for entry in machine.indexes().shared().entries_of(machine.placement(), key, &put.value) {
-                self.view.keys.insert_index_entry(entry);
+                // The entries of the replaced value become stale, which is harmless.
+                self.view.keys.overlay(INDEXES, &entry, Some(Slot::empty(&entry)));
             }
         }
         // The transaction's lock delays the expiry of the previous value, but not of its own.
-        self.view.keys.write(key.clone(), slot.filter(|slot| !has_expired(slot.deadline, self.log_time_ms)));
+        self.view.keys.overlay(
+            Space::DATA,
+            key,
+            slot.filter(|slot| !has_expired(slot.deadline, self.log_time_ms)),
+        );
         Ok(())
     }
 }

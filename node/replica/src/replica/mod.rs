@@ -97,7 +97,6 @@ pub mod transfer;
 pub(crate) mod unapplied;
 pub mod unconfirmed;
 pub mod usage;
-pub mod view_keys;
 mod view_shares;
 pub mod views;
 

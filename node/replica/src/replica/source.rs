@@ -26,7 +26,6 @@ use crate::peers::Peers;
 use crate::replica::expiry::{LeaseTracker, PostponedReads, ReadTime};
 use crate::replica::load::Load;
 use crate::replica::owned::Owned;
-use crate::replica::view_keys::ViewKeys;
 use crate::replica::views::Views;
 
 /// How long one peer has to return a value.
@@ -98,7 +97,7 @@ pub struct ReadSource {
 
 /// A pinned view of a shard, with the shard's version at that point.
 pub struct ShardView {
-    pub keys: ViewKeys,
+    pub keys: krita_engine::PinnedView,
     /// See [`ReadSource::version_at`]. For the view of a cut, it is the cut's version.
     pub version: u64,
     /// The read time, which decides which of the view's keys have expired.
@@ -179,7 +178,7 @@ impl ReadSource {
 
     /// Pins a view of the shard's current state.
     pub fn pinned(&self, time: ReadTime) -> Result<ShardView, ReadError> {
-        let keys = ViewKeys::new(self.store.pinned(self.shard)?);
+        let keys = self.store.pinned(self.shard)?;
         let (version, ownership) = (self.version_at(keys.applied().0), self.owned.current());
         let (skipped, range, in_doubt) = Default::default();
         Ok(ShardView { version, keys, time, skipped, ownership, range, in_doubt })

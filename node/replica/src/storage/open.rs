@@ -52,6 +52,7 @@ pub(crate) fn log_options(config: &Config, log: u16, logs_total: u16) -> krita_e
         wire::kind_of(kind.into()) == Some(EntryKind::Command) && command::has_operations(payload)
     };
     options.decode_predicate = krita_node_machine::ownership::decode_predicate;
+    options.prefix_of = Some(krita_node_machine::spaces::probed_prefix);
     options.checkpoint_after_bytes = config.checkpoint_after_bytes;
     options.inline_value_bytes =
         usize::try_from(config.inline_value_bytes).expect("bounded by the configuration");

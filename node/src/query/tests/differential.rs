@@ -110,8 +110,9 @@ fn condition(random: &Random) -> (String, Predicate) {
     }
 }
 
+/// The first three quarters of the keys share a hash tag.
 fn key(number: u64) -> Bytes {
-    format!("d/{number:03}").into()
+    format!("d/{}/{number:03}", if number < KEYS * 3 / 4 { "{a}" } else { "{b}" }).into()
 }
 
 fn total_by_status() -> v1::Aggregation {
@@ -274,4 +275,24 @@ fn check_seed(seed: u64, case_count: usize) {
 fn no_combination_of_indexes_changes_a_result_or_more_than_doubles_a_cost() {
     let (seeds, case_count) = if std::env::var_os("KRITA_LONG").is_some() { (20, 50) } else { (1, 16) };
     (0..seeds).for_each(|seed| check_seed(60 + seed, case_count));
+}
+
+#[test]
+fn no_index_per_tag_changes_a_result_inside_or_across_tags() {
+    let seeds = if std::env::var_os("KRITA_LONG").is_some() { 20 } else { 1 };
+    for seed in 90..90 + seeds {
+        run(async move |fixture| {
+            let (random, mut indexes) = (Random::new(seed), Vec::new());
+            for fields in INDEXES {
+                indexes.push(fixture.create_index_per_tag("d/", fields).await);
+            }
+            let model = fixture.write_orders(&random).await;
+            for _ in 0..200 {
+                let Case { query, description, order_by, expected } = Case::random(&random, &model);
+                let is_shown = |bit: &usize| order_by == Some(INDEXES[*bit]) || random.chance(0.5);
+                fixture.show_indexes((0..INDEXES.len()).filter(is_shown).map(|bit| &indexes[bit]));
+                assert_eq!(fixture.answer(query).await.unwrap().0, expected, "seed {seed}: {description}");
+            }
+        });
+    }
 }

@@ -48,6 +48,7 @@ mod indexes;
 mod merging;
 mod nodes;
 mod paging;
+mod per_tag;
 mod planning;
 mod transfers;
 

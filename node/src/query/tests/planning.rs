@@ -1,6 +1,7 @@
 //! How shards choose among indexes: the work of typical and of adverse queries, and what `explain` says about it.
 
 use krita_json::{IndexFields, TermKind};
+use krita_node_machine::indexes::Scope;
 use krita_node_meta::indexes::IndexCatalog;
 
 use super::*;
@@ -8,6 +9,19 @@ use super::*;
 impl Fixture {
     /// Declares an index with instant terms, which no shard has yet. Its name consists of its fields.
     fn declare_instant_index(&self, prefix: &'static str, fields: &str) -> NamedIndex {
+        self.declare_with_scope(prefix, fields, Scope::All)
+    }
+
+    /// Like [`Self::create_instant_index`].
+    pub(super) async fn create_index_per_tag(&self, prefix: &'static str, fields: &str) -> NamedIndex {
+        let index = self.declare_with_scope(prefix, fields, Scope::Tags);
+        for shard in SHARDS {
+            self.build_index(shard, &index.definition, Vec::new()).await;
+        }
+        index
+    }
+
+    fn declare_with_scope(&self, prefix: &'static str, fields: &str, scope: Scope) -> NamedIndex {
         self.set_feature(Feature::ShardPlanning);
         let name = fields.replace(", ", "_").replace("[]", "");
         let fields = IndexFields::new(TermKind::Instant, Path::parse_list(fields).unwrap()).unwrap();
@@ -16,6 +30,7 @@ impl Fixture {
             prefix: prefix.into(),
             fields,
             unique: krita_json::Uniqueness::None,
+            scope,
         };
         let index = NamedIndex { name, definition };
         self.change_metadata(|state| assert!(state.indexes.create(&index).is_ok()));

@@ -22,7 +22,7 @@ use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;
-use krita_node_machine::unique::Demands;
+use krita_node_machine::unique::{Claim, Demands};
 use krita_node_machine::{KeyVersions, Machine, Outcome, command};
 use krita_node_meta::FEATURE_MAX;
 use krita_node_replica::admission::{Operations, Origin};
@@ -454,6 +454,10 @@ impl Host for FakeHost {
         _: &[KeyOperation],
         _: Claiming,
     ) -> Result<(Clearance, Demands), Failure> {
+        unreachable!("the scripts create no index")
+    }
+
+    async fn rivals(&self, _: ShardNumber, _: &Demands, _: u64) -> Result<Vec<Claim>, Failure> {
         unreachable!("the scripts create no index")
     }
 

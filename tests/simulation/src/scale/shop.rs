@@ -17,7 +17,7 @@ use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};
 use kritaclient::core::queue::Updates;
 use kritaclient::core::transaction::{Attempt, HotKeys};
-use kritaclient::json::Uniqueness;
+use kritaclient::json::IndexKind;
 use kritaclient::{Add, AddSpread, Condition, JobUpdate, NewJob, Path};
 
 use super::world::{SLICES, WRITE, World};
@@ -92,10 +92,10 @@ pub(super) fn create_indexes(world: &World) {
     if ready() > 0 {
         return;
     }
-    for (name, uniqueness) in [("reference", Uniqueness::PerTag), ("created", Uniqueness::None)] {
-        let fields = ["user", name].map(|field| Path::new([field]).expect("the name is valid"));
-        let index =
-            v1::MetaIndex { name: name.to_owned(), prefix: ORDERS.into(), ..uniqueness.declare(&fields) };
+    for (name, is_unique) in [("reference", true), ("created", false)] {
+        let kind = IndexKind { is_unique, is_per_tag: true };
+        let fields = [name].map(|field| Path::new([field]).expect("the name is valid"));
+        let index = v1::MetaIndex { name: name.to_owned(), prefix: ORDERS.into(), ..kind.declare(&fields) };
         world.change(&Change::CreateIndex(index));
     }
     let deadline = world.now() + ROUND_TIME_MAX;

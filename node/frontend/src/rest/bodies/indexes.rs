@@ -1,6 +1,6 @@
 //! The bodies of `/v1/indexes`.
 
-use krita_json::{Path, Uniqueness};
+use krita_json::{IndexKind, Path};
 use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -26,7 +26,8 @@ pub(crate) struct IndexBody {
     fields: Option<Vec<FieldBody>>,
     /// No two keys may have the same values in the fields.
     unique: Option<bool>,
-    /// With `unique`: only keys with the same hash tag must differ.
+    /// The index speeds up only queries inside one hash tag, and costs less. With `unique`, only keys with the same tag
+    /// must differ.
     per_tag: Option<bool>,
 }
 
@@ -39,9 +40,8 @@ impl IndexBody {
             _ => return Err(RestError::invalid("an index must have either field or fields")),
         };
         let fields: Vec<Path> = fields.into_iter().map(FieldBody::into_path).collect::<Result<_, _>>()?;
-        let unique = Uniqueness::from_options(self.unique == Some(true), self.per_tag == Some(true))
-            .map_err(|error| RestError::invalid(error.to_string()))?;
-        Ok(v1::MetaIndex { name: self.name, prefix, ..unique.declare(&fields).into() })
+        let kind = IndexKind { is_unique: self.unique == Some(true), is_per_tag: self.per_tag == Some(true) };
+        Ok(v1::MetaIndex { name: self.name, prefix, ..kind.declare(&fields).into() })
     }
 }
 
@@ -64,7 +64,7 @@ pub(crate) struct Index<'a> {
     fields: Vec<String>,
     /// No two keys may have the same values in the fields.
     unique: bool,
-    /// Present, and true, if only keys with the same hash tag must differ.
+    /// Present, and true, if the index is per hash tag.
     #[serde(skip_serializing_if = "Option::is_none")]
     per_tag: Option<bool>,
     /// Every shard has built the index.

@@ -5,8 +5,9 @@
 //! therefore remembers how far an empty page got, and the next one resumes there.
 
 use bytes::Bytes;
-use krita_engine::{ReadError, Slot};
+use krita_engine::{Direction, PinnedView, ReadError, ScanPage, ScanRange, Slot};
 use krita_node_machine::command::step::KeyRange;
+use krita_proto::keys::successor;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_runtime::{Instant, Runtime};
@@ -70,7 +71,7 @@ pub(crate) async fn live_keys(
     let (mut live, mut examined, mut chunk_keys) = (Vec::new(), 0, items_max.max(expected));
     let mut inline_bytes = 0;
     loop {
-        let chunk = view.keys.scan(&start, end, chunk_keys).await.map_err(PageError::Index)?;
+        let chunk = page_to_item(&view.keys, &start, end, chunk_keys).await.map_err(PageError::Index)?;
         let (chunk, last) = (chunk.items, chunk.examined_to);
         // A kilobyte of inline values costs about as much as a key.
         examined += chunk.iter().map(|(_, slot)| 1 + slot.content.inline_bytes() / 1024).sum::<usize>();
@@ -115,4 +116,27 @@ fn remember_skipped(skipped: &mut Vec<(HashRange, KeyRange)>, part: HashRange, r
         skipped.remove(0);
     }
     skipped.push((part, range));
+}
+
+/// Like [`PinnedView::page`] in ascending order, but no number of tombstones ends the page. It ends at an item, or at
+/// the end of the range.
+async fn page_to_item(
+    keys: &PinnedView,
+    start: &[u8],
+    end: Option<&[u8]>,
+    items_max: usize,
+) -> Result<ScanPage<(Bytes, Slot)>, ReadError> {
+    let direction = Direction::Forward;
+    let mut page = keys.page(ScanRange { start, end, direction }, items_max).await?;
+    while page.items.len() < items_max
+        && let Some(last) =
+            page.examined_to.take_if(|last| page.items.last().is_none_or(|(key, _)| key != last))
+    {
+        let range = ScanRange { start: &successor(&last), end, direction };
+        // Boxed, so that this rare path does not enlarge the future of every scan.
+        let next = Box::pin(keys.page(range, items_max - page.items.len())).await?;
+        page.items.extend(next.items);
+        page.examined_to = next.examined_to;
+    }
+    Ok(page)
 }

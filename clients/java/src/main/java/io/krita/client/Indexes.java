@@ -27,11 +27,24 @@ public final class Indexes {
      * @param prefix of the keys that it covers
      * @param fields up to 8, in the order in which the index sorts by them. One may have {@code []}.
      * @param uniqueness which keys must differ in the fields
+     * @param isPerTag whether it speeds up only queries inside one hash tag, which costs less
      */
-    public record Definition(String name, Bytes prefix, List<String> fields, Uniqueness uniqueness) {
-        /** Copies the fields. */
+    public record Definition(String name, Bytes prefix, List<String> fields, Uniqueness uniqueness, boolean isPerTag) {
+        /** Copies the fields. A unique index is per tag exactly if its uniqueness is. */
         public Definition {
             fields = List.copyOf(fields);
+            isPerTag = uniqueness == Uniqueness.NONE ? isPerTag : uniqueness == Uniqueness.PER_TAG;
+        }
+
+        /** Defines an index that is per tag only if its uniqueness is. */
+        public Definition(String name, Bytes prefix, List<String> fields, Uniqueness uniqueness) {
+            this(name, prefix, fields, uniqueness, false);
+        }
+
+        /** Returns a copy that is per tag. If it is unique, only keys with the same tag must differ. */
+        public Definition perTag() {
+            boolean isUnique = uniqueness != Uniqueness.NONE;
+            return isUnique ? uniquePerTag() : new Definition(name, prefix, fields, uniqueness, true);
         }
 
         /** Returns the definition of an index that is not unique. */
@@ -39,9 +52,10 @@ public final class Indexes {
             return new Definition(name, Bytes.of(prefix), List.of(fields), Uniqueness.NONE);
         }
 
-        /** Returns a copy with {@link Uniqueness#GLOBAL}. */
+        /** Returns a copy with {@link Uniqueness#GLOBAL}, unless {@link #perTag} has made it per tag. */
         public Definition unique() {
-            return new Definition(name, prefix, fields, Uniqueness.GLOBAL);
+            boolean staysPerTag = isPerTag && uniqueness == Uniqueness.NONE;
+            return staysPerTag ? uniquePerTag() : new Definition(name, prefix, fields, Uniqueness.GLOBAL);
         }
 
         /** Returns a copy with {@link Uniqueness#PER_TAG}. */
@@ -77,7 +91,7 @@ public final class Indexes {
     public void create(Definition index) {
         ObjectNode body = Json.object().put("name", index.name()).put("prefix_base64", index.prefix().array())
                 .put("unique", index.uniqueness() != Uniqueness.NONE)
-                .put("per_tag", index.uniqueness() == Uniqueness.PER_TAG);
+                .put("per_tag", index.isPerTag());
         index.fields().forEach(body.putArray("fields")::add);
         change("createIndex", Request.post("indexes", body));
     }
@@ -140,11 +154,11 @@ public final class Indexes {
     private static Status statusOf(JsonNode json) {
         Definition plain = new Definition(json.path("name").asText(), Json.bytes(json, "prefix").orElse(Bytes.EMPTY),
                 Json.elements(json, "fields").map(JsonNode::asText).toList(), Uniqueness.NONE);
-        Definition unique = json.path("per_tag").asBoolean() ? plain.uniquePerTag() : plain.unique();
+        Definition index = json.path("unique").asBoolean() ? plain.unique() : plain;
         List<List<Bytes>> duplicates = Json.elements(json, "duplicates")
                 .map(it -> List.of(Json.bytes(it, "key").orElseThrow(), Json.bytes(it, "other_key").orElseThrow()))
                 .toList();
-        return new Status(json.path("unique").asBoolean() ? unique : plain, json.path("ready").asBoolean(),
+        return new Status(json.path("per_tag").asBoolean() ? index.perTag() : index, json.path("ready").asBoolean(),
                 json.path("progress_per_mille").asDouble() / 1000, json.path("failed").asBoolean(), duplicates);
     }
 }

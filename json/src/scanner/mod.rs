@@ -1,13 +1,23 @@
 //! Finds the members of a JSON object in one pass, and validates the text as it goes (RFC 8259).
 //!
-//! Every filter, index and aggregate spends most of its time here. The scanner only skips: it decodes nothing, does
-//! not recurse, and examines strings eight bytes at a time. It accepts exactly what `serde_json` accepts.
-//! On orders of 120 and 600 bytes, `serde_json` takes 5.7 and 3.5 times as long, and `sonic-rs` with SSE2 3.7 and 1.6.
+//! Every filter, index and aggregate spends most of its time here. The scanner only skips: it decodes nothing, and does
+//! not recurse. It accepts exactly what `serde_json` accepts. [`vector`] scans all but short objects. This file has the
+//! scalar path, which gives the same results.
+//!
+//! No library fits: `simd-json` needs a mutable copy and builds a tape, and `sonic-rs` chooses its instructions when it
+//! is compiled. With SSE2, the latter takes 3.7 and 1.6 times as long as the scalar path on orders of 120 and 600 bytes.
+
+#[cfg(test)]
+mod tests;
+mod vector;
 
 use smallvec::SmallVec;
 
+/// Below this length, the scalar path is faster.
+const VECTOR_BYTES_MIN: usize = 3 * vector::BLOCK_BYTES;
+
 /// A member of an object.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Member<'a> {
     /// The member's name as written, with its quotes.
     pub(crate) quoted_name: &'a str,
@@ -20,6 +30,13 @@ pub(crate) struct Member<'a> {
 /// Visits the members of `text` in order, if it is an object. Returns `None` if it is not JSON.
 #[inline]
 pub(crate) fn visit_members<'a>(text: &'a str, mut visit: impl FnMut(Member<'a>)) -> Option<()> {
+    match text.len() >= VECTOR_BYTES_MIN && text.starts_with('{') {
+        true => vector::visit_members(text, &mut visit),
+        false => visit_scalar(text, &mut visit),
+    }
+}
+
+fn visit_scalar<'a>(text: &'a str, visit: &mut dyn FnMut(Member<'a>)) -> Option<()> {
     let mut scanner = Scanner { bytes: text.as_bytes(), at: 0 };
     if !scanner.take(b'{') {
         scanner.value()?;
@@ -118,9 +135,8 @@ impl Scanner<'_> {
                     self.at += 1;
                     return Some(is_escaped);
                 }
-                [b'\\', b'"' | b'\\' | b'/' | b'b' | b'f' | b'n' | b'r' | b't', ..] => 2,
-                [b'\\', b'u', a, b, c, d, ..] if [a, b, c, d].iter().all(u8::is_ascii_hexdigit) => 6,
-                [] | [b'\\' | ..0x20, ..] => return None,
+                [b'\\', ..] => escape_length(&self.bytes[self.at..])?,
+                [] | [..0x20, ..] => return None,
                 _ => 1,
             };
             is_escaped |= length > 1;
@@ -179,6 +195,15 @@ impl Scanner<'_> {
     }
 }
 
+/// The length of the valid escape sequence with which `bytes` start.
+fn escape_length(bytes: &[u8]) -> Option<usize> {
+    match *bytes {
+        [b'\\', b'"' | b'\\' | b'/' | b'b' | b'f' | b'n' | b'r' | b't', ..] => Some(2),
+        [b'\\', b'u', a, b, c, d, ..] if [a, b, c, d].iter().all(u8::is_ascii_hexdigit) => Some(6),
+        _ => None,
+    }
+}
+
 /// Returns a word whose lowest set bit is in the first quote, backslash or control character; 0 if there is none. The
 /// method is from Warren, "Hacker's Delight", section 6-1.
 #[inline(always)]
@@ -186,51 +211,4 @@ fn special_bytes(word: u64) -> u64 {
     let each = |byte: u8| u64::from_le_bytes([byte; 8]);
     let below = |word: u64, limit: u8| word.wrapping_sub(each(limit));
     (below(word, 0x20) | below(word ^ each(b'"'), 1) | below(word ^ each(b'\\'), 1)) & !word & each(0x80)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn check(text: &str) {
-        let expected = serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok();
-        assert_eq!(visit_members(text, |_| ()).is_some(), expected, "{text:?}");
-    }
-
-    #[test]
-    fn agrees_with_serde_on_all_short_sequences_of_tokens() {
-        let tokens = ["", "{", "}", "[", "]", ",", ":", "\"a\":", "\"a\"", "0", "1", "-", ".", "e", " "];
-        for number in 0..tokens.len().pow(5) {
-            let text: String =
-                (0..5).map(|at| tokens[number / tokens.len().pow(at) % tokens.len()]).collect();
-            check(&text);
-            check(&format!("[{text}]"));
-        }
-    }
-
-    #[test]
-    fn agrees_with_serde_after_any_edit_of_one_character() {
-        let text = concat!(
-            r#" {"a\n": [true, {"b":null,"c":{}}, [], -10.5E+3], "#,
-            r#""é long name": "\ud800 \\ \/ text", "d":false,"e":"x"} "#
-        );
-        for (at, character) in text.char_indices() {
-            let (before, after) = (&text[..at], &text[at + character.len_utf8()..]);
-            check(before);
-            check(&format!("{before}{after}"));
-            for other in '\0'..='\u{ff}' {
-                check(&format!("{before}{other}{after}"));
-                check(&format!("{before}{other}{character}{after}"));
-            }
-        }
-    }
-
-    #[test]
-    fn members_have_no_surrounding_whitespace() {
-        let mut members = Vec::new();
-        visit_members(r#"{ "a" : [ 1 ] , "\u0062":2 }"#, |it| {
-            members.push((it.quoted_name, it.is_escaped, it.value))
-        });
-        assert_eq!(members, [(r#""a""#, false, "[ 1 ]"), (r#""\u0062""#, true, "2")]);
-    }
 }

@@ -1,0 +1,112 @@
+//! Reads a pinned view without copying: a [`Scan`] lends the items of a range, and a [`Finder`] those of single keys.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+
+use crate::borrowed::SlotRef;
+use crate::error::ReadError;
+use crate::index::{IndexView, MergeCursor, PAGE_TOMBSTONES_MAX, Skipped};
+use crate::inner::Inner;
+use crate::range::{Direction, KeyRange, ScanRange};
+use crate::run::{Entry, HeldBlock};
+use crate::types::{ShardId, Space};
+
+/// Lends the items of a range in its direction. Drop it after an error or a canceled call.
+pub struct Scan<'a> {
+    inner: &'a Inner,
+    shard: ShardId,
+    space: Space,
+    /// `None` if the range is empty.
+    cursor: Option<MergeCursor>,
+    range: KeyRange,
+    direction: Direction,
+    skipped: Skipped,
+}
+
+impl<'a> Scan<'a> {
+    pub(crate) fn new(
+        inner: &'a Inner,
+        (shard, space): (ShardId, Space),
+        range: ScanRange<'_>,
+        cursor: Option<MergeCursor>,
+    ) -> Self {
+        let (direction, skipped) = (range.direction, Skipped::default());
+        Self { inner, shard, space, cursor, range: range.into(), direction, skipped }
+    }
+
+    /// The next key and its slot; `None` at the end of the range. One in a few thousand deleted keys is returned too,
+    /// without a slot, so that the caller can bound its work.
+    pub async fn next(&mut self) -> Result<Option<(&[u8], Option<SlotRef<'_>>)>, ReadError> {
+        let Some(cursor) = &mut self.cursor else { return Ok(None) };
+        let range = ScanRange { direction: self.direction, ..self.range.forward() };
+        loop {
+            let has_item =
+                cursor.advance().await.inspect_err(|error| self.inner.report_index(self.shard, error))?;
+            if !has_item || range.is_passed_at(cursor.key()) {
+                return Ok(None);
+            }
+            if cursor.entry().slot().is_some() {
+                break;
+            }
+            self.skipped.count(cursor);
+            if self.skipped.total().is_multiple_of(PAGE_TOMBSTONES_MAX) {
+                break;
+            }
+        }
+        Ok(Some((cursor.key(), cursor.entry().slot())))
+    }
+
+    /// The number of deleted keys that the scan has passed.
+    pub fn tombstones(&self) -> u64 {
+        self.skipped.total()
+    }
+}
+
+impl Drop for Scan<'_> {
+    fn drop(&mut self) {
+        let range = ScanRange { direction: self.direction, ..self.range.forward() };
+        self.inner.record_skips(self.shard, self.space, range, &self.skipped);
+    }
+}
+
+/// Looks up keys without I/O. It stays in the last block of each run, so neighbouring keys need no search of a filter,
+/// a block index or the cache.
+pub struct Finder<'a> {
+    view: &'a IndexView,
+    /// One for each of the view's runs.
+    blocks: Vec<HeldBlock<'a>>,
+    in_memtable: Option<Entry>,
+}
+
+/// A lookup needs a block that is not in the cache.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct NotCached;
+
+impl<'a> Finder<'a> {
+    pub(crate) fn new(view: &'a IndexView) -> Self {
+        Self { view, blocks: Vec::new(), in_memtable: None }
+    }
+
+    /// The key's slot; `None` if the key is absent.
+    pub fn find(&mut self, key: &[u8]) -> Result<Option<SlotRef<'_>>, NotCached> {
+        self.in_memtable = self.view.in_memtables(key);
+        if let Some(entry) = &self.in_memtable {
+            return Ok(entry.borrowed().slot());
+        }
+        self.blocks.resize_with(self.view.runs().len(), HeldBlock::default);
+        for (run, held) in self.view.runs().iter().zip(&mut self.blocks) {
+            let Some(file) = run.file_for(key).map(Rc::as_ref) else { continue };
+            if let Some(entry) = held.find(file, key)? {
+                return Ok(entry.slot());
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// The first key above all keys with this prefix; `None` if there is none.
+pub(crate) fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
+    let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
+    Some([&prefix[..last], &[prefix[last] + 1]].concat().into())
+}

@@ -1,0 +1,87 @@
+//! Indexes per hash tag, and pollers.
+
+use krita_node_machine::command::index::CLEANED_BY_CHECKPOINTS;
+
+use super::*;
+
+fn inside(tag: &str, query: v1::Query) -> v1::Query {
+    v1::Query { start: format!("d/{{{tag}}}/").into(), end: format!("d/{{{tag}}}0").into(), ..query }
+}
+
+fn document(number: usize) -> String {
+    format!(r#"{{"n": {}}}"#, number * 37 % 101)
+}
+
+#[test]
+fn query_across_tags_is_correct_and_explains_why_it_is_slow() {
+    run(async |fixture| {
+        fixture.create_index_per_tag("d/", "n").await;
+        let key = |number: usize| format!("d/{}/{number:03}", ["{a}", "{b}", "untagged"][number % 3]);
+        fixture.write(1, (0..101).map(|number| put(key(number), document(number)))).await;
+        let mut sorted: Vec<usize> = (0..101).collect();
+        sorted.sort_by_key(|number| number * 37 % 101);
+        for index in ["", "n"] {
+            let query = v1::Query { items_max: 7, index: index.into(), ..ordered("n", all()) };
+            let page = fixture.page(&query).await.unwrap();
+            assert!(
+                page.plan.contains("the index n is per tag, and the range is not inside one"),
+                "{}",
+                page.plan
+            );
+            assert_eq!(
+                keys_of(&fixture.results(query).await.items),
+                Vec::from_iter(sorted.iter().map(|it| key(*it)))
+            );
+        }
+        let page = fixture.page(&filtered("n = 37")).await.unwrap();
+        assert_eq!((keys_of(&page.items), page.examined), (vec!["d/{b}/001"], 101));
+        assert!(
+            page.plan.contains("scanned all keys of the range, because the index n is per tag"),
+            "{}",
+            page.plan
+        );
+        let page = fixture.page(&inside("b", filtered("n = 37"))).await.unwrap();
+        assert_eq!((keys_of(&page.items), page.examined, &page.index[..]), (vec!["d/{b}/001"], 1, "n"));
+    });
+}
+
+#[test]
+fn stamp_of_an_earlier_value_proves_nothing() {
+    run(async |fixture| {
+        fixture.create_index_per_tag("d/", "n").await;
+        let write =
+            async |key: &'static str, n| fixture.write(1, [put(key, format!(r#"{{"n": {n}}}"#))]).await;
+        for (key, n) in [("d/{a}/x", 1), ("d/{a}/y", 2), ("d/{a}/x", 3), ("d/{a}/y", 4), ("d/{a}/y", 2)] {
+            write(key, n).await;
+        }
+        let page = fixture.page(&inside("a", ordered("n", all()))).await.unwrap();
+        assert_eq!(keys_of(&page.items), ["d/{a}/y", "d/{a}/x"]);
+        assert_eq!(fixture.page(&inside("a", filtered("n in (1, 4)"))).await.unwrap().count, 0);
+    });
+}
+
+#[test]
+fn poller_passes_few_entries_in_either_direction_and_sees_a_key_that_returns() {
+    for reverse in [false, true] {
+        run(async move |fixture| {
+            fixture.context.store().enable_inline_values().await.unwrap();
+            fixture.create_instant_index("d/", "status, created").await;
+            fixture.step(1, Vec::new(), Step::Index(IndexStep::Cleaned(CLEANED_BY_CHECKPOINTS))).await;
+            let task = |number: usize, status| {
+                let created = if reverse { 1_000 - number } else { number };
+                put(format!("d/{number:03}"), format!(r#"{{"status": "{status}", "created": {created}}}"#))
+            };
+            fixture.write(1, (0..300).map(|number| task(number, "open"))).await;
+            let next =
+                v1::Query { items_max: 1, reverse, ..ordered("created", filtered(r#"status = "open""#)) };
+            for number in 0..300 {
+                let page = fixture.page(&next).await.unwrap();
+                assert_eq!(keys_of(&page.items), [format!("d/{number:03}")]);
+                assert!(page.examined <= 32, "round {number} has examined {}", page.examined);
+                fixture.write(1, [task(number, "done")]).await;
+            }
+            fixture.write(1, [task(7, "open")]).await;
+            assert_eq!(keys_of(&fixture.page(&next).await.unwrap().items), ["d/007"]);
+        });
+    }
+}
