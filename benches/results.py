@@ -20,6 +20,11 @@ def median(rounds: Iterable[Round], name: str) -> float | None:
     return float(statistics.median(values)) if values else None
 
 
+def spread(rounds: Sequence[Round], name: str) -> str:
+    """Returns the range of one result."""
+    return f"{cell(min(it[name] for it in rounds))} to {cell(max(it[name] for it in rounds))}"
+
+
 def cell(value: object) -> str:
     """Formats a value. A fraction keeps about three significant digits."""
     if isinstance(value, float):

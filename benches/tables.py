@@ -7,6 +7,19 @@ from machine import BenchmarkError
 from results import cell
 
 
+@dataclass(frozen=True, order=True)
+class Rate:
+    """A median, and the range of its rounds."""
+
+    median: float
+    low: float
+    high: float
+
+    def overlaps(self, other: "Rate") -> bool:
+        """Returns whether noise can explain the difference."""
+        return self.low <= other.high and other.low <= self.high
+
+
 @dataclass(frozen=True)
 class Table:
     """Rows of cells by their column headers. A selection that finds nothing is an error, so no row vanishes."""
@@ -35,6 +48,14 @@ class Table:
     def best(self, header: str) -> float:
         """Returns the highest number in a column. Of a cell with several numbers, the first counts."""
         return max(float(row[header].split()[0].replace(",", "")) for row in self.rows)
+
+    def rate(self, header: str) -> Rate:
+        """Returns the highest rate in a column. One without a range counts as uncertain by 5%."""
+        best = self.best(header)
+        row = next(it for it in self.rows if Table([it]).best(header) == best)
+        if " to " not in (text := row.get("Range", "").replace(",", "")):
+            return Rate(best, best * 0.95, best * 1.05)
+        return Rate(best, *map(float, text.split(" to ")))
 
     def __str__(self) -> str:
         """Leaves out empty columns, and aligns numbers to the right."""

@@ -53,8 +53,12 @@ def example_page() -> str:
         "tpcc": printed(["Between nodes", "System", "Isolation", "Totals", RATE], variants),
         "throughput": throughput.getvalue(),
         "queries": printed(
-            ["Operation", "Clients", "System", RATE],
-            ([name, 1, it, 5] for name in queries.OPERATIONS for it in systems),
+            queries.HEADER[:6],
+            (
+                [name, 1, system, it, *{"krita": (5, "4 to 6"), "jsonb": (3, "2 to 3")}.get(it, (8, "6 to 9"))]
+                for name in queries.OPERATIONS
+                for it, (system, _) in queries.VARIANTS.items()
+            ),
         ),
         "documents": printed(render.DOCUMENTS, (["get", it, *[1] * len(render.DOCUMENTS[2:])] for it in systems)),
         "watches": printed(features, ([*key, it, 1] for key in render.WATCHES.values() for it in ("krita", "etcd"))),
@@ -111,12 +115,12 @@ class Page(unittest.TestCase):
 
     def test_goals_compare_with_the_best_variant(self) -> None:
         goals = Table.find(example_page(), "Goal").rows
-        assert [it["Ratio"] for it in goals] == ["2.00", "0.75", "2.00", "0.75", "0.83", "0.83", "1.00", "2.00", "2.00"]
-        assert [it["Goal"] for it in goals[:3]] == ["1.5, met", "1.5, missed", "3, missed"]
+        assert [it["Ratio"] for it in goals] == [*["2.00"] * 3, "0.75", "0.83", *["0.62, equal"] * 2, "2.00", "2.00"]
+        assert [it["Goal"] for it in goals[:4]] == ["1.5, met", "3.5, missed", "1.5, met", "1.5, missed"]
 
-    def test_losses_include_comparisons_without_a_goal(self) -> None:
+    def test_losses_include_comparisons_without_a_goal_but_no_ties(self) -> None:
         losses = Table.find(example_page(), "PostgreSQL").rows
-        assert [it["Ratio"] for it in losses] == ["0.75", "0.75", "0.83", "0.83", "0.71", "0.71"]
+        assert [it["Ratio"] for it in losses] == ["0.75", "0.83", "0.83", "0.71", "0.71"]
 
     def test_links_to_and_from_the_page_resolve(self) -> None:
         page = example_page()

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from machine import usage
-from results import Round, cell, log, median
+from results import Round, log, median, spread
 from systems.cluster import Cluster
 
 Name = TypeVar("Name")
@@ -74,6 +74,5 @@ def wait_until_idle(cluster: Cluster) -> int:
 
 
 def _summary(rounds: list[Round]) -> Round:
-    rates = [it["per_second"] for it in rounds]
     medians = {name: median(rounds, name) for name, value in rounds[0].items() if isinstance(value, int | float)}
-    return {**medians, "spread": f"{cell(min(rates))} to {cell(max(rates))}"}
+    return {**medians, "spread": spread(rounds, "per_second")}

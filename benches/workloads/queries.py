@@ -5,11 +5,14 @@ from contextlib import ExitStack
 
 from generators import application
 from options import add_round_options, at_least, log_versions, some_of
-from results import log, median, print_table
+from results import log, median, print_table, spread
 from systems import SYSTEMS, TUNING
 from systems.cluster import Setup, launch
 
 TARGETS = ["krita", "postgresql"]
+# Each variant has its own cluster. These are its system and its flags for krita-peers.
+VARIANTS = {"krita": ("krita", ""), "jsonb": ("postgresql", ""), "typed columns": ("postgresql", "--typed")}
+HEADER = ["Operation", "Clients", "System", "Variant", "Per second", "Range", "Median, µs"]
 # The numbers of clients for each operation. The writes come last, because they change the results of the reads.
 OPERATIONS = {
     "open-orders": [1, 16],
@@ -33,10 +36,13 @@ def run(options: Namespace) -> None:
     rows = []
     with ExitStack() as stack:
         systems = {}
-        for name in options.targets:
-            log(f"loading {name}")
-            cluster = stack.enter_context(launch(SYSTEMS[name], options, Setup(settings=TUNING.get(name, {}))))
-            systems[name] = stack.enter_context(application(cluster, f"queries --orders {options.orders}"))
+        for variant, (name, flags) in VARIANTS.items():
+            if name in options.targets:
+                log(f"loading {variant}")
+                cluster = stack.enter_context(launch(SYSTEMS[name], options, Setup(settings=TUNING.get(name, {}))))
+                systems[variant] = stack.enter_context(
+                    application(cluster, f"queries --orders {options.orders} {flags}")
+                )
         for operation in (it for it in OPERATIONS if it in options.operations):
             for clients in OPERATIONS[operation]:
                 words = f"{operation} --clients {clients} --seconds {options.seconds}"
@@ -46,5 +52,6 @@ def run(options: Namespace) -> None:
                 ]
                 for name in systems:
                     rounds = [turn[name] for turn in turns[1:]]  # The first turn warms the caches.
-                    rows.append([operation, clients, name, median(rounds, "ops_per_second"), median(rounds, "p50_us")])
-    print_table(["Operation", "Clients", "System", "Per second", "Median, µs"], rows)
+                    rates = median(rounds, "ops_per_second"), spread(rounds, "ops_per_second")
+                    rows.append([operation, clients, VARIANTS[name][0], name, *rates, median(rounds, "p50_us")])
+    print_table(HEADER, rows)

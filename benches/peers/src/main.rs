@@ -80,7 +80,7 @@ async fn main() -> Result<()> {
         (Workload::Checkout(run), Target::Postgresql) => run.serve(&postgresql()).await,
         (Workload::Queries(run), Target::Krita) => run.serve(&Client::connect(krita()?).await?).await,
         (Workload::Queries(run), Target::Postgresql) => {
-            run.serve(&PostgreSql::new(&postgresql()).await?).await
+            run.serve(&PostgreSql::new(&postgresql(), run.typed).await?).await
         }
     }
 }

@@ -26,7 +26,8 @@ SMALL_SHOP = f"--orders 2000 --clients 16 {ONE_ROUND}"
 PARTS = {
     "checkout": Part(f"{CHECKOUT} --orders 500000 --seconds 4", SMALL_SHOP),
     "quotas": Part(
-        f"{CHECKOUT} --orders 100000 --cpu 20 --clients 16,32,64,128,256 --rounds 3 --seconds 4", SMALL_SHOP
+        f"{CHECKOUT} --orders 100000 --cpu 20 --clients 16,32,64,128,256 --seconds 4 --long-seconds 300",
+        f"{SMALL_SHOP} --long-seconds 3",
     ),
     "scaling": Part(
         "scaling --cpu 10 --simulate 6,9,24", f"--keys 1000 --clients 8 --simulate 6 {ONE_ROUND}", chart="scaling.svg"

@@ -7,7 +7,7 @@ from string import Template
 from typing import NamedTuple
 
 from results import cell
-from tables import Table
+from tables import Rate, Table
 
 from workloads import scaling
 from workloads.page.origin import Origin
@@ -83,15 +83,15 @@ class Comparison(NamedTuple):
     """Two rates from one part, and the ratio that the project aims for."""
 
     label: str
-    krita: float
-    baseline: float
+    krita: Rate
+    baseline: Rate
     goal: float | None = None
 
 
 def page(saved: Mapping[str, Saved]) -> str:
     """Returns the page."""
     compared = list(comparisons(saved))
-    losses = [it._replace(goal=None) for it in compared if it.krita < it.baseline]
+    losses = [it._replace(goal=None) for it in compared if it.krita.high < it.baseline.low]
     values: dict[str, object] = {
         # This part runs every system, so all of its versions are current.
         **saved["throughput"].origin,
@@ -104,7 +104,7 @@ def page(saved: Mapping[str, Saved]) -> str:
         "simulated": saved["scaling"].table(scaling.SIMULATED_HEADER[0]),
         "languages": saved["languages"].table("Client"),
         "disclosures": saved["checkout"].table("Isolation"),
-        "queries": _ratios((it._replace(goal=None) for it in _queries(saved["queries"].table(RATE))), "PostgreSQL"),
+        "queries": _query_variants(saved["queries"].table(RATE)),
         "documents": saved["documents"].table("Phase").select(*DOCUMENTS),
         "watches": _watches(saved["watches"].table("median")),
         "queues": _queues(saved["queues"].table("median")),
@@ -118,54 +118,66 @@ def page(saved: Mapping[str, Saved]) -> str:
 
 def comparisons(saved: Mapping[str, Saved]) -> Iterator[Comparison]:
     """Yields Krita's rates beside those of PostgreSQL's best variant."""
-    for name, label, goal in ("checkout", "on shared cores", 1.5), ("quotas", "with equal quotas per node", 3):
-        table = saved[name].table(RATE)
-        yield Comparison(f"Checkouts {label}, uniform", *_checkouts(table, "uniform"), goal)
-        yield Comparison(f"Checkouts {label}, hot", *_checkouts(table, "hot", "striped"), goal)
-    yield Comparison("Checkouts in the long run", *_checkouts(saved["long"].table(RATE), "uniform"))
+    yield Comparison("Checkouts over ten minutes", *_checkouts(saved["long"].table(RATE), "uniform"), 1.5)
+    label = "Checkouts with equal quotas per node, over five minutes"
+    yield Comparison(label, *_checkouts(saved["quotas"].table(RATE), "uniform"), 3.5)
+    table = saved["checkout"].table(RATE)
+    yield Comparison("Checkouts in short rounds, uniform", *_checkouts(table, "uniform"), 1.5)
+    yield Comparison("Checkouts in short rounds, hot", *_checkouts(table, "hot", "striped"), 1.5)
     table = saved["tpcc"].table(RATE)
     for level in "serializable", "read committed":
         for distance in "2 ms", "70 ms":
             yield Comparison(
                 f"Derived from TPC-C, against {level}, {distance} between nodes",
-                table.where(distance, "krita").best(RATE),
-                table.where(distance, "postgresql", level).best(RATE),
-                2 if level == "serializable" else None,
+                table.where(distance, "krita").rate(RATE),
+                table.where(distance, "postgresql", level).rate(RATE),
+                1.1 if (level, distance) == ("serializable", "2 ms") else None,
             )
     yield from _queries(saved["queries"].table(RATE))
     for method in "Read-modify-write", "`add`":
         table = saved["throughput"].table("Transfers").where(method)
-        yield Comparison(f"Transfers by {method.lower()}", table.best("Krita"), table.best("PostgreSQL"))
+        yield Comparison(f"Transfers by {method.lower()}", table.rate("Krita"), table.rate("PostgreSQL"))
     table = saved["documents"].table("Phase")
     for phase in dict.fromkeys(row["Phase"] for row in table.rows):
-        krita, postgresql = (table.where(phase, it).best("Documents/s") for it in ("krita", "postgresql"))
+        krita, postgresql = (table.where(phase, it).rate("Documents/s") for it in ("krita", "postgresql"))
         yield Comparison(f"Documents larger than the caches: {phase}", krita, postgresql)
 
 
-def _checkouts(table: Table, *variants: str) -> tuple[float, float]:
-    postgresql = max(table.where(merchants, "postgresql").best(RATE) for merchants in variants)
-    return table.where(variants[0], SHOP).best(RATE), postgresql
+def _checkouts(table: Table, *variants: str) -> tuple[Rate, Rate]:
+    postgresql = max(table.where(merchants, "postgresql").rate(RATE) for merchants in variants)
+    return table.where(variants[0], SHOP).rate(RATE), postgresql
 
 
 def _scaling(table: Table) -> Iterator[Comparison]:
     for workload, goal in ("transfers", 1.6), ("checkouts", 1.8):
-        six, three = (table.where(workload, it).best(RATE) for it in (scaling.LARGE, scaling.BASELINE))
+        # The range in this table is that of the ratio.
+        rates = table.select("Workload", "Cluster", RATE)
+        six, three = (rates.where(workload, it).rate(RATE) for it in (scaling.LARGE, scaling.BASELINE))
         yield Comparison(f"Krita's {workload} on 6 nodes, against 3 nodes", six, three, goal)
 
 
 def _queries(table: Table) -> Iterator[Comparison]:
     for operation, clients in dict.fromkeys((row["Operation"], row["Clients"]) for row in table.rows):
-        krita, postgresql = (table.where(operation, clients, it).best(RATE) for it in ("krita", "postgresql"))
+        krita, postgresql = (table.where(operation, clients, it).rate(RATE) for it in ("krita", "postgresql"))
         label = f"{QUERIES[operation]}, {clients} {'client' if clients == '1' else 'clients'}"
-        yield Comparison(label, krita, postgresql, 1.2 if operation == "last-orders-in-tag" else None)
+        yield Comparison(label, krita, postgresql, 1.3 if operation in ("last-orders-in-tag", "totals") else None)
+
+
+def _query_variants(table: Table) -> Table:
+    ratios = _ratios((it._replace(goal=None) for it in _queries(table)), "PostgreSQL").select(RATE, "Krita", "Ratio")
+    for variant in "jsonb", "typed columns":
+        for row, rate in zip(ratios.rows, (it[RATE] for it in table.rows if it["Variant"] == variant), strict=True):
+            row[f"PostgreSQL, {variant}"], row["Ratio"] = rate, row.pop("Ratio")
+    return ratios
 
 
 def _ratios(compared: Iterable[Comparison], baseline: str) -> Table:
     def row(it: Comparison) -> dict[str, str]:
-        ratio = it.krita / it.baseline
+        ratio = it.krita.median / it.baseline.median
         goal = f"{it.goal:g}, {'met' if ratio >= it.goal else 'missed'}" if it.goal else ""
-        rates = {"Krita": cell(it.krita), baseline: cell(it.baseline)}
-        return {RATE: it.label, **rates, "Ratio": cell(ratio), "Goal": goal}
+        rates = {"Krita": cell(it.krita.median), baseline: cell(it.baseline.median)}
+        tie = ", equal" if it.krita.overlaps(it.baseline) else ""
+        return {RATE: it.label, **rates, "Ratio": cell(ratio) + tie, "Goal": goal}
 
     return Table(list(map(row, compared)))
 

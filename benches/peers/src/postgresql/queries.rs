@@ -1,5 +1,4 @@
-//! The queries and indexed writes on PostgreSQL. Documents are `jsonb`, and each client has its own connection and
-//! prepared statements.
+//! The queries and indexed writes on PostgreSQL. Each client has its own connection and prepared statements.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -13,15 +12,45 @@ use super::Cluster;
 use crate::queries::orders::{OPEN_LIMIT, Order, Orders, USER_LIMIT, number_of};
 use crate::queries::{CLIENTS_MAX, System};
 
-const TABLES: &str = "create table orders (key text primary key, doc jsonb not null);
-    create table users (key text primary key, doc jsonb not null);";
+/// How the documents are stored, as SQL.
+struct Schema {
+    tables: &'static str,
+    indexes: &'static str,
+    /// The expressions of an order's fields.
+    user: &'static str,
+    status: &'static str,
+    created: &'static str,
+    total: &'static str,
+}
 
-const INDEXES: &str = "create index on orders ((doc->>'status'), (doc->>'created'));
-    create index on orders ((doc->>'user'), (doc->>'created'));
-    create unique index on users ((doc->>'email'));";
+const JSONB: Schema = Schema {
+    tables: "create table orders (key text primary key, doc jsonb not null);
+        create table users (key text primary key, doc jsonb not null);",
+    indexes: "create index on orders ((doc->>'status'), (doc->>'created'));
+        create index on orders ((doc->>'user'), (doc->>'created'));
+        create unique index on users ((doc->>'email'));",
+    user: "doc->>'user'",
+    status: "doc->>'status'",
+    created: "doc->>'created'",
+    total: "(doc->'total')::numeric",
+};
+
+/// The application fills a column for each field that a query needs, so the server never parses a document.
+const TYPED: Schema = Schema {
+    tables: r#"create table orders (key text collate "C" primary key, status text collate "C", cents bigint,
+            buyer text collate "C", created timestamptz, doc text not null);
+        create table users (key text collate "C" primary key, email text collate "C", doc text not null);"#,
+    indexes: "create index on orders (status, created); create index on orders (buyer, created);
+        create unique index on users (email);",
+    user: "buyer",
+    status: "status",
+    created: "created",
+    total: "cents",
+};
 
 pub struct PostgreSql {
     connections: Vec<Connection>,
+    is_typed: bool,
 }
 
 struct Connection {
@@ -34,26 +63,31 @@ struct Connection {
 
 impl PostgreSql {
     /// Creates the tables, and connects the clients.
-    pub async fn new(cluster: &Cluster) -> Result<Self> {
-        cluster.admin().await?.batch_execute(TABLES).await?;
+    pub async fn new(cluster: &Cluster, is_typed: bool) -> Result<Self> {
+        cluster.admin().await?.batch_execute(schema(is_typed).tables).await?;
         let mut connections = Vec::new();
         for _ in 0..CLIENTS_MAX {
-            connections.push(Connection::open(cluster.admin().await?).await?);
+            connections.push(Connection::open(cluster.admin().await?, is_typed).await?);
         }
-        Ok(Self { connections })
+        Ok(Self { connections, is_typed })
     }
 }
 
 impl Connection {
-    async fn open(client: Client) -> Result<Self> {
+    async fn open(client: Client, is_typed: bool) -> Result<Self> {
+        let Schema { user, status, created, .. } = schema(is_typed);
         let select = "select key, doc::text from orders where";
-        let open = format!("{select} doc->>'status' = 'open' order by doc->>'created' limit {OPEN_LIMIT}");
-        let last = format!("{select} doc->>'user' = $1 order by doc->>'created' desc limit {USER_LIMIT}");
+        let open = format!("{select} {status} = 'open' order by {created} limit {OPEN_LIMIT}");
+        let last = format!("{select} {user} = $1 order by {created} desc limit {USER_LIMIT}");
+        let (order, user) = match is_typed {
+            true => ("$1, $2, $3, $4, $5::text::timestamptz, $6", "$1, $2, $3"),
+            false => ("$1, $2::text::jsonb", "$1, $2::text::jsonb"),
+        };
         Ok(Self {
             open_orders: client.prepare(&open).await?,
             last_orders: client.prepare(&last).await?,
-            put_order: client.prepare("insert into orders values ($1, $2::text::jsonb)").await?,
-            put_user: client.prepare("insert into users values ($1, $2::text::jsonb)").await?,
+            put_order: client.prepare(&format!("insert into orders values ({order})")).await?,
+            put_user: client.prepare(&format!("insert into users values ({user})")).await?,
             client,
         })
     }
@@ -64,12 +98,14 @@ impl System for PostgreSql {
         let client = &self.connections[0].client;
         let mut copy = pin!(client.copy_in::<_, Bytes>("copy orders from stdin").await?);
         for chunk in orders.chunks(5_000) {
-            let rows: String =
-                chunk.iter().map(|order| format!("{}\t{}\n", order.key, order.json())).collect();
-            copy.send(rows.into()).await?;
+            let row = |order @ Order { key, user, status, created, cents, .. }: &Order| match self.is_typed {
+                true => format!("{key}\t{status}\t{cents}\t{user}\t{created}\t{}\n", order.json()),
+                false => format!("{key}\t{}\n", order.json()),
+            };
+            copy.send(chunk.iter().map(row).collect::<String>().into()).await?;
         }
         copy.finish().await?;
-        for statement in [INDEXES, "vacuum analyze", "checkpoint"] {
+        for statement in [schema(self.is_typed).indexes, "vacuum analyze", "checkpoint"] {
             client.batch_execute(statement).await?;
         }
         Ok(())
@@ -86,22 +122,36 @@ impl System for PostgreSql {
     }
 
     async fn totals(&self) -> Result<BTreeMap<String, String>> {
-        let sums = "select doc->>'status', sum((doc->'total')::numeric)::text from orders group by 1";
-        let rows = self.connections[0].client.query(sums, &[]).await?;
+        let Schema { status, total, .. } = schema(self.is_typed);
+        let unit = if self.is_typed { "0.01" } else { "1" };
+        let sums = format!("select {status}, (sum({total}) * {unit})::text from orders group by 1");
+        let rows = self.connections[0].client.query(&sums, &[]).await?;
         Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
     }
 
     async fn put_order(&self, client: usize, order: &Order) -> Result<()> {
         let Connection { client, put_order, .. } = &self.connections[client];
-        client.execute(put_order, &[&order.key, &order.json()]).await?;
+        let (Order { key, user, status, created, cents, .. }, doc) = (order, order.json());
+        match self.is_typed {
+            true => client.execute(put_order, &[key, status, &cents.cast_signed(), user, created, &doc]).await?,
+            false => client.execute(put_order, &[key, &doc]).await?,
+        };
         Ok(())
     }
 
     async fn put_user(&self, client: usize, id: u64, email: &str) -> Result<()> {
         let Connection { client, put_user, .. } = &self.connections[client];
-        client.execute(put_user, &[&format!("user/{id}"), &format!(r#"{{"email":"{email}"}}"#)]).await?;
+        let (key, doc) = (format!("user/{id}"), format!(r#"{{"email":"{email}"}}"#));
+        match self.is_typed {
+            true => client.execute(put_user, &[&key, &email, &doc]).await?,
+            false => client.execute(put_user, &[&key, &doc]).await?,
+        };
         Ok(())
     }
+}
+
+fn schema(is_typed: bool) -> Schema {
+    if is_typed { TYPED } else { JSONB }
 }
 
 fn numbers(rows: &[Row]) -> Result<Vec<u64>> {

@@ -48,6 +48,9 @@ pub trait System {
 pub struct Options {
     #[arg(long, value_parser = clap::value_parser!(u64).range(10_000..=99_999_999))]
     orders: u64,
+    /// PostgreSQL stores the queried fields in typed columns, instead of the documents as `jsonb`.
+    #[arg(long)]
+    pub typed: bool,
 }
 
 #[derive(Parser)]
