@@ -56,11 +56,6 @@ pub enum BodyError {
     /// The body does not fit into the core's memory budget.
     #[error("cannot accept the request: the node's memory for requests in flight is full; retry later")]
     Overloaded,
-    /// The request has waited too long behind others of its HTTP/2 connection.
-    #[error(
-        "the node is overloaded (too many requests wait on this connection); this attempt was not applied"
-    )]
-    Displaced,
     /// The other side stopped sending, or broke the rules of HTTP.
     #[error("the request body is incomplete: {0}")]
     Broken(#[from] hyper::Error),
@@ -75,8 +70,6 @@ pub(super) struct BodyRules {
     pub(super) budget: MemoryBudget,
     /// See [`MemoryOwner`].
     pub(super) owner: Cell<u64>,
-    /// The class to which the service has moved the task of the latest request. The connection follows it.
-    pub(super) class: Cell<krita_runtime::TaskClass>,
     pub(super) peer: HttpPeer,
     /// The number of bodies that are waiting for memory, at most [`WAITING_BODIES_MAX`].
     pub(super) waiting: Cell<u32>,
@@ -112,37 +105,13 @@ pub struct IncomingBody {
     /// When reading began. The time before the service starts to read does not count against the sender.
     began: Option<Instant>,
     received: usize,
-    /// What [`Self::peek`] has taken from `inner`. It is the next chunk, and not yet part of `received`.
-    peeked: Option<Bytes>,
     started: Started,
     pub(super) extra: Option<Rc<ExtraStream>>,
 }
 
 impl IncomingBody {
     pub(super) fn new(inner: hyper::body::Incoming, rules: Rc<BodyRules>, started: Started) -> Self {
-        Self { inner, rules, began: None, received: 0, peeked: None, started, extra: None }
-    }
-
-    /// Returns the whole body of an HTTP/2 request, if it is small and has arrived. The body can still be read.
-    pub(super) fn peek(&mut self) -> Option<Bytes> {
-        // Some clients send a gRPC prefix, its message and the end of the stream in a frame each.
-        for _ in 0..3 {
-            if self.inner.is_end_stream() {
-                break;
-            }
-            let polled = Pin::new(&mut self.inner).poll_frame(&mut Context::from_waker(Waker::noop()));
-            // h2 reports an error again to the next reader.
-            let Poll::Ready(Some(Ok(frame))) = polled else { return None };
-            let Some(data) = frame.into_data().ok().filter(|data| !data.is_empty()) else { continue };
-            let all: Bytes = match self.peeked.take() {
-                None => data,
-                Some(earlier) => [&earlier[..], &data[..]].concat().into(),
-            };
-            if self.peeked.insert(all).len() >= UNMETERED_BODY_BYTES {
-                return None;
-            }
-        }
-        self.inner.is_end_stream().then(|| self.peeked.clone().unwrap_or_default())
+        Self { inner, rules, began: None, received: 0, started, extra: None }
     }
 
     /// Where the request came from. This is stored in the body because a request extension would cost three
@@ -158,16 +127,12 @@ impl IncomingBody {
 
     /// Whether there is nothing more to read.
     pub fn is_end(&self) -> bool {
-        self.peeked.is_none() && self.inner.is_end_stream()
+        self.inner.is_end_stream()
     }
 
     /// The length given in the headers, if there is one and nothing has been read yet.
     pub fn announced_length(&self) -> Option<u64> {
-        Some(self.inner.size_hint().exact()? + self.peeked_bytes() as u64)
-    }
-
-    pub(super) fn peeked_bytes(&self) -> usize {
-        self.peeked.as_ref().map_or(0, Bytes::len)
+        self.inner.size_hint().exact()
     }
 
     /// Reads and discards the rest of the body, however long it is.
@@ -194,11 +159,7 @@ impl IncomingBody {
             let on_pace = began + Duration::from_secs(seconds);
             let mut alarm = None;
             let inner = &mut self.inner;
-            let peeked = &mut self.peeked;
             let polled = poll_fn(|context| {
-                if let Some(data) = peeked.take() {
-                    return Poll::Ready(Ok(Some(Ok(Frame::data(data)))));
-                }
                 if let Poll::Ready(frame) = Pin::new(&mut *inner).poll_frame(context) {
                     return Poll::Ready(Ok(frame));
                 }
@@ -277,7 +238,7 @@ impl IncomingBody {
             }
         }
         if let Some(extra) = &self.extra {
-            Box::pin(extra.start(&self.rules.monitor)).await?;
+            Box::pin(extra.start(&self.rules.monitor)).await;
         }
         Ok(match reservation {
             Some(mut reservation) => {
@@ -419,14 +380,6 @@ impl OutgoingBody {
     pub fn channel() -> (BodySender, Self) {
         let state = Rc::new(RefCell::new(Channel::default()));
         (BodySender { state: state.clone() }, Self::new(Content::Channel(Receiver { state })))
-    }
-
-    /// The content that has not been sent. `None`: the body is produced while it is being sent.
-    pub fn to_bytes(&self) -> Option<Bytes> {
-        match &self.content {
-            Content::Whole { bytes, .. } => Some(bytes.clone()),
-            Content::Channel(_) => None,
-        }
     }
 
     fn new(content: Content) -> Self {

@@ -28,6 +28,8 @@ struct Inner<T> {
     needs_flush: bool,
     /// The writer waits for space in the buffer.
     is_blocked: bool,
+    /// The writer has flushed since its last write, which it does only after whole frames and header blocks.
+    is_between_frames: bool,
 }
 
 impl<T> Clone for Corked<T> {
@@ -38,9 +40,27 @@ impl<T> Clone for Corked<T> {
 
 impl<T: AsyncWrite + Unpin> Corked<T> {
     pub(super) fn new(transport: T) -> Self {
-        let inner =
-            Inner { transport, buffer: Vec::new(), written: 0, needs_flush: false, is_blocked: false };
+        let inner = Inner {
+            transport,
+            buffer: Vec::new(),
+            written: 0,
+            needs_flush: false,
+            is_blocked: false,
+            is_between_frames: false,
+        };
         Self(Rc::new(RefCell::new(inner)))
+    }
+
+    /// Adds a frame that is not the writer's. After false, the task is woken once it can try again.
+    pub(super) fn insert(&self, frame: &[u8]) -> bool {
+        let inner = &mut *self.0.borrow_mut();
+        let fits = inner.is_between_frames && inner.buffer.len() + frame.len() <= BUFFER_BYTES_MAX;
+        if fits {
+            inner.buffer.extend_from_slice(frame);
+            inner.needs_flush = true;
+        }
+        inner.is_blocked |= !fits && inner.is_between_frames;
+        fits
     }
 
     /// Sends and flushes everything that has been written.
@@ -89,6 +109,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for Corked<T> {
 impl<T: AsyncWrite + Unpin> AsyncWrite for Corked<T> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let inner = &mut *self.0.borrow_mut();
+        inner.is_between_frames = false;
         if inner.buffer.len() == BUFFER_BYTES_MAX {
             inner.is_blocked = true;
             ready!(inner.poll_drain(context))?;
@@ -101,12 +122,14 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Corked<T> {
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.0.borrow_mut().is_between_frames = true;
         Poll::Ready(Ok(()))
     }
 
     fn poll_close(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let inner = &mut *self.0.borrow_mut();
         inner.is_blocked = true;
+        inner.is_between_frames = false;
         ready!(inner.poll_drain(context))?;
         // Closing also flushes.
         (inner.is_blocked, inner.needs_flush) = (false, false);
@@ -172,6 +195,19 @@ mod tests {
         }
         stream.close().now_or_never().unwrap().unwrap();
         assert_eq!(stream.0.borrow().transport.writes, [b"headers data trailers"]);
+    }
+
+    #[test]
+    fn frame_is_inserted_only_between_those_of_the_writer() {
+        let mut stream = Corked::new(Socket { writes: Vec::new(), space: 100 });
+        stream.write_all(b"da").now_or_never().unwrap().unwrap();
+        assert!(!stream.insert(b"settings"));
+        stream.write_all(b"ta ").now_or_never().unwrap().unwrap();
+        stream.flush().now_or_never().unwrap().unwrap();
+        assert!(stream.insert(b"settings"));
+        stream.close().now_or_never().unwrap().unwrap();
+        assert!(!stream.insert(b"settings"));
+        assert_eq!(stream.0.borrow().transport.writes, [b"data settings"]);
     }
 
     #[test]

@@ -7,13 +7,14 @@
 //!
 //! `server` runs hyper, which implements the protocols; `stream` connects it with our streams; `monitor` enforces the
 //! time limits of one connection, and `multiplex` bounds its HTTP/2 streams; `body` has the two kinds of body,
-//! `options` the limits. `cork` combines the writes of HTTP/2.
+//! `options` the limits. `cork` combines the writes of HTTP/2, and `pushback` slows the clients of a busy core.
 
 mod body;
 mod cork;
 mod monitor;
 mod multiplex;
 mod options;
+mod pushback;
 mod server;
 mod stream;
 
@@ -40,20 +41,13 @@ pub trait HttpService: 'static {
     /// within limits.
     fn call(&self, request: Request<IncomingBody>) -> impl Future<Output = Response<OutgoingBody>> + 'static;
 
-    /// Whether the service is overloaded, and wants to [screen](Self::screen) requests.
-    fn is_shedding(&self) -> bool {
-        false
-    }
+    /// Whether this [`MemoryOwner`] must send fewer requests at a time. It is asked for each response, and for each
+    /// HTTP/2 request.
+    fn pushes_back(&self, owner: u64, backlog: Backlog) -> bool;
 
-    /// Decides about a small HTTP/2 request that has arrived with its whole body, before the request has a task. It is
-    /// called only while the service or the connection is overloaded. `None`: the request is served as usual.
-    fn screen(&self, _request: &Request<IncomingBody>, _body: Bytes, _backlog: Backlog) -> Option<Screening> {
-        None
-    }
-
-    /// Reports a request that was rejected because it waited too long behind others of its connection, whose
-    /// [`MemoryOwner`] is `owner`.
-    fn record_displacement(&self, _owner: u64) {}
+    /// The [`MemoryOwner`] whose limit an HTTP/1.1 request must wait for. `None`: the request must not be delayed. It
+    /// is asked only while the service [pushes back](Self::pushes_back) on some owner.
+    fn owner_to_delay(&self, request: &Request<IncomingBody>) -> Option<u64>;
 
     /// Whether an HTTP/2 request is a long poll: it is idle most of the time, and the client normally ends it by
     /// cancelling it. The service must limit the number of such requests itself.
@@ -67,22 +61,13 @@ pub trait HttpService: 'static {
     fn overloaded(&self, dropped: &Response<OutgoingBody>) -> Response<OutgoingBody>;
 }
 
-/// The result of [`HttpService::screen`].
-#[derive(Debug)]
-pub enum Screening {
-    /// The service limits such requests itself. The call starts at once, so that the next screening can count it.
-    Passed,
-    /// The request gets this response, which must be small, and the service is not called.
-    Rejected(Box<Response<OutgoingBody>>),
-}
-
-/// The signs of overload that only a request's connection sees.
-#[derive(Clone, Copy, Debug)]
-pub struct Backlog {
-    /// Requests have recently waited too long for the connection's limit on requests in execution.
-    pub is_displacing: bool,
-    /// Requests age in the socket, because the core does not reject them as fast as they arrive.
-    pub is_read_late: bool,
+/// What waits on a connection, where its service cannot see it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Backlog {
+    /// No request waits long.
+    Short,
+    /// Requests wait long for the connection's limit on requests in execution.
+    Long,
 }
 
 /// A response extension, which marks that the request may have had an effect.

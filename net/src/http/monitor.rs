@@ -10,9 +10,10 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use krita_runtime::{Instant, OwnedFuture, Runtime, TaskClass};
+use krita_runtime::{Instant, OwnedFuture, Runtime};
 
 use super::multiplex::{ExtraStream, FirstStreams};
+use super::pushback::StreamLimit;
 use super::{HttpEnd, HttpOptions, HttpVersion};
 use crate::waiting::Waiters;
 
@@ -24,12 +25,6 @@ const CHATTER_BYTES_PER_SECOND: u64 = 64 << 10;
 
 /// How many bytes a connection reads before it yields to other tasks. That is enough for thousands of small frames.
 const TURN_BYTES: usize = 64 << 10;
-
-/// The same for a connection that floods the core. Its admitted requests wait for a turn of every such connection.
-const EXCESS_TURN_BYTES: usize = 16 << 10;
-
-/// A flood is read late if its connection has waited this long to empty its socket. A CPU quota causes shorter waits.
-const READ_DELAY_MAX: Duration = Duration::from_millis(300);
 
 /// A connection can open this many streams even if other connections have used up the core's memory.
 const GUARANTEED_STREAMS: u32 = 4;
@@ -92,6 +87,8 @@ pub(super) struct Monitor {
     pub(super) version: HttpVersion,
     /// The number of requests whose response has not been sent completely.
     active: Cell<u32>,
+    /// The long polls among them.
+    long_polls: Cell<u32>,
     /// Counts `min(active, requests_max)` for this connection.
     first_streams: Rc<FirstStreams>,
     /// Whether the connection has received any request.
@@ -114,10 +111,7 @@ pub(super) struct Monitor {
     /// The bytes that the connection may still read in this poll of its task.
     turn_bytes: Cell<usize>,
     has_requested_turn: Cell<bool>,
-    /// Whether this turn has rejected a request on arrival.
-    has_shed: Cell<bool>,
-    /// Since when requests may have waited in the socket. It is known only after a turn that has shed some.
-    unread_since: Cell<Option<Instant>>,
+    pub(super) streams: StreamLimit,
     task: RefCell<Option<Waker>>,
     timer: RefCell<Option<(Instant, Timer)>>,
 }
@@ -132,10 +126,12 @@ impl Monitor {
         let now = clock.now();
         let (resets_max, streams_max) = (u64::from(options.resets_max), u64::from(options.streams_max));
         Self {
+            streams: StreamLimit::new(options.streams_max),
             clock,
             options,
             version,
             active: Cell::new(0),
+            long_polls: Cell::new(0),
             first_streams,
             is_used: Cell::new(false),
             idle_since: Cell::new(now),
@@ -150,8 +146,6 @@ impl Monitor {
             received_at: Cell::new(now),
             turn_bytes: Cell::new(TURN_BYTES),
             has_requested_turn: Cell::new(false),
-            has_shed: Cell::new(false),
-            unread_since: Cell::new(None),
             task: RefCell::default(),
             timer: RefCell::default(),
         }
@@ -159,21 +153,17 @@ impl Monitor {
 
     /// Resets the read allowance, at the start of each poll of the connection.
     pub(super) fn begin_turn(&self) {
-        let is_excess = self.version == HttpVersion::Two && self.clock.class() == TaskClass::Excess;
-        self.turn_bytes.set(if is_excess { EXCESS_TURN_BYTES } else { TURN_BYTES });
-        let was_cut_short = self.has_requested_turn.take();
-        let since = self.unread_since.get().filter(|_| was_cut_short).unwrap_or(self.received_at.get());
-        self.unread_since.set(self.has_shed.take().then_some(since));
+        self.turn_bytes.set(TURN_BYTES);
+        self.has_requested_turn.set(false);
     }
 
-    /// Records that a request was rejected on arrival.
-    pub(super) fn record_shedding(&self) {
-        self.has_shed.set(true);
+    /// The active requests, except long polls.
+    pub(super) fn in_flight(&self) -> u32 {
+        self.active.get() - self.long_polls.get()
     }
 
-    /// See [`super::Backlog::is_read_late`].
-    pub(super) fn is_read_late(&self) -> bool {
-        self.unread_since.get().is_some_and(|since| since + READ_DELAY_MAX <= self.received_at.get())
+    pub(super) fn long_polls(&self) -> u32 {
+        self.long_polls.get()
     }
 
     /// Schedules the connection's next poll. It does so only once per turn, because hyper retries the read for each
@@ -298,10 +288,6 @@ impl Monitor {
     /// Checks the connection's limits, and is ready with the reason once one is exceeded.
     pub(super) fn poll_broken(&self, context: &mut Context<'_>) -> Poll<HttpEnd> {
         self.task.borrow_mut().get_or_insert_with(|| context.waker().clone()).clone_from(context.waker());
-        if self.has_shed.get() {
-            // The time until the next turn then shows how busy the core is, and not how long the client was silent.
-            context.waker().wake_by_ref();
-        }
         if self.chatter.is_used_up() {
             return Poll::Ready(HttpEnd::Chatter);
         }
@@ -368,6 +354,7 @@ pub(super) struct Active {
     /// The start of the request, or `None` once the response is being sent. From then on, a reset does not count as a
     /// rapid reset.
     started: Option<Started>,
+    is_long_poll: bool,
     extra: Option<Rc<ExtraStream>>,
 }
 
@@ -377,10 +364,11 @@ impl Active {
             monitor.first_streams.begin();
         }
         monitor.active.set(monitor.active.get() + 1);
+        monitor.long_polls.update(|count| count + u32::from(started.is_idle));
         monitor.is_used.set(true);
         monitor.head_began.set(None);
         monitor.chatter.renew();
-        Self { monitor, started: Some(started), extra }
+        Self { monitor, started: Some(started), is_long_poll: started.is_idle, extra }
     }
 
     pub(super) fn monitor(&self) -> &Rc<Monitor> {
@@ -411,6 +399,7 @@ impl Drop for Active {
             monitor.cancelled(self.extra().map_or(started, ExtraStream::started));
         }
         monitor.active.set(monitor.active.get() - 1);
+        monitor.long_polls.update(|count| count - u32::from(self.is_long_poll));
         if monitor.active.get() < monitor.options.requests_max {
             monitor.first_streams.end();
         }

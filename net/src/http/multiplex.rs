@@ -7,9 +7,8 @@
 //!
 //! Many connections would multiply the streams without a reservation, so [`FirstStreams`] also bounds those per core.
 //!
-//! A burst may wait for permits for any time. But while further requests keep arriving, they displace those that have
-//! waited too long, or else every request of an overloaded connection would be late. The service cannot see that
-//! overload, so it then [screens](super::HttpService::screen) the new requests, and those that pass need no permit.
+//! A burst may wait for permits for any time. Its [`Backlog`] lets the service push back, so that further requests wait
+//! in the client.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -22,9 +21,9 @@ use ::http::Request;
 use futures_channel::oneshot;
 use krita_runtime::Instant;
 
-use super::HttpOptions;
-use super::body::{BodyError, IncomingBody};
+use super::body::IncomingBody;
 use super::monitor::{Monitor, Started};
+use super::{Backlog, HttpOptions};
 use crate::memory::{Lane, MemoryBudget, NO_OWNER, Reservation};
 
 /// The bytes charged for a stream's task and state, in addition to its headers and body.
@@ -36,12 +35,8 @@ const FIELD_BYTES: usize = 128;
 /// How many bytes of small, unsent responses one connection may have before they count toward the core's budget.
 const RESPONSE_ALLOWANCE_BYTES: usize = 16 << 20;
 
-/// A new request displaces up to this many that have waited this long for a permit.
-const DISPLACED_MAX: usize = 8;
-const DISPLACE_AFTER: Duration = Duration::from_secs(1);
-
-/// How long a connection counts as overloaded after a displacement, during which its service can notice the overload.
-const DISPLACING_LASTS: Duration = Duration::from_secs(2);
+/// A connection whose requests wait this long for a permit has more than it executes.
+const BACKLOG_WAIT: Duration = Duration::from_millis(100);
 
 /// A core admits one stream without a reservation for this many bytes of its pools' limit, and at least the minimum.
 const FIRST_STREAM_BYTES: usize = 2 * STREAM_BYTES;
@@ -83,7 +78,6 @@ pub(super) struct Multiplex {
     /// The streams that wait for a permit: at most `queue_max` entries, including those of cancelled streams.
     queue: RefCell<VecDeque<(Instant, oneshot::Sender<Permit>)>>,
     queue_max: usize,
-    displaced_at: Cell<Option<Instant>>,
 }
 
 /// A stream beyond the first [`HttpOptions::requests_max`] of its connection, or beyond [`FirstStreams`].
@@ -92,7 +86,6 @@ pub(super) struct ExtraStream {
     memory: RefCell<Reservation>,
     head_bytes: usize,
     needs_permit: Cell<bool>,
-    is_displaced: Cell<bool>,
     permit: Cell<Option<Permit>>,
     started: Cell<Started>,
 }
@@ -108,7 +101,6 @@ impl Multiplex {
             free_permits: Cell::new(options.requests_max),
             queue: RefCell::default(),
             queue_max: 2 * options.streams_max as usize,
-            displaced_at: Cell::new(None),
         }
     }
 
@@ -123,14 +115,11 @@ impl Multiplex {
         let target = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
         let authority = request.uri().authority().map_or(0, |authority| authority.as_str().len());
         let head_bytes = STREAM_BYTES + target + authority + fields.sum::<usize>();
-        // Flow control no longer bounds what screening has read.
-        let bytes = head_bytes + request.body().peeked_bytes();
         Some(ExtraStream {
-            memory: RefCell::new(self.memory.try_reserve(Lane::Streams, bytes)?),
+            memory: RefCell::new(self.memory.try_reserve(Lane::Streams, head_bytes)?),
             multiplex: self.clone(),
             head_bytes,
             needs_permit: Cell::new(!started.is_idle),
-            is_displaced: Cell::new(false),
             permit: Cell::new(None),
             started: Cell::new(started),
         })
@@ -144,13 +133,13 @@ impl Multiplex {
         pooled.or_else(|| self.memory.try_reserve(Lane::SmallResponses, bytes))
     }
 
-    /// Waits for a permit, in the order of arrival. `None`: the request was displaced.
-    async fn permit(self: &Rc<Self>, now: Instant) -> Option<Permit> {
+    /// Waits for a permit, in the order of arrival.
+    async fn permit(self: &Rc<Self>, now: Instant) -> Permit {
         if let Some(free) = self.free_permits.get().checked_sub(1) {
             self.free_permits.set(free);
-            return Some(Permit(self.clone()));
+            return Permit(self.clone());
         }
-        let permit = self.enqueue(now).await.ok()?;
+        let permit = self.enqueue(now).await.expect("only a permit ends the wait of a stream");
         // Yield once, because hyper checks for a reset only while the request is pending. Otherwise, if a client
         // cancelled all queued requests, each would still receive the permit and start.
         let mut has_yielded = false;
@@ -162,24 +151,16 @@ impl Multiplex {
             Poll::Pending
         })
         .await;
-        Some(permit)
+        permit
     }
 
-    pub(super) fn is_displacing(&self, now: Instant) -> bool {
-        self.displaced_at.get().is_some_and(|at| now < at + DISPLACING_LASTS)
-    }
-
-    fn displace(&self, now: Instant) {
-        let mut queue = self.queue.borrow_mut();
-        for _ in 0..DISPLACED_MAX {
-            if queue.pop_front_if(|(arrived, _)| *arrived + DISPLACE_AFTER <= now).is_some() {
-                self.displaced_at.set(Some(now));
-            }
-        }
+    pub(super) fn backlog(&self, now: impl FnOnce() -> Instant) -> Backlog {
+        let is_long =
+            self.queue.borrow().front().is_some_and(|(arrived, _)| *arrived + BACKLOG_WAIT <= now());
+        if is_long { Backlog::Long } else { Backlog::Short }
     }
 
     fn enqueue(&self, now: Instant) -> oneshot::Receiver<Permit> {
-        self.displace(now);
         let (sender, receiver) = oneshot::channel();
         let mut queue = self.queue.borrow_mut();
         if queue.len() >= self.queue_max {
@@ -224,27 +205,14 @@ impl ExtraStream {
 
     /// Waits until the request may be executed. Its body must have been read: an unread one would occupy the
     /// connection's window, which the other requests need.
-    pub(super) async fn start(&self, monitor: &Monitor) -> Result<(), BodyError> {
+    pub(super) async fn start(&self, monitor: &Monitor) {
         if !self.needs_permit.take() {
-            return Ok(());
+            return;
         }
         self.started.update(|started| Started { is_idle: true, ..started });
-        let permit = self.multiplex.permit(monitor.clock.now()).await;
-        self.is_displaced.set(permit.is_none());
-        self.permit.set(Some(permit.ok_or(BodyError::Displaced)?));
+        self.permit.set(Some(self.multiplex.permit(monitor.clock.now()).await));
         monitor.capacity().await;
         self.started.set(Started { at: monitor.clock.now(), is_idle: false });
-        Ok(())
-    }
-
-    pub(super) fn is_displaced(&self) -> bool {
-        self.is_displaced.get()
-    }
-
-    /// Lets the request execute without a permit.
-    pub(super) fn exempt(&self) {
-        self.needs_permit.set(false);
-        self.multiplex.displace(self.started.get().at);
     }
 
     /// Releases the permit, so that the next request can start.

@@ -6,21 +6,22 @@ use std::convert::Infallible;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 use std::time::{Duration, UNIX_EPOCH};
 
 use ::http::{HeaderValue, Request, Response, header};
 use futures_util::io::{AsyncRead, AsyncWriteExt};
 use http_body::Body as _;
 use hyper::server::conn::{http1, http2};
-use krita_runtime::{Instant, Notify, Runtime, timeout};
+use krita_runtime::{Instant, Notify, Runtime, TaskClass, timeout};
 
 use super::body::{BodyRules, IncomingBody, OutgoingBody, UNMETERED_HTTP2_BYTES};
 use super::cork::Corked;
 use super::monitor::{Active, Monitor};
 use super::multiplex::{FirstStreams, Multiplex};
+use super::pushback::Gates;
 use super::stream::{HttpStream, SCRATCH_BYTES, Scratch};
-use super::{Backlog, HttpConnection, HttpEnd, HttpOptions, HttpPeer, HttpService, HttpVersion, Screening};
+use super::{HttpConnection, HttpEnd, HttpOptions, HttpPeer, HttpService, HttpVersion};
 use crate::memory::{Lane, MemoryBudget, NO_OWNER, Reservation, UNMETERED_BYTES, WAIT_MAX};
 use crate::transport::{Transport, UPLOAD_LIMITS, linger_within};
 
@@ -50,6 +51,7 @@ pub struct HttpServer<S: HttpService> {
     options: Rc<HttpOptions>,
     memory: MemoryBudget,
     first_streams: Rc<FirstStreams>,
+    gates: Gates,
     scratch: Scratch,
     date: RefCell<(u64, HeaderValue)>,
     connections: RefCell<BTreeMap<u64, Rc<Monitor>>>,
@@ -80,6 +82,7 @@ impl<S: HttpService> HttpServer<S> {
             first_streams: Rc::new(FirstStreams::new(memory.clone())),
             memory,
             options: Rc::new(options),
+            gates: Gates::default(),
             scratch: Rc::new(RefCell::new(vec![0; SCRATCH_BYTES].into_boxed_slice())),
             date: RefCell::new((u64::MAX, HeaderValue::from_static(""))),
             connections: RefCell::default(),
@@ -139,12 +142,11 @@ impl<S: HttpService> HttpServer<S> {
             monitor: monitor.clone(),
             budget: self.memory.clone(),
             owner: Cell::new(NO_OWNER),
-            class: Cell::new(self.runtime.class()),
             peer: HttpPeer { address, is_encrypted, is_surplus },
             waiting: Cell::new(0),
             multiplex: Rc::new(Multiplex::new(&self.options, self.memory.clone(), number)),
         });
-        let calls = Calls { server: self.clone(), rules, is_screened: Rc::default() };
+        let calls = Calls { server: self.clone(), rules };
         match version {
             HttpVersion::One => {
                 let stream = HttpStream::new(transport, received, monitor.clone(), self.scratch.clone());
@@ -224,8 +226,7 @@ impl<S: HttpService> HttpServer<S> {
         calls: Calls<S>,
         monitor: &Monitor,
     ) -> Result<(), HttpEnd> {
-        let tasks = Tasks { runtime: self.runtime.clone(), is_screened: calls.is_screened.clone() };
-        let mut builder = http2::Builder::new(tasks);
+        let mut builder = http2::Builder::new(Tasks(self.runtime.clone()));
         let header_bytes_max = u32::try_from(self.options.header_bytes_max).unwrap_or(u32::MAX);
         // h2's two limits on resets cannot distinguish long polls from other requests, and the limit on local resets
         // counts over the connection's whole lifetime. So they only bound h2's memory, and the monitor detects rapid
@@ -249,7 +250,11 @@ impl<S: HttpService> HttpServer<S> {
                 if shutdown.should_close(self, monitor) {
                     connection.as_mut().graceful_shutdown();
                 }
-                match (connection.as_mut().poll(context), cork.poll_uncork(context)) {
+                let polled = connection.as_mut().poll(context);
+                monitor
+                    .streams
+                    .poll_advertise(&self.runtime, monitor.long_polls(), context, |it| cork.insert(it));
+                match (polled, cork.poll_uncork(context)) {
                     (Poll::Ready(ended), _) => return Poll::Ready(ended.map_err(HttpEnd::Protocol)),
                     (Poll::Pending, Poll::Ready(Err(error))) => {
                         return Poll::Ready(Err(HttpEnd::Write(error)));
@@ -264,6 +269,19 @@ impl<S: HttpService> HttpServer<S> {
             }
         })
         .await
+    }
+
+    /// Adapts the limit on the requests of a connection, or of its owner, to a response.
+    fn adapt_limit(&self, rules: &BodyRules) {
+        let now = || self.runtime.now();
+        let owner = rules.owner.get();
+        let monitor = &rules.monitor;
+        match (monitor.version, self.service.pushes_back(owner, rules.multiplex.backlog(now))) {
+            (HttpVersion::One, true) => self.gates.lower(owner, now()),
+            (HttpVersion::One, false) => self.gates.raise(owner, now),
+            (HttpVersion::Two, true) => monitor.streams.lower(monitor.in_flight(), now()),
+            (HttpVersion::Two, false) => monitor.streams.raise(),
+        }
     }
 
     /// Whether a connection must close because the server is stopping.
@@ -334,26 +352,11 @@ impl Shutdown {
 
 /// Runs hyper's tasks as tasks of the core.
 #[derive(Clone)]
-struct Tasks {
-    runtime: Runtime,
-    /// Whether the latest call has a [`Screening`]. hyper executes each call before it makes the next.
-    is_screened: Rc<Cell<bool>>,
-}
+struct Tasks(Runtime);
 
 impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for Tasks {
     fn execute(&self, future: F) {
-        let class = self.runtime.class();
-        let mut future = Box::pin(future);
-        if !self.is_screened.take() {
-            return self.runtime.spawn_boxed(class, "http-request", future);
-        }
-        // A screened call begins in the connection's task, and a rejection also ends there. No wake-up is lost, because
-        // a new task is polled in any case.
-        if future.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
-            self.runtime.spawn_boxed(self.runtime.class(), "http-request", future);
-        }
-        // The call may have chosen a class for its own task.
-        self.runtime.set_class(class);
+        self.0.spawn_boxed(TaskClass::Foreground, "http-request", Box::pin(future));
     }
 }
 
@@ -361,35 +364,6 @@ impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for Tasks {
 struct Calls<S: HttpService> {
     server: Rc<HttpServer<S>>,
     rules: Rc<BodyRules>,
-    /// Shared with [`Tasks`].
-    is_screened: Rc<Cell<bool>>,
-}
-
-impl<S: HttpService> Calls<S> {
-    /// Screens only complete requests. Rejecting any other would reset its stream, and clients limit such resets.
-    fn screen(&self, request: &mut Request<IncomingBody>, now: Instant) -> Option<Screening> {
-        let is_displacing = self.rules.multiplex.is_displacing(now);
-        if !is_displacing && !self.server.service.is_shedding() {
-            return None;
-        }
-        let body = request.body_mut().peek()?;
-        let backlog = Backlog { is_displacing, is_read_late: self.rules.monitor.is_read_late() };
-        self.server.service.screen(request, body, backlog)
-    }
-
-    fn reject(&self, mut response: Response<OutgoingBody>) -> ResponseFuture {
-        let monitor = &self.rules.monitor;
-        monitor.record_shedding();
-        // No work has started, so a reset counts like that of a long poll.
-        let mut active = Active::new(monitor.clone(), monitor.start(true), None);
-        if response.body().is_end_stream() {
-            active.answered_without_body();
-        } else {
-            response.headers_mut().insert(header::DATE, self.server.date());
-        }
-        response.body_mut().watch(active, self.rules.clone(), None);
-        Box::pin(std::future::ready(Ok(response)))
-    }
 }
 
 type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<OutgoingBody>, Infallible>>>>;
@@ -401,32 +375,30 @@ impl<S: HttpService> hyper::service::Service<Request<hyper::body::Incoming>> for
 
     fn call(&self, request: Request<hyper::body::Incoming>) -> ResponseFuture {
         let (server, rules) = (self.server.clone(), self.rules.clone());
-        server.runtime.set_class(rules.class.get());
+        // An earlier request over HTTP/1.1 may have left the connection's task in another class.
+        server.runtime.set_class(TaskClass::Foreground);
         let is_http2 = rules.monitor.version == HttpVersion::Two;
         let started = rules
             .monitor
             .start(is_http2 && server.service.is_long_poll(request.method(), request.uri().path()));
         let mut request = request.map(|body| IncomingBody::new(body, rules.clone(), started));
-        let screening = if is_http2 { self.screen(&mut request, started.at) } else { None };
-        self.is_screened.set(screening.is_some());
-        let has_passed = match screening {
-            Some(Screening::Rejected(response)) => return self.reject(*response),
-            Some(Screening::Passed) => true,
-            None => false,
-        };
+        if is_http2 && server.service.pushes_back(rules.owner.get(), rules.multiplex.backlog(|| started.at)) {
+            rules.monitor.streams.freeze(rules.monitor.in_flight(), started.at);
+        }
         let is_extra = rules.monitor.is_crowded();
         let extra = if is_extra { rules.multiplex.admit(&request, started).map(Rc::new) } else { None };
         let mut active = Active::new(rules.monitor.clone(), started, extra.clone());
         request.body_mut().extra = extra;
         Box::pin(async move {
+            let is_gated = !is_http2 && !server.gates.is_empty();
+            let _pass = match is_gated.then(|| server.service.owner_to_delay(&request)).flatten() {
+                Some(owner) => Box::pin(server.gates.enter(owner, &server.runtime)).await,
+                None => None,
+            };
             let is_rejected = match active.extra() {
-                Some(extra) if has_passed => {
-                    extra.exempt();
-                    rules.monitor.capacity().await;
-                    false
-                }
                 Some(extra) if request.body().is_end() => {
-                    Box::pin(extra.start(&rules.monitor)).await.is_err()
+                    Box::pin(extra.start(&rules.monitor)).await;
+                    false
                 }
                 // An extra stream starts executing once its body has been read.
                 Some(_) => false,
@@ -439,7 +411,7 @@ impl<S: HttpService> hyper::service::Service<Request<hyper::body::Incoming>> for
                 true => server.service.too_many_streams(request.uri(), request.headers()),
                 false => server.service.call(request).await,
             };
-            rules.class.set(server.runtime.class());
+            server.adapt_limit(&rules);
             let bytes = response.body().waiting_bytes();
             let mut reservation = None;
             if bytes > if is_http2 { UNMETERED_HTTP2_BYTES } else { UNMETERED_BYTES } {
@@ -453,9 +425,6 @@ impl<S: HttpService> hyper::service::Service<Request<hyper::body::Incoming>> for
             }
             if let Some(extra) = active.extra() {
                 extra.finish();
-                if extra.is_displaced() {
-                    server.service.record_displacement(rules.owner.get());
-                }
             }
             if !response.body().has_trailers() {
                 response.headers_mut().insert(header::DATE, server.date());

@@ -73,6 +73,14 @@ impl RequestLine {
     }
 }
 
+/// Changes the received bytes that hyper would mishandle.
+fn inspect(line: &mut RequestLine, monitor: &Monitor, bytes: &mut [u8]) {
+    match monitor.version {
+        HttpVersion::One => line.refuse_fragments(monitor, bytes),
+        HttpVersion::Two => monitor.streams.hide_acknowledgements(bytes),
+    }
+}
+
 impl<T: AsyncRead + Unpin> hyper::rt::Read for HttpStream<T> {
     fn poll_read(
         self: Pin<&mut Self>,
@@ -87,7 +95,7 @@ impl<T: AsyncRead + Unpin> hyper::rt::Read for HttpStream<T> {
         if !this.received.is_empty() {
             let length = this.received.len().min(buffer.remaining());
             let mut first = this.received.split_to(length).to_vec();
-            this.line.refuse_fragments(&this.monitor, &mut first);
+            inspect(&mut this.line, &this.monitor, &mut first);
             buffer.put_slice(&first);
             this.monitor.received(length);
             return Poll::Ready(Ok(()));
@@ -100,7 +108,7 @@ impl<T: AsyncRead + Unpin> hyper::rt::Read for HttpStream<T> {
         });
         let polled = Pin::new(&mut this.transport).poll_read(context, &mut scratch[..length_max]);
         polled.map_ok(|length| {
-            this.line.refuse_fragments(&this.monitor, &mut scratch[..length]);
+            inspect(&mut this.line, &this.monitor, &mut scratch[..length]);
             buffer.put_slice(&scratch[..length]);
             this.monitor.received(length);
         })

@@ -12,7 +12,7 @@ use futures_util::io::{AsyncReadExt, AsyncWriteExt};
 use krita_net::accept::accept;
 use krita_net::http::{
     Backlog, BodyError, BodySender, Done, HeaderMap, HttpEnd, HttpOptions, HttpServer, HttpService,
-    IncomingBody, Method, OutgoingBody, Request, Response, Screening, StatusCode, Uri,
+    IncomingBody, Method, OutgoingBody, Request, Response, StatusCode, Uri,
 };
 use krita_net::{AcceptOptions, Accepted, Lane, MemoryBudget};
 use krita_runtime::{CoreId, Runtime, Stream, TaskClass, timeout};
@@ -26,8 +26,7 @@ struct Echo {
     /// Requests for `/slow` whose execution has begun.
     started: Rc<Cell<u32>>,
     answered: Rc<Cell<u32>>,
-    displaced: Rc<Cell<u32>>,
-    is_shedding: Rc<Cell<bool>>,
+    is_overloaded: Rc<Cell<bool>>,
     senders: Rc<RefCell<Vec<BodySender>>>,
 }
 
@@ -65,7 +64,7 @@ impl HttpService for Echo {
                         *response.status_mut() = match error {
                             BodyError::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
                             BodyError::Timeout => StatusCode::REQUEST_TIMEOUT,
-                            BodyError::Overloaded | BodyError::Displaced => StatusCode::TOO_MANY_REQUESTS,
+                            BodyError::Overloaded => StatusCode::TOO_MANY_REQUESTS,
                             BodyError::Broken(_) | BodyError::Reset => StatusCode::BAD_REQUEST,
                         };
                         return response;
@@ -81,20 +80,15 @@ impl HttpService for Echo {
         }
     }
 
-    fn record_displacement(&self, _: u64) {
-        self.displaced.update(|count| count + 1);
+    fn pushes_back(&self, _: u64, backlog: Backlog) -> bool {
+        self.is_overloaded.get() || backlog == Backlog::Long
     }
 
-    fn is_shedding(&self) -> bool {
-        self.is_shedding.get()
-    }
-
-    fn screen(&self, _: &Request<IncomingBody>, body: Bytes, backlog: Backlog) -> Option<Screening> {
-        let text = format!("shed after {}, late: {}", self.answered.get(), backlog.is_read_late);
-        match &body[..] {
-            b"pass" => Some(Screening::Passed),
-            b"shed" => Some(Screening::Rejected(Box::new(Response::new(OutgoingBody::full(text.into()))))),
-            _ => None,
+    fn owner_to_delay(&self, request: &Request<IncomingBody>) -> Option<u64> {
+        match request.uri().path() {
+            "/livez" => None,
+            "/other" => Some(1),
+            _ => Some(0),
         }
     }
 
@@ -136,8 +130,7 @@ impl Bench {
             world: world.clone(),
             started: Rc::default(),
             answered: Rc::default(),
-            displaced: Rc::default(),
-            is_shedding: Rc::default(),
+            is_overloaded: Rc::default(),
             senders: Rc::default(),
         };
         let server = HttpServer::new(Runtime::clone(&world), echo.clone(), options, memory.clone());
@@ -195,6 +188,39 @@ fn ended(end: &End, expected: impl Fn(&HttpEnd) -> bool) {
         Some(Err(end)) => assert!(expected(end), "{end:?}"),
         other => panic!("{other:?}"),
     }
+}
+
+#[test]
+fn overloaded_owner_waits_for_its_limit_but_others_do_not() {
+    let bench = Bench::new(HttpOptions::default());
+    let get = async |path: &str| {
+        let (mut near, _) = bench.connect();
+        near.write_all(format!("GET {path} HTTP/1.1\r\nhost: x\r\n\r\n").as_bytes()).await.unwrap();
+        bench.world.sleep(Duration::from_millis(1)).await;
+        near
+    };
+    bench.world.block_on(async {
+        bench.echo.is_overloaded.set(true);
+        get("/e").await;
+        let mut connections = Vec::new();
+        for _ in 0..20 {
+            connections.push(get("/slow").await);
+        }
+        assert_eq!(bench.echo.started.get(), 7);
+        bench.echo.is_overloaded.set(false);
+        get("/livez").await;
+        get("/other").await;
+        assert_eq!(bench.echo.answered.get(), 3);
+
+        // A disconnect frees a place, which a waiter that has left does not take.
+        drop(connections.drain(8..12));
+        bench.world.sleep(Duration::from_millis(1)).await;
+        drop(connections.drain(..2));
+        bench.world.sleep(Duration::from_millis(1)).await;
+        assert_eq!(bench.echo.started.get(), 7 + 2);
+        bench.world.sleep(Duration::from_secs(1)).await;
+        assert_eq!(bench.echo.started.get(), 20 - 4, "no request waits longer");
+    });
 }
 
 #[test]

@@ -27,6 +27,11 @@ const CHANGE_HEADER: HeaderName = HeaderName::from_static("krita-change-id");
 /// A later deadline counts as this far ahead. No request takes so long.
 const LEFT_MS_MAX: u64 = 24 * 3_600_000;
 
+/// Whether the client abandons its attempts at deadlines.
+pub(super) fn has_deadline(headers: &HeaderMap) -> bool {
+    headers.contains_key(DEADLINE_HEADER)
+}
+
 /// Rejects a REST or gRPC request that is past its deadline. Otherwise returns the time that is left.
 #[inline]
 pub(super) fn admit_request(backend: &dyn Backend, headers: &HeaderMap) -> Result<Option<Duration>, Failure> {

@@ -14,7 +14,6 @@ use krita_node_api::request::long_poll::LongPoll;
 use krita_node_api::responder::Responder;
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_base::failure::Failure;
-use krita_node_base::governor::Work;
 use krita_node_base::tenant::Tenant;
 use krita_proto::frame::{Frame, FrameKind, RequestMessage};
 use krita_proto::ring::HashRange;
@@ -44,9 +43,6 @@ pub trait Backend {
         forwarded: bool,
         timeout_default: Duration,
     ) -> Option<Result<ShardRequest, Failure>>;
-
-    /// How [`Self::execute`] would describe the request to the governor. `None`: it never waits there.
-    fn work_of(&self, request: &ShardRequest) -> Option<Work>;
 
     /// The error for a request that arrives while the core does not serve.
     fn not_serving(&self) -> Failure;

@@ -133,28 +133,7 @@ impl Gateway {
         }
         let caller = self.admission.authenticate(token(headers).unwrap_or_default(), origin.address).await?;
         headers.get(CLUSTER_ID_HEADER).map_or(Ok(()), |id| self.check_cluster_id(id.as_bytes()))?;
-        self.runtime.set_class(self.governor.class_of(caller.tenant()));
         Ok(caller)
-    }
-
-    /// Authenticates a request without waiting. `None`: it needs [`Self::authenticate`], for an error or for a span.
-    pub(super) fn authenticate_untraced(&self, headers: &HeaderMap) -> Option<Caller> {
-        if self.tracer.is_enabled() && trace_context(headers).is_some() {
-            return None;
-        }
-        if let Some(name) = headers.get(CLUSTER_HEADER) {
-            self.admission.check_cluster_name(name.as_bytes()).ok()?;
-        }
-        if let Some(id) = headers.get(CLUSTER_ID_HEADER) {
-            self.check_cluster_id(id.as_bytes()).ok()?;
-        }
-        self.authorizer.authenticate(token(headers).unwrap_or_default()).ok()
-    }
-
-    /// Counts and audits an encoded request that is rejected instead of being executed.
-    pub(super) fn record_rejection(&self, caller: &Caller, kind: FrameKind, body: &Bytes, failure: &Failure) {
-        self.metrics.meter_message(kind, body).set_error(Some(failure.code));
-        self.auditor.record_request(caller, kind, body, Err(failure));
     }
 
     /// A standby or a restored cluster can have the name, address and data of another, but not its sessions. It would
@@ -437,10 +416,6 @@ impl Gateway {
 
     pub(super) fn governor(&self) -> &Governor {
         &self.governor
-    }
-
-    pub(super) fn default_timeout(&self) -> Duration {
-        self.executor.default_timeout()
     }
 
     pub(super) fn throttle(&self) -> &Throttle {

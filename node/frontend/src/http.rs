@@ -3,22 +3,20 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use krita_net::http::{
     Backlog, Done, HeaderMap, HttpConnection, HttpEnd, HttpOptions, HttpServer, HttpService, IncomingBody,
-    Method, OutgoingBody, Request, Response, Screening, Uri, header,
+    Method, OutgoingBody, Request, Response, Uri, header,
 };
 use krita_node_api::access::Origin;
 use krita_node_base::failure::Failure;
 use krita_node_base::governor::Resource;
 use krita_node_base::tenant::Tenant;
-use krita_runtime::{Runtime, TaskClass, timeout};
+use krita_runtime::{Runtime, timeout};
 
-use crate::gateway::Gateway;
+use crate::gateway::{Gateway, token};
 use crate::rest::cors::Page;
-use crate::shedding::Shedder;
-use crate::{grpc, rest};
+use crate::{attempts, grpc, rest};
 
 /// How long a core that shuts down waits for its last HTTP connections.
 const CLOSE_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -69,15 +67,12 @@ pub(super) fn origin(body: &IncomingBody) -> Origin {
 
 struct Service {
     gateway: Rc<Gateway>,
-    shedder: Shedder,
 }
 
 impl HttpService for Service {
     fn call(&self, request: Request<IncomingBody>) -> impl Future<Output = Response<OutgoingBody>> + 'static {
         let gateway = self.gateway.clone();
         async move {
-            // Until its token is known, the request may be a health check on a connection that a flood also uses.
-            gateway.runtime().set_class(TaskClass::Foreground);
             gateway.await_founding(request.uri().path()).await;
             match grpc::is_grpc(request.headers().get(header::CONTENT_TYPE)) {
                 true => grpc::serve(gateway, request).await,
@@ -87,19 +82,32 @@ impl HttpService for Service {
         }
     }
 
-    fn is_shedding(&self) -> bool {
-        self.gateway.governor().is_shedding()
+    fn pushes_back(&self, owner: u64, backlog: Backlog) -> bool {
+        let governor = self.gateway.governor();
+        // The admin token has no owner of its own, like a client without a valid token.
+        let is_known = owner != krita_net::memory::NO_OWNER;
+        let tenant = if is_known { Tenant::from_wire(owner) } else { Tenant::ADMIN };
+        let resource = match backlog {
+            _ if governor.is_overloaded_by(tenant) => Resource::Cpu,
+            Backlog::Long if is_known => Resource::Connection,
+            // A client without a valid token must not be able to raise an alert.
+            Backlog::Long => return true,
+            Backlog::Short => return false,
+        };
+        governor.record_pushback(resource, tenant);
+        true
     }
 
-    fn screen(&self, request: &Request<IncomingBody>, body: Bytes, backlog: Backlog) -> Option<Screening> {
-        self.shedder.screen(request, body, origin(request.body()), backlog)
-    }
-
-    fn record_displacement(&self, owner: u64) {
-        // A client without a valid token must not be able to raise an alert.
-        if owner != krita_net::memory::NO_OWNER {
-            self.gateway.governor().record_rejection(Resource::Connection, Tenant::from_wire(owner));
+    fn owner_to_delay(&self, request: &Request<IncomingBody>) -> Option<u64> {
+        // A client that abandons an attempt at a deadline needs a prompt rejection instead. Krita's clients do, and
+        // lower their own limits by it.
+        if attempts::has_deadline(request.headers())
+            || !rest::is_new_work(request.method(), request.uri().path())
+        {
+            return None;
         }
+        let caller = self.gateway.authorizer().authenticate(token(request.headers()).unwrap_or_default());
+        caller.ok().map(|caller| caller.memory_owner())
     }
 
     fn is_long_poll(&self, method: &Method, path: &str) -> bool {
@@ -126,7 +134,7 @@ impl HttpService for Service {
 
 impl Service {
     fn new(gateway: Rc<Gateway>) -> Self {
-        Self { shedder: Shedder::new(gateway.clone()), gateway }
+        Self { gateway }
     }
 
     /// Returns an error response. `headers`, from the request or from a response, determine whether it is gRPC or REST.
@@ -172,6 +180,35 @@ mod tests {
                     .into_iter()
                     .any(is_long_poll)
             );
+        });
+    }
+
+    #[test]
+    fn only_new_work_on_data_waits_for_its_tokens_limit() {
+        let is_new_work = |request: &str| {
+            let (method, path) = request.split_once(' ').unwrap();
+            rest::is_new_work(&method.parse().unwrap(), path)
+        };
+        for request in ["GET /v1/kv/a", "PUT /v1/kv/a", "POST /v1/batch", "POST /v1/queues/q/jobs"] {
+            assert!(is_new_work(request), "{request}");
+        }
+        for request in
+            ["GET /readyz", "GET /metrics", "PUT /v1/leases/a", "POST /v1/queues/q/ack", "GET /other"]
+        {
+            assert!(!is_new_work(request), "{request}");
+        }
+    }
+
+    #[test]
+    fn long_backlog_of_a_connection_is_reported_only_for_a_token() {
+        run("", async |server| {
+            let service = Service::new(Rc::new(server.gateway()));
+            let pressure = || service.gateway.governor().statistics().pressure.map(|it| it.resource);
+            assert!(!service.pushes_back(Tenant::from_wire(7).owner(), Backlog::Short));
+            assert!(service.pushes_back(krita_net::memory::NO_OWNER, Backlog::Long));
+            assert_eq!(pressure(), None);
+            assert!(service.pushes_back(Tenant::from_wire(7).owner(), Backlog::Long));
+            assert_eq!(pressure(), Some(Resource::Connection));
         });
     }
 

@@ -51,7 +51,6 @@ mod rest;
 mod routing;
 mod scanning;
 mod settling;
-mod shedding;
 mod slice_view;
 mod snapshots;
 mod survey;

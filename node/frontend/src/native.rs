@@ -21,7 +21,6 @@ use krita_node_api::responder::{ReplySink, Responder};
 use krita_node_api::tracer::Tracer;
 use krita_node_base::addresses::ConnectionSlot;
 use krita_node_base::failure::Failure;
-use krita_node_base::governor::Governor;
 use krita_node_base::rates::{Limiter, Rejection};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{Frame, FrameKind};
@@ -72,7 +71,6 @@ pub(super) struct NativeFrontEnd<B> {
     translator: Rc<Translator>,
     floors: Rc<Floors>,
     throttle: Throttle,
-    governor: Rc<Governor>,
     backend: B,
 }
 
@@ -102,7 +100,6 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
             floors,
             node: handles.node.clone(),
             throttle: Throttle::new(handles),
-            governor: handles.governor.clone(),
             backend,
         }
     }
@@ -203,8 +200,7 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
         };
         // Pipelined writes often have the same floor, and an invalid one must not cost each of them a poll.
         let mut last_floor = 0;
-        let tenant = caller.tenant();
-        let (mut class, frames_per_turn) = match session.peer {
+        let (class, frames_per_turn) = match session.peer {
             Some(_) => (TaskClass::Control, PEER_FRAMES_PER_TURN),
             None => (TaskClass::Foreground, FRAMES_PER_TURN),
         };
@@ -272,10 +268,6 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
             }
             // A peer's frames are always read, because they include Raft messages.
             if session.peer.is_none() {
-                if class != self.governor.class_of(tenant) {
-                    class = self.governor.class_of(tenant);
-                    self.runtime.set_class(class);
-                }
                 session.in_flight.ready_for_request().await;
                 if !session.sender.is_open() {
                     // The client cannot receive responses, so its buffered requests are dropped.

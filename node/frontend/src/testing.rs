@@ -25,7 +25,7 @@ use krita_node_api::responder::Responder;
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_base::auth::TokenDigest;
 use krita_node_base::failure::Failure;
-use krita_node_base::governor::{self, Governor, Work};
+use krita_node_base::governor::Governor;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::receipt::Receipt;
 use krita_node_meta::Rights;
@@ -331,12 +331,6 @@ impl Backend for Rc<FakeBackend> {
             Some(ring) => ShardRequest::decode(kind, body, forwarded, &ring, timeout_default),
             None => ShardRequest::has_kind(kind).then(|| Err(self.not_serving())),
         }
-    }
-
-    fn work_of(&self, request: &ShardRequest) -> Option<Work> {
-        let kind = if request.is_read() { governor::Kind::Read } else { governor::Kind::Write };
-        let lane = governor::Lane { shard: request.shard, kind };
-        Some(Work { tenant: request.tenant, lane, units: 1, bytes: request.body.len(), has_begun: false })
     }
 
     fn not_serving(&self) -> Failure {

@@ -26,8 +26,7 @@ pub(super) fn wait(node_id: &str, state: &MetaState, pressure: Pressure) -> v1::
     v1::ClusterWait {
         kind: waits::OVERLOAD.to_owned(),
         message: format!(
-            "{node_id} is overloaded and rejects requests. The limiting resource is {}, and the token {token} \
-             demands the most.",
+            "{node_id} is overloaded. The limiting resource is {}, and the token {token} demands the most.",
             pressure.resource.name()
         ),
         advice: advice.to_owned(),

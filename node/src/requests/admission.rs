@@ -195,7 +195,7 @@ fn enqueue(
 
 /// `None`: the request never waits. It is a step of admitted work, or it administers the cluster.
 #[inline]
-pub(super) fn describe(replicas: &ReplicaSet, request: &ShardRequest) -> Option<Work> {
+fn describe(replicas: &ReplicaSet, request: &ShardRequest) -> Option<Work> {
     let work = |kind, units, has_begun| Work {
         tenant: request.tenant,
         lane: Lane { shard: request.shard, kind },

@@ -12,7 +12,6 @@ use krita_node_api::request::long_poll::LongPoll;
 use krita_node_api::request::{ShardOperation, ShardRequest};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
-use krita_node_base::governor::Work;
 use krita_node_base::tenant::Tenant;
 use krita_node_frontend::backend::Backend;
 use krita_node_frontend::range_request::RangeRequest;
@@ -81,10 +80,6 @@ impl Backend for CoreBackend {
         timeout_default: Duration,
     ) -> Option<Result<ShardRequest, Failure>> {
         self.replicas.decode(kind, body, forwarded, timeout_default)
-    }
-
-    fn work_of(&self, request: &ShardRequest) -> Option<Work> {
-        admission::describe(&self.replicas, request)
     }
 
     fn not_serving(&self) -> Failure {

@@ -73,6 +73,14 @@ impl Client {
         bodies
     }
 
+    /// The latest limit on streams, and how many SETTINGS frames the server has sent.
+    fn advertised(&self) -> (u32, usize) {
+        let frames = h2::frames(&self.received.borrow());
+        let settings: Vec<_> = frames.iter().filter(|it| (it.0, it.1) == (h2::SETTINGS, 0)).collect();
+        let limit = settings.last().unwrap().3.chunks(6).find(|it| it[1] == 3).unwrap();
+        (u32::from_be_bytes(limit[2..].try_into().unwrap()), settings.len())
+    }
+
     async fn assert_served(&mut self) {
         let request = self.start(1, |stream| echo(stream, b"hello")).await.start;
         assert!(self.end.borrow().is_none(), "{:?}", self.end.borrow());
@@ -168,63 +176,36 @@ fn burst_of_requests_is_queued_and_may_be_cancelled() {
 }
 
 #[test]
-fn later_requests_displace_those_that_have_waited_too_long() {
+fn overload_lowers_the_advertised_streams_until_it_ends() {
     let bench = Bench::new(HttpOptions::default());
     run(&bench, 100, async |mut client| {
-        client.get(256 + 100, "/slow").await;
-        bench.world.sleep(Duration::from_secs(2)).await;
-        client.get(5, "/slow").await;
-        bench.world.sleep(Duration::from_secs(31)).await;
-        assert_eq!(bench.echo.started.get(), 256 + 100 - 5 * 8 + 5);
-    });
-}
-
-#[test]
-fn screening_counts_earlier_requests_and_resets_no_stream() {
-    let bench = Bench::new(HttpOptions::default());
-    bench.echo.is_shedding.set(true);
-    run(&bench, 100, async |mut client| {
-        client.start(2, |stream| echo(stream, if stream == 1 { b"pass" } else { b"shed" })).await;
-        for _ in 0..100 {
-            // A silent client does not make the connection late.
-            bench.world.sleep(Duration::from_secs(1)).await;
-            client.start(10, |stream| echo(stream, b"shed")).await;
+        bench.echo.is_overloaded.set(true);
+        for _ in 0..40 {
+            client.assert_served().await;
         }
-        let bodies = client.bodies();
-        assert_eq!(bodies[&0], b"pass");
-        assert!((1..1_002).all(|request| bodies[&request] == b"shed after 1, late: false"));
-        assert!(h2::frames(&client.received.borrow()).iter().all(|frame| frame.0 != h2::RESET));
+        assert_eq!(client.advertised().0, 2);
+        client.get(50, "/wait").await;
+        assert_eq!(client.advertised().0, 2 + 50, "long polls do not count");
+        client.send(&h2::frame(h2::SETTINGS, 1, 0, &[]).repeat(client.advertised().1)).await;
+
+        bench.echo.is_overloaded.set(false);
+        client.start(40, |stream| echo(stream, b"x")).await;
+        assert_eq!(bench.echo.answered.get(), 80, "streams that cross a lower limit are served");
+        assert!((11 + 50..=12 + 50).contains(&client.advertised().0), "{:?}", client.advertised());
+        bench.world.sleep(Duration::from_secs(7)).await;
+        assert_eq!(client.advertised().0, HttpOptions::default().streams_max);
         client.assert_served().await;
     });
 }
 
 #[test]
-fn incomplete_body_is_not_screened_and_stays_intact() {
-    let bench = Bench::new(HttpOptions::default());
-    bench.echo.is_shedding.set(true);
-    run(&bench, 100, async |mut client| {
-        let data = |stream, bytes: &[u8]| h2::frame(h2::DATA, 0, stream, bytes);
-        let begin = |stream| [h2::post(stream, "/e"), data(stream, b"sh"), data(stream, b"ed")].concat();
-        client.start(1, begin).await;
-        client.send(&h2::frame(h2::DATA, h2::END_STREAM, 1, b"ding")).await;
-        assert_eq!(client.bodies()[&0], b"shedding");
-        client.start(1, |stream| [begin(stream), reset(stream)].concat()).await;
-        assert_eq!(bench.echo.answered.get(), 1, "a reset body is not complete");
-    });
-}
-
-#[test]
-fn overloaded_connection_leaves_admission_to_its_service() {
+fn long_queue_for_permits_lowers_the_advertised_streams() {
     let bench = Bench::new(HttpOptions::default());
     run(&bench, 100, async |mut client| {
-        client.get(256 + 100, "/slow").await;
-        bench.world.sleep(Duration::from_secs(2)).await;
-        // The first request waits for a permit, and displaces others.
-        for answered in [0, 1] {
-            client.start(1, |stream| echo(stream, b"pass")).await;
-            assert_eq!(bench.echo.answered.get(), answered);
-        }
-        assert_eq!(bench.echo.displaced.get(), 2 * 8);
+        client.get(1_000, "/slow").await;
+        bench.world.sleep(Duration::from_millis(30_100)).await;
+        // 744 requests remain, and a change of less than an eighth is not advertised.
+        assert!((744..850).contains(&client.advertised().0), "{:?}", client.advertised());
     });
 }
 

@@ -12,12 +12,21 @@
 //! absorbs a burst, but keeps its waits short once it has not emptied for a second, as in CoDel (Nichols and Jacobson,
 //! "Controlling queue delay", 2012). A request that has waited too long is rejected, and has had no effect.
 //!
-//! Reading and rejecting requests takes CPU time too. So the connections of a token that floods the core move to
-//! [`TaskClass::Excess`], where they neither delay admitted work nor shrink its window. Where a rejection is
-//! expensive, a front end can also [`screen`](Governor::screen) requests on arrival.
+//! A rejection costs up to a third of a success, so the governor alone cannot survive a flood: the excess must wait
+//! in the clients. Krita's clients lower their requests in flight on each rejection, and the HTTP front end pushes
+//! back on other clients while the core [is overloaded by](Governor::is_overloaded_by) their token.
+//!
+//! | Time | Meaning | Reason |
+//! |---|---|---|
+//! | 10 ms | The target for the delay of tasks | One round of tasks. Shorter rounds halve the throughput of writes. |
+//! | 100 ms | The wait from which a front end pushes back | It must act before the queue rejects. |
+//! | 150 ms | What a lane holds, beyond its lowest latency | Several group commits, also on a slow disk |
+//! | 200 ms | The longest wait under standing overload | It outlasts one lane's worth of work, so no lane runs dry. |
+//! | 1 s | The longest wait in a burst | With a lane's time, it fits into a client's attempt of 2 s. |
+//!
+//! The other constants bound special cases, and give their reasons where they are defined.
 
 mod accounts;
-mod excess;
 mod queue;
 #[cfg(test)]
 mod tests;
@@ -33,8 +42,6 @@ use krita_runtime::{Instant, Notify, Runtime, TaskClass, timeout};
 
 use self::accounts::{Account, Accounts};
 pub use self::accounts::{Pressure, Statistics};
-pub use self::excess::Age;
-use self::excess::Excess;
 use self::queue::{Queue, Waiter};
 use self::windows::{ADAPT_INTERVAL, CoreWindow, LaneWindow, Lanes, Place};
 pub use self::work::{Kind, Lane, Resource, Work};
@@ -67,7 +74,6 @@ pub struct Governor {
     lanes: Lanes,
     accounts: Accounts,
     queue: RefCell<Queue>,
-    excess: Excess,
     /// Wakes the task that admits queued requests.
     changed: Notify,
     /// Wakes the task that rejects them.
@@ -100,7 +106,6 @@ impl Governor {
             lanes: Lanes::default(),
             accounts: Accounts::default(),
             queue: RefCell::new(Queue::new(waiting_max)),
-            excess: Excess::default(),
             changed: Notify::new(),
             queued: Notify::new(),
         })
@@ -143,25 +148,12 @@ impl Governor {
         }
     }
 
-    /// Whether [`Self::screen`] may reject any work.
+    /// Whether this token's requests queue up on a busy core, so that a front end should slow its clients instead of
+    /// letting them be rejected. That also delays the token's other lanes, so an idle core prefers rejections.
     #[inline]
-    pub fn is_shedding(&self) -> bool {
-        !self.excess.is_empty()
-    }
-
-    /// Whether [`Self::screen`] may reject work of this token.
-    pub fn is_shedding_for(&self, tenant: Tenant) -> bool {
-        self.excess.has_flow_of(tenant)
-    }
-
-    /// Rejects work that would wait too long in an overloaded flow, and returns the limiting resource. After `None`,
-    /// the work must ask for admission at once, so that the next call counts it.
-    pub fn screen(&self, work: &Work, age: Age) -> Option<Resource> {
-        let now = self.runtime.now();
-        let waiting = self.queue.borrow().waiting_before(work);
-        let resource = self.excess.screen(work, age, waiting, now)?;
-        self.accounts.record_rejection(resource, work.tenant, now);
-        Some(resource)
+    pub fn is_overloaded_by(&self, tenant: Tenant) -> bool {
+        let queue = self.queue.borrow();
+        !queue.is_empty() && self.accounts.is_core_busy() && queue.is_backlogged(tenant, self.runtime.now())
     }
 
     /// Rejects all queued requests, so that their clients learn before a shutdown that they were not applied.
@@ -171,15 +163,14 @@ impl Governor {
         waiters.into_iter().for_each(|waiter| (waiter.resume)(Err(failure)));
     }
 
-    /// The class of the tasks that read this token's requests.
-    #[inline]
-    pub fn class_of(&self, tenant: Tenant) -> TaskClass {
-        if self.accounts.is_flooding(tenant) { TaskClass::Excess } else { TaskClass::Foreground }
-    }
-
     /// Records that a request was rejected for lack of a resource, for the node's status and metrics.
     pub fn record_rejection(&self, resource: Resource, tenant: Tenant) {
         self.accounts.record_rejection(resource, tenant, self.runtime.now());
+    }
+
+    /// Records that a front end has slowed a token's clients, for the node's status.
+    pub fn record_pushback(&self, resource: Resource, tenant: Tenant) {
+        self.accounts.record_pressure(resource, tenant, self.runtime.now());
     }
 
     /// The governor's counters and gauges.
@@ -215,8 +206,7 @@ impl Governor {
     #[inline]
     fn issue(self: &Rc<Self>, work: &Work, account: Rc<Account>, lane: Rc<LaneWindow>) -> Permit {
         let cost = work.cost();
-        account.begin(work.lane.kind, cost);
-        self.excess.record_start(work);
+        account.begin(cost);
         self.window.load.begin(cost);
         if self.window.is_turn_over() {
             self.changed.notify();
@@ -231,23 +221,14 @@ impl Governor {
             let is_turn_over = self.window.is_turn_over();
             if is_turn_over {
                 self.runtime.pause().await;
-            } else if self.queue.borrow().is_empty()
-                && !self.accounts.is_any_flooding()
-                && !self.is_shedding()
-            {
+            } else if self.queue.borrow().is_empty() {
                 self.changed.notified().await;
             } else {
                 let _elapsed = timeout(&self.runtime, wait, self.changed.notified()).await;
             }
             let now = self.runtime.now();
-            self.window.adapt(now, || self.accounts.sharing(), || self.runtime.take_queueing_delay());
-            if self.is_shedding() {
-                self.excess.review(now, |work| self.queue.borrow().has_flow_of(work));
-            }
-            let is_backlogged = |tenant| {
-                self.queue.borrow().is_backlogged(tenant, now) || self.excess.is_flooding(tenant, now)
-            };
-            self.accounts.review(now, || self.window.take_congestion(), is_backlogged);
+            self.window.adapt(now, || self.runtime.take_queueing_delay());
+            self.accounts.review(now, || self.runtime.core_statistics().busy);
             if is_turn_over {
                 self.window.load.begin_turn();
                 self.accounts.begin_turn();
@@ -325,24 +306,11 @@ impl Governor {
                 storage.bottleneck(work.lane.shard)
             }
         };
-        let now = self.runtime.now();
-        if self.queue.borrow().shows_overload(&waiter, now) {
-            if !self.is_shedding() {
-                // The admitting task notices when the overload has ended.
-                self.changed.notify();
-            }
-            self.excess.record_overload(&work, resource, now);
-        }
         (waiter.resume)(Err(&self.rejection(resource, work.tenant)));
     }
 
     fn rejection(&self, resource: Resource, tenant: Tenant) -> Failure {
         self.record_rejection(resource, tenant);
-        Self::failure(resource)
-    }
-
-    /// The error of a request that was rejected for lack of `resource`.
-    pub fn failure(resource: Resource) -> Failure {
         Failure::shed(
             ["the node is overloaded (", resource.name(), "); this attempt was not applied"].concat(),
         )

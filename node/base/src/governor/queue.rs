@@ -110,19 +110,6 @@ impl Queue {
         !self.is_empty() && self.flow_of(work).is_some()
     }
 
-    /// How many requests wait in the flow of `work`.
-    pub(super) fn waiting_before(&self, work: &Work) -> usize {
-        self.flow_of(work).map_or(0, |flow| flow.waiters.len())
-    }
-
-    /// Whether the rejection of a waiter shows overload. One with a short timeout can also expire in a burst.
-    pub(super) fn shows_overload(&self, rejected: &Waiter, now: Instant) -> bool {
-        let created = self.flow_of(&rejected.work).map_or(now, |flow| flow.created);
-        let flow = (rejected.work.tenant, (rejected.work.lane, rejected.work.has_begun));
-        let is_too_old = now <= rejected.expires && self.rejected_at.contains_key(&flow);
-        is_too_old || created.min(rejected.arrived) + BURST_MAX <= now
-    }
-
     fn flow_of(&self, work: &Work) -> Option<&Flow> {
         self.tokens.get(&work.tenant)?.flows.get(&(work.lane, work.has_begun))
     }

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use krita_runtime::sim::{Simulation, SimulationOptions};
+use krita_runtime::sim::{CpuCosts, Simulation, SimulationOptions};
 
 use super::*;
 
@@ -102,11 +102,9 @@ fn slow_shard_stays_busy_and_its_excess_is_rejected_and_reported() {
         let Statistics { waiting, pressure, .. } = governor.statistics();
         assert!(waiting < 25 * 200, "{waiting}");
         assert_eq!(pressure.map(|it| (it.resource, it.tenant)), Some((Resource::Disk, flood.work.tenant)));
-        assert_eq!(governor.class_of(flood.work.tenant), TaskClass::Excess);
 
         sleep_ms(&governor, 6_000).await;
         assert_eq!((governor.statistics().waiting, governor.statistics().pressure), (0, None));
-        assert_eq!(governor.class_of(flood.work.tenant), TaskClass::Foreground);
     });
 }
 
@@ -120,69 +118,25 @@ fn full_lane_has_a_bounded_reserve_for_other_tokens() {
 }
 
 #[test]
-fn screening_keeps_a_shard_busy_and_leaves_the_queue_little_to_reject() {
-    run(async |governor| {
-        let flood = Sender::new(&governor, 2, 1, Kind::Write);
-        for round in 0..500 {
-            for _ in 0..80 {
-                match governor.screen(&flood.work, Age::Fresh) {
-                    None => flood.send(1, TIMEOUT),
-                    Some(_) => assert!(round > 80, "a burst is not screened"),
-                }
+fn only_a_backlog_on_a_busy_core_calls_for_pushback() {
+    for (poll_ms, is_busy) in [(0, false), (4, true)] {
+        let simulation = Simulation::new(1, SimulationOptions::default());
+        let host = simulation.add_host("node");
+        simulation.set_cpu_costs(
+            host,
+            Some(CpuCosts { poll: Duration::from_millis(poll_ms), ..CpuCosts::default() }),
+        );
+        simulation.block_on(host, move |runtime| async move {
+            let governor = Governor::new(runtime, 100_000);
+            governor.start(Rc::new(FastStorage));
+            let [flood, quiet] = [2, 3].map(|token| Sender::new(&governor, token, 1, Kind::Write));
+            flood.send(1_000, TIMEOUT);
+            quiet.send(1, TIMEOUT);
+            assert!(!governor.is_overloaded_by(flood.work.tenant));
+            for _ in 0..40 {
+                sleep_ms(&governor, 5).await;
             }
-            sleep_ms(&governor, 10).await;
-            assert!(flood.complete(20) == 20 || round < 10);
-            if round == 300 {
-                flood.rejected.set(0);
-            }
-        }
-        assert!(flood.rejected.get() < 200 * 60 / 10, "{}", flood.rejected.get());
-        assert_eq!(governor.class_of(flood.work.tenant), TaskClass::Excess);
-        sleep_ms(&governor, 4_000).await;
-        assert!(!governor.is_shedding());
-    });
-}
-
-#[test]
-fn late_requests_are_screened_only_in_an_overloaded_flow() {
-    run(async |governor| {
-        let flood = Sender::new(&governor, 2, 1, Kind::Write);
-        let passed = |work: Work, age| (0..128).filter(|_| governor.screen(&work, age).is_none()).count();
-        flood.send(1_000, Duration::from_millis(100));
-        sleep_ms(&governor, 200).await;
-        assert!(flood.rejected.get() > 0 && !governor.is_shedding(), "short timeouts do not show overload");
-
-        flood.send(1_000, TIMEOUT);
-        sleep_ms(&governor, 1_200).await;
-        assert_eq!([Age::Fresh, Age::Late].map(|age| passed(flood.work, age)), [128, 2]);
-        assert_eq!(passed(Work { has_begun: true, ..flood.work }, Age::Late), 128);
-        for (token, shard, kind) in [(3, 1, Kind::Write), (2, 2, Kind::Write), (2, 1, Kind::Read)] {
-            assert_eq!(passed(Sender::new(&governor, token, shard, kind).work, Age::Late), 128);
-        }
-    });
-}
-
-#[test]
-fn bursts_and_late_requests_do_not_prolong_screening() {
-    for (age, bursts) in [(Age::Fresh, 6), (Age::Late, 13)] {
-        run(async move |governor| {
-            let sender = Sender::new(&governor, 2, 1, Kind::Write);
-            sender.send(1_000, TIMEOUT);
-            sleep_ms(&governor, 1_200).await;
-            assert!(governor.is_shedding());
-            sender.complete(usize::MAX);
-            for _ in 0..bursts {
-                for _ in 0..500 {
-                    if governor.screen(&sender.work, age).is_none() {
-                        sender.send(1, TIMEOUT);
-                    }
-                }
-                for _ in 0..50 {
-                    sleep_ms(&governor, 10).await;
-                    sender.complete(usize::MAX);
-                }
-            }
-            assert!(!governor.is_shedding(), "{age:?}");
+            assert_eq!([flood, quiet].map(|it| governor.is_overloaded_by(it.work.tenant)), [is_busy, false]);
         });
     }
 }
@@ -272,7 +226,6 @@ fn queued_write_is_rejected_if_its_lane_is_too_slow_for_its_timeout() {
             hasty.send(5, Duration::from_millis(1_500));
             sleep_ms(&governor, 50).await;
             assert_eq!((hasty.rejected.get(), patient.rejected.get()), (5, 0));
-            assert!(!governor.is_shedding(), "a short timeout does not show overload");
 
             // Once the lane has space, a request starts whatever its timeout.
             patient.complete(usize::MAX);

@@ -14,6 +14,12 @@ use crate::by_shard::ByShard;
 pub(super) const ADAPT_INTERVAL: Duration = Duration::from_millis(5);
 const STEP_DIVISOR: u64 = 7;
 
+/// The core's window shrinks while its tasks wait longer than this.
+const TARGET_DELAY: Duration = Duration::from_millis(10);
+
+/// The window if the delay has other causes, such as the shards that the core follows, or a CPU quota.
+const WINDOW_MIN: u64 = 256;
+
 /// The core's window while it is little used.
 const WINDOW_IDLE: u64 = 1_024;
 
@@ -60,33 +66,6 @@ const REORDERING_MAX: u64 = 2;
 /// nodes.
 const REPORTS_EARNED_DIVISOR: u64 = 8;
 
-/// Whether the core trades throughput for the latency of its smaller tokens.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
-pub(super) enum Sharing {
-    /// Long rounds batch best, and delay only queue workers and the token that causes them.
-    #[default]
-    Alone,
-    /// Short rounds protect the latency of each token from the others.
-    Shared,
-}
-
-impl Sharing {
-    fn target_delay(self) -> Duration {
-        match self {
-            Self::Alone => Duration::from_millis(10),
-            Self::Shared => Duration::from_millis(2),
-        }
-    }
-
-    /// The window if the delay has other causes, such as the shards that the core follows, or a CPU quota.
-    fn window_min(self) -> u64 {
-        match self {
-            Self::Alone => 256,
-            Self::Shared => 48,
-        }
-    }
-}
-
 /// The work of a core or of a token.
 #[derive(Default)]
 pub(super) struct Load {
@@ -126,17 +105,11 @@ pub(super) struct CoreWindow {
     pub(super) load: Load,
     limit: Cell<u64>,
     adapted_at: Cell<Instant>,
-    was_congested: Cell<bool>,
 }
 
 impl Default for CoreWindow {
     fn default() -> Self {
-        Self {
-            load: Load::default(),
-            limit: Cell::new(WINDOW_IDLE),
-            adapted_at: Cell::default(),
-            was_congested: Cell::new(false),
-        }
+        Self { load: Load::default(), limit: Cell::new(WINDOW_IDLE), adapted_at: Cell::default() }
     }
 }
 
@@ -158,19 +131,12 @@ impl CoreWindow {
     }
 
     /// Takes one step towards the target. Steps are bounded, so one long stall of the process has little effect.
-    pub(super) fn adapt(
-        &self,
-        now: Instant,
-        sharing: impl FnOnce() -> Sharing,
-        queueing_delay: impl FnOnce() -> Duration,
-    ) {
+    pub(super) fn adapt(&self, now: Instant, queueing_delay: impl FnOnce() -> Duration) {
         if now < self.adapted_at.get() + ADAPT_INTERVAL {
             return;
         }
         self.adapted_at.set(now);
-        let sharing = sharing();
-        let is_congested = queueing_delay() > sharing.target_delay();
-        self.was_congested.update(|was| was || is_congested);
+        let is_congested = queueing_delay() > TARGET_DELAY;
         if is_congested {
             // Congestion makes steps rare, so they must not be spent on the unused part of the window.
             self.limit.set(self.limit().min(self.load.get()).max(self.limit() / 2));
@@ -178,12 +144,7 @@ impl CoreWindow {
         let step = self.limit() / STEP_DIVISOR;
         let limit = if is_congested { self.limit() - step } else { self.limit() + step };
         // A window that is not used has not proven to be safe.
-        self.limit.set(limit.clamp(sharing.window_min(), WINDOW_IDLE + 3 * self.load.get() / 2));
-    }
-
-    /// Whether the delay has exceeded the target since the last call.
-    pub(super) fn take_congestion(&self) -> bool {
-        self.was_congested.take()
+        self.limit.set(limit.clamp(WINDOW_MIN, WINDOW_IDLE + 3 * self.load.get() / 2));
     }
 }
 
@@ -369,16 +330,15 @@ mod tests {
 
     #[test]
     fn core_window_shrinks_to_its_minimum_only_above_the_target_delay() {
-        let limit = |sharing, delay_ms| {
+        let limit = |delay_ms| {
             let window = CoreWindow::default();
             for step in 1..=10 {
                 let now = Instant::default() + ADAPT_INTERVAL * step;
-                window.adapt(now, || sharing, || Duration::from_millis(delay_ms));
+                window.adapt(now, || Duration::from_millis(delay_ms));
             }
             window.limit()
         };
-        assert_eq!([10, 11].map(|ms| limit(Sharing::Alone, ms)), [WINDOW_IDLE, 256]);
-        assert_eq!([2, 3].map(|ms| limit(Sharing::Shared, ms)), [WINDOW_IDLE, 48]);
+        assert_eq!([10, 11].map(limit), [WINDOW_IDLE, WINDOW_MIN]);
     }
 
     #[test]

@@ -164,13 +164,6 @@ pub(super) async fn decode_request<M: Message + Default>(
     M::decode(message).map_err(|error| Failure::invalid(format!("cannot decode the request: {error}")).into())
 }
 
-/// The message of a complete body, if that is exactly one uncompressed message.
-pub(super) fn plain_message(mut body: Bytes) -> Option<Bytes> {
-    let prefix = Prefix::of(&body, body.len()).ok()??;
-    body.advance(PREFIX_BYTES);
-    (!prefix.is_compressed && prefix.length == body.len()).then_some(body)
-}
-
 /// The prefix of a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Prefix {
@@ -263,7 +256,7 @@ fn body_failure(error: BodyError) -> Status {
     let code = match error {
         BodyError::TooLarge(_) | BodyError::Broken(_) | BodyError::Reset => ErrorCode::InvalidArgument,
         BodyError::Timeout => ErrorCode::DeadlineExceeded,
-        BodyError::Overloaded | BodyError::Displaced => return Failure::shed(error.to_string()).into(),
+        BodyError::Overloaded => return Failure::shed(error.to_string()).into(),
     };
     Failure::new(code, error.to_string()).into()
 }

@@ -23,7 +23,6 @@ use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use krita_net::http::{
     HeaderMap, HeaderValue, IncomingBody, MemoryOwner, Method, OutgoingBody, Request, Response, StatusCode,
     Uri, Version, header,
@@ -137,17 +136,6 @@ pub(crate) fn is_long_poll(path: &str) -> bool {
             | "/krita.v1.Krita/Watch"
             | "/grpc.health.v1.Health/Watch"
     )
-}
-
-/// The native message of a get, put or delete with this complete body.
-pub(crate) fn key_message(path: &str, body: Bytes) -> Option<(FrameKind, Bytes)> {
-    let kind = match path {
-        "/krita.v1.Krita/Put" => FrameKind::Put,
-        "/krita.v1.Krita/Get" => FrameKind::Get,
-        "/krita.v1.Krita/Delete" => FrameKind::Delete,
-        _ => return None,
-    };
-    Some((kind, framing::plain_message(body)?))
 }
 
 /// The response to a call that has failed.

@@ -303,7 +303,7 @@ pub(crate) async fn collect(body: &mut RequestBody, bytes_max: usize) -> Result<
             format!("{error}: too large for this request"),
         ),
         BodyError::Timeout => RestError::with_status(StatusCode::REQUEST_TIMEOUT, error.to_string()),
-        BodyError::Overloaded | BodyError::Displaced => Failure::shed(error.to_string()).into(),
+        BodyError::Overloaded => Failure::shed(error.to_string()).into(),
         BodyError::Broken(_) | BodyError::Reset => RestError::invalid(error.to_string()),
     })
 }

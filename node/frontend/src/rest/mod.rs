@@ -25,11 +25,9 @@ use krita_node_base::audit::AuditEvent;
 use krita_node_base::failure::Failure;
 use krita_node_meta::Rights;
 use krita_proto::error::ErrorCode;
-use krita_proto::frame::{BODY_BYTES_MAX, FrameKind};
-use krita_proto::v1;
+use krita_proto::frame::BODY_BYTES_MAX;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::{TaskClass, timeout};
-use prost::Message as _;
 
 use self::dry_run::Action;
 use self::error::RestError;
@@ -234,38 +232,18 @@ pub(crate) fn is_long_poll(method: &Method, path: &str) -> bool {
         || (path.starts_with("/v1/queues/") && path.ends_with("/receive") && method == Method::POST)
 }
 
-/// The native message of a get, put or delete with this complete body. It has only the fields that authorization and
-/// admission depend on, so it must not be executed.
-pub(crate) fn key_message<B>(request: &Request<B>, body: Bytes) -> Option<(FrameKind, Bytes)> {
-    let Matched { operation, path_text } =
-        routes::find(request.uri().path(), request.method().as_str()).ok()?;
-    let query = Query::parse(request.uri().query(), operation).ok()?;
-    let key = percent_decode(path_text, Plus::IsItself).ok()?;
-    let key = query.key_encoding().ok()?.decode(key, "the key").ok()?;
-    // These select other messages, or a response without a body.
-    let has = |name: &str| query.bytes(name).is_some();
-    if has("snapshot") || has("ttl") || has("keep_ttl") || request.method() == Method::HEAD {
-        return None;
-    }
-    let condition = || conditions::write_condition(request.headers()).ok();
-    let (kind, message) = match operation.endpoint {
-        Endpoint::GetKey | Endpoint::GetDocument => {
-            let consistency = query.consistency().ok()? as i32;
-            (FrameKind::Get, v1::Get { key, consistency, ..Default::default() }.encode_to_vec())
-        }
-        // The envelope may contain a condition.
-        Endpoint::PutKey if conditions::is_json(request.headers()) => return None,
-        Endpoint::PutKey | Endpoint::PutDocument => {
-            let put = v1::Put { key, value: body, condition: condition()?, ..Default::default() };
-            (FrameKind::Put, put.encode_to_vec())
-        }
-        Endpoint::DeleteKey => {
-            let delete = v1::Delete { key, condition: condition()?, ..Default::default() };
-            (FrameKind::Delete, delete.encode_to_vec())
-        }
-        _ => return None,
+/// Whether the route asks for new work on data. Probes, administration, renewals, acks and releases do not.
+pub(crate) fn is_new_work(method: &Method, path: &str) -> bool {
+    use Endpoint::{
+        Add, AddSpread, Aggregate, Batch, Count, DeleteKey, GetDocument, GetKey, GetTotal, PatchKey,
+        PutDocument, PutKey, Query, Queue, Scan,
     };
-    Some((kind, message.into()))
+    routes::find(path, method.as_str()).is_ok_and(|found| {
+        let endpoint = found.operation.endpoint;
+        matches!(endpoint, GetKey | GetDocument | GetTotal | Scan | Query | Count | Aggregate)
+            || matches!(endpoint, PutKey | PutDocument | PatchKey | DeleteKey | Add | AddSpread | Batch)
+            || matches!(endpoint, Queue(QueueEndpoint::Send))
+    })
 }
 
 /// The response to a request that is rejected before it is routed.
