@@ -12,6 +12,7 @@ import (
 	"context"
 	"encoding/json"
 	"net/http"
+	"slices"
 	"sync"
 	"time"
 )
@@ -164,15 +165,11 @@ func (b *putBatcher) flush() {
 
 // send finishes every put.
 func (b *putBatcher) send(puts []*queuedPut) {
-	var deadline time.Time
-	for _, p := range puts {
-		if p.deadline.After(deadline) {
-			deadline = p.deadline
-		}
-	}
-	ctx, cancel := context.WithDeadline(context.Background(), deadline)
+	byDeadline := func(p, q *queuedPut) int { return p.deadline.Compare(q.deadline) }
+	ctx, cancel := context.WithDeadline(context.Background(), slices.MaxFunc(puts, byDeadline).deadline)
 	defer cancel()
 	c := b.client.newCall(batchOfPuts(puts))
+	c.due = slices.MinFunc(puts, byDeadline).deadline
 	c.verdict = func(body []byte) *Error { return distribute(c, puts, body) }
 	_, e := c.attempt(ctx)
 	if e != nil && e.Outcome == OutcomeUnknown {

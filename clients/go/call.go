@@ -68,6 +68,7 @@ type call struct {
 	request
 	client  *Client
 	started time.Time
+	due     time.Time // of a batch: the earliest deadline of its puts
 
 	node   string      // of the last attempt
 	failed string      // the last node that may have caused a failure
@@ -175,9 +176,11 @@ func (c *call) markUncertain() {
 // attempt sends the request once. Its error describes only this attempt, so pass it to backOff.
 func (c *call) attempt(ctx context.Context) (*response, *Error) {
 	throttle := c.client.throttle
+	shown := unknownLoad
 	if c.lane != urgent && ctx.Err() == nil {
-		if throttle.enter(ctx, c.lane, c.patience(ctx)) {
-			defer throttle.exit(c.lane)
+		gate := throttle.gate(gateKey{c.lane, c.write, c.client.routes.leader(c.route)})
+		if gate.enter(ctx, c.patience(ctx)) {
+			defer func() { gate.exit(shown) }()
 		} else if ctx.Err() == nil {
 			e := errorf(errOverloaded, "the call waited too long behind the client's other calls")
 			e.Retry, e.RetryAfter, e.status = true, maxBackoff, http.StatusTooManyRequests
@@ -202,10 +205,13 @@ func (c *call) attempt(ctx context.Context) (*response, *Error) {
 		c.client.nodes.served(c.node, c.waitUntil.IsZero() && time.Since(c.sentAt) > slowResponse)
 	}
 	if e == nil || !e.Retry {
+		shown = served
 		throttle.succeeded()
 		if c.budgeted {
 			throttle.earn() // Only futile retries use up the budget, so a burst drains as fast as it is served.
 		}
+	} else if e.shed() {
+		shown = overloaded
 	}
 	c.budgeted = false
 	return resp, e
@@ -317,6 +323,7 @@ func (c *call) patience(ctx context.Context) time.Duration {
 	if !ok {
 		return forever
 	}
+	deadline = cmp.Or(c.due, deadline)
 	return time.Until(deadline) - min(time.Second, deadline.Sub(c.started)/2)
 }
 

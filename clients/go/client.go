@@ -45,7 +45,7 @@ func Connect(ctx context.Context, config Config) (*Client, error) {
 		pool: &http.Transport{
 			DialContext:         dialer.dial,
 			DialTLSContext:      dialer.dialTLS,
-			MaxIdleConnsPerHost: ordinarySlots + lockingSlots,
+			MaxIdleConnsPerHost: 2*ordinarySlots + lockingSlots,
 			IdleConnTimeout:     time.Minute, // less than a node's
 			DisableCompression:  true,
 		},

@@ -2,9 +2,12 @@
 //!
 //! An attempt waits here, where it can still fail as not applied, and not in its connection. It needs a slot on that
 //! connection. A [lane](LaneKey) may hold twice as many slots as are free, so a stalled shard leaves some to others.
+//! Once a node rejects its attempts, the lane's [`Limit`] keeps the excess here, where it costs the node nothing.
 //!
 //! A call that a node has rejected for overload, or that has waited too long for a slot, is *deferred*. It no longer
 //! delays new calls, and its next attempt costs one retry from the client's [`Budget`]. Deferred calls go oldest first.
+
+mod limit;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,6 +18,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use self::limit::Limit;
 use crate::core::connection::IN_FLIGHT_MAX;
 use crate::core::topology::Target;
 
@@ -107,6 +111,7 @@ struct Lane {
     /// The connection that the lane's latest attempt has chosen.
     connection: usize,
     in_flight: usize,
+    limit: Limit,
     /// The calls that wait only for a slot, in order of arrival.
     fresh: BTreeMap<u64, Waiter>,
     /// The deferred calls, oldest first.
@@ -353,7 +358,8 @@ impl State {
     fn has_slot(&self, lane: usize) -> bool {
         let lane = &self.lanes[lane];
         let slots = if lane.is_urgent { IN_FLIGHT_MAX } else { IN_FLIGHT_MAX - URGENT_SLOTS };
-        lane.in_flight < 2 * slots.saturating_sub(self.in_flight[lane.connection])
+        (lane.is_urgent || lane.in_flight < lane.limit.get())
+            && lane.in_flight < 2 * slots.saturating_sub(self.in_flight[lane.connection])
     }
 
     fn take_slot(&mut self, lane: usize, now: Instant) -> Slot {
@@ -384,6 +390,7 @@ impl State {
 
     fn release(&mut self, number: usize, slot: Slot, load: Load, now: Instant) {
         let lane = &mut self.lanes[number];
+        lane.limit.adapt(load, lane.in_flight, now);
         lane.in_flight -= 1;
         self.in_flight[slot.connection] -= 1;
         let is_slow = load == Load::Served && lane.record_latency(slot, now);

@@ -275,7 +275,9 @@ export class Cluster {
   async attempt(call: Call, request: Request, stamp?: () => Record<string, string>): Promise<Reply> {
     if (!this.#isGreeted()) await this.#greet(call);
     const lane = request.lane ?? (call.isUrgent ? 'urgent' : 'ordinary');
-    const entered = request.unqueued ? undefined : this.throttle.enter(call, lane, kindOf(request));
+    const leader = request.routingKey === undefined ? undefined : this.#routes?.leaderOf(request.routingKey);
+    const destination = `${request.method === 'GET' ? 'read' : 'write'} ${leader ?? ''}`;
+    const entered = request.unqueued ? undefined : this.throttle.enter(call, lane, kindOf(request), destination);
     const permit = entered instanceof Promise ? await entered : entered;
     let load: Load = 'unknown';
     call.overload = undefined;

@@ -1,14 +1,14 @@
 // Decides when each attempt of a client is sent, so that the client does not amplify overload.
 //
-// An attempt needs a slot in its lane. A call that a node has rejected for overload, or that has waited too long for a
-// slot, is *deferred*. It no longer delays new calls, and its next attempt costs one retry from the client's budget.
-// The rules are those of throttle.rs in the Rust client.
+// An attempt needs a slot in its lane, of which rejections leave fewer. A call that a node has rejected for overload,
+// or that has waited too long for a slot, is *deferred*. It no longer delays new calls, and its next attempt costs one
+// retry from the client's budget. The rules are those of throttle.rs in the Rust client.
 
 import type { Call } from './call.js';
 import { clock } from './clock.js';
 import { DeadlineExceeded } from './errors.js';
 
-/** The slots of each lane. Those of `gets` and `puts` count operations in shared batches, the others connections. */
+/** The most slots of a lane. Those of `gets` and `puts` count operations in shared batches, the others connections. */
 const SLOTS = { urgent: 128, ordinary: 128, locking: 512, gets: 4096, puts: 4096 };
 
 /** A call that has waited this long for a slot is deferred. */
@@ -19,6 +19,10 @@ const TICK_MS = 50;
 
 /** An attempt is slow if it takes this much more than twice the lowest latency of its kind. */
 const SLOW_MARGIN_MS = 20;
+
+const LIMIT_MIN = 4;
+const SERVED_PER_REJECTION = 8;
+const OVERLOAD_LASTS_MS = 2000;
 
 const RETRIES_MAX = 64;
 const EARNED = { perNewCall: 0.2, perFastRetry: 1.25, perSlowRetry: 1.1, perSecond: 2 };
@@ -41,9 +45,32 @@ interface Waiter {
 
 interface Lane {
   name: LaneName;
-  free: number;
+  inFlight: number;
+  limit: Limit;
   fresh: Set<Waiter>;
   deferred: Set<Waiter>;
+}
+
+/** @internal The adaptive limit on a lane's attempts in flight; see docs/internals/client_rules.md. */
+export class Limit {
+  #attempts = Infinity;
+  #rejectedAt = -Infinity;
+
+  get value(): number {
+    return Math.floor(this.#attempts);
+  }
+
+  /** Records the end of an attempt, which `inFlight` still counts. */
+  adapt(load: Load, inFlight: number, now: number): void {
+    if (load === 'served') this.#attempts += now - this.#rejectedAt < OVERLOAD_LASTS_MS ? 1 / SERVED_PER_REJECTION : 1;
+    if (load !== 'overloaded') return;
+    this.#attempts = Math.max(LIMIT_MIN, Math.min(this.#attempts, inFlight) - 1);
+    this.#rejectedAt = now;
+  }
+}
+
+function hasSlot({ name, inFlight, limit }: Lane): boolean {
+  return inFlight < SLOTS[name] && (name === 'urgent' || inFlight < limit.value);
 }
 
 /**
@@ -100,18 +127,25 @@ class Budget {
 /** @internal */
 export class Throttle {
   readonly #budget = new Budget();
-  readonly #lanes = new Map<LaneName, Lane>();
+  readonly #lanes = new Map<string, Lane>();
   /** The lanes that have a waiter, in round-robin order. */
   readonly #waiting = new Set<Lane>();
   readonly #lowestLatencies = new Map<string, { ms: number; at: number }>();
   #isTicking = false;
 
-  /** Returns a permit, or a promise if the call must wait for one. Attempts of one `kind` have similar latencies. */
-  enter(call: Call, name: LaneName, kind: string = name): Permit | Promise<Permit> {
-    let lane = this.#lanes.get(name);
-    if (!lane) this.#lanes.set(name, (lane = { name, free: SLOTS[name], fresh: new Set(), deferred: new Set() }));
+  /**
+   * Returns a permit, or a promise if the call must wait for one. Attempts of one `kind` have similar latencies. Each
+   * `destination` has a lane of its own, so that one that is overloaded delays no other.
+   */
+  enter(call: Call, name: LaneName, kind: string = name, destination = ''): Permit | Promise<Permit> {
+    const key = `${name} ${destination}`;
+    let lane = this.#lanes.get(key);
+    if (!lane) {
+      lane = { name, inFlight: 0, limit: new Limit(), fresh: new Set(), deferred: new Set() };
+      this.#lanes.set(key, lane);
+    }
     const isDeferred = call.overload !== undefined && name !== 'urgent';
-    if (!isDeferred && lane.free > 0) return this.#takeSlot(lane, kind, false);
+    if (!isDeferred && hasSlot(lane)) return this.#takeSlot(lane, kind, false);
     return this.#wait(call, lane, kind, isDeferred ? lane.deferred : lane.fresh);
   }
 
@@ -137,9 +171,9 @@ export class Throttle {
 
   #takeSlot(lane: Lane, kind: string, isDeferred: boolean): Permit {
     const grantedAt = clock.now();
-    lane.free--;
+    lane.inFlight++;
     return (load) => {
-      lane.free++;
+      lane.limit.adapt(load, lane.inFlight--, clock.now());
       const isSlow = load === 'served' && this.#isSlow(kind, grantedAt);
       if (isDeferred) {
         if (lane.fresh.size > 0) this.#budget.penalize();
@@ -178,7 +212,7 @@ export class Throttle {
   }
 
   #grantNext(lane: Lane): boolean {
-    if (lane.free === 0) return false;
+    if (!hasSlot(lane)) return false;
     const staleAt = lane.name === 'urgent' ? -Infinity : clock.now() - QUEUEING_MS_MAX;
     for (const waiter of lane.fresh) {
       if (waiter.queuedAt > staleAt) break;

@@ -1,6 +1,7 @@
 // The client against a mock node that cannot keep up, with a mock clock.
 
 import assert from 'node:assert/strict';
+import { readFileSync } from 'node:fs';
 import { test } from 'node:test';
 import { setImmediate as nextTurn } from 'node:timers/promises';
 
@@ -11,6 +12,7 @@ const { clock } = await import(`${PACKAGE}dist/clock.js`);
 const { Cluster } = await import(`${PACKAGE}dist/cluster.js`);
 const { Coalescer } = await import(`${PACKAGE}dist/coalescing.js`);
 const { errorOf } = await import(`${PACKAGE}dist/errors.js`);
+const { Limit } = await import(`${PACKAGE}dist/throttle.js`);
 const { Writer } = await import(`${PACKAGE}dist/writer.js`);
 
 const TICK_MS = 10;
@@ -88,7 +90,7 @@ for (const [name, isShared] of Object.entries({ single: false, shared: true })) 
   test(`a spike of ${name} puts is not amplified, and its backlog yields to new calls`, async (t) => {
     const { node, offer } = await connect(t, isShared);
     const spike = await offer(8, 400);
-    assert.ok(node.attempts <= 1.15 * 3200, `${node.attempts} attempts`);
+    assert.ok(node.attempts <= 2 * 800, `${node.attempts} attempts`);
     await offer(1, 200);
     const recovered = await offer(1, 100);
     await offer(0, 300);
@@ -106,6 +108,14 @@ for (const [name, isShared] of Object.entries({ single: false, shared: true })) 
     assert.ok(node.attempts <= 2000 * (isShared ? 2.3 : 1.3), `${node.attempts} attempts`);
   });
 }
+
+test('the limit follows the rule of all clients', () => {
+  const limit = new Limit();
+  for (const step of JSON.parse(readFileSync(new URL('shared/limit_rule.json', import.meta.url), 'utf8'))) {
+    range(step.times).forEach(() => limit.adapt(step.load, step.in_flight, step.at_ms));
+    assert.equal(limit.value, step.limit, step.rule);
+  }
+});
 
 test('the declared cause decides how to retry, and the delay does only without one', () => {
   const error = (name, cause, retry_after_ms) => errorOf({ name, message: '', cause, retry_after_ms });

@@ -4,7 +4,7 @@
 //! with its own keys and its own client object. The pairs of a cluster pass through its [`Phase`]s together,
 //! so the suite waits for each fault only once. A failure names its thread, as in `typescript/resumed_watch`.
 //!
-//! Equal results can hide unequal costs, so [`costs`] compares those too.
+//! Equal results can hide unequal costs, so [`costs`] compares those too. [`overload`] checks what is not sent.
 
 #![allow(clippy::disallowed_methods, reason = "this test drives real processes")]
 
@@ -14,6 +14,7 @@ mod data;
 mod driver;
 mod losses;
 mod networks;
+mod overload;
 mod payments;
 mod reports;
 mod rust_driver;
@@ -195,6 +196,15 @@ fn no_client_costs_more_than_the_rust_client() {
         clients::NAMES.into_iter().filter_map(|name| Program::build(name, output.path())).collect();
     let failed = costs::compare(&mut programs);
     assert!(failed.is_empty(), "failed comparisons:\n{}", failed.join("\n"));
+}
+
+#[test]
+fn all_clients_limit_their_requests_in_flight() {
+    let output = TestDirectory::new("drivers");
+    let mut programs: Vec<_> =
+        clients::NAMES.into_iter().filter_map(|name| Program::build(name, output.path())).collect();
+    let failed = overload::check(&mut programs);
+    assert!(failed.is_empty(), "failed checks:\n{}", failed.join("\n"));
 }
 
 /// Runs each scenario with each client, and returns the name and the message of each pair that has failed.

@@ -58,7 +58,10 @@ async fn spike_is_not_amplified_and_its_backlog_yields_to_new_calls() {
         let (cluster, client) = start(capacity, 1).await;
         let spike = offer(&client, 4 * capacity.per_tick, 400).await;
         let attempts = cluster.world().requests.len();
-        assert!(attempts * 10 <= spike.len() * 11, "{attempts} attempts");
+        assert!(
+            attempts <= 2 * 400 * capacity.per_tick,
+            "most of the excess is never sent: {attempts} attempts"
+        );
         let after = offer(&client, capacity.per_tick / 2, 200).await;
         let recovered = offer(&client, capacity.per_tick / 2, 100).await.join_all().await;
         let slowest = recovered.iter().map(|latency| latency.unwrap()).max().unwrap();

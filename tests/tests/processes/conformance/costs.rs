@@ -61,10 +61,10 @@ impl Cost {
     }
 }
 
-struct Metrics(String);
+pub(super) struct Metrics(String);
 
 impl Metrics {
-    fn of(nodes: &[Rest]) -> Self {
+    pub(super) fn of(nodes: &[Rest]) -> Self {
         Self(
             nodes
                 .iter()
@@ -73,7 +73,7 @@ impl Metrics {
         )
     }
 
-    fn sum(&self, name: &str, label: &str) -> f64 {
+    pub(super) fn sum(&self, name: &str, label: &str) -> f64 {
         let lines = self.0.lines().filter(|line| line.starts_with(name) && line.contains(label));
         lines.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum()
     }

@@ -11,9 +11,9 @@ import java.util.function.Supplier;
 /** One call of the API: its deadline, and the only loop that retries requests. One thread uses it at a time. */
 final class Call {
     enum Kind {
-        /** Retries after overload wait for the retry budget. */
+        /** Attempts wait at a {@link Gate}, and retries after overload for the retry budget. */
         ORDINARY,
-        /** Finishes work that holds a lock or a job, or whose outcome is unknown. It is exempt from the budget. */
+        /** Finishes work that holds a lock or a job, or whose outcome is unknown. It is exempt from both. */
         URGENT,
         /** Waits for an event. It is exempt too, outlasts a lost shard, and ends when the client is closed. */
         WAIT
@@ -76,6 +76,15 @@ final class Call {
 
     Map<String, String> traceHeaders() {
         return traceHeaders;
+    }
+
+    boolean isOrdinary() {
+        return kind == Kind.ORDINARY;
+    }
+
+    /** Returns how much longer overload may delay the next attempt. */
+    long patienceMs() {
+        return remainingMs() - Math.min(LAST_ATTEMPT_MS, timeoutMs / 2);
     }
 
     boolean isWait() {
@@ -147,14 +156,13 @@ final class Call {
     void backOff(NotAppliedException error) {
         Failure failure = error.failure();
         boolean needsBudget = failure.isShed() && kind == Kind.ORDINARY;
-        long reservedMs = needsBudget ? Math.min(LAST_ATTEMPT_MS, timeoutMs / 2) : BACKOFF_MS_MIN;
         double jitter = ThreadLocalRandom.current().nextDouble(0.5);
         long delayMs = (long) Math.max(failure.retryAfterMs() * (1 + jitter), backoffMs * (0.5 + jitter));
         if (!failure.retry() || (failure.isLostShard() && !isWait())) {
             throw error;
         }
         do {
-            if (delayMs >= remainingMs() - reservedMs) {
+            if (delayMs >= (needsBudget ? patienceMs() : remainingMs() - BACKOFF_MS_MIN)) {
                 throw error;
             }
             sleep(delayMs);

@@ -14,6 +14,7 @@ import java.util.Objects;
 import java.util.Optional;
 import java.util.concurrent.CancellationException;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Function;
@@ -34,6 +35,9 @@ final class Cluster {
     private static final long SLOW_MS = 50;
     /** The feature version from which every node accepts an anchor key. */
     private static final int ANCHOR_FEATURE = 23;
+    private static final int GATE_SLOTS = 256;
+
+    private record GateKey(Request.Lane lane, String leader) {}
 
     private final Transport transport;
     private final Nodes nodes;
@@ -44,6 +48,7 @@ final class Cluster {
     private final boolean discovers;
     private final Lifetime lifetime = new Lifetime();
     private final RetryBudget budget = new RetryBudget(System::nanoTime);
+    private final Map<GateKey, Gate> gates = new ConcurrentHashMap<>();
     /** The highest version seen. Writes commit above it, so watches and restores order them after those reads. */
     private final AtomicLong floor = new AtomicLong();
     private final LogClock clock = new LogClock();
@@ -185,10 +190,35 @@ final class Cluster {
         return authenticated(call, token -> attempt(call, request, token));
     }
 
+    /** Returns the gate of the requests that wait for the same resources as this one. */
+    Gate gateOf(Request request) {
+        GateKey key = new GateKey(request.lane(), routes.leaderOf(request.routingKey()));
+        return gates.computeIfAbsent(key, unused -> new Gate(GATE_SLOTS));
+    }
+
     /** Sends a request once. */
     Reply attempt(Call call, Request request, String token) {
         call.requireNotCanceled();
         call.requireTime();
+        if (!call.isOrdinary() || request.lane() == Request.Lane.URGENT || request.isLongPoll()) {
+            return send(call, request, token);
+        }
+        Gate gate = gateOf(request);
+        gate.enter(call.patienceMs());
+        Gate.Load load = Gate.Load.UNKNOWN;
+        try {
+            Reply reply = send(call, request, token);
+            load = Gate.Load.SERVED;
+            return reply;
+        } catch (NotAppliedException e) {
+            load = Gate.Load.of(e.failure());
+            throw e;
+        } finally {
+            gate.exit(load);
+        }
+    }
+
+    private Reply send(Call call, Request request, String token) {
         rediscoverIfDue();
         // A read sends 0, which only asks for the node's report.
         long sentFloor = request.isGet() ? 0 : floor.get();

@@ -17,6 +17,7 @@ import java.util.function.LongSupplier;
 import java.util.function.Predicate;
 import java.util.stream.Collectors;
 import java.util.stream.IntStream;
+import java.util.stream.LongStream;
 
 /**
  * Sends concurrent unconditional puts as plain batches, because an HTTP request costs far more than a put. A put waits
@@ -175,19 +176,41 @@ final class PutBatcher {
     void send(List<Put> batch) {
         ObjectNode body = Operation.batch(batch.stream().map(put -> Operation.put(put.key(), put.value())).toList());
         Request request = Request.post("batch", body).attemptMs(ATTEMPT_MS).routedBy(batch.get(0).key());
+        Gate gate = cluster.gateOf(request);
+        try {
+            // The call is urgent, because only an uncertain batch is resent. So it takes its slot here.
+            gate.enter(remainingMs(batch).min().orElseThrow() - ATTEMPT_MS);
+        } catch (NotAppliedException e) {
+            batch.forEach(put -> put.version().completeExceptionally(e.failure().toException()));
+            return;
+        }
+        Gate.Load load = Gate.Load.UNKNOWN;
+        try {
+            load = send(batch, request);
+        } finally {
+            gate.exit(load);
+        }
+    }
+
+    private static LongStream remainingMs(List<Put> batch) {
+        return batch.stream().mapToLong(put -> put.deadline().remainingMs());
+    }
+
+    private Gate.Load send(List<Put> batch, Request request) {
         Write write = new Write(cluster, request, batch.stream().map(Put::key).toList());
-        long timeoutMs = batch.stream().mapToLong(put -> put.deadline().remainingMs()).max().orElseThrow();
-        Call call = cluster.urgentCall(Duration.ofMillis(timeoutMs));
+        Call call = cluster.urgentCall(Duration.ofMillis(remainingMs(batch).max().orElseThrow()));
         Set<Put> uncertain = new HashSet<>();
         try {
-            call.retry(() -> attempt(call, write, batch, uncertain)).forEach(
-                    (put, failure) -> put.version().completeExceptionally(failure.toException()));
+            Map<Put, Failure> failures = call.retry(() -> attempt(call, write, batch, uncertain));
+            failures.forEach((put, failure) -> put.version().completeExceptionally(failure.toException()));
+            return failures.values().stream().anyMatch(Failure::isShed) ? Gate.Load.OVERLOADED : Gate.Load.SERVED;
         } catch (NotAppliedException e) {
             // Resolving one put resends all, so none of the others is decided either.
             IntStream.range(0, batch.size()).forEach(index -> {
                 Predicate<Call> resolver = later -> write.resolve(later, reply -> versionAt(reply.json(), index));
                 batch.get(index).version().completeExceptionally(new OutcomeUnknownException(e, resolver));
             });
+            return Gate.Load.UNKNOWN;
         }
     }
 

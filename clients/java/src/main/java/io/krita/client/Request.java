@@ -12,6 +12,9 @@ import java.util.TreeMap;
 
 /** Builds a REST request, without the parts that differ between its attempts. */
 final class Request {
+    /** Separates the requests that must not wait for each other. An urgent one never waits in the client. */
+    enum Lane { READ, WRITE, LOCKING, URGENT }
+
     /** A node that hangs must leave time to try the others. */
     static final long ATTEMPT_MS = 2000;
     /** The longest timeout that a node accepts. */
@@ -35,10 +38,12 @@ final class Request {
     private boolean isTimed = true;
     private Bytes routingKey;
     private boolean allowsStale;
+    private Lane lane;
 
     Request(String method, String route) {
         this.method = method;
         path = "/v1/" + route;
+        lane = isRead(method) ? Lane.READ : Lane.WRITE;
     }
 
     static Request ofKey(String method, String route, Bytes key) {
@@ -130,6 +135,15 @@ final class Request {
     /** Routes the request for a range by its start. Outside a hash tag, a range needs all shards. */
     Request within(Bytes start) {
         return routedBy(start.hashTag().isPresent() ? start : null);
+    }
+
+    Request in(Lane other) {
+        lane = other;
+        return this;
+    }
+
+    Lane lane() {
+        return lane;
     }
 
     Bytes routingKey() {
