@@ -7,7 +7,7 @@ from xml.etree import ElementTree
 
 from machine import cgroup_limits
 from results import Round
-from workloads.overload import report
+from workloads.overload import clients, report
 from workloads.overload.measure import Case, Spike
 
 # A letter stands for an interval that is normal, slow, failing or empty.
@@ -31,9 +31,15 @@ class Overload(unittest.TestCase):
     def test_throughput_excludes_the_onset_but_unknown_outcomes_include_it(self) -> None:
         onset: Round = Counter(seconds=2, offered=800, timely=760, unknown=40)
         peak: Round = Counter(seconds=3, offered=1200, timely=240, rejected=960)
-        spike = Spike(Case("puts", "etcd", "grpc"), 100, 4, onset, onset, peak, peak, [], None, 0, 0)
+        spike = Spike(Case("puts", "etcd", "grpc"), 100, 4, onset, onset, peak, peak, [], {}, 0, 0)
         assert [report.row(spike)[name] for name in ("Timely / capacity", "Unknown %")] == [0.8, 2]
         assert "etcd: capacity 100/s" in ElementTree.fromstring(report.chart([spike])).itertext()
+
+    def test_call_counts_when_it_is_due_and_completes_when_it_ends(self) -> None:
+        calls: list[clients.Call] = [(0, (0.5, None)), (0.1, (1.5, None)), (0.2, None), (1, (1.2, "OutcomeUnknown"))]
+        counts = ("offered", "timely", "late", "not_sent", "unknown", "completed")
+        periods = [[period[name] for name in counts] for period in clients.periods(calls, [0, 1, 2], 1)]
+        assert periods == [[3, 1, 1, 1, 0, 1], [1, 0, 0, 0, 1, 1]]
 
     def test_limits_need_a_cgroup_each_in_version_1_and_share_one_in_version_2(self) -> None:
         assert cgroup_limits("4:memory:/a\n2:cpu,cpuacct:/b\n0::/", 512, 15) == {

@@ -1,9 +1,10 @@
 """Measures a capacity or a spike. Each gets a new cluster, so that it inherits no backlog and no peak of memory."""
 
 import json
+import time
 from argparse import Namespace
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from subprocess import PIPE, Popen
 
@@ -14,6 +15,8 @@ from systems import SYSTEMS
 from systems.cluster import Setup, launch
 from systems.etcd import Etcd
 from systems.krita import Krita
+
+from workloads.overload import clients
 
 
 @dataclass(frozen=True)
@@ -40,12 +43,15 @@ PROTOCOLS = {
     "rest": "--target krita-rest --http2",
     # Each operation in flight opens a connection, so a spike is also a storm of TLS handshakes.
     "rest-http1": "--target krita-rest",
+    **dict.fromkeys(clients.CLIENTS, ""),
 }
 CONNECTIONS = 48
 IN_FLIGHT_MAX = 20_000
 HTTP1_CONNECTIONS_MAX = 4000
 
 WARM_UP_SECONDS = 1
+# A client opens its connections, learns the leaders, and in Java compiles its code.
+CLIENT_WARM_UP_SECONDS = 5
 BASELINE_SECONDS = 2
 # The start of a spike finds the queues empty, which would flatter the throughput.
 ONSET_SECONDS = 2
@@ -80,56 +86,95 @@ class Spike:
     peak: Round
     after: Round
     intervals: list[Round]
-    quiet: Round | None
+    quiet: dict[str, Round]
     new_terms: int
     memory_bytes: int
 
 
-def capacity(options: Namespace, case: Case) -> float:
-    """Returns the operations per second of a closed loop."""
-    load = f"--clients {WORKLOADS[case.workload].concurrency} --threads {options.threads} --seconds {options.seconds}"
-    with _cluster(options, case) as cluster:
-        result = generators.workload(cluster, f"{case.words()} {load}")
-    if (rate := float(result["ops_per_second"])) < 1:
-        raise BenchmarkError(f"cannot measure the capacity of {case}: almost nothing succeeded: {result['errors']}")
-    cpu_us = result["server_cpu_us_per_op"]
-    log(f"{case}: capacity {rate:,.0f} a second, {cpu_us:,.0f} us of CPU time each, errors {result['errors']}")
-    return rate
+def capacity(options: Namespace, case: Case) -> tuple[float, float | None]:
+    """Returns the operations per second of a closed loop, and the share of them that remains beside a quiet token."""
+    concurrency = WORKLOADS[case.workload].concurrency
+    with _cluster(options, case) as cluster, ExitStack() as stack:
+        driver = _driver(options, case, cluster, stack)
+
+        def closed_loop() -> float:
+            if driver:
+                return driver.closed_loop(concurrency, options.seconds)
+            load = f"--clients {concurrency} --threads {options.threads} --seconds {options.seconds}"
+            result = generators.workload(cluster, f"{case.words()} {load}")
+            log(f"{case}: {result['server_cpu_us_per_op'] or 0:,.0f} us of CPU time each, errors {result['errors']}")
+            return float(result["ops_per_second"])
+
+        if (rate := closed_loop()) < 1:
+            raise BenchmarkError(f"cannot measure the capacity of {case}: almost nothing succeeded")
+        shared = None
+        if options.sharing and (quiet := _quiet_loads(options, cluster, 0, 10 * options.seconds)):
+            with ExitStack() as beside:
+                for words in quiet.values():
+                    beside.enter_context(_start(cluster, words))
+                shared = closed_loop()
+            # A token counts as active for a while. The second run alone cancels a drift, as from growing data.
+            time.sleep(BASELINE_SECONDS)
+            shared /= (rate + closed_loop()) / 2
+    log(f"{case}: capacity {rate:,.0f} a second")
+    return rate, shared
 
 
 def spike(options: Namespace, case: Case, capacity: float, factor: float) -> Spike:
     """Offers half of the capacity, then `factor` times the capacity, and then half again. krita-bench audits it."""
-    steps = [(0.5, BASELINE_SECONDS), (factor, ONSET_SECONDS), (factor, options.seconds), (0.5, options.recovery)]
+    shares = [(0.5, BASELINE_SECONDS), (factor, ONSET_SECONDS), (factor, options.seconds), (0.5, options.recovery)]
+    steps = [(capacity * share, seconds) for share, seconds in shares]
     flags = [
-        f"--schedule {','.join(f'{capacity * share}:{seconds}' for share, seconds in steps)}",
+        f"--schedule {','.join(f'{rate}:{seconds}' for rate, seconds in steps)}",
         f"--clients {CONNECTIONS} --threads {options.threads} --deadline-ms {options.deadline_ms}",
         *(f"--{flag}" for flag in ("cancel", "retry") if getattr(options, flag)),
         f"--timeout-ms {options.timeout_ms or options.deadline_ms}",
         f"--in-flight {_in_flight_max(options, case, capacity)}",
     ]
     with _cluster(options, case) as cluster, ExitStack() as stack:
+        # They end a second early, because they take time to start.
+        quiet_loads = _quiet_loads(options, cluster, BASELINE_SECONDS + ONSET_SECONDS, options.seconds - 1)
 
-        def start(words: str) -> Popen[str]:
-            return stack.enter_context(spawn(*generators.command(cluster, words), stdout=PIPE, stderr=PIPE))
+        def start_quiet() -> dict[str, Popen[str]]:
+            return {name: stack.enter_context(_start(cluster, words)) for name, words in quiet_loads.items()}
 
-        quiet_words = _quiet_load(options, cluster) if isinstance(cluster, Krita) and options.quiet_rate else None
         terms = cluster.terms()
-        flood = start(f"{case.words()} {' '.join(flags)}")
-        assert flood.stderr
-        # The first progress line ends the warm-up, however long the keys took to load.
-        first_line = flood.stderr.readline()
-        quiet = start(quiet_words) if quiet_words else None
-        result = _result(cluster, flood, first_line)
-        log(f"{case}, {factor:g} times: errors {result['errors']}")
+        if driver := _driver(options, case, cluster, stack):
+            quiet = start_quiet()
+            timeline = driver.open_loop(steps, options.deadline_ms / 1000)
+        else:
+            flood = stack.enter_context(_start(cluster, f"{case.words()} {' '.join(flags)}"))
+            assert flood.stderr
+            # The first progress line ends the warm-up, however long the keys took to load.
+            first_line = flood.stderr.readline()
+            quiet = start_quiet()
+            result = _result(cluster, flood, first_line)
+            log(f"{case}, {factor:g} times: errors {result['errors']}")
+            timeline = result["timeline"]
         cluster.wait("all nodes to respond", cluster.terms)
-        baseline, onset, peak, after = result["timeline"]["steps"]
+        baseline, onset, peak, after = timeline["steps"]
         return Spike(
             *(case, capacity, factor, baseline, onset, peak, after),
-            intervals=result["timeline"]["intervals"],
-            quiet=_result(cluster, quiet)["timeline"]["steps"][0] if quiet else None,
+            intervals=timeline["intervals"],
+            quiet={name: _result(cluster, it)["timeline"]["steps"][0] for name, it in quiet.items()},
             new_terms=cluster.terms() - terms,
             memory_bytes=max(map(peak_memory_bytes, cluster.pids())),
         )
+
+
+def _driver(options: Namespace, case: Case, cluster: Krita | Etcd, stack: ExitStack) -> clients.Driver | None:
+    """Connects and warms up the case's client, if it has one."""
+    if case.protocol not in clients.CLIENTS:
+        return None
+    assert isinstance(cluster, Krita)
+    timeout = (options.timeout_ms or options.deadline_ms) / 1000
+    driver = stack.enter_context(clients.connected(cluster, case.protocol, case.workload, timeout))
+    driver.closed_loop(WORKLOADS[case.workload].concurrency, CLIENT_WARM_UP_SECONDS)
+    return driver
+
+
+def _start(cluster: Krita | Etcd, words: str) -> AbstractContextManager[Popen[str]]:
+    return spawn(*generators.command(cluster, words), stdout=PIPE, stderr=PIPE)
 
 
 def _in_flight_max(options: Namespace, case: Case, capacity: float) -> int:
@@ -154,15 +199,17 @@ def _cluster(options: Namespace, case: Case) -> Iterator[Krita | Etcd]:
         yield cluster
 
 
-def _quiet_load(options: Namespace, cluster: Krita) -> str:
-    """Creates a token without a rate, and returns the arguments of its load, which is measured during the peak."""
+def _quiet_loads(options: Namespace, cluster: Krita | Etcd, warm_up: int, seconds: int) -> dict[str, str]:
+    """Creates a token without a rate, and returns the arguments of its gets and of its puts."""
+    if not isinstance(cluster, Krita) or not options.quiet_rate:
+        return {}
     token = cluster.control("token", "create", "quiet", "--read=", "--write=", "--monitor")[0]["secret"]
-    # The key size separates its keys from the flood's. It ends a second early, because it takes time to start.
-    return (
-        f"mixed --token {token} --keys 100 --key-size 20 --no-load --clients 1 --quiet --rate {options.quiet_rate} "
-        f"--deadline-ms {options.deadline_ms} --warm-up {BASELINE_SECONDS + ONSET_SECONDS} "
-        f"--seconds {options.seconds - 1}"
+    load = (
+        f"--token {token} --keys 20 --clients 1 --quiet --rate {options.quiet_rate} "
+        f"--deadline-ms {options.deadline_ms} --warm-up {warm_up} --seconds {seconds}"
     )
+    # The key sizes separate their keys from the flood's.
+    return {"get": f"get --key-size 20 {load}", "put": f"put --key-size 21 --no-load {load}"}
 
 
 def _result(cluster: Krita | Etcd, generator: Popen[str], first_line: str = "") -> Round:

@@ -1,8 +1,11 @@
 """Summarizes spikes as the rows of a table, and as a chart."""
 
+import math
+
 import charts
 from results import Round
 
+from workloads.overload.clients import CLIENTS
 from workloads.overload.measure import Spike
 
 # An interval is normal if this share is timely, and its p99 is at most this multiple of the baseline's.
@@ -11,7 +14,7 @@ NORMAL_LATENCY_FACTOR = 2
 # A cluster has recovered once it is normal for this long.
 NORMAL_SECONDS = 1
 
-COLORS = dict(zip(["native", "grpc", "rest", "rest-http1", "etcd"], charts.COLORS, strict=False))
+COLORS = dict(zip(["native", "grpc", "rest", "rest-http1", "etcd", *CLIENTS], charts.COLORS, strict=False))
 
 
 def row(spike: Spike) -> dict[str, object]:
@@ -26,6 +29,7 @@ def row(spike: Spike) -> dict[str, object]:
         "Capacity": float(spike.capacity),
         "Offered": f"{spike.factor:g}x",
         "Timely / capacity": _timely(spike),
+        "Completed / capacity": float(spike.peak["completed"] / spike.peak["seconds"] / spike.capacity),
         "Late %": percent("late"),
         "Rejected %": percent("rejected"),
         "Unknown %": percent("unknown"),
@@ -36,10 +40,20 @@ def row(spike: Spike) -> dict[str, object]:
         "New terms": spike.new_terms,
         "Recovery s": f"over {spike.after['seconds'] - NORMAL_SECONDS:g}" if recovery is None else recovery,
         "Timely after %": _percent("timely", spike.after),
-        "Quiet p99 ms": spike.quiet and _milliseconds(spike.quiet["p99_us"]),
-        "Quiet timely %": spike.quiet and _percent("timely", spike.quiet),
+        **{f"Quiet {it} p99 ms": _milliseconds(spike.quiet.get(it, {}).get("p99_us")) for it in ("get", "put")},
+        "Quiet timely %": _percent("timely", *spike.quiet.values()) if spike.quiet else None,
         "Peak RSS MiB": spike.memory_bytes >> 20,
     }
+
+
+def median_row(runs: list[Spike]) -> dict[str, object]:
+    """Returns the median of each cell. One without a number, such as a recovery that never came, is the highest."""
+
+    def rank(cell: object) -> float:
+        return cell if isinstance(cell, int | float) else math.inf
+
+    rows = [row(spike) for spike in runs]
+    return {name: sorted((it[name] for it in rows), key=rank)[len(rows) // 2] for name in rows[0]}
 
 
 def recovery_seconds(baseline: Round, after: Round, intervals: list[Round]) -> float | None:

@@ -32,6 +32,8 @@ struct Period {
     length: Duration,
     /// In the order of [`ENDINGS`].
     counts: [u64; ENDINGS.len()],
+    /// The successes that have ended in this period, whenever they were scheduled.
+    completed: u64,
     /// The latencies of timely and late operations.
     successes_us: Histogram<u64>,
     rejections_us: Histogram<u64>,
@@ -55,6 +57,10 @@ impl Timeline {
     /// Records an operation that was `due` this long after the start of the first step.
     pub fn record(&mut self, due: Duration, latency: Duration, result: Result<(), Fate>) {
         for periods in [&mut self.steps, &mut self.intervals] {
+            let ended = due + latency;
+            let last = periods.partition_point(|period| period.start <= ended) - 1;
+            let last = &mut periods[last];
+            last.completed += u64::from(result.is_ok() && ended < last.start + last.length);
             let position = periods.partition_point(|period| period.start <= due) - 1;
             let Period { counts, successes_us, rejections_us, .. } = &mut periods[position];
             let [timely, late, rejected, unknown, canceled, not_sent] = counts;
@@ -80,6 +86,7 @@ impl Timeline {
         let periods = self.steps.iter_mut().chain(&mut self.intervals);
         for (own, other) in periods.zip(other.steps.iter().chain(&other.intervals)) {
             own.counts.iter_mut().zip(other.counts).for_each(|(own, other)| *own += other);
+            own.completed += other.completed;
             own.successes_us += &other.successes_us;
             own.rejections_us += &other.rejections_us;
         }
@@ -112,12 +119,20 @@ impl Timeline {
 impl Period {
     fn new(start: Duration, length: Duration) -> Self {
         let empty = || Histogram::new(2).expect("two significant digits are supported");
-        Self { start, length, counts: Default::default(), successes_us: empty(), rejections_us: empty() }
+        Self {
+            start,
+            length,
+            counts: Default::default(),
+            completed: 0,
+            successes_us: empty(),
+            rejections_us: empty(),
+        }
     }
 
     fn json(&self) -> Value {
         let mut fields = json!({
             "start_seconds": self.start.as_secs_f64(),
+            "completed": self.completed,
             "seconds": self.length.as_secs_f64(),
             "offered": self.counts.iter().sum::<u64>(),
             "p50_us": quantile(&self.successes_us, 0.5),
@@ -157,6 +172,7 @@ mod tests {
         let counts = |period: &Value| ENDINGS.map(|name| period[name].as_u64().unwrap());
         assert_eq!([&all["steps"][0], &all["intervals"][2]].map(counts), [[1, 1, 0, 0, 0, 0]; 2]);
         assert_eq!([&all["steps"][1], &all["intervals"][4]].map(counts), [[0, 0, 1, 2, 3, 4]; 2]);
+        assert!(all["steps"][0]["completed"] == 0 && all["steps"][1]["completed"] == 1);
         assert!(all["steps"][1]["rejection_p99_us"] == 1 && all["steps"][1]["p99_us"].is_null());
     }
 }
