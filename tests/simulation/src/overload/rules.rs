@@ -1,4 +1,12 @@
 //! The figures of a run, and the bounds that they must meet.
+//!
+//! Three rules have an allowance, each for a cost that admission cannot avoid:
+//!
+//! - **A mix is weighed by keys.** The flows of a token take turns by cost, so an overloaded node serves more transfers
+//!   per put than arrive. A count of results would report that as lost work. No kind may starve, though.
+//! - **A busy key's rejections count from its first loss.** Until a waiter times out, its queue looks like a burst.
+//! - **A slow node may be slower while it lags.** Admission follows the quorum, so that node applies the spike's
+//!   entries afterwards. Once it has caught up, the usual bound holds.
 
 use std::fmt;
 use std::ops::Range;
