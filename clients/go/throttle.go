@@ -3,6 +3,7 @@ package krita
 import (
 	"container/list"
 	"context"
+	"math"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -50,14 +51,21 @@ type limit struct {
 
 // adapt records the end of an attempt, which inFlight still counts.
 func (l *limit) adapt(shown load, inFlight int, now time.Time) {
-	switch {
-	case shown == overloaded:
-		l.attempts, l.rejectedAt = max(minLimit, min(l.attempts, float64(inFlight))-1), now
-	case shown == served && now.Sub(l.rejectedAt) < overloadLasts:
+	switch shown {
+	case overloaded:
+		l.attempts, l.rejectedAt = max(minLimit, min(l.at(now), float64(inFlight))-1), now
+	case served:
 		l.attempts += 1.0 / servedPerRejection
-	case shown == served:
-		l.attempts++
+	case unknownLoad:
 	}
+}
+
+// at returns the limit, which is infinite without a recent rejection.
+func (l *limit) at(now time.Time) float64 {
+	if now.Sub(l.rejectedAt) >= overloadLasts {
+		return math.Inf(1)
+	}
+	return l.attempts
 }
 
 // A gateKey separates the requests that must not wait for each other.
@@ -67,7 +75,7 @@ type gateKey struct {
 	leader string
 }
 
-// A gate holds the attempts that exceed its limit. It has waiters only while it is full.
+// A gate holds the attempts that exceed its limit.
 type gate struct {
 	slots int
 
@@ -105,12 +113,12 @@ func (t *throttle) gate(key gateKey) *gate {
 	g, ok := t.gates.Load(key)
 	if !ok {
 		slots := [...]int{ordinary: ordinarySlots, locking: lockingSlots}[key.lane]
-		g, _ = t.gates.LoadOrStore(key, &gate{slots: slots, limit: limit{attempts: float64(slots)}})
+		g, _ = t.gates.LoadOrStore(key, &gate{slots: slots})
 	}
 	return g.(*gate)
 }
 
-func (g *gate) hasSlot() bool { return g.inFlight < min(g.slots, int(g.limit.attempts)) }
+func (g *gate) hasSlot() bool { return g.inFlight < int(min(float64(g.slots), g.limit.at(time.Now()))) }
 
 // enter waits for a slot, and reports whether it got one in time.
 func (g *gate) enter(ctx context.Context, patience time.Duration) bool {

@@ -19,20 +19,21 @@ func TestLimitFollowsTheRuleOfAllClients(t *testing.T) {
 	if err := json.Unmarshal(Must(os.ReadFile("../typescript/tests/shared/limit_rule.json")), &steps); err != nil {
 		t.Fatal(err)
 	}
-	l, start := limit{attempts: ordinarySlots}, time.Now()
+	l, start := limit{}, time.Now()
 	for _, step := range steps {
 		shown := map[string]load{"served": served, "overloaded": overloaded}[step.Load]
+		now := start.Add(time.Duration(step.AtMs) * time.Millisecond)
 		for range step.Times {
-			l.adapt(shown, step.InFlight, start.Add(time.Duration(step.AtMs)*time.Millisecond))
+			l.adapt(shown, step.InFlight, now)
 		}
-		if int(l.attempts) != step.Limit {
+		if int(min(l.at(now), 128)) != step.Limit {
 			t.Fatalf("%s: the limit is %v", step.Rule, l.attempts)
 		}
 	}
 }
 
 func TestBacklogYieldsToNewCallsButIsNotStarved(t *testing.T) {
-	g := &gate{slots: 1, limit: limit{attempts: 1}}
+	g := &gate{slots: 1}
 	if !g.enter(context.Background(), 0) || g.enter(context.Background(), 0) || g.fresh.Len() > 0 {
 		t.Fatal("only the first call must get the slot, and the second must leave the queue")
 	}

@@ -26,7 +26,7 @@ pub enum TaskClass {
     Control,
     /// Work that client requests or the cluster's protocols are waiting for.
     Foreground,
-    /// Reading and rejecting the requests of a token that sends more than the core admits.
+    /// Rejecting the requests that have waited too long for admission.
     Excess,
     /// The cryptography of new connections.
     Handshake,
@@ -75,7 +75,7 @@ impl Shares {
         let share = match class {
             TaskClass::Control => 4 * FOREGROUND_SHARE,
             TaskClass::Foreground => FOREGROUND_SHARE,
-            // If rejecting falls behind, every request of a connection waits in its socket, and all results are late.
+            // A late rejection leaves its client no time to retry.
             TaskClass::Excess => 2 * FOREGROUND_SHARE,
             TaskClass::Handshake | TaskClass::Bulk => FOREGROUND_SHARE / 4,
             TaskClass::Background => self.maintenance,

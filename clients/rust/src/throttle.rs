@@ -238,15 +238,16 @@ impl Throttle {
         let mut state = locked(&self.0);
         let now = Instant::now();
         let lane = state.lane_of(candidate);
-        let stage = if !candidate.is_deferred && state.lanes[lane].fresh.is_empty() && state.has_slot(lane) {
-            Stage::Granted(state.take_slot(lane, now))
-        } else {
-            // The task also ends if its runtime shuts down.
-            if state.ticker.as_ref().is_none_or(JoinHandle::is_finished) {
-                state.ticker = Some(tokio::spawn(tick(self.0.clone())));
-            }
-            state.enqueue(lane, candidate, now)
-        };
+        let stage =
+            if !candidate.is_deferred && state.lanes[lane].fresh.is_empty() && state.has_slot(lane, now) {
+                Stage::Granted(state.take_slot(lane, now))
+            } else {
+                // The task also ends if its runtime shuts down.
+                if state.ticker.as_ref().is_none_or(JoinHandle::is_finished) {
+                    state.ticker = Some(tokio::spawn(tick(self.0.clone())));
+                }
+                state.enqueue(lane, candidate, now)
+            };
         Permit { throttle: self, lane, stage, load: Load::Unknown }
     }
 }
@@ -355,10 +356,10 @@ impl State {
         lane
     }
 
-    fn has_slot(&self, lane: usize) -> bool {
+    fn has_slot(&self, lane: usize, now: Instant) -> bool {
         let lane = &self.lanes[lane];
         let slots = if lane.is_urgent { IN_FLIGHT_MAX } else { IN_FLIGHT_MAX - URGENT_SLOTS };
-        (lane.is_urgent || lane.in_flight < lane.limit.get())
+        (lane.is_urgent || lane.in_flight < lane.limit.get(now))
             && lane.in_flight < 2 * slots.saturating_sub(self.in_flight[lane.connection])
     }
 
@@ -427,7 +428,7 @@ impl State {
     }
 
     fn grant_next(&mut self, number: usize, now: Instant) -> bool {
-        if !self.has_slot(number) {
+        if !self.has_slot(number, now) {
             return false;
         }
         let lane = &mut self.lanes[number];

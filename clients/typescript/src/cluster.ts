@@ -275,7 +275,7 @@ export class Cluster {
   async attempt(call: Call, request: Request, stamp?: () => Record<string, string>): Promise<Reply> {
     if (!this.#isGreeted()) await this.#greet(call);
     const lane = request.lane ?? (call.isUrgent ? 'urgent' : 'ordinary');
-    const leader = request.routingKey === undefined ? undefined : this.#routes?.leaderOf(request.routingKey);
+    const leader = request.routingKey === undefined ? undefined : this.leaderOf(request.routingKey);
     const destination = `${request.method === 'GET' ? 'read' : 'write'} ${leader ?? ''}`;
     const entered = request.unqueued ? undefined : this.throttle.enter(call, lane, kindOf(request), destination);
     const permit = entered instanceof Promise ? await entered : entered;
@@ -470,7 +470,8 @@ export class Cluster {
     if (call.trace) Object.assign(headers, call.trace);
     const floor = this.floor.attach(request.method, headers);
     const limitMs = waitMs + timeoutMs + GRACE_MS;
-    if (request.expires) headers['krita-attempt-deadline'] = String(this.logTimeMs + limitMs);
+    // Even without a deadline, the header asks a busy node for a rejection instead of a wait.
+    headers['krita-attempt-deadline'] = String(request.expires ? this.logTimeMs + limitMs : 0);
     const body = request.json ?? request.body;
     if (body !== undefined) headers['content-type'] = `application/${request.json ? 'json' : 'octet-stream'}`;
     if (this.#routes && request.routingKey) headers['krita-routing'] = 'node';

@@ -68,7 +68,8 @@ export class Coalescer {
     await this.#cluster.ready(call);
     if (call.remainingMs < REMAINING_MS_MIN) return undefined;
     for (;;) {
-      const entered = this.#cluster.throttle.enter(call, operation.isWrite ? 'puts' : 'gets');
+      const lane = operation.isWrite ? 'puts' : 'gets';
+      const entered = this.#cluster.throttle.enter(call, lane, lane, this.#cluster.leaderOf(operation.key));
       const hasWaited = entered instanceof Promise;
       const permit = hasWaited ? await entered : entered;
       let outcome: Outcome;

@@ -135,6 +135,8 @@ export class ReadLocks {
         });
         const { lock_token: token, results } = reply.json<Wire['Locked']>();
         this.#token = token ?? this.#token;
+        // Others wait for a transaction that holds a lock, so its further reads must not queue behind them.
+        call.isUrgent ||= this.#token !== undefined;
         const errors = results.map((result) => ('error' in result ? errorOf(result.error) : undefined));
         const isGranted = (_: unknown, index: number) => !(errors[index] instanceof AccessError);
         const granted = keys.filter(isGranted);

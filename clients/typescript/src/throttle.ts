@@ -56,21 +56,21 @@ export class Limit {
   #attempts = Infinity;
   #rejectedAt = -Infinity;
 
-  get value(): number {
-    return Math.floor(this.#attempts);
+  at(now: number): number {
+    return now - this.#rejectedAt < OVERLOAD_LASTS_MS ? this.#attempts : Infinity;
   }
 
   /** Records the end of an attempt, which `inFlight` still counts. */
   adapt(load: Load, inFlight: number, now: number): void {
-    if (load === 'served') this.#attempts += now - this.#rejectedAt < OVERLOAD_LASTS_MS ? 1 / SERVED_PER_REJECTION : 1;
+    if (load === 'served') this.#attempts += 1 / SERVED_PER_REJECTION;
     if (load !== 'overloaded') return;
-    this.#attempts = Math.max(LIMIT_MIN, Math.min(this.#attempts, inFlight) - 1);
+    this.#attempts = Math.max(LIMIT_MIN, Math.min(this.at(now), inFlight) - 1);
     this.#rejectedAt = now;
   }
 }
 
 function hasSlot({ name, inFlight, limit }: Lane): boolean {
-  return inFlight < SLOTS[name] && (name === 'urgent' || inFlight < limit.value);
+  return inFlight < SLOTS[name] && (name === 'urgent' || inFlight + 1 <= limit.at(clock.now()));
 }
 
 /**

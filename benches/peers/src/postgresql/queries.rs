@@ -133,7 +133,9 @@ impl System for PostgreSql {
         let Connection { client, put_order, .. } = &self.connections[client];
         let (Order { key, user, status, created, cents, .. }, doc) = (order, order.json());
         match self.is_typed {
-            true => client.execute(put_order, &[key, status, &cents.cast_signed(), user, created, &doc]).await?,
+            true => {
+                client.execute(put_order, &[key, status, &cents.cast_signed(), user, created, &doc]).await?
+            }
             false => client.execute(put_order, &[key, &doc]).await?,
         };
         Ok(())

@@ -15,10 +15,10 @@ const MIN: f64 = 4.0;
 /// Under overload, one attempt is rejected for this many that are served, which costs a node about 4% of its capacity.
 const SERVED_PER_REJECTION: f64 = 8.0;
 
-/// After this long without a rejection, the limit doubles per round trip. A node absorbs a burst for half as long.
+/// After this long without a rejection, the limit ends, even if the attempts in flight all wait for a lock.
 const OVERLOAD_LASTS: Duration = Duration::from_secs(2);
 
-/// Until the first rejection, only the slots limit a lane.
+/// Without a recent rejection, only the slots limit a lane.
 #[derive(Default)]
 pub(super) struct Limit(Option<Lowered>);
 
@@ -28,23 +28,22 @@ struct Lowered {
 }
 
 impl Limit {
-    pub(super) fn get(&self) -> usize {
-        self.0.as_ref().map_or(usize::MAX, |it| it.attempts as usize)
+    pub(super) fn get(&self, now: Instant) -> usize {
+        self.attempts(now) as usize
     }
 
     /// Records the end of an attempt, which `in_flight` still counts.
     pub(super) fn adapt(&mut self, load: Load, in_flight: usize, now: Instant) {
-        match (load, &mut self.0) {
-            (Load::Overloaded, lowered) => {
-                let used = lowered.as_ref().map_or(f64::MAX, |it| it.attempts).min(in_flight as f64);
-                *lowered = Some(Lowered { attempts: (used - 1.0).max(MIN), rejected_at: now });
-            }
-            (Load::Served, Some(it)) if now < it.rejected_at + OVERLOAD_LASTS => {
-                it.attempts += 1.0 / SERVED_PER_REJECTION;
-            }
-            (Load::Served, Some(it)) => it.attempts += 1.0,
-            (Load::Served, None) | (Load::Unknown, _) => {}
+        if load == Load::Overloaded {
+            let used = self.attempts(now).min(in_flight as f64);
+            self.0 = Some(Lowered { attempts: (used - 1.0).max(MIN), rejected_at: now });
+        } else if let (Load::Served, Some(lowered)) = (load, &mut self.0) {
+            lowered.attempts += 1.0 / SERVED_PER_REJECTION;
         }
+    }
+
+    fn attempts(&self, now: Instant) -> f64 {
+        self.0.as_ref().filter(|it| now < it.rejected_at + OVERLOAD_LASTS).map_or(f64::MAX, |it| it.attempts)
     }
 }
 
@@ -65,14 +64,9 @@ mod tests {
                 "overloaded" => Load::Overloaded,
                 _ => Load::Unknown,
             };
-            for _ in 0..number("times") {
-                limit.adapt(
-                    load,
-                    number("in_flight") as usize,
-                    start + Duration::from_millis(number("at_ms")),
-                );
-            }
-            assert_eq!(limit.get() as u64, number("limit"), "{step}");
+            let now = start + Duration::from_millis(number("at_ms"));
+            (0..number("times")).for_each(|_| limit.adapt(load, number("in_flight") as usize, now));
+            assert_eq!(limit.get(now).min(128) as u64, number("limit"), "{step}");
         }
     }
 }

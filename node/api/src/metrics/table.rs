@@ -71,7 +71,7 @@ metrics! {
     OverloadRejections, Counter, "krita_overload_rejections_total", ["resource"],
         "Requests rejected under overload, by the limiting resource.";
     OverloadedCores, Gauge, "krita_overloaded_cores", ["resource", "token"],
-        "Cores that have rejected requests in the last 5 s, by the limiting resource and the token that demands it.";
+        "Cores that have rejected or delayed requests in the last 5 s, by the limiting resource and the token that demands it.";
     TokenRateLimit, Gauge, "krita_token_rate_limit", ["token"], "The token's rate in request units per second, for the whole cluster.";
     TokenRateUnits, Counter, "krita_token_rate_units_total", ["token"], "Request units that this node has charged to a token with a rate.";
     TokenRateRejections, Counter, "krita_token_rate_rejections_total", ["token"],

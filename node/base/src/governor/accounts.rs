@@ -44,7 +44,7 @@ pub struct Pressure {
     pub resource: Resource,
     /// The token that demands it.
     pub tenant: Tenant,
-    /// How often the token was rejected or pushed back since its overload began.
+    /// How often the token was rejected since its overload began.
     pub rejected: u64,
     /// How long ago that was.
     pub lasted: Duration,
@@ -144,10 +144,10 @@ impl Accounts {
 
     pub(super) fn record_rejection(&self, resource: Resource, tenant: Tenant, now: Instant) {
         self.rejected[resource as usize].update(|count| count + 1);
-        self.record_pressure(resource, tenant, now);
+        self.record_pressure(resource, tenant, 1, now);
     }
 
-    pub(super) fn record_pressure(&self, resource: Resource, tenant: Tenant, now: Instant) {
+    pub(super) fn record_pressure(&self, resource: Resource, tenant: Tenant, rejected: u64, now: Instant) {
         let mut recent = self.recent_rejections.borrow_mut();
         if recent.get(&(resource, tenant)).is_none_or(|rejections| rejections.reported_until <= now) {
             recent.retain(|_, rejections| now < rejections.reported_until);
@@ -157,7 +157,7 @@ impl Accounts {
             count: 0,
             reported_until: now,
         });
-        rejections.count += 1;
+        rejections.count += rejected;
         rejections.reported_until = now + PRESSURE_LASTS;
     }
 

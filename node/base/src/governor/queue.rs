@@ -120,8 +120,12 @@ impl Queue {
         self.len + own.map_or(0, |token| token.len) >= self.len_max
     }
 
+    /// A few large writes, lock requests or reports can wait long by design, so their waits prove no flood.
     pub(super) fn is_backlogged(&self, tenant: Tenant, now: Instant) -> bool {
-        let is_slow = |flow: &Flow| flow.waiters[0].arrived + BACKLOG_WAIT <= now;
+        let is_slow = |Flow { waiters, .. }: &Flow| {
+            !matches!(waiters[0].work.lane.kind, Kind::LargeWrite | Kind::Lock | Kind::Report)
+                && waiters[0].arrived + BACKLOG_WAIT <= now
+        };
         self.tokens
             .get(&tenant)
             .is_some_and(|it| 3 * it.len >= self.len_max || it.flows.values().any(is_slow))

@@ -119,7 +119,9 @@ fn full_lane_has_a_bounded_reserve_for_other_tokens() {
 
 #[test]
 fn only_a_backlog_on_a_busy_core_calls_for_pushback() {
-    for (poll_ms, is_busy) in [(0, false), (4, true)] {
+    for (poll_ms, kind, pushes_back) in
+        [(0, Kind::Write, false), (4, Kind::Write, true), (4, Kind::Lock, false)]
+    {
         let simulation = Simulation::new(1, SimulationOptions::default());
         let host = simulation.add_host("node");
         simulation.set_cpu_costs(
@@ -129,14 +131,17 @@ fn only_a_backlog_on_a_busy_core_calls_for_pushback() {
         simulation.block_on(host, move |runtime| async move {
             let governor = Governor::new(runtime, 100_000);
             governor.start(Rc::new(FastStorage));
-            let [flood, quiet] = [2, 3].map(|token| Sender::new(&governor, token, 1, Kind::Write));
+            let [flood, quiet] = [2, 3].map(|token| Sender::new(&governor, token, 1, kind));
             flood.send(1_000, TIMEOUT);
             quiet.send(1, TIMEOUT);
             assert!(!governor.is_overloaded_by(flood.work.tenant));
             for _ in 0..40 {
                 sleep_ms(&governor, 5).await;
             }
-            assert_eq!([flood, quiet].map(|it| governor.is_overloaded_by(it.work.tenant)), [is_busy, false]);
+            assert_eq!(
+                [flood, quiet].map(|it| governor.is_overloaded_by(it.work.tenant)),
+                [pushes_back, false]
+            );
         });
     }
 }

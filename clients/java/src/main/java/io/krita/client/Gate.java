@@ -10,7 +10,11 @@ import java.util.concurrent.CountDownLatch;
 final class Gate {
     /** What an attempt has shown about its node. It is unknown after a fault or a cancellation. */
     enum Load {
-        SERVED, OVERLOADED, UNKNOWN;
+        SERVED, UNKNOWN, OVERLOADED;
+
+        Load worse(Load other) {
+            return compareTo(other) < 0 ? other : this;
+        }
 
         static Load of(Failure failure) {
             if (failure.isShed()) {
@@ -29,17 +33,18 @@ final class Gate {
         private double attempts = Double.POSITIVE_INFINITY;
         private long rejectedAtNanos;
 
-        int get() {
-            return (int) attempts;
+        /** Returns the limit, which is infinite without a recent rejection. */
+        double at(long nowNanos) {
+            return nowNanos - rejectedAtNanos < OVERLOAD_LASTS_NANOS ? attempts : Double.POSITIVE_INFINITY;
         }
 
         /** Records the end of an attempt, which {@code inFlight} still counts. */
         void adapt(Load load, int inFlight, long nowNanos) {
             if (load == Load.OVERLOADED) {
-                attempts = Math.max(MIN, Math.min(attempts, inFlight) - 1);
+                attempts = Math.max(MIN, Math.min(at(nowNanos), inFlight) - 1);
                 rejectedAtNanos = nowNanos;
             } else if (load == Load.SERVED) {
-                attempts += nowNanos - rejectedAtNanos < OVERLOAD_LASTS_NANOS ? 1 / SERVED_PER_REJECTION : 1;
+                attempts += 1 / SERVED_PER_REJECTION;
             }
         }
     }
@@ -51,7 +56,7 @@ final class Gate {
     private record Waiter(Deadline staleAt, CountDownLatch granted) {}
 
     private final int slots;
-    /** Guarded by {@code this}, like all below. There are waiters only while no slot is free. */
+    /** Guarded by {@code this}, like all below. */
     private final Limit limit = new Limit();
     private final Set<Waiter> fresh = new LinkedHashSet<>();
     private final Set<Waiter> stale = new LinkedHashSet<>();
@@ -101,7 +106,7 @@ final class Gate {
     }
 
     private boolean hasSlot() {
-        return inFlight < Math.min(slots, limit.get());
+        return inFlight < (int) Math.min(slots, limit.at(System.nanoTime()));
     }
 
     /** Returns false if the waiter has got a slot. */

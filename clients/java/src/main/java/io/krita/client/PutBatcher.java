@@ -13,6 +13,7 @@ import java.util.OptionalLong;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.Consumer;
 import java.util.function.LongSupplier;
 import java.util.function.Predicate;
 import java.util.stream.Collectors;
@@ -184,11 +185,17 @@ final class PutBatcher {
             batch.forEach(put -> put.version().completeExceptionally(e.failure().toException()));
             return;
         }
-        Gate.Load load = Gate.Load.UNKNOWN;
+        // The slot covers only the first attempt. Later ones resolve an unknown outcome, and delay no other write.
+        AtomicBoolean holdsSlot = new AtomicBoolean(true);
+        Consumer<Gate.Load> exit = load -> {
+            if (holdsSlot.getAndSet(false)) {
+                gate.exit(load);
+            }
+        };
         try {
-            load = send(batch, request);
+            send(batch, request, exit);
         } finally {
-            gate.exit(load);
+            exit.accept(Gate.Load.UNKNOWN);
         }
     }
 
@@ -196,21 +203,28 @@ final class PutBatcher {
         return batch.stream().mapToLong(put -> put.deadline().remainingMs());
     }
 
-    private Gate.Load send(List<Put> batch, Request request) {
+    private void send(List<Put> batch, Request request, Consumer<Gate.Load> exit) {
         Write write = new Write(cluster, request, batch.stream().map(Put::key).toList());
         Call call = cluster.urgentCall(Duration.ofMillis(remainingMs(batch).max().orElseThrow()));
         Set<Put> uncertain = new HashSet<>();
         try {
-            Map<Put, Failure> failures = call.retry(() -> attempt(call, write, batch, uncertain));
+            Map<Put, Failure> failures = call.retry(() -> {
+                Gate.Load load = Gate.Load.UNKNOWN;
+                try {
+                    Map<Put, Failure> failed = attempt(call, write, batch, uncertain);
+                    load = failed.values().stream().map(Gate.Load::of).reduce(Gate.Load.SERVED, Gate.Load::worse);
+                    return failed;
+                } finally {
+                    exit.accept(load);
+                }
+            });
             failures.forEach((put, failure) -> put.version().completeExceptionally(failure.toException()));
-            return failures.values().stream().anyMatch(Failure::isShed) ? Gate.Load.OVERLOADED : Gate.Load.SERVED;
         } catch (NotAppliedException e) {
             // Resolving one put resends all, so none of the others is decided either.
             IntStream.range(0, batch.size()).forEach(index -> {
                 Predicate<Call> resolver = later -> write.resolve(later, reply -> versionAt(reply.json(), index));
                 batch.get(index).version().completeExceptionally(new OutcomeUnknownException(e, resolver));
             });
-            return Gate.Load.UNKNOWN;
         }
     }
 

@@ -81,10 +81,13 @@ final class ReadLocks {
     private JsonNode send(Call call, ObjectNode body) {
         body.put("lease_ms", leaseMs);
         body.put("previous_lock_token", token == null && conflicts >= CONFLICTS_BEFORE_PRIORITY ? previousToken : null);
-        // Others wait for a transaction that holds a lock.
         Request.Lane lane = token == null ? Request.Lane.LOCKING : Request.Lane.URGENT;
         JsonNode response = source.cluster().fetch(call, request("locks", body).attemptMs(ATTEMPT_MS).in(lane));
         token = Json.text(response, "lock_token").orElse(token);
+        // Others wait for a transaction that holds a lock, so its further reads must not queue behind them.
+        if (token != null) {
+            call.makeUrgent();
+        }
         return response;
     }
 
