@@ -106,7 +106,8 @@ pub const INLINE_VALUE_BYTES_MAX: usize = 4096;
 pub type RegionsOf = fn(kind: u8, payload: &[u8]) -> Vec<KeyRegion>;
 
 /// Returns the prefix by which readers [probe](crate::PinnedView::probe) for a key of a secondary space, if they do.
-/// Runs store Bloom filters of these prefixes, so the function is a disk format: its result for a key must never change.
+/// Runs store Bloom filters of these prefixes, so the function is a disk format: its result for a key must never
+/// change.
 pub type PrefixOf = for<'a> fn(Space, key: &'a [u8]) -> Option<&'a [u8]>;
 
 /// A key and its value's region inside an entry's payload, in bytes from the payload's start.

@@ -83,7 +83,8 @@ impl Path {
         v1::JsonPath { names: self.names.clone(), text: String::new() }
     }
 
-    /// The member names, outermost first. Only the whole value has none. They identify the path only if it has no elements.
+    /// The member names, outermost first. Only the whole value has none. They identify the path only if it has no
+    /// elements.
     pub fn names(&self) -> &[String] {
         &self.names
     }
@@ -98,7 +99,8 @@ impl Path {
         self.names.is_empty()
     }
 
-    /// Fails if the path has elements, or is the whole value. `action` completes "cannot ... FIELD", as `order by` does.
+    /// Fails if the path has elements, or is the whole value. `action` completes "cannot ... FIELD", as `order by`
+    /// does.
     pub fn reject_elements(&self, action: &str) -> Result<(), Error> {
         if self.has_elements() {
             return Err(Error::new(format!(

@@ -1,5 +1,5 @@
-//! The cursor over several layers of an index. It lends each item from its block or memtable, and serves scans, queries,
-//! checkpoints and merges alike.
+//! The cursor over several layers of an index. It lends each item from its block or memtable, and serves scans,
+//! queries, checkpoints and merges alike.
 
 use std::cmp::Ordering;
 use std::ops::Bound;

@@ -421,7 +421,8 @@ impl RunFile {
         BlockKey { run: self.opened, block }
     }
 
-    /// A verified data block or part of the filter, from the cache or the disk. A block from the disk is added to the cache.
+    /// A verified data block or part of the filter, from the cache or the disk. A block from the disk is added to the
+    /// cache.
     async fn block(self: &Rc<Self>, block: u32) -> Result<Bytes, ReadError> {
         if let Some(bytes) = self.caches.cached(self.block_key(block)) {
             return Ok(bytes);

@@ -3,8 +3,8 @@
 //! A poller takes the oldest match of an index and changes it. Each round leaves a stale entry, and later a tombstone,
 //! exactly where the next round starts. Checkpoints and merges remove those too rarely to keep a round short.
 //!
-//! An entry becomes current again only when a put inserts it, and every insert shortens the dead ranges that contain it.
-//! The ranges are in memory only, and differ between replicas. No result depends on them.
+//! An entry becomes current again only when a put inserts it, and every insert shortens the dead ranges that contain
+//! it. The ranges are in memory only, and differ between replicas. No result depends on them.
 
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};

@@ -5,7 +5,8 @@
 //! scalar path, which gives the same results.
 //!
 //! No library fits: `simd-json` needs a mutable copy and builds a tape, and `sonic-rs` chooses its instructions when it
-//! is compiled. With SSE2, the latter takes 3.7 and 1.6 times as long as the scalar path on orders of 120 and 600 bytes.
+//! is compiled. With SSE2, the latter takes 3.7 and 1.6 times as long as the scalar path on orders of 120 and 600
+//! bytes.
 
 #[cfg(test)]
 mod tests;

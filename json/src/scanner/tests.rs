@@ -62,8 +62,9 @@ fn members_have_no_surrounding_whitespace() {
 
 #[test]
 fn every_construct_may_straddle_two_blocks() {
-    let values = r#""\\" "\"" "\\\"" "\u00e9" "\u00e" "\x" 10 01 0 1e5 1e -0.5 - true tru null1 [[],{}] [1,] {"a"} 1,1"#;
-    for value in values.split(' ') {
+    let strings = r#""\\" "\"" "\\\"" "\u00e9" "\u00e" "\x""#;
+    let others = r#"10 01 0 1e5 1e -0.5 - true tru null1 [[],{}] [1,] {"a"} 1,1"#;
+    for value in strings.split(' ').chain(others.split(' ')) {
         for length in 0..2 * vector::BLOCK_BYTES {
             check(&format!(r#"{{"{}":{value},"\"z":{value}}}"#, "n".repeat(length)));
         }

@@ -13,8 +13,8 @@ use krita_proto::error::ErrorCode;
 use crate::query::progress::{NOMINEE_BYTES, Nominee, Progress};
 use crate::query::view_reader::{CHUNK_MAX, ViewReader};
 
-const TOO_SLOW: &str = "its index is per tag, so the query must scan its whole range; raise the timeout, query one tag, \
-                        or create an index that is not per tag";
+const TOO_SLOW: &str = "its index is per tag, so the query must scan its whole range; raise the timeout, query one \
+                        tag, or create an index that is not per tag";
 
 /// The first matches that are ahead of the part's position.
 #[derive(Default)]

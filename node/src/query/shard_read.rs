@@ -2,8 +2,8 @@
 //!
 //! Streams nominate keys in the query's order, and [`Race`] decides whose turn it is, or that a range is to be sorted
 //! instead. An index entry only nominates a key, and may be stale. The key's value in the view decides, as in a scan,
-//! unless the entry's stamp shows that it is current. Every match passes through [`Matches`], which copies it out of the
-//! block or memtable that has lent it.
+//! unless the entry's stamp shows that it is current. Every match passes through [`Matches`], which copies it out of
+//! the block or memtable that has lent it.
 //!
 //! A query inside one hash tag reads only the entries of that tag.
 

@@ -198,8 +198,8 @@ pub(crate) trait Host: Clone + 'static {
         claiming: Claiming,
     ) -> Result<(Clearance, Demands), Failure>;
 
-    /// The claims that other keys imply on the wanted values of probed indexes, as of `version` or later. This core must
-    /// lead the shard of those values.
+    /// The claims that other keys imply on the wanted values of probed indexes, as of `version` or later. This core
+    /// must lead the shard of those values.
     async fn rivals(
         &self,
         shard: ShardNumber,

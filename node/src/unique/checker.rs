@@ -199,7 +199,8 @@ impl Start {
         if !carriable.is_empty() {
             let mut contested: BTreeSet<_> =
                 view.rivals(&demands).await?.iter().map(|it| it.value).collect_tree();
-            // In a probed index, a put that keeps its value carries a claim too, although its key may have a stored one.
+            // In a probed index, a put that keeps its value carries a claim too, although its key may have a stored
+            // one.
             let probed: BTreeSet<_> = demands.probes().map(|(demand, _)| demand.value).collect_tree();
             let checks = carriable
                 .iter()

@@ -127,9 +127,9 @@ impl Plan<'_> {
 }
 
 impl ClientQuery {
-    /// Returns the plans to try in turn. The second orders by text terms, and serves if a shard lacks the indexes of the first,
-    /// which may still be building. If only an index per tag has the order of a query across tags, a last plan has no
-    /// index, and the shards sort all matches.
+    /// Returns the plans to try in turn. The second orders by text terms, and serves if a shard lacks the indexes of
+    /// the first, which may still be building. If only an index per tag has the order of a query across tags, a last
+    /// plan has no index, and the shards sort all matches.
     ///
     /// # Errors
     /// No index follows the query's order, or the named index cannot serve the query.

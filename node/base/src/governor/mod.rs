@@ -168,8 +168,8 @@ impl Governor {
         self.accounts.record_rejection(resource, tenant, self.runtime.now());
     }
 
-    /// Records that a front end has slowed a token's clients, for the node's status. A rejection names the cause better,
-    /// and takes precedence.
+    /// Records that a front end has slowed a token's clients, for the node's status. A rejection names the cause
+    /// better, and takes precedence.
     pub fn record_pushback(&self, resource: Resource, tenant: Tenant) {
         self.accounts.record_pressure(resource, tenant, 0, self.runtime.now());
     }

@@ -12,9 +12,10 @@
 //! In a [probed](crate::indexes::Definition::is_probed) index, such a write stores no claim. Its index entry leads to
 //! its key just as well, and until a prepared write has an entry, its prepare does. So besides the stored claims, every
 //! writer reads the value's **rivals**: the other keys that have the value, or whose prepare has carried a claim on it.
-//! With any rival, it takes the general protocol, reads the rivals again after its registration, and challenges them like
-//! earlier claims. A prepare that registers separately is no rival, or two of them would wait for each other's locks. So
-//! that the stored prepare can tell which kind it is, a write carries the claims on all its probed values or on none.
+//! With any rival, it takes the general protocol, reads the rivals again after its registration, and challenges them
+//! like earlier claims. A prepare that registers separately is no rival, or two of them would wait for each other's
+//! locks. So that the stored prepare can tell which kind it is, a write carries the claims on all its probed values or
+//! on none.
 //!
 //! Of two writes of one value, the first to be registered or applied is thus found by the other, or voids it:
 //!

@@ -6,7 +6,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use krita_tests::process::{Cluster, wait_until};
 use krita_tests::rest::Rest;
@@ -18,6 +18,8 @@ use super::driver::{Driver, Pending, Program, REPLY_MAX};
 
 /// Each wave has more calls than a node admits, and fewer than a client's fixed slots.
 const CALLS: usize = 120;
+
+const LIMIT_LASTS: Duration = Duration::from_secs(2);
 
 /// Returns a line for each client that sends its excess to the node.
 pub(super) fn check(programs: &mut [Program]) -> Vec<String> {
@@ -45,14 +47,25 @@ fn excess_waits_in_the_client(driver: &Driver, node: &Rest) {
     add(30).result();
     let rejections = || Metrics::of(std::slice::from_ref(node)).sum("krita_overload_rejections_total", "");
 
-    let (patient, hasty) = while_locked(node, "busy", || {
+    let (patient, waves) = while_locked(node, "busy", || {
         let patient: Vec<Pending> = (0..CALLS).map(|_| add(40)).collect();
-        // The first attempts are rejected, and so are the retries that the budget allows.
-        wait_until("the node rejects calls", REPLY_MAX, || (rejections() > 0.0).then_some(())).unwrap();
-        patient[0].still_runs_after(Duration::from_secs(2));
-        let hasty: Vec<Pending> = (0..CALLS).map(|_| add(2)).collect();
-        (patient, hasty.iter().map(|call| call.outcome().unwrap_err()).collect::<Vec<_>>())
+        let mut waves: Vec<Vec<Value>> = Vec::new();
+        // A limit ends soon after the last rejection, so a wave that a busy machine has delayed shows nothing.
+        for _ in 0..5 {
+            let enough = if waves.is_empty() { CALLS as f64 / 2.0 } else { rejections() + 1.0 };
+            wait_until("the node rejects calls", REPLY_MAX, || (rejections() >= enough).then_some(()))
+                .unwrap();
+            let rejected_at = Instant::now();
+            patient[0].still_runs_after(Duration::from_millis(300));
+            let hasty: Vec<Pending> = (0..CALLS).map(|_| add(1)).collect();
+            waves.push(hasty.iter().map(|call| call.outcome().unwrap_err()).collect());
+            if rejected_at.elapsed() < LIMIT_LASTS {
+                break;
+            }
+        }
+        (patient, waves)
     });
+    let hasty = waves.last().unwrap();
     // The node's count of rejections would include the retries of uncertain writes, which no limit holds back.
     let unsent = hasty.iter().filter(|error| error["message"].to_string().contains("behind")).count();
     let unknown = hasty.iter().filter(|error| error["class"] == "OutcomeUnknown").count();
@@ -63,6 +76,7 @@ fn excess_waits_in_the_client(driver: &Driver, node: &Rest) {
 
     patient.into_iter().for_each(|call| drop(call.result()));
     let stored: usize = String::from_utf8(node.get("/v1/kv/busy").expect(200).body).unwrap().parse().unwrap();
+    let unknown = waves.iter().flatten().filter(|error| error["class"] == "OutcomeUnknown").count();
     assert!((1 + CALLS..=1 + CALLS + unknown).contains(&stored), "{stored} adds were applied");
 }
 
