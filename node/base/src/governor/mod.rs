@@ -22,6 +22,7 @@
 //! | 100 ms | The wait from which a front end pushes back | It must act before the queue rejects. |
 //! | 150 ms | What a lane holds, beyond its lowest latency | Several group commits, also on a slow disk |
 //! | 200 ms | The longest wait under standing overload | It outlasts one lane's worth of work, so no lane runs dry. |
+//! | 250 ms | The interval of a full lane's probes | The probes of all lanes together must not fill a slow disk. |
 //! | 1 s | The longest wait in a burst | With a lane's time, it fits into a client's attempt of 2 s. |
 //!
 //! The other constants bound special cases, and give their reasons where they are defined.
@@ -38,7 +39,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_proto::sharding::ShardNumber;
-use krita_runtime::{Instant, Notify, Runtime, TaskClass, timeout};
+use krita_runtime::{Notify, Runtime, TaskClass, timeout};
 
 use self::accounts::{Account, Accounts};
 pub use self::accounts::{Pressure, Statistics};
@@ -53,10 +54,6 @@ const SHED_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How many requests are rejected before the task yields.
 const REJECTIONS_PER_TURN: usize = 128;
-
-/// A write stays queued only while this multiple of its congested lane's latency remains. That latency may still be
-/// rising, and is that of the youngest request in a group commit.
-const LATENCY_MARGIN: u32 = 2;
 
 /// What the governor needs to know about the core's logs. It asks only from its own tasks.
 pub trait Storage {
@@ -158,8 +155,7 @@ impl Governor {
 
     /// Rejects all queued requests, so that their clients learn before a shutdown that they were not applied.
     pub fn reject_all(&self, failure: &Failure) {
-        let waiters =
-            self.queue.borrow_mut().take_overdue(self.runtime.now() + Duration::MAX, |_| Duration::ZERO);
+        let waiters = self.queue.borrow_mut().take_overdue(self.runtime.now() + Duration::MAX);
         waiters.into_iter().for_each(|waiter| (waiter.resume)(Err(failure)));
     }
 
@@ -190,14 +186,10 @@ impl Governor {
             || work.lane.kind.is_urgent()
             || account.load.get() * self.accounts.len() < self.window.limit();
         if work.lane.kind == Kind::Report {
-            let queries = self.lanes.of(Lane { kind: Kind::Query, ..work.lane });
             // A report can take long, so an idle token does not wait for those of others.
-            return fits_core
-                && (account.load.open() == 0 || lane.has_space_for_report(&queries, self.runtime.now()));
+            return fits_core && (account.load.open() == 0 || lane.has_space_for_report());
         }
-        fits_core
-            && (lane.has_space(|| self.runtime.now())
-                || lane.has_reserve_for(&account.load, self.runtime.now()))
+        fits_core && (lane.has_space(|| self.runtime.now()) || lane.has_reserve_for(&account.load))
     }
 
     fn is_lane_full(&self, lane: Lane) -> bool {
@@ -272,8 +264,7 @@ impl Governor {
                 self.queued.notified().await;
             }
             self.runtime.sleep(SHED_INTERVAL).await;
-            let now = self.runtime.now();
-            let overdue = self.queue.borrow_mut().take_overdue(now, |lane| self.time_needed(lane, now));
+            let overdue = self.queue.borrow_mut().take_overdue(self.runtime.now());
             for (count, waiter) in (1usize..).zip(overdue) {
                 self.reject(waiter, &*storage);
                 if count.is_multiple_of(REJECTIONS_PER_TURN) {
@@ -281,17 +272,6 @@ impl Governor {
                 }
             }
         }
-    }
-
-    /// How much of its timeout a queued request needs. Half of the timeout may not suffice in a congested lane, and a
-    /// write that times out in the log has an unknown outcome. Admission ignores this, so an outdated latency cannot
-    /// keep a lane from measuring a new one.
-    fn time_needed(&self, lane: Lane, now: Instant) -> Duration {
-        // Requests of the other kinds differ too much for one latency to predict the next.
-        if !matches!(lane.kind, Kind::Write | Kind::Transaction) {
-            return Duration::ZERO;
-        }
-        self.lanes.of(lane).congested_latency(now).unwrap_or_default() * LATENCY_MARGIN
     }
 
     fn reject(&self, waiter: Waiter, storage: &dyn Storage) {

@@ -26,11 +26,9 @@ const LARGE_WAIT_MAX: Duration = Duration::from_secs(2);
 /// A token whose requests wait this long sends more than the core admits.
 const BACKLOG_WAIT: Duration = Duration::from_millis(100);
 
-/// A flow's turn ends once it has started this much work, so that expensive requests do not crowd out cheap ones.
-const TURN_COST: u64 = 4;
-
-/// Work that has begun gets this many turns in a row.
-const BEGUN_TURNS: u64 = 8;
+/// A flow of work that has begun starts this many requests in its turn, and any other flow one. Otherwise new scans
+/// would take the place of the later pages of earlier ones.
+const BEGUN_PER_TURN: u64 = 8;
 
 type Resume = Box<dyn FnOnce(Result<Permit, &Failure>)>;
 
@@ -43,13 +41,6 @@ pub(super) struct Waiter {
     /// After this time, the request has too little of its timeout left to start.
     pub(super) expires: Instant,
     pub(super) resume: Resume,
-}
-
-impl Waiter {
-    /// When the request times out. It expires halfway there.
-    fn deadline(&self) -> Instant {
-        self.expires + self.expires.since(self.arrived)
-    }
 }
 
 pub(super) struct Queue {
@@ -73,7 +64,7 @@ struct Flows {
 struct Flow {
     waiters: VecDeque<Waiter>,
     created: Instant,
-    /// The cost that has started in the current turn.
+    /// The requests that have started in the current turn.
     started: u64,
     has_rejected: bool,
 }
@@ -172,9 +163,8 @@ impl Queue {
             };
             let waiter = flow.waiters.pop_front().expect("no flow is empty");
             flow.has_rejected |= waiter.expires < now;
-            flow.started += waiter.work.cost().min(TURN_COST);
-            let turns = if waiter.work.has_begun { BEGUN_TURNS } else { 1 };
-            if flow.started >= turns * TURN_COST || flow.waiters.is_empty() {
+            flow.started += 1;
+            if !waiter.work.has_begun || flow.started == BEGUN_PER_TURN || flow.waiters.is_empty() {
                 flow.started = 0;
                 token.last_turn = Some(key);
                 rotation.flows.rotate_left(1);
@@ -191,8 +181,8 @@ impl Queue {
         }
     }
 
-    /// Removes the waiters that have waited too long, or have less of their timeout left than their lane `needs`.
-    pub(super) fn take_overdue(&mut self, now: Instant, needs: impl Fn(Lane) -> Duration) -> Vec<Waiter> {
+    /// Removes the waiters that have waited too long, or for half of their timeout.
+    pub(super) fn take_overdue(&mut self, now: Instant) -> Vec<Waiter> {
         let mut overdue = Vec::new();
         self.rejected_at.retain(|_, at| now < *at + BURST_MAX);
         self.tokens.retain(|tenant, token| {
@@ -214,8 +204,7 @@ impl Queue {
                 }
                 overdue.extend(flow.waiters.drain(..too_old));
                 // Timeouts differ, so the expired waiters need not be the first.
-                let finish = now + needs(*lane);
-                let is_expired = |waiter: &Waiter| waiter.expires < now || waiter.deadline() < finish;
+                let is_expired = |waiter: &Waiter| waiter.expires < now;
                 if flow.waiters.iter().any(is_expired) {
                     let expired: VecDeque<_>;
                     (expired, flow.waiters) = flow.waiters.drain(..).partition(is_expired);

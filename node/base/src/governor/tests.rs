@@ -113,7 +113,7 @@ fn full_lane_has_a_bounded_reserve_for_other_tokens() {
     run(async |governor| {
         let senders = [2, 3, 4, 5].map(|token| Sender::new(&governor, token, 1, Kind::Write));
         senders.iter().for_each(|sender| sender.send(100, TIMEOUT));
-        assert_eq!(senders.each_ref().map(|sender| sender.open()), [32, 8, 8, 0]);
+        assert_eq!(senders.each_ref().map(|sender| sender.open()), [20, 5, 5, 0]);
     });
 }
 
@@ -186,7 +186,7 @@ fn requests_that_were_overtaken_do_not_block_their_lane() {
         locked.send(10_000, TIMEOUT);
         sleep_ms(&governor, 2_000).await;
         free.send(10, TIMEOUT);
-        sleep_ms(&governor, 110).await;
+        sleep_ms(&governor, 260).await;
         let probes = free.complete(usize::MAX);
         assert!((1..=2).contains(&probes), "{probes}");
         sleep_ms(&governor, 10).await;
@@ -216,42 +216,6 @@ fn request_is_rejected_after_half_of_its_timeout() {
         hasty.send(1, Duration::from_millis(100));
         sleep_ms(&governor, 80).await;
         assert_eq!((patient.rejected.get(), hasty.rejected.get()), (0, 1));
-    });
-}
-
-#[test]
-fn queued_write_is_rejected_if_its_lane_is_too_slow_for_its_timeout() {
-    for kind in [Kind::Write, Kind::Transaction] {
-        run(async move |governor| {
-            let [hasty, patient] = [(); 2].map(|()| Sender::new(&governor, 2, 1, kind));
-            patient.send(32, TIMEOUT);
-            sleep_ms(&governor, 800).await;
-            assert_eq!(patient.complete(1), 1);
-            patient.send(5, TIMEOUT);
-            hasty.send(5, Duration::from_millis(1_500));
-            sleep_ms(&governor, 50).await;
-            assert_eq!((hasty.rejected.get(), patient.rejected.get()), (5, 0));
-
-            // Once the lane has space, a request starts whatever its timeout.
-            patient.complete(usize::MAX);
-            hasty.send(5, Duration::from_millis(1_500));
-            sleep_ms(&governor, 50).await;
-            assert_eq!((hasty.open(), patient.open()), (5, 5));
-        });
-    }
-}
-
-#[test]
-fn slow_write_that_was_overtaken_causes_no_rejection() {
-    run(async |governor| {
-        let [blocked, burst] = [(); 2].map(|()| Sender::new(&governor, 2, 1, Kind::Write));
-        blocked.send(1, TIMEOUT);
-        sleep_ms(&governor, 800).await;
-        burst.send(100, Duration::from_millis(1_500));
-        assert_eq!((burst.complete(1), blocked.complete(1)), (1, 1));
-        sleep_ms(&governor, 50).await;
-        assert!(governor.statistics().waiting > 0);
-        assert_eq!(burst.rejected.get(), 0);
     });
 }
 

@@ -34,29 +34,18 @@ const BASE_LATENCY_MAX: Duration = Duration::from_millis(500);
 /// itself that many lanes share in a spike.
 const LATENCY_MIN: Duration = Duration::from_millis(16);
 
-/// The same for a transaction, which writes to two logs, and so meets the lanes of two shards on every core.
-const TRANSACTION_LATENCY_MIN: Duration = LATENCY_MIN.saturating_mul(2);
-
 /// About the largest window that a request can earn alone, as a multiple of its cost.
 const LONE_EARNINGS: u64 = (LANE_TIME.as_millis() / LATENCY_MIN.as_millis()) as u64;
 
-/// What a lane admits however little it has earned.
-#[derive(Clone, Copy)]
-struct Floor {
-    units: u64,
-    /// Reports share the CPU, so each further one slows all of them.
-    reports: u64,
-    /// A full lane admits one request this often, in case its requests wait for something that others do not need.
-    probe_interval: Duration,
-}
+/// What a lane admits however little it has earned. It exceeds the cost of a page, so that one page that waits for a
+/// lock delays no other read. Every core has a lane for each shard, and together their floors must fit a slow disk.
+const FLOOR_UNITS: u64 = 20;
 
-/// A burst, or one page that waits for a lock, must not delay other requests.
-const NORMAL: Floor = Floor { units: 32, reports: 3, probe_interval: Duration::from_millis(100) };
+/// The same for reports. They share the CPU, so each further one slows all of them.
+const FLOOR_REPORTS: u64 = 2;
 
-/// Every core has a lane for each shard, and together their normal floors can exceed what a slow disk completes. So a
-/// lane is congested for [`CONGESTED_FOR`] after it has served a request late.
-const CONGESTED: Floor = Floor { units: 16, reports: 2, probe_interval: Duration::from_millis(250) };
-const CONGESTED_FOR: Duration = Duration::from_secs(5);
+/// A full lane admits one request this often, in case its requests wait for something that others do not need.
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Transactions complete somewhat out of order, so a lane's backlog counts up to this multiple of the work that
 /// has not been overtaken.
@@ -166,7 +155,7 @@ impl Lanes {
     fn create(&self, Lane { shard, kind }: Lane) -> Rc<LaneWindow> {
         let mut by_shard = self.by_shard.borrow_mut();
         let mut kinds = by_shard.remove(shard).unwrap_or_default();
-        let window = kinds[kind as usize].get_or_insert_with(|| Rc::new(LaneWindow::new(kind))).clone();
+        let window = kinds[kind as usize].get_or_insert_default().clone();
         by_shard.insert(shard, kinds);
         window
     }
@@ -182,13 +171,8 @@ pub(super) struct LaneWindow {
     /// that the lane shares: it waits for a lock, for example.
     served_through: Cell<u64>,
     earned: Cell<u64>,
-    /// A quicker response earns no larger window than one with this latency.
-    earning_latency_min: Duration,
     /// The lowest latency of a served request.
     base_latency: Cell<Option<Duration>>,
-    /// The latency of the last timed request that was served without being overtaken.
-    latest_latency: Cell<Duration>,
-    congested_until: Cell<Instant>,
     /// The value of `started` when the lane was last found full, and since when it has had that value.
     full: Cell<Option<(u64, Instant)>>,
 }
@@ -206,39 +190,30 @@ pub(super) struct Place {
 impl LaneWindow {
     #[inline]
     pub(super) fn has_space(&self, now: impl FnOnce() -> Instant) -> bool {
-        self.backlog() < CONGESTED.units.max(self.earned.get()) || self.is_below_floor(now())
+        self.backlog() < self.limit() || self.is_probe_due(now())
     }
 
     /// Like [`Self::has_space`], but every open report counts, because it uses the CPU even if it was overtaken.
-    /// Short `queries` that are very late become reports, so their congestion counts too.
-    pub(super) fn has_space_for_report(&self, queries: &Self, now: Instant) -> bool {
-        let floor = self.floor(now).reports.min(queries.floor(now).reports);
-        self.open.get() < floor + self.earned.get() / REPORTS_EARNED_DIVISOR
+    pub(super) fn has_space_for_report(&self) -> bool {
+        self.open.get() < FLOOR_REPORTS + self.earned.get() / REPORTS_EARNED_DIVISOR
     }
 
     /// Whether a token may exceed the window. A group commit frees all places at once, so a quiet token would otherwise
     /// wait for one commit before its own. The reserve is half a window, and one token gets at most half of that.
-    pub(super) fn has_reserve_for(&self, token: &Load, now: Instant) -> bool {
-        let window = self.floor(now).units.max(self.earned.get());
-        token.open() < window / 4 && self.backlog() < window + window / 2
-    }
-
-    /// How long a congested lane takes to serve a request. An overtaken request does not count, because it may have
-    /// waited for a lock.
-    pub(super) fn congested_latency(&self, now: Instant) -> Option<Duration> {
-        (now < self.congested_until.get()).then(|| self.latest_latency.get())
+    pub(super) fn has_reserve_for(&self, token: &Load) -> bool {
+        token.open() < self.limit() / 4 && self.backlog() < self.limit() + self.limit() / 2
     }
 
     /// Whether the lane has recently delayed a request.
     pub(super) fn was_full(&self, now: Instant) -> bool {
-        self.full.get().is_some_and(|(_, since)| now < since + 2 * self.floor(now).probe_interval)
+        self.full.get().is_some_and(|(_, since)| now < since + 2 * PROBE_INTERVAL)
     }
 
     #[inline]
     pub(super) fn begin(&self, cost: u32, now: impl FnOnce() -> Instant) -> Place {
         // Cached reads never overlap, so this spares them the clock.
         let is_timed =
-            self.open.get() > 0 || self.earned.get() < NORMAL.units.min(LONE_EARNINGS * u64::from(cost));
+            self.open.get() > 0 || self.earned.get() < FLOOR_UNITS.min(LONE_EARNINGS * u64::from(cost));
         self.open.update(|open| open + u64::from(cost));
         self.started.update(|started| started + u64::from(cost));
         let (backlog, began) = if is_timed { (self.backlog() as u32, now()) } else { Default::default() };
@@ -257,22 +232,14 @@ impl LaneWindow {
         if place.backlog == 0 {
             return;
         }
-        let now = now();
-        let latency = now.since(place.began).max(LATENCY_MIN);
+        let latency = now().since(place.began).max(LATENCY_MIN);
         if ending == Ending::Served {
             self.base_latency.update(|base| Some(latency.min(base.unwrap_or(BASE_LATENCY_MAX))));
-            if !is_overtaken {
-                self.latest_latency.set(latency);
-            }
         }
         let target = LANE_TIME + self.base_latency.get().unwrap_or_default();
-        let latency = latency.max(self.earning_latency_min);
         let scaled = |units: u32| u64::from(units) * target.as_nanos() as u64 / latency.as_nanos() as u64;
         let earned = self.earned.get();
         if latency > target {
-            if ending == Ending::Served {
-                self.congested_until.set(now + CONGESTED_FOR);
-            }
             let used = if is_overtaken { earned } else { earned.min(self.open.get()) };
             self.earned.set(used.saturating_sub(u64::from(place.cost) - scaled(place.cost)));
         } else if ending == Ending::Served {
@@ -285,10 +252,9 @@ impl LaneWindow {
         self.open.update(|open| open - cost);
     }
 
-    fn new(kind: Kind) -> Self {
-        let earning_latency_min =
-            if kind == Kind::Transaction { TRANSACTION_LATENCY_MIN } else { LATENCY_MIN };
-        Self { earning_latency_min, ..Self::default() }
+    #[inline]
+    fn limit(&self) -> u64 {
+        self.earned.get().max(FLOOR_UNITS)
     }
 
     #[inline]
@@ -296,19 +262,11 @@ impl LaneWindow {
         self.open.get().min(REORDERING_MAX * (self.started.get() - self.served_through.get()))
     }
 
-    fn floor(&self, now: Instant) -> Floor {
-        if now < self.congested_until.get() { CONGESTED } else { NORMAL }
-    }
-
-    fn is_below_floor(&self, now: Instant) -> bool {
-        self.backlog() < self.floor(now).units || self.is_probe_due(now)
-    }
-
     fn is_probe_due(&self, now: Instant) -> bool {
         let unchanged = self.full.get().filter(|(started, _)| *started == self.started.get());
         let since = unchanged.map_or(now, |(_, since)| since);
         self.full.set(Some((self.started.get(), since)));
-        now >= since + self.floor(now).probe_interval
+        now >= since + PROBE_INTERVAL
     }
 }
 
@@ -346,51 +304,34 @@ mod tests {
         let lane = LaneWindow::default();
         let disk = |ms_each: u64| move |count| Duration::from_millis(count * ms_each);
         let fast = [(); 4].map(|()| group_commit(&lane, disk(1)));
-        assert!(fast[0] == NORMAL.units && (180..=182).contains(&fast[3]), "{fast:?}");
+        assert!(fast[0] == FLOOR_UNITS && (180..=182).contains(&fast[3]), "{fast:?}");
         let slow = [(); 6].map(|()| group_commit(&lane, disk(4)));
         assert!(slow[4..].iter().all(|count| (41..=45).contains(count)), "{slow:?}");
     }
 
     #[test]
-    fn quick_transactions_earn_half_the_window_of_quick_writes() {
-        let earned = [Kind::Write, Kind::Transaction].map(|kind| {
-            let lane = LaneWindow::new(kind);
-            group_commit(&lane, |_| Duration::from_millis(1));
-            lane.earned.get()
-        });
-        assert_eq!(earned, [320, 160]);
-    }
-
-    #[test]
-    fn floor_is_lower_for_a_while_after_late_responses() {
+    fn slow_lane_keeps_its_floor_and_admits_probes() {
         let lane = LaneWindow::default();
-        let latency = Duration::from_secs(1);
-        assert_eq!([(); 2].map(|()| group_commit(&lane, |_| latency)), [NORMAL.units, CONGESTED.units]);
-        lane.begin(CONGESTED.units as u32, Instant::default);
-        assert!(!lane.has_space(|| Instant::default() + CONGESTED_FOR));
-        assert!(!lane.has_space(|| Instant::default() + CONGESTED_FOR + NORMAL.probe_interval));
-        assert_eq!(lane.floor(Instant::default() + latency + CONGESTED_FOR).units, NORMAL.units);
+        assert_eq!([(); 2].map(|()| group_commit(&lane, |_| Duration::from_secs(1))), [FLOOR_UNITS; 2]);
+        lane.begin(FLOOR_UNITS as u32, Instant::default);
+        let has_space = |after| lane.has_space(|| Instant::default() + after);
+        assert_eq!([Duration::ZERO, PROBE_INTERVAL / 2, PROBE_INTERVAL].map(has_space), [false, false, true]);
     }
 
     #[test]
     fn window_grows_over_a_long_distance() {
         let lane = LaneWindow::default();
-        let counts = [(); 18].map(|()| group_commit(&lane, |_| Duration::from_millis(450)));
-        assert!(counts[17] > 1_000, "{counts:?}");
+        let counts = [(); 20].map(|()| group_commit(&lane, |_| Duration::from_millis(450)));
+        assert!(counts[19] > 1_000, "{counts:?}");
     }
 
     #[test]
     fn slow_reports_start_only_as_others_end() {
         let lane = LaneWindow::default();
-        let queries = LaneWindow::default();
-        let admit = || {
-            lane.has_space_for_report(&queries, Instant::default()).then(|| lane.begin(1, Instant::default))
-        };
+        let admit = || lane.has_space_for_report().then(|| lane.begin(1, Instant::default));
         let last = std::iter::from_fn(admit).last().unwrap();
-        assert_eq!(last.position, NORMAL.reports);
+        assert_eq!(last.position, FLOOR_REPORTS);
         lane.complete(last, Ending::Served, || Instant::default() + Duration::from_secs(2));
-        lane.end(1);
-        assert!(admit().is_none(), "the lane is congested");
         lane.end(1);
         assert_eq!(std::iter::from_fn(admit).count(), 1);
     }
