@@ -7,6 +7,7 @@
 #[path = "../../../bin/bench/src/accounts.rs"]
 mod accounts;
 mod checkout;
+mod driver;
 mod measure;
 mod payments;
 mod postgresql;
@@ -64,6 +65,8 @@ enum Workload {
     Checkout(checkout::Options),
     Queries(queries::Options),
     Tpcc(terminals::Options),
+    /// Send the commands on standard input through the Rust client.
+    Driver,
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -72,6 +75,7 @@ async fn main() -> Result<()> {
     let krita = || anyhow::Ok(Profile::of_folder(&profile)?.options()?.timeout(Duration::from_secs(60)));
     let postgresql = || Cluster { primary: endpoints[0].clone(), ca: ca.clone() };
     match (workload, target) {
+        (Workload::Driver, _) => driver::serve(krita()?).await,
         (Workload::Tpcc(run), Target::Krita) => run.serve_krita(Client::connect(krita()?).await?).await,
         (Workload::Tpcc(run), Target::Postgresql) => run.serve_postgresql(postgresql()).await,
         (Workload::Payments(_), Target::Krita) => bail!("cannot run payments on Krita: use krita-bench"),

@@ -1,6 +1,6 @@
 """Offers load through Krita's clients, by sending commands to the drivers of their conformance suite.
 
-`tests/tests/processes/conformance/driver.rs` describes the commands. Python's client wraps Rust's, so it covers both.
+`tests/tests/processes/conformance/driver.rs` describes the commands. Rust's driver is in krita-peers.
 """
 
 import bisect
@@ -18,11 +18,11 @@ from subprocess import PIPE, Popen
 
 import machine
 from machine import BenchmarkError
-from options import ROOT, TARGET
+from options import ROOT, TARGET, peers_program
 from results import Round
 from systems.krita import Krita
 
-CLIENTS = ["python", "typescript", "go", "java"]
+CLIENTS = ["rust", "python", "typescript", "go", "java"]
 JACKSON = ":".join(f"/usr/share/java/jackson-{name}.jar" for name in ("core", "databind", "annotations"))
 KEYS = 10_000
 INTERVAL_SECONDS = 0.25
@@ -164,7 +164,8 @@ def _p99_us(latencies: list[float]) -> int | None:
 @contextmanager
 def connected(cluster: Krita, client: str, workload: str, timeout: float) -> Iterator[Driver]:
     """Starts a client whose calls have this timeout in seconds."""
-    with machine.spawn(*build(client), cwd=cluster.directory, stdin=PIPE, stdout=PIPE) as process:
+    command = [peers_program(cluster.options), "driver"] if client == "rust" else build(client)
+    with machine.spawn(*command, cwd=cluster.directory, stdin=PIPE, stdout=PIPE) as process:
         driver = Driver(process, COMMANDS[workload])
         driver.connect(timeout)
         yield driver

@@ -50,8 +50,9 @@ IN_FLIGHT_MAX = 20_000
 HTTP1_CONNECTIONS_MAX = 4000
 
 WARM_UP_SECONDS = 1
-# A client opens its connections, learns the leaders, and in Java compiles its code.
-CLIENT_WARM_UP_SECONDS = 5
+# A client opens its connections, learns the leaders, and in Java compiles its code. The load rises in steps, each a
+# share of the concurrency and its seconds, because hundreds of TLS handshakes at once would exceed a small CPU quota.
+CLIENT_WARM_UP = [(0.1, 1), (0.3, 1), (0.6, 1), (1, 2)]
 BASELINE_SECONDS = 2
 # The start of a spike finds the queues empty, which would flatter the throughput.
 ONSET_SECONDS = 2
@@ -169,7 +170,8 @@ def _driver(options: Namespace, case: Case, cluster: Krita | Etcd, stack: ExitSt
     assert isinstance(cluster, Krita)
     timeout = (options.timeout_ms or options.deadline_ms) / 1000
     driver = stack.enter_context(clients.connected(cluster, case.protocol, case.workload, timeout))
-    driver.closed_loop(WORKLOADS[case.workload].concurrency, CLIENT_WARM_UP_SECONDS)
+    for share, seconds in CLIENT_WARM_UP:
+        driver.closed_loop(max(1, int(share * WORKLOADS[case.workload].concurrency)), seconds)
     return driver
 
 

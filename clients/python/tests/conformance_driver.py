@@ -310,10 +310,14 @@ sessions: defaultdict[str, Session] = defaultdict(Session)
 
 
 async def serve_asyncio() -> None:
-    tasks = []
-    while line := await asyncio.to_thread(sys.stdin.readline):
+    # The overload benchmark sends thousands of commands a second, too many to read each in a thread.
+    lines = asyncio.StreamReader(limit=1 << 30)
+    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
+    tasks: set[asyncio.Task[None]] = set()
+    async for line in lines:
         command = json.loads(line)
-        tasks.append(asyncio.create_task(sessions[command["session"]].reply(command)))
+        tasks.add(task := asyncio.create_task(sessions[command["session"]].reply(command)))
+        task.add_done_callback(tasks.discard)
 
 
 def serve_blocking() -> None:

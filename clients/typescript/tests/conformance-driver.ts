@@ -324,11 +324,17 @@ class Session {
   }
 }
 
+/** Prints the replies of one turn of the event loop together, because the overload benchmark causes thousands. */
+const unprinted: string[] = [];
+function print(reply: unknown): void {
+  if (unprinted.push(JSON.stringify(reply)) === 1) setImmediate(() => console.log(unprinted.splice(0).join('\n')));
+}
+
 const sessions = new Map<string, Session>();
 for await (const line of createInterface({ input: process.stdin })) {
   const command = JSON.parse(line) as Command;
   const session = sessions.get(command.session) ?? new Session();
   sessions.set(command.session, session);
-  void session.reply(command).then((reply) => console.log(JSON.stringify(reply)));
+  void session.reply(command).then(print);
 }
 process.exit();
