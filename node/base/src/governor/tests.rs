@@ -113,7 +113,7 @@ fn full_lane_has_a_bounded_reserve_for_other_tokens() {
     run(async |governor| {
         let senders = [2, 3, 4, 5].map(|token| Sender::new(&governor, token, 1, Kind::Write));
         senders.iter().for_each(|sender| sender.send(100, TIMEOUT));
-        assert_eq!(senders.each_ref().map(|sender| sender.open()), [20, 5, 5, 0]);
+        assert_eq!(senders.each_ref().map(|sender| sender.open()), [12, 3, 3, 0]);
     });
 }
 

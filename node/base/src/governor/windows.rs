@@ -37,9 +37,11 @@ const LATENCY_MIN: Duration = Duration::from_millis(16);
 /// About the largest window that a request can earn alone, as a multiple of its cost.
 const LONE_EARNINGS: u64 = (LANE_TIME.as_millis() / LATENCY_MIN.as_millis()) as u64;
 
-/// What a lane admits however little it has earned. It exceeds the cost of a page, so that one page that waits for a
-/// lock delays no other read. Every core has a lane for each shard, and together their floors must fit a slow disk.
-const FLOOR_UNITS: u64 = 20;
+/// What a lane admits however little it has earned. A burst, or one page that waits for a lock, must not delay others.
+const FLOOR_UNITS: u64 = 32;
+
+/// The same for a lane of writes. Every core has one for each shard, and their floors add up in a slow log.
+const WRITE_FLOOR_UNITS: u64 = 12;
 
 /// The same for reports. They share the CPU, so each further one slows all of them.
 const FLOOR_REPORTS: u64 = 2;
@@ -155,7 +157,7 @@ impl Lanes {
     fn create(&self, Lane { shard, kind }: Lane) -> Rc<LaneWindow> {
         let mut by_shard = self.by_shard.borrow_mut();
         let mut kinds = by_shard.remove(shard).unwrap_or_default();
-        let window = kinds[kind as usize].get_or_insert_default().clone();
+        let window = kinds[kind as usize].get_or_insert_with(|| Rc::new(LaneWindow::new(kind))).clone();
         by_shard.insert(shard, kinds);
         window
     }
@@ -171,6 +173,7 @@ pub(super) struct LaneWindow {
     /// that the lane shares: it waits for a lock, for example.
     served_through: Cell<u64>,
     earned: Cell<u64>,
+    floor: u64,
     /// The lowest latency of a served request.
     base_latency: Cell<Option<Duration>>,
     /// The value of `started` when the lane was last found full, and since when it has had that value.
@@ -213,7 +216,7 @@ impl LaneWindow {
     pub(super) fn begin(&self, cost: u32, now: impl FnOnce() -> Instant) -> Place {
         // Cached reads never overlap, so this spares them the clock.
         let is_timed =
-            self.open.get() > 0 || self.earned.get() < FLOOR_UNITS.min(LONE_EARNINGS * u64::from(cost));
+            self.open.get() > 0 || self.earned.get() < self.floor.min(LONE_EARNINGS * u64::from(cost));
         self.open.update(|open| open + u64::from(cost));
         self.started.update(|started| started + u64::from(cost));
         let (backlog, began) = if is_timed { (self.backlog() as u32, now()) } else { Default::default() };
@@ -252,9 +255,14 @@ impl LaneWindow {
         self.open.update(|open| open - cost);
     }
 
+    fn new(kind: Kind) -> Self {
+        let is_write = matches!(kind, Kind::Write | Kind::LargeWrite | Kind::Transaction);
+        Self { floor: if is_write { WRITE_FLOOR_UNITS } else { FLOOR_UNITS }, ..Self::default() }
+    }
+
     #[inline]
     fn limit(&self) -> u64 {
-        self.earned.get().max(FLOOR_UNITS)
+        self.earned.get().max(self.floor)
     }
 
     #[inline]
@@ -301,7 +309,7 @@ mod tests {
 
     #[test]
     fn window_follows_the_throughput_of_group_commits() {
-        let lane = LaneWindow::default();
+        let lane = LaneWindow::new(Kind::Read);
         let disk = |ms_each: u64| move |count| Duration::from_millis(count * ms_each);
         let fast = [(); 4].map(|()| group_commit(&lane, disk(1)));
         assert!(fast[0] == FLOOR_UNITS && (180..=182).contains(&fast[3]), "{fast:?}");
@@ -311,23 +319,23 @@ mod tests {
 
     #[test]
     fn slow_lane_keeps_its_floor_and_admits_probes() {
-        let lane = LaneWindow::default();
-        assert_eq!([(); 2].map(|()| group_commit(&lane, |_| Duration::from_secs(1))), [FLOOR_UNITS; 2]);
-        lane.begin(FLOOR_UNITS as u32, Instant::default);
+        let lane = LaneWindow::new(Kind::Write);
+        assert_eq!([(); 2].map(|()| group_commit(&lane, |_| Duration::from_secs(1))), [WRITE_FLOOR_UNITS; 2]);
+        lane.begin(WRITE_FLOOR_UNITS as u32, Instant::default);
         let has_space = |after| lane.has_space(|| Instant::default() + after);
         assert_eq!([Duration::ZERO, PROBE_INTERVAL / 2, PROBE_INTERVAL].map(has_space), [false, false, true]);
     }
 
     #[test]
     fn window_grows_over_a_long_distance() {
-        let lane = LaneWindow::default();
-        let counts = [(); 20].map(|()| group_commit(&lane, |_| Duration::from_millis(450)));
-        assert!(counts[19] > 1_000, "{counts:?}");
+        let lane = LaneWindow::new(Kind::Read);
+        let counts = [(); 18].map(|()| group_commit(&lane, |_| Duration::from_millis(450)));
+        assert!(counts[17] > 1_000, "{counts:?}");
     }
 
     #[test]
     fn slow_reports_start_only_as_others_end() {
-        let lane = LaneWindow::default();
+        let lane = LaneWindow::new(Kind::Read);
         let admit = || lane.has_space_for_report().then(|| lane.begin(1, Instant::default));
         let last = std::iter::from_fn(admit).last().unwrap();
         assert_eq!(last.position, FLOOR_REPORTS);
