@@ -107,9 +107,9 @@ fn measure(plan: Plan, cluster: &Cluster, load: &Rc<Load>, event_log: &EventLog)
     load.open_loop(LIGHT_LOAD * capacity, LIGHT_PERIOD / 2);
     let spike = load.open_loop(plan.spike.factor * capacity, plan.spike.duration);
     load.open_loop(LIGHT_LOAD * capacity, RECOVERS_WITHIN);
+    let is_lagging = plan.bottleneck == Bottleneck::SlowNode && cluster.has_lagging_followers();
     let after = load.open_loop(LIGHT_LOAD * capacity, LIGHT_PERIOD);
     let standing = spike.start + ONSET..spike.end;
-    let is_lagging = plan.bottleneck == Bottleneck::SlowNode && cluster.has_lagging_followers();
     let samples = load.finish();
     let elections = event_log.counts().elections - elections_before;
     let recovered = after.clone();

@@ -25,9 +25,9 @@ const BOTTLENECKS: [Bottleneck; 4] =
 /// A smaller spike lasts longer, so that an unbounded queue would outgrow the requests' timeout. Rejections take CPU
 /// time too, so a larger spike leaves less of the capacity.
 const SPIKES: [Spike; 3] = [
-    Spike { factor: 2.0, duration: Duration::from_secs(5), goodput_min: 0.8 },
-    Spike { factor: 4.0, duration: Duration::from_secs(4), goodput_min: 0.7 },
-    Spike { factor: 10.0, duration: Duration::from_secs(3), goodput_min: 0.4 },
+    Spike { factor: 2.0, duration: Duration::from_secs(5), goodput_min: 0.8, busy_key_goodput_min: 0.8 },
+    Spike { factor: 4.0, duration: Duration::from_secs(4), goodput_min: 0.7, busy_key_goodput_min: 0.5 },
+    Spike { factor: 10.0, duration: Duration::from_secs(3), goodput_min: 0.4, busy_key_goodput_min: 0.2 },
 ];
 
 /// About as long as a real node applies entries before it yields.
@@ -36,7 +36,8 @@ const LOG_SLICE: Duration = Duration::from_millis(5);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Bottleneck {
     Cpus,
-    /// The CPU of one node is three times slower than the others.
+    /// One node has half the CPU of the others. Here a follower pays almost as much for an entry as its leader, and on
+    /// real nodes about half as much, so this stands for a slower real node.
     SlowNode,
     /// The logs are written slowly, while the CPUs are mostly idle.
     Disks,
@@ -49,8 +50,9 @@ pub(super) struct Spike {
     /// The offered load, divided by the capacity.
     pub(super) factor: f64,
     pub(super) duration: Duration,
-    /// The lowest acceptable rate of timely results, divided by the capacity.
-    pub(super) goodput_min: f64,
+    /// See [`Plan::goodput_min`].
+    goodput_min: f64,
+    busy_key_goodput_min: f64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -102,6 +104,13 @@ impl Plan {
         }
     }
 
+    /// The lowest acceptable rate of timely results, divided by the capacity. A busy key's leader alone pays for all
+    /// rejections, and they delay each handover of the lock. Real nodes keep only a third at four times the capacity.
+    pub(super) fn goodput_min(&self) -> f64 {
+        let is_cpu_bound_key = self.kinds == [Kind::Payment] && self.bottleneck != Bottleneck::Disks;
+        if is_cpu_bound_key { self.spike.busy_key_goodput_min } else { self.spike.goodput_min }
+    }
+
     /// How many callers saturate the cluster in a closed loop.
     pub(super) fn callers(&self) -> usize {
         match self.kinds {
@@ -118,17 +127,17 @@ impl Plan {
     }
 
     /// The CPU of the node at this position. It commits only hundreds of writes per second, so that a run needs few
-    /// requests. A put costs each replica about ten times as much as its rejection costs one node.
+    /// requests. The price of network bytes makes a rejection cost about a twelfth of a put, as on real nodes.
     pub(super) fn cpu_costs(&self, node: usize) -> CpuCosts {
         let speed = match self.bottleneck {
-            Bottleneck::SlowNode if node != 0 => 3,
+            Bottleneck::SlowNode if node != 0 => 2,
             Bottleneck::Disks => 10,
             Bottleneck::Cpus | Bottleneck::SlowNode | Bottleneck::Distance => 1,
         };
         CpuCosts {
             poll: Duration::from_micros(30) / speed,
             slice: Duration::from_micros(if self.kinds == [Kind::Query] { 4_000 } else { 100 }) / speed,
-            network_byte: self.log_byte_time() / 32 / speed,
+            network_byte: self.log_byte_time() / 12 / speed,
             disk_byte: self.log_byte_time() / speed,
             disk_slice_bytes: (LOG_SLICE * speed).div_duration_f64(self.log_byte_time()) as usize,
             ..CpuCosts::default()

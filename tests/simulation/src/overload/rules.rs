@@ -5,8 +5,9 @@
 //! - **A mix is weighed by keys.** The flows of a token take turns by cost, so an overloaded node serves more transfers
 //!   per put than arrive. A count of results would report that as lost work. No kind may starve, though.
 //! - **A busy key's rejections count from its first loss.** Until a waiter times out, its queue looks like a burst.
-//! - **A slow node may be slower while it lags.** Admission follows the quorum, so that node applies the spike's
-//!   entries afterwards. Once it has caught up, the usual bound holds.
+//! - **A slow node may be slower while it lags.** Admission follows the quorum, so that node logs the spike's
+//!   entries afterwards. The writes that it leads wait behind them, and some fail. Once it has caught up, the usual
+//!   bounds hold.
 
 use std::fmt;
 use std::ops::Range;
@@ -37,6 +38,9 @@ const LATENCY_MARGIN: Duration = Duration::from_millis(20);
 /// A slow node spends its spare CPU time on the spike's entries until it has caught up, which delays its requests.
 const CATCH_UP_MARGIN: Duration = Duration::from_millis(100);
 
+/// The part of the requests that may fail meanwhile: those that the slow node leads.
+const CATCH_UP_FAILURES_MAX: f64 = 1.0 / 3.0;
+
 /// What was measured in one run.
 pub(super) struct Measured {
     pub(super) plan: Plan,
@@ -44,7 +48,7 @@ pub(super) struct Measured {
     /// Timely results per second in the closed loop.
     pub(super) capacity: f64,
     pub(super) elections: u64,
-    /// Whether the plan's slow node still lagged at the end of `after`.
+    /// Whether the plan's slow node still lagged at the start of `after`.
     pub(super) is_lagging: bool,
     /// The closed loop without its onset.
     pub(super) saturated: Range<Duration>,
@@ -68,9 +72,10 @@ impl Measured {
         };
         let normal = 2 * median(self.flood(&self.before)) + LATENCY_MARGIN;
         let is_served = |kind: &Kind| self.timely_share(|it| u32::from(it == *kind)) >= KIND_SHARE_MIN;
+        let failed_after = self.flood(&self.after).filter(|it| !it.is_timely()).count();
         let bounds = [
             (self.plan.kinds.iter().all(is_served), "a kind of request is starved"),
-            (self.timely_share(Kind::keys) >= self.plan.spike.goodput_min, "too few results are timely"),
+            (self.timely_share(Kind::keys) >= self.plan.goodput_min(), "too few results are timely"),
             (self.elections == 0, "the load causes elections"),
             (self.rejection_latency() <= REJECTED_WITHIN, "rejections are slow"),
             (self.quiet_latency(Kind::Get) <= QUIET_GET_MAX, "the quiet token's gets are slow"),
@@ -79,6 +84,10 @@ impl Measured {
             (
                 median(self.flood(&self.after)) <= normal + CATCH_UP_MARGIN,
                 "requests are slow during catch-up",
+            ),
+            (
+                failed_after as f64 <= CATCH_UP_FAILURES_MAX * self.flood(&self.after).count() as f64,
+                "too many requests fail during catch-up",
             ),
         ];
         let mut violations: Vec<_> =
@@ -94,8 +103,7 @@ impl Measured {
         forbid("requests of the quiet token fail", &|it| it.source == Source::Quiet && !it.is_timely());
         forbid("renewals fail", &|it| it.source == Source::Lease && !it.is_timely());
         forbid("requests fail under light load", &|it| {
-            [&self.before, &self.after, &self.recovered].iter().any(|period| period.contains(&it.began))
-                && !it.is_timely()
+            [&self.before, &self.recovered].iter().any(|period| period.contains(&it.began)) && !it.is_timely()
         });
         forbid(
             "errors are not retryable",

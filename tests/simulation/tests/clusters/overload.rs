@@ -16,8 +16,8 @@ const REGRESSION_SEEDS: [u64; 4] = [
 
 #[test]
 fn spike_costs_only_the_excess() {
-    // Puts, a busy key, queries, queues and transfers. Seed 235 needs the reserve of a full lane, and seed 302 the
-    // smaller windows of transactions.
+    // Puts, a busy key, queries, queues and transfers. Seed 235 needs the reserve of a full lane, and seed 302 a
+    // floor that a slow disk completes.
     let seeds = seeds::chosen([0, 2, 3, 4, 8, 235, 302].into_iter().chain(REGRESSION_SEEDS));
     seeds::all(&seeds, ("overload::", "KRITA_SEED"), |seed| {
         overload::run(*seed, seeds::one().is_some()).map(|figures| println!("{seed}: {figures}"))
