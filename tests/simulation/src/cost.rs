@@ -90,8 +90,9 @@ pub(crate) fn run_between(stages: &[Stage], mut boundary: impl FnMut(&Simulation
     }
     simulation.run_for(UPGRADED_WITHIN);
     for stage in stages {
-        if stage.work.grpc_method().is_some() {
-            // The first call opens the connections, and the second completes their setup.
+        if stage.work.grpc_method().is_some() || stage.work == Work::Transfer {
+            // The first gRPC call opens the connections, and the second completes their setup. Transfers open the
+            // governor's windows for their lanes, as the first puts have done for theirs.
             clients = run_stage(Stage { calls_each: 2, ..*stage }, &simulation, host, clients);
         }
         simulation.run_for(REST);

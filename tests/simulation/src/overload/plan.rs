@@ -134,10 +134,12 @@ impl Plan {
             Bottleneck::Disks => 10,
             Bottleneck::Cpus | Bottleneck::SlowNode | Bottleneck::Distance => 1,
         };
+        // The bytes of a small request also stand for the fixed cost of reading it and responding.
+        let network_divisor = if self.kinds == [Kind::LargePut] { 32 } else { 12 };
         CpuCosts {
             poll: Duration::from_micros(30) / speed,
             slice: Duration::from_micros(if self.kinds == [Kind::Query] { 4_000 } else { 100 }) / speed,
-            network_byte: self.log_byte_time() / 12 / speed,
+            network_byte: self.log_byte_time() / network_divisor / speed,
             disk_byte: self.log_byte_time() / speed,
             disk_slice_bytes: (LOG_SLICE * speed).div_duration_f64(self.log_byte_time()) as usize,
             ..CpuCosts::default()

@@ -27,8 +27,8 @@ struct Bound {
 /// The compiler (the start of `rustc --version`) and the architecture for which the bounds hold.
 const MEASURED_WITH: (&str, &str) = ("rustc 1.95.", "x86_64");
 
-/// Measured: 276,654, 100,709, 18,249, 17,226, 384,199, 193,168, 101,883 and 408,173 instructions; 68.5, 25.7, 2.4,
-/// 2.4, 150.8, 48.1, 18.8 and 154.6 allocations. With routing hints: 168,002 and 88,139 instructions; 43.3 and 18.1
+/// Measured: 276,654, 100,709, 18,249, 17,226, 361,917, 193,168, 101,883 and 408,173 instructions; 68.5, 25.7, 2.4,
+/// 2.4, 142.3, 48.1, 18.8 and 154.6 allocations. With routing hints: 168,002 and 88,139 instructions; 43.3 and 18.1
 /// allocations. The counts depend on the `dev` profile. They include each task's allocation, but not those of timers
 /// and file operations, which the runtime makes.
 ///
@@ -58,8 +58,8 @@ const BOUNDS: [Bound; 10] = [
     },
     Bound {
         stage: Stage { work: Work::Transfer, clients: 64, calls_each: 4 },
-        instructions_max: 392_000.0,
-        allocations_max: 153.0,
+        instructions_max: 368_000.0,
+        allocations_max: 143.5,
     },
     Bound {
         stage: Stage { work: Work::GrpcPut, clients: 64, calls_each: 8 },
