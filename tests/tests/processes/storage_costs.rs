@@ -1,9 +1,9 @@
 //! Counts the keys that a checkout and its job write, and the blocks that they and a listing read, on the leader and on
 //! both followers. The orders and their filters exceed the memory for each.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use krita_tests::process::Cluster;
+use krita_tests::process::{Cluster, wait_until};
 use krita_tests::rest::Rest;
 use kritaclient::blocking::Client;
 use kritaclient::{Add, Bytes, Condition, IndexDefinition, JobUpdate, Path, Query, ReceiveOptions};
@@ -12,6 +12,9 @@ const LIMIT: Duration = Duration::from_secs(120);
 const USERS: u64 = 500;
 const ORDERS: u64 = 20_000;
 const ROUNDS: u64 = 200;
+
+/// A queue deletes its spent leases after 2 s.
+const CLEANS_UP_WITHIN: Duration = Duration::from_secs(3);
 
 const KEYS: &str = "krita_keys_written_total";
 const BLOCKS: &str = r#"krita_block_cache_requests_total{result="miss"}"#;
@@ -64,6 +67,19 @@ impl Shop {
             .map(|metric| [0, 1, 2].map(|node| (after[metric][node] - before[metric][node]) / ROUNDS as f64))
     }
 
+    /// Waits until the nodes have stopped writing, so that a clean-up counts toward the work that caused it.
+    fn await_clean_up(&self) {
+        let mut last = (self.metric(KEYS), Instant::now());
+        wait_until("the end of the writes", LIMIT, || {
+            let keys = self.metric(KEYS);
+            if keys != last.0 {
+                last = (keys, Instant::now());
+            }
+            (last.1.elapsed() >= CLEANS_UP_WITHIN).then_some(())
+        })
+        .unwrap();
+    }
+
     fn check_out(&self, id: u64) {
         let queue = self.client.queue("mail");
         let committed = self.client.transact(|transaction| {
@@ -106,7 +122,7 @@ fn checkout_job_and_listing_write_and_read_no_more_than_they_need() {
             assert!(queue.update_many(&receipts, &JobUpdate::Ack).iter().all(Result::is_ok));
             done += receipts.len() as u64;
             if done == ROUNDS {
-                return;
+                return shop.await_clean_up();
             }
         }
         panic!("only {done} jobs have arrived");

@@ -185,12 +185,12 @@ fn requests_that_were_overtaken_do_not_block_their_lane() {
         let [locked, free] = [(); 2].map(|()| Sender::new(&governor, 2, 1, Kind::Write));
         locked.send(10_000, TIMEOUT);
         sleep_ms(&governor, 2_000).await;
-        free.send(10, TIMEOUT);
+        free.send(6, TIMEOUT);
         sleep_ms(&governor, 260).await;
         let probes = free.complete(usize::MAX);
         assert!((1..=2).contains(&probes), "{probes}");
         sleep_ms(&governor, 10).await;
-        assert_eq!(probes + free.open(), 10);
+        assert_eq!(probes + free.open(), 6);
     });
 }
 
