@@ -97,8 +97,6 @@ fn print(replies: &Receiver<Reply>) -> std::io::Result<()> {
             writeln!(output, r#"{{"id":{id}{error}}}"#)?;
         }
         output.flush()?;
-        // Waking for each reply would cost more than the call.
-        std::thread::sleep(Duration::from_millis(1));
     }
     Ok(())
 }

@@ -53,6 +53,7 @@ OVERLOAD = [
     "Capacity",
     "Offered",
     "Timely / capacity",
+    "Completed / capacity",
     "Rejected %",
     "Unknown %",
     "Not sent %",
