@@ -1,7 +1,7 @@
 //! Counts the keys that a checkout and its job write, and the blocks that they and a listing read, on the leader and on
 //! both followers. The orders and their filters exceed the memory for each.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use krita_tests::process::{Cluster, wait_until};
 use krita_tests::rest::Rest;
@@ -69,15 +69,11 @@ impl Shop {
 
     /// Waits until the nodes have stopped writing, so that a clean-up does not count toward the next work.
     fn await_clean_up(&self) {
-        let mut last = (self.metric(KEYS), Instant::now());
-        wait_until("the end of the writes", LIMIT, || {
-            let keys = self.metric(KEYS);
-            if keys != last.0 {
-                last = (keys, Instant::now());
-            }
-            (last.1.elapsed() >= CLEANS_UP_WITHIN).then_some(())
-        })
-        .unwrap();
+        let is_quiet = |_| {
+            let before = self.metric(KEYS);
+            wait_until("a write", CLEANS_UP_WITHIN, || (self.metric(KEYS) != before).then_some(())).is_err()
+        };
+        assert!((0..100).any(is_quiet), "the nodes keep writing");
     }
 
     fn check_out(&self, id: u64) {
