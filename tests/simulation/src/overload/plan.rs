@@ -127,7 +127,7 @@ impl Plan {
     }
 
     /// The CPU of the node at this position. It commits only hundreds of writes per second, so that a run needs few
-    /// requests. The price of network bytes makes a rejection cost about a twelfth of a put, as on real nodes.
+    /// requests. The price of network bytes gives overloaded puts about the goodput that they have on real nodes.
     pub(super) fn cpu_costs(&self, node: usize) -> CpuCosts {
         let speed = match self.bottleneck {
             Bottleneck::SlowNode if node != 0 => 2,

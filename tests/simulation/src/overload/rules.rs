@@ -2,7 +2,7 @@
 //!
 //! Three rules have an allowance, each for a cost that admission cannot avoid:
 //!
-//! - **A mix is weighed by keys.** The flows of a token take turns by cost, so an overloaded node serves more transfers
+//! - **A mix is weighed by keys.** The flows of a token take turns, so an overloaded node serves more transfers
 //!   per put than arrive. A count of results would report that as lost work. No kind may starve, though.
 //! - **A busy key's rejections count from its first loss.** Until a waiter times out, its queue looks like a burst.
 //! - **A slow node may be slower while it lags.** Admission follows the quorum, so that node logs the spike's
