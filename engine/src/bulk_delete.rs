@@ -101,6 +101,7 @@ impl Store {
                     inner.apply_change(shard, payload, version, change);
                     continue;
                 };
+                inner.statistics.borrow_mut().keys_written += 1;
                 shard.bulk_delete.count_delete(now, index);
                 work += inner.delete(shard, &key, version, derivation.filter(|_| work < CLEANING_WORK_MAX));
             }
