@@ -20,7 +20,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     steps:
       - uses: actions/checkout@v5
-      - run: rustup default 1.95
+      - run: rustup default 1.100
       - run: cargo build --locked --package krita
       - run: target/debug/kritad demo --temporary --nodes 3 -- target/debug/kritaclient put hello world
 
@@ -42,7 +42,7 @@ jobs:
       - uses: taiki-e/install-action@v2
         with:
           tool: mdbook@0.5
-      - run: rustup default 1.95
+      - run: rustup default 1.100
       - run: cargo xtask book
       - uses: actions/upload-artifact@v4
         with:

@@ -13,7 +13,7 @@ jobs:
       parts: ${{ steps.list.outputs.parts }}
     steps:
       - uses: actions/checkout@v5
-      - run: rustup default 1.95
+      - run: rustup default 1.100
       - id: list
         run: |
           parts=$(cargo xtask test --long --list --json)

@@ -18,7 +18,7 @@ jobs:
           distribution: temurin
           java-version: 17
       - run: |
-          rustup default 1.95
+          rustup default 1.100
           rustup component add llvm-tools
           rustup target add aarch64-unknown-linux-gnu
       - uses: anchore/sbom-action/download-syft@v0

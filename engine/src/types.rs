@@ -32,34 +32,41 @@ macro_rules! number {
 
 number!(
     /// A shard of the keyspace; shard 0 is the meta group.
-    ShardId(u32), "shard"
+    ShardId(u32),
+    "shard"
 );
 number!(
     /// One replica of a shard. Numbers are never reused.
-    ReplicaId(u64), "replica"
+    ReplicaId(u64),
+    "replica"
 );
 number!(
     /// A Raft term.
-    Term(u64), "term"
+    Term(u64),
+    "term"
 );
 number!(
     /// The position of an entry in its shard's log. The first entry has index 1.
-    Index(u64), "index"
+    Index(u64),
+    "index"
 );
 number!(
     /// One log of a node. A core owns one or more logs.
-    LogId(u16), "log"
+    LogId(u16),
+    "log"
 );
 number!(
     /// One use of a segment file. Files are reused, but IDs only increase, so a stale pointer into a recycled file
     /// cannot resolve to new data.
-    SegmentId(u64), "segment"
+    SegmentId(u64),
+    "segment"
 );
 number!(
     /// One of a shard's key spaces: [`Space::DATA`], or a secondary space from 1 to 7. A secondary space is an ordered
     /// map with inline values and no versions. It is checkpointed, pinned and sent in snapshots with the shard's data.
     /// Spaces 1 to 3 are tuned for queues, and 4 to 7 for random writes.
-    Space(u8), "space"
+    Space(u8),
+    "space"
 );
 
 impl Space {

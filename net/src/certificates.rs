@@ -14,7 +14,6 @@ use rcgen::{
     SerialNumber, SignatureAlgorithm, SigningKey, date_time_ymd,
 };
 use rustls::SignatureScheme;
-use rustls::crypto::ring::default_provider;
 use rustls::crypto::ring::sign::any_supported_type;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -161,7 +160,7 @@ impl Authority {
         parameters.use_authority_key_identifier_extension = self.has_key_identifier;
         // One key may get several certificates with the same dates, so the serial number must be random.
         let mut number = [0; 16];
-        default_provider().secure_random.fill(&mut number).map_err(|_| Error::RingUnspecified)?;
+        crate::tls::crypto_provider().secure_random.fill(&mut number).map_err(|_| Error::RingUnspecified)?;
         parameters.serial_number = Some(SerialNumber::from_slice(&number));
         let certificate = parameters.signed_by(&key, &self.issuer)?;
         let certificate = pem::Pem::new("CERTIFICATE", self.with_own_name(certificate.der())?);

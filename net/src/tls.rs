@@ -84,7 +84,7 @@ impl TlsConfig {
         let chain = certificates(NODE_CERTIFICATE_FILE, certificate)?;
         let key = PrivateKeyDer::from_pem_slice(key)
             .map_err(|source| TlsError::Pem { file: NODE_KEY_FILE, source })?;
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(crypto_provider());
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
             .allow_unauthenticated()
             .build()?;
@@ -124,10 +124,16 @@ impl TlsConfig {
     }
 }
 
+/// The cryptography of all TLS connections.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but builds quickly")]
+pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 /// Builds a client configuration that verifies servers against `ca` (the content of `ca.crt`) and presents no
 /// certificate.
 pub fn client_config(ca: &[u8]) -> Result<Arc<ClientConfig>, TlsError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(crypto_provider());
     let mut client = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_root_certificates(roots(ca)?)

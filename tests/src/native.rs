@@ -44,7 +44,7 @@ impl Native {
         let authority =
             rustls_pki_types::CertificateDer::from_pem_file(cluster.certificates().join("ca.crt"));
         roots.add(authority.expect("the demo has made ca.crt")).expect("it is a certificate");
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(krita_net::tls::crypto_provider());
         let builder = rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("ring knows TLS 1.3");

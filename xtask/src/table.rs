@@ -7,7 +7,7 @@ pub(crate) fn format(header: &[&str], rows: impl IntoIterator<Item = Vec<String>
     let rows: Vec<Vec<String>> = rows.into_iter().collect();
     let is_number = |cell: &String| cell == "-" || cell.trim_end_matches('%').parse::<f64>().is_ok();
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header(header).add_rows(&rows);
+    table.load_style(presets::NOTHING).set_header(header).add_rows(&rows);
     for (position, column) in table.column_iter_mut().enumerate() {
         column.set_padding((0, 1));
         if rows.iter().all(|row| row.get(position).is_none_or(is_number)) {

@@ -229,7 +229,7 @@ impl<P: FnMut(u64)> Source<P> {
         let wanted = large.min(stored.bytes);
         let reserve = |used: u64| Some(used + wanted).filter(|used| *used <= LARGE_BUFFERS_BYTES_MAX);
         let reserved =
-            folder.shared.read_buffer_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, reserve);
+            folder.shared.read_buffer_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, reserve);
         let (fetch_bytes, reserved_bytes) = if reserved.is_ok() { (large, wanted) } else { (small, 0) };
         Self {
             folder: folder.clone(),

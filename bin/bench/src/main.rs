@@ -6,6 +6,9 @@ use krita_bench::{run, scenarios};
 use krita_cli::start::parse;
 use krita_version::VERSION;
 
+// This dependency only selects the features of others.
+use krita_features as _;
+
 #[global_allocator]
 static ALLOCATOR: krita_runtime::allocator::Allocator = krita_runtime::allocator::Allocator;
 

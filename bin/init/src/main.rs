@@ -5,6 +5,9 @@ use std::process::ExitCode;
 
 use krita_server::arguments::{InitCommand, InitNode};
 
+// This dependency only selects the features of others.
+use krita_features as _;
+
 #[global_allocator]
 static ALLOCATOR: krita_runtime::allocator::Allocator = krita_runtime::allocator::Allocator;
 

@@ -8,6 +8,10 @@ mod clients;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+// This dependency only selects the features of others.
+#[cfg(any(target_os = "linux", target_os = "macos"))]
+use krita_features as _;
+
 #[cfg(any(target_os = "linux", target_os = "macos"))]
 #[global_allocator]
 static ALLOCATOR: krita_runtime::allocator::Allocator = krita_runtime::allocator::Allocator;

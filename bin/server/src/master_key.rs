@@ -125,7 +125,7 @@ fn run(input: &NodeInput, reloads: &Receiver<Encryption>) {
             offered_at = Instant::now();
         }
         // The keys of a command are not kept, because a retired one would stay in memory until the next run.
-        seen = [seen[1].take(), Some(supplied).filter(|_| settings.key_command.is_none())];
+        seen = [seen[1].take(), settings.key_command.is_none().then_some(supplied)];
     }
 }
 

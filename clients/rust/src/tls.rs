@@ -26,6 +26,7 @@ pub(crate) fn tls_configuration(ca_pem: &[u8]) -> Result<Arc<rustls::ClientConfi
                 .to_owned(),
         ));
     }
+    #[expect(deprecated, reason = "ring has no post-quantum key exchange, but builds quickly")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut configuration = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])

@@ -284,7 +284,7 @@ impl Connector {
 /// understands interface names.
 fn with_zone(address: &str) -> Option<(&str, u16)> {
     let (host, port) = address.strip_prefix('[')?.rsplit_once("]:")?;
-    Some((host, port.parse().ok()?)).filter(|_| host.contains('%'))
+    host.contains('%').then_some((host, port.parse().ok()?))
 }
 
 fn unreachable_node(address: &str, reason: impl std::fmt::Display) -> Error {

@@ -134,7 +134,7 @@ impl Skipped {
     /// The part of the scan's range from its origin through the last tombstone in a run. Starting at the first one
     /// instead would leave an empty slice between each two merges of a backlog's head.
     pub(super) fn range_in_runs(&self, scan: ScanRange<'_>) -> Option<KeyRange> {
-        let last = Some(&self.last_in_runs).filter(|_| self.in_runs > 0)?;
+        let last = (self.in_runs > 0).then_some(&self.last_in_runs)?;
         Some(match scan.direction {
             Direction::Forward => {
                 KeyRange { start: Bytes::copy_from_slice(scan.start), end: Some(successor(last)) }

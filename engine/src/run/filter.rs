@@ -121,10 +121,10 @@ impl Filter {
         if !bytes.len().is_multiple_of(LINE_BYTES) || self.lines.len() + lines > self.lines.capacity() {
             return None;
         }
-        for bytes in bytes.chunks_exact(LINE_BYTES) {
+        for bytes in bytes.as_chunks::<LINE_BYTES>().0 {
             let mut line = Line::default();
-            for (word, bytes) in line.0.iter_mut().zip(bytes.chunks_exact(8)) {
-                *word = u64::from_le_bytes(bytes.try_into().ok()?);
+            for (word, bytes) in line.0.iter_mut().zip(bytes.as_chunks().0) {
+                *word = u64::from_le_bytes(*bytes);
             }
             self.lines.push(line);
         }

@@ -379,7 +379,7 @@ fn segment_left_by_a_killed_process_is_flushed_before_use() {
         let made = world.files("segment-").len();
         let writer = store.clone();
         world.simulation.spawn_on(world.host, move |_| async move {
-            for index in 1.. {
+            for index in 1..u64::MAX {
                 write_and_apply(&writer, index, &[put("k", vec![1; 12_000])]).await;
             }
         });

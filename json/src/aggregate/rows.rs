@@ -1,7 +1,7 @@
 //! Turns values into the rows of an aggregation. One pass over a value finds the fields of the filter, the groups and
 //! the measures.
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::groups::{Groups, push_key};
 use super::{Aggregation, is_in_row, row_names};
@@ -75,7 +75,7 @@ impl<'a> Aggregator<'a> {
     /// # Errors
     /// The groups or a number exceed a limit. The groups are then incomplete.
     pub fn add(&mut self, value: &[u8]) -> Result<bool, Error> {
-        let mut found: SmallVec<[Option<&str>; 16]> = smallvec![None; self.stems.len()];
+        let mut found: SmallVec<Option<&str>, 16> = std::iter::repeat_n(None, self.stems.len()).collect();
         let is_match = find_fields(value, &self.stems, &mut found).is_some()
             && self
                 .filter

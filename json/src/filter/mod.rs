@@ -18,7 +18,7 @@ use std::cmp::Ordering;
 use std::ops::{BitAnd, BitOr, Not};
 
 use krita_proto::feature::Feature;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 pub use field::Field;
 pub use mismatch::{FieldType, TypeMismatch};
@@ -98,13 +98,13 @@ impl Filter {
 
     /// Like [`Filter::matches`], given the valid JSON text at each of the [stems](Filter::stems).
     pub(crate) fn holds_for<'a>(&self, texts: impl Iterator<Item = Option<&'a str>>) -> bool {
-        let fields: SmallVec<[_; 4]> = texts.map(|text| text.map(FieldValue::new)).collect();
+        let fields: SmallVec<_, 4> = texts.map(|text| text.map(FieldValue::new)).collect();
         self.root.holds(&self.stems, &fields)
     }
 
     /// Returns the field at each of `self.stems`, or `None` if `value` is not JSON.
-    fn fields<'a>(&self, value: &'a [u8]) -> Option<SmallVec<[Option<FieldValue<'a>>; 4]>> {
-        let mut found: SmallVec<[Option<&'a str>; 4]> = smallvec![None; self.stems.len()];
+    fn fields<'a>(&self, value: &'a [u8]) -> Option<SmallVec<Option<FieldValue<'a>>, 4>> {
+        let mut found: SmallVec<Option<&'a str>, 4> = std::iter::repeat_n(None, self.stems.len()).collect();
         find_fields(value, &self.stems, &mut found)?;
         // Decoding takes time in proportion to a field's length, so it must not be repeated for each condition.
         Some(found.into_iter().map(|text| text.map(FieldValue::new)).collect())

@@ -1,6 +1,6 @@
 //! Evaluates an ordered query on a value. One pass finds the fields of the filter and the field of the order.
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::document::find_fields;
 use crate::scalar::Value;
@@ -31,7 +31,7 @@ impl<'a> OrderedFilter<'a> {
 
     /// Returns the term by which `value` sorts, if it matches the filter and has one.
     pub fn term_of_match(&self, value: &[u8]) -> Option<Term> {
-        let mut found: SmallVec<[Option<&str>; 8]> = smallvec![None; self.stems.len()];
+        let mut found: SmallVec<Option<&str>, 8> = std::iter::repeat_n(None, self.stems.len()).collect();
         find_fields(value, &self.stems, &mut found)?;
         let is_match =
             self.filter.is_none_or(|filter| filter.holds_for(self.filter_stems.iter().map(|at| found[*at])));

@@ -79,7 +79,7 @@ impl Scanner<'_> {
     }
 
     fn end_of_container(mut self) -> Option<usize> {
-        let (mut closer, mut outer) = (0, SmallVec::<[u8; 16]>::new());
+        let (mut closer, mut outer) = (0, SmallVec::<u8, 16>::new());
         loop {
             let mut has_next = false;
             if let opener @ (b'{' | b'[') = self.peek()? {

@@ -10,7 +10,6 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use krita_proto::routing::{CORE_DOMAIN, server_name_for_core};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::ring::default_provider;
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, RootCertStore};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
@@ -219,7 +218,8 @@ impl Chain {
     /// Verifies the chain as the peer would, but does not check the server name.
     fn check(&self, side: Side, trusted: &Arc<RootCertStore>, at: u64) -> Result<(), rustls::Error> {
         let (leaf, intermediates) = (&self.der[0], &self.der[1..]);
-        let (provider, at) = (default_provider(), UnixTime::since_unix_epoch(Duration::from_secs(at)));
+        let (provider, at) =
+            (crate::tls::crypto_provider(), UnixTime::since_unix_epoch(Duration::from_secs(at)));
         match side {
             Side::Server => {
                 let (leaf, algorithms) =

@@ -117,9 +117,8 @@ fn add_to_bucket(
         return None;
     }
     for index in indexes {
-        let add = |cell| Some(u64::from(second) << 32 | u64::from(level(cell).saturating_add(1)));
-        // The update cannot fail, because `add` always returns a value.
-        let _before = cells[index].fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        let add = |cell| u64::from(second) << 32 | u64::from(level(cell).saturating_add(1));
+        cells[index].update(Ordering::Relaxed, Ordering::Relaxed, add);
     }
     Some(least + 1)
 }

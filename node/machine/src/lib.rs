@@ -131,7 +131,7 @@ pub trait KeyVersions {
 }
 
 /// What one command does to the index.
-pub type Changes = SmallVec<[Change; 1]>;
+pub type Changes = SmallVec<Change, 1>;
 
 /// The replicated state of one shard, apart from its keys and values.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]

@@ -101,8 +101,8 @@ impl MetaMachine {
     fn mix(&mut self, index: u64, effect: u64, command: &[u8]) {
         let facts = [index, effect, self.state.map().epoch(), u64::from(self.state.feature().0)];
         let mut bytes = [0; 32];
-        for (place, fact) in bytes.chunks_exact_mut(8).zip(facts) {
-            place.copy_from_slice(&fact.to_le_bytes());
+        for (place, fact) in bytes.as_chunks_mut().0.iter_mut().zip(facts) {
+            *place = fact.to_le_bytes();
         }
         let hash = XxHash3_64::oneshot_with_seed(self.state_hash, &bytes);
         self.state_hash = XxHash3_64::oneshot_with_seed(hash, command);

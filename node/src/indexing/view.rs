@@ -42,7 +42,7 @@ const SLICE_BYTES: u64 = 32 << 10;
 const VALUE_OVERHEAD_BYTES: u64 = 256;
 
 /// The entries that one key needs, sorted.
-pub(super) type Entries = SmallVec<[Bytes; 1]>;
+pub(super) type Entries = SmallVec<Bytes, 1>;
 
 /// Consecutive keys or entries.
 pub(super) struct Page<T> {

@@ -165,7 +165,7 @@ impl SealedKeyring {
     /// Decrypts the keyring; `None` if all master keys are wrong.
     pub fn open(&self, master: &MasterKeys) -> Option<Keyring> {
         let body = master.0.iter().find_map(|key| key.open(KEYRING_MAGIC, &self.0))?;
-        let keys = body.chunks_exact(4 + 32).map(|entry| {
+        let keys = body.as_chunks::<{ 4 + 32 }>().0.iter().map(|entry| {
             let (number, bytes) = entry.split_first_chunk().expect("an entry starts with its number");
             let mut key = Secret::default();
             key.0.copy_from_slice(bytes);

@@ -103,7 +103,7 @@ fn change(cluster: &LoadedCluster, change: Change) -> Result<(), String> {
 
 async fn write(mut lane: Lane, writer: usize, writes: Rc<Cell<u64>>) {
     let key: Bytes = data::key_on("hot", SHARD, SHARDS, writer);
-    for number in 0_u64.. {
+    for number in 0..u64::MAX {
         let value = data::value(&key, &number.to_string(), 100);
         if put(&mut lane, key.clone(), value).await.is_ok() {
             writes.set(writes.get() + 1);

@@ -113,7 +113,7 @@ struct Probe {
 
 impl Probe {
     async fn write(mut self) {
-        for number in 1.. {
+        for number in 1..u64::MAX {
             let began = self.simulation.now();
             let outcome = match self.put(number).await {
                 Ok(()) => self.get().await,

@@ -90,7 +90,7 @@ impl Rest {
         for authority in authorities.expect("the demo has made ca.crt") {
             roots.add(authority.expect("it is PEM")).expect("it is a certificate");
         }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(krita_net::tls::crypto_provider());
         let builder = rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("ring knows TLS 1.3");

@@ -240,7 +240,7 @@ fn tls_configuration(ca_file: &Path) -> Arc<ServerConfig> {
     std::fs::write(ca_file, set.ca_crt).expect("the test's directory is writable");
     let certificate = CertificateDer::from_pem_slice(set.node_crt.as_bytes()).expect("it is PEM");
     let key = PrivateKeyDer::from_pem_slice(set.node_key.as_bytes()).expect("it is PEM");
-    let builder = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = ServerConfig::builder_with_provider(Arc::new(krita_net::tls::crypto_provider()));
     let builder =
         builder.with_safe_default_protocol_versions().expect("ring supports them").with_no_client_auth();
     Arc::new(builder.with_single_cert(vec![certificate], key).expect("the key matches"))

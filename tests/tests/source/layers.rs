@@ -258,7 +258,9 @@ fn only_the_runtime_depends_on_an_executor() {
 fn only_the_runtime_has_unsafe_code() {
     let mut findings = Vec::new();
     for (folder, manifest) in manifests() {
-        if folder != "runtime" && !manifest.text.contains("[lints]\nworkspace = true") {
+        if !["runtime", "bin/features"].contains(&folder.as_str())
+            && !manifest.text.contains("[lints]\nworkspace = true")
+        {
             findings
                 .push(format!("{folder}/Cargo.toml: add `[lints] workspace = true`, which forbids unsafe"));
         }

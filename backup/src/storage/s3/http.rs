@@ -185,6 +185,7 @@ pub(super) fn no_retries() -> RetryConfig {
 
 fn builder(server: &Url, settings: &Settings) -> Result<reqwest::ClientBuilder, String> {
     // This fails only if the provider is already installed.
+    #[expect(deprecated, reason = "ring has no post-quantum key exchange, but builds quickly")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let builder = reqwest::Client::builder()
         .user_agent(concat!("kritactl/", env!("CARGO_PKG_VERSION")))

@@ -128,7 +128,7 @@ mod tests {
         #[test]
         fn guarded_text_has_no_formula_cell_with_any_separator(key in FIELD, value in FIELD) {
             let file = exported(&key, &value);
-            for separator in [b',', b';', b'\t'] {
+            for separator in *b",;\t" {
                 let mut reader = csv::ReaderBuilder::new();
                 for row in reader.delimiter(separator).flexible(true).from_reader(&file[..]).records() {
                     for cell in &row.unwrap() {

@@ -128,7 +128,7 @@ fn separator_of(head: &[u8]) -> u8 {
     };
     // In a tie, the last candidate (the semicolon) wins, because files with decimal commas use semicolons. A table with
     // one column has no separator, and defaults to the comma.
-    let best = [b'|', b'\t', b',', b';'].into_iter().max_by_key(fit);
+    let best = b"|\t,;".iter().copied().max_by_key(fit);
     best.filter(|separator| fit(separator).1 > 1).unwrap_or(b',')
 }
 

@@ -145,7 +145,7 @@ async fn fetch(settings: &JwtIssuer) -> Result<String, Box<dyn Error>> {
 /// Builds a client for each request, because the CA file and the token file may have been replaced.
 async fn get(settings: &JwtIssuer, url: &str) -> Result<String, Box<dyn Error>> {
     // This fails only if the provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = krita_net::tls::crypto_provider().install_default();
     let mut builder = Client::builder()
         .user_agent(concat!("kritad/", env!("CARGO_PKG_VERSION")))
         .redirect(reqwest::redirect::Policy::none())

@@ -39,7 +39,7 @@ impl Collector {
         }
         all.insert(CONTENT_TYPE, HeaderValue::from_static("application/x-protobuf"));
         // This fails only if the provider is already installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = krita_net::tls::crypto_provider().install_default();
         let builder = Client::builder()
             .user_agent(concat!("kritad/", env!("CARGO_PKG_VERSION")))
             .default_headers(all)

@@ -124,9 +124,7 @@ impl Cluster {
                 Ok(status) => match self.learn(&status) {
                     Ok(()) => return Ok(status),
                     Err(error) => {
-                        others.extend(
-                            Some(status).filter(|_| has_vote && error == TopologyError::OtherCluster),
-                        );
+                        others.extend((has_vote && error == TopologyError::OtherCluster).then_some(status));
                         Error::new(ErrorCode::NotReady, format!("{}: {error}", target.address))
                     }
                 },

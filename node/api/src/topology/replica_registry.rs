@@ -136,7 +136,7 @@ impl ReplicaRegistry {
             return Err("the file's length does not match its header");
         }
         let mut decoded = Self::default();
-        for note in notes.chunks_exact(NOTE_BYTES) {
+        for note in notes.as_chunks::<NOTE_BYTES>().0 {
             let (id, state) = note.split_first_chunk::<8>().ok_or("the file is too short")?;
             let is_removed = match state {
                 [HELD] => false,

@@ -17,7 +17,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::INLINE_DATA_BYTES_MAX;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::step::Step;
 use super::{CommandError, FORMAT_CLOCKED, FORMAT_SHARED, KIND_STEP, Operation, WriteCommand, log_time_of};
@@ -31,7 +31,7 @@ const LENGTH_BYTES: usize = 2;
 const _: () = assert!(SHARED_BYTES_MAX <= u16::MAX as usize && SHARED_BYTES_MAX <= INLINE_DATA_BYTES_MAX);
 
 /// The commands of one entry, in order. There is at least one.
-pub type Commands = SmallVec<[WriteCommand; 1]>;
+pub type Commands = SmallVec<WriteCommand, 1>;
 
 impl WriteCommand {
     /// Whether the command may be in a shared entry. `value_bytes_max` is the longest value to store inline.
@@ -88,7 +88,7 @@ pub fn commands_in(payload: &[u8]) -> impl Iterator<Item = &[u8]> {
 /// The bytes are corrupt or come from a newer version.
 #[inline]
 pub fn decode_commands(payload: &Bytes) -> Result<Commands, CommandError> {
-    if is_shared(payload) { decode_shared(payload) } else { Ok(smallvec![WriteCommand::decode(payload)?]) }
+    if is_shared(payload) { decode_shared(payload) } else { Ok([WriteCommand::decode(payload)?].into()) }
 }
 
 fn decode_shared(payload: &Bytes) -> Result<Commands, CommandError> {

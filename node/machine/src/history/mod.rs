@@ -315,7 +315,7 @@ impl Machine {
         }
         self.history.latest = self.version();
         let recorded = applied.changes.iter().filter_map(|change| self.event_of(change, applied.cause, keys));
-        let mut events: SmallVec<[(Bytes, Event); 1]> = recorded.collect();
+        let mut events: SmallVec<(Bytes, Event), 1> = recorded.collect();
         if events.is_empty() {
             return;
         }

@@ -38,7 +38,7 @@ impl LargeValue {
 
 /// Moves each large value into pieces. They follow all changes, so that a change has the same ordinal on a replica that
 /// could not read some touched value.
-pub(super) fn divide_large_values(events: &mut SmallVec<[(Bytes, Event); 1]>) {
+pub(super) fn divide_large_values(events: &mut SmallVec<(Bytes, Event), 1>) {
     for index in 0..events.len() {
         let (key, Event::Put { value, .. }) = &mut events[index] else { continue };
         let Some(value) = value.take_if(|value| value.len() > COPIED_VALUE_BYTES_MAX) else { continue };

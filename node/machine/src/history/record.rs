@@ -100,15 +100,15 @@ impl Position {
     }
 
     /// The lowest key of the history space at or after this position.
-    pub fn key(self) -> SmallVec<[u8; 32]> {
+    pub fn key(self) -> SmallVec<u8, 32> {
         let mut key = SmallVec::new();
-        key.extend_from_slice(&self.version.to_be_bytes());
-        key.extend_from_slice(&self.transaction.to_be_bytes());
+        key.extend(self.version.to_be_bytes());
+        key.extend(self.transaction.to_be_bytes());
         if let Some(position) = self.imported {
-            key.extend_from_slice(&IMPORTED);
-            key.extend_from_slice(&position.to_be_bytes());
+            key.extend(IMPORTED);
+            key.extend(position.to_be_bytes());
         }
-        key.extend_from_slice(&self.ordinal.to_be_bytes());
+        key.extend(self.ordinal.to_be_bytes());
         key.push(0);
         key
     }

@@ -85,7 +85,7 @@ impl UniqueValue {
             if count > UNIQUE_VALUES_MAX {
                 return Err(TooManyValues(index.id));
             }
-            let mut hashes = SmallVec::<[Context; 1]>::from_elem(start, count);
+            let mut hashes = SmallVec::<Context, 1>::from_iter(std::iter::repeat_n(start, count));
             for identities in &fields {
                 for (identity, hashes) in identities.iter().zip(hashes.chunks_mut(count / identities.len())) {
                     let field = digest(&SHA256, identity);

@@ -364,7 +364,7 @@ impl PinnedCut {
         self.view.keys.overlay(
             Space::DATA,
             &sum.key,
-            Some(slot).filter(|_| !has_expired(sum.deadline, self.log_time_ms)),
+            (!has_expired(sum.deadline, self.log_time_ms)).then_some(slot),
         );
     }
 

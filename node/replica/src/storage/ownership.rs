@@ -181,8 +181,10 @@ impl Ownership {
             return Err("the file's length does not match its content");
         }
         let shard_logs: Vec<Option<u16>> = logs
-            .chunks_exact(2)
-            .map(|log| u16::from_le_bytes([log[0], log[1]]))
+            .as_chunks()
+            .0
+            .iter()
+            .map(|log| u16::from_le_bytes(*log))
             .map(|log| (log != NO_LOG).then_some(log))
             .collect();
         if shard_logs.iter().flatten().any(|log| *log >= logs_total) {

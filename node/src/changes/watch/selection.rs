@@ -119,7 +119,7 @@ mod tests {
             key: "k".into(),
             value: after.into(),
             value_omitted: after == "?",
-            previous: Some(previous).filter(|_| before != "?"),
+            previous: (before != "?").then_some(previous),
             ..Default::default()
         }
     }

@@ -160,7 +160,7 @@ impl<'a> KeyManager<'a> {
     /// keyring. The caller has already acted on the first offer.
     pub(super) async fn run(&self, mut master: MasterState, audit: &AuditLog) {
         let mut retirement = Retirement::default();
-        for round in 1_u64.. {
+        for round in 1..u64::MAX {
             self.runtime.sleep(INTERVAL).await;
             self.follow_offer(&mut master, audit).await;
             if !retirement.is_complete && round.is_multiple_of(ROUNDS_PER_SURVEY) {

@@ -116,7 +116,7 @@ impl Import {
             let random = self.cluster.simulation.random();
             let runtime = self.cluster.runtime.clone();
             self.cluster.runtime.spawn(TaskClass::Foreground, "import", async move {
-                for number in 0_u64.. {
+                for number in 0..u64::MAX {
                     if !pause.is_zero() {
                         runtime
                             .sleep(if number == 0 { pause * writer as u32 / WRITERS as u32 } else { pause })

@@ -25,7 +25,7 @@ struct Bound {
 }
 
 /// The compiler (the start of `rustc --version`) and the architecture for which the bounds hold.
-const MEASURED_WITH: (&str, &str) = ("rustc 1.95.", "x86_64");
+const MEASURED_WITH: (&str, &str) = ("rustc 1.100.", "x86_64");
 
 /// Measured: 276,654, 100,709, 18,249, 17,226, 361,917, 193,168, 101,883 and 408,173 instructions; 68.5, 25.7, 2.4,
 /// 2.4, 142.3, 48.1, 18.8 and 154.6 allocations. With routing hints: 168,002 and 88,139 instructions; 43.3 and 18.1

@@ -33,7 +33,7 @@ impl Api {
         let host = if host.contains(':') { format!("[{host}]") } else { host };
         let url = format!("https://{host}:{port}/api/v1/namespaces/{}/secrets", account_file("namespace")?);
         // This fails only if the provider is already installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = krita_net::tls::crypto_provider().install_default();
         let builder =
             Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none()).timeout(TIMEOUT);
         let client = Certificate::from_pem_bundle(account_file("ca.crt")?.as_bytes())

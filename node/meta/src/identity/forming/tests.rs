@@ -588,15 +588,14 @@ fn record_with_cores_is_validated_and_cannot_be_misread_by_earlier_releases() {
 fn one_core_nodes_start_with_one_shard_each_only_if_all_founders_support_that() {
     for (older, shards) in [(None, 4), (Some(0), 8), (Some(3), 8)] {
         let mut world = World::new(4);
-        for at in 0..4 {
+        for (at, node) in world.nodes.iter_mut().enumerate() {
             let options = FormingOptions {
                 auto_shard_cores: NonZeroU32::new(1),
                 balances_cores: true,
                 feature_max: Feature::ShardPerCore.version() - u32::from(older == Some(at)),
                 ..options(at, 4)
             };
-            world.nodes[at].process =
-                Some(Forming::new(options, identity(at, 0), None).expect("valid options"));
+            node.process = Some(Forming::new(options, identity(at, 0), None).expect("valid options"));
         }
         world.settle();
         assert!(world.all_formed());
