@@ -72,7 +72,8 @@ async function main() {
     assert.strictEqual(status, 413);
     assert.match(answer, /the body must be at most/);
   }
-  for (const address of addresses) {
+  // grpc-js sends the host as its TLS server name, which Node.js refuses for an IP address.
+  for (const address of addresses.map((it) => it.replace('127.0.0.1', 'localhost'))) {
     const client = new packages.krita.v1.Krita(address, credentials);
     const keys = Array.from({ length: 20 }, (_, number) => `node/${address}/${String(number).padStart(2, '0')}`);
     await Promise.all(keys.map((key) => call(client, 'Put', { key: Buffer.from(key), value: Buffer.from('v') })));

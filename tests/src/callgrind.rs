@@ -71,7 +71,7 @@ fn read(path: &Path) -> Stage {
         } else if let Some(calls) = line.strip_prefix("calls=") {
             let cost = lines.next().and_then(|line| number(line, 1)).expect("a call has a cost");
             // The simulator polls a task of a node. The compiler may inline that call into the task's tracing span.
-            let is_simulator = caller.contains("krita_runtime::sim") || caller.contains("Span::in_scope");
+            let is_simulator = caller.contains("krita_runtime::sim") || caller.contains("Span>::in_scope");
             if is_simulator && is_node_code(callee) == Some(true) {
                 stage.instructions += cost;
             }

@@ -26,7 +26,7 @@ pub fn root() -> PathBuf {
 /// If cargo did not build this test.
 pub fn profile() -> PathBuf {
     let test = std::env::current_exe().expect("a running program has a path");
-    test.ancestors().nth(2).expect("a test is in target/<profile>/deps").to_owned()
+    test.ancestors().nth(5).expect("a test is in target/<profile>/build/<package>/<hash>/out").to_owned()
 }
 
 /// Cargo's target directory, where tests also cache their downloads.

@@ -270,7 +270,9 @@ class BaseQueue(Runner, Generic[JobT]):
         delivery = await self._run(receiver.claim(limit, wait))
         if delivery is None:
             return []
-        jobs = [((*_jobs.job_fields(job), self, visibility), job[-1]) for job in delivery.take()]
+        jobs: list[tuple[tuple[Any, ...], bool | None]] = [
+            ((*_jobs.job_fields(job), self, visibility), job[-1]) for job in delivery.take()
+        ]
         return [self._job_class(*fields, _codec=self._codec, _suspect=suspect) for fields, suspect in jobs]
 
     async def _update(self, receipts: list[str], update: Update, timeout: float | None) -> list[KritaError | None]:

@@ -52,7 +52,9 @@ pub(super) fn examples_transfer_and_watch(cluster: &Cluster, node_packages: Opti
     let command = |interpreter: &str, program: PathBuf| {
         let mut command = Command::new("timeout");
         command.args([TIME_MAX, interpreter]).arg(program);
-        command.env("KRITA_ADDRESS", cluster.address(2)).env("KRITA_TOKEN", cluster.token());
+        command
+            .env("KRITA_ADDRESS", format!("localhost:{}", cluster.port(2)))
+            .env("KRITA_TOKEN", cluster.token());
         command.env("KRITA_PROTOS", root().join("proto/proto"));
         command.envs(node_packages.map(|packages| ("NODE_PATH", packages)));
         for name in ["CURL_CA_BUNDLE", "NODE_EXTRA_CA_CERTS", "SSL_CERT_FILE"] {
