@@ -511,9 +511,9 @@ impl Leader {
         }
     }
 
-    /// Raises the commit index to the highest index that a quorum has stored durably. The leader's own log counts like
-    /// any other voter's. Only an entry of the leader's own term is committed by counting replicas (Ongaro and
-    /// Ousterhout 2014, section 5.4.2); all earlier entries are committed with it.
+    /// Raises the commit index to the highest index that a quorum and the leader have stored durably. Only an entry of
+    /// the leader's own term is committed by counting replicas (Ongaro and Ousterhout 2014, section 5.4.2); all earlier
+    /// entries are committed with it.
     pub(crate) fn try_commit<P: Payload>(&mut self, core: &mut Core<P>) {
         if core.log.commit() == core.log.last() {
             return;
@@ -525,6 +525,9 @@ impl Leader {
                 self.progress.get(&id).map_or(Index(0), Progress::matched_counted)
             }
         });
+        // The leader applies an entry only once it is durable here, so an earlier commit would speed up no write. But
+        // every read waits for the commit index to be applied, and so would wait for the leader's disk.
+        let replicated = replicated.min(core.log.durable());
         if replicated > core.log.commit() && core.log.term_of(replicated) == Some(core.term()) {
             core.log.set_commit(replicated);
             while self.pending.front().is_some_and(|(index, _)| *index <= replicated) {

@@ -20,7 +20,7 @@
 //!    requests (they claim a term), and append acknowledgements. All others are sent immediately, so a leader
 //!    replicates in parallel with its own write.
 //! 2. A replica counts *itself* only after [`Raft::durable`]: its own vote and, as leader, its own entries. A leader
-//!    may commit with a quorum that does not include itself; applying then waits for its own disk.
+//!    commits only entries that are durable on its own disk too.
 //! 3. A truncation overrides writes in flight: entries that were truncated do not count as durable when their write
 //!    completes.
 //!

@@ -37,7 +37,7 @@ pub struct Ready<P> {
     /// Messages that may be sent only AFTER the records of this Ready, and of all earlier ones, are durable: votes,
     /// vote requests and acknowledgements of entries.
     pub messages_after: Vec<Message<P>>,
-    /// The commit index. It may be ahead of this replica's own disk, so do not use it for applying.
+    /// The commit index. On a follower, it may be ahead of the disk, so do not use it for applying.
     pub commit: Index,
     /// The last index that may be applied. The entries up to it are committed, and durable on this replica. It never
     /// decreases.
