@@ -49,8 +49,10 @@ const LAG_GAUGES: [&str; 2] = ["krita_raft_unreplicated_entries", "krita_raft_un
 /// A light load has at most this many entries in flight.
 const LAGGING_ENTRIES_MAX: u64 = 50;
 
-/// The sample that counts appends in flight, and the time in which a follower at full speed must receive them all.
+/// The samples that count appends in flight and the locks of the prepares that a follower has applied, and the time in
+/// which a follower at full speed must receive all entries.
 const REPLICATION_GAUGE: &str = "krita_in_flight_bytes{kind=\"peers\"}";
+const LOCK_GAUGE: &str = "krita_oldest_lock_age_seconds";
 const CATCHES_UP_WITHIN: Duration = Duration::from_secs(2);
 
 pub(super) struct Cluster {
@@ -175,10 +177,13 @@ impl Cluster {
     }
 
     /// The samples of [`IDLE_GAUGES`] that are not zero, or are missing.
-    pub(super) fn busy_gauges(&self) -> Vec<String> {
+    pub(super) fn busy_gauges(&self, is_lagging: bool) -> Vec<String> {
         let busy = self.nonzero_gauges();
         // A follower that is slower than the quorum may still be receiving the spike's entries.
-        if !busy.is_empty() && busy.iter().all(|sample| sample.contains(REPLICATION_GAUGE)) {
+        let follows_lag = |sample: &String| {
+            sample.contains(REPLICATION_GAUGE) || (is_lagging && sample.contains(LOCK_GAUGE))
+        };
+        if !busy.is_empty() && busy.iter().all(follows_lag) {
             self.simulation.run_for(CATCHES_UP_WITHIN);
             return self.nonzero_gauges();
         }

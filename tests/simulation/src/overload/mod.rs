@@ -76,7 +76,9 @@ pub fn run(seed: u64, shown: bool) -> Result<String, String> {
         if !tasks.is_empty() {
             violations.push(format!("the spike leaves tasks behind: {tasks:?}"));
         }
-        violations.extend(cluster.busy_gauges().into_iter().map(|gauge| format!("not idle: {gauge}")));
+        violations.extend(
+            cluster.busy_gauges(measured.is_lagging).into_iter().map(|gauge| format!("not idle: {gauge}")),
+        );
         // This follows the checks for leaks, so that a leak gets no more time to end by itself.
         if measured.is_lagging {
             cluster.await_catch_up();

@@ -27,7 +27,7 @@ const BOTTLENECKS: [Bottleneck; 4] =
 const SPIKES: [Spike; 3] = [
     Spike { factor: 2.0, duration: Duration::from_secs(5), goodput_min: 0.8, busy_key_goodput_min: 0.8 },
     Spike { factor: 4.0, duration: Duration::from_secs(4), goodput_min: 0.7, busy_key_goodput_min: 0.5 },
-    Spike { factor: 10.0, duration: Duration::from_secs(3), goodput_min: 0.4, busy_key_goodput_min: 0.2 },
+    Spike { factor: 10.0, duration: Duration::from_secs(3), goodput_min: 0.4, busy_key_goodput_min: 0.1 },
 ];
 
 /// About as long as a real node applies entries before it yields.

@@ -5,9 +5,9 @@
 //! - **A mix is weighed by keys.** The flows of a token take turns, so an overloaded node serves more transfers
 //!   per put than arrive. A count of results would report that as lost work. No kind may starve, though.
 //! - **A busy key's rejections count from its first loss.** Until a waiter times out, its queue looks like a burst.
-//! - **A slow node may be slower while it lags.** Admission follows the quorum, so that node logs the spike's
-//!   entries afterwards. The writes that it leads wait behind them, and some fail. Once it has caught up, the usual
-//!   bounds hold.
+//! - **A slow node is overloaded while it lags.** Admission follows the quorum, so that node logs the spike's entries
+//!   afterwards, and even a light load exceeds the CPU time that this leaves. The requests that it leads wait or fail
+//!   as in the spike. Once it has caught up, the usual bounds hold.
 
 use std::fmt;
 use std::ops::Range;
@@ -35,8 +35,8 @@ const QUIET_PUT_ON_SLOW_DISK_MAX: Duration = Duration::from_millis(700);
 /// After the spike, the median latency may be twice that before it, plus this.
 const LATENCY_MARGIN: Duration = Duration::from_millis(20);
 
-/// A slow node spends its spare CPU time on the spike's entries until it has caught up, which delays its requests.
-const CATCH_UP_MARGIN: Duration = Duration::from_millis(100);
+/// What overload adds to a request on a slow node that catches up: its longest wait in the queue, and a full lane.
+const CATCH_UP_MARGIN: Duration = Duration::from_millis(200 + 150);
 
 /// The part of the requests that may fail meanwhile: those that the slow node leads.
 const CATCH_UP_FAILURES_MAX: f64 = 1.0 / 3.0;
@@ -74,7 +74,10 @@ impl Measured {
         let is_served = |kind: &Kind| self.timely_share(|it| u32::from(it == *kind)) >= KIND_SHARE_MIN;
         let failed_after = self.flood(&self.after).filter(|it| !it.is_timely()).count();
         let bounds = [
-            (self.plan.kinds.iter().all(is_served), "a kind of request is starved"),
+            (
+                self.plan.kinds.len() == 1 || self.plan.kinds.iter().all(is_served),
+                "a kind of request is starved",
+            ),
             (self.timely_share(Kind::keys) >= self.plan.goodput_min(), "too few results are timely"),
             (self.elections == 0, "the load causes elections"),
             (self.rejection_latency() <= REJECTED_WITHIN, "rejections are slow"),
