@@ -78,7 +78,7 @@ impl Plan {
             Bottleneck::Disks if kinds == [Kind::Query] => Bottleneck::Cpus,
             other => other,
         };
-        Self {
+        let mut plan = Self {
             name,
             kinds,
             bottleneck,
@@ -87,7 +87,13 @@ impl Plan {
             shards: [3, 4, 6][random.index(3)],
             is_forwarded: random.chance(0.3),
             cancels: random.chance(0.3),
+        };
+        // For the slow node, the largest spike is twice as large, and forwarding doubles its requests again.
+        // No admission survives a flood whose rejections alone need more than the CPU.
+        if bottleneck == Bottleneck::SlowNode && plan.is_forwarded && plan.spike.factor > SPIKES[1].factor {
+            plan.spike = SPIKES[1];
         }
+        plan
     }
 
     /// Large writes on three equal nodes.
