@@ -33,7 +33,12 @@ impl Cluster {
     async fn log_in(&self, user: &str) -> Result<Client> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(self.ca.as_ref().context("the cluster must have TLS")?)?)?;
-        let tls = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        #[expect(deprecated, reason = "Krita's client uses the same provider")]
+        let provider = rustls::crypto::ring::default_provider().into();
+        let tls = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(roots)
+            .with_no_client_auth();
         let address = format!("postgresql://{user}:{user}@{}/postgres", self.primary);
         let (client, connection) = tokio_postgres::connect(&address, MakeRustlsConnect::new(tls)).await?;
         tokio::spawn(connection);
