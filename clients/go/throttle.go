@@ -84,6 +84,7 @@ type gate struct {
 	inFlight     int
 	fresh, stale list.List // of *waiter, oldest first
 	turn         int
+	expiry       *time.Timer // fires when the lowered limit ends
 }
 
 type waiter struct {
@@ -149,13 +150,31 @@ func (g *gate) enter(ctx context.Context, patience time.Duration) bool {
 	}
 }
 
-// exit frees a slot. New calls get most slots, so that a backlog does not make every call late.
+// exit frees a slot.
 func (g *gate) exit(shown load) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	now := time.Now()
-	g.limit.adapt(shown, g.inFlight, now)
+	g.limit.adapt(shown, g.inFlight, time.Now())
 	g.inFlight--
+	g.grant()
+	if shown != overloaded {
+		return
+	}
+	// The attempts in flight may all wait for a lock, and then no exit follows the end of the limit.
+	if g.expiry != nil {
+		g.expiry.Stop()
+	}
+	g.expiry = time.AfterFunc(overloadLasts, func() {
+		g.mu.Lock()
+		defer g.mu.Unlock()
+		g.grant()
+	})
+}
+
+// grant fills the free slots. New calls get most, so that a backlog does not make every call late.
+// The caller holds the mutex.
+func (g *gate) grant() {
+	now := time.Now()
 	for g.fresh.Len() > 0 && now.Sub(g.fresh.Front().Value.(*waiter).since) >= maxFresh {
 		w := g.fresh.Remove(g.fresh.Front()).(*waiter)
 		w.element = g.stale.PushBack(w)

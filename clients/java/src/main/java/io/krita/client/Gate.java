@@ -5,6 +5,7 @@ import static java.util.concurrent.TimeUnit.MILLISECONDS;
 import java.util.LinkedHashSet;
 import java.util.Set;
 import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.Future;
 
 /** Holds the attempts that exceed an adaptive limit, so that they cost an overloaded node nothing. */
 final class Gate {
@@ -28,7 +29,8 @@ final class Gate {
     static final class Limit {
         private static final int MIN = 4;
         private static final double SERVED_PER_REJECTION = 8;
-        private static final long OVERLOAD_LASTS_NANOS = MILLISECONDS.toNanos(2000);
+        private static final long OVERLOAD_LASTS_MS = 2000;
+        private static final long OVERLOAD_LASTS_NANOS = MILLISECONDS.toNanos(OVERLOAD_LASTS_MS);
 
         private double attempts = Double.POSITIVE_INFINITY;
         private long rejectedAtNanos;
@@ -62,6 +64,8 @@ final class Gate {
     private final Set<Waiter> stale = new LinkedHashSet<>();
     private int inFlight;
     private int turn;
+    /** Runs when the lowered limit ends. Null before the first rejection. */
+    private Future<?> expiry;
 
     Gate(int slots) {
         this.slots = slots;
@@ -92,9 +96,21 @@ final class Gate {
         }
     }
 
-    /** Frees a slot. New calls get most slots, so that a backlog does not make every call late. */
+    /** Frees a slot. */
     synchronized void exit(Load load) {
         limit.adapt(load, inFlight--, System.nanoTime());
+        grant();
+        if (load == Load.OVERLOADED) {
+            // The attempts in flight may all wait for a lock, and then no exit follows the end of the limit.
+            if (expiry != null) {
+                expiry.cancel(false);
+            }
+            expiry = Background.schedule(Limit.OVERLOAD_LASTS_MS, this::grant);
+        }
+    }
+
+    /** Fills the free slots. New calls get most, so that a backlog does not make every call late. */
+    private synchronized void grant() {
         while (!fresh.isEmpty() && fresh.iterator().next().staleAt().hasPassed()) {
             stale.add(removeFirst(fresh));
         }
