@@ -166,8 +166,10 @@ func (c *call) run(ctx context.Context) (*response, error) {
 
 func (c *call) uncertain() bool { return !c.uncertainSince.IsZero() }
 
+func (c *call) mayWrite() bool { return c.write || c.raw && c.method != http.MethodGet }
+
 func (c *call) markUncertain() {
-	if (c.write || c.raw && c.method != http.MethodGet) && !c.uncertain() {
+	if c.mayWrite() && !c.uncertain() {
 		c.uncertainSince = c.sentAt
 		c.lane = urgent
 	}
@@ -178,7 +180,7 @@ func (c *call) attempt(ctx context.Context) (*response, *Error) {
 	throttle := c.client.throttle
 	shown := unknownLoad
 	if c.lane != urgent && ctx.Err() == nil {
-		gate := throttle.gate(gateKey{c.lane, c.write, c.client.routes.leader(c.route)})
+		gate := throttle.gate(gateKey{c.lane, c.mayWrite(), c.client.routes.leader(c.route)})
 		if gate.enter(ctx, c.patience(ctx)) {
 			defer func() { gate.exit(shown) }()
 		} else if ctx.Err() == nil {

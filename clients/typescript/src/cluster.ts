@@ -271,12 +271,12 @@ export class Cluster {
     return this.run(options, async (call) => (await this.send(call, request)).json<T>());
   }
 
-  /** Makes one attempt. `stamp` is called just before the request leaves, and returns further headers. */
+  /** Makes one attempt. Only a write has a `stamp`, which runs just before it leaves and returns further headers. */
   async attempt(call: Call, request: Request, stamp?: () => Record<string, string>): Promise<Reply> {
     if (!this.#isGreeted()) await this.#greet(call);
     const lane = request.lane ?? (call.isUrgent ? 'urgent' : 'ordinary');
     const leader = request.routingKey === undefined ? undefined : this.leaderOf(request.routingKey);
-    const destination = `${request.method === 'GET' ? 'read' : 'write'} ${leader ?? ''}`;
+    const destination = `${stamp ? 'write' : 'read'} ${leader ?? ''}`;
     const entered = request.unqueued ? undefined : this.throttle.enter(call, lane, kindOf(request), destination);
     const permit = entered instanceof Promise ? await entered : entered;
     let load: Load = 'unknown';

@@ -12,6 +12,7 @@ const { clock } = await import(`${PACKAGE}dist/clock.js`);
 const { Cluster } = await import(`${PACKAGE}dist/cluster.js`);
 const { Coalescer } = await import(`${PACKAGE}dist/coalescing.js`);
 const { errorOf } = await import(`${PACKAGE}dist/errors.js`);
+const { Source } = await import(`${PACKAGE}dist/source.js`);
 const { Limit } = await import(`${PACKAGE}dist/throttle.js`);
 const { Writer } = await import(`${PACKAGE}dist/writer.js`);
 
@@ -136,4 +137,14 @@ test('a release passes waiting calls, and canceled ones are never sent', async (
   controller.abort();
   await offer(0, 100);
   assert.ok(release[0] < 1000 && node.attempts <= 134);
+});
+
+test('a query does not wait behind writes', async (t) => {
+  const { cluster, node, offer } = await connect(t, false);
+  await offer(1000, 1);
+  await nextTurn();
+  const before = node.attempts;
+  void cluster.run({}, (call) => new Source(cluster).query(call, 'query', {}));
+  await nextTurn();
+  assert.equal(node.attempts, before + 1);
 });

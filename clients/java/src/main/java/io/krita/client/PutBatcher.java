@@ -177,7 +177,7 @@ final class PutBatcher {
     void send(List<Put> batch) {
         ObjectNode body = Operation.batch(batch.stream().map(put -> Operation.put(put.key(), put.value())).toList());
         Request request = Request.post("batch", body).attemptMs(ATTEMPT_MS).routedBy(batch.get(0).key());
-        Gate gate = cluster.gateOf(request);
+        Gate gate = cluster.gateOf(request.in(Request.Lane.WRITE));
         try {
             // The call is urgent, because only an uncertain batch is resent. So it takes its slot here.
             gate.enter(remainingMs(batch).min().orElseThrow() - ATTEMPT_MS);

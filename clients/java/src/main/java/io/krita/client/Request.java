@@ -38,12 +38,12 @@ final class Request {
     private boolean isTimed = true;
     private Bytes routingKey;
     private boolean allowsStale;
-    private Lane lane;
+    /** A {@link Write} changes it. The method does not decide, because many reads are POSTs. */
+    private Lane lane = Lane.READ;
 
     Request(String method, String route) {
         this.method = method;
         path = "/v1/" + route;
-        lane = isRead(method) ? Lane.READ : Lane.WRITE;
     }
 
     static Request ofKey(String method, String route, Bytes key) {

@@ -35,7 +35,7 @@ final class Write {
     /** Adds no idempotency key, so the caller must decide whether another {@link #attempt} is safe. */
     Write(Cluster cluster, Request request) {
         this.cluster = cluster;
-        this.request = request;
+        this.request = request.in(Request.Lane.WRITE);
     }
 
     Write(Cluster cluster, Request request, List<Bytes> keys) {
