@@ -14,6 +14,7 @@ import (
 	"net/http"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -44,6 +45,7 @@ type queuedPut struct {
 	key      string
 	value    []byte
 	deadline time.Time
+	taken    atomic.Bool // by its batch to send it, or by its caller to withdraw it
 
 	done    chan struct{} // closed once one of the following is set
 	version Version
@@ -114,15 +116,14 @@ func (b *putBatcher) admit(p *queuedPut) (queued, leads bool) {
 	return true, false
 }
 
-// withdraw reports whether the put was still in the queue.
+// withdraw reports whether the put was still unsent. It then never will be sent.
 func (b *putBatcher) withdraw(p *queuedPut) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	queued := b.queue[p.key] == p
-	if queued {
+	if b.queue[p.key] == p {
 		delete(b.queue, p.key)
 	}
-	return queued
+	return !p.taken.Swap(true)
 }
 
 func (b *putBatcher) requestEnded(slots int) {
@@ -168,7 +169,18 @@ func (b *putBatcher) send(puts []*queuedPut) {
 	byDeadline := func(p, q *queuedPut) int { return p.deadline.Compare(q.deadline) }
 	ctx, cancel := context.WithDeadline(context.Background(), slices.MaxFunc(puts, byDeadline).deadline)
 	defer cancel()
-	c := b.client.newCall(batchOfPuts(puts))
+	c := b.client.newCall(request{
+		method: http.MethodPost, path: "/v1/batch", write: true, route: puts[0].key, limit: batchAttemptLimit,
+	})
+	// Callers can withdraw while the batch waits for its slot. A resent batch needs none, so its body stays the same.
+	c.admitted = func() *Error {
+		if puts = slices.DeleteFunc(puts, func(p *queuedPut) bool { return p.taken.Swap(true) }); len(puts) == 0 {
+			return errorf(ErrUnavailable, "every put was withdrawn")
+		}
+		c.body = batchOfPuts(puts)
+		c.json = json.RawMessage(c.body)
+		return nil
+	}
 	c.due = slices.MinFunc(puts, byDeadline).deadline
 	c.verdict = func(body []byte) *Error { return distribute(c, puts, body) }
 	_, e := c.attempt(ctx)
@@ -192,23 +204,14 @@ func (b *putBatcher) send(puts []*queuedPut) {
 	}
 }
 
-func batchOfPuts(puts []*queuedPut) request {
+func batchOfPuts(puts []*queuedPut) []byte {
 	// Base64 needs no escapes, and package json would cost more than the rest of the put.
 	body := []byte(`{"operations":[`)
 	for _, p := range puts {
 		body = append(body, `{"put":{"key_base64":"`+inBody([]byte(p.key))...)
 		body = append(body, `","value_base64":"`+inBody(p.value)+`"}},`...)
 	}
-	body = append(body[:len(body)-1], "]}"...)
-	return request{
-		method: http.MethodPost,
-		path:   "/v1/batch",
-		json:   json.RawMessage(body),
-		body:   body,
-		write:  true,
-		route:  puts[0].key,
-		limit:  batchAttemptLimit,
-	}
+	return append(body[:len(body)-1], "]}"...)
 }
 
 // distribute finishes the puts that a response decides. If others remain, it returns the error of one.

@@ -70,6 +70,8 @@ type call struct {
 	started time.Time
 	due     time.Time // of a batch: the earliest deadline of its puts
 
+	admitted func() *Error // runs once an attempt has its slot, and may stop it
+
 	node   string      // of the last attempt
 	failed string      // the last node that may have caused a failure
 	token  *credential // of the last attempt
@@ -183,6 +185,11 @@ func (c *call) attempt(ctx context.Context) (*response, *Error) {
 		gate := throttle.gate(gateKey{c.lane, c.mayWrite(), c.client.routes.leader(c.route)})
 		if gate.enter(ctx, c.patience(ctx)) {
 			defer func() { gate.exit(shown) }()
+			if c.admitted != nil {
+				if e := c.admitted(); e != nil {
+					return nil, e
+				}
+			}
 		} else if ctx.Err() == nil {
 			e := errorf(errOverloaded, "the call waited too long behind the client's other calls")
 			e.Retry, e.RetryAfter, e.status = true, maxBackoff, http.StatusTooManyRequests

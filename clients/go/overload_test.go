@@ -5,7 +5,10 @@ package krita
 // These tests check the limit on requests in flight, in simulated time.
 
 import (
+	"context"
+	"io"
 	"net/http"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -36,4 +39,29 @@ func TestOnlyWritesWaitBehindWrites(t *testing.T) {
 		_, err := c.Do(t.Context(), Request{Method: http.MethodPut, Path: "/v1/kv/k"})
 		equal(t, details(err).shed(), true)
 	})
+}
+
+func TestPutIsWithdrawnFromABatchThatWaits(t *testing.T) {
+	for _, others := range [][]string{nil, {"b"}} {
+		var sent []int // the number of puts in each request
+		simulate(t, func(r *http.Request) (int, string) {
+			sent = append(sent, strings.Count(string(Must(io.ReadAll(r.Body))), `"put"`))
+			return 200, `{"results":[{"version":7}]}`
+		}, func(t *testing.T, c *Client) {
+			g := fillWriteLane(c)
+			c.puts = &putBatcher{client: c, inFlight: putRequestsAtOnce}
+			for _, key := range others {
+				go func() { equal(t, Must(c.Put(t.Context(), key, nil)), Version(7)) }()
+			}
+			ctx, cancel := context.WithCancel(t.Context())
+			defer cancel()
+			time.AfterFunc(time.Second, cancel)
+			_, err := c.Put(ctx, "a", nil)
+			is(t, err, context.Canceled)
+			equal(t, details(err).Outcome, OutcomeAttemptNotApplied)
+			g.exit(served)
+			synctest.Wait()
+			equal(t, append([]int{}, sent...), []int{1}[:len(others)])
+		})
+	}
 }

@@ -42,7 +42,16 @@ final class PutBatcher {
     private static final long REMAINING_MS_MIN = 3000;
 
     /** {@code version} fails with a {@link KritaException}. */
-    record Put(Bytes key, Bytes value, Deadline deadline, CompletableFuture<Long> version) {}
+    record Put(Bytes key, Bytes value, Deadline deadline, CompletableFuture<Long> version, AtomicBoolean isTaken) {
+        Put(Bytes key, Bytes value, Deadline deadline) {
+            this(key, value, deadline, new CompletableFuture<>(), new AtomicBoolean());
+        }
+
+        /** Succeeds only once: for the batch that sends the put, or for the caller that withdraws it. */
+        boolean take() {
+            return !isTaken.getAndSet(true);
+        }
+    }
 
     private final Cluster cluster;
     /** Guarded by {@code this}, like {@link #inFlight}. It is empty while a slot for a request is free. */
@@ -59,7 +68,7 @@ final class PutBatcher {
         if (key.requireKey().size() + value.size() > PUT_BYTES_MAX || call.remainingMs() < REMAINING_MS_MIN) {
             return alone.getAsLong();
         }
-        Put put = new Put(key, value, Deadline.afterMs(call.remainingMs()), new CompletableFuture<>());
+        Put put = new Put(key, value, Deadline.afterMs(call.remainingMs()));
         return switch (admit(put)) {
             case QUEUED -> await(call, put).orElseGet(alone);
             case DUPLICATE -> alone.getAsLong();
@@ -85,7 +94,8 @@ final class PutBatcher {
     }
 
     private synchronized boolean withdraw(Put put) {
-        return queue.remove(put.key(), put);
+        queue.remove(put.key(), put);
+        return put.take();
     }
 
     private long lead(LongSupplier alone) {
@@ -130,11 +140,12 @@ final class PutBatcher {
 
     /** Returns nothing if the put was not applied, and must continue alone. */
     private OptionalLong await(Call call, Put put) {
-        if (!Background.isDoneWithin(put.version(), QUEUEING_MS_MAX)) {
-            if (Thread.currentThread().isInterrupted() && withdraw(put)) {
-                return OptionalLong.empty();
-            }
+        if (!Background.isDoneWithin(put.version(), QUEUEING_MS_MAX) && !Thread.currentThread().isInterrupted()) {
             flush(put);
+        }
+        if (!Background.isDoneWithin(put.version(), call.remainingMs()) && withdraw(put)) {
+            call.requireNotCanceled();
+            throw Failure.timedOut().toException();
         }
         try {
             return OptionalLong.of(resultOf(call, put));
@@ -173,10 +184,9 @@ final class PutBatcher {
         }
     }
 
-    /** Completes every put of a batch. */
+    /** Completes every put of a batch. Callers can withdraw theirs until the batch has its slot. */
     void send(List<Put> batch) {
-        ObjectNode body = Operation.batch(batch.stream().map(put -> Operation.put(put.key(), put.value())).toList());
-        Request request = Request.post("batch", body).attemptMs(ATTEMPT_MS).routedBy(batch.get(0).key());
+        Request request = new Request("POST", "batch").attemptMs(ATTEMPT_MS).routedBy(batch.get(0).key());
         Gate gate = cluster.gateOf(request.in(Request.Lane.WRITE));
         try {
             // The call is urgent, because only an uncertain batch is resent. So it takes its slot here.
@@ -193,7 +203,10 @@ final class PutBatcher {
             }
         };
         try {
-            send(batch, request, exit);
+            List<Put> taken = batch.stream().filter(Put::take).toList();
+            if (!taken.isEmpty()) {
+                send(taken, request, exit);
+            }
         } finally {
             exit.accept(Gate.Load.UNKNOWN);
         }
@@ -204,6 +217,8 @@ final class PutBatcher {
     }
 
     private void send(List<Put> batch, Request request, Consumer<Gate.Load> exit) {
+        ObjectNode body = Operation.batch(batch.stream().map(put -> Operation.put(put.key(), put.value())).toList());
+        request.json(Json.encode(Json.MAPPER, body));
         Write write = new Write(cluster, request, batch.stream().map(Put::key).toList());
         Call call = cluster.urgentCall(Duration.ofMillis(remainingMs(batch).max().orElseThrow()));
         Set<Put> uncertain = new HashSet<>();

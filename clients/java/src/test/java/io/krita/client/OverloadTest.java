@@ -4,8 +4,13 @@ import static io.krita.client.FakeCluster.reply;
 import static org.junit.jupiter.api.Assertions.assertDoesNotThrow;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.time.Duration;
+import java.util.Arrays;
+import java.util.List;
+import java.util.function.LongSupplier;
+import java.util.function.UnaryOperator;
 import java.util.stream.IntStream;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
@@ -28,6 +33,32 @@ class OverloadTest {
         assertEquals(2, db.count(Range.ALL, Filter.ALL));
         db.transact(t -> t.batch(Step.getForUpdate("a"), Step.get("b"), Step.get("c")));
         assertThrows(UnavailableException.class, () -> db.withTimeout(Duration.ofMillis(2)).delete("k"));
+    }
+
+    @Test
+    void putIsWithdrawnFromABatchThatWaits() {
+        FakeCluster cluster = new FakeCluster(reply(200, "{'results':[{'version':7}]}"));
+        Krita db = cluster.connect();
+        Gate gate = fillWriteLane(db);
+        Thread caller = Thread.currentThread();
+        Background.POOL.execute(() -> {
+            while (Thread.getAllStackTraces().values().stream().flatMap(Arrays::stream)
+                    .noneMatch(frame -> frame.getClassName().equals(Gate.class.getName()))) {
+                Thread.yield();
+            }
+            caller.interrupt();
+        });
+        PutBatcher batcher = new PutBatcher(db.source().cluster());
+        Call call = db.source().cluster().call(Duration.ofMinutes(1));
+        UnaryOperator<LongSupplier> put = alone -> () -> batcher.put(call, Bytes.of("k"), Bytes.EMPTY, alone);
+        // The outer two puts are in flight, so the third joins a batch.
+        LongSupplier puts = put.apply(put.apply(put.apply(() -> 0)));
+        assertEquals(ErrorCode.CANCELED, assertThrows(NotAppliedException.class, puts::getAsLong).code());
+        assertTrue(Thread.interrupted());
+        // The batch gets this slot first, and frees it when it ends.
+        gate.exit(Gate.Load.SERVED);
+        gate.enter(10_000);
+        assertEquals(List.of(), cluster.sent());
     }
 
     /** Takes all slots for writes. */

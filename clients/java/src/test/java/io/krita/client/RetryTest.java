@@ -20,7 +20,6 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Objects;
 import java.util.Set;
-import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.LongSupplier;
@@ -283,7 +282,7 @@ class RetryTest {
     private static List<Object> sendBatch(Transport... responses) {
         Deadline deadline = Deadline.afterMs(60_000);
         List<PutBatcher.Put> puts = Stream.of("a", "b")
-                .map(key -> new PutBatcher.Put(Bytes.of(key), Bytes.EMPTY, deadline, new CompletableFuture<>()))
+                .map(key -> new PutBatcher.Put(Bytes.of(key), Bytes.EMPTY, deadline))
                 .toList();
         new PutBatcher(new FakeCluster(responses).connect().source().cluster()).send(puts);
         return puts.stream().map(put -> put.version().<Object>handle(Objects::requireNonNullElse).join()).toList();
