@@ -101,15 +101,18 @@ func (c *Client) newCall(req request) *call {
 // send retries a request until it is decided or ctx ends.
 func (c *Client) send(ctx context.Context, req request) (*response, error) {
 	if req.json != nil {
-		var err error
-		if req.body, err = encodeJSON(req.json); err != nil {
+		if err := req.encodeBody(); err != nil {
 			return nil, err
-		}
-		if len(req.body) > maxJSONBytes {
-			return nil, errorf(ErrInvalidArgument, "a request must have at most %d bytes as JSON", maxJSONBytes)
 		}
 	}
 	return c.newCall(req).run(ctx)
+}
+
+func (r *request) encodeBody() (err error) {
+	if r.body, err = encodeJSON(r.json); len(r.body) > maxJSONBytes {
+		return errorf(ErrInvalidArgument, "a request must have at most %d bytes as JSON", maxJSONBytes)
+	}
+	return err
 }
 
 // do runs a call of the API that consists of one request.

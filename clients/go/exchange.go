@@ -109,12 +109,12 @@ func (c *call) interpret(status int, resp *response) *Error {
 		*p = page{} // Nothing of a stale page may remain.
 	}
 	e := c.decode(status, resp.body)
-	if e == nil && c.verdict != nil {
-		e = c.verdict(resp.body)
-	}
 	// With the setting read_fallback, a node answers even without a quorum.
 	if isPage && p.stale() || !c.raw && resp.header.Get("Krita-Stale") == "true" {
 		e = errorf(ErrUnavailable, "no quorum has confirmed the read at %s", c.node)
+	}
+	if e == nil && c.verdict != nil {
+		e = c.verdict(resp.body)
 	}
 	return e
 }

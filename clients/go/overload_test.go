@@ -65,3 +65,15 @@ func TestPutIsWithdrawnFromABatchThatWaits(t *testing.T) {
 		})
 	}
 }
+
+func TestShedGetsOfABatchAreARejection(t *testing.T) {
+	shed := refusal(errOverloaded, true, OutcomeAttemptNotApplied)
+	s := replay(`{"results":[{"version":1},`+shed+`,`+shed+`]}`, `{"results":[{"version":2},{"version":3}]}`)
+	simulate(t, s, func(t *testing.T, c *Client) {
+		reads, began := newReadSet(c, plan{}), time.Now()
+		is(t, reads.fetch(t.Context(), []string{"a", "b", "c"}), nil)
+		equal(t, []Version{reads.entries["a"].Version, reads.entries["c"].Version}, []Version{1, 3})
+		equal(t, time.Since(began) >= 100*time.Millisecond, true)
+		equal(t, int(c.throttle.gate(gateKey{lane: ordinary}).limit.at(time.Now())), minLimit)
+	})
+}

@@ -157,13 +157,9 @@ func (s *readSet) fetch(ctx context.Context, keys []string) error {
 		if len(chunk) == 1 {
 			break
 		}
-		var reply struct{ Results []result }
-		body := batch{Operations: getOperations(chunk)}
-		err := s.do(ctx, request{method: http.MethodPost, path: "/v1/batch", json: body, into: &reply, route: chunk[0]})
-		if err != nil && !errors.Is(err, ErrInvalidArgument) {
+		if err := s.prefetch(ctx, chunk); err != nil && !errors.Is(err, ErrInvalidArgument) {
 			return err
 		}
-		s.record(chunk, reply.Results)
 	}
 	// What has failed in a batch, or was too large for one, is read alone, which retries it.
 	for _, key := range s.unfetched(keys) {
@@ -180,6 +176,35 @@ func (s *readSet) fetch(ctx context.Context, keys []string) error {
 		}
 	}
 	return nil
+}
+
+// prefetch reads keys in a batch. If a node sheds some, that counts as rejected, and only the rest is resent.
+func (s *readSet) prefetch(ctx context.Context, keys []string) error {
+	var reply batchReply
+	c := s.client.newCall(s.within(request{method: http.MethodPost, path: "/v1/batch", into: &reply}))
+	c.verdict = func([]byte) *Error {
+		s.record(keys, reply.results)
+		for _, r := range reply.results {
+			if r.Error != nil && r.Error.decode(0).shed() {
+				return r.Error.decode(http.StatusTooManyRequests)
+			}
+		}
+		return nil
+	}
+	for {
+		keys = s.unfetched(keys)
+		reply.expected, c.route, c.json = len(keys), keys[0], batch{Operations: getOperations(keys)}
+		if err := c.encodeBody(); err != nil {
+			return err
+		}
+		_, e := c.attempt(ctx)
+		if e == nil {
+			return nil
+		}
+		if err := c.backOff(ctx, e); err != nil {
+			return err
+		}
+	}
 }
 
 func (s *readSet) unfetched(keys []string) []string {

@@ -284,7 +284,8 @@ export class Cluster {
     try {
       call.throwIfCanceled();
       const reply = await this.#exchange(call, request, stamp?.());
-      load = permit && request.path === '/v1/batch' && hasShedResult(reply) ? 'overloaded' : 'served';
+      const isBatch = permit && request.path === '/v1/batch';
+      load = isBatch && firstShed(reply.json<Wire['BatchResults']>().results) ? 'overloaded' : 'served';
       return reply;
     } catch (error) {
       load = error === call.overload ? 'overloaded' : loadOf(error);
@@ -554,7 +555,11 @@ function kindOf({ method, path }: Request): string {
   return `${method} ${path.split('/', 3)[2]}`;
 }
 
-function hasShedResult(reply: Reply): boolean {
-  const { results = [] } = reply.json<Partial<Wire['BatchResults']>>();
-  return results.some((it) => 'error' in it && it.error.name === 'OVERLOADED' && isShed(errorOf(it.error)));
+/** @internal Returns the error of the first operation that a node has rejected for lack of capacity. */
+export function firstShed(results: (Wire['Result'] | undefined)[] = []): KritaError | undefined {
+  for (const result of results) {
+    const error = result && 'error' in result && result.error.name === 'OVERLOADED' ? errorOf(result.error) : undefined;
+    if (isShed(error)) return error;
+  }
+  return undefined;
 }

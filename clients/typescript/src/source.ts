@@ -1,7 +1,7 @@
 // The requests that read keys, from the current state or from a snapshot. Readers and transactions share them.
 
 import type { Call } from './call.js';
-import type { Cluster, Reply } from './cluster.js';
+import { type Cluster, type Reply, firstShed } from './cluster.js';
 import { type Bounds, type Data, bytesOf, identity, inUrl, rangeInUrl, textOf } from './data.js';
 import { Entry, entryOfResult } from './entry.js';
 import { KritaError, RequestError, errorOf } from './errors.js';
@@ -59,11 +59,14 @@ export class Source {
               if (error instanceof RequestError) return [];
               throw error;
             });
-      // A key that has failed is read alone, which retries it.
+      // A key that has failed is read alone, which retries it. After overload, that needs a backoff and the budget.
+      const shed = firstShed(results);
+      const backoff = shed && call.backOff(shed);
       const reads = chunk.map(async (key, index) => {
         const result = results[index];
         if (result && 'found' in result) return found.set(identity(key), entryOfResult(key, result));
         try {
+          if (backoff) await backoff;
           return found.set(identity(key), (await this.get(call, key)).entry);
         } catch (error) {
           if (call.isCanceled || !(error instanceof KritaError)) throw error;

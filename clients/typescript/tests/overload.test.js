@@ -148,3 +148,14 @@ test('a query does not wait behind writes', async (t) => {
   await nextTurn();
   assert.equal(node.attempts, before + 1);
 });
+
+test('the shed gets of a batch wait for the backoff and the budget', async (t) => {
+  const { cluster, node, offer } = await connect(t, false);
+  void cluster.run({}, (call) => new Source(cluster).getMany(() => call, range(100).map(String)));
+  await nextTurn();
+  for (const { end } of node.queue.splice(0)) end(SHED);
+  await offer(0, 19);
+  assert.equal(node.attempts, 100);
+  await offer(0, 20);
+  assert.ok(node.attempts > 100);
+});

@@ -239,7 +239,8 @@ final class Cluster {
         if (reply.isRefusal(request.isGet())) {
             throw refusal(call, reply).toException();
         }
-        Optional<Failure> failure = reply.failure(request.allowsStale());
+        Optional<Failure> failure = reply.failure(request.allowsStale())
+                .or(() -> request.verdict().flatMap(verdict -> verdict.apply(jsonOf(call, reply))));
         if (failure.filter(Failure::retry).isEmpty()) {
             call.recordSuccess();
         }

@@ -7,8 +7,10 @@ import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.net.URLEncoder;
 import java.util.LinkedHashMap;
 import java.util.Map;
+import java.util.Optional;
 import java.util.StringJoiner;
 import java.util.TreeMap;
+import java.util.function.Function;
 
 /** Builds a REST request, without the parts that differ between its attempts. */
 final class Request {
@@ -38,6 +40,7 @@ final class Request {
     private boolean isTimed = true;
     private Bytes routingKey;
     private boolean allowsStale;
+    private Function<JsonNode, Optional<Failure>> verdict;
     /** A {@link Write} changes it. The method does not decide, because many reads are POSTs. */
     private Lane lane = Lane.READ;
 
@@ -135,6 +138,16 @@ final class Request {
     /** Routes the request for a range by its start. Outside a hash tag, a range needs all shards. */
     Request within(Bytes start) {
         return routedBy(start.hashTag().isPresent() ? start : null);
+    }
+
+    /** Sets the function that finds a failure of the attempt inside a successful response. */
+    Request judgedBy(Function<JsonNode, Optional<Failure>> judge) {
+        verdict = judge;
+        return this;
+    }
+
+    Optional<Function<JsonNode, Optional<Failure>>> verdict() {
+        return Optional.ofNullable(verdict);
     }
 
     Request in(Lane other) {

@@ -54,8 +54,7 @@ record Source(Cluster cluster, ObjectMapper mapper, String snapshot) {
         for (int from = 0; from + 1 < keys.size(); from += KEYS_PER_REQUEST) {
             List<Bytes> chunk = keys.subList(from, Math.min(keys.size(), from + KEYS_PER_REQUEST));
             try {
-                Request request = Request.post("batch", Operation.batch(gets(chunk))).routedBy(chunk.get(0));
-                entries.putAll(resultsOf(chunk, fetch(call, request)));
+                call.retry(() -> cluster.attempt(call, batchOfUnread(chunk, entries)));
             } catch (NotAppliedException e) {
                 // The values may be too large for one response.
                 if (e.code() != ErrorCode.INVALID_ARGUMENT) {
@@ -66,6 +65,17 @@ record Source(Cluster cluster, ObjectMapper mapper, String snapshot) {
         // A key without a result is read alone, which retries it or throws its error.
         keys.forEach(key -> entries.computeIfAbsent(key, missing -> get(call, missing)));
         return entries;
+    }
+
+    /** Returns a request that adds keys to {@code entries}. If a node sheds any, the attempt counts as rejected. */
+    private Request batchOfUnread(List<Bytes> keys, Map<Bytes, Optional<Entry>> entries) {
+        List<Bytes> unread = keys.stream().filter(key -> !entries.containsKey(key)).toList();
+        Request request = Request.post("batch", Operation.batch(gets(unread))).parameter("snapshot", snapshot);
+        return request.routedBy(unread.get(0)).judgedBy(response -> {
+            entries.putAll(resultsOf(unread, response));
+            return Json.elements(response, "results").filter(result -> result.has("error"))
+                    .map(result -> Failure.parse(result.get("error"), 0)).filter(Failure::isShed).findFirst();
+        });
     }
 
     /** Reads distinct keys atomically. */
