@@ -77,7 +77,10 @@ export class Transactor {
     let strategy: Strategy = { kind: 'optimistic' };
     let [denials, token, conflict]: [number, string?, Conflict?] = [0];
     let hasWaited = false;
+    const { isUrgent } = call;
     for (let number = 0; ; number++) {
+      // An attempt's urgency ends with its locks.
+      call.isUrgent = isUrgent;
       if (fence?.held === false) throw fence.lost();
       const locks: ReadLocks = new ReadLocks(this.#cluster, number, token);
       const attempt = new Attempt(this.#cluster, call, locks, (key) => this.#isHot(key));

@@ -14,6 +14,7 @@ const { Coalescer } = await import(`${PACKAGE}dist/coalescing.js`);
 const { errorOf } = await import(`${PACKAGE}dist/errors.js`);
 const { Source } = await import(`${PACKAGE}dist/source.js`);
 const { Limit } = await import(`${PACKAGE}dist/throttle.js`);
+const { Transactor } = await import(`${PACKAGE}dist/transactor.js`);
 const { Writer } = await import(`${PACKAGE}dist/writer.js`);
 
 const TICK_MS = 10;
@@ -158,4 +159,17 @@ test('the shed gets of a batch wait for the backoff and the budget', async (t) =
   assert.equal(node.attempts, 100);
   await offer(0, 20);
   assert.ok(node.attempts > 100);
+});
+
+test('urgency ends with the locks of an attempt', async (t) => {
+  const { cluster } = await connect(t, false);
+  const isUrgent = [];
+  t.mock.method(cluster, 'attempt', async (call, { path }) => {
+    if (path === '/v1/locks') isUrgent.push(call.isUrgent);
+    if (path === '/v1/batch' && isUrgent.length === 1) throw errorOf({ name: 'CONDITION_FAILED', operation: 0 });
+    return { json: () => ({ lock_token: 't', results: [{ found: false }] }) };
+  });
+  const body = async (transaction) => transaction.put('k', `${await transaction.get('k', { forUpdate: true })}`);
+  await cluster.run({}, (call) => new Transactor(cluster, new Writer(cluster)).run(call, body));
+  assert.deepEqual(isUrgent, [false, false]);
 });

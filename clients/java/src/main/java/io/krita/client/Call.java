@@ -97,6 +97,14 @@ final class Call {
         }
     }
 
+    Kind kind() {
+        return kind;
+    }
+
+    void restore(Kind earlier) {
+        kind = earlier;
+    }
+
     void requireNotCanceled() {
         if (Thread.currentThread().isInterrupted()) {
             throw Failure.interrupted().toException();

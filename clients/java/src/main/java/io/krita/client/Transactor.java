@@ -54,7 +54,10 @@ final class Transactor {
         ReadLocks locks = new ReadLocks(source);
         Attempt previous = null;
         boolean wasDenied = false;
+        Call.Kind kind = call.kind();
         for (int conflicts = 0; ; conflicts++) {
+            // An attempt's urgency ends with its locks.
+            call.restore(kind);
             fence.ifPresent(DistributedLock::requireHeld);
             Attempt attempt = new Attempt(call, locks, fence);
             try {

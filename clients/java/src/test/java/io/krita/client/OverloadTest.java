@@ -1,5 +1,7 @@
 package io.krita.client;
 
+import static io.krita.client.FakeCluster.WRITTEN;
+import static io.krita.client.FakeCluster.error;
 import static io.krita.client.FakeCluster.reply;
 import static org.junit.jupiter.api.Assertions.assertDoesNotThrow;
 import static org.junit.jupiter.api.Assertions.assertEquals;
@@ -7,8 +9,11 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import java.time.Duration;
+import java.util.ArrayDeque;
+import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
+import java.util.Queue;
 import java.util.function.LongSupplier;
 import java.util.function.UnaryOperator;
 import java.util.stream.IntStream;
@@ -71,6 +76,24 @@ class OverloadTest {
         assertEquals(2, Json.parse(cluster.sent().get(1).body().array()).path("operations").size());
         Gate gate = db.source().cluster().gateOf(new Request("GET", "kv"));
         assertThrows(UnavailableException.class, () -> IntStream.range(0, 5).forEach(number -> gate.enter(0)));
+    }
+
+    @Test
+    void urgencyEndsWithTheLocksOfAnAttempt() {
+        List<Boolean> isOrdinary = new ArrayList<>();
+        Queue<Transport> commits = new ArrayDeque<>(List.of(error(412, "CONDITION_FAILED", "'operation':0"), WRITTEN));
+        Transport node = message -> {
+            if (message.target().startsWith("/v1/locks?")) {
+                isOrdinary.add(message.call().isOrdinary());
+            }
+            Transport locked = reply(200, "{'lock_token':'t','results':[{'found':false}]}");
+            return (message.target().startsWith("/v1/batch") ? commits.remove() : locked).send(message);
+        };
+        new FakeCluster(node, node, node, node, node).connect().transact(t -> {
+            t.getForUpdate("k");
+            t.put("k", "v");
+        });
+        assertEquals(List.of(true, true), isOrdinary);
     }
 
     /** Takes all slots for writes. */
