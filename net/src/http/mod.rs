@@ -45,7 +45,10 @@ pub trait HttpService: 'static {
     /// HTTP/2 request.
     fn pushes_back(&self, owner: u64, backlog: Backlog) -> bool;
 
-    /// The [`MemoryOwner`] whose limit an HTTP/1.1 request must wait for. `None`: the request must not be delayed. It
+    /// Whether pushback applies to a request. It does not to one that probes the node, or keeps earlier work alive.
+    fn is_new_work(&self, request: &Request<IncomingBody>) -> bool;
+
+    /// The [`MemoryOwner`] whose limit new work over HTTP/1.1 must wait for. `None`: the request must not be delayed. It
     /// is asked only while the service [pushes back](Self::pushes_back) on some owner.
     fn owner_to_delay(&self, request: &Request<IncomingBody>) -> Option<u64>;
 

@@ -203,13 +203,13 @@ impl Gates {
             if *its_owner == owner {
                 gate.limit.update(Limit::raised);
             }
-            now() < gate.limit.get().relaxes_at || !gate.waiting.borrow().is_empty()
+            gate.is_needed(now())
         });
     }
 
     /// Waits until a request of this owner may start. `None`: it is not counted.
     pub(super) async fn enter(&self, owner: u64, clock: &Runtime) -> Option<Pass> {
-        let gate = self.0.borrow().get(&owner)?.clone();
+        let gate = self.0.borrow().get(&owner).filter(|gate| gate.is_needed(clock.now()))?.clone();
         let (sender, pass) = oneshot::channel();
         while gate.waiting.borrow_mut().pop_front_if(|it| it.is_canceled()).is_some() {}
         gate.waiting.borrow_mut().push_back(sender);
@@ -219,6 +219,10 @@ impl Gates {
 }
 
 impl Gate {
+    fn is_needed(&self, now: Instant) -> bool {
+        now < self.limit.get().relaxes_at || !self.waiting.borrow().is_empty()
+    }
+
     fn admit(self: &Rc<Self>) {
         while f64::from(self.in_flight.get() + 1) <= self.limit.get().requests {
             let Some(next) = self.waiting.borrow_mut().pop_front() else { return };

@@ -21,7 +21,7 @@ use super::monitor::{Active, Monitor};
 use super::multiplex::{FirstStreams, Multiplex};
 use super::pushback::Gates;
 use super::stream::{HttpStream, SCRATCH_BYTES, Scratch};
-use super::{HttpConnection, HttpEnd, HttpOptions, HttpPeer, HttpService, HttpVersion};
+use super::{Backlog, HttpConnection, HttpEnd, HttpOptions, HttpPeer, HttpService, HttpVersion};
 use crate::memory::{Lane, MemoryBudget, NO_OWNER, Reservation, UNMETERED_BYTES, WAIT_MAX};
 use crate::transport::{Transport, UPLOAD_LIMITS, linger_within};
 
@@ -271,6 +271,20 @@ impl<S: HttpService> HttpServer<S> {
         .await
     }
 
+    /// Limits the streams of a connection if its new request meets pushback. Returns whether the request is exempt
+    /// instead, so that a connection with only such requests keeps its streams.
+    fn freeze_limit(&self, rules: &BodyRules, request: &Request<IncomingBody>, now: Instant) -> bool {
+        let backlog = rules.multiplex.backlog(|| now);
+        if !self.service.pushes_back(rules.owner.get(), backlog) {
+            return false;
+        }
+        let is_exempt = backlog == Backlog::Short && !self.service.is_new_work(request);
+        if !is_exempt {
+            rules.monitor.streams.freeze(rules.monitor.in_flight(), now);
+        }
+        is_exempt
+    }
+
     /// Adapts the limit on the requests of a connection, or of its owner, to a response.
     fn adapt_limit(&self, rules: &BodyRules) {
         let now = || self.runtime.now();
@@ -382,15 +396,13 @@ impl<S: HttpService> hyper::service::Service<Request<hyper::body::Incoming>> for
             .monitor
             .start(is_http2 && server.service.is_long_poll(request.method(), request.uri().path()));
         let mut request = request.map(|body| IncomingBody::new(body, rules.clone(), started));
-        if is_http2 && server.service.pushes_back(rules.owner.get(), rules.multiplex.backlog(|| started.at)) {
-            rules.monitor.streams.freeze(rules.monitor.in_flight(), started.at);
-        }
+        let is_exempt = is_http2 && server.freeze_limit(&rules, &request, started.at);
         let is_extra = rules.monitor.is_crowded();
         let extra = if is_extra { rules.multiplex.admit(&request, started).map(Rc::new) } else { None };
         let mut active = Active::new(rules.monitor.clone(), started, extra.clone());
         request.body_mut().extra = extra;
         Box::pin(async move {
-            let is_gated = !is_http2 && !server.gates.is_empty();
+            let is_gated = !is_http2 && !server.gates.is_empty() && server.service.is_new_work(&request);
             let _pass = match is_gated.then(|| server.service.owner_to_delay(&request)).flatten() {
                 Some(owner) => Box::pin(server.gates.enter(owner, &server.runtime)).await,
                 None => None,
@@ -411,7 +423,9 @@ impl<S: HttpService> hyper::service::Service<Request<hyper::body::Incoming>> for
                 true => server.service.too_many_streams(request.uri(), request.headers()),
                 false => server.service.call(request).await,
             };
-            server.adapt_limit(&rules);
+            if !is_exempt {
+                server.adapt_limit(&rules);
+            }
             let bytes = response.body().waiting_bytes();
             let mut reservation = None;
             if bytes > if is_http2 { UNMETERED_HTTP2_BYTES } else { UNMETERED_BYTES } {

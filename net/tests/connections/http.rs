@@ -84,12 +84,12 @@ impl HttpService for Echo {
         self.is_overloaded.get() || backlog == Backlog::Long
     }
 
+    fn is_new_work(&self, request: &Request<IncomingBody>) -> bool {
+        request.uri().path() != "/livez"
+    }
+
     fn owner_to_delay(&self, request: &Request<IncomingBody>) -> Option<u64> {
-        match request.uri().path() {
-            "/livez" => None,
-            "/other" => Some(1),
-            _ => Some(0),
-        }
+        Some(u64::from(request.uri().path() == "/other"))
     }
 
     fn is_long_poll(&self, _: &Method, path: &str) -> bool {
@@ -220,6 +220,27 @@ fn overloaded_owner_waits_for_its_limit_but_others_do_not() {
         assert_eq!(bench.echo.started.get(), 7 + 2);
         bench.world.sleep(Duration::from_secs(1)).await;
         assert_eq!(bench.echo.started.get(), 20 - 4, "no request waits longer");
+    });
+}
+
+#[test]
+fn limit_of_an_owner_ends_without_further_responses() {
+    let bench = Bench::new(HttpOptions::default());
+    let get = async |path: &str| {
+        let (mut near, _) = bench.connect();
+        near.write_all(format!("GET {path} HTTP/1.1\r\nhost: x\r\n\r\n").as_bytes()).await.unwrap();
+        bench.world.sleep(Duration::from_millis(1)).await;
+        near
+    };
+    bench.world.block_on(async {
+        bench.echo.is_overloaded.set(true);
+        get("/e").await;
+        bench.world.sleep(Duration::from_secs(1)).await;
+        let mut connections = Vec::new();
+        for _ in 0..20 {
+            connections.push(get("/slow").await);
+        }
+        assert_eq!(bench.echo.started.get(), 20);
     });
 }
 

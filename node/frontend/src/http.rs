@@ -98,12 +98,15 @@ impl HttpService for Service {
         true
     }
 
+    fn is_new_work(&self, request: &Request<IncomingBody>) -> bool {
+        let path = request.uri().path();
+        grpc::is_new_work(path) || rest::is_new_work(request.method(), path)
+    }
+
     fn owner_to_delay(&self, request: &Request<IncomingBody>) -> Option<u64> {
         // A client that abandons an attempt at a deadline needs a prompt rejection instead. Krita's clients do, and
         // lower their own limits by it.
-        if attempts::has_deadline(request.headers())
-            || !rest::is_new_work(request.method(), request.uri().path())
-        {
+        if attempts::has_deadline(request.headers()) {
             return None;
         }
         let caller = self.gateway.authorizer().authenticate(token(request.headers()).unwrap_or_default());
@@ -187,8 +190,12 @@ mod tests {
     fn only_new_work_on_data_waits_for_its_tokens_limit() {
         let is_new_work = |request: &str| {
             let (method, path) = request.split_once(' ').unwrap();
-            rest::is_new_work(&method.parse().unwrap(), path)
+            grpc::is_new_work(path) || rest::is_new_work(&method.parse().unwrap(), path)
         };
+        assert!(is_new_work("POST /krita.v1.Krita/Put"));
+        assert!(
+            !is_new_work("POST /krita.v1.Krita/Renew") && !is_new_work("POST /grpc.health.v1.Health/Check")
+        );
         for request in ["GET /v1/kv/a", "PUT /v1/kv/a", "POST /v1/batch", "POST /v1/queues/q/jobs"] {
             assert!(is_new_work(request), "{request}");
         }

@@ -199,6 +199,17 @@ fn overload_lowers_the_advertised_streams_until_it_ends() {
 }
 
 #[test]
+fn overload_spares_a_connection_without_new_work() {
+    let bench = Bench::new(HttpOptions::default());
+    run(&bench, 100, async |mut client| {
+        bench.echo.is_overloaded.set(true);
+        client.get(40, "/livez").await;
+        assert_eq!(bench.echo.answered.get(), 40);
+        assert_eq!(client.advertised().0, HttpOptions::default().streams_max);
+    });
+}
+
+#[test]
 fn long_queue_for_permits_lowers_the_advertised_streams() {
     let bench = Bench::new(HttpOptions::default());
     run(&bench, 100, async |mut client| {

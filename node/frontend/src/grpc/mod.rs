@@ -138,6 +138,12 @@ pub(crate) fn is_long_poll(path: &str) -> bool {
     )
 }
 
+/// Whether the method at this path asks for new work. Health checks, renewals, settles and acks do not.
+pub(crate) fn is_new_work(path: &str) -> bool {
+    let method = path.strip_prefix("/krita.v1.Krita/");
+    method.is_some_and(|it| !matches!(it, "Renew" | "Settle" | "UpdateJobs" | "Status" | "NodeStatus"))
+}
+
 /// The response to a call that has failed.
 pub(crate) fn refused(failure: Failure) -> Response<OutgoingBody> {
     Status::from(failure).trailers_only()
