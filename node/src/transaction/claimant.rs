@@ -221,7 +221,7 @@ fn of_other_shard(failure: Failure) -> Failure {
     if failure.code == ErrorCode::ResourceExhausted {
         return Failure { hint: None, ..failure };
     }
-    Failure::unavailable(format!(
+    failure.retryable(format!(
         "cannot check a unique value: its shard has failed with {}; this attempt was not applied",
         failure.code
     ))
