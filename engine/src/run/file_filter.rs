@@ -31,7 +31,7 @@ pub(super) struct FileFilter {
     part_lines: usize,
     part_bytes: usize,
     resident: Option<(Filter, FilterLease)>,
-    /// Set once a part could not be read or cached. Reading it for every lookup would cost more than it saves.
+    /// Set once a part is corrupt, or cannot be cached. Reading it for every lookup would cost more than it saves.
     is_abandoned: Cell<bool>,
 }
 
@@ -98,7 +98,10 @@ impl RunFile {
     /// reports it.
     pub(super) async fn passes_after_loading(self: &Rc<Self>, part: u32, filtered: &[u8]) -> bool {
         let loaded = Box::pin(self.block(part)).await;
-        self.filter.is_abandoned.update(|is_abandoned| is_abandoned || loaded.is_err());
+        // An I/O error may pass, and the file may then stay open for months.
+        if matches!(loaded, Err(ReadError::Corruption(_) | ReadError::Lost(_))) {
+            self.filter.is_abandoned.set(true);
+        }
         loaded.ok().is_none_or(|part| self.part_holds(&part, checksum(self.filter.seed, filtered)))
     }
 

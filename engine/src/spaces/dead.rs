@@ -18,8 +18,8 @@ use crate::range::{Direction, KeyRange, ScanRange, successor};
 use crate::store::Store;
 use crate::types::ShardId;
 
-/// The most ranges of a space. Every insert checks them all. A new one replaces the oldest.
-const RANGES_MAX: usize = 16;
+/// The most ranges of a space. Each hash tag that has a poller needs one. A change copies them while a view is open.
+const RANGES_MAX: usize = 1024;
 
 /// The most stale entries that one search checks. The next search continues after them.
 const SEARCHED_MAX: u64 = 1024;
@@ -27,8 +27,10 @@ const SEARCHED_MAX: u64 = 1024;
 /// The dead ranges of one space.
 #[derive(Default)]
 pub(super) struct DeadRanges {
-    /// Views share the list that was true when they were taken.
+    /// Sorted and disjoint. Views share the list that was true when they were taken.
     known: Rc<Vec<DeadRange>>,
+    /// How many ranges a full list has dropped. The next victim follows the last, so an unused range does not stay.
+    evicted: usize,
     /// The range that is being searched, as far as no entry has been inserted since the search began.
     searched: Weak<RefCell<DeadRange>>,
 }
@@ -58,35 +60,49 @@ impl DeadRanges {
 
     #[inline]
     pub(super) fn record_insert(&mut self, key: &[u8]) {
-        if self.known.iter().any(|dead| dead.keys.contains(key)) {
-            Rc::make_mut(&mut self.known).iter_mut().for_each(|dead| dead.exclude(key));
+        if let Some(position) = position_of(&self.known, key) {
+            Rc::make_mut(&mut self.known)[position].exclude(key);
         }
         if let Some(searched) = self.searched.upgrade() {
             searched.borrow_mut().exclude(key);
         }
     }
 
-    fn add(&mut self, new: DeadRange) {
+    /// Adds a range, and joins it with those that it overlaps.
+    fn add(&mut self, mut new: DeadRange) {
         let known = Rc::make_mut(&mut self.known);
-        known.retain(|dead| !new.keys.covers(&dead.keys));
-        known.truncate(RANGES_MAX - 1);
-        known.insert(0, new);
+        if known.len() == RANGES_MAX {
+            self.evicted += 1;
+            known.remove(self.evicted % RANGES_MAX);
+        }
+        let first = known.partition_point(|dead| dead.keys.ends_by(&new.keys.start));
+        let end = known.partition_point(|dead| !new.keys.ends_by(&dead.keys.start));
+        for DeadRange { keys, .. } in known.drain(first..end) {
+            new.keys.start = new.keys.start.min(keys.start);
+            new.keys.end = new.keys.end.zip(keys.end).map(|(own, other)| own.max(other));
+        }
+        known.insert(first, new);
     }
 }
 
-/// Moves the origin of a scan past the dead ranges in which it lies.
+/// The position of the range that contains a key.
+fn position_of(known: &[DeadRange], key: &[u8]) -> Option<usize> {
+    let position = known.partition_point(|dead| dead.keys.ends_by(key));
+    known.get(position)?.keys.contains(key).then_some(position)
+}
+
+/// Moves the origin of a scan past the dead range in which it lies.
 pub(super) fn skip_dead<'a>(known: &'a [DeadRange], scan: ScanRange<'a>) -> ScanRange<'a> {
-    known.iter().fold(scan, |scan, DeadRange { keys, .. }| {
-        match (scan.direction, keys.end.as_deref(), scan.end) {
-            (Direction::Forward, Some(end), _) if keys.contains(scan.start) => {
-                ScanRange { start: end, ..scan }
-            }
-            (Direction::Backward, Some(end), Some(origin)) if *keys.start < *origin && origin <= end => {
-                ScanRange { end: Some(&keys.start), ..scan }
-            }
-            (Direction::Forward | Direction::Backward, ..) => scan,
-        }
-    })
+    let skipped = match scan.direction {
+        Direction::Forward => position_of(known, scan.start)
+            .and_then(|position| Some(ScanRange { start: known[position].keys.end.as_deref()?, ..scan })),
+        Direction::Backward => scan.end.and_then(|origin| {
+            let DeadRange { keys, .. } =
+                known[..known.partition_point(|dead| *dead.keys.start < *origin)].last()?;
+            (origin <= keys.end.as_deref()?).then_some(ScanRange { end: Some(&keys.start), ..scan })
+        }),
+    };
+    skipped.unwrap_or(scan)
 }
 
 impl Store {
@@ -109,6 +125,8 @@ impl Store {
         let Some(view) = self.pinned(shard).ok().filter(|_| Rc::weak_count(&searched) > 0) else { return };
         // A range without dead entries would only displace a useful one.
         let Ok((first_live, 1..)) = first_live_entry(&view, range, derivation).await else { return };
+        // The view shares the list, which `add` would otherwise have to copy.
+        drop(view);
         first_live.into_iter().for_each(|entry| searched.borrow_mut().exclude(&entry));
         // A Raft snapshot may have replaced the space, which then has not recorded its inserts.
         with_ranges(&mut |ranges| {
@@ -143,4 +161,57 @@ async fn first_live_entry(
         searched += 1;
     }
     Ok((None, searched + scan.tombstones()))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn dead(start: u16, end: u16, direction: Direction) -> DeadRange {
+        let key = |number: u16| Bytes::copy_from_slice(&number.to_be_bytes());
+        DeadRange { keys: KeyRange { start: key(start), end: Some(key(end)) }, direction }
+    }
+
+    #[test]
+    fn full_list_keeps_the_newest_range() {
+        let mut ranges = DeadRanges::default();
+        for number in 0..3 * RANGES_MAX as u16 {
+            ranges.add(dead(2 * number, 2 * number + 1, Direction::Forward));
+            assert!(position_of(&ranges.known, &(2 * number).to_be_bytes()).is_some());
+            assert_eq!(ranges.known.len(), RANGES_MAX.min(usize::from(number) + 1));
+        }
+    }
+
+    proptest! {
+        /// A step with a length of 0 is an insert.
+        #[test]
+        fn scan_skips_a_new_range_and_never_a_live_key(
+            steps in proptest::collection::vec((0u16..40, 0u16..8, any::<bool>()), 1..60),
+        ) {
+            let (mut ranges, mut is_live) = (DeadRanges::default(), [true; 48]);
+            let directions = [Direction::Forward, Direction::Backward];
+            for (start, length, is_backward) in steps {
+                if length == 0 {
+                    ranges.record_insert(&start.to_be_bytes());
+                    is_live[usize::from(start)] = true;
+                } else {
+                    let new = dead(start, start + length, directions[usize::from(is_backward)]);
+                    ranges.add(new.clone());
+                    is_live[usize::from(start)..usize::from(start + length)].fill(false);
+                    let scan = ScanRange { direction: new.direction, ..new.keys.forward() };
+                    prop_assert!(skip_dead(&ranges.known, scan).is_empty());
+                }
+                for (origin, direction) in (0..48).flat_map(|origin| directions.map(|it| (origin, it))) {
+                    let (from, to) = if direction == Direction::Forward { (origin, 48) } else { (0, origin) };
+                    let keys = dead(from, to, direction).keys;
+                    let rest = KeyRange::from(skip_dead(&ranges.known, ScanRange { direction, ..keys.forward() }));
+                    for key in (from..to).filter(|key| is_live[usize::from(*key)]) {
+                        prop_assert!(rest.contains(&key.to_be_bytes()), "{key} from {origin}");
+                    }
+                }
+            }
+        }
+    }
 }
