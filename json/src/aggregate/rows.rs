@@ -24,6 +24,8 @@ pub struct Aggregator<'a> {
     rows: Option<Lookup<'a>>,
     group_fields: Vec<Lookup<'a>>,
     measures: Vec<Lookup<'a>>,
+    /// Whether a value that is not JSON counts as skipped. Otherwise a sum of counters would omit `12,50` silently.
+    counts_other_values: bool,
     groups: Groups,
     /// The key of the current row's group. It is stored here to reuse its allocation.
     key: String,
@@ -67,20 +69,25 @@ impl<'a> Aggregator<'a> {
         let measures = aggregation.measures.iter().map(|(_, field)| lookup(field)).collect();
         let filter_stems = of_filter.iter().map(|stem| stem.stem_position(&stems)).collect();
         let groups = Groups::new(aggregation);
-        Self { filter, stems, filter_stems, rows, group_fields, measures, groups, key: String::new() }
+        let counts_other_values = filter.is_none()
+            && aggregation.group_fields.is_empty()
+            && aggregation.fields().any(Path::is_whole_value);
+        let key = String::new();
+        Self { filter, stems, filter_stems, rows, group_fields, measures, counts_other_values, groups, key }
     }
 
-    /// Adds `value` if it is JSON and matches the filter. Returns whether it does.
+    /// Adds `value` if it is JSON and matches the filter, or if whole values are measured. Returns whether it has.
     ///
     /// # Errors
     /// The groups or a number exceed a limit. The groups are then incomplete.
     pub fn add(&mut self, value: &[u8]) -> Result<bool, Error> {
         let mut found: SmallVec<Option<&str>, 16> = std::iter::repeat_n(None, self.stems.len()).collect();
-        let is_match = find_fields(value, &self.stems, &mut found).is_some()
-            && self
-                .filter
-                .is_none_or(|filter| filter.holds_for(self.filter_stems.iter().map(|at| found[*at])));
-        if !is_match {
+        if find_fields(value, &self.stems, &mut found).is_none() {
+            // Every function skips an empty object, and `count_of` counts it.
+            return if self.counts_other_values { self.add(b"{}") } else { Ok(false) };
+        }
+        if self.filter.is_some_and(|filter| !filter.holds_for(self.filter_stems.iter().map(|at| found[*at])))
+        {
             return Ok(false);
         }
         let mut work_bytes = 0;
