@@ -213,7 +213,9 @@ def launch(system: type[System], options: Namespace, setup: Setup) -> Iterator[S
     with ExitStack() as stack:
         cluster = system(options, setup, stack)
         try:
+            cluster.lift_cpu_quotas()
             cluster._form()
+            cluster.restore_cpu_quotas()
             yield cluster
         finally:
             if options.logs:

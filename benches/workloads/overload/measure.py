@@ -50,9 +50,6 @@ IN_FLIGHT_MAX = 20_000
 HTTP1_CONNECTIONS_MAX = 4000
 
 WARM_UP_SECONDS = 1
-# A client opens its connections, learns the leaders, and in Java compiles its code. The load rises in steps, each a
-# share of the concurrency and its seconds, because hundreds of TLS handshakes at once would exceed a small CPU quota.
-CLIENT_WARM_UP = [(0.1, 1), (0.3, 1), (0.6, 1), (1, 2)]
 BASELINE_SECONDS = 2
 # The start of a spike finds the queues empty, which would flatter the throughput.
 ONSET_SECONDS = 2
@@ -169,9 +166,12 @@ def _driver(options: Namespace, case: Case, cluster: Krita | Etcd, stack: ExitSt
         return None
     assert isinstance(cluster, Krita)
     timeout = (options.timeout_ms or options.deadline_ms) / 1000
+    # The client opens its connections without the quota, which hundreds of TLS handshakes at once would exceed.
+    cluster.lift_cpu_quotas()
     driver = stack.enter_context(clients.connected(cluster, case.protocol, case.workload, timeout))
-    for share, seconds in CLIENT_WARM_UP:
-        driver.closed_loop(max(1, int(share * WORKLOADS[case.workload].concurrency)), seconds)
+    driver.closed_loop(WORKLOADS[case.workload].concurrency, WARM_UP_SECONDS)
+    cluster.restore_cpu_quotas()
+    driver.closed_loop(WORKLOADS[case.workload].concurrency, WARM_UP_SECONDS)
     return driver
 
 
