@@ -111,11 +111,11 @@ impl Runner<'_> {
     }
 }
 
-/// Whether an index is read for fixed values, and restricts every field that another one does.
+/// Whether an index restricts every field that another one does.
 fn is_most_selective(read: &IndexRead, indexes: &[ReadyIndex<'_>]) -> bool {
     let restricted = || read.fields.paths().iter().take(read.access.restricted);
     let mut all = indexes.iter().flat_map(|it| it.read.fields.paths().iter().take(it.read.access.restricted));
-    read.access.fixed > 0 && all.all(|path| restricted().any(|own| own == path))
+    all.all(|path| restricted().any(|own| own == path))
 }
 
 impl<'a> Race<'a> {
@@ -133,6 +133,7 @@ impl<'a> Race<'a> {
         let (order_by, direction) = (query.order_by.as_ref(), query.direction);
         let (mut runners, mut sortables) = (Vec::new(), Vec::new());
         let mut prefers_stream = None;
+        let is_inside_tag = common_hash_tag(&query.range.start, &query.range.end).is_some();
         for &ReadyIndex { read, ref prefix, is_named } in if follows_named { &indexes[..1] } else { indexes }
         {
             let follows = read.follows_order(terms);
@@ -141,7 +142,11 @@ impl<'a> Race<'a> {
             }
             let is_awkward = read.access.order == RangeOrder::FieldThenOthers
                 || read.access.ranges.len() > MERGED_RANGES_MAX;
-            prefers_stream.get_or_insert_with(|| follows && !is_awkward && is_most_selective(read, indexes));
+            // A hash tag narrows the entries like a fixed value. Estimating a sort would cost a listing a sixth more.
+            let is_narrow = read.access.fixed > 0 || is_inside_tag;
+            prefers_stream.get_or_insert_with(|| {
+                follows && !is_awkward && is_narrow && is_most_selective(read, indexes)
+            });
             if (!follows || is_awkward) && (is_named || named.is_none()) && !follows_named {
                 sortables.push(Sortable::of_index(read, prefix, keys));
             }
@@ -159,8 +164,7 @@ impl<'a> Race<'a> {
             runners[number].is_narrower = is_narrower;
         }
         let (must_sort, prefers_stream) = (named.is_some() && !follows_named, prefers_stream == Some(true));
-        let has_head_start =
-            prefers_stream && common_hash_tag(&query.range.start, &query.range.end).is_some();
+        let has_head_start = prefers_stream && is_inside_tag;
         Self { runners, sortables, must_sort, prefers_stream, has_head_start, budget }
     }
 

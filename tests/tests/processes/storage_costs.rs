@@ -1,5 +1,5 @@
 //! Counts the keys that a checkout and its job write, and the blocks that they and a listing read, on the leader and on
-//! both followers. The orders and their filters exceed the memory for each.
+//! both followers. The orders exceed the memtables and the block cache.
 
 use std::time::Duration;
 

@@ -46,6 +46,20 @@ fn query_across_tags_is_correct_and_explains_why_it_is_slow() {
 }
 
 #[test]
+fn listing_inside_a_tag_streams_its_index_and_examines_only_its_results() {
+    run(async |fixture| {
+        fixture.create_index_per_tag("d/", "n").await;
+        fixture.write(1, (0..12).map(|number| put(format!("d/{{a}}/{number:03}"), document(number)))).await;
+        for (items_max, items) in [(5, 5), (20, 12)] {
+            let query = v1::Query { items_max, reverse: true, ..inside("a", ordered("n", all())) };
+            let page = fixture.page(&query).await.unwrap();
+            assert_eq!((page.items.len(), page.examined, &page.index[..]), (items, items as u64, "n"));
+            assert!(!page.plan.contains("sort"), "{}", page.plan);
+        }
+    });
+}
+
+#[test]
 fn stamp_of_an_earlier_value_proves_nothing() {
     run(async |fixture| {
         fixture.create_index_per_tag("d/", "n").await;
