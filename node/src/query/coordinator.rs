@@ -41,7 +41,7 @@ use crate::query::node_reader::PARTS_MAX;
 use crate::query::plan::{self, Part};
 use crate::query::rounds::{Host, Reads, ShardPart, failure_of_request, timeout_ms};
 use crate::query::service::Prepared;
-use crate::query::shapes::{Length, SHORT_EXAMINED_MAX, Shapes};
+use crate::query::shapes::{Length, SHORT_EXAMINED_MAX, SHORT_TIME_MAX, Shapes};
 
 /// Once a page has made progress, it starts no further round after this time or after a third of its timeout.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(1);
@@ -247,6 +247,7 @@ impl<H: Host> Page<'_, H> {
         let memory = memory.for_owner(self.request.tenant.owner());
         let (mut merge, mut groups) = (self.new_merge(), PageGroups::new(&self.request.query));
         let (mut failure, mut failed_rounds, mut _held) = (Failure::deadline(), 0, None);
+        let long_at = runtime.now() + SHORT_TIME_MAX;
         loop {
             if runtime.now() >= self.times.close_at && self.request.for_check.is_none() {
                 merge.close();
@@ -287,7 +288,7 @@ impl<H: Host> Page<'_, H> {
             _held = (bytes > UNMETERED_BYTES).then(|| memory.charge(Lane::Scans, bytes));
         }
         let last_item = self.request.for_check.as_ref().and_then(|_| merge.last_item());
-        let is_long = merge.examined() > SHORT_EXAMINED_MAX || runtime.now() >= self.times.close_at;
+        let is_long = merge.examined() > SHORT_EXAMINED_MAX || runtime.now() >= long_at;
         let (mut page, position) = merge.finish();
         self.coordinator.shapes.record(
             self.request,

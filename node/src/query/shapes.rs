@@ -7,6 +7,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::time::Duration;
 
 use krita_json::Filter;
 use krita_node_api::range::position::Position;
@@ -14,6 +15,10 @@ use krita_node_api::range::query::{ClientQuery, IndexUse};
 
 /// A page is long if it examines more keys and index entries than this.
 pub(super) const SHORT_EXAMINED_MAX: u64 = 2_048;
+
+/// A page is also long if it takes this long. The time must not depend on its timeout, which a wait for admission
+/// shortens: a burst would move short queries to the other queue, where their later pages are rejected.
+pub(super) const SHORT_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Shapes whose hashes are equal modulo this number replace each other.
 const SHAPES_MAX: u64 = 4_096;

@@ -3,7 +3,9 @@
 use krita_simulation::overload;
 use krita_tests::seeds;
 
-const REGRESSION_SEEDS: [u64; 4] = [
+const REGRESSION_SEEDS: [u64; 5] = [
+    // A burst of short queries must not count as reports.
+    38,
     // A busy key's waiters need a cheap relay.
     798_970_910_000_020,
     // Queued transactions would time out in a slow log.
