@@ -32,6 +32,10 @@ const QUIET_GET_MAX: Duration = Duration::from_millis(100);
 const QUIET_PUT_MAX: Duration = Duration::from_millis(300);
 const QUIET_PUT_ON_SLOW_DISK_MAX: Duration = Duration::from_millis(700);
 
+/// The same on a core with the most lanes, while gets take most of its CPU. It then commits only dozens of writes a
+/// second, so the floors of its lanes hold more than a lane's time. The latency falls in step with those floors.
+const QUIET_PUT_BEHIND_FLOORS_MAX: Duration = Duration::from_millis(450);
+
 /// After the spike, the median latency may be twice that before it, plus this.
 const LATENCY_MARGIN: Duration = Duration::from_millis(20);
 
@@ -65,10 +69,11 @@ pub(super) struct Measured {
 
 impl Measured {
     pub(super) fn violations(&self) -> Vec<String> {
-        let quiet_put_max = if self.plan.bottleneck == Bottleneck::Disks {
-            QUIET_PUT_ON_SLOW_DISK_MAX
-        } else {
-            QUIET_PUT_MAX
+        let Plan { kinds, cores, shards, .. } = self.plan;
+        let quiet_put_max = match self.plan.bottleneck {
+            Bottleneck::Disks => QUIET_PUT_ON_SLOW_DISK_MAX,
+            _ if kinds.contains(&Kind::Get) && (cores, shards) == (1, 6) => QUIET_PUT_BEHIND_FLOORS_MAX,
+            Bottleneck::Cpus | Bottleneck::SlowNode | Bottleneck::Distance => QUIET_PUT_MAX,
         };
         let normal = 2 * median(self.flood(&self.before)) + LATENCY_MARGIN;
         let is_served = |kind: &Kind| self.timely_share(|it| u32::from(it == *kind)) >= KIND_SHARE_MIN;
@@ -173,7 +178,7 @@ impl fmt::Display for Measured {
         write!(
             f,
             "{}: capacity {:.0}/s, timely {:.2}, {} elections, {} of {} unknown; median ms: before {}, during {}, \
-             after {}, rejection {}, quiet get {}, quiet put {}",
+             after {}, rejection {}, quiet get {}, quiet put {}; {} of {} fail after",
             self.plan,
             self.capacity,
             self.timely_share(Kind::keys),
@@ -186,6 +191,8 @@ impl fmt::Display for Measured {
             self.rejection_latency().as_millis(),
             self.quiet_latency(Kind::Get).as_millis(),
             self.quiet_latency(Kind::Put).as_millis(),
+            self.flood(&self.after).filter(|it| !it.is_timely()).count(),
+            self.flood(&self.after).count(),
         )
     }
 }
