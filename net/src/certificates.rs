@@ -80,7 +80,7 @@ pub fn authority(name: &str, validity: Validity) -> Result<CertifiedKey, Error> 
     let mut parameters = parameters(name, &[], validity)?;
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let issuer = CertifiedIssuer::self_signed(parameters, KeyPair::generate()?)?;
+    let issuer = CertifiedIssuer::self_signed(parameters, generate_key()?)?;
     Ok(CertifiedKey { certificate: issuer.pem(), key: issuer.key().serialize_pem() })
 }
 
@@ -152,7 +152,7 @@ impl Authority {
     ) -> Result<CertifiedKey, Error> {
         let key_pem = match key {
             Some(key) => key.to_owned(),
-            None => KeyPair::generate()?.serialize_pem(),
+            None => generate_key()?.serialize_pem(),
         };
         let key = PrivateKey::from_pem(&key_pem)?;
         parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -251,4 +251,24 @@ fn parameters(common_name: &str, names: &[String], validity: Validity) -> Result
     parameters.not_before = time(validity.from);
     parameters.not_after = time(validity.until);
     Ok(parameters)
+}
+
+/// Generates a P-256 key. rcgen defaults to P-384, for which ring has no assembly code: a handshake then takes so long
+/// that a node with HTTP/1.1 clients does not recover from overload, because each timeout costs a new connection.
+fn generate_key() -> Result<KeyPair, Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn handshake_uses_only_the_fast_curves() {
+        let set = generate(&[]).unwrap();
+        for key in [set.ca_key, set.node_key] {
+            assert_eq!(KeyPair::from_pem(&key).unwrap().algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+        }
+        assert_eq!(crate::tls::crypto_provider().kx_groups[0].name(), rustls::NamedGroup::X25519);
+    }
 }

@@ -127,7 +127,10 @@ impl TlsConfig {
 /// The cryptography of all TLS connections.
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, but builds quickly")]
 pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
-    rustls::crypto::ring::default_provider()
+    use rustls::crypto::ring::{default_provider, kx_group};
+    // rustls prefers P-384, for which ring has no assembly code.
+    let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
+    rustls::crypto::CryptoProvider { kx_groups, ..default_provider() }
 }
 
 /// Builds a client configuration that verifies servers against `ca` (the content of `ca.crt`) and presents no

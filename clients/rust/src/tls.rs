@@ -27,8 +27,11 @@ pub(crate) fn tls_configuration(ca_pem: &[u8]) -> Result<Arc<rustls::ClientConfi
         ));
     }
     #[expect(deprecated, reason = "ring has no post-quantum key exchange, but builds quickly")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let mut configuration = rustls::ClientConfig::builder_with_provider(provider)
+    let mut provider = rustls::crypto::ring::default_provider();
+    // rustls prefers P-384, which costs a node many times the CPU time of X25519.
+    provider.kx_groups.retain(|group| group.name() != rustls::NamedGroup::secp384r1);
+    provider.kx_groups.push(rustls::crypto::ring::kx_group::SECP384R1);
+    let mut configuration = rustls::ClientConfig::builder_with_provider(Arc::new(provider))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| invalid(error.to_string()))?
         .with_root_certificates(roots)
