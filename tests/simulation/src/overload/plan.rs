@@ -26,8 +26,8 @@ const BOTTLENECKS: [Bottleneck; 4] =
 /// time too, so a larger spike leaves less of the capacity.
 const SPIKES: [Spike; 3] = [
     Spike { factor: 2.0, duration: Duration::from_secs(5), goodput_min: 0.8, busy_key_goodput_min: 0.8 },
-    Spike { factor: 4.0, duration: Duration::from_secs(4), goodput_min: 0.7, busy_key_goodput_min: 0.5 },
-    Spike { factor: 10.0, duration: Duration::from_secs(3), goodput_min: 0.4, busy_key_goodput_min: 0.1 },
+    Spike { factor: 4.0, duration: Duration::from_secs(4), goodput_min: 0.7, busy_key_goodput_min: 0.6 },
+    Spike { factor: 10.0, duration: Duration::from_secs(3), goodput_min: 0.4, busy_key_goodput_min: 0.2 },
 ];
 
 /// About as long as a real node applies entries before it yields.

@@ -30,7 +30,6 @@ const REJECTED_WITHIN: Duration = Duration::from_millis(500);
 /// The bounds of the quiet token's median latencies. A write shares the log with all writes that were admitted before.
 const QUIET_GET_MAX: Duration = Duration::from_millis(100);
 const QUIET_PUT_MAX: Duration = Duration::from_millis(300);
-const QUIET_PUT_ON_SLOW_DISK_MAX: Duration = Duration::from_millis(700);
 
 /// The same on a core with the most lanes, while gets take most of its CPU. It then commits only dozens of writes a
 /// second, so the floors of its lanes hold more than a lane's time. The latency falls in step with those floors.
@@ -39,11 +38,11 @@ const QUIET_PUT_BEHIND_FLOORS_MAX: Duration = Duration::from_millis(450);
 /// After the spike, the median latency may be twice that before it, plus this.
 const LATENCY_MARGIN: Duration = Duration::from_millis(20);
 
-/// What overload adds to a request on a slow node that catches up: its longest wait in the queue, and a full lane.
-const CATCH_UP_MARGIN: Duration = Duration::from_millis(200 + 150);
+/// What overload adds to a request on a slow node that catches up: a full lane.
+const CATCH_UP_MARGIN: Duration = Duration::from_millis(150);
 
-/// The part of the requests that may fail meanwhile: those that the slow node leads.
-const CATCH_UP_FAILURES_MAX: f64 = 1.0 / 3.0;
+/// The part of the requests that may fail meanwhile. The slow node leads a third of them.
+const CATCH_UP_FAILURES_MAX: f64 = 0.25;
 
 /// What was measured in one run.
 pub(super) struct Measured {
@@ -70,11 +69,8 @@ pub(super) struct Measured {
 impl Measured {
     pub(super) fn violations(&self) -> Vec<String> {
         let Plan { kinds, cores, shards, .. } = self.plan;
-        let quiet_put_max = match self.plan.bottleneck {
-            Bottleneck::Disks => QUIET_PUT_ON_SLOW_DISK_MAX,
-            _ if kinds.contains(&Kind::Get) && (cores, shards) == (1, 6) => QUIET_PUT_BEHIND_FLOORS_MAX,
-            Bottleneck::Cpus | Bottleneck::SlowNode | Bottleneck::Distance => QUIET_PUT_MAX,
-        };
+        let is_behind_floors = kinds.contains(&Kind::Get) && (cores, shards) == (1, 6);
+        let quiet_put_max = if is_behind_floors { QUIET_PUT_BEHIND_FLOORS_MAX } else { QUIET_PUT_MAX };
         let normal = 2 * median(self.flood(&self.before)) + LATENCY_MARGIN;
         let is_served = |kind: &Kind| self.timely_share(|it| u32::from(it == *kind)) >= KIND_SHARE_MIN;
         let failed_after = self.flood(&self.after).filter(|it| !it.is_timely()).count();
