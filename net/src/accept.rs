@@ -285,8 +285,8 @@ pub fn accept<'a>(
             (Some(tls), _) => {
                 await_handshake_turn(runtime).await.map_err(error)?;
                 let session = async {
-                    let stream = Prefixed::new(received.freeze(), stream);
-                    Ok(tls.acceptor().accept(stream).into_fallible().await)
+                    let acceptor = tls.acceptor(&received);
+                    Ok(acceptor.accept(Prefixed::new(received.freeze(), stream)).into_fallible().await)
                 };
                 match within(runtime, deadline, session).await.map_err(error)? {
                     Ok(session) => {

@@ -264,11 +264,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn handshake_uses_only_the_fast_curves() {
+    fn generated_keys_are_on_the_fast_curve() {
         let set = generate(&[]).unwrap();
         for key in [set.ca_key, set.node_key] {
             assert_eq!(KeyPair::from_pem(&key).unwrap().algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
         }
-        assert_eq!(crate::tls::crypto_provider().kx_groups[0].name(), rustls::NamedGroup::X25519);
     }
 }

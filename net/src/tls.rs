@@ -63,6 +63,9 @@ pub enum TlsError {
     HostName(String),
 }
 
+/// The curves on which a key exchange is cheap.
+const FAST_CURVES: [rustls::NamedGroup; 2] = [rustls::NamedGroup::X25519, rustls::NamedGroup::secp256r1];
+
 /// A node's TLS configuration, as server and as client. Clones share one certificate set, which can be replaced. Each
 /// core creates its own configuration, so that cores share no lock.
 #[derive(Clone)]
@@ -73,7 +76,10 @@ pub struct TlsConfig {
 /// The server and client configurations of one certificate set.
 #[derive(Clone)]
 struct Sides {
+    /// It lacks P-384, which rustls would choose whenever a client offers it, and for which ring has no assembly code.
     server: Arc<ServerConfig>,
+    /// For a client that offers no other curve.
+    server_with_p384: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
 }
 
@@ -88,15 +94,21 @@ impl TlsConfig {
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
             .allow_unauthenticated()
             .build()?;
-        let mut server = ServerConfig::builder_with_provider(provider.clone())
-            .with_protocol_versions(&[&rustls::version::TLS13])?
-            .with_client_cert_verifier(verifier)
-            .with_single_cert(chain.clone(), key.clone_key())
-            .map_err(|error| match error {
-                rustls::Error::InconsistentKeys(_) => TlsError::KeyMismatch,
-                other => other.into(),
-            })?;
-        server.alpn_protocols = vec![ALPN.to_vec(), ALPN_HTTP2.to_vec(), ALPN_HTTP1.to_vec()];
+        let server_with = |provider| -> Result<_, TlsError> {
+            let mut server = ServerConfig::builder_with_provider(provider)
+                .with_protocol_versions(&[&rustls::version::TLS13])?
+                .with_client_cert_verifier(verifier.clone())
+                .with_single_cert(chain.clone(), key.clone_key())
+                .map_err(|error| match error {
+                    rustls::Error::InconsistentKeys(_) => TlsError::KeyMismatch,
+                    other => other.into(),
+                })?;
+            server.alpn_protocols = vec![ALPN.to_vec(), ALPN_HTTP2.to_vec(), ALPN_HTTP1.to_vec()];
+            Ok(Arc::new(server))
+        };
+        let mut fast = crypto_provider();
+        fast.kx_groups.retain(|group| FAST_CURVES.contains(&group.name()));
+        let (server, server_with_p384) = (server_with(Arc::new(fast))?, server_with(provider.clone())?);
         let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .with_root_certificates(roots)
@@ -105,7 +117,7 @@ impl TlsConfig {
         // Session resumption would gain little, because nodes rarely reconnect. Also, all nodes use the same server
         // name for core 0, so a ticket from one node would be presented to another.
         client.resumption = Resumption::disabled();
-        let sides = Sides { server: Arc::new(server), client: Arc::new(client) };
+        let sides = Sides { server, server_with_p384, client: Arc::new(client) };
         Ok(Self { sides: Rc::new(RefCell::new(sides)) })
     }
 
@@ -115,8 +127,20 @@ impl TlsConfig {
         *self.sides.borrow_mut() = sides;
     }
 
-    pub(crate) fn acceptor(&self) -> TlsAcceptor {
-        self.sides.borrow().server.clone().into()
+    /// The acceptor for a client that has sent these first bytes.
+    pub(crate) fn acceptor(&self, mut received: &[u8]) -> TlsAcceptor {
+        let mut parser = rustls::server::Acceptor::default();
+        while parser.read_tls(&mut received).is_ok_and(|bytes| bytes > 0) {}
+        let offers_fast_curve = parser.accept().ok().flatten().is_some_and(|accepted| {
+            accepted
+                .client_hello()
+                .named_groups()
+                .unwrap_or_default()
+                .iter()
+                .any(|it| FAST_CURVES.contains(it))
+        });
+        let sides = self.sides.borrow();
+        if offers_fast_curve { &sides.server } else { &sides.server_with_p384 }.clone().into()
     }
 
     pub(crate) fn connector(&self) -> TlsConnector {
@@ -128,7 +152,7 @@ impl TlsConfig {
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, but builds quickly")]
 pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
     use rustls::crypto::ring::{default_provider, kx_group};
-    // rustls prefers P-384, for which ring has no assembly code.
+    // A client sends a key share only for its first group, and a node asks again unless that is a fast one.
     let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
     rustls::crypto::CryptoProvider { kx_groups, ..default_provider() }
 }

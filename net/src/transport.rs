@@ -322,7 +322,7 @@ mod tests {
         let client = Prefixed::new(Bytes::new(), Box::new(Gathering { stream, written_max }));
         let server = Prefixed::new(Bytes::new(), listener.accept().await.unwrap());
         let connect = tls.connector().connect(server_name(ADDRESS, None).unwrap(), client);
-        let (client, server) = try_join(connect, tls.acceptor().accept(server)).await.unwrap();
+        let (client, server) = try_join(connect, tls.acceptor(&[]).accept(server)).await.unwrap();
         (
             Transport::Tls(Box::new(TlsStream::Client(client))),
             Transport::Tls(Box::new(TlsStream::Server(server))),

@@ -471,3 +471,39 @@ fn error_for_an_unusable_certificate_file_names_the_file() {
     assert!(load(&set.ca_crt, &set.node_crt, &other.node_key).contains("does not match"));
     assert!(Arc::strong_count(&client_config(set.ca_crt.as_bytes()).unwrap()) == 1);
 }
+
+#[test]
+fn key_exchange_uses_p384_only_if_the_client_offers_no_faster_curve() {
+    use rustls::crypto::ring::kx_group::{SECP384R1, X25519};
+    use rustls_pki_types::CertificateDer;
+    use rustls_pki_types::pem::PemObject as _;
+
+    let (set, tls) = certificates();
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_slice(set.ca_crt.as_bytes()).unwrap()).unwrap();
+    for (kx_groups, expected) in [(vec![X25519, SECP384R1], X25519), (vec![SECP384R1], SECP384R1)] {
+        let provider = rustls::crypto::CryptoProvider { kx_groups, ..krita_net::tls::crypto_provider() };
+        let config = rustls::ClientConfig::builder_with_provider(Arc::new(provider))
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .unwrap()
+            .with_root_certificates(roots.clone())
+            .with_no_client_auth();
+        let world = World::default();
+        world.block_on(async {
+            let (near, far) = world.pair();
+            let client = async {
+                let connector = futures_rustls::TlsConnector::from(Arc::new(config));
+                let mut session =
+                    connector.connect("db1.example.org".try_into().unwrap(), near).await.unwrap();
+                session.write_all(&frame_bytes(&hello())).await.unwrap();
+                session.flush().await.unwrap();
+                session
+            };
+            let options = options(Some(tls.clone()));
+            let (accepted, session) =
+                futures_util::future::join(accept(&world, far, Bytes::new(), &options), client).await;
+            assert_eq!(here(accepted).hello, hello());
+            assert_eq!(session.get_ref().1.negotiated_key_exchange_group().unwrap().name(), expected.name());
+        });
+    }
+}
