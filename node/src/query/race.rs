@@ -133,7 +133,6 @@ impl<'a> Race<'a> {
         let (order_by, direction) = (query.order_by.as_ref(), query.direction);
         let (mut runners, mut sortables) = (Vec::new(), Vec::new());
         let mut prefers_stream = None;
-        let is_inside_tag = common_hash_tag(&query.range.start, &query.range.end).is_some();
         for &ReadyIndex { read, ref prefix, is_named } in if follows_named { &indexes[..1] } else { indexes }
         {
             let follows = read.follows_order(terms);
@@ -142,8 +141,8 @@ impl<'a> Race<'a> {
             }
             let is_awkward = read.access.order == RangeOrder::FieldThenOthers
                 || read.access.ranges.len() > MERGED_RANGES_MAX;
-            // A hash tag narrows the entries like a fixed value. Estimating a sort would cost a listing a sixth more.
-            let is_narrow = read.access.fixed > 0 || is_inside_tag;
+            // In an exact read, the hash tag is the fixed value. Estimating a sort would cost a listing a sixth more.
+            let is_narrow = read.access.fixed > 0 || read.is_exact;
             prefers_stream.get_or_insert_with(|| {
                 follows && !is_awkward && is_narrow && is_most_selective(read, indexes)
             });
@@ -164,7 +163,8 @@ impl<'a> Race<'a> {
             runners[number].is_narrower = is_narrower;
         }
         let (must_sort, prefers_stream) = (named.is_some() && !follows_named, prefers_stream == Some(true));
-        let has_head_start = prefers_stream && is_inside_tag;
+        let has_head_start =
+            prefers_stream && common_hash_tag(&query.range.start, &query.range.end).is_some();
         Self { runners, sortables, must_sort, prefers_stream, has_head_start, budget }
     }
 
