@@ -48,7 +48,7 @@ pub trait HttpService: 'static {
     /// Whether pushback applies to a request. It does not to one that probes the node, or keeps earlier work alive.
     fn is_new_work(&self, request: &Request<IncomingBody>) -> bool;
 
-    /// The [`MemoryOwner`] whose limit new work over HTTP/1.1 must wait for. `None`: the request must not be delayed. It
+    /// The [`MemoryOwner`] whose limit new work over HTTP/1.1 must wait for. `None`: it must not be delayed. It
     /// is asked only while the service [pushes back](Self::pushes_back) on some owner.
     fn owner_to_delay(&self, request: &Request<IncomingBody>) -> Option<u64>;
 
