@@ -17,7 +17,7 @@ use kritaclient::Error;
 
 use super::load::{Outcome, Sample, Source};
 use super::operations::Kind;
-use super::plan::{Bottleneck, Plan};
+use super::plan::Plan;
 
 const UNKNOWN_SHARE_MAX: f64 = 0.001;
 
