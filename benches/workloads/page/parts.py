@@ -53,7 +53,7 @@ PARTS = {
     "watches": Part("compare --features expiry,watch", "--rounds 1", needs_etcd=True),
     "queues": Part("compare --features queues --targets krita", "--rounds 1"),
     "overload": Part(
-        "overload --protocols rust,native,grpc,rest --factors 1,2,4,10 --seconds 4 --backlog-ms 3000",
+        "overload --protocols rust,native,grpc,rest --cpu 5 --factors 1,2,4,10 --seconds 4 --backlog-ms 3000",
         "--workloads puts --factors 2 --seconds 2 --recovery 2",
         chart="overload.svg",
         needs_etcd=True,
