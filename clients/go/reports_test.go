@@ -79,6 +79,23 @@ func TestClusterIndexLifecycle(t *testing.T) {
 	fails(t, db.WaitForIndex(ctx, "a_twin"), krita.ErrInvalidArgument)
 }
 
+func TestClusterIndexPerTagRejectsOnlyDuplicatesInsideATag(t *testing.T) {
+	ctx, db := connect()
+	defer db.Close()
+	definition := krita.IndexDefinition{
+		Name: "tagged", Prefix: "tagged/", Fields: []string{"a"}, Unique: true, PerTag: true,
+	}
+	check(db.CreateIndex(ctx, definition))
+	check(db.WaitForIndex(ctx, "tagged"))
+	must(db.Put(ctx, "tagged/{x}/1", []byte(`{"a":1}`)))
+	must(db.Put(ctx, "tagged/{y}/1", []byte(`{"a":1}`)))
+	_, err := db.Put(ctx, "tagged/{x}/2", []byte(`{"a":1}`))
+	fails(t, err, krita.ErrUniqueViolation)
+	indexes := must(db.Indexes(ctx))
+	prints(t, "{tagged tagged/ [a] true true}", indexes[len(indexes)-1].IndexDefinition)
+	check(db.DropIndex(ctx, "tagged"))
+}
+
 func TestClusterRawRequests(t *testing.T) {
 	ctx, db := connect()
 	defer db.Close()

@@ -18,6 +18,8 @@ const ENTRIES: Space = Space(4);
 thread_local! {
     /// The last log entry that has inserted an index entry as a build does.
     static LAST_BUILD: std::cell::Cell<Index> = const { std::cell::Cell::new(Index(0)) };
+    /// How many values the derivation has read.
+    static PARSES: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
 /// An entry is one of the first eight bytes of a value, followed by the key.
@@ -33,6 +35,7 @@ impl Derivation for FirstBytes {
     }
 
     fn entries_of(&self, key: &[u8], value: &[u8]) -> Vec<Bytes> {
+        PARSES.set(PARSES.get() + 1);
         let terms: BTreeSet<u8> = value.iter().take(8).copied().collect();
         terms.into_iter().map(|term| [&[term], key].concat().into()).collect()
     }
@@ -152,6 +155,23 @@ fn checkpoint_also_cleans_what_failed_ones_have_left() {
             }
             write_randomly(&store, &random).await;
             checkpoint(&store).await.unwrap();
+            assert_eq!(missing_and_stale(&store).await, (0, 0));
+        }
+    });
+}
+
+#[test]
+fn checkpoint_parses_only_the_values_of_overwritten_keys() {
+    let world = World::new(1);
+    let store = world.with_shard();
+    world.run(async move {
+        // The second round has new keys among flushed ones. The third replaces ten values, and parses both versions.
+        for (numbers, value, parses) in [(0..100, "old", 0), (100..200, "old", 0), (0..10, "new", 20)] {
+            let puts = Vec::from_iter(numbers.map(|number| put(&format!("key{number}"), value)));
+            write(&store, &puts, None).await;
+            PARSES.set(0);
+            checkpoint(&store).await.unwrap();
+            assert_eq!(PARSES.get(), parses, "{value}");
             assert_eq!(missing_and_stale(&store).await, (0, 0));
         }
     });

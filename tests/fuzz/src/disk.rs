@@ -226,10 +226,12 @@ async fn write(runtime: &Runtime, name: &str, content: &[u8]) {
     }
 }
 
-/// Opens the mutated files as a node does, reads everything, writes, and takes a checkpoint.
+/// Opens the mutated files as a node does, reads everything, writes, and takes a checkpoint. With an input of odd
+/// length, no filter fits into memory, so lookups read its parts.
 pub fn open(input: &[u8]) {
     let image = changed(input);
-    let is_sound = input.is_empty();
+    let is_sound = input.len() <= 1;
+    let options = if input.len() % 2 == 1 { Options { filter_bytes: 0, ..options() } } else { options() };
     let simulation = Simulation::new(1, SimulationOptions::default());
     let host = simulation.add_host("one");
     simulation.block_on(host, move |runtime| async move {
@@ -237,7 +239,7 @@ pub fn open(input: &[u8]) {
         for (name, content) in &image {
             write(&runtime, name, content).await;
         }
-        let (store, shards) = match open_store(runtime, options()).await {
+        let (store, shards) = match open_store(runtime, options).await {
             Ok(opened) => opened,
             Err(error) => return assert!(!is_sound, "{error}"),
         };
@@ -266,9 +268,9 @@ async fn use_all(store: &Store, shard: ShardId) {
     }
 }
 
-/// Example inputs for [`open`]. They are the same as for [`files`].
+/// Example inputs for [`open`]. They are those of [`files`], with and without memory for filters.
 pub fn open_examples() -> Vec<Vec<u8>> {
-    file_examples()
+    file_examples().into_iter().flat_map(|input| [[&input[..], &[0]].concat(), input]).collect()
 }
 
 /// Installs a Raft snapshot of two files, and uses the shard. The input's first byte selects a file, and the rest is

@@ -1,6 +1,7 @@
 //! Fuzzes commands, the state in checkpoints and snapshots, and the small files in a data directory.
 
 use bytes::Bytes;
+use krita_json::{IndexFields, TermKind, Uniqueness};
 use krita_node::identity::{ClusterId, ClusterRecord, Member, NodeUuid};
 use krita_node::machine::command::history::HistoryStep;
 use krita_node::machine::command::index::{BuildBatch, IndexStep};
@@ -15,7 +16,7 @@ use krita_node::machine::command::{
     Action, Condition, DueKey, Expiry, Operation, PutValue, RequestId, Sweep, WriteCommand, is_sound_put,
     regions_of,
 };
-use krita_node::machine::indexes::{Definition, IndexId, id_of};
+use krita_node::machine::indexes::{Definition, IndexId, Scope, Stamp, id_of};
 use krita_node::machine::ownership::journal::{self, JournalPosition};
 use krita_node::machine::sessions::SessionCursor;
 use krita_node::machine::{FailedOperation, KeyVersions, Machine, spaces};
@@ -23,6 +24,7 @@ use krita_node::meta::placement::{Candidate, place};
 use krita_node::meta::{Command, Join, MetaState, NamedIndex, NodeDescription};
 use krita_node::parsers;
 use krita_proto::counter::{AddError, Addition};
+use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::ring_position;
 use krita_proto::sharding::{ShardNumber, SliceNumber};
@@ -161,6 +163,7 @@ fn commands() -> Vec<WriteCommand> {
     .chain([parts])
     .chain(Span::of(&[("a".into(), 1), ("b".into(), 2)]).map(|span| step(21, vec![], Step::DeleteSpan(span))))
     .chain([step(22, vec![], Step::Skip(3)), step(23, vec![], Step::Adopt(1))])
+    .chain(per_tag_steps().map(|index| step(24, vec![], Step::Index(index)).at_feature(23)))
     .collect()
 }
 
@@ -250,6 +253,22 @@ fn index_steps() -> [IndexStep; 9] {
     ]
 }
 
+/// Steps that build an index which is unique per tag. Its entry has a stamp.
+fn per_tag_steps() -> [IndexStep; 2] {
+    let fields = IndexFields::new(TermKind::Instant, vec!["f".parse().expect("a path")]).expect("one field");
+    let index = Definition { fields, unique: Uniqueness::PerTag, scope: Scope::Tags, ..index(4) };
+    let entries = index.entries_of(KeyPlacement::HashTag, b"{a}b", br#"{"f":1}"#);
+    let batch = BuildBatch {
+        id: index.id,
+        from: Bytes::new(),
+        next: Bytes::new(),
+        keys: 1,
+        entries: entries.map(|entry| [&entry[..], Stamp::new(1, 2).as_bytes()].concat().into()).collect(),
+        spelling: krita_json::Spelling::Utc,
+    };
+    [IndexStep::AddUtc(index), IndexStep::Build(batch)]
+}
+
 /// Builds a state machine that has sessions and takes part in transactions.
 fn machine_with_all() -> Machine {
     let mut machine = Machine::new();
@@ -312,7 +331,7 @@ fn formed() -> MetaState {
         shard_count: 4,
         auto_shards: None,
         founder_cores: Vec::new(),
-        placement: krita_proto::placement::KeyPlacement::WholeKey,
+        placement: KeyPlacement::WholeKey,
         replication_factor: 3,
     };
     let candidate = |member: &Member| Candidate { node_number: member.number, node_uuid: member.node_uuid.0 };

@@ -280,11 +280,15 @@ fn no_combination_of_indexes_changes_a_result_or_more_than_doubles_a_cost() {
 #[test]
 fn no_index_per_tag_changes_a_result_inside_or_across_tags() {
     let seeds = if std::env::var_os("KRITA_LONG").is_some() { 20 } else { 1 };
-    for seed in 90..90 + seeds {
+    // The entries of a unique index have a layout of their own.
+    for (seed, is_unique) in (90..90 + seeds).flat_map(|seed| [(seed, false), (seed, true)]) {
         run(async move |fixture| {
             let (random, mut indexes) = (Random::new(seed), Vec::new());
             for fields in INDEXES {
-                indexes.push(fixture.create_index_per_tag("d/", fields).await);
+                indexes.push(match is_unique {
+                    true => fixture.create_probed_index("d/", fields).await,
+                    false => fixture.create_index_per_tag("d/", fields).await,
+                });
             }
             let model = fixture.write_orders(&random).await;
             for _ in 0..200 {

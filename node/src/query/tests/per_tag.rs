@@ -1,6 +1,8 @@
 //! Indexes per hash tag, and pollers.
 
 use krita_node_machine::command::index::CLEANED_BY_CHECKPOINTS;
+use krita_node_machine::indexes::{ID_BYTES, Scope, entry_prefix};
+use krita_node_machine::spaces::INDEXES;
 
 use super::*;
 
@@ -74,6 +76,25 @@ fn stamp_of_an_earlier_value_proves_nothing() {
     });
 }
 
+/// The document lacks the field `other`, so a query that parsed it would reject the copied entry.
+#[test]
+fn stamp_that_a_put_has_written_spares_a_listing_the_parse() {
+    for (flipped_bits, matches) in [(0, 1), (1, 0)] {
+        run(async move |fixture| {
+            fixture.create_index_per_tag("d/", "n").await;
+            fixture.write(1, [put("d/{a}/x", document(1))]).await;
+            let view = fixture.replica(1, |replica| replica.store().pinned(replica.engine_shard())).unwrap();
+            let (entry, stamp) = view.scan_space(INDEXES, &[], None, 1, usize::MAX).await.unwrap().remove(0);
+            let other = fixture.declare_with_scope("d/", "other", Scope::Tags).definition;
+            let mut copy = [&entry_prefix(other.id)[..], &entry[ID_BYTES..], &stamp].concat();
+            *copy.last_mut().unwrap() ^= flipped_bits;
+            fixture.build_index(1, &other, vec![copy.into()]).await;
+            fixture.build_index(2, &other, Vec::new()).await;
+            assert_eq!(fixture.page(&inside("a", ordered("other", all()))).await.unwrap().count, matches);
+        });
+    }
+}
+
 #[test]
 fn poller_passes_few_entries_in_either_direction_and_sees_a_key_that_returns() {
     for reverse in [false, true] {
@@ -88,10 +109,13 @@ fn poller_passes_few_entries_in_either_direction_and_sees_a_key_that_returns() {
             fixture.write(1, (0..300).map(|number| task(number, "open"))).await;
             let next =
                 v1::Query { items_max: 1, reverse, ..ordered("created", filtered(r#"status = "open""#)) };
+            let skipped = || fixture.context.store().statistics().tombstones_skipped;
             for number in 0..300 {
+                let before = skipped();
                 let page = fixture.page(&next).await.unwrap();
                 assert_eq!(keys_of(&page.items), [format!("d/{number:03}")]);
                 assert!(page.examined <= 32, "round {number} has examined {}", page.examined);
+                assert!(skipped() - before <= 32, "round {number} has skipped {}", skipped() - before);
                 fixture.write(1, [task(number, "done")]).await;
             }
             fixture.write(1, [task(7, "open")]).await;

@@ -1,6 +1,6 @@
 //! How shards choose among indexes: the work of typical and of adverse queries, and what `explain` says about it.
 
-use krita_json::{IndexFields, TermKind};
+use krita_json::{IndexFields, TermKind, Uniqueness};
 use krita_node_machine::indexes::Scope;
 use krita_node_meta::indexes::IndexCatalog;
 
@@ -21,17 +21,30 @@ impl Fixture {
         index
     }
 
-    fn declare_with_scope(&self, prefix: &'static str, fields: &str, scope: Scope) -> NamedIndex {
+    pub(super) fn declare_with_scope(&self, prefix: &'static str, fields: &str, scope: Scope) -> NamedIndex {
+        self.declare_with(prefix, fields, scope, Uniqueness::None)
+    }
+
+    /// Like [`Self::create_index_per_tag`], for an index whose entries writes can probe. Nothing enforces it.
+    pub(super) async fn create_probed_index(&self, prefix: &'static str, fields: &str) -> NamedIndex {
+        let index = self.declare_with(prefix, fields, Scope::Tags, Uniqueness::PerTag);
+        for shard in SHARDS {
+            self.build_index(shard, &index.definition, Vec::new()).await;
+        }
+        index
+    }
+
+    fn declare_with(
+        &self,
+        prefix: &'static str,
+        fields: &str,
+        scope: Scope,
+        unique: Uniqueness,
+    ) -> NamedIndex {
         self.set_feature(Feature::ShardPlanning);
         let name = fields.replace(", ", "_").replace("[]", "");
         let fields = IndexFields::new(TermKind::Instant, Path::parse_list(fields).unwrap()).unwrap();
-        let definition = Definition {
-            id: IndexId(1),
-            prefix: prefix.into(),
-            fields,
-            unique: krita_json::Uniqueness::None,
-            scope,
-        };
+        let definition = Definition { id: IndexId(1), prefix: prefix.into(), fields, unique, scope };
         let index = NamedIndex { name, definition };
         self.change_metadata(|state| assert!(state.indexes.create(&index).is_ok()));
         let index = self.context.meta.state().as_ref().unwrap().indexes().named(&index.name).unwrap().clone();

@@ -92,6 +92,18 @@ class ReportTest {
     }
 
     @Test
+    void indexPerTagRejectsOnlyDuplicatesInsideATag() {
+        Indexes.Definition index = Indexes.Definition.of(name, key, "a").perTag().unique();
+        db.indexes().create(index);
+        db.indexes().await(name);
+        db.put(key + "{x}/1", "{\"a\":1}");
+        db.put(key + "{y}/1", "{\"a\":1}");
+        assertFails(ErrorCode.UNIQUE_VIOLATION, () -> db.put(key + "{x}/2", "{\"a\":1}"));
+        assertEquals(1, db.indexes().list().stream().filter(it -> it.definition().equals(index)).count());
+        db.indexes().drop(name);
+    }
+
+    @Test
     void rawRequestsReachOtherRoutes() {
         RestRequest add = RestRequest.of("POST", "/v1/add/" + key).json(Map.of("delta", 1));
         db.request(add.header("Idempotency-Key", name));
