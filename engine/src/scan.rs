@@ -1,5 +1,6 @@
 //! Reads a pinned view without copying: a [`Scan`] lends the items of a range, and a [`Finder`] those of single keys.
 
+use std::ops::ControlFlow;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -38,23 +39,44 @@ impl<'a> Scan<'a> {
     /// The next key and its slot; `None` at the end of the range. One in a few thousand deleted keys is returned too,
     /// without a slot, so that the caller can bound its work.
     pub async fn next(&mut self) -> Result<Option<(&[u8], Option<SlotRef<'_>>)>, ReadError> {
+        Ok(self.visit(|_, _| ControlFlow::Break(())).await?.map(|()| self.current()))
+    }
+
+    /// Passes each item that [`Self::next`] would return to `visit`, until that breaks. Returns `None` at the end of
+    /// the range. This is faster, because no future is created or polled for an item in memory.
+    pub async fn visit<T>(
+        &mut self,
+        mut visit: impl FnMut(&[u8], Option<SlotRef<'_>>) -> ControlFlow<T>,
+    ) -> Result<Option<T>, ReadError> {
         let Some(cursor) = &mut self.cursor else { return Ok(None) };
         let range = ScanRange { direction: self.direction, ..self.range.forward() };
         loop {
-            let has_item =
-                cursor.advance().await.inspect_err(|error| self.inner.report_index(self.shard, error))?;
+            let has_item = match cursor.advance_now() {
+                Some(has_item) => has_item,
+                None => {
+                    cursor.advance().await.inspect_err(|error| self.inner.report_index(self.shard, error))?
+                }
+            };
             if !has_item || range.is_passed_at(cursor.key()) {
                 return Ok(None);
             }
-            if cursor.entry().slot().is_some() {
-                break;
+            let slot = cursor.entry().slot();
+            if slot.is_none() {
+                self.skipped.count(cursor);
+                if !self.skipped.total().is_multiple_of(PAGE_TOMBSTONES_MAX) {
+                    continue;
+                }
             }
-            self.skipped.count(cursor);
-            if self.skipped.total().is_multiple_of(PAGE_TOMBSTONES_MAX) {
-                break;
+            if let ControlFlow::Break(result) = visit(cursor.key(), slot) {
+                return Ok(Some(result));
             }
         }
-        Ok(Some((cursor.key(), cursor.entry().slot())))
+    }
+
+    /// The item at which the last [`Self::visit`] broke.
+    pub fn current(&self) -> (&[u8], Option<SlotRef<'_>>) {
+        let cursor = self.cursor.as_ref().expect("the scan is at an item");
+        (cursor.key(), cursor.entry().slot())
     }
 
     /// The number of deleted keys that the scan has passed.
@@ -86,6 +108,11 @@ pub struct NotCached;
 impl<'a> Finder<'a> {
     pub(crate) fn new(view: &'a IndexView) -> Self {
         Self { view, blocks: Vec::new(), in_memtable: None }
+    }
+
+    /// Announces the next few keys, whose cache misses in the memtable then overlap. No result depends on this.
+    pub fn expect<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
+        self.view.warm_memtable(keys);
     }
 
     /// The key's slot; `None` if the key is absent.

@@ -145,6 +145,8 @@ pub(crate) struct MergeCursor {
     order: Vec<usize>,
     /// False if no other source has the current key.
     may_be_tied: bool,
+    /// The rank of a source that has left its block in [`Self::advance_now`]. It has no key until it has read the next.
+    unread: Option<usize>,
     /// The direction of this cursor and of all its sources.
     direction: Direction,
     steps: usize,
@@ -155,9 +157,17 @@ pub(crate) struct MergeCursor {
 
 impl MergeCursor {
     pub(super) fn new(runtime: &Runtime, sources: Vec<LayerCursor>, direction: Direction) -> Self {
-        let has_predicates = sources.iter().any(LayerCursor::has_predicates);
-        let (runtime, order) = (runtime.clone(), Vec::with_capacity(sources.len()));
-        Self { runtime, sources, order, may_be_tied: true, direction, steps: 0, has_predicates, hidden: None }
+        Self {
+            runtime: runtime.clone(),
+            order: Vec::with_capacity(sources.len()),
+            has_predicates: sources.iter().any(LayerCursor::has_predicates),
+            sources,
+            may_be_tied: true,
+            unread: None,
+            direction,
+            steps: 0,
+            hidden: None,
+        }
     }
 
     /// A background cursor over `runs`, ordered newest first. It is valid only within the range, which is ascending.
@@ -204,28 +214,53 @@ impl MergeCursor {
             if self.steps.is_multiple_of(STEPS) {
                 self.runtime.pause().await;
             }
-            // Older layers pass the current key first, while its source still has it for the comparison.
-            loop {
-                let is_tied = |other: &usize| self.sources[*other].key() == self.key();
-                let rank = usize::from(self.may_be_tied && self.order.get(1).is_some_and(is_tied));
-                let source = &mut self.sources[self.order[rank]];
-                let has_item = match source.advance_now() {
-                    Some(has_item) => has_item,
-                    None => source.advance().await?,
-                };
+            while let Some(rank) = self.unread.take().or_else(|| self.pass_key()) {
+                let has_item = self.sources[self.order[rank]].advance().await?;
                 self.reorder(rank, has_item);
                 if rank == 0 {
                     break;
                 }
             }
         }
+        Ok(self.enter_key())
+    }
+
+    /// Like [`Self::advance`], unless that would read or pause. After `None`, the caller must call that instead.
+    #[inline]
+    pub(crate) fn advance_now(&mut self) -> Option<bool> {
+        if self.steps.is_multiple_of(STEPS) || self.order.is_empty() {
+            return None;
+        }
+        assert!(self.unread.is_none(), "the caller has finished the last step");
+        self.unread = self.pass_key();
+        self.unread.is_none().then(|| self.enter_key())
+    }
+
+    /// Moves the sources past the current key. Stops at one that must read a block first, and returns its rank.
+    #[inline]
+    fn pass_key(&mut self) -> Option<usize> {
+        // Older layers pass the current key first, while its source still has it for the comparison.
+        loop {
+            let is_tied = |other: &usize| self.sources[*other].key() == self.key();
+            let rank = usize::from(self.may_be_tied && self.order.get(1).is_some_and(is_tied));
+            let Some(has_item) = self.sources[self.order[rank]].advance_now() else { return Some(rank) };
+            self.reorder(rank, has_item);
+            if rank == 0 {
+                return None;
+            }
+        }
+    }
+
+    /// Makes the first key of the sources the current one. Returns false if all have ended.
+    #[inline]
+    fn enter_key(&mut self) -> bool {
         self.steps += 1;
-        let Some(&first) = self.order.first() else { return Ok(false) };
+        let Some(&first) = self.order.first() else { return false };
         if self.has_predicates {
             // A hidden key has a tombstone, so that the caller can bound its work.
             self.hidden = self.sources[..first].iter().find_map(|it| it.predicate_tombstone(self.key()));
         }
-        Ok(true)
+        true
     }
 
     /// The current key. [`Self::advance`] must have returned true.

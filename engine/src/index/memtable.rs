@@ -192,6 +192,14 @@ impl Memtable {
         self.state.borrow().get(key, None).or_else(|| self.predicates.tombstone(key))
     }
 
+    /// Speeds up the next lookups of these keys.
+    pub(super) fn warm<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+        self.state.borrow().newest.warm(keys, |newest| match newest.entry.content() {
+            Some(SlotContent::Inline(value)) => value,
+            Some(SlotContent::InLog(_)) | None => &[],
+        });
+    }
+
     /// Whether the key has a value or a tombstone here.
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
         self.state.borrow().newest.find(key).is_some() || self.predicates.tombstone(key).is_some()

@@ -187,6 +187,11 @@ impl IndexView {
             .or_else(|| self.frozen.iter().find_map(|memtable| memtable.get(key)))
     }
 
+    /// Speeds up the next lookups of these keys in the active memtable.
+    pub(crate) fn warm_memtable<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+        self.active.memtable().warm(keys);
+    }
+
     /// Whether the frozen memtables have one write of the key, which is a put.
     pub(crate) fn has_only_put(&self, key: &[u8]) -> bool {
         let mut with_key = self.frozen.iter().filter(|memtable| memtable.contains(key));

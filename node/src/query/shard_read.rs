@@ -75,6 +75,29 @@ pub(super) struct ShardRead<'a> {
 /// Whether to continue reading. `Break` means that the part ends at [`ShardRead::end`].
 type Flow = Result<ControlFlow<()>, Stopped>;
 
+/// A key whose value decides whether it matches.
+struct Found<'a> {
+    sort_key: SortKey<'a>,
+    slot: SlotRef<'a>,
+    /// That of the index entry that led to the key.
+    stamp: Option<Stamp>,
+}
+
+/// Why a scan cannot continue with its next key.
+enum Interruption {
+    /// Another stream has passed the cursor, or a queue was skipped. The next turn seeks.
+    Overtaken,
+    /// The current key's value is in the log, or is corrupt.
+    ValueNotInline,
+    PartEnds,
+}
+
+impl<'a> Found<'a> {
+    fn scanned(key: &'a [u8], slot: SlotRef<'a>) -> Self {
+        Self { sort_key: SortKey { bytes: key, term_bytes: 0 }, slot, stamp: None }
+    }
+}
+
 impl<'a> ShardRead<'a> {
     /// Prepares to read the matches among `keys` whose sort keys are ahead of `progress`.
     pub(super) fn new(
@@ -236,7 +259,7 @@ impl<'a> ShardRead<'a> {
 
     /// Examines up to `count` keys in key order, as the view lends them. Returns `None` at the end of the range.
     async fn scan(&mut self, count: usize, turn: &mut Tally) -> Result<Option<ControlFlow<()>>, Stopped> {
-        let reader = self.reader;
+        let (reader, query) = (self.reader, self.query);
         let mut scan = match (self.scan.take(), self.keys.intersection(&self.progress.rest())) {
             (_, None) => return Ok(None),
             (Some(scan), Some(_)) => scan,
@@ -247,26 +270,57 @@ impl<'a> ShardRead<'a> {
                 reader.view.keys.scan_keys(rest.to_scan(self.query.direction), self.expected().max(least))
             }
         };
-        for _ in 0..count {
+        let mut remaining = count;
+        while remaining > 0 {
             reader.slice.proceed().await?;
-            let Some((key, slot)) = scan.next().await.map_err(|error| index_failure(&error))? else {
-                return Ok(None);
-            };
-            // Another stream has passed the cursor, or a queue was skipped. The next turn seeks.
-            if self.progress.has_reached(key) {
-                return Ok(Some(ControlFlow::Continue(())));
-            }
-            reader.slice.charge_keys(if slot.is_some() { 1 } else { TOMBSTONE_RUN_KEYS });
-            self.add_overhead(if slot.is_some() { 0 } else { TOMBSTONE_RUN_KEYS }, turn);
-            turn.examined += 1;
-            self.examined += 1;
-            self.examine(SortKey { bytes: key, term_bytes: 0 }, slot, None, None, turn).await?;
-            if self.ends_after(slot) {
-                return Ok(Some(ControlFlow::Break(())));
+            let visit = scan.visit(|key, slot| {
+                remaining -= 1;
+                match self.examine_scanned(key, slot, turn) {
+                    Ok(None) if remaining > 0 && !reader.slice.is_used_up() => ControlFlow::Continue(()),
+                    result => ControlFlow::Break(result),
+                }
+            });
+            let Some(result) = visit.await.map_err(|error| index_failure(&error))? else { return Ok(None) };
+            match result? {
+                None => {}
+                Some(Interruption::Overtaken) => return Ok(Some(ControlFlow::Continue(()))),
+                Some(Interruption::PartEnds) => return Ok(Some(ControlFlow::Break(()))),
+                Some(Interruption::ValueNotInline) => {
+                    let (key, slot) = scan.current();
+                    let found = Found::scanned(key, slot.expect("a key with a value has a slot"));
+                    let inspect = |value: &[u8]| self.inspect(&found, value, None, turn);
+                    Box::pin(reader.with_value(key, found.slot, query.filter_bytes, inspect)).await??;
+                    if self.ends_after(slot) {
+                        return Ok(Some(ControlFlow::Break(())));
+                    }
+                }
             }
         }
         self.scan = Some(scan);
         Ok(Some(ControlFlow::Continue(())))
+    }
+
+    /// Examines a key of the scan as far as that is possible without waiting.
+    #[inline(always)]
+    fn examine_scanned(
+        &mut self,
+        key: &[u8],
+        slot: Option<SlotRef<'_>>,
+        turn: &mut Tally,
+    ) -> Result<Option<Interruption>, Stopped> {
+        if self.progress.has_reached(key) {
+            return Ok(Some(Interruption::Overtaken));
+        }
+        self.reader.slice.charge_keys(if slot.is_some() { 1 } else { TOMBSTONE_RUN_KEYS });
+        self.add_overhead(if slot.is_some() { 0 } else { TOMBSTONE_RUN_KEYS }, turn);
+        turn.examined += 1;
+        self.examined += 1;
+        if let Some(slot) = self.advance(SortKey { bytes: key, term_bytes: 0 }, slot, turn)? {
+            let Some(value) = slot.inline_value(key) else { return Ok(Some(Interruption::ValueNotInline)) };
+            self.reader.slice.charge_bytes(value.len() + self.query.filter_bytes);
+            self.inspect(&Found::scanned(key, slot), value, None, turn)?;
+        }
+        Ok(self.ends_after(slot).then_some(Interruption::PartEnds))
     }
 
     /// Examines nominees in order, and adds the work to `turn`. Stale entries of `narrower` are told from other misses.
@@ -276,11 +330,14 @@ impl<'a> ShardRead<'a> {
         narrower: Option<&IndexRead>,
         turn: &mut Tally,
     ) -> Flow {
-        let (reader, keys) = (self.reader, self.keys);
+        let (reader, query, keys) = (self.reader, self.query, self.keys);
         let mut finder: Finder<'_> = reader.view.keys.finder();
         // The slots of the next nominees, which were read together because one of them was not cached.
         let mut loaded = Vec::new().into_iter();
         for (position, nominee) in nominees.iter().enumerate() {
+            if position.is_multiple_of(LOOKUPS_MAX) && nominees.len() > position + 1 {
+                finder.expect(nominees[position..].iter().take(LOOKUPS_MAX).map(Nominee::key));
+            }
             let (key, matches) = (nominee.key(), turn.matches);
             let is_inside = keys.contains(key);
             let mut owned = if is_inside { loaded.next() } else { Some(None) };
@@ -305,7 +362,11 @@ impl<'a> ShardRead<'a> {
             // Several entries can nominate a key, if the index is on elements or they are stale.
             if self.progress.is_ahead(&nominee.sort_key) {
                 turn.redeemed += usize::from(nominee.is_counted);
-                self.examine(nominee.borrowed(), slot, nominee.stamp, narrower, turn).await?;
+                if let Some(slot) = self.advance(nominee.borrowed(), slot, turn)? {
+                    let found = Found { sort_key: nominee.borrowed(), slot, stamp: nominee.stamp };
+                    let inspect = |value: &[u8]| self.inspect(&found, value, narrower, turn);
+                    reader.with_value(key, slot, query.filter_bytes, inspect).await??;
+                }
             }
             if turn.matches == matches && is_inside {
                 reader.record_miss(key);
@@ -318,6 +379,7 @@ impl<'a> ShardRead<'a> {
     }
 
     /// Charges the part for a key that it has examined. Returns whether the part ends there.
+    #[inline(always)]
     fn ends_after(&mut self, slot: Option<SlotRef<'_>>) -> bool {
         self.charged += usize::from(!self.end.is_empty());
         // A short value takes too little time to read the clock for each. But whole turns of all shards can exceed the
@@ -328,52 +390,57 @@ impl<'a> ShardRead<'a> {
         self.is_at_limit() || (!is_quick && self.is_complete())
     }
 
-    /// Advances to a sort key, and adds its key to the part if it matches. `stamp` is that of the entry that led here.
-    async fn examine(
+    /// Advances to a sort key, and adds its key to the part if it matches whatever its value. Returns the slot if the
+    /// value decides; the caller then passes that to [`Self::inspect`].
+    #[inline(always)]
+    fn advance<'s>(
         &mut self,
         sort_key: SortKey<'_>,
-        slot: Option<SlotRef<'_>>,
-        stamp: Option<Stamp>,
-        narrower: Option<&IndexRead>,
+        slot: Option<SlotRef<'s>>,
         turn: &mut Tally,
-    ) -> Result<(), Stopped> {
+    ) -> Result<Option<SlotRef<'s>>, Stopped> {
         self.progress.advance(sort_key.bytes);
         if !self.rules.is_confined || self.keys.contains(sort_key.key()) {
             sort_key.bytes.clone_into(&mut self.end);
         }
         let Some(slot) = slot else {
             turn.stale += 1;
-            return Ok(());
+            return Ok(None);
         };
-        let (reader, key, terms) = (self.reader, sort_key.key(), self.rules.terms);
+        let (reader, key) = (self.reader, sort_key.key());
         if self.query.skips_queues()
             && let Some(QueueKey { prefix, .. }) = QueueKey::parse(key)
         {
             self.skip_prefix(prefix);
-            return Ok(());
+            return Ok(None);
         }
         if self.query.excepts(key) || !reader.is_visible(key, slot)? {
-            return Ok(());
+            return Ok(None);
         }
-        let deadline = || reader.source.deadline_to_wire(slot.deadline, &reader.view.time);
-        if self.matches.add_unread(sort_key, slot, deadline) {
-            turn.matches += 1;
-            return Ok(());
-        }
-        let is_proven = stamp == Some(Stamp::new(slot.version.0, slot.checksum));
-        let (query, matches) = (self.query, &mut self.matches);
-        let inspect = |value: &[u8]| -> Result<(), Failure> {
-            let is_stale = |index: &IndexRead| {
-                index.access.first_term(&index.fields.stored_terms(key, value)).is_none()
-                    || !sort_key.is_current(query, terms, value)
-            };
-            match matches.add(sort_key, slot, (value, is_proven), deadline)? {
-                true => turn.matches += 1,
-                false => turn.stale += usize::from(narrower.is_some_and(is_stale)),
-            }
-            Ok(())
+        let is_added = self.matches.add_unread(sort_key, slot, || reader.deadline_to_wire(slot));
+        turn.matches += usize::from(is_added);
+        Ok((!is_added).then_some(slot))
+    }
+
+    /// Adds a key to the part if its value matches. Stale entries of `narrower` are told from other misses.
+    #[inline(always)]
+    fn inspect(
+        &mut self,
+        &Found { sort_key, slot, stamp }: &Found<'_>,
+        value: &[u8],
+        narrower: Option<&IndexRead>,
+        turn: &mut Tally,
+    ) -> Result<(), Failure> {
+        let is_proven = stamp.is_some_and(|stamp| stamp == Stamp::new(slot.version.0, slot.checksum));
+        let is_stale = |index: &IndexRead| {
+            index.access.first_term(&index.fields.stored_terms(sort_key.key(), value)).is_none()
+                || !sort_key.is_current(self.query, self.rules.terms, value)
         };
-        reader.with_value(key, slot, query.filter_bytes, inspect).await?.map_err(Stopped::Failed)
+        match self.matches.add(sort_key, slot, (value, is_proven), || self.reader.deadline_to_wire(slot))? {
+            true => turn.matches += 1,
+            false => turn.stale += usize::from(narrower.is_some_and(is_stale)),
+        }
+        Ok(())
     }
 
     /// Moves past a prefix in which nothing matches, so that the work does not grow with the depth of a queue.

@@ -56,13 +56,18 @@ impl<'a> Slice<'a> {
     /// # Errors
     /// The deadline has passed, or the caller has gone. Each shard fails by itself, so no read in flight is dropped.
     pub(super) async fn proceed(&self) -> Result<(), Failure> {
-        if self.units.get() < SLICE_UNITS {
-            return Ok(());
-        }
+        if self.is_used_up() { Box::pin(self.wait_for_next()).await } else { Ok(()) }
+    }
+
+    pub(super) fn is_used_up(&self) -> bool {
+        self.units.get() >= SLICE_UNITS
+    }
+
+    async fn wait_for_next(&self) -> Result<(), Failure> {
         // The turn is not held during the slice, which may wait for the disk.
         let _turn = self.turn.get_or_init(|| Budget::new(1)).take(1).await;
         // Check again: another shard of the request may have started a new slice meanwhile.
-        if self.units.get() >= SLICE_UNITS {
+        if self.is_used_up() {
             self.interest.check()?;
             if self.runtime.now() > self.deadline {
                 return Err(Failure::deadline());

@@ -10,6 +10,7 @@ use krita_node_machine::indexes::Stamp;
 use krita_node_replica::replica::reads::{Stopped, index_failure};
 use krita_node_replica::replica::source::{ReadSource, ShardView};
 use krita_proto::placement::PlacedRange;
+use krita_proto::v1;
 use krita_runtime::Instant;
 
 use crate::query::slice::Slice;
@@ -119,6 +120,10 @@ impl ViewReader<'_> {
     pub(super) fn is_visible(&self, key: &[u8], slot: SlotRef<'_>) -> Result<bool, Stopped> {
         Ok(self.part.is_none_or(|part| part.contains_key(key))
             && self.view.time.is_live(key, slot.deadline).map_err(Stopped::Postponed)?)
+    }
+
+    pub(super) fn deadline_to_wire(&self, slot: SlotRef<'_>) -> Option<v1::Deadline> {
+        self.source.deadline_to_wire(slot.deadline, &self.view.time)
     }
 
     /// Passes the key's value to `inspect`, which evaluates a filter of `filter_bytes`.

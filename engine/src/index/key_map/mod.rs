@@ -9,7 +9,7 @@ mod hashes;
 mod tests;
 mod tree;
 
-use std::ops::{Bound, Range};
+use std::ops::{BitXor as _, Bound, Range};
 
 use bytes::Bytes;
 
@@ -24,6 +24,10 @@ const CHUNK_KEYS: usize = 128;
 /// Copies of this many keys share a buffer, if they fit into this size. Each pins the buffer, so it is small.
 const SHARED_KEYS: usize = 32;
 const SHARED_BYTES_MAX: usize = 4 << 10;
+
+/// The size of a cache line, and how many of a key or a value are warmed. The CPU fetches later ones by itself.
+const LINE_BYTES: usize = 64;
+const WARMED_LINES: usize = 3;
 
 /// The number of a key in its map, in insertion order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -78,6 +82,17 @@ impl<V> KeyMap<V> {
             return None;
         }
         self.confirm(key, self.hashes.get(hash_of(key))?)
+    }
+
+    /// Loads into the CPU's cache what lookups of these keys will read, and the start of each value's `bytes`. A lookup
+    /// is a chain of cache misses. Here each link is followed for all keys in turn, so that their misses overlap.
+    pub(super) fn warm<'a>(&self, keys: impl Iterator<Item = &'a [u8]>, bytes: impl Fn(&V) -> &[u8]) {
+        let hashes: Vec<_> = keys.map(hash_of).collect();
+        let ids: Vec<_> = hashes.into_iter().filter_map(|hash| self.hashes.get(hash)).collect();
+        let items: Vec<_> =
+            ids.iter().map(|id| self.at(*id)).map(|(key, value)| [key, bytes(value)]).collect();
+        let touch = |bytes: &&[u8]| bytes.iter().step_by(LINE_BYTES).take(WARMED_LINES).fold(0, u8::bitxor);
+        std::hint::black_box(items.iter().flatten().map(touch).fold(0, u8::bitxor));
     }
 
     /// Sets a key's value, and returns the previous one.
