@@ -74,6 +74,9 @@ impl<'a> Scan<'a> {
     }
 
     /// The item at which the last [`Self::visit`] broke.
+    ///
+    /// # Panics
+    /// May panic if that call has not returned an item.
     pub fn current(&self) -> (&[u8], Option<SlotRef<'_>>) {
         let cursor = self.cursor.as_ref().expect("the scan is at an item");
         (cursor.key(), cursor.entry().slot())

@@ -87,8 +87,8 @@ struct Found<'a> {
 enum Interruption {
     /// Another stream has passed the cursor, or a queue was skipped. The next turn seeks.
     Overtaken,
-    /// The current key's value is in the log, or is corrupt.
-    ValueNotInline,
+    /// The current key's value is in the log or is corrupt, or must wait for the next slice.
+    MustWait,
     PartEnds,
 }
 
@@ -285,7 +285,7 @@ impl<'a> ShardRead<'a> {
                 None => {}
                 Some(Interruption::Overtaken) => return Ok(Some(ControlFlow::Continue(()))),
                 Some(Interruption::PartEnds) => return Ok(Some(ControlFlow::Break(()))),
-                Some(Interruption::ValueNotInline) => {
+                Some(Interruption::MustWait) => {
                     let (key, slot) = scan.current();
                     let found = Found::scanned(key, slot.expect("a key with a value has a slot"));
                     let inspect = |value: &[u8]| self.inspect(&found, value, None, turn);
@@ -316,7 +316,9 @@ impl<'a> ShardRead<'a> {
         turn.examined += 1;
         self.examined += 1;
         if let Some(slot) = self.advance(SortKey { bytes: key, term_bytes: 0 }, slot, turn)? {
-            let Some(value) = slot.inline_value(key) else { return Ok(Some(Interruption::ValueNotInline)) };
+            // Other shards of the request may have used up the slice while this one was reading a block.
+            let value = if self.reader.slice.is_used_up() { None } else { slot.inline_value(key) };
+            let Some(value) = value else { return Ok(Some(Interruption::MustWait)) };
             self.reader.slice.charge_bytes(value.len() + self.query.filter_bytes);
             self.inspect(&Found::scanned(key, slot), value, None, turn)?;
         }

@@ -87,6 +87,9 @@ impl<V> KeyMap<V> {
     /// Loads into the CPU's cache what lookups of these keys will read, and the start of each value's `bytes`. A lookup
     /// is a chain of cache misses. Here each link is followed for all keys in turn, so that their misses overlap.
     pub(super) fn warm<'a>(&self, keys: impl Iterator<Item = &'a [u8]>, bytes: impl Fn(&V) -> &[u8]) {
+        if self.arena.0.is_empty() {
+            return;
+        }
         let hashes: Vec<_> = keys.map(hash_of).collect();
         let ids: Vec<_> = hashes.into_iter().filter_map(|hash| self.hashes.get(hash)).collect();
         let items: Vec<_> =
