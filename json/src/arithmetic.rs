@@ -326,6 +326,9 @@ mod tests {
             ("1e40", "-1e-3", "9999999999999999999999999999999999999999.999"),
         ] {
             assert_eq!(number(left).checked_add(&number(right)).unwrap().to_string(), sum);
+            let mut total = number(left);
+            total.add_text(right).unwrap();
+            assert_eq!(total.to_string(), sum);
         }
     }
 

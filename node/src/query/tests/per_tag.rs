@@ -97,29 +97,37 @@ fn stamp_that_a_put_has_written_spares_a_listing_the_parse() {
 
 #[test]
 fn poller_passes_few_entries_in_either_direction_and_sees_a_key_that_returns() {
-    for reverse in [false, true] {
+    // A checkpoint turns the stale entries into tombstones.
+    for (reverse, has_checkpoints) in [(false, false), (true, false), (false, true), (true, true)] {
         run(async move |fixture| {
             fixture.context.store().enable_inline_values().await.unwrap();
             fixture.create_instant_index("d/", "status, created").await;
             fixture.step(1, Vec::new(), Step::Index(IndexStep::Cleaned(CLEANED_BY_CHECKPOINTS))).await;
             let task = |number: usize, status| {
-                let created = if reverse { 1_000 - number } else { number };
-                put(format!("d/{number:03}"), format!(r#"{{"status": "{status}", "created": {created}}}"#))
+                let created = if reverse { 9_000 - number } else { number };
+                put(format!("d/{number:04}"), format!(r#"{{"status": "{status}", "created": {created}}}"#))
             };
-            fixture.write(1, (0..300).map(|number| task(number, "open"))).await;
+            // Most tasks stay open, or a merge would soon drop the tombstones.
+            fixture.write(1, (0..6_000).map(|number| task(number, "open"))).await;
             let next =
                 v1::Query { items_max: 1, reverse, ..ordered("created", filtered(r#"status = "open""#)) };
             let skipped = || fixture.context.store().statistics().tombstones_skipped;
             for number in 0..300 {
+                if has_checkpoints && number % 20 == 0 {
+                    let checkpoint = fixture.replica(1, |replica| replica.checkpoint());
+                    fixture.context.store().checkpoint(krita_engine::ShardId(1), checkpoint).await.unwrap();
+                }
                 let before = skipped();
                 let page = fixture.page(&next).await.unwrap();
-                assert_eq!(keys_of(&page.items), [format!("d/{number:03}")]);
+                assert_eq!(keys_of(&page.items), [format!("d/{number:04}")]);
                 assert!(page.examined <= 32, "round {number} has examined {}", page.examined);
                 assert!(skipped() - before <= 32, "round {number} has skipped {}", skipped() - before);
                 fixture.write(1, [task(number, "done")]).await;
             }
+            let removed = fixture.context.store().statistics().stale_entries_removed;
+            assert_eq!(removed, if has_checkpoints { 280 } else { 0 });
             fixture.write(1, [task(7, "open")]).await;
-            assert_eq!(keys_of(&fixture.page(&next).await.unwrap().items), ["d/007"]);
+            assert_eq!(keys_of(&fixture.page(&next).await.unwrap().items), ["d/0007"]);
         });
     }
 }
