@@ -291,17 +291,32 @@ pub fn queue_prefix(name: &str) -> Bytes {
 pub fn partition_prefix(name: &str, partition: u32) -> Bytes {
     match partition.checked_sub(PARTITIONS) {
         Some(tag) => partition_prefix(&format!("{name}/{{~{tag}{LOCAL_SUFFIX}"), 0),
-        None => format!("{name}/{{{:08x}.{partition}}}/", XxHash3_64::oneshot(name.as_bytes()) >> 32).into(),
+        None => [name.as_bytes(), &fixed_suffix(name, partition)].concat().into(),
     }
+}
+
+/// What follows the name in the prefix of a fixed partition. Each operation on a job needs this about ten times, so it
+/// avoids the cost of formatting.
+fn fixed_suffix(name: &str, partition: u32) -> [u8; 14] {
+    const { assert!(PARTITIONS <= 10, "a fixed partition has one digit") };
+    let (mut suffix, mut hash) = (*b"/{00000000.0}/", XxHash3_64::oneshot(name.as_bytes()));
+    for digit in &mut suffix[2..10] {
+        *digit = b"0123456789abcdef"[(hash >> 60) as usize];
+        hash <<= 4;
+    }
+    suffix[11] += partition as u8;
+    suffix
 }
 
 /// Returns the queue and the partition that have this prefix, if there are any.
 pub fn split_prefix(prefix: &[u8]) -> Option<(&str, u32)> {
-    let (name, tag) = str::from_utf8(prefix).ok()?.strip_suffix("}/")?.rsplit_once("/{")?;
-    let fixed = tag.rsplit_once('.')?.1.parse().ok().filter(|partition| *partition < PARTITIONS)?;
+    let (name, suffix @ [.., digit, _, _]) = prefix.split_last_chunk::<14>()?;
+    let (name, fixed) = (str::from_utf8(name).ok()?, u32::from(digit.wrapping_sub(b'0')));
+    (fixed < PARTITIONS && *suffix == fixed_suffix(name, fixed)).then_some(())?;
     let (name, partition) = split_local(name).unwrap_or((name, fixed));
-    (check_name(name.as_bytes()).is_ok() && partition_prefix(name, partition) == prefix)
-        .then_some((name, partition))
+    // A local partition has only one spelling of its tag.
+    let is_canonical = || partition == fixed || partition_prefix(name, partition) == prefix;
+    (check_name(name.as_bytes()).is_ok() && is_canonical()).then_some((name, partition))
 }
 
 /// The number of a queue's local partition with this tag; `None` if the queue cannot have it.
@@ -548,6 +563,24 @@ mod tests {
         assert!(of_one_request.is_sorted());
         assert_eq!(count(of_one_request, ""), 1);
         assert!(partition("é".repeat(16), "").is_err());
+    }
+
+    #[test]
+    fn prefix_has_its_stored_spelling_and_no_other() {
+        for (name, partition) in (0..200).map(|number| (format!("é/{number}"), number % PARTITIONS)) {
+            let stored =
+                format!("{name}/{{{:08x}.{partition}}}/", XxHash3_64::oneshot(name.as_bytes()) >> 32);
+            assert_eq!(partition_prefix(&name, partition), stored);
+            assert_eq!(split_prefix(stored.as_bytes()), Some((&name[..], partition)));
+        }
+        for prefix in [7, PARTITIONS + 13].map(|partition| partition_prefix("mail", partition)) {
+            for (at, byte) in (0..prefix.len()).flat_map(|at| (0..=u8::MAX).map(move |byte| (at, byte))) {
+                let changed = [&prefix[..at], &[byte], &prefix[at + 1..]].concat();
+                assert!(
+                    split_prefix(&changed).is_none_or(|(name, it)| partition_prefix(name, it) == changed)
+                );
+            }
+        }
     }
 
     #[test]

@@ -214,7 +214,7 @@ fn a_simulated_cluster_checks_out_and_lists() {
     counts::tags::check_out_and_list(CHECKOUTS);
 }
 
-/// Measured over REST with one client: 816,164 and 672,343 instructions. The bounds have at least 2 % of headroom.
+/// Measured over REST with one client: 833,178 and 613,754 instructions.
 #[test]
 #[ignore = "long suite"]
 fn checkout_and_small_query_stay_within_their_instructions() {
