@@ -41,6 +41,8 @@ impl PrefetchCache {
 
     pub(super) fn insert_states(&mut self, items: Vec<(Bytes, Option<KeyState>)>) {
         for (key, state) in items {
+            // The key may be a slice of a log entry, and would pin the whole buffer in which that has arrived.
+            let key = Bytes::copy_from_slice(&key);
             if self.states.insert(key.clone(), state).is_none() {
                 self.bytes += key.len();
                 self.order.push_back(key);
@@ -74,5 +76,19 @@ impl PrefetchCache {
                 *slot = newer.into_slot();
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefetched_keys_do_not_pin_the_buffer_of_their_entry() {
+        let (mut cache, buffer) = (PrefetchCache::default(), Bytes::from(vec![7; 64 << 10]));
+        cache.insert_states(vec![(buffer.slice(..8), None)]);
+        cache.replace_slots(vec![(buffer.slice(..9), None)]);
+        assert!(buffer.is_unique());
+        assert_eq!([8, 9, 10].map(|length| cache.state(&buffer[..length])), [Some(None), Some(None), None]);
     }
 }
