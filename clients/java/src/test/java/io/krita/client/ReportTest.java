@@ -92,7 +92,7 @@ class ReportTest {
     }
 
     @Test
-    void indexPerTagRejectsOnlyDuplicatesInsideATag() {
+    void indexPerTagRejectsOnlyDuplicatesInsideATag() throws InterruptedException {
         Indexes.Definition index = Indexes.Definition.of(name, key, "a").perTag().unique();
         db.indexes().create(index);
         db.indexes().await(name);
