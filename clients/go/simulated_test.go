@@ -41,12 +41,16 @@ func (s script) RoundTrip(r *http.Request) (*http.Response, error) {
 }
 
 func simulate(t *testing.T, s script, test func(*testing.T, *Client)) {
+	simulateOver(t, s, test)
+}
+
+func simulateOver(t *testing.T, transport http.RoundTripper, test func(*testing.T, *Client)) {
 	synctest.Test(t, func(t *testing.T) {
 		var tokens atomic.Int32
 		c, err := Connect(t.Context(), Config{
 			Nodes:         []string{"a.invalid:1"},
 			TokenFunc:     func(context.Context) (string, error) { return fmt.Sprint(tokens.Add(1)), nil },
-			WrapTransport: func(http.RoundTripper) http.RoundTripper { return s },
+			WrapTransport: func(http.RoundTripper) http.RoundTripper { return transport },
 		})
 		is(t, err, nil)
 		defer c.Close()
@@ -202,19 +206,28 @@ func TestDeclaredCauseTakesPrecedenceOverDelay(t *testing.T) {
 	equal(t, []bool{lost("lost_shard", 50), lost("", 1000), lost("", 50)}, []bool{true, true, false})
 }
 
+// Once it is set, the first node responds to nothing. If it passed a probe, the client would rightly return to it.
+type hangingNode struct{ atomic.Bool }
+
+func (h *hangingNode) RoundTrip(r *http.Request) (*http.Response, error) {
+	if h.Load() && r.Host == "a.invalid:1" {
+		<-r.Context().Done()
+		return nil, io.ErrUnexpectedEOF
+	}
+	return script(func(*http.Request) (int, string) { return 200, "{}" }).RoundTrip(r)
+}
+
 func TestHungNodeIsLeft(t *testing.T) {
 	for _, timeout := range []time.Duration{time.Second, time.Minute} {
-		simulate(t, func(r *http.Request) (int, string) {
-			if r.Host == "a.invalid:1" {
-				<-r.Context().Done()
-				return 0, ""
-			}
-			return 200, "{}"
-		}, func(t *testing.T, c *Client) {
+		var hangs hangingNode
+		simulateOver(t, &hangs, func(t *testing.T, c *Client) {
 			ctx, cancel := context.WithTimeout(t.Context(), timeout)
 			defer cancel()
 			synctest.Wait()
+			equal(t, c.nodes.choose("", ""), "https://a.invalid:1")
+			hangs.Store(true)
 			equal(t, c.Delete(ctx, "k") == nil, timeout > attemptLimit)
+			synctest.Wait()
 			equal(t, c.nodes.choose("", ""), "https://b.invalid:1")
 		})
 	}
