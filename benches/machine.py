@@ -128,6 +128,12 @@ def usage(*pids: int) -> Counter[str]:
     return total
 
 
+def idle_seconds() -> list[float]:
+    """Returns how long each CPU has been idle, which includes waiting for the disk."""
+    ticks = re.findall(r"^cpu\d+ \d+ \d+ \d+ (\d+) (\d+)", Path("/proc/stat").read_text(), re.MULTILINE)
+    return [(int(idle) + int(waiting)) / os.sysconf("SC_CLK_TCK") for idle, waiting in ticks]
+
+
 def peak_memory_bytes(pid: int) -> int:
     """Returns the most memory that a child process has had resident, or 0 if it has exited."""
     found = re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())

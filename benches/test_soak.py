@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from machine import BenchmarkError
-from workloads.soak import plan, shop
+from workloads.soak import plan, shop, verdict
 from workloads.soak.verdict import MIB, Books, Sample, Trend, Usage, cpu_percent, longest_stall, run_writes, trends
 
 RATE = 500
@@ -131,6 +131,13 @@ class Verdict(unittest.TestCase):
 
     def test_the_cpu_share_is_per_node(self) -> None:
         assert round(cpu_percent(*(Sample(it, 0, 0, dict.fromkeys("ab", healthy(it))) for it in (30, 90)))) == 33
+
+    def test_idle_time_is_per_cpu(self) -> None:
+        assert verdict.idle_percent(Sample(10, 0, 0, {}, [7, 3]), Sample(30, 0, 0, {}, [7, 18])) == [0, 75]
+
+    def test_nodes_share_a_cpu_only_if_there_are_too_few(self) -> None:
+        assert [plan.cpus([0, 1], node, 1) for node in range(3)] == [[1], [0], [1]]
+        assert [plan.cpus(list(range(2, 10)), node, 2) for node in range(3)] == [[9, 8], [7, 6], [5, 4]]
 
     def test_a_stall_counts_consecutive_seconds(self) -> None:
         assert [longest_stall(it) for it in ([3, 3], [0, 1, 0, 0])] == [0, 2]

@@ -175,7 +175,9 @@ def _check_trends(
     trends = [*verdict.trends(complete), verdict.run_writes(samples, complete[0].second)]
     header = ["Trend", f"At {complete[0].second:.0f} s", f"At {complete[-1].second:.0f} s", "Limit", "Level"]
     print_table(header, ([it.name, it.start, it.end, it.end_max, "yes" if it.is_level else "NO"] for it in trends))
-    print(f"The average node used {verdict.cpu_percent(complete[0], complete[-1]):.1f}% of a CPU.\n")
+    print(f"The average node used {verdict.cpu_percent(complete[0], complete[-1]):.1f}% of a CPU.")
+    idle = ", ".join(f"{percent:.0f}%" for percent in verdict.idle_percent(complete[0], complete[-1]))
+    print(f"The idle time of the machine's CPUs was {idle}.\n")
     if options.minutes < TREND_MINUTES_MIN:
         print(f"SKIP: the trends count only in a run of at least {TREND_MINUTES_MIN} minutes.\n")
         return []

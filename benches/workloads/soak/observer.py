@@ -64,7 +64,7 @@ class Observer:
         archiver_bytes = 0
         with suppress(FileNotFoundError, ProcessLookupError):
             archiver_bytes = machine.peak_memory_bytes(self._site.archiver.pid)
-        sample = Sample(self.now(), sum(self._checkouts.per_second), archiver_bytes, {})
+        sample = Sample(self.now(), sum(self._checkouts.per_second), archiver_bytes, {}, machine.idle_seconds())
         metrics = {}
         for host, process in list(self._site.processes.items()):
             # A node that is down does not respond. One that is starting or runs the older release may lack metrics.

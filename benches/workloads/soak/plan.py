@@ -1,4 +1,4 @@
-"""The schedule of a soak test, as a pure function of its length and its seed."""
+"""The schedule of a soak test and the CPUs of its nodes. All functions are pure."""
 
 import random
 from dataclasses import dataclass
@@ -71,3 +71,8 @@ def steps(planned: list[Event], seconds: int, upgrade_rate: int, rate: int) -> l
     ends += [(rate, seconds * CALM_PERCENT // 100), (rate, seconds)]
     starts = [0, *(end for _, end in ends)]
     return [(offered, end - start) for (offered, end), start in zip(ends, starts, strict=False)]
+
+
+def cpus(available: list[int], node: int, cores: int) -> list[int]:
+    """Returns the CPU of each core of a node. The first CPUs come last, because the kernel prefers them for clients."""
+    return [available[-1 - number % len(available)] for number in range(node * cores, (node + 1) * cores)]

@@ -19,6 +19,7 @@ from options import krita_programs
 from systems.cluster import Setup, launch
 from systems.krita import Krita
 
+from workloads.soak import plan
 from workloads.soak.plan import NODES, Event, Kind
 from workloads.soak.verdict import MIB, SEGMENT_MIB
 
@@ -115,6 +116,11 @@ class Site(Krita):
         super()._form()
         self._headers["Content-Type"] = "application/json"
 
+    def _command(self, host: Host) -> list[object]:
+        # Some kernels pack threads that often sleep onto one CPU, where they queue while the other CPUs are idle.
+        cpus = plan.cpus(sorted(os.sched_getaffinity(0)), self.hosts.index(host), self.options.cores)
+        return [*super()._command(host), f"--pin-cpus={','.join(map(str, cpus))}"]
+
     def _restart(self, host: Host) -> None:
         self.start(host, seconds=RECOVERY_SECONDS_MAX)
         ready = "/readyz?caught_up=true"
@@ -194,7 +200,6 @@ def open_site(options: Namespace, older: Path | None = None) -> Iterator[Site]:
         "segment_bytes": SEGMENT_MIB * MIB,
         "checkpoint_after_bytes": 4 * SEGMENT_MIB * MIB,
         "scrub_bytes_per_second": "64MiB",
-        "pin_cpus": "off",
     }
     own = Namespace(**{**vars(options), "programs": older or options.programs, "encrypt_at_rest": not older})
     with launch(Site, own, Setup(NODES, tls=True, settings=settings, cpu_percent=options.cpu)) as site:

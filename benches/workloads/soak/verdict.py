@@ -7,7 +7,7 @@ every checkout leaks. So the space that a new order adds has an absolute limit, 
 import itertools
 import statistics
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from machine import expect
 
@@ -50,6 +50,8 @@ class Sample:
     checkouts: int
     archiver_peak_bytes: int
     nodes: dict[str, Usage]
+    # Of each of the machine's CPUs, since it has started.
+    idle_seconds: list[float] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
@@ -128,6 +130,12 @@ def cpu_percent(first: Sample, last: Sample) -> float:
     """Returns the share of one CPU that the average node has used between two complete samples."""
     spent = statistics.mean(last.nodes[node].cpu_seconds - it.cpu_seconds for node, it in first.nodes.items())
     return 100 * spent / (last.second - first.second)
+
+
+def idle_percent(first: Sample, last: Sample) -> list[float]:
+    """Returns how idle each of the machine's CPUs was between two samples."""
+    pairs = zip(first.idle_seconds, last.idle_seconds, strict=True)
+    return [100 * (after - before) / (last.second - first.second) for before, after in pairs]
 
 
 def longest_stall(per_second: Sequence[int]) -> int:
