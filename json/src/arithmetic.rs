@@ -45,10 +45,14 @@ impl Number {
     pub fn parse(text: &str) -> Result<Self, Error> {
         let parts = Parts::of(text.as_bytes())
             .ok_or_else(|| Error::new("a number must be in JSON syntax, such as 7, -0.5 or 1e6"))?;
-        if let Some((coefficient, scale)) = parts.short() {
-            return Ok(Self { coefficient: Coefficient::Small(coefficient), scale });
+        let digits = parts.integer.iter().chain(parts.fraction).map(|byte| byte - b'0');
+        if parts.exponent == 0 && parts.integer.len() + parts.fraction.len() <= u64::MAX.ilog10() as usize {
+            let magnitude = i128::from(digits.fold(0_u64, |sum, digit| sum * 10 + u64::from(digit)));
+            let coefficient =
+                Coefficient::Small(if parts.sign == Sign::Minus { -magnitude } else { magnitude });
+            return Ok(Self { coefficient, scale: parts.fraction.len() as u32 });
         }
-        let digits = parts.digits().skip_while(|digit| *digit == 0);
+        let digits = digits.skip_while(|digit| *digit == 0);
         let significant = digits.clone().count();
         let scale = (parts.fraction.len() as i64).saturating_sub(parts.exponent);
         let limit = NUMBER_DIGITS_MAX as i64;
@@ -83,20 +87,6 @@ impl Number {
             return Err(too_many_digits());
         }
         Ok(Self { coefficient: Coefficient::new(sum), scale })
-    }
-
-    /// Adds a number in JSON syntax. Amounts are usually short and have one scale, so they are added in place.
-    #[inline]
-    pub(crate) fn add_text(&mut self, text: &str) -> Result<(), Error> {
-        if let Coefficient::Small(sum) = &mut self.coefficient
-            && let Some((term, scale)) = Parts::of(text.as_bytes()).and_then(|parts| parts.short())
-            && let Some(total) = sum.checked_add(term).filter(|_| scale == self.scale)
-        {
-            *sum = total;
-        } else {
-            *self = self.checked_add(&Self::parse(text)?)?;
-        }
-        Ok(())
     }
 
     /// Divides by `divisor`, or returns `None` if it is zero. The quotient has at least the scale of `self`.
@@ -247,23 +237,7 @@ struct Parts<'a> {
 }
 
 impl<'a> Parts<'a> {
-    /// The coefficient and the scale of a number that has no exponent, and whose digits fit in 64 bits.
-    #[inline]
-    fn short(&self) -> Option<(i128, u32)> {
-        let is_short =
-            self.exponent == 0 && self.integer.len() + self.fraction.len() <= u64::MAX.ilog10() as usize;
-        is_short.then(|| {
-            let magnitude = i128::from(self.digits().fold(0_u64, |sum, digit| sum * 10 + u64::from(digit)));
-            (if self.sign == Sign::Minus { -magnitude } else { magnitude }, self.fraction.len() as u32)
-        })
-    }
-
-    fn digits(&self) -> impl Iterator<Item = u8> + Clone {
-        self.integer.iter().chain(self.fraction).map(|byte| byte - b'0')
-    }
-
     /// Returns `None` if `text` is not a JSON number.
-    #[inline]
     fn of(text: &'a [u8]) -> Option<Self> {
         let (sign, text) = text.strip_prefix(b"-").map_or((Sign::Plus, text), |rest| (Sign::Minus, rest));
         let (integer, rest) = split_digits(text)?;
@@ -326,9 +300,6 @@ mod tests {
             ("1e40", "-1e-3", "9999999999999999999999999999999999999999.999"),
         ] {
             assert_eq!(number(left).checked_add(&number(right)).unwrap().to_string(), sum);
-            let mut total = number(left);
-            total.add_text(right).unwrap();
-            assert_eq!(total.to_string(), sum);
         }
     }
 

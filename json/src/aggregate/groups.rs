@@ -176,7 +176,7 @@ impl State {
         let contributes = match function {
             Function::Count => text != "null",
             Function::Sum | Function::Average if is_number(text) => {
-                self.sum.add_text(text)?;
+                self.sum = self.sum.checked_add(&Number::parse(text)?)?;
                 true
             }
             Function::Sum | Function::Average => false,
