@@ -162,6 +162,7 @@ pub use publish::Checkpoint;
 pub use range::{Direction, KeyRange, ScanPage, ScanRange};
 pub use range_repair::{DamagedRange, RangeCopy};
 pub use read_watch::ReadHealth;
+pub use run::HeldEntry;
 pub use salvage::note_lost_writes;
 pub use scan::{Finder, NotCached, Scan};
 pub use snapshot::{Installer, RunPart, SnapshotSource};

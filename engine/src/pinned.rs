@@ -8,7 +8,7 @@ use crate::error::ReadError;
 use crate::index::{Generation, IndexView, PageLimits};
 use crate::inner::Inner;
 use crate::range::{ScanPage, ScanRange};
-use crate::run::Entry;
+use crate::run::{Entry, HeldEntry};
 use crate::scan::{Finder, Scan, prefix_end};
 use crate::shard::Shard;
 use crate::spaces::SpaceView;
@@ -121,6 +121,12 @@ impl PinnedView {
         let cursor =
             if range.is_empty() { None } else { Some(view.index().prefix_cursor(prefix, range).await) };
         Scan::new(&self.inner, (self.shard, space), range, cursor)
+    }
+
+    /// The newest entry of each key, which may be a tombstone. Each may hold a block instead of a copy of its value, so
+    /// pass only a few keys.
+    pub async fn hold_many(&self, keys: &[&[u8]]) -> Result<Vec<Option<HeldEntry>>, ReadError> {
+        self.view.hold_many(keys).await.inspect_err(|error| self.inner.report_index(self.shard, error))
     }
 
     /// Looks up keys in memory.

@@ -5,6 +5,7 @@ use std::ops::Bound;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use krita_runtime::Runtime;
 
@@ -15,7 +16,7 @@ use super::{Generation, Now};
 use crate::epochs::Epoch;
 use crate::error::ReadError;
 use crate::range::{Direction, ScanPage, ScanRange, successor};
-use crate::run::{Entry, Run, RunCursor, Use};
+use crate::run::{Entry, HeldEntry, Run, RunCursor, Use};
 use crate::types::{INLINE_DATA_BYTES_MAX, SegmentId, Slot};
 
 /// How many lookups of one call may read at the same time.
@@ -236,6 +237,27 @@ impl IndexView {
             }
         }
         Ok(kept)
+    }
+
+    /// The newest entry of each key, which may be a tombstone. Inline values stay in their blocks.
+    pub(crate) async fn hold_many(&self, keys: &[&[u8]]) -> Result<Vec<Option<HeldEntry>>, ReadError> {
+        let mut entries = Vec::with_capacity(keys.len());
+        for group in keys.chunks(READS_AT_ONCE) {
+            entries.extend(try_join_all(group.iter().map(|key| self.hold(key))).await?);
+        }
+        Ok(entries)
+    }
+
+    async fn hold(&self, key: &[u8]) -> Result<Option<HeldEntry>, ReadError> {
+        if let Some(entry) = self.in_memtables(key) {
+            return Ok(Some(HeldEntry::owned(entry)));
+        }
+        for file in self.runs.iter().filter_map(|run| run.file_for(key)) {
+            if let Some(held) = file.hold(key).await? {
+                return Ok(Some(held));
+            }
+        }
+        Ok(None)
     }
 
     /// Up to `items_max` keys in order, from `start` up to but not including `end`, or to the last key without an

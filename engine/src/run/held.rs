@@ -1,12 +1,30 @@
-//! The block of a run in which a [`crate::Finder`] has last looked for a key.
+//! Blocks that lookups hold, so that they can lend their entries.
 
 use bytes::Bytes;
 
-use super::RunFile;
 use super::block::{self, Located};
-use crate::borrowed::EntryRef;
+use super::{Entry, RunFile};
+use crate::borrowed::{EntryRef, SlotRef};
 use crate::scan::NotCached;
 
+/// A key's entry. It holds the block of its inline value, which the cache may evict meanwhile.
+pub struct HeldEntry {
+    pub(super) block: Bytes,
+    pub(super) found: Located,
+}
+
+impl HeldEntry {
+    pub(crate) fn owned(entry: Entry) -> Self {
+        Self { block: Bytes::new(), found: Located::Other(entry) }
+    }
+
+    /// The key's slot; `None` if it was deleted.
+    pub fn slot(&self) -> Option<SlotRef<'_>> {
+        self.found.within(&self.block).slot()
+    }
+}
+
+/// The block of a run in which a [`crate::Finder`] has last looked for a key.
 #[derive(Default)]
 pub(crate) struct HeldBlock<'a> {
     /// The file, the block's number in it, and its bytes.

@@ -75,6 +75,7 @@ pub(crate) use envelope::{BlockKind, RUN_MAGIC};
 #[cfg(test)]
 pub(crate) use footer::FOOTER_BYTES;
 pub(crate) use held::HeldBlock;
+pub use held::HeldEntry;
 pub(crate) use placement::{PlacedFile, Placement, assemble, records};
 pub(crate) use read_ahead::Use;
 pub(crate) use sample::{Sample, Sampler};
@@ -82,7 +83,7 @@ pub(crate) use slice_cursor::RunCursor;
 pub(crate) use slices::{Run, Slice, random_key, splice};
 pub(crate) use writer::{FILE_ITEMS_MAX, RunWriter};
 
-use block::BlockCursor;
+use block::{BlockCursor, Located};
 use blocks::{Blocks, BlocksDecoder};
 use cleared::ClearedBlocks;
 use cursor::FileCursor;
@@ -347,16 +348,27 @@ impl RunFile {
 
     /// Looks up a key. It reads at most one data block, and a part of the filter. The future may be dropped.
     pub(crate) async fn get(self: &Rc<Self>, key: &[u8]) -> Result<Option<Entry>, ReadError> {
-        let Some(block) = self.locate(key) else { return Ok(self.predicates.tombstone(key)) };
+        Ok(self.hold(key).await?.map(|held| held.found.within(&held.block).to_entry()))
+    }
+
+    /// Like [`Self::get`], but leaves an inline value in its block.
+    pub(crate) async fn hold(self: &Rc<Self>, key: &[u8]) -> Result<Option<HeldEntry>, ReadError> {
+        let without_item = || self.predicates.tombstone(key).map(HeldEntry::owned);
+        let Some(block) = self.locate(key) else { return Ok(without_item()) };
         if let (Verdict::Unloaded(part), Some(filtered)) =
             (self.verdict(key), self.source.identity.filtered(key))
+            // A cached block answers without I/O.
+            && self.caches.touch(self.block_key(block)).is_none()
             && !self.passes_after_loading(part, filtered).await
         {
-            return Ok(self.predicates.tombstone(key));
+            return Ok(without_item());
         }
         let bytes = self.block(block).await?;
-        let found = block::search(&bytes, key).map_err(|block::Malformed| self.malformed(block))?;
-        Ok(found.map(|entry| self.footer.resolve(entry)).or_else(|| self.predicates.tombstone(key)))
+        Ok(match block::locate(&bytes, key).map_err(|block::Malformed| self.malformed(block))? {
+            None => without_item(),
+            Some(Located::Other(entry)) => Some(HeldEntry::owned(self.footer.resolve(entry))),
+            Some(found @ Located::Inline { .. }) => Some(HeldEntry { block: bytes, found }),
+        })
     }
 
     /// The run's predicate tombstones. They also hide keys outside the range of its items.

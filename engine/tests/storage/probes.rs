@@ -113,6 +113,8 @@ fn finder_and_scan_lend_what_lookups_return_under_an_overlay() {
         for number in (0..610).chain((0..610).rev()).chain((0..610).map(|number| number * 37 % 610)) {
             assert_eq!(finder.find(&keys[number]).unwrap().map(|slot| slot.to_slot()), slots[number]);
         }
+        let held = view.hold_many(&Vec::from_iter(keys.iter().map(|key| &key[..]))).await.unwrap();
+        assert_eq!(Vec::from_iter(held.iter().map(|it| Some(it.as_ref()?.slot()?.to_slot()))), slots);
         let mut expected: Vec<_> =
             keys.iter().zip(slots).filter_map(|(key, slot)| Some((key.to_vec(), slot?))).collect();
         for direction in [krita_engine::Direction::Forward, krita_engine::Direction::Backward] {
@@ -124,6 +126,22 @@ fn finder_and_scan_lend_what_lookups_return_under_an_overlay() {
             assert_eq!(items, expected);
             expected.reverse();
         }
+    });
+}
+
+#[test]
+fn neighbouring_keys_borrow_from_one_block_that_the_cache_does_not_keep() {
+    let shard = sliced(Options { block_cache_bytes: 0, ..roomy() });
+    shard.put("k", 0..4, 100);
+    shard.checkpoint();
+    shard.run(async |store| {
+        let (view, keys) = (store.pinned(SHARD).unwrap(), [0, 1].map(|number| data_key("k", number)));
+        assert!(view.finder().find(&keys[0]).is_err());
+        let held = view.hold_many(&[&keys[0], &keys[1]]).await.unwrap();
+        let value = |at: usize| held[at].as_ref().unwrap().slot().unwrap().inline_value(&keys[at]).unwrap();
+        // Only the second item's header is between them, which no allocator would arrange.
+        let gap = value(1).as_ptr().addr().wrapping_sub(value(0).as_ptr_range().end.addr());
+        assert!((1..12).contains(&gap), "{gap}");
     });
 }
 

@@ -334,7 +334,7 @@ impl<'a> ShardRead<'a> {
     ) -> Flow {
         let (reader, query, keys) = (self.reader, self.query, self.keys);
         let mut finder: Finder<'_> = reader.view.keys.finder();
-        // The slots of the next nominees, which were read together because one of them was not cached.
+        // The entries of the next nominees, which were read together because one of them was not cached.
         let mut loaded = Vec::new().into_iter();
         for (position, nominee) in nominees.iter().enumerate() {
             if position.is_multiple_of(LOOKUPS_MAX) && nominees.len() > position + 1 {
@@ -342,9 +342,9 @@ impl<'a> ShardRead<'a> {
             }
             let (key, matches) = (nominee.key(), turn.matches);
             let is_inside = keys.contains(key);
-            let mut owned = if is_inside { loaded.next() } else { Some(None) };
+            let mut held = if is_inside { loaded.next() } else { Some(None) };
             let mut slot = None;
-            if owned.is_none() {
+            if held.is_none() {
                 reader.slice.proceed().await?;
                 reader.slice.charge_seeks(1);
                 match finder.find(key) {
@@ -353,12 +353,12 @@ impl<'a> ShardRead<'a> {
                         let next = nominees[position..].iter().take(self.expected().min(LOOKUPS_MAX));
                         let next: Vec<&[u8]> =
                             next.map(Nominee::key).filter(|key| keys.contains(key)).collect();
-                        loaded = Box::pin(reader.slots(&next)).await?.into_iter();
-                        owned = loaded.next();
+                        loaded = Box::pin(reader.entries(&next)).await?.into_iter();
+                        held = loaded.next();
                     }
                 }
             }
-            let slot = slot.or_else(|| Some(owned.as_ref()?.as_ref()?.borrowed()));
+            let slot = slot.or_else(|| held.as_ref()?.as_ref()?.slot());
             turn.examined += usize::from(!nominee.is_counted);
             self.examined += usize::from(!nominee.is_counted);
             // Several entries can nominate a key, if the index is on elements or they are stale.

@@ -4,7 +4,7 @@
 //! and stops when that is spent.
 
 use bytes::Bytes;
-use krita_engine::{Direction, Space};
+use krita_engine::{Direction, HeldEntry, Space};
 use krita_json::{OrderedFilter, Path, TermKind};
 use krita_net::Reservation;
 use krita_node_api::range::planning::IndexRead;
@@ -200,18 +200,15 @@ impl Sorter<'_> {
                 return Ok(Sorted::MemoryBusy);
             }
             let keys: Vec<&[u8]> = group.iter().map(Nominee::key).collect();
-            for (nominee, slot) in group.iter().zip(self.reader.slots(&keys).await?) {
-                let (key, Some(slot)) = (nominee.key(), slot) else {
+            for (nominee, entry) in group.iter().zip(self.reader.entries(&keys).await?) {
+                let (key, Some(slot)) = (nominee.key(), entry.as_ref().and_then(HeldEntry::slot)) else {
                     self.reader.record_miss(nominee.key());
                     continue;
                 };
-                if !self.reader.is_visible(key, slot.borrowed())? {
+                if !self.reader.is_visible(key, slot)? {
                     continue;
                 }
-                let term = self
-                    .reader
-                    .with_value(key, slot.borrowed(), self.query.filter_bytes, term_of_match)
-                    .await?;
+                let term = self.reader.with_value(key, slot, self.query.filter_bytes, term_of_match).await?;
                 if term.is_none() {
                     self.reader.record_miss(key);
                 }

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_engine::{Direction, Slot, SlotRef, Space};
+use krita_engine::{Direction, HeldEntry, SlotRef, Space};
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::Stamp;
 use krita_node_replica::replica::reads::{Stopped, index_failure};
@@ -105,15 +105,16 @@ impl ViewReader<'_> {
         items
     }
 
-    /// The slot of each key, in the order of `keys`.
-    pub(super) async fn slots(&self, keys: &[&[u8]]) -> Result<Vec<Option<Slot>>, Stopped> {
+    /// Reads the entry of each key, in the order of `keys`. Each may hold a block, so they must be few.
+    pub(super) async fn entries(&self, keys: &[&[u8]]) -> Result<Vec<Option<HeldEntry>>, Stopped> {
+        assert!(keys.len() <= LOOKUPS_MAX);
         if keys.is_empty() {
             return Ok(Vec::new());
         }
         self.slice.proceed().await?;
-        let slots = self.view.keys.get_many(keys).await.map_err(|error| index_failure(&error))?;
+        let entries = self.view.keys.hold_many(keys).await.map_err(|error| index_failure(&error))?;
         self.slice.charge_seeks(keys.len());
-        Ok(slots)
+        Ok(entries)
     }
 
     /// Whether the key is in the hash range to read, and has not expired.
