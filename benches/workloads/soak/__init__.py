@@ -1,5 +1,6 @@
 """Run the shop for hours through an upgrade and faults. Verify its books, and that its use of resources levels off."""
 
+import os
 import tempfile
 import time
 from argparse import ArgumentParser, Namespace
@@ -39,8 +40,11 @@ def add_options(parser: ArgumentParser) -> None:
 
 def run(options: Namespace) -> None:
     _prepare(options)
-    rate = options.rate or _half_capacity(options)
-    upgrade_rate = min(rate, _half_capacity(options, options.older))
+    older_rate, feature = _half_capacity(options, options.older)
+    # The orders keep the data model of the older feature version, so the new release must be measured with that.
+    same_model = Namespace(**{**vars(options), "set": [*options.set, f"feature_version_max={feature}"]})
+    rate = options.rate or _half_capacity(same_model)[0]
+    upgrade_rate = min(rate, older_rate)
     events = plan.events(options.minutes * 60, options.seed)
     steps = plan.steps(events, options.minutes * 60, upgrade_rate, rate)
     quota = f"{options.cpu}% of a CPU" if options.cpu else "no CPU quota"
@@ -64,6 +68,8 @@ def run(options: Namespace) -> None:
 def _prepare(options: Namespace) -> None:
     if options.minutes > MINUTES_MAX:
         raise BenchmarkError(f"--minutes must be at most {MINUTES_MAX}")
+    if options.cores > len(os.sched_getaffinity(0)):
+        raise BenchmarkError("--cores must not exceed the number of CPUs, because the soak test pins the cores")
     if options.jwt:
         raise BenchmarkError("cannot use --jwt: the soak test authenticates only with tokens")
     for name in "kritactl", "kritaclient", "krita-bench":
@@ -80,18 +86,19 @@ def _prepare(options: Namespace) -> None:
     log(f"saving the samples in {options.output}")
 
 
-def _half_capacity(options: Namespace, older: Path | None = None) -> int:
-    """Measures a closed loop of checkouts on a cluster of its own, with the same quotas and an archiver."""
+def _half_capacity(options: Namespace, older: Path | None = None) -> tuple[int, int]:
+    """Measures checkouts on a new cluster with the same quotas and an archiver. Also returns its feature version."""
     seconds = min(60, max(2, options.minutes // 2))
     with open_site(options, older) as site:
         site.archive_to(site.directory / "archive")
         site.restore_cpu_quotas()
         words = f"order --keys {shop.users(options.cache_mib)} --clients 192 --connections 12"
         result = generators.workload(site, f"{words} --warm-up {seconds // 2} --seconds {seconds}")
+        feature = int(site.control("status")[0]["feature_version"])
     log(f"the capacity of {site.server} is {result['ops_per_second']:,.0f} checkouts per second")
     if result["ops_per_second"] < 2:
         raise BenchmarkError(f"cannot measure the capacity: almost nothing succeeded: {result['errors']}")
-    return int(result["ops_per_second"] / 2)
+    return int(result["ops_per_second"] / 2), feature
 
 
 def _soak(

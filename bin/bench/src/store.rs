@@ -61,7 +61,7 @@ impl Store {
         Effect::Send { queue: self.queue(), body: JOB_BODY }
     }
 
-    /// Each order adds 1 to one spread counter.
+    /// Each order adds 1 to one spread counter, unless the cluster started without those.
     pub(crate) fn new_fee(&self) -> Option<Effect> {
         (!self.is_legacy()).then(|| Effect::AddSpread { key: self.fees().into(), delta: 1 })
     }
