@@ -94,7 +94,7 @@ def _half_capacity(options: Namespace, older: Path | None = None) -> tuple[int, 
         site.restore_cpu_quotas()
         words = f"order --keys {shop.users(options.cache_mib)} --clients 192 --connections 12"
         result = generators.workload(site, f"{words} --warm-up {seconds // 2} --seconds {seconds}")
-        feature = int(site.control("status")[0]["feature_version"])
+        feature = site.feature_version()
     log(f"the capacity of {site.server} is {result['ops_per_second']:,.0f} checkouts per second")
     if result["ops_per_second"] < 2:
         raise BenchmarkError(f"cannot measure the capacity: almost nothing succeeded: {result['errors']}")

@@ -48,6 +48,10 @@ class Site(Krita):
         """Returns one page of a query over REST, without retries."""
         return dict(json.loads(self._request(host.endpoint, "POST", "/v1/query", json.dumps(body))))
 
+    def feature_version(self) -> int:
+        """Returns the cluster's feature version."""
+        return int(self.control("cluster", "status")[0]["feature_version"])
+
     def kritaclient(self, *arguments: object) -> list[object]:
         """Returns a command line of kritaclient that prints JSON."""
         return [self.programs / "kritaclient", *self.connection(), "--timeout=2m", "-o", "json", *arguments]
