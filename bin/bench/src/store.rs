@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_cli::note;
 use krita_proto::feature::Feature;
 use kritaclient::{Client, IndexDefinition, NewJob, Query, v1};
 
@@ -84,6 +85,12 @@ impl Store {
     pub(crate) async fn create(&self, client: &Client) -> Result<(), Failure> {
         let needed = Feature::SpreadCounters.version().max(Feature::TagIndexes.version());
         self.is_legacy.store(client.feature_version().await? < needed, Ordering::Relaxed);
+        if self.workload == Workload::Order && self.is_legacy() {
+            note::say(format_args!(
+                "the cluster is below feature version {needed}: orders have global indexes and no fee, so the \
+                 results are not comparable with those of a newer cluster"
+            ));
+        }
         for (name, definition) in self.indexes() {
             client.create_index_with(&name, definition).await?;
         }
