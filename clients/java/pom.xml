@@ -5,7 +5,7 @@
 
   <groupId>io.krita</groupId>
   <artifactId>kritaclient</artifactId>
-  <version>0.4.0</version>
+  <version>0.5.0</version>
 
   <name>Krita client</name>
   <description>The Java client of Krita, a distributed key-value database with transactions and queues</description>
