@@ -229,6 +229,12 @@ features! {
     TagIndexes = 23,
     /// An aggregate can read whole values, such as counters.
     WholeValues = 23,
+    /// A purge or a deletion of a queue spares the jobs that were committed after its bound.
+    PurgesByCommit = 24,
+    /// Only a lock's own operations change its lease. Range deletes spare leases and queues.
+    ProtectedLeases = 24,
+    /// All cells of a spread counter expire and are overwritten together.
+    WholeCounters = 24,
 }
 
 /// The lowest feature version that this release supports.
