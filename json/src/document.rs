@@ -3,14 +3,8 @@
 //! What is skipped is still validated, without recursion, so a value may have any depth.
 
 use std::borrow::Cow;
-use std::fmt;
 
-use serde::Deserializer as _;
-use serde::de::{IgnoredAny, SeqAccess, Visitor};
-use serde_json::Deserializer;
-use serde_json::value::RawValue;
-
-use crate::scanner::{Member, visit_members};
+use crate::scanner::{Member, RawJson, unquote, visit_elements, visit_members};
 use crate::{Error, Path};
 
 /// The longest value whose members a [`Document`] caches. Their list can be several times as large as the value.
@@ -59,14 +53,12 @@ impl<'a> Document<'a> {
 
 /// Returns whether `value` is one JSON text in UTF-8.
 pub fn is_json(value: &[u8]) -> bool {
-    validate_json(value).is_ok()
+    str::from_utf8(value).is_ok_and(|text| visit_members(text, |_| ()).is_some())
 }
 
 /// Like [`is_json`], with an error that says where `value` is malformed.
 pub fn validate_json(value: &[u8]) -> Result<(), Error> {
-    let invalid = |reason: &dyn fmt::Display| Error::new(format!("the value must be JSON: {reason}"));
-    let text = str::from_utf8(value).map_err(|error| invalid(&error))?;
-    serde_json::from_str::<IgnoredAny>(text).map(drop).map_err(|error| invalid(&error))
+    RawJson::parse(value).map(drop).map_err(|error| Error::new(format!("the value must be JSON: {error}")))
 }
 
 pub(crate) fn is_object(text: &str) -> bool {
@@ -99,11 +91,7 @@ pub(crate) fn visit_from<'a>(
     visit: &mut dyn FnMut(&'a str) -> bool,
 ) -> bool {
     if elements.first() == Some(&depth) {
-        let mut each = |element| visit_from(element, names, depth, &elements[1..], visit);
-        return text.starts_with('[')
-            && Deserializer::from_str(text)
-                .deserialize_seq(Elements(&mut each))
-                .expect("the array is valid JSON");
+        return visit_elements(text, &mut |element| visit_from(element, names, depth, &elements[1..], visit));
     }
     let Some(name) = names.get(depth) else { return visit(text) };
     let mut found = None;
@@ -112,23 +100,9 @@ pub(crate) fn visit_from<'a>(
             found = Some(member.value);
         }
     };
-    visit_members(text, &mut keep_last).expect("the field is valid JSON");
-    found.is_some_and(|member| visit_from(member, names, depth + 1, elements, visit))
-}
-
-/// Returns the contents of a valid JSON string. An unpaired surrogate is encoded like any other code point (WTF-8), so
-/// byte order is code point order.
-pub(crate) fn unquote(quoted: &str) -> Cow<'_, [u8]> {
-    let contents = &quoted.as_bytes()[1..quoted.len() - 1];
-    if !contents.contains(&b'\\') {
-        return Cow::Borrowed(contents);
-    }
-    Cow::Owned(Deserializer::from_str(quoted).deserialize_bytes(Unescaped).expect("the string is valid JSON"))
-}
-
-/// Returns `text` as a JSON string.
-pub(crate) fn quote(text: &str) -> String {
-    serde_json::Value::from(text).to_string()
+    visit_members(text, &mut keep_last)
+        .and(found)
+        .is_some_and(|member| visit_from(member, names, depth + 1, elements, visit))
 }
 
 /// An object, as its text or as the list of its members.
@@ -196,37 +170,4 @@ fn find_at_depth<'a>(
 /// A name's bit in a Bloom filter of one word, which rules out most members without a search.
 fn name_bit(name: &[u8]) -> u64 {
     1 << ((7 * name.len() + usize::from(name.first().copied().unwrap_or(0))) % 64)
-}
-
-/// Visits the elements of an array until the function returns true.
-struct Elements<'v, 'a>(&'v mut dyn FnMut(&'a str) -> bool);
-
-impl<'a> Visitor<'a> for Elements<'_, 'a> {
-    type Value = bool;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an array")
-    }
-
-    fn visit_seq<A: SeqAccess<'a>>(self, mut array: A) -> Result<bool, A::Error> {
-        let mut done = false;
-        while let Some(element) = array.next_element::<&RawValue>()? {
-            done = done || (self.0)(element.get());
-        }
-        Ok(done)
-    }
-}
-
-struct Unescaped;
-
-impl Visitor<'_> for Unescaped {
-    type Value = Vec<u8>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a string")
-    }
-
-    fn visit_bytes<E>(self, bytes: &[u8]) -> Result<Vec<u8>, E> {
-        Ok(bytes.to_vec())
-    }
 }

@@ -5,9 +5,9 @@ use std::fmt;
 
 use krita_proto::released::v1;
 
-use crate::document::{is_object, quote, unquote};
+use crate::document::is_object;
 use crate::error::check_limit;
-use crate::scanner::visit_members;
+use crate::scanner::{quote, unquote, visit_members};
 use crate::{Error, NUMBER_DIGITS_MAX, Number, Path, merge_patch};
 
 /// The maximum number of increments in a patch.

@@ -57,5 +57,7 @@ pub use patch::{PatchError, merge_patch, validate_patch};
 pub use path::Path;
 pub use projection::Projection;
 pub use scalar::Scalar;
+#[doc(hidden)]
+pub use scanner::{RawJson, ReadError, deserialize, deserialize_members};
 pub use term::{TERM_BYTES_MAX, Term, TermKind, TermRange, order_term, term_of};
 pub use time::Spelling;

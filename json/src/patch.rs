@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use krita_proto::ordering::CollectTree as _;
 
-use crate::document::{is_object, unquote};
+use crate::document::is_object;
 use crate::error::check_limit;
-use crate::scanner::{Member, visit_members};
+use crate::scanner::{Member, RawJson, unquote, visit_members};
 use crate::{Error, PATCH_DEPTH_MAX};
 
 /// Why a patch cannot be applied.
@@ -30,7 +30,7 @@ pub fn merge_patch(target: Option<&[u8]>, patch: &[u8]) -> Result<Vec<u8>, Patch
     let patch = Change::parse(patch)?;
     let target = target.map(str::from_utf8).transpose().map_err(|_| PatchError::NotJson)?;
     let mut output = String::with_capacity(capacity);
-    patch.apply(target, &mut output).map_err(|_| PatchError::NotJson)?;
+    patch.apply(target, &mut output).ok_or(PatchError::NotJson)?;
     Ok(output.into_bytes())
 }
 
@@ -61,8 +61,10 @@ impl<'a> Change<'a> {
     }
 
     fn parse_at_depth(text: &'a str, depth: usize) -> Result<Self, Error> {
-        let members =
-            members_of(text).map_err(|error| Error::new(format!("a patch must be JSON: {error}")))?;
+        let Some(members) = members_of(text) else {
+            let mistake = RawJson::parse(text.as_bytes()).err().map(|error| error.to_string());
+            return Err(Error::new(format!("a patch must be JSON: {}", mistake.unwrap_or_default())));
+        };
         if !is_object(text) {
             return Ok(Self::Replace(text.trim_ascii()));
         }
@@ -77,12 +79,12 @@ impl<'a> Change<'a> {
     }
 
     /// Appends the patched `target` to `output`. Fails if `target` is not JSON.
-    fn apply(&self, target: Option<&str>, output: &mut String) -> serde_json::Result<()> {
-        let members = target.map(members_of).transpose()?.unwrap_or_default();
+    fn apply(&self, target: Option<&str>, output: &mut String) -> Option<()> {
+        let members = target.map_or(Some(Vec::new()), members_of)?;
         let edits = match self {
             Self::Replace(text) => {
                 output.push_str(text);
-                return Ok(());
+                return Some(());
             }
             Self::Merge(edits) => edits,
         };
@@ -111,17 +113,12 @@ impl<'a> Change<'a> {
             edit.change.apply_to_member(edit.quoted_name, None, output)?;
         }
         output.push('}');
-        Ok(())
+        Some(())
     }
 
-    fn apply_to_member(
-        &self,
-        name: &str,
-        value: Option<&str>,
-        output: &mut String,
-    ) -> serde_json::Result<()> {
+    fn apply_to_member(&self, name: &str, value: Option<&str>, output: &mut String) -> Option<()> {
         if matches!(self, Self::Replace("null")) {
-            return Ok(());
+            return Some(());
         }
         start_member(name, output);
         self.apply(value, output)
@@ -129,12 +126,9 @@ impl<'a> Change<'a> {
 }
 
 /// Validates `text` and returns its members. The list is empty if `text` is not an object.
-fn members_of(text: &str) -> serde_json::Result<Vec<Member<'_>>> {
+fn members_of(text: &str) -> Option<Vec<Member<'_>>> {
     let mut members = Vec::new();
-    visit_members(text, |member| members.push(member)).map(|()| members).ok_or_else(|| {
-        let described = serde_json::from_str::<serde::de::IgnoredAny>(text).err();
-        described.unwrap_or_else(|| serde::de::Error::custom("invalid syntax"))
-    })
+    visit_members(text, |member| members.push(member)).map(|()| members)
 }
 
 fn start_member(quoted_name: &str, output: &mut String) {

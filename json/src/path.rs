@@ -5,8 +5,8 @@ use std::str::FromStr;
 
 use krita_proto::released::v1;
 
-use crate::document::quote;
 use crate::error::check_limit;
+use crate::scanner::quote;
 use crate::text::{Cursor, is_bare_name, is_keyword};
 use crate::{Error, PATH_BYTES_MAX, PATH_DEPTH_MAX};
 

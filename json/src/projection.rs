@@ -2,8 +2,9 @@
 
 use krita_proto::released::v1;
 
-use crate::document::{find_fields, quote};
+use crate::document::find_fields;
 use crate::error::check_limit;
+use crate::scanner::quote;
 use crate::{Error, Path, SELECT_FIELDS_MAX};
 
 /// A selection of fields.

@@ -8,8 +8,9 @@ use krita_proto::released::v1;
 use krita_proto::released::v1::json_scalar::Scalar as Wire;
 
 use crate::decimal::Decimal;
-use crate::document::{is_json, quote, unquote};
+use crate::document::is_json;
 use crate::error::check_limit;
+use crate::scanner::{quote, unquote, unquote_text};
 use crate::{CONSTANT_BYTES_MAX, CONSTANT_EXPONENT_MAX, Error, FieldType, time};
 
 /// A constant in a filter: null, a boolean, an exact number, a string or a time. It is displayed as in a filter's
@@ -59,15 +60,11 @@ impl Scalar {
             "false" => false.into(),
             "true" => true.into(),
             text if text.starts_with(|c: char| c == '-' || c.is_ascii_digit()) => Self::number(text)?,
-            text => match serde_json::from_str::<String>(text) {
-                Ok(string) => string.into(),
-                Err(_) if text.starts_with('"') && is_json(text.as_bytes()) => {
-                    Self(Constant::Quoted(text.to_owned()))
-                }
-                Err(_) => {
-                    return Err(Error::new("a constant must be a string, a number, true, false or null"));
-                }
+            text if text.starts_with('"') && is_json(text.as_bytes()) => match unquote_text(text) {
+                Some(string) => string.into_owned().into(),
+                None => Self(Constant::Quoted(text.to_owned())),
             },
+            _ => return Err(Error::new("a constant must be a string, a number, true, false or null")),
         };
         scalar.validate()?;
         Ok(scalar)

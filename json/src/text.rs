@@ -1,7 +1,6 @@
 //! The tokens of the text forms of paths and filters. Every error points at the column of the mistake.
 
-use serde_json::value::RawValue;
-
+use crate::scanner::{leading_string, unquote_text};
 use crate::{Error, Path, Scalar};
 
 /// A top-level field with one of these names must be quoted in a filter.
@@ -186,31 +185,30 @@ impl<'a> Cursor<'a> {
 
     /// Like [`Self::string`], but also accepts unpaired surrogates.
     fn string_scalar(&mut self) -> Result<Scalar, Error> {
-        let mut strings = serde_json::Deserializer::from_str(self.rest()).into_iter::<&RawValue>();
-        let Some(Ok(quoted)) = strings.next() else { return self.string().map(Scalar::from) };
-        let scalar = Scalar::from_json(quoted.get()).map_err(|error| self.locate(error))?;
-        self.offset += strings.byte_offset();
+        let quoted = self.quoted()?;
+        let scalar = Scalar::from_json(quoted).map_err(|error| self.locate(error))?;
+        self.offset += quoted.len();
         Ok(scalar)
     }
 
     /// Consumes a JSON string, starting at its opening quote.
     fn string(&mut self) -> Result<String, Error> {
-        let mut strings = serde_json::Deserializer::from_str(self.rest()).into_iter::<String>();
-        match strings.next() {
-            Some(Ok(string)) => {
-                self.offset += strings.byte_offset();
-                Ok(string)
-            }
-            Some(Err(error)) if !error.is_eof() => {
-                // The parser reports the position after the offending byte. If that byte is a line break, the position
-                // is on the next line, and its column is of no use.
-                let line_end = self.rest().find('\n').filter(|_| error.line() > 1);
-                let offset = self.offset + line_end.unwrap_or(error.column().saturating_sub(1));
+        let quoted = self.quoted()?;
+        let string = unquote_text(quoted)
+            .ok_or_else(|| self.error("this string must not have an unpaired surrogate"))?;
+        self.offset += quoted.len();
+        Ok(string.into_owned())
+    }
+
+    /// The text of the JSON string that is next.
+    fn quoted(&self) -> Result<&'a str, Error> {
+        leading_string(self.rest()).map_err(|mistake| match &self.rest().as_bytes()[mistake..] {
+            [] | [b'\\'] => self.error("this string has no closing quote"),
+            [first, ..] => {
                 let message = r#"a string must use JSON escapes, such as \\, \", \n or \u00e9"#;
-                Err(Error::new(message).at(self.text, offset))
+                Error::new(message).at(self.text, self.offset + mistake + usize::from(*first == b'\\'))
             }
-            Some(Err(_)) | None => Err(self.error("this string has no closing quote")),
-        }
+        })
     }
 
     fn not_a_constant(&self) -> Error {

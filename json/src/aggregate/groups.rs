@@ -9,8 +9,9 @@ use krita_proto::released::v1;
 
 use super::{Aggregation, Function, GROUPS_BYTES_MAX, GROUPS_MAX};
 use crate::decimal::Decimal;
-use crate::document::{is_json, quote};
+use crate::document::is_json;
 use crate::scalar::Value;
+use crate::scanner::{quote, unquote_text};
 use crate::{Error, Number};
 
 /// Ends each field of a group's key. JSON text never contains it.
@@ -238,7 +239,7 @@ pub(super) fn push_key(key: &mut String, text: &str) -> Result<(), Error> {
         push_number(key, text)?;
     } else if text.starts_with('"') && text.contains('\\') {
         // A string with an unpaired surrogate keeps its spelling.
-        let canonical = serde_json::from_str::<String>(text).map(|string| quote(&string));
+        let canonical = unquote_text(text).map(|string| quote(&string));
         key.push_str(&canonical.map_or(Cow::Borrowed(text), Cow::Owned));
     } else {
         key.push_str(text);

@@ -18,8 +18,8 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::{Comparison, Filter, Junction, Node, Predicate, Size, check_depth};
-use crate::document::quote;
 use crate::error::check_limit;
+use crate::scanner::quote;
 use crate::text::Cursor;
 use crate::{Error, FILTER_TEXT_BYTES_MAX, Path};
 

@@ -1,18 +1,27 @@
-//! Finds the members of a JSON object in one pass, and validates the text as it goes (RFC 8259).
+//! Krita's JSON parser (RFC 8259). It finds the members of an object in one pass, and validates the text as it goes.
+//!
+//! No other parser may read a stored value or a user's document. Parsers disagree about depth, numbers, surrogates and
+//! even member names, and replicas must derive the same index entries from every value in every release.
 //!
 //! Every filter, index and aggregate spends most of its time here. The scanner only skips: it decodes nothing, and does
-//! not recurse. It accepts exactly what `serde_json` accepts. [`vector`] scans all but short objects. This file has the
-//! scalar path, which gives the same results.
+//! not recurse. [`vector`] scans all but short objects. This file has the scalar path, which gives the same results.
+//! [`strings`] decodes strings, [`raw`] offers the scanner to other crates, and [`deserializer`] reads requests.
 //!
 //! No library fits: `simd-json` needs a mutable copy and builds a tape, and `sonic-rs` chooses its instructions when it
 //! is compiled. With SSE2, the latter takes 3.7 and 1.6 times as long as the scalar path on orders of 120 and 600
 //! bytes.
 
+mod deserializer;
+mod raw;
+mod strings;
 #[cfg(test)]
 mod tests;
 mod vector;
 
+pub use deserializer::{deserialize, deserialize_members};
+pub use raw::{RawJson, ReadError};
 use smallvec::SmallVec;
+pub(crate) use strings::{quote, unquote, unquote_text};
 
 /// Below this length, the scalar path is faster.
 const VECTOR_BYTES_MIN: usize = 3 * vector::BLOCK_BYTES;
@@ -37,6 +46,27 @@ pub(crate) fn visit_members<'a>(text: &'a str, mut visit: impl FnMut(Member<'a>)
     }
 }
 
+/// Visits the elements of the valid JSON `text` until `visit` returns true, if it is an array. Returns whether it did.
+pub(crate) fn visit_elements<'a>(text: &'a str, visit: &mut dyn FnMut(&'a str) -> bool) -> bool {
+    let mut scanner = Scanner { bytes: text.as_bytes(), at: 0 };
+    let mut has_next = scanner.take(b'[');
+    // An empty array ends the loop because `]` is no value.
+    while has_next && let Some(element) = scanner.value_text(text) {
+        if visit(element) {
+            return true;
+        }
+        has_next = scanner.take(b',');
+    }
+    false
+}
+
+/// Returns the string, with its quotes, at which `text` starts. The error is the offset of the mistake.
+pub(crate) fn leading_string(text: &str) -> Result<&str, usize> {
+    debug_assert!(text.starts_with('"'));
+    let mut scanner = Scanner { bytes: text.as_bytes(), at: 0 };
+    scanner.value_text(text).ok_or(scanner.at)
+}
+
 fn visit_scalar<'a>(text: &'a str, visit: &mut dyn FnMut(Member<'a>)) -> Option<()> {
     let mut scanner = Scanner { bytes: text.as_bytes(), at: 0 };
     if !scanner.take(b'{') {
@@ -48,10 +78,7 @@ fn visit_scalar<'a>(text: &'a str, visit: &mut dyn FnMut(Member<'a>)) -> Option<
             let is_escaped = scanner.string()?;
             let quoted_name = &text[start..scanner.at];
             scanner.expect(b':')?;
-            scanner.peek()?;
-            let start = scanner.at;
-            scanner.value()?;
-            visit(Member { quoted_name, is_escaped, value: &text[start..scanner.at] });
+            visit(Member { quoted_name, is_escaped, value: scanner.value_text(text)? });
             if !scanner.take(b',') {
                 break scanner.expect(b'}')?;
             }
@@ -60,7 +87,7 @@ fn visit_scalar<'a>(text: &'a str, visit: &mut dyn FnMut(Member<'a>)) -> Option<
     scanner.peek().is_none().then_some(())
 }
 
-/// Each method moves past what it names, and returns `None` if that is malformed.
+/// Each method moves past what it names, or stops at its first mistake and returns `None`.
 struct Scanner<'a> {
     bytes: &'a [u8],
     /// At most `bytes.len()`.
@@ -68,17 +95,32 @@ struct Scanner<'a> {
 }
 
 impl Scanner<'_> {
+    /// Like [`Self::value`], and returns the value as a part of the scanned `text`.
+    #[inline(always)]
+    fn value_text<'t>(&mut self, text: &'t str) -> Option<&'t str> {
+        self.peek()?;
+        let start = self.at;
+        self.value()?;
+        Some(&text[start..self.at])
+    }
+
     #[inline(always)]
     fn value(&mut self) -> Option<()> {
         if !matches!(self.peek()?, b'{' | b'[') {
             return self.scalar();
         }
         // Passing a copy lets this scanner stay in registers.
-        self.at = Scanner { ..*self }.end_of_container()?;
-        Some(())
+        let (result, end) = Scanner { ..*self }.end_of_container();
+        self.at = end;
+        result
     }
 
-    fn end_of_container(mut self) -> Option<usize> {
+    fn end_of_container(mut self) -> (Option<()>, usize) {
+        (self.container(), self.at)
+    }
+
+    #[inline(always)]
+    fn container(&mut self) -> Option<()> {
         let (mut closer, mut outer) = (0, SmallVec::<u8, 16>::new());
         loop {
             let mut has_next = false;
@@ -93,7 +135,7 @@ impl Scanner<'_> {
                 self.expect(closer)?;
                 closer = outer.pop()?;
                 if outer.is_empty() {
-                    return Some(self.at);
+                    return Some(());
                 }
             }
             if closer == b'}' {

@@ -2,6 +2,7 @@
 
 use fearless_simd::Level;
 use proptest::prelude::*;
+use serde_json::Value;
 
 use super::*;
 
@@ -20,6 +21,28 @@ fn check(text: &str) {
     }
 }
 
+/// Checks that the deserializer builds the same tree as `serde_json`, except for the last digit of a float.
+fn check_tree(text: &str) {
+    fn is_same(one: &Value, other: &Value) -> bool {
+        match (one, other) {
+            (Value::Number(one), Value::Number(other)) if other.is_f64() => {
+                one.as_f64().zip(other.as_f64()).is_some_and(|(a, b)| (a - b).abs() <= 1e-12 * a.abs())
+            }
+            (Value::Array(one), Value::Array(other)) => {
+                one.len() == other.len() && one.iter().zip(other).all(|(a, b)| is_same(a, b))
+            }
+            (Value::Object(one), Value::Object(other)) => {
+                one.keys().eq(other.keys()) && one.values().zip(other.values()).all(|(a, b)| is_same(a, b))
+            }
+            _ => one == other,
+        }
+    }
+    match (deserialize::<Value>(text.as_bytes()), serde_json::from_str::<Value>(text)) {
+        (Ok(ours), Ok(theirs)) => assert!(is_same(&ours, &theirs), "{text:?}"),
+        (ours, theirs) => assert_eq!(ours.is_ok(), theirs.is_ok(), "{text:?}"),
+    }
+}
+
 #[test]
 fn agrees_with_serde_on_all_short_sequences_of_tokens() {
     let tokens = ["", "{", "}", "[", "]", ",", ":", "\"a\":", "\"a\"", "0", "1", "-", ".", "e", " "];
@@ -27,6 +50,7 @@ fn agrees_with_serde_on_all_short_sequences_of_tokens() {
         let text: String = (0..5).map(|at| tokens[number / tokens.len().pow(at) % tokens.len()]).collect();
         check(&text);
         check(&format!("[{text}]"));
+        check_tree(&text);
         // A block ends before or inside the tokens.
         let padding = " ".repeat(54 + number % 7);
         check(&format!("{{{padding}{text}}}"));
@@ -78,6 +102,61 @@ fn nesting_has_no_limit() {
     check(&text.replacen("}]", "]}", 1));
 }
 
+/// Earlier releases decoded and encoded strings with `serde_json`. Index terms and group keys must not change.
+#[test]
+fn strings_convert_as_in_earlier_releases() {
+    struct Contents;
+    impl serde::de::Visitor<'_> for Contents {
+        type Value = Vec<u8>;
+
+        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("a string")
+        }
+
+        fn visit_bytes<E>(self, bytes: &[u8]) -> Result<Vec<u8>, E> {
+            Ok(bytes.to_vec())
+        }
+    }
+    let pieces = r#"udc00 é \" \\ \/ \b\f\n\r\t \u0000 \u00E9 \ud7ff \ud800 \uDBFF \udc00 \udfff \ue000 "#;
+    let pieces: Vec<&str> = pieces.split(' ').collect();
+    for number in 0..pieces.len().pow(3) {
+        let text: String = (0..3).map(|at| pieces[number / pieces.len().pow(at) % pieces.len()]).collect();
+        let quoted = format!("\"{text}\"");
+        let mut reference = serde_json::Deserializer::from_str(&quoted);
+        let expected = serde::Deserializer::deserialize_bytes(&mut reference, Contents).unwrap();
+        assert_eq!(unquote(&quoted), expected, "{quoted}");
+        assert_eq!(unquote_text(&quoted).map(String::from), serde_json::from_str(&quoted).ok(), "{quoted}");
+    }
+    let text: String = ('\0'..'\u{200}').chain(['\u{2028}', '\u{10ffff}']).collect();
+    assert_eq!(quote(&text), Value::from(text).to_string());
+}
+
+#[test]
+fn errors_name_the_mistake_and_its_position() {
+    for (text, expected) in [
+        (&b"{\"a\": [1,\n  2 3]}"[..], "unexpected `3` at line 2 column 5"),
+        (b"[1] x", "unexpected `x` at line 1 column 5"),
+        (b"{\"a\": 1", "the text ends early at line 1 column 8"),
+        (b"\"C:\\dir\"", "invalid escape at line 1 column 4"),
+        (b"\"a\tb\"", "unexpected character U+0009 at line 1 column 3"),
+        (b"\"\xff\"", "invalid UTF-8 at line 1 column 2"),
+    ] {
+        assert_eq!(RawJson::parse(text).unwrap_err().to_string(), expected);
+        assert_eq!(deserialize::<Value>(text).unwrap_err().to_string(), expected);
+    }
+    let error = deserialize::<Vec<u8>>(b"[1, null]").unwrap_err();
+    assert_eq!(error.to_string(), "invalid type: null, expected u8 at line 1 column 8");
+}
+
+#[test]
+fn only_raw_fields_have_any_depth() {
+    let deep = "[".repeat(100_000) + &"]".repeat(100_000);
+    assert!(deserialize::<Value>(deep.as_bytes()).is_err());
+    let elements: Vec<RawJson<'_>> = deserialize(deep.as_bytes()).unwrap();
+    assert_eq!(elements[0].as_str(), &deep[1..deep.len() - 1]);
+    assert_eq!(RawJson::parse(deep.as_bytes()).unwrap().elements(), Some(elements));
+}
+
 fn json() -> impl Strategy<Value = String> {
     let string = r#""([a-z ,:{}\[\]é]|\\["\\n]|\\u00[0-9a-f]{2}){0,40}""#;
     let scalar = prop_oneof![string, r"-?(0|[1-9][0-9]{0,70})(\.[0-9]{1,3})?(e[+-]?[0-9])?|true|false|null"];
@@ -105,7 +184,9 @@ proptest! {
         check(&text);
         for (at, replacement) in edits {
             let at = text.floor_char_boundary(at.index(text.len()));
-            check(&format!("{}{replacement}{}", &text[..at], &text[text.ceil_char_boundary(at + 1)..]));
+            let edited = format!("{}{replacement}{}", &text[..at], &text[text.ceil_char_boundary(at + 1)..]);
+            check(&edited);
+            check_tree(&edited);
         }
     }
 }

@@ -1,6 +1,8 @@
 //! Conditions on array elements, and the report of conditions that fail because of a type.
 
-use krita_json::{Field, Filter, Path, Projection, order_term};
+use krita_json::{
+    Aggregation, Aggregator, Field, Filter, IndexFields, Path, Projection, TermKind, order_term,
+};
 use krita_proto::feature::Feature;
 use krita_proto::released::v1;
 
@@ -29,6 +31,30 @@ fn a_condition_holds_if_it_holds_for_any_element() {
         (r#""a[]" = 1 and contains contains 2 and time = 3"#, true),
     ] {
         assert_eq!(filter(text).matches(value), matches, "{text}");
+    }
+}
+
+#[test]
+fn no_element_hides_the_elements_after_it() {
+    let index = IndexFields::new(TermKind::Instant, vec![path("tags[]")]).unwrap();
+    let count = Aggregation::default().count_of(path("tags[]"));
+    let plain = br#"{"tags": ["red"]}"#;
+    for element in [
+        r#"{"$serde_json::private::RawValue": "{}"}"#,
+        r#"[{"a": {"\u0024serde_json::private::RawValue": 1}}]"#,
+        r#"{"$serde_json::private::Number": "x"}"#,
+        r#"{"\ud800": 1e999999999}"#,
+        &crate::nested(10_000, "[]"),
+    ] {
+        let value = format!(r#"{{"tags": [ {element} , "red" ]}}"#).into_bytes();
+        assert_eq!(
+            (index.terms(&value), index.identities(&value)),
+            (index.terms(plain), index.identities(plain))
+        );
+        assert!(filter(r#"tags contains "red""#).matches(&value));
+        let mut aggregator = Aggregator::new(&count, None);
+        assert_eq!(aggregator.add(&value), Ok(true));
+        assert_eq!(aggregator.groups().to_partial().groups[0].values[0].count, 2);
     }
 }
 
