@@ -5,6 +5,8 @@ use krita_net::http::{HeaderMap, HeaderValue, OutgoingBody, Response, StatusCode
 use krita_runtime::Runtime;
 use serde::Serialize;
 
+use super::bodies::verbatim::VerbatimFormatter;
+
 /// The media types of the REST API.
 pub(crate) const JSON: &str = "application/json";
 pub(crate) const BYTES: &str = "application/octet-stream";
@@ -63,7 +65,8 @@ pub(crate) fn write_line<T: Serialize>(out: &mut Vec<u8>, value: &T) {
 
 /// Appends `value` as JSON.
 pub(crate) fn write_json<T: Serialize>(out: &mut Vec<u8>, value: &T) {
-    serde_json::to_writer(out, value)
+    value
+        .serialize(&mut serde_json::Serializer::with_formatter(out, VerbatimFormatter))
         .expect("bodies have only string keys, and writing to memory cannot fail");
 }
 

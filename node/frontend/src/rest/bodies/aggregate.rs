@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use krita_json::{Aggregation, Function};
+use krita_json::{Aggregation, Function, RawJson};
 use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use serde_json::value::RawValue;
 
 use super::condition::Field;
 use super::encoding::{self, Base64};
@@ -15,6 +14,7 @@ use super::filter::{FieldBody, Where};
 use super::query::{Explanation, is_embeddable};
 use super::rules;
 use super::scan::CheckedRange;
+use super::verbatim::Verbatim;
 use crate::aggregating::Aggregated;
 use crate::rest::error::RestError;
 use crate::rest::nulls::Nulls;
@@ -114,7 +114,7 @@ pub(crate) struct Aggregates<'a> {
 }
 
 /// JSON values by the paths of their fields.
-type ByField = BTreeMap<String, Box<RawValue>>;
+type ByField = BTreeMap<String, Verbatim<'static>>;
 
 /// The results of one group, by the paths of their fields. Functions that were not requested are omitted.
 #[derive(Serialize, JsonSchema, Default)]
@@ -190,9 +190,10 @@ impl Layout {
         Ok(group)
     }
 
-    fn embed(&self, json: &str) -> Result<Box<RawValue>, RestError> {
+    fn embed(&self, json: &str) -> Result<Verbatim<'static>, RestError> {
         let text = if self.as_text { Value::from(json).to_string() } else { json.to_owned() };
-        RawValue::from_string(text).ok().filter(|raw| is_embeddable(raw.get().as_bytes())).ok_or_else(|| {
+        let json = RawJson::parse(text.as_bytes()).ok().filter(|_| is_embeddable(text.as_bytes()));
+        json.map(Verbatim::owned).ok_or_else(|| {
             RestError::invalid("a result exceeds the limits of common JSON parsers: set as_text")
         })
     }

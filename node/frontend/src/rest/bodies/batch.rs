@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::fmt;
 
 use bytes::Bytes;
+use krita_json::RawJson;
 use krita_proto::queue::JobEdit;
 use krita_proto::routing::BATCH_OPERATIONS_MAX;
 use krita_proto::v1;
@@ -11,8 +12,7 @@ use krita_proto::v1::operation::Operation as Kind;
 use schemars::{JsonSchema, Schema};
 use serde::de::{self, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
-use serde_json::value::RawValue;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::condition::{Conditions, Field};
 use super::counter::{BatchAdd, BatchAddSpread};
@@ -27,6 +27,7 @@ use super::patch::{BatchPatch, json_text};
 use super::queues::{BatchAck, BatchExtend, BatchNack, BatchSend};
 use super::rules;
 use super::scan::CheckedRange;
+use super::verbatim::Verbatim;
 use crate::anchors::Anchor;
 use crate::rest::durations;
 use crate::rest::error::RestError;
@@ -136,7 +137,7 @@ struct BatchPut {
     /// Instead of value: any JSON, which is stored exactly as it is written.
     #[serde(default)]
     #[schemars(with = "Option<Value>")]
-    json: Field<Box<RawValue>>,
+    json: Field<Verbatim<'static>>,
     /// Expire the key after this time: seconds, or a duration such as 500ms or 1h30m.
     ttl: Option<Ttl>,
     /// Keep the key's deadline. Without this or ttl, a put removes the deadline.
@@ -278,11 +279,11 @@ impl<'de, A: MapAccess<'de>> Fields<'de> for &mut A {
 }
 
 /// `{"op": "put", ...}`: the fields were buffered, because `op` can come last.
-impl<'de> Fields<'de> for Map<String, Value> {
-    type Error = serde_json::Error;
+impl<'de> Fields<'de> for Vec<(String, RawJson<'de>)> {
+    type Error = String;
 
-    fn parse<T: Deserialize<'de>>(self) -> Result<T, serde_json::Error> {
-        T::deserialize(Value::Object(self))
+    fn parse<T: Deserialize<'de>>(self) -> Result<T, String> {
+        krita_json::deserialize_members(&self)
     }
 }
 
@@ -295,6 +296,9 @@ impl<'de> Deserialize<'de> for OperationBody {
 }
 
 struct OperationVisitor;
+
+/// Bounds the buffer of the flat form. No operation has so many fields.
+const FIELDS_MAX: usize = 64;
 
 const NO_OPERATION: &str = "an operation must have one of the fields put, delete, add, add_spread, touch, patch, \
                             get, check, check_range, send, ack, nack, extend, cancel, reschedule or check_job, or an \
@@ -324,43 +328,21 @@ impl<'de> Visitor<'de> for OperationVisitor {
 
 /// Reads the rest of `{"op": "put", ...}`, whose `first` field name has been read.
 fn visit_flat_form<'de, A: MapAccess<'de>>(first: String, mut map: A) -> Result<OperationBody, A::Error> {
-    let (mut fields, mut next) = (Map::new(), Some(first));
-    // Keep documents and increments as raw text, because parsing them into a `Value` would round their numbers.
-    let mut increments_text: Option<Box<RawValue>> = None;
-    let mut patch_text: Option<Box<RawValue>> = None;
+    // The fields are buffered as text, because parsing them into a tree would round their numbers.
+    let (mut fields, mut next) = (Vec::<(String, RawJson<'de>)>::new(), Some(first));
     while let Some(field) = next {
-        if fields.contains_key(&field) {
+        if fields.iter().any(|(name, _)| *name == field) {
             return Err(de::Error::custom(format!("duplicate field `{field}`")));
         }
-        if field == "json" {
-            patch_text = Some(map.next_value()?);
-            fields.insert(field, Value::Null);
-        } else {
-            let value = match field.as_str() {
-                "increment" => {
-                    increments_text = map.next_value()?;
-                    Value::Null
-                }
-                _ => map.next_value()?,
-            };
-            fields.insert(field, value);
+        if fields.len() == FIELDS_MAX {
+            return Err(de::Error::custom(format!("an operation must have at most {FIELDS_MAX} fields")));
         }
+        fields.push((field, map.next_value()?));
         next = map.next_key()?;
     }
-    let name = fields.remove("op");
-    let name = name.as_ref().and_then(Value::as_str);
-    let operation = name.and_then(|name| OperationBody::deserialize_named(name, fields));
-    let mut operation =
-        operation.ok_or_else(|| de::Error::custom(NO_OPERATION))?.map_err(de::Error::custom)?;
-    let json = patch_text.map_or(Field::Omitted, Field::Set);
-    if let OperationBody::Patch(patch) = &mut operation {
-        (patch.json, patch.increment) = (json, increments_text);
-    } else if let OperationBody::Put(put) = &mut operation {
-        put.json = json;
-    } else if let OperationBody::Send(send) = &mut operation {
-        send.json = json;
-    }
-    Ok(operation)
+    let name = fields.iter().position(|(name, _)| name == "op").and_then(|at| fields.remove(at).1.to_text());
+    let operation = name.and_then(|name| OperationBody::deserialize_named(&name, fields));
+    operation.ok_or_else(|| de::Error::custom(NO_OPERATION))?.map_err(de::Error::custom)
 }
 
 /// Adds the flat form `{"op": NAME, ...}` to the schema for each derived form `{NAME: {...}}`.
@@ -515,8 +497,10 @@ mod tests {
 
     #[test]
     fn put_stores_json_exactly_in_nested_and_flat_json_form() {
-        for json in [r#"{"n": 0.10}"#, "null", r#""text""#] {
-            let put = v1::OperationPut { key: "a".into(), value: json.into(), condition: None };
+        let deep = "[".repeat(1_000) + &"]".repeat(1_000);
+        let unusual = r#"{"$serde_json::private::RawValue": "{}", "\ud800": 1e999}"#;
+        for json in [r#"{"n": 0.10}"#, "null", r#""text""#, unusual, &deep] {
+            let put = v1::OperationPut { key: "a".into(), value: json.to_owned().into(), condition: None };
             let expected = v1::Operation { operation: Some(Kind::Put(put)) };
             let body = format!(
                 r#"{{"operations": [{{"put": {{"key": "a", "json": {json}}}}},
@@ -588,7 +572,7 @@ mod tests {
             forms.iter().filter_map(|form| form["properties"]["op"]["const"].as_str()).collect();
         assert_eq!(names.len() * 2, forms.len());
         for name in names {
-            assert!(OperationBody::deserialize_named(name, Map::new()).is_some(), "{name}");
+            assert!(OperationBody::deserialize_named(name, Vec::new()).is_some(), "{name}");
             assert!(NO_OPERATION.contains(name), "{name}");
         }
     }

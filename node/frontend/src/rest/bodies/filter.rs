@@ -9,9 +9,9 @@ use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
-use serde_json::value::RawValue;
 
 use super::object::Object;
+use super::verbatim::Verbatim;
 use crate::rest::error::RestError;
 
 /// A field of a JSON object: a path such as address.city, or an array of member names. In the path of a filter or an
@@ -82,7 +82,7 @@ impl<'de> Visitor<'de> for WhereVisitor {
 }
 
 /// A condition on a JSON value. Exactly one member must be set.
-// The recursion is bounded by serde_json's limit of 128 levels.
+// The recursion is bounded by the deserializer's limit of 128 levels.
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Filter")]
@@ -139,7 +139,7 @@ struct Exists {
 // It is kept as text, so that a number stays exact.
 #[derive(Deserialize, JsonSchema, Debug)]
 #[schemars(inline, extend("type" = ["string", "number", "boolean", "null", "object"]))]
-struct Constant(#[schemars(with = "Value")] Box<RawValue>);
+struct Constant(#[schemars(with = "Value")] Verbatim<'static>);
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -188,8 +188,9 @@ impl FilterBody {
 
 impl Constant {
     fn parse(&self) -> Result<Scalar, RestError> {
-        let text = self.0.get();
-        let time = text.starts_with('{').then(|| serde_json::from_str::<Time>(text).ok()).flatten();
+        let text = self.0.as_str();
+        let time =
+            text.starts_with('{').then(|| krita_json::deserialize::<Time>(text.as_bytes()).ok()).flatten();
         time.map_or_else(|| Scalar::from_json(text), |Time { time }| Scalar::time(&time))
             .map_err(|error| RestError::invalid(format!("invalid constant: {error}")))
     }
@@ -208,7 +209,7 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> Result<Filter, RestError> {
-        serde_json::from_str::<Where>(text)
+        krita_json::deserialize::<Where>(text.as_bytes())
             .map_err(|error| RestError::invalid(error.to_string()))?
             .into_filter()
     }

@@ -43,12 +43,13 @@ pub(super) mod quotas;
 mod rules;
 pub(super) mod scan;
 pub(super) mod snapshots;
+pub(super) mod verbatim;
 pub(super) mod waits;
 pub(super) mod watch;
 
 /// Parses a request body, which must be a JSON object. The error gives the line and column, followed by `advice`.
 pub(super) fn parse<T: DeserializeOwned>(body: &[u8], advice: impl fmt::Display) -> Result<T, RestError> {
-    serde_json::from_slice(body)
+    krita_json::deserialize(body)
         .map(|Object(fields)| fields)
         .map_err(|error| RestError::invalid(format!("invalid JSON body: {error}{advice}")))
 }

@@ -6,12 +6,12 @@ use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::Value;
-use serde_json::value::RawValue;
 
 use super::condition::{Conditions, Field};
 use super::encoding::{self, Base64};
 use super::expiry::Ttl;
 use super::rules;
+use super::verbatim::Verbatim;
 use crate::rest::error::RestError;
 use crate::rest::nulls::Nulls;
 
@@ -24,11 +24,11 @@ pub(super) struct BatchPatch {
     /// A JSON merge patch (RFC 7396).
     #[serde(default)]
     #[schemars(with = "Option<Value>")]
-    pub(super) json: Field<Box<RawValue>>,
+    json: Field<Verbatim<'static>>,
     /// Exact additions to numeric fields, which are applied after json.
     #[serde(default)]
     #[schemars(with = "Option<Vec<IncrementBody>>", length(min = 1, max = INCREMENTS_MAX))]
-    pub(super) increment: Option<Box<RawValue>>,
+    increment: Option<Verbatim<'static>>,
     /// The key's new TTL: seconds, or a duration such as 500ms or 1h30m. By default, the key keeps its deadline.
     ttl: Option<Ttl>,
     /// Fail instead of creating the key.
@@ -53,15 +53,15 @@ struct IncrementBody {
     /// The field's path, such as stock.left.
     field: String,
     #[schemars(with = "Value", extend("type" = ["number", "string"]))]
-    delta: Box<RawValue>,
+    delta: Verbatim<'static>,
     /// Fail if the sum is less than this.
     #[serde(default)]
     #[schemars(with = "Option<Value>", extend("type" = ["number", "string", "null"]))]
-    at_least: Field<Box<RawValue>>,
+    at_least: Field<Verbatim<'static>>,
     /// Fail if the sum is greater than this.
     #[serde(default)]
     #[schemars(with = "Option<Value>", extend("type" = ["number", "string", "null"]))]
-    at_most: Field<Box<RawValue>>,
+    at_most: Field<Verbatim<'static>>,
 }
 
 impl BatchPatch {
@@ -93,7 +93,7 @@ impl BatchPatch {
 
 impl IncrementBody {
     fn into_increment(self, nulls: &Nulls) -> Result<Increment, RestError> {
-        let number = |text: &RawValue| Number::parse(text.get().trim_matches('"')).map_err(invalid);
+        let number = |text: &Verbatim<'_>| Number::parse(text.as_str().trim_matches('"')).map_err(invalid);
         let mut increment = Increment::new(Path::parse(&self.field).map_err(invalid)?, number(&self.delta)?);
         if let Some(bound) = self.at_least.value("at_least", nulls)? {
             increment = increment.at_least(number(&bound)?);
@@ -106,16 +106,16 @@ impl IncrementBody {
 }
 
 /// The text of a `json` field, unless it is omitted.
-pub(super) fn json_text(json: Field<Box<RawValue>>) -> Option<Bytes> {
+pub(super) fn json_text(json: Field<Verbatim<'static>>) -> Option<Bytes> {
     match json {
-        Field::Set(json) => Some(Bytes::from(String::from(Box::<str>::from(json)))),
+        Field::Set(json) => Some(json.into_bytes()),
         Field::Null => Some(Bytes::from_static(b"null")),
         Field::Omitted => None,
     }
 }
 
-fn increments(text: &RawValue, nulls: &Nulls) -> Result<Increments, RestError> {
-    let bodies: Vec<IncrementBody> = serde_json::from_str(text.get())
+fn increments(text: &Verbatim<'_>, nulls: &Nulls) -> Result<Increments, RestError> {
+    let bodies: Vec<IncrementBody> = krita_json::deserialize(text.as_str().as_bytes())
         .map_err(|error| RestError::invalid(format!("invalid increment: {error}")))?;
     if bodies.is_empty() {
         return Err(RestError::invalid("increment must not be empty"));

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use krita_json::RawJson;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::routing::SCAN_ITEMS_MAX;
 use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use serde_json::value::RawValue;
 
 use super::condition::Field;
 use super::encoding::{self, Base64};
@@ -16,6 +16,7 @@ use super::filter::{FieldBody, Where};
 use super::kv::Item;
 use super::rules;
 use super::scan::CheckedRange;
+use super::verbatim::Verbatim;
 use crate::rest::error::RestError;
 use crate::rest::nulls::Nulls;
 
@@ -211,14 +212,16 @@ pub(crate) struct QueryItem<'a> {
     /// with a number of more than 4,300 digits, is returned as value and value_base64 instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Value")]
-    json: Option<&'a RawValue>,
+    json: Option<Verbatim<'a>>,
 }
 
 impl<'a> QueryItem<'a> {
     /// Creates an item. `format` is `None` if the query returns only keys.
     pub(crate) fn new(item: &'a v1::ScanItem, format: Option<ValueFormat>) -> Self {
-        let json: Option<&RawValue> = match format {
-            Some(ValueFormat::Json) if is_embeddable(&item.value) => serde_json::from_slice(&item.value).ok(),
+        let json = match format {
+            Some(ValueFormat::Json) if is_embeddable(&item.value) => {
+                RawJson::parse(&item.value).ok().map(Verbatim::borrowed)
+            }
             Some(ValueFormat::Json | ValueFormat::Bytes) | None => None,
         };
         let value = (format.is_some() && json.is_none()).then_some(&item.value[..]);
@@ -294,6 +297,13 @@ fn non_empty(text: &str) -> Option<&str> {
 mod tests {
     use super::*;
     use crate::rest::bodies::parse;
+    use crate::rest::response::write_json;
+
+    fn written(item: &v1::ScanItem, format: Option<ValueFormat>) -> String {
+        let mut json = Vec::new();
+        write_json(&mut json, &QueryItem::new(item, format));
+        String::from_utf8(json).unwrap()
+    }
 
     #[test]
     fn contradictory_queries_are_rejected() {
@@ -321,7 +331,7 @@ mod tests {
     fn value_that_exceeds_common_json_parser_limits_is_returned_as_text() {
         let is_embedded = |value: String| {
             let item = v1::ScanItem { key: "k".into(), value: value.clone().into(), ..Default::default() };
-            let text = serde_json::to_string(&QueryItem::new(&item, Some(ValueFormat::Json))).unwrap();
+            let text = written(&item, Some(ValueFormat::Json));
             let is_embedded = text.contains(r#""json":"#);
             assert!(is_embedded || serde_json::from_str::<Value>(&text).unwrap()["value"] == value);
             is_embedded
@@ -330,6 +340,7 @@ mod tests {
         assert_eq!([500, 501, 2_000].map(nested).map(is_embedded), [true, false, false]);
         assert_eq!([4_300, 4_301].map(|digits| "7".repeat(digits)).map(is_embedded), [true, false]);
         assert!(is_embedded(format!(r#""\"{}{}""#, nested(600), "7".repeat(5_000))));
+        assert!(is_embedded(r#"[{"$serde_json::private::RawValue":"{}"}]"#.to_owned()));
         assert!(is_embedded(format!("[{}1]", "[1234],".repeat(2_000))));
     }
 
@@ -338,8 +349,7 @@ mod tests {
         let fields = |value: &'static str, format| {
             let item =
                 v1::ScanItem { key: "k".into(), value: value.into(), version: 7, ..Default::default() };
-            let text = serde_json::to_string(&QueryItem::new(&item, format)).unwrap();
-            text.replace(r#""key":"k","key_base64":"aw==","#, "")
+            written(&item, format).replace(r#""key":"k","key_base64":"aw==","#, "")
         };
         assert_eq!(
             fields(" [1.10, 1e999]\n", Some(ValueFormat::Json)),

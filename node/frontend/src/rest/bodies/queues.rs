@@ -10,12 +10,12 @@ use krita_proto::v1::operation::Operation as Kind;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use serde_json::value::RawValue;
 
 use super::condition::Field;
 use super::encoding::{self, Base64, EncodedValue};
 use super::patch::json_text;
 use super::rules;
+use super::verbatim::Verbatim;
 use crate::rest::durations::{DURATION_PATTERN, parse_ms};
 use crate::rest::error::RestError;
 
@@ -96,7 +96,7 @@ struct NewQueueJob {
     /// Instead of value: any JSON, which is stored exactly as it is written.
     #[serde(default)]
     #[schemars(with = "Option<Value>")]
-    json: Field<Box<RawValue>>,
+    json: Field<Verbatim<'static>>,
     /// Deliver the job this long after the commit: seconds, or a duration such as 500ms or 1h30m.
     delay: Option<Period>,
     /// Instead of delay: schedule the job for this time, in milliseconds since the Unix epoch. It joins its group only
@@ -122,7 +122,7 @@ pub(super) struct BatchSend {
     /// Instead of value: any JSON, which is stored exactly as it is written.
     #[serde(default)]
     #[schemars(with = "Option<Value>")]
-    pub(super) json: Field<Box<RawValue>>,
+    json: Field<Verbatim<'static>>,
     /// Deliver the job this long after the commit: seconds, or a duration such as 500ms or 1h30m.
     delay: Option<Period>,
     /// Instead of delay: schedule the job for this time, in milliseconds since the Unix epoch. It joins its group only
