@@ -203,6 +203,7 @@ class Pod:
         """Probes the container until it exits or must stop. Returns its exit code."""
         probes = {kind: self.container[kind] for kind in ('readinessProbe', 'livenessProbe') if kind in self.container}
         due, failures = dict.fromkeys([*probes, 'volumes'], 0), dict.fromkeys(probes, 0)
+        due.update({kind: time.monotonic() + probe.get('initialDelaySeconds', 0) for kind, probe in probes.items()})
         if 'readinessProbe' not in probes:
             self.set_ready(True)
         while self.process.poll() is None and not self.deleted.wait(0.2):

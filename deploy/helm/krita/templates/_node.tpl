@@ -105,6 +105,8 @@ spec:
       # Rolling updates and the disruption budget must wait until a restarted node has caught up.
       readinessProbe:
         httpGet: {path: "/readyz?caught_up=true", port: https, scheme: HTTPS}
+        # Before Kubernetes 1.34, a StatefulSet with the policy Parallel ignores its own minReadySeconds.
+        initialDelaySeconds: {{ int .Values.minReadySeconds }}
         periodSeconds: 2
         timeoutSeconds: 3
         failureThreshold: 3

@@ -38,7 +38,6 @@ spec:
   # No node is ready before a majority runs, so the pods must not wait for each other.
   podManagementPolicy: Parallel
   updateStrategy: {type: RollingUpdate}
-  minReadySeconds: {{ int .Values.minReadySeconds }}
   selector:
     matchLabels:
       {{- include "krita.selector" (list . "node") | nindent 6 }}
