@@ -127,6 +127,9 @@ class Krita(Cluster):
                 raise BenchmarkError("cannot use --jwt without TLS, because no token is checked: add --tls")
             shared += f"jwt_issuers: {json.dumps([jwts.create_issuer(self.directory)])}\n"
         (self.directory / "krita.yaml").write_text(shared)
+        # The grant to form a cluster, as `kritad init` writes it.
+        (self.directory / "first-start").mkdir(exist_ok=True)
+        (self.directory / "first-start/granted").touch()
         super()._form()
         if self.options.jwt:
             binding = [f"--issuer={jwts.ISSUER}", f"--subject={jwts.SUBJECT}", "--manage-tokens"]

@@ -77,7 +77,9 @@ pub use krita_node_base::encryption::NodeEncryption;
 pub use krita_node_base::failure::NodeFailure;
 pub use krita_node_base::{audit, auth, spans};
 pub use krita_node_config as config;
-pub use krita_node_config::input::{Build, Certificates, ConsoleFiles, NodeInput, Reload, StopSignal};
+pub use krita_node_config::input::{
+    Build, Certificates, ConsoleFiles, FormationGrant, NodeInput, Reload, StopSignal,
+};
 pub use krita_node_machine as machine;
 pub use krita_node_meta as meta;
 pub use krita_node_meta::{identity, planner};

@@ -260,6 +260,8 @@ impl Cluster {
     ) -> Self {
         let base_port = free_ports(nodes_max);
         set_up(directory.path(), nodes, base_port, demo_options);
+        // The demo has used the grants, and a test may start its nodes with other data directories.
+        (1..=nodes).for_each(|node| allow_forming(&directory.path().join(format!("node{node}"))));
         let configuration = read_text(&directory.path().join("node1/krita.yaml"));
         let cluster_name = configuration
             .lines()
@@ -593,6 +595,18 @@ impl Drop for Cluster {
             self.print_logs();
         }
     }
+}
+
+/// Allows the node that is configured or started in `folder` to form one cluster, as `kritad init` does. Earlier
+/// releases ignore these files.
+///
+/// # Panics
+/// If the folder cannot be written.
+pub fn allow_forming(folder: &Path) {
+    let grant = folder.join("first-start");
+    let _absent = fs::remove_dir_all(&grant);
+    fs::create_dir(&grant).expect("the test's directory is writable");
+    fs::write(grant.join("granted"), "").expect("the test's directory is writable");
 }
 
 /// Runs `kritad demo` to generate the directories, certificates and token and to load its examples, then stops it. If

@@ -95,7 +95,7 @@ const TESTS: [(&str, &str, &str); 20] = [
 ];
 
 /// The seeded simulations: a test program, a part of the tests' names, and a number of seeds that take a few minutes.
-const SIMULATIONS: [(&str, &str, u64); 19] = [
+const SIMULATIONS: [(&str, &str, u64); 20] = [
     ("clusters", "cluster::", 40),
     ("clusters", "moves::replicas_move", 20),
     ("clusters", "contention::", 60),
@@ -113,6 +113,7 @@ const SIMULATIONS: [(&str, &str, u64); 19] = [
     ("clusters", "checkouts::", 30),
     ("clusters", "queues::", 100),
     ("clusters", "idempotency::", 100),
+    ("clusters", "auto_join::missing_volumes", 500),
     ("simulated_group", "", 4_000),
     ("storage", "model::", 1_000),
 ];

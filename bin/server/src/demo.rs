@@ -3,7 +3,7 @@
 //! ```text
 //! .krita-demo/
 //!   admin.token  certs/           for clients; kritaclient finds them automatically
-//!   node1/ node2/ node3/          krita.yaml, data/, kritad.log, kritad.pid
+//!   node1/ node2/ node3/          krita.yaml, first-start/, data/, kritad.log, kritad.pid
 //!   examples.loaded               the example data has been loaded once
 //! ```
 
@@ -20,6 +20,7 @@ use crate::arguments::DemoArguments;
 use crate::children::{NodeProcess, NodeStart, ProcessGroup, stop_all};
 use crate::examples::{self, LocalCluster};
 use crate::files::{CONFIG_FILE, Secrecy, config_text, write_new};
+use crate::grant;
 use crate::layout::{self, NodeFile, check_ports};
 use crate::say::say;
 use crate::wait::{self, WaitError};
@@ -125,6 +126,7 @@ impl Demo {
                     token: token.digest(),
                     more: &format!("{MORE_KEYS}{settings}"),
                 };
+                grant::issue(&folder)?;
                 file.write(&folder)?;
             }
         }

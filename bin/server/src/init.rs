@@ -1,6 +1,7 @@
 //! `init`: sets up a directory from which `kritad` can start, and loads example data.
 //!
-//! Existing files are never changed, so the command can be repeated at any time.
+//! Existing files are never changed, so the command can be repeated at any time. Only a run that sets up a new node
+//! allows it to form a cluster (see `grant`).
 
 use std::fs;
 use std::path::Path;
@@ -16,9 +17,9 @@ use crate::demo::command_line;
 use crate::examples::{self, LocalCluster};
 use crate::files::{CONFIG_FILE, Secrecy, TOKEN_FILE, config_text, write_new};
 use crate::layout::{self, AdminToken, CERTIFICATES_FOLDER, LOOPBACK, NodeFile, check_ports};
-use crate::machines;
 use crate::say::say;
 use crate::wait::WaitError;
+use crate::{grant, machines};
 
 /// The data directory, next to each node's krita.yaml.
 const DATA_DIRECTORY: &str = "krita-data";
@@ -81,6 +82,8 @@ pub fn run(arguments: &InitArguments) -> Result<(), Failure> {
         let signals =
             signals().map_err(|error| Failure::new(format!("cannot install the Ctrl-C handler: {error}")))?;
         load_examples(&cluster_name, &folders, &used_ports, &token, &signals)?;
+        // Loading was not the nodes' first start, which may name another data directory.
+        folders.iter().filter(|_| is_new).try_for_each(|folder| grant::issue(&here.join(folder)))?;
     } else if !arguments.no_examples {
         say("kept      the existing data; skipping the example keys");
     }
@@ -114,12 +117,22 @@ pub(crate) struct Nodes<'a> {
 }
 
 impl Nodes<'_> {
-    /// Writes the certificates, the token and each krita.yaml unless they exist, and prints what it did. Returns the
-    /// token, and for each node whether its file is new.
+    /// Writes the certificates, the token and each krita.yaml unless they exist, and prints what it did. New nodes get
+    /// a grant. Returns the token, and for each node whether its file is new.
     pub(crate) fn set_up(&self, here: &Path) -> Result<(AdminToken, Vec<bool>), Failure> {
+        refuse_lost_token(here, self.folders)?;
+        // A krita.yaml that was written by hand is new if it has no credentials yet. The grants are written first,
+        // because a run that follows an interruption cannot tell that the other files are new.
+        let has_credentials = [TOKEN_FILE, CERTIFICATES_FOLDER].iter().any(|name| here.join(name).exists());
+        for folder in self.folders.iter().map(|folder| here.join(folder)) {
+            if !has_credentials || !folder.join(CONFIG_FILE).exists() {
+                grant::issue(&folder)?;
+            }
+        }
         let made = layout::certificates(here, self.hosts)?;
         say(format_args!("{}      {CERTIFICATES_FOLDER}/", if made { "made" } else { "kept" }));
-        let token = admin_token(here, self.folders)?;
+        let token = layout::admin_token(here)?;
+        say(format_args!("{}      {TOKEN_FILE}", if token.is_new { "made" } else { "kept" }));
         let write = |(at, folder): (usize, &String)| {
             let file = NodeFile {
                 cluster_name: &self.arguments.cluster_name,
@@ -169,8 +182,8 @@ pub(crate) fn check_address(path: &Path, host: &str, address: &str) -> Result<()
     )))
 }
 
-/// Reads or creates the admin token. Fails if the token file is missing but an existing krita.yaml depends on it.
-fn admin_token(here: &Path, folders: &[String]) -> Result<AdminToken, Failure> {
+/// Fails if the token file is missing but an existing krita.yaml depends on it.
+fn refuse_lost_token(here: &Path, folders: &[String]) -> Result<(), Failure> {
     for folder in folders.iter().filter(|_| !here.join(TOKEN_FILE).exists()) {
         let text = config_text(&here.join(folder).join(CONFIG_FILE))?;
         if text.lines().any(|line| line.trim_start().starts_with("token")) {
@@ -181,9 +194,7 @@ fn admin_token(here: &Path, folders: &[String]) -> Result<AdminToken, Failure> {
             )));
         }
     }
-    let token = layout::admin_token(here)?;
-    say(format_args!("{}      {TOKEN_FILE}", if token.is_new { "made" } else { "kept" }));
-    Ok(token)
+    Ok(())
 }
 
 /// The ports and the cluster's name. An existing krita.yaml overrides the flags.

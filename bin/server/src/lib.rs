@@ -5,6 +5,7 @@
 //!   memory limit.
 //! - `certificates` verifies a node's certificates, `reload` watches its files, and `systemd` reports the results.
 //! - [`demo`] and [`init`] write files (`layout`), start nodes (`children`) and load example data (`examples`).
+//! - `grant` records whether a node may still form a cluster.
 //! - `traces` exports the spans of traced requests, and `jwt` verifies JWTs with their issuers' keys.
 //! - `temporary` runs a demo cluster for the duration of a test.
 //!
@@ -24,6 +25,7 @@ pub mod demo;
 mod erase;
 mod examples;
 pub mod files;
+mod grant;
 #[cfg(target_os = "linux")]
 mod in_place;
 pub mod init;

@@ -9,6 +9,7 @@ use kritaclient::node_file::read_pem;
 use crate::Failure;
 use crate::arguments::InitArguments;
 use crate::files::{CONFIG_FILE, Secrecy, write_new};
+use crate::grant::GRANT_FOLDER;
 use crate::init::{Nodes, check_address};
 use crate::layout::CERTIFICATES_FOLDER;
 use crate::say::say;
@@ -43,6 +44,9 @@ pub(crate) fn set_up(here: &Path, arguments: &InitArguments) -> Result<(), Failu
     for (folder, host) in folders.iter().zip(hosts) {
         say(format_args!("  {folder}/ to {host}: kritad --config {folder}/{CONFIG_FILE}"));
     }
+    say(format_args!(
+        "delete node*/{GRANT_FOLDER} here afterwards, so that no later copy forms a second cluster"
+    ));
     say(format_args!(
         "keep {CERTIFICATES_FOLDER}/ca.key and admin.token here; then, in this directory:\n  kritactl status"
     ));

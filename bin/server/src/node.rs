@@ -26,9 +26,9 @@ use crate::Failure;
 use crate::arguments::NodeArguments;
 use crate::certificates::{self, VerifiedSet};
 use crate::demo::{command_line, shown};
-use crate::files::load_config;
+use crate::files::{CONFIG_FILE, load_config};
 use crate::reload::{self, ReloadTrigger};
-use crate::{audit, erase, jwt, log, master_key, readable, systemd, traces};
+use crate::{audit, erase, grant, jwt, log, master_key, readable, systemd, traces};
 
 /// How long a shutdown may take before the process exits anyway. Acknowledged writes are already durable.
 const STOP_TIMEOUT: Duration = Duration::from_secs(9);
@@ -93,12 +93,15 @@ pub fn run(arguments: &NodeArguments, build: Build) -> Result<(), Failure> {
     let hint = hint(arguments.config.as_deref(), &config);
     let descriptors = krita_node::Descriptors::new(machine.open_files);
     let host_name = fs::read_to_string("/proc/sys/kernel/hostname").ok().map(|name| name.trim().to_owned());
+    let config_file = arguments.config.as_deref().unwrap_or(Path::new(CONFIG_FILE));
+    let grant = grant::find(config_file, config.tls_cert_path.as_deref());
     exit_on_hung_core(exit_fatally);
     let input = NodeInput {
         config,
         certificates,
         encryption,
         safeguards: Default::default(),
+        grant,
         boot_id,
         stop,
         recent_log: crate::recent_log::records(),

@@ -6,14 +6,14 @@ replicaCount: 3
 # The name that clients must give. It cannot change after the installation. Empty: the name of the release.
 clusterName: ""
 
-# Let the pods form a new cluster if all their volumes are empty. If you set this to false after the installation, the
-# loss of all volumes causes an outage instead of an empty cluster.
+# Run a job that forms the cluster, once for the life of the release. false: run `kritactl cluster create` in a pod.
 formNewCluster: true
 
 # Let `helm upgrade` restart pods while another pod is not ready, which can make shards unavailable.
 allowUnsafeRestart: false
 
-# The pause between the pods of a rolling update. DNS caches may hold a restarted pod's old address for this long.
+# How long a pod runs before it can be ready, which spaces out a rolling update. DNS caches may hold a restarted pod's
+# old address for this long. A change restarts the pods.
 minReadySeconds: 30
 
 # Build the image from deploy/Containerfile, and push it to your registry.

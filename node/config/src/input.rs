@@ -28,6 +28,8 @@ pub struct NodeInput {
     pub encryption: NodeEncryption,
     /// The safeguards that the node lacks, and those that its cluster requires.
     pub safeguards: NodeSafeguards,
+    /// Allows the node to form a cluster if its data directory is empty; `None` = only an operator's command does.
+    pub grant: Option<Arc<dyn FormationGrant>>,
     /// A random id that differs for each start of the process.
     pub boot_id: u64,
     /// Requests a graceful shutdown.
@@ -56,6 +58,16 @@ pub struct NodeInput {
     pub jwts: Option<Arc<dyn JwtVerifier>>,
     /// The version and the console files, which the program supplies.
     pub build: Build,
+}
+
+/// The permission to form one cluster. It is stored outside the data directory, so that a node can distinguish its
+/// first start from the loss of its volume.
+pub trait FormationGrant: std::fmt::Debug + Send + Sync {
+    /// Durably withdraws the permission from all later starts. It may block, because no core serves yet.
+    ///
+    /// # Errors
+    /// The permission may still exist, so the node must not serve.
+    fn use_up(&self) -> std::io::Result<()>;
 }
 
 /// The parts of a node that the executable supplies. They are not in the libraries, so a new commit does not recompile

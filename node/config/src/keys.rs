@@ -125,7 +125,8 @@ pub const KEYS: [Key; 62] = [
         "Name of this node, unique in the cluster. It cannot change after the data directory is created."),
     key("peers", Kind::Addresses, Some(""),
         "Addresses of all nodes that form a new cluster, including this one. Use the same list on every node. Empty: a \
-         single-node cluster. In a variable or flag, separate the addresses with commas."),
+         single-node cluster. They form it at their first start after `kritad init`, or on `kritactl cluster create`. \
+         In a variable or flag, separate the addresses with commas."),
     key("join", Kind::Addresses, Some(""),
         "Addresses of members of an existing cluster to join; one is enough. Leave peers empty. Ignored once the node \
          has joined."),

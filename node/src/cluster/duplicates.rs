@@ -3,9 +3,10 @@
 //!
 //! - Nodes that were started without their peers have each formed a cluster. So a single-node cluster does not start
 //!   while one of its configured peers belongs to another cluster of that name.
-//! - The founder of a cluster that has grown may have no peers in its configuration. If it loses its disk, it forms a
-//!   new, empty cluster. The members of the old one know its address and soon connect. So a new single-node cluster is
-//!   on probation: if such a member connects, the node shuts down and records the reason for its next start.
+//! - The founder of a cluster that has grown may have no peers in its configuration. If it loses its disk and is set
+//!   up again, it forms a new, empty cluster. The members of the old one know its address and soon connect. So a new
+//!   single-node cluster is on probation: if such a member connects, the node shuts down and records the reason for its
+//!   next start.
 
 use std::cell::Cell;
 use std::rc::Rc;

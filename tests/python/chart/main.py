@@ -27,7 +27,7 @@ ALL_OPTIONS = {
     **INSTALLER,
     'replicaCount': 5,
     'clusterName': '007',
-    'formNewCluster': False,
+    'minReadySeconds': 7,
     'image': {'repository': 'registry.example/krita', 'tag': '1'},
     'imagePullSecrets': [{'name': 'registry'}],
     'config': {
@@ -70,6 +70,7 @@ ALL_OPTIONS = {
 }
 
 OWN_RESOURCES = {
+    'formNewCluster': False,
     'adminToken': {'existingSecret': 'token'},
     'tls': {'existingSecret': 'certificate'},
     'seccomp': {'localhostProfile': 'krita.json'},
@@ -159,7 +160,7 @@ def accepted(api):
     def kinds(resources):
         return {kind for kind, _ in resources}
 
-    required = {'StatefulSet', 'Service', 'ConfigMap', 'PodDisruptionBudget', 'Job'}
+    required = {'StatefulSet', 'Service', 'ConfigMap', 'PodDisruptionBudget', 'Job', 'Secret'}
     default = required | {'ServiceAccount', 'Role', 'RoleBinding'}
     assert kinds(accept(api, 'krita', {})) == default
     assert kinds(accept(api, 'krita', INSTALLER)) == default | {'DaemonSet'}
@@ -188,7 +189,7 @@ def accepted(api):
     secret = resources['Certificate', name]['spec']['secretName']
     assert pod['volumes'][0]['projected']['sources'][2]['secret']['name'] == secret
     config = resources['ConfigMap', name]['data']['krita.yaml']
-    assert '\njoin:' in config and 'peers:' not in config, config
+    assert node['readinessProbe']['initialDelaySeconds'] == 7
     own = f'node_id: a\ntoken: a\nadvertised_address: {name}-0.{name}-nodes.db.svc.cluster.local:8080\n'
     (DIRECTORY / 'krita.yaml').write_text(config + own)
     api.run(PROGRAMS / 'kritactl', 'config', 'check', 'krita.yaml')
@@ -445,9 +446,30 @@ def check_the_backups(release):
 def reinstall(release):
     release.api.run('helm', 'uninstall', 'krita')
     wait_until('the pods are gone', lambda: not release.api.get(f'{NAMESPACE}/pods?labelSelector=!job-name')['items'])
-    release.change('install', formNewCluster=False)
+    release.change('install')
     release.check_data()
     assert release.request(release.kubelet.pod('krita-0'), 'GET', 'shop/0') == 200
+
+
+def lose_all_volumes(release):
+    """The job forms no second cluster when it runs again, as it does under Argo CD or after a rollback."""
+    kubelet, old = release.kubelet, release.nodes()
+    release.api.run('kubectl', 'delete', 'pvc', 'data-krita-0', 'data-krita-1', 'data-krita-2', '--wait=false')
+    release.api.run('kubectl', 'delete', 'pod', 'krita-0', 'krita-1', 'krita-2')
+
+    def all_wait():
+        new = [pod for pod in release.nodes() if pod not in old and pod.log.exists()]
+        return sum('waiting for its cluster' in pod.log.read_text() for pod in new) == 3
+
+    wait_until('the pods wait for their cluster', all_wait)
+    template = ('helm', 'template', 'krita', CHART, '--values=-', '--show-only=templates/forming.yaml')
+    rendered = release.api.run(*template, text=json.dumps(release.values))
+    release.api.run('kubectl', 'apply', '--filename=-', text=rendered)
+    job = ('job', '--selector=app.kubernetes.io/component=forming')
+    release.api.run('kubectl', 'wait', *job, '--for=condition=complete', '--timeout=2m')
+    assert all_wait() and not any(pod.is_ready for pod in release.nodes())
+    assert kubelet.pod('krita-0').execute('kritactl', 'cluster', 'create').returncode == 0
+    release.await_nodes(3)
 
 
 def lifecycle(api):
@@ -468,6 +490,7 @@ def lifecycle(api):
         keep_secrets_that_helm_owns,
         lose_the_secret_of_the_ca,
         collect_a_support_bundle,
+        lose_all_volumes,
     )
     for step in steps:
         started = time.monotonic()

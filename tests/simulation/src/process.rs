@@ -4,10 +4,11 @@
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use krita_node::audit::AuditLog;
 use krita_node::config::{Config, Sources, load};
-use krita_node::{Addresses, CoreMessage, NodeEncryption, NodeInput, StopSignal, run_core};
+use krita_node::{Addresses, CoreMessage, FormationGrant, NodeEncryption, NodeInput, StopSignal, run_core};
 use krita_runtime::sim::{HostId, Simulation};
 use krita_runtime::{CoreId, Mesh, Runtime};
 
@@ -20,14 +21,47 @@ pub fn config(text: &str) -> Config {
     load(sources).unwrap_or_else(|errors| panic!("the configuration: {errors}")).config
 }
 
-/// Starts a node on this many cores, and returns the signal that stops it. If a core fails, `on_failure` receives the
-/// error, and the whole process is killed.
+/// The grant that `kritad init` stores next to a node's configuration. It survives the loss of the node's disk.
+#[derive(Clone, Debug, Default)]
+pub struct Grant {
+    is_used: Arc<AtomicBool>,
+}
+
+impl Grant {
+    /// Whether a node has used the grant up.
+    pub fn is_used(&self) -> bool {
+        self.is_used.load(Ordering::Relaxed)
+    }
+}
+
+impl FormationGrant for Grant {
+    fn use_up(&self) -> std::io::Result<()> {
+        self.is_used.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+/// Like [`start_with_grant`], with a new grant: the node may form a cluster if its disk is empty.
 pub fn start(
     simulation: &Simulation,
     host: HostId,
     cores: u16,
     config: Config,
     boot_id: u64,
+    on_failure: impl Fn(CoreId, String) + 'static,
+) -> StopSignal {
+    start_with_grant(simulation, host, cores, config, boot_id, &Grant::default(), on_failure)
+}
+
+/// Starts a node on this many cores, and returns the signal that stops it. If a core fails, `on_failure` receives the
+/// error, and the whole process is killed.
+pub fn start_with_grant(
+    simulation: &Simulation,
+    host: HostId,
+    cores: u16,
+    config: Config,
+    boot_id: u64,
+    grant: &Grant,
     on_failure: impl Fn(CoreId, String) + 'static,
 ) -> StopSignal {
     let stop = StopSignal::default();
@@ -39,6 +73,7 @@ pub fn start(
         certificates: None,
         encryption,
         safeguards: Default::default(),
+        grant: (!grant.is_used()).then(|| Arc::new(grant.clone()) as Arc<dyn FormationGrant>),
         boot_id,
         stop: stop.clone(),
         recent_log: Default::default(),

@@ -1,26 +1,28 @@
 //! Manual bootstrap and teardown on real processes: waiting nodes form a cluster on command, another node joins, and
-//! destroying the cluster empties every data directory.
+//! destroying the cluster empties every data directory. The empty nodes then form no cluster by themselves.
 
 #![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 use std::fs;
+use std::process::Command;
 use std::time::Duration;
 
-use krita_tests::process::{Cluster, wait_until};
+use krita_tests::process::{Cluster, command_path, run, wait_until};
 
 const LIMIT: Duration = Duration::from_secs(60);
+
+/// Waits until the first three nodes report this state.
+fn await_state(cluster: &Cluster, state: &str) {
+    let reports = |node| cluster.control(node, &["node", "status"]).text().contains(state);
+    wait_until(state, LIMIT, || (1..=3).all(reports).then_some(())).unwrap_or_else(|error| panic!("{error}"));
+}
 
 #[test]
 fn cluster_is_created_joined_and_destroyed_by_commands() {
     let mut cluster =
         Cluster::start_waiting(3, 4, &[("KRITA_WAIT_FOR_ORDER", "true"), ("KRITA_SHARDS", "8")]);
     let addresses: Vec<String> = cluster.numbers().map(|node| cluster.address(node)).collect();
-    let waiting = wait_until("all three wait", LIMIT, || {
-        let is_waiting =
-            |node| cluster.control(node, &["node", "status"]).text().contains("waiting for a command");
-        cluster.numbers().all(is_waiting).then_some(())
-    });
-    waiting.unwrap_or_else(|error| panic!("{error}"));
+    await_state(&cluster, "waiting for a command");
 
     let create =
         [&["cluster", "create"], &*addresses.iter().map(String::as_str).collect::<Vec<_>>()].concat();
@@ -55,4 +57,11 @@ fn cluster_is_created_joined_and_destroyed_by_commands() {
         let left: Vec<_> = fs::read_dir(cluster.data_directory(node)).unwrap().collect();
         assert!(left.is_empty(), "node {node}: {left:?}");
     }
+
+    cluster.unset("KRITA_WAIT_FOR_ORDER");
+    (1..=3).for_each(|node| cluster.start_node(node));
+    await_state(&cluster, "waiting for its cluster");
+    let mut create = Command::new(command_path("kritactl"));
+    run(create.args(["cluster", "create", "--profile"]).arg(cluster.profile()), &[]).expect(0);
+    cluster.client(1, &["get", "key"]).expect(3);
 }

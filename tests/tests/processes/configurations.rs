@@ -151,6 +151,23 @@ fn second_init_reports_options_that_it_ignores() {
 }
 
 #[test]
+fn only_the_first_init_allows_a_node_to_form_a_cluster() {
+    let folder = TestDirectory::new("init-grant");
+    let init = || run(command(&folder, "kritad").args(["init", "--no-examples"]), b"").expect(0);
+    let grant = folder.path().join("first-start");
+    fs::write(folder.path().join("krita.yaml"), "cluster_name: c\nnode_id: n\ndata_directory: d\n").unwrap();
+    init();
+    assert!(grant.join("granted").exists());
+    fs::write(grant.join("used"), "").unwrap();
+    init();
+    assert!(grant.join("used").exists());
+    // Earlier releases have written no grant.
+    fs::remove_dir_all(&grant).unwrap();
+    init();
+    assert!(!grant.exists());
+}
+
+#[test]
 fn second_init_completes_an_interrupted_init() {
     let folder = TestDirectory::new("init-interrupted");
     let port = free_ports(1).to_string();

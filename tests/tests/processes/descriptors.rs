@@ -7,7 +7,7 @@ use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use krita_tests::process::{TestDirectory, command_path, free_ports, wait_until};
+use krita_tests::process::{TestDirectory, allow_forming, command_path, free_ports, wait_until};
 
 const OPEN_FILES: usize = 1024;
 const CLIENTS_MAX: usize = OPEN_FILES * 3 / 8;
@@ -29,6 +29,7 @@ fn request(mut stream: &TcpStream, target: &str, body: &[u8]) -> io::Result<Stri
 #[test]
 fn idle_clients_cannot_use_up_the_file_descriptors_that_storage_needs() {
     let (directory, port) = (TestDirectory::new("descriptors"), free_ports(1));
+    allow_forming(directory.path());
     let mut command = Command::new("sh");
     command.args(["-c", &format!("ulimit -n {OPEN_FILES} && exec \"$@\""), "sh"]).arg(command_path("kritad"));
     command.args(["--cluster-name=files", "--node-id=one", "--data-directory=data", "--insecure"]);

@@ -7,13 +7,14 @@ use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use krita_tests::process::{TestDirectory, command_path, free_ports, wait_until};
+use krita_tests::process::{TestDirectory, allow_forming, command_path, free_ports, wait_until};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
 fn node_without_tokens_rejects_an_unknown_host_header() {
     let (directory, port) = (TestDirectory::new("host-check"), free_ports(1));
+    allow_forming(directory.path());
     let mut command = Command::new(command_path("kritad"));
     command.args(["--cluster-name=hosts", "--node-id=one", "--data-directory=data", "--insecure"]);
     command.args([format!("--port={port}"), format!("--set=peers=localhost:{port}")]);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use krita_tests::process::{
-    CommandResult, TestDirectory, await_closed, command_path, end, free_ports, run, wait_until,
+    CommandResult, TestDirectory, allow_forming, await_closed, command_path, end, free_ports, run, wait_until,
 };
 use krita_tests::s3::{BUCKET, S3Server};
 use krita_tests::source::root;
@@ -334,6 +334,7 @@ fn continue_and_restore(commit: &str, last_backup: &str) {
 /// Starts a new cluster. It does not wait for the feature version: a restore must work as the first request.
 fn start_empty(folder: &Path, port: u16) -> Node {
     fs::remove_dir_all(folder.join("krita-data")).expect("it exists");
+    allow_forming(folder);
     start(folder, port)
 }
 

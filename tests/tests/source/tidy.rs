@@ -16,7 +16,7 @@ const WIDTH_MAX: usize = 120;
 const TABLE_WIDTH_MAX: usize = 150;
 
 /// Files that may call `sleep`, each with its reason.
-const MAY_SLEEP: [(&str, &str); 32] = [
+const MAY_SLEEP: [(&str, &str); 33] = [
     (
         "tests/tests/processes/insights.rs",
         "workloads that pace their requests, and a transaction that holds its lock",
@@ -32,6 +32,10 @@ const MAY_SLEEP: [(&str, &str); 32] = [
     ("tests/tests/processes/atomic_reads.rs", "a workload that varies the time between its requests"),
     ("bin/client/src/control/events.rs", "a command that polls for new events"),
     ("bin/client/src/control/jobs.rs", "a command that polls a job until it has ended"),
+    (
+        "bin/client/src/control/kubernetes/forming.rs",
+        "a command that polls the pods until they have a cluster",
+    ),
     (
         "bin/client/src/control/shrink.rs",
         "a command that polls the members until the surplus ones are removed",

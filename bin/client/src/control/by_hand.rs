@@ -24,17 +24,19 @@ fn addresses(nodes: &[String]) -> v1::NodeAddresses {
     v1::NodeAddresses { addresses: nodes.to_vec() }
 }
 
-/// Forms a cluster from these nodes, and waits until they serve.
-pub(super) fn create(target: &Target, nodes: &[String], print: &mut Printer<'_>) -> Result {
+/// Forms a cluster from these founders, and waits until they serve. If there are none, the target's nodes use their
+/// configured peers.
+pub(super) fn create(target: &Target, founders: &[String], print: &mut Printer<'_>) -> Result {
+    let nodes = &if founders.is_empty() { target.addresses() } else { founders.to_vec() };
     let mut options = target.options()?;
-    options.nodes = nodes.to_vec();
+    options.nodes.clone_from(nodes);
     let client = Client::connect(options)?;
     // Check that every node is reachable before sending the command to any.
     for node in nodes {
         client.node_status(node)?;
     }
     for node in nodes {
-        client.order_node(node, Order::Create(addresses(nodes)))?;
+        client.order_node(node, Order::Create(addresses(founders)))?;
     }
     await_service(&client, nodes)?;
     let (count, listed) = (nodes.len(), nodes.join(", "));

@@ -200,6 +200,12 @@ Examples:
     /// Create the missing secrets of a Helm release. The chart runs this in a pod.
     #[command(hide = true)]
     KubernetesSecrets(kubernetes::SecretsArguments),
+    /// Form the cluster of a Helm release, unless it has had one. The chart runs this in a pod.
+    #[command(hide = true)]
+    KubernetesForm {
+        /// The secret that records the formation.
+        secret: String,
+    },
     /// Print a shell completion script.
     #[command(after_help = "\
 Examples:
@@ -249,7 +255,7 @@ Examples:
         /// The node's name (node_id) or number.
         node: String,
     },
-    /// Add the node at --host to an existing cluster. The node must be new and have `wait_for_order` set.
+    /// Add the node at --host to an existing cluster. The node must be empty, and wait for a cluster or a command.
     #[command(after_help = "Examples:\n  kritactl --host node4 node join node1.example:8080")]
     Join {
         /// Addresses of nodes in the cluster; at least one must be reachable.
@@ -389,12 +395,16 @@ pub enum ClusterCommand {
     },
     /// Show a summary of the cluster: nodes, shards and running jobs.
     Status,
-    /// Form a cluster from new nodes that have `wait_for_order` set. Without that setting, nodes form a cluster
-    /// automatically.
-    #[command(after_help = "Examples:\n  kritactl cluster create node1:8080 node2:8080 node3:8080")]
+    /// Form a new, empty cluster from nodes without data. Nodes do this by themselves only at their first start after
+    /// `kritad init`.
+    #[command(after_help = "\
+Examples:
+  kritactl cluster create
+  kritactl cluster create node1:8080 node2:8080 node3:8080")]
     Create {
-        /// The addresses of all nodes, as the other nodes reach them.
-        #[arg(required = true, value_name = "HOST:PORT")]
+        /// The addresses of all nodes, as the other nodes reach them. Without any, the profile's nodes form a cluster
+        /// with their `peers`.
+        #[arg(value_name = "HOST:PORT")]
         nodes: Vec<String>,
     },
     /// Decommission all nodes except the named ones, and wait until they are removed.
@@ -612,6 +622,7 @@ pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result {
         Command::Compact(arguments) => compact::run(&target()?, arguments, print),
         Command::Debug(command) => debug::run(command, print),
         Command::KubernetesSecrets(arguments) => kubernetes::run(arguments, print),
+        Command::KubernetesForm { secret } => kubernetes::forming::form(&target()?, secret, print),
         Command::Completions { shell } => documents::completions(Arguments::command(), *shell, print),
         Command::Manual { directory } => documents::manual(Arguments::command(), directory, print),
     }

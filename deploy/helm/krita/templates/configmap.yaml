@@ -30,12 +30,12 @@
 {{- fail (printf "clusterName must stay %s: the nodes' volumes belong to that cluster" (fromYaml .).cluster_name) }}
 {{- end }}
 {{- end }}
-{{- /* A cluster forms only if all of its peers are empty, so listing every pod rules out a second cluster. */}}
+{{- /* The pods form a cluster only on the command of forming.yaml, and only if all of their peers are empty. */}}
 {{- $pods := list }}
 {{- range until (int .Values.replicaCount) }}
 {{- $pods = append $pods (dict "address" (printf "%s-%d.%s:8080" $name . (include "krita.podDomain" $))) }}
 {{- end }}
-{{- $node := dict "cluster_name" $clusterName "auto_join" true "data_directory" "/var/lib/krita/data" (ternary "peers" "join" .Values.formNewCluster) $pods }}
+{{- $node := dict "cluster_name" $clusterName "auto_join" true "data_directory" "/var/lib/krita/data" "peers" $pods }}
 apiVersion: v1
 kind: ConfigMap
 metadata:

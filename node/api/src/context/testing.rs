@@ -175,6 +175,7 @@ fn input(settings: &str) -> NodeInput {
         config: load(sources).unwrap_or_else(|errors| panic!("invalid configuration: {errors}")).config,
         certificates: None,
         encryption: Default::default(),
+        grant: None,
         boot_id: 1,
         stop: Default::default(),
         recent_log: Default::default(),

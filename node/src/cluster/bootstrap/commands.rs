@@ -14,8 +14,8 @@ use crate::cluster::host::Startup;
 /// How often a waiting node checks whether it must stop.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The status of a node that waits for an operator's command.
-const WAITING: &str =
+/// The status of a node with `wait_for_order`.
+pub(super) const WAITING: &str =
     "waiting for a command to create or join a cluster: run kritactl cluster create or kritactl node join";
 
 /// The cluster that an empty node is to be part of.
@@ -35,6 +35,9 @@ impl Bootstrap {
         host: impl Startup + 'static,
     ) -> Result<(), Failure> {
         match command.order {
+            Some(Order::Create(peers)) if peers.addresses.is_empty() => {
+                self.start_by_command(Target::Create(self.node.config().peers.clone()), host)
+            }
             Some(Order::Create(peers)) => self.start_by_command(Target::Create(peers.addresses), host),
             Some(Order::Join(members)) if members.addresses.is_empty() => {
                 Err(Failure::invalid("a join command must name at least one cluster member"))
@@ -59,11 +62,10 @@ impl Bootstrap {
         }
     }
 
-    /// Enters [`Phase::AwaitingCommand`].
-    pub(super) fn await_command(self: &Rc<Self>) {
+    /// Enters [`Phase::AwaitingCommand`], and reports `state` during it.
+    pub(super) fn await_command(self: &Rc<Self>, state: String) {
         *self.phase.borrow_mut() = Phase::AwaitingCommand;
-        self.publish_status(WAITING.to_owned(), Vec::new());
-        tracing::info!("{WAITING}");
+        self.publish_status(state, Vec::new());
         self.shut_down_on_request(Self::is_awaiting_command);
     }
 
@@ -80,7 +82,7 @@ impl Bootstrap {
         });
     }
 
-    fn is_awaiting_command(&self) -> bool {
+    pub(super) fn is_awaiting_command(&self) -> bool {
         matches!(*self.phase.borrow(), Phase::AwaitingCommand)
     }
 
@@ -96,16 +98,15 @@ impl Bootstrap {
         if !self.is_awaiting_command() {
             let state = self.replicas.status().state.clone();
             let advice = match in_progress {
-                Some(_) => "; it is carrying out an earlier command: restart it to send a different one",
+                Some(_) => "; it is already creating or joining a cluster with other addresses",
                 None => "",
             };
             return Err(Failure::invalid(format!(
                 "the node is not waiting for a create or join command; its state: {state}{advice}"
             )));
         }
-        let plan = self.prepare(target.clone()).map_err(|failure| Failure::invalid(failure.0))?;
+        let plan = self.prepare(target).map_err(|failure| Failure::invalid(failure.0))?;
         self.spawn(plan, host);
-        *self.command.borrow_mut() = Some(target);
         Ok(())
     }
 }

@@ -15,10 +15,10 @@ use super::{Bootstrap, LOG_EVERY_ROUNDS, Membership};
 use crate::cluster::links::NodeLinks;
 
 /// The pause between two rounds.
-const ROUND_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const ROUND_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a peer has to respond.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// With `auto_join`, how long an empty node waits for a member of an existing cluster to connect before it takes part
 /// in forming. Members try to connect at least every 4 s.
@@ -68,14 +68,11 @@ impl Bootstrap {
                 return Ok(Some(Membership::Founder(record)));
             }
             // Nothing is awaited between this check and the change of phase, so no record is accepted in between.
-            let members = self.members_to_join();
+            let formed = self.with_forming(|it| it.is_empty().then(|| it.formed_without_this_node()));
+            let members = formed.map(|formed| self.members_to_join(formed)).unwrap_or_default();
             if !members.is_empty() {
-                self.phase.borrow_mut().start_joining();
+                self.join_existing_cluster(&members);
                 links.stop();
-                tracing::info!(
-                    members = members.join(", "),
-                    "the cluster was formed without this data directory; joining it as a new member"
-                );
                 return self.join(&members).await;
             }
             let status = self.with_forming(|forming| forming.status());
@@ -95,22 +92,6 @@ impl Bootstrap {
             }
             self.runtime.sleep(ROUND_INTERVAL).await;
         }
-    }
-
-    /// The addresses through which this node must join, because a cluster exists without it; empty if it knows of none.
-    fn members_to_join(&self) -> Vec<String> {
-        let config = self.node.config();
-        let mut members = self.with_forming(|forming| forming.formed_without_this_node());
-        if self.with_forming(|forming| forming.is_empty()) {
-            members.extend(self.connected_member.take());
-        }
-        if config.auto_join && !members.is_empty() {
-            // The members that are known so far may fail before they have admitted this node.
-            members.extend(config.other_nodes().cloned());
-            members.sort_unstable();
-            members.dedup();
-        }
-        members
     }
 
     /// Persists the protocol's state, then sends its requests. Returns the formation record once it is final. The

@@ -5,6 +5,11 @@
 //! without this data directory, the node is late or was wiped, and joins instead. With `wait_for_order`, an empty node
 //! first waits for an operator's command.
 //!
+//! An empty data directory may be a missing volume, so a node forms a cluster only with the grant from `kritad init`,
+//! or on command. Without either, it searches for its cluster. Every node uses up its grant after it has stored its
+//! membership, and before it serves. A crash before that leaves a node that can finish the formation, and a node that
+//! has acknowledged or voted for anything has no grant.
+//!
 //! With `auto_join`, all nodes have the same `peers`. A node that is not among them only joins.
 
 use std::cell::RefCell;
@@ -29,7 +34,7 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 
-use self::commands::Target;
+use self::commands::{Target, WAITING};
 use self::phase::Phase;
 use crate::cluster::duplicates::DuplicateDetector;
 use crate::cluster::gossip::GossipService;
@@ -41,6 +46,7 @@ use crate::cluster::promise::Promises;
 mod commands;
 mod forming;
 mod phase;
+mod search;
 
 /// The number of slices of a cluster that is formed without the `shards` setting. Earlier releases default to the same
 /// number of shards, so they can form a cluster with this release.
@@ -65,9 +71,9 @@ pub(crate) struct Bootstrap {
     gossip: Rc<GossipService>,
     promises: Rc<Promises>,
     phase: RefCell<Phase>,
-    /// The operator's command that ended [`Phase::AwaitingCommand`], so that a retry of it succeeds.
+    /// The cluster that the node has set out to create or join, so that a command to do the same succeeds.
     command: RefCell<Option<Target>>,
-    /// With `auto_join`: the address of a member of a formed cluster that has connected to this node.
+    /// With `auto_join`, or while the node waits: the address of a cluster member that has connected to this node.
     connected_member: RefCell<Option<String>>,
 }
 
@@ -123,6 +129,7 @@ impl Bootstrap {
         let plan = match stored {
             Some(Origin::Founder(state)) => {
                 let peers = if is_listed { config.peers.clone() } else { Vec::new() };
+                self.command.replace((!state.formed).then(|| Target::Create(peers.clone())));
                 self.prepare_forming(peers, Some(state))?
             }
             Some(Origin::Joined(joined)) => {
@@ -133,13 +140,18 @@ impl Bootstrap {
             None => {
                 ownership::refuse_orphan_logs(&self.runtime, config, identity::CLUSTER_FILE).await?;
                 if config.wait_for_order {
-                    self.await_command();
+                    tracing::info!("{WAITING}");
+                    self.await_command(WAITING.to_owned());
                     return Ok(());
                 }
-                self.prepare(match config.join.is_empty() && is_listed {
-                    true => Target::Create(config.peers.clone()),
-                    false => Target::Join(config.other_nodes().cloned().collect()),
-                })?
+                if !config.join.is_empty() || !is_listed {
+                    self.prepare(Target::Join(config.other_nodes().cloned().collect()))?
+                } else if self.node.input().grant.is_some() {
+                    self.prepare(Target::Create(config.peers.clone()))?
+                } else {
+                    self.search_for_cluster(host);
+                    return Ok(());
+                }
             }
         };
         self.spawn(plan, host);
@@ -154,7 +166,8 @@ impl Bootstrap {
     /// Records an authenticated node that has connected before this one serves. A member connects to the addresses of
     /// all other members, so a node with an empty disk learns of its cluster even from members that are not in `peers`.
     pub(crate) fn on_peer(&self, peer: &v1::NodeIdentity) {
-        if self.node.config().auto_join && !peer.cluster_id.is_empty() {
+        let listens = self.node.config().auto_join || self.is_awaiting_command();
+        if listens && !peer.cluster_id.is_empty() {
             self.connected_member.replace(Some(peer.advertised_address.clone()));
         }
     }
@@ -181,13 +194,39 @@ impl Bootstrap {
     /// Enters the phase in which an empty node creates or joins the `target` cluster. An error leaves the phase
     /// unchanged.
     fn prepare(&self, target: Target) -> Result<Plan, NodeFailure> {
-        match target {
-            Target::Create(peers) => self.prepare_forming(peers, None),
+        let plan = match target.clone() {
+            Target::Create(peers) => self.prepare_forming(peers, None)?,
             Target::Join(members) => {
                 self.phase.borrow_mut().start_joining();
-                Ok(Plan::Join(members))
+                Plan::Join(members)
             }
+        };
+        self.command.replace(Some(target));
+        Ok(plan)
+    }
+
+    /// The addresses through which this empty node must join, because a cluster exists without it; empty if it knows of
+    /// none. `members` are the peers that have reported such a cluster.
+    fn members_to_join(&self, mut members: Vec<String>) -> Vec<String> {
+        let config = self.node.config();
+        members.extend(self.connected_member.take());
+        if config.auto_join && !members.is_empty() {
+            // The members that are known so far may fail before they have admitted this node.
+            members.extend(config.other_nodes().cloned());
         }
+        members.sort_unstable();
+        members.dedup();
+        members
+    }
+
+    /// Stops forming or searching, because these members have a cluster.
+    fn join_existing_cluster(&self, members: &[String]) {
+        self.phase.borrow_mut().start_joining();
+        self.command.take();
+        tracing::info!(
+            members = members.join(", "),
+            "the cluster was formed without this data directory; joining it as a new member"
+        );
     }
 
     fn prepare_forming(&self, peers: Vec<String>, stored: Option<ClusterState>) -> Result<Plan, NodeFailure> {
@@ -248,6 +287,11 @@ impl Bootstrap {
                 self.assign_shards(joined.record, joined.number, state).await?
             }
         };
+        if let Some(grant) = &self.node.input().grant {
+            grant
+                .use_up()
+                .map_err(|error| NodeFailure(format!("cannot record the node's first start: {error}")))?;
+        }
         self.gossip.start(&cluster)?;
         let serve = Arc::new(Serve { cluster, promised: self.promises.recover().await?, is_founding });
         self.mesh.broadcast(|| CoreMessage::Serve(serve.clone()));

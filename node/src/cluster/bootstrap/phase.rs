@@ -17,7 +17,7 @@ pub(super) enum Phase {
     /// The data directory has not been read yet, or belongs to a removed node.
     #[default]
     Starting,
-    /// An operator must tell the node to create or join a cluster.
+    /// An operator must tell the node to create or join a cluster, unless its search finds one.
     AwaitingCommand,
     /// The node forms a cluster with its peers. A founder stays in this phase, to answer peers that start late.
     Forming(Box<Forming>),

@@ -32,6 +32,16 @@ async fn start(fixture: &Fixture) -> Rc<Bootstrap> {
     bootstrap
 }
 
+/// Starts an empty node, which has no grant, and tells it to form a cluster.
+async fn create(fixture: &Fixture) -> Rc<Bootstrap> {
+    let bootstrap = start(fixture).await;
+    assert!(fixture.host.serve.borrow().is_none());
+    assert_eq!(bootstrap.identify().unwrap_err().code, ErrorCode::NotReady);
+    assert_eq!(execute(fixture, &bootstrap, Order::Create(addresses(&[]))), Ok(()));
+    fixture.pass_seconds(5).await;
+    bootstrap
+}
+
 fn execute(fixture: &Fixture, bootstrap: &Rc<Bootstrap>, order: Order) -> Result<(), ErrorCode> {
     let command = v1::NodeOrder { order: Some(order) };
     bootstrap.execute(command, fixture.host.clone()).map_err(|failure| failure.code)
@@ -53,7 +63,7 @@ async fn store_admission(fixture: &Fixture, cluster_name: &str) {
 #[test]
 fn a_node_without_peers_forms_a_durable_cluster_and_starts_all_cores() {
     run(async |fixture| {
-        let bootstrap = start(&fixture).await;
+        let bootstrap = create(&fixture).await;
         let serve = fixture.host.serve.take().expect("core 0 serves");
         assert_eq!((serve.cluster.node_number, serve.cluster.record.members.len()), (1, 1));
         let stored = identity::load_cluster(&fixture.runtime, &fixture.node.config().data_directory).await;
@@ -67,7 +77,7 @@ fn a_node_without_peers_forms_a_durable_cluster_and_starts_all_cores() {
 #[test]
 fn a_restarted_founder_resumes_its_cluster() {
     run(async |fixture| {
-        start(&fixture).await;
+        create(&fixture).await;
         let first = fixture.host.serve.take().unwrap();
         start(&fixture).await;
         assert_eq!(fixture.host.serve.take().unwrap().cluster.record, first.cluster.record);
@@ -95,13 +105,23 @@ fn a_data_directory_of_another_cluster_is_rejected() {
 #[test]
 fn a_waiting_node_forms_a_cluster_only_on_command() {
     run_with_config(WAIT, async |fixture| {
-        let bootstrap = start(&fixture).await;
-        assert!(fixture.host.serve.borrow().is_none());
-        assert_eq!(bootstrap.identify().unwrap_err().code, ErrorCode::NotReady);
-        assert_eq!(execute(&fixture, &bootstrap, Order::Create(addresses(&[]))), Ok(()));
-        fixture.pass_seconds(5).await;
+        create(&fixture).await;
         assert!(fixture.host.serve.borrow().is_some());
     });
+}
+
+#[test]
+fn a_create_command_without_addresses_uses_the_configured_peers() {
+    run_with_config(
+        "advertised_address: node1:8080\npeers: [\"node1:8080\", \"node2:8080\"]",
+        async |fixture| {
+            assert_eq!(
+                create(&fixture).await.identify().unwrap().initial_peers,
+                ["node1:8080", "node2:8080"]
+            );
+            assert!(fixture.host.serve.borrow().is_none());
+        },
+    );
 }
 
 #[test]
@@ -129,12 +149,14 @@ fn a_node_keeps_waiting_after_an_invalid_command() {
 
 #[test]
 fn a_waiting_node_can_be_stopped() {
-    run_with_config(WAIT, async |fixture| {
-        start(&fixture).await;
-        fixture.node.input().stop.stop();
-        assert!(fixture.lifecycle.ended().await.is_ok());
-        while !matches!(fixture.other_core.receive().await, CoreMessage::Finish) {}
-    });
+    for settings in [WAIT, ""] {
+        run_with_config(settings, async |fixture| {
+            start(&fixture).await;
+            fixture.node.input().stop.stop();
+            assert!(fixture.lifecycle.ended().await.is_ok());
+            while !matches!(fixture.other_core.receive().await, CoreMessage::Finish) {}
+        });
+    }
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Nodes with `auto_join` and one configuration, which the tests start, move and wipe as a StatefulSet would.
+//! Nodes with one configuration, and usually with `auto_join`, which the tests start, move and wipe as a StatefulSet
+//! would.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -7,7 +8,8 @@ use futures_util::io::{AsyncReadExt, AsyncWriteExt};
 use krita_node::StopSignal;
 use krita_runtime::sim::{HostId, Simulation, SimulationOptions};
 use krita_runtime::timeout;
-use krita_simulation::process;
+use krita_simulation::process::{self, Grant};
+use krita_tests::seeds;
 
 const PODS_MAX: usize = 5;
 const KEYS: usize = 12;
@@ -19,6 +21,10 @@ struct Pods {
     client: HostId,
     hosts: Vec<HostId>,
     stops: Vec<StopSignal>,
+    grants: Vec<Grant>,
+    /// Whether each pod starts with its volume, or else with an empty directory in its place.
+    is_mounted: [bool; PODS_MAX],
+    auto_join: bool,
     /// The line of the configuration that lists the pods.
     list: String,
     /// How often a node has erased its own data directory.
@@ -31,7 +37,18 @@ impl Pods {
         let simulation = Simulation::new(seed, SimulationOptions::default());
         let hosts = (0..PODS_MAX).map(|pod| simulation.add_host(&format!("pod{pod}"))).collect();
         let (client, stops) = (simulation.add_host("client"), vec![StopSignal::default(); PODS_MAX]);
-        Self { simulation, client, hosts, stops, list: list("peers", listed), erasures: 0, boots: 0 }
+        Self {
+            simulation,
+            client,
+            hosts,
+            stops,
+            grants: (0..PODS_MAX).map(|_| Grant::default()).collect(),
+            is_mounted: [true; PODS_MAX],
+            auto_join: true,
+            list: list("peers", listed),
+            erasures: 0,
+            boots: 0,
+        }
     }
 
     /// Forms a cluster of three pods, writes the keys, and scales it up to `pods` without changing the list.
@@ -45,17 +62,21 @@ impl Pods {
 
     fn start(&mut self, pod: usize) {
         let text = format!(
-            "cluster_name: simulated\nnode_id: pod{pod}\nadvertised_address: pod{pod}:8080\n{}\nauto_join: true\n\
-             data_directory: /data\ninsecure: true\nshards: 4\nsegment_bytes: 4MiB\n",
-            self.list
+            "cluster_name: simulated\nnode_id: pod{pod}\nadvertised_address: pod{pod}:8080\n{}\nauto_join: {}\n\
+             data_directory: {}\ninsecure: true\nshards: 4\nsegment_bytes: 4MiB\n",
+            self.list,
+            self.auto_join,
+            if self.is_mounted[pod] { "/data" } else { "/empty" },
         );
         self.boots += 1;
-        self.stops[pod] = process::start_infallible(
+        self.stops[pod] = process::start_with_grant(
             &self.simulation,
             self.hosts[pod],
             1,
             process::config(&text),
             self.boots,
+            &self.grants[pod],
+            |core, failure| panic!("{core}: {failure}"),
         );
     }
 
@@ -71,6 +92,18 @@ impl Pods {
     fn wipe(&self, pod: usize) {
         self.kill(pod);
         self.simulation.disk(self.hosts[pod]).wipe();
+    }
+
+    /// Wipes a pod, and allows it to form a new cluster.
+    fn reinstall(&mut self, pod: usize) {
+        self.wipe(pod);
+        self.grants[pod] = Grant::default();
+    }
+
+    /// Cuts a pod's power, and starts it again.
+    fn reboot(&mut self, pod: usize) {
+        self.simulation.crash(self.hosts[pod]);
+        self.start(pod);
     }
 
     fn has_cluster(&self, pod: usize) -> bool {
@@ -210,7 +243,7 @@ fn empty_pods_form_no_cluster_while_a_member_exists() {
     for (size, lost, down) in [(3, 0..2, Some(2)), (5, 0..3, None)] {
         let mut pods = Pods::installed(4, size);
         down.into_iter().for_each(|pod| pods.kill(pod));
-        lost.clone().for_each(|pod| pods.wipe(pod));
+        lost.clone().for_each(|pod| pods.reinstall(pod));
         lost.clone().for_each(|pod| pods.start(pod));
         pods.pass_seconds(15);
         down.into_iter().for_each(|pod| pods.start(pod));
@@ -262,11 +295,11 @@ fn retired_volume_is_erased_only_while_every_shard_has_a_majority() {
 }
 
 #[test]
-fn loss_of_all_volumes_forms_a_new_cluster_unless_the_pods_only_join() {
+fn reinstalled_pods_form_a_new_cluster_unless_they_only_join() {
     let mut pods = Pods::installed(8, 4);
     pods.decommission(3);
     pods.kill(3);
-    (0..3).for_each(|pod| pods.wipe(pod));
+    (0..3).for_each(|pod| pods.reinstall(pod));
     pods.list = list("join", 3);
     (0..3).for_each(|pod| pods.start(pod));
     pods.pass_seconds(15);
@@ -279,4 +312,78 @@ fn loss_of_all_volumes_forms_a_new_cluster_unless_the_pods_only_join() {
     pods.start(3);
     pods.pass_seconds(10);
     assert_eq!(pods.erasures, 0, "the volume belongs to another cluster");
+}
+
+#[test]
+fn missing_volumes_are_never_an_empty_database() {
+    seeds::all(&seeds::chosen(0..8), ("auto_join::missing_volumes", "KRITA_SEED"), |seed| {
+        // The size of the cluster, and how many of its nodes start without their volumes.
+        let (size, lost) = [(1, 1), (3, 1), (3, 2), (3, 3)][(seed % 4) as usize];
+        start_without_volumes(*seed, size, lost);
+        Ok(())
+    });
+}
+
+fn start_without_volumes(seed: u64, size: usize, lost: usize) {
+    let mut pods = Pods::new(seed, size);
+    let random = pods.simulation.random();
+    pods.auto_join = random.chance(0.25);
+
+    // A power cut at any step of the formation must leave nodes that complete it without a command.
+    (0..size).for_each(|pod| pods.start(pod));
+    let victim = random.index(size);
+    if random.chance(0.5) {
+        assert!(pods.simulation.run_until(Duration::from_secs(30), || pods.has_cluster(victim)));
+    }
+    for _ in 0..random.between(0, 3) {
+        let bound = 1 << random.between(8, 19);
+        pods.simulation.run_for(Duration::from_micros(random.below(bound)));
+        pods.reboot(victim);
+    }
+
+    // The volumes vanish right after the first acknowledged write.
+    pods.await_status(0, "PUT /v1/kv/balance", 200);
+    let first = random.index(size);
+    let lost: Vec<usize> = (first..first + lost).map(|pod| pod % size).collect();
+    lost.iter().for_each(|pod| pods.simulation.crash(pods.hosts[*pod]));
+    for pod in &lost {
+        pods.is_mounted[*pod] = false;
+        pods.start(*pod);
+    }
+    let read = |pods: &Pods, pod| {
+        let response = pods.request(pod, "GET /v1/kv/balance");
+        assert!(!response.starts_with("HTTP/1.1 404 "), "pod{pod} serves an empty database: {response}");
+        response.starts_with("HTTP/1.1 200 ")
+    };
+    if 2 * lost.len() > size {
+        // This outlasts the time for which `auto_join` delays a formation.
+        for _ in 0..32 {
+            pods.step();
+            assert!(!lost.iter().any(|pod| read(&pods, *pod)), "a node without a volume has read the key");
+        }
+        lost.iter().for_each(|pod| pods.kill(*pod));
+        pods.is_mounted = [true; PODS_MAX];
+        lost.iter().for_each(|pod| pods.start(*pod));
+    }
+
+    // A minority rejoins without a command, and a majority resumes once it has its volumes again.
+    let all_read = (0..STEPS_MAX).any(|_| {
+        pods.step();
+        (0..size).filter(|pod| read(&pods, *pod)).count() == size
+    });
+    assert!(all_read, "{}", pods.request(first, "GET /v1/kv/balance"));
+}
+
+#[test]
+fn founder_without_peers_rejoins_its_grown_cluster_after_a_wipe() {
+    let mut pods = Pods::new(10, 1);
+    pods.start_and_await(0..1);
+    pods.put_keys();
+    pods.start_and_await(1..3);
+    // The cluster adds the replicas.
+    pods.pass_seconds(30);
+    pods.auto_join = false;
+    pods.wipe(0);
+    pods.start_and_await(0..1);
+    pods.await_keys(0);
 }

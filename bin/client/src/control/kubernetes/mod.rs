@@ -4,6 +4,7 @@
 //! It never replaces a token or a CA. Each step writes one secret atomically, so a failed run can be repeated.
 
 mod api;
+pub(super) mod forming;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
