@@ -302,33 +302,25 @@ fn flatten(mut object: Map<String, Value>) -> Map<String, Value> {
     fields
 }
 
-/// Rejects duplicate fields, which are ambiguous.
-fn reject_duplicate_fields(object: &str) -> Result<(), String> {
+/// Rejects duplicate fields, which are ambiguous. Returns the fields.
+fn distinct_fields(object: &str) -> Result<Vec<(String, &str)>, String> {
     let fields = fields(object)?;
     let mut names = BTreeSet::new();
     if let Some((twice, _)) = fields.iter().find(|(name, _)| !names.insert(name)) {
         return Err(format!("the field \"{twice}\" appears twice"));
     }
-    match &fields[..] {
-        [(_, inner)] if inner.starts_with('{') => reject_duplicate_fields(inner),
-        _ => Ok(()),
-    }
-}
-
-/// Returns the exact text of an operation's field `json`, in either form.
-fn json_text(object: &str) -> Result<Option<&str>, String> {
-    match &fields(object)?[..] {
-        [(_, inner)] if inner.starts_with('{') => json_text(inner),
-        fields => Ok(fields.iter().find(|(name, _)| name == "json").map(|(_, text)| *text)),
-    }
+    Ok(fields)
 }
 
 fn parse(line: &[u8]) -> Result<Line, String> {
-    let (mut object, text) = (flatten(object(line)?), String::from_utf8_lossy(line));
-    reject_duplicate_fields(&text)?;
-    if object.remove("json").is_some() {
-        let json = json_text(&text)?.ok_or("an operation with \"json\" needs a key or a queue")?;
-        if object.contains_key("value_base64") || object.insert("value".to_owned(), json.into()).is_some() {
+    let mut object = flatten(object(line)?);
+    if let [(_, inner)] = distinct_fields(&String::from_utf8_lossy(line))?[..]
+        && inner.starts_with('{')
+    {
+        distinct_fields(inner)?;
+    }
+    if let Some(json) = object.remove("json") {
+        if object.contains_key("value_base64") || object.insert("value".to_owned(), json).is_some() {
             return Err("both \"json\" and a value are set: remove one".to_owned());
         }
     }

@@ -3,9 +3,6 @@
 
 use std::io::{self, BufRead};
 
-use serde_json::Deserializer;
-use serde_json::value::RawValue;
-
 use super::lines::{self, LINE_BYTES_MAX};
 
 /// Iterates over the elements of a JSON array, each with the line on which it begins.
@@ -112,34 +109,8 @@ fn is_of_word(byte: u8) -> bool {
 /// # Errors
 /// The text is not a JSON object.
 pub(super) fn fields(object: &str) -> Result<Vec<(String, &str)>, String> {
-    // A full parse rejects some valid JSON, such as 1e999, so it is used only to produce the error message.
-    if !serde_json::from_str::<&RawValue>(object).is_ok_and(|valid| valid.get().starts_with('{')) {
-        lines::object(object.as_bytes())?;
-    }
-    let failed = |error: serde_json::Error| format!("invalid JSON: {error}");
-    // The object is valid, so only the punctuation between names and values needs to be skipped.
-    let next = |rest: &'_ str, mark: char| {
-        rest.trim_start().strip_prefix(mark).map_or(0, |it| rest.len() - it.len())
-    };
-    let mut rest = &object[next(object, '{')..];
-    let mut fields = Vec::new();
-    loop {
-        rest = rest[next(rest, ',')..].trim_start();
-        let mut names = Deserializer::from_str(rest).into_iter::<&RawValue>();
-        let quoted = match names.next() {
-            Some(Ok(name)) if rest.starts_with('"') => name.get(),
-            _ => return Ok(fields),
-        };
-        // A name with an unpaired surrogate keeps its escapes.
-        let name = serde_json::from_str(quoted).unwrap_or_else(|_| quoted.to_owned());
-        rest = &rest[names.byte_offset()..];
-        rest = rest[next(rest, ':')..].trim_start();
-        let mut values = Deserializer::from_str(rest).into_iter::<&RawValue>();
-        values.next().transpose().map_err(failed)?;
-        let (value, after) = rest.split_at(values.byte_offset());
-        fields.push((name, value));
-        rest = after;
-    }
+    let members = lines::members(object.as_bytes())?.into_iter();
+    Ok(members.map(|(name, value)| (lines::name_of(name), value.as_str())).collect())
 }
 
 #[cfg(test)]

@@ -5,8 +5,8 @@
 
 use clap::ValueEnum;
 use krita_proto::events::format_time_ms;
+use kritaclient::json::{RawJson, deserialize};
 use serde_json::Value;
-use serde_json::value::RawValue;
 
 use super::elements::fields;
 use crate::output::base64_decoded;
@@ -101,7 +101,7 @@ impl Findings {
             return None;
         }
         let children: Vec<&str> = if json.starts_with('[') {
-            serde_json::from_str::<Vec<&RawValue>>(json).ok()?.into_iter().map(RawValue::get).collect()
+            RawJson::parse(json.as_bytes()).ok()?.elements()?.into_iter().map(RawJson::as_str).collect()
         } else {
             let members = fields(json).ok()?;
             if let Some(name) =
@@ -128,7 +128,7 @@ impl Findings {
 
 /// The plain JSON for the content of a wrapper.
 fn unwrapped(name: &str, json: &str) -> Option<String> {
-    match (name, serde_json::from_str(json).ok()?) {
+    match (name, deserialize::<Value>(json.as_bytes()).ok()?) {
         ("$oid" | "$uuid" | "$symbol" | "$date", Value::String(_)) => Some(json.to_owned()),
         ("$numberInt" | "$numberLong" | "$numberDouble" | "$numberDecimal", Value::String(text)) => {
             let is_number =

@@ -175,7 +175,8 @@ impl Columns {
 
     /// Converts an object to a line. Strings are unquoted; other values keep their JSON text.
     fn line_of_object(&self, object: &str, warnings: &Warnings) -> Result<String, String> {
-        let text = |value: &str| serde_json::from_str::<String>(value).unwrap_or_else(|_| value.to_owned());
+        let decoded = |value: &str| kritaclient::json::deserialize::<String>(value.as_bytes()).ok();
+        let text = |value: &str| decoded(value).unwrap_or_else(|| value.to_owned());
         let named = |name: &str| {
             [&self.key_column, &self.value_column].into_iter().flatten().any(|known| known == name)
         };
@@ -189,8 +190,7 @@ impl Columns {
             name.eq_ignore_ascii_case(self.key_name())
                 || (!self.whole_row && name.eq_ignore_ascii_case(value_name))
         };
-        let is_malformed =
-            |value: &str| value.starts_with('"') && serde_json::from_str::<String>(value).is_err();
+        let is_malformed = |value: &str| value.starts_with('"') && decoded(value).is_none();
         if let Some((name, _)) = fields.iter().find(|(name, value)| is_unquoted(name) && is_malformed(value))
         {
             return Err(format!("the field \"{name}\" has an unpaired surrogate, which UTF-8 cannot store"));

@@ -14,6 +14,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use krita_proto::routing::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use kritaclient::Record;
+use kritaclient::json::RawJson;
 use serde_json::{Map, Value, json};
 
 use super::decode::NOT_UTF8;
@@ -31,6 +32,9 @@ const DEADLINES_MS: std::ops::Range<u64> = 1_000_000_000_000..10_000_000_000_000
 
 /// The longest line: the largest value with every byte escaped, and its key.
 pub(super) const LINE_BYTES_MAX: u64 = 112 * 1024 * 1024;
+
+/// The deepest nesting of objects that a line's own fields have.
+const FIELD_DEPTH_MAX: usize = 4;
 
 const INCOMPLETE: &str = "invalid JSON: the object does not end on this line; the file is truncated or \
                           pretty-printed (write one object per line, as jq -c does)";
@@ -225,24 +229,57 @@ pub(super) fn batch_only_error(name: &str) -> String {
     )
 }
 
-/// A line as a JSON object.
+/// The fields of a line. A field `json` is a user's document, and is returned as a string with its exact text.
 ///
 /// # Errors
 /// The line is not UTF-8, or not a JSON object.
 pub(super) fn object(line: &[u8]) -> Result<Map<String, Value>, String> {
-    let line = std::str::from_utf8(line).map_err(|_| NOT_UTF8.to_owned())?;
-    match serde_json::from_str(line) {
-        Ok(Value::Object(object)) => Ok(object),
-        Ok(_) => Err("expected a JSON object".to_owned()),
-        Err(error) if error.is_eof() => Err(INCOMPLETE.to_owned()),
+    fields_at(members(line)?, 1)
+}
+
+/// The names and values of a line, as text.
+///
+/// # Errors
+/// The line is not UTF-8, or not a JSON object.
+pub(super) fn members(line: &[u8]) -> Result<Vec<(RawJson<'_>, RawJson<'_>)>, String> {
+    match RawJson::parse(line) {
+        Ok(json) => json.members().ok_or_else(|| "expected a JSON object".to_owned()),
+        Err(_) if str::from_utf8(line).is_err() => Err(NOT_UTF8.to_owned()),
+        Err(error) if error.is_truncated() => Err(INCOMPLETE.to_owned()),
+        // The parser sees one line at a time, so its line number would contradict the caller's.
         Err(error) => {
-            // Remove the parser's position. The parser sees one line at a time, so its line number would contradict the
-            // caller's.
-            let text = error.to_string();
-            let cause = text.rsplit_once(" at line ").map_or(text.as_str(), |(cause, _)| cause);
-            Err(format!("invalid JSON: {cause} at byte {} of the object", error.column()))
+            Err(format!("invalid JSON: {} at byte {} of the object", error.reason(), error.column()))
         }
     }
+}
+
+/// Decodes the name of a member. A name with an unpaired surrogate keeps its escapes.
+pub(super) fn name_of(quoted: RawJson<'_>) -> String {
+    quoted.to_text().map_or_else(|| quoted.as_str().to_owned(), String::from)
+}
+
+fn fields_at(members: Vec<(RawJson<'_>, RawJson<'_>)>, depth: usize) -> Result<Map<String, Value>, String> {
+    let field = |(name, json): (RawJson<'_>, RawJson<'_>)| -> Result<_, String> {
+        let (name, text) = (name_of(name), json.as_str());
+        let value = if name == "json" {
+            text.into()
+        } else if let Some(string) = json.to_text() {
+            string.into()
+        } else if depth == 1 && text.starts_with('"') {
+            return Err(format!("the field \"{name}\" has an unpaired surrogate, which UTF-8 cannot store"));
+        } else if depth < FIELD_DEPTH_MAX
+            && let Some(members) = json.members()
+        {
+            fields_at(members, depth + 1)?.into()
+        } else {
+            // `import` ignores unknown fields, whatever they hold. One that a `Value` cannot hold, such as 1e999,
+            // becomes an array, which no known field accepts.
+            kritaclient::json::deserialize(text.as_bytes())
+                .unwrap_or_else(|_| Value::Array(vec![Value::Null]))
+        };
+        Ok((name, value))
+    };
+    members.into_iter().map(field).collect()
 }
 
 /// The bytes under `name`, or under `name_base64`.

@@ -236,7 +236,7 @@ pub(super) mod tests {
             (format!("[{pair}]\n\nx"), "line 3: "),
             (
                 format!("{pair}\n{pair}\n{{x}}"),
-                "line 3: invalid JSON: key must be a string at byte 2 of the object;",
+                "line 3: invalid JSON: unexpected `x` at byte 2 of the object;",
             ),
             (format!("{pair}\n{{\"key\":"), "line 2: invalid JSON: the object does not end on this line"),
             (r#"{"key_base64":1,"value":""}"#.to_owned(), "line 1: \"key_base64\" must be a string"),

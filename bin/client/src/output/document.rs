@@ -1,32 +1,32 @@
 //! Formats stored JSON values for output. They are handled as text, because parsing would round their numbers.
 
-use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use kritaclient::Path;
-use serde_json::value::RawValue;
+use kritaclient::json::RawJson;
 
 /// A value that is valid JSON.
 #[derive(Clone, Copy, Debug)]
-pub struct Document<'a>(&'a str);
+pub struct Document<'a>(RawJson<'a>);
 
 impl<'a> Document<'a> {
     /// Returns `None` if `value` is not JSON.
     pub fn new(value: &'a [u8]) -> Option<Self> {
-        str::from_utf8(value).ok().filter(|_| kritaclient::json::is_json(value)).map(Self)
+        RawJson::parse(value).ok().map(Self)
     }
 
     /// Returns a field, or `None` if it is missing.
     pub fn field(self, path: &Path) -> Option<Self> {
         path.names().iter().try_fold(self, |object, name| {
-            let members: BTreeMap<String, &RawValue> = serde_json::from_str(object.0).ok()?;
-            members.get(name).map(|member| Self(member.get()))
+            let mut members = object.0.members()?.into_iter();
+            let last = members.rfind(|(quoted, _)| quoted.to_text().is_some_and(|text| text == *name));
+            last.map(|(_, value)| Self(value))
         })
     }
 
     /// The text for a column: a string without its quotes, and anything else as compact JSON.
     pub fn cell(self) -> String {
-        serde_json::from_str(self.0).unwrap_or_else(|_| self.compact())
+        self.0.to_text().map_or_else(|| self.compact(), String::from)
     }
 
     /// The value as one line of JSON.
@@ -41,7 +41,7 @@ impl<'a> Document<'a> {
 
     /// Removes the whitespace between tokens, and inserts `space` after each colon and comma.
     fn one_line(self, space: &str) -> String {
-        let (mut line, mut rest) = (String::with_capacity(self.0.len()), self.0);
+        let (mut line, mut rest) = (String::with_capacity(self.0.as_str().len()), self.0.as_str());
         while let Some(first) = rest.chars().next() {
             let (token, after) =
                 rest.split_at(if first == '"' { string_length(rest) } else { first.len_utf8() });
@@ -72,7 +72,8 @@ fn string_length(text: &str) -> usize {
 /// Appends a JSON string, escaped so that it is also valid YAML and safe for a terminal. YAML has no surrogate pairs,
 /// and rejects or folds some characters that JSON allows unescaped.
 fn push_string(line: &mut String, quoted: &str) {
-    let respelled = serde_json::from_str::<String>(quoted).and_then(|text| serde_json::to_string(&text));
+    let text = RawJson::parse(quoted.as_bytes()).ok().and_then(RawJson::to_text);
+    let respelled = text.map(|text| serde_json::Value::from(text).to_string());
     for character in respelled.as_deref().unwrap_or(quoted).chars() {
         if character.is_control() || matches!(character, '\u{2028}' | '\u{2029}' | '\u{fffe}' | '\u{ffff}') {
             write!(line, "\\u{:04x}", u32::from(character)).expect("writing to a string cannot fail");
@@ -106,7 +107,10 @@ mod tests {
 
     #[test]
     fn fields_are_formatted_as_cells() {
-        let value = document(r#"{"a": {"b": "x y", "c": [1, 2]}, "n": null, "m": 0.10}"#);
+        let value = document(
+            r#"{"m": 1, "a": {"b": "x y", "c": [1, 2]}, "n": null, "m": 0.10,
+                "\ud800": {"$serde_json::private::RawValue": "{}"}}"#,
+        );
         let cell = |path| value.field(&Path::parse(path).unwrap()).map_or("-".to_owned(), Document::cell);
         assert_eq!(
             ["a.b", "a.c", "n", "m", "m.x", "z"].map(cell),
