@@ -36,7 +36,8 @@ pub(crate) struct GlommioFile {
     descriptor: Descriptor,
     /// The path at the time of opening, for error messages.
     path: Rc<Path>,
-    read_unit_bytes: u64,
+    /// The unit of direct I/O: often 512 bytes, which halves the read of a compressed block.
+    sector_bytes: u64,
 }
 
 impl DirectFile for GlommioFile {
@@ -48,10 +49,12 @@ impl DirectFile for GlommioFile {
     fn write_at(&self, buffer: Buffer, position: u64) -> OwnedFuture<io::Result<()>> {
         assert!(position.is_multiple_of(BLOCK_SIZE as u64), "position {position} is not aligned");
         assert!(buffer.len().is_multiple_of(BLOCK_SIZE), "{} bytes are not aligned", buffer.len());
-        let Self { descriptor, path, .. } = self.clone();
+        let Self { descriptor, path, sector_bytes } = self.clone();
         Box::pin(async move {
             let length = buffer.len();
-            let written = descriptor.write(buffer, position).await.map_err(file_error("write", &path))?;
+            let written = descriptor.write(buffer, position).await;
+            let written =
+                written.map_err(explain_sectors(sector_bytes)).map_err(file_error("write", &path))?;
             if written == length {
                 Ok(())
             } else {
@@ -62,11 +65,10 @@ impl DirectFile for GlommioFile {
     }
 
     fn read_at(&self, position: u64, length: usize) -> OwnedFuture<io::Result<Bytes>> {
-        let Self { descriptor, path, read_unit_bytes } = self.clone();
+        let Self { descriptor, path, sector_bytes } = self.clone();
         Box::pin(async move {
-            read_clamped(&descriptor, read_unit_bytes, position, length)
-                .await
-                .map_err(file_error("read", &path))
+            let read = read_clamped(&descriptor, sector_bytes.min(BLOCK_SIZE as u64), position, length).await;
+            read.map_err(explain_sectors(sector_bytes)).map_err(file_error("read", &path))
         })
     }
 
@@ -92,6 +94,21 @@ fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> io
     move |source| {
         let message = format!("cannot {action} {}: {source}", path.display());
         io::Error::new(source.kind(), FileError { message, source })
+    }
+}
+
+/// Names the cause if the kernel has rejected an operation on a disk whose sectors are too large. A file is not refused
+/// in advance, because ZFS reports a large unit but accepts smaller ones.
+fn explain_sectors(sector_bytes: u64) -> impl FnOnce(io::Error) -> io::Error {
+    move |source| {
+        if source.raw_os_error() != Some(libc::EINVAL) || sector_bytes <= BLOCK_SIZE as u64 {
+            return source;
+        }
+        let message = format!(
+            "its disk has sectors of {sector_bytes} bytes, but Krita needs at most {BLOCK_SIZE}: put data_directory on \
+             another disk"
+        );
+        io::Error::new(source.kind(), message)
     }
 }
 
@@ -177,8 +194,8 @@ impl Disk for GlommioRuntime {
     async fn open(&self, path: &Path, options: OpenOptions) -> io::Result<File> {
         let descriptor =
             open_direct(self.reactor(), path, options).await.map_err(file_error("open", path))?;
-        let read_unit_bytes = os::read_unit_bytes(descriptor.as_raw_fd());
-        Ok(Rc::new(GlommioFile { descriptor, path: path.into(), read_unit_bytes }))
+        let sector_bytes = os::sector_bytes(descriptor.as_raw_fd()).unwrap_or(BLOCK_SIZE as u64);
+        Ok(Rc::new(GlommioFile { descriptor, path: path.into(), sector_bytes }))
     }
 
     async fn create_directory(&self, path: &Path) -> io::Result<()> {
@@ -278,4 +295,17 @@ fn lock_directory(path: &Path) -> io::Result<()> {
 fn available_bytes(path: &Path) -> io::Result<u64> {
     let status = rustix::fs::statvfs(path)?;
     Ok(status.f_bavail.saturating_mul(status.f_frsize))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_rejected_operation_on_large_sectors_is_blamed_on_them() {
+        let explain = |sector_bytes, code| explain_sectors(sector_bytes)(io::Error::from_raw_os_error(code));
+        assert!(explain(16_384, libc::EINVAL).to_string().contains("sectors of 16384 bytes"));
+        assert_eq!(explain(16_384, libc::EIO).raw_os_error(), Some(libc::EIO));
+        assert_eq!(explain(4_096, libc::EINVAL).raw_os_error(), Some(libc::EINVAL));
+    }
 }

@@ -34,6 +34,9 @@ const IGNORED: u64 = u64::MAX;
 /// The user data of the read of the eventfd with which other threads end a wait.
 const WAKE_UP: u64 = u64::MAX - 1;
 
+/// The most times that an operation is submitted again after `EINTR` or `EAGAIN`.
+const RESUBMISSIONS_MAX: u8 = 100;
+
 /// Receives the counters of all eventfds, and is never read. It is static, so it outlives every ring.
 static DISCARDED: AtomicU64 = AtomicU64::new(0);
 
@@ -62,6 +65,9 @@ struct Eventfd(File);
 struct Slot {
     state: State,
     held: Held,
+    /// What was submitted, to submit it again.
+    entry: squeue::Entry,
+    resubmissions: u8,
 }
 
 enum State {
@@ -118,6 +124,11 @@ impl Ring {
         while let Some((key, result)) = self.next_completion() {
             let mut operations = self.operations.borrow_mut();
             let slot = &mut operations[key];
+            if slot.needs_resubmission(result) {
+                slot.resubmissions += 1;
+                self.queue(slot.entry.clone());
+                continue;
+            }
             if matches!(slot.held, Held::File { .. }) {
                 self.disk_operations.update(|count| count - 1);
             }
@@ -147,8 +158,11 @@ impl Ring {
 
     /// `entry` may point only to memory that `held` owns on the heap.
     fn start(self: &Rc<Self>, entry: squeue::Entry, held: Held) -> Operation {
-        let key = self.operations.borrow_mut().insert(Slot { state: State::InFlight(None), held });
-        self.queue(entry.user_data(key as u64));
+        let mut operations = self.operations.borrow_mut();
+        let key = operations.vacant_key();
+        let entry = entry.user_data(key as u64);
+        self.queue(entry.clone());
+        operations.insert(Slot { state: State::InFlight(None), held, entry, resubmissions: 0 });
         Operation { ring: Rc::clone(self), key: Some(key) }
     }
 
@@ -255,6 +269,21 @@ impl Wake for Eventfd {
 
 fn read_wake_up(eventfd: RawFd) -> squeue::Entry {
     opcode::Read::new(Fd(eventfd), DISCARDED.as_ptr().cast(), 8).build().user_data(WAKE_UP)
+}
+
+impl Slot {
+    /// Whether the operation has only been interrupted, or has met a busy device. FUSE and SCSI report that, and
+    /// io_uring, unlike a blocking call, passes it on.
+    fn needs_resubmission(&self, result: i32) -> bool {
+        let is_transient = match (&self.held, -result) {
+            (Held::Poll, _) => false,
+            (Held::Open { .. } | Held::File { .. }, libc::EINTR) => true,
+            // A flush has no buffer. Its other errors are final, because a second flush could succeed without the data.
+            (Held::File { buffer, .. }, libc::EAGAIN) => buffer.is_some(),
+            (Held::Open { .. } | Held::File { .. }, _) => false,
+        };
+        is_transient && matches!(self.state, State::InFlight(_)) && self.resubmissions < RESUBMISSIONS_MAX
+    }
 }
 
 impl Held {
@@ -406,7 +435,37 @@ impl RingReadiness {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::net::UnixStream;
+
+    use futures_util::FutureExt as _;
+
     use super::*;
+
+    #[test]
+    fn read_is_resubmitted_while_it_fails_with_eagain_but_not_forever() {
+        let ring = Rc::new(Ring::new(4).unwrap());
+        let (mut sender, receiver) = UnixStream::pair().unwrap();
+        let file = Rc::new(RingFile::new(&ring, receiver.into()));
+        let start_read = || {
+            let mut buffer = Buffer::new(crate::BLOCK_SIZE);
+            let read = opcode::Read::new(Fd(file.raw), buffer.as_mut_ptr(), 1).rw_flags(libc::RWF_NOWAIT);
+            file.start(read.build(), Some(buffer))
+        };
+        let after_turns = |read: &mut Operation, turns| {
+            (0..turns).for_each(|_| ring.turn(Duration::from_secs(10)));
+            read.now_or_never().map(|result| result.map(|(length, _)| length).map_err(|error| error.kind()))
+        };
+
+        let mut read = start_read();
+        assert_eq!(after_turns(&mut read, 3), None);
+        sender.write_all(b"x").unwrap();
+        assert_eq!(after_turns(&mut read, 1), Some(Ok(1)));
+
+        let mut read = start_read();
+        assert_eq!(after_turns(&mut read, RESUBMISSIONS_MAX), None);
+        assert_eq!(after_turns(&mut read, 1), Some(Err(io::ErrorKind::WouldBlock)));
+        assert_eq!(ring.disk_operations.get(), 0);
+    }
 
     #[test]
     fn wait_outside_the_ring_ends_at_its_timeout_or_a_wake_up() {

@@ -38,18 +38,14 @@ pub(crate) fn enable_direct_io(file: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// The unit of a file's direct reads: often 512 bytes, which halves the read of a compressed block. Kernels before 6.1
-/// and some file systems do not report it. `statx` does not access the disk.
-pub(crate) fn read_unit_bytes(file: RawFd) -> u64 {
+/// The unit of a file's direct I/O. Kernels before 6.1 and some file systems do not report it. `statx` does not access
+/// the disk.
+pub(crate) fn sector_bytes(file: RawFd) -> Option<u64> {
     // SAFETY: the caller keeps the file open during the call.
     let file = unsafe { BorrowedFd::borrow_raw(file) };
     let status = rustix::fs::statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN).ok();
     let known = status.filter(|status| status.stx_mask & StatxFlags::DIOALIGN.bits() != 0);
-    let block = crate::BLOCK_SIZE as u64;
-    known
-        .map(|status| status.stx_dio_offset_align.into())
-        .filter(|unit| block.is_multiple_of(*unit))
-        .unwrap_or(block)
+    known.map(|status| status.stx_dio_offset_align.into()).filter(|bytes| *bytes > 0)
 }
 
 /// Makes a connection fail if data stays unacknowledged, or the peer's window stays full, for `longest`.

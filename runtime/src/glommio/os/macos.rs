@@ -31,8 +31,8 @@ pub(crate) fn enable_direct_io(file: &OwnedFd) -> io::Result<()> {
     Ok(rustix::fs::fcntl_nocache(file, true)?)
 }
 
-pub(crate) fn read_unit_bytes(_file: RawFd) -> u64 {
-    crate::BLOCK_SIZE as u64
+pub(crate) fn sector_bytes(_file: RawFd) -> Option<u64> {
+    None
 }
 
 /// There is no `TCP_USER_TIMEOUT`, so a stalled connection lasts until the system's own timeout.
