@@ -22,6 +22,37 @@ tests:
               summary: a is down
               action: "Start the node. Before you stop any other node, run kritactl node may-stop NODE."
 
+  - name: targets that vanish page, first one and then all, but a restarted pod does not
+    interval: 1m
+    input_series:
+      - series: 'up{job="krita", instance="a"}'
+        values: "1x12 stale"
+      - series: 'krita_peer_connected{job="krita", instance="a", peer="b"}'
+        values: "1 0 0 1 1 0x7 stale"
+      - series: 'up{job="krita", instance="b"}'
+        values: "1 stale _ 1 1 stale"
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: KritaNodeMissing
+        exp_alerts: []
+      - eval_time: 11m
+        alertname: KritaNodeMissing
+        exp_alerts:
+          - exp_labels: { severity: page, job: krita }
+            exp_annotations:
+              summary: Prometheus has no target for 1 of the cluster's members
+              action: "Run kritactl status. Start the nodes that are down, and add the others to the scrape configuration."
+      - eval_time: 14m
+        alertname: KritaNoTargets
+        exp_alerts: []
+      - eval_time: 16m
+        alertname: KritaNoTargets
+        exp_alerts:
+          - exp_labels: { severity: page, job: krita }
+            exp_annotations:
+              summary: Prometheus finds no Krita node
+              action: "Start the nodes; on Kubernetes, find out why their pods are missing or pending. If they run, repair the scrape configuration."
+
   - name: a stalled core pages although some scrapes fail, a short stall does not
     interval: 15s
     input_series:

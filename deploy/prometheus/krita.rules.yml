@@ -13,6 +13,28 @@ groups:
           summary: "{{ $labels.instance }} is down"
           action: "Start the node. Before you stop any other node, run kritactl node may-stop NODE."
 
+      # Service discovery drops the target of a deleted or pending pod, which then has no series, not even `up`.
+      - alert: KritaNoTargets
+        expr: absent(up{job="krita"})
+        for: 2m
+        labels:
+          severity: page
+        annotations:
+          summary: "Prometheus finds no Krita node"
+          action: "Start the nodes; on Kubernetes, find out why their pods are missing or pending. If they run, repair the scrape configuration."
+
+      # A node has a series for each other member.
+      - alert: KritaNodeMissing
+        expr: >-
+          max by (job, namespace) (count by (job, namespace, instance) (krita_peer_connected)) + 1
+          - count by (job, namespace) (up{job="krita"}) > 0
+        for: 5m
+        labels:
+          severity: page
+        annotations:
+          summary: "Prometheus has no target for {{ $value }} of the cluster's members"
+          action: "Run kritactl status. Start the nodes that are down, and add the others to the scrape configuration."
+
       # A scrape that the stalled core itself should serve fails, so the series may have gaps.
       - alert: KritaCoreStalled
         expr: max_over_time(krita_core_responsive[1m]) == 0

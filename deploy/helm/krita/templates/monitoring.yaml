@@ -38,5 +38,11 @@ metadata:
   namespace: {{ .Release.Namespace | quote }}
   labels: {{ toJson $labels }}
 spec:
-  {{- .Files.Get "files/krita.rules.yml" | fromYaml | toYaml | nindent 2 }}
+  {{- $rules := .Files.Get "files/krita.rules.yml" }}
+  {{- if .Values.monitoring.podMonitor.enabled }}
+  {{- /* The pods of another cluster, such as a standby, must not hide that this one has none. */}}
+  {{- $own := printf `absent(up{job="krita", namespace="%s", instance=~"%s-[0-9]+"})` .Release.Namespace (include "krita.name" .) }}
+  {{- $rules = replace `absent(up{job="krita"})` $own $rules }}
+  {{- end }}
+  {{- $rules | fromYaml | toYaml | nindent 2 }}
 {{- end }}
