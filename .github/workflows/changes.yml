@@ -39,6 +39,9 @@ jobs:
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v5
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 26
       - uses: taiki-e/install-action@v2
         with:
           tool: mdbook@0.5
