@@ -24,6 +24,7 @@ pub mod header;
 pub mod insights;
 pub mod io_status;
 pub mod keys;
+pub mod lease_status;
 pub mod lost_range;
 pub mod merge;
 pub mod ordering;

@@ -12,7 +12,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::{IoBackend, IoChoice, IoReason};
 
-pub use os::{kernel_release, uring_error_reason};
+pub use os::{kernel_release, may_be_virtual, uring_error_reason};
 
 /// The default number of entries in a core's submission queue.
 pub const RING_DEPTH: u32 = 1024;

@@ -296,6 +296,12 @@ impl Simulation {
         self.world.host(host).paused.set(true);
     }
 
+    /// Pauses a host as a hypervisor does. Unlike with [`Self::pause`], its clocks and timers stop too, so it cannot
+    /// notice the pause. Bytes still arrive; isolate the host to lose them.
+    pub fn pause_with_clocks(&self, host: HostId) {
+        self.world.host(host).pause_with_clocks(self.world.now());
+    }
+
     /// Pauses one core of a host's node, if it has that core. The others continue.
     pub fn pause_core(&self, host: HostId, core: crate::CoreId) {
         self.world.host(host).node_core(core).inspect(|core| core.paused.set(true));

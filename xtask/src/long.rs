@@ -99,6 +99,7 @@ const SIMULATIONS: [(&str, &str, u64); 20] = [
     ("clusters", "cluster::", 40),
     ("clusters", "moves::replicas_move", 20),
     ("clusters", "contention::", 60),
+    ("clusters", "failover::paused_machine", 200),
     ("clusters", "expiry_watch::", 100),
     ("clusters", "queries::", 150),
     ("clusters", "sharding::every", 60),

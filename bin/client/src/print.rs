@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use krita_proto::encryption_status::{EncryptionStatus, KeyReport};
 use krita_proto::io_status::IoStatus;
+use krita_proto::lease_status::LeaseStatus;
 use kritaclient::{Added, Deadline, Deleted, Error, MemberHealth, Record, Written, v1};
 use serde_json::{Map, Value, json};
 
@@ -304,6 +305,9 @@ fn member_value(member: &MemberHealth) -> Value {
     };
     if let Some(IoStatus { backend, reason }) = member.status.as_ref().ok().and_then(IoStatus::of) {
         value["io_backend"] = json!({ "name": backend, "reason": reason });
+    }
+    if let Some(LeaseStatus { is_on, reason }) = member.status.as_ref().ok().and_then(LeaseStatus::of) {
+        value["leader_lease"] = json!({ "enabled": is_on, "reason": reason });
     }
     if let Some(EncryptionStatus { data_key, plaintext_bytes, old_key_bytes }) = encryption(member) {
         let KeyReport { keys, problem } = keys(member);

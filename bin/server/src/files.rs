@@ -129,6 +129,7 @@ fn load_and_validate(arguments: &NodeArguments) -> Result<Loaded, ConfigError> {
             memory_bytes: krita_toolkit::memory::machine_bytes(),
             cores: crate::node::available_cores(),
             is_here: Some(is_here),
+            may_be_virtual: krita_runtime::host::may_be_virtual(),
         })
     };
     let names_a_node =

@@ -195,9 +195,10 @@ pub const KEYS: [Key; 62] = [
     key("evict_when_slow", Kind::Boolean, Some("true"),
         "Transfer this node's leaderships and fail /readyz while its peers find it much slower than the others. Set it \
          to false on a node whose hardware is slower by design."),
-    key("leader_lease", Kind::Boolean, Some("true"),
-        "Let a leader serve reads locally while it holds a lease from a quorum. false: every read is confirmed with a \
-         quorum."),
+    key("leader_lease", Kind::OneOf(&["auto", "true", "false"]), Some("auto"),
+        "Let this node's leaders serve reads locally while they hold a lease. false: a quorum confirms every read. \
+         auto: true only on a physical x86 machine. With true, a leader whose virtual machine was paused can serve \
+         stale reads."),
     key("leader_lease_ms", Kind::IntegerOrAuto { min: 1, max: 60_000, unit: "milliseconds" }, Some("auto"),
         "Duration of a leader lease. It must be less than election_timeout_ms reduced by max_clock_drift_percent. \
          auto: a third of election_timeout_ms, or all of it if a third is less than 2.5 heartbeat intervals, reduced by \

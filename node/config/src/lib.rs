@@ -9,6 +9,7 @@ mod encryption;
 pub mod input;
 mod jwt;
 mod keys;
+mod leader_lease;
 mod log_level;
 mod memory;
 mod merge;
@@ -32,6 +33,7 @@ pub use document::text_of;
 pub use encryption::Encryption;
 pub use jwt::{JwtIssuer, is_secure_url};
 pub use keys::{KEYS, Key, Kind};
+pub use leader_lease::LeaderLease;
 pub use log_level::filter as log_filter;
 pub use memory::CoreMemory;
 pub use reference::reference;
@@ -103,7 +105,7 @@ pub struct Config {
     /// The interval between a leader's heartbeats; at most half of `election_timeout`.
     pub heartbeat_interval: Duration,
     /// Whether a leader may serve reads locally while it holds a lease; see [`Config::lease`].
-    pub leader_lease: bool,
+    pub leader_lease: LeaderLease,
     /// Whether the node becomes impaired when its peers find it slow.
     pub evict_when_slow: bool,
     /// The maximum difference between two nodes' clock rates, in percent; see [`Config::clock_drift_max`].
@@ -204,6 +206,8 @@ pub struct Sources<'a> {
     /// A function that returns whether a host name refers to this machine. It may resolve names, so it is called only
     /// when necessary. If `None`, only loopback addresses count as this machine.
     pub is_here: Option<fn(&str) -> bool>,
+    /// Whether a hypervisor may run this machine, and so stop its clocks.
+    pub may_be_virtual: bool,
 }
 
 /// A configuration and its warnings.
@@ -232,10 +236,10 @@ impl std::error::Error for ConfigErrors {}
 /// # Errors
 /// The configuration is invalid. Each error gives its location and a remedy, and never shows a secret.
 pub fn load(sources: Sources<'_>) -> Result<Loaded, ConfigErrors> {
-    let Sources { memory_bytes, cores, is_here, .. } = sources;
+    let Sources { memory_bytes, cores, is_here, may_be_virtual, .. } = sources;
     let Merged { values, mut warnings, errors, invalid_keys } = merge(sources).map_err(ConfigErrors)?;
     let mut errors = Errors { texts: errors, given: &values, invalid_keys };
-    let values = Values { given: &values, memory_bytes, cores, is_here };
+    let values = Values { given: &values, memory_bytes, cores, is_here, may_be_virtual };
     let mut config = assemble(&values, &mut errors, &mut warnings);
     config.fit_memory(config.cores.unwrap_or(cores), &mut warnings);
     let is_explicit = values.given.get("connections_max").is_some_and(|given| !given.at.is_empty());
@@ -269,7 +273,7 @@ impl Config {
     /// off.
     pub fn lease(&self) -> Option<Duration> {
         let longest = self.election_timeout - 2 * self.clock_drift_max();
-        self.leader_lease.then(|| self.leader_lease_duration.unwrap_or(longest))
+        self.leader_lease.is_on().then(|| self.leader_lease_duration.unwrap_or(longest))
     }
 
     /// How long after a leader's last message this node supports no other candidate, even if that leader seems to have
@@ -309,6 +313,7 @@ struct Values<'a> {
     memory_bytes: Option<u64>,
     cores: u16,
     is_here: Option<fn(&str) -> bool>,
+    may_be_virtual: bool,
 }
 
 impl Values<'_> {
@@ -430,7 +435,10 @@ fn assemble(values: &Values<'_>, errors: &mut Errors<'_>, warnings: &mut Vec<Str
         replication_factor: values.number_u32("replication_factor"),
         election_timeout: values.milliseconds("election_timeout_ms"),
         heartbeat_interval: values.milliseconds("heartbeat_interval_ms"),
-        leader_lease: values.boolean("leader_lease"),
+        leader_lease: LeaderLease::new(
+            values.optional("leader_lease").map(|_| values.boolean("leader_lease")),
+            values.may_be_virtual,
+        ),
         evict_when_slow: values.boolean("evict_when_slow"),
         max_clock_drift_percent: values.number_u32("max_clock_drift_percent"),
         leader_lease_duration: values
@@ -625,7 +633,7 @@ fn check_election(values: &Values<'_>, errors: &mut Errors<'_>) {
     }
     // The default lease needs no check: it is the election timeout minus twice the drift, which is at least 1%.
     if let Some(lease_ms) = values.optional("leader_lease_ms").map(|_| values.number("leader_lease_ms"))
-        && values.boolean("leader_lease")
+        && values.text("leader_lease") != "false"
         && lease_ms * 100 + election_ms * percent >= election_ms * 100
     {
         let text = format!(

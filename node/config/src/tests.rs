@@ -32,6 +32,7 @@ fn load_with(
         memory_bytes: Some(8 << 30),
         cores: 8,
         is_here: Some(|host| host == "this.example"),
+        may_be_virtual: false,
     })
 }
 
@@ -432,6 +433,23 @@ fn default_disk_reserve_has_one_segment_per_core() {
     let reserve = |lines: &str| accepted(lines).disk_reserve_bytes >> 20;
     assert_eq!((reserve(""), reserve("cores: 2"), reserve("segment_bytes: 128MiB")), (512, 256, 1024));
     assert_eq!((reserve("disk_reserve_bytes: 3MiB"), reserve("disk_reserve_bytes: auto")), (3, 512));
+}
+
+#[test]
+fn virtual_machine_uses_a_lease_only_on_request() {
+    let on_machine = |may_be_virtual, lines: &str| {
+        let text = format!("{EXAMPLE}{lines}\n");
+        let file = Some((Path::new("krita.yaml"), text.as_str()));
+        load(Sources { file, may_be_virtual, ..Sources::default() }).expect("valid").config
+    };
+    let settings =
+        ["", "leader_lease: auto", "leader_lease_ms: 600", "leader_lease: true", "leader_lease: false"];
+    let has_lease =
+        |may_be_virtual| settings.map(|lines| on_machine(may_be_virtual, lines).lease().is_some());
+    assert_eq!(has_lease(true), [false, false, false, true, false]);
+    assert_eq!(has_lease(false), [true, true, true, true, false]);
+    // Fast failover needs only the short promise.
+    assert_eq!(on_machine(true, "").promise(), Duration::from_millis(250));
 }
 
 #[test]

@@ -35,7 +35,7 @@ fn metadata(state: &MetaState) -> Vec<u8> {
 
 fn options(config: &Config) -> Vec<v1::NamedValue> {
     let is_audited = config.audit.file.is_some();
-    let options: [(&str, &dyn ToString); 26] = [
+    let options: [(&str, &dyn ToString); 25] = [
         ("advertised_address", &config.advertised_address),
         ("bind_address", &config.bind_address),
         ("peers", &config.peers.join(" ")),
@@ -47,7 +47,6 @@ fn options(config: &Config) -> Vec<v1::NamedValue> {
         ("election_timeout_ms", &config.election_timeout.as_millis()),
         ("heartbeat_interval_ms", &config.heartbeat_interval.as_millis()),
         ("request_timeout_ms", &config.request_timeout.as_millis()),
-        ("leader_lease", &config.leader_lease),
         ("segment_bytes", &config.segment_bytes),
         ("disk_reserve_bytes", &config.disk_reserve_bytes),
         ("memtable_bytes", &config.memtable_bytes),

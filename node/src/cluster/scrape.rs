@@ -343,6 +343,7 @@ impl Scraper {
         );
         sample.add(Id::EncryptionRemaining, &["plaintext"], encryption.plaintext_bytes);
         sample.add(Id::EncryptionRemaining, &["old_key"], encryption.old_key_bytes);
+        sample.add(Id::LeaderLease, &[], u64::from(self.running.config().leader_lease.is_on()));
         if let Some(io) = self.runtime.io_choice() {
             sample.add(Id::IoBackendInfo, &[io.backend.name(), io.reason.name()], 1);
         }

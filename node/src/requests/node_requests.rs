@@ -8,6 +8,7 @@ use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_proto::frame::FrameKind;
 use krita_proto::io_status::IoStatus;
+use krita_proto::lease_status::LeaseStatus;
 use krita_proto::v1;
 use krita_runtime::{CoreId, TaskClass};
 use prost::Message;
@@ -103,11 +104,13 @@ fn serve(core: &Rc<Core>, request: NodeRequest, responder: Responder) {
                     let metrics = task.cluster.scraper.render(&task, true).await;
                     status.diagnostics = Some(task.cluster.status.diagnostics(metrics, keys && sees_keys));
                 }
-                if (request.shards || request.diagnostics.is_some())
-                    && let Some(io) = task.runtime.io_choice()
-                {
-                    IoStatus { backend: io.backend.name(), reason: &io.reason.to_string() }
-                        .add_to(&mut status);
+                if request.shards || request.diagnostics.is_some() {
+                    if let Some(io) = task.runtime.io_choice() {
+                        IoStatus { backend: io.backend.name(), reason: &io.reason.to_string() }
+                            .add_to(&mut status);
+                    }
+                    let lease = task.running.config().leader_lease;
+                    LeaseStatus { is_on: lease.is_on(), reason: lease.reason() }.add_to(&mut status);
                 }
                 let (input, diagnostics) = (task.node.input(), status.diagnostics.get_or_insert_default());
                 input.safeguards.missing().add_to(diagnostics);

@@ -26,7 +26,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::receipt::Receipt;
 use krita_node_replica::context::{Handles, ReplicaSet};
-use krita_node_replica::replica::{Replica, raft_time};
+use krita_node_replica::replica::Replica;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
@@ -273,15 +273,10 @@ impl Deduplicator {
 
     /// Ensures that no other leader can apply a copy that this replica has not applied.
     async fn confirm_leadership(&self, shard: ShardNumber, deadline: Instant) -> Result<(), Failure> {
-        // With a lease, do not wait for this term's entries: none is a copy, and a full disk may be delaying them.
+        // Do not wait for this term's entries: none is a copy, and a full disk may be delaying them.
         let now = self.runtime.now();
-        let has_lease = |replica: &mut Replica| {
-            replica.led_machine().is_some() && replica.raft_mut().read_by_lease(raft_time(now)).is_some()
-        };
-        match self.replicas.with_replica(shard, has_lease) {
-            Some(true) => Ok(()),
-            Some(false) | None => self.replicas.barrier(shard, now, deadline).await.map(drop),
-        }
+        let confirmed = self.replicas.with_replica(shard, |replica| replica.confirm_term(now, deadline));
+        confirmed.ok_or_else(closed)?.await.map_err(|_| closed())?.map(drop)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Probes whether Linux lets this process use io_uring, and if not, why.
+//! Probes the machine, and whether Linux lets this process use io_uring.
 
 use std::fs;
 use std::io;
@@ -17,6 +17,17 @@ const CAP_IPC_LOCK: u32 = 14;
 /// The kernel's release, such as `6.1.0-18-amd64`, if it can be read.
 pub fn kernel_release() -> Option<String> {
     sysctl("osrelease")
+}
+
+/// Whether a hypervisor may run this machine. Only an x86 processor can show that none does.
+pub fn may_be_virtual() -> bool {
+    !fs::read_to_string("/proc/cpuinfo").is_ok_and(|processors| shows_no_hypervisor(&processors))
+}
+
+/// Only x86 has the field `flags`, to which every common hypervisor adds `hypervisor`.
+fn shows_no_hypervisor(processors: &str) -> bool {
+    let flags = processors.lines().find_map(|line| line.strip_prefix("flags"));
+    flags.is_some_and(|flags| flags.split_whitespace().all(|flag| flag != "hypervisor"))
 }
 
 /// Explains why a system call of io_uring has failed.
@@ -85,6 +96,14 @@ fn process_status(name: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_x86_flags_without_a_hypervisor_prove_a_physical_machine() {
+        assert!(shows_no_hypervisor("processor\t: 0\nflags\t\t: fpu vmx\nvmx flags\t: vnmi\n"));
+        assert!(!shows_no_hypervisor("processor\t: 0\nflags\t\t: fpu hypervisor vmx\n"));
+        assert!(!shows_no_hypervisor("processor\t: 0\nFeatures\t: fp asimd\n"));
+        assert!(!shows_no_hypervisor(""));
+    }
 
     #[test]
     fn probe_leaves_the_memlock_limit_raised() {

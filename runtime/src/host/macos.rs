@@ -10,6 +10,11 @@ pub fn kernel_release() -> Option<String> {
     None
 }
 
+/// Whether a hypervisor may run this machine. Nothing here proves that none does.
+pub fn may_be_virtual() -> bool {
+    true
+}
+
 /// Explains why a ring cannot be created.
 pub fn uring_error_reason(_error: &io::Error) -> IoReason {
     IoReason::Unsupported

@@ -37,6 +37,8 @@ pub(crate) struct Host {
     pub(crate) crash_options: Cell<CrashOptions>,
     pub(crate) cpu_costs: Cell<Option<CpuCosts>>,
     clock: Cell<HostClock>,
+    /// The true time for which the clocks have stood still, without a stop that has not ended.
+    pub(crate) stopped_for: Cell<u64>,
     wall_clock_error_ms: Cell<i64>,
     random: Random,
 }
@@ -47,11 +49,13 @@ struct HostClock {
     at: u64,
     local: u64,
     ppm: i64,
+    /// Whether it has stood still since `at`.
+    is_stopped: bool,
 }
 
 impl HostClock {
     fn read(self, now: u64) -> u64 {
-        self.local + scale(now - self.at, self.ppm)
+        if self.is_stopped { self.local } else { self.local + scale(now - self.at, self.ppm) }
     }
 }
 
@@ -116,7 +120,9 @@ impl Host {
                 at: 0,
                 local: 0,
                 ppm: random.between(0, 2 * drift as u64) as i64 - drift,
+                is_stopped: false,
             }),
+            stopped_for: Cell::new(0),
             wall_clock_error_ms: Cell::new(random.between(0, 2 * error) as i64 - error as i64),
             random,
         }
@@ -133,8 +139,32 @@ impl Host {
 
     pub(crate) fn set_drift(&self, now: u64, ppm: i32) {
         assert!(ppm.abs() < 500_000, "clock drift must be less than 50%");
-        let local = self.clock.get().read(now);
-        self.clock.set(HostClock { at: now, local, ppm: i64::from(ppm) });
+        self.change_clock(now, |clock| clock.ppm = i64::from(ppm));
+    }
+
+    /// Pauses the host, and stops its clocks.
+    pub(crate) fn pause_with_clocks(&self, now: u64) {
+        self.paused.set(true);
+        self.change_clock(now, |clock| clock.is_stopped = true);
+    }
+
+    /// Ends a pause of either kind.
+    fn unpause(&self, now: u64) {
+        self.paused.set(false);
+        if self.clock.get().is_stopped {
+            self.change_clock(now, |clock| clock.is_stopped = false);
+        }
+    }
+
+    /// Changes how the clock runs from `now` on.
+    fn change_clock(&self, now: u64, change: impl FnOnce(&mut HostClock)) {
+        let before = self.clock.get();
+        if before.is_stopped {
+            self.stopped_for.update(|stopped| stopped + (now - before.at));
+        }
+        let mut clock = HostClock { at: now, local: before.read(now), ..before };
+        change(&mut clock);
+        self.clock.set(clock);
     }
 
     /// Returns how much true time must pass for this host's clocks to advance by at least `duration`.
@@ -209,7 +239,7 @@ impl World {
             self.reap(process);
         }
         self.executor.drop_tasks(|core| Rc::ptr_eq(&core.process.host, host) && !core.process.alive.get());
-        host.paused.set(false);
+        host.unpause(self.now());
     }
 
     /// The host loses power.
@@ -224,7 +254,7 @@ impl World {
         }
         host.disk.crash(self, options);
         self.executor.drop_tasks(|core| Rc::ptr_eq(&core.process.host, host));
-        host.paused.set(false);
+        host.unpause(self.now());
     }
 
     /// Marks a process as dead and frees its resources on the host. Its tasks may briefly still exist, but have no
@@ -241,7 +271,7 @@ impl World {
 
     /// Resumes a paused host, like SIGCONT.
     pub(crate) fn resume_host(&self, host: &Host) {
-        host.paused.set(false);
+        host.unpause(self.now());
         for process in host.processes.borrow().iter() {
             for core in process.cores.borrow().iter() {
                 core.paused.set(false);

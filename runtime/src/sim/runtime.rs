@@ -201,16 +201,20 @@ impl Network for SimRuntime {
 
 impl World {
     /// Completes once the host's clock has advanced by `duration`.
-    pub(crate) fn sleep(self: &Rc<Self>, host: &Host, duration: Duration) -> Sleep {
+    pub(crate) fn sleep(self: &Rc<Self>, host: &Rc<Host>, duration: Duration) -> Sleep {
         let lateness = self.random.latency(self.options.timer_lateness);
         let deadline = self.now() + host.true_duration(nanoseconds(duration)) + lateness;
-        Sleep { world: Rc::clone(self), deadline, timer: None }
+        let stopped_for = host.stopped_for.get();
+        Sleep { world: Rc::clone(self), host: Rc::clone(host), stopped_for, deadline, timer: None }
     }
 }
 
 /// A timer, registered at its first poll.
 pub(crate) struct Sleep {
     world: Rc<World>,
+    host: Rc<Host>,
+    /// The part of [`Host::stopped_for`] that `deadline` allows for.
+    stopped_for: u64,
     deadline: u64,
     timer: Option<Rc<TimerState>>,
 }
@@ -219,6 +223,12 @@ impl Future for Sleep {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        let newly_stopped = self.host.stopped_for.get() - self.stopped_for;
+        if newly_stopped > 0 {
+            self.cancel();
+            self.stopped_for += newly_stopped;
+            self.deadline += newly_stopped;
+        }
         let registered = match &self.timer {
             Some(timer) => Rc::clone(timer),
             None if self.deadline <= self.world.now() => return Poll::Ready(()),
@@ -243,6 +253,12 @@ impl Future for Sleep {
 
 impl Drop for Sleep {
     fn drop(&mut self) {
+        self.cancel();
+    }
+}
+
+impl Sleep {
+    fn cancel(&mut self) {
         if let Some(timer) = self.timer.take()
             && !timer.fired.get()
         {

@@ -90,6 +90,32 @@ fn paused_host_runs_no_tasks_until_resumed() {
 }
 
 #[test]
+fn host_whose_clocks_stop_cannot_notice_its_pause() {
+    let (simulation, host) = new(1);
+    let elapsed = Rc::new(Cell::new(None));
+    let report = elapsed.clone();
+    simulation.boot(host, 1, move |runtime, _: NoMesh| {
+        let report = report.clone();
+        async move {
+            let (began, began_ms) = (runtime.now(), runtime.wall_clock().0);
+            runtime.sleep(Duration::from_secs(3)).await;
+            report.set(Some((
+                runtime.now().since(began).as_secs(),
+                (runtime.wall_clock().0 - began_ms) / 1_000,
+            )));
+        }
+    });
+    simulation.run_for(Duration::from_secs(1));
+    simulation.pause_with_clocks(host);
+    simulation.run_for(Duration::from_secs(10));
+    simulation.resume(host);
+    simulation.run_for(Duration::from_secs(1));
+    assert_eq!(elapsed.get(), None);
+    simulation.run_for(Duration::from_secs(2));
+    assert_eq!(elapsed.get(), Some((3, 3)));
+}
+
+#[test]
 fn a_crash_drops_every_task_and_stale_wakers_do_nothing() {
     struct Dropped(Rc<Cell<u32>>);
     impl Drop for Dropped {

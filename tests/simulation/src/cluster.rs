@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node::StopSignal;
-use krita_node::config::Config;
+use krita_node::config::{Config, Sources};
 use krita_runtime::sim::{HostId, Random, Simulation};
 
 use super::plan::Plan;
@@ -130,13 +130,13 @@ impl Cluster {
             founders.iter().map(|node| format!("  - address: \"{}\"\n", node.address)).collect();
         let text = format!(
             "cluster_name: {CLUSTER_NAME}\nnode_id: node{}\n{key}:\n{peers}data_directory: /data\nport: {PORT}\n\
-             advertised_address: \"{}\"\ninsecure: true\nshards: {}\nleader_lease: {}\nsegment_bytes: 4MiB\n",
+             advertised_address: \"{}\"\ninsecure: true\nshards: {}\nsegment_bytes: 4MiB\n",
             position + 1,
             self.nodes[position].address,
             self.plan.shards,
-            self.plan.leader_lease,
         );
-        let mut config = process::config(&text);
+        let machine = Sources { may_be_virtual: !self.plan.leader_lease, ..Sources::default() };
+        let mut config = process::config_on(&text, machine);
         config.zone = self.nodes[position].zone.get().to_owned();
         // These sizes are far below the allowed minimum, so that a minute of load recycles the log many times.
         config.segment_bytes = self.plan.segment_bytes;
@@ -195,6 +195,13 @@ impl Cluster {
         tracing::info!(node = position + 1, "pause");
         self.nodes[position].state.set(State::Paused);
         self.simulation.pause(self.nodes[position].host);
+    }
+
+    /// Pauses the node's virtual machine, whose clocks stop.
+    pub(crate) fn pause_machine(&self, position: usize) {
+        assert!(!self.plan.leader_lease, "only a virtual machine can be paused");
+        self.pause(position);
+        self.simulation.pause_with_clocks(self.nodes[position].host);
     }
 
     pub(crate) fn resume(&self, position: usize) {

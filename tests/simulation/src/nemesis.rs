@@ -383,8 +383,14 @@ impl Nemesis {
             }),
             Fault::Stop => self.with_one_up(|this, position| this.cluster.stop(position)),
             Fault::Pause => self.with_one_up(|this, position| {
-                this.cluster.pause(position);
                 let pause = this.between(100, 5_000);
+                // A stopped wall clock is wrong afterwards, which only runs with wrong clocks allow for.
+                let has_wrong_clocks = this.weights.iter().any(|(it, _)| matches!(it, Fault::WallClock));
+                if has_wrong_clocks && !this.cluster.plan.leader_lease && this.random.chance(0.7) {
+                    this.cluster.pause_machine(position);
+                } else {
+                    this.cluster.pause(position);
+                }
                 this.schedule(pause, Act::Resume(position));
             }),
             Fault::CutOffLeader | Fault::CutOff | Fault::OneWay | Fault::Split => self.partition(fault),

@@ -12,7 +12,7 @@ pub(crate) struct Plan {
     pub(crate) joiners: usize,
     pub(crate) shards: u32,
     pub(crate) cores_max: u16,
-    /// Whether leaders may answer reads by their lease.
+    /// Whether leaders may answer reads by their lease. If not, the nodes run on virtual machines.
     pub(crate) leader_lease: bool,
     /// Whether the nodes have different election timeouts. A leader's lease is then limited by the other nodes'
     /// timeouts.

@@ -12,12 +12,17 @@ use krita_node::{Addresses, CoreMessage, FormationGrant, NodeEncryption, NodeInp
 use krita_runtime::sim::{HostId, Simulation};
 use krita_runtime::{CoreId, Mesh, Runtime};
 
-/// Parses the text of a `krita.yaml`.
+/// Parses the text of a `krita.yaml`, on a physical machine.
 ///
 /// # Panics
 /// If the configuration is invalid.
 pub fn config(text: &str) -> Config {
-    let sources = Sources { file: Some((Path::new("/krita.yaml"), text)), ..Sources::default() };
+    config_on(text, Sources::default())
+}
+
+/// Like [`config`], on a machine that `machine` describes.
+pub(crate) fn config_on(text: &str, machine: Sources<'_>) -> Config {
+    let sources = Sources { file: Some((Path::new("/krita.yaml"), text)), ..machine };
     load(sources).unwrap_or_else(|errors| panic!("the configuration: {errors}")).config
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 
 use krita_proto::io_status::IoStatus;
+use krita_proto::lease_status::LeaseStatus;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::protection::Protection;
 use kritaclient::{Error, MemberHealth, v1};
@@ -32,7 +33,10 @@ pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result {
         |out| {
             members.iter().try_for_each(|member| print::health_text(out, member, style))?;
             members.iter().try_for_each(|member| storage(out, member))?;
-            io_backends(out, &members)?;
+            choices(out, &members, "I/O backend", |it| IoStatus::of(it).map(|io| (io.backend, io.reason)))?;
+            choices(out, &members, "leader leases", |it| {
+                LeaseStatus::of(it).map(|lease| (if lease.is_on { "on" } else { "off" }, lease.reason))
+            })?;
             encryption(out, &members)?;
             if let Some(zones) = &zones {
                 super::zones::write_text(out, zones)?;
@@ -62,18 +66,23 @@ pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result {
     if site.is_some_and(Protection::fails_checks) { Err(Failure::Unhealthy) } else { Ok(()) }
 }
 
-/// Writes one line for each I/O backend and reason, with the nodes that report it.
-fn io_backends(out: &mut dyn Write, members: &[MemberHealth]) -> io::Result<()> {
-    let mut groups: BTreeMap<IoStatus<'_>, Vec<&str>> = BTreeMap::new();
+/// Writes what the nodes have chosen for `subject`: one line for each choice and reason, with the nodes that report it.
+fn choices(
+    out: &mut dyn Write,
+    members: &[MemberHealth],
+    subject: &str,
+    choice_of: fn(&v1::NodeStatusReply) -> Option<(&str, &str)>,
+) -> io::Result<()> {
+    let mut groups: BTreeMap<(&str, &str), Vec<&str>> = BTreeMap::new();
     for member in members {
-        if let Some(status) = member.status.as_ref().ok().and_then(IoStatus::of) {
-            groups.entry(status).or_default().push(&member.node_id);
+        if let Some(choice) = member.status.as_ref().ok().and_then(choice_of) {
+            groups.entry(choice).or_default().push(&member.node_id);
         }
     }
-    groups.iter().try_for_each(|(IoStatus { backend, reason }, nodes)| {
+    groups.iter().try_for_each(|((choice, reason), nodes)| {
         let place =
             if nodes.len() == members.len() { String::new() } else { format!(" on {}", nodes.join(", ")) };
-        writeln!(out, "I/O backend{place}: {backend} ({reason})")
+        writeln!(out, "{subject}{place}: {choice} ({reason})")
     })
 }
 

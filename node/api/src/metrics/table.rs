@@ -59,7 +59,7 @@ metrics! {
     ReadStageTimes, Histogram, "krita_read_stage_duration_seconds", ["stage"], "Read latency by stage, measured on the shard's leader.";
     RequestsInFlight, Gauge, "krita_requests_in_flight", [], "Data requests in progress.";
     LongPolls, Gauge, "krita_long_polls", ["operation"], "Open long polls of this node's clients. operation is wait, acquire, watch or receive.";
-    LongPollsEnded, Counter, "krita_long_polls_total", ["operation", "code"], "Long polls completed. code is OK or the error name.";
+    LongPollsEnded, Counter, "krita_long_polls_completed_total", ["operation", "code"], "Long polls completed. code is OK or the error name.";
     AdmissionWaiting, Gauge, "krita_admission_waiting_requests", ["core"],
         "Requests that are waiting for admission.";
     AdmissionWindow, Gauge, "krita_admission_window_units", ["core"],
@@ -301,6 +301,7 @@ metrics! {
         "1 while the configured master key might not open the node's data at its next start.";
     EncryptionRemaining, Gauge, "krita_encryption_remaining_bytes", ["state"],
         "Size of the files without the current data key: `plaintext` or `old_key`. 0 if encryption at rest is off.";
+    LeaderLease, Gauge, "krita_leader_lease_enabled", [], "1 if this node's leaders serve reads under a lease; 0 if a quorum confirms every read.";
     IoBackendInfo, Gauge, "krita_io_backend_info", ["backend", "reason"], "Always 1. The labels hold the node's I/O backend and why it was chosen.";
     BuildInfo, Gauge, "krita_build_info", ["version"], "Always 1. The label holds the node's release and commit.";
     NodeInfo, Gauge, "krita_node_info", ["cluster", "node"], "Always 1. The labels hold the cluster name and the node name.";
@@ -350,7 +351,9 @@ mod tests {
 
     #[test]
     fn metric_names_follow_the_prometheus_conventions() {
-        let mut names: Vec<&str> = METRICS.iter().map(|metric| metric.name).collect();
+        // In OpenMetrics, these suffixes are not part of a family's name.
+        let family = |metric: &Metric| metric.name.trim_end_matches("_total").trim_end_matches("_info");
+        let mut names: Vec<&str> = METRICS.iter().map(family).collect();
         for Metric { name, kind, labels, help } in METRICS {
             let is_word = |text: &str| text.chars().all(|c| c.is_ascii_lowercase() || c == '_');
             assert!(is_word(name) && labels.iter().all(|label| is_word(label)), "{name}");

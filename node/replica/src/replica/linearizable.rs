@@ -242,6 +242,24 @@ impl Replica {
         }
         confirmed
     }
+
+    /// Like [`Self::confirm_leadership`], but waits only for the entries of earlier terms.
+    pub fn confirm_term(
+        &mut self,
+        now: Instant,
+        deadline: Instant,
+    ) -> oneshot::Receiver<Result<AsOf, Failure>> {
+        if self.led_machine().is_none() {
+            return self.confirm_leadership(now, deadline);
+        }
+        let (sender, confirmed) = oneshot::channel();
+        let read = PendingRead { read: Read::Barrier(sender), deadline };
+        match self.raft_mut().read_by_lease(raft_time(now)) {
+            Some(_) => self.replier().serve_read(read),
+            None => self.reads.confirm_independent(&mut self.group, now, read),
+        }
+        confirmed
+    }
 }
 
 #[cfg(test)]

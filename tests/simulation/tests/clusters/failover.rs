@@ -32,3 +32,9 @@ fn refused_connections_do_not_cut_a_lease_short() {
         .into_iter()
         .for_each(krita_simulation::isolated_reads::a_lease_ends_before_a_fast_failover);
 }
+
+#[test]
+fn paused_machine_serves_no_stale_read() {
+    let run = |seed: &u64| krita_simulation::isolated_reads::a_paused_machine_serves_no_stale_read(*seed);
+    seeds::all(&seeds::chosen(0..2), ("failover::paused_machine", "KRITA_SEED"), run);
+}
