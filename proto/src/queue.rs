@@ -446,6 +446,18 @@ impl v1::StoredJob {
         let has_timed_out = !self.nacked && self.last_error == TIMED_OUT;
         has_timed_out && (self.attempts > 2 || (self.attempts == 2 && settings.max_attempts() == 2))
     }
+
+    /// The version at which the job was sent, even if it has been redriven since.
+    pub fn sent_version(&self) -> u64 {
+        if self.first_arrival_version == 0 { self.arrival_version } else { self.first_arrival_version }
+    }
+
+    /// Makes a dead letter a job again, which arrives at `version`.
+    pub fn revive(&mut self, version: u64) {
+        self.first_arrival_version = self.sent_version().max(1);
+        self.arrival_version = version;
+        self.attempts = 0;
+    }
 }
 
 impl From<v1::StoredJob> for v1::QueueJob {

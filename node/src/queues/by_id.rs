@@ -268,7 +268,7 @@ impl Partition<'_> {
                 continue;
             };
             if area == Area::Dead {
-                (job.attempts, job.arrival_version) = (0, edit.version);
+                job.revive(edit.version);
             }
             let ready_at_ms = due_ms((edit.version / VERSIONS_PER_MS).min(plan.now_ms), nack.delay_ms());
             plan.delay(&v1::StoredJob { ready_at_ms, scheduled: true, ..job });

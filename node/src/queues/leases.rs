@@ -19,7 +19,7 @@ use prost::Message as _;
 use crate::queues::claims::Claims;
 use crate::queues::partition::{CLAIMS_MAX, MOVES_MAX, PAGE_ITEMS};
 use crate::queues::plan::Plan;
-use crate::queues::store::{Cursor, Store};
+use crate::queues::store::{Cursor, Item, Store};
 
 /// How long spent leases wait to be overwritten, before a step deletes them.
 const SPENT_MS: u64 = 2_000;
@@ -101,6 +101,12 @@ impl Leases {
     pub(super) fn get(&self, name: u64) -> Option<(LeaseClaim, &v1::LeasedJob, u64)> {
         let (slot, job) = self.jobs.get(&name)?;
         Some((LeaseClaim { slot: *slot, name }, job, self.slots[slot].version))
+    }
+
+    /// The version at which a plain job was committed. An extension or a nack gives its key a later version, but only
+    /// while a lease has the earlier one.
+    pub(super) fn sent_version(&self, name: u64, item: &Item) -> u64 {
+        self.jobs.get(&name).map_or(item.version, |(_, job)| job.version.min(item.version))
     }
 
     /// Adds a job to the step's lease with this timeout. The partition must have fewer than [`CLAIMS_MAX`] claims.

@@ -216,6 +216,7 @@ impl<'a> Names<'a> {
 /// Reads a job in [`Area::Sent`] as if the leader had admitted it; `None` if the key does not hold one.
 pub(super) async fn plain_job(
     store: &Store,
+    leases: &Leases,
     name: u64,
     item: &Item,
 ) -> Result<Option<v1::StoredJob>, Failure> {
@@ -227,7 +228,7 @@ pub(super) async fn plain_job(
             body,
             sent_at_ms,
             ready_at_ms: sent_at_ms,
-            arrival_version: name,
+            arrival_version: leases.sent_version(name, item),
             ..Default::default()
         },
     ))

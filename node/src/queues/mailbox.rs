@@ -52,8 +52,8 @@ pub(super) struct Request {
     pub(super) sort_until: Option<Instant>,
     /// Whether the edits from before the request are applied.
     pub(super) is_edited: bool,
-    /// Whether a step has begun since then.
-    pub(super) is_stepped: bool,
+    /// The log time at which the first step since then began.
+    pub(super) stepped_ms: Option<u64>,
     pub(super) reply: oneshot::Sender<Result<v1::QueuePartitionReply, Failure>>,
 }
 

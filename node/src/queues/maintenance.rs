@@ -2,6 +2,10 @@
 //! deleted. Every step leaves the partition consistent.
 //!
 //! The partition does nothing else meanwhile, so a redrive or a purge stops after a while and is then requested again.
+//!
+//! All requests of one call have the same *bound*, a version of the partition's shard. They compare it only with
+//! versions of commits, never with the name of a plain job, which is chosen earlier. Every job below the bound is
+//! stored before the first request runs, so a late one finds nothing to change.
 
 use std::collections::BTreeSet;
 
@@ -74,14 +78,9 @@ pub(super) async fn redrive(
         }
         let job = plan.remove(Area::Dead, &item).await?;
         allowance.spend(job.as_ref());
-        if let Some(job) = job {
-            plan.admit(v1::StoredJob {
-                attempts: 0,
-                ready_at_ms: plan.now_ms,
-                arrival_version: plan.stamp,
-                ..job
-            })
-            .await?;
+        if let Some(mut job) = job {
+            job.revive(plan.stamp);
+            plan.admit(v1::StoredJob { ready_at_ms: plan.now_ms, ..job }).await?;
             progress.jobs += 1;
         }
     }
@@ -125,9 +124,8 @@ pub(super) async fn purge(
                 }
                 let is_read = has_jobs && (needs_values || item.version >= before_version);
                 let job = if is_read { store.job(&item).await? } else { None };
+                let is_later = |job: &v1::StoredJob| version_of(job, area, scope, &item) >= before_version;
                 // A job is never newer than its key.
-                let by_key = area == Area::New || scope == v1::PurgeScope::DeadLetters;
-                let is_later = |job: &v1::StoredJob| by_key || job.arrival_version >= before_version;
                 if item.version >= before_version && job.as_ref().is_some_and(is_later) {
                     (has_kept, has_blocked) = (true, has_blocked || area == Area::Blocked);
                     continue;
@@ -181,6 +179,16 @@ pub(super) async fn purge(
     Ok(progress)
 }
 
+/// The version of the commit that has brought a job into the scope of a purge.
+fn version_of(job: &v1::StoredJob, area: Area, scope: v1::PurgeScope, item: &Item) -> u64 {
+    match scope {
+        _ if area == Area::New => item.version,
+        v1::PurgeScope::Unspecified | v1::PurgeScope::DeadLetters => item.version,
+        v1::PurgeScope::Jobs => job.arrival_version,
+        v1::PurgeScope::Queue => job.sent_version(),
+    }
+}
+
 /// The areas that a purge empties, in order.
 fn areas_of(scope: v1::PurgeScope) -> Vec<Area> {
     match scope {
@@ -226,8 +234,7 @@ async fn delete_ids(
     partition.free_deduplication_id(plan, job).await
 }
 
-/// Deletes a plain job and the other keys of its claim, unless it was sent later. An extension changes the version of
-/// its key, but not its name.
+/// Deletes a plain job and the other keys of its claim, unless it was committed later.
 fn delete_plain(
     partition: &mut Partition<'_>,
     plan: &mut Plan<'_>,
@@ -235,9 +242,10 @@ fn delete_plain(
     before_version: u64,
 ) -> bool {
     let layout = &partition.store.layout;
-    let Some(name) = layout.item(&item.key).and_then(parse_name).filter(|name| *name < before_version) else {
+    let Some(name) = layout.item(&item.key).and_then(parse_name) else { return false };
+    if partition.leases.sent_version(name, item) >= before_version {
         return false;
-    };
+    }
     match partition.leases.get(name) {
         Some((claim, ..)) => {
             for area in [Area::Timer, Area::Result] {

@@ -172,7 +172,8 @@ impl<'a> Partition<'a> {
         for (item, due_ms) in mailbox.claim_changes.take() {
             mailbox.alias_sweep.borrow_mut().record_change();
             match parse_name(&item).map(|name| self.leases.remove(name, now_ms)) {
-                None => self.claims.set(&item, due_ms),
+                // Results wait in the order of their arrival, so that a report can wait for the earlier ones.
+                None => self.claims.set(&item, due_ms.map(|due_ms| due_ms.max(now_ms))),
                 Some(Some(claim)) => self.claims.set(&claim.to_string(), None),
                 // No ack deletes a job that is waiting.
                 Some(None) => mailbox.is_disturbed.set(true),
@@ -340,7 +341,7 @@ impl<'a> Partition<'a> {
         let (job, version) = match LeaseClaim::parse(claim).and_then(|claim| self.leases.get(claim.name)) {
             None => (self.store.job(&item).await?, item.version),
             Some((_, leased, version)) => {
-                let job = plain_job(self.store, leased.name, &item).await?;
+                let job = plain_job(self.store, &self.leases, leased.name, &item).await?;
                 (job.map(|job| v1::StoredJob { attempts: 1, prefetched: leased.prefetched, ..job }), version)
             }
         };
@@ -365,7 +366,7 @@ impl<'a> Partition<'a> {
                     if self.leases.contains(name) {
                         None
                     } else {
-                        plain_job(self.store, name, &item).await?
+                        plain_job(self.store, &self.leases, name, &item).await?
                     },
                 )
             };
@@ -412,7 +413,7 @@ impl<'a> Partition<'a> {
             && let Some((name, item)) = self.first_waiting().await?
         {
             let job = match name {
-                Some(name) => plain_job(self.store, name, &item).await?,
+                Some(name) => plain_job(self.store, &self.leases, name, &item).await?,
                 None => self.store.job(&item).await?,
             };
             if let Some(mut job) = job {
@@ -501,7 +502,7 @@ impl<'a> Partition<'a> {
             && self.must_index_line()
             && let Some((name, item)) = self.line.peek(&self.leases).await?.cloned()
         {
-            let job = plain_job(self.store, name, &item).await?;
+            let job = plain_job(self.store, &self.leases, name, &item).await?;
             allowance.spend(job.as_ref());
             self.line.pop();
             if let Some(job) = job {

@@ -213,8 +213,9 @@ impl<Q: Requests> QueueService<Q> {
         }
         let layout = Layout::new(&request.queue, request.partition);
         let action = request.action.expect("the request has been validated");
+        // A send that was prepared before a purge's bound can commit below it, if its coordinator's versions lag.
         if matches!(action, Action::Report(report) if report != v1::QueueReport::Estimate as i32)
-            || matches!(action, Action::Find(_) | Action::Withdraw(_))
+            || matches!(action, Action::Find(_) | Action::Withdraw(_) | Action::Purge(_))
         {
             self.await_commits(shard, &layout, deadline).await?;
         }
@@ -244,7 +245,7 @@ impl<Q: Requests> QueueService<Q> {
             members_digest: request.members_digest,
             sort_until,
             is_edited: !mailbox.has_edits(),
-            is_stepped: false,
+            stepped_ms: None,
             reply,
         });
         mailbox.notify_of_use();

@@ -183,7 +183,7 @@ impl<Q: Requests> Worker<Q> {
                 Some(_) => Some(SPACE_CHECK),
                 None => partition.due_ms().map(|due_ms| Duration::from_millis(due_ms.saturating_sub(now_ms))),
             };
-            self.answer_reports(&report, until_due == Some(Duration::ZERO), obstacle.is_some());
+            self.answer_reports(&partition, &report, until_due == Some(Duration::ZERO), obstacle.is_some());
             let until_sweep = self.until_sweep(&partition, now_ms).filter(|_| obstacle.is_none());
             let pauses = [
                 until_due,
@@ -281,11 +281,9 @@ impl<Q: Requests> Worker<Q> {
         {
             return Ok(());
         }
-        self.mailbox
-            .requests
-            .borrow_mut()
-            .iter_mut()
-            .for_each(|request| request.is_stepped = request.is_edited);
+        for request in self.mailbox.requests.borrow_mut().iter_mut().filter(|request| request.is_edited) {
+            request.stepped_ms.get_or_insert(now_ms);
+        }
         // After a failure, the requests are dropped, which fails them too.
         let delivered = partition.step(&claims, flush_through.unwrap_or(0)).await?;
         self.failures.set(0);
@@ -415,15 +413,24 @@ impl<Q: Requests> Worker<Q> {
     }
 
     /// A confirmed report waits for a step that is due, which may free a job after an ack or a nack. An exact report
-    /// waits for a step, and until the jobs that were new at its arrival have moved, unless none can in time.
-    fn answer_reports(&self, report: &v1::QueuePartitionReply, is_due: bool, is_stuck: bool) {
+    /// waits until the claims that were due at its arrival have ended, so that a bound includes their dead letters. It
+    /// also waits until the jobs that were new then have moved, unless none can in time.
+    fn answer_reports(
+        &self,
+        partition: &Partition<'_>,
+        report: &v1::QueuePartitionReply,
+        is_due: bool,
+        is_stuck: bool,
+    ) {
+        let first_due_ms = partition.claims.first_due().map_or(u64::MAX, |(due_ms, _)| *due_ms);
         let first_new = self.mailbox.new_jobs.borrow().first_version().unwrap_or(u64::MAX);
         let is_ready = |request: &Request| {
             let Action::Report(kind) = request.action else { return false };
             let is_late = request.sort_until.is_some_and(|until| self.store.runtime().now() >= until);
+            let are_claims_ended = request.stepped_ms.is_some_and(|stepped_ms| stepped_ms < first_due_ms);
             match exact_version(request) {
-                Some(version) => is_stuck || (request.is_stepped && (version < first_new || is_late)),
-                None => kind == v1::QueueReport::Estimate as i32 || request.is_stepped || !is_due,
+                Some(version) => is_stuck || (are_claims_ended && (version < first_new || is_late)),
+                None => kind == v1::QueueReport::Estimate as i32 || request.stepped_ms.is_some() || !is_due,
             }
         };
         self.mailbox

@@ -5967,6 +5967,9 @@ pub struct StoredJob {
     /// `last_error` is the text of a nack, whatever it says.
     #[prost(bool, tag = "105")]
     pub nacked: bool,
+    /// The `arrival_version` before the first redrive; 0 = the job has not been redriven.
+    #[prost(uint64, tag = "106")]
+    pub first_arrival_version: u64,
 }
 /// The value with which an ack or a nack leaves its result for the leader of the job's partition.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

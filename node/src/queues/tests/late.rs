@@ -1,8 +1,90 @@
 //! Requests that reach a partition late.
 
-use krita_proto::queue::{PARTITIONS, START_CURSOR};
+use krita_proto::queue::{JobEdit, PARTITIONS, START_CURSOR};
 
+use super::by_id::id;
+use super::plain::extend;
 use super::*;
+
+/// What happens to a plain job between its commit and a request of a purge.
+#[derive(Clone, Copy, Debug)]
+enum Touch {
+    Wait,
+    Lease,
+    Extend,
+    Release,
+    Retry,
+    Timeout,
+    Lookup,
+    Reschedule,
+    Bury,
+    Redrive,
+    RescheduleDead,
+}
+
+#[test]
+fn purge_deletes_exactly_the_jobs_that_were_committed_before_its_bound() {
+    use Touch::*;
+    let alive = [Wait, Lease, Extend, Release, Retry, Timeout, Lookup, Reschedule];
+    let all = alive.into_iter().chain([Bury, Redrive, RescheduleDead]);
+    let cases = alive
+        .map(|it| (v1::PurgeScope::Jobs, it))
+        .into_iter()
+        .chain(all.map(|it| (v1::PurgeScope::Queue, it)));
+    for (scope, touch) in cases {
+        run(async move |test| {
+            let purge = Change::Purge(v1::QueuePurge { scope: scope as i32 });
+            let request = async |cursor: &str| {
+                test.queues.admin.change(QUEUE, &purge, cursor, test.deadline()).await.unwrap()
+            };
+            // Both jobs have names below the bound, as if their transactions had begun long ago.
+            let commit = async |number: usize| {
+                let job = v1::StoredJob { id: id(number), ..Default::default() }.encode_to_vec();
+                let key = Layout::new(QUEUE, 0).sent_key(number as u64);
+                test.shard.write_all(vec![operation(key, Action::Put(job.into()))]).await.unwrap();
+            };
+            commit(1).await;
+            let cursor = request(START_CURSOR).await.cursor;
+            commit(2).await;
+            test.touch_both(touch).await;
+            assert_eq!(
+                [request(&cursor).await.jobs, request(&cursor).await.jobs],
+                [1, 0],
+                "{scope:?}, {touch:?}"
+            );
+            assert!(test.state(1).await.is_none() && test.state(2).await.is_some(), "{scope:?}, {touch:?}");
+        });
+    }
+}
+
+#[test]
+fn purge_waits_for_a_send_that_was_prepared_below_its_bound() {
+    run(async |test| {
+        let job = v1::StoredJob { id: id(1), group: "g".to_owned(), ..Default::default() }.encode_to_vec();
+        let put = operation(Layout::new(QUEUE, 0).key(Area::New, &id(1)), Action::Put(job.into()));
+        let prepared = test.shard.prepare(1, put).await;
+        let purge = Change::Purge(v1::QueuePurge { scope: v1::PurgeScope::Jobs as i32 });
+        let cursor =
+            vec![format!("{:x}", version_at(test.shard.now_ms() + 1_000)); PARTITIONS as usize].join("-");
+        let commit = async {
+            test.shard.pass(200).await;
+            test.shard.commit(prepared).await;
+        };
+        let (reply, ()) =
+            join(test.queues.admin.change(QUEUE, &purge, &cursor, test.deadline()), commit).await;
+        assert_eq!(reply.unwrap().jobs, 1);
+    });
+}
+
+#[test]
+fn redrive_includes_every_dead_letter_whose_nack_was_acknowledged() {
+    run(async |test| {
+        test.send((0..1_000).map(|number| job(number, ""))).await.unwrap();
+        let jobs = test.receive(1_000, 0).await;
+        test.commit(jobs.iter().map(|job| nack(job, v1::NackAction::DeadLetter)).collect()).await.unwrap();
+        assert_eq!(test.change(Change::Redrive(v1::QueueRedrive::default())).await, 1_000);
+    });
+}
 
 #[test]
 fn claim_that_arrives_after_its_receive_has_ended_takes_no_job() {
@@ -58,6 +140,33 @@ fn deletion_of_plain_jobs_removes_a_registration_that_is_newer_than_its_bound() 
 }
 
 impl Test {
+    /// Touches the plain jobs 1 and 2.
+    async fn touch_both(&self, touch: Touch) {
+        let update = async |update: &dyn Fn(&v1::QueueJob) -> Kind| {
+            let jobs = self.receive(2, 0).await;
+            assert_eq!(jobs.len(), 2);
+            self.commit(jobs.iter().map(update).collect()).await.unwrap();
+        };
+        match touch {
+            Touch::Wait => {}
+            Touch::Lease | Touch::Timeout => assert_eq!(self.receive(2, 0).await.len(), 2),
+            Touch::Extend => update(&|job| extend(job, 60_000)).await,
+            Touch::Release => update(&|job| nack(job, v1::NackAction::Release)).await,
+            Touch::Retry => update(&|job| nack(job, v1::NackAction::Retry)).await,
+            Touch::Lookup | Touch::Reschedule => assert!(self.state(2).await.is_some()),
+            Touch::Bury | Touch::Redrive | Touch::RescheduleDead => {
+                update(&|job| nack(job, v1::NackAction::DeadLetter)).await;
+            }
+        }
+        self.shard.pass(if matches!(touch, Touch::Timeout) { 11_000 } else { 100 }).await;
+        if matches!(touch, Touch::Redrive) {
+            assert_eq!(self.change(Change::Redrive(v1::QueueRedrive::default())).await, 2);
+        } else if matches!(touch, Touch::Reschedule | Touch::RescheduleDead) {
+            let edits = join_all([1, 2].map(|number| self.edit(number, JobEdit::Reschedule(60_000)))).await;
+            self.commit(edits).await.unwrap();
+        }
+    }
+
     async fn partition_with_jobs(&self) -> u32 {
         let keys = self.stored_keys().await;
         let has_job = |partition: &u32| {

@@ -2,7 +2,8 @@
 //!
 //! Each case makes one call through a `Tap`, which keeps a copy of every attempt, and which holds the attempt back,
 //! loses its response, or sends it several times at once. Further calls then undo or overwrite what the call did.
-//! Finally the copies are delivered, and all keys and all metadata must stay as they are.
+//! Finally the copies are delivered, and all keys and all metadata must stay as they are. An unrelated write begins
+//! before the call and commits after it; see `held_write`.
 //!
 //! All copies are delivered twice more: after every shard has changed its leader, and after the cluster has forgotten
 //! its sessions and idempotency records. In every fourth seed it has forgotten the change ids too.
@@ -20,6 +21,7 @@ use crate::plan::Plan;
 mod admin;
 mod coverage;
 mod data;
+mod held_write;
 mod http;
 mod links;
 mod queues;

@@ -33,6 +33,8 @@ pub(super) async fn run(world: &mut World) {
         change(world, purge(v1::PurgeScope::Jobs)).await;
     }
     settings(world).await;
+    assert!(world.held_jobs >= 6, "only {} sends have spanned a purge or a redrive", world.held_jobs);
+    change(world, purge(v1::PurgeScope::Jobs)).await;
 }
 
 async fn jobs(world: &mut World, kind: Job) {
@@ -126,11 +128,14 @@ async fn settings(world: &mut World) {
     world.deliver("deletion of a queue").await;
 }
 
-pub(super) async fn send(world: &mut World, kind: Job) {
+pub(super) fn send_operation(world: &World, kind: Job) -> Operation {
     let id = format!("{:016x}{:016x}", world.lane.random.next(), world.lane.random.next());
     let group = if kind == Job::Grouped { id.clone() } else { String::new() };
-    let send = v1::OperationSend { queue: QUEUE.into(), id, group, ..Default::default() };
-    world.transact(vec![Operation::Send(send)]).await;
+    Operation::Send(v1::OperationSend { queue: QUEUE.into(), id, group, ..Default::default() })
+}
+
+pub(super) async fn send(world: &mut World, kind: Job) {
+    world.transact(vec![send_operation(world, kind)]).await;
     // The partition takes the job in after a moment.
     world.runtime.sleep(Duration::from_millis(300)).await;
 }

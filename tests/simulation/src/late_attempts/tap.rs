@@ -62,6 +62,10 @@ impl Tap {
         self.abandoned.take();
     }
 
+    pub(super) fn is_armed(&self) -> bool {
+        self.fault.get().is_some()
+    }
+
     pub(super) fn take_copies(&self) -> Vec<Request> {
         self.copies.take()
     }
@@ -77,7 +81,7 @@ impl Tap {
     }
 
     pub(crate) fn wants(&self, request: &Request) -> bool {
-        self.fault.get().is_some() && class_of(request) != Class::Read
+        self.is_armed() && class_of(request) != Class::Read
     }
 
     pub(crate) async fn send(&self, address: &str, request: &Request, limit: Duration) -> Answer {

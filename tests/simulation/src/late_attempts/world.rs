@@ -23,6 +23,7 @@ use kritaclient::{ErrorCode, KeyPlacement};
 
 use super::SHARDS;
 use super::coverage::{Class, class_of};
+use super::held_write::HeldWrite;
 use super::http::HttpCopy;
 use super::tap::{Fault, Tap, outcome_of};
 use crate::client::{ClientOptions, Lane, Shared};
@@ -54,6 +55,9 @@ pub(super) struct World {
     /// The HTTP requests of all cases, and how many of them belong to cases that have ended.
     pub(super) http_copies: Vec<HttpCopy>,
     http_delivered: usize,
+    held_write: Option<HeldWrite>,
+    /// The number of jobs whose commit has spanned a call.
+    pub(super) held_jobs: u32,
 }
 
 impl World {
@@ -77,6 +81,8 @@ impl World {
             copies: Vec::new(),
             http_copies: Vec::new(),
             http_delivered: 0,
+            held_write: None,
+            held_jobs: 0,
         };
         world.await_metadata(|metadata| metadata.feature == FEATURE_MAX).await;
         world.set(Setting::Balance, 0).await;
@@ -96,6 +102,17 @@ impl World {
     /// Lets the following calls pass.
     pub(super) fn disarm(&self) {
         self.tap.arm(None);
+    }
+
+    /// Precedes every request. A write is held from the first request with a fault until the next one without.
+    async fn hold_write(&mut self, request: &Request) {
+        if self.tap.is_armed() {
+            if self.held_write.is_none() {
+                self.held_write = Box::pin(HeldWrite::begin(self, request)).await;
+            }
+        } else if let Some(write) = self.held_write.take() {
+            self.held_jobs += u32::from(Box::pin(write.end(self)).await);
+        }
     }
 
     /// Ends a case by delivering its copies.
@@ -241,6 +258,7 @@ impl World {
 
     /// Makes a call that has no request id.
     pub(super) async fn call(&mut self, request: Request) -> Response {
+        self.hold_write(&request).await;
         let response = self.lane.read_wire(1, request.clone()).await;
         response.unwrap_or_else(|error| panic!("{request:?} has failed: {error}"))
     }
@@ -264,6 +282,7 @@ impl World {
     }
 
     pub(super) async fn try_write(&mut self, key: &[u8], request: Request) -> kritaclient::Result<Response> {
+        self.hold_write(&request).await;
         let call = self.lane.new_call(WRITE).with_wait(request.wait_ms(), self.lane.now());
         self.lane.run_wire(WRITE, call, slice_of(key), request).await
     }
@@ -292,6 +311,7 @@ impl World {
 
     /// Changes the metadata through any node, with the attempts that the client library would make.
     pub(super) async fn change(&mut self, change: Change) -> v1::ClusterChangeReply {
+        self.hold_write(&Request::ClusterChange(v1::ClusterChange::default())).await;
         let mut attempts =
             ChangeAttempts::new(change.clone(), self.lane.log_time_ms(), self.lane.random.next());
         for _ in 0..ROUNDS_MAX {
