@@ -9,7 +9,7 @@ pub enum BackupError {
     /// Like [`Self::Cluster`], with what was completed and how to continue.
     #[error("{0}; {1}")]
     Interrupted(kritaclient::Error, String),
-    /// The bucket is unreachable or failing: retry later.
+    /// The bucket or the volume is unreachable or failing: retry later.
     #[error("{0}")]
     Unavailable(String),
     /// The bucket's credentials or the token lack a permission: use others.

@@ -103,7 +103,11 @@ pub fn verify(location: &Folder, mut report: impl FnMut(&str, &[Error])) -> Resu
     let (mut checked, mut is_corrupt, mut wrong_key) = (Verifier::default(), false, None);
     let location = resolve_links(location)?;
     let backups = backups_at(&location)?;
-    let archive = Error::unless_unusable(Archive::open(&location))?.unwrap_or_default();
+    let archive = match Archive::open(&location) {
+        // The location is one unreadable backup, which is reported below.
+        Err(error) if error.is_about_file() && has_backup_name(&location.name()) => Archive::default(),
+        opened => opened?,
+    };
     let check = |backup: &Folder| {
         let problems = checked.problems_of(backup)?;
         if has_backup_name(&backup.name())

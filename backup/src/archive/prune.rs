@@ -143,7 +143,11 @@ fn unneeded_backups(
     let dependencies_of =
         |manifest: &Manifest| manifest.builds_on().into_iter().map(str::to_owned).collect::<Vec<_>>();
     for backup in &backups.unfinished {
-        needed.extend(Error::unless_unusable(draft::read(backup))?.iter().flat_map(dependencies_of));
+        match draft::read(backup) {
+            // Without its draft, the backup is never resumed.
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Corrupt) => {}
+            read => needed.extend(dependencies_of(&read.map_err(|error| undecidable(&error))?)),
+        }
     }
     for backup in &backups.complete {
         let manifest = Manifest::read(backup).map_err(|error| undecidable(&error))?;

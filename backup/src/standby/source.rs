@@ -38,7 +38,7 @@ pub(super) fn survey(
         && Manifest::read(&newest.base())?.keys == 0
         && newest.changes()?.next()?.is_none();
     if let Some(demoted_id) = demoted_id.filter(|id| !survey.is_promoted_from(id)) {
-        survey.successor = earlier_successor(location, &archive, demoted_id).map(Box::new);
+        survey.successor = earlier_successor(location, &archive, demoted_id)?.map(Box::new);
     }
     Ok(Some(survey))
 }
@@ -53,15 +53,27 @@ fn describe(recovery: &Recovery) -> Result<Survey, BackupError> {
 }
 
 /// Searches the clusters that have archived here before the newest one.
-fn earlier_successor(location: &Folder, archive: &Archive, demoted_id: &str) -> Option<Survey> {
+fn earlier_successor(
+    location: &Folder,
+    archive: &Archive,
+    demoted_id: &str,
+) -> Result<Option<Survey>, BackupError> {
     let read = |id| describe(&latest_of(location, Archive::open(location)?, id)?);
-    // An old timeline whose key is gone must not prevent following the newest one.
-    let warn = |failure: &BackupError| {
-        location.observer().warn(&format!("ignoring an earlier cluster's archive in {location}: {failure}"));
-    };
     let mut seen = BTreeSet::new();
-    let earlier = archive.cluster_ids().filter(|id| seen.insert(*id)).skip(1);
-    earlier.filter_map(|id| read(id).inspect_err(warn).ok()).find(|it| it.is_promoted_from(demoted_id))
+    for id in archive.cluster_ids().filter(|id| seen.insert(*id)).skip(1) {
+        match read(id) {
+            // An old timeline whose key is gone must not prevent following the newest one. An outage says nothing about
+            // the timeline, and is returned.
+            Err(failure @ BackupError::Refused(_)) => {
+                location
+                    .observer()
+                    .warn(&format!("ignoring an earlier cluster's archive in {location}: {failure}"));
+            }
+            Ok(survey) if !survey.is_promoted_from(demoted_id) => {}
+            found => return found.map(Some),
+        }
+    }
+    Ok(None)
 }
 
 /// A marker as a location stores it.

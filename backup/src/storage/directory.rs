@@ -4,12 +4,53 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
-use super::{Entry, Error};
+use super::{Entry, Error, ErrorKind};
 
 const WRITE_BUFFER_BYTES: usize = 256 * 1024;
+
+/// Detects that the volume of a location is no longer mounted. Every file then seems to be missing, and new files would
+/// go to the disk below the mount point. No command empties a location, so an emptied one counts as unmounted.
+#[derive(Default)]
+pub(super) struct Volume {
+    /// `None` for a bucket.
+    location: Option<PathBuf>,
+    has_had_entries: AtomicBool,
+}
+
+impl Volume {
+    pub(super) fn of(location: &Path) -> Self {
+        Self { location: Some(location.to_owned()), has_had_entries: has_entries(location).into() }
+    }
+
+    /// Fails if the location has had entries, and is missing or empty now.
+    pub(super) fn check(&self) -> Result<(), Error> {
+        let Some(location) = &self.location else { return Ok(()) };
+        // The flag is read first, because another thread may be creating the first entry.
+        let has_had_entries = self.has_had_entries.load(Ordering::SeqCst);
+        if has_entries(location) {
+            self.has_had_entries.store(true, Ordering::SeqCst);
+        } else if has_had_entries {
+            let advice = "mount its volume again, or restart this command if the files were deleted";
+            let message =
+                format!("cannot use {}: all its files have disappeared; {advice}", location.display());
+            return Err(Error::new(ErrorKind::Unavailable, message));
+        }
+        Ok(())
+    }
+
+    /// Passes on the result of a read. An error stands only if the volume is still there.
+    pub(super) fn vouch<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
+        result.or_else(|error| self.check().and(Err(error)))
+    }
+}
+
+fn has_entries(path: &Path) -> bool {
+    fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some_and(|entry| entry.is_ok()))
+}
 
 /// A file that is written under a temporary name. Dropping it removes what was written, which frees a full disk.
 pub(super) struct NewFile {
@@ -51,7 +92,7 @@ impl NewFile {
         self.flush()?;
         match fs::hard_link(&self.temporary, &self.path) {
             Ok(()) => sync_parent(&self.path).map(|()| true),
-            Err(_) if self.path.exists() => Ok(false),
+            Err(_) if is_file(&self.path)? => Ok(false),
             // Some file systems have no hard links.
             Err(_) => rename(&self.temporary, &self.path).map(|()| true),
         }
@@ -79,11 +120,17 @@ pub(super) fn create(path: &Path) -> Result<(), Error> {
     sync_parent(path)
 }
 
-/// Lists the entries of a directory whose names follow `after`. It follows symbolic links.
+/// Lists the entries of a directory whose names follow `after`. It follows symbolic links. A broken link to the
+/// directory is no proof of its absence, because it may lead to a volume that is not mounted.
 pub(super) fn list(path: &Path, after: &str) -> Result<Vec<Entry>, Error> {
     let entry = |entry: io::Result<fs::DirEntry>| {
         let entry = entry?;
-        let file = fs::metadata(entry.path()).ok().filter(fs::Metadata::is_file);
+        let file = match fs::metadata(entry.path()) {
+            Ok(found) => found.is_file().then_some(found),
+            // The file has just been removed, or a link is broken, which its reader finds out.
+            Err(error) if error.kind() == io::ErrorKind::NotFound || entry.path().is_symlink() => None,
+            Err(error) => return Err(error),
+        };
         Ok(Entry {
             name: entry.file_name().to_string_lossy().into_owned(),
             bytes: file.map(|file| file.len()),
@@ -92,7 +139,13 @@ pub(super) fn list(path: &Path, after: &str) -> Result<Vec<Entry>, Error> {
     let is_wanted =
         |entry: &io::Result<fs::DirEntry>| !entry.as_ref().is_ok_and(|it| *it.file_name() <= *after);
     let entries = fs::read_dir(path).and_then(|entries| entries.filter(is_wanted).map(entry).collect());
-    entries.map_err(|error| Error::of_disk("read", path, &error))
+    let entries = entries.map_err(|error| Error::of_disk("read", path, &error));
+    entries.map_err(|error| if path.is_symlink() { error.never_missing() } else { error })
+}
+
+pub(super) fn is_file(path: &Path) -> Result<bool, Error> {
+    let found = fs::metadata(path).map_err(|error| Error::of_disk("read", path, &error));
+    Ok(Error::unless_missing(found)?.is_some_and(|found| found.is_file()))
 }
 
 pub(super) fn read(path: &Path) -> Result<Bytes, Error> {
@@ -133,7 +186,7 @@ pub(super) fn private_file(path: &Path) -> io::Result<File> {
 }
 
 pub(super) fn unwritable(path: &Path, error: &io::Error) -> Error {
-    Error::of_disk("write to", path, error)
+    Error::of_disk("write to", path, error).never_missing()
 }
 
 /// Syncs a directory, so that its entries are durable. Some network shares do not support this, which is not an error.

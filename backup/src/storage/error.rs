@@ -16,7 +16,7 @@ pub struct Error {
 /// The cause of a failed storage operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ErrorKind {
-    /// The file does not exist.
+    /// The file is proven not to exist.
     NotFound,
     /// The file's contents are wrong.
     Corrupt,
@@ -28,7 +28,7 @@ pub enum ErrorKind {
     Locked,
     /// The credentials are missing, wrong or expired, or lack a permission.
     Denied,
-    /// The server is unreachable, failing, throttling or full. A later attempt may succeed.
+    /// The server is unreachable, failing, throttling or full, or the volume is gone. A later attempt may succeed.
     Unavailable,
     /// A setting or a request is wrong, or the bucket does not exist.
     Invalid,
@@ -70,6 +70,11 @@ impl Error {
         }
     }
 
+    /// For an operation that [`ErrorKind::NotFound`] cannot describe, such as a write.
+    pub(super) fn never_missing(self) -> Self {
+        if self.kind == ErrorKind::NotFound { Self { kind: ErrorKind::Disk, ..self } } else { self }
+    }
+
     /// Converts an error from reading `file` through a `Reader`. An error that the reader has not raised itself comes
     /// from the code that parses or decrypts its bytes, and so means corruption.
     pub(crate) fn of_reading(file: impl fmt::Display, error: io::Error) -> Self {
@@ -79,8 +84,24 @@ impl Error {
 
     /// The error of a local file. `action` completes "cannot ...".
     pub(super) fn of_disk(action: &str, path: &Path, error: &io::Error) -> Self {
-        let is_missing = matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory);
-        let kind = if is_missing { ErrorKind::NotFound } else { ErrorKind::Disk };
+        use io::ErrorKind as Io;
+        let kind = match error.kind() {
+            Io::NotFound | Io::NotADirectory => ErrorKind::NotFound,
+            // A network file system or this process has failed, and not the file.
+            Io::TimedOut
+            | Io::StaleNetworkFileHandle
+            | Io::NotConnected
+            | Io::ConnectionAborted
+            | Io::ConnectionRefused
+            | Io::ConnectionReset
+            | Io::HostUnreachable
+            | Io::NetworkDown
+            | Io::NetworkUnreachable
+            | Io::Interrupted
+            | Io::WouldBlock
+            | Io::OutOfMemory => ErrorKind::Unavailable,
+            _ => ErrorKind::Disk,
+        };
         Self::new(kind, format!("cannot {action} {}: {error}", path.display()))
     }
 }

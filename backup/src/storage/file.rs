@@ -247,7 +247,10 @@ impl<P: FnMut(u64)> Source<P> {
     fn fetch(&mut self) -> Result<(), Error> {
         let range = self.fetched_to..self.stored.bytes.min(self.fetched_to + self.fetch_bytes);
         let (bytes, length) = match &self.folder.place {
-            Place::Directory(path) => directory::read_range(&path.join(&self.stored.file), range.clone())?,
+            Place::Directory(path) => {
+                let read = directory::read_range(&path.join(&self.stored.file), range.clone());
+                self.folder.shared.volume.vouch(read)?
+            }
             Place::Prefix(bucket, prefix) => {
                 bucket.read_range(&join(prefix, &self.stored.file), range.clone())?
             }

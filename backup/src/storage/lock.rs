@@ -4,6 +4,10 @@
 //! Another process takes it over once it has seen the same contents for [`Timing::expiry`], so clocks need not agree.
 //! If the holder ran on the same machine and has exited, there is no need to wait.
 //!
+//! Some servers reject the condition of a write, and some ignore it. So each new holder probes the server before it
+//! relies on the lease. Without conditions, it waits for the writes of its rivals to arrive, and the last writer wins
+//! (Fischer's algorithm). That excludes only the rivals whose writes are quicker than the wait.
+//!
 //! A paused holder can lose its lease without noticing. So a holder must call [`Lock::confirm`] before a destructive
 //! step, and must not overwrite files that a later holder may depend on.
 
@@ -28,12 +32,15 @@ struct Timing {
     renewal: Duration,
     expiry: Duration,
     poll: Duration,
+    /// How long a new holder waits for its rivals' writes, on a server without conditional writes.
+    settling: Duration,
 }
 
 const TIMING: Timing = Timing {
     renewal: Duration::from_secs(3),
     expiry: Duration::from_secs(30),
     poll: Duration::from_millis(500),
+    settling: Duration::from_secs(2),
 };
 
 /// A held lock. Dropping it releases it.
@@ -56,9 +63,22 @@ impl Folder {
         match &self.place {
             Place::Prefix(bucket, prefix) => {
                 let lease = Lease::acquire(bucket.clone(), join(prefix, name), timing, self.observer())?;
-                Ok(lease.ok_or(busy)?.keep_renewing(timing.renewal))
+                let lease = Arc::new(lease.ok_or_else(|| busy.clone())?);
+                // From here on, an error releases the lease.
+                let lock = lease.clone().keep_renewing(timing.renewal);
+                if !lease.probe_conditions()? {
+                    self.observer().warn(&format!(
+                        "the server of {self} has no conditional writes, so its lock is unreliable; do not start \
+                         another {activity} to it until this one ends"
+                    ));
+                    thread::sleep(timing.settling);
+                    lock.confirm()
+                        .map_err(|error| if error.kind() == ErrorKind::Locked { busy } else { error })?;
+                }
+                Ok(lock)
             }
             Place::Directory(path) => {
+                self.shared.volume.check()?;
                 let path = path.join(name);
                 let file =
                     directory::private_file(&path).map_err(|error| directory::unwritable(&path, &error))?;
@@ -173,8 +193,13 @@ impl Lease {
         }))
     }
 
-    fn keep_renewing(self, interval: Duration) -> Lock {
-        let (lease, (stop, stopped)) = (Arc::new(self), mpsc::channel());
+    fn probe_conditions(&self) -> Result<bool, Error> {
+        let mut holder = self.holder.lock().unwrap_or_else(PoisonError::into_inner);
+        self.bucket.probe_conditions(&self.key, &holder.renewed())
+    }
+
+    fn keep_renewing(self: Arc<Self>, interval: Duration) -> Lock {
+        let (lease, (stop, stopped)) = (self, mpsc::channel());
         let renewed = lease.clone();
         let thread = thread::spawn(move || {
             while stopped.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
@@ -254,7 +279,7 @@ mod tests {
 
     fn lock(folder: &Folder, renewal: Duration, expiry: Duration) -> Result<Lock, ErrorKind> {
         folder
-            .lock_with(".lock", "test", Timing { renewal, expiry, poll: SOON })
+            .lock_with(".lock", "test", Timing { renewal, expiry, poll: SOON, settling: SOON })
             .map_err(|error| error.kind())
     }
 

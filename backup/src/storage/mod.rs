@@ -11,6 +11,10 @@
 //! Every write is atomic, and durable on return. Every call blocks, may run on any thread, and has already retried
 //! transient failures when it returns an [`Error`]. Nothing unencrypted is written to a temporary file.
 //!
+//! Only a proof of absence is [`ErrorKind::NotFound`] or an empty listing, because callers then use older data, or
+//! delete what the file needs. In a bucket, the proof is a response of S3 itself. In a directory, it is the error of a
+//! file system whose [`Volume`] is still mounted.
+//!
 //! An object is uploaded with one request, so a killed command leaves no multipart upload behind. In return, its writer
 //! holds it in memory, and the caller must limit [`Writer::buffered_bytes`].
 //!
@@ -41,6 +45,7 @@ use krita_proto::ordering::SortCold as _;
 use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::Observer;
+use directory::Volume;
 pub use error::{Error, ErrorKind};
 pub(super) use file::{Reader, StoredFile, Writer, sha256_of};
 pub(super) use keys::Audience;
@@ -70,6 +75,7 @@ enum Place {
 struct Shared {
     keys: Keys,
     observer: Box<dyn Observer>,
+    volume: Arc<Volume>,
     /// The memory that the open readers have reserved for large buffers.
     read_buffer_bytes: AtomicU64,
     #[cfg(test)]
@@ -101,13 +107,18 @@ impl Folder {
                 Place::Prefix(Arc::new(Bucket::connect(bucket, prefix)?), prefix.clone())
             }
         };
-        Ok(Self::new(place, keys, observer))
+        let volume = match location {
+            Location::Directory(path) => Volume::of(path),
+            Location::Bucket { .. } => Volume::default(),
+        };
+        Ok(Self::new(place, Arc::new(volume), keys, observer))
     }
 
-    fn new(place: Place, keys: Keys, observer: impl Observer + 'static) -> Self {
+    fn new(place: Place, volume: Arc<Volume>, keys: Keys, observer: impl Observer + 'static) -> Self {
         let shared = Shared {
             keys,
             observer: Box::new(observer),
+            volume,
             read_buffer_bytes: AtomicU64::new(0),
             #[cfg(test)]
             traffic: tests::Traffic::default(),
@@ -117,7 +128,7 @@ impl Folder {
 
     /// The same folder without keys, whose operations report nothing.
     pub(super) fn silent(&self) -> Self {
-        Self::new(self.place.clone(), Keys::default(), ())
+        Self::new(self.place.clone(), self.shared.volume.clone(), Keys::default(), ())
     }
 
     pub(super) fn observer(&self) -> &dyn Observer {
@@ -173,6 +184,7 @@ impl Folder {
 
     /// Creates a directory and its missing parents, accessible only to their owner. A prefix needs no creation.
     pub(super) fn create(&self) -> Result<(), Error> {
+        self.shared.volume.check()?;
         self.local_path().map_or(Ok(()), directory::create)
     }
 
@@ -180,7 +192,7 @@ impl Folder {
     /// prefix is empty.
     pub(super) fn list(&self) -> Result<Vec<Entry>, Error> {
         let mut entries = match &self.place {
-            Place::Directory(path) => directory::list(path, "")?,
+            Place::Directory(path) => self.list_directory(path, "")?,
             Place::Prefix(bucket, prefix) => bucket.list(prefix)?,
         };
         #[cfg(test)]
@@ -193,7 +205,9 @@ impl Folder {
     /// exist, and should have no subfolder after `name`.
     pub(super) fn files_after(&self, name: &str) -> Result<Vec<Entry>, Error> {
         let mut entries = match &self.place {
-            Place::Directory(path) => Error::unless_missing(directory::list(path, name))?.unwrap_or_default(),
+            Place::Directory(path) => {
+                Error::unless_missing(self.list_directory(path, name))?.unwrap_or_default()
+            }
             Place::Prefix(bucket, prefix) => bucket.files_after(prefix, name)?,
         };
         #[cfg(test)]
@@ -203,10 +217,16 @@ impl Folder {
         Ok(entries)
     }
 
+    fn list_directory(&self, path: &Path, after: &str) -> Result<Vec<Entry>, Error> {
+        let entries = directory::list(path, after);
+        // An empty mount point can be listed.
+        self.shared.volume.check().and(entries)
+    }
+
     /// Reads a small file as it is stored.
     pub(super) fn read(&self, name: &str) -> Result<Bytes, Error> {
         let bytes = match &self.place {
-            Place::Directory(path) => directory::read(&path.join(name))?,
+            Place::Directory(path) => self.shared.volume.vouch(directory::read(&path.join(name)))?,
             Place::Prefix(bucket, prefix) => bucket.read(&join(prefix, name))?.0,
         };
         #[cfg(test)]
@@ -217,13 +237,17 @@ impl Folder {
     /// Whether a small file exists.
     pub(super) fn has(&self, name: &str) -> Result<bool, Error> {
         match &self.place {
-            Place::Directory(path) => Ok(path.join(name).is_file()),
+            Place::Directory(path) => {
+                let is_file = directory::is_file(&path.join(name));
+                self.shared.volume.check().and(is_file)
+            }
             Place::Prefix(..) => Ok(Error::unless_missing(self.read(name))?.is_some()),
         }
     }
 
     /// Creates or replaces a small file, without encrypting it.
     pub(super) fn replace(&self, name: &str, bytes: Bytes) -> Result<(), Error> {
+        self.shared.volume.check()?;
         match &self.place {
             Place::Directory(path) => directory::NewFile::with(path.join(name), &bytes)?.replace(),
             Place::Prefix(bucket, prefix) => bucket.put(&join(prefix, name), bytes.into()),
@@ -233,6 +257,7 @@ impl Folder {
     /// Creates a small file, without encrypting it. Returns false, and changes nothing, if the file exists with other
     /// contents. Of several concurrent calls, only one creates the file, unless the server ignores conditional writes.
     pub(super) fn create_new(&self, name: &str, bytes: Bytes) -> Result<bool, Error> {
+        self.shared.volume.check()?;
         match &self.place {
             Place::Directory(path) => {
                 Ok(directory::NewFile::with(path.join(name), &bytes)?.create_new()?
@@ -244,6 +269,7 @@ impl Folder {
 
     /// Removes files, in no particular order. A missing file is not an error.
     pub(super) fn remove(&self, names: Vec<String>) -> Result<(), Error> {
+        self.shared.volume.check()?;
         let remove = |name: String| match &self.place {
             Place::Directory(path) => directory::remove(&path.join(name)),
             Place::Prefix(bucket, prefix) => bucket.remove(&join(prefix, &name)),

@@ -28,7 +28,7 @@ impl Scratch {
     }
 
     pub(crate) fn folder(&self, keys: Keys) -> Folder {
-        Folder::new(Place::Directory(self.0.clone()), keys, ())
+        Folder::new(Place::Directory(self.0.clone()), Arc::default(), keys, ())
     }
 }
 
@@ -56,12 +56,12 @@ pub(crate) fn take_downloaded_bytes(folder: &Folder) -> u64 {
 
 /// A prefix in a new bucket that is held in memory.
 pub(crate) fn in_memory(keys: Keys) -> Folder {
-    Folder::new(Place::Prefix(Arc::new(Bucket::in_memory()), "all".to_owned()), keys, ())
+    Folder::new(Place::Prefix(Arc::new(Bucket::in_memory()), "all".to_owned()), Arc::default(), keys, ())
 }
 
 /// The same folder, as a command with other keys opens it.
 pub(crate) fn reopened(folder: &Folder, keys: Keys) -> Folder {
-    Folder::new(folder.place.clone(), keys, ())
+    Folder::new(folder.place.clone(), Arc::default(), keys, ())
 }
 
 /// A new public key and its private key.
@@ -149,6 +149,55 @@ fn create_new_never_replaces_a_file_and_may_be_repeated() {
         folder.remove(vec!["once".to_owned(), "missing".to_owned()]).unwrap();
         assert!(!folder.has("once").unwrap() && folder.list().unwrap().is_empty());
     });
+}
+
+#[test]
+fn unmounted_volume_is_neither_empty_nor_written() {
+    let scratch = Scratch::new();
+    let (path, away) = (scratch.join("location"), scratch.join("away"));
+    let location = Folder::open(&Location::Directory(path.clone()), Keys::default(), ()).unwrap();
+    assert!(!location.has("file").unwrap(), "a new location need not exist");
+    let folder = location.child("folder");
+    folder.create().unwrap();
+    folder.replace("file", "contents".into()).unwrap();
+    let stored = write(&folder, b"contents");
+    fs::rename(&path, &away).unwrap();
+    for has_mount_point in [false, true] {
+        if has_mount_point {
+            fs::create_dir(&path).unwrap();
+        }
+        let results = [
+            location.list().map(drop),
+            folder.silent().files_after("").map(drop),
+            folder.has("file").map(drop),
+            folder.read("file").map(drop),
+            read(&folder, &stored).map(drop),
+            folder.create(),
+            location.replace("file", Bytes::new()),
+            location.remove(vec!["file".to_owned()]),
+            location.lock(".lock", "test").map(drop),
+        ];
+        assert_eq!(results.map(|result| result.unwrap_err().kind()), [ErrorKind::Unavailable; 9]);
+    }
+    fs::rename(&away, &path).unwrap();
+    assert!(folder.has("file").unwrap() && !folder.has("other").unwrap());
+}
+
+#[test]
+#[cfg(unix)]
+fn broken_link_or_failed_lookup_is_no_proof_of_absence() {
+    let scratch = Scratch::new();
+    let location = scratch.folder(Keys::default());
+    std::os::unix::fs::symlink("unmounted", scratch.join("broken")).unwrap();
+    std::os::unix::fs::symlink("loop", scratch.join("loop")).unwrap();
+    let results = [
+        location.child("broken").files_after("").map(drop),
+        location.has("loop").map(drop),
+        location.child("missing").replace("file", Bytes::new()),
+    ];
+    assert_eq!(results.map(|result| result.unwrap_err().kind()), [ErrorKind::Disk; 3]);
+    let timeout = Error::of_disk("read", Path::new("file"), &std::io::ErrorKind::TimedOut.into());
+    assert!(!timeout.is_about_file());
 }
 
 #[test]

@@ -35,6 +35,8 @@ pub enum Fault {
     Error(u16, &'static str),
     /// Responds with this status and body.
     Respond(u16, String),
+    /// Reports a successful upload, without forwarding the request.
+    Acknowledge,
     /// Closes the connection without forwarding the request.
     CutRequest,
     /// Forwards the request, and closes the connection without a response.
@@ -163,6 +165,9 @@ impl Shared {
                 response(status, &format!("<Error><Code>{code}</Code><Message>Injected.</Message></Error>"))
             }
             Fault::Respond(status, body) => response(status, &body),
+            Fault::Acknowledge => {
+                b"HTTP/1.1 200 OK\r\netag: \"0\"\r\ncontent-length: 0\r\nconnection: close\r\n\r\n".to_vec()
+            }
             Fault::CutRequest => Vec::new(),
             Fault::CutResponse => self.forward(&request).map(|_| Vec::new())?,
             Fault::CutBody => {

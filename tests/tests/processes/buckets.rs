@@ -109,6 +109,8 @@ fn backups_work_in_a_bucket_and_with_encryption() {
         failures_are_explained_and_leave_earlier_backups_intact(&world);
         running_backup_excludes_another_and_is_resumed_after_a_kill(&world);
         server_without_conditional_writes_is_usable(&world);
+        server_that_ignores_conditions_is_detected(&world);
+        response_of_a_proxy_is_no_proof_of_absence(&world);
         full_disk_leaves_earlier_backups_intact(&world);
         policies::checksums_are_sent_only_if_the_server_needs_them(&world);
         policies::etags_lose_their_quotes_if_the_server_needs_that(&world);
@@ -284,6 +286,38 @@ fn server_without_conditional_writes_is_usable(world: &World) {
         _ => Fault::Error(501, "NotImplemented"),
     });
     assert_eq!([(); 2].map(|()| needs(&world.create(&location, &[]))), [0, 1]);
+}
+
+fn server_that_ignores_conditions_is_detected(world: &World) {
+    let location = world.location("ignored");
+    let create = || world.backup(&["create", &location]).expect(OK);
+    assert!(!create().stderr.contains("conditional writes"));
+    world.proxy.set_rule(|it| match it.is("PUT", ".lock") && it.header("if-none-match") == "*" {
+        true => Fault::Acknowledge,
+        false => Fault::None,
+    });
+    assert_says(&create(), "has no conditional writes");
+}
+
+fn response_of_a_proxy_is_no_proof_of_absence(world: &World) {
+    let location = world.location("proxied");
+    world.create(&location, &[]);
+    let responses = [
+        Fault::Respond(404, "404 page not found".to_owned()),
+        Fault::Respond(200, "<html></html>".to_owned()),
+    ];
+    for response in responses {
+        for (method, target, command) in
+            [("GET", "delimiter=", "list"), ("GET", "manifest.json", "verify"), ("PUT", ".lock", "create")]
+        {
+            let response = response.clone();
+            world
+                .proxy
+                .set_rule(move |it| if it.is(method, target) { response.clone() } else { Fault::None });
+            let failed = run(world.command(&[command, &location]).env("AWS_MAX_ATTEMPTS", "1"), &[]);
+            assert_says(&failed.expect(UNAVAILABLE), "does not respond as S3 does");
+        }
+    }
 }
 
 fn full_disk_leaves_earlier_backups_intact(world: &World) {

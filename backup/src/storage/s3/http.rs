@@ -4,6 +4,9 @@
 //! `object_store` could retry too, but not a listing or a conditional write whose response is cut off, and it reports
 //! a server's error code only as text. Every request is safe to repeat: a repeated conditional write fails, and its
 //! caller then compares the object.
+//!
+//! A proxy in front of the server may respond in its place, for example with 404 while it has no route. Such a response
+//! says nothing about the bucket, so it is retried like a 502; see [`Operation`].
 
 use std::error::Error;
 use std::fmt;
@@ -17,7 +20,8 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
 use object_store::{ClientOptions, RetryConfig};
-use reqwest::{Certificate, Url};
+use reqwest::header::{CONTENT_TYPE, ETAG, HeaderMap, LAST_MODIFIED};
+use reqwest::{Certificate, Method, Url};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::super::random;
@@ -45,7 +49,24 @@ const RESPONSE_BYTES_MAX: usize = 1 << 30;
 #[derive(Debug)]
 pub(super) enum Fault {
     Rejected(Rejection),
-    NoResponse { reason: String, was_connected: bool },
+    /// A response that S3 does not give to this request.
+    Foreign(Rejection),
+    NoResponse {
+        reason: String,
+        was_connected: bool,
+    },
+}
+
+/// The kinds of requests to a bucket. There is no `HEAD`, whose 404 has no body and so proves nothing, and there are no
+/// multipart uploads.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Operation {
+    List,
+    Read,
+    Write,
+    /// A write with `If-Match`.
+    Update,
+    Remove,
 }
 
 /// An error response.
@@ -65,6 +86,8 @@ pub(super) struct Http {
     attempts_max: u32,
     idle_timeout: Duration,
     health: Arc<Mutex<Health>>,
+    /// Whether every request is an [`Operation`].
+    is_for_bucket: bool,
 }
 
 /// How the last request has ended.
@@ -81,6 +104,11 @@ impl Http {
         let builder = builder(server, settings)?.connect_timeout(Duration::from_secs(5));
         let builder = if is_loopback(server) { builder.no_proxy() } else { builder };
         Self::build(builder, settings.attempts_max()?.unwrap_or(ATTEMPTS_MAX), Duration::from_secs(30))
+    }
+
+    /// Like [`Self::new`], but accepts only the responses of S3.
+    pub(super) fn for_bucket(server: &Url, settings: &Settings) -> Result<Self, String> {
+        Ok(Self { is_for_bucket: true, ..Self::new(server, settings)? })
     }
 
     /// A client for the credentials service of a container or an instance, which responds at once if it exists.
@@ -101,7 +129,7 @@ impl Http {
             )
         })?;
         let health = Arc::new(Mutex::new(Health::Untried));
-        Ok(Self { client: HttpClient::new(client), attempts_max, idle_timeout, health })
+        Ok(Self { client: HttpClient::new(client), attempts_max, idle_timeout, health, is_for_bucket: false })
     }
 
     /// Returns a successful response, whose body is in memory.
@@ -136,6 +164,7 @@ impl Http {
     async fn attempt(&self, request: HttpRequest) -> Result<HttpResponse, Fault> {
         let upload_time =
             Duration::from_secs(request.body().content_length() as u64 / UPLOAD_BYTES_PER_SECOND_MIN);
+        let operation = self.is_for_bucket.then(|| Operation::of(&request));
         let cut = |reason: &str| Fault::NoResponse { reason: reason.to_owned(), was_connected: true };
         let timed_out = |_| cut("the request timed out");
         let response = timeout(self.idle_timeout + upload_time, self.client.execute(request)).await;
@@ -147,7 +176,8 @@ impl Http {
                 return Err(cut("the response is too large"));
             }
         }
-        if head.status.is_success() {
+        let is_success = head.status.is_success();
+        if is_success && operation.is_none_or(|it| it.may_succeed_with(&head.headers, &body)) {
             return Ok(HttpResponse::from_parts(head, body.into()));
         }
         let body = String::from_utf8_lossy(&body);
@@ -156,12 +186,57 @@ impl Http {
         let printable = |name| -> String {
             element(&body, name).unwrap_or_default().chars().filter(|c| !c.is_control()).take(300).collect()
         };
-        Err(Fault::Rejected(Rejection {
+        let rejection = Rejection {
             status: head.status.as_u16(),
             code: printable("Code"),
             message: printable("Message"),
             region: region.map(str::to_owned),
-        }))
+        };
+        let is_foreign = is_success || operation.is_some_and(|it| !it.may_fail_with(&rejection));
+        Err(if is_foreign { Fault::Foreign(rejection) } else { Fault::Rejected(rejection) })
+    }
+}
+
+impl Operation {
+    fn of(request: &HttpRequest) -> Self {
+        let mut parameters = request.uri().query().unwrap_or_default().split('&');
+        match *request.method() {
+            Method::GET if parameters.any(|it| it == "list-type=2") => Self::List,
+            Method::GET => Self::Read,
+            Method::DELETE => Self::Remove,
+            _ if request.headers().contains_key("if-match") => Self::Update,
+            _ => Self::Write,
+        }
+    }
+
+    /// Whether this is S3's response to a success. `object_store` would read any other XML or HTML as an empty listing.
+    fn may_succeed_with(self, headers: &HeaderMap, body: &[u8]) -> bool {
+        match self {
+            Self::List => {
+                let text = String::from_utf8_lossy(body);
+                let lacks_next_page = element(&text, "IsTruncated") == Some("true")
+                    && element(&text, "NextContinuationToken").is_none_or(str::is_empty);
+                text.contains("</ListBucketResult>") && !lacks_next_page
+            }
+            Self::Read => {
+                let is_page =
+                    headers.get(CONTENT_TYPE).is_some_and(|it| it.as_bytes().starts_with(b"text/html"));
+                !is_page && (headers.contains_key(ETAG) || headers.contains_key(LAST_MODIFIED))
+            }
+            Self::Write | Self::Update => headers.contains_key(ETAG) && body.trim_ascii().is_empty(),
+            Self::Remove => body.trim_ascii().is_empty(),
+        }
+    }
+
+    /// Whether the error is to be believed. A 404 must name what is missing, and the request must need that to exist.
+    fn may_fail_with(self, rejection: &Rejection) -> bool {
+        let needs_object = match self {
+            Self::Read | Self::Update | Self::Remove => true,
+            Self::List | Self::Write => false,
+        };
+        rejection.status != 404
+            || rejection.code == "NoSuchBucket"
+            || needs_object && rejection.is_missing_object()
     }
 }
 
@@ -233,7 +308,7 @@ impl Fault {
     fn is_transient(&self) -> bool {
         match self {
             Self::Rejected(rejection) => rejection.is_transient(),
-            Self::NoResponse { .. } => true,
+            Self::Foreign(_) | Self::NoResponse { .. } => true,
         }
     }
 }
@@ -250,7 +325,7 @@ impl From<HttpError> for Fault {
 impl fmt::Display for Fault {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Rejected(rejection) => rejection.fmt(out),
+            Self::Rejected(rejection) | Self::Foreign(rejection) => rejection.fmt(out),
             Self::NoResponse { reason, .. } => reason.fmt(out),
         }
     }
@@ -262,7 +337,7 @@ impl Rejection {
     pub(super) fn in_error(error: &object_store::Error) -> Option<&Self> {
         match Fault::in_error(error)? {
             Fault::Rejected(rejection) => Some(rejection),
-            Fault::NoResponse { .. } => None,
+            Fault::Foreign(_) | Fault::NoResponse { .. } => None,
         }
     }
 
@@ -270,6 +345,15 @@ impl Rejection {
         let by_code =
             ["RequestTimeout", "ConditionalRequestConflict", "OperationAborted"].contains(&&*self.code);
         (by_code || matches!(self.status, 408 | 429 | 500 | 502..=504)) && !self.is_full()
+    }
+
+    pub(super) fn is_missing_object(&self) -> bool {
+        self.status == 404 && self.code == "NoSuchKey"
+    }
+
+    /// Whether the condition of a write did not hold.
+    pub(super) fn is_conflict(&self) -> bool {
+        matches!(self.status, 304 | 412) || self.is_missing_object()
     }
 
     /// Servers have no common code for a missing or unsupported checksum, so this excludes the causes that are known.
@@ -309,6 +393,42 @@ impl fmt::Display for Rejection {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const OPERATIONS: [Operation; 5] =
+        [Operation::List, Operation::Read, Operation::Write, Operation::Update, Operation::Remove];
+
+    #[test]
+    fn status_404_is_believed_only_if_it_names_what_the_request_needs() {
+        let believing = |code: &str| {
+            let rejection =
+                Rejection { status: 404, code: code.into(), message: String::new(), region: None };
+            Vec::from_iter(OPERATIONS.into_iter().filter(|it| it.may_fail_with(&rejection)))
+        };
+        assert_eq!(believing("NoSuchKey"), [Operation::Read, Operation::Update, Operation::Remove]);
+        assert_eq!(believing("NoSuchBucket"), OPERATIONS);
+        assert_eq!([believing(""), believing("NotFound"), believing("NoSuchUpload")], [[]; 3]);
+    }
+
+    #[test]
+    fn web_page_or_partial_listing_is_no_success() {
+        let page = HeaderMap::from_iter(
+            [(ETAG, "\"1\""), (CONTENT_TYPE, "text/html")]
+                .map(|(name, value)| (name, reqwest::header::HeaderValue::from_static(value))),
+        );
+        for operation in OPERATIONS {
+            assert!(!operation.may_succeed_with(&page, b"<html></html>"), "{operation:?}");
+            assert!(!operation.may_succeed_with(&HeaderMap::new(), b"OK"), "{operation:?}");
+        }
+        for (listing, is_whole) in [
+            ("<ListBucketResult><IsTruncated>false</IsTruncated></ListBucketResult>", true),
+            ("<ListBucketResult><IsTruncated>true</IsTruncated></ListBucketResult>", false),
+            ("<ListBucketResult><Contents>", false),
+            ("<Error><Code>InternalError</Code></Error>", false),
+            ("", false),
+        ] {
+            assert_eq!(Operation::List.may_succeed_with(&page, listing.as_bytes()), is_whole, "{listing}");
+        }
+    }
 
     #[test]
     fn missing_feature_is_recognized_by_its_status_or_its_code() {

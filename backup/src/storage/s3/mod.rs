@@ -47,7 +47,7 @@ pub(super) struct Bucket {
     /// True once a conditional write has succeeded only without the quotes of its ETag (Ceph tracker 64439).
     needs_bare_etags: AtomicBool,
     session: Session,
-    /// True once the server has accepted a write only without its condition.
+    /// True once the server has accepted a write only without its condition, or although that did not hold.
     lacks_conditions: AtomicBool,
 }
 
@@ -175,27 +175,21 @@ impl Bucket {
                 self.needs_bare_etags.fetch_or(is_bare, Ordering::Relaxed);
                 return Ok(true);
             };
-            match (Rejection::in_error(&error), &error) {
-                (Some(rejection), _) if rejection.is_unsupported() => break,
-                // If the response to an earlier attempt was lost, the write conflicts with itself.
-                (Some(Rejection { status: 304 | 404 | 412, .. }), _)
-                | (_, object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. }) =>
-                {
-                    let Some((found, revision)) = Error::unless_missing(self.read(key))? else {
-                        return Ok(false);
-                    };
-                    let holds =
-                        matches!(&precondition, Precondition::Unchanged(expected) if *expected == revision);
-                    if found == bytes || !holds {
-                        return Ok(found == bytes);
-                    }
-                    // No other writer has interfered, so the server has misread the ETag. The one retry is still
-                    // conditional.
-                    if std::mem::replace(&mut is_bare, true) {
-                        return Err(self.session.explain("write", key, &error));
-                    }
-                }
-                _ => return Err(self.session.explain("write", key, &error)),
+            if Rejection::in_error(&error).is_some_and(Rejection::is_unsupported) {
+                break;
+            }
+            if !is_conflict(&error) {
+                return Err(self.session.explain("write", key, &error));
+            }
+            // If the response to an earlier attempt was lost, the write conflicts with itself.
+            let Some((found, revision)) = Error::unless_missing(self.read(key))? else { return Ok(false) };
+            let holds = matches!(&precondition, Precondition::Unchanged(expected) if *expected == revision);
+            if found == bytes || !holds {
+                return Ok(found == bytes);
+            }
+            // No other writer has interfered, so the server has misread the ETag. The one retry is still conditional.
+            if std::mem::replace(&mut is_bare, true) {
+                return Err(self.session.explain("write", key, &error));
             }
         }
         // Without conditional writes, the best that remains is to check first.
@@ -208,6 +202,25 @@ impl Bucket {
         // Only this success shows that the server has rejected the condition, and not another header.
         self.lacks_conditions.store(true, Ordering::Relaxed);
         Ok(true)
+    }
+
+    /// Whether the server enforces both kinds of [`Precondition`]. Finds out by writes that must fail. The object must
+    /// exist, and the caller must own it, because it has these contents if a write succeeds.
+    pub(super) fn probe_conditions(&self, key: &str, contents: &Bytes) -> Result<bool, Error> {
+        let other_revision = UpdateVersion { e_tag: Some(format!("\"{:032}\"", 0)), version: None };
+        for mode in [PutMode::Create, PutMode::Update(other_revision)] {
+            if self.lacks_conditions.load(Ordering::Relaxed) {
+                break;
+            }
+            match self.upload(key, &contents.clone().into(), &mode)? {
+                Err(error) if is_conflict(&error) => {}
+                Err(error) if !Rejection::in_error(&error).is_some_and(Rejection::is_unsupported) => {
+                    return Err(self.session.explain("write", key, &error));
+                }
+                Ok(()) | Err(_) => self.lacks_conditions.store(true, Ordering::Relaxed),
+            }
+        }
+        Ok(!self.lacks_conditions.load(Ordering::Relaxed))
     }
 
     pub(super) fn remove(&self, key: &str) -> Result<(), Error> {
@@ -243,9 +256,16 @@ impl Bucket {
     }
 
     fn path_of(&self, key: &str) -> Result<Path, Error> {
-        let invalid = |_| Error::new(ErrorKind::NotFound, format!("{:?} is no valid name", self.url_of(key)));
+        let invalid = |_| Error::new(ErrorKind::Invalid, format!("{:?} is no valid name", self.url_of(key)));
         Path::parse(key).map_err(invalid)
     }
+}
+
+/// Whether a write has failed because its condition did not hold.
+fn is_conflict(error: &object_store::Error) -> bool {
+    use object_store::Error::{AlreadyExists, Precondition};
+    Rejection::in_error(error).is_some_and(Rejection::is_conflict)
+        || matches!(error, AlreadyExists { .. } | Precondition { .. })
 }
 
 /// Configures the client of a bucket. Also returns the server's host.
@@ -263,7 +283,7 @@ fn builder_of(
         // Amazon's certificates cover only one more label.
         Some(_) | None => is_amazon && !bucket.contains(['.', '_']),
     };
-    let http = Http::new(&endpoint, settings)?;
+    let http = Http::for_bucket(&endpoint, settings)?;
     if is_virtual_hosted {
         let host = format!("{bucket}.{}", endpoint.host_str().unwrap_or_default());
         endpoint.set_host(Some(&host)).map_err(|error| format!("{host} is no valid host: {error}"))?;
@@ -344,6 +364,13 @@ impl Session {
     fn explain(&self, action: &str, key: &str, error: &object_store::Error) -> Error {
         let (kind, reason) = match (Fault::in_error(error), error) {
             (Some(Fault::Rejected(rejection)), _) => self.explain_rejection(rejection),
+            (Some(fault @ Fault::Foreign(_)), _) => {
+                let advice = "check the endpoint, and any proxy in front of the server";
+                (
+                    ErrorKind::Unavailable,
+                    format!("{} does not respond as S3 does ({fault}); {advice}", self.server),
+                )
+            }
             (Some(fault @ Fault::NoResponse { .. }), _) => {
                 let advice = "check the endpoint and the network";
                 (ErrorKind::Unavailable, format!("no response from {}: {fault}; {advice}", self.server))
@@ -367,7 +394,9 @@ impl Session {
                 format!("{server} has no bucket {bucket}"),
                 "create it, or correct its name",
             ),
-            (404, _) => return (ErrorKind::NotFound, "it does not exist".to_owned()),
+            _ if rejection.is_missing_object() => {
+                return (ErrorKind::NotFound, "it does not exist".to_owned());
+            }
             (416, _) => return (ErrorKind::Corrupt, "it is truncated".to_owned()),
             _ if rejection.is_expiry() => {
                 (ErrorKind::Denied, format!("the credentials from {origin} have expired"), "renew them")

@@ -62,7 +62,7 @@ impl Secrets for Api {
     fn get(&self, name: &str) -> Result<Option<Value>, String> {
         match self.send(self.client.get(format!("{}/{name}", self.url)))? {
             (StatusCode::OK, secret) => Ok(Some(secret)),
-            (StatusCode::NOT_FOUND, _) => Ok(None),
+            (StatusCode::NOT_FOUND, status) if status["reason"] == "NotFound" => Ok(None),
             (status, body) => Err(refusal("read", name, status, &body)),
         }
     }
