@@ -335,6 +335,13 @@ fn token_secrets_rotate_and_expire(world: &World) {
     becomes(&third, 200);
     becomes(&second, 401);
     assert_eq!(status(&first), 401);
+    // A rotation that ends every other secret must not lose the new one if stdout is full.
+    let mut full = std::process::Command::new("sh");
+    let command = world.cluster.control_command(2, world.cluster.token(), &["token", "rotate", "till"]);
+    full.args(["-c", r#""$@" >/dev/full"#, "sh"]).arg(command.get_program()).args(command.get_args());
+    full.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    let failed = run(&mut full, &[]).expect(1);
+    becomes(failed.stderr.split_whitespace().find(|word| word.starts_with("krita_")).expect("a secret"), 200);
     let body = json!({ "grants": [{ "prefix": "till/", "rights": ["read"] }], "lifetime_ms": 1 }).to_string();
     let short = admin.call("POST", "/v1/tokens/short", &json, body.as_bytes()).expect(200).json();
     becomes(short["secret"].as_str().expect("a secret"), 401);

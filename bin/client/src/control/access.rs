@@ -14,11 +14,10 @@ use kritaclient::{JwtBinding, TokenOptions, TokenPermissions, v1};
 use serde_json::{Map, Value, json};
 
 use super::changes::submit_change;
-use super::rates;
+use super::{rates, secrets};
 use crate::confirm;
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
-use crate::note;
 use crate::output::{Output, Printer, insert_bytes, shown};
 
 const GRANT_HELP: &str = "\
@@ -301,21 +300,9 @@ pub(super) fn token(target: &Target, command: &Token, print: &mut Printer<'_>) -
             }
             let reply = client.create_token_with_warnings(&token.name, token.options())?;
             super::changes::show_warnings(&reply);
-            print_secret(&token.name, &reply.secret, print)
+            secrets::show(&token.name, &reply.secret, print)
         }
-        Token::Rotate { name, keep, expires: Some(lifetime) } => {
-            print_secret(name, &client.renew_token(name, *keep, *lifetime)?, print)
-        }
-        Token::Rotate { name, keep, expires: None } => {
-            // Read first, because the rotation may end this command's own secret.
-            let tokens = client.read_cluster(true).map(|state| state.tokens).unwrap_or_default();
-            print_secret(name, &client.rotate_token(name, *keep)?, print)?;
-            let end = tokens.iter().find(|it| it.name == *name).and_then(|it| format_time(it.expires_ms));
-            if let Some(end) = end.filter(|_| print.output() == Output::Text) {
-                note::say(format_args!("the token still expires at {end}; --expires renews it"));
-            }
-            Ok(())
-        }
+        Token::Rotate { name, keep, expires } => secrets::rotate(client, name, *keep, *expires, print),
         Token::List => {
             let state =
                 client.read_metadata(v1::ClusterRead { without_shards: true, ..Default::default() })?;
@@ -335,21 +322,6 @@ pub(super) fn token(target: &Target, command: &Token, print: &mut Printer<'_>) -
             submit_change(client, Change::RevokeToken(name.clone()), &format!("revoke token {name}"), print)
         }
     }
-}
-
-/// Prints only the secret to stdout, so that it can be redirected to a file.
-fn print_secret(name: &str, secret: &str, print: &mut Printer<'_>) -> Result {
-    if secret.is_empty() {
-        return Ok(print.result(
-            |out| writeln!(out, "token {name} accepts JWTs, and has no secret"),
-            || json!({ "token": name, "secret": null }),
-        )?);
-    }
-    print.result(|out| writeln!(out, "{secret}"), || json!({ "token": name, "secret": secret }))?;
-    if print.output() == Output::Text {
-        note::say(format_args!("this is the secret of token {name}; it is not shown again"));
-    }
-    Ok(())
 }
 
 pub(super) fn end_list(is_empty: bool, none: &str, print: &mut Printer<'_>) -> Result {
@@ -384,7 +356,7 @@ fn grants_value(grants: &[v1::MetaGrant]) -> Value {
 }
 
 /// Formats a time in milliseconds since 1970 as RFC 3339. Returns `None` for 0, which means never.
-fn format_time(milliseconds: u64) -> Option<String> {
+pub(super) fn format_time(milliseconds: u64) -> Option<String> {
     let time = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(milliseconds));
     // RFC 3339 cannot represent years beyond 9999.
     let has_form = (1..253_402_300_800_000).contains(&milliseconds);

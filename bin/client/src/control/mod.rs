@@ -30,6 +30,7 @@ mod protection;
 mod quotas;
 mod rates;
 mod recover;
+mod secrets;
 mod shards;
 mod shrink;
 mod support_bundle;

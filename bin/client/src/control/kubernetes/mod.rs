@@ -10,12 +10,11 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use base64::Engine as _;
-use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use krita_net::certificates::{AUTHORITY_NAME, Authority, CertifiedKey, Validity, authority};
 use krita_proto::ordering::CollectTree as _;
 use krita_toolkit::certificates::Certificate;
-use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::{Value, json};
 
 use crate::failure::{Failure, Result};
@@ -92,11 +91,7 @@ impl Release<'_> {
             text_of(&found, "token")?;
             return self.update(name, &found, &[]);
         }
-        let mut random = [0; 32];
-        SystemRandom::new()
-            .fill(&mut random)
-            .map_err(|_| "cannot get random numbers from the operating system")?;
-        let token = format!("krita_{}", URL_SAFE_NO_PAD.encode(random));
+        let token = super::secrets::generate()?;
         self.update(name, &self.empty(name, "Opaque"), &[("token", &token)])
     }
 
