@@ -14,5 +14,6 @@ let ending = null;
 for (;;) {
   const identity = await logIn(ending === 'rejected' ? 'Your token has expired or was revoked.' : null);
   ending = await runShell(identity);
-  if (ending !== 'permissions changed') setToken(null);
+  // `logIn` checks a rejected token again, because a rotation may have replaced it since.
+  if (ending === 'logged out') setToken(null);
 }

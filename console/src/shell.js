@@ -14,7 +14,7 @@ import { PAGES } from './pages/index.js';
 import { mirroredNotice, roleBadge } from './pages/site.js';
 import { empty, iconButton, pageHeader, status, toasts } from './widgets/basics.js';
 import { icon } from './widgets/icons.js';
-import { confirmDiscard, dismissQuestion, hasUnsaved } from './widgets/unsaved.js';
+import { confirmDiscard, dismissQuestion, hasUnsaved, holdsSecret } from './widgets/unsaved.js';
 
 /** @typedef {'logged out' | 'rejected' | 'permissions changed'} Ending */
 
@@ -26,6 +26,8 @@ export async function runShell(identity) {
   const ending = await new Promise((end) => {
     const permissions = (/** @type {Identity} */ of) => JSON.stringify([of.kind, of.grants]);
     session.heartbeat.subscribe(lifetime.signal, () => {
+      // The first heartbeat after the secret's dialog decides.
+      if (holdsSecret()) return;
       const { data, error } = session.heartbeat;
       if (hasCode(error, 'UNAUTHENTICATED')) end('rejected');
       else if (data && permissions(data) !== permissions(identity)) end('permissions changed');
@@ -76,16 +78,18 @@ function mount(session, signal, logOut) {
   /** @param {HashChangeEvent} event */
   async function leave({ oldURL }) {
     if (isAsking) return;
-    if (!hasUnsaved(main)) return route();
+    if (!hasUnsaved(main) && !holdsSecret()) return route();
     isAsking = true;
-    const discards = await confirmDiscard();
+    const discards = !holdsSecret() && (await confirmDiscard());
     isAsking = false;
     if (discards) route();
     // The browser has already changed the address. A view that loads again has no old one.
     else if (oldURL) history.pushState(null, '', oldURL);
   }
   addEventListener('hashchange', leave, { signal });
-  addEventListener('beforeunload', (event) => hasUnsaved(main) && event.preventDefault(), { signal });
+  addEventListener('beforeunload', (event) => (hasUnsaved(main) || holdsSecret()) && event.preventDefault(), {
+    signal,
+  });
   route();
 }
 

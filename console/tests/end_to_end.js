@@ -505,6 +505,7 @@ await scenario('every page is accessible, and fits 400 pixels', async () => {
   await page.setViewportSize({ width: 1280, height: 800 });
 });
 
+await import('./secrets.js');
 await import('./incidents.js');
 
 await browser.close();

@@ -1,14 +1,14 @@
-// Access tokens. A secret is shown once, and never stored.
+// Access tokens. A secret is shown once. It is stored only if it replaces the one with which this tab is logged in.
 
 /** @import { Role, Token } from '../../api.js' */
 /** @import { Poll } from '../lib/poll.js' */
 /** @import { PageContext, Session } from '../lib/session.js' */
 
-import { call, path } from '../lib/api.js';
+import { call, path, setToken } from '../lib/api.js';
 import { command } from '../lib/command.js';
 import { h } from '../lib/dom.js';
 import { InputError } from '../lib/errors.js';
-import { count, date, duration, exactDuration, parseDuration } from '../lib/format.js';
+import { count, date, duration, exactDuration, parseDuration, sentence } from '../lib/format.js';
 import { link } from '../lib/router.js';
 import { openAction } from '../widgets/action.js';
 import { changeButton, copyable, detail, empty, muted, notice, pageHeader, status } from '../widgets/basics.js';
@@ -32,7 +32,10 @@ export function tokensPage({ session, signal }) {
   const done = () => poll.refresh();
   /** @param {Token} token */
   const buttons = (token) => [
-    changeButton(token.jwt ? 'Renew' : 'Rotate', () => rotate(token, done), { kind: 'quiet', about: token.token }),
+    changeButton(token.jwt ? 'Renew' : 'Rotate', () => rotate(session, token, done), {
+      kind: 'quiet',
+      about: token.token,
+    }),
     revokeButton(token, done),
   ];
   const list = (/** @type {Token[]} */ rows) =>
@@ -87,14 +90,24 @@ function lastUse({ last_used_ms: usedMs }, nowMs) {
   return nowMs - usedMs < LAST_USE_PRECISION_MS ? 'In the last hour' : `${duration(nowMs - usedMs)} ago`;
 }
 
-/** The `perform` of an action that returns a secret. @param {string} target @param {object} json */
-const revealing = (target, json) => async () => {
-  /** @type {{secret: string}} */
-  const { secret } = await call('POST', target, { json });
-  if (secret === '') return h('p', {}, 'The token accepts JWTs, and has no secret.');
-  const warning = notice('warning', 'Copy the secret now. It cannot be shown again.');
-  return h('div', { class: 'stack' }, warning, copyable(secret, 'secret'));
-};
+/**
+ * The `perform` of an action that returns a secret.
+ * @param {string} target @param {object} json @param {{isOwn?: boolean}} [options] `isOwn`: the tab uses this token.
+ */
+function revealing(target, json, { isOwn = false } = {}) {
+  return async () => {
+    /** @type {{secret: string, warnings?: string[]}} */
+    const { secret, warnings = [] } = await call('POST', target, { json });
+    const notices = warnings.map((text) => notice('warning', sentence(text)));
+    if (secret === '') {
+      return h('div', { class: 'stack' }, h('p', {}, 'The token accepts JWTs, and has no secret.'), notices);
+    }
+    if (isOwn) setToken(secret);
+    const warning = notice('warning', 'Copy the secret now. It cannot be shown again.');
+    const own = isOwn && h('p', {}, 'This tab now uses the new secret. You need it for your next login.');
+    return h('div', { class: 'stack' }, warning, copyable(secret, 'secret'), own, notices);
+  };
+}
 
 /** Returns 0 for an empty field. @param {HTMLInputElement} input @param {string} what */
 const optionalDuration = (input, what) => (input.value.trim() === '' ? 0 : parseDuration(input.value, what));
@@ -151,11 +164,12 @@ function createToken(session, offered, done) {
   const roleFields = choices.length > 0 && h('fieldset', {}, h('legend', {}, 'Roles'), boxes);
   const fields = [nameField.element, roleFields, editor.element, lifetime.element];
   if (session.identity.may_administer) fields.push(...jwts.elements);
-  openAction({ title: 'New token', verb: 'Create', fields, prepare, done });
+  openAction({ title: 'New token', verb: 'Create', fields, revealsSecret: true, prepare, done });
 }
 
-/** @param {Token} token @param {() => unknown} done */
-function rotate({ token: name, jwt }, done) {
+/** @param {Session} session @param {Token} token @param {() => unknown} done */
+function rotate({ identity }, { token: name, jwt }, done) {
+  const isOwn = identity.kind === 'token' && identity.name === name;
   const hint = 'Leave this empty to reject the old secret immediately.';
   const keep = textField('Keep the old secret for', { value: jwt ? '' : '1h', hint });
   const lifetime = textField('Expires after', { placeholder: 'Unchanged', hint: 'From now, for example 90d.' });
@@ -163,13 +177,14 @@ function rotate({ token: name, jwt }, done) {
     const keepMs = optionalDuration(keep.input, 'The time');
     const lifetimeMs = optionalDuration(lifetime.input, 'The lifetime');
     if (jwt && lifetimeMs === 0) throw new InputError('Enter a lifetime.');
+    const json = { keep_ms: keepMs, lifetime_ms: lifetimeMs || undefined };
     return {
       command: command(
         'kritactl token rotate',
         [name],
         [keepMs > 0 && ['keep', exactDuration(keepMs)], lifetimeMs > 0 && ['expires', exactDuration(lifetimeMs)]],
       ),
-      perform: revealing(path`/v1/tokens/${name}/rotate`, { keep_ms: keepMs, lifetime_ms: lifetimeMs || undefined }),
+      perform: revealing(path`/v1/tokens/${name}/rotate`, json, { isOwn }),
     };
   }
   const description = `The token gets a new ${jwt ? 'expiry' : 'secret'}, and keeps its permissions.`;
@@ -180,6 +195,7 @@ function rotate({ token: name, jwt }, done) {
     verb,
     fields: [!jwt && keep.element, lifetime.element],
     confirmName: name,
+    revealsSecret: true,
     prepare,
     done,
   });

@@ -19,7 +19,7 @@ import {
   toast,
 } from './basics.js';
 import { form, submitButton, textField } from './forms.js';
-import { confirmDiscard, hasUnsaved, markSaved, onEscape, trackChanges } from './unsaved.js';
+import { confirmDiscard, hasUnsaved, holdsSecret, markSaved, onEscape, trackChanges } from './unsaved.js';
 
 /**
  * The action for the current content of the form.
@@ -36,6 +36,7 @@ import { confirmDiscard, hasUnsaved, markSaved, onEscape, trackChanges } from '.
  * @property {string} verb The text of the button.
  * @property {Child} [fields]
  * @property {string} [confirmName] Makes the action destructive: the user must type this name.
+ * @property {boolean} [revealsSecret] Once the action has started, the page stays until the user dismisses the result.
  * @property {() => Prepared} prepare Throws an `InputError` while the form is incomplete.
  * @property {() => unknown} [done]
  */
@@ -78,7 +79,8 @@ class ActionDialog {
     replace(this.#inputs, fields);
     trackChanges(this.#inputs);
     const body = [description && h('p', {}, description), this.#inputs, this.#plan, this.#confirmation?.element];
-    this.#show([...body, this.#command, this.#problem], [button('Close', () => this.#close()), this.#submit]);
+    const close = iconButton('close', 'Close the dialog', () => this.#close());
+    this.#show([...body, this.#command, this.#problem], [button('Close', () => this.#close()), this.#submit], close);
     onEscape(this.#dialog, () => this.#close());
     this.#dialog.addEventListener('close', () => this.#dialog.remove());
     // Inside the page, so that it closes with the page.
@@ -89,10 +91,9 @@ class ActionDialog {
     if (first instanceof HTMLElement) first.focus();
   }
 
-  /** @param {Child} body @param {Child} buttons */
-  #show(body, buttons) {
+  /** @param {Child} body @param {Child} buttons @param {Child} [close] */
+  #show(body, buttons, close) {
     const title = h('h2', { id: 'dialog-title' }, this.#action.title);
-    const close = iconButton('close', 'Close the dialog', () => this.#close());
     const parts = [h('header', {}, title, close), h('div', { class: 'stack' }, body), h('footer', {}, buttons)];
     replace(
       this.#dialog,
@@ -100,11 +101,17 @@ class ActionDialog {
     );
   }
 
-  /** A running action keeps the dialog open, because its result may be a secret that is shown only once. */
   async #close() {
-    if (this.#state === 'running' || (hasUnsaved(this.#dialog) && !(await confirmDiscard()))) return;
+    if (this.#state === 'running' || holdsSecret() || (hasUnsaved(this.#dialog) && !(await confirmDiscard()))) return;
     markSaved(this.#inputs);
     this.#dialog.close();
+  }
+
+  /** @param {boolean} isHeld */
+  #holdSecret(isHeld) {
+    this.#dialog.toggleAttribute('data-secret', isHeld);
+    // The browser would close the dialog for a repeated Escape, or for the back gesture of a phone.
+    this.#dialog.setAttribute('closedby', isHeld ? 'none' : 'closerequest');
   }
 
   /** @param {'blocked' | 'ready' | 'running'} state */
@@ -150,9 +157,11 @@ class ActionDialog {
     if (this.#submit.disabled || !this.#prepared) return;
     this.#enter('running');
     patch(this.#problem);
+    this.#holdSecret(this.#action.revealsSecret === true);
     const result = await this.#prepared.perform().catch(expected);
     this.#enter('ready');
     if (result instanceof Error) {
+      this.#holdSecret(false);
       // The form may have been edited meanwhile, and the dry run is out of date.
       this.#prepare(0);
       return patch(this.#problem, changeErrorNotice(result));
@@ -162,9 +171,10 @@ class ActionDialog {
       this.#dialog.close();
       toast(result);
     } else {
-      const done = button('Done', () => this.#close(), { kind: 'primary' });
+      // A second click or a second Enter that was meant for the form must not dismiss the result.
+      const done = button('Done', ({ detail: clicks }) => clicks < 2 && this.#dialog.close(), { kind: 'primary' });
       this.#show(result, done);
-      done.focus();
+      this.#dialog.querySelector('button')?.focus();
     }
     this.#action.done?.();
   }

@@ -22,6 +22,9 @@ export const markSaved = (element) => element.removeAttribute('data-unsaved');
 /** @param {ParentNode} within */
 export const hasUnsaved = (within) => within.querySelector('[data-unsaved]') !== null;
 
+/** Whether a dialog awaits or shows a secret that cannot be shown again. Only its own button may remove it. */
+export const holdsSecret = () => document.querySelector('dialog[data-secret]') !== null;
+
 /**
  * Calls `escaped` instead of closing the dialog. Browsers do not let a page cancel two `cancel` events in a row.
  * @param {HTMLDialogElement} dialog @param {() => unknown} escaped
