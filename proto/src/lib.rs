@@ -37,6 +37,7 @@ pub mod queue;
 pub mod queue_keys;
 pub mod queue_restore;
 pub mod range_delete;
+pub mod redundancy;
 pub mod released;
 pub mod restore;
 pub mod ring;

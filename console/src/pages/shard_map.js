@@ -88,7 +88,7 @@ function groupByNode(shards, members, valueOf) {
   for (const shard of shards.toSorted((a, b) => isLeaderless(b) - isLeaderless(a) || valueOf(b) - valueOf(a))) {
     for (const node of shard.nodes) rows.get(node)?.[node === shard.leader_node ? 'led' : 'followed'].push(shard);
   }
-  return [...rows.values()].filter((row) => row.member.membership !== 'retired' || row.followed.length > 0);
+  return [...rows.values()].filter((row) => row.member.membership !== 'retired');
 }
 
 /** @param {Shard[]} shards @param {number} columns @param {MapOptions & {pitch: number, highest: number}} drawing */

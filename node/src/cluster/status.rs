@@ -154,8 +154,8 @@ impl StatusReporter {
         if let Some(cluster) = self.replicas.cluster() {
             status.sightings = self.sightings(&cluster);
             status.hash_tags = cluster.ring().placement().uses_tags();
-            status.replication_factor = replication_factor(&cluster.state);
-            status.replication_factor_target = factor::target(&cluster.state) as u32;
+            status.replication_factor = factor::present(&cluster.state) as u32;
+            status.replication_factor_target = factor::expected(&cluster.state) as u32;
             status.archive = cluster.state.archive.status(self.clock.now_ms());
             status.waits.splice(..0, self.waits(&cluster));
             status.waits.truncate(WAITS_MAX);
@@ -398,13 +398,6 @@ fn places(
     };
     let ranges = ring.shards().filter(|_| !ring.is_plain()).map(of_shard).collect();
     (SliceNumber::all(ring.slice_count()).map(of_slice).collect(), ranges)
-}
-
-/// The smallest number of voters among the shards that own a hash range.
-fn replication_factor(state: &MetaState) -> u32 {
-    let owners =
-        state.map().shards().filter(|(number, shard)| *number != META_SHARD && shard.arc_start.is_some());
-    owners.map(|(_, shard)| shard.voters().count() as u32).min().unwrap_or(0)
 }
 
 /// The state of a node whose logs are all open.

@@ -1,6 +1,6 @@
 //! The part of `kritactl status` that concerns the whole cluster: splits that are waiting, oversized hash tags, old
 //! clients, the replication factor, safeguards that only some nodes have, the recovery point and the cluster's waits.
-//! These advisories do not make a node unhealthy.
+//! These advisories do not make a node unhealthy, but missing replicas make the cluster so.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::protection::Protection;
+use krita_proto::redundancy::MissingReplicas;
 use krita_proto::safeguards::Difference;
 use krita_proto::waits::BALANCE_CORES;
 use kritaclient::{MemberHealth, v1};
@@ -26,8 +27,7 @@ pub(super) struct Advisories<'a> {
     old_clients: Vec<(&'a str, &'a v1::OldClient)>,
     /// The number of connections of old clients, including clients that the nodes do not list.
     old_connections: u64,
-    /// The current and the target replication factor, if the current one is lower.
-    low_factor: Option<(u32, u32)>,
+    missing_replicas: Option<MissingReplicas>,
     /// Whether the cluster has several nodes, but only one replica of each shard.
     is_unreplicated: bool,
     differences: Vec<Difference>,
@@ -42,8 +42,6 @@ impl<'a> Advisories<'a> {
             || members.iter().filter_map(|member| Some((&*member.node_id, member.status.as_ref().ok()?)));
         let old_clients =
             reports().flat_map(|(node, status)| status.old_clients.iter().map(move |client| (node, client)));
-        let factors =
-            reports().map(|(_, status)| (status.replication_factor, status.replication_factor_target));
         Self {
             splits_waiting: reports().flat_map(|(_, status)| &status.splits_waiting).copied().collect_tree(),
             oversized_tags: reports().flat_map(|(_, status)| &status.oversized_tags).collect(),
@@ -54,10 +52,14 @@ impl<'a> Advisories<'a> {
             differences: Difference::among(
                 reports().map(|(node, status)| (node, status.diagnostics.as_ref())),
             ),
-            low_factor: factors.filter(|(factor, target)| factor < target).min(),
+            missing_replicas: MissingReplicas::of_cluster(reports().map(|(_, status)| status)),
             archive: reports().filter_map(|(_, status)| status.archive).max_by_key(|it| it.recovery_point_ms),
             waits: Waits::of(members),
         }
+    }
+
+    pub(super) fn lacks_replicas(&self) -> bool {
+        self.missing_replicas.is_some()
     }
 
     /// Writes the advisories as text, or nothing if there are none.
@@ -73,8 +75,11 @@ impl<'a> Advisories<'a> {
                 _ => writeln!(out, "; the last gap ended at {}", timestamp(last_gap_ms / 1_000))?,
             }
         }
-        if let Some((factor, target)) = self.low_factor {
-            writeln!(out, "the replication factor is {factor}, below its target of {target}")?;
+        if let Some(missing) = self.missing_replicas {
+            writeln!(out, "replication: degraded. {missing}")?;
+            if !self.waits.lacks_quorum() {
+                writeln!(out, "    {}", missing.advice())?;
+            }
         }
         for difference in &self.differences {
             writeln!(out, "warning: {}: set {}", difference.message(), difference.safeguard.keys())?;
@@ -136,8 +141,10 @@ impl<'a> Advisories<'a> {
             result["continuous_backup"] = json!({ "recovery_point_ms": recovery_point_ms, "age_ms": age_ms,
                                                   "last_gap_ms": last_gap_ms });
         }
-        if let Some((factor, target)) = self.low_factor {
-            result["replication_factor"] = json!({ "current": factor, "target": target });
+        if let Some(missing) = self.missing_replicas {
+            result["replication_factor"] =
+                json!({ "current": missing.present, "target": missing.wanted, "advice": missing.advice() });
+            result["healthy"] = false.into();
         }
         for Difference { safeguard, nodes } in &self.differences {
             result["missing_safeguards"][safeguard.label()] = json!(nodes);
@@ -240,9 +247,7 @@ mod tests {
             old_connections: 3,
             ..healthy
         });
-        for part in
-            ["is 3, below its target of 5", "shard 4 cannot split", "upgraded: 3", "at 10.0.0.7: 2 to n1"]
-        {
+        for part in ["only 3 of 5 replicas", "shard 4 cannot split", "upgraded: 3", "at 10.0.0.7: 2 to n1"] {
             assert!(text.contains(part), "{text}");
         }
     }

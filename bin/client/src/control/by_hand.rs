@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use krita_proto::redundancy::MissingReplicas;
 use kritaclient::admin::is_active;
 use kritaclient::blocking::Client;
 use kritaclient::v1;
@@ -121,7 +122,8 @@ pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result {
             }))
         },
     )?;
-    if without_leader == 0 && state.is_ok() { Ok(()) } else { Err(Failure::Unhealthy) }
+    let lacks_replicas = MissingReplicas::of_cluster(survey.reports.values()).is_some();
+    if without_leader == 0 && state.is_ok() && !lacks_replicas { Ok(()) } else { Err(Failure::Unhealthy) }
 }
 
 pub(super) fn member_state(member: &v1::MetaMember) -> &'static str {

@@ -19,7 +19,8 @@ use crate::health::{fetch_health, require_healthy};
 use crate::output::{Printer, Style};
 use crate::print::{self, free_bytes};
 
-/// Prints each member's health and storage status. Fails if a member is unhealthy, or if protection is lost.
+/// Prints each member's health and storage status. Fails if a member is unhealthy, shards lack replicas, or protection
+/// is lost.
 pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result {
     let members = fetch_health(target, true)?;
     let advisories = Advisories::of(&members);
@@ -63,7 +64,8 @@ pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result {
         },
     )?;
     require_healthy(&members)?;
-    if site.is_some_and(Protection::fails_checks) { Err(Failure::Unhealthy) } else { Ok(()) }
+    let fails = advisories.lacks_replicas() || site.is_some_and(Protection::fails_checks);
+    if fails { Err(Failure::Unhealthy) } else { Ok(()) }
 }
 
 /// Writes what the nodes have chosen for `subject`: one line for each choice and reason, with the nodes that report it.

@@ -96,7 +96,9 @@ pub(super) fn list(target: &Target, print: &mut Printer<'_>) -> Result {
     for place in status.places() {
         let (range, usage) = (ranges.get(&place.shard).copied(), usages.get(&place.shard));
         let leader = name(&names, place.leader_node);
-        let replicas: Vec<String> = place.nodes.iter().map(|number| name(&names, *number)).collect();
+        // A retired node has no name here, and no data.
+        let replicas: Vec<String> =
+            place.nodes.iter().filter_map(|number| names.get(number).cloned()).collect();
         let shown = if place.leader_node == 0 { style.bad(&leader) } else { leader.clone() };
         print.item(
             |out| {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use krita_node_meta::MemberState;
 use krita_proto::ordering::{CollectTree as _, SortCold as _};
 use krita_proto::protection::{Description, Loss};
+use krita_proto::redundancy::MissingReplicas;
 use krita_proto::safeguards::Difference;
 use krita_proto::{condition, v1, waits};
 use schemars::JsonSchema;
@@ -88,7 +89,7 @@ pub(crate) fn diagnose(overview: &Overview) -> Diagnosis {
         Some(metadata) => {
             findings.extend(availability(overview, metadata));
             findings.extend(member_faults(overview));
-            findings.extend(under_replication(overview.shards));
+            findings.extend(under_replication(overview));
             findings.extend(lost_protection(overview));
             findings.extend(overloads(overview));
             findings.extend(missing_safeguards(overview));
@@ -310,7 +311,14 @@ fn member_faults(overview: &Overview) -> Vec<Finding> {
     findings
 }
 
-fn under_replication(ShardCounts { total, under_replicated, .. }: ShardCounts) -> Option<Finding> {
+fn under_replication(overview: &Overview) -> Option<Finding> {
+    if let Some(missing) =
+        MissingReplicas::of_cluster(overview.members.iter().filter_map(MemberView::current_status))
+    {
+        let finding = FindingKind::UnderReplicated.finding(Vec::new(), missing.to_string());
+        return Some(Finding { advice: missing.advice(), ..finding });
+    }
+    let ShardCounts { total, under_replicated, .. } = overview.shards;
     let is = if under_replicated == 1 { "is" } else { "are" };
     let message = || format!("{under_replicated} of {total} shards {is} under-replicated.");
     (under_replicated > 0).then(|| FindingKind::UnderReplicated.finding(Vec::new(), message()))

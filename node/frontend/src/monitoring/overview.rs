@@ -91,7 +91,7 @@ impl Overview {
         let mut members: Vec<MemberView> = members.collect();
         assign_problems(&mut members);
         let placement = Placement::of(state, &members);
-        for member in &mut members {
+        for member in members.iter_mut().filter(|member| member.membership != MemberState::Retired) {
             member.replicas = placement.replicas.get(&member.node_number).copied().unwrap_or(0);
         }
         let own = members.iter().find(|member| member.node_number == cluster.node_number);

@@ -158,6 +158,18 @@ fn diagnosis_reports_the_dead_node_but_not_the_peers_that_cannot_reach_it() {
 }
 
 #[test]
+fn missing_replicas_degrade_a_cluster_of_healthy_members() {
+    let status =
+        |led| v1::NodeStatusReply { replication_factor: 2, replication_factor_target: 3, ..serving(led) };
+    check(
+        [1, 1, 0].map(|led| Some(status(led))),
+        Severity::Degraded,
+        "The cluster is available, but shards are under-replicated, with only 2 of 3 replicas.",
+        &[FindingKind::UnderReplicated],
+    );
+}
+
+#[test]
 fn broken_link_between_live_nodes_is_reported() {
     check(
         [Some(serving(1)), Some(cut_off(serving(1))), Some(serving(0))],

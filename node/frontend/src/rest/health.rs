@@ -7,6 +7,7 @@ use futures_util::future::join;
 use krita_net::http::{OutgoingBody, Response, StatusCode};
 use krita_node_api::readiness::Readiness;
 use krita_proto::protection::{Protection, Role};
+use krita_proto::redundancy::MissingReplicas;
 
 use super::bodies::cluster::{Gossip, Member};
 use super::bodies::health::{Check, Health, Process, ShardCounts};
@@ -62,7 +63,8 @@ fn readiness_body(readiness: Readiness, own: &MemberReport) -> Health<'_> {
     Health { healthy, state: Some(public_state(own)), reason, ..Health::default() }
 }
 
-/// `GET /healthz`, `GET /cluster/healthcheck`: every member's state, and whether the site protects the data.
+/// `GET /healthz`, `GET /cluster/healthcheck`: every member's state, whether shards lack replicas, and whether the
+/// site protects the data.
 pub(crate) async fn cluster(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     let verbose = call.query.switch("verbose")?;
     let states = member_reports(gateway).await;
@@ -72,8 +74,11 @@ pub(crate) async fn cluster(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResul
     let loss = site.and_then(Protection::loss);
     // An outage of the backup location must not take a primary that serves out of a load balancer.
     let has_stalled = loss.is_some() && site.is_some_and(|site| site.role != Role::Primary);
-    let reason = loss.map(|loss| loss.describe().message.to_owned());
-    let healthy = is_formed && !has_stalled && states.iter().all(is_healthy);
+    let missing = MissingReplicas::of_cluster(reachable());
+    let reasons = missing.map(|it| format!("{it} {}", it.advice())).into_iter();
+    let reasons = reasons.chain(loss.map(|loss| loss.describe().message.to_owned()));
+    let reason = reasons.reduce(|first, second| format!("{first} {second}"));
+    let healthy = is_formed && !has_stalled && missing.is_none() && states.iter().all(is_healthy);
     let members = states.iter().map(|member| {
         let body = if call.may_monitor { member.detailed() } else { public_member(member) };
         Member { healthy: Some(is_healthy(member)), ..body }

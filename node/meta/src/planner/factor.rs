@@ -6,7 +6,7 @@
 //!
 //! A shard keeps a lost replica if dropping it would leave an even number.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use krita_proto::ordering::CollectTree as _;
 
@@ -46,7 +46,31 @@ impl Outages {
     }
 }
 
-/// The number of replicas that each data shard has if all members are healthy. With fewer, it is under-replicated.
+/// The number of replicas below which a data shard is under-replicated.
+///
+/// A cluster that has never had enough nodes for the replication factor is small by choice, and needs one replica for
+/// each node. One that has lost nodes still needs their replicas. Nodes are counted by name, because a node that
+/// returns with a new disk is a new member.
+pub fn expected(state: &MetaState) -> usize {
+    let (target, floor) = (target(state), state.settings().replicas_min() as usize);
+    if target >= floor {
+        return target;
+    }
+    let members = state.members().map(|member| &member.node.node_id);
+    let names: BTreeSet<&String> = members.chain(state.tombstones().map(|it| &it.node_id)).collect_tree();
+    floor.min(names.len())
+}
+
+/// The fewest voters that any shard with a hash range has. A retired node's voters stay in the map until they are
+/// replaced, but hold no data, and do not count.
+pub fn present(state: &MetaState) -> usize {
+    let has_data = |node| state.member(node).is_some_and(|member| member.state != MemberState::Retired);
+    let owners =
+        state.map().shards().filter(|(number, shard)| *number != META_SHARD && shard.arc_start.is_some());
+    owners.map(|(_, shard)| shard.voters().filter(|voter| has_data(voter.node())).count()).min().unwrap_or(0)
+}
+
+/// The number of replicas that each data shard has if all members are healthy.
 pub fn target(state: &MetaState) -> usize {
     // A joining member counts too, because it will soon hold its share.
     let stays = |state| matches!(state, MemberState::Joining | MemberState::Active | MemberState::Draining);

@@ -68,12 +68,12 @@ impl Copies {
     }
 }
 
-/// How many replicas a shard should have, at most one for each node.
+/// How many replicas a shard should have.
 fn wanted(cluster: &Cluster, shard: ShardNumber, configuration: &Configuration) -> u32 {
     // The replication factor applies neither to the meta group, which the planner sizes separately, nor to a shard
     // without a range, which has no data to lose.
     let owns_nothing = cluster.state.map().shard(shard).is_none_or(|it| it.arc_start.is_none());
-    (if owns_nothing { configuration.voters.len() } else { factor::target(&cluster.state) }) as u32
+    (if owns_nothing { configuration.voters.len() } else { factor::expected(&cluster.state) }) as u32
 }
 
 /// The copies of a shard, if this replica leads it. `view` is the current gossip view.

@@ -279,6 +279,20 @@ fn pod_that_was_scaled_down_stays_out_until_it_starts_again() {
 }
 
 #[test]
+fn cluster_is_unhealthy_until_a_retired_pod_is_replaced() {
+    let mut pods = Pods::installed(10, 3);
+    pods.kill(2);
+    pods.await_status(0, "POST /v1/nodes/pod2/retire", 200);
+    pods.pass_seconds(10);
+    let health = pods.request(0, "GET /healthz?verbose");
+    assert!(health.starts_with("HTTP/1.1 503 ") && health.contains("only 2 of 3 replicas"), "{health}");
+    assert!(!health.contains(r#""under_replicated":0"#), "{health}");
+    pods.wipe(2);
+    pods.start_and_await(2..3);
+    pods.await_status(0, "GET /healthz", 200);
+}
+
+#[test]
 fn retired_volume_is_erased_only_while_every_shard_has_a_majority() {
     let mut pods = Pods::installed(7, 3);
     pods.kill(2);

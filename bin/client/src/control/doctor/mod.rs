@@ -21,6 +21,7 @@ use krita_proto::condition::own_problems;
 use krita_proto::paths::check_local;
 use krita_proto::pinning::Pinning;
 use krita_proto::protection::{Description, Protection, State};
+use krita_proto::redundancy::MissingReplicas;
 use krita_proto::settings::parse_bytes;
 use kritaclient::MemberHealth;
 use kritaclient::node_file::NodeFile;
@@ -252,6 +253,9 @@ pub(super) fn run(
     {
         show(check, print)?;
     }
+    if let Some(missing) = MissingReplicas::of_cluster(members.iter().flat_map(|member| &member.status)) {
+        show(Check::bad("replication", clause(&missing.to_string()), clause(&missing.advice())), print)?;
+    }
     for check in members.iter().flat_map(problems) {
         show(check, print)?;
     }
@@ -287,6 +291,11 @@ fn problems(member: &MemberHealth) -> impl Iterator<Item = Check> {
     })
 }
 
+/// Converts a sentence to the style of a check.
+fn clause(text: &str) -> String {
+    text[..1].to_lowercase() + text[1..].trim_end_matches('.')
+}
+
 /// `None` if the site is not meant to have any protection.
 fn protection(site: Protection) -> Option<Check> {
     let name = "protection";
@@ -296,7 +305,6 @@ fn protection(site: Protection) -> Option<Check> {
         State::Current => Some(Check::good(name, format!("current on this {}", site.role.name()))),
         State::Lost(loss) => {
             let Description { message, advice, .. } = loss.describe();
-            let clause = |text: &str| text[..1].to_lowercase() + text[1..].trim_end_matches('.');
             let check = if site.fails_checks() { Check::bad } else { Check::warning };
             Some(check(name, clause(message), clause(advice)))
         }

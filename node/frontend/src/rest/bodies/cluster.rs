@@ -70,7 +70,7 @@ pub(crate) struct Shards<'a> {
 #[schemars(inline, deny_unknown_fields)]
 struct Placement<'a> {
     shard: u32,
-    nodes: &'a [u32],
+    nodes: Vec<u32>,
     leader_node: Option<u32>,
     leader_core: Option<u32>,
     leader_address: Option<&'a str>,
@@ -84,7 +84,7 @@ impl<'a> Shards<'a> {
         let member = |number: u32| status.members.iter().find(|member| member.node_number == number);
         let shards = status.places().map(|place| Placement {
             shard: place.shard,
-            nodes: &place.nodes,
+            nodes: place.nodes.iter().copied().filter(|node| member(*node).is_some()).collect(),
             leader_node: (place.leader_node != 0).then_some(place.leader_node),
             leader_core: place.leader_core_plus_one.checked_sub(1),
             leader_address: member(place.leader_node).map(|member| member.address.as_str()),

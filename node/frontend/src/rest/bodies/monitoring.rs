@@ -176,7 +176,11 @@ impl ShardReports {
             ShardReport {
                 shard: shard.0,
                 hash_range: ranges.get(&shard).copied().map(HashRange::from),
-                nodes: cluster.voting_nodes(shard),
+                nodes: cluster
+                    .voting_nodes(shard)
+                    .into_iter()
+                    .filter(|node| cluster.has_member(*node))
+                    .collect(),
                 leader_node: leader.map(|leader| leader.leader_node),
                 copies: leader.map(|leader| leader.copies),
                 copies_wanted: leader.map(|leader| leader.copies_wanted),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::MINUTE_MS;
 use super::cluster::{Cluster, Settled};
 use crate::planner::Step;
-use crate::planner::factor::{Outages, describe_change, target};
+use crate::planner::factor::{Outages, describe_change, expected, present, target};
 use crate::resharding::Resharding;
 use crate::testing::{apply, raise_feature, set_state};
 use crate::{Command, META_SHARD, MemberState, NodeNumber, Setting, ShardNumber};
@@ -94,6 +94,30 @@ fn factor_shrinks_from_five_to_three_only_after_two_nodes_are_lost() {
     floating.kill(&[3]);
     floating.pass_minutes(20);
     assert_eq!(floating.factors(), [3], "never below the lower bound");
+}
+
+#[test]
+fn cluster_lacks_replicas_if_it_has_lost_nodes_and_not_if_it_never_had_them() {
+    let counts = |cluster: &mut Cluster| {
+        cluster.settle();
+        (present(&cluster.state), expected(&cluster.state))
+    };
+    let mut cluster = Cluster::new(1, SHARDS, 1);
+    assert_eq!(counts(&mut cluster), (1, 1));
+    for nodes in 2..=3 {
+        cluster.join(nodes, "", 1);
+        assert_eq!(counts(&mut cluster), (nodes as usize, nodes as usize));
+    }
+    cluster.kill(3);
+    set_state(&mut cluster.state, 3, MemberState::Retired).unwrap();
+    assert_eq!(counts(&mut cluster), (2, 3));
+    cluster.set(Setting::ReplicationFactor, 2);
+    assert_eq!(counts(&mut cluster), (2, 2));
+    assert!(cluster.state.member(NodeNumber(3)).is_none());
+    cluster.set(Setting::ReplicationFactor, 3);
+    assert_eq!(counts(&mut cluster), (2, 3), "the removed node still counts");
+    cluster.join(4, "", 1);
+    assert_eq!(counts(&mut cluster), (3, 3));
 }
 
 #[test]
