@@ -38,7 +38,8 @@ pub(crate) async fn linger_within(
     (longest, bytes_max): (Duration, usize),
     mut poll_read: impl FnMut(&mut Context<'_>, &mut [u8]) -> Poll<io::Result<usize>>,
 ) {
-    let mut scratch = [0; 4096];
+    // An array would be part of every connection's task, from its start.
+    let mut scratch = vec![0; 4096];
     let drain = async {
         let mut drained = 0;
         while drained < bytes_max {

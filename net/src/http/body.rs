@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use http_body::{Body as _, Frame, SizeHint};
-use krita_runtime::Instant;
+use krita_runtime::{Instant, TaskClass, timeout};
 
 use super::monitor::{Active, Monitor, Started};
 use super::multiplex::{ExtraStream, Multiplex};
@@ -43,6 +43,9 @@ const UNKNOWN_LENGTH_BYTES: usize = 1024 * 1024;
 /// How many requests of one connection may wait for memory. Over HTTP/2, each waiting request fills its stream's
 /// flow-control window. Together they must leave part of the connection's window free for the admitted requests.
 const WAITING_BODIES_MAX: u32 = 2;
+
+/// How long an unused HTTP/2 body is read and discarded. Doing so delays no other request.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a body could not be read.
 #[derive(Debug, thiserror::Error)]
@@ -135,12 +138,23 @@ impl IncomingBody {
         self.inner.size_hint().exact()
     }
 
-    /// Reads and discards the rest of the body, however long it is.
-    pub async fn discard(mut self) {
-        let inner = &mut self.inner;
-        while let Some(Ok(_)) = poll_fn(|context| Pin::new(&mut *inner).poll_frame(context)).await {
-            self.rules.monitor.body_moved();
+    /// Discards the rest of an HTTP/2 body while the response is being sent. Dropping the body would reset the stream,
+    /// and a client that is still sending could see the reset instead of the response.
+    pub fn discard(mut self) {
+        let monitor = self.rules.monitor.clone();
+        if monitor.version == HttpVersion::One || self.is_end() {
+            return;
         }
+        monitor.clock.clone().spawn(TaskClass::Background, "http-discard", async move {
+            let discard = async {
+                while let Some(Ok(_)) = poll_fn(|context| Pin::new(&mut self.inner).poll_frame(context)).await
+                {
+                    monitor.body_moved();
+                }
+            };
+            // Dropping this future is safe, because it does no file I/O. A client that sends for longer gets a reset.
+            let _ = timeout(&monitor.clock, DISCARD_TIMEOUT, discard).await;
+        });
     }
 
     /// The next chunk, or `None` at the end. Trailers are dropped.
@@ -196,8 +210,12 @@ impl IncomingBody {
     ///
     /// # Errors
     /// See [`BodyError`].
-    pub async fn collect(self, bytes_max: usize) -> Result<Bytes, BodyError> {
-        self.collect_prefixed(bytes_max, |_| Ok(None)).await
+    pub async fn collect(mut self, bytes_max: usize) -> Result<Bytes, BodyError> {
+        let collected = self.collect_prefixed(bytes_max, |_| Ok(None)).await;
+        if matches!(collected, Err(BodyError::Overloaded)) {
+            self.discard();
+        }
+        collected
     }
 
     /// Like [`Self::collect`], for a body whose first bytes state its length. `length_of` parses the length from those
@@ -206,7 +224,7 @@ impl IncomingBody {
     /// # Errors
     /// See [`BodyError`].
     pub async fn collect_prefixed(
-        mut self,
+        &mut self,
         bytes_max: usize,
         length_of: impl Fn(&[u8]) -> Result<Option<usize>, BodyError>,
     ) -> Result<Bytes, BodyError> {

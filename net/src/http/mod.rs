@@ -7,10 +7,12 @@
 //!
 //! `server` runs hyper, which implements the protocols; `stream` connects it with our streams; `monitor` enforces the
 //! time limits of one connection, and `multiplex` bounds its HTTP/2 streams; `body` has the two kinds of body,
-//! `options` the limits. `cork` combines the writes of HTTP/2, and `pushback` slows the clients of a busy core.
+//! `options` the limits. `cork` combines the writes of HTTP/2, `frames` follows its frames, and `pushback` slows the
+//! clients of a busy core.
 
 mod body;
 mod cork;
+mod frames;
 mod monitor;
 mod multiplex;
 mod options;
@@ -42,14 +44,17 @@ pub trait HttpService: 'static {
     fn call(&self, request: Request<IncomingBody>) -> impl Future<Output = Response<OutgoingBody>> + 'static;
 
     /// Whether this [`MemoryOwner`] must send fewer requests at a time. It is asked for each response, and for each
-    /// HTTP/2 request.
+    /// request whose client [queues its calls](Self::client_queues_calls).
     fn pushes_back(&self, owner: u64, backlog: Backlog) -> bool;
 
     /// Whether pushback applies to a request. It does not to one that probes the node, or keeps earlier work alive.
     fn is_new_work(&self, request: &Request<IncomingBody>) -> bool;
 
-    /// The [`MemoryOwner`] whose limit new work over HTTP/1.1 must wait for. `None`: it must not be delayed. It
-    /// is asked only while the service [pushes back](Self::pushes_back) on some owner.
+    /// Whether the client of an HTTP/2 request is known to queue its calls if the limit on streams falls.
+    fn client_queues_calls(&self, headers: &HeaderMap) -> bool;
+
+    /// The [`MemoryOwner`] whose limit the new work of any other client must wait for. `None`: it must not be delayed.
+    /// It is asked only while the service [pushes back](Self::pushes_back) on some owner.
     fn owner_to_delay(&self, request: &Request<IncomingBody>) -> Option<u64>;
 
     /// Whether an HTTP/2 request is a long poll: it is idle most of the time, and the client normally ends it by
@@ -91,7 +96,8 @@ pub struct HttpConnection {
     pub(crate) transport: Transport,
     /// The bytes already read from it.
     pub(crate) received: Bytes,
-    pub(crate) version: HttpVersion,
+    /// The version that the client has chosen.
+    pub version: HttpVersion,
     /// Set by the listener if this connection exceeds the limit on connections. The service receives the flag with each
     /// request.
     pub is_surplus: bool,
@@ -118,6 +124,9 @@ pub enum HttpEnd {
     /// The peer sent too many frames without making progress.
     #[error("too many HTTP/2 control frames without progress on any request")]
     Chatter,
+    /// Too many streams ended before their requests or responses were complete.
+    #[error("too many streams had to be reset")]
+    OwnResets,
     /// Too many requests were cancelled before they were answered.
     #[error("too many requests were cancelled before they were answered")]
     Resets,

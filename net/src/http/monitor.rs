@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use krita_runtime::{Instant, OwnedFuture, Runtime};
 
-use super::multiplex::{ExtraStream, FirstStreams};
+use super::multiplex::{ExtraStream, FirstStreams, OwnResets};
 use super::pushback::StreamLimit;
 use super::{HttpEnd, HttpOptions, HttpVersion};
 use crate::waiting::Waiters;
@@ -40,6 +40,10 @@ const RESETS_PER_SECOND: u64 = 100;
 /// How many rapid resets one connection may send per second in total, including resets of idle streams, which leave no
 /// work running. A burst may reset every open stream once.
 const IDLE_RESETS_PER_SECOND: u64 = 10_000;
+
+/// How many streams one connection may reset without counting toward [`OwnResets`]: in a burst, and per second.
+const OWN_RESETS_BURST: u64 = 50;
+const OWN_RESETS_PER_SECOND: u64 = 10;
 
 pub(super) type Timer = OwnedFuture<()>;
 
@@ -106,6 +110,12 @@ pub(super) struct Monitor {
     chatter: TokenBucket,
     resets: TokenBucket,
     idle_resets: TokenBucket,
+    /// The streams that the connection may reset before they count toward `shared_resets`.
+    own_resets: TokenBucket,
+    shared_resets: Rc<OwnResets>,
+    exceeds_shared_resets: Cell<bool>,
+    /// Whether the transport has sent everything that hyper has passed to it.
+    pub(super) is_flushed: Cell<bool>,
     /// HTTP/2: when bytes last arrived.
     received_at: Cell<Instant>,
     /// The bytes that the connection may still read in this poll of its task.
@@ -122,11 +132,12 @@ impl Monitor {
         options: Rc<HttpOptions>,
         version: HttpVersion,
         first_streams: Rc<FirstStreams>,
+        shared_resets: Rc<OwnResets>,
     ) -> Self {
         let now = clock.now();
         let (resets_max, streams_max) = (u64::from(options.resets_max), u64::from(options.streams_max));
         Self {
-            streams: StreamLimit::new(options.streams_max),
+            streams: StreamLimit::new(options.streams_max, version),
             clock,
             options,
             version,
@@ -143,6 +154,10 @@ impl Monitor {
             chatter: TokenBucket::new(CHATTER_BYTES, CHATTER_BYTES_PER_SECOND, now),
             resets: TokenBucket::new(resets_max, RESETS_PER_SECOND, now),
             idle_resets: TokenBucket::new(streams_max + resets_max, IDLE_RESETS_PER_SECOND, now),
+            own_resets: TokenBucket::new(OWN_RESETS_BURST, OWN_RESETS_PER_SECOND, now),
+            shared_resets,
+            exceeds_shared_resets: Cell::new(false),
+            is_flushed: Cell::new(true),
             received_at: Cell::new(now),
             turn_bytes: Cell::new(TURN_BYTES),
             has_requested_turn: Cell::new(false),
@@ -182,6 +197,11 @@ impl Monitor {
     /// HTTP/1.1: whether the next bytes belong to the head of a request.
     pub(super) fn awaits_request(&self) -> bool {
         self.version == HttpVersion::One && self.active.get() == 0
+    }
+
+    /// HTTP/1.1: whether every response has been sent, and the next request has not begun.
+    pub(super) fn is_at_rest(&self) -> bool {
+        self.awaits_request() && self.begins_request() && self.is_flushed.get()
     }
 
     /// True if the connection is waiting for the first byte of the next request.
@@ -235,6 +255,15 @@ impl Monitor {
             self.idle_resets.take(1, now);
             self.resets.take(u64::from(!started.is_idle), now);
             self.wake();
+        }
+    }
+
+    /// Records that the connection has reset a stream.
+    pub(super) fn sent_reset(&self) {
+        let now = self.clock.now();
+        self.own_resets.take(1, now);
+        if self.own_resets.is_used_up() && !self.shared_resets.admit(now) {
+            self.exceeds_shared_resets.set(true);
         }
     }
 
@@ -293,6 +322,9 @@ impl Monitor {
         }
         if self.resets.is_used_up() || self.idle_resets.is_used_up() {
             return Poll::Ready(HttpEnd::Resets);
+        }
+        if self.exceeds_shared_resets.get() {
+            return Poll::Ready(HttpEnd::OwnResets);
         }
         loop {
             let (deadline, end) = self.due();
@@ -355,6 +387,8 @@ pub(super) struct Active {
     /// rapid reset.
     started: Option<Started>,
     is_long_poll: bool,
+    /// Whether the request waits for its owner's limit, so that a reset leaves no work running.
+    pub(super) is_held: bool,
     extra: Option<Rc<ExtraStream>>,
 }
 
@@ -368,7 +402,7 @@ impl Active {
         monitor.is_used.set(true);
         monitor.head_began.set(None);
         monitor.chatter.renew();
-        Self { monitor, started: Some(started), is_long_poll: started.is_idle, extra }
+        Self { monitor, started: Some(started), is_long_poll: started.is_idle, is_held: false, extra }
     }
 
     pub(super) fn monitor(&self) -> &Rc<Monitor> {
@@ -396,7 +430,8 @@ impl Drop for Active {
     fn drop(&mut self) {
         let monitor = &self.monitor;
         if let Some(started) = self.started {
-            monitor.cancelled(self.extra().map_or(started, ExtraStream::started));
+            let started = self.extra().map_or(started, ExtraStream::started);
+            monitor.cancelled(Started { is_idle: started.is_idle || self.is_held, ..started });
         }
         monitor.active.set(monitor.active.get() - 1);
         monitor.long_polls.update(|count| count - u32::from(self.is_long_poll));

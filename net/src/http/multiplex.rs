@@ -7,8 +7,8 @@
 //!
 //! Many connections would multiply the streams without a reservation, so [`FirstStreams`] also bounds those per core.
 //!
-//! A burst may wait for permits for any time. Its [`Backlog`] lets the service push back, so that further requests wait
-//! in the client.
+//! A burst may wait for permits for any time. Its [`Backlog`] lets the service push back, so that further gRPC calls
+//! wait in the client.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -25,6 +25,22 @@ use super::body::IncomingBody;
 use super::monitor::{Monitor, Started};
 use super::{Backlog, HttpOptions};
 use crate::memory::{Lane, MemoryBudget, NO_OWNER, Reservation};
+
+/// The flow-control windows, which limit the unread bytes of one request body and of all bodies of a connection. h2
+/// closes a connection that has more than one small unread DATA frame per [`FRAME_WINDOW_BYTES`] of its window. So the
+/// window must be large enough for all calls that are received before their tasks run.
+pub(super) const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
+pub(super) const CONNECTION_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
+const FRAME_WINDOW_BYTES: u64 = 512;
+
+/// The part of a connection's window that the bodies of held requests may occupy. The admitted requests need the rest.
+const HELD_BYTES_MAX: usize = CONNECTION_WINDOW_BYTES as usize / 2;
+
+/// How long h2 remembers a stream that it has reset.
+const RESET_RETENTION: Duration = Duration::from_secs(5);
+
+/// Within that time, a core may reset one stream for this many bytes of its pools' limit. Each takes a tenth of that.
+const POOL_BYTES_PER_RESET: usize = 4 << 10;
 
 /// The bytes charged for a stream's task and state, in addition to its headers and body.
 const STREAM_BYTES: usize = 8 << 10;
@@ -65,6 +81,29 @@ impl FirstStreams {
     pub(super) fn is_full(&self) -> bool {
         let open = self.open.get();
         open >= FIRST_STREAMS_MIN && open >= self.memory.statistics().pool_limit_bytes / FIRST_STREAM_BYTES
+    }
+}
+
+/// Bounds the streams that the connections of a core have reset recently.
+///
+/// h2 remembers twice [`HttpOptions::streams_max`] of them per connection, and hyper cannot configure that.
+pub(super) struct OwnResets {
+    memory: MemoryBudget,
+    /// The start of the current period of [`RESET_RETENTION`], and the resets since then.
+    period: Cell<(Instant, usize)>,
+}
+
+impl OwnResets {
+    pub(super) fn new(memory: MemoryBudget) -> Self {
+        Self { memory, period: Cell::default() }
+    }
+
+    /// Counts a reset. Returns false if it exceeds the limit, so that its connection must close.
+    pub(super) fn admit(&self, now: Instant) -> bool {
+        let current = Some(self.period.get()).filter(|(began, _)| now.since(*began) < RESET_RETENTION);
+        let (began, resets) = current.unwrap_or((now, 0));
+        self.period.set((began, resets + 1));
+        resets < self.memory.statistics().pool_limit_bytes / POOL_BYTES_PER_RESET
     }
 }
 
@@ -131,6 +170,18 @@ impl Multiplex {
             self.own_memory.owned_bytes(Lane::StreamResponses) + bytes <= RESPONSE_ALLOWANCE_BYTES;
         let pooled = is_allowed.then(|| self.own_memory.try_reserve(Lane::StreamResponses, bytes)).flatten();
         pooled.or_else(|| self.memory.try_reserve(Lane::SmallResponses, bytes))
+    }
+
+    /// Reserves what the unread body of a held request can take of the window and of memory. `None`: the request must
+    /// not be held.
+    pub(super) fn reserve_held(&self, body: &IncomingBody) -> Option<Reservation> {
+        if body.is_end() {
+            return Some(self.own_memory.empty(Lane::Streams));
+        }
+        let length = body.announced_length().unwrap_or(u64::MAX);
+        let bytes = length.clamp(FRAME_WINDOW_BYTES, STREAM_WINDOW_BYTES.into());
+        let fits = self.own_memory.owned_bytes(Lane::Streams) + bytes as usize <= HELD_BYTES_MAX;
+        fits.then(|| self.own_memory.pool(Lane::Streams).try_take(bytes)).flatten()
     }
 
     /// Waits for a permit, in the order of arrival.

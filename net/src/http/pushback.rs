@@ -4,9 +4,11 @@
 //! for each one that it serves would do nothing else. While the service [pushes back](super::HttpService::pushes_back),
 //! a [`Limit`] on the requests in flight therefore falls, until the service's queue is short again:
 //!
-//! - Over HTTP/2, it is the connection's `SETTINGS_MAX_CONCURRENT_STREAMS`, so further calls wait in the client.
-//! - HTTP/1.1 has one request per connection, so the connections of a token share a limit. One that exceeds it is not
-//!   read beyond its request's head.
+//! - If a connection has carried only gRPC, the limit is its `SETTINGS_MAX_CONCURRENT_STREAMS`, so further calls wait
+//!   in the client.
+//! - All other connections of a token share a limit, its [`Gate`]. A request that exceeds it waits before its body is
+//!   read. General HTTP libraries do not queue when their streams fall: httpx stops reading, Go opens connections, and
+//!   Java throws.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -17,6 +19,8 @@ use std::time::Duration;
 use futures_channel::oneshot;
 use krita_runtime::{Instant, Runtime, timeout};
 
+use super::HttpVersion;
+use super::frames::{Frames, SETTINGS};
 use super::monitor::Timer;
 
 /// A response without pushback raises a limit by this much, which is a quarter of the limit per round trip.
@@ -29,15 +33,12 @@ const LIMIT_MIN: f64 = 2.0;
 const HEADROOM: f64 = 8.0;
 
 /// After this long without pushback, a limit is relaxed even if no request ends, because those in flight may wait for
-/// one that it holds back. It is also the longest wait of an HTTP/1.1 request.
+/// one that it holds back. It is also the longest wait at a [`Gate`].
 const RELAX_AFTER: Duration = Duration::from_secs(1);
 
 /// An HTTP/2 client may have a long queue, so its limit is relaxed by this factor at a time.
 const RELAX_FACTOR: f64 = 4.0;
 
-const PREFACE_BYTES: usize = 24;
-const FRAME_HEADER_BYTES: usize = 9;
-const SETTINGS: u8 = 4;
 const ACK: u8 = 1;
 const MAX_CONCURRENT_STREAMS: u8 = 3;
 
@@ -70,29 +71,36 @@ impl Limit {
 /// h2 still enforces only the original limit, so it refuses no stream that has crossed a lower one on the wire.
 pub(super) struct StreamLimit {
     streams_max: u32,
+    /// False over HTTP/1.1, and from the first request of a client that does not queue. There is no limit then.
+    applies: Cell<bool>,
     /// It does not count long polls.
     limit: Cell<Option<Limit>>,
     advertised: Cell<u32>,
     timer: RefCell<Option<Timer>>,
     unacknowledged: Cell<u64>,
-    /// The incoming bytes up to the next frame header, and how much of that header has been read.
-    skipped: Cell<usize>,
-    header_read: Cell<usize>,
-    length: Cell<usize>,
 }
 
 impl StreamLimit {
-    pub(super) fn new(streams_max: u32) -> Self {
+    pub(super) fn new(streams_max: u32, version: HttpVersion) -> Self {
         Self {
             streams_max,
+            applies: Cell::new(version == HttpVersion::Two),
             limit: Cell::new(None),
             advertised: Cell::new(streams_max),
             timer: RefCell::default(),
             unacknowledged: Cell::new(0),
-            skipped: Cell::new(PREFACE_BYTES),
-            header_read: Cell::new(0),
-            length: Cell::new(0),
         }
+    }
+
+    /// Whether the streams of this connection may be limited.
+    pub(super) fn applies(&self) -> bool {
+        self.applies.get()
+    }
+
+    /// Restores the streams for good. A proxy may have sent only gRPC until now.
+    pub(super) fn abolish(&self) {
+        self.applies.set(false);
+        self.limit.set(None);
     }
 
     pub(super) fn lower(&self, in_flight: u32, now: Instant) {
@@ -148,32 +156,24 @@ impl StreamLimit {
 
     /// Follows the frames in all bytes that the connection receives, and makes h2 ignore the acknowledgements that it
     /// does not expect. They are all alike, so it does not matter which of them h2 sees.
-    pub(super) fn hide_acknowledgements(&self, bytes: &mut [u8]) {
-        let mut at = self.skipped.get();
-        while at < bytes.len() {
-            let position = self.header_read.get();
-            if position < 3 {
-                self.length.update(|length| length << 8 | usize::from(bytes[at]));
-            } else if position == 3 && bytes[at] == SETTINGS && self.length.get() == 0 {
-                // If the flags arrive in the next read, assume them: a client has no reason to send no settings.
-                let is_acknowledgement = bytes.get(at + 1).is_none_or(|flags| flags & ACK != 0);
-                if is_acknowledgement && self.unacknowledged.get() > 0 {
-                    self.unacknowledged.update(|count| count - 1);
-                    bytes[at] = UNKNOWN_FRAME;
-                }
+    pub(super) fn hide_acknowledgements(&self, frames: &mut Frames, bytes: &mut [u8]) {
+        while let Some((at, length)) = frames.next_type(bytes) {
+            // If the flags arrive in the next read, assume them: a client has no reason to send no settings.
+            let is_acknowledgement = (bytes[at], length) == (SETTINGS, 0)
+                && bytes.get(at + 1).is_none_or(|flags| flags & ACK != 0);
+            if is_acknowledgement && self.unacknowledged.get() > 0 {
+                self.unacknowledged.update(|count| count - 1);
+                bytes[at] = UNKNOWN_FRAME;
             }
-            self.header_read.set((position + 1) % FRAME_HEADER_BYTES);
-            at += 1 + if self.header_read.get() == 0 { self.length.take() } else { 0 };
         }
-        self.skipped.set(at - bytes.len());
     }
 }
 
-/// The limits of the HTTP/1.1 requests of one core, by their [owner](super::MemoryOwner). Usually there is none.
+/// The shared limits of one core, by their [owner](super::MemoryOwner). Usually there is none.
 #[derive(Default)]
 pub(super) struct Gates(RefCell<BTreeMap<u64, Rc<Gate>>>);
 
-/// Each waiter is a connection, which bounds their number.
+/// Each waiter is a connection or an admitted stream, which bounds their number.
 struct Gate {
     limit: Cell<Limit>,
     in_flight: Cell<u32>,
@@ -251,13 +251,12 @@ mod tests {
         let ack = |kind| vec![0, 0, 0, kind, ACK, 0, 0, 0, 0];
         // The payload of this DATA frame looks like acknowledgements.
         let data = [vec![0, 1, 14, 0, 0, 0, 0, 0, 1], ack(SETTINGS).repeat(30)].concat();
-        let stream =
-            |kind| [vec![b'P'; PREFACE_BYTES], data.clone(), ack(kind), ack(kind), ack(SETTINGS)].concat();
+        let stream = |kind| [vec![b'P'; 24], data.clone(), ack(kind), ack(kind), ack(SETTINGS)].concat();
         for read_bytes in 1..=stream(SETTINGS).len() {
-            let limit = StreamLimit::new(100);
+            let (limit, mut frames) = (StreamLimit::new(100, HttpVersion::Two), Frames::of_client());
             limit.unacknowledged.set(2);
             let mut bytes = stream(SETTINGS);
-            bytes.chunks_mut(read_bytes).for_each(|read| limit.hide_acknowledgements(read));
+            bytes.chunks_mut(read_bytes).for_each(|read| limit.hide_acknowledgements(&mut frames, read));
             assert_eq!(bytes, stream(UNKNOWN_FRAME), "{read_bytes}");
         }
     }

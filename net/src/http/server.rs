@@ -18,8 +18,8 @@ use krita_runtime::{Instant, Notify, Runtime, TaskClass, timeout};
 use super::body::{BodyRules, IncomingBody, OutgoingBody, UNMETERED_HTTP2_BYTES};
 use super::cork::Corked;
 use super::monitor::{Active, Monitor};
-use super::multiplex::{FirstStreams, Multiplex};
-use super::pushback::Gates;
+use super::multiplex::{CONNECTION_WINDOW_BYTES, FirstStreams, Multiplex, OwnResets, STREAM_WINDOW_BYTES};
+use super::pushback::{Gates, Pass};
 use super::stream::{HttpStream, SCRATCH_BYTES, Scratch};
 use super::{Backlog, HttpConnection, HttpEnd, HttpOptions, HttpPeer, HttpService, HttpVersion};
 use crate::memory::{Lane, MemoryBudget, NO_OWNER, Reservation, UNMETERED_BYTES, WAIT_MAX};
@@ -32,17 +32,14 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// memory during the wait.
 const WAITING_RESPONSES_MAX: usize = 3;
 
-/// The HTTP/2 flow-control windows, which limit the unread bytes of one request body and of all bodies of a connection.
-/// h2 closes a connection that has more than one small unread DATA frame per 512 bytes of its window. So the window
-/// must be large enough for all calls that are received before their tasks run.
-const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
-const CONNECTION_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
-
 /// HTTP/2: how many bytes of one response may wait for the socket.
 const SEND_BUFFER_BYTES: usize = 128 * 1024;
 
 /// HTTP/1.1: how many bytes may be buffered in each direction.
 const HTTP1_BUFFER_BYTES: usize = 128 * 1024;
+
+/// HTTP/1.1: what hyper keeps between requests, once it has read a large one.
+const HTTP1_KEPT_BYTES: u64 = 48 * 1024;
 
 /// The HTTP server of one core.
 pub struct HttpServer<S: HttpService> {
@@ -51,6 +48,7 @@ pub struct HttpServer<S: HttpService> {
     options: Rc<HttpOptions>,
     memory: MemoryBudget,
     first_streams: Rc<FirstStreams>,
+    own_resets: Rc<OwnResets>,
     gates: Gates,
     scratch: Scratch,
     date: RefCell<(u64, HeaderValue)>,
@@ -80,6 +78,7 @@ impl<S: HttpService> HttpServer<S> {
             runtime,
             service: Rc::new(service),
             first_streams: Rc::new(FirstStreams::new(memory.clone())),
+            own_resets: Rc::new(OwnResets::new(memory.clone())),
             memory,
             options: Rc::new(options),
             gates: Gates::default(),
@@ -131,6 +130,7 @@ impl<S: HttpService> HttpServer<S> {
             self.options.clone(),
             version,
             self.first_streams.clone(),
+            self.own_resets.clone(),
         ));
         let number = self.connections_ever.get();
         self.connections_ever.set(number + 1);
@@ -150,49 +150,28 @@ impl<S: HttpService> HttpServer<S> {
         match version {
             HttpVersion::One => {
                 let stream = HttpStream::new(transport, received, monitor.clone(), self.scratch.clone());
-                self.serve_http1(stream, calls, &monitor).await
+                self.serve_http1(stream, calls).await
             }
             HttpVersion::Two => {
                 let stream =
                     HttpStream::new(Corked::new(transport), received, monitor.clone(), self.scratch.clone());
-                self.serve_http2(stream, calls, &monitor).await
+                // The box keeps h2's state out of the tasks of HTTP/1.1 connections.
+                Box::pin(self.serve_http2(stream, calls, &monitor)).await
             }
         }
     }
 
-    async fn serve_http1(
-        &self,
-        stream: HttpStream<Transport>,
-        calls: Calls<S>,
-        monitor: &Monitor,
-    ) -> Result<(), HttpEnd> {
-        let mut builder = http1::Builder::new();
-        // The monitor enforces the time limits.
-        builder.header_read_timeout(None).auto_date_header(false).half_close(false).keep_alive(true);
-        builder.max_headers(self.options.headers_max).max_header_size(self.options.header_bytes_max);
-        // Otherwise hyper copies each response into a buffer that it never shrinks.
-        builder.writev(true);
-        builder.max_buf_size(HTTP1_BUFFER_BYTES.max(self.options.header_bytes_max));
-        let mut connection = builder.serve_connection(stream, calls);
+    async fn serve_http1(&self, mut stream: HttpStream<Transport>, calls: Calls<S>) -> Result<(), HttpEnd> {
         let mut shutdown = Shutdown::default();
-        let outcome = poll_fn(|context| {
-            monitor.begin_turn();
-            loop {
-                if shutdown.should_close(self, monitor) {
-                    Pin::new(&mut connection).graceful_shutdown();
-                }
-                if let Poll::Ready(ended) = connection.poll_without_shutdown(context) {
-                    return Poll::Ready(ended.map_err(HttpEnd::Protocol));
-                }
-                match shutdown.poll(self, monitor, context) {
-                    Poll::Ready(Some(end)) => return Poll::Ready(Err(end)),
-                    Poll::Ready(None) => {}
-                    Poll::Pending => return Poll::Pending,
-                }
+        let outcome = loop {
+            if let Some(outcome) = Box::pin(self.serve_requests(&mut stream, &calls, &mut shutdown)).await {
+                break outcome;
             }
-        })
-        .await;
-        let mut stream = connection.into_parts().io;
+            // In this very poll, hyper has waited for the socket and the monitor for its timer, so both wake the task.
+            let mut is_woken = false;
+            poll_fn(|_| if std::mem::replace(&mut is_woken, true) { Poll::Ready(()) } else { Poll::Pending })
+                .await;
+        };
         if matches!(outcome, Err(HttpEnd::Stalled)) {
             return outcome;
         }
@@ -217,6 +196,52 @@ impl<S: HttpService> HttpServer<S> {
             })
             .await;
         }
+        outcome
+    }
+
+    /// Serves HTTP/1.1 requests until the connection ends. hyper never frees its buffers, so if they do not fit the
+    /// core's pool, this returns `None` as soon as the connection is idle.
+    async fn serve_requests(
+        &self,
+        stream: &mut HttpStream<Transport>,
+        calls: &Calls<S>,
+        shutdown: &mut Shutdown,
+    ) -> Option<Result<(), HttpEnd>> {
+        let monitor = &calls.rules.monitor;
+        let buffers = self.memory.pool(Lane::Buffers).try_take(HTTP1_KEPT_BYTES);
+        let mut builder = http1::Builder::new();
+        // The monitor enforces the time limits.
+        builder.header_read_timeout(None).auto_date_header(false).half_close(false).keep_alive(true);
+        builder.max_headers(self.options.headers_max).max_header_size(self.options.header_bytes_max);
+        // Otherwise hyper copies each response into a buffer that it never shrinks.
+        builder.writev(true);
+        builder.max_buf_size(HTTP1_BUFFER_BYTES.max(self.options.header_bytes_max));
+        let mut connection = builder.serve_connection(stream, calls);
+        let outcome = poll_fn(|context| {
+            monitor.begin_turn();
+            loop {
+                if shutdown.should_close(self, monitor) {
+                    Pin::new(&mut connection).graceful_shutdown();
+                }
+                if let Poll::Ready(ended) = connection.poll_without_shutdown(context) {
+                    return Poll::Ready(Some(ended.map_err(HttpEnd::Protocol)));
+                }
+                match shutdown.poll(self, monitor, context) {
+                    Poll::Ready(Some(end)) => return Poll::Ready(Some(Err(end))),
+                    Poll::Ready(None) => {}
+                    Poll::Pending => break,
+                }
+            }
+            if buffers.is_some() || shutdown.ends_at.is_some() || !monitor.is_at_rest() {
+                return Poll::Pending;
+            }
+            // hyper ends at once only if it is between two requests, where a new instance can continue.
+            Pin::new(&mut connection).graceful_shutdown();
+            connection.poll_without_shutdown(context).map(|ended| ended.err().map(HttpEnd::Protocol).map(Err))
+        })
+        .await;
+        let parts = connection.into_parts();
+        parts.io.unread(&parts.read_buf);
         outcome
     }
 
@@ -285,16 +310,36 @@ impl<S: HttpService> HttpServer<S> {
         is_exempt
     }
 
-    /// Adapts the limit on the requests of a connection, or of its owner, to a response.
-    fn adapt_limit(&self, rules: &BodyRules) {
+    /// Holds a request until its owner's limit admits it. `None`: the request does not count toward that limit.
+    async fn hold(
+        &self,
+        owner: u64,
+        rules: &BodyRules,
+        body: &IncomingBody,
+        active: &mut Active,
+    ) -> Option<Pass> {
+        let _unread = match rules.monitor.version {
+            HttpVersion::One => None,
+            HttpVersion::Two => Some(rules.multiplex.reserve_held(body)?),
+        };
+        active.is_held = true;
+        let pass = self.gates.enter(owner, &self.runtime).await;
+        active.is_held = false;
+        pass
+    }
+
+    /// Adapts the limit on the requests of a connection, or of their owner, to a response.
+    fn adapt_limit(&self, rules: &BodyRules, owner: u64) {
         let now = || self.runtime.now();
-        let owner = rules.owner.get();
-        let monitor = &rules.monitor;
-        match (monitor.version, self.service.pushes_back(owner, rules.multiplex.backlog(now))) {
-            (HttpVersion::One, true) => self.gates.lower(owner, now()),
-            (HttpVersion::One, false) => self.gates.raise(owner, now),
-            (HttpVersion::Two, true) => monitor.streams.lower(monitor.in_flight(), now()),
-            (HttpVersion::Two, false) => monitor.streams.raise(),
+        let (monitor, backlog) = (&rules.monitor, rules.multiplex.backlog(now));
+        match (monitor.streams.applies(), self.service.pushes_back(owner, backlog)) {
+            (true, true) => monitor.streams.lower(monitor.in_flight(), now()),
+            (true, false) => monitor.streams.raise(),
+            // The backlog of one connection is no reason to delay the owner's other connections.
+            (false, true) if backlog == Backlog::Short || self.service.pushes_back(owner, Backlog::Short) => {
+                self.gates.lower(owner, now());
+            }
+            (false, _) => self.gates.raise(owner, now),
         }
     }
 
@@ -396,35 +441,40 @@ impl<S: HttpService> hyper::service::Service<Request<hyper::body::Incoming>> for
             .monitor
             .start(is_http2 && server.service.is_long_poll(request.method(), request.uri().path()));
         let mut request = request.map(|body| IncomingBody::new(body, rules.clone(), started));
-        let is_exempt = is_http2 && server.freeze_limit(&rules, &request, started.at);
+        let streams = &rules.monitor.streams;
+        if streams.applies() && !server.service.client_queues_calls(request.headers()) {
+            streams.abolish();
+        }
+        let client_queues = streams.applies();
+        let is_exempt = client_queues && server.freeze_limit(&rules, &request, started.at);
         let is_extra = rules.monitor.is_crowded();
         let extra = if is_extra { rules.multiplex.admit(&request, started).map(Rc::new) } else { None };
+        let is_rejected = is_extra && extra.is_none();
+        let may_wait = !(client_queues || is_rejected || started.is_idle);
         let mut active = Active::new(rules.monitor.clone(), started, extra.clone());
         request.body_mut().extra = extra;
         Box::pin(async move {
-            let is_gated = !is_http2 && !server.gates.is_empty() && server.service.is_new_work(&request);
-            let _pass = match is_gated.then(|| server.service.owner_to_delay(&request)).flatten() {
-                Some(owner) => Box::pin(server.gates.enter(owner, &server.runtime)).await,
+            let is_gated = may_wait && !server.gates.is_empty() && server.service.is_new_work(&request);
+            let owner = is_gated.then(|| server.service.owner_to_delay(&request)).flatten();
+            let _pass = match owner {
+                Some(owner) => Box::pin(server.hold(owner, &rules, request.body(), &mut active)).await,
                 None => None,
             };
-            let is_rejected = match active.extra() {
-                Some(extra) if request.body().is_end() => {
-                    Box::pin(extra.start(&rules.monitor)).await;
-                    false
-                }
+            match active.extra() {
+                Some(extra) if request.body().is_end() => Box::pin(extra.start(&rules.monitor)).await,
                 // An extra stream starts executing once its body has been read.
-                Some(_) => false,
-                None => {
-                    rules.monitor.capacity().await;
-                    is_extra
-                }
-            };
-            let mut response = match is_rejected {
-                true => server.service.too_many_streams(request.uri(), request.headers()),
-                false => server.service.call(request).await,
+                Some(_) => {}
+                None => rules.monitor.capacity().await,
+            }
+            let mut response = if is_rejected {
+                let response = server.service.too_many_streams(request.uri(), request.headers());
+                request.into_body().discard();
+                response
+            } else {
+                server.service.call(request).await
             };
             if !is_exempt {
-                server.adapt_limit(&rules);
+                server.adapt_limit(&rules, owner.unwrap_or(rules.owner.get()));
             }
             let bytes = response.body().waiting_bytes();
             let mut reservation = None;

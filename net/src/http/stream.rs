@@ -4,13 +4,14 @@ use std::cell::RefCell;
 use std::io;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures_util::io::{AsyncRead, AsyncWrite};
 use hyper::rt::ReadBufCursor;
 
 use super::HttpVersion;
+use super::frames::{Frames, RST_STREAM};
 use super::monitor::Monitor;
 
 /// Size of the buffer that all connections of a core read through.
@@ -30,19 +31,34 @@ pub(super) struct HttpStream<T> {
     received: Bytes,
     monitor: Rc<Monitor>,
     scratch: Scratch,
-    line: RequestLine,
+    incoming: Incoming,
+    outgoing: Frames,
 }
 
 impl<T> HttpStream<T> {
     pub(super) fn new(transport: T, received: Bytes, monitor: Rc<Monitor>, scratch: Scratch) -> Self {
-        Self { transport, received, monitor, scratch, line: RequestLine::default() }
+        let incoming = match monitor.version {
+            HttpVersion::One => Incoming::Http1(RequestLine::Awaited),
+            HttpVersion::Two => Incoming::Http2(Frames::of_client()),
+        };
+        Self { transport, received, monitor, scratch, incoming, outgoing: Frames::default() }
+    }
+
+    /// Makes reads return these bytes again.
+    pub(super) fn unread(&mut self, bytes: &[u8]) {
+        self.received = [bytes, &self.received].concat().into();
     }
 }
 
+/// The position in the received bytes.
+enum Incoming {
+    Http1(RequestLine),
+    Http2(Frames),
+}
+
 /// How much of the current HTTP/1.1 request line has been read.
-#[derive(Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum RequestLine {
-    #[default]
     Awaited,
     Begun,
     Passed,
@@ -73,11 +89,13 @@ impl RequestLine {
     }
 }
 
-/// Changes the received bytes that hyper would mishandle.
-fn inspect(line: &mut RequestLine, monitor: &Monitor, bytes: &mut [u8]) {
-    match monitor.version {
-        HttpVersion::One => line.refuse_fragments(monitor, bytes),
-        HttpVersion::Two => monitor.streams.hide_acknowledgements(bytes),
+impl Incoming {
+    /// Changes the received bytes that hyper would mishandle.
+    fn inspect(&mut self, monitor: &Monitor, bytes: &mut [u8]) {
+        match self {
+            Self::Http1(line) => line.refuse_fragments(monitor, bytes),
+            Self::Http2(frames) => monitor.streams.hide_acknowledgements(frames, bytes),
+        }
     }
 }
 
@@ -95,7 +113,7 @@ impl<T: AsyncRead + Unpin> hyper::rt::Read for HttpStream<T> {
         if !this.received.is_empty() {
             let length = this.received.len().min(buffer.remaining());
             let mut first = this.received.split_to(length).to_vec();
-            inspect(&mut this.line, &this.monitor, &mut first);
+            this.incoming.inspect(&this.monitor, &mut first);
             buffer.put_slice(&first);
             this.monitor.received(length);
             return Poll::Ready(Ok(()));
@@ -108,7 +126,7 @@ impl<T: AsyncRead + Unpin> hyper::rt::Read for HttpStream<T> {
         });
         let polled = Pin::new(&mut this.transport).poll_read(context, &mut scratch[..length_max]);
         polled.map_ok(|length| {
-            inspect(&mut this.line, &this.monitor, &mut scratch[..length]);
+            this.incoming.inspect(&this.monitor, &mut scratch[..length]);
             buffer.put_slice(&scratch[..length]);
             this.monitor.received(length);
         })
@@ -116,12 +134,19 @@ impl<T: AsyncRead + Unpin> hyper::rt::Read for HttpStream<T> {
 }
 
 impl<T: AsyncWrite + Unpin> hyper::rt::Write for HttpStream<T> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.transport).poll_write(context, bytes)
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        this.monitor.is_flushed.set(false);
+        let length = ready!(Pin::new(&mut this.transport).poll_write(context, bytes))?;
+        // h2 makes no vectored writes, so all of its frames pass here.
+        if this.monitor.version == HttpVersion::Two {
+            while let Some((at, _)) = this.outgoing.next_type(&bytes[..length]) {
+                if bytes[at] == RST_STREAM {
+                    this.monitor.sent_reset();
+                }
+            }
+        }
+        Poll::Ready(Ok(length))
     }
 
     /// Gathers the parts, so that a response's head and body share one system call and one TLS record.
@@ -131,6 +156,7 @@ impl<T: AsyncWrite + Unpin> hyper::rt::Write for HttpStream<T> {
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
+        this.monitor.is_flushed.set(false);
         if let Some(first) = parts.first().filter(|first| parts.len() == 1 || first.len() >= SCRATCH_BYTES) {
             return Pin::new(&mut this.transport).poll_write(context, first);
         }
@@ -140,7 +166,7 @@ impl<T: AsyncWrite + Unpin> hyper::rt::Write for HttpStream<T> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.transport).poll_flush(context)
+        Pin::new(&mut self.transport).poll_flush(context).map_ok(|()| self.monitor.is_flushed.set(true))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -17,6 +17,7 @@ use krita_net::http::{
 use krita_net::{AcceptOptions, Accepted, Lane, MemoryBudget};
 use krita_runtime::{CoreId, Runtime, Stream, TaskClass, timeout};
 
+mod h2;
 mod streams;
 
 /// A test service whose response depends on the request's path.
@@ -27,6 +28,8 @@ struct Echo {
     started: Rc<Cell<u32>>,
     answered: Rc<Cell<u32>>,
     is_overloaded: Rc<Cell<bool>>,
+    /// Whether new requests come from a client that queues its calls.
+    client_queues: Rc<Cell<bool>>,
     senders: Rc<RefCell<Vec<BodySender>>>,
 }
 
@@ -42,6 +45,7 @@ impl HttpService for Echo {
                     this.world.sleep(Duration::from_secs(30)).await;
                     OutgoingBody::full("slow".into())
                 }
+                "/unread" => OutgoingBody::empty(),
                 "/wait" => std::future::pending().await,
                 "/medium" => OutgoingBody::full(Bytes::from(vec![b'x'; 60_000])),
                 "/watch" => {
@@ -88,6 +92,10 @@ impl HttpService for Echo {
         request.uri().path() != "/livez"
     }
 
+    fn client_queues_calls(&self, _: &HeaderMap) -> bool {
+        self.client_queues.get()
+    }
+
     fn owner_to_delay(&self, request: &Request<IncomingBody>) -> Option<u64> {
         Some(u64::from(request.uri().path() == "/other"))
     }
@@ -131,6 +139,7 @@ impl Bench {
             started: Rc::default(),
             answered: Rc::default(),
             is_overloaded: Rc::default(),
+            client_queues: Rc::default(),
             senders: Rc::default(),
         };
         let server = HttpServer::new(Runtime::clone(&world), echo.clone(), options, memory.clone());
@@ -259,6 +268,46 @@ fn requests_are_served_one_after_the_other_on_one_connection() {
         assert!(matches!(*end.borrow(), Some(Ok(()))));
     });
     assert_eq!(bench.echo.answered.get(), 3);
+}
+
+#[test]
+fn idle_connection_keeps_buffers_only_within_the_pool_and_loses_no_bytes_without_them() {
+    const POST: &str = "POST /e HTTP/1.1\r\nhost: x\r\ncontent-length: 5\r\n\r\nhello";
+    let bench = Bench::new(HttpOptions::default());
+    bench.memory.set_pool_limit(1 << 19);
+    bench.world.block_on(async {
+        let mut connections = Vec::from_iter((0..3).map(|_| bench.connect()));
+        for (near, _) in &mut connections {
+            // A pipelined request is cut off at every position while the connection is otherwise idle.
+            for cut in 0..POST.len() {
+                near.write_all([POST, &POST[..cut]].concat().as_bytes()).await.unwrap();
+                read_until(near, b"hello").await;
+                bench.world.let_tasks_run().await;
+                near.write_all(&POST.as_bytes()[cut..]).await.unwrap();
+                read_until(near, b"hello").await;
+            }
+        }
+        assert_eq!(bench.memory.used_bytes(Lane::Buffers), 48 << 10, "only one has kept them");
+
+        // The end of a response waits in hyper's buffer when its request is no longer active.
+        let (near, end) = &mut connections[2];
+        near.write_all(("GET /medium HTTP/1.1\r\nhost: x\r\n\r\n".repeat(20) + POST).as_bytes())
+            .await
+            .unwrap();
+        let mut received = Vec::new();
+        while !received.ends_with(b"hello") {
+            bench.world.sleep(Duration::from_millis(1)).await;
+            let mut scratch = [0; 10_000];
+            let read = near.read(&mut scratch).await.unwrap();
+            assert_ne!(read, 0);
+            received.extend_from_slice(&scratch[..read]);
+        }
+        let body = "x".repeat(60_000);
+        assert_eq!(text(&received).matches(&body).count(), 20);
+        let before = bench.world.now();
+        assert_eq!(read_all(&bench.world, near).await, b"");
+        assert!((74..=75).contains(&bench.world.now().since(before).as_secs()), "{:?}", end.borrow());
+    });
 }
 
 #[test]
@@ -493,62 +542,6 @@ fn shutdown_closes_idle_connections_and_drains_busy_ones() {
         assert!(answer.contains("connection: close") && answer.ends_with("slow"), "{answer}");
         bench.server.closed().await;
     });
-}
-
-/// HTTP/2, written by hand.
-mod h2 {
-    pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00";
-    pub(crate) const DATA: u8 = 0;
-    pub(crate) const HEADERS: u8 = 1;
-    pub(crate) const RESET: u8 = 3;
-    pub(crate) const SETTINGS: u8 = 4;
-    pub(crate) const PING: u8 = 6;
-    pub(crate) const GOAWAY: u8 = 7;
-    pub(crate) const CONTINUATION: u8 = 9;
-    pub(crate) const END_STREAM: u8 = 1;
-    pub(crate) const END_HEADERS: u8 = 4;
-
-    pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-        let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
-        let mut frame = vec![length[1], length[2], length[3], kind, flags];
-        frame.extend_from_slice(&stream.to_be_bytes());
-        frame.extend_from_slice(payload);
-        frame
-    }
-
-    /// A GET request whose headers are not compressed.
-    pub(crate) fn get(stream: u32, path: &str) -> Vec<u8> {
-        request(0x82, END_STREAM, stream, path)
-    }
-
-    /// The headers of a POST request, uncompressed. The body is sent separately.
-    pub(crate) fn post(stream: u32, path: &str) -> Vec<u8> {
-        request(0x83, 0, stream, path)
-    }
-
-    fn request(method: u8, flags: u8, stream: u32, path: &str) -> Vec<u8> {
-        let mut block = vec![method, 0x86];
-        for (name, value) in [(":path", path), (":authority", "x")] {
-            block.push(0);
-            block.push(name.len() as u8);
-            block.extend_from_slice(name.as_bytes());
-            block.push(value.len() as u8);
-            block.extend_from_slice(value.as_bytes());
-        }
-        frame(HEADERS, flags | END_HEADERS, stream, &block)
-    }
-
-    /// Splits bytes into frames: kind, flags, stream, payload.
-    pub(crate) fn frames(mut bytes: &[u8]) -> Vec<(u8, u8, u32, Vec<u8>)> {
-        let mut frames = Vec::new();
-        while let [a, b, c, kind, flags, s0, s1, s2, s3, rest @ ..] = bytes {
-            let length = u32::from_be_bytes([0, *a, *b, *c]) as usize;
-            let payload = &rest[..length.min(rest.len())];
-            frames.push((*kind, *flags, u32::from_be_bytes([*s0, *s1, *s2, *s3]), payload.to_vec()));
-            bytes = &rest[payload.len()..];
-        }
-        frames
-    }
 }
 
 /// Sends all of `input` without reading any response, like a flooding client. Returns when the server closes the

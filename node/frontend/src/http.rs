@@ -103,6 +103,10 @@ impl HttpService for Service {
         grpc::is_new_work(path) || rest::is_new_work(request.method(), path)
     }
 
+    fn client_queues_calls(&self, headers: &HeaderMap) -> bool {
+        grpc::is_grpc(headers.get(header::CONTENT_TYPE))
+    }
+
     fn owner_to_delay(&self, request: &Request<IncomingBody>) -> Option<u64> {
         // A client that abandons an attempt at a deadline needs a prompt rejection instead. Krita's clients do, and
         // lower their own limits by it.

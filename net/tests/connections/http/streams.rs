@@ -178,6 +178,7 @@ fn burst_of_requests_is_queued_and_may_be_cancelled() {
 #[test]
 fn overload_lowers_the_advertised_streams_until_it_ends() {
     let bench = Bench::new(HttpOptions::default());
+    bench.echo.client_queues.set(true);
     run(&bench, 100, async |mut client| {
         bench.echo.is_overloaded.set(true);
         for _ in 0..40 {
@@ -199,8 +200,104 @@ fn overload_lowers_the_advertised_streams_until_it_ends() {
 }
 
 #[test]
+fn first_request_of_a_client_that_does_not_queue_restores_the_streams_for_good() {
+    let bench = Bench::new(HttpOptions::default());
+    run(&bench, 100, async |mut client| {
+        bench.echo.is_overloaded.set(true);
+        for (client_queues, streams) in [(true, 2), (false, 20_000), (true, 20_000)] {
+            bench.echo.client_queues.set(client_queues);
+            for _ in 0..10 {
+                client.assert_served().await;
+            }
+            assert_eq!(client.advertised().0, streams);
+        }
+    });
+}
+
+#[test]
+fn overload_holds_only_the_new_work_of_a_client_that_does_not_queue() {
+    let bench = Bench::new(HttpOptions::default());
+    run(&bench, 100, async |mut client| {
+        bench.echo.is_overloaded.set(true);
+        client.assert_served().await;
+        client.get(100, "/slow").await;
+        let cancelled = client.get(900, "/slow").await;
+        assert_eq!(bench.echo.started.get(), 7);
+        for path in ["/livez", "/other", "/watch"] {
+            client.get(1, path).await;
+        }
+        assert_eq!(bench.echo.answered.get(), 1 + 3);
+
+        client.cancel(cancelled).await;
+        bench.world.sleep(Duration::from_secs(1)).await;
+        assert_eq!(bench.echo.started.get(), 100, "no request waits longer");
+        assert!(client.end.borrow().is_none(), "cancelling a held request is no rapid reset");
+        assert_eq!(client.advertised(), (HttpOptions::default().streams_max, 1));
+    });
+}
+
+#[test]
+fn held_bodies_leave_half_of_the_window_to_other_requests() {
+    let sized: fn(u32) -> Vec<u8> = |stream| {
+        let head = h2::frame(h2::HEADERS, h2::END_HEADERS, stream, &upload_head(16_000));
+        [head, h2::frame(h2::DATA, h2::END_STREAM, stream, &[b'x'; 16_000])].concat()
+    };
+    // A body of unknown length could fill the window of its stream.
+    for (upload, held) in [(sized, (1 << 20) / 16_000), (|stream| echo(stream, b"x"), 4)] {
+        let bench = Bench::new(HttpOptions::default());
+        run(&bench, 20_000, async |mut client| {
+            bench.echo.is_overloaded.set(true);
+            client.assert_served().await;
+            client.get(7, "/slow").await;
+            for _ in 0..20 {
+                client.start(10, upload).await;
+            }
+            assert_eq!(bench.echo.answered.get(), 1 + 200 - held);
+            bench.world.sleep(Duration::from_secs(1)).await;
+            assert_eq!(bench.echo.answered.get(), 1 + 200, "{:?}", client.end.borrow());
+            assert_eq!(bench.memory.used_bytes(Lane::Streams), 0);
+        });
+    }
+}
+
+#[test]
+fn upload_that_is_rejected_for_lack_of_memory_is_not_reset() {
+    let bench = Bench::with_memory(HttpOptions::default(), MemoryBudget::new(1 << 20));
+    let _full = bench.memory.charge(Lane::SmallRequests, 1 << 20);
+    run(&bench, 100, async |mut client| {
+        client.start(5, |stream| h2::frame(h2::HEADERS, h2::END_HEADERS, stream, &upload_head(20_000))).await;
+        bench.world.sleep(Duration::from_secs(3)).await;
+        assert_eq!(client.bodies().len(), 5);
+        assert!(h2::frames(&client.received.borrow()).iter().all(|frame| frame.0 != h2::RESET));
+    });
+}
+
+#[test]
+fn streams_that_a_core_resets_are_bounded_by_its_memory() {
+    let bench = Bench::new(HttpOptions::default());
+    bench.memory.set_pool_limit(1 << 20);
+    run(&bench, 100, async |mut client| {
+        let unread = |stream| h2::post(stream, "/unread");
+        for _ in 0..10 {
+            client.start(100, unread).await;
+            bench.world.sleep(Duration::from_secs(3)).await;
+        }
+        client.assert_served().await;
+        for _ in 0..4 {
+            client.start(100, unread).await;
+        }
+        ended(&client.end, |end| matches!(end, HttpEnd::OwnResets));
+
+        let mut other = Client::connect(&bench, 100).await;
+        other.start(40, unread).await;
+        other.assert_served().await;
+    });
+}
+
+#[test]
 fn overload_spares_a_connection_without_new_work() {
     let bench = Bench::new(HttpOptions::default());
+    bench.echo.client_queues.set(true);
     run(&bench, 100, async |mut client| {
         bench.echo.is_overloaded.set(true);
         client.get(40, "/livez").await;
@@ -212,6 +309,7 @@ fn overload_spares_a_connection_without_new_work() {
 #[test]
 fn long_queue_for_permits_lowers_the_advertised_streams() {
     let bench = Bench::new(HttpOptions::default());
+    bench.echo.client_queues.set(true);
     run(&bench, 100, async |mut client| {
         client.get(1_000, "/slow").await;
         bench.world.sleep(Duration::from_millis(30_100)).await;

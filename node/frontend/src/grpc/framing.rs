@@ -127,7 +127,11 @@ impl Messages {
 }
 
 /// Reads a body that must contain exactly one message, and returns that message without decoding it.
-pub(super) async fn read_request(call: &Call, body: IncomingBody, bytes_max: usize) -> Result<Bytes, Status> {
+pub(super) async fn read_request(
+    call: &Call,
+    mut body: IncomingBody,
+    bytes_max: usize,
+) -> Result<Bytes, Status> {
     let rejection = Cell::new(None);
     let admit = |bytes| {
         call.admit_unread(bytes).map_err(|it| {

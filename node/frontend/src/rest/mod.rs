@@ -27,7 +27,6 @@ use krita_node_meta::Rights;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::BODY_BYTES_MAX;
 use krita_proto::v1::cluster_change::Change;
-use krita_runtime::{TaskClass, timeout};
 
 use self::dry_run::Action;
 use self::error::RestError;
@@ -139,10 +138,6 @@ impl Call<'_> {
 /// client is still writing, and the client would lose the response.
 const DRAINED_BYTES_MAX: u64 = BODY_BYTES_MAX as u64;
 
-/// How long the node keeps reading and discarding an unused HTTP/2 body. Doing so costs no memory and delays no other
-/// request.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// The maximum size of an unused body that is drained for a client without a valid token, instead of
 /// [`DRAINED_BYTES_MAX`].
 const DRAINED_UNAUTHENTICATED_BYTES_MAX: u64 = 64 * 1024;
@@ -175,7 +170,7 @@ pub(crate) async fn serve(gateway: Rc<Gateway>, request: Request<IncomingBody>) 
     }
     let is_read = match body {
         Some(body) if head.version == Version::HTTP_2 => {
-            drain_in_background(&gateway, body);
+            body.discard();
             true
         }
         Some(body) => {
@@ -209,19 +204,6 @@ async fn drain(mut body: IncomingBody, headers: &HeaderMap, bytes_max: u64) -> b
             Err(_) => return false,
         }
     }
-}
-
-/// Discards an unused HTTP/2 body while the response is being sent. Dropping the body would reset the stream, and a
-/// client that is still sending would see the reset instead of the response.
-fn drain_in_background(gateway: &Rc<Gateway>, body: IncomingBody) {
-    if body.is_end() {
-        return;
-    }
-    let runtime = gateway.runtime().clone();
-    gateway.runtime().spawn(TaskClass::Background, "rest-drain", async move {
-        // Dropping this future is safe, because it does no file I/O. A client that sends for longer gets a reset.
-        let _ = timeout(&runtime, DRAIN_TIMEOUT, body.discard()).await;
-    });
 }
 
 /// Whether the route is a long poll, which waits for a change.
