@@ -27,6 +27,8 @@ struct Table {
     slots: AtomicU32,
     /// The number of client connections alone; at most `slots`.
     client_slots: AtomicU32,
+    /// The memory that those connections keep.
+    client_bytes: AtomicU64,
     connections: Vec<AtomicU32>,
     handshakes: Vec<AtomicU64>,
     failures: Vec<AtomicU64>,
@@ -43,14 +45,15 @@ impl Addresses {
         let connections = (0..2 * ROW_CELLS).map(|_| AtomicU32::new(0)).collect();
         let (slots, client_slots) = (AtomicU32::new(0), AtomicU32::new(0));
         let (handshakes, failures) = (empty(), empty());
-        Self(Arc::new(Table { seed, slots, client_slots, connections, handshakes, failures }))
+        let client_bytes = AtomicU64::new(0);
+        Self(Arc::new(Table { seed, slots, client_slots, client_bytes, connections, handshakes, failures }))
     }
 
     /// Counts an unidentified connection until the slot is dropped. `None` if there are already `limit` unidentified
     /// and client connections.
     pub fn take_slot(&self, limit: u32) -> Option<ConnectionSlot> {
         let before = self.0.slots.fetch_add(1, Ordering::Relaxed);
-        let slot = ConnectionSlot { table: self.0.clone(), is_client: false };
+        let slot = ConnectionSlot { table: self.0.clone(), is_client: false, bytes: 0 };
         (before < limit).then_some(slot)
     }
 
@@ -127,6 +130,7 @@ fn add_to_bucket(
 pub struct ConnectionSlot {
     table: Arc<Table>,
     is_client: bool,
+    bytes: u64,
 }
 
 impl ConnectionSlot {
@@ -136,6 +140,13 @@ impl ConnectionSlot {
         let before = self.table.client_slots.fetch_add(1, Ordering::Relaxed);
         (before < limit).then_some(self)
     }
+
+    /// Adds to the connection's memory. `None` if all clients would then have more than `bytes_max`.
+    pub fn charge(mut self, bytes: u64, bytes_max: u64) -> Option<Self> {
+        self.bytes += bytes;
+        let before = self.table.client_bytes.fetch_add(bytes, Ordering::Relaxed);
+        (before + bytes <= bytes_max).then_some(self)
+    }
 }
 
 impl Drop for ConnectionSlot {
@@ -143,6 +154,7 @@ impl Drop for ConnectionSlot {
         if self.is_client {
             self.table.client_slots.fetch_sub(1, Ordering::Relaxed);
         }
+        self.table.client_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         self.table.slots.fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -45,8 +45,8 @@ const PROCESS_BYTES: u64 = 64 * MIB;
 /// Small caches do not reduce a core's replication window below this.
 const REPLICATION_BYTES_WANTED: u64 = 64 * MIB;
 
-/// The memory of a native connection without buffers: its tasks and its TLS session.
-const CONNECTION_BYTES: u64 = 16 << 10;
+/// The memory of an idle native or HTTP/1.1 connection without buffers: its tasks and its TLS session.
+pub const CONNECTION_BYTES: u64 = 16 << 10;
 
 /// One core's parts of the memory limit, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -79,6 +79,11 @@ impl Config {
             pools: bounded(part, CORE_MIN.pools),
             replication: bounded(scaled.max(REPLICATION_BYTES_WANTED), CORE_MIN.replication),
         }
+    }
+
+    /// The memory for client connections. It grows if the node admits more `connections` than fit its usual part.
+    pub fn connection_memory_bytes(&self, connections: u32) -> u64 {
+        self.part_bytes().max(u64::from(connections) * CONNECTION_BYTES)
     }
 
     /// Lowers the default of `connections_max` to what the memory allows. An explicit value causes only a warning.

@@ -1,5 +1,5 @@
-//! Admission control for connections. It limits the total number of connections, and each address's connections,
-//! handshakes and invalid tokens. Each core has an [`Admission`]; the counts are shared by the node
+//! Admission control for connections. It limits the number and the memory of all connections, and each address's
+//! connections, handshakes and invalid tokens. Each core has an [`Admission`]; the counts are shared by the node
 //! (`krita_node_base::addresses`).
 //!
 //! Other nodes are exempt from the connection limits, so that clients cannot make a shard lose its quorum. Only the
@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_net::http::HttpVersion;
 use krita_net::{AcceptError, AcceptFailure};
 use krita_node_api::access::{Authorizer, Caller};
 use krita_node_api::context::{Lifecycle, LocalNode, MetaView, RunningConfig};
@@ -20,6 +21,7 @@ use krita_node_base::auth::Token;
 use krita_node_base::failure::Failure;
 use krita_node_base::jwt::{self, JwtError};
 use krita_node_base::log_throttle::LogThrottle;
+use krita_node_config::CONNECTION_BYTES;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, timeout};
@@ -27,6 +29,9 @@ use krita_runtime::{Instant, Runtime, timeout};
 use crate::Handles;
 use crate::backend::Backend;
 use crate::executor::Executor;
+
+/// The buffers and header tables of an HTTP/2 connection, which h2 keeps until the connection closes.
+const HTTP2_BUFFER_BYTES: u64 = 64 << 10;
 
 /// How many invalid tokens an address may send before its rejections are delayed. An address's count of invalid tokens
 /// falls by one per second.
@@ -102,7 +107,22 @@ impl Admission {
         slot: ConnectionSlot,
         address: Option<SocketAddr>,
     ) -> Option<ConnectionSlot> {
-        self.report_if_full(slot.for_client(self.client_limit()), address)
+        let slot = slot.for_client(self.client_limit());
+        self.report_if_full(slot.and_then(|slot| self.charge(slot, CONNECTION_BYTES)), address)
+    }
+
+    /// Like [`Self::admit_client`], for a connection that speaks HTTP.
+    pub(super) fn admit_http_client(
+        &self,
+        slot: ConnectionSlot,
+        address: Option<SocketAddr>,
+        version: HttpVersion,
+    ) -> Option<ConnectionSlot> {
+        let slot = self.admit_client(slot, address)?;
+        match version {
+            HttpVersion::One => Some(slot),
+            HttpVersion::Two => self.report_if_full(self.charge(slot, HTTP2_BUFFER_BYTES), address),
+        }
     }
 
     /// Whether a new connection may begin its handshake.
@@ -320,6 +340,10 @@ impl Admission {
         self.node.input().descriptors.clients_max(self.running.config().connections_max)
     }
 
+    fn charge(&self, slot: ConnectionSlot, bytes: u64) -> Option<ConnectionSlot> {
+        slot.charge(bytes, self.running.config().connection_memory_bytes(self.client_limit()))
+    }
+
     fn report_if_full(
         &self,
         slot: Option<ConnectionSlot>,
@@ -369,6 +393,23 @@ mod tests {
             assert_eq!((clients.len(), server.metrics.connections_refused.get()), (16, 1));
             assert!(admission.admit_connection(None).is_some());
         });
+    }
+
+    #[test]
+    fn http2_connections_are_limited_by_the_memory_that_they_keep() {
+        for (setting, expected) in
+            [("", [4096, 819, 4096]), ("connections_max: 10000", [10_000, 2000, 10_000])]
+        {
+            run(&format!("memory_bytes: 512MiB\n{setting}"), async move |server| {
+                let admission = Admission::new(&server.handles(), server.backend.clone());
+                let admitted = [HttpVersion::One, HttpVersion::Two, HttpVersion::One].map(|version| {
+                    let client =
+                        || admission.admit_http_client(admission.admit_connection(None)?, None, version);
+                    Vec::from_iter(std::iter::from_fn(client).take(20_000)).len()
+                });
+                assert_eq!(admitted, expected);
+            });
+        }
     }
 
     #[test]

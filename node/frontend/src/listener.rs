@@ -117,7 +117,9 @@ impl<B: Backend + Management + PeerHandler + Clone + 'static> Listener<B> {
         match accepted {
             Ok(Accepted::Here(incoming)) => self.native.serve(*incoming, slot).await,
             Ok(Accepted::Http(mut connection)) => {
-                let Some(_slot) = self.admission.admit_client(slot, address) else { return };
+                let Some(_slot) = self.admission.admit_http_client(slot, address, connection.version) else {
+                    return;
+                };
                 match self.admission.admit_address(address) {
                     Ok(_address_slot) => self.http.serve(*connection).await,
                     Err(_) => {

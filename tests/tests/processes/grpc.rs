@@ -7,6 +7,7 @@
 #![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 mod examples;
+mod libraries;
 
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Write};
