@@ -22,6 +22,14 @@ pub const READ_ONLY_ADVICE: &str = "send writes to the primary cluster, or promo
 pub const KEY_REUSED_ADVICE: &str =
     "check whether the earlier request was applied; see \"Idempotent payment\" in docs/develop/recipes.md";
 
+/// The message with which a shard rejects a plain write to a held lock. It never changes, because the Rust client's
+/// released errors cannot hold [`v1::Error::lock_held`].
+pub const LOCK_HELD_MESSAGE: &str = "cannot write the key: it is a held lock; nothing was applied";
+
+/// The advice for a plain write to a held lock.
+pub const LOCK_HELD_ADVICE: &str =
+    "use another key, or wait for the release; to break the lock, delete its key with a condition on its version";
+
 /// Recognizes the error of a read-only cluster where [`v1::Error::read_only`] is missing: nodes of 0ab8f97 neither set
 /// nor forward that field, and the Rust client's released errors cannot hold it.
 pub fn says_read_only(code: ErrorCode, message: &str) -> bool {

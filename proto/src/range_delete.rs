@@ -10,8 +10,17 @@ use std::fmt::Write as _;
 /// The first cursor of a delete that spares queues, and the start of its later ones.
 pub const KEEP_QUEUES: &str = "keep-queues";
 
+/// The same for a delete that includes queues. Release 0.4.0 would ignore `delete_queues`, but rejects this cursor.
+pub const WITH_QUEUES: &str = "with-queues";
+
 /// The most queues that one reply, or one whole delete, reports.
 pub const REPORTED_QUEUES_MAX: usize = 16;
+
+/// Whether the range from `start` to `end` contains every key that this queue can have. An empty `end` is unbounded.
+pub fn covers_queue(start: &[u8], end: &[u8], queue: &str) -> bool {
+    let (first, after) = (format!("{queue}/{{"), format!("{queue}/|"));
+    start <= first.as_bytes() && (end.is_empty() || after.as_bytes() <= end)
+}
 
 /// Adds queues to a report, up to [`REPORTED_QUEUES_MAX`].
 pub fn add_to_report(report: &mut BTreeSet<String>, queues: impl IntoIterator<Item = String>) {

@@ -502,13 +502,23 @@ def test_jobs_and_skipped_values_are_told_from_documents() -> None:
     query = data_pb2.Query(prefix=prefix, aggregation=data_pb2.Aggregation(measures=[total]))
     reply = STUB.Aggregate(service_pb2.AggregateQuery(query=query), metadata=AUTHORIZED)
     assert "sum(n) skipped 1 value" in reply.type_mismatch
-    replies = all_replies(STUB.DeleteRange, data_pb2.DeleteRange(prefix=prefix, cursor="keep-queues"))
-    assert sum(reply.deleted for reply in replies) == 1
-    replies = all_replies(STUB.DeleteRange, data_pb2.DeleteRange(prefix=prefix, keep_queues=True))
-    assert sum(reply.deleted for reply in replies) == 0
-    reply, call = STUB.DeleteRange.with_call(data_pb2.DeleteRange(prefix=prefix), metadata=AUTHORIZED)
-    assert list(reply.queues) == [prefix[:-1].decode()]
+    reply, _ = finished(data_pb2.DeleteRange(prefix=prefix))
+    assert (reply.deleted, list(reply.spared_queues)) == (1, [prefix[:-1].decode()])
+    reply, call = finished(data_pb2.DeleteRange(prefix=prefix, delete_queues=True))
+    assert (reply.deleted, list(reply.queues)) == (1, [prefix[:-1].decode()])
     assert dict(call.initial_metadata())["krita-deleted-queue-bin"] == prefix[:-1]
+
+
+def finished(request: data_pb2.DeleteRange) -> tuple[data_pb2.DeleteRangeReply, grpc.Call]:
+    """The second reply of a small range delete. The first is an error with the cursor."""
+    try:
+        STUB.DeleteRange(request, metadata=AUTHORIZED)
+    except grpc.RpcError as error:
+        if error.code() != grpc.StatusCode.FAILED_PRECONDITION:
+            raise
+        request.cursor = dict(error.trailing_metadata())["krita-cursor"]
+    assert request.cursor, "an unfinished delete is no success"
+    return STUB.DeleteRange.with_call(request, metadata=AUTHORIZED)
 
 
 def all_replies(method, request):

@@ -22,7 +22,7 @@ use crate::expiry::{self, ExpiryArguments};
 use crate::lock::Lock;
 use crate::process::{Owned, Process};
 use crate::query::{Query, direction, next_page, path};
-use crate::queue::{DeletedQueues, QueueReply};
+use crate::queue::{DeleteReport, QueueReply};
 use crate::scan::Scan;
 use crate::snapshot::Snapshot;
 use crate::transaction::Attempt;
@@ -531,17 +531,17 @@ impl Handle {
         prefix: Option<&Bound<'_, PyAny>>,
         start: Option<&Bound<'_, PyAny>>,
         end: Option<&Bound<'_, PyAny>>,
-        keep_queues: bool,
+        delete_queues: bool,
         timeout: Option<f64>,
-    ) -> PyResult<(Call, DeletedQueues)> {
+    ) -> PyResult<(Call, DeleteReport)> {
         let (range, timeout) = (scan_options(prefix, start, end)?, duration(timeout)?);
         let delete = kritaclient::RangeDelete::range(range.start, range.end);
-        let mut delete = if keep_queues { delete.keep_queues() } else { delete };
-        let (queues, report) = DeletedQueues::new();
+        let mut delete = if delete_queues { delete.delete_queues() } else { delete };
+        let (spared, report) = DeleteReport::new();
         let call = self.call(py, move |client| async move {
             with_timeout(client, timeout).delete_and_report(&mut delete, report).await.map(Reply::Count)
         });
-        Ok((call?, queues))
+        Ok((call?, spared))
     }
 
     /// Declares an index.

@@ -64,7 +64,7 @@ mod native {
     #[pymodule_export]
     use crate::query::{Query, is_queue_key, merge_patch};
     #[pymodule_export]
-    use crate::queue::{DeletedQueues, Delivery, Queue, Receiver};
+    use crate::queue::{DeleteReport, Delivery, Queue, Receiver};
     #[pymodule_export]
     use crate::scan::Scan;
     #[pymodule_export]

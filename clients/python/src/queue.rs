@@ -350,24 +350,24 @@ impl Delivery {
     }
 }
 
-/// The queues that a range delete has deleted from. It outlives a call that fails or is interrupted.
+/// The sentences about what a range delete has spared. It outlives a call that fails or is interrupted.
 #[pyclass(frozen, module = "kritaclient._native")]
-pub(crate) struct DeletedQueues(Arc<Mutex<Vec<String>>>);
+pub(crate) struct DeleteReport(Arc<Mutex<Vec<String>>>);
 
-impl DeletedQueues {
-    /// Also returns the function that adds a queue.
+impl DeleteReport {
+    /// Also returns the function that adds a sentence.
     pub(crate) fn new() -> (Self, impl Fn(&str)) {
-        let names = Arc::<Mutex<Vec<String>>>::default();
-        (Self(names.clone()), move |name| {
-            names.lock().unwrap_or_else(PoisonError::into_inner).push(name.to_owned())
+        let sentences = Arc::<Mutex<Vec<String>>>::default();
+        (Self(sentences.clone()), move |sentence| {
+            sentences.lock().unwrap_or_else(PoisonError::into_inner).push(sentence.to_owned())
         })
     }
 }
 
 #[pymethods]
-impl DeletedQueues {
-    /// Returns the names so far.
-    fn names(&self) -> Vec<String> {
+impl DeleteReport {
+    /// Returns the sentences so far.
+    fn sentences(&self) -> Vec<String> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }

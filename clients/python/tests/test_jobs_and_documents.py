@@ -62,8 +62,9 @@ def test_a_delete_spares_a_queue_or_names_it(
     assert client.delete_prefix(prefix, keep_queues=True) == 4
     assert client.queue(prefix[:-1]).info().depth == 5
     assert not caplog.text
-    client.delete_prefix(prefix)
-    assert f"the queue {prefix[:-1]!r}" in caplog.text
+    assert client.delete_prefix(prefix) == 0
+    assert f'the queue "{prefix[:-1]}"' in caplog.text
+    assert client.delete_prefix(prefix, delete_queues=True) == 5
 
 
 def test_an_interrupted_delete_names_its_queue(
@@ -83,4 +84,4 @@ def test_an_interrupted_delete_names_its_queue(
     fill(client, prefix)
     client.put_many({f"{prefix}~{number:05}": "" for number in range(10_001)})
     asyncio.run(main())
-    assert f"the queue {prefix[:-1]!r}" in caplog.text
+    assert f'the queue "{prefix[:-1]}"' in caplog.text

@@ -314,10 +314,15 @@ export abstract class Client extends Reader implements AsyncDisposable {
   /**
    * Deletes the keys of a range, not atomically, and returns their number. It spares the keys that are written after it
    * has returned. The range must have a bound. After an error, call it again. `timeout` applies to each of its
-   * requests. A queue in the range loses its jobs, with a warning, unless `keepQueues` is set.
+   * requests. It spares queues and held locks, with a warning unless `keepQueues` is set. `deleteQueues` also deletes
+   * each queue that lies wholly in the range, and counts its jobs.
    */
-  async deleteRange(range: KeyRange, options: CallOptions & { keepQueues?: boolean } = {}): Promise<number> {
+  async deleteRange(
+    range: KeyRange,
+    options: CallOptions & { deleteQueues?: boolean; keepQueues?: boolean } = {},
+  ): Promise<number> {
     this.#cluster.options.check('deleteRange', options);
+    if (options.deleteQueues && options.keepQueues) throw new RequestError('pass either deleteQueues or keepQueues');
     const bounds = exactRange(range);
     if (Object.values(bounds).every((bound) => bound.length === 0)) {
       throw new RequestError('deleteRange needs a prefix or a bound that is not empty');
@@ -327,7 +332,9 @@ export abstract class Client extends Reader implements AsyncDisposable {
       this.#cluster.options.warn(`${name} of deleteRange is empty, which widens the range: pass a value or omit it`);
     }
     const queues = new Set<string>();
-    const query = { ...rangeInUrl(bounds), keep_queues: options.keepQueues ? 'true' : undefined };
+    const report = options.keepQueues ? undefined : warn;
+    // A node of 0.4.0 spares queues only on request.
+    const query = { ...rangeInUrl(bounds), [options.deleteQueues ? 'delete_queues' : 'keep_queues']: 'true' };
     const request = { method: 'DELETE', path: '/v1/range', query } as const;
     const send = (cursor?: string) => fetchChange<Wire['RangeDeleted']>(this.#cluster, options, request, cursor);
     let total = 0;
@@ -337,10 +344,11 @@ export abstract class Client extends Reader implements AsyncDisposable {
         throwPartial(error, total || undefined, 'keys were deleted'),
       );
       total += page.deleted;
-      for (const queue of page.queues?.filter((name) => !queues.has(name)) ?? []) {
+      for (const queue of page.spared_queues?.filter((name) => !queues.has(name)) ?? []) {
         queues.add(queue);
-        warn(`the deleted range included the queue "${queue}"; to spare its jobs, pass keepQueues: true`);
+        report?.(`the range delete spared the queue "${queue}"; to delete it, pass deleteQueues: true`);
       }
+      if (page.spared_locks) report?.(`the range delete spared held locks: ${page.spared_locks}`);
       cursor = page.cursor ?? undefined;
     } while (cursor !== undefined);
     return total;

@@ -34,7 +34,7 @@ const GUARDS: Record<string, string> = {
 const PERMISSIONS = ['overwrite', 'upsert'];
 
 /** An `undefined` in these drops a restriction. In others, such as `cursor`, it is routine. */
-const NEED_VALUES = names('ifVersion ifValue ifExists atLeast atMost fence where ids dead keepQueues');
+const NEED_VALUES = names('ifVersion ifValue ifExists atLeast atMost fence where ids dead keepQueues deleteQueues');
 
 const BOUNDS = names('prefix start end');
 
@@ -72,7 +72,7 @@ const METHODS = {
   moveTotal: takes('write', CALL),
   touch: takes('write', CALL),
   persist: takes('write', CALL),
-  deleteRange: takes('bulkDelete', `keepQueues ${CALL}`),
+  deleteRange: takes('bulkDelete', `deleteQueues keepQueues ${CALL}`),
   batch: takes('write', `atomic idempotencyKey ${CALL}`),
   transact: takes('write', `fence idempotencyKey ${CALL}`),
   wasApplied: takes('other', CALL),

@@ -452,6 +452,7 @@ export interface components {
             key?: string | null;
             key_base64?: string;
             leader_node?: number;
+            lock_held?: boolean;
             log_time_ms?: number;
             message: string;
             name: string;
@@ -949,6 +950,7 @@ export interface components {
         };
         QueueChanged: {
             cursor?: string | null;
+            error?: components["schemas"]["ErrorDetail"] | null;
             jobs: number;
             more: boolean;
         };
@@ -1049,7 +1051,10 @@ export interface components {
         RangeDeleted: {
             cursor: string | null;
             deleted: number;
+            error?: components["schemas"]["ErrorDetail"] | null;
             queues?: string[];
+            spared_locks?: number | null;
+            spared_queues?: string[];
         };
         RangeToLock: {
             end?: string | null;

@@ -1,6 +1,8 @@
 //! The failure of a request: a code for programs and a message for users. It leaves the node as an `Error` frame.
 
-use krita_proto::error::{ErrorCode, KEY_REUSED_ADVICE, READ_ONLY_ADVICE, RetryRule, says_read_only};
+use krita_proto::error::{
+    ErrorCode, KEY_REUSED_ADVICE, LOCK_HELD_ADVICE, READ_ONLY_ADVICE, RetryRule, says_read_only,
+};
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::{self, ErrorCause};
@@ -28,6 +30,8 @@ pub struct Failure {
     pub contended: bool,
     /// For `InvalidArgument`, true if the idempotency key was already used for a different request.
     pub idempotency_key_reused: bool,
+    /// For `InvalidArgument`, true if the key of `operation` is a held lock.
+    pub lock_held: bool,
     /// For `PermissionDenied`, true if the cluster is a standby or was demoted, so that no token may write.
     pub read_only: bool,
     /// True if other steps of the request may have been applied, which makes its outcome unknown whatever the code.
@@ -50,6 +54,8 @@ impl Failure {
             READ_ONLY_ADVICE
         } else if self.idempotency_key_reused {
             KEY_REUSED_ADVICE
+        } else if self.lock_held {
+            LOCK_HELD_ADVICE
         } else {
             self.code.row().advice
         }
@@ -74,6 +80,7 @@ impl Failure {
             log_time_ms: 0,
             contended: false,
             idempotency_key_reused: false,
+            lock_held: false,
             read_only: false,
             partly_applied: false,
             settled: false,
@@ -250,6 +257,7 @@ impl Failure {
             log_time_ms: error.log_time_ms,
             contended: error.contended,
             idempotency_key_reused: error.idempotency_key_reused,
+            lock_held: error.lock_held,
             unique_index: error.unique_index.map(String::into_boxed_str),
         }
     }
@@ -267,6 +275,7 @@ impl Failure {
             log_time_ms: self.log_time_ms,
             contended: self.contended,
             idempotency_key_reused: self.idempotency_key_reused,
+            lock_held: self.lock_held,
             read_only: self.read_only,
             rate_limited: self.code == ErrorCode::RateLimited,
             unique_index: self.unique_index.as_deref().map(str::to_owned),

@@ -13,7 +13,6 @@ use krita_node_api::access::{Auditor, Authorizer, Caller};
 use krita_node_api::context::RunningConfig;
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::metrics::{CoreMetrics, RequestMeter};
-use krita_node_api::range::delete::Bounding;
 use krita_node_api::request::{ShardOperation, ShardRequest};
 use krita_node_api::responder::{ReplySink, Responder};
 use krita_node_api::tracer::Span;
@@ -180,16 +179,7 @@ impl Executor {
             Some(Err(failure)) => Err(failure),
             None => {
                 let timeout = self.default_timeout();
-                match RangeRequest::authorize(
-                    &self.authorizer,
-                    caller,
-                    kind,
-                    &body,
-                    timeout,
-                    Bounding::OnRequest,
-                )
-                .transpose()?
-                {
+                match RangeRequest::authorize(&self.authorizer, caller, kind, &body, timeout).transpose()? {
                     Some(request) => {
                         let timeout = limit.map_or(request.timeout(), |limit| limit.min(request.timeout()));
                         let (tenant, span) = (caller.tenant(), caller.span().cloned());

@@ -57,6 +57,7 @@ mod survey;
 #[cfg(test)]
 mod testing;
 mod throttle;
+mod unfinished;
 mod version_floors;
 mod watch_memory;
 mod watching;

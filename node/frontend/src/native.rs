@@ -14,7 +14,6 @@ use krita_node_api::access::{Auditor, Authorizer, Caller};
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::context::{Lifecycle, LocalNode, MetaView, RunningConfig};
 use krita_node_api::metrics::{CoreMetrics, FrontEnd, Limit, Measured};
-use krita_node_api::range::delete::Bounding;
 use krita_node_api::request::ShardRequest;
 use krita_node_api::request::long_poll::LongPoll;
 use krita_node_api::responder::{ReplySink, Responder};
@@ -453,14 +452,8 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
     /// Handles a client's request that no single shard serves.
     fn on_unrouted_request(&self, session: &Session, frame: Frame) {
         let (kind, timeout_default) = (frame.kind, self.running.request_timeout());
-        let authorized = RangeRequest::authorize(
-            &self.authorizer,
-            &session.caller,
-            kind,
-            &frame.body,
-            timeout_default,
-            Bounding::Always,
-        );
+        let authorized =
+            RangeRequest::authorize(&self.authorizer, &session.caller, kind, &frame.body, timeout_default);
         let Some(authorized) = authorized else { return self.on_node_request(session, frame) };
         let measured = self.measure(session, &frame);
         let changes_data = authorized.as_ref().is_ok_and(RangeRequest::changes_data);

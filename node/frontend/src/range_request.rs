@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_node_api::access::{Authorizer, Caller};
 use krita_node_api::queue::request::QueueRequest;
-use krita_node_api::range::delete::{Bounding, RangeDelete};
+use krita_node_api::range::delete::RangeDelete;
 use krita_node_api::range::query::ClientQuery;
 use krita_node_base::failure::Failure;
 use krita_proto::frame::FrameKind;
@@ -28,7 +28,6 @@ impl RangeRequest {
         kind: FrameKind,
         body: &Bytes,
         timeout_default: Duration,
-        bounding: Bounding,
     ) -> Option<Result<Self, Failure>> {
         match kind {
             FrameKind::Query => Some(
@@ -37,7 +36,7 @@ impl RangeRequest {
                     .map(Self::Query),
             ),
             FrameKind::DeleteRange => Some(
-                RangeDelete::authorize(authorizer, caller, body, timeout_default, bounding)
+                RangeDelete::authorize(authorizer, caller, body, timeout_default)
                     .map(Rc::new)
                     .map(Self::Delete),
             ),

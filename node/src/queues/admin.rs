@@ -370,6 +370,19 @@ impl<Q: Requests> Administrator<Q> {
         Ok(reply)
     }
 
+    /// Deletes a queue with the bound of a range delete, which every shard of its partitions has passed.
+    pub(crate) async fn delete_up_to(
+        &self,
+        queue: &str,
+        bound: u64,
+        deadline: Instant,
+    ) -> Result<v1::ChangeQueueReply, Failure> {
+        let mut bounds = self.next_versions(queue, deadline).await?;
+        bounds.iter_mut().for_each(|(_, before_version)| *before_version = bound.saturating_add(1));
+        let delete = Change::Purge(v1::QueuePurge { scope: v1::PurgeScope::Queue as i32 });
+        self.change(queue, &delete, &encode_bounds(&bounds), deadline).await
+    }
+
     /// For each partition, a version above those of the sends and nacks that were acknowledged before this call.
     async fn next_versions(&self, queue: &str, deadline: Instant) -> Result<Vec<(u32, u64)>, Failure> {
         let request = v1::QueuePartition {

@@ -13,7 +13,7 @@ use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
-use krita_runtime::TaskClass;
+use krita_runtime::{Instant, TaskClass};
 
 use crate::core::Core;
 use crate::transaction::{fan_out_step, step_message_for_part};
@@ -86,5 +86,14 @@ impl Requests for Rc<Core> {
 
     async fn batch(&self, request: v1::Batch) -> Result<v1::BatchReply, Failure> {
         self.router.ask(&request).await
+    }
+
+    async fn delete_queue(
+        &self,
+        queue: &str,
+        bound: u64,
+        deadline: Instant,
+    ) -> Result<v1::ChangeQueueReply, Failure> {
+        self.queues.admin.delete_up_to(queue, bound, deadline).await
     }
 }

@@ -682,7 +682,8 @@ pub struct FieldIncrement {
 /// leader and are granted in order. Requires read and write permission.
 ///
 /// A lease ends when it is deleted, or when its TTL has passed since the last renewal, both in log time and on a
-/// monotonic clock. A jump of a wall clock cannot end it early. To release it, delete the key with `if_version`. To
+/// monotonic clock. A jump of a wall clock cannot end it early. To release or break it, delete the key with
+/// `if_version`. From feature version 24, any other write to the key fails with `Error.lock_held`. To
 /// commit only while it is held, add a check of its version to a transaction.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Acquire {
@@ -1388,9 +1389,11 @@ pub mod json_scalar {
     }
 }
 /// Deletes one page of keys from a range, across all shards. Any node serves it. To delete the whole range, send the
-/// request again with the reply's `cursor` until that is empty. The deletion is not atomic: every key that existed at
-/// the start and was not written meanwhile is deleted, but keys that were written meanwhile may or may not be deleted.
-/// With `cursor_first`, a request is safe to repeat. Requires read and write permission.
+/// request again with the reply's `cursor` until that is empty. The first request deletes nothing: its cursor covers the
+/// keys that exist then, so that no late attempt deletes a later one. The deletion is not atomic, and spares queues and
+/// held locks. Requires read and write permission.
+///
+/// In gRPC, an unfinished delete has the status FAILED_PRECONDITION, and its cursor in the metadata "krita-cursor".
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteRange {
     /// `start`, `end` and `prefix` are as in Query. If all three are empty, `all` must be set.
@@ -1409,31 +1412,36 @@ pub struct DeleteRange {
     /// Timeout in milliseconds; 0 = the server's default.
     #[prost(uint32, tag = "6")]
     pub timeout_ms: u32,
-    /// Spare the jobs and settings of the queues in the range. Requires feature version 21. Releases before 0.3.0 ignore
-    /// this field: if the node may run one, also start with the cursor "keep-queues", which it obeys or rejects.
+    /// Spare the queues in the range, which is the default. Release 0.4.0 spares them only with this field.
     #[prost(bool, tag = "7")]
     pub keep_queues: bool,
-    /// Only in the native protocol: the caller reads `DeleteRangeReply.queues`. Otherwise the reply's cursor lists those
-    /// queues too, as clients before 0.3.0 expect.
+    /// Only for nodes of 0.4.0, which otherwise list the deleted queues in the reply's cursor.
     #[prost(bool, tag = "8")]
     pub reads_queues: bool,
-    /// If `cursor` is empty, only return a cursor for the keys that exist now. A request with that cursor or a later one
-    /// then never deletes a key that was written after this reply, however late it arrives. The native protocol implies
-    /// this option. It has no effect below feature version 23.
+    /// In gRPC, reply to an unfinished delete with OK and a cursor. The caller must follow it.
     #[prost(bool, tag = "9")]
     pub cursor_first: bool,
+    /// Also delete each queue that lies wholly in the range, like PURGE_SCOPE_QUEUE. Requires feature version 24.
+    #[prost(bool, tag = "10")]
+    pub delete_queues: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteRangeReply {
-    /// The number of keys that this request deleted.
+    /// The number of keys and jobs that this request deleted.
     #[prost(uint64, tag = "1")]
     pub deleted: u64,
     /// Empty = the end of the range.
     #[prost(string, tag = "2")]
     pub cursor: ::prost::alloc::string::String,
-    /// Up to 16 queues whose jobs or settings this request deleted. Since release 0.3.0.
+    /// Up to 16 queues that this request deleted.
     #[prost(string, repeated, tag = "3")]
     pub queues: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Up to 16 queues that this request spared.
+    #[prost(string, repeated, tag = "4")]
+    pub spared_queues: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The number of held locks that this request spared.
+    #[prost(uint64, tag = "5")]
+    pub spared_locks: u64,
 }
 /// Lists the secondary indexes whose prefixes the caller may read, with their progress. Any node serves it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1775,8 +1783,9 @@ pub struct PeekJobsReply {
     #[prost(string, tag = "2")]
     pub cursor: ::prost::alloc::string::String,
 }
-/// Changes a queue. Any node serves it. With `cursor_first`, a request is safe to repeat. Requires read and write
-/// permission on the queue.
+/// Changes a queue. Any node serves it. Requires read and write permission on the queue. Like a DeleteRange, a redrive
+/// or a purge first returns only a cursor for the jobs that exist then, and has an error status in gRPC until it is
+/// finished.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangeQueue {
     #[prost(bytes = "bytes", tag = "1")]
@@ -1784,16 +1793,15 @@ pub struct ChangeQueue {
     /// Timeout in milliseconds; 0 = the server's default.
     #[prost(uint32, tag = "5")]
     pub timeout_ms: u32,
-    /// Continues the change: the cursor of the previous reply. Empty = the jobs that exist when this request arrives.
+    /// Continues the change: the cursor of the previous reply. Empty = the first request.
     #[prost(string, tag = "6")]
     pub cursor: ::prost::alloc::string::String,
     /// Instead of a change: the `receive_id` of a ReceiveJobs whose reply the caller will not use. It claims no more jobs,
     /// and those that it has claimed are released.
     #[prost(uint64, tag = "7")]
     pub withdraw: u64,
-    /// If `cursor` is empty, only return a cursor for the jobs that exist now, so that no retry of the redrive or purge
-    /// includes later ones. The cursor of `configure` applies the change at most once. Releases before 0.3.0 know this
-    /// option only as the cursor "start".
+    /// For a redrive or a purge, as in DeleteRange. For `configure` without a cursor, only return a cursor, with which the
+    /// change is applied at most once.
     #[prost(bool, tag = "8")]
     pub cursor_first: bool,
     #[prost(oneof = "change_queue::Change", tags = "2, 3, 4")]
@@ -1835,7 +1843,7 @@ pub struct ChangeQueueReply {
     /// After `configure`: the new settings, or with `more` the current ones. Every field is set.
     #[prost(message, optional, tag = "3")]
     pub settings: ::core::option::Option<QueueSettings>,
-    /// With `more`, if the request had or asked for a cursor: that of the next request. Empty below feature version 21.
+    /// With `more`: the cursor of the next request. Empty below feature version 21.
     #[prost(string, tag = "4")]
     pub cursor: ::prost::alloc::string::String,
 }
@@ -1984,6 +1992,9 @@ pub struct Error {
     /// Why the error is OVERLOADED or UNAVAILABLE. Since release 0.4.0.
     #[prost(enumeration = "ErrorCause", tag = "13")]
     pub cause: i32,
+    /// INVALID_ARGUMENT: the key of `operation` is a held lock, which no plain write changes. Since release 0.5.0.
+    #[prost(bool, tag = "14")]
+    pub lock_held: bool,
     /// Set if the error is RATE_LIMITED. In the native protocol, `code` is then OVERLOADED, which released clients retry.
     #[prost(bool, tag = "48")]
     pub rate_limited: bool,

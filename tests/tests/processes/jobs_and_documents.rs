@@ -2,10 +2,8 @@
 
 #![allow(clippy::disallowed_methods, reason = "this test drives real processes")]
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use krita_proto::range_delete::with_report;
 use krita_tests::process::{Cluster, command_path};
 use krita_tests::rest::Rest;
 use kritaclient::blocking::Client;
@@ -73,26 +71,36 @@ fn only_untyped_scans_and_exports_return_jobs() {
 }
 
 #[test]
-fn range_delete_names_a_queue_or_spares_it() {
+fn range_delete_spares_queues_and_locks_and_says_so() {
     let cluster = Cluster::start_automatic(1);
     let client = Client::connect(cluster.client_options().timeout(WAIT)).unwrap();
     let rest = Rest::of(&cluster, 1);
-    let delete = |more: &str| rest.call("DELETE", &format!("/v1/range?prefix=orders/{more}"), &[], b"");
     fill(&client);
-    // This is the last request of a released client, which does not know the report.
-    let cursor = with_report(&BTreeSet::from(["orders".to_owned()]), "");
-    assert_eq!(
-        delete(&format!("&cursor={cursor}")).expect(200).json(),
-        json!({ "deleted": 0, "cursor": null })
-    );
-    delete("&cursor=d&keep_queues=true").expect(400);
-    assert!(run(&cluster, "delete --prefix ord --dry-run").1.contains("the queue \"orders\""));
+    let lock = client.lock("orders/import", WAIT).unwrap();
+    for line in ["delete --prefix ord --dry-run", "delete --prefix ord --yes"] {
+        let (result, notes) = run(&cluster, line);
+        assert!(result.ends_with(" 3 keys\n"), "{result}");
+        assert!(
+            notes.contains("spares the queue \"orders\"") && notes.contains("spares 1 held lock"),
+            "{notes}"
+        );
+    }
     assert_eq!(run(&cluster, "delete --prefix orders/a --dry-run").1, "");
-    assert_eq!(run(&cluster, "delete --prefix ord --dry-run --keep-queues").0.trim(), "would delete 3 keys");
-    assert_eq!(run(&cluster, "delete --prefix ord --yes --keep-queues").0.trim(), "deleted 3 keys");
-    assert_eq!(client.delete_to_end(&mut RangeDelete::prefix("~queues/").keep_queues()).unwrap(), 0);
-    assert!(client.count(ScanOptions::prefix("orders/")).unwrap() >= JOBS);
-    assert!(run(&cluster, "delete --prefix ord --yes").1.contains("the queue \"orders\""));
+    assert_eq!(
+        rest.call("DELETE", "/v1/range?prefix=orders/&keep_queues=true", &[], b"").expect(200).json(),
+        json!({ "deleted": 0, "cursor": null, "spared_queues": ["orders"], "spared_locks": 1 })
+    );
+    assert_eq!(client.delete_to_end(&mut RangeDelete::prefix("~queues/").delete_queues()).unwrap(), 0);
+    // The first request of a purge is no success, because it deletes nothing.
+    assert!(rest.call("DELETE", "/v1/queues/orders/jobs", &[], b"").expect(428).json()["cursor"].is_string());
+    assert_eq!(client.queue("orders").info().unwrap().counts.unwrap().depth(), JOBS);
+    let (result, notes) = run(&cluster, "delete --prefix ord --yes --delete-queues");
+    assert!(
+        result == format!("deleted {JOBS} keys\n") && notes.contains("deletes the queue"),
+        "{result} {notes}"
+    );
+    assert_eq!(client.queue("orders").info().unwrap().counts.unwrap().depth(), 0);
+    assert_eq!(client.get("orders/import").unwrap().unwrap().version, lock.fence().number());
 }
 
 #[test]
@@ -122,8 +130,6 @@ fn delete_command_names_a_queue_or_spares_it_below_feature_21() {
     let before = queries();
     assert_eq!(run(&cluster, "delete --prefix ord --dry-run --keep-queues").0.trim(), "would delete 3 keys");
     assert_eq!(queries(), before);
-    run(&cluster, "delete --prefix ord --dry-run");
-    assert_ne!(queries(), before);
     assert_eq!(run(&cluster, "delete --prefix ord --yes --keep-queues").0.trim(), "deleted 3 keys");
     assert!(run(&cluster, "delete --prefix ord --yes").1.contains("the queue \"orders\""));
 }

@@ -118,7 +118,7 @@ fn work_command_reports_a_failed_ack_or_nack() {
     let client = Client::connect(cluster.client_options().timeout(WAIT)).unwrap();
     for code in [0, 1] {
         client.queue("lost").send(NewJob::new("job")).unwrap();
-        let script = format!(r#""$0" delete --prefix lost/ --yes; exit {code}"#);
+        let script = format!(r#""$0" delete --prefix lost/ --delete-queues --yes; exit {code}"#);
         let mut command = Command::new(&program);
         command.args(["queue", "work", "lost", "--wait", "1s", "--", "sh", "-c", &script]).arg(&program);
         let output = with_cluster(&mut command, &cluster).output().unwrap();

@@ -473,8 +473,11 @@ pub struct DeleteArguments {
     #[arg(long, value_name = "KEY", conflicts_with_all = ["key", "if_version", "if_value", "idempotency_key"])]
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     pub end: Option<String>,
-    /// Spare the jobs and settings of the queues in the range.
+    /// Also delete each queue that lies wholly in the range, with its jobs and settings.
     #[arg(long, conflicts_with = "key")]
+    pub delete_queues: bool,
+    /// Spare the queues in the range, which is the default, without a note.
+    #[arg(long, conflicts_with_all = ["key", "delete_queues"])]
     pub keep_queues: bool,
     /// Decode the key, prefix or range bounds from base64 (RFC 4648).
     #[arg(long)]

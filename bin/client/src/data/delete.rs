@@ -1,15 +1,15 @@
 //! `delete --prefix`, `--start` and `--end`: deletes a range of keys across all shards.
 //!
-//! It is not atomic. After an interruption, the same command deletes the rest. The servers count and delete the keys;
-//! if the cluster's release cannot, the command lists the keys and deletes them in batches.
+//! It is not atomic, and spares queues and held locks. After an interruption, the same command deletes the rest. The
+//! servers delete the keys; if the cluster's release cannot, the command lists the keys and deletes them in batches.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use krita_proto::feature::Feature;
 use krita_proto::keys::prefix_end;
 use krita_proto::queue::{PARTITIONS, partition_prefix};
 use krita_proto::queue_keys::is_queue_key;
+use krita_proto::range_delete::covers_queue;
 use krita_toolkit::chunks::{self, OnTimeout};
 use krita_toolkit::scan::ResumingScan;
 use kritaclient::blocking::Client;
@@ -31,8 +31,6 @@ const BATCH_KEYS: usize = 1_000;
 /// How many consecutive requests may find the cluster unavailable. Each gets the full timeout.
 const ATTEMPTS: u32 = 5;
 
-const KEEP_ADVICE: &str = "to spare the jobs of queues, use --keep-queues";
-
 /// Deletes the keys, or counts them.
 pub(super) fn range(delete: &DeleteArguments, target: &Target, print: &mut Printer<'_>) -> Result {
     let selection = Selection::new(delete)?;
@@ -46,28 +44,29 @@ pub(super) fn range(delete: &DeleteArguments, target: &Target, print: &mut Print
         note::say(format_args!("warning: the prefix is empty, so it matches {which}"));
     }
     let client = target.client()?;
-    if !delete.keep_queues && (delete.dry_run || !delete.yes || !knows_queues(client)) {
+    let (mut jobs, mut noted) = (0, BTreeSet::new());
+    if delete.dry_run || !delete.yes {
         // A cluster that cannot list queues can still delete keys.
-        for queue in client.list_queues().unwrap_or_default().iter().filter(|it| selection.overlaps(&it.name))
+        for queue in
+            client.list_queues().unwrap_or_default().into_iter().filter(|it| selection.overlaps(&it.name))
         {
-            note::say(format_args!(
-                "warning: the range includes the queue \"{}\"; {KEEP_ADVICE}",
-                queue.name
-            ));
+            selection.note_queue(&queue.name);
+            let counts = queue.counts.filter(|_| selection.deletes(&queue.name)).unwrap_or_default();
+            jobs += counts.depth() + counts.dead;
+            noted.insert(queue.name);
         }
     }
     let (verb, keys) = if delete.dry_run {
-        ("would delete", count(client, &selection)?)
+        ("would delete", jobs + count_exactly(client, &selection)?)
     } else {
-        let total = (!delete.yes).then(|| count(client, &selection)).transpose()?;
-        let progress = match total {
-            Some(total) => {
-                confirm(&format!("delete {which} (currently {total})"))?;
-                Progress::of_keys("deleting", total)
+        let progress = match (!delete.yes).then(|| count(client, &selection)).transpose()? {
+            Some(keys) => {
+                confirm(&format!("delete {which} (currently {})", keys + jobs))?;
+                Progress::of_keys("deleting", keys + jobs)
             }
             None => Progress::of_unknown("deleting"),
         };
-        ("deleted", remove(client, &selection, target.on_timeout(), &progress)?)
+        ("deleted", remove(client, &selection, target.on_timeout(), &progress, noted)?)
     };
     Ok(print.result(
         |out| writeln!(out, "{verb} {keys} keys"),
@@ -86,7 +85,8 @@ struct Selection {
     /// The flags that were given, with their decoded values.
     flags: Vec<(&'static str, Bytes)>,
     range: ScanOptions,
-    keeps_queues: bool,
+    deletes_queues: bool,
+    notes_queues: bool,
 }
 
 impl Selection {
@@ -106,7 +106,8 @@ impl Selection {
         Ok(Self {
             flags: flags.collect::<Result<_, _>>()?,
             range: narrowed(prefix, [&delete.start, &delete.end], decode)?.keys_only(),
-            keeps_queues: delete.keep_queues,
+            deletes_queues: delete.delete_queues,
+            notes_queues: !delete.keep_queues,
         })
     }
 
@@ -118,12 +119,26 @@ impl Selection {
         prefixes.any(|prefix| *start < prefix_end(&prefix) && (end.is_empty() || start.max(&prefix) < end))
     }
 
-    /// Lists the keys, for a cluster that cannot count or delete them itself.
-    fn keys(&self, client: &Client) -> impl Iterator<Item = Result<Bytes, Error>> {
-        let keys = ResumingScan::new(client, self.range.clone()).map(|item| Ok(item?.0));
-        keys.filter(|key: &Result<Bytes, Error>| {
-            !(self.keeps_queues && key.as_deref().is_ok_and(is_queue_key))
-        })
+    fn deletes(&self, queue: &str) -> bool {
+        self.deletes_queues && covers_queue(&self.range.start, &self.range.end, queue)
+    }
+
+    /// Says what becomes of a queue that has keys in the range.
+    fn note_queue(&self, queue: &str) {
+        let (verb, reason) = match self.deletes_queues {
+            _ if !self.notes_queues => return,
+            true if self.deletes(queue) => ("deletes", ""),
+            true => ("spares", ", because only a part of it is in the range"),
+            false => ("spares", "; to delete it, use --delete-queues"),
+        };
+        note::say(format_args!("this {verb} the queue \"{queue}\"{reason}"));
+    }
+
+    /// Lists the keys outside queues, each with whether it is a held lock.
+    fn keys(&self, client: &Client) -> impl Iterator<Item = Result<(Bytes, bool), Error>> {
+        let items = ResumingScan::new(client, self.range.clone());
+        let keys = items.filter(|item| !item.as_ref().is_ok_and(|(key, _)| is_queue_key(key)));
+        keys.map(|item| item.map(|(key, record)| (key, record.deadline.is_some_and(|it| it.is_lease))))
     }
 
     fn description(&self) -> String {
@@ -142,39 +157,53 @@ fn needs_upgrade(error: &Error) -> bool {
     error.code() == ErrorCode::NotReady
 }
 
-/// Whether all nodes can leave queues out of a count, and report those that they delete.
-fn knows_queues(client: &Client) -> bool {
-    client.feature_version().is_ok_and(|feature| feature >= Feature::QueueAwareDeletes.version())
+fn note_locks(locks: u64) {
+    if locks > 0 {
+        note::say(format_args!("this spares {locks} held {}", if locks == 1 { "lock" } else { "locks" }));
+    }
 }
 
+/// Counts the keys outside queues on the servers. That is quick, but includes held locks.
 fn count(client: &Client, selection: &Selection) -> Result<u64> {
-    let count_by_key = || Ok(selection.keys(client).try_fold(0, |keys, item| item.map(|_| keys + 1))?);
-    if selection.keeps_queues && !knows_queues(client) {
-        return count_by_key();
-    }
     let mut query = Query::from(selection.range.clone());
-    query.includes_queues = !selection.keeps_queues;
+    query.includes_queues = false;
     match client.count(query) {
-        Err(error) if needs_upgrade(&error) => count_by_key(),
+        Err(error) if needs_upgrade(&error) => count_exactly(client, selection),
         keys => Ok(keys?),
     }
 }
 
+/// Counts the keys that the delete would remove outside queues.
+fn count_exactly(client: &Client, selection: &Selection) -> Result<u64> {
+    let (mut keys, mut locks) = (0, 0);
+    for item in selection.keys(client) {
+        *(if item?.1 { &mut locks } else { &mut keys }) += 1;
+    }
+    note_locks(locks);
+    Ok(keys)
+}
+
 /// Deletes the selected keys, and returns how many were deleted.
-fn remove(client: &Client, selection: &Selection, on_timeout: OnTimeout, progress: &Progress) -> Result<u64> {
+fn remove(
+    client: &Client,
+    selection: &Selection,
+    on_timeout: OnTimeout,
+    progress: &Progress,
+    mut noted: BTreeSet<String>,
+) -> Result<u64> {
     let range = &selection.range;
     let mut delete = match range.start.is_empty() && range.end.is_empty() {
         true => RangeDelete::all(),
         false => RangeDelete::range(range.start.clone(), range.end.clone()),
     };
-    if selection.keeps_queues {
-        delete = delete.keep_queues();
+    if selection.deletes_queues {
+        delete = delete.delete_queues();
     }
-    let (mut failures, mut warned) = (0, BTreeSet::new());
+    let mut failures = 0;
     while !delete.is_done() {
         match client.delete_next(&mut delete) {
             Ok(()) => failures = 0,
-            Err(error) if needs_upgrade(&error) => {
+            Err(error) if needs_upgrade(&error) && !selection.deletes_queues => {
                 return remove_by_key(client, selection, delete.deleted(), on_timeout, progress);
             }
             Err(error) if on_timeout.ends_command(&error) => {
@@ -183,11 +212,14 @@ fn remove(client: &Client, selection: &Selection, on_timeout: OnTimeout, progres
             Err(Error::Unavailable(_)) if failures + 1 < ATTEMPTS => failures += 1,
             Err(error) => return Err(interrupted(delete.deleted(), error)),
         }
-        for queue in delete.queues().filter(|queue| warned.insert((*queue).to_owned())) {
-            note::say(format_args!("warning: deleting the jobs of the queue \"{queue}\"; {KEEP_ADVICE}"));
+        for queue in
+            delete.queues().chain(delete.spared_queues()).filter(|queue| noted.insert((*queue).to_owned()))
+        {
+            selection.note_queue(queue);
         }
         progress.at(delete.deleted());
     }
+    note_locks(delete.spared_locks());
     Ok(delete.deleted())
 }
 
@@ -198,7 +230,8 @@ fn remove_by_key(
     on_timeout: OnTimeout,
     progress: &Progress,
 ) -> Result<u64> {
-    let mut items = selection.keys(client);
+    let mut items =
+        selection.keys(client).filter(|item| !matches!(item, Ok((_, true)))).map(|item| Ok(item?.0));
     loop {
         let batch: Result<Vec<Bytes>, Error> = items.by_ref().take(BATCH_KEYS).collect();
         let batch = batch.map_err(|error| interrupted(removed, error))?;

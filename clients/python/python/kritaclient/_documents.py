@@ -181,20 +181,30 @@ class RangeAndIndexMethods(Runner):
     _handle: _native.Handle
 
     @guarded()
-    async def delete_prefix(self, prefix: Bytes, *, keep_queues: bool = False, timeout: float | None = None) -> int:
+    async def delete_prefix(
+        self, prefix: Bytes, *, delete_queues: bool = False, keep_queues: bool = False, timeout: float | None = None
+    ) -> int:
         """Deletes the keys that start with ``prefix``, which must not be empty. Returns their number.
 
         It is not atomic. Every key that existed before the call and was not written during it is deleted, and others
-        may be. After an error, call it again. It requires both read and write permission.
+        may be. After an error, call it again. It requires both read and write permission. It spares queues and held
+        locks, with a warning.
 
-        :param keep_queues: spare the queues in the range. Otherwise their jobs are deleted, with a warning.
+        :param delete_queues: also delete each queue that lies wholly in the range. Each job counts as a key.
+        :param keep_queues: omit the warning.
         :param timeout: the timeout for each of its requests.
         """
-        return await _delete(self, *self._handle.delete_range(_calls.data_of(prefix), None, None, keep_queues, timeout))
+        return await _delete(self, (_calls.data_of(prefix), None, None), delete_queues, keep_queues, timeout)
 
     @guarded()
     async def delete_range(
-        self, start: Bytes | None, end: Bytes | None, *, keep_queues: bool = False, timeout: float | None = None
+        self,
+        start: Bytes | None,
+        end: Bytes | None,
+        *,
+        delete_queues: bool = False,
+        keep_queues: bool = False,
+        timeout: float | None = None,
     ) -> int:
         """Like :meth:`delete_prefix`, for the keys from ``start`` (inclusive) to ``end`` (exclusive).
 
@@ -206,7 +216,7 @@ class RangeAndIndexMethods(Runner):
             if self._is_strict:
                 raise TypeError(message)
             _logger.warning(message)
-        return await _delete(self, *self._handle.delete_range(None, start, end, keep_queues, timeout))
+        return await _delete(self, (None, start, end), delete_queues, keep_queues, timeout)
 
     async def create_index(
         self,
@@ -263,13 +273,22 @@ class RangeAndIndexMethods(Runner):
         await self._run(self._handle.drop_index(name))
 
 
-async def _delete(client: Runner, call: _native.Call[int], queues: _native.DeletedQueues) -> int:
-    """Runs a range delete, and warns about its queues even if it fails or is interrupted."""
+async def _delete(
+    client: RangeAndIndexMethods,
+    keys: tuple[Bytes | None, Bytes | None, Bytes | None],
+    delete_queues: bool,
+    keep_queues: bool,
+    timeout: float | None,
+) -> int:
+    """Deletes by prefix, start and end, and warns about what was spared even if that fails or is interrupted."""
+    if delete_queues and keep_queues:
+        raise TypeError("pass either delete_queues or keep_queues")
+    call, report = client._handle.delete_range(*keys, delete_queues, timeout)
     try:
         return await client._run(call)
     finally:
-        for queue in queues.names():
-            _logger.warning("the deleted range included the queue %r; to spare its jobs, pass keep_queues=True", queue)
+        for sentence in () if keep_queues else report.sentences():
+            _logger.warning(sentence)
 
 
 def _index_of(fields: dict[str, Any]) -> Index:

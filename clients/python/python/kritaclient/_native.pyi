@@ -18,7 +18,7 @@ __all__ = [
     "Attempt",
     "Call",
     "Completions",
-    "DeletedQueues",
+    "DeleteReport",
     "Delivery",
     "Handle",
     "Lock",
@@ -117,8 +117,8 @@ class Delivery:
     def discard(self) -> None: ...
 
 @final
-class DeletedQueues:
-    def names(self) -> list[str]: ...
+class DeleteReport:
+    def sentences(self) -> list[str]: ...
 
 @final
 class Receiver:
@@ -299,8 +299,8 @@ class Handle:
         self, key: Bytes, patch: _Patch, if_version: int | None, if_value: Bytes | None, timeout: float | None
     ) -> Call[int]: ...
     def delete_range(
-        self, prefix: Bytes | None, start: Bytes | None, end: Bytes | None, keep_queues: bool, timeout: float | None
-    ) -> tuple[Call[int], DeletedQueues]: ...
+        self, prefix: Bytes | None, start: Bytes | None, end: Bytes | None, delete_queues: bool, timeout: float | None
+    ) -> tuple[Call[int], DeleteReport]: ...
     def create_index(
         self, name: str, prefix: Bytes, fields: Sequence[_Path], unique: bool, per_tag: bool
     ) -> Call[None]: ...

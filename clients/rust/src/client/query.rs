@@ -65,7 +65,7 @@ impl Client {
     /// succeeded is deleted. The timeout applies to each of its requests. The count is too low if a request had to be
     /// repeated.
     ///
-    /// A queue in the range loses its jobs, and a warning is logged. [`RangeDelete::keep_queues`] spares it.
+    /// It spares queues and held locks, and logs a warning if it meets any. See [`RangeDelete::delete_queues`].
     ///
     /// # Errors
     /// Unlike with other writes, some keys may have been deleted. It is safe to repeat the call.
@@ -91,12 +91,7 @@ impl Client {
     }
 
     async fn delete_and_warn(&self, mut delete: RangeDelete) -> Result<u64> {
-        let warn = |queue: &str| {
-            tracing::warn!(
-                prefix = queue,
-                "a range delete included a queue; to spare its jobs, use keep_queues"
-            );
-        };
+        let warn = |notice: &str| tracing::warn!(key = notice, "a range delete spared queues or locks");
         self.delete_and_report(&mut delete, warn).await
     }
 
@@ -105,7 +100,8 @@ impl Client {
         self.delete_and_report(delete, |_| ()).await
     }
 
-    /// Like [`Client::delete_to_end`]. It reports each queue at once, because the call may fail or be dropped later.
+    /// Like [`Client::delete_to_end`]. It passes a sentence about each spared queue to `report` at once, because the
+    /// call may fail or be dropped later, and one about the spared locks at the end.
     #[doc(hidden)]
     pub async fn delete_and_report(
         &self,
@@ -115,8 +111,15 @@ impl Client {
         let mut reported = BTreeSet::new();
         while !delete.is_done() {
             let result = self.delete_next(delete).await;
-            delete.queues().filter(|queue| reported.insert((*queue).to_owned())).for_each(&mut report);
+            for queue in delete.spared_queues().filter(|queue| reported.insert((*queue).to_owned())) {
+                report(&format!(
+                    "the range delete spared the queue {queue:?}; to delete it, use delete_queues"
+                ));
+            }
             result.map_err(|error| partly_deleted(error, delete.deleted()))?;
+        }
+        if delete.spared_locks() > 0 {
+            report(&format!("the range delete spared held locks: {}", delete.spared_locks()));
         }
         Ok(delete.deleted())
     }

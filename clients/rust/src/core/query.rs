@@ -11,7 +11,7 @@ use krita_json::{Filter, Path, Projection};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::queue_keys::without_queues;
-use krita_proto::range_delete::{KEEP_QUEUES, add_to_report, read_report};
+use krita_proto::range_delete::{KEEP_QUEUES, WITH_QUEUES, add_to_report, read_report};
 use krita_proto::routing::SCAN_ITEMS_MAX;
 
 use crate::core::wire;
@@ -209,13 +209,15 @@ impl LocalEvaluation {
     }
 }
 
-/// The progress of deleting a range of keys.
+/// The progress of deleting a range of keys. It spares held locks, and by default queues.
 #[derive(Clone, Debug)]
 pub struct RangeDelete {
     template: wire::DeleteRange,
     position: Position,
     deleted: u64,
     queues: BTreeSet<String>,
+    spared_queues: BTreeSet<String>,
+    spared_locks: u64,
 }
 
 impl RangeDelete {
@@ -238,17 +240,36 @@ impl RangeDelete {
     fn new(template: wire::DeleteRange) -> Self {
         let is_empty = is_empty_range(&template.start, &template.end);
         let position = if is_empty { Position::End } else { Position::after(String::new()) };
-        Self { template, position, deleted: 0, queues: BTreeSet::new() }
+        Self {
+            template,
+            position,
+            deleted: 0,
+            queues: BTreeSet::new(),
+            spared_queues: BTreeSet::new(),
+            spared_locks: 0,
+        }
+        .keep_queues()
     }
 
-    /// Spares the jobs and settings of the queues in the range. A delete that has begun returns to the start of its
-    /// range. Below feature version 21, its requests fail.
+    /// Spares the queues in the range, which is the default. A delete that has begun returns to the start of its range.
     #[must_use]
     pub fn keep_queues(mut self) -> Self {
+        (self.template.keep_queues, self.template.delete_queues) = (true, false);
+        self.starting_with(KEEP_QUEUES)
+    }
+
+    /// Also deletes each queue that lies wholly in the range, with its jobs and settings. A delete that has begun
+    /// returns to the start of its range. Below feature version 24, its requests fail.
+    #[must_use]
+    pub fn delete_queues(mut self) -> Self {
+        (self.template.keep_queues, self.template.delete_queues) = (false, true);
+        self.starting_with(WITH_QUEUES)
+    }
+
+    /// An earlier release may ignore the fields for queues, but it obeys or rejects their cursors.
+    fn starting_with(mut self, cursor: &str) -> Self {
         if !self.is_done() {
-            self.template.keep_queues = true;
-            // An earlier release would ignore the field, but it obeys or rejects this cursor.
-            self.position = Position::after(KEEP_QUEUES.to_owned());
+            self.position = Position::after(cursor.to_owned());
         }
         self
     }
@@ -284,6 +305,8 @@ impl RangeDelete {
 
     pub(crate) fn wire_received(&mut self, mut reply: wire::DeleteRangeReply) -> Result<()> {
         add_to_report(&mut self.queues, reply.queues);
+        add_to_report(&mut self.spared_queues, reply.spared_queues);
+        self.spared_locks = self.spared_locks.saturating_add(reply.spared_locks);
         reply.cursor = read_report(&reply.cursor, &mut self.queues).to_owned();
         self.deleted = self.deleted.saturating_add(reply.deleted);
         // A node returns the same cursor if it has deleted only some of a page's keys.
@@ -294,9 +317,19 @@ impl RangeDelete {
         self.position.advance(reply.cursor)
     }
 
-    /// Up to 16 queues whose jobs or settings have been deleted so far. It requires feature version 21.
+    /// Up to 16 queues that have been deleted so far.
     pub fn queues(&self) -> impl Iterator<Item = &str> {
         self.queues.iter().map(String::as_str)
+    }
+
+    /// Up to 16 queues that have been spared so far.
+    pub fn spared_queues(&self) -> impl Iterator<Item = &str> {
+        self.spared_queues.iter().map(String::as_str)
+    }
+
+    /// The number of held locks that have been spared so far.
+    pub fn spared_locks(&self) -> u64 {
+        self.spared_locks
     }
 
     /// Whether the whole range is deleted.
@@ -304,7 +337,7 @@ impl RangeDelete {
         self.position.cursor().is_none()
     }
 
-    /// The number of keys deleted so far. It does not include the keys of a request whose reply was lost.
+    /// The number of keys and jobs deleted so far. It does not include the keys of a request whose reply was lost.
     pub fn deleted(&self) -> u64 {
         self.deleted
     }
@@ -456,7 +489,9 @@ mod tests {
     #[test]
     fn range_delete_follows_cursors_and_counts_the_deleted_keys() {
         let mut delete = RangeDelete::prefix("a");
-        for (sent, returned) in [("", "one")].into_iter().chain([("one", "one"); 5]).chain([("one", "")]) {
+        for (sent, returned) in
+            [(KEEP_QUEUES, "one")].into_iter().chain([("one", "one"); 5]).chain([("one", "")])
+        {
             assert_eq!(delete.request().unwrap().unwrap().cursor, sent);
             delete.received(v1::DeleteRangeReply { deleted: 3, cursor: returned.to_owned() }).unwrap();
         }
@@ -465,11 +500,13 @@ mod tests {
 
     #[test]
     fn range_delete_sends_and_reads_both_forms_of_its_options() {
-        let request = RangeDelete::prefix("a").keep_queues().wire_request().unwrap().unwrap();
+        let request = RangeDelete::prefix("a").wire_request().unwrap().unwrap();
         assert!(request.keep_queues && request.reads_queues && request.cursor == "keep-queues");
+        let request = RangeDelete::prefix("a").delete_queues().wire_request().unwrap().unwrap();
+        assert!(request.delete_queues && !request.keep_queues && request.cursor == "with-queues");
         let mut delete = RangeDelete::all();
         delete.received(v1::DeleteRangeReply { deleted: 1, cursor: "q61-d".into() }).unwrap();
-        let last = wire::DeleteRangeReply { deleted: 1, cursor: String::new(), queues: vec!["b".into()] };
+        let last = wire::DeleteRangeReply { deleted: 1, queues: vec!["b".into()], ..Default::default() };
         delete.wire_received(last).unwrap();
         assert!(delete.is_done());
         assert_eq!(delete.queues().collect::<Vec<_>>(), ["a", "b"]);

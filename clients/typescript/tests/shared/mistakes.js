@@ -174,6 +174,7 @@ test('jobs are not documents, and a range delete spares or names their queue', a
   assert.equal((await queue.info()).depth, 1);
   await db.deleteRange('beside/');
   assert.match(warn.mock.calls[0].arguments[0], /the queue "beside"/);
+  assert.equal(await db.deleteRange('beside/', { deleteQueues: true }), 1);
 });
 
 test('an aggregate reports the values that it skips', async (t) => {

@@ -125,7 +125,11 @@ impl QueueRequest {
                 check_change(&request)?;
                 let queue = authorized(OperationKind::ChangeQueue, &request.queue)?;
                 let command = match request.change {
-                    Some(change) if request.cursor_first && request.cursor.is_empty() => {
+                    // Without a cursor, a late attempt of a purge or a redrive would include later jobs.
+                    Some(change)
+                        if request.cursor.is_empty()
+                            && (request.cursor_first || !matches!(change, Change::Configure(_))) =>
+                    {
                         QueueCommand::Change { queue, change, cursor: START_CURSOR.to_owned() }
                     }
                     Some(change) => QueueCommand::Change { queue, change, cursor: request.cursor },
@@ -249,8 +253,10 @@ mod tests {
     }
 
     #[test]
-    fn cursor_first_applies_only_to_a_request_without_a_cursor() {
-        for (cursor_first, sent, expected) in [(false, "", ""), (true, "", START_CURSOR), (true, "c", "c")] {
+    fn redrive_without_a_cursor_only_asks_for_one() {
+        for (cursor_first, sent, expected) in
+            [(false, "", START_CURSOR), (true, "", START_CURSOR), (true, "c", "c")]
+        {
             let change = Some(Change::Redrive(v1::QueueRedrive::default()));
             let request = v1::ChangeQueue { queue: "mail".into(), change, ..Default::default() };
             let command =

@@ -3,46 +3,43 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_engine::Direction;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::queue::START_CURSOR;
-use krita_proto::range_delete::{KEEP_QUEUES, without_report};
+use krita_proto::range_delete::{KEEP_QUEUES, WITH_QUEUES, covers_queue};
 use krita_proto::routing::TIMEOUT_MS_MAX;
 use krita_proto::v1;
 use prost::Message as _;
 
 use crate::access::{Authorizer, Caller};
 use crate::operation::{KeyAccess, OperationKind};
+use crate::range::position::CursorCodec;
 use crate::range::query::key_range;
 use crate::request::malformed;
 
-/// A range delete's cursor is this prefix followed by the cursor of its query. The prefix alone means the start of the
-/// range. So even after a partly deleted first page, the reply can report the count and make the client repeat that
-/// page.
-const CURSOR_TAG: &str = "d";
-
-/// Precedes the bound in a cursor. The bound, in decimal, and a hyphen come before the rest.
+/// A cursor is this letter, the bound in decimal, a hyphen, a tag that says what becomes of queues, and the cursor of
+/// the query that lists the keys. The last is empty at the start of the range, so that a first page can be repeated.
 const BOUND_TAG: &str = "b";
+
+/// The tag of a delete that a node of 0.4.0 has begun without `keep_queues`. It continues with the default.
+const RELEASED_TAG: &str = "d";
 
 /// Which versions a request may delete.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum VersionBound {
-    /// All that exist when the node reads the request.
-    None,
-    /// The request only asks for a cursor with a bound.
+    /// None: the request only gets a cursor with a bound.
     Wanted,
     /// Those up to this one.
     AtMost(u64),
 }
 
-/// When a delete fixes its bound.
+/// What becomes of the queues in the range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Bounding {
-    /// For native clients, all releases of which follow cursors.
-    Always,
-    /// For REST and gRPC, whose callers may expect their first request to delete a small range.
-    OnRequest,
+pub enum Queues {
+    Spare,
+    Delete,
 }
 
 /// An authorized request to delete one page of a range.
@@ -52,12 +49,7 @@ pub struct RangeDelete {
     /// The cursor of the query that lists the keys to delete.
     pub position: String,
     pub bound: VersionBound,
-    /// Whether the keys of queues are spared.
-    pub keeps_queues: bool,
-    /// Whether the caller expects the deleted queues in the reply's cursor.
-    pub reports_in_cursor: bool,
-    /// Whether the previous page was the last, and had a cursor only for its report.
-    pub is_finished: bool,
+    pub queues: Queues,
     pub tenant: Tenant,
     /// The caller's name, for the cluster's events.
     pub caller: String,
@@ -71,10 +63,9 @@ impl RangeDelete {
         caller: &Caller,
         body: &Bytes,
         timeout_default: Duration,
-        bounding: Bounding,
     ) -> Result<Self, Failure> {
         let request = v1::DeleteRange::decode(body.clone()).map_err(malformed)?;
-        let v1::DeleteRange { start, end, prefix, all, timeout_ms, keep_queues, reads_queues, .. } = request;
+        let v1::DeleteRange { start, end, prefix, all, timeout_ms, keep_queues, delete_queues, .. } = request;
         if start.is_empty() && end.is_empty() && prefix.is_empty() && !all {
             return Err(Failure::invalid(
                 "a range delete must have a prefix, a start or an end; set `all` to delete every key",
@@ -85,22 +76,22 @@ impl RangeDelete {
         for kind in [OperationKind::DeleteRange, OperationKind::Query] {
             authorizer.authorize_access(caller, KeyAccess::range(kind, &range.start, &range.end))?;
         }
-        let asks_for_bound = request.cursor == START_CURSOR;
-        let cursor = if asks_for_bound { "" } else { &request.cursor };
-        let wants_bound = asks_for_bound || request.cursor_first || bounding == Bounding::Always;
-        let (bound, rest) = match split_bound(without_report(cursor)) {
-            (Some(version), rest) => (VersionBound::AtMost(version), rest),
-            (None, rest @ ("" | KEEP_QUEUES)) if wants_bound => (VersionBound::Wanted, rest),
-            (None, rest) => (VersionBound::None, rest),
-        };
-        let keeping = rest.strip_prefix(KEEP_QUEUES);
-        if keep_queues && keeping.is_none() && !rest.is_empty() {
-            return Err(Failure::invalid("the cursor is from a delete without keep_queues: omit it"));
+        let (bound, rest) = split_bound(if request.cursor == START_CURSOR { "" } else { &request.cursor });
+        let tags =
+            [(WITH_QUEUES, Queues::Delete), (KEEP_QUEUES, Queues::Spare), (RELEASED_TAG, Queues::Spare)];
+        let (position, queues) = match rest {
+            "" => Some(("", if delete_queues { Queues::Delete } else { Queues::Spare })),
+            rest => tags.into_iter().find_map(|(tag, queues)| Some((rest.strip_prefix(tag)?, queues))),
         }
-        let position = if rest.is_empty() { Some("") } else { keeping.or(rest.strip_prefix(CURSOR_TAG)) };
-        let position = position.ok_or_else(|| {
+        .ok_or_else(|| {
             Failure::invalid("the cursor must be empty, or from the previous reply for the same range")
         })?;
+        if (keep_queues && queues == Queues::Delete) || (delete_queues && queues == Queues::Spare) {
+            return Err(Failure::invalid(
+                "all requests of a range delete must either keep queues or delete them: check keep_queues, \
+                 delete_queues and the cursor",
+            ));
+        }
         let timeout = match timeout_ms {
             0 => timeout_default,
             milliseconds => Duration::from_millis(milliseconds.min(TIMEOUT_MS_MAX).into()),
@@ -109,9 +100,7 @@ impl RangeDelete {
             range,
             position: position.to_owned(),
             bound,
-            keeps_queues: keep_queues || keeping.is_some(),
-            reports_in_cursor: !reads_queues,
-            is_finished: rest.is_empty() && !cursor.is_empty(),
+            queues,
             tenant: caller.tenant(),
             caller: authorizer.name_of(caller),
             timeout,
@@ -125,21 +114,35 @@ impl RangeDelete {
 
     /// The cursor with which the delete continues at a query's cursor.
     pub fn cursor_at(&self, position: &str, bound: VersionBound) -> String {
-        let tag = if self.keeps_queues { KEEP_QUEUES } else { CURSOR_TAG };
+        let tag = match self.queues {
+            Queues::Spare => KEEP_QUEUES,
+            Queues::Delete => WITH_QUEUES,
+        };
         match bound {
             VersionBound::AtMost(version) => format!("{BOUND_TAG}{version}-{tag}{position}"),
-            VersionBound::None | VersionBound::Wanted => format!("{tag}{position}"),
+            VersionBound::Wanted => format!("{tag}{position}"),
         }
+    }
+
+    /// Whether this queue is deleted. One that may have keys outside the range is spared as a whole.
+    pub fn deletes_queue(&self, queue: &str) -> bool {
+        self.queues == Queues::Delete && covers_queue(&self.range.start, &self.range.end, queue)
     }
 }
 
-/// Returns the bound of a cursor, if it has one, and the rest.
-fn split_bound(cursor: &str) -> (Option<u64>, &str) {
+/// The codec for the cursors of the query that lists a range's keys.
+pub fn listing_cursors(KeyRange { start, end }: &KeyRange) -> CursorCodec {
+    let identity = v1::Query { start: start.clone(), end: end.clone(), ..Default::default() };
+    CursorCodec::new(Direction::Forward, &identity.encode_to_vec())
+}
+
+/// Returns the bound of a cursor, and the rest.
+pub fn split_bound(cursor: &str) -> (VersionBound, &str) {
     let split = || {
         let (digits, rest) = cursor.strip_prefix(BOUND_TAG)?.split_once('-')?;
-        (!rest.is_empty()).then_some((Some(digits.parse().ok()?), rest))
+        (!rest.is_empty()).then_some((VersionBound::AtMost(digits.parse().ok()?), rest))
     };
-    split().unwrap_or((None, cursor))
+    split().unwrap_or((VersionBound::Wanted, cursor))
 }
 
 #[cfg(test)]
@@ -150,6 +153,8 @@ mod tests {
 
     use super::*;
     use crate::access::testing::{encode, shard_request, state_with_tokens};
+    use crate::range::position::Position;
+    use crate::range::query::ClientQuery;
 
     fn authorize(token: &str, request: v1::DeleteRange) -> Result<KeyRange, ErrorCode> {
         let authorizer = Authorizer::new(Some(TokenDigest::of("admin")), || 0);
@@ -159,8 +164,7 @@ mod tests {
             ("owner", "shop/", Rights::ADMINISTER),
         ]));
         let caller = authorizer.authenticate(token).unwrap();
-        let request =
-            RangeDelete::authorize(&authorizer, &caller, &encode(&request), Duration::ZERO, Bounding::Always);
+        let request = RangeDelete::authorize(&authorizer, &caller, &encode(&request), Duration::ZERO);
         request.map(|request| request.range).map_err(|failure| failure.code)
     }
 
@@ -186,57 +190,60 @@ mod tests {
         }
     }
 
+    fn decode(request: &v1::DeleteRange) -> Option<RangeDelete> {
+        RangeDelete::authorize(&Authorizer::new(None, || 0), &Caller::Node, &encode(request), Duration::ZERO)
+            .ok()
+    }
+
     #[test]
-    fn queues_are_spared_by_the_field_or_by_the_released_cursor() {
-        let authorizer = Authorizer::new(None, || 0);
-        for (keep_queues, cursor, expected) in [
-            (false, "", Some(false)),
-            (true, "", Some(true)),
-            (false, "keep-queues", Some(true)),
-            (true, "keep-queues", Some(true)),
-            (true, CURSOR_TAG, None),
+    fn queues_are_spared_unless_the_field_or_the_cursor_includes_them() {
+        for (keep_queues, delete_queues, cursor, expected) in [
+            (false, false, "", Some(Queues::Spare)),
+            (true, false, "", Some(Queues::Spare)),
+            (true, false, KEEP_QUEUES, Some(Queues::Spare)),
+            (false, false, "b7-d", Some(Queues::Spare)),
+            (false, true, START_CURSOR, Some(Queues::Delete)),
+            (false, false, WITH_QUEUES, Some(Queues::Delete)),
+            (true, true, "", None),
+            (true, false, "b7-with-queues", None),
+            (false, true, "b7-keep-queues", None),
         ] {
-            let body = encode(&v1::DeleteRange { keep_queues, cursor: cursor.into(), ..prefix("a") });
             let request =
-                RangeDelete::authorize(&authorizer, &Caller::Node, &body, Duration::ZERO, Bounding::Always);
-            assert_eq!(request.ok().map(|it| it.keeps_queues), expected, "{keep_queues}, {cursor:?}");
+                v1::DeleteRange { keep_queues, delete_queues, cursor: cursor.into(), ..prefix("a") };
+            assert_eq!(decode(&request).map(|it| it.queues), expected, "{request:?}");
         }
     }
 
-    fn decode(request: &v1::DeleteRange, bounding: Bounding) -> RangeDelete {
-        let authorizer = Authorizer::new(None, || 0);
-        RangeDelete::authorize(&authorizer, &Caller::Node, &encode(request), Duration::ZERO, bounding)
-            .unwrap()
-    }
-
     #[test]
-    fn first_request_wants_a_bound_if_it_is_native_or_asks_for_one() {
-        for (bounding, cursor_first, cursor, expected) in [
-            (Bounding::Always, false, "", VersionBound::Wanted),
-            (Bounding::Always, false, KEEP_QUEUES, VersionBound::Wanted),
-            (Bounding::Always, false, "dAA", VersionBound::None),
-            (Bounding::OnRequest, false, "", VersionBound::None),
-            (Bounding::OnRequest, false, START_CURSOR, VersionBound::Wanted),
-            (Bounding::OnRequest, true, "", VersionBound::Wanted),
-            (Bounding::OnRequest, true, "q61-b7-d", VersionBound::AtMost(7)),
-        ] {
-            let request = v1::DeleteRange { cursor_first, cursor: cursor.into(), ..prefix("a") };
-            let decoded = decode(&request, bounding);
-            assert_eq!((decoded.bound, decoded.is_finished), (expected, false), "{bounding:?}, {request:?}");
+    fn request_whose_cursor_has_no_bound_wants_one() {
+        for cursor in ["", START_CURSOR, KEEP_QUEUES, WITH_QUEUES, "dAA"] {
+            let request = v1::DeleteRange { cursor: cursor.into(), ..prefix("a") };
+            assert_eq!(decode(&request).unwrap().bound, VersionBound::Wanted, "{cursor:?}");
         }
     }
 
     #[test]
     fn cursor_carries_the_bound_the_position_and_the_option_for_queues() {
-        for (keep_queues, position) in [(false, ""), (true, ""), (false, "b1-d"), (true, "AA-_")] {
-            let first = decode(&v1::DeleteRange { keep_queues, ..prefix("a") }, Bounding::Always);
+        for (delete_queues, position) in [(false, ""), (true, ""), (false, "b1-d"), (true, "AA-_")] {
+            let first = decode(&v1::DeleteRange { delete_queues, ..prefix("a") }).unwrap();
             let cursor = first.cursor_at(position, VersionBound::AtMost(42));
-            let next = decode(&v1::DeleteRange { cursor, ..prefix("a") }, Bounding::Always);
+            let next = decode(&v1::DeleteRange { cursor, ..prefix("a") }).unwrap();
             assert_eq!(
-                (next.bound, &*next.position, next.keeps_queues),
-                (VersionBound::AtMost(42), position, keep_queues)
+                (next.bound, &*next.position, next.queues),
+                (VersionBound::AtMost(42), position, first.queues)
             );
         }
+    }
+
+    #[test]
+    fn query_accepts_the_cursors_of_a_listing() {
+        let range = decode(&prefix("a")).unwrap().range;
+        let position = Position::Ascending("ab".into());
+        let cursor = listing_cursors(&range).encode(&position);
+        let body = encode(&v1::Query { start: range.start, end: range.end, cursor, ..Default::default() });
+        let query =
+            ClientQuery::authorize(&Authorizer::new(None, || 0), &Caller::Node, &body, Duration::ZERO);
+        assert_eq!(query.unwrap().start, position);
     }
 
     #[test]

@@ -19,6 +19,7 @@ use super::framing::{self, decode_request, frame, framed, read_request, unary};
 use super::status::Status;
 use crate::scanning::{Page, PageSize, Scanner};
 use crate::snapshots::Snapshot;
+use crate::unfinished::Reporting;
 use crate::{aggregating, batching, settling, slice_view};
 
 /// The default and the maximum number of items in a page.
@@ -172,18 +173,33 @@ pub(super) async fn query(call: &Call, body: IncomingBody) -> Result<Response<Ou
     Ok(unary(framed(&call.gateway.execute_encoded(&caller, FrameKind::Query, query, call.left()).await?)))
 }
 
-/// Deletes one page of a range. The response's metadata also names the queues that have lost keys.
+/// Deletes one page of a range. The response's metadata also names the deleted queues.
 pub(super) async fn delete_range(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let request = decode_request::<v1::DeleteRange>(call, body, BODY_BYTES_MAX).await?;
-    let request = v1::DeleteRange { reads_queues: true, ..request };
+    let mut request = decode_request::<v1::DeleteRange>(call, body, BODY_BYTES_MAX).await?;
+    let reporting = Reporting::of_request(&mut request.cursor);
     let reply = call.gateway.execute_within(&caller, &request, call.left()).await?;
+    if !request.cursor_first {
+        Status::check_finished(reporting, reply.cursor.clone())?;
+    }
     let mut response = unary(frame(&reply));
     for queue in reply.queues {
         let name = HeaderValue::try_from(STANDARD_NO_PAD.encode(queue)).expect("base64 is ASCII");
         response.headers_mut().append("krita-deleted-queue-bin", name);
     }
     Ok(response)
+}
+
+/// Changes a queue.
+pub(super) async fn change_queue(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let mut request = decode_request::<v1::ChangeQueue>(call, body, BODY_BYTES_MAX).await?;
+    let reporting = Reporting::of_request(&mut request.cursor);
+    let reply = call.gateway.execute_within(&caller, &request, call.left()).await?;
+    if !request.cursor_first {
+        Status::check_finished(reporting, reply.cursor.clone())?;
+    }
+    Ok(unary(frame(&reply)))
 }
 
 /// Aggregates a whole range.

@@ -235,7 +235,7 @@ async fn dispatch(call: Call, body: IncomingBody) -> Result<Response<OutgoingBod
         "/krita.v1.Krita/GetJob" => data::native(&call, FrameKind::GetJob, body).await,
         "/krita.v1.Krita/ChangeJob" => Box::pin(queues::change_job(&call, body)).await,
         "/krita.v1.Krita/PeekJobs" => data::native(&call, FrameKind::PeekJobs, body).await,
-        "/krita.v1.Krita/ChangeQueue" => data::native(&call, FrameKind::ChangeQueue, body).await,
+        "/krita.v1.Krita/ChangeQueue" => Box::pin(data::change_queue(&call, body)).await,
         "/krita.v1.Krita/OpenSnapshot" => Box::pin(snapshots::open(&call, body)).await,
         "/krita.v1.Krita/GetSnapshot" => Box::pin(snapshots::get(&call, body)).await,
         "/krita.v1.Krita/QuerySnapshot" => Box::pin(snapshots::query(&call, body)).await,

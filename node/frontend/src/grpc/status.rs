@@ -14,16 +14,21 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 use prost::Message as _;
 
 use super::framing;
+use crate::unfinished::Reporting;
 
 const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 const DETAILS: HeaderName = HeaderName::from_static("grpc-status-details-bin");
+const CURSOR: HeaderName = HeaderName::from_static("krita-cursor");
 const ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
 
 /// The gRPC status codes that no Krita error maps to.
 const CODE_OK: &str = "0";
 const CODE_NOT_FOUND: u8 = 5;
 const CODE_UNIMPLEMENTED: u8 = 12;
+
+/// Replaces the status of an invalid argument, if the request is valid in another state.
+const CODE_FAILED_PRECONDITION: u8 = 9;
 
 /// The maximum length of an error message. Longer ones are truncated, both in `grpc-message` and in the details.
 const MESSAGE_BYTES_MAX: usize = 1024;
@@ -38,23 +43,37 @@ pub(super) struct Status {
     message: String,
     /// The Krita error, or `None` for an error of gRPC itself, such as an unknown method.
     failure: Option<Failure>,
+    /// The cursor with which an unfinished change continues.
+    cursor: Option<Box<str>>,
 }
 
 impl From<Failure> for Status {
     fn from(failure: Failure) -> Self {
-        Self { code: failure.code.row().grpc, message: failure.message.clone(), failure: Some(failure) }
+        let code = if failure.lock_held { CODE_FAILED_PRECONDITION } else { failure.code.row().grpc };
+        Self { code, message: failure.message.clone(), failure: Some(failure), cursor: None }
     }
 }
 
 impl Status {
     /// The method or the encoding is not supported.
     pub(super) fn unimplemented(message: impl Into<String>) -> Self {
-        Self { code: CODE_UNIMPLEMENTED, message: message.into(), failure: None }
+        Self { code: CODE_UNIMPLEMENTED, message: message.into(), failure: None, cursor: None }
     }
 
     /// The service, file or symbol does not exist.
     pub(super) fn not_found(message: impl Into<String>) -> Self {
-        Self { code: CODE_NOT_FOUND, message: message.into(), failure: None }
+        Self { code: CODE_NOT_FOUND, message: message.into(), failure: None, cursor: None }
+    }
+
+    /// Fails if a reply with this cursor must be an error. See [`crate::unfinished`].
+    pub(super) fn check_finished(reporting: Reporting, mut cursor: String) -> Result<(), Self> {
+        let Some(failure) = reporting.of_reply(&mut cursor) else { return Ok(()) };
+        let message = format!("{}, which is in the metadata krita-cursor", failure.message);
+        Err(Self {
+            code: CODE_FAILED_PRECONDITION,
+            cursor: Some(cursor.into()),
+            ..Failure { message, ..failure }.into()
+        })
     }
 
     /// The gRPC status code.
@@ -85,6 +104,9 @@ impl Status {
             && let Ok(details) = HeaderValue::from_str(&STANDARD_NO_PAD.encode(details(self.code, failure)))
         {
             trailers.insert(DETAILS, details);
+        }
+        if let Some(cursor) = self.cursor.as_deref().and_then(|cursor| HeaderValue::from_str(cursor).ok()) {
+            trailers.insert(CURSOR, cursor);
         }
         if self.code == CODE_UNIMPLEMENTED {
             trailers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity, gzip"));
@@ -128,6 +150,9 @@ fn details(code: u8, failure: &Failure) -> Vec<u8> {
     }
     if failure.idempotency_key_reused {
         metadata.insert("idempotency_key_reused".to_owned(), "true".to_owned());
+    }
+    if failure.lock_held {
+        metadata.insert("lock_held".to_owned(), "true".to_owned());
     }
     if failure.read_only {
         metadata.insert("read_only".to_owned(), "true".to_owned());

@@ -39,10 +39,11 @@ pub(crate) struct RestError {
 
 impl From<Failure> for RestError {
     fn from(failure: Failure) -> Self {
-        let is_reused = failure.idempotency_key_reused;
+        let reused = failure.idempotency_key_reused.then_some(StatusCode::UNPROCESSABLE_ENTITY);
+        let status = reused.or(failure.lock_held.then_some(StatusCode::CONFLICT));
         Self {
             failure: Box::new(failure),
-            status: is_reused.then_some(StatusCode::UNPROCESSABLE_ENTITY),
+            status,
             supported: None,
             action: None,
             is_absent_key: false,
@@ -93,6 +94,12 @@ impl RestError {
             supported: Some("identity".into()),
             ..Self::with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, message)
         }
+    }
+
+    /// 428: a change needs another request. See [`crate::unfinished`].
+    pub(crate) fn unfinished(failure: Failure) -> Self {
+        let action = Some("pass the cursor in the parameter cursor, and repeat until the status is 200");
+        Self { status: Some(StatusCode::PRECONDITION_REQUIRED), action, ..failure.into() }
     }
 
     /// 403: the web page that sent the request may not call the API, whatever its token.
@@ -146,6 +153,7 @@ impl RestError {
                 .then_some(failure.operation),
             contended: failure.contended,
             idempotency_key_reused: failure.idempotency_key_reused,
+            lock_held: failure.lock_held,
             read_only: failure.read_only,
             index: failure.unique_index.as_deref().map(str::to_owned),
             key: self.key.as_deref().map(EncodedKey::new),
@@ -189,9 +197,10 @@ impl RestError {
     }
 }
 
-/// Whether the failure is a failed add, patch or lock wait, whose `operation` identifies the key.
+/// Whether the failure is a failed add, patch or lock wait, or a write to a lock, whose `operation` identifies the key.
 fn concerns_key(failure: &Failure) -> bool {
     failure.contended
+        || failure.lock_held
         || matches!(failure.code, ErrorCode::NotJson | ErrorCode::NotANumber | ErrorCode::UniqueViolation)
         || AddError::from_code(failure.code).is_some()
 }

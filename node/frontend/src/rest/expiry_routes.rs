@@ -74,7 +74,7 @@ const TOUCH: Operation = Operation {
         "The deadline was changed; the response has the key's new version.",
     )
     .with_etag()],
-    errors: &[400, 401, 403, 404, 412, 421, 429, 431, 500, 503, 504, 507, 520],
+    errors: &[400, 401, 403, 404, 409, 412, 421, 429, 431, 500, 503, 504, 507, 520],
 };
 
 const ACQUIRE: Operation = Operation {

@@ -64,9 +64,9 @@ const LIST_CURSOR: Parameter = Parameter::query(
 const PEEK_CURSOR: Parameter = Parameter { kind: Kind::Text { min: 0, max: 4 * 1024 }, ..LIST_CURSOR };
 const CHANGE_CURSOR: Parameter = Parameter::query(
     "cursor",
-    Kind::Pattern("^(start|[0-9a-f]{1,16}(-[0-9a-f]{1,16}){7})$", 5),
-    "The cursor from the previous response. Begin with start, which only returns a cursor for the jobs that exist \
-     now. Without a cursor, each request affects the jobs that exist when it arrives.",
+    Kind::Pattern("^[a-z0-9.-]*$", 0),
+    "The cursor from the previous response. The first request only returns a cursor for the jobs that exist then. \
+     If it has the cursor start, an unfinished change has the status 200 instead of 428.",
 );
 const SETTINGS_CURSOR: Parameter = Parameter::query(
     "cursor",
@@ -154,10 +154,16 @@ const DELETE: Operation = Operation {
     method: "DELETE",
     id: "deleteQueue",
     summary: "Delete a queue",
-    description: "Deletes the jobs, the dead letters and the settings, not atomically. Repeat the request while more \
-                  is true. Requires read and write permission.",
+    description: "Deletes the jobs, the dead letters and the settings, not atomically. Repeat the request with the \
+                  cursor while the status is 428. Requires read and write permission.",
     parameters: &[NAME, CHANGE_CURSOR, TIMEOUT],
-    responses: &[ResponseSpec::json::<QueueChanged>(200, "The number of jobs that were changed.")],
+    responses: &[
+        ResponseSpec::json::<QueueChanged>(200, "The number of jobs that were changed."),
+        ResponseSpec::json::<QueueChanged>(
+            428,
+            "The change is not finished: repeat the request with the cursor.",
+        ),
+    ],
     errors: ERRORS_WITHOUT_BODY,
     ..SHOW
 };
@@ -166,8 +172,8 @@ const PURGE: Operation = Operation {
     endpoint: Endpoint::Queue(QueueEndpoint::Purge),
     id: "purgeQueue",
     summary: "Delete the jobs of a queue",
-    description: "Deletes all jobs except dead letters, not atomically. Repeat the request while more is true. \
-                  Requires read and write permission.",
+    description: "Deletes all jobs except dead letters, not atomically. Repeat the request with the cursor while \
+                  the status is 428. Requires read and write permission.",
     parameters: &[
         NAME,
         Parameter::query("dead", Kind::Switch, "Delete only the dead letters instead."),
@@ -182,8 +188,8 @@ const REDRIVE: Operation = Operation {
     method: "POST",
     id: "redriveJobs",
     summary: "Redrive dead letters",
-    description: "Makes dead letters ready again, with no attempts counted. Repeat the request while more is true. \
-                  Requires read and write permission.",
+    description: "Makes dead letters ready again, with no attempts counted. Repeat the request with the cursor while \
+                  the status is 428. Requires read and write permission.",
     body: &[Content::json::<QueueRedriveBody>()],
     errors: CHANGE_ERRORS,
     ..DELETE
@@ -272,6 +278,7 @@ const WITHDRAW: Operation = Operation {
     description: "Undoes a receive whose response the caller will not use. It claims no more jobs, and those that it \
                   has claimed are released. Requires read and write permission.",
     parameters: &[NAME, Parameter { is_required: true, ..RECEIVE_ID }, TIMEOUT],
+    responses: &[ResponseSpec::json::<QueueChanged>(200, "The number of jobs that were released.")],
     ..DELETE
 };
 

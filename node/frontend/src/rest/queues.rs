@@ -24,6 +24,7 @@ use super::queue_routes::QueueEndpoint;
 use super::{Call, RequestBody, RestResult, response};
 use crate::gateway::Gateway;
 use crate::queues;
+use crate::unfinished::Reporting;
 
 /// The largest body of any request but a send.
 const BODY_BYTES_MAX: usize = 256 * 1024;
@@ -80,19 +81,27 @@ pub(super) async fn serve(
         QueueEndpoint::Purge => purge(v1::PurgeScope::Jobs),
         QueueEndpoint::Delete => purge(v1::PurgeScope::Queue),
     };
-    let request = v1::ChangeQueue {
+    let mut request = v1::ChangeQueue {
         queue,
         change: Some(change),
         timeout_ms,
         cursor: cursor(call)?,
         ..Default::default()
     };
-    let reply = gateway.execute(&call.caller, &request).await?;
+    let reporting = Reporting::of_request(&mut request.cursor);
+    let mut reply = gateway.execute(&call.caller, &request).await?;
+    let error = reporting.of_reply(&mut reply.cursor).map(RestError::unfinished);
     let cursor = unless_empty(&reply.cursor).map(str::to_owned);
-    Ok(match endpoint == QueueEndpoint::Configure {
-        true => done(&QueueSettings::from_wire(reply.settings, cursor)),
-        false => done(&QueueChanged { jobs: reply.jobs, more: reply.more, cursor }),
-    })
+    if endpoint == QueueEndpoint::Configure {
+        return Ok(done(&QueueSettings::from_wire(reply.settings, cursor)));
+    }
+    let changed = QueueChanged {
+        jobs: reply.jobs,
+        more: reply.more,
+        cursor,
+        error: error.as_ref().map(RestError::detail),
+    };
+    Ok(error.map_or_else(|| done(&changed), |error| response::json(error.status(), &changed)))
 }
 
 /// Lists all queues if `queue` is empty, and otherwise shows that one.
@@ -159,7 +168,7 @@ async fn withdraw(gateway: &Gateway, call: &Call<'_>, queue: Bytes) -> RestResul
     let request =
         v1::ChangeQueue { queue, withdraw, timeout_ms: call.query.timeout_ms()?, ..Default::default() };
     let jobs = gateway.execute(&call.caller, &request).await?.jobs;
-    Ok(done(&QueueChanged { jobs, more: false, cursor: None }))
+    Ok(done(&QueueChanged { jobs, more: false, cursor: None, error: None }))
 }
 
 async fn change_job(gateway: &Gateway, call: &Call<'_>, queue: Bytes, change: JobChange) -> RestResult {

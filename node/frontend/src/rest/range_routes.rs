@@ -136,10 +136,11 @@ const DELETE: Operation = Operation {
     method: "DELETE",
     id: "deleteRange",
     summary: "Delete a range of keys",
-    description: "Deletes the keys of a range, not atomically. If that takes more than half of the timeout, the \
-                  response has a cursor. After an error, some keys may have been deleted. If you retry, begin with \
-                  the cursor start: it only returns a cursor for the keys that exist now, so that no late attempt \
-                  deletes later ones. Requires read and write permission on the whole range.",
+    description: "Deletes the keys of a range, not atomically, and spares queues and held locks. The first request \
+                  only returns a cursor for the keys that exist then, so that no late attempt deletes later ones. \
+                  Repeat the request with the cursor while the status is 428. If the first request has the cursor \
+                  start, that status is 200 instead. After an error, some keys may have been deleted. Requires read \
+                  and write permission on the whole range.",
     parameters: &[
         PREFIX,
         START,
@@ -153,12 +154,19 @@ const DELETE: Operation = Operation {
         KEY_ENCODING,
         TIMEOUT,
         Parameter::query(
-            "keep_queues",
+            "delete_queues",
             Kind::Switch,
-            "Spare the jobs and settings of the queues in the range.",
+            "Also delete each queue that lies wholly in the range.",
+        ),
+        Parameter::query("keep_queues", Kind::Switch, "Spare the queues in the range, which is the default."),
+    ],
+    responses: &[
+        ResponseSpec::json::<RangeDeleted<'_>>(200, "The number of keys that were deleted."),
+        ResponseSpec::json::<RangeDeleted<'_>>(
+            428,
+            "The delete is not finished: repeat the request with the cursor.",
         ),
     ],
-    responses: &[ResponseSpec::json::<RangeDeleted<'_>>(200, "The number of keys that were deleted.")],
     errors: &[400, 401, 403, 421, 429, 431, 500, 503, 504, 520],
     ..SCAN
 };

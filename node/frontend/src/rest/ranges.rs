@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
+use krita_node_api::range::delete::{VersionBound, split_bound};
 use krita_node_base::failure::Failure;
 use krita_proto::frame::RequestMessage;
-use krita_proto::queue::START_CURSOR;
 use krita_proto::queue_keys::without_queues;
 use krita_proto::range_delete::add_to_report;
 use krita_proto::v1;
@@ -21,6 +21,7 @@ use super::{Call, response, snapshots};
 use crate::aggregating;
 use crate::executor::Scope;
 use crate::gateway::Gateway;
+use crate::unfinished::Reporting;
 
 /// The maximum size of a query body. It is enough for the longest filter, in either form.
 const QUERY_BYTES_MAX: usize = 1 << 20;
@@ -94,18 +95,21 @@ pub(super) async fn delete(gateway: &Gateway, call: &Call<'_>) -> Result<Respons
             "{name} must not be empty: omit it to delete without that bound"
         )));
     }
-    let request = v1::DeleteRange {
+    let mut request = v1::DeleteRange {
         start,
         end,
         all,
         cursor: call.query.text("cursor")?.unwrap_or_default().to_owned(),
         keep_queues: call.query.switch("keep_queues")?,
-        reads_queues: true,
+        delete_queues: call.query.switch("delete_queues")?,
         timeout_ms: call.query.timeout_ms()?,
         ..Default::default()
     };
-    let reply = execute_steps(gateway, call, request).await?;
-    Ok(response::json(StatusCode::OK, &RangeDeleted::from_wire(&reply)))
+    let reporting = Reporting::of_request(&mut request.cursor);
+    let mut reply = execute_steps(gateway, call, request).await?;
+    let error = reporting.of_reply(&mut reply.cursor).map(RestError::unfinished);
+    let status = error.as_ref().map_or(StatusCode::OK, RestError::status);
+    Ok(response::json(status, &RangeDeleted::from_wire(&reply, error.map(|error| error.detail()))))
 }
 
 /// A request that processes its key range one page at a time.
@@ -143,15 +147,24 @@ impl Stepwise for v1::DeleteRange {
 
     fn advance(&mut self, total: &v1::DeleteRangeReply) -> bool {
         // A bound protects only once the caller has received it. This request may be an abandoned one.
-        let asked_for_bound = self.cursor == START_CURSOR;
+        let asked_for_bound = split_bound(&self.cursor).0 == VersionBound::Wanted;
         self.cursor.clone_from(&total.cursor);
         !self.cursor.is_empty() && !asked_for_bound
     }
 
     fn add(total: v1::DeleteRangeReply, next: v1::DeleteRangeReply) -> v1::DeleteRangeReply {
-        let mut queues = BTreeSet::from_iter(total.queues);
-        add_to_report(&mut queues, next.queues);
-        v1::DeleteRangeReply { deleted: total.deleted + next.deleted, queues: Vec::from_iter(queues), ..next }
+        let merge = |earlier, later| {
+            let mut queues = BTreeSet::from_iter(earlier);
+            add_to_report(&mut queues, later);
+            Vec::from_iter(queues)
+        };
+        v1::DeleteRangeReply {
+            deleted: total.deleted + next.deleted,
+            cursor: next.cursor,
+            queues: merge(total.queues, next.queues),
+            spared_queues: merge(total.spared_queues, next.spared_queues),
+            spared_locks: total.spared_locks + next.spared_locks,
+        }
     }
 }
 

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use krita_node_api::range::delete::RangeDelete;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
-use krita_proto::range_delete::without_report;
 use krita_proto::v1;
 
 const EVENTS_PER_MINUTE_MAX: u32 = 10;
@@ -36,7 +35,7 @@ impl DeleteEvents {
         let (deleted, complete) = match result {
             _ if !request.position.is_empty() => return None,
             Ok(reply) if reply.deleted > 0 || !reply.cursor.is_empty() => {
-                (reply.deleted, without_report(&reply.cursor).is_empty())
+                (reply.deleted, reply.cursor.is_empty())
             }
             Err(failure) if failure.code == ErrorCode::UnknownOutcome => (0, false),
             Ok(_) | Err(_) => return None,
@@ -62,7 +61,7 @@ impl DeleteEvents {
 
 #[cfg(test)]
 mod tests {
-    use krita_node_api::range::delete::VersionBound;
+    use krita_node_api::range::delete::{Queues, VersionBound};
     use krita_node_base::tenant::Tenant;
 
     use super::*;
@@ -73,11 +72,9 @@ mod tests {
         let is_recorded = |caller: &str, position: &str, deleted, now_ms| {
             let (range, timeout) = Default::default();
             let request = RangeDelete {
-                keeps_queues: false,
-                reports_in_cursor: true,
-                is_finished: false,
+                queues: Queues::Spare,
                 range,
-                bound: VersionBound::None,
+                bound: VersionBound::AtMost(1),
                 position: position.into(),
                 tenant: Tenant::ADMIN,
                 caller: caller.into(),

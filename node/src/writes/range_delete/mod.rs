@@ -13,31 +13,35 @@
 //! - **The other requests** carry that cursor, and skip the keys above the bound.
 //! - **Each delete of a batch** is conditional on the listed version.
 //!
-//! A REST or gRPC caller may omit the first step, and all do below [`Feature::BoundedDeletes`]. Such a request is still
-//! dropped if its caller has disconnected by the end of the listing.
+//! Below [`Feature::BoundedDeletes`] there is no first step. A request is then still dropped if its caller has
+//! disconnected by the end of the listing.
+//!
+//! # Queues and locks
+//!
+//! No batch contains a held lock, or a key of a queue. A queue's leaders keep moving its jobs to new keys, which would
+//! look like later writes. So a queue is either spared, or deleted by its own deletion, with the same bound.
 
 mod events;
+mod page;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join;
 use futures_util::stream::{self, StreamExt as _};
 use krita_node_api::metrics::CoreMetrics;
-use krita_node_api::range::delete::{RangeDelete, VersionBound};
+use krita_node_api::range::delete::{Queues, RangeDelete, VersionBound};
 use krita_node_api::responder::Interest;
 use krita_node_base::failure::Failure;
 use krita_node_base::quota::{Quota, QuotaExceeded, QuotaLimits};
 use krita_node_machine::command::span::SPAN_KEYS_MAX;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
-use krita_proto::ordering::CollectTree as _;
-use krita_proto::queue_keys::{QueueKey, is_queue_key, without_queues};
-use krita_proto::range_delete::{REPORTED_QUEUES_MAX, with_report};
 use krita_proto::ring::HashRange;
 use krita_proto::routing::SCAN_ITEMS_MAX;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
@@ -45,6 +49,7 @@ use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, join_all};
 
 use events::DeleteEvents;
+use page::Page;
 
 /// The maximum number of keys in one log entry. A shard applies an entry without yielding, but each entry can take a
 /// block of the log however short it is.
@@ -86,6 +91,14 @@ pub(crate) trait Requests {
     async fn scan(&self, request: v1::Scan) -> Result<v1::ScanReply, Failure>;
 
     async fn batch(&self, request: v1::Batch) -> Result<v1::BatchReply, Failure>;
+
+    /// Deletes what a queue had at the version `bound`, or as much of that as there is time for.
+    async fn delete_queue(
+        &self,
+        queue: &str,
+        bound: u64,
+        deadline: Instant,
+    ) -> Result<v1::ChangeQueueReply, Failure>;
 }
 
 /// The range deletes of one core.
@@ -125,12 +138,8 @@ impl RangeDeleter {
         timeout: Duration,
         interest: &Interest,
     ) -> Result<v1::DeleteRangeReply, Failure> {
-        if request.is_finished {
-            return Ok(v1::DeleteRangeReply::default());
-        }
-        let knows_queues = requests.feature() >= Feature::QueueAwareDeletes.version();
-        if request.keeps_queues && !knows_queues {
-            return Err(Failure::needs_upgrade("range deletes that keep queues"));
+        if request.queues == Queues::Delete && requests.feature() < Feature::PurgesByCommit.version() {
+            return Err(Failure::needs_upgrade("range deletes that include queues"));
         }
         let _slot = self.in_progress.take(request.tenant).map_err(|exceeded| match exceeded {
             QuotaExceeded::PerToken(_) => {
@@ -140,32 +149,29 @@ impl RangeDeleter {
         })?;
         let now = self.runtime.now();
         if only_fixes_bound(request, requests.feature()) {
-            let cursor = self.first_cursor(requests, request, now + timeout * 7 / 8).await?;
-            return Ok(v1::DeleteRangeReply { cursor, ..Default::default() });
+            return self.fix_bound(requests, request, now + timeout * 7 / 8).await;
         }
         // The listing must leave time for the deletes, and the deletes must leave time for the reply to reach the
         // client.
         let mut page = self.list(requests, request, SCAN_ITEMS_MAX, now + timeout / 2).await?;
         // This must follow the listing: a caller that still waits has not written anything after its call.
         interest.check()?;
-        if let VersionBound::AtMost(bound) = request.bound {
-            page.items.retain(|item| item.version <= bound);
+        let bound = match request.bound {
+            VersionBound::AtMost(bound) => bound,
+            VersionBound::Wanted => u64::MAX,
+        };
+        page.keys.retain(|item| item.version <= bound);
+        let deadline = now + timeout * 7 / 8;
+        let queues = join_all(page.queues.iter().map(|queue| requests.delete_queue(queue, bound, deadline)));
+        let keys = self.delete_keys(requests, std::mem::take(&mut page.keys), deadline);
+        let (queues, mut results) = join(queues, keys).await;
+        self.metrics.range_deleted_keys.update(|count| count + results.iter().flatten().sum::<u64>());
+        for result in queues {
+            results.extend(result.iter().filter(|reply| reply.more).map(|_| Err(Failure::deadline())));
+            results.push(result.map(|reply| reply.jobs));
         }
-        let (listed_at, deadline) = (self.runtime.now(), now + timeout * 7 / 8);
-        // A batch that times out has an unknown outcome, and its keys are not counted. So no batch starts close to the
-        // deadline.
-        let start_by = listed_at + deadline.since(listed_at) / 2;
-        let keys = page.items.len();
-        let queues = if knows_queues { queues_of(&page.items) } else { BTreeSet::new() };
-        let batches = into_batches(page.items, &requests.ring(), requests.feature());
-        let at_once = (KEYS_AT_ONCE * batches.len() / keys.max(1)).clamp(1, BATCHES_AT_ONCE_MAX);
-        let deletes = batches.into_iter().map(async |batch| match self.runtime.now() <= start_by {
-            true => self.delete_batch(requests, batch, deadline).await,
-            false => Err(Failure::deadline()),
-        });
-        let mut results = stream::iter(deletes).buffer_unordered(at_once);
         let (mut deleted, mut failure) = (0, None);
-        while let Some(result) = results.next().await {
+        for result in results {
             match result {
                 Ok(keys) => deleted += keys,
                 // An unknown outcome takes precedence, because the other errors promise that nothing was applied.
@@ -175,11 +181,14 @@ impl RangeDeleter {
                 Err(error) => failure = failure.or(Some(error)),
             }
         }
-        self.metrics.range_deleted_keys.update(|count| count + deleted);
         let cursor = match failure {
             None if page.cursor.is_empty() => String::new(),
             None => request.cursor_at(&page.cursor, request.bound),
-            Some(_) if deleted > 0 => request.cursor_at(&request.position, request.bound),
+            Some(_) if deleted > 0 => {
+                // The request that completes the page counts them.
+                page.spared_locks = 0;
+                request.cursor_at(&request.position, request.bound)
+            }
             // A shard has split since the batches were formed. The client's retry forms them again.
             Some(failure) if failure.code == ErrorCode::RangeMoved => {
                 return Err(Failure::unavailable(
@@ -189,34 +198,33 @@ impl RangeDeleter {
             // The position within a batch means nothing to the client.
             Some(failure) => return Err(Failure { operation: 0, ..failure }),
         };
-        let cursor = if request.reports_in_cursor { with_report(&queues, &cursor) } else { cursor };
-        Ok(v1::DeleteRangeReply {
-            deleted,
-            cursor,
-            queues: queues.into_iter().take(REPORTED_QUEUES_MAX).collect(),
-        })
+        Ok(page.into_reply(deleted, cursor))
     }
 
-    /// Fixes the bound, and returns a cursor with it. The cursor is empty if the range is.
-    async fn first_cursor(
+    /// Returns a cursor with the bound. If the range has nothing to delete, the delete is complete instead.
+    async fn fix_bound(
         &self,
         requests: &impl Requests,
         request: &RangeDelete,
         deadline: Instant,
-    ) -> Result<String, Failure> {
+    ) -> Result<v1::DeleteRangeReply, Failure> {
         // Every shard of the range serves this listing, after the transactions that write in the range have finished.
         // From then on, the latest version also covers the keys beyond the page.
         let page = self.list(requests, request, BOUND_KEYS_MAX, deadline).await?;
-        let unlisted = (!page.cursor.is_empty()).then(|| requests.latest_version());
-        let Some(bound) = page.items.iter().map(|item| item.version).chain(unlisted).max() else {
-            return Ok(String::new());
+        let unlisted =
+            (!page.cursor.is_empty() || !page.queues.is_empty()).then(|| requests.latest_version());
+        let Some(bound) = page.keys.iter().map(|item| item.version).chain(unlisted).max() else {
+            return Ok(page.into_reply(0, String::new()));
         };
         // Each shard has its own clock. One that lags could otherwise give a later write a version below the bound.
         let (ring, timeout) = (requests.ring(), Duration::from_millis(self.timeout_ms(deadline)?.into()));
         let parts = ring.parts(ring.placement().positions(&request.range.start, &request.range.end));
         let passed = join_all(parts.map(|part| requests.pass_version(part, bound, timeout))).await;
         match passed.into_iter().find_map(Result::err) {
-            None => Ok(request.cursor_at("", VersionBound::AtMost(bound))),
+            None => {
+                let cursor = request.cursor_at(&request.position, VersionBound::AtMost(bound));
+                Ok(v1::DeleteRangeReply { cursor, ..Default::default() })
+            }
             Some(failure) if failure.code == ErrorCode::Overloaded => Err(failure),
             Some(failure) => Err(Failure::unavailable(format!(
                 "cannot start the range delete, so it has deleted nothing: {}",
@@ -228,10 +236,10 @@ impl RangeDeleter {
     async fn list(
         &self,
         requests: &impl Requests,
-        RangeDelete { range, position, keeps_queues, .. }: &RangeDelete,
+        request @ RangeDelete { range, position, .. }: &RangeDelete,
         keys_max: usize,
         deadline: Instant,
-    ) -> Result<v1::QueryReply, Failure> {
+    ) -> Result<Page, Failure> {
         let query = v1::Query {
             start: range.start.clone(),
             end: range.end.clone(),
@@ -241,10 +249,28 @@ impl RangeDeleter {
             timeout_ms: self.timeout_ms(deadline)?,
             ..Default::default()
         };
-        let mut page = requests.query(if *keeps_queues { without_queues(query) } else { query }).await?;
-        // The flag only saves work. Jobs must not depend on every node honoring it.
-        page.items.retain(|item| !(*keeps_queues && is_queue_key(&item.key)));
-        if page.stale { Err(stale_listing()) } else { Ok(page) }
+        let listing = requests.query(query).await?;
+        if listing.stale { Err(stale_listing()) } else { Ok(Page::new(request, listing)) }
+    }
+
+    /// Deletes listed keys in parallel batches, and returns the result of each batch.
+    async fn delete_keys(
+        &self,
+        requests: &impl Requests,
+        items: Vec<v1::ScanItem>,
+        deadline: Instant,
+    ) -> Vec<Result<u64, Failure>> {
+        // A batch that times out has an unknown outcome, and its keys are not counted. So no batch starts close to the
+        // deadline.
+        let start_by = self.runtime.now() + deadline.since(self.runtime.now()) / 2;
+        let keys = items.len();
+        let batches = into_batches(items, &requests.ring(), requests.feature());
+        let at_once = (KEYS_AT_ONCE * batches.len() / keys.max(1)).clamp(1, BATCHES_AT_ONCE_MAX);
+        let deletes = batches.into_iter().map(async |batch| match self.runtime.now() <= start_by {
+            true => self.delete_batch(requests, batch, deadline).await,
+            false => Err(Failure::deadline()),
+        });
+        stream::iter(deletes).buffer_unordered(at_once).collect().await
     }
 
     /// Deletes the keys that still have their listed version, and returns their number.
@@ -326,11 +352,6 @@ impl Batch {
 /// Whether a request is the first of two or more, and deletes nothing.
 pub(crate) fn only_fixes_bound(request: &RangeDelete, feature: u32) -> bool {
     request.bound == VersionBound::Wanted && feature >= Feature::BoundedDeletes.version()
-}
-
-/// The queues to which some of the keys belong.
-fn queues_of(items: &[v1::ScanItem]) -> BTreeSet<String> {
-    items.iter().filter_map(|item| Some(QueueKey::in_partition(&item.key)?.queue.to_owned())).collect_tree()
 }
 
 /// Groups ascending keys by shard, and also by slice if the feature version requires that. The groups' batches

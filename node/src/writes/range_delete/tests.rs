@@ -3,10 +3,14 @@
 use std::cell::{Cell, RefCell};
 
 use krita_node_api::access::{Authorizer, Caller};
-use krita_node_api::range::delete::Bounding;
+use krita_node_api::range::delete::listing_cursors;
+use krita_node_api::range::position::Position;
+use krita_node_machine::command::step::KeyRange;
 use krita_node_replica::context::testing::run_with_config;
 use krita_proto::feature::FEATURE_MAX;
-use krita_proto::queue::START_CURSOR;
+use krita_proto::keys::successor;
+use krita_proto::queue::partition_prefix;
+use krita_proto::queue_keys::QueueKey;
 use krita_proto::ring::slice_of;
 use krita_runtime::Runtime;
 use prost::Message as _;
@@ -14,7 +18,8 @@ use prost::Message as _;
 use super::*;
 
 const SHARDS: u32 = 4;
-const CURSOR_TAG: &str = "d";
+/// The cursor for all keys that [`run`] creates.
+const FIRST: &str = "b1-keep-queues";
 const TIMEOUT: Duration = Duration::from_secs(8);
 const LATENCY: Duration = Duration::from_millis(10);
 
@@ -37,6 +42,9 @@ struct FakeCluster {
     /// The version that each shard has been told to pass.
     passed: RefCell<BTreeMap<u32, u64>>,
     interest: RefCell<Interest>,
+    locks: RefCell<Vec<Bytes>>,
+    /// The queues whose deletion was requested, each with its bound.
+    deleted_queues: RefCell<Vec<(String, u64)>>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -47,6 +55,12 @@ enum Read {
 
 fn key(number: usize) -> Bytes {
     format!("k/{number:05}").into()
+}
+
+/// The cursor that continues after a key.
+fn after(key: Bytes) -> String {
+    let range = KeyRange { start: "k/".into(), end: "k0".into() };
+    FIRST.to_owned() + &listing_cursors(&range).encode(&Position::Ascending(key))
 }
 
 /// Runs a test on `k/00000` and so on, between two keys that are outside the range.
@@ -67,6 +81,8 @@ fn run(keys: usize, test: impl AsyncFnOnce(&FakeCluster) + 'static) {
             stale: Cell::new(None),
             passed: RefCell::default(),
             interest: RefCell::default(),
+            locks: RefCell::default(),
+            deleted_queues: RefCell::default(),
         };
         test(&cluster).await;
         assert!(["k", "k0"].iter().all(|key| cluster.keys.borrow().contains_key(key.as_bytes())));
@@ -80,11 +96,34 @@ impl FakeCluster {
 
     async fn delete_within(&self, cursor: &str, timeout: Duration) -> Result<(u64, String), ErrorCode> {
         let body = v1::DeleteRange { prefix: "k/".into(), cursor: cursor.into(), ..Default::default() };
+        self.send(&body, timeout).await.map(|reply| (reply.deleted, reply.cursor))
+    }
+
+    async fn send(
+        &self,
+        body: &v1::DeleteRange,
+        timeout: Duration,
+    ) -> Result<v1::DeleteRangeReply, ErrorCode> {
         let (authorizer, body) = (Authorizer::new(None, || 0), body.encode_to_vec().into());
-        let request = RangeDelete::authorize(&authorizer, &Caller::Node, &body, timeout, Bounding::OnRequest);
+        let request = RangeDelete::authorize(&authorizer, &Caller::Node, &body, timeout).unwrap();
         let interest = self.interest.borrow().clone();
-        let reply = self.deleter.delete_page(self, &request.unwrap(), timeout, &interest).await;
-        reply.map(|reply| (reply.deleted, reply.cursor)).map_err(|failure| failure.code)
+        self.deleter.delete_page(self, &request, timeout, &interest).await.map_err(|failure| failure.code)
+    }
+
+    /// Follows the cursors of a delete, and returns all replies.
+    async fn finish(&self, mut body: v1::DeleteRange) -> Vec<v1::DeleteRangeReply> {
+        let mut replies = Vec::new();
+        while replies.is_empty() || !body.cursor.is_empty() {
+            assert!(replies.len() < 10, "{replies:?}");
+            replies.push(self.send(&body, TIMEOUT).await.unwrap());
+            body.cursor.clone_from(&replies[replies.len() - 1].cursor);
+        }
+        replies
+    }
+
+    fn add_jobs(&self, queue: &str, jobs: usize) {
+        let key = |job| [&partition_prefix(queue, 3)[..], format!("ready/{job}.kq").as_bytes()].concat();
+        self.keys.borrow_mut().extend((0..jobs).map(|job| (key(job).into(), 1)));
     }
 
     /// Writes a key with the lowest version that its shard may still issue.
@@ -154,11 +193,15 @@ impl Requests for FakeCluster {
     }
 
     async fn query(&self, query: v1::Query) -> Result<v1::QueryReply, Failure> {
-        let start = if query.cursor.is_empty() { query.start } else { query.cursor.into() };
-        let mut items = self.items(&start, &query.end);
+        let cursors = listing_cursors(&KeyRange { start: query.start.clone(), end: query.end.clone() });
+        let from = cursors.decode(&query.cursor)?.to_wire();
+        let mut items = self.items(&successor(&from).max(query.start.clone()), &query.end);
         let rest = items.split_off(items.len().min(self.page_items.get()).min(query.items_max as usize));
-        let cursor =
-            rest.first().map(|next| String::from_utf8(next.key.to_vec()).unwrap()).unwrap_or_default();
+        let last = Position::Ascending(items.last().map_or(query.start, |item| item.key.clone()));
+        let cursor = cursors.encode(if rest.is_empty() { &Position::End } else { &last });
+        for lock in items.iter_mut().filter(|item| self.locks.borrow().contains(&item.key)) {
+            lock.deadline = Some(v1::Deadline { lease: true, ..Default::default() });
+        }
         for (key, version) in self.races.take() {
             match version {
                 Some(version) => self.keys.borrow_mut().insert(key, version),
@@ -190,6 +233,59 @@ impl Requests for FakeCluster {
         self.failed.borrow_mut().push(batch);
         Err(failure)
     }
+
+    /// Deletes at most 100 jobs.
+    async fn delete_queue(
+        &self,
+        queue: &str,
+        bound: u64,
+        _: Instant,
+    ) -> Result<v1::ChangeQueueReply, Failure> {
+        self.deleted_queues.borrow_mut().push((queue.to_owned(), bound));
+        let is_job = |key: &Bytes, _: &mut u64| QueueKey::parse(key).is_some_and(|it| it.queue == queue);
+        let jobs = self.keys.borrow_mut().extract_if(.., is_job).take(100).count() as u64;
+        Ok(v1::ChangeQueueReply { jobs, more: jobs == 100, ..Default::default() })
+    }
+}
+
+#[test]
+fn queues_and_locks_are_spared_and_reported_without_listing_every_job() {
+    run(10, async |cluster| {
+        cluster.add_jobs("k/00005", 1_000);
+        cluster.locks.replace(vec![key(1), key(9)]);
+        cluster.page_items.set(100);
+        let replies = cluster.finish(v1::DeleteRange { prefix: "k/".into(), ..Default::default() }).await;
+        let counts: Vec<_> = replies.iter().map(|it| (it.deleted, it.spared_locks)).collect();
+        assert_eq!(counts, [(0, 0), (5, 1), (3, 1)]);
+        assert_eq!(replies[1].spared_queues, ["k/00005"]);
+        assert_eq!(cluster.left().len(), 1_002);
+        assert!(cluster.deleted_queues.borrow().is_empty());
+    });
+}
+
+#[test]
+fn queues_are_deleted_by_their_own_deletion_with_the_bound() {
+    run(1, async |cluster| {
+        (0..20).for_each(|queue| cluster.add_jobs(&format!("k/q{queue}"), if queue == 0 { 150 } else { 1 }));
+        cluster.keys.borrow_mut().insert(key(1), 7);
+        let request = v1::DeleteRange { prefix: "k/".into(), delete_queues: true, ..Default::default() };
+        let replies = cluster.finish(request).await;
+        let counts: Vec<_> = replies.iter().map(|it| (it.deleted, it.queues.len())).collect();
+        assert_eq!(counts, [(0, 0), (2 + 100 + 15, 16), (50 + 4, 5)]);
+        assert!(cluster.left().is_empty());
+        assert!(cluster.deleted_queues.borrow().iter().all(|(_, bound)| *bound == 7));
+    });
+}
+
+#[test]
+fn queue_that_reaches_beyond_the_range_is_spared() {
+    run(0, async |cluster| {
+        cluster.add_jobs("k/q", 5);
+        let request =
+            v1::DeleteRange { prefix: partition_prefix("k/q", 3), delete_queues: true, ..Default::default() };
+        assert_eq!(cluster.finish(request).await[0].spared_queues, ["k/q"]);
+        assert_eq!(cluster.left().len(), 5);
+    });
 }
 
 #[test]
@@ -211,9 +307,9 @@ fn no_batch_spans_shards_and_batches_span_slices_once_the_cluster_allows_it() {
 fn pages_delete_the_range_with_parallel_batches() {
     run(12_000, async |cluster| {
         let began = cluster.runtime.now();
-        assert_eq!(cluster.delete("").await, Ok((10_000, "dk/10000".to_owned())));
+        assert_eq!(cluster.delete(FIRST).await, Ok((10_000, after(key(9_999)))));
         assert!(cluster.runtime.now().since(began) < 7 * LATENCY);
-        assert_eq!(cluster.delete("dk/10000").await, Ok((2_000, String::new())));
+        assert_eq!(cluster.delete(&after(key(9_999))).await, Ok((2_000, String::new())));
         assert!(cluster.left().is_empty());
         assert_eq!(cluster.deleter.metrics.range_deleted_keys.get(), 12_000);
     });
@@ -223,7 +319,7 @@ fn pages_delete_the_range_with_parallel_batches() {
 fn range_delete_returns_a_cursor_after_an_empty_page() {
     run(3, async |cluster| {
         cluster.page_items.set(0);
-        assert_eq!(cluster.delete("").await, Ok((0, "dk/00000".to_owned())));
+        assert_eq!(cluster.delete(FIRST).await, Ok((0, after("k/".into()))));
     });
 }
 
@@ -234,7 +330,7 @@ fn keys_written_after_the_listing_survive_while_the_others_are_deleted() {
         run(100, async move |cluster| {
             cluster.scan_items.set(scan_items);
             cluster.races.replace(vec![(key(0), Some(2)), (key(50), None), (key(99), Some(2))]);
-            assert_eq!(cluster.delete("").await, Ok((97, String::new())));
+            assert_eq!(cluster.delete(FIRST).await, Ok((97, String::new())));
             assert_eq!(cluster.left(), [key(0), key(99)]);
         });
     }
@@ -244,7 +340,7 @@ fn keys_written_after_the_listing_survive_while_the_others_are_deleted() {
 fn range_that_another_client_has_deleted_costs_one_batch_per_shard() {
     run(400, async |cluster| {
         cluster.races.replace((0..400).map(|number| (key(number), None)).collect());
-        assert_eq!(cluster.delete("").await, Ok((0, String::new())));
+        assert_eq!(cluster.delete(FIRST).await, Ok((0, String::new())));
         assert_eq!(cluster.batches.get(), SHARDS as usize);
     });
 }
@@ -253,9 +349,9 @@ fn range_that_another_client_has_deleted_costs_one_batch_per_shard() {
 fn late_batch_cannot_delete_a_key_written_after_the_range_delete() {
     run(1, async |cluster| {
         cluster.failures.borrow_mut().insert(slice_of(&key(0), SHARDS), Failure::unknown_outcome("delayed"));
-        assert_eq!(cluster.delete("").await, Err(ErrorCode::UnknownOutcome));
+        assert_eq!(cluster.delete(FIRST).await, Err(ErrorCode::UnknownOutcome));
         cluster.failures.take();
-        assert_eq!(cluster.delete("").await, Ok((1, String::new())));
+        assert_eq!(cluster.delete(FIRST).await, Ok((1, String::new())));
         cluster.keys.borrow_mut().insert(key(0), 2);
         assert!(cluster.apply(&cluster.failed.take()[0]).is_err());
     });
@@ -267,12 +363,12 @@ fn late_request_spares_later_keys_although_one_shard_is_far_ahead() {
     for keys in [10, BOUND_KEYS_MAX + 10] {
         run(keys, async move |cluster| {
             cluster.keys.borrow_mut().insert(key(keys - 1), 1_000_000);
-            let (deleted, cursor) = cluster.delete(START_CURSOR).await.unwrap();
+            let (deleted, cursor) = cluster.delete("").await.unwrap();
             assert_eq!((deleted, cluster.left().len()), (0, keys));
             assert_eq!(cluster.delete(&cursor).await, Ok((keys as u64, String::new())));
             (0..20).for_each(|number| cluster.put(key(number)));
             assert_eq!(cluster.delete(&cursor).await, Ok((0, String::new())));
-            assert_eq!(cluster.delete(START_CURSOR).await.unwrap().0, 0);
+            assert_eq!(cluster.delete("").await.unwrap().0, 0);
             assert_eq!(cluster.left().len(), 20);
         });
     }
@@ -281,18 +377,18 @@ fn late_request_spares_later_keys_although_one_shard_is_far_ahead() {
 #[test]
 fn every_cursor_keeps_the_bound() {
     run(100, async |cluster| {
-        assert_eq!(cluster.delete(START_CURSOR).await, Ok((0, "b1-d".to_owned())));
+        assert_eq!(cluster.delete("").await, Ok((0, FIRST.to_owned())));
         cluster.page_items.set(50);
-        assert_eq!(cluster.delete("b1-d").await, Ok((50, "b1-dk/00050".to_owned())));
+        assert_eq!(cluster.delete(FIRST).await, Ok((50, after(key(49)))));
         cluster.failures.borrow_mut().insert(2, Failure::unavailable("no leader"));
-        assert_eq!(cluster.delete("b1-dk/00050").await.unwrap().1, "b1-dk/00050");
+        assert_eq!(cluster.delete(&after(key(49))).await.unwrap().1, after(key(49)));
     });
 }
 
 #[test]
 fn empty_range_takes_one_request_and_no_log_entry() {
     run(0, async |cluster| {
-        assert_eq!(cluster.delete(START_CURSOR).await, Ok((0, String::new())));
+        assert_eq!(cluster.delete("").await, Ok((0, String::new())));
         assert!(cluster.passed.borrow().is_empty());
     });
 }
@@ -301,15 +397,15 @@ fn empty_range_takes_one_request_and_no_log_entry() {
 fn no_bound_is_returned_unless_every_shard_has_passed_it() {
     run(1, async |cluster| {
         cluster.failures.borrow_mut().insert(2, Failure::unknown_outcome("lost"));
-        assert_eq!(cluster.delete(START_CURSOR).await, Err(ErrorCode::Unavailable));
+        assert_eq!(cluster.delete("").await, Err(ErrorCode::Unavailable));
     });
 }
 
 #[test]
-fn request_without_a_bound_deletes_nothing_once_its_caller_has_gone() {
+fn request_deletes_nothing_once_its_caller_has_gone() {
     run(10, async |cluster| {
         cluster.interest.replace(Interest::scoped().0);
-        assert_eq!(cluster.delete("").await, Err(ErrorCode::DeadlineExceeded));
+        assert_eq!(cluster.delete(FIRST).await, Err(ErrorCode::DeadlineExceeded));
         assert_eq!(cluster.left().len(), 10);
     });
 }
@@ -318,8 +414,8 @@ fn request_without_a_bound_deletes_nothing_once_its_caller_has_gone() {
 fn page_is_repeated_until_every_shard_has_succeeded() {
     run(100, async |cluster| {
         cluster.failures.borrow_mut().insert(2, Failure::unavailable("no leader"));
-        let (deleted, cursor) = cluster.delete("").await.unwrap();
-        assert_eq!((deleted + cluster.left().len() as u64, cursor.as_str()), (100, CURSOR_TAG));
+        let (deleted, cursor) = cluster.delete(FIRST).await.unwrap();
+        assert_eq!((deleted + cluster.left().len() as u64, cursor.as_str()), (100, FIRST));
         assert_eq!(cluster.delete(&cursor).await, Err(ErrorCode::Unavailable));
         cluster.failures.take();
         assert_eq!(cluster.delete(&cursor).await, Ok((100 - deleted, String::new())));
@@ -332,7 +428,7 @@ fn unknown_outcome_takes_precedence_over_not_applied_errors() {
         run(100, async move |cluster| {
             cluster.failures.replace((1..=SHARDS).map(|shard| (shard, Failure::deadline())).collect());
             cluster.failures.borrow_mut().insert(unknown, Failure::unknown_outcome("lost"));
-            assert_eq!(cluster.delete("").await, Err(ErrorCode::UnknownOutcome));
+            assert_eq!(cluster.delete(FIRST).await, Err(ErrorCode::UnknownOutcome));
         });
     }
 }
@@ -341,9 +437,9 @@ fn unknown_outcome_takes_precedence_over_not_applied_errors() {
 fn no_batch_starts_shortly_before_the_deadline() {
     run(10_000, async |cluster| {
         let began = cluster.runtime.now();
-        let (deleted, cursor) = cluster.delete_within("", 4 * LATENCY).await.unwrap();
+        let (deleted, cursor) = cluster.delete_within(FIRST, 4 * LATENCY).await.unwrap();
         assert!(cluster.runtime.now().since(began) < 3 * LATENCY);
-        assert_eq!((deleted + cluster.left().len() as u64, cursor.as_str()), (10_000, CURSOR_TAG));
+        assert_eq!((deleted + cluster.left().len() as u64, cursor.as_str()), (10_000, FIRST));
     });
 }
 
@@ -353,7 +449,7 @@ fn stale_listing_is_rejected() {
         run(100, async move |cluster| {
             cluster.stale.set(Some(read));
             cluster.races.replace((0..50).map(|number| (key(number), Some(2))).collect());
-            assert_eq!(cluster.delete("").await, Err(ErrorCode::Unavailable));
+            assert_eq!(cluster.delete(FIRST).await, Err(ErrorCode::Unavailable));
         });
     }
 }
@@ -361,7 +457,7 @@ fn stale_listing_is_rejected() {
 #[test]
 fn requests_in_progress_are_bounded() {
     run(1, async |cluster| {
-        let results = join_all((0..=REQUESTS_MAX.per_token).map(|_| cluster.delete(""))).await;
+        let results = join_all((0..=REQUESTS_MAX.per_token).map(|_| cluster.delete(FIRST))).await;
         assert_eq!(results.into_iter().filter_map(Result::err).collect::<Vec<_>>(), [ErrorCode::Overloaded]);
     });
 }

@@ -59,7 +59,10 @@ pub fn measure(seed: u64) -> Vec<Cost> {
     let id = || {
         format!("krita-request-id: session={}, sequence=1, register_until_ms={until_ms}\r\n", next_session())
     };
-    let delete_range = || drop(cluster.rest(UNTAGGED, &format!("DELETE /v1/range?prefix={UNTAGGED}"), ""));
+    let delete_range = || {
+        let request = cluster.start_range_delete(UNTAGGED, &format!("prefix={UNTAGGED}"));
+        entries_of(&cluster, || drop(cluster.rest(UNTAGGED, &request, "")))
+    };
     vec![
         // This comes first, while sessions can still register.
         cost("REST puts with a request id", &|| rest(id(), put)),
@@ -67,7 +70,7 @@ pub fn measure(seed: u64) -> Vec<Cost> {
         cost("put_many", &put_many),
         cost("get_many", &get_many),
         cost("mixed batch", &mixed),
-        Cost { name: "range delete", requests: 0, entries: entries_of(&cluster, delete_range) },
+        Cost { name: "range delete", requests: 0, entries: delete_range() },
         cost("REST puts with an idempotency key", &|| {
             rest(format!("idempotency-key: {}\r\n", next_session()), put)
         }),

@@ -244,6 +244,13 @@ impl Cluster {
         self.rest_with_headers(key, target, "", body)
     }
 
+    /// Sends the first request of a range delete, and returns the target of the second.
+    pub(super) fn start_range_delete(&self, key: &str, range: &str) -> String {
+        let first = self.rest(key, &format!("DELETE /v1/range?{range}&cursor=start"), "");
+        let first: serde_json::Value = serde_json::from_str(&first).expect("the response is JSON");
+        format!("DELETE /v1/range?{range}&cursor={}", first["cursor"].as_str().expect("the range has keys"))
+    }
+
     /// Like [`Self::rest`], with further header lines, each of which ends with CRLF.
     pub(super) fn rest_with_headers(&self, key: &str, target: &str, headers: &str, body: &str) -> String {
         let address = address(self.leader_of(key).host);

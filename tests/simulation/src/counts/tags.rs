@@ -44,7 +44,7 @@ pub fn operations_inside_a_tag_need_only_its_shard(seed: u64) {
     });
     assert!(!matches!(metadata, Ok(Response::ClusterChange(_))), "shard 0 has a quorum");
     check_operations(&cluster);
-    let deleted = cluster.rest(TAGGED, &format!("DELETE /v1/range?{PREFIX}"), "");
+    let deleted = cluster.rest(TAGGED, &cluster.start_range_delete(TAGGED, PREFIX), "");
     assert_eq!(number(&deleted, "deleted"), 100, "{deleted}");
 }
 

@@ -8,6 +8,7 @@ use krita_proto::queue::{DELAY_MS_MAX, queue_prefix};
 use krita_proto::released::v1;
 use krita_proto::released::v1::change_queue::Change;
 use kritaclient::core::message::{Request, Response};
+use kritaclient::core::wire;
 
 use super::history::{Outcome, Update};
 use super::writes::{EFFECTS, Form, effect_key};
@@ -164,18 +165,20 @@ async fn counts(client: &mut Client) -> Option<v1::QueueCounts> {
     reply.queues.pop().filter(|info| info.unavailable_partitions == 0)?.counts
 }
 
-async fn change(client: &mut Client, change: Change) -> Option<v1::ChangeQueueReply> {
-    let request = v1::ChangeQueue { queue: queue_name().into(), change: Some(change), timeout_ms: 0 };
-    match client.read(1, Request::ChangeQueue(request)).await.ok()? {
-        Response::ChangeQueue(reply) => Some(reply),
-        other => panic!("unexpected response to a change of the queue: {other:?}"),
-    }
-}
-
 /// Repeats a change until it is complete.
 async fn complete(client: &mut Client, wanted: Change) {
-    while change(client, wanted.clone()).await.is_none_or(|reply| reply.more) {
-        client.pause(100, 200).await;
+    let mut request = wire::ChangeQueue::from(v1::ChangeQueue {
+        queue: queue_name().into(),
+        change: Some(wanted),
+        timeout_ms: 0,
+    });
+    loop {
+        match client.read_wire(1, wire::Request::ChangeQueue(request.clone())).await {
+            Ok(wire::Response::ChangeQueue(reply)) if reply.more => request.cursor = reply.cursor,
+            Ok(wire::Response::ChangeQueue(_)) => return,
+            Ok(other) => panic!("unexpected response to a change of the queue: {other:?}"),
+            Err(_) => client.pause(100, 200).await,
+        }
     }
 }
 

@@ -22,7 +22,10 @@ pub(crate) fn documents_are_patched_queried_and_deleted(nodes: &[Rest]) {
     let last = nodes[0].get("/v1/scan?prefix=doc/&reverse=true&limit=1").expect(200).json();
     assert_eq!(last["items"][0]["key"], "doc/2");
     assert_eq!(nodes[1].get("/v1/count?prefix=doc/").expect(200).json()["count"], 2);
-    nodes[2].call("DELETE", "/v1/range?prefix=doc/", &[], b"").expect(200);
+    let unfinished = nodes[2].call("DELETE", "/v1/range?prefix=doc/", &[], b"").expect(428).json();
+    assert_eq!(nodes[0].get("/v1/count?prefix=doc/").expect(200).json()["count"], 2);
+    let cursor = unfinished["cursor"].as_str().expect("the range has keys");
+    nodes[1].call("DELETE", &format!("/v1/range?prefix=doc/&cursor={cursor}"), &[], b"").expect(200);
     assert_eq!(nodes[0].get("/v1/count?prefix=doc/").expect(200).json()["count"], 0);
 
     // A node that receives both requests of a finished delete again spares the keys that were written since.

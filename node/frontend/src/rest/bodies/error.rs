@@ -54,6 +54,9 @@ pub(crate) struct ErrorDetail {
     /// INVALID_ARGUMENT: the idempotency key was already used for a different request, which may have been applied.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub idempotency_key_reused: bool,
+    /// INVALID_ARGUMENT: the key is a held lock, which no plain write changes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub lock_held: bool,
     /// PERMISSION_DENIED: the cluster is a standby or was demoted, so no token may write.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,

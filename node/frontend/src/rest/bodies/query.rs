@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use super::condition::Field;
 use super::encoding::{self, Base64};
+use super::error::ErrorDetail;
 use super::filter::{FieldBody, Where};
 use super::kv::Item;
 use super::rules;
@@ -249,21 +250,33 @@ impl<'a> Count<'a> {
 #[derive(Serialize, JsonSchema)]
 #[schemars(deny_unknown_fields)]
 pub(crate) struct RangeDeleted<'a> {
-    /// The number of keys that this request deleted.
+    /// The number of keys and jobs that this request deleted.
     deleted: u64,
     /// Null if the whole range was deleted. Otherwise repeat the request with this cursor.
     cursor: Option<&'a str>,
-    /// Up to 16 queues whose jobs or settings this request deleted. To spare queues, pass keep_queues.
+    /// Up to 16 queues that this request deleted.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     queues: BTreeSet<String>,
+    /// Up to 16 queues that this request spared. To delete them, pass delete_queues.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    spared_queues: BTreeSet<String>,
+    /// The number of held locks that this request spared, if there are any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    spared_locks: Option<u64>,
+    /// Set with the status 428.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<ErrorDetail>,
 }
 
 impl<'a> RangeDeleted<'a> {
-    pub(crate) fn from_wire(reply: &'a v1::DeleteRangeReply) -> Self {
+    pub(crate) fn from_wire(reply: &'a v1::DeleteRangeReply, error: Option<ErrorDetail>) -> Self {
         Self {
             deleted: reply.deleted,
             cursor: non_empty(&reply.cursor),
             queues: reply.queues.iter().cloned().collect_tree(),
+            spared_queues: reply.spared_queues.iter().cloned().collect_tree(),
+            spared_locks: (reply.spared_locks > 0).then_some(reply.spared_locks),
+            error,
         }
     }
 }

@@ -13,6 +13,7 @@ use serde_json::Value;
 
 use super::condition::Field;
 use super::encoding::{self, Base64, EncodedValue};
+use super::error::ErrorDetail;
 use super::patch::json_text;
 use super::rules;
 use super::verbatim::Verbatim;
@@ -526,11 +527,14 @@ pub(crate) struct QueueJobsUpdated {
 pub(crate) struct QueueChanged {
     /// The number of jobs that this request redrove, deleted or released.
     pub(crate) jobs: u64,
-    /// The request ran out of time: repeat it to continue.
+    /// The change is not finished: repeat the request with the cursor.
     pub(crate) more: bool,
-    /// If the request had a cursor: the cursor of the next request.
+    /// With more: the cursor of the next request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) cursor: Option<String>,
+    /// Set with the status 428.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) error: Option<ErrorDetail>,
 }
 
 #[cfg(test)]
