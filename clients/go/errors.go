@@ -87,6 +87,7 @@ type Error struct {
 	CurrentVersion Version // for ErrConditionFailed
 	Index          string  // for ErrUniqueViolation
 	ReadOnly       bool    // for ErrPermissionDenied: the cluster is a standby
+	LockHeld       bool    // for ErrInvalidArgument: the key is a held lock; the error matches ErrLockHeld too
 
 	status     int    // of the HTTP response, or 0
 	operation  *int   // the position in the batch
@@ -109,7 +110,7 @@ func (e *Error) Error() string {
 
 // Is reports whether target is the error's [Code].
 func (e *Error) Is(target error) bool {
-	return target == e.Code || target == ErrUnavailable && e.Retry
+	return target == e.Code || target == ErrUnavailable && e.Retry || target == ErrLockHeld && e.LockHeld
 }
 
 // Unwrap returns the underlying error, such as that of the context.

@@ -107,6 +107,7 @@ type wireError struct {
 	CurrentVersion Version `json:"current_version"`
 	Index          string  `json:"index"`
 	ReadOnly       bool    `json:"read_only"`
+	LockHeld       bool    `json:"lock_held"`
 	Operation      *int    `json:"operation"`
 	Contended      bool    `json:"contended"`
 	KeyReused      bool    `json:"idempotency_key_reused"`
@@ -131,6 +132,7 @@ func (w *wireError) decode(status int) *Error {
 		CurrentVersion: w.CurrentVersion,
 		Index:          w.Index,
 		ReadOnly:       w.ReadOnly,
+		LockHeld:       w.LockHeld,
 		status:         status,
 		operation:      w.Operation,
 		contended:      w.Contended,

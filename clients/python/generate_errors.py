@@ -81,6 +81,8 @@ class KritaError(Exception):
     exit_code: ClassVar[int] = 1
     #: Whether a write was denied because the cluster is a standby or was demoted, and not because of the token.
     read_only: bool = False
+    #: Whether a write was rejected because its key is a held lock.
+    lock_held: bool = False
     #: Whether a range delete or a change to a whole queue may have done a part of its work. Repeat the call.
     partly_applied: bool = False
 

@@ -284,6 +284,10 @@ fn exception<'py>(py: Python<'py>, error: &Error) -> PyResult<Bound<'py, PyAny>>
     if error.is_partly_applied() {
         exception.setattr("partly_applied", true)?;
     }
+    if error.is_lock_held() {
+        exception.setattr("lock_held", true)?;
+        exception.setattr("advice", error.advice())?;
+    }
     if error.is_read_only() {
         exception.setattr("read_only", true)?;
         exception.setattr("advice", error.advice())?;

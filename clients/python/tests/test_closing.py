@@ -205,7 +205,7 @@ def test_with_block_logs_one_warning_if_its_lock_was_deleted(
 
     def fail() -> None:
         with lock:
-            client.delete(prefix)
+            client.delete(prefix, if_version=lock.fencing_number)
             raise OSError
 
     with pytest.raises(OSError, match=r"^$"):
@@ -227,8 +227,9 @@ def test_exit_reports_a_lost_lock(prefix: str) -> None:
 from kritaclient import KritaClient
 
 client = KritaClient()
-client.lock({prefix!r}, ttl={LONG}).acquire()
-client.delete({prefix!r})
+lock = client.lock({prefix!r}, ttl={LONG})
+lock.acquire()
+client.delete({prefix!r}, if_version=lock.fencing_number)
 """
     ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120)
     assert ended.returncode == 0 and "deleted or overwritten" in ended.stderr

@@ -33,6 +33,12 @@ def running(key: str, script: str, *flags: str) -> Iterator[subprocess.Popen[byt
             process.kill()
 
 
+def version_of(client: KritaClient, key: str) -> int:
+    value = client.get(key)
+    assert value is not None
+    return value.version
+
+
 def test_lock_command_exits_with_the_exit_code_of_its_child(client: KritaClient, prefix: str) -> None:
     script = 'sleep 600 & echo "$KRITA_FENCING_NUMBER"; exit 7'
     ended = subprocess.run(lock(prefix, "--", "sh", "-c", script), capture_output=True, timeout=60)
@@ -53,7 +59,7 @@ def test_signal_is_forwarded(client: KritaClient, prefix: str) -> None:
 
 def test_deleting_the_lock_kills_the_process_group(client: KritaClient, prefix: str) -> None:
     with running(prefix, STUBBORN, "--ttl", "4s") as process:
-        client.delete(prefix)
+        client.delete(prefix, if_version=version_of(client, prefix))
         output, message = process.communicate(timeout=30)
         assert (process.returncode, output) == (76, b"") and b"deleted or overwritten" in message
 
@@ -79,7 +85,7 @@ def test_process_group_is_terminated_before_the_lock_expires(client: KritaClient
 def test_command_that_creates_its_own_process_group_is_stopped(client: KritaClient, prefix: str) -> None:
     program = 'import os, signal; os.setsid(); print("ready", flush=True); signal.pause()'
     with running(prefix, f"exec '{sys.executable}' -c '{program}'", "--ttl", "4s") as process:
-        client.delete(prefix)
+        client.delete(prefix, if_version=version_of(client, prefix))
         assert (process.communicate(timeout=30)[0], process.returncode) == (b"", 76)
 
 

@@ -48,7 +48,7 @@ def test_fence_rejects_a_former_holder(client: KritaClient, prefix: str) -> None
 
     with client.lock(prefix, ttl=LONG) as former:
         client.transact(work, fence=former)
-        client.delete(prefix)
+        client.delete(prefix, if_version=former.fencing_number)
         with client.lock(prefix, ttl=LONG, timeout=0) as current:
             assert former, "it has not noticed yet"
             for _ in range(2):
@@ -62,7 +62,7 @@ def test_fence_rejects_a_former_holder(client: KritaClient, prefix: str) -> None
 
 def test_holder_notices_a_deleted_key(client: KritaClient, prefix: str) -> None:
     with client.lock(prefix, ttl=2) as held:
-        client.delete(prefix)
+        client.delete(prefix, if_version=held.fencing_number)
         assert held.wait_lost(30) and not held
 
 

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::error::{ErrorCode, READ_ONLY_ADVICE, says_read_only};
+use krita_proto::error::{ErrorCode, LOCK_HELD_ADVICE, LOCK_HELD_MESSAGE, READ_ONLY_ADVICE, says_read_only};
 
 /// Starts the message of a partly applied call. Programs construct [`Detail`], so it cannot gain a field for that.
 const PARTLY_APPLIED: &str = "the call may be partly applied; its last request failed: ";
@@ -287,6 +287,12 @@ impl Error {
         says_read_only(self.code(), &self.detail().message)
     }
 
+    /// Whether a write was [rejected](Error::InvalidRequest) because its key is a held lock. Only a delete with a
+    /// condition on the lock's version changes that key.
+    pub fn is_lock_held(&self) -> bool {
+        self.code() == ErrorCode::InvalidArgument && self.detail().message.contains(LOCK_HELD_MESSAGE)
+    }
+
     /// Whether a range delete, or a purge, redrive or configuration of a queue, may have done a part of its work. The
     /// variant then describes only the call's last request. Repeat the call to finish it.
     pub fn is_partly_applied(&self) -> bool {
@@ -308,7 +314,13 @@ impl Error {
 
     /// One line of advice on how to handle the error.
     pub fn advice(&self) -> &'static str {
-        if self.is_read_only() { READ_ONLY_ADVICE } else { self.code().row().advice }
+        if self.is_read_only() {
+            READ_ONLY_ADVICE
+        } else if self.is_lock_held() {
+            LOCK_HELD_ADVICE
+        } else {
+            self.code().row().advice
+        }
     }
 
     /// The exit code that the command-line tools use for this error.

@@ -15,6 +15,7 @@ export interface ErrorDetails {
   retryAfter?: number;
   contended?: boolean;
   readOnly?: boolean;
+  lockHeld?: boolean;
   cause?: unknown;
 }
 
@@ -216,6 +217,8 @@ export class ClientClosed extends UnavailableError {
 export class RequestError extends NotApplied {
   protected static override readonly code: string = 'INVALID_ARGUMENT';
   override readonly name = 'RequestError';
+  /** The write's key is a held lock. Only a delete with a condition on its version changes it. */
+  declare readonly lockHeld?: boolean;
 }
 
 /** The address, the cluster name or the CA is wrong. */
@@ -322,6 +325,7 @@ export function errorOf(wire: components['schemas']['ErrorDetail'], key?: string
     retryAfter: wire.retry_after_ms === undefined ? undefined : wire.retry_after_ms / 1000,
     contended: wire.contended,
     readOnly: wire.read_only,
+    lockHeld: wire.lock_held,
   });
   const [, , retry = false, outcome = 'unknown'] =
     RULES.find(([name, field]) => name === wire.name && (!field || field in wire)) ?? [];

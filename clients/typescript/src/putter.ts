@@ -74,15 +74,15 @@ export class Putter {
     return (await this.#writer.send<Wire['Written']>(call, request, key)).version;
   }
 
-  /** A violation of a unique index fails other puts of its batch too, so this bisects until only duplicates fail. */
+  /** A duplicate or a held lock fails other puts of its batch too, so this bisects until only the culprits fail. */
   async #putChunk(parent: Call, chunk: Pair[], expiry: ExpiryFields): Promise<(number | KritaError)[]> {
     const outcomes = await this.#putBatch(parent.renewed(), chunk, expiry);
-    const failed = chunk.filter((_, index) => outcomes[index] instanceof UniqueViolation);
+    const failed = chunk.filter((_, index) => failsBatch(outcomes[index]));
     if (failed.length === 0 || chunk.length === 1) return outcomes;
     const halves = [failed.slice(0, failed.length >> 1), failed.slice(failed.length >> 1)];
     const retried: (number | KritaError)[] = [];
     for (const half of halves) if (half.length > 0) retried.push(...(await this.#putChunk(parent, half, expiry)));
-    return outcomes.map((outcome) => (outcome instanceof UniqueViolation ? (retried.shift() ?? outcome) : outcome));
+    return outcomes.map((outcome) => (failsBatch(outcome) ? (retried.shift() ?? outcome) : outcome));
   }
 
   async #putBatch(call: Call, chunk: Pair[], expiry: ExpiryFields): Promise<(number | KritaError)[]> {
@@ -123,4 +123,8 @@ function* chunksOf(puts: Pair[]): Generator<{ at: number; chunk: Pair[] }> {
 /** @internal */
 export function versionOf(result: Wire['Result']): number {
   return (result as Wire['Written']).version;
+}
+
+function failsBatch(outcome: number | KritaError | undefined): boolean {
+  return outcome instanceof UniqueViolation || (outcome instanceof RequestError && outcome.lockHeld === true);
 }

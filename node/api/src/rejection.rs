@@ -5,10 +5,11 @@ use krita_json::IncrementError;
 use krita_json::UNIQUE_VALUES_MAX;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::patch::PatchError;
+use krita_node_machine::expiry::HELD_LEASE;
 use krita_node_machine::sessions::{REGISTER_WINDOW_MAX_MS, SEQUENCE_WINDOW};
 use krita_node_machine::{FailedOperation, Machine, Outcome};
 use krita_proto::counter::AddError;
-use krita_proto::error::ErrorCode;
+use krita_proto::error::{ErrorCode, LOCK_HELD_MESSAGE};
 use krita_proto::routing::{ENTRY_BYTES_MAX, PATCH_BYTES_MAX, TRANSACTION_BYTES_MAX};
 use krita_proto::sharding::ShardNumber;
 
@@ -31,6 +32,17 @@ pub fn was_divided() -> Failure {
 /// Whether the failure is [`was_divided`].
 pub fn is_divided(failure: &Failure) -> bool {
     failure.code == ErrorCode::RangeMoved && failure.operation == u32::from(FailedOperation::Divided.encode())
+}
+
+/// Returns the error for an [`Outcome::ConditionFailed`] of the operation at `position`.
+pub fn condition_failed(position: usize, current_version: u64) -> Failure {
+    let operation = u32::try_from(position).unwrap_or(u32::MAX);
+    if current_version == HELD_LEASE {
+        // Clients would repeat a transaction after `ConditionFailed`, until the lock is released.
+        return Failure { operation, lock_held: true, settled: true, ..Failure::invalid(LOCK_HELD_MESSAGE) };
+    }
+    let message = format!("the key's current version is {current_version}; nothing was applied");
+    Failure { current_version, operation, ..Failure::new(ErrorCode::ConditionFailed, message) }
 }
 
 /// Returns the error for the failed add at `position`. The shard does not record the key, so [`name_add_key`] adds it
@@ -119,14 +131,9 @@ pub fn refusal_of(outcome: &Outcome, log_time_ms: u64) -> Failure {
         Outcome::Applied(_) => Failure::new(ErrorCode::Internal, "an applied write was reported as rejected"),
         Outcome::ConditionFailed { operation: FailedOperation::Settled, .. } => was_settled(),
         Outcome::ConditionFailed { operation: FailedOperation::Divided, .. } => was_divided(),
-        Outcome::ConditionFailed { operation, current_version } => Failure {
-            current_version: *current_version,
-            operation: u32::from(operation.encode()),
-            ..Failure::new(
-                ErrorCode::ConditionFailed,
-                format!("the key's current version is {current_version}; nothing was applied"),
-            )
-        },
+        Outcome::ConditionFailed { operation, current_version } => {
+            condition_failed(usize::from(operation.encode()), *current_version)
+        }
         Outcome::AddFailed { operation, error } => add_failed(usize::from(operation.encode()), *error),
         Outcome::PatchFailed { operation, error } => patch_failed(*operation, *error),
         Outcome::UniqueViolation { operation, .. } => unique_violation(operation.number(), ""),

@@ -25,7 +25,8 @@
 //!     18     8  request id: sequence
 //!     26     8  request id: lowest unacknowledged sequence
 //!     34     8  request id: register until, log time in milliseconds
-//!     42     2  number of operations, 1 to 10,000; a step may have none
+//!     42     2  number of operations, 1 to 10,000; a step may have none. Since feature version 24, the highest bit
+//!               means that the command protects leases
 //!     44     -  the operations
 //!      -     -  for a step, optionally: a clearance (see `unique`)
 //!      -     1  for a step, optionally: 15 = the prepared writes are omitted (see `prepared`)
@@ -157,6 +158,9 @@ const CONDITION_IF_VERSION: u8 = 1;
 const CONDITION_IF_NOT_VERSION: u8 = 2;
 const CONDITION_IF_UNCHANGED: u8 = 3;
 
+/// A bit in the number of operations.
+const PROTECTS_LEASES: u16 = 1 << 15;
+
 const HEADER_BYTES: usize = 1 + 1 + 8 + 4 * 8 + 2;
 const OPERATION_HEADER_BYTES: usize = 1 + 1 + 8 + 2;
 const VALUE_LENGTH_BYTES: usize = 4;
@@ -168,7 +172,7 @@ const DIGEST_BYTES: usize = 4;
 const _: () = {
     assert!(HEADER_BYTES == 44 && OPERATION_HEADER_BYTES == 12, "the byte table above");
     assert!(KEY_BYTES_MAX <= u16::MAX as usize);
-    assert!(OPERATIONS_MAX <= u16::MAX as usize);
+    assert!(OPERATIONS_MAX < PROTECTS_LEASES as usize);
     assert!(ENTRY_BYTES_MAX <= u32::MAX as usize, "offsets within a payload are u32");
     assert!(
         HEADER_BYTES
@@ -218,6 +222,7 @@ pub struct WriteCommand {
     clearance: Option<Box<Clearance>>,
     /// Whether `operations` lacks writes that the step's transaction has prepared.
     omits_prepared: bool,
+    protects_leases: bool,
 }
 
 impl WriteCommand {
@@ -303,6 +308,7 @@ impl WriteCommand {
             receipt: None,
             clearance: None,
             omits_prepared: false,
+            protects_leases: false,
         })
     }
 
@@ -318,6 +324,19 @@ impl WriteCommand {
             _ => FORMAT_VERSION,
         };
         Self { format, ..self }
+    }
+
+    /// Makes the command fail instead of [breaking a lease](Operation::may_break_lease), if it carries the operations
+    /// of a client that are still to be checked. Requires feature version 24.
+    #[must_use]
+    pub fn protecting_leases(self) -> Self {
+        let is_exempt = matches!(self.step(), Some(Step::Finish { .. } | Step::Transfer(_) | Step::Queue));
+        Self { protects_leases: !is_exempt && self.operations.iter().any(Operation::may_break_lease), ..self }
+    }
+
+    /// Whether the command fails instead of breaking a lease.
+    pub fn protects_leases(&self) -> bool {
+        self.protects_leases
     }
 
     /// Whether the command starts the shard's version clock, if that has not started yet.
@@ -388,7 +407,7 @@ impl WriteCommand {
         out.put_u64_le(self.request.sequence);
         out.put_u64_le(self.request.lowest_unacknowledged);
         out.put_u64_le(self.request.register_until_ms);
-        out.put_u16_le(self.operations.len() as u16);
+        out.put_u16_le(self.operations.len() as u16 | if self.protects_leases { PROTECTS_LEASES } else { 0 });
         for operation in &self.operations {
             operation.encode(&mut out);
         }
@@ -440,7 +459,8 @@ impl WriteCommand {
             lowest_unacknowledged: reader.u64("lowest unacknowledged sequence")?,
             register_until_ms: reader.u64("registration limit")?,
         };
-        let count = usize::from(reader.u16("number of operations")?);
+        let count = reader.u16("number of operations")?;
+        let (count, protects_leases) = (usize::from(count & !PROTECTS_LEASES), count & PROTECTS_LEASES != 0);
         // Bound the allocation by the payload's size, because the count may be corrupt.
         let capacity = count.min(payload.len() / OPERATION_HEADER_BYTES);
         let mut operations = Vec::with_capacity(capacity);
@@ -479,6 +499,7 @@ impl WriteCommand {
             receipt,
             clearance,
             omits_prepared,
+            protects_leases,
             counter_note,
         })
     }

@@ -6,7 +6,7 @@ use krita_proto::counter::{self, AddError};
 use krita_proto::routing::value_checksum;
 
 use crate::command::{Action, Condition, Expiry, Operation, PutValue};
-use crate::expiry::{deadline_after, has_expired, requeue};
+use crate::expiry::{HELD_LEASE, deadline_after, has_expired, requeue};
 use crate::transactions::Transactions;
 use crate::versions::VERSIONS_PER_MS;
 use crate::{Changes, FailedOperation, KeyVersions, OperationOutcome, Outcome};
@@ -81,6 +81,12 @@ impl Evaluation<'_> {
             return Err(Outcome::ConditionFailed {
                 operation: failed_at(position),
                 current_version: found.version,
+            });
+        }
+        if operation.may_break_lease() && keys.is_protected_lease(&operation.key) {
+            return Err(Outcome::ConditionFailed {
+                operation: failed_at(position),
+                current_version: HELD_LEASE,
             });
         }
         match self.perform(operation, found, keys, changes) {

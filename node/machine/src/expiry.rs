@@ -33,6 +33,10 @@
 //! TTL since its last renewal was proposed. The holder counts from when it sent that renewal, so it stops first if
 //! those clocks run at the same rate. A renewal keeps the longer TTL, so a delayed one cannot shorten a lease.
 //! Overlapping locks could starve the sweep, so the leader rejects new prepares that cover an overdue lease.
+//!
+//! A command that [protects leases](crate::command::WriteCommand::protects_leases) changes one only by a renewal, or by
+//! a delete that names its version. A leader marks the commands of clients so, except on a standby, whose follower
+//! copies the primary's leases by ordinary writes.
 
 use bytes::{BufMut, Bytes};
 use krita_engine::{Change, Deadline, Space};
@@ -40,6 +44,10 @@ use krita_engine::{Change, Deadline, Space};
 use crate::command::{DueKey, Expiry, Sweep};
 use crate::spaces::{DEADLINES, LEASES};
 use crate::{Applied, Cause, Changes, KeyVersions, Machine, OperationOutcome, Outcome};
+
+/// Stands for the current version in the outcome of a write that a lease has refused, so that sessions and idempotency
+/// records store it like any failed condition. It is above every version.
+pub const HELD_LEASE: u64 = u64::MAX - 1;
 
 /// How long a sweep postpones the expiry of a key that the shard stores for a transfer but does not own.
 const MOVING_RETRY_MS: u32 = 1_000;

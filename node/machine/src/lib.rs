@@ -107,6 +107,12 @@ pub trait KeyVersions {
         Deadline::NONE
     }
 
+    /// Whether the key is a lease, and the command [protects leases](WriteCommand::protects_leases). Asked only for
+    /// operations that [may break one](Operation::may_break_lease), in any order, and also for blind writes.
+    fn is_protected_lease(&self, _key: &[u8]) -> bool {
+        false
+    }
+
     /// The value of a key that the command touches and the history records; `None` if the history gets no copy of the
     /// value. May be called in any order.
     fn touched_value(&self, _key: &[u8]) -> Option<Bytes> {
@@ -213,7 +219,7 @@ pub enum Outcome {
     ConditionFailed {
         /// The operation whose condition failed.
         operation: FailedOperation,
-        /// Its key's version; 0 = absent.
+        /// Its key's version; 0 = absent. [`expiry::HELD_LEASE`] if the operation would have broken a lease.
         current_version: u64,
     },
     /// An add failed; nothing was applied.

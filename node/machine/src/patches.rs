@@ -7,6 +7,7 @@
 
 use crate::command::patch::{PatchStep, Rejection};
 use crate::command::{Condition, Operation, WriteCommand};
+use crate::expiry::HELD_LEASE;
 use crate::sessions::Admission;
 use crate::{Applied, FailedOperation, KeyVersions, Machine, Outcome};
 
@@ -29,9 +30,10 @@ impl Machine {
         let applied = self.change(self.version(), self.log_time_ms, operations, versions);
         let applied = match (step, &applied.outcome) {
             (_, Outcome::Locked(_) | Outcome::LostRace) => return applied,
-            (_, Outcome::ConditionFailed { operation: FailedOperation::Index(operation), .. })
-                if checks_version_read(step, *operation) =>
-            {
+            (
+                _,
+                Outcome::ConditionFailed { operation: FailedOperation::Index(operation), current_version },
+            ) if *current_version != HELD_LEASE && checks_version_read(step, *operation) => {
                 return Outcome::LostRace.alone();
             }
             (PatchStep::Apply(_), _) => applied,

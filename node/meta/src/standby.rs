@@ -75,6 +75,12 @@ impl StandbyRecord {
         self.lease_hold_ms(LEASE_MS_MAX as u32, now_ms) > 0
     }
 
+    /// The record's epoch, if applications may write.
+    #[inline]
+    pub fn primary_epoch(&self) -> Option<u64> {
+        (self.0.mode == ClusterMode::Primary as i32).then_some(self.0.epoch)
+    }
+
     /// Checks a write that names `epoch`, or 0 if it is not a follower's, on a shard that was fenced at `fence`.
     #[inline]
     pub fn admit(&self, epoch: u64, fence: u64) -> Result<(), Failure> {

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_node_api::rejection::{add_failed, was_settled};
+use krita_node_api::rejection::{add_failed, condition_failed, was_settled};
 use krita_node_api::request::{Action, ClientRequest, Condition, KeyOperation, KeyOperationExt as _};
 use krita_node_api::responder::check_time_to_commit;
 use krita_node_api::storage_quotas::Credit;
@@ -46,7 +46,7 @@ use crate::transaction::lock_queue::{Mode, Priority};
 use crate::transaction::outages::Outages;
 use crate::transaction::outbox::Outbox;
 use crate::transaction::prepare::{
-    AttemptError, Part, Request, condition_failed, is_rejection, position_of, prepare_all, rejection_in,
+    AttemptError, Part, Request, is_rejection, position_of, prepare_all, rejection_in,
 };
 use crate::transaction::query_checks::check_queries;
 use crate::transaction::query_locks::QueryLocks;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use krita_node_api::metrics::idempotency::Claim;
 use krita_node_api::metrics::transactions::AbortCause;
-use krita_node_api::rejection::{name_add_key, patch_failed};
+use krita_node_api::rejection::{condition_failed, name_add_key, patch_failed};
 use krita_node_api::request::transaction::Transaction;
 use krita_node_api::request::{Condition, KeyOperationExt as _};
 use krita_node_api::responder::Responder;
@@ -17,6 +17,7 @@ use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::patch::{PatchStep, Rejection};
 use krita_node_machine::command::step::{Step, TransactionId};
 use krita_node_machine::command::unique::UniqueStep;
+use krita_node_machine::expiry::HELD_LEASE;
 use krita_node_machine::transactions::ATTEMPT_TTL_MS;
 use krita_node_machine::{FailedOperation, Outcome};
 use krita_node_replica::admission::Origin;
@@ -39,7 +40,7 @@ use crate::transaction::outages::Outages;
 use crate::transaction::outbox::Outbox;
 use crate::transaction::participant::Participant;
 use crate::transaction::patches::run_with_patches;
-use crate::transaction::prepare::{AttemptError, AttemptIds, Request, condition_failed, is_rejection};
+use crate::transaction::prepare::{AttemptError, AttemptIds, Request, is_rejection};
 use crate::transaction::range_order::{RangeOrder, RangeState, Turn};
 use crate::transaction::read_only;
 use crate::transaction::seniority::Retried;
@@ -403,6 +404,7 @@ impl<H: Host> Coordinator<H> {
         let operation = FailedOperation::InRequest(u16::try_from(failure.operation).unwrap_or(0));
         let step = match AddError::from_code(failure.code) {
             Some(error) => Step::RefuseAdd { operation, error },
+            None if failure.lock_held => Step::Refuse { operation, current_version: HELD_LEASE },
             None => Step::Refuse { operation, current_version: failure.current_version },
         };
         self.record(request, step, failure).await

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use krita_node_api::queue::leased::LeasedUpdate;
 use krita_node_api::queue::placement::Placed;
+use krita_node_api::rejection::condition_failed;
 use krita_node_api::request::KeyOperation;
 use krita_node_api::request::transaction::Transaction;
 use krita_node_base::failure::Failure;
@@ -20,7 +21,7 @@ use crate::transaction::gets::get_all;
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
 use crate::transaction::lock_manager::conflict;
 use crate::transaction::patches::run_with_patches;
-use crate::transaction::prepare::{AttemptError, Request, condition_failed};
+use crate::transaction::prepare::{AttemptError, Request};
 use crate::transaction::wire::STEP_TIMEOUT;
 
 /// The most leased jobs that one request reads. Their bodies always fit in its response.

@@ -9,6 +9,7 @@
 //! thus queue instead of invalidating each other, and the oldest always commits.
 
 use bytes::Bytes;
+use krita_node_api::rejection::condition_failed;
 use krita_node_api::request::patch::resolve as resolve_patch;
 use krita_node_api::request::transaction::Transaction;
 use krita_node_api::request::{Action, Condition, KeyOperation, KeyOperationExt as _};
@@ -25,7 +26,7 @@ use crate::transaction::attempt::{Attempt, AttemptResult};
 use crate::transaction::gets::get_all;
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
 use crate::transaction::lock_manager::conflict;
-use crate::transaction::prepare::{AttemptError, Request, condition_failed};
+use crate::transaction::prepare::{AttemptError, Request};
 use crate::transaction::wire::{STEP_TIMEOUT, send};
 
 /// The bytes of values and patches that are processed before other tasks get their turn.

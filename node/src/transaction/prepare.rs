@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use futures_util::future::Either;
 use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
-use krita_node_api::rejection::lock_timeout;
+use krita_node_api::rejection::{condition_failed, lock_timeout};
 use krita_node_api::request::KeyOperation;
 use krita_node_api::request::transaction::Transaction;
 use krita_node_api::responder::Interest;
@@ -334,7 +334,9 @@ fn conflict_of(request: &Request, part: &Part, reply: &v1::TransactionStepReply)
 
 /// Whether the failure is a result of the transaction's own operations, which its session must record.
 pub(super) fn is_rejection(failure: &Failure) -> bool {
-    failure.code == ErrorCode::ConditionFailed || AddError::from_code(failure.code).is_some()
+    failure.code == ErrorCode::ConditionFailed
+        || failure.lock_held
+        || AddError::from_code(failure.code).is_some()
 }
 
 /// Turns a rejection's index in a part into a position in the request.
@@ -343,12 +345,6 @@ pub(super) fn rejection_in(part: &Part, failure: Failure) -> AttemptError {
         operation: position_of(part, failure.operation as usize) as u32,
         ..failure
     })
-}
-
-pub(super) fn condition_failed(position: usize, current_version: u64) -> Failure {
-    let message = format!("the key's current version is {current_version}; nothing was applied");
-    let operation = u32::try_from(position).unwrap_or(u32::MAX);
-    Failure { current_version, operation, ..Failure::new(ErrorCode::ConditionFailed, message) }
 }
 
 pub(super) fn split_by_shard(

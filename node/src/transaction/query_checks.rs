@@ -5,6 +5,7 @@
 //! lock ends early, the transaction has been aborted and cannot commit, whatever the check finds.
 
 use bytes::Bytes;
+use krita_node_api::rejection::condition_failed;
 use krita_node_api::request::malformed;
 use krita_node_api::request::transaction::ScannedRange;
 use krita_node_base::failure::Failure;
@@ -15,7 +16,7 @@ use krita_runtime::Instant;
 use prost::Message as _;
 
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
-use crate::transaction::prepare::{AttemptError, Request, condition_failed};
+use crate::transaction::prepare::{AttemptError, Request};
 use crate::transaction::wire::STEP_TIMEOUT;
 
 /// Fails unless every query of the request still has its result. `transaction` is the number that holds the locks,

@@ -24,6 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use krita_node_api::rejection::condition_failed;
 use krita_node_api::request::transaction::{ReadRound, Transaction};
 use krita_node_api::request::{Action, Condition, KeyOperation};
 use krita_node_base::events;
@@ -36,7 +37,7 @@ use prost::Message as _;
 
 use crate::transaction::attempt::{Attempt, AttemptResult};
 use crate::transaction::host::{Host, HostExt as _};
-use crate::transaction::prepare::{AttemptError, Part, condition_failed, split_by_shard};
+use crate::transaction::prepare::{AttemptError, Part, split_by_shard};
 use crate::transaction::query_checks::{check_in_snapshot, check_queries};
 use crate::transaction::snapshot_reads::Snapshot;
 use crate::transaction::wire::{STEP_TIMEOUT, fan_out_step, operation_to_wire, range_to_wire, step_message};

@@ -27,7 +27,7 @@ type command struct {
 	Timeout                                       *float64
 	Concurrency                                   int
 	Profile, Name, Field, Cursor                  string
-	Reverse, Unique                               bool
+	Reverse, Unique, Queues                       bool
 	Limit                                         int
 	Steps                                         []command
 	Delta                                         json.Number
@@ -110,6 +110,7 @@ func describe(c command, err error) object {
 	errors.As(err, &e)
 	return object{
 		"class": name, "message": err.Error(), "key": e.Key, "index": e.Index, "current_version": e.CurrentVersion,
+		"lock_held": e.LockHeld,
 	}
 }
 

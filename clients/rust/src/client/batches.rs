@@ -159,8 +159,8 @@ impl Client {
         {
             return Sent::Again(halves.into());
         }
-        // The other writes of a chunk must not fail because of one duplicate.
-        if matches!(error, Error::UniqueViolation { .. })
+        // The other writes of a chunk must not fail because of one duplicate or one lock.
+        if (matches!(error, Error::UniqueViolation { .. }) || error.is_lock_held())
             && let Some(ring) = self.cluster.ring()
             && let Some([first, second]) = group.bisect(|key| ring.slice_of(key))
         {

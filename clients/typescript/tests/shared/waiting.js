@@ -99,7 +99,7 @@ test('a lock is renewed, excludes others, and passes on', async () => {
 test('a lost lock is signalled and fences its transactions', async () => {
   const unnoticed = await db.lock('fenced', { ttl: 600 });
   await db.transact((t) => t.add('work'), { fence: unnoticed });
-  await db.delete('fenced');
+  await db.delete('fenced', { ifVersion: unnoticed.fencingNumber });
   await rejection(
     db.transact((t) => t.add('work'), { fence: unnoticed }),
     krita.LockLost,
@@ -107,7 +107,7 @@ test('a lost lock is signalled and fences its transactions', async () => {
   assert.deepEqual([await db.add('work', 0), await unnoticed.release()], [1n, false]);
 
   const deleted = await db.lock('deleted', { ttl: 1 });
-  await Promise.all([once(deleted.signal, 'abort'), db.delete('deleted')]);
+  await Promise.all([once(deleted.signal, 'abort'), db.delete('deleted', { ifVersion: deleted.fencingNumber })]);
   const cutOff = intercepted(node, (_, init, send) => (init.method === 'PUT' ? new Promise(() => {}) : send()));
   const stranded = await cutOff.lock('stranded', { ttl: 2 });
   const successor = await db.lock('stranded', { ttl: 5 });

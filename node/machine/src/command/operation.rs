@@ -288,6 +288,14 @@ impl Operation {
         Self { key, condition: Condition::IfVersion(version), action: Action::Check }
     }
 
+    /// Whether the operation would change a lease without being its renewal or its release. A release is a delete that
+    /// names the lease's version, which is the fencing number.
+    #[inline]
+    pub fn may_break_lease(&self) -> bool {
+        self.action.is_exclusive()
+            && !matches!((&self.action, self.condition), (Action::Delete, Condition::IfVersion(_)))
+    }
+
     /// Copies the operation without its condition. The copy owns its bytes, so that it pins no frame in memory.
     #[must_use]
     pub fn detached(&self) -> Self {

@@ -189,6 +189,7 @@ impl WriteCommand {
                 receipt: part.receipt.map(Box::new),
                 clearance: None,
                 omits_prepared: false,
+                protects_leases: self.protects_leases,
             }
         })
     }

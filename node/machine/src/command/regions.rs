@@ -8,7 +8,8 @@ use super::{
     CONDITION_NONE, DIGEST_BYTES, EXPIRY_BYTES, FORMAT_CLAIMING, FORMAT_CLOCKED, FORMAT_HAS_DIGEST,
     FORMAT_RECEIPT, FORMAT_SCOPED, FORMAT_VERSION, HEADER_BYTES, KIND_STEP, KIND_WRITE, OPERATION_ADD,
     OPERATION_ADD_EXPIRING, OPERATION_CHECK, OPERATION_DELETE, OPERATION_HEADER_BYTES, OPERATION_PUT,
-    OPERATION_PUT_EXPIRING, OPERATION_RENEW, OPERATION_TOUCH, VALUE_LENGTH_BYTES, commands_in, step,
+    OPERATION_PUT_EXPIRING, OPERATION_RENEW, OPERATION_TOUCH, PROTECTS_LEASES, VALUE_LENGTH_BYTES,
+    commands_in, step,
 };
 
 /// The locations of the keys and values of the puts in an encoded command. For a malformed payload, returns the
@@ -48,7 +49,7 @@ pub fn writes_only_other_keys(payload: &[u8], is_wanted: &dyn Fn(&[u8]) -> bool)
 fn operation_count(payload: &[u8]) -> u16 {
     let is_command = payload.len() <= ENTRY_BYTES_MAX && (is_write(payload) || is_step(payload));
     let count = payload.get(HEADER_BYTES - 2..HEADER_BYTES).and_then(|bytes| bytes.try_into().ok());
-    count.filter(|_| is_command).map_or(0, u16::from_le_bytes)
+    count.filter(|_| is_command).map_or(0, u16::from_le_bytes) & !PROTECTS_LEASES
 }
 
 /// The kind and key of each operation and, for a put, its region. Stops at the first malformed operation.
@@ -89,7 +90,7 @@ pub fn is_sound_step(payload: &[u8]) -> bool {
 /// The bytes after a command's operations, if those are one valid plain put whose value matches its checksum.
 #[inline]
 fn after_sound_put(payload: &[u8]) -> Option<&[u8]> {
-    let is_one = payload.get(HEADER_BYTES - 2..HEADER_BYTES) == Some(&1_u16.to_le_bytes());
+    let is_one = operation_count(payload) == 1;
     let (Some(region), end) = is_one.then(|| region_at(payload, HEADER_BYTES))?? else { return None };
     let condition = &payload[HEADER_BYTES + 1..HEADER_BYTES + 10];
     let is_known = condition == [CONDITION_NONE; 9]

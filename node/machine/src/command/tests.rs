@@ -243,6 +243,7 @@ fn command_with_a_duplicate_key_is_rejected() {
     assert_eq!(refused, Err(CommandError::KeyTwice { operation: 2 }));
     let bytes = WriteCommand {
         omits_prepared: false,
+        protects_leases: false,
         format: FORMAT_VERSION,
         log_time_ms: 0,
         request: RequestId::default(),

@@ -55,7 +55,13 @@ impl LeaderHandle {
     /// The stamp for a proposal that is made now.
     #[inline]
     pub fn stamp(&self) -> Stamp {
-        Stamp { now: self.runtime.now(), clock_ms: self.clock.now_ms(), feature: self.meta.feature() }
+        let primary_epoch = self.meta.state().as_ref().and_then(|state| state.standby.primary_epoch());
+        Stamp {
+            now: self.runtime.now(),
+            clock_ms: self.clock.now_ms(),
+            feature: self.meta.feature(),
+            primary_epoch,
+        }
     }
 
     /// Calls `propose` with the shard's replica and a fresh stamp, and marks the replica dirty. Returns `None` if this

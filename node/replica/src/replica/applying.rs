@@ -434,8 +434,9 @@ fn gather<'a>(
 ) -> Option<KeyState<'a>> {
     let mut keys = read_ahead.state_for(store, *shard, command)?;
     let history = machine.history();
-    let is_complete = (history.recordings().is_empty()
-        || read_ahead.add_touched(store, *shard, command, history, &mut keys))
+    let is_complete = (!machine.has_deadlines() || read_ahead.add_leases(store, *shard, command, &mut keys))
+        && (history.recordings().is_empty()
+            || read_ahead.add_touched(store, *shard, command, history, &mut keys))
         && (history.previous_recordings().is_empty()
             || read_ahead.add_previous(store, *shard, command, history, &mut keys));
     is_complete.then_some(keys)
@@ -477,6 +478,8 @@ fn plan_read(read_ahead: &mut ReadAhead, state: &ShardState, entries: &[Entry<Pa
     let wanted = read_ahead.plan(state.store(), state.engine_shard(), window.clone());
     // A bad block that only a later entry needs must not stop this one.
     let window = window.take(if wanted.is_for_next_entry() { 1 } else { usize::MAX });
+    let wanted =
+        if machine.has_deadlines() { read_ahead.plan_leases(wanted, window.clone()) } else { wanted };
     let wanted = match state.history() {
         Some(history) => wanted.with_previous(window.clone(), history),
         None => wanted,

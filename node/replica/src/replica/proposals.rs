@@ -33,6 +33,8 @@ pub struct Stamp {
     pub clock_ms: u64,
     /// The cluster's feature version.
     pub feature: u32,
+    /// The epoch of the standby record; `None` unless the cluster is a primary.
+    pub primary_epoch: Option<u64>,
 }
 
 /// A proposed entry and its waiter.

@@ -122,6 +122,7 @@ impl Proposer<'_> {
             Ok(built) => built,
             Err(failure) => return responder.fail(&failure),
         };
+        let command = self.protect_leases(command, stamp);
         self.commit_above_floor(stamp, log_time_ms);
         match self.append(now, Payload(command.encode())) {
             Ok(at) => {
@@ -199,7 +200,7 @@ impl Proposer<'_> {
         let command = command.map(|command| command.with_clearance(request.clearance));
         let command = command.map(|command| command.with_counter_note(request.counter_note));
         let command = match command.and_then(|command| command.at_feature(stamp.feature).for_one_entry()) {
-            Ok(command) => command,
+            Ok(command) => self.protect_leases(command, stamp),
             Err(error) => return waiter.fail(Failure::invalid(error.to_string())),
         };
         let inline_bytes_max = self.store.inline_value_bytes();
@@ -290,6 +291,18 @@ impl Proposer<'_> {
         match self.append(now, command) {
             Ok(at) => self.proposals.push(now, at, deadline, waiter),
             Err(error) => waiter.fail(self.group.propose_failure(error)),
+        }
+    }
+
+    /// Only a standby's follower may overwrite leases. It fences every shard before it writes, so a leader that has not
+    /// seen the new standby record does not refuse it either.
+    #[inline]
+    fn protect_leases(&self, command: WriteCommand, stamp: Stamp) -> WriteCommand {
+        let fence = self.machine.data().map_or(0, |machine| machine.standby_fence());
+        let is_primary = stamp.primary_epoch.is_some_and(|epoch| fence <= epoch);
+        match is_primary && stamp.feature >= Feature::ProtectedLeases.version() {
+            true => command.protecting_leases(),
+            false => command,
         }
     }
 

@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use krita_engine::{Deadline, ReadError, ShardId, Slot, StateNow, Store};
+use krita_node_machine::command::step::Step;
 use krita_node_machine::command::{Commands, WriteCommand};
 use krita_node_machine::history::Previous;
 use krita_node_machine::receipts::{Record, RecordKey};
@@ -27,11 +28,13 @@ use krita_proto::counter::{self, COUNTER_BYTES_MAX};
 
 use crate::replica::receipts::{read_record, record_in_memory};
 
+mod leases;
 mod previous;
 mod shared;
 mod spans;
 mod touched;
 
+use leases::LeaseFilter;
 use previous::PreviousValues;
 pub use shared::EarlierChanges;
 pub use spans::Listing;
@@ -77,6 +80,8 @@ pub struct ReadAhead {
     records: Records,
     /// What to apply for the next entry, if that is a span delete.
     expansion: Option<Box<Expansion>>,
+    /// `None` until it is read, and once it is out of date.
+    leases: Option<LeaseFilter>,
 }
 
 /// A key's value at one version; `None` if it is not a counter.
@@ -99,6 +104,8 @@ pub struct Wanted {
     previous: ByKey<u64>,
     records: BTreeSet<RecordKey>,
     span: Option<Box<WantedSpan>>,
+    /// Whether to read the filter of leases.
+    leases: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -118,6 +125,7 @@ pub struct Fetched {
     previous: PreviousValues,
     records: Records,
     expansion: Option<Box<Expansion>>,
+    leases: Option<LeaseFilter>,
 }
 
 /// The state of one command's keys, in the order in which the machine asks for it.
@@ -129,6 +137,8 @@ pub struct KeyState<'a> {
     previous: ByKey<Previous>,
     /// The idempotency records that exist, in ascending key order.
     records: Vec<Record>,
+    /// The keys that are leases; `None` unless the command protects them.
+    leases: Option<BTreeSet<Bytes>>,
     next_version: Cell<usize>,
 }
 
@@ -177,6 +187,7 @@ impl ReadAhead {
             touched: Vec::new(),
             previous: Vec::new(),
             records,
+            leases: command.protects_leases().then(BTreeSet::new),
             next_version: Cell::new(0),
         })
     }
@@ -238,12 +249,17 @@ impl ReadAhead {
             (self.touched, self.records) = (fetched.touched, fetched.records);
             self.previous = fetched.previous;
             self.expansion = fetched.expansion.or(self.expansion.take());
+            self.leases = fetched.leases.or(self.leases.take());
         }
     }
 
     /// Called after each command: drops the records that it may have changed.
     #[inline]
     pub(crate) fn command_applied(&mut self, command: &WriteCommand) {
+        // A repair replaces keys without changes.
+        if matches!(command.step(), Some(Step::Skip(_) | Step::Adopt(_))) {
+            self.leases = None;
+        }
         if !self.records.is_empty() {
             for key in command.record_keys() {
                 self.records.remove(&key);
@@ -313,7 +329,8 @@ impl Wanted {
             Some(span) => Some(Box::new(span.read(store, shard).await?)),
             None => None,
         };
-        Ok(Fetched { versions, counters, touched, previous, records, expansion })
+        let leases = if self.leases { Some(LeaseFilter::read(store, shard).await) } else { None };
+        Ok(Fetched { versions, counters, touched, previous, records, expansion, leases })
     }
 }
 
@@ -331,6 +348,10 @@ impl KeyVersions for KeyState<'_> {
         let (expected, stored) = self.versions[self.next_version.get() - 1];
         assert_eq!(expected, key, "the machine asks for the version first");
         stored.map_or(Deadline::NONE, |(_, deadline)| deadline)
+    }
+
+    fn is_protected_lease(&self, key: &[u8]) -> bool {
+        self.leases.as_ref().is_some_and(|leases| leases.contains(key))
     }
 
     fn touched_value(&self, key: &[u8]) -> Option<Bytes> {

@@ -242,6 +242,7 @@ impl Replier<'_> {
 /// The error for a write that was not applied. It names a failed operation by its position in the request.
 fn rejection(failure: Failure, outcome: &Outcome, shape: &ReplyShape) -> Failure {
     let names_operation = failure.code == ErrorCode::ConditionFailed
+        || failure.lock_held
         || matches!(
             outcome,
             Outcome::AddFailed { .. } | Outcome::PatchFailed { .. } | Outcome::UniqueViolation { .. }

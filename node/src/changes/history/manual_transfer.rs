@@ -124,7 +124,7 @@ impl<'a> ManualTransfer<'a> {
 
     async fn step(&self, shard: u32, action: TransferAction, puts: Vec<Operation>) {
         let (now, clock_ms) = (self.context.runtime.now(), self.context.clock.now_ms());
-        let stamp = Stamp { now, clock_ms, feature: Feature::Sharding.version() };
+        let stamp = Stamp { now, clock_ms, feature: Feature::Sharding.version(), primary_epoch: Some(0) };
         let step =
             Step::Transfer(TransferStep { id: self.id, shard: ShardNumber(shard), slice_count: 2, action });
         let outcome = self.context.replicas.with_replica(ShardNumber(shard), |replica| {

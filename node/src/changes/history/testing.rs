@@ -147,7 +147,8 @@ impl Fixture {
         step: Step,
     ) -> Outcome {
         let clock_ms = self.node.context.clock.now_ms() + ahead_ms;
-        let stamp = Stamp { now: self.now(), clock_ms, feature: Feature::Watch.version() };
+        let stamp =
+            Stamp { now: self.now(), clock_ms, feature: Feature::Watch.version(), primary_epoch: Some(0) };
         let (request, deadline) = (ClientRequest::default(), stamp.now + SECOND);
         let outcome = self.replica(shard, |replica| {
             replica.proposer().propose_step(stamp, request, operations, step, deadline)

@@ -107,8 +107,7 @@ fn renewal_never_shortens_a_lease() {
 fn only_a_lease_can_be_renewed() {
     run(async |shard| {
         assert_eq!(shard.fail_condition(renew(0, 100)).await, 0);
-        shard.write(grant(5_000)).await;
-        let version = shard.write(put_with("lock", Expiry::Keep)).await.version;
+        let version = shard.write(put_with("lock", Expiry::After { ttl_ms: 5_000 })).await.version;
         assert_eq!(shard.fail_condition(renew(version, 100)).await, version);
     });
 }

@@ -219,7 +219,12 @@ impl Fixture {
     }
 
     pub(crate) fn stamp(&self) -> Stamp {
-        Stamp { now: self.context.runtime.now(), clock_ms: self.now_ms(), feature: FEATURE_MAX }
+        Stamp {
+            now: self.context.runtime.now(),
+            clock_ms: self.now_ms(),
+            feature: FEATURE_MAX,
+            primary_epoch: Some(0),
+        }
     }
 
     fn applied(&self) -> u64 {

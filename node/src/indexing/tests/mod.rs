@@ -143,6 +143,7 @@ impl Fixture {
             now: self.now(),
             clock_ms: self.context.clock.now_ms(),
             feature: Feature::Queries.version(),
+            primary_epoch: Some(0),
         };
         let (request, deadline) = (ClientRequest::default(), stamp.now + SECOND);
         let outcome = self

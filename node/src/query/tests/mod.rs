@@ -189,7 +189,12 @@ impl Fixture {
         let now = self.context.runtime.now();
         let feature =
             if matches!(step, Step::Index(_)) { Feature::CompoundIndexes } else { Feature::Queries };
-        let stamp = Stamp { now, clock_ms: self.context.clock.now_ms(), feature: feature.version() };
+        let stamp = Stamp {
+            now,
+            clock_ms: self.context.clock.now_ms(),
+            feature: feature.version(),
+            primary_epoch: Some(0),
+        };
         let propose = |replica: &mut Replica| {
             replica.proposer().propose_step(stamp, ClientRequest::default(), operations, step, now + TIMEOUT)
         };

@@ -258,6 +258,7 @@ impl Fixture {
             now: self.now(),
             clock_ms: self.context.clock.now_ms(),
             feature: Feature::Sharding.version(),
+            primary_epoch: Some(0),
         };
         let deadline = stamp.now + 10 * SECOND;
         self.replica(shard, |replica| {

@@ -190,7 +190,7 @@ async fn leases(world: &mut World) {
     world.tap.arm(Some(Fault::Hold));
     assert_eq!(acquire(world, 0).await, None);
     world.disarm();
-    world.delete_outside_session(KEY).await;
+    world.release_outside_session(KEY, version).await;
     world.deliver(&format!("acquire behind version {version}")).await;
 }
 

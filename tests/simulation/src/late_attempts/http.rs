@@ -148,8 +148,8 @@ async fn deadlines(world: &mut World) {
         [format!("idempotency-key: {key}"), ttl, deadline(world.lane.log_time_ms() + 5_000)]
     };
     let acquire = HttpCopy::new("POST /v1/leases/http-lease?ttl=1h", &headers(world, "acquire"), "");
-    duplicate(world, acquire, "version").await;
-    world.delete("http-lease").await;
+    let version = duplicate(world, acquire, "version").await.as_u64().expect("the lease has a version");
+    world.release_outside_session("http-lease", version).await;
     let add = HttpCopy::new("POST /v1/add/http-counter", &headers(world, "add"), r#"{"delta":1}"#);
     duplicate(world, add, "version").await;
     for (key, target, body, field) in [

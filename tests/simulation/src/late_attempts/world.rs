@@ -309,6 +309,13 @@ impl World {
         self.lane.read_wire(slice_of(&delete.key), Request::Delete(delete)).await.expect("the shard serves");
     }
 
+    /// Like [`Self::delete_outside_session`], for a lease with this version.
+    pub(super) async fn release_outside_session(&mut self, key: &'static str, version: u64) {
+        let condition = Some(v1::Condition { condition: Some(v1::condition::Condition::IfVersion(version)) });
+        let delete = v1::Delete { key: key.into(), condition, ..Default::default() };
+        self.lane.read_wire(slice_of(&delete.key), Request::Delete(delete)).await.expect("the shard serves");
+    }
+
     /// Changes the metadata through any node, with the attempts that the client library would make.
     pub(super) async fn change(&mut self, change: Change) -> v1::ClusterChangeReply {
         self.hold_write(&Request::ClusterChange(v1::ClusterChange::default())).await;

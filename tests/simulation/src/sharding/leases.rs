@@ -65,15 +65,19 @@ pub fn lease_ends_despite_a_mix_of_events() {
 pub fn checkpoints_end_with_the_last_lease() {
     scripted::run(1, |cluster| {
         let keys = || (0..50).map(|number| key_on("lock/", 1, SLICES, number));
-        cluster.call(async move |lane| {
+        let versions = cluster.call(async move |lane| {
+            let mut versions = Vec::new();
             for key in keys() {
-                acquire(lane, key, 60 * TTL).await;
+                versions.push(acquire(lane, key, 60 * TTL).await);
             }
+            versions
         });
         assert!((1..=25).contains(&entries_during(cluster, 5 * SECOND)));
         cluster.call(async move |lane| {
-            for key in keys() {
-                let delete = Request::Delete(v1::Delete { key, ..Default::default() });
+            for (key, version) in keys().zip(versions) {
+                let condition =
+                    Some(v1::Condition { condition: Some(v1::condition::Condition::IfVersion(version)) });
+                let delete = Request::Delete(v1::Delete { key, condition, ..Default::default() });
                 lane.run(WRITE, 1, delete).await.expect("the lease is released");
             }
         });
@@ -121,11 +125,14 @@ fn require_end(
     assert_eq!(in_time, SLICES as usize, "leases of {ttl:?} ended after {ages:?}");
 }
 
-async fn acquire(lane: &mut Lane, key: Bytes, ttl: Duration) {
+/// Returns the lease's version.
+async fn acquire(lane: &mut Lane, key: Bytes, ttl: Duration) -> u64 {
     let slice = crate::placement::slice_of(&key, SLICES);
     let acquire = v1::Acquire { key, ttl_ms: ttl.as_millis() as u64, ..Default::default() };
-    let reply = lane.run(WRITE, slice, Request::Acquire(acquire)).await;
-    assert!(matches!(&reply, Ok(Response::Acquire(reply)) if reply.acquired), "{reply:?}");
+    match lane.run(WRITE, slice, Request::Acquire(acquire)).await {
+        Ok(Response::Acquire(reply)) if reply.acquired => reply.version,
+        other => panic!("{other:?}"),
+    }
 }
 
 /// Takes every node down, and makes its wall clock jump. The nodes restart when the test next lets time pass.

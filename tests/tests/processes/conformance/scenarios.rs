@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use krita_tests::process::wait_until;
 use kritaclient::blocking::Lock;
-use kritaclient::{IndexDefinition, Job, LockOptions, ReceiveOptions, parse_path};
+use kritaclient::{Condition, IndexDefinition, Job, LockOptions, ReceiveOptions, parse_path};
 use serde_json::{Value, json};
 
 use super::driver::REPLY_MAX;
@@ -167,7 +167,14 @@ fn deleted_lock(s: &Session<'_>) {
     s.call(fenced.clone());
     assert_eq!(s.call(json!({"op": "held"})), true);
 
-    s.other.delete(key.clone()).unwrap();
+    let put = json!({"op": "put", "key": key, "value": "1"});
+    let beside = json!({"op": "put", "key": s.key("beside"), "value": "1"});
+    for plain in [json!({"op": "transact", "steps": [beside, put]}), put, json!({"op": "delete", "key": key})]
+    {
+        assert_eq!(s.start(plain).fails(&["RequestError"])["lock_held"], true);
+    }
+    assert_eq!(s.stored(&s.key("beside")), None);
+    s.other.delete_with(key.clone(), Condition::IfVersion(number).into()).unwrap();
     let successor = acquire(s, &key);
     assert!(successor.fence().number() > number);
     s.start(fenced).fails(&["LockLost"]);

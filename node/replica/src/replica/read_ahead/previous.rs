@@ -64,6 +64,7 @@ impl ReadAhead {
         if !self.previous.0.is_empty() {
             self.previous.update(changes);
         }
+        self.leases.take_if(|leases| !leases.update(changes));
     }
 }
 

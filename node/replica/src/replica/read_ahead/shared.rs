@@ -50,6 +50,14 @@ impl EarlierChanges {
                 Err(free) => state.counters.insert(free, counter),
             }
         }
+        if let Some(leases) = &mut state.leases {
+            leases.retain(|key| !self.0.contains_key(key));
+            let granted = self
+                .0
+                .iter()
+                .filter(|(_, it)| it.as_ref().is_some_and(|(_, deadline, _)| deadline.is_lease()));
+            leases.extend(granted.map(|(key, _)| key.clone()));
+        }
         for (key, previous) in &mut state.previous {
             *previous = match self.0.get(key) {
                 None => continue,
@@ -77,6 +85,7 @@ mod tests {
             touched: Vec::new(),
             previous: keys.iter().map(|key| (Bytes::from(*key), Previous::Value("old".into()))).collect(),
             records: Vec::new(),
+            leases: None,
             next_version: 0.into(),
         }
     }

@@ -4,7 +4,10 @@ use krita_engine::{CheckpointMeta, EntryRecord, Index, LogId, Options, ReplicaId
 use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::receipt::{ReceiptId, ReceiptStep};
 use krita_node_machine::command::step::{KeyRange, Step};
-use krita_node_machine::command::{Condition, Operation, RequestId, decode_commands};
+use krita_node_machine::command::{
+    Action, Condition, Expiry, Operation, PutValue, RequestId, decode_commands,
+};
+use krita_node_machine::expiry::HELD_LEASE;
 use krita_node_machine::history::COPIED_VALUE_BYTES_MAX;
 use krita_node_machine::{Machine, Outcome};
 use krita_proto::counter::{AddError, Addition};
@@ -94,6 +97,36 @@ impl Shard {
             }
         }
         Ok(sums)
+    }
+
+    /// Logs and applies an operation whose command protects leases. Returns whether a lease has refused it, and the
+    /// number of keys that were read for it.
+    async fn write_protected(&mut self, operation: Operation) -> (bool, usize) {
+        let command = WriteCommand::new(0, RequestId::default(), vec![operation]).unwrap();
+        let (index, payload) =
+            (self.store.last_index(SHARD).unwrap().next(), command.protecting_leases().encode());
+        let mut batch = self.store.batch();
+        batch.entry(SHARD, EntryRecord { index, term: Term(1), kind: 0, payload: payload.clone() });
+        self.store.write(batch).await.unwrap();
+        let (command, mut lookups) = (WriteCommand::decode(&payload).unwrap(), 0);
+        let state = loop {
+            if let Some(mut state) = self.read_ahead.state_for(&self.store, SHARD, &command)
+                && self.read_ahead.add_leases(&self.store, SHARD, &command, &mut state)
+            {
+                break state;
+            }
+            assert!(self.read_ahead.attempts <= ATTEMPTS_MAX, "the last attempt reads everything");
+            let window = || [Commands::from([command.clone()])].into_iter();
+            let wanted = self.read_ahead.plan(&self.store, SHARD, window());
+            let wanted = self.read_ahead.plan_leases(wanted, window());
+            lookups += wanted.versions.len();
+            self.read_ahead.set_fetched(wanted.read(&self.store, SHARD).await.unwrap());
+        };
+        let applied = self.machine.apply(index.0, &command, &state);
+        self.read_ahead.observe(&applied.changes);
+        self.store.apply_at(SHARD, index, Index(applied.version), applied.changes);
+        self.read_ahead.entry_applied();
+        (matches!(applied.outcome, Outcome::ConditionFailed { current_version: HELD_LEASE, .. }), lookups)
     }
 
     /// Applies the rest of the log as if the previous values of `range` were recorded, and returns those of "k".
@@ -261,5 +294,49 @@ fn put_outside_the_ranges_with_previous_values_reads_nothing() {
         let range = KeyRange { start: "a".into(), end: "b".into() };
         assert_eq!(shard.apply_with_previous(range).await, [Previous::Unknown]);
         assert_eq!(shard.reads, 0);
+    });
+}
+
+#[test]
+fn only_its_release_changes_a_lease_and_other_blind_puts_need_no_lookup() {
+    testing::run(async |context| {
+        let operation =
+            |key: &'static str, condition, action| Operation { key: key.into(), condition, action };
+        let grant = |key: &'static str| {
+            let action = Action::PutExpiring(
+                PutValue::new(key.as_bytes(), "me".into()),
+                Expiry::Lease { ttl_ms: 500 },
+            );
+            operation(key, Condition::IfVersion(0), action)
+        };
+        let overwrite = |key: &'static str, condition| Operation::put(key.into(), "1".into(), condition);
+        let mut shard = Shard::open(&context).await;
+        shard.append(vec![grant("lock"), put("old")]).await;
+        shard.apply().await.unwrap();
+        let (applied, machine) = (Index(2), shard.machine.encode());
+        let meta = CheckpointMeta { applied, term: Term(1), machine, ..CheckpointMeta::default() };
+        shard.store.checkpoint(SHARD, meta).await.unwrap();
+        let mut shard = shard.restart(&context).await;
+
+        assert_eq!(shard.write_protected(put("new")).await, (false, 0));
+        assert_eq!(shard.write_protected(overwrite("lock", Condition::None)).await, (true, 1));
+        for plain in [
+            overwrite("lock", Condition::IfVersion(1)),
+            operation("lock", Condition::None, Action::Delete),
+            operation("lock", Condition::IfNotVersion(0), Action::Delete),
+            operation("lock", Condition::None, Action::Touch { ttl_ms: None }),
+            Operation::add("lock".into(), Addition::new(1, None, None)),
+        ] {
+            assert!(shard.write_protected(plain.clone()).await.0, "{plain:?}");
+        }
+        for allowed in [
+            operation("lock", Condition::IfVersion(1), Action::Renew { ttl_ms: 500 }),
+            operation("lock", Condition::IfVersion(1), Action::Delete),
+            overwrite("lock", Condition::None),
+            grant("later"),
+        ] {
+            assert!(!shard.write_protected(allowed.clone()).await.0, "{allowed:?}");
+        }
+        assert!(shard.write_protected(overwrite("later", Condition::None)).await.0);
     });
 }

@@ -15,6 +15,11 @@ public class NotAppliedException extends KritaException {
         return Json.text(failure().details(), "index");
     }
 
+    /** Returns whether the key is a held lock, which only a delete with a condition on its version changes. */
+    public boolean isLockHeld() {
+        return failure().details().path("lock_held").asBoolean();
+    }
+
     /** Returns whether the cluster is a standby or was demoted, so that writes must go to the primary cluster. */
     public boolean isReadOnly() {
         return failure().details().path("read_only").asBoolean();
