@@ -110,7 +110,7 @@ func TestClusterRawRequests(t *testing.T) {
 	lease.Header = http.Header{"Content-Type": {"text/plain"}}
 	prints(t, "409", must(db.Do(ctx, lease)).Status)
 	must(db.Do(ctx, krita.Request{Path: "/v1/shards"}))
-	must(db.Do(ctx, krita.Request{Method: http.MethodDelete, Path: "/v1/range", Query: url.Values{"prefix": {"raw"}}}))
+	prints(t, "1", must(db.DeleteRange(ctx, krita.Only("raw"))).Deleted)
 	_, err := db.Do(ctx, krita.Request{Path: "/v1/kv/raw"})
 	fails(t, err, krita.ErrNotFound)
 	for _, invalid := range []krita.Request{

@@ -110,6 +110,8 @@ final class ConformanceDriver {
             case "get_total" -> Long.toString(db.getTotal(c.bytes("key")));
             case "move_total" -> Long.toString(db.moveTotal(c.text("key"), c.text("to")));
             case "snapshot_get", "snapshot_sum", "page", "aggregate", "idle_cursor" -> report(db, c);
+            case "delete_prefix" ->
+                    (c.flag("queues") ? db.deleteRangeAndQueues(c.prefix()) : db.deleteRange(c.prefix())).deleted();
             case "transact" -> transact(db, c);
             case "resolve" -> db.resolve(unknown);
             case "was_applied" -> db.wasApplied(c.text("idempotency_key"));
@@ -302,6 +304,7 @@ final class ConformanceDriver {
         if (e instanceof NotAppliedException rejected) {
             rejected.key().ifPresent(key -> error.put("key", key.toString()));
             rejected.index().ifPresent(index -> error.put("index", index));
+            error.put("lock_held", rejected.isLockHeld());
         }
         if (e instanceof ConditionFailedException failed) {
             error.put("current_version", failed.currentVersion());

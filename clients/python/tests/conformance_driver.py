@@ -92,6 +92,7 @@ def describe(error: Exception) -> Command:
         "key": text(getattr(error, "key", None)),
         "index": getattr(error, "index", None),
         "current_version": getattr(error, "current_version", None),
+        "lock_held": getattr(error, "lock_held", None),
     }
 
 
@@ -239,6 +240,8 @@ class Session:
                     prefix, order_by=field, **pick(command, "where", "reverse", "limit", "cursor")
                 )
                 return {"keys": [text(item.key) for item in await all_of(query)], "cursor": query.cursor or ""}
+            case "delete_prefix":
+                return await done(self.client.delete_prefix(prefix, delete_queues=command["queues"]))
             case "aggregate":
                 groups = await done(self.client.aggregate(prefix, where=command["where"], group_by=name, sum=field))
                 return [[group.key[name], group.count, str(group.sum[field])] for group in groups]

@@ -29,6 +29,7 @@ interface Command {
   limit?: number;
   reverse?: boolean;
   unique?: boolean;
+  queues?: boolean;
   timeout?: number;
   token?: string;
   token_file?: string;
@@ -77,6 +78,7 @@ function describe(error: unknown): object {
     key: error.key,
     index: error instanceof krita.UniqueViolation ? error.index : undefined,
     current_version: error.currentVersion,
+    lock_held: error instanceof krita.RequestError && error.lockHeld,
   };
 }
 
@@ -248,6 +250,8 @@ class Session {
         const page = await this.#db.query(prefix, { where, orderBy: field, reverse, limit, cursor }).toPage();
         return { keys: page.items.map((entry) => entry.key), cursor: page.cursor ?? '' };
       }
+      case 'delete_prefix':
+        return this.#db.deleteRange(prefix, { deleteQueues: command.queues ?? false });
       case 'aggregate': {
         const groups = await this.#db.aggregate(prefix, { where, groupBy: name, sum: field });
         return groups.map((group) => [group.key[name], group.count, String(group.sum[field])]);

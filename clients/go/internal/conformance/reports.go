@@ -40,6 +40,13 @@ func (s *session) onReports(ctx context.Context, db *krita.Client, c command) (a
 			keys = append(keys, entry.Key)
 		}
 		return object{"keys": keys, "cursor": page.Cursor}, err
+	case "delete_prefix":
+		remove := db.DeleteRange
+		if c.Queues {
+			remove = db.DeleteRangeAndQueues
+		}
+		result, err := remove(ctx, r)
+		return result.Deleted, err
 	case "aggregate":
 		sums := krita.Aggregation{GroupBy: []string{c.Name}, Sum: []string{c.Field}}
 		groups, err := db.Aggregate(ctx, r, krita.Where(c.Where), sums)

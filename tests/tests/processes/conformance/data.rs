@@ -7,7 +7,7 @@ use std::time::Duration;
 use krita_runtime::sim::Random;
 use krita_tests::process::wait_until;
 use krita_tests::seeds;
-use kritaclient::TokenPermissions;
+use kritaclient::{NewJob, TokenPermissions};
 use serde_json::{Value, json};
 
 use super::driver::{REPLY_MAX, hex};
@@ -18,6 +18,7 @@ pub(super) const ALL: Scenarios = &[
     ("spread_limits", counters::spread_limits),
     ("binary_keys", binary_keys),
     ("pages", pages),
+    ("range_delete", range_delete),
     ("random_transactions", random_transactions),
     ("idempotency_keys", idempotency_keys),
     ("racing_idempotency_keys", racing_idempotency_keys),
@@ -25,6 +26,26 @@ pub(super) const ALL: Scenarios = &[
     ("token_rotation", token_rotation),
     ("hanging_token_source", hanging_token_source),
 ];
+
+/// A range delete spares held locks, and deletes queues only on request.
+fn range_delete(s: &Session<'_>) {
+    let (queue, lock) = (s.key("in/queue"), s.key("in/lock"));
+    for name in ["in/a", "in/~b", "outside"] {
+        s.other.put(s.key(name), "old").unwrap();
+    }
+    s.other.queue(&queue).send(NewJob::new("job")).unwrap();
+    s.call(json!({"op": "lock", "key": lock, "ttl": HOUR}));
+    let delete = |prefix: &str, queues| json!({"op": "delete_prefix", "prefix": prefix, "queues": queues});
+    s.start(delete("", false)).fails(&["RequestError"]);
+    // The count is too low if the client has repeated a request.
+    assert!(s.call(delete(&s.key("in/"), false)).as_u64().unwrap() <= 2);
+    assert_eq!((s.stored(&s.key("in/a")), s.stored(&s.key("in/~b"))), (None, None));
+    assert_eq!(s.counts(&queue).depth(), 1);
+    s.call(delete(&s.key("in/"), true));
+    assert_eq!(s.counts(&queue).depth(), 0);
+    assert!(s.stored(&s.key("outside")).is_some());
+    assert_eq!(s.call(json!({"op": "release"})), true);
+}
 
 /// No delta, bound or sum passes through a floating-point number.
 fn integer_limits(s: &Session<'_>) {

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use kritaclient::{
     Add, Aggregation, Client, Condition, Error, ErrorCode, Fence, IndexDefinition, Job, Lock, LockOptions,
-    Once, Options, Profile, Query, Queue, ReceiveOptions, Result, ScanOptions, Shutdown, Snapshot,
-    Transaction, Watch, WatchOptions, WorkOptions, parse_filter, parse_path,
+    Once, Options, Profile, Query, Queue, RangeDelete, ReceiveOptions, Result, ScanOptions, Shutdown,
+    Snapshot, Transaction, Watch, WatchOptions, WorkOptions, parse_filter, parse_path,
 };
 use serde_json::{Value, json};
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -251,6 +251,11 @@ impl Session {
                 }
                 return Ok(json!({"keys": keys, "cursor": results.cursor().unwrap_or_default()}));
             }
+            "delete_prefix" => {
+                let delete = RangeDelete::prefix(prefix);
+                let mut delete = if command["queues"] == true { delete.delete_queues() } else { delete };
+                return Ok(json!(client.delete_to_end(&mut delete).await?));
+            }
             "aggregate" => {
                 let sums = Aggregation::default().group_by(parse_path(&name)?).sum(field()?);
                 let groups = client.aggregate(matches()?, &sums).await?.groups;
@@ -384,7 +389,7 @@ async fn query(client: &Client, command: &Value) -> Result<Value> {
 
 fn describe(error: &Error) -> Value {
     let mut described = match error {
-        Error::InvalidRequest(_) => json!({"class": "RequestError"}),
+        Error::InvalidRequest(_) => json!({"class": "RequestError", "lock_held": error.is_lock_held()}),
         Error::Denied(_) => json!({"class": "AccessError"}),
         Error::Unavailable(_) => json!({"class": "UnavailableError"}),
         Error::UnknownOutcome(_) => json!({"class": "OutcomeUnknown"}),

@@ -276,6 +276,23 @@ public final class Krita extends RangeReader implements AutoCloseable {
         return trace("lock", () -> cluster.lifetime().runWait(() -> lease.acquire(Deadline.after(wait))));
     }
 
+    /**
+     * Deletes the keys of a range, which must have a bound, and spares queues and held locks. It is not atomic: it
+     * deletes every key that existed at its start and was not written meanwhile, and none that is written after it has
+     * returned. The timeout applies to each of its requests.
+     *
+     * @throws OutcomeUnknownException if some keys may have been deleted; repeat the call instead of {@link #resolve}
+     */
+    public RangeDeletion deleteRange(Range range) {
+        // A node of 0.4.0 spares queues only on request.
+        return trace("deleteRange", () -> RangeDeletion.run(cluster, this::call, range, "keep_queues"));
+    }
+
+    /** Like {@link #deleteRange}, but also deletes each queue that lies wholly in the range. */
+    public RangeDeletion deleteRangeAndQueues(Range range) {
+        return trace("deleteRangeAndQueues", () -> RangeDeletion.run(cluster, this::call, range, "delete_queues"));
+    }
+
     /** Returns the queue with this name, without a request. */
     public JobQueue queue(String name) {
         return new JobQueue(this, name);

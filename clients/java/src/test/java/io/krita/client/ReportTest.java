@@ -113,7 +113,7 @@ class ReportTest {
         RestRequest again = RestRequest.of("GET", "/v1/kv/" + key).header("If-None-Match", read.header("etag").get());
         assertEquals(304, db.request(again).status());
         assertEquals(200, db.request(RestRequest.of("GET", "/v1/shards")).status());
-        db.request(RestRequest.of("DELETE", "/v1/range").parameter("prefix", key));
+        assertEquals(1, db.deleteRange(Range.prefix(key)).deleted());
         assertFails(ErrorCode.NOT_FOUND, () -> db.request(again));
     }
 

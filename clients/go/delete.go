@@ -1,0 +1,64 @@
+package krita
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"slices"
+)
+
+// A RangeDeletion is the result of a range delete.
+type RangeDeletion struct {
+	Deleted      int64    // keys and jobs; too low if a request had to be repeated
+	SparedQueues []string // sorted; may be incomplete if there are more than 16
+	SparedLocks  int64
+}
+
+// DeleteRange deletes the keys of a range, which must have a bound, and spares queues and held locks. It is not atomic:
+// it deletes every key that existed at its start and was not written meanwhile, and none that is written after it has
+// returned. [Config.Timeout] applies to each of its requests. After an error with [OutcomeUnknown], some keys may have
+// been deleted, so call it again.
+func (c *Client) DeleteRange(ctx context.Context, r Range) (_ RangeDeletion, err error) {
+	defer c.trace(&ctx, "DeleteRange")(&err)
+	// A node of 0.4.0 spares queues only on request.
+	return c.deleteRange(ctx, r, "keep_queues")
+}
+
+// DeleteRangeAndQueues is like [Client.DeleteRange], but also deletes each queue that lies wholly in the range.
+func (c *Client) DeleteRangeAndQueues(ctx context.Context, r Range) (_ RangeDeletion, err error) {
+	defer c.trace(&ctx, "DeleteRangeAndQueues")(&err)
+	return c.deleteRange(ctx, r, "delete_queues")
+}
+
+func (c *Client) deleteRange(ctx context.Context, r Range, option string) (total RangeDeletion, err error) {
+	if r == (Range{}) {
+		return total, errorf(ErrInvalidArgument, "a range delete must have a prefix or a bound")
+	}
+	// The first request deletes nothing, and its cursor spares all later keys. So every request is safe to repeat.
+	const first = "start"
+	for cursor := first; cursor != ""; {
+		var page struct {
+			Deleted      int64
+			Cursor       string
+			SparedQueues []string `json:"spared_queues"`
+			SparedLocks  int64    `json:"spared_locks"`
+		}
+		query := r.inURL()
+		query.Set(option, "true")
+		query.Set("cursor", cursor)
+		if err := c.do(ctx, request{method: http.MethodDelete, path: "/v1/range", query: query, into: &page}); err != nil {
+			if cursor == first {
+				return total, err
+			}
+			partial := *details(err)
+			partial.Outcome = OutcomeUnknown
+			partial.Message = fmt.Sprintf("at least %d keys were deleted: %s", total.Deleted, partial.Message)
+			return total, &partial
+		}
+		total.Deleted += page.Deleted
+		total.SparedLocks += page.SparedLocks
+		total.SparedQueues = slices.Compact(slices.Sorted(slices.Values(append(total.SparedQueues, page.SparedQueues...))))
+		cursor = page.Cursor
+	}
+	return total, nil
+}
