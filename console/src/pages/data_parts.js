@@ -59,7 +59,7 @@ export function readablePrefixes(session, path) {
 export const staleReadNotice = () =>
   notice('warning', 'No quorum confirmed this read. It comes from a replica, and may be out of date.');
 
-export const LOCK_WARNING = 'This key is a lock. Saving or deleting it takes the lock from its holder.';
+export const LOCK_WARNING = 'This key is a lock. It cannot be saved, and deleting it takes the lock from its holder.';
 
 /** The start of a value, on one line. @param {string} base64 */
 export function preview(base64) {
