@@ -167,7 +167,7 @@ async fn counts(client: &mut Client) -> Option<v1::QueueCounts> {
 
 /// Repeats a change until it is complete.
 async fn complete(client: &mut Client, wanted: Change) {
-    let mut request = wire::ChangeQueue::from(v1::ChangeQueue {
+    let mut request = krita_proto::v1::ChangeQueue::from(v1::ChangeQueue {
         queue: queue_name().into(),
         change: Some(wanted),
         timeout_ms: 0,
