@@ -185,7 +185,7 @@ fn is_duplicate(own: &ClusterRecord, reply: Option<&v1::IdentifyReply>) -> bool 
 
 /// Whether a founder of the peer's cluster had this node's name and a different data directory. Addresses are not
 /// compared, because they can change.
-fn was_founded_by(node: &Identity, reply: Option<&v1::IdentifyReply>) -> bool {
+pub(super) fn was_founded_by(node: &Identity, reply: Option<&v1::IdentifyReply>) -> bool {
     let founders = reply.and_then(|reply| reply.record.as_ref()).map(|record| record.members.as_slice());
     founders.unwrap_or_default().iter().any(|founder| {
         founder.node_id == node.node_id && NodeUuid::from_bytes(&founder.node_uuid) != Some(node.node_uuid)

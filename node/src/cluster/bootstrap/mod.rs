@@ -209,7 +209,7 @@ impl Bootstrap {
     /// none. `members` are the peers that have reported such a cluster.
     fn members_to_join(&self, mut members: Vec<String>) -> Vec<String> {
         let config = self.node.config();
-        members.extend(self.connected_member.take());
+        members.extend(self.connected_member.take().filter(|_| config.auto_join));
         if config.auto_join && !members.is_empty() {
             // The members that are known so far may fail before they have admitted this node.
             members.extend(config.other_nodes().cloned());

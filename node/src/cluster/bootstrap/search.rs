@@ -11,6 +11,7 @@ use krita_runtime::{TaskClass, join_all};
 
 use super::forming::{REQUEST_TIMEOUT, ROUND_INTERVAL};
 use super::{Bootstrap, LOG_EVERY_ROUNDS, Plan};
+use crate::cluster::duplicates::was_founded_by;
 use crate::cluster::host::Startup;
 use crate::cluster::links::NodeLinks;
 
@@ -48,13 +49,19 @@ impl Bootstrap {
         });
     }
 
-    /// The configured peers that are members of a formed cluster with this node's `cluster_name`.
+    /// The nodes that are members of this node's former cluster: the configured peers with a cluster of its name, and a
+    /// node that has connected if this node founded its cluster. Only a founder may lack `peers` and `join`; any other
+    /// node has merely taken over a member's address.
     async fn formed_peers(&self, links: &NodeLinks) -> Vec<String> {
         let (config, deadline) = (self.node.config(), self.runtime.now() + REQUEST_TIMEOUT);
         let ask = async |address: &String| {
             let reply = links.link(address).request(&v1::Identify {}, deadline).await.ok()?;
-            (reply.formed && reply.record?.cluster_name == config.cluster_name).then(|| address.clone())
+            let has_cluster = reply.formed && reply.record.as_ref()?.cluster_name == config.cluster_name;
+            let is_related = config.other_nodes().any(|peer| peer == address)
+                || was_founded_by(self.node.identity(), Some(&reply));
+            (has_cluster && is_related).then(|| address.clone())
         };
-        join_all(config.other_nodes().map(&ask)).await.into_iter().flatten().collect()
+        let connected = self.connected_member.borrow().clone();
+        join_all(config.other_nodes().chain(&connected).map(&ask)).await.into_iter().flatten().collect()
     }
 }
