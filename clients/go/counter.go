@@ -1,7 +1,9 @@
 package krita
 
 // This file has spread counters. The nodes choose the cells, and compute and move totals. Only a transaction adds up
-// cells itself: it scans them, so that its retries get locks or a snapshot as for any range.
+// cells itself: it scans them, so that its retries get locks or a snapshot as for any range. Until the commit, its
+// adds to a counter are buffered writes of an own cell, so every read of a range sees them. That key is never stored:
+// the commit sends its value as one spread add.
 
 import (
 	"cmp"
@@ -10,10 +12,14 @@ import (
 	"math/big"
 	"net/http"
 	"slices"
+	"strings"
 )
 
+// ownCell follows a counter's name in the key of a transaction's own cell.
+const ownCell = "{~own}"
+
 // AddSpread adds to a spread counter: a total, such as a fee account, that has a cell on each shard. The cells are the
-// ordinary keys "KEY{~NUMBER}". It accepts [TTL], for a cell that it creates, and [IdempotencyKey].
+// ordinary keys "KEY{~NUMBER}". It accepts [TTL], for a counter that it creates, and [IdempotencyKey].
 func (c *Client) AddSpread(ctx context.Context, key string, delta int64, opts ...Option) (err error) {
 	defer c.trace(&ctx, "AddSpread")(&err)
 	o, err := collect(opts, optTTL, optIdempotency)
@@ -56,8 +62,8 @@ func (c *Client) MoveTotal(ctx context.Context, key, to string) (_ int64, err er
 	return reply.Moved, err
 }
 
-// AddSpread adds to a spread counter; see [Client.AddSpread]. It involves no further shard, and does not conflict with
-// other adds. It accepts [TTL].
+// AddSpread adds to a spread counter; see [Client.AddSpread]. It does not conflict with other adds. Until the commit,
+// the transaction's scans see the amount in the cell "KEY{~own}", which counts as a written key. It accepts [TTL].
 func (tx *Tx) AddSpread(key string, delta int64, opts ...Option) {
 	o, err := collect(opts, optTTL)
 	tx.addSpread(key, mutation{delta: delta, options: o}, err)
@@ -72,43 +78,54 @@ func (tx *Tx) GetTotal(key string) (total int64, err error) {
 		}
 		cells, err := tx.scan(newSelection(Prefix(key+"{~"), nil, nil))
 		if err == nil {
-			total, err = sumOf(key, cells, tx.spreadAdds[key].delta)
+			total, err = sumOf(key, cells)
 		}
 		return err
 	})
 	return total, err
 }
 
-// addSpread merges the adds to a counter, because a commit may name it only once. The first would create the cell, so
-// its TTL stays.
+// addSpread keeps the options of the first add to a counter, because only that one can create it.
 func (tx *Tx) addSpread(key string, add mutation, invalid error) {
 	tx.write(cmp.Or(invalid, checkKey(key)), func() {
-		if first, ok := tx.spreadAdds[key]; ok {
-			if first.delta, ok = checkedAdd(first.delta, add.delta); !ok {
-				_ = tx.fail(errSum(key)) // The transaction keeps the error.
-			}
-			add = first
+		cell := key + ownCell
+		if !tx.isOwnCell(cell) {
+			// The cell is known to be absent, so no read fetches it.
+			tx.spreadAdds[cell], tx.writes[cell] = add, buffer{{kind: deleteKind}}
 		}
-		tx.spreadAdds[key] = add
+		tx.writes[cell] = append(tx.writes[cell], mutation{kind: addKind, delta: add.delta})
 	})
 }
 
-// spreadOperations have no key, because a counter is on no particular shard.
-func (tx *Tx) spreadOperations() (ops []operation) {
-	for _, key := range slices.Sorted(maps.Keys(tx.spreadAdds)) {
-		add := tx.spreadAdds[key]
-		fields := object{"key_base64": []byte(key), "delta": add.delta}
-		if add.ttl > 0 {
-			fields["ttl"] = millis(add.ttl)
+func (tx *Tx) isOwnCell(key string) bool {
+	_, ok := tx.spreadAdds[key]
+	return ok
+}
+
+// spreadOperations commit the own cells that were not deleted. They have no key, because a counter is on no particular
+// shard.
+func (tx *Tx) spreadOperations() (ops []operation, _ error) {
+	cells, err := tx.current(slices.Sorted(maps.Keys(tx.spreadAdds)))
+	if err != nil {
+		return nil, err
+	}
+	for _, cell := range slices.DeleteFunc(cells, func(cell Entry) bool { return !cell.Exists }) {
+		delta, err := cell.Int()
+		if err != nil {
+			return nil, err
+		}
+		fields := object{"key_base64": []byte(strings.TrimSuffix(cell.Key, ownCell)), "delta": delta}
+		if ttl := tx.spreadAdds[cell.Key].ttl; ttl > 0 {
+			fields["ttl"] = millis(ttl)
 		}
 		ops = append(ops, operation{name: "add_spread", fields: fields})
 	}
-	return ops
+	return ops, nil
 }
 
 // sumOf requires only the result to fit in 64 bits.
-func sumOf(key string, cells []Entry, pending int64) (int64, error) {
-	sum := big.NewInt(pending)
+func sumOf(key string, cells []Entry) (int64, error) {
+	sum := new(big.Int)
 	for _, cell := range cells {
 		n, err := cell.Int()
 		if err != nil {
@@ -117,11 +134,7 @@ func sumOf(key string, cells []Entry, pending int64) (int64, error) {
 		sum.Add(sum, big.NewInt(n))
 	}
 	if !sum.IsInt64() {
-		return 0, errSum(key)
+		return 0, keyError(ErrIntegerOverflow, key, "the sum does not fit in 64 bits")
 	}
 	return sum.Int64(), nil
-}
-
-func errSum(key string) error {
-	return keyError(ErrIntegerOverflow, key, "the sum does not fit in 64 bits")
 }

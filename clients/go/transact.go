@@ -106,7 +106,7 @@ func (p plan) next(tx *Tx) plan {
 		}
 	}
 	switch {
-	case len(tx.writes)+len(tx.jobs)+len(tx.spreadAdds) > 0:
+	case len(tx.writes)+len(tx.jobs) > 0:
 		next.strategy = pessimistic
 		if next.denied {
 			next.read, next.ranges = nil, nil

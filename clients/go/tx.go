@@ -26,7 +26,7 @@ type Tx struct {
 	writes map[string]buffer
 	jobs   []operation
 
-	spreadAdds map[string]mutation
+	spreadAdds map[string]mutation // the first add to each spread counter, by the key of its own cell
 }
 
 type txPhase int
@@ -278,7 +278,7 @@ func (tx *Tx) withWrites(s selection, entries []Entry) ([]Entry, error) {
 func (tx *Tx) operations() ([]operation, error) {
 	var ops []operation
 	var dependent []string
-	for _, key := range slices.Sorted(maps.Keys(tx.writes)) {
+	for _, key := range slices.DeleteFunc(slices.Sorted(maps.Keys(tx.writes)), tx.isOwnCell) {
 		if m, ok := tx.writes[key].blind(key); ok && !tx.reads.has(key) {
 			ops = append(ops, m.operation(key))
 		} else {
@@ -297,5 +297,6 @@ func (tx *Tx) operations() ([]operation, error) {
 		op.validates = true
 		ops = append(ops, op)
 	}
-	return slices.Concat(ops, tx.jobs, tx.spreadOperations()), nil
+	spread, err := tx.spreadOperations()
+	return slices.Concat(ops, tx.jobs, spread), err
 }

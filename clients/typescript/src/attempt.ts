@@ -43,7 +43,7 @@ const SCANNED_KEYS_MAX = 100_000;
 export class Attempt {
   readonly reads = new Map<string, { key: Data; entry: Entry | undefined }>();
   readonly writes = new Map<string, BufferedWrites>();
-  readonly spreadAdds = new SpreadAdds();
+  readonly spreadAdds = new SpreadAdds((key) => this.bufferOf(key));
   readonly spans: Span[] = [];
   /** Those of the spans that a query with a filter has read. */
   readonly filtered = new Set<Span>();
@@ -251,9 +251,10 @@ export class Attempt {
   /** Returns the operations that apply the writes. It first reads the keys whose writes cannot be combined. */
   async writeOperations(): Promise<Encoded[]> {
     const blind = new Map<string, Encoded | undefined>();
-    for (const [id, writes] of this.writes) if (!this.reads.has(id)) blind.set(id, writes.withoutReading());
-    await this.fetch([...this.writes].flatMap(([id, { key }]) => (blind.has(id) && !blind.get(id) ? [key] : [])));
-    return [...this.writes]
+    const written = [...this.writes].filter(([id]) => !this.spreadAdds.isOwnCell(id));
+    for (const [id, writes] of written) if (!this.reads.has(id)) blind.set(id, writes.withoutReading());
+    await this.fetch(written.flatMap(([id, { key }]) => (blind.has(id) && !blind.get(id) ? [key] : [])));
+    return written
       .map(([id, writes]) => blind.get(id) ?? writes.after(this.reads.get(id)?.entry))
       .concat(this.jobs, this.spreadAdds.operations());
   }

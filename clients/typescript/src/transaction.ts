@@ -5,7 +5,7 @@ import { Aggregation, type Group, type Measures } from './aggregate.js';
 import type { Attempt, TransactionScanOptions } from './attempt.js';
 import { conditionFailed } from './buffer.js';
 import type { Call } from './call.js';
-import { cellPrefix } from './counters.js';
+import { cellPrefix, totalOf } from './counters.js';
 import { type Data, type KeyRange, checked, checkedKey, checkedKeys, natural, withoutPrefix } from './data.js';
 import type { Entry } from './entry.js';
 import { type JsonOptions, stringifyJson } from './json.js';
@@ -154,7 +154,7 @@ export class Transaction {
     this.#use('write').bufferOf(checkedKey(key)).push(addition);
   }
 
-  /** Adds to a spread counter. It involves no further shard, and does not conflict with other adds. */
+  /** Adds to a spread counter. Adds do not conflict. Scans and queries see the amount in the cell `KEY{~own}`. */
   addSpread(key: Data, delta: number | bigint = 1, options: AddSpreadOptions = {}): void {
     this.#options.check('t.addSpread', options);
     const addition = additionOf(delta, options);
@@ -168,7 +168,7 @@ export class Transaction {
       this.#options.check('t.getTotal', mistaken);
       const name = checkedKey(key);
       const cells = withoutPrefix({ prefix: cellPrefix(name) });
-      return this.#read(async (attempt) => attempt.spreadAdds.total(name, await attempt.scan(cells, {})));
+      return this.#read(async (attempt) => totalOf(name, await attempt.scan(cells, {})));
     });
   }
 

@@ -94,7 +94,7 @@ export class Transactor {
       }
       if (!(outcome instanceof Conflict)) return outcome.result;
       conflict = outcome;
-      const writeCount = attempt.writes.size + attempt.jobs.length + attempt.spreadAdds.size;
+      const writeCount = attempt.writes.size + attempt.jobs.length;
       hasWaited = writeCount === 0 && number + 1 < READER_CONFLICTS_MIN;
       token = locks.token ?? token;
       denials += Number(attempt.wasDenied);
@@ -233,8 +233,8 @@ function fenceChecks(attempt: Attempt, fence: Lock | undefined, checksReads: boo
 
 /** `denials` counts the attempts whose token lacked a permission for their strategy. */
 function nextStrategy(attempt: Attempt, number: number, denials: number): Strategy {
-  const { reads, writes, spans, jobs, spreadAdds } = attempt;
-  if (writes.size + jobs.length + spreadAdds.size > 0) {
+  const { reads, writes, spans, jobs } = attempt;
+  if (writes.size + jobs.length > 0) {
     const keys = [...reads].map(([id, { key }]) => ({ key, shared: !writes.has(id) }));
     // A query with a filter takes its own lock. That costs a request to each shard, so the first retry skips it.
     const skipsFilters = number === 0;

@@ -158,7 +158,7 @@ class BaseTransaction(Runner):
     def add_spread(self, key: Bytes, delta: int = 1, *, ttl: Duration | None = None) -> None:
         """Adds to a spread counter when the transaction commits; see :meth:`kritaclient.KritaClient.add_spread`.
 
-        It involves no further shard, and does not conflict with other adds.
+        It does not conflict with other adds. Scans and queries see the amount in the cell ``KEY{~own}``.
         """
         self._use().add_spread(key, delta, ttl)
 

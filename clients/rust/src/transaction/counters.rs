@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{Transaction, TransactionAttempt};
 use crate::client::Client;
-use crate::core::transaction::{Exchange, cells_of, total_of};
+use crate::core::transaction::{Exchange, cells_of, sum_of, total_of};
 use crate::error::Result;
 use crate::types::{AddSpread, ScanOptions};
 
@@ -55,8 +55,8 @@ impl Client {
 }
 
 impl Transaction {
-    /// Adds `delta` to a spread counter when the transaction commits; see [`AddSpread`]. It involves no further shard,
-    /// and does not conflict with other adds.
+    /// Adds `delta` to a spread counter when the transaction commits; see [`AddSpread`]. It does not conflict with
+    /// other adds. Until the commit, this transaction's scans and queries see the amount in the cell `KEY{~own}`.
     pub fn add_spread(&mut self, key: impl Into<Bytes>, delta: i64) {
         self.add_spread_with(AddSpread::new(key, delta));
     }
@@ -83,6 +83,6 @@ impl TransactionAttempt {
     pub async fn get_total(&self, key: Bytes) -> Result<i64> {
         let cells = cells_of(&key)?;
         let scanned = self.scan(ScanOptions::prefix(cells.prefix().clone())).await?;
-        self.with_attempt(|attempt| attempt.total(&cells, &scanned))?
+        sum_of(&cells, &scanned)
     }
 }

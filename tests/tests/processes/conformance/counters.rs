@@ -34,6 +34,14 @@ pub(super) fn spread_fees(s: &Session<'_>) {
     s.call(json!({"op": "resume"}));
     assert_eq!(payout.result(), json!(["45"]));
 
+    // A scan includes the transaction's own adds too, and a delete of their cell discards them.
+    let (scan, own) = (json!({"op": "scan", "prefix": fees}), format!("{fees}{{~own}}"));
+    let seen = s.call(transact(&[add(&fees, 3), add(&fees, 4), scan, json!({"op": "delete", "key": own})]));
+    let cells = seen[0].as_array().unwrap().iter();
+    assert_eq!(cells.map(|cell| cell[1].as_str().unwrap().parse::<i64>().unwrap()).sum::<i64>(), 52);
+    let cell = json!({"op": "get", "key": format!("{fees}{{~0}}")});
+    s.start(transact(&[add(&fees, 1), cell])).fails(&["RequestError"]);
+
     for amount in ["45", "0"] {
         assert_eq!(s.call(json!({"op": "move_total", "key": fees, "to": account})), amount);
         assert_eq!(s.stored(&account).as_deref(), Some("45"));

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use krita_proto::cells::Cells;
 use krita_proto::released::v1;
 
 use super::counters::SpreadAdds;
@@ -232,17 +231,12 @@ impl Attempt {
     /// Buffers an add to a spread counter. Send the commit with [`Exchange::into_wire_in`](super::Exchange).
     #[doc(hidden)]
     pub fn add_spread(&mut self, add: &AddSpread) {
-        let result = self.spread_adds.push(add);
+        let result = self.spread_adds.register(add).map(|cell| {
+            // The cell is known to be absent, so no read fetches it.
+            self.writes.entry(cell.clone()).or_insert(Write::Delete);
+            self.add(&Add::new(cell, add.delta));
+        });
         self.record_error(result);
-    }
-
-    /// The total of a spread counter, from a scan of its cells, and including the attempt's own adds.
-    ///
-    /// # Errors
-    /// A cell is not an integer, or the total overflows.
-    #[doc(hidden)]
-    pub fn total(&self, cells: &Cells, scanned: &[(Bytes, Record)]) -> Result<i64> {
-        self.spread_adds.total(cells, scanned)
     }
 
     /// Buffers the send of a job, and returns its id. `ids` must be new, and only the attempt's first send uses it.
@@ -298,7 +292,7 @@ impl Attempt {
     }
 
     pub(super) fn keys_written(&self) -> impl Iterator<Item = &Bytes> {
-        self.writes.keys().chain(self.spread_adds.names())
+        self.writes.keys()
     }
 
     pub(super) fn is_written(&self, key: &Bytes) -> bool {
@@ -342,7 +336,7 @@ impl Attempt {
             return Err(error.clone());
         }
         let mut operations = Vec::with_capacity(self.writes.len());
-        for (key, write) in &self.writes {
+        for (key, write) in self.writes.iter().filter(|(key, _)| !self.spread_adds.is_own_cell(key)) {
             let condition = self.conditions.get(key).cloned().unwrap_or_default();
             let depends_on_stored = write.needs_stored_value() || condition != Condition::None;
             let operation = match self.stored.get_mut(key) {
@@ -355,7 +349,7 @@ impl Attempt {
             };
             operations.push(operation);
         }
-        operations.extend(self.spread_adds.operations());
+        operations.extend(self.spread_adds.operations(&self.writes)?);
         Ok(operations)
     }
 

@@ -1,6 +1,8 @@
 //! The client's part in spread counters. The nodes choose the cells, and compute and move totals.
 //!
 //! Only a transaction adds up cells itself. It scans them, so its retries get locks or a snapshot as for any range.
+//! Until the commit, its adds to a counter are buffered writes of an **own cell**, so every read of a range sees them.
+//! That key is never stored: the commit sends its value as one spread add.
 
 use std::collections::BTreeMap;
 
@@ -9,39 +11,46 @@ use krita_proto::cells::{self, Cells};
 use krita_proto::counter::{self, AddError};
 use krita_proto::error::ErrorCode;
 
+use super::write::Write;
 use crate::core::message::Response;
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 use crate::types::{AddSpread, BatchOperation};
 
-/// The spread adds of one attempt. A commit may name a counter only once, so they are merged.
+/// The first add of one attempt to each counter, by the key of its own cell.
 #[derive(Debug, Default)]
 pub(super) struct SpreadAdds(BTreeMap<Bytes, AddSpread>);
 
 impl SpreadAdds {
-    /// The first add of a counter would create the cell, so its TTL stays.
-    pub(super) fn push(&mut self, add: &AddSpread) -> Result<()> {
+    /// Returns the key of the counter's own cell. Only the first add can create the counter, so its TTL stays.
+    pub(super) fn register(&mut self, add: &AddSpread) -> Result<Bytes> {
         add.to_wire()?;
-        let merged = self.0.entry(add.key.clone()).or_insert_with(|| AddSpread { delta: 0, ..add.clone() });
-        let overflow = || failed(&add.key, AddError::Overflow, AddError::Overflow.message(&add.key));
-        merged.delta = merged.delta.checked_add(add.delta).ok_or_else(overflow)?;
-        Ok(())
+        let cell = Bytes::from([&add.key[..], b"{~own}"].concat());
+        self.0.entry(cell.clone()).or_insert_with(|| add.clone());
+        Ok(cell)
     }
 
-    pub(super) fn names(&self) -> impl Iterator<Item = &Bytes> {
-        self.0.keys()
+    pub(super) fn is_own_cell(&self, key: &Bytes) -> bool {
+        self.0.contains_key(key)
     }
 
-    pub(super) fn operations(&self) -> impl Iterator<Item = BatchOperation> {
-        self.0.values().cloned().map(BatchOperation::AddSpread)
+    /// The adds that commit the own cells among `writes`, except those that the attempt has deleted.
+    pub(super) fn operations(&self, writes: &BTreeMap<Bytes, Write>) -> Result<Vec<BatchOperation>> {
+        let mut operations = Vec::with_capacity(self.0.len());
+        for (cell, first) in &self.0 {
+            let Some(value) = writes[cell].apply(cell, None)? else { continue };
+            let error = AddError::NotAnInteger;
+            let delta = counter::parse(&value).ok_or_else(|| failed(cell, error, error.message(cell)))?;
+            operations.push(AddSpread { delta, ..first.clone() }.into());
+        }
+        Ok(operations)
     }
+}
 
-    /// Adds up a counter's scanned cells and its buffered add.
-    pub(super) fn total(&self, cells: &Cells, scanned: &[(Bytes, Record)]) -> Result<i64> {
-        let pending = self.0.get(cells.name()).map_or(0, |add| add.delta);
-        cells::total(scanned.iter().map(|(_, record)| &record.value[..]), pending)
-            .map_err(|error| failed(&Bytes::copy_from_slice(cells.name()), error, cells.total_message(error)))
-    }
+/// Adds up a counter's scanned cells.
+pub(crate) fn sum_of(cells: &Cells, scanned: &[(Bytes, Record)]) -> Result<i64> {
+    cells::total(scanned.iter().map(|(_, record)| &record.value[..]), 0)
+        .map_err(|error| failed(&Bytes::copy_from_slice(cells.name()), error, cells.total_message(error)))
 }
 
 /// Validates a counter's name.

@@ -8,50 +8,70 @@ import java.util.Map;
 import java.util.Optional;
 import java.util.stream.Stream;
 
-/** The adds of one attempt to spread counters. A commit may name a counter only once, so they are merged. */
+/**
+ * The adds of one attempt to spread counters. Until the commit, those to one counter are buffered writes of an own
+ * cell, so every read of a range sees them. That key is never stored: the commit sends its value as one spread add.
+ */
 final class SpreadAdds {
-    private record Addition(BigInteger delta, Optional<String> ttl) {}
+    private record Counter(Bytes name, Optional<String> ttl) {}
 
-    private final Map<Bytes, Addition> adds = new LinkedHashMap<>();
+    private final Map<Bytes, KeyWrites> writes;
+    private final Map<Bytes, Counter> byOwnCell = new LinkedHashMap<>();
+
+    /** Creates an empty set of adds, which buffers them in the attempt's {@code writes}. */
+    SpreadAdds(Map<Bytes, KeyWrites> writes) {
+        this.writes = writes;
+    }
 
     /** Returns the range of a counter's cells. */
     static Range cellsOf(Bytes key) {
-        byte[] prefix = Arrays.copyOf(key.requireKey().array(), key.size() + 2);
-        prefix[key.size()] = '{';
-        prefix[key.size() + 1] = '~';
-        return Range.prefix(Bytes.of(prefix));
+        return Range.prefix(withSuffix(key, "{~"));
     }
 
-    /** The first add of a counter would create the cell, so its TTL stays. */
+    /** Adds up a counter's scanned cells. Only the result must fit in 64 bits. */
+    static long total(Bytes key, Stream<Entry> cells) {
+        return fitting(key, cells.map(cell -> valueOf(key, cell.bytes())).reduce(BigInteger.ZERO, BigInteger::add));
+    }
+
+    /** Only the first add can create the counter, so its TTL stays. */
     void add(Bytes key, long delta, Options options) {
         if (options.number("at_least").or(() -> options.number("at_most")).isPresent()) {
             throw new IllegalArgumentException("a spread add must not have bounds; use add instead");
         }
-        adds.merge(key.requireKey(), new Addition(BigInteger.valueOf(delta), options.text("ttl")),
-                (first, next) -> new Addition(first.delta().add(next.delta()), first.ttl()));
+        Bytes cell = withSuffix(key, "{~own}");
+        KeyWrites buffered = writes.computeIfAbsent(cell, KeyWrites::new);
+        if (byOwnCell.putIfAbsent(cell, new Counter(key, options.text("ttl"))) == null) {
+            // The cell is known to be absent, so no read fetches it.
+            buffered.delete(new Options());
+        }
+        buffered.add(delta, options);
     }
 
-    boolean isEmpty() {
-        return adds.isEmpty();
+    boolean isOwnCell(Bytes key) {
+        return byOwnCell.containsKey(key);
     }
 
-    /** Adds up a counter's scanned cells and its buffered add. */
-    long total(Bytes key, Stream<Entry> cells) {
-        BigInteger pending = adds.containsKey(key) ? adds.get(key).delta() : BigInteger.ZERO;
-        return fitting(key, cells.map(cell -> valueOf(key, cell)).reduce(pending, BigInteger::add));
-    }
-
+    /** Returns the adds that commit the own cells, except those that the attempt has deleted. */
     Stream<Operation> operations() {
-        return adds.entrySet().stream().map(add -> {
-            ObjectNode fields = Json.keyed(add.getKey()).put("delta", fitting(add.getKey(), add.getValue().delta()));
-            add.getValue().ttl().ifPresent(ttl -> fields.put("ttl", ttl));
-            return new Operation(Operation.Kind.ADD_SPREAD, add.getKey(), fields);
-        });
+        return byOwnCell.entrySet().stream().flatMap(own -> writes.get(own.getKey()).read(Optional.empty())
+                .map(value -> operation(own.getValue(), value)).stream());
     }
 
-    private static BigInteger valueOf(Bytes key, Entry cell) {
+    private static Operation operation(Counter counter, Bytes value) {
+        ObjectNode fields = Json.keyed(counter.name()).put("delta", valueOf(counter.name(), value).longValue());
+        counter.ttl().ifPresent(ttl -> fields.put("ttl", ttl));
+        return new Operation(Operation.Kind.ADD_SPREAD, counter.name(), fields);
+    }
+
+    private static Bytes withSuffix(Bytes key, String suffix) {
+        byte[] joined = Arrays.copyOf(key.requireKey().array(), key.size() + suffix.length());
+        System.arraycopy(Bytes.of(suffix).array(), 0, joined, key.size(), suffix.length());
+        return Bytes.of(joined);
+    }
+
+    private static BigInteger valueOf(Bytes key, Bytes cell) {
         try {
-            return BigInteger.valueOf(KeyWrites.parseCounter(cell.bytes().toString()));
+            return BigInteger.valueOf(KeyWrites.parseCounter(cell.toString()));
         } catch (NumberFormatException e) {
             String message = "cannot read the total of " + key + ": a cell is not a 64-bit integer in decimal text";
             throw Failure.local(ErrorCode.NOT_AN_INTEGER, message).about(key).toException();

@@ -45,7 +45,7 @@ public final class Transaction extends KeyReader {
     private final ObjectMapper mapper;
     private final Thread owner = Thread.currentThread();
     private final Map<Bytes, KeyWrites> writes = new LinkedHashMap<>();
-    private final SpreadAdds spreadAdds = new SpreadAdds();
+    private final SpreadAdds spreadAdds = new SpreadAdds(writes);
     private final List<Operation> jobOperations = new ArrayList<>();
     private final Set<Job> acknowledged = new HashSet<>();
     private boolean hasEnded;
@@ -199,7 +199,10 @@ public final class Transaction extends KeyReader {
         writesTo(key).add(delta, given);
     }
 
-    /** Adds to a spread counter, without bounds. It involves no further shard, and does not conflict with adds. */
+    /**
+     * Adds to a spread counter, without bounds. It does not conflict with other adds. Until the commit, scans see the
+     * amount in the cell <code>KEY{~own}</code>, which counts as a written key.
+     */
     public void addSpread(String key, long delta, Options.ForAdd... options) {
         addSpread(Bytes.of(key), delta, options);
     }
@@ -216,7 +219,7 @@ public final class Transaction extends KeyReader {
 
     /** Like {@link #getTotal(String)}, for a binary name. */
     public long getTotal(Bytes key) {
-        return spreadAdds.total(key, scan(SpreadAdds.cellsOf(key)));
+        return SpreadAdds.total(key, scan(SpreadAdds.cellsOf(key)));
     }
 
     /** Sends a job if and only if the transaction commits. After the commit, the result supplies the job's ID. */
@@ -297,7 +300,7 @@ public final class Transaction extends KeyReader {
     }
 
     boolean isReadOnly() {
-        return writes.isEmpty() && jobOperations.isEmpty() && spreadAdds.isEmpty();
+        return writes.isEmpty() && jobOperations.isEmpty();
     }
 
     Set<Job> acknowledged() {
@@ -307,13 +310,14 @@ public final class Transaction extends KeyReader {
     /** Returns the operations that apply the writes. It reads the keys whose writes cannot be folded otherwise. */
     List<Operation> writeOperations() {
         Map<Bytes, Operation> blind = new HashMap<>();
-        writes.forEach((key, buffered) -> {
+        List<Bytes> keys = writes.keySet().stream().filter(key -> !spreadAdds.isOwnCell(key)).toList();
+        for (Bytes key : keys) {
             if (!reads.keys().contains(key)) {
-                buffered.withoutReading().ifPresent(operation -> blind.put(key, operation));
+                writes.get(key).withoutReading().ifPresent(operation -> blind.put(key, operation));
             }
-        });
-        reads.fetch(writes.keySet().stream().filter(key -> !blind.containsKey(key)).toList());
-        Stream<Operation> onKeys = writes.keySet().stream()
+        }
+        reads.fetch(keys.stream().filter(key -> !blind.containsKey(key)).toList());
+        Stream<Operation> onKeys = keys.stream()
                 .map(key -> blind.containsKey(key) ? blind.get(key) : writes.get(key).after(reads.stored(key)));
         return Stream.concat(Stream.concat(jobOperations.stream(), onKeys), spreadAdds.operations()).toList();
     }
