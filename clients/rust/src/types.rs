@@ -265,7 +265,7 @@ pub struct AddSpread {
     pub key: Bytes,
     /// The amount to add, which may be negative.
     pub delta: i64,
-    /// The cell's TTL if this add creates it.
+    /// The counter's TTL if this add creates it.
     pub ttl: Option<Duration>,
 }
 
@@ -275,8 +275,7 @@ impl AddSpread {
         Self { key: key.into(), delta, ttl: None }
     }
 
-    /// Makes the cell expire after `ttl` if this add creates it. Cells expire one by one, so put the period into the
-    /// counter's name, and read the total before the first one expires.
+    /// Makes the counter expire after `ttl` if this add creates it. All cells expire together.
     #[must_use]
     pub fn ttl(self, ttl: Duration) -> Self {
         Self { ttl: Some(ttl), ..self }

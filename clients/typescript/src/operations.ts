@@ -36,7 +36,7 @@ export interface AddOptions {
 }
 
 export interface AddSpreadOptions {
-  /** The cell's TTL in seconds, if this add creates it. Cells expire one by one, so put the period into the name. */
+  /** The counter's TTL in seconds, if this add creates it. All cells expire together. */
   ttl?: number | undefined;
 }
 

@@ -40,7 +40,8 @@
 //!               since feature version 11: 4 = add; since feature version 12: 5 = put with an expiry, 6 = touch,
 //!               7 = renew, 8 = add with a TTL
 //!      1     1  condition: 0 = none, 1 = the key has the version; since feature version 16: 2 = it has not;
-//!               since feature version 18: 3 = like 1, but a failure is not recorded
+//!               since feature version 18: 3 = like 1, but a failure is not recorded;
+//!               since feature version 24: 4 = the key exists, and a failure is not recorded
 //!      2     8  the version (0 = the key is absent); 0 if there is no condition
 //!     10     2  key length, 1 to 4,096
 //!     12     -  key
@@ -157,6 +158,7 @@ const CONDITION_NONE: u8 = 0;
 const CONDITION_IF_VERSION: u8 = 1;
 const CONDITION_IF_NOT_VERSION: u8 = 2;
 const CONDITION_IF_UNCHANGED: u8 = 3;
+const CONDITION_IF_PRESENT: u8 = 4;
 
 /// A bit in the number of operations.
 const PROTECTS_LEASES: u16 = 1 << 15;

@@ -75,7 +75,7 @@ impl Evaluation<'_> {
         let found =
             if needs_version(operation) { self.find(&operation.key, keys)? } else { FoundKey::default() };
         if !holds(operation, found) {
-            if matches!(operation.condition, Condition::IfUnchanged(_)) {
+            if matches!(operation.condition, Condition::IfUnchanged(_) | Condition::IfPresent) {
                 return Err(Outcome::LostRace);
             }
             return Err(Outcome::ConditionFailed {
@@ -194,6 +194,7 @@ fn holds(operation: &Operation, found: FoundKey) -> bool {
         Condition::None => true,
         Condition::IfVersion(expected) | Condition::IfUnchanged(expected) => expected == found.version,
         Condition::IfNotVersion(excluded) => excluded != found.version,
+        Condition::IfPresent => found.version != 0,
     };
     is_version_right && (found.deadline.is_lease() || !operation.action.is_renewal())
 }

@@ -60,7 +60,7 @@ fn checks_version_read(step: &PatchStep, operation: u16) -> bool {
 fn rejected(operation: u16, reason: Rejection, checks: &[Operation]) -> Outcome {
     let current_version = match checks.first().map(|check| check.condition) {
         Some(Condition::IfVersion(version) | Condition::IfUnchanged(version)) => version,
-        Some(Condition::None | Condition::IfNotVersion(_)) | None => 0,
+        Some(Condition::None | Condition::IfNotVersion(_) | Condition::IfPresent) | None => 0,
     };
     match reason {
         Rejection::Condition => {

@@ -127,7 +127,7 @@ impl<H: Host> Attempt<'_, H> {
     }
 
     /// Stage 1. Returns the outcome of an earlier copy of the request.
-    fn deduplicate(&self) -> Result<Option<Outcome>, Failure> {
+    pub(super) fn deduplicate(&self) -> Result<Option<Outcome>, Failure> {
         let (shard, session, anchor) =
             (self.request.shard, self.session(), self.request.transaction.position);
         let remembered =

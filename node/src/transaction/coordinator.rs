@@ -30,6 +30,7 @@ use krita_proto::v1;
 use krita_runtime::{Backoff, Instant, jitter, timeout};
 
 use crate::transaction::attempt::{Attempt, AttemptResult, not_applied_if_read_only, result_of};
+use crate::transaction::cells::{may_create_cells, run_with_new_cells};
 use crate::transaction::finisher::Finisher;
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
 use crate::transaction::jobs::run_with_jobs;
@@ -45,7 +46,7 @@ use crate::transaction::range_order::{RangeOrder, RangeState, Turn};
 use crate::transaction::read_only;
 use crate::transaction::seniority::Retried;
 use crate::transaction::snapshot_reads::SnapshotReads;
-use crate::transaction::totals::run_with_total;
+use crate::transaction::totals::{confirm_scans_are_whole, run_with_total, scanned_counters};
 use crate::transaction::wire::send;
 
 /// The pause between two attempts, before jitter.
@@ -124,6 +125,9 @@ impl<H: Host> Coordinator<H> {
             // Drop the session: a read can be repeated without one, and a rejected session would make its outcome
             // unknown.
             transaction.request = transaction.request.without_session();
+        }
+        if self.host.feature() >= Feature::WholeCounters.version() {
+            transaction.require_cells();
         }
         let (contended, lost_races, stages) =
             (RefCell::default(), Cell::new(0), responder.explain(self.host.runtime()));
@@ -292,14 +296,22 @@ impl<H: Host> Coordinator<H> {
                 ring: &ring,
             };
             participant.begin_attempt(&id);
-            let result = match request.transaction.has_patches() {
-                // Boxed, so that other transactions do not pay for the size of its future.
-                _ if request.transaction.has_jobs() => Box::pin(run_with_jobs(attempt, failures)).await,
-                true => Box::pin(run_with_patches(attempt)).await,
-                false if request.transaction.counters.total().is_some() => {
+            // The rare steps are boxed, so that other transactions do not pay for the size of their futures.
+            let scans = match scanned_counters(&request.transaction).next() {
+                Some(_) => Box::pin(confirm_scans_are_whole(&attempt)).await,
+                None => Ok(()),
+            };
+            let result = match scans {
+                Err(error) => Err(error),
+                Ok(()) if may_create_cells(&attempt, failures) => {
+                    Box::pin(run_with_new_cells(attempt, failures)).await
+                }
+                Ok(()) if request.transaction.has_jobs() => Box::pin(run_with_jobs(attempt, failures)).await,
+                Ok(()) if request.transaction.has_patches() => Box::pin(run_with_patches(attempt)).await,
+                Ok(()) if request.transaction.counters.total().is_some() => {
                     Box::pin(run_with_total(attempt)).await
                 }
-                false => attempt.run().await,
+                Ok(()) => attempt.run().await,
             };
             participant.end_attempt(&id);
             self.count(request, &id, &result);

@@ -47,7 +47,7 @@ pub(super) async fn run_with_jobs<H: Host>(attempt: Attempt<'_, H>, failures: u3
     };
     let result = match operations {
         Some(operations) => run_adapted(attempt, operations).await,
-        None => run(attempt).await,
+        None => run_without_jobs(attempt).await,
     };
     // A prepare does not tell which operation of a job has failed, nor whether its condition was the client's.
     let is_ambiguous =
@@ -112,12 +112,13 @@ async fn run_adapted<H: Host>(
     let (request, transaction) = (attempt.request, &attempt.request.transaction);
     let (ranges, counters) = (transaction.ranges.clone(), transaction.counters.clone());
     let adapted = request.adapted(Transaction { operations, ranges, counters, ..*transaction });
-    let result = run(Attempt { request: &adapted, ..attempt }).await;
+    let result = run_without_jobs(Attempt { request: &adapted, ..attempt }).await;
     request.absorb(&adapted);
     result
 }
 
-async fn run<H: Host>(attempt: Attempt<'_, H>) -> AttemptResult {
+/// Runs one attempt whose operations on jobs, if it has any, are final.
+pub(super) async fn run_without_jobs<H: Host>(attempt: Attempt<'_, H>) -> AttemptResult {
     match attempt.request.transaction.has_patches() {
         true => Box::pin(run_with_patches(attempt)).await,
         false => Box::pin(attempt.run()).await,

@@ -582,6 +582,7 @@ pub(super) fn stale_condition<'a>(
         }
         Some(
             Condition::NotVersion(_)
+            | Condition::Present
             | Condition::Value(_)
             | Condition::VersionIn(_)
             | Condition::VersionNotIn(_),

@@ -27,6 +27,7 @@ use krita_proto::v1;
 mod attempt;
 mod busy_keys;
 mod cancellations;
+mod cells;
 pub(crate) mod claimant;
 mod coordinator;
 mod credits;

@@ -217,6 +217,7 @@ impl<H: Host> Rounds<'_, H> {
             let holds = match condition {
                 Condition::Version(version) | Condition::Unchanged(version) => key.version == *version,
                 Condition::NotVersion(version) => key.version != *version,
+                Condition::Present => key.existed,
                 Condition::Value(value) => key.existed && key.value == *value,
                 Condition::VersionIn(versions) => versions.contains(&key.version),
                 Condition::VersionNotIn(versions) => !versions.contains(&key.version),

@@ -8,15 +8,21 @@
 //! account. The check alone makes it strictly serializable, but would always fail beside a stream of adds. So each
 //! attempt first takes an advisory lock on the range, with the priority that all attempts share. Younger adds wait for
 //! it, and the older ones come to an end. The decision records the amount, so that a retry returns the same one.
+//!
+//! All cells have [one deadline](super::cells), but each shard reaches it by its own log time, and is read at its own
+//! instant. So cells that are about to expire count only if a later snapshot shows that no shard has reached their
+//! deadline. Otherwise the attempt is repeated until they are all gone. This includes a client's scan of the cells.
 
 use bytes::Bytes;
 use krita_node_api::request::counters::Total;
 use krita_node_api::request::transaction::{ScannedRange, Transaction};
 use krita_node_api::request::{Action, KeyOperation, KeyOperationExt as _};
+use krita_node_base::clock::AGREEMENT_MS;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::OperationOutcome;
 use krita_node_machine::command::step::KeyRange;
+use krita_node_machine::versions::version_at;
 use krita_node_replica::admission::Origin;
 use krita_proto::cells::{self, CELLS_MAX, Cells};
 use krita_proto::counter::{self, AddError, Addition};
@@ -38,10 +44,10 @@ use crate::transaction::wire::{STEP_TIMEOUT, fan_out, range_to_wire};
 const LEASE_MS_MIN: u32 = 1_000;
 
 /// The cells as one read has found them.
-struct Found {
-    keys: Vec<Bytes>,
+pub(super) struct Found {
+    pub(super) items: Vec<v1::ScanItem>,
     total: i64,
-    range: ScannedRange,
+    pub(super) range: ScannedRange,
 }
 
 /// Runs one attempt of a request for a total.
@@ -60,6 +66,49 @@ pub(super) fn moved_amount(request: &Request, recorded: &[OperationOutcome]) -> 
     amount.map(|amount| result_with(counter::format(amount))).into_iter().collect()
 }
 
+/// The counters whose total the transaction has read: it checks exactly their cells, and has found some.
+pub(super) fn scanned_counters(transaction: &Transaction) -> impl Iterator<Item = Cells> {
+    let ranges = transaction.ranges.iter().filter(|(_, it)| it.seen.keys > 0 && !it.is_query());
+    ranges.filter_map(|(_, ScannedRange { range, .. })| {
+        let cells = Cells::of(range.start.strip_suffix(b"{~")?).ok()?;
+        (!cells.is_pinned() && cells.end() == range.end).then_some(cells)
+    })
+}
+
+/// Fails while one of the [`scanned_counters`] may have partly expired. Once it is gone, the check of its range fails.
+pub(super) async fn confirm_scans_are_whole<H: Host>(attempt: &Attempt<'_, H>) -> Result<(), AttemptError> {
+    if attempt.deduplicate()?.is_some() {
+        return Ok(());
+    }
+    for cells in scanned_counters(&attempt.request.transaction) {
+        match read_cells(attempt.host, attempt.request, &cells, None).await {
+            Ok(found) => confirm_whole(attempt, &cells, &found).await?,
+            // Keys without a total are no counter.
+            Err(AttemptError::Rejected(_) | AttemptError::Fatal(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+/// Fails if other cells may have expired before `found` was read. The clocks of the shards are assumed to agree.
+async fn confirm_whole<H: Host>(
+    attempt: &Attempt<'_, H>,
+    cells: &Cells,
+    found: &Found,
+) -> Result<(), AttemptError> {
+    let deadlines = found.items.iter().filter_map(|item| item.deadline);
+    let soon_ms = deadlines.filter(|it| it.remaining_ms <= AGREEMENT_MS).map(|it| it.at_ms).min();
+    let Some(at_ms) = soon_ms.filter(|_| !cells.is_pinned()) else { return Ok(()) };
+    // A shard that has reported a key as expired has applied that log time. A later snapshot is above its version.
+    match attempt.snapshots.take(attempt.request.deadline).await {
+        Some(later) if later.reply().version < version_at(at_ms) => Ok(()),
+        Some(_) | None => {
+            Err(AttemptError::Retry(Failure::unavailable("cannot read the total: the counter is expiring")))
+        }
+    }
+}
+
 async fn read_total<H: Host>(attempt: &Attempt<'_, H>, cells: &Cells) -> AttemptResult {
     let Attempt { host, request, snapshots, .. } = *attempt;
     request.stages.enter("read");
@@ -71,6 +120,7 @@ async fn read_total<H: Host>(attempt: &Attempt<'_, H>, cells: &Cells) -> Attempt
         })?),
     };
     let found = read_cells(host, request, cells, snapshot.as_ref().map(|it| it.reply())).await?;
+    confirm_whole(attempt, cells, &found).await?;
     let check = range_to_wire(&found.range).encode_to_vec();
     Ok(vec![result_with(counter::format(found.total)), result_with(check.into())])
 }
@@ -101,6 +151,7 @@ async fn move_total<H: Host>(attempt: Attempt<'_, H>, cells: &Cells, to: &Bytes)
         request.stages.enter("lock");
         lock_cells(&attempt, cells, &parts, owner).await?;
         let found = read_cells(host, request, cells, None).await?;
+        confirm_whole(&attempt, cells, &found).await?;
         let resolved =
             request.adapted(Transaction { lock_owner: Some(owner), ..with_cells(transaction, to, found)? });
         let result = Attempt { request: &resolved, ..attempt }.run().await;
@@ -157,7 +208,7 @@ async fn lock_cells<H: Host>(
 }
 
 /// Reads all cells, from a snapshot or else each as it is at some time during the call.
-async fn read_cells(
+pub(super) async fn read_cells(
     host: &impl Host,
     request: &Request,
     cells: &Cells,
@@ -201,15 +252,14 @@ async fn read_cells(
         query.cursor = page.cursor;
     }
     let total = cells::total(items.iter().map(|item| &item.value[..]), 0).map_err(failed)?;
-    let keys = items.into_iter().map(|item| item.key).collect();
-    Ok(Found { keys, total, range: ScannedRange { range, seen, query: Bytes::new() } })
+    Ok(Found { items, total, range: ScannedRange { range, seen, query: Bytes::new() } })
 }
 
 /// Builds the transaction that moves what was found. Its request id, digest and receipt remain those of the client.
 fn with_cells(request: &Transaction, to: &Bytes, found: Found) -> Result<Transaction, AttemptError> {
     let add =
         Action::Add { addition: Addition::new(found.total, None, None), return_value: false, ttl_ms: None };
-    let deletes = found.keys.into_iter().map(|key| (key, Action::Delete));
+    let deletes = found.items.into_iter().map(|item| (item.key, Action::Delete));
     // The add comes first, where `Transaction::counter_note` finds the amount.
     let writes = [(to.clone(), add)].into_iter().chain(deletes);
     let operations: Vec<_> =

@@ -115,6 +115,7 @@ pub(super) fn operation_to_wire(operation: &KeyOperation) -> v1::Operation {
             Condition::NotVersion(version) => {
                 WireCondition::IfVersionNotIn(v1::VersionList { versions: vec![version] })
             }
+            Condition::Present => WireCondition::IfVersionNotIn(v1::VersionList { versions: vec![0] }),
             Condition::VersionIn(_) | Condition::VersionNotIn(_) => {
                 unreachable!("a transaction has no lists of versions")
             }
@@ -125,7 +126,7 @@ pub(super) fn operation_to_wire(operation: &KeyOperation) -> v1::Operation {
         Action::Put(value) => Wire::Put(v1::OperationPut { key, value, condition }),
         Action::Delete => Wire::Delete(v1::OperationDelete { key, condition }),
         Action::Add { addition, ttl_ms, .. } => {
-            Wire::Add(v1::OperationAdd { ttl_ms, ..addition.to_wire(key) })
+            Wire::Add(v1::OperationAdd { ttl_ms, condition, ..addition.to_wire(key) })
         }
         Action::PutExpiring(value, expiry) => Wire::PutExpiring(v1::OperationPutExpiring {
             key,

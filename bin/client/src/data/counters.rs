@@ -32,7 +32,7 @@ pub struct AddSpreadArguments {
     pub counter: CounterArguments,
     /// The amount to add; it can be negative.
     pub delta: i64,
-    /// Expire the cell after this long if this add creates it: seconds, or a duration such as 1m.
+    /// Expire the counter after this long if this add creates it: seconds, or a duration such as 1m.
     #[arg(long, value_name = "DURATION", allow_hyphen_values = true, value_parser = parse_ttl)]
     pub ttl: Option<Duration>,
     /// The idempotency key.

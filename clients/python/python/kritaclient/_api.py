@@ -453,7 +453,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         shard that commits anyway. The cells are the ordinary keys ``KEY{~NUMBER}``, and ``key`` itself is not one.
 
         :param delta: the amount to add, which may be negative.
-        :param ttl: the cell's TTL if this add creates it. Cells expire one by one, so put the period into ``key``.
+        :param ttl: the counter's TTL if this add creates it. All cells expire together.
         :param idempotency_key: see :meth:`transact`.
         :raises kritaclient.AddFailed: the cell is not an integer or would overflow, and nothing was written.
         :raises kritaclient.OutcomeUnknown: the add may have been applied, or may still be. See :meth:`resolve`.

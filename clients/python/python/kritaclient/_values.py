@@ -218,7 +218,7 @@ class AddSpread(_Write):
 
     key: Bytes
     delta: int = 1
-    #: The cell's TTL if this add creates it.
+    #: The counter's TTL if this add creates it.
     ttl: Duration | None = field(default=None, kw_only=True)
 
     def _native(self) -> tuple[Any, ...]:

@@ -28,6 +28,8 @@ pub enum Condition {
     /// The key still has this version, which the coordinator read to compute the operation. No client sends it. Its
     /// failure is not a result of the request: the coordinator reads the key again. Requires feature version 18.
     Unchanged(u64),
+    /// Like `Unchanged`, but the key may have any version except 0. Requires feature version 24.
+    Present,
 }
 
 impl Condition {
@@ -53,7 +55,7 @@ impl Condition {
     pub(crate) fn is_unresolved(&self) -> bool {
         match self {
             Self::Value(_) | Self::VersionIn(_) | Self::VersionNotIn(_) => true,
-            Self::Version(_) | Self::NotVersion(_) | Self::Unchanged(_) => false,
+            Self::Version(_) | Self::NotVersion(_) | Self::Unchanged(_) | Self::Present => false,
         }
     }
 
@@ -61,7 +63,7 @@ impl Condition {
     pub(crate) fn is_list(&self) -> bool {
         match self {
             Self::NotVersion(_) | Self::VersionIn(_) | Self::VersionNotIn(_) => true,
-            Self::Version(_) | Self::Value(_) | Self::Unchanged(_) => false,
+            Self::Version(_) | Self::Value(_) | Self::Unchanged(_) | Self::Present => false,
         }
     }
 
@@ -79,7 +81,9 @@ impl Condition {
                 (false, true) => Self::NotVersion(0),
                 (false, false) => Self::NotVersion(VERSION_NEVER),
             },
-            Self::Version(_) | Self::NotVersion(_) | Self::Value(_) | Self::Unchanged(_) => self,
+            Self::Version(_) | Self::NotVersion(_) | Self::Value(_) | Self::Unchanged(_) | Self::Present => {
+                self
+            }
         }
     }
 
@@ -89,7 +93,9 @@ impl Condition {
             Self::Value(expected) => version != 0 && expected[..] == *value,
             Self::VersionIn(versions) => versions.contains(&version),
             Self::VersionNotIn(versions) => !versions.contains(&version),
-            Self::Version(_) | Self::NotVersion(_) | Self::Unchanged(_) => self.holds(version),
+            Self::Version(_) | Self::NotVersion(_) | Self::Unchanged(_) | Self::Present => {
+                self.holds(version)
+            }
         }
     }
 
@@ -98,6 +104,7 @@ impl Condition {
         match self {
             Self::Version(expected) | Self::Unchanged(expected) => version == *expected,
             Self::NotVersion(excluded) => version != *excluded,
+            Self::Present => version != 0,
             Self::Value(_) | Self::VersionIn(_) | Self::VersionNotIn(_) => {
                 unreachable!("the leader has resolved the condition")
             }

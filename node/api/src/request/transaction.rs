@@ -21,8 +21,8 @@ use crate::queue::operations::{EXISTS, translate};
 use crate::request::counters::Counters;
 use crate::request::receipt::{is_waived, receipt_of};
 use crate::request::{
-    Action, Checked, ClientRequest, Decoded, KeyOperation, KeyOperationExt as _, Route, ShardOperation,
-    batch_operation, check_distinct, check_range, malformed,
+    Action, Checked, ClientRequest, Condition, Decoded, KeyOperation, KeyOperationExt as _, Route,
+    ShardOperation, batch_operation, check_distinct, check_range, malformed,
 };
 
 /// Operations on the keys of any shards, which apply atomically.
@@ -280,8 +280,12 @@ pub fn step_from_wire(message: v1::TransactionStep) -> Result<StepRequest, Failu
             clearance: (prepare.checked_index != 0)
                 .then_some(Clearance::of_transaction(IndexId(prepare.checked_index))),
             operations: {
-                let operations =
+                let mut operations =
                     without_patches(operations_of(prepare.operations, is_unsupported_in_prepare)?)?;
+                // Only the add to a cell has a condition.
+                for add in operations.iter_mut().filter(|it| it.action.is_add() && it.condition.is_some()) {
+                    add.condition = Some(Condition::Present);
+                }
                 if prepare.copies_leases { with_leases(operations)? } else { operations }
             },
             ranges: prepare.ranges.into_iter().map(scanned).collect::<Result<_, _>>()?,
@@ -343,9 +347,9 @@ fn check_ranges(ranges: &[(usize, ScannedRange)]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A prepare may require a key to exist, because the operations on a job do.
+/// A prepare may require a key to exist, because the operations on a job and the adds to cells do.
 fn is_unsupported_in_prepare(operation: &KeyOperation) -> bool {
-    operation.has_extended_condition() && (operation.condition != Some(EXISTS) || operation.action.is_add())
+    operation.has_extended_condition() && operation.condition != Some(EXISTS)
 }
 
 fn operations_of(

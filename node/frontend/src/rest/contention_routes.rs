@@ -80,7 +80,7 @@ const ADD_SPREAD: Operation = Operation {
         IDEMPOTENCY_SCOPE,
         REQUEST_ID,
         Parameter {
-            description: "The TTL of the cell if this add creates it: seconds, or a duration such as 500ms or 1h30m.",
+            description: "The TTL of a counter that this add creates: seconds, or a duration such as 500ms or 1h30m.",
             ..TTL
         },
     ],

@@ -11,10 +11,10 @@ use krita_proto::routing::value_checksum;
 
 use super::patch::PatchOptions;
 use super::{
-    ADDITION_BYTES, CHECKSUM_BYTES, CONDITION_IF_NOT_VERSION, CONDITION_IF_UNCHANGED, CONDITION_IF_VERSION,
-    CONDITION_NONE, CommandError, EXPIRY_BYTES, OPERATION_ADD, OPERATION_ADD_EXPIRING, OPERATION_CHECK,
-    OPERATION_DELETE, OPERATION_HEADER_BYTES, OPERATION_PUT, OPERATION_PUT_EXPIRING, OPERATION_RENEW,
-    OPERATION_TOUCH, Reader, VALUE_LENGTH_BYTES,
+    ADDITION_BYTES, CHECKSUM_BYTES, CONDITION_IF_NOT_VERSION, CONDITION_IF_PRESENT, CONDITION_IF_UNCHANGED,
+    CONDITION_IF_VERSION, CONDITION_NONE, CommandError, EXPIRY_BYTES, OPERATION_ADD, OPERATION_ADD_EXPIRING,
+    OPERATION_CHECK, OPERATION_DELETE, OPERATION_HEADER_BYTES, OPERATION_PUT, OPERATION_PUT_EXPIRING,
+    OPERATION_RENEW, OPERATION_TOUCH, Reader, VALUE_LENGTH_BYTES,
 };
 
 const EXPIRY_NONE: u8 = 0;
@@ -105,6 +105,9 @@ pub enum Condition {
     /// The key must still have this version, from which a node computed the operation. Otherwise the outcome is
     /// [`LostRace`](crate::Outcome::LostRace), which is not recorded, so that the node can compute it again.
     IfUnchanged(u64),
+    /// The key must exist, as a node has assumed. Otherwise the outcome is also a lost race. An add with this condition
+    /// can use escrow.
+    IfPresent,
 }
 
 /// A value, and its position in the encoded command.
@@ -343,6 +346,7 @@ impl Operation {
             Condition::IfVersion(version) => (CONDITION_IF_VERSION, version),
             Condition::IfNotVersion(version) => (CONDITION_IF_NOT_VERSION, version),
             Condition::IfUnchanged(version) => (CONDITION_IF_UNCHANGED, version),
+            Condition::IfPresent => (CONDITION_IF_PRESENT, 0),
         };
         out.put_u8(condition);
         out.put_u64_le(version);
@@ -377,11 +381,14 @@ impl Operation {
         let condition = reader.u8("condition")?;
         let version = reader.u64("condition's version")?;
         let condition = match condition {
-            CONDITION_NONE if version != 0 => return Err(CommandError::StrayVersion(operation)),
+            CONDITION_NONE | CONDITION_IF_PRESENT if version != 0 => {
+                return Err(CommandError::StrayVersion(operation));
+            }
             CONDITION_NONE => Condition::None,
             CONDITION_IF_VERSION => Condition::IfVersion(version),
             CONDITION_IF_NOT_VERSION => Condition::IfNotVersion(version),
             CONDITION_IF_UNCHANGED => Condition::IfUnchanged(version),
+            CONDITION_IF_PRESENT => Condition::IfPresent,
             condition => return Err(CommandError::UnknownCondition { operation, condition }),
         };
         let key_length = usize::from(reader.u16("key length")?);

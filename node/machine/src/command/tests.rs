@@ -180,7 +180,7 @@ fn newer_formats_are_distinguished_from_corruption() {
     assert_eq!(with(0, 4), CommandError::UnknownFormat(4));
     assert_eq!(with(1, 3), CommandError::UnknownKind(3));
     assert_eq!(with(44, 9), CommandError::UnknownOperation { operation: 0, kind: 9 });
-    assert_eq!(with(45, 4), CommandError::UnknownCondition { operation: 0, condition: 4 });
+    assert_eq!(with(45, 5), CommandError::UnknownCondition { operation: 0, condition: 5 });
     assert_eq!(with(46, 1), CommandError::StrayVersion(0));
     assert_eq!(with(42, 0), CommandError::TrailingBytes(13));
     for newer in [with(0, 4), with(1, 3), with(44, 9), with(45, 4)] {

@@ -210,10 +210,10 @@ impl Machine {
     }
 }
 
-/// The addition of an add without a condition.
+/// The addition of an add without a condition on the version. A key with an account counts as present.
 fn plain_addition(operation: &Operation) -> Option<Addition> {
     let Action::Add { addition, .. } = operation.action else { return None };
-    (operation.condition == Condition::None).then_some(addition)
+    matches!(operation.condition, Condition::None | Condition::IfPresent).then_some(addition)
 }
 
 /// The state with which a successful operation opens an account; `None` if it needs an exclusive lock.

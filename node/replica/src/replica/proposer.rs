@@ -356,6 +356,7 @@ fn command_operation(operation: KeyOperation) -> Option<command::Operation> {
         Some(Condition::Version(version)) => command::Condition::IfVersion(version),
         Some(Condition::NotVersion(version)) => command::Condition::IfNotVersion(version),
         Some(Condition::Unchanged(version)) => command::Condition::IfUnchanged(version),
+        Some(Condition::Present) => command::Condition::IfPresent,
         Some(Condition::Value(_) | Condition::VersionIn(_) | Condition::VersionNotIn(_)) => {
             unreachable!("conditions on values and lists are resolved before proposing")
         }

@@ -1,6 +1,9 @@
-//! Scripts for spread counters: what an add costs, and what a retry returns after a split has changed its cell.
+//! Scripts for spread counters: what an add costs, what a retry returns after a split has changed its cell, and how
+//! the cells expire.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::time::Duration;
 
 use bytes::Bytes;
 use krita_node::meta::Setting;
@@ -13,6 +16,7 @@ use krita_proto::sharding::SliceNumber;
 use krita_proto::spread::SpreadTag;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
+use krita_runtime::join_all;
 use kritaclient::core::message::Response;
 use kritaclient::core::transaction::{Commit, Exchange, HotKeys, total_of};
 use kritaclient::core::wire;
@@ -181,6 +185,97 @@ pub fn cells_of_adds_with_sends() -> u64 {
     cells
 }
 
+/// Adds to a counter with a TTL and to one without, with any TTL and on every shard, also on a new one.
+///
+/// # Panics
+/// Unless the first add alone sets the deadline of all cells.
+pub fn first_add_sets_the_deadline() {
+    scripted::run(3, |cluster| {
+        cluster.call(async |lane| set(lane, Setting::ClientLevelMin, CLIENT_LEVEL_HASH_RANGES.into()).await);
+        let shards = (1..=SLICES).map(|slice| SliceNumber(slice).range(SLICES));
+        let anchors: Vec<u64> = shards.flat_map(|shard| [shard.first(), shard.last()]).collect();
+        cluster.call(async |lane| {
+            add_at(lane, 0, FEES, 1, Some(300_000)).await;
+            add_at(lane, 0, "tips", 1, None).await;
+        });
+        let first = cluster.call(async |lane| deadlines(lane, FEES).await);
+        cluster.split(1);
+        for (anchor, ttl_ms) in
+            anchors.into_iter().zip([Some(1_000), None, Some(900_000)].into_iter().cycle())
+        {
+            cluster.call(async move |lane| {
+                add_at(lane, anchor, FEES, 1, ttl_ms).await;
+                add_at(lane, anchor, "tips", 1, ttl_ms).await;
+            });
+        }
+        assert!(first.len() == 1 && first[0] > 0, "{first:?}");
+        assert_eq!(cluster.call(async |lane| deadlines(lane, FEES).await), [first[0]; 5]);
+        assert_eq!(cluster.call(async |lane| deadlines(lane, "tips").await), [0; 4]);
+        assert_eq!(total(cluster), 7);
+    });
+}
+
+/// Adds from all shards at once, and reads totals, while counters expire.
+///
+/// # Panics
+/// If the cells get several deadlines, or a total lacks some of them.
+pub fn counters_expire_whole() {
+    scripted::run(3, |cluster| {
+        cluster.call(async |lane| {
+            let anchors = [1, 2, 3].map(|slice| SliceNumber(slice).range(SLICES).first());
+            let mut generations = BTreeSet::new();
+            for _ in 0..40 {
+                let lanes = anchors.into_iter().chain(anchors).map(|anchor| (lane.sibling(), anchor));
+                join_all(lanes.map(async |(mut lane, at)| add_at(&mut lane, at, "hits", 1, Some(150)).await))
+                    .await;
+                let found = deadlines(lane, "hits").await;
+                assert!(found.iter().all(|at_ms| *at_ms > 0 && *at_ms == found[0]), "{found:?}");
+                generations.extend(found);
+            }
+            assert!(generations.len() > 2, "{generations:?}");
+
+            for _ in 0..20 {
+                // No part of these cells adds up to 0.
+                for (at, delta) in [(0, 1), (0, 2), (1, 4), (2, -7)] {
+                    add_at(lane, anchors[at], FEES, delta, Some(500)).await;
+                }
+                let at_ms = deadlines(lane, FEES).await[0];
+                let wait_ms = at_ms.saturating_sub(log_time_ms(lane).await + 30);
+                lane.runtime.sleep(Duration::from_millis(wait_ms)).await;
+                let end = lane.runtime.now() + Duration::from_millis(60);
+                while lane.runtime.now() < end {
+                    assert_eq!(read_total(lane).await, 0);
+                }
+                assert_eq!(deadlines(lane, FEES).await, [0; 0]);
+            }
+        });
+    });
+}
+
+/// Adds to a spread counter, with the shard of `anchor` as the coordinator.
+async fn add_at(lane: &mut Lane, anchor: u64, name: &'static str, delta: i64, ttl_ms: Option<u64>) {
+    let request = v1::Transact {
+        shard: SliceNumber::at(anchor, SLICES).0,
+        position: Some(anchor),
+        operations: vec![v1::Operation::default()],
+        spread_adds: vec![v1::OperationAddSpread { key: name.into(), delta, ttl_ms }],
+        ..Default::default()
+    };
+    assert_eq!(send(lane, request).await, Ok(None));
+}
+
+/// The deadline of each cell; 0 = none.
+async fn deadlines(lane: &mut Lane, name: &str) -> Vec<u64> {
+    let cells = Cells::of(name.as_bytes()).expect("the name is valid");
+    let query = v1::Query { start: cells.prefix().clone(), end: cells.end(), ..Default::default() };
+    match lane.read_wire(1, wire::Request::Query(query.into())).await {
+        Ok(wire::Response::Query(page)) => {
+            page.items.iter().map(|it| it.deadline.map_or(0, |it| it.at_ms)).collect()
+        }
+        other => panic!("unexpected response: {other:?}"),
+    }
+}
+
 /// Sends the requests, and repeats them with their ids after a split of the first shard, and after a merge.
 fn repeat_across_transfers(
     cluster: &mut Scripted,
@@ -275,11 +370,12 @@ async fn pay(mut lane: Lane, user: u64, fee: BatchOperation) {
 }
 
 fn total(cluster: &mut Scripted) -> i64 {
-    cluster.call(async |lane| {
-        let exchange = Exchange::total(FEES.into(), None).expect("the name is valid");
-        total_of(send_on(lane, SLICES, exchange, TIMEOUT_MS).await, &FEES.into())
-            .expect("the cluster is healthy")
-    })
+    cluster.call(read_total)
+}
+
+async fn read_total(lane: &mut Lane) -> i64 {
+    let exchange = Exchange::total(FEES.into(), None).expect("the name is valid");
+    total_of(send_on(lane, SLICES, exchange, TIMEOUT_MS).await, &FEES.into()).expect("the cluster is healthy")
 }
 
 async fn send(lane: &mut Lane, request: v1::Transact) -> Ended {

@@ -96,6 +96,16 @@ fn failure_beside_spread_adds_and_jobs_names_its_operation_after_a_split() {
 }
 
 #[test]
+fn first_spread_add_sets_the_deadline_of_all_cells() {
+    counters::first_add_sets_the_deadline();
+}
+
+#[test]
+fn spread_counter_is_whole_until_it_is_gone() {
+    counters::counters_expire_whole();
+}
+
+#[test]
 fn transactions_with_only_spread_adds_and_sends_use_every_shard() {
     assert_eq!(counters::cells_of_adds_with_sends(), 3);
 }

@@ -20,7 +20,7 @@ use krita_proto::v1::operation::Operation as Kind;
 
 use crate::operation::{KeyAccess, OperationKind};
 use crate::request::transaction::Transaction;
-use crate::request::{Action, KeyOperation};
+use crate::request::{Action, Condition, KeyOperation};
 
 /// The cell of a counter whose name has a hash tag, and of a shard that is too narrow to have its own.
 const FIRST_CELL: SpreadTag = SpreadTag(0);
@@ -30,7 +30,7 @@ const FIRST_CELL: SpreadTag = SpreadTag(0);
 pub struct Counters {
     /// The spread adds, each with its position in the request, in ascending order.
     adds: Vec<(usize, Cells)>,
-    /// How many operations at the end of the transaction have a cell that depends on the ring.
+    /// How many operations at the end of the transaction depend on the ring, or on which cells exist.
     chosen: usize,
     total: Option<Box<Total>>,
 }
@@ -126,7 +126,8 @@ impl Counters {
         adds.chain(self.total().map(|total| (0, KeyAccess::key(OperationKind::Get, total.cells.prefix()))))
     }
 
-    fn added_at(&self, position: usize) -> Option<&Cells> {
+    /// The counter to which the operation at this position of the request adds, if it is a spread add.
+    pub fn added_at(&self, position: usize) -> Option<&Cells> {
         self.adds.binary_search_by_key(&position, |(at, _)| *at).ok().map(|index| &self.adds[index].1)
     }
 }
@@ -151,13 +152,28 @@ impl Transaction {
         operations.append(&mut chosen);
     }
 
+    /// Makes the adds to chosen cells depend on the existence of those, so that none creates a cell with a deadline of
+    /// its own. Requires feature version 24.
+    pub fn require_cells(&mut self) {
+        let first = self.operations.len() - self.counters.chosen;
+        self.operations[first..].iter_mut().for_each(|(_, add)| add.condition = Some(Condition::Present));
+    }
+
+    /// This transaction with other operations in the place of the adds to chosen cells.
+    #[must_use]
+    pub fn with_cell_operations(&self, operations: Vec<(usize, KeyOperation)>) -> Self {
+        let counters = Counters { chosen: operations.len(), ..self.counters.clone() };
+        let operations = self.split_at_cells()[0].iter().cloned().chain(operations).collect();
+        Self { operations, ranges: self.ranges.clone(), counters, ..*self }
+    }
+
     /// Divides the operations into those whose keys are the same in every retry, and the adds to chosen cells.
     pub fn split_at_cells(&self) -> [&[(usize, KeyOperation)]; 2] {
         self.operations.split_at(self.operations.len() - self.counters.chosen).into()
     }
 
     /// The note for a decision with these keys. The chosen cells share a tag, so it has all of them or none, unless
-    /// they were prepared and can no longer fail.
+    /// they were prepared and can no longer fail. Of the keys that follow them, it has those on its own shard.
     pub fn counter_note<'a>(&self, keys: impl DoubleEndedIterator<Item = &'a Bytes>) -> Option<CounterNote> {
         if let (Some(_), Some((_, KeyOperation { action: Action::Add { addition, .. }, .. }))) =
             (self.counters.total(), self.operations.first())
@@ -165,8 +181,8 @@ impl Transaction {
             return Some(CounterNote::Moved(addition.delta));
         }
         let [_, chosen] = self.split_at_cells();
-        let cells =
-            chosen.iter().rev().zip(keys.rev()).take_while(|((_, add), key)| add.key == **key).count();
+        let mut chosen = chosen.iter().rev();
+        let cells = keys.rev().take_while(|key| chosen.any(|(_, it)| it.key == **key)).count();
         (cells > 0).then_some(CounterNote::Cells(cells as u16))
     }
 

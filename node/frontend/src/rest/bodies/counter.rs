@@ -107,7 +107,7 @@ pub(crate) struct BatchAddSpread {
     key_base64: Option<Base64<String>>,
     /// The amount to add; a negative one subtracts.
     delta: i64,
-    /// The TTL of the cell if this add creates it: seconds, or a duration such as 500ms or 1h30m.
+    /// The TTL of the counter if this add creates it: seconds, or a duration such as 500ms or 1h30m.
     ttl: Option<Ttl>,
 }
 

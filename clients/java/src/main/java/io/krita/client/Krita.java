@@ -147,7 +147,7 @@ public final class Krita extends RangeReader implements AutoCloseable {
 
     /**
      * Adds to a spread counter: a total, such as a fee account, that has a cell on each shard. The cells are the
-     * ordinary keys <code>KEY{~NUMBER}</code>. The add takes no bounds, and a TTL applies to a cell that it creates.
+     * ordinary keys <code>KEY{~NUMBER}</code>. The add takes no bounds, and a TTL applies to a new counter.
      */
     public void addSpread(String key, long delta, Options.ForAdd... options) {
         addSpread(Bytes.of(key), delta, options);
