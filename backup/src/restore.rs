@@ -15,7 +15,9 @@
 //! | [`reconcile`] | finds and writes the differences from a live cluster |
 //! | [`quotas`] | frees space first, so that a storage quota admits the other writes |
 //! | [`queues`] | pauses queues, and keeps their order |
+//! | [`counters`] | compares spread counters as whole values |
 
+mod counters;
 pub(super) mod prefix;
 pub(super) mod queues;
 mod quotas;
@@ -28,6 +30,7 @@ pub(super) mod state;
 pub(super) mod time;
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -36,6 +39,7 @@ use krita_proto::v1::MetaRestore;
 use krita_proto::v1::backup_step::Step;
 use krita_proto::v1::cluster_change::Change;
 use krita_toolkit::chunks::{self, OnTimeout};
+use krita_toolkit::counters::{Counters, replace};
 use kritaclient::admin::all_settings;
 use kritaclient::blocking::Client;
 use kritaclient::{Error, ScanOptions, v1};
@@ -245,10 +249,18 @@ impl Writer<'_> {
         let listed = source.manifest.keys;
         let total = if source.has_changes() { Total::EstimatedKeys(listed) } else { Total::Keys(listed) };
         let progress = source.observer().begin("restoring", total);
+        let counters = Mutex::new(Counters::default());
         let totals = state.read(source.times(client)?, |mut chunk| {
             // A backup has a marker if it was taken during a restore.
             chunk.retain(|record| record.key != resume::MARKER_KEY && !pauses.add(&record.key));
             let count = chunk.len() as u64;
+            // In the other modes, the cluster has no cells but those of the backup.
+            if options.mode == Mode::Mix {
+                let mut counters = counters.lock().unwrap_or_else(PoisonError::into_inner);
+                chunk.retain(|it| {
+                    !counters.take(&it.key, it.value.as_deref().unwrap_or_default(), it.deadline_ms)
+                });
+            }
             let put = |it: Record| (it.key, it.value.unwrap_or_default(), chunks::expiry_at(it.deadline_ms));
             if writes {
                 tracker.check()?;
@@ -265,6 +277,8 @@ impl Writer<'_> {
                 totals.in_backup
             )));
         }
+        let counters = counters.into_inner().unwrap_or_else(PoisonError::into_inner);
+        replace(client, counters.iter(), options.on_timeout)?;
         note_expired(totals.expired, source.observer());
         Ok(())
     }

@@ -17,7 +17,7 @@ pub const CHUNK_BYTES: usize = 8 * 1024 * 1024;
 
 /// How many times a chunk is tried. Each attempt gets the full timeout. An attempt of which an overloaded cluster has
 /// applied a part does not count.
-const ATTEMPTS: usize = 5;
+pub(crate) const ATTEMPTS: usize = 5;
 
 const NOT_APPLIED: &str = "the write timed out; it was not applied and never will be";
 

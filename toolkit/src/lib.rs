@@ -7,6 +7,7 @@
 #[cfg(feature = "certificates")]
 pub mod certificates;
 pub mod chunks;
+pub mod counters;
 #[cfg(feature = "documents")]
 pub mod documents;
 pub mod key_source;

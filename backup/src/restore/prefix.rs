@@ -1,7 +1,8 @@
 //! Restores the keys of one prefix into a live cluster, in place or under another prefix.
 //!
 //! The keys are first sorted into a temporary file, so every problem with them shows before the first write. They are
-//! then compared with the cluster twice: to count the differences, and to write them.
+//! then compared with the cluster twice: to count the differences, and to write them. The cells of spread counters
+//! are left out on both sides, and follow at the end.
 //!
 //! Only ordinary writes are used. Advancing the cluster's versions, as a restore of all keys does, would end every
 //! watch and the continuous backup. It is also not needed: a write always gives its key a higher version.
@@ -10,12 +11,14 @@ use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
 use krita_proto::routing::KEY_BYTES_MAX;
+use krita_toolkit::counters::{Counters, replace};
 use krita_toolkit::scan::ResumingScan;
 use krita_toolkit::shown;
 use kritaclient::blocking::Client;
 use kritaclient::v1::ClusterRestore;
 use kritaclient::{BatchOperation, Error, ReadOptions, Record as Live, ScanOptions};
 
+use super::counters::differences;
 use super::queues::Pauses;
 use super::quotas::{Budgets, Pass, Retrying};
 use super::reconcile::{Cluster, Counts, Policy, Postponed, apply, compare};
@@ -90,9 +93,15 @@ impl Prefixes {
 /// A restore of a prefix that has been verified and compared with the cluster, but has changed nothing yet.
 pub struct PrefixPlan<'a> {
     restore: PrefixRestore<'a>,
-    wanted: Sorted,
+    wanted: Wanted,
     budgets: Budgets,
     report: Restored<Counts>,
+}
+
+/// The keys to restore, under their new names.
+struct Wanted {
+    keys: Sorted,
+    counters: Counters,
 }
 
 impl<'a> PrefixPlan<'a> {
@@ -118,7 +127,7 @@ impl<'a> PrefixPlan<'a> {
     /// Whether the plan overwrites keys, or changes the prefix in place.
     pub fn is_destructive(&self) -> bool {
         let counts = &self.report.counts;
-        counts.overwritten > 0 || counts.writes() > 0 && self.restore.prefixes.is_in_place()
+        counts.overwritten + counts.deleted > 0 || counts.writes() > 0 && self.restore.prefixes.is_in_place()
     }
 
     /// Compares again and writes the differences, unless this is a dry run. It is not atomic, but safe to repeat.
@@ -187,7 +196,8 @@ impl<'a> PrefixRestore<'a> {
         };
         let mut budgets = Budgets::new(quotas, to);
         let (progress, mut counts) = (observer.begin("comparing", Total::UnknownKeys), Counts::default());
-        compare(wanted.read()?, self.scan(), self.policy(), &mut counts, |steps, counts| {
+        let mut live = Counters::default();
+        compare(wanted.keys.read()?, self.scan(&mut live), self.policy(), &mut counts, |steps, counts| {
             for step in &steps {
                 counts.add(step);
                 budgets.add(step);
@@ -195,6 +205,10 @@ impl<'a> PrefixRestore<'a> {
             progress(counts.total());
             Ok(())
         })?;
+        for counters in [&wanted.counters, &live] {
+            counters.check_selected_by(to).map_err(BackupError::Refused)?;
+        }
+        differences(&wanted.counters, &live, self.policy(), &mut counts);
         if self.policy() == Policy::Keep && counts.kept > 0 {
             return Err(self
                 .prefixes
@@ -204,36 +218,38 @@ impl<'a> PrefixRestore<'a> {
         Ok(PrefixPlan { wanted, budgets, report: self.source.restored(keys, counts), restore: self })
     }
 
-    /// Returns the keys to restore under their new names, and their number.
-    fn sort_keys(&self) -> Result<(Sorted, u64), BackupError> {
+    /// Returns the keys to restore, and their number.
+    fn sort_keys(&self) -> Result<(Wanted, u64), BackupError> {
         let mut state = self.source.state(self.prefixes.from.clone())?;
-        let (progress, sorter) =
-            (self.source.observer().begin("reading", Total::UnknownKeys), Mutex::new((Sorter::new(), 0)));
+        let progress = self.source.observer().begin("reading", Total::UnknownKeys);
+        let read = Mutex::new((Sorter::new(), Counters::default(), 0));
         let totals = state.read(self.source.times(self.client)?, |chunk| {
-            let (sorter, count) = &mut *sorter.lock().unwrap_or_else(PoisonError::into_inner);
+            let (sorter, counters, count) = &mut *read.lock().unwrap_or_else(PoisonError::into_inner);
             *count += chunk.len() as u64;
             progress(*count);
             for record in chunk {
                 let key = self.prefixes.rename(&record.key)?;
-                if !self.pauses.add(&key) {
+                let value = record.value.as_deref().unwrap_or_default();
+                if !self.pauses.add(&key) && !counters.take(&key, value, record.deadline_ms) {
                     sorter.push(Record { key, ..record })?;
                 }
             }
             Ok(())
         })?;
         drop(state);
-        let sorted = sorter.into_inner().unwrap_or_else(PoisonError::into_inner).0.finish()?;
+        let (sorter, counters, _) = read.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let wanted = Wanted { keys: sorter.finish()?, counters };
         drop(progress);
         note_expired(totals.expired, self.source.observer());
-        Ok((sorted, totals.keys))
+        Ok((wanted, totals.keys))
     }
 
-    fn write(&self, wanted: &mut Sorted, budgets: &Budgets, total: u64) -> Result<Counts, BackupError> {
+    fn write(&self, wanted: &mut Wanted, budgets: &Budgets, total: u64) -> Result<Counts, BackupError> {
         let mut passes: Vec<_> = budgets.passes().into_iter().map(|pass| (pass, Counts::default())).collect();
         let mut counts = Counts::default();
         let written = self.pauses.begin().map_err(BackupError::from).and_then(|()| {
             for (pass, counts) in &mut passes {
-                self.free_space(*pass, wanted, counts)?;
+                self.free_space(*pass, &mut wanted.keys, counts)?;
             }
             self.write_differences(wanted, total, &mut counts)?;
             Ok(self.pauses.end()?)
@@ -249,36 +265,57 @@ impl<'a> PrefixRestore<'a> {
 
     fn free_space(&self, pass: Pass, wanted: &mut Sorted, counts: &mut Counts) -> Result<(), BackupError> {
         let progress = self.source.observer().begin("freeing space", Total::UnknownKeys);
-        compare(wanted.read()?, self.scan(), self.policy(), counts, |steps, counts| {
-            let steps = steps.into_iter().filter(|step| pass.includes(step)).collect();
-            // The ordinary pass finds the postponed writes again.
-            apply(&Retrying(self.client), steps, self.options.on_timeout, counts, &mut Postponed::default())?;
-            progress(counts.writes());
-            Ok(())
-        })
+        compare(
+            wanted.read()?,
+            self.scan(&mut Counters::default()),
+            self.policy(),
+            counts,
+            |steps, counts| {
+                let steps = steps.into_iter().filter(|step| pass.includes(step)).collect();
+                // The ordinary pass finds the postponed writes again.
+                apply(
+                    &Retrying(self.client),
+                    steps,
+                    self.options.on_timeout,
+                    counts,
+                    &mut Postponed::default(),
+                )?;
+                progress(counts.writes());
+                Ok(())
+            },
+        )
     }
 
     fn write_differences(
         &self,
-        wanted: &mut Sorted,
+        wanted: &mut Wanted,
         total: u64,
         counts: &mut Counts,
     ) -> Result<(), BackupError> {
         let progress = self.source.observer().begin("restoring", Total::Keys(total));
         let (cluster, mut postponed) = (Retrying(self.client), Postponed::default());
-        compare(wanted.read()?, self.scan(), self.policy(), counts, |steps, counts| {
+        let mut live = Counters::default();
+        compare(wanted.keys.read()?, self.scan(&mut live), self.policy(), counts, |steps, counts| {
             apply(&cluster, steps, self.options.on_timeout, counts, &mut postponed)?;
             progress(counts.total());
             Ok(())
         })?;
+        let mut with_counters = *counts;
+        let replaced = differences(&wanted.counters, &live, self.policy(), &mut with_counters);
+        replace(self.client, replaced.into_iter(), self.options.on_timeout)?;
+        *counts = with_counters;
         Ok(postponed.finish(&cluster, self.options.on_timeout, counts)?)
     }
 
-    /// Reads the cluster's keys, except those that pause queues. Adds the partitions that it finds to `pauses`.
-    fn scan(&self) -> impl Iterator<Item = Result<(Bytes, Live), Error>> {
+    /// Reads the cluster's keys, except those that pause queues, and the cells of spread counters. Adds the partitions
+    /// that it finds to `pauses`, and the cells to `counters`.
+    fn scan(&self, counters: &mut Counters) -> impl Iterator<Item = Result<(Bytes, Live), Error>> {
         let range = ScanOptions::prefix(self.prefixes.to.clone());
-        ResumingScan::new(self.client, ScanOptions { page_items: PAGE_KEYS, ..range })
-            .filter(move |item| !item.as_ref().is_ok_and(|(key, _)| self.pauses.add(key)))
+        ResumingScan::new(self.client, ScanOptions { page_items: PAGE_KEYS, ..range }).filter(move |item| {
+            let Ok((key, found)) = item else { return true };
+            let deadline_ms = found.deadline.map_or(0, |deadline| deadline.at_ms());
+            !self.pauses.add(key) && !counters.take(key, &found.value, deadline_ms)
+        })
     }
 
     fn policy(&self) -> Policy {

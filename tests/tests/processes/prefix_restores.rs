@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use krita_tests::process::{Cluster, CommandResult, TestDirectory, run, wait_until};
 use kritaclient::blocking::Client;
-use kritaclient::{Bytes, Condition, ScanOptions, WatchOptions, WriteOptions};
+use kritaclient::{AddSpread, Bytes, Condition, ScanOptions, WatchOptions, WriteOptions};
 
 const OK: i32 = 0;
 const FAILED: i32 = 1;
@@ -140,6 +140,34 @@ fn restore_into_a_new_prefix_checks_everything_before_it_writes() {
     assert!(into("copy/", &["--resume"]).expect(FAILED).stderr.contains("2 keys"));
     into("copy/", &["--mix", "--yes"]).expect(OK);
     assert_eq!(["copy/a", "copy/z"].map(|key| world.value(key).unwrap()), ["old", "new"]);
+    copies_replace_all_cells_of_a_spread_counter(&world);
+}
+
+fn copies_replace_all_cells_of_a_spread_counter(world: &World) {
+    let (World { client, cluster, .. }, exports) = (world, TestDirectory::new("counter-exports"));
+    let (backups, export) = (world.directory.path().to_str().unwrap(), exports.path().join("fees.jsonl"));
+    let export = export.to_str().unwrap();
+    client.add_spread_with(AddSpread::new("copy/fees", 4).ttl(HOUR)).unwrap();
+    client.add_spread("copy/fees", 6).unwrap();
+    let deadline_ms = world.deadline_ms("copy/fees{~").unwrap();
+    cluster.control(1, &["backup", "create", backups]).expect(OK);
+    cluster.client(1, &["export", export, "--prefix", "copy/fees"]).expect(OK);
+    let copies: [&dyn Fn() -> CommandResult; 4] = [
+        &|| cluster.client(1, &["import", export]),
+        &|| cluster.control(1, &["backup", "restore", backups, "--mix", "--yes"]),
+        &|| world.restore(&["--prefix", "copy/", "--mix", "--yes"]),
+        &|| world.restore(&["--prefix", "copy/", "--yes"]),
+    ];
+    for copy in copies {
+        client.move_total("copy/fees", "paid").unwrap();
+        client.put("copy/fees{~999}", "7").unwrap();
+        copy().expect(OK);
+        assert_eq!(client.get_total("copy/fees").unwrap(), 10);
+        assert_eq!(world.deadline_ms("copy/fees{~"), Some(deadline_ms));
+    }
+    client.put("copy/fees{~999}", "7").unwrap();
+    let divided = world.restore(&["--prefix", "copy/fees{~9", "--yes"]).expect(FAILED);
+    assert!(divided.stderr.contains("only some cells"), "{divided:?}");
 }
 
 #[test]

@@ -4,6 +4,8 @@
 //! after each chunk, so that an interrupted import can resume. Writing a chunk twice is harmless. `--infer-types` reads
 //! the input once more, before the other passes.
 //!
+//! Spread counters are written [last](krita_toolkit::counters), so a resumed import collects the cells that it skips.
+//!
 //! If a key appears more than once, its last value wins. In a table, a duplicate usually means the wrong key column, so
 //! it is rejected unless `--last-wins` is given.
 
@@ -17,6 +19,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use clap::ValueEnum;
 use krita_toolkit::chunks::{self, CHUNK_BYTES, CHUNK_KEYS, OnTimeout};
+use krita_toolkit::counters::{self, Counters};
 use kritaclient::Error;
 use kritaclient::blocking::Client;
 use ring::digest::{Context, SHA256};
@@ -281,13 +284,34 @@ struct Import<'c> {
     /// The number of acknowledged pairs, including duplicates and those of earlier attempts.
     keys: u64,
     chunk: Chunk,
+    counters: Counters,
+    /// The prefix of the exported keys; empty for other input.
+    prefix: Bytes,
     /// The running SHA-256 of all lines before the current one.
     digest: Context,
 }
 
 impl<'c> Import<'c> {
     fn new(client: &'c Client, on_timeout: OnTimeout) -> Self {
-        Self { client, on_timeout, keys: 0, chunk: Chunk::default(), digest: Context::new(&SHA256) }
+        Self {
+            client,
+            on_timeout,
+            keys: 0,
+            chunk: Chunk::default(),
+            counters: Counters::default(),
+            prefix: Bytes::new(),
+            digest: Context::new(&SHA256),
+        }
+    }
+
+    /// Keeps what a line says about spread counters. Returns whether it is a cell.
+    fn hold_back(&mut self, line: &Line) -> bool {
+        match line {
+            Line::Pair(key, value, deadline_ms) => return self.counters.take(key, value, *deadline_ms),
+            Line::Header(header) => self.prefix = header.prefix.clone(),
+            Line::End(_) => {}
+        }
+        false
     }
 
     fn digest_so_far(&self) -> String {
@@ -297,7 +321,10 @@ impl<'c> Import<'c> {
     /// Skips the lines that an earlier attempt has imported.
     fn skip_imported(&mut self, state: &State, source: &mut ImportReader<'_>, name: &str) -> Result {
         self.keys = state.keys;
-        while source.offset() < state.offset && source.next(0)?.is_some() {
+        while source.offset() < state.offset
+            && let Some(line) = source.next(0)?
+        {
+            self.hold_back(&line);
             self.digest.update(source.last());
         }
         // Older releases recorded no digest.
@@ -353,7 +380,7 @@ impl<'c> Import<'c> {
         loop {
             let before = source.offset();
             let line = source.next(self.keys)?;
-            if (line.is_none() || self.chunk.is_full()) && !self.chunk.pairs.is_empty() {
+            if (line.is_none() || self.chunk.is_full()) && self.chunk.lines > 0 {
                 let last = self.chunk.pairs.iter().rfind(|(_, (_, deadline_ms))| *deadline_ms == 0);
                 let last_key = last.map(|(key, _)| key.clone());
                 self.put_chunk()?;
@@ -369,17 +396,29 @@ impl<'c> Import<'c> {
             // Only exports have a header and an end marker. The skipped part of a resumed file has already been
             // validated.
             source.check_order(order, &line, self.keys)?;
-            if let Line::Pair(key, value, deadline_ms) = line {
+            self.chunk.lines += u64::from(matches!(line, Line::Pair(..)));
+            if !self.hold_back(&line)
+                && let Line::Pair(key, value, deadline_ms) = line
+            {
                 self.chunk.bytes += key.len() + value.len();
-                self.chunk.lines += 1;
                 self.chunk.pairs.insert(key, (value, deadline_ms));
             }
         }
         let is_complete = offset > 0 || order.end().is_ok();
-        if is_complete {
-            return Ok(());
+        if !is_complete {
+            let except =
+                if self.counters.iter().next().is_some() { ", except for spread counters" } else { "" };
+            return Err(Failure::Refused(format!(
+                "{name} is truncated; the {} keys in it were imported{except}",
+                self.keys
+            )));
         }
-        Err(Failure::Refused(format!("{name} is truncated; the {} keys in it were imported", self.keys)))
+        self.counters.check_selected_by(&self.prefix).map_err(Failure::Refused)?;
+        counters::replace(self.client, self.counters.iter(), self.on_timeout).map_err(|error| {
+            let done = "all keys were imported except for some spread counters, which also need read permission; \
+                        rerun with --resume to continue (from stdin, start over)";
+            Failure::Interrupted { error, done: done.to_owned() }
+        })
     }
 
     fn put_chunk(&mut self) -> Result {
