@@ -26,7 +26,7 @@ groups:
       # A node has a series for each other member.
       - alert: KritaNodeMissing
         expr: >-
-          max by (job, namespace) (count by (job, namespace, instance) (krita_peer_connected)) + 1
+          max by (job, namespace) (count by (job, namespace, instance) (krita_peer_connected{job="krita"})) + 1
           - count by (job, namespace) (up{job="krita"}) > 0
         for: 5m
         labels:

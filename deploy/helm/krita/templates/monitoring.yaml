@@ -40,9 +40,9 @@ metadata:
 spec:
   {{- $rules := .Files.Get "files/krita.rules.yml" }}
   {{- if .Values.monitoring.podMonitor.enabled }}
-  {{- /* The pods of another cluster, such as a standby, must not hide that this one has none. */}}
-  {{- $own := printf `absent(up{job="krita", namespace="%s", instance=~"%s-[0-9]+"})` .Release.Namespace (include "krita.name" .) }}
-  {{- $rules = replace `absent(up{job="krita"})` $own $rules }}
+  {{- /* The pods of another cluster, such as a standby, must not make up for this one's in a count. */}}
+  {{- $own := printf `{job="krita", namespace="%s", instance=~"%s-[0-9]+"})` .Release.Namespace (include "krita.name" .) }}
+  {{- $rules = replace `{job="krita"})` $own $rules }}
   {{- end }}
   {{- $rules | fromYaml | toYaml | nindent 2 }}
 {{- end }}
