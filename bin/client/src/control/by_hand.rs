@@ -40,6 +40,15 @@ pub(super) fn create(target: &Target, founders: &[String], print: &mut Printer<'
         client.order_node(node, Order::Create(addresses(founders)))?;
     }
     await_service(&client, nodes)?;
+    let cluster_of = |node: &String| Ok(client.node_status(node)?.node.map(|it| it.cluster_id));
+    let clusters = nodes.iter().map(cluster_of).collect::<Result<Vec<_>>>()?;
+    if clusters.iter().any(|id| *id != clusters[0]) {
+        return Err(Failure::Refused(
+            "the nodes have formed separate clusters, because their `peers` do not list each other: empty their data \
+             directories, restart them, and name all nodes in this command"
+                .to_owned(),
+        ));
+    }
     let (count, listed) = (nodes.len(), nodes.join(", "));
     Ok(print.result(
         |out| writeln!(out, "a cluster of {count} nodes serves: {listed}"),

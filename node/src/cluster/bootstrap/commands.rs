@@ -99,12 +99,15 @@ impl Bootstrap {
             let state = self.replicas.status().state.clone();
             let advice = match in_progress {
                 Some(_) => "; it is already creating or joining a cluster with other addresses",
-                None => "",
+                None if self.replicas.is_serving() => "",
+                None => "; if the cluster that it has found is lost, restart the node and repeat the command",
             };
             return Err(Failure::invalid(format!(
                 "the node is not waiting for a create or join command; its state: {state}{advice}"
             )));
         }
+        // A member that connected long ago may have lost its disk since. One that is alive connects again.
+        self.connected_member.take();
         let plan = self.prepare(target).map_err(|failure| Failure::invalid(failure.0))?;
         self.spawn(plan, host);
         Ok(())
