@@ -51,13 +51,20 @@ impl Quota {
 
     /// Takes one slot for a token.
     pub fn take(&self, tenant: Tenant) -> Result<QuotaSlot, QuotaExceeded> {
+        self.take_within(tenant, usize::MAX)
+    }
+
+    /// Like [`Self::take`], on a core whose memory holds only `slots_max` slots. One token may have half of those.
+    pub fn take_within(&self, tenant: Tenant, slots_max: usize) -> Result<QuotaSlot, QuotaExceeded> {
+        let per_token = self.limits.per_token.min(slots_max / 2);
+        let total = self.limits.total.min(slots_max);
         let mut counts = self.counts.borrow_mut();
         let own = counts.by_tenant.get(&tenant).copied().unwrap_or(0);
-        if own >= self.limits.per_token {
-            return Err(QuotaExceeded::PerToken(self.limits.per_token));
+        if own >= per_token {
+            return Err(QuotaExceeded::PerToken(per_token));
         }
-        if counts.total >= self.limits.total {
-            return Err(QuotaExceeded::Total(self.limits.total));
+        if counts.total >= total {
+            return Err(QuotaExceeded::Total(total));
         }
         counts.by_tenant.insert(tenant, own + 1);
         counts.total += 1;
@@ -89,6 +96,7 @@ mod tests {
         assert_eq!(quota.take(second).err(), Some(QuotaExceeded::Total(3)));
         slots.remove(0);
         assert!(quota.take(first).is_ok() && quota.take(second).is_ok());
+        assert_eq!(quota.take_within(first, 3).err(), Some(QuotaExceeded::PerToken(1)));
         drop(slots);
         assert!(quota.counts.borrow().by_tenant.is_empty());
     }

@@ -35,7 +35,7 @@ pub use jwt::{JwtIssuer, is_secure_url};
 pub use keys::{KEYS, Key, Kind};
 pub use leader_lease::LeaderLease;
 pub use log_level::filter as log_filter;
-pub use memory::{CONNECTION_BYTES, CoreMemory};
+pub use memory::{CONNECTION_BYTES, CoreCounts, CoreMemory};
 pub use reference::reference;
 pub use running::{Differences, RUNNING};
 pub use traces::{Headers, Traces};

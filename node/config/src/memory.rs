@@ -1,7 +1,8 @@
 //! Divides a node's memory limit.
 //!
 //! Storage comes first: memtables, filters and caches. The rest has five equal parts: messages in flight, pools of
-//! working memory, replication, connections, and headroom for the allocator and for what no budget counts.
+//! working memory, replication, connections, and the objects that a core counts. What those leave is the headroom for
+//! the allocator and for what no budget counts.
 
 use super::Config;
 
@@ -59,6 +60,21 @@ pub struct CoreMemory {
     pub replication: usize,
 }
 
+/// How many objects of each kind one core keeps.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct CoreCounts {
+    /// The long polls of the core's clients, and also those that wait on its shards.
+    pub long_polls: usize,
+    /// The queues from which the core's clients receive.
+    pub received_queues: usize,
+    /// The queue partitions that have a worker.
+    pub partitions: usize,
+    /// The partitions that have changed, and wait for a worker.
+    pub pending_partitions: usize,
+    /// The memory of the partitions whose workers have loaded them, in bytes.
+    pub loaded_partition_bytes: usize,
+}
+
 impl CoreMemory {
     fn total(self) -> u64 {
         (self.in_flight + self.pools + self.replication) as u64
@@ -84,6 +100,22 @@ impl Config {
     /// The memory for client connections. It grows if the node admits more `connections` than fit its usual part.
     pub fn connection_memory_bytes(&self, connections: u32) -> u64 {
         self.part_bytes().max(u64::from(connections) * CONNECTION_BYTES)
+    }
+
+    /// Divides the part for the objects that a core counts.
+    pub fn core_counts(&self, cores: u16) -> CoreCounts {
+        let part = (self.part_bytes() / u64::from(cores.max(1))).max(CORE_MIN.pools as u64);
+        let count = |sixteenths: u64, bytes_each: u64, count_max: usize| {
+            usize::try_from(part / 16 * sixteenths / bytes_each).unwrap_or(usize::MAX).min(count_max)
+        };
+        CoreCounts {
+            long_polls: count(4, 4 << 10, 32 * 1024),
+            // Each has a watch on eight partitions.
+            received_queues: count(4, 32 << 10, 2 * 1024),
+            partitions: count(4, 3 << 10, 48 * 1024),
+            pending_partitions: count(1, 128, 1024 * 1024),
+            loaded_partition_bytes: count(3, 1, usize::MAX),
+        }
     }
 
     /// Lowers the default of `connections_max` to what the memory allows. An explicit value causes only a warning.

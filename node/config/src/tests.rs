@@ -383,6 +383,17 @@ fn budgets_add_up_to_less_than_the_memory_limit() {
 }
 
 #[test]
+fn counts_follow_the_memory_of_a_core() {
+    let counts = |limit_mib: u32, cores| {
+        let counts = accepted(&format!("memory_bytes: {limit_mib}MiB\ncores: {cores}")).core_counts(cores);
+        [counts.long_polls, counts.received_queues, counts.partitions, counts.loaded_partition_bytes >> 20]
+    };
+    assert_eq!(counts(512, 4), [1_024, 128, 1_365, 3]);
+    assert_eq!(counts(4_096, 4), [8_192, 1_024, 10_922, 24]);
+    assert_eq!(counts(65_536, 8), [32_768, 2_048, 49_152, 201]);
+}
+
+#[test]
 fn memory_limit_that_cannot_hold_causes_a_warning() {
     let warns = |key, value, text| {
         let others =

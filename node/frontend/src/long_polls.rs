@@ -166,7 +166,7 @@ impl LongPolls {
         if self.is_stopping() {
             return Err(shutting_down());
         }
-        let slot = self.quota.take(received.caller.tenant());
+        let slot = self.quota.take_within(received.caller.tenant(), self.running.counts().long_polls);
         Ok((poll, slot.map_err(|exceeded| reject(&self.metrics, exceeded, "one core serves"))?))
     }
 

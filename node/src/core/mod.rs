@@ -159,7 +159,7 @@ impl Core {
         input: Arc<NodeInput>,
         identity: Identity,
     ) -> Result<Rc<Self>, NodeFailure> {
-        let running = Rc::new(RunningConfig::new(&input));
+        let running = Rc::new(RunningConfig::new(&input, mesh.cores()));
         let tls = match &input.certificates {
             None => None,
             Some(set) => Some(
@@ -277,6 +277,7 @@ impl Core {
             transactions,
             waiters: Waiters::new(WaiterHost {
                 runtime: runtime.clone(),
+                running: running.clone(),
                 replicas: replicas.clone(),
                 clock: clock.clone(),
                 meta: meta.clone(),

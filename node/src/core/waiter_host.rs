@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_api::context::MetaView;
+use krita_node_api::context::{MetaView, RunningConfig};
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::request::{ShardRequest, Write};
 use krita_node_api::responder::Responder;
@@ -24,6 +24,7 @@ use crate::writes::Stages;
 #[derive(Clone)]
 pub(crate) struct WaiterHost {
     pub(super) runtime: Runtime,
+    pub(super) running: Rc<RunningConfig>,
     pub(super) replicas: Rc<ReplicaSet>,
     pub(super) clock: Rc<LogClock>,
     pub(super) meta: Rc<MetaView>,
@@ -39,6 +40,10 @@ impl Host for WaiterHost {
 
     fn metrics(&self) -> &CoreMetrics {
         &self.metrics
+    }
+
+    fn long_polls_max(&self) -> usize {
+        self.running.counts().long_polls
     }
 
     fn feature(&self) -> u32 {

@@ -66,13 +66,14 @@ impl Core {
         }
     }
 
-    /// Applies the configured memory limits to this core's requests, pools, replicas and logs.
+    /// Applies the configured memory limits to this core's requests, pools, queues, replicas and logs.
     pub(super) fn apply_memory_budgets(&self) {
         let config = self.running.config();
         let limits = config.core_memory(self.mesh.cores());
         self.memory.set_limit(limits.in_flight);
         self.memory.set_pool_limit(limits.pools);
         self.replicas.flow().set_limits(limits);
+        self.queues.set_counts(self.running.counts());
         self.views.set_memtable_bytes(share(config.memtable_bytes, self.mesh.cores()));
         if let Some(serving) = self.replicas.serving().as_ref() {
             let budgets = log_budgets(&config, serving.cluster.logs_total);

@@ -109,6 +109,11 @@ impl Demand {
         self.sends.set(Some((now, SENDS_TO_OPEN)));
     }
 
+    /// Whether sends get the gate. If so, all of them are counted.
+    pub(super) fn is_offered(&self) -> bool {
+        self.open_version.get().is_some()
+    }
+
     /// Forgets the sends so far.
     pub(super) fn release(&self) {
         self.sends.set(None);

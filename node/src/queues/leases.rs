@@ -46,7 +46,7 @@ struct Slot {
 impl Leases {
     /// Reads the leases, and adds their jobs to `claims`. Also returns the names of their jobs that are gone.
     pub(super) async fn load(store: &Store, claims: &mut Claims) -> Result<(Self, BTreeSet<u64>), Failure> {
-        let (layout, now_ms) = (&store.layout, store.clocks()?.0);
+        let layout = &store.layout;
         let (mut leases, mut gone) = (Self::default(), BTreeSet::new());
         let mut records = Cursor::new(layout.range(Area::Lease, ""), PAGE_ITEMS);
         while claims.count() < 2 * CLAIMS_MAX
@@ -78,7 +78,8 @@ impl Leases {
                 claims.insert(claim, due_ms, None);
                 leases.insert(slot, job);
             }
-            leases.check_spent(slot, now_ms);
+            // A wait that began again with each load might never end.
+            leases.check_spent(slot, 0);
         }
         Ok((leases, gone))
     }

@@ -89,6 +89,11 @@ impl<'a> Line<'a> {
         self.arrivals.waiting.get()
     }
 
+    /// The memory of the jobs that have been read ahead.
+    pub(super) fn bytes(&self) -> usize {
+        self.front.iter().map(|(_, item)| item.bytes()).sum()
+    }
+
     /// A lower bound of the names of the waiting jobs; `None` if there are none.
     pub(super) fn first_name(&self) -> Option<u64> {
         let known = self.front.front().map(|(name, _)| *name).or(self.unread);

@@ -18,12 +18,16 @@ use krita_runtime::{Instant, Notify};
 use crate::queues::alias_sweep::AliasSweep;
 use crate::queues::gate::Demand;
 use crate::queues::line::Arrivals;
+use crate::queues::members;
 use crate::queues::partition::MOVES_MAX;
 use crate::queues::store::{CACHED_BYTES_MAX, Item, decode_job};
 
 /// The most new jobs of one partition whose keys are in memory, and the most whose values are.
 const NEW_KEYS_MAX: usize = if cfg!(test) { 300 } else { 16 * 1024 };
 const NEW_VALUES_MAX: usize = 256;
+
+/// The memory of a new job without its value.
+const NEW_JOB_BYTES: usize = 256;
 
 /// The most changes to claims that wait for the worker. Receivers cause far fewer, because the claims are limited.
 const CLAIM_CHANGES_MAX: usize = 64 * 1024;
@@ -69,6 +73,8 @@ pub(super) struct Mailbox {
     pub(super) wake: Notify,
     pub(super) requests: RefCell<Vec<Request>>,
     pub(super) new_jobs: RefCell<NewJobs>,
+    /// Since when there have been new jobs. It outlasts a reload, so that evictions cannot postpone their move.
+    pub(super) new_since_ms: Cell<Option<u64>>,
     pub(super) arrivals: Arrivals,
     /// Claims, each with the log time at which it now needs the leader; `None` if it is gone. For the deletion of a
     /// plain job, it has the job's name instead.
@@ -94,14 +100,16 @@ pub(super) struct Mailbox {
     /// A client, such as a restore, has changed a key that only the leader normally writes.
     pub(super) is_disturbed: Cell<bool>,
     /// The worker's last report, with the sends and acks since. It answers for a worker that is busy sorting a burst.
-    /// `None` while the partition is not loaded.
+    /// `None` unless the partition is loaded, or its worker is parked.
     pub(super) running_report: RefCell<Option<Box<v1::QueuePartitionReply>>>,
     /// What the worker last reported, for the metrics.
     pub(super) backlog: Cell<Backlog>,
-    /// The number of the service's ticks since the last request or change.
-    pub(super) idle_ticks: Cell<u32>,
-    /// The core has too many workers, so this one must end.
-    pub(super) is_evicted: Cell<bool>,
+    /// Something has changed since the worker began its last round.
+    pub(super) is_changed: Cell<bool>,
+    /// What the `Cache` has charged for the partition; 0 = it is not loaded.
+    pub(super) charged_bytes: Cell<usize>,
+    /// The core has too many workers, so this parked one must end.
+    pub(super) is_dismissed: Cell<bool>,
 }
 
 impl Mailbox {
@@ -111,6 +119,7 @@ impl Mailbox {
             wake: Notify::new(),
             requests: RefCell::default(),
             new_jobs: RefCell::default(),
+            new_since_ms: Cell::new(None),
             arrivals: Arrivals::default(),
             claim_changes: RefCell::default(),
             acknowledged: RefCell::default(),
@@ -126,8 +135,9 @@ impl Mailbox {
             is_disturbed: Cell::new(false),
             running_report: RefCell::default(),
             backlog: Cell::default(),
-            idle_ticks: Cell::new(0),
-            is_evicted: Cell::new(false),
+            is_changed: Cell::new(false),
+            charged_bytes: Cell::new(0),
+            is_dismissed: Cell::new(false),
         }
     }
 
@@ -152,6 +162,8 @@ impl Mailbox {
             }
         }
         match (key.area, change.deadline_ms) {
+            // The next load reads these keys.
+            (Area::New, Some(0)) | (Area::Edit, Some(_)) if !self.is_loaded() => {}
             (Area::New, Some(0)) => {
                 self.new_jobs.borrow_mut().insert_sent(change.version, change.key, change.value)
             }
@@ -192,14 +204,41 @@ impl Mailbox {
                 self.is_disturbed.set(true);
             }
         }
-        self.notify_of_use();
+        self.notify_of_change();
     }
 
-    /// Wakes the worker for a request or a change.
-    pub(super) fn notify_of_use(&self) {
-        self.idle_ticks.set(0);
-        self.is_evicted.set(false);
+    /// Wakes the worker for a change. A parked one loads the partition.
+    pub(super) fn notify_of_change(&self) {
+        self.is_changed.set(true);
         self.wake.notify();
+    }
+
+    /// Passes a request to the worker.
+    pub(super) fn push(&self, request: Request) {
+        self.requests.borrow_mut().push(request);
+        self.wake.notify();
+    }
+
+    pub(super) fn is_loaded(&self) -> bool {
+        self.charged_bytes.get() > 0
+    }
+
+    /// Frees what the next load reads again.
+    pub(super) fn unload(&self) {
+        self.new_jobs.take();
+        self.claim_changes.take();
+    }
+
+    /// Whether a parked worker must load the partition. It need not for the watches that its last report keeps waiting.
+    pub(super) fn needs_load(&self) -> bool {
+        let report = self.running_report.borrow();
+        let quiet = report.as_ref().filter(|report| report.claimable == 0 && !report.paused);
+        let digest = quiet.map(|report| members::digest(&report.active_members));
+        let can_wait =
+            |it: &Request| matches!(it.action, Action::WatchMs(_)) && Some(it.members_digest) == digest;
+        let mut requests = self.requests.borrow_mut();
+        requests.retain(|request| !request.reply.is_canceled());
+        self.is_changed.get() || !requests.iter().all(can_wait)
     }
 
     /// Removes and returns the requests that `is_wanted` selects, in the order of their arrival.
@@ -234,6 +273,9 @@ impl Mailbox {
     }
 
     fn record_claim(&self, claim: &str, due_ms: Option<u64>) {
+        if !self.is_loaded() {
+            return;
+        }
         let mut changes = self.claim_changes.borrow_mut();
         match changes.len() < CLAIM_CHANGES_MAX {
             true => changes.push((claim.to_owned(), due_ms)),
@@ -317,6 +359,11 @@ impl NewJobs {
 
     pub(super) fn count(&self) -> usize {
         self.first.len() + self.dropped
+    }
+
+    /// An upper estimate of the memory of the jobs.
+    pub(super) fn bytes(&self) -> usize {
+        self.first.len() * NEW_JOB_BYTES + self.first.len().min(NEW_VALUES_MAX) * CACHED_BYTES_MAX
     }
 
     /// At most [`Self::count`].

@@ -45,6 +45,11 @@ impl Members {
         (select(true), select(false))
     }
 
+    /// The log time at which the next idle member becomes active.
+    pub(super) fn next_change_ms(&self, now_ms: u64) -> Option<u64> {
+        self.0.iter().map(|it| it.idle_until_ms).filter(|until_ms| *until_ms > now_ms).min()
+    }
+
     /// Applies a request of a local partition, unless a later one has overtaken it.
     pub(super) fn enlist(&mut self, member: v1::QueueMember) {
         match self.0.binary_search_by_key(&member.partition, |known| known.partition) {

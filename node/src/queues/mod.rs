@@ -11,6 +11,7 @@
 //! | `receivers` | The core with the client's connection | Serves `ReceiveJobs` from the partitions that have jobs |
 //! | `admin` | Any core | Lists, inspects and changes whole queues, and enforces their maximum depth |
 //! | `service` | The core of a shard's leader | Starts one worker for each partition in use, and passes it requests |
+//! | `cache` | The same | Keeps those workers within the memory limit |
 //! | `mailbox` | The same | Collects what arrives for a partition while its worker is busy |
 //! | `worker` | The same | Decides when a partition takes a step, and answers the requests |
 //! | `partition`, `plan`, `maintenance` | The same | The life cycle of jobs: what a step changes |
@@ -62,6 +63,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use krita_node_base::failure::Failure;
+use krita_node_config::CoreCounts;
 use krita_node_replica::admission::Admission;
 use krita_node_replica::context::Handles;
 use krita_proto::frame::RequestMessage;
@@ -70,6 +72,7 @@ use krita_proto::sharding::ShardRing;
 mod admin;
 mod alias_sweep;
 mod by_id;
+mod cache;
 mod claims;
 mod deduplication;
 mod gate;
@@ -111,7 +114,13 @@ pub(crate) struct Queues<Q> {
 impl<Q: Requests> Queues<Q> {
     pub(crate) fn new(handles: &Handles<'_>, admission: Rc<Admission>, requests: Q) -> Self {
         let admin = Rc::new(Administrator::new(handles, requests));
-        let receivers = Rc::new(Receivers::new(handles.runtime.clone(), admin.clone()));
+        let receivers = Rc::new(Receivers::new(handles, admin.clone()));
         Self { receivers, service: Rc::new(QueueService::new(handles, admission, admin.clone())), admin }
+    }
+
+    /// Applies a new memory limit.
+    pub(crate) fn set_counts(&self, counts: CoreCounts) {
+        self.receivers.queues_max.set(counts.received_queues);
+        self.service.cache.set_counts(counts);
     }
 }

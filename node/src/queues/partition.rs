@@ -33,6 +33,9 @@ pub(super) const MOVES_MAX: usize = 256;
 pub(super) const FRONT_ITEMS: usize = 64;
 pub(super) const PAGE_ITEMS: usize = 512;
 
+/// The memory of a claim, in `Claims` and in `Leases`.
+const CLAIM_BYTES: usize = 400;
+
 /// Why a paused partition rejects a request.
 pub(super) const PAUSED: &str =
     "the queue is paused until its restore has finished; repeat the restore if it was interrupted";
@@ -65,7 +68,7 @@ pub(super) struct Partition<'a> {
     pub(super) index_through: u64,
     pub(super) claims: Claims,
     pub(super) index: Index,
-    members: Members,
+    pub(super) members: Members,
     pub(super) gate: Gate,
     pub(super) gate_version: u64,
     /// When the first job in `ready` became ready, and when the first in `delayed` will.
@@ -76,8 +79,6 @@ pub(super) struct Partition<'a> {
     /// The shard's version and log time at the last refresh.
     version: u64,
     refreshed_ms: u64,
-    /// Since when there have been new jobs.
-    new_since_ms: Option<u64>,
 }
 
 impl<'a> Partition<'a> {
@@ -103,7 +104,7 @@ impl<'a> Partition<'a> {
             (_, version @ 1..) if stored == StoredCounts::Suspect => (Gate::Sealed, version),
             stored => stored,
         };
-        if gate == Gate::Open {
+        if gate == Gate::Open && !mailbox.demand.is_offered() {
             // The sends to the previous leader are unknown.
             mailbox.demand.hold(store.runtime().now());
         }
@@ -141,7 +142,6 @@ impl<'a> Partition<'a> {
             version: 0,
             refreshed_ms: 0,
             index: Index::load(store, mailbox, stored).await?,
-            new_since_ms: None,
         };
         partition.scan_new_jobs().await?;
         partition.scan_claims().await?;
@@ -186,7 +186,7 @@ impl<'a> Partition<'a> {
             mailbox.full_disk_version.set(version);
         }
         let has_new_jobs = mailbox.new_jobs.borrow().count() > 0;
-        self.new_since_ms = has_new_jobs.then_some(self.new_since_ms.unwrap_or(now_ms));
+        mailbox.new_since_ms.update(|since_ms| has_new_jobs.then_some(since_ms.unwrap_or(now_ms)));
         Ok(now_ms)
     }
 
@@ -225,6 +225,12 @@ impl<'a> Partition<'a> {
         .into_iter()
         .flatten()
         .min()
+    }
+
+    /// The memory of the partition's jobs.
+    pub(super) fn job_bytes(&self) -> usize {
+        let waiting = self.ready.bytes() + self.delayed.bytes() + self.line.bytes();
+        waiting + self.mailbox.new_jobs.borrow().bytes() + self.claims.count() * CLAIM_BYTES
     }
 
     /// The state as a reply reports it.
@@ -534,15 +540,16 @@ impl<'a> Partition<'a> {
     }
 
     fn needs_registration(&self) -> bool {
-        let has_jobs =
-            self.new_since_ms.is_some() || self.line.count() > 0 || self.counts != v1::QueueCounts::default();
+        let has_jobs = self.mailbox.new_since_ms.get().is_some()
+            || self.line.count() > 0
+            || self.counts != v1::QueueCounts::default();
         !self.is_registered
             && (has_jobs || self.claims.count() > 0 || self.settings.is_some() || !self.members.is_empty())
     }
 
     fn new_jobs_due_ms(&self) -> Option<u64> {
         let linger_ms = self.mailbox.new_jobs.borrow().linger_ms();
-        self.new_since_ms.map(|since_ms| if linger_ms == 0 { 0 } else { since_ms + linger_ms })
+        self.mailbox.new_since_ms.get().map(|since_ms| if linger_ms == 0 { 0 } else { since_ms + linger_ms })
     }
 
     /// Finds the first ready and the first delayed job, and corrects a count that contradicts them.

@@ -1,9 +1,11 @@
 //! Serves `ReceiveJobs` on the core that has the client's connection.
 //!
-//! All receivers of a queue on this core share one hint per partition. A partition whose hint shows no job is always
-//! being *watched*, by one long poll to its leader, however many receivers there are. A receiver *claims* from the
-//! partitions whose hints show the oldest jobs. A watch changes nothing and a claim never waits, so a job is claimed
-//! only for a client that has just been found present.
+//! All receivers of a queue on this core share one hint per partition. While a receive that may wait is open, each
+//! partition whose hint shows no job is being *watched*, by one long poll to its leader, however many receivers there
+//! are. A receive that does not wait *probes* those partitions instead, unless the hints show enough older jobs.
+//!
+//! A receiver *claims* from the partitions whose hints show the oldest jobs. A watch changes nothing and a claim never
+//! waits, so a job is claimed only for a client that has just been found present.
 //!
 //! The replies of the fixed partitions name the active local ones. No others have hints, so an idle queue costs the
 //! same in a cluster of any size.
@@ -14,12 +16,14 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::select;
+use futures_util::FutureExt as _;
+use futures_util::future::{AbortHandle, abortable, select};
 use futures_util::lock::Mutex;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::quota::{Quota, QuotaLimits, QuotaSlot};
 use krita_node_base::tenant::Tenant;
+use krita_node_replica::context::{Handles, LogClock};
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::queue::PARTITIONS;
 use krita_proto::v1;
@@ -31,14 +35,14 @@ use crate::queues::admin::{Administrator, PartitionResult};
 use crate::queues::members;
 use crate::queues::partition::PAUSED;
 
-/// How many queues the clients of one core may receive from at a time.
+/// How many queues the clients of one core may receive from at a time, if its memory allows that many.
 const QUEUE_LIMITS: QuotaLimits = QuotaLimits { per_token: 1024, total: 2 * 1024 };
 
 /// The longest wait of one watch.
 const WATCH_MS: u32 = 5_000;
 
-/// The wait of a watch on a partition that was paused. It is short, so that the hint soon shows the end of the pause.
-const PAUSED_WATCH_MS: u32 = 100;
+/// The shortest wait of a watch. It applies to a paused partition, so that the hint soon shows the end of the pause.
+const WATCH_MS_MIN: u32 = 100;
 
 /// The timeout of a claim or a probe, and of a watch in addition to its wait.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -62,9 +66,11 @@ const BUSY: &str = "cannot tell in time whether a job is ready: the queue is bus
 
 pub(crate) struct Receivers<Q> {
     runtime: Runtime,
+    clock: Rc<LogClock>,
     admin: Rc<Administrator<Q>>,
     quota: Quota,
-    queues: RefCell<BTreeMap<String, Rc<Queue>>>,
+    pub(super) queues_max: Cell<usize>,
+    queues: RefCell<BTreeMap<String, (Rc<Queue>, QuotaSlot)>>,
 }
 
 /// What this core knows about one queue.
@@ -76,11 +82,17 @@ struct Queue {
     parked: RefCell<BTreeMap<u64, Notify>>,
     arrivals: Cell<u64>,
     receivers: Cell<usize>,
+    /// How many of them may wait.
+    waiters: Cell<usize>,
+    /// The sum of the waits that receivers have asked for. A leader keeps a watch until its end, even if this core
+    /// drops it, so a queue that is visited briefly gets short watches.
+    waits_ms: Cell<u32>,
+    /// The log time at which the last probe began.
+    probed_ms: Cell<u64>,
     /// When a receiver last left.
     used_at: Cell<Option<Instant>>,
     /// When the last complete probe began, its time limit, and its failure. It is locked during a probe.
     last_probe: Mutex<(Instant, Duration, Option<Failure>)>,
-    _slot: QuotaSlot,
 }
 
 /// The last reply of one partition.
@@ -96,7 +108,7 @@ struct Hint {
     empty_at: Option<Instant>,
     /// The number of jobs that this core's claims in flight are requesting.
     reserved: u64,
-    is_watched: bool,
+    watch: Option<AbortHandle>,
     /// Of a fixed partition: the digest of its active members, and the version as of which they are known.
     members_digest: u64,
     members_version: u64,
@@ -148,6 +160,19 @@ impl Queue {
         shares
     }
 
+    /// Whether a receive could miss a job that it should get: one in a partition that is neither known to have jobs,
+    /// nor watched. Such a job is newer than the last probe.
+    fn may_miss_jobs(&self, jobs_max: u32) -> bool {
+        let hints = self.hints.borrow();
+        let older = hints.values().filter(|hint| hint.oldest_ready_at_ms < self.probed_ms.get());
+        hints.values().any(|hint| hint.claimable == 0 && hint.watch.is_none() && !hint.is_retired)
+            && older.map(Hint::unreserved).fold(0, u64::saturating_add) < u64::from(jobs_max)
+    }
+
+    fn has_jobs(&self) -> bool {
+        self.hints.borrow().values().any(|hint| hint.unreserved() > 0)
+    }
+
     /// Renews a partition's hint, and returns the result. A pause is returned as a failure.
     fn record(&self, partition: u32, result: PartitionResult) -> PartitionResult {
         let mut hints = self.hints.borrow_mut();
@@ -179,7 +204,7 @@ impl Queue {
 
     /// Wakes the first parked receiver if there is a job for it. That receiver then calls this in turn.
     fn wake_next(&self) {
-        if self.hints.borrow().values().any(|hint| hint.unreserved() > 0)
+        if self.has_jobs()
             && let Some((_, wake)) = self.parked.borrow_mut().pop_first()
         {
             wake.notify();
@@ -223,17 +248,24 @@ fn record_members(hints: &mut BTreeMap<u32, Hint>, fixed: u32, reply: &v1::Queue
             *hint = Hint {
                 is_retired: true,
                 reserved: hint.reserved,
-                is_watched: hint.is_watched,
+                watch: hint.watch.take(),
                 ..Hint::default()
             };
         }
-        !hint.is_retired || hint.reserved > 0 || hint.is_watched
+        !hint.is_retired || hint.reserved > 0 || hint.watch.is_some()
     });
 }
 
 impl<Q: Requests> Receivers<Q> {
-    pub(super) fn new(runtime: Runtime, admin: Rc<Administrator<Q>>) -> Self {
-        Self { runtime, admin, quota: Quota::new(QUEUE_LIMITS), queues: RefCell::default() }
+    pub(super) fn new(handles: &Handles<'_>, admin: Rc<Administrator<Q>>) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            clock: handles.clock.clone(),
+            admin,
+            quota: Quota::new(QUEUE_LIMITS),
+            queues_max: Cell::new(handles.running.counts().received_queues),
+            queues: RefCell::default(),
+        }
     }
 
     /// Serves a valid, authorized request whose defaults are filled in.
@@ -249,9 +281,13 @@ impl<Q: Requests> Receivers<Q> {
         };
         let is_outdated = queue.receivers.get() == 0
             && queue.used_at.get().is_none_or(|used_at| self.runtime.now().since(used_at) > HINT_TTL);
+        let may_wait = usize::from(request.wait_ms > 0);
         queue.receivers.update(|receivers| receivers + 1);
+        queue.waiters.update(|waiters| waiters + may_wait);
+        queue.waits_ms.update(|waits_ms| waits_ms.saturating_add(request.wait_ms));
         let result = self.claim_when_ready(&queue, &request, is_outdated, &mut responder).await;
         queue.receivers.update(|receivers| receivers - 1);
+        queue.waiters.update(|waiters| waiters - may_wait);
         queue.used_at.set(Some(self.runtime.now()));
         queue.wake_next();
         match result {
@@ -271,17 +307,20 @@ impl<Q: Requests> Receivers<Q> {
 
     fn queue(&self, name: &str, tenant: Tenant) -> Result<Rc<Queue>, Failure> {
         let mut queues = self.queues.borrow_mut();
-        if let Some(queue) = queues.get(name) {
+        if let Some((queue, _)) = queues.get(name) {
             return Ok(queue.clone());
         }
-        let slot = self.quota.take(tenant).or_else(|_| {
-            // Receivers and watches hold the other references.
-            queues.retain(|_, queue| Rc::strong_count(queue) > 1);
-            self.quota.take(tenant)
+        let take = || self.quota.take_within(tenant, self.queues_max.get());
+        let slot = take().or_else(|_| {
+            for (_, (queue, _slot)) in queues.extract_if(.., |_, (queue, _)| queue.receivers.get() == 0) {
+                queue.hints.borrow().values().flat_map(|hint| &hint.watch).for_each(AbortHandle::abort);
+            }
+            take()
         });
         let slot = slot.map_err(|_| {
             Failure::at_limit(
-                "cannot receive: this core's clients wait on too many queues; spread them over more nodes",
+                "cannot receive: this core's clients wait on too many queues; spread them over more nodes, or \
+                 raise memory_bytes",
             )
         })?;
         let queue = Rc::new(Queue {
@@ -290,11 +329,13 @@ impl<Q: Requests> Receivers<Q> {
             parked: RefCell::default(),
             arrivals: Cell::new(0),
             receivers: Cell::new(0),
+            waiters: Cell::new(0),
+            waits_ms: Cell::new(0),
+            probed_ms: Cell::new(0),
             used_at: Cell::new(None),
             last_probe: Mutex::default(),
-            _slot: slot,
         });
-        queues.insert(name.to_owned(), queue.clone());
+        queues.insert(name.to_owned(), (queue.clone(), slot));
         Ok(queue)
     }
 
@@ -312,7 +353,8 @@ impl<Q: Requests> Receivers<Q> {
         queue.arrivals.update(|arrivals| arrivals + 1);
         let (arrival, wake) = (queue.arrivals.get(), Notify::new());
         let stages = client.stage_recorder();
-        if is_outdated {
+        let mut probes_first = request.wait_ms == 0 && (is_outdated || queue.may_miss_jobs(request.jobs_max));
+        if is_outdated && !probes_first {
             stages.enter("probe");
             // The watches find whatever this misses.
             let _ = timeout(&self.runtime, FIRST_PROBE_WAIT, Box::pin(self.probe(queue, began, limit))).await;
@@ -320,7 +362,9 @@ impl<Q: Requests> Receivers<Q> {
         // The last failure since the final probe began, if it has.
         let mut probed: Option<Option<Failure>> = None;
         while client.is_wanted() {
-            let (now, shares) = (self.runtime.now(), queue.reserve(request.jobs_max));
+            let now = self.runtime.now();
+            let shares =
+                if std::mem::take(&mut probes_first) { Vec::new() } else { queue.reserve(request.jobs_max) };
             self.start_watches(queue);
             queue.wake_next();
             if !shares.is_empty() {
@@ -347,12 +391,7 @@ impl<Q: Requests> Receivers<Q> {
                 // After a long wait, the watches have confirmed the partitions that are available.
                 let since =
                     if until.since(began) > Duration::from_millis(WATCH_MS.into()) { began } else { until };
-                let mut probe = Box::pin(self.share_probe(queue, since, limit));
-                probed = timeout(&self.runtime, PROBE_STALLED_AFTER, probe.as_mut()).await.ok();
-                if probed.is_none() {
-                    client.release_permit();
-                    probed = Some(probe.await);
-                }
+                probed = self.probe_until_job(queue, since, limit, client).await;
             } else if queue.hints.borrow().values().any(|hint| hint.claimable > 0 && hint.reserved > 0) {
                 // Other receivers have reserved the jobs, but may get only some of them.
                 if now >= until + grace / 2 {
@@ -408,6 +447,28 @@ impl<Q: Requests> Receivers<Q> {
         claimed
     }
 
+    /// Returns the result of a probe, or `None` if some partitions are slow to respond and another has a job.
+    async fn probe_until_job(
+        &self,
+        queue: &Queue,
+        since: Instant,
+        limit: Duration,
+        client: &mut Responder,
+    ) -> Option<Option<Failure>> {
+        let stalled_at = self.runtime.now() + PROBE_STALLED_AFTER;
+        let mut probe = Box::pin(self.share_probe(queue, since, limit));
+        // The probe has a time limit.
+        loop {
+            let probed = timeout(&self.runtime, FIRST_PROBE_WAIT, probe.as_mut()).await.ok();
+            if probed.is_some() || queue.has_jobs() {
+                return probed;
+            }
+            if self.runtime.now() >= stalled_at {
+                client.release_permit();
+            }
+        }
+    }
+
     /// Like [`Self::probe`], but the receivers that arrive during one probe share the next.
     async fn share_probe(&self, queue: &Queue, since: Instant, limit: Duration) -> Option<Failure> {
         let end = self.runtime.now() + limit;
@@ -434,6 +495,7 @@ impl<Q: Requests> Receivers<Q> {
     /// Reads the partitions linearizably, unless they were found empty after `since`. Returns one of the failures.
     async fn probe(&self, queue: &Queue, since: Instant, limit: Duration) -> Option<Failure> {
         let now = self.runtime.now();
+        queue.probed_ms.set(self.clock.now_ms());
         let probe = async |partition| {
             let action = Action::Report(v1::QueueReport::Confirmed as i32);
             let result = self.admin.request(&queue.name, partition, action, now + limit).await;
@@ -452,18 +514,19 @@ impl<Q: Requests> Receivers<Q> {
     }
 
     fn start_watches(self: &Rc<Self>, queue: &Rc<Queue>) {
+        if queue.waiters.get() == 0 {
+            return;
+        }
         for (partition, hint) in queue.hints.borrow_mut().iter_mut().filter(|(_, hint)| !hint.is_retired) {
-            if hint.claimable == 0 && !std::mem::replace(&mut hint.is_watched, true) {
-                self.runtime.spawn(
-                    TaskClass::Foreground,
-                    "watch-queue",
-                    self.clone().watch(queue.clone(), *partition),
-                );
+            if hint.claimable == 0 && hint.watch.is_none() {
+                let (watch, handle) = abortable(self.clone().watch(queue.clone(), *partition));
+                hint.watch = Some(handle);
+                self.runtime.spawn(TaskClass::Foreground, "watch-queue", watch.map(drop));
             }
         }
     }
 
-    /// Watches a partition until it has a job or is retired, or until the queue has no receiver on this core.
+    /// Watches a partition until it has a job or is retired, or until no receiver on this core may wait.
     async fn watch(self: Rc<Self>, queue: Rc<Queue>, partition: u32) {
         let limit = Duration::from_millis(WATCH_MS.into()) + ROUND_TIMEOUT;
         loop {
@@ -471,7 +534,8 @@ impl<Q: Requests> Receivers<Q> {
                 let hint = &queue.hints.borrow()[&partition];
                 (hint.is_paused, hint.members_digest)
             };
-            let wait_ms = if is_paused { PAUSED_WATCH_MS } else { WATCH_MS };
+            let wait_ms =
+                if is_paused { WATCH_MS_MIN } else { queue.waits_ms.get().clamp(WATCH_MS_MIN, WATCH_MS) };
             let end = self.runtime.now() + Duration::from_millis(wait_ms.into());
             let result = self.admin.watch(&queue.name, partition, wait_ms, digest, limit).await;
             // A watch without news ends after its wait, with a read that a quorum confirms.
@@ -479,9 +543,7 @@ impl<Q: Requests> Receivers<Q> {
                 true => queue.record_confirmed(partition, result, end.min(self.runtime.now())),
                 false => queue.record(partition, result),
             };
-            if queue.receivers.get() > 0 {
-                self.start_watches(&queue);
-            }
+            self.start_watches(&queue);
             queue.wake_next();
             // A deposed leader would report its outdated members again at once.
             let version = queue.hints.borrow()[&partition].members_version;
@@ -490,8 +552,8 @@ impl<Q: Requests> Receivers<Q> {
             }
             let mut hints = queue.hints.borrow_mut();
             let hint = hints.get_mut(&partition).expect("a watch keeps it");
-            if hint.claimable > 0 || hint.is_retired || queue.receivers.get() == 0 {
-                hint.is_watched = false;
+            if hint.claimable > 0 || hint.is_retired || queue.waiters.get() == 0 {
+                hint.watch = None;
                 return;
             }
         }

@@ -1,8 +1,11 @@
 //! Runs the partitions of the shards that this core leads. A partition's worker starts when a request or a change
 //! arrives for it, or when a new leader finds it in the registry.
+//!
+//! A change must reach a worker, which registers the partition and moves its new jobs. While the `cache` has no
+//! capacity, the partition is *pending*. If too many are, the core rejects sends.
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
@@ -10,7 +13,7 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_node_api::context::MetaView;
 use krita_node_api::metrics::CoreMetrics;
-use krita_node_api::metrics::queues::Backlog;
+use krita_node_api::metrics::queues::{Backlog, JobEvent};
 use krita_node_api::queue::layout::{self, Area, Layout, REGISTRY, with_prefix};
 use krita_node_api::queue::placement::Destination;
 use krita_node_base::failure::Failure;
@@ -34,16 +37,20 @@ use krita_runtime::{Instant, Runtime, TaskClass, timeout};
 
 use crate::queues::Requests;
 use crate::queues::admin::Administrator;
+use crate::queues::cache::Cache;
 use crate::queues::mailbox::{Mailbox, Request};
 use crate::queues::partition::PAGE_ITEMS;
 use crate::queues::store::{Leadership, Store};
 use crate::queues::worker::Worker;
 
-/// The most partitions that one core serves at a time.
-const PARTITIONS_MAX: usize = if cfg!(test) { 64 } else { 32 * 1024 };
+/// How often a task that starts workers checks whether the cache has capacity again.
+const CAPACITY_POLL: Duration = Duration::from_millis(5);
 
-/// The most workers that a tick leaves running, so that the queues of one client cannot lock out those of others.
-const PARTITIONS_KEPT: usize = PARTITIONS_MAX / 4 * 3;
+/// How often a watch whose wait has ended checks whether its partition is loaded.
+const LOAD_POLL: Duration = Duration::from_millis(50);
+
+/// The sends that were admitted before the pending partitions reached their limit may exceed it by this factor.
+const PENDING_OVERSHOOT: usize = 8;
 
 /// How often new leaderships are noticed, and the metrics are updated.
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
@@ -61,12 +68,15 @@ pub(crate) struct QueueService<Q> {
     admission: Rc<Admission>,
     admin: Rc<Administrator<Q>>,
     shards: RefCell<BTreeMap<ShardNumber, Rc<LedShard>>>,
-    workers: Rc<Cell<usize>>,
+    pub(super) cache: Rc<Cache>,
+    /// The prefixes of the pending partitions. A task starts their workers, and ends when it has removed the last.
+    pending: RefCell<BTreeSet<(ShardNumber, Bytes)>>,
     next_tick: Cell<Instant>,
 }
 
 /// A shard that this core leads, with the partitions that have a worker.
 struct LedShard {
+    number: ShardNumber,
     leadership: Rc<Leadership>,
     range: Option<HashRange>,
     /// The tag of the local partitions that take new jobs.
@@ -121,7 +131,8 @@ impl<Q: Requests> QueueService<Q> {
             admission,
             admin,
             shards: RefCell::default(),
-            workers: Rc::default(),
+            cache: Rc::new(Cache::new(handles.running.counts())),
+            pending: RefCell::default(),
         }
     }
 
@@ -141,7 +152,7 @@ impl<Q: Requests> QueueService<Q> {
         for shard in led.into_iter().filter_map(|shard| self.led_shard(shard)) {
             mailboxes.extend(shard.mailboxes.borrow().values().cloned());
         }
-        evict_least_recently_used(&mut mailboxes);
+        self.cache.trim();
         let mut backlogs: BTreeMap<&str, Backlog> = BTreeMap::new();
         for mailbox in &mailboxes {
             backlogs.entry(mailbox.layout.queue()).or_default().include(mailbox.backlog.get());
@@ -186,12 +197,12 @@ impl<Q: Requests> QueueService<Q> {
         jobs: usize,
     ) -> Option<Destination> {
         let led = self.led_shard(attempt.coordinator)?;
-        let mailbox = self.open(&led, layout.clone())?;
+        let mailbox = self.open_if_spare(&led, &layout)?;
         let mut gate_version = None;
         if layout.is_local() {
             gate_version = mailbox.demand.record_send(self.runtime.now());
             if gate_version.is_none() {
-                mailbox.notify_of_use();
+                mailbox.notify_of_change();
                 return None;
             }
         }
@@ -229,7 +240,7 @@ impl<Q: Requests> QueueService<Q> {
         };
         let (_, version) = Store::new(led.leadership.clone(), layout.clone()).clocks()?;
         let mailbox = self.open(&led, layout).ok_or_else(|| {
-            Failure::shed("too many queues are in use on this core at once; retry, or add shards and cores")
+            Failure::shed("too many queues are in use on this core at once; retry, or add memory and cores")
         })?;
         let watch =
             if let Action::WatchMs(ms) = action { Some(Duration::from_millis(ms.into())) } else { None };
@@ -237,7 +248,7 @@ impl<Q: Requests> QueueService<Q> {
         let before_version = if request.before_version == 0 { u64::MAX } else { request.before_version };
         let sort_until = (request.sort_ms != 0)
             .then(|| self.runtime.now() + Duration::from_millis(request.sort_ms.into()));
-        mailbox.requests.borrow_mut().push(Request {
+        mailbox.push(Request {
             action,
             version,
             before_version,
@@ -248,7 +259,6 @@ impl<Q: Requests> QueueService<Q> {
             stepped_ms: None,
             reply,
         });
-        mailbox.notify_of_use();
         // A count with a time limit does not wait for a long step or scan. Moves leave the depth unchanged.
         if sort_until.is_some() {
             match timeout(&self.runtime, deadline.since(self.runtime.now()) / 2, &mut replied).await {
@@ -260,17 +270,24 @@ impl<Q: Requests> QueueService<Q> {
                 }
             }
         }
-        let left = deadline.since(self.runtime.now());
-        match timeout(&self.runtime, watch.map_or(left, |watch| watch.min(left)), replied).await {
-            Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err(interrupted()),
-            // A leader that was deposed without noticing must not keep its watchers.
-            // A partition that is not loaded may have jobs.
-            Err(_) if watch.is_some() && mailbox.running_report.borrow().is_some() => {
-                self.replicas.barrier(shard, self.runtime.now(), deadline).await.map(|_| Default::default())
+        let mut wait = watch.unwrap_or(Duration::MAX);
+        while self.runtime.now() < deadline {
+            match timeout(&self.runtime, wait.min(deadline.since(self.runtime.now())), &mut replied).await {
+                Ok(result) => return result.unwrap_or_else(|_| Err(interrupted())),
+                // A leader that was deposed without noticing must not keep its watchers.
+                Err(_) if watch.is_some() && mailbox.running_report.borrow().is_some() => {
+                    drop(replied);
+                    return self
+                        .replicas
+                        .barrier(shard, self.runtime.now(), deadline)
+                        .await
+                        .map(|_| Default::default());
+                }
+                // A partition that is being loaded may have jobs.
+                Err(_) => wait = LOAD_POLL,
             }
-            Err(_) => Err(Failure::unavailable("the queue's partition did not respond in time; retry")),
         }
+        Err(Failure::unavailable("the queue's partition did not respond in time; retry"))
     }
 
     /// Waits until every acknowledged write to the partition is applied, also that of a cross-shard transaction.
@@ -303,6 +320,7 @@ impl<Q: Requests> QueueService<Q> {
                 has_ended: Cell::new(false),
             });
             let shard = Rc::new(LedShard {
+                number,
                 leadership,
                 range,
                 tag: OnceCell::new(),
@@ -324,7 +342,7 @@ impl<Q: Requests> QueueService<Q> {
         if let Some(previous) = previous {
             layouts.extend(previous.mailboxes.borrow().values().map(|mailbox| mailbox.layout.clone()));
         }
-        layouts.into_iter().for_each(|layout| drop(self.open(&shard, layout)));
+        layouts.iter().for_each(|layout| drop(self.open_or_defer(&shard, layout)));
         self.runtime.spawn(TaskClass::Background, "find-queues", self.clone().open_registered(shard.clone()));
         Some(shard)
     }
@@ -337,32 +355,83 @@ impl<Q: Requests> QueueService<Q> {
                 continue;
             };
             for layout in items.iter().filter_map(|item| Layout::of_registration(&item.key)) {
+                self.await_capacity().await;
                 self.open(&shard, layout);
-                self.runtime.pause().await;
             }
             let Some(next) = next else { return };
             range.start = next;
         }
     }
 
-    fn on_change(&self, shard: &Rc<LedShard>, change: &KeyChange<'_>) {
+    /// Starts the workers of the pending partitions. It goes round, so that later ones cannot overtake one forever.
+    async fn open_pending(self: Rc<Self>) {
+        let mut last = None;
+        while !self.pending.borrow().is_empty() {
+            self.await_capacity().await;
+            let (number, prefix) = {
+                let mut pending = self.pending.borrow_mut();
+                let next = last.and_then(|last| pending.range(last..).next()).or(pending.first()).cloned();
+                let next = next.expect("only this task removes pending partitions");
+                pending.remove(&next);
+                self.admission.set_queue_backlog(pending.len() >= self.cache.counts().pending_partitions);
+                next
+            };
+            let shard = self.shards.borrow().get(&number).cloned();
+            if let Some((shard, layout)) = shard.zip(Layout::of_prefix(&prefix)) {
+                self.open(&shard, layout);
+            }
+            last = Some((number, prefix));
+        }
+    }
+
+    /// Yields, and returns once a worker may start without a request.
+    async fn await_capacity(&self) {
+        self.runtime.pause().await;
+        while !self.cache.has_capacity() {
+            self.runtime.sleep(CAPACITY_POLL).await;
+        }
+    }
+
+    fn on_change(self: &Rc<Self>, shard: &Rc<LedShard>, change: &KeyChange<'_>) {
         let Some(key) = layout::parse(change.key) else {
             // A client that deletes all keys also deletes the registry.
             if let Some(layout) = Layout::of_registration(change.key)
                 && let Some(mailbox) = shard.mailboxes.borrow().get(layout.prefix())
             {
                 mailbox.is_reconfigured.set(true);
-                mailbox.wake.notify();
+                mailbox.notify_of_change();
             }
             return;
         };
         let known = shard.mailboxes.borrow().get(key.prefix).cloned();
         // A key that has merely expired starts no worker.
         let is_expiry = change.deadline_ms.is_none() && matches!(key.area, Area::Timer | Area::Deduplication);
-        let open = || self.open(shard, Layout::of_prefix(key.prefix).filter(|_| !is_expiry)?);
+        let open = || self.open_or_defer(shard, &Layout::of_prefix(key.prefix).filter(|_| !is_expiry)?);
         if let Some(mailbox) = known.or_else(open) {
             mailbox.record(key, change);
+        } else if key.area == Area::Sent && change.value.is_some() {
+            self.metrics.queues.count(JobEvent::Sent);
         }
+    }
+
+    /// Like [`Self::open_if_spare`], but a partition that gets no worker is pending.
+    fn open_or_defer(self: &Rc<Self>, shard: &Rc<LedShard>, layout: &Layout) -> Option<Rc<Mailbox>> {
+        let mailbox = self.open_if_spare(shard, layout);
+        let (mut pending, pending_max) = (self.pending.borrow_mut(), self.cache.counts().pending_partitions);
+        if mailbox.is_none() && pending.len() < PENDING_OVERSHOOT * pending_max {
+            if pending.is_empty() {
+                self.runtime.spawn(TaskClass::Foreground, "pending-queues", self.clone().open_pending());
+            }
+            pending.insert((shard.number, layout.prefix().clone()));
+            self.admission.set_queue_backlog(pending.len() >= pending_max);
+        }
+        mailbox
+    }
+
+    /// Like [`Self::open`], but takes no place that is left to requests.
+    fn open_if_spare(&self, shard: &Rc<LedShard>, layout: &Layout) -> Option<Rc<Mailbox>> {
+        let known = shard.mailboxes.borrow().get(layout.prefix()).cloned();
+        known.or_else(|| self.cache.has_capacity().then(|| self.open(shard, layout.clone()))?)
     }
 
     /// Returns the partition's mailbox, and starts its worker if it has none. Returns `None` at the core's limit. A
@@ -371,19 +440,19 @@ impl<Q: Requests> QueueService<Q> {
         if let Some(mailbox) = shard.mailboxes.borrow().get(layout.prefix()) {
             return Some(mailbox.clone());
         }
-        if self.workers.get() >= PARTITIONS_MAX {
+        if !self.cache.add_worker() {
             return None;
         }
-        self.workers.update(|workers| workers + 1);
         let (prefix, mailbox) = (layout.prefix().clone(), Rc::new(Mailbox::new(layout.clone())));
         shard.mailboxes.borrow_mut().insert(prefix.clone(), mailbox.clone());
         let store = Store::new(shard.leadership.clone(), layout);
-        let worker = Worker::new(store, mailbox.clone(), self.metrics.clone(), self.admin.clone());
-        let (shard, workers) = (shard.clone(), self.workers.clone());
+        let (shard, cache) = (shard.clone(), self.cache.clone());
+        let worker =
+            Worker::new(store, mailbox.clone(), cache.clone(), self.metrics.clone(), self.admin.clone());
         self.runtime.spawn(TaskClass::Foreground, "queue-partition", async move {
             worker.run().await;
             shard.mailboxes.borrow_mut().remove(&prefix);
-            workers.update(|workers| workers - 1);
+            cache.remove_worker();
         });
         Some(mailbox)
     }
@@ -391,16 +460,4 @@ impl<Q: Requests> QueueService<Q> {
 
 fn interrupted() -> Failure {
     Failure::unavailable("the queue's partition was interrupted; retry")
-}
-
-/// Ends the workers beyond [`PARTITIONS_KEPT`]. Their state is only a cache, which the next request loads again.
-fn evict_least_recently_used(mailboxes: &mut [Rc<Mailbox>]) {
-    mailboxes.iter().for_each(|mailbox| mailbox.idle_ticks.update(|ticks| ticks.saturating_add(1)));
-    if mailboxes.len() > PARTITIONS_KEPT {
-        mailboxes.select_nth_unstable_by_key(PARTITIONS_KEPT, |mailbox| mailbox.idle_ticks.get());
-        for mailbox in &mailboxes[PARTITIONS_KEPT..] {
-            mailbox.is_evicted.set(true);
-            mailbox.wake.notify();
-        }
-    }
 }

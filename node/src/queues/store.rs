@@ -54,6 +54,13 @@ pub(super) struct Item {
     pub(super) value: Option<Bytes>,
 }
 
+impl Item {
+    /// The memory that the item takes.
+    pub(super) fn bytes(&self) -> usize {
+        size_of::<Self>() + self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+    }
+}
+
 /// The keys of one partition.
 pub(super) struct Store {
     leadership: Rc<Leadership>,
@@ -249,6 +256,11 @@ impl Cursor {
     pub(super) async fn take(&mut self, store: &Store) -> Result<Option<Item>, Failure> {
         self.peek(store).await?;
         Ok(self.front.pop_front())
+    }
+
+    /// The memory of the keys that have been read ahead.
+    pub(super) fn bytes(&self) -> usize {
+        self.front.iter().map(Item::bytes).sum()
     }
 
     /// Records that a key of the range is deleted.

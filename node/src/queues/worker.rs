@@ -17,6 +17,7 @@ use crate::queues::Requests;
 use crate::queues::admin::Administrator;
 use crate::queues::alias_sweep::sweep_page;
 use crate::queues::by_id::Lookup;
+use crate::queues::cache::{Cache, Use};
 use crate::queues::gate::{self, Gate};
 use crate::queues::mailbox::{Mailbox, Request};
 use crate::queues::maintenance::{self, Limits, Progress};
@@ -32,6 +33,15 @@ const QUIET: Duration = Duration::from_millis(200);
 
 /// An empty partition's task ends after this long without work. It is also the longest sleep.
 const IDLE: Duration = Duration::from_secs(20);
+
+/// The longest sleep of a parked worker.
+const PARKED_MAX: Duration = Duration::from_secs(3_600);
+
+/// How long a busy partition keeps its memory while another waits for it.
+const TURN: Duration = Duration::from_millis(250);
+
+/// After this many failures in a row, a worker ends if the core is short of workers.
+const FAILURES_MAX: u32 = 8;
 
 /// How long one redrive or purge may keep the partition from other work; see also [`purge_slice`].
 const MAINTENANCE_SLICE: Duration = Duration::from_millis(250);
@@ -53,11 +63,21 @@ const PAUSE_WARNING: Duration = Duration::from_secs(60);
 enum Exit {
     Idle,
     Outdated,
+    Evicted(Parking),
+}
+
+/// What a parked worker remembers.
+struct Parking {
+    until_due: Duration,
+    /// `None` if the worker must not be dismissed.
+    good_for: Option<Use>,
+    report: Option<Box<v1::QueuePartitionReply>>,
 }
 
 pub(super) struct Worker<Q> {
     store: Store,
     mailbox: Rc<Mailbox>,
+    cache: Rc<Cache>,
     metrics: Rc<CoreMetrics>,
     admin: Rc<Administrator<Q>>,
     stored_counts: Cell<StoredCounts>,
@@ -76,12 +96,14 @@ impl<Q: Requests> Worker<Q> {
     pub(super) fn new(
         store: Store,
         mailbox: Rc<Mailbox>,
+        cache: Rc<Cache>,
         metrics: Rc<CoreMetrics>,
         admin: Rc<Administrator<Q>>,
     ) -> Self {
         Self {
             store,
             mailbox,
+            cache,
             metrics,
             admin,
             stored_counts: Cell::new(StoredCounts::Trusted),
@@ -93,40 +115,87 @@ impl<Q: Requests> Worker<Q> {
         }
     }
 
-    /// Serves the partition until it is idle, evicted or no longer led here. No request is left waiting.
+    /// Serves the partition until it is idle, dismissed or no longer led here. No request is left waiting.
     pub(super) async fn run(self) {
-        loop {
-            while self.store.clocks().is_ok()
-                && let Some(failure) = self.store.read_only()
-            {
-                Box::pin(self.serve_read_only(&failure)).await;
-                if self.mailbox.is_evicted.get() {
-                    return self
-                        .fail(|_| true, &Failure::unavailable("the queue's partition was unloaded; retry"));
-                }
+        let failure = loop {
+            if let Err(failure) = self.store.clocks() {
+                break failure;
             }
-            while self.store.clocks().is_ok() && self.mailbox.is_disturbed.take() {
+            let parking = if let Some(failure) = self.store.read_only() {
+                Box::pin(self.serve_read_only(&failure)).await;
+                Parking { until_due: SPACE_CHECK, good_for: Some(Use::Nothing), report: None }
+            } else if self.mailbox.is_disturbed.take() {
                 self.stored_counts.set(StoredCounts::Suspect);
                 self.store.runtime().sleep(QUIET).await;
-            }
-            let exit = self.serve().await;
-            self.mailbox.running_report.take();
-            match exit {
-                Ok(Exit::Idle) => return,
-                Ok(Exit::Outdated) => {}
-                Err(failure) => {
-                    let queue = self.store.layout.queue();
-                    tracing::debug!(queue, reason = failure.message, "a step of a queue has failed");
-                    self.fail(|_| true, &failure);
-                    if self.store.clocks().is_err() || self.mailbox.is_evicted.get() {
-                        return;
+                continue;
+            } else {
+                match self.while_loaded(|| self.serve()).await {
+                    Ok(Exit::Idle) => return,
+                    Ok(Exit::Outdated) => continue,
+                    Ok(Exit::Evicted(parking)) => parking,
+                    Err(failure) => {
+                        self.back_off(&failure).await;
+                        // Partitions that keep failing must not take the places of all others.
+                        if self.failures.get() < FAILURES_MAX || self.cache.has_capacity() {
+                            continue;
+                        }
+                        break failure;
                     }
-                    self.store.record_step(Some(&failure));
-                    self.failures.update(|failures| failures.saturating_add(1));
-                    self.store.runtime().sleep(BACKOFF.delay(self.failures.get())).await;
                 }
+            };
+            if !self.park(parking).await {
+                break Failure::unavailable("the queue's partition was unloaded; retry");
+            }
+        };
+        self.fail(|_| true, &failure);
+    }
+
+    /// Runs work that loads the partition, once there is memory for it. The future is created only then.
+    async fn while_loaded<F: Future>(&self, work: impl FnOnce() -> F) -> F::Output {
+        self.cache.load(&self.mailbox, self.store.runtime().now()).await;
+        let result = Box::pin(work()).await;
+        self.cache.unload(&self.mailbox);
+        self.mailbox.unload();
+        self.mailbox.running_report.take();
+        result
+    }
+
+    async fn back_off(&self, failure: &Failure) {
+        let queue = self.store.layout.queue();
+        tracing::debug!(queue, reason = failure.message, "a step of a queue has failed");
+        self.fail(|_| true, failure);
+        if self.store.clocks().is_ok() {
+            self.store.record_step(Some(failure));
+            self.failures.update(|failures| failures.saturating_add(1));
+            self.store.runtime().sleep(BACKOFF.delay(self.failures.get())).await;
+        }
+    }
+
+    /// Sleeps until the partition must be loaded again. Returns false if the worker is dismissed first.
+    async fn park(&self, Parking { until_due, good_for, report }: Parking) -> bool {
+        let (runtime, mailbox) = (self.store.runtime(), &self.mailbox);
+        let due = runtime.now() + until_due.min(PARKED_MAX);
+        mailbox.running_report.replace(report);
+        while !mailbox.needs_load() && runtime.now() < due && self.store.clocks().is_ok() {
+            let is_watched = !mailbox.requests.borrow().is_empty();
+            let sleep = timeout(runtime, due.since(runtime.now()), mailbox.wake.notified());
+            let _ = match good_for {
+                Some(_) if is_watched => self.cache.park(mailbox, Use::Watches, sleep).await,
+                Some(good_for) => self.cache.park(mailbox, good_for, sleep).await,
+                None => sleep.await,
+            };
+            if mailbox.is_dismissed.take() {
+                let is_needed =
+                    mailbox.needs_load() || (!is_watched && !mailbox.requests.borrow().is_empty());
+                if !is_needed {
+                    return false;
+                }
+                self.cache.dismiss_another();
             }
         }
+        // A watch that times out from now on must not report that there is no job.
+        mailbox.running_report.take();
+        true
     }
 
     async fn serve(&self) -> Result<Exit, Failure> {
@@ -145,6 +214,7 @@ impl<Q: Requests> Worker<Q> {
             if warn_at.take_if(|at| runtime.now() >= *at).is_some() {
                 tracing::warn!(prefix = self.store.layout.queue(), "{PAUSED}");
             }
+            mailbox.is_changed.set(false);
             mailbox.requests.borrow_mut().iter_mut().for_each(|request| request.is_edited = true);
             if partition.has_index_work() && partition.obstacle().is_none() {
                 Box::pin(partition.do_index_work()).await?;
@@ -199,35 +269,65 @@ impl<Q: Requests> Worker<Q> {
                     !requests.is_empty(),
                 )
             };
-            if mailbox.is_evicted.get() && !has_work {
-                return Err(Failure::unavailable("the queue's partition was unloaded; retry"));
-            }
             let pause = pauses.into_iter().flatten().min();
             if has_idled && pause.is_none() && !has_requests && counts == v1::QueueCounts::default() {
                 return Ok(Exit::Idle);
             }
             has_idled = false;
-            match pause.unwrap_or(IDLE).min(IDLE) {
-                pause if has_work || pause.is_zero() => runtime.pause().await,
-                pause => {
-                    has_idled =
-                        timeout(runtime, pause, mailbox.wake.notified()).await.is_err() && pause == IDLE
+            self.cache.resize(mailbox, partition.job_bytes());
+            if has_work || pause == Some(Duration::ZERO) {
+                if self.has_had_its_turn(began + 4 * load_time) {
+                    return Ok(Exit::Outdated);
                 }
+                runtime.pause().await;
+                continue;
+            }
+            // The watches must learn of a member whose time has come, even if that member has no worker.
+            let until_member =
+                partition.members.next_change_ms(now_ms).map(|ms| Duration::from_millis(ms - now_ms));
+            let pause = pause.into_iter().chain(until_member).min().unwrap_or(Duration::MAX);
+            let asleep_at = runtime.now();
+            let sleep = timeout(runtime, pause.min(IDLE), mailbox.wake.notified());
+            has_idled = self.cache.idle(&self.mailbox, sleep).await.is_err() && pause >= IDLE;
+            if !mailbox.is_loaded() {
+                let until_due = pause.saturating_sub(runtime.now().since(asleep_at));
+                return Ok(Exit::Evicted(self.parking(until_due, counts)));
             }
         }
         Ok(Exit::Outdated)
     }
 
+    /// Whether a busy partition must let others load. One that is slow to load gets a turn that is worth it.
+    fn has_had_its_turn(&self, turn_from: Instant) -> bool {
+        self.cache
+            .waiting_since()
+            .is_some_and(|since| self.store.runtime().now() >= since.max(turn_from) + TURN)
+    }
+
+    fn parking(&self, until_due: Duration, counts: v1::QueueCounts) -> Parking {
+        let good_for = if counts == v1::QueueCounts::default() { Use::Nothing } else { Use::Metrics };
+        // The window of a deduplication id starts when its job is moved, so that must not wait for a request.
+        let has_new_jobs = self.mailbox.new_since_ms.get().is_some();
+        Parking {
+            until_due,
+            good_for: (!has_new_jobs).then_some(good_for),
+            report: self.mailbox.running_report.take(),
+        }
+    }
+
     /// Answers the waiting reports of a read-only cluster, and rejects all else. A standby's follower changes the
     /// partition all the time, so nothing is kept in memory. The stored counts are those of the primary.
     async fn serve_read_only(&self, read_only: &Failure) {
-        let mailbox = &*self.mailbox;
+        self.mailbox.is_changed.set(false);
         self.fail(|request| !matches!(request.action, Action::Report(_) | Action::Peek(_)), read_only);
-        let requests = mailbox.take_requests(|_| true);
-        if requests.is_empty() {
-            let _ = timeout(self.store.runtime(), SPACE_CHECK, mailbox.wake.notified()).await;
-            return;
+        let requests = self.mailbox.take_requests(|_| true);
+        if !requests.is_empty() {
+            self.while_loaded(|| self.answer_from_keys(requests)).await;
         }
+    }
+
+    async fn answer_from_keys(&self, requests: Vec<Request>) {
+        let mailbox = &*self.mailbox;
         let loaded = async {
             let mut partition =
                 Partition::load(&self.store, mailbox, &self.metrics.queues, StoredCounts::Trusted).await?;

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use krita_node_config::input::{Certificates, NodeInput};
-use krita_node_config::{Config, Differences};
+use krita_node_config::{Config, CoreCounts, Differences};
 use krita_proto::v1;
 
 /// The current configuration and certificates, and the outcome of the last reload.
 pub struct RunningConfig {
     config: RefCell<Arc<Config>>,
+    cores: u16,
     certificates: RefCell<Option<Certificates>>,
     /// The configuration keys that have changed, but take effect only after a restart.
     waiting: RefCell<Vec<&'static str>>,
@@ -23,9 +24,10 @@ pub struct RunningConfig {
 }
 
 impl RunningConfig {
-    /// The configuration at startup.
-    pub fn new(input: &NodeInput) -> Self {
+    /// The configuration at startup, on a node with this many cores.
+    pub fn new(input: &NodeInput, cores: u16) -> Self {
         Self {
+            cores,
             config: RefCell::new(Arc::new(input.config.clone())),
             certificates: RefCell::new(input.certificates.clone()),
             waiting: RefCell::default(),
@@ -38,6 +40,11 @@ impl RunningConfig {
     /// The configuration in effect.
     pub fn config(&self) -> Arc<Config> {
         self.config.borrow().clone()
+    }
+
+    /// How many objects of each kind the memory limit allows this core.
+    pub fn counts(&self) -> CoreCounts {
+        self.config.borrow().core_counts(self.cores)
     }
 
     /// The longest election timeout on which leaders may rely.

@@ -142,7 +142,7 @@ pub fn run_with_config(settings: &str, test: impl AsyncFnOnce(TestContext) + 'st
     let identity = Identity { node_id: "node1".to_owned(), node_uuid: NodeUuid([1; 16]) };
     let node = Rc::new(LocalNode::new(&runtime, input.clone(), identity));
     let lifecycle = Rc::new(Lifecycle::new(input.stop.clone()));
-    let running = Rc::new(RunningConfig::new(&input));
+    let running = Rc::new(RunningConfig::new(&input, 2));
     let metrics_clock = runtime.clone();
     let context = TestContext {
         simulation: simulation.clone(),

@@ -27,7 +27,7 @@ use crate::request::{
     check_key, check_range, malformed,
 };
 
-/// How many long polls one core accepts from its clients.
+/// How many long polls one core accepts from its clients, if its memory allows that many.
 pub const LONG_POLL_LIMITS: QuotaLimits = QuotaLimits { per_token: 16 * 1024, total: 32 * 1024 };
 
 /// The maximum size of an encoded long poll. It is enough for the longest keys and a cursor. A watch
@@ -258,7 +258,7 @@ pub fn reject(metrics: &CoreMetrics, exceeded: QuotaExceeded, which: &str) -> Fa
     metrics.count_limit(limit);
     let message = format!(
         "cannot wait: {owner} reached the limit of {count} long polls (waits, acquires and watches) that {which}; \
-         end some, or spread them over more connections and nodes"
+         end some, spread them over more connections and nodes, or raise memory_bytes"
     );
     Failure::at_limit(message)
 }

@@ -5,6 +5,7 @@
 //! the same request can succeed later, and an earlier copy of it may be applied. The caller must account for that copy
 //! before it reports the refusal.
 
+use std::cell::Cell;
 use std::iter::once;
 use std::rc::Rc;
 
@@ -12,6 +13,7 @@ use krita_engine::{ShardId, Slot, Store};
 use krita_node_api::context::MetaView;
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::metrics::idempotency::Claim;
+use krita_node_api::queue::layout::{Area, parse};
 use krita_node_api::queue::leased::is_extension;
 use krita_node_api::request::transaction::Transaction;
 use krita_node_api::request::{Action, Condition, KeyOperation, KeyOperationExt as _, Write};
@@ -62,6 +64,8 @@ pub struct Admission {
     capacity: Capacity,
     replicas: Rc<ReplicaSet>,
     governor: Rc<Governor>,
+    /// Too many queue partitions of this core wait for a worker.
+    has_queue_backlog: Cell<bool>,
 }
 
 impl Admission {
@@ -74,6 +78,7 @@ impl Admission {
             capacity: Capacity::default(),
             replicas: handles.replicas.clone(),
             governor: handles.governor.clone(),
+            has_queue_backlog: Cell::new(false),
         }
     }
 
@@ -89,6 +94,7 @@ impl Admission {
         // A transaction that only reads passes the checks above, because it may need no entry.
         check_not_stalled(replica)?;
         self.check_memory(replica, origin, operations.clone())?;
+        self.check_queue_backlog(operations.clone())?;
         check_index_entries(replica, operations)?;
         Ok(Admitted(()))
     }
@@ -153,6 +159,24 @@ impl Admission {
 
     pub fn capacity(&self) -> &Capacity {
         &self.capacity
+    }
+
+    /// Starts or stops rejecting sends, so that the core's queue partitions can catch up.
+    pub fn set_queue_backlog(&self, has_backlog: bool) {
+        self.has_queue_backlog.set(has_backlog);
+    }
+
+    #[inline]
+    fn check_queue_backlog<'a>(&self, mut operations: impl Operations<'a>) -> Result<(), Failure> {
+        let is_send = |it: &KeyOperation| {
+            it.action.value().is_some()
+                && parse(&it.key).is_some_and(|key| matches!(key.area, Area::New | Area::Sent))
+        };
+        if !self.has_queue_backlog.get() || !operations.any(is_send) {
+            return Ok(());
+        }
+        self.governor.record_rejection(Resource::Memory, Tenant::default());
+        Err(Failure::shed("cannot send the job: too many queues of this core wait to be loaded; retry later"))
     }
 
     /// A transaction takes effect with its coordinator's decision, so its participants need no check.

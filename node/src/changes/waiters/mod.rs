@@ -70,6 +70,9 @@ pub(crate) trait Host: Clone + 'static {
 
     fn metrics(&self) -> &CoreMetrics;
 
+    /// How many long polls the memory limit allows this core.
+    fn long_polls_max(&self) -> usize;
+
     /// The cluster's feature version.
     fn feature(&self) -> u32;
 

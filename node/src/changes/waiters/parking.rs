@@ -227,7 +227,7 @@ impl<H: Host> Parking<H> {
     }
 
     fn take_slot(&self, waiter: &Waiter) -> Result<QuotaSlot, Failure> {
-        let slot = self.quota.take(waiter.tenant);
+        let slot = self.quota.take_within(waiter.tenant, self.host.long_polls_max());
         slot.map_err(|exceeded| reject(self.host.metrics(), exceeded, "wait on the shards of one core"))
     }
 

@@ -99,6 +99,10 @@ impl Host for FakeHost {
         &self.metrics
     }
 
+    fn long_polls_max(&self) -> usize {
+        usize::MAX
+    }
+
     fn feature(&self) -> u32 {
         Feature::Expiry.version()
     }

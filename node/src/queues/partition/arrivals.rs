@@ -58,7 +58,7 @@ impl Partition<'_> {
         }
         overdue.iter().for_each(|job| plan.delay(job));
         if self.mailbox.new_jobs.borrow().count() == 0 {
-            self.new_since_ms = None;
+            self.mailbox.new_since_ms.set(None);
         }
         Ok(())
     }

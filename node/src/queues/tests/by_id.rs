@@ -132,7 +132,12 @@ fn either_the_cancellation_or_the_claim_succeeds() {
                     .await;
                 test.commit(vec![cancel]).await
             };
-            let (canceled, jobs) = join(canceling, test.receive(1, 100)).await;
+            // The first cancellations begin before the receive, and the last ones after it.
+            let receiving = async {
+                test.shard.pass(1).await;
+                test.receive(1, 100).await
+            };
+            let (canceled, jobs) = join(canceling, receiving).await;
             assert_eq!(canceled, if jobs.is_empty() { Ok(()) } else { Err(ErrorCode::JobLost) });
             outcomes.insert(canceled.is_ok());
         }

@@ -7,6 +7,7 @@ mod deduplication;
 mod late;
 mod limits;
 mod local;
+mod memory;
 mod plain;
 mod truthfulness;
 
@@ -177,6 +178,7 @@ impl ReplySink for Connection {
 struct Test {
     shard: Rc<Fixture>,
     queues: Queues<Router>,
+    admission: Rc<Admission>,
     /// A partition that does not respond.
     frozen: Rc<Cell<Option<u32>>>,
     requests: Rc<Cell<u32>>,
@@ -244,11 +246,12 @@ impl Test {
             frozen: frozen.clone(),
             requests: requests.clone(),
         };
-        let admission = Admission::new(&shard.context.handles(), shard.replication.disk_space.clone());
-        let queues = Queues::new(&shard.context.handles(), admission.into(), router);
+        let admission =
+            Rc::new(Admission::new(&shard.context.handles(), shard.replication.disk_space.clone()));
+        let queues = Queues::new(&shard.context.handles(), admission.clone(), router);
         service.replace(Rc::downgrade(&queues.service));
         queues.service.tick(shard.context.runtime.now());
-        Self { shard, queues, frozen, requests, local, on_claim }
+        Self { shard, queues, admission, frozen, requests, local, on_claim }
     }
 
     fn deadline(&self) -> Instant {
@@ -605,25 +608,6 @@ fn group_continues_after_a_client_has_deleted_its_first_job() {
             assert_eq!(bodies(&test.receive(10, 2_000).await), [next]);
             assert_eq!(test.counts().await, [0, 0, blocked, 1, 0]);
         }
-    });
-}
-
-#[test]
-fn more_queues_than_workers_are_all_served() {
-    run(async |test| {
-        test.send([v1::OperationSend { delay_ms: 7_000, ..job("a", "") }, job("b", "")]).await.unwrap();
-        assert_eq!(bodies(&test.receive(1, 0).await), ["b"]);
-        // Each of these queues starts eight workers, which would stay for 20 s.
-        for number in 0..12 {
-            let (admin, queue) = (&test.queues.admin, number.to_string());
-            let info = admin.inspect(&queue, v1::QueueReport::Estimate, test.deadline()).await.unwrap();
-            assert_eq!(info.unavailable_partitions, 0);
-            test.shard.pass(600).await;
-            test.queues.service.tick(test.shard.context.runtime.now());
-        }
-        // The delay and then the visibility timeout end after the eviction.
-        assert_eq!(bodies(&test.receive(1, 2_000).await), ["a"]);
-        assert_eq!(bodies(&test.receive(1, 5_000).await), ["b"]);
     });
 }
 

@@ -18,24 +18,33 @@ const LIMIT: Duration = Duration::from_secs(5);
 /// Too short for the nodes to close a silent link, which would discard the claim.
 const RECEIVE_TIMEOUT_MS: u32 = 300;
 
+/// The watches of a receive with this wait last until the job is sent.
+const WATCH_MS: u32 = 1_000;
+
 /// Holds back what one node sends to the others, while it serves a receive. It sends one job to the empty queue.
 pub(super) async fn run(world: &mut World, network: &NetworkControl, nodes: &[(HostId, String)]) {
     let address = node_without_leaders(world).await;
     let (host, _) = nodes.iter().find(|(_, other)| *other == address).expect("it is a node");
-    let receive = |timeout_ms| {
+    let receive = |wait_ms, timeout_ms| {
         let (queue, visibility_ms) = (QUEUE.into(), HOUR_MS);
-        Request::ReceiveJobs(v1::ReceiveJobs { queue, visibility_ms, timeout_ms, ..Default::default() })
+        Request::ReceiveJobs(v1::ReceiveJobs {
+            queue,
+            visibility_ms,
+            wait_ms,
+            timeout_ms,
+            ..Default::default()
+        })
     };
     // The first receive makes the core watch the partitions, so the second begins with a claim.
     let mut link = world.tap.connect(&address, LIMIT).await.expect("the node runs");
-    link.call_wire(&world.runtime, &receive(0), LIMIT).await.expect("the partitions are available");
+    link.call_wire(&world.runtime, &receive(WATCH_MS, 0), LIMIT).await.expect("the partitions are available");
     queues::send(world, Job::Plain).await;
     let before = world.keys().await;
 
     for (other, _) in nodes.iter().filter(|(other, _)| other != host) {
         network.partition_one_way(*host, *other);
     }
-    let answer = link.call_wire(&world.runtime, &receive(RECEIVE_TIMEOUT_MS), LIMIT).await;
+    let answer = link.call_wire(&world.runtime, &receive(1, RECEIVE_TIMEOUT_MS), LIMIT).await;
     assert!(answer.is_err(), "the node has reached a partition: {answer:?}");
     // The nodes' clocks differ slightly.
     world.runtime.sleep(Duration::from_millis(100)).await;
