@@ -102,14 +102,14 @@ impl Config {
         self.part_bytes().max(u64::from(connections) * CONNECTION_BYTES)
     }
 
-    /// Divides the part for the objects that a core counts.
+    /// Divides the part for the objects that a core counts. Their sizes are measured, as the growth of a node's RSS.
     pub fn core_counts(&self, cores: u16) -> CoreCounts {
         let part = (self.part_bytes() / u64::from(cores.max(1))).max(CORE_MIN.pools as u64);
         let count = |sixteenths: u64, bytes_each: u64, count_max: usize| {
             usize::try_from(part / 16 * sixteenths / bytes_each).unwrap_or(usize::MAX).min(count_max)
         };
         CoreCounts {
-            long_polls: count(4, 4 << 10, 32 * 1024),
+            long_polls: count(4, 6 << 10, 32 * 1024),
             // Each has a watch on eight partitions.
             received_queues: count(4, 32 << 10, 2 * 1024),
             partitions: count(4, 3 << 10, 48 * 1024),

@@ -388,8 +388,8 @@ fn counts_follow_the_memory_of_a_core() {
         let counts = accepted(&format!("memory_bytes: {limit_mib}MiB\ncores: {cores}")).core_counts(cores);
         [counts.long_polls, counts.received_queues, counts.partitions, counts.loaded_partition_bytes >> 20]
     };
-    assert_eq!(counts(512, 4), [1_024, 128, 1_365, 3]);
-    assert_eq!(counts(4_096, 4), [8_192, 1_024, 10_922, 24]);
+    assert_eq!(counts(512, 4), [682, 128, 1_365, 3]);
+    assert_eq!(counts(4_096, 4), [5_461, 1_024, 10_922, 24]);
     assert_eq!(counts(65_536, 8), [32_768, 2_048, 49_152, 201]);
 }
 
