@@ -38,6 +38,16 @@ thread_local! {
         const { [const { FreeList { first: Cell::new(null_mut()), vacancies: Cell::new(0) } }; SIZES] };
 }
 
+/// Makes mimalloc return freed memory after 1 s and in small units, because no budget counts that memory. By default
+/// it waits 4 s, and returns only whole huge pages. The `MIMALLOC_` environment variables take precedence.
+pub(crate) fn return_memory_promptly() {
+    // SAFETY: both options exist and accept these values, and mimalloc stores its options atomically.
+    unsafe {
+        mi::mi_option_set_default(mi::mi_option_allow_thp, 1);
+        mi::mi_option_set_default(mi::mi_option_arena_purge_mult, 1);
+    }
+}
+
 /// Lets this thread keep freed blocks. They leak when it exits.
 pub(crate) fn keep_freed_blocks() {
     FREED.with(|lists| lists.iter().for_each(|list| list.vacancies.set(KEPT_MAX)));
@@ -145,6 +155,14 @@ mod tests {
                 Allocator.dealloc(second, layout);
             }
         }
+    }
+
+    #[test]
+    fn freed_memory_is_returned_after_a_second_and_in_small_units() {
+        return_memory_promptly();
+        let options = [mi::mi_option_purge_delay, mi::mi_option_arena_purge_mult, mi::mi_option_allow_thp];
+        // SAFETY: the options exist.
+        assert_eq!(options.map(|option| unsafe { mi::mi_option_get(option) }), [1_000, 1, 1]);
     }
 
     fn is_aligned(pointer: *mut u8, layout: Layout) -> bool {

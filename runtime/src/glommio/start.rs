@@ -117,6 +117,7 @@ where
     Fut: Future<Output = ()> + 'static,
 {
     assert!(options.cores > 0, "a node has at least one core");
+    crate::allocator::return_memory_promptly();
     os::record_affinity();
     let first = |source| StartError { core: CoreId(0), source };
     let node = new_node(&options).map_err(first)?;
