@@ -55,6 +55,7 @@ pub(crate) fn run(root: &Path, options: &Options) -> bool {
             .arg(corpus.join(name));
         command.arg("--").arg(format!("-max_total_time={seconds}"));
         command.arg(format!("-artifact_prefix={}/", found.display()));
+        command.arg(format!("-dict={}", root.join("tests/fuzz/dictionary.txt").display()));
         // The limits on one input, in seconds, megabytes and bytes.
         command.args(["-timeout=10", "-malloc_limit_mb=512", "-rss_limit_mb=3072", "-max_len=65536"]);
         if !steps.run(name, &mut command) {

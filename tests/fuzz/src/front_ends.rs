@@ -22,32 +22,58 @@ const CLUSTER_NAME: &str = "demo";
 /// How long to wait for a response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(50);
 
+/// How long to wait for a response that must arrive.
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// Reading stops after this many bytes of a response.
-const RESPONSE_BYTES_MAX: usize = 1 << 20;
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// A new node starts after this many inputs, because the simulation's memory grows with each input.
 const INPUTS_MAX: u32 = 2_000;
 
-struct FuzzedNode {
+pub(crate) struct FuzzedNode {
     simulation: Simulation,
     node: HostId,
     client: HostId,
     inputs: u32,
+    boots: u64,
 }
 
 impl FuzzedNode {
     /// Starts a node and waits until it serves.
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let simulation = Simulation::new(1, SimulationOptions::default());
         let (node, client) = (simulation.add_host("one"), simulation.add_host("client"));
+        let mut site = Self { simulation, node, client, inputs: 0, boots: 0 };
+        site.boot();
+        site
+    }
+
+    /// Cuts the node's power, starts it again, and waits until it serves.
+    pub(crate) fn restart(&mut self) {
+        self.simulation.crash(self.node);
+        self.boot();
+    }
+
+    /// Lets simulated time pass.
+    pub(crate) fn wait(&self, duration: Duration) {
+        self.simulation.run_for(duration);
+    }
+
+    /// Sends a request after which the node closes the connection, and returns the whole response.
+    pub(crate) fn call(&self, bytes: Vec<u8>) -> Vec<u8> {
+        self.simulation
+            .block_on(self.client, |runtime| async move { exchange(&runtime, bytes, CALL_TIMEOUT).await })
+    }
+
+    fn boot(&mut self) {
         let text = format!(
             "cluster_name: {CLUSTER_NAME}\nnode_id: one\npeers:\n  - address: \"{ADDRESS}\"\ndata_directory: /data\n\
              port: 8080\nadvertised_address: \"{ADDRESS}\"\ninsecure: true\nshards: 2\nsegment_bytes: 4MiB\n"
         );
-        process::start_infallible(&simulation, node, 1, process::config(&text), 1);
-        let site = Self { simulation, node, client, inputs: 0 };
-        site.wait_until_it_serves();
-        site
+        self.boots += 1;
+        process::start_infallible(&self.simulation, self.node, 1, process::config(&text), self.boots);
+        self.wait_until_it_serves();
     }
 
     fn wait_until_it_serves(&self) {
@@ -55,7 +81,7 @@ impl FuzzedNode {
             for _ in 0..100 {
                 let put =
                     "PUT /v1/kv/here HTTP/1.1\r\nhost: x\r\ncontent-length: 1\r\nconnection: close\r\n\r\n1";
-                if exchange(&runtime, put.into()).await.starts_with(b"HTTP/1.1 200") {
+                if exchange(&runtime, put.into(), RESPONSE_TIMEOUT).await.starts_with(b"HTTP/1.1 200") {
                     return;
                 }
                 runtime.sleep(Duration::from_millis(200)).await;
@@ -64,14 +90,15 @@ impl FuzzedNode {
         });
     }
 
-    fn send(&mut self, bytes: Vec<u8>) -> Vec<u8> {
+    pub(crate) fn send(&mut self, bytes: Vec<u8>) -> Vec<u8> {
         self.inputs += 1;
-        self.simulation.block_on(self.client, |runtime| async move { exchange(&runtime, bytes).await })
+        self.simulation
+            .block_on(self.client, |runtime| async move { exchange(&runtime, bytes, RESPONSE_TIMEOUT).await })
     }
 }
 
 /// Connects, sends the bytes, and returns what arrives until the timeout expires or the connection closes.
-async fn exchange(runtime: &Runtime, bytes: Vec<u8>) -> Vec<u8> {
+async fn exchange(runtime: &Runtime, bytes: Vec<u8>, limit: Duration) -> Vec<u8> {
     let Ok(mut stream) = runtime.connect(ADDRESS, RESPONSE_TIMEOUT).await else { return Vec::new() };
     let mut response = Vec::new();
     let talk = async {
@@ -81,7 +108,7 @@ async fn exchange(runtime: &Runtime, bytes: Vec<u8>) -> Vec<u8> {
         }
     };
     // The node leaves most connections open, so the exchange usually ends with a timeout.
-    let _ = timeout(runtime, RESPONSE_TIMEOUT, talk).await;
+    let _ = timeout(runtime, limit, talk).await;
     response
 }
 

@@ -1,7 +1,8 @@
-//! Fuzzes filters, index terms, projections and merge patches with arbitrary text and values.
+//! Fuzzes filters, index terms, projections, aggregates and patches with arbitrary text and values.
 
 use krita_json::{
-    Filter, IndexFields, PatchError, Path, Projection, Term, TermKind, is_json, merge_patch, term_of,
+    Aggregation, Aggregator, Filter, Groups, Increments, IndexFields, PatchError, Path, Projection, Term,
+    TermKind, is_json, merge_patch, term_of,
 };
 use krita_proto::v1;
 use prost::Message as _;
@@ -12,7 +13,7 @@ const FIELDS: &str = "a, b, b.c, t";
 /// The fields of indexes with instant terms.
 const INDEXES: [&str; 4] = ["t", "a, t", "b.d[]", "b.d[].e, t"];
 
-/// Runs an input that consists of a filter or a patch, a zero byte, and a value.
+/// Runs an input that consists of a filter, a patch, increments or fields, a zero byte, and a value.
 pub fn json(input: &[u8]) {
     let mut parts = input.splitn(2, |byte| *byte == 0);
     let (request, value) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
@@ -27,6 +28,12 @@ pub fn json(input: &[u8]) {
         }
         if let Ok(path) = Path::parse(text) {
             assert_eq!(Path::parse(&path.to_string()), Ok(path));
+        }
+        if let Ok(Ok(result)) = Increments::parse(text).map(|increments| increments.apply(value.to_vec())) {
+            assert!(is_json(&result));
+        }
+        if let Ok(fields) = Path::parse_list(text) {
+            check_aggregate(&fields, value);
         }
     }
     if let Ok(Ok(filter)) = v1::Filter::decode(request).map(|wire| Filter::from_wire(&wire)) {
@@ -45,7 +52,7 @@ pub fn json(input: &[u8]) {
     assert_eq!(projected.is_some_and(|projected| is_json(&projected)), is_json(value));
 }
 
-/// Example inputs: filters in both forms and a patch, each with a value.
+/// Example inputs: filters in both forms and other requests, each with a value.
 pub fn json_examples() -> Vec<Vec<u8>> {
     let value = r#"{"t": "2026-02-28T23:30:00.50-01:00",
         "a": 1, "b": {"c": "\u00e9\ud800x", "d": [null, {"e": true}]}, "\u0061": -12.50e+1}"#;
@@ -61,8 +68,25 @@ pub fn json_examples() -> Vec<Vec<u8>> {
         br#"b.d contains null and b.d[].e = true and t >= time "2026-03-01 00:00:00Z""#,
         br#"a = -125 and t starts_with "2026-02""#,
         &wire,
+        b"a=0.5,at_least=-1e3,b.n=1",
+        b"a, t, b.c",
+        b"b.d[], b.d[].e, a",
     ];
     requests.map(|request| [request, b"\0", value.as_bytes()].concat()).to_vec()
+}
+
+/// Groups by the first field and measures all. A partial result must survive its merge.
+fn check_aggregate(fields: &[Path], value: &[u8]) {
+    let measure = |all: Aggregation, it: &Path| all.average(it.clone()).min(it.clone()).max(it.clone());
+    let aggregation = fields.iter().fold(Aggregation::default().group_by(fields[0].clone()), measure);
+    if aggregation.validate().is_err() {
+        return;
+    }
+    let (mut aggregator, mut merged) = (Aggregator::new(&aggregation, None), Groups::new(&aggregation));
+    if aggregator.add(value).and_then(|_| aggregator.add(value)).is_ok() {
+        merged.merge(&aggregator.groups().to_partial()).expect("a partial result is within the limits");
+        assert_eq!(merged.finish(), aggregator.groups().clone().finish());
+    }
 }
 
 fn check_filter(filter: &Filter, paths: &[Path], value: &[u8]) {

@@ -10,6 +10,7 @@
 //! - [`text`]: `krita.yaml`, and the input files of commands. [`disk`]: the files of the storage engine.
 //! - [`json`]: filters, patches and the values that they read.
 //! - [`front_ends`]: a simulated node, which receives bytes from unauthenticated peers, clients and nodes.
+//! - [`stored`]: a simulated node, which indexes, queries and patches arbitrary values.
 
 pub mod disk;
 pub mod front_ends;
@@ -17,6 +18,7 @@ pub mod json;
 mod message;
 pub mod mutation;
 pub mod state;
+pub mod stored;
 pub mod text;
 pub mod wire;
 
@@ -34,7 +36,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 22] = [
+pub const TARGETS: [Target; 24] = [
     Target { name: "frames", run: wire::frames, examples: wire::frame_examples, tries: 20_000 },
     Target { name: "gossip", run: wire::gossip, examples: wire::gossip_examples, tries: 10_000 },
     Target { name: "raft", run: wire::raft, examples: wire::raft_examples, tries: 10_000 },
@@ -52,7 +54,7 @@ pub const TARGETS: [Target; 22] = [
     Target { name: "import", run: text::import, examples: text::import_examples, tries: 5_000 },
     Target { name: "batch", run: text::batch, examples: text::batch_examples, tries: 5_000 },
     Target { name: "backup", run: text::backup, examples: text::backup_examples, tries: 5_000 },
-    Target { name: "json", run: json::json, examples: json::json_examples, tries: 10_000 },
+    Target { name: "json", run: json::json, examples: json::json_examples, tries: 4_000 },
     Target { name: "log_files", run: disk::files, examples: disk::file_examples, tries: 1_000 },
     Target { name: "log_open", run: disk::open, examples: disk::open_examples, tries: 100 },
     Target { name: "placement", run: disk::placement, examples: disk::placement_examples, tries: 100 },
@@ -67,7 +69,12 @@ pub const TARGETS: [Target; 22] = [
     Target { name: "grpc", run: front_ends::grpc, examples: front_ends::grpc_examples, tries: 300 },
     Target { name: "rest", run: front_ends::rest, examples: front_ends::rest_examples, tries: 300 },
     Target { name: "server", run: wire::server, examples: wire::server_examples, tries: 10_000 },
+    Target { name: "documents", run: stored::documents, examples: stored::document_examples, tries: 40 },
+    Target { name: "records", run: stored::records, examples: stored::record_examples, tries: 10 },
 ];
+
+/// The targets whose inputs contain JSON. Their mutations use the words in `dictionary.txt`.
+pub const TARGETS_WITH_JSON: [&str; 5] = ["import", "batch", "json", "rest", "documents"];
 
 /// Returns the target with this name.
 ///

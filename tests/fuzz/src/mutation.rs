@@ -1,5 +1,7 @@
 //! Mutates examples, as corruption or an attacker would.
 
+use std::sync::LazyLock;
+
 use krita_runtime::sim::Random;
 
 use crate::message::{self, put_number};
@@ -24,6 +26,66 @@ const NUMBERS: [u64; 14] = [
     u64::MAX - 1,
     u64::MAX,
 ];
+
+/// The words that libFuzzer uses too.
+static WORDS: LazyLock<Vec<String>> = LazyLock::new(|| {
+    let lines = include_str!("../dictionary.txt").lines().filter(|line| line.starts_with('"'));
+    lines.map(|line| krita_json::deserialize(line.as_bytes()).expect("a word is a string")).collect()
+});
+
+/// Like [`mutated`], for inputs that contain JSON. Most of them stay valid, because whole tokens are replaced.
+pub fn mutated_with_dictionary(examples: &[Vec<u8>], random: &Random) -> Vec<u8> {
+    if random.chance(0.3) {
+        return mutated(examples, random);
+    }
+    let mut bytes = examples[random.index(examples.len())].clone();
+    for _ in 0..=random.below(6) {
+        replace_token(&mut bytes, random);
+    }
+    bytes.truncate(BYTES_MAX);
+    bytes
+}
+
+/// Replaces a string or a number with a word. Sometimes the word is deeply nested, repeated in an array, or long.
+fn replace_token(bytes: &mut Vec<u8>, random: &Random) {
+    let tokens = tokens(bytes);
+    let Some(token) = tokens.get(random.index(tokens.len().max(1))).cloned() else { return };
+    let is_name = bytes.get(token.end) == Some(&b':');
+    let words: Vec<_> = WORDS.iter().filter(|word| !is_name || word.starts_with('"')).collect();
+    let (word, count) = (words[random.index(words.len())], [2, 17, 130, 320, 1_100][random.index(5)]);
+    let text = match random.below(16) {
+        0 if !is_name => format!("{}{word}{}", "[".repeat(count), "]".repeat(count)),
+        1 if !is_name => format!("{}{word}{}", r#"{"a":"#.repeat(count), "}".repeat(count)),
+        2 if !is_name => format!("{:?}", Vec::from_iter(0..count)),
+        3 if word.starts_with('"') => format!("\"{}\"", word[1..word.len() - 1].repeat(count)),
+        3 => "9".repeat(count),
+        _ => word.clone(),
+    };
+    drop(bytes.splice(token, text.into_bytes()));
+}
+
+/// Finds the strings and the numbers in a text.
+fn tokens(bytes: &[u8]) -> Vec<std::ops::Range<usize>> {
+    let (mut tokens, mut at) = (Vec::new(), 0);
+    while let Some((first, rest)) = bytes.get(at..).and_then(<[u8]>::split_first) {
+        let mut is_escaped = false;
+        let ends_string = |byte: &u8| {
+            let ends = *byte == b'"' && !is_escaped;
+            is_escaped = *byte == b'\\' && !is_escaped;
+            ends
+        };
+        let length = match first {
+            b'"' => rest.iter().position(ends_string).map(|end| end + 2),
+            b'-' | b'0'..=b'9' => {
+                Some(1 + rest.iter().take_while(|it| b"0123456789.e+-".contains(it)).count())
+            }
+            _ => None,
+        };
+        tokens.extend(length.map(|length| at..at + length));
+        at += length.unwrap_or(1);
+    }
+    tokens
+}
 
 /// Returns one of the examples, mutated in up to eight places.
 pub fn mutated(examples: &[Vec<u8>], random: &Random) -> Vec<u8> {

@@ -9,8 +9,8 @@ use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;
 
-use krita_fuzz::mutation::mutated;
-use krita_fuzz::{TARGETS, target};
+use krita_fuzz::mutation::{mutated, mutated_with_dictionary};
+use krita_fuzz::{TARGETS, TARGETS_WITH_JSON, target};
 use krita_runtime::sim::Random;
 use krita_tests::seeds;
 
@@ -57,10 +57,11 @@ fn check(name: &str) {
     }
     let examples = inputs(name);
     examples.iter().for_each(|example| run_input(name, example));
+    let mutate = if TARGETS_WITH_JSON.contains(&name) { mutated_with_dictionary } else { mutated };
     for seed in seeds::chosen([1]) {
         let random = Random::new(seed);
         for _ in 0..target(name).tries {
-            run_input(name, &mutated(&examples, &random));
+            run_input(name, &mutate(&examples, &random));
         }
     }
 }
@@ -83,5 +84,5 @@ macro_rules! tests {
 
 tests! {
     frames gossip raft membership command machine meta small_file config import batch backup json log_files
-    log_open placement stranger client node grpc rest server
+    log_open placement stranger client node grpc rest server documents records
 }

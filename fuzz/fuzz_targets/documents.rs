@@ -1,0 +1,4 @@
+//! `documents` of `tests/fuzz`, for libFuzzer.
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| (krita_fuzz::target("documents").run)(input));
