@@ -3,6 +3,7 @@
 //! A spread counter is the sum of its **cells**: the ordinary counters whose keys start with its name and `{~`. An add
 //! goes to the cell whose [tag](SpreadTag) is on the shard that coordinates its transaction. So a counter has about as
 //! many cells as the cluster has had shards, and at most [`CELLS_MAX`]. The total never depends on where a cell is.
+//! A counter with a deadline has one more cell, whose key is only the name and `{~`.
 //!
 //! The cells start with the name, so a permission or a quota on a prefix of the name covers them all.
 
