@@ -39,8 +39,8 @@ pub(super) async fn work(board: Board, mut client: Client) {
         dead.retain(|job| job.is_multiple_of(2));
         if !dead.is_empty() {
             let ids = announce_redrive(&board, &client, &dead);
-            let reply = change(&mut client, Change::Redrive(v1::QueueRedrive { ids })).await;
-            client.add("jobs redriven by id", reply.map_or(0, |reply| reply.jobs));
+            let jobs = change(&mut client, Change::Redrive(v1::QueueRedrive { ids })).await;
+            client.add("jobs redriven by id", jobs.unwrap_or(0));
         }
     }
 }
@@ -165,20 +165,27 @@ async fn counts(client: &mut Client) -> Option<v1::QueueCounts> {
     reply.queues.pop().filter(|info| info.unavailable_partitions == 0)?.counts
 }
 
+/// Follows the cursors of a change, and returns the number of jobs. `None`: a request has failed.
+async fn change(client: &mut Client, change: Change) -> Option<u64> {
+    let first = v1::ChangeQueue { queue: queue_name().into(), change: Some(change), timeout_ms: 0 };
+    let (mut request, mut jobs) = (krita_proto::v1::ChangeQueue::from(first), 0);
+    loop {
+        let reply = match client.read_wire(1, wire::Request::ChangeQueue(request.clone())).await.ok()? {
+            wire::Response::ChangeQueue(reply) => reply,
+            other => panic!("unexpected response to a change of the queue: {other:?}"),
+        };
+        jobs += reply.jobs;
+        if !reply.more {
+            return Some(jobs);
+        }
+        request.cursor = reply.cursor;
+    }
+}
+
 /// Repeats a change until it is complete.
 async fn complete(client: &mut Client, wanted: Change) {
-    let mut request = krita_proto::v1::ChangeQueue::from(v1::ChangeQueue {
-        queue: queue_name().into(),
-        change: Some(wanted),
-        timeout_ms: 0,
-    });
-    loop {
-        match client.read_wire(1, wire::Request::ChangeQueue(request.clone())).await {
-            Ok(wire::Response::ChangeQueue(reply)) if reply.more => request.cursor = reply.cursor,
-            Ok(wire::Response::ChangeQueue(_)) => return,
-            Ok(other) => panic!("unexpected response to a change of the queue: {other:?}"),
-            Err(_) => client.pause(100, 200).await,
-        }
+    while change(client, wanted.clone()).await.is_none() {
+        client.pause(100, 200).await;
     }
 }
 
