@@ -105,6 +105,8 @@ impl BodyRules {
 pub struct IncomingBody {
     inner: hyper::body::Incoming,
     rules: Rc<BodyRules>,
+    /// Identifies the body to the connection's monitor.
+    number: u64,
     /// When reading began. The time before the service starts to read does not count against the sender.
     began: Option<Instant>,
     received: usize,
@@ -114,7 +116,8 @@ pub struct IncomingBody {
 
 impl IncomingBody {
     pub(super) fn new(inner: hyper::body::Incoming, rules: Rc<BodyRules>, started: Started) -> Self {
-        Self { inner, rules, began: None, received: 0, started, extra: None }
+        let number = rules.monitor.body_began(&inner);
+        Self { inner, rules, number, began: None, received: 0, started, extra: None }
     }
 
     /// Where the request came from. This is stored in the body because a request extension would cost three
@@ -185,6 +188,9 @@ impl IncomingBody {
                 alarm.get_or_insert_with(left).as_mut().poll(context).map(|()| Err(BodyError::Timeout))
             });
             let frame = polled.await?.transpose().inspect_err(|_| monitor.cancelled(self.started))?;
+            if frame.is_none() || self.is_end() {
+                monitor.body_ended(self.number);
+            }
             let Some(frame) = frame else {
                 // hyper ends a body normally if its stream is reset with `NO_ERROR`, so check that the body is
                 // complete.

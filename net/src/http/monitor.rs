@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use krita_runtime::{Instant, OwnedFuture, Runtime};
 
-use super::multiplex::{ExtraStream, FirstStreams, OwnResets};
+use super::multiplex::{ExtraStream, FirstStreams, SharedResets};
 use super::pushback::StreamLimit;
 use super::{HttpEnd, HttpOptions, HttpVersion};
 use crate::waiting::Waiters;
@@ -41,7 +41,7 @@ const RESETS_PER_SECOND: u64 = 100;
 /// work running. A burst may reset every open stream once.
 const IDLE_RESETS_PER_SECOND: u64 = 10_000;
 
-/// How many streams one connection may reset without counting toward [`OwnResets`]: in a burst, and per second.
+/// How many streams one connection may reset without counting toward [`SharedResets`]: in a burst, and per second.
 const OWN_RESETS_BURST: u64 = 50;
 const OWN_RESETS_PER_SECOND: u64 = 10;
 
@@ -102,6 +102,10 @@ pub(super) struct Monitor {
     /// When the first byte of the current HTTP/1.1 request arrived. It is set only while the request's headers are
     /// incomplete.
     head_began: Cell<Option<Instant>>,
+    /// The number of the latest request's body.
+    latest_body: Cell<u64>,
+    /// Whether the service has not read that body to its end.
+    has_unread_body: Cell<bool>,
     /// The bytes of responses that the peer has not read yet.
     waiting_bytes: Cell<usize>,
     /// When the peer last read response bytes, or when the backlog of unread bytes began.
@@ -112,7 +116,7 @@ pub(super) struct Monitor {
     idle_resets: TokenBucket,
     /// The streams that the connection may reset before they count toward `shared_resets`.
     own_resets: TokenBucket,
-    shared_resets: Rc<OwnResets>,
+    shared_resets: Rc<SharedResets>,
     exceeds_shared_resets: Cell<bool>,
     /// Whether the transport has sent everything that hyper has passed to it.
     pub(super) is_flushed: Cell<bool>,
@@ -132,7 +136,7 @@ impl Monitor {
         options: Rc<HttpOptions>,
         version: HttpVersion,
         first_streams: Rc<FirstStreams>,
-        shared_resets: Rc<OwnResets>,
+        shared_resets: Rc<SharedResets>,
     ) -> Self {
         let now = clock.now();
         let (resets_max, streams_max) = (u64::from(options.resets_max), u64::from(options.streams_max));
@@ -148,6 +152,8 @@ impl Monitor {
             idle_since: Cell::new(now),
             // The header timeout of the first request starts when the connection opens.
             head_began: Cell::new((version == HttpVersion::One).then_some(now)),
+            latest_body: Cell::new(0),
+            has_unread_body: Cell::new(false),
             waiting_bytes: Cell::new(0),
             taken_at: Cell::new(now),
             capacity: Waiters::default(),
@@ -199,9 +205,24 @@ impl Monitor {
         self.version == HttpVersion::One && self.active.get() == 0
     }
 
-    /// HTTP/1.1: whether every response has been sent, and the next request has not begun.
+    /// HTTP/1.1: whether every response has been sent, and the next request has not begun. If a body is unread, only
+    /// hyper knows where that request begins.
     pub(super) fn is_at_rest(&self) -> bool {
-        self.awaits_request() && self.begins_request() && self.is_flushed.get()
+        self.awaits_request() && self.begins_request() && self.is_flushed.get() && !self.has_unread_body.get()
+    }
+
+    /// Records the body of a new request, and returns its number.
+    pub(super) fn body_began(&self, body: &impl http_body::Body) -> u64 {
+        self.has_unread_body.set(!body.is_end_stream());
+        self.latest_body.update(|number| number + 1);
+        self.latest_body.get()
+    }
+
+    /// Records that the service has read a body to its end. A body can outlive its request.
+    pub(super) fn body_ended(&self, number: u64) {
+        if number == self.latest_body.get() {
+            self.has_unread_body.set(false);
+        }
     }
 
     /// True if the connection is waiting for the first byte of the next request.

@@ -87,13 +87,13 @@ impl FirstStreams {
 /// Bounds the streams that the connections of a core have reset recently.
 ///
 /// h2 remembers twice [`HttpOptions::streams_max`] of them per connection, and hyper cannot configure that.
-pub(super) struct OwnResets {
+pub(super) struct SharedResets {
     memory: MemoryBudget,
     /// The start of the current period of [`RESET_RETENTION`], and the resets since then.
     period: Cell<(Instant, usize)>,
 }
 
-impl OwnResets {
+impl SharedResets {
     pub(super) fn new(memory: MemoryBudget) -> Self {
         Self { memory, period: Cell::default() }
     }
@@ -173,13 +173,12 @@ impl Multiplex {
     }
 
     /// Reserves what the unread body of a held request can take of the window and of memory. `None`: the request must
-    /// not be held.
+    /// not be held. A body of unknown length is often streamed in tiny frames, of which h2 tolerates few.
     pub(super) fn reserve_held(&self, body: &IncomingBody) -> Option<Reservation> {
         if body.is_end() {
             return Some(self.own_memory.empty(Lane::Streams));
         }
-        let length = body.announced_length().unwrap_or(u64::MAX);
-        let bytes = length.clamp(FRAME_WINDOW_BYTES, STREAM_WINDOW_BYTES.into());
+        let bytes = body.announced_length()?.clamp(FRAME_WINDOW_BYTES, STREAM_WINDOW_BYTES.into());
         let fits = self.own_memory.owned_bytes(Lane::Streams) + bytes as usize <= HELD_BYTES_MAX;
         fits.then(|| self.own_memory.pool(Lane::Streams).try_take(bytes)).flatten()
     }

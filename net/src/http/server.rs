@@ -18,7 +18,7 @@ use krita_runtime::{Instant, Notify, Runtime, TaskClass, timeout};
 use super::body::{BodyRules, IncomingBody, OutgoingBody, UNMETERED_HTTP2_BYTES};
 use super::cork::Corked;
 use super::monitor::{Active, Monitor};
-use super::multiplex::{CONNECTION_WINDOW_BYTES, FirstStreams, Multiplex, OwnResets, STREAM_WINDOW_BYTES};
+use super::multiplex::{CONNECTION_WINDOW_BYTES, FirstStreams, Multiplex, STREAM_WINDOW_BYTES, SharedResets};
 use super::pushback::{Gates, Pass};
 use super::stream::{HttpStream, SCRATCH_BYTES, Scratch};
 use super::{Backlog, HttpConnection, HttpEnd, HttpOptions, HttpPeer, HttpService, HttpVersion};
@@ -39,7 +39,10 @@ const SEND_BUFFER_BYTES: usize = 128 * 1024;
 const HTTP1_BUFFER_BYTES: usize = 128 * 1024;
 
 /// HTTP/1.1: what hyper keeps between requests, once it has read a large one.
-const HTTP1_KEPT_BYTES: u64 = 48 * 1024;
+const HTTP1_KEPT_BYTES: usize = 48 * 1024;
+
+/// The owner of those bytes in [`Lane::Buffers`], for all connections together.
+const HTTP1_BUFFERS_OWNER: u64 = u64::MAX;
 
 /// The HTTP server of one core.
 pub struct HttpServer<S: HttpService> {
@@ -48,7 +51,7 @@ pub struct HttpServer<S: HttpService> {
     options: Rc<HttpOptions>,
     memory: MemoryBudget,
     first_streams: Rc<FirstStreams>,
-    own_resets: Rc<OwnResets>,
+    shared_resets: Rc<SharedResets>,
     gates: Gates,
     scratch: Scratch,
     date: RefCell<(u64, HeaderValue)>,
@@ -78,7 +81,7 @@ impl<S: HttpService> HttpServer<S> {
             runtime,
             service: Rc::new(service),
             first_streams: Rc::new(FirstStreams::new(memory.clone())),
-            own_resets: Rc::new(OwnResets::new(memory.clone())),
+            shared_resets: Rc::new(SharedResets::new(memory.clone())),
             memory,
             options: Rc::new(options),
             gates: Gates::default(),
@@ -130,7 +133,7 @@ impl<S: HttpService> HttpServer<S> {
             self.options.clone(),
             version,
             self.first_streams.clone(),
-            self.own_resets.clone(),
+            self.shared_resets.clone(),
         ));
         let number = self.connections_ever.get();
         self.connections_ever.set(number + 1);
@@ -167,10 +170,9 @@ impl<S: HttpService> HttpServer<S> {
             if let Some(outcome) = Box::pin(self.serve_requests(&mut stream, &calls, &mut shutdown)).await {
                 break outcome;
             }
-            // In this very poll, hyper has waited for the socket and the monitor for its timer, so both wake the task.
-            let mut is_woken = false;
-            poll_fn(|_| if std::mem::replace(&mut is_woken, true) { Poll::Ready(()) } else { Poll::Pending })
-                .await;
+            if let Some(outcome) = self.rest(&mut stream, &calls.rules.monitor, &mut shutdown).await {
+                break outcome;
+            }
         };
         if matches!(outcome, Err(HttpEnd::Stalled)) {
             return outcome;
@@ -199,6 +201,37 @@ impl<S: HttpService> HttpServer<S> {
         outcome
     }
 
+    /// Waits, without hyper, until an idle HTTP/1.1 connection ends. `None`: hyper must read bytes or shut down.
+    async fn rest(
+        &self,
+        stream: &mut HttpStream<Transport>,
+        monitor: &Monitor,
+        shutdown: &mut Shutdown,
+    ) -> Option<Result<(), HttpEnd>> {
+        let mut is_woken = false;
+        poll_fn(|context| {
+            // Yield first, so that a client that keeps sending cannot occupy the core. In this very poll, hyper has
+            // waited for the socket and the monitor for its timer, so both wake the task.
+            if !std::mem::replace(&mut is_woken, true) {
+                return Poll::Pending;
+            }
+            match stream.poll_has_bytes(context) {
+                Poll::Ready(true) => Poll::Ready(None),
+                Poll::Ready(false) => Poll::Ready(Some(Ok(()))),
+                Poll::Pending => shutdown.poll(self, monitor, context).map(|end| end.map(Err)),
+            }
+        })
+        .await
+    }
+
+    /// Reserves the buffers of an HTTP/1.1 connection. Half of their lane is left for native connections.
+    fn reserve_buffers(&self) -> Option<Reservation> {
+        let memory = self.memory.for_owner(HTTP1_BUFFERS_OWNER);
+        let bytes_max = Lane::Buffers.bytes_max(memory.statistics().pool_limit_bytes) / 2;
+        let fits = memory.owned_bytes(Lane::Buffers) + HTTP1_KEPT_BYTES <= bytes_max;
+        fits.then(|| memory.pool(Lane::Buffers).try_take(HTTP1_KEPT_BYTES as u64)).flatten()
+    }
+
     /// Serves HTTP/1.1 requests until the connection ends. hyper never frees its buffers, so if they do not fit the
     /// core's pool, this returns `None` as soon as the connection is idle.
     async fn serve_requests(
@@ -208,7 +241,7 @@ impl<S: HttpService> HttpServer<S> {
         shutdown: &mut Shutdown,
     ) -> Option<Result<(), HttpEnd>> {
         let monitor = &calls.rules.monitor;
-        let buffers = self.memory.pool(Lane::Buffers).try_take(HTTP1_KEPT_BYTES);
+        let buffers = self.reserve_buffers();
         let mut builder = http1::Builder::new();
         // The monitor enforces the time limits.
         builder.header_read_timeout(None).auto_date_header(false).half_close(false).keep_alive(true);

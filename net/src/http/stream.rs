@@ -27,7 +27,8 @@ pub(super) type Scratch = Rc<RefCell<Box<[u8]>>>;
 /// A stream for hyper; see the module.
 pub(super) struct HttpStream<T> {
     pub(super) transport: T,
-    /// Bytes that were read to detect the protocol. Reads return them first.
+    /// Bytes that reads return first: those that were read to detect the protocol or to end an idle period, and those
+    /// from [`Self::unread`].
     received: Bytes,
     monitor: Rc<Monitor>,
     scratch: Scratch,
@@ -47,6 +48,18 @@ impl<T> HttpStream<T> {
     /// Makes reads return these bytes again.
     pub(super) fn unread(&mut self, bytes: &[u8]) {
         self.received = [bytes, &self.received].concat().into();
+    }
+}
+
+impl<T: AsyncRead + Unpin> HttpStream<T> {
+    /// HTTP/1.1: ready with true once a read would return bytes, and with false if the stream has ended or failed.
+    pub(super) fn poll_has_bytes(&mut self, context: &mut Context<'_>) -> Poll<bool> {
+        if self.received.is_empty() {
+            let scratch = &mut self.scratch.borrow_mut()[..HTTP1_READ_BYTES_MAX];
+            let length = ready!(Pin::new(&mut self.transport).poll_read(context, scratch)).unwrap_or(0);
+            self.received = Bytes::copy_from_slice(&scratch[..length]);
+        }
+        Poll::Ready(!self.received.is_empty())
     }
 }
 

@@ -139,7 +139,7 @@ impl Lane {
     }
 
     /// Returns the most that this lane may borrow. More would not make its work faster.
-    pub(super) fn bytes_max(self, limit: usize) -> usize {
+    pub(crate) fn bytes_max(self, limit: usize) -> usize {
         match self {
             Self::SmallRequests
             | Self::LargeRequests

@@ -18,6 +18,7 @@ use krita_net::{AcceptOptions, Accepted, Lane, MemoryBudget};
 use krita_runtime::{CoreId, Runtime, Stream, TaskClass, timeout};
 
 mod h2;
+mod idle;
 mod streams;
 
 /// A test service whose response depends on the request's path.
@@ -77,8 +78,11 @@ impl HttpService for Echo {
             };
             this.answered.set(this.answered.get() + 1);
             let mut response = Response::new(body);
-            if path == "/done" {
-                response.extensions_mut().insert(Done);
+            match path.as_str() {
+                "/done" => _ = response.extensions_mut().insert(Done),
+                "/close" => _ = response.headers_mut().insert("connection", "close".parse().unwrap()),
+                "/upgrade" => *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS,
+                _ => {}
             }
             response
         }
@@ -274,7 +278,7 @@ fn requests_are_served_one_after_the_other_on_one_connection() {
 fn idle_connection_keeps_buffers_only_within_the_pool_and_loses_no_bytes_without_them() {
     const POST: &str = "POST /e HTTP/1.1\r\nhost: x\r\ncontent-length: 5\r\n\r\nhello";
     let bench = Bench::new(HttpOptions::default());
-    bench.memory.set_pool_limit(1 << 19);
+    bench.memory.set_pool_limit(1 << 20);
     bench.world.block_on(async {
         let mut connections = Vec::from_iter((0..3).map(|_| bench.connect()));
         for (near, _) in &mut connections {
@@ -288,6 +292,7 @@ fn idle_connection_keeps_buffers_only_within_the_pool_and_loses_no_bytes_without
             }
         }
         assert_eq!(bench.memory.used_bytes(Lane::Buffers), 48 << 10, "only one has kept them");
+        assert!(bench.memory.has_capacity(Lane::Buffers, 64 << 10), "half is left for native connections");
 
         // The end of a response waits in hyper's buffer when its request is no longer active.
         let (near, end) = &mut connections[2];

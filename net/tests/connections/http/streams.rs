@@ -242,8 +242,7 @@ fn held_bodies_leave_half_of_the_window_to_other_requests() {
         let head = h2::frame(h2::HEADERS, h2::END_HEADERS, stream, &upload_head(16_000));
         [head, h2::frame(h2::DATA, h2::END_STREAM, stream, &[b'x'; 16_000])].concat()
     };
-    // A body of unknown length could fill the window of its stream.
-    for (upload, held) in [(sized, (1 << 20) / 16_000), (|stream| echo(stream, b"x"), 4)] {
+    for (upload, held) in [(sized, (1 << 20) / 16_000), (|stream| echo(stream, b"x"), 0)] {
         let bench = Bench::new(HttpOptions::default());
         run(&bench, 20_000, async |mut client| {
             bench.echo.is_overloaded.set(true);
@@ -258,6 +257,23 @@ fn held_bodies_leave_half_of_the_window_to_other_requests() {
             assert_eq!(bench.memory.used_bytes(Lane::Streams), 0);
         });
     }
+}
+
+#[test]
+fn body_that_is_streamed_in_tiny_frames_survives_overload() {
+    let bench = Bench::new(HttpOptions::default());
+    run(&bench, 20_000, async |mut client| {
+        bench.echo.is_overloaded.set(true);
+        client.assert_served().await;
+        client.get(7, "/slow").await;
+        let request = client.start(1, |stream| h2::post(stream, "/e")).await.start;
+        for _ in 0..60 {
+            client.send(&h2::frame(h2::DATA, 0, 2 * request + 1, b"x").repeat(100)).await;
+        }
+        client.send(&h2::frame(h2::DATA, h2::END_STREAM, 2 * request + 1, &[])).await;
+        assert!(client.end.borrow().is_none(), "{:?}", client.end.borrow());
+        assert_eq!(client.bodies()[&request].len(), 6_000);
+    });
 }
 
 #[test]
