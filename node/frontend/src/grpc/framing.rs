@@ -147,6 +147,11 @@ pub(super) async fn read_request(
         Ok(()) => body.collect_prefixed(PREFIX_BYTES + bytes_max, length_of).await,
         Err(error) => Err(error),
     };
+    if matches!(collected, Err(BodyError::Overloaded)) {
+        // A reset would count toward the core's limit on resets. Discarding begins before a rejection's delay, so that
+        // the body does not occupy the connection's window meanwhile.
+        body.discard();
+    }
     if let Some(rejection) = rejection.take() {
         return Err(Box::pin(call.gateway.throttle().reject(rejection)).await.into());
     }
