@@ -255,6 +255,7 @@ key("checkpoint_after_bytes", Kind::Bytes { min: MIB, max: 1024 * GIB }, Some("2
         "How long a snapshot or a scan may pin this node's view of a shard. Use the same value on all nodes."),
     key("connections_max", integer(16, 1_000_000, "connections"), Some("10000"),
         "Maximum number of client connections, total for all cores. Further connections are closed immediately. \
+         An HTTP/2 or gRPC connection takes the memory of five others, so as few as a fifth of this number may fit. \
          Connections from other nodes are exempt."),
     key("connections_per_address_max", integer(0, 1_000_000, "connections"), Some("0"),
         "Maximum number of connections from one client IP address. Further connections get an error. Connections from \

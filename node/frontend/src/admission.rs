@@ -341,7 +341,19 @@ impl Admission {
     }
 
     fn charge(&self, slot: ConnectionSlot, bytes: u64) -> Option<ConnectionSlot> {
-        slot.charge(bytes, self.running.config().connection_memory_bytes(self.client_limit()))
+        let bytes_max = self.running.config().connection_memory_bytes(self.client_limit());
+        let slot = slot.charge(bytes, bytes_max);
+        if slot.is_none()
+            && let Some(suppressed) = self.log_throttle.admit("connection memory", self.runtime.now())
+        {
+            tracing::warn!(
+                bytes_max,
+                suppressed,
+                "cannot admit a client: the memory for connections is full, and an HTTP/2 or gRPC connection takes \
+                 five times as much as another; raise memory_bytes or connections_max"
+            );
+        }
+        slot
     }
 
     fn report_if_full(
