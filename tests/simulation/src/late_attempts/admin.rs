@@ -143,7 +143,7 @@ async fn placement(world: &mut World) {
     world.deliver("rebalance").await;
 }
 
-fn nodes_of(shard: &v1::MetaShard) -> Vec<u32> {
+pub(super) fn nodes_of(shard: &v1::MetaShard) -> Vec<u32> {
     shard.replica_ids.iter().map(|id| node_of(ReplicaId(*id)).0).collect()
 }
 

@@ -2,6 +2,7 @@
 //! write, instead of its commit, then lets a late attempt undo that write.
 //!
 //! The write is a transaction on both shards. It waits for a lock on the participant, which is released after the call.
+//! Its coordinator starts new attempts meanwhile; `links` holds a single one.
 
 use std::cell::Cell;
 use std::rc::Rc;

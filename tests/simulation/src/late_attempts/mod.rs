@@ -58,6 +58,7 @@ pub fn run(seed: u64) {
     let network = simulation.network();
     let mut world = simulation.block_on(client, async move |runtime| {
         let mut world = World::enter(runtime, random, addresses, seed).await;
+        links::send_across_purge(&mut world, &network, &nodes).await;
         data::run(&mut world).await;
         queues::run(&mut world).await;
         // This also leaves a job for the mass deliveries to claim or to purge.

@@ -182,7 +182,7 @@ pub(super) fn spent_leases(items: &[v1::ScanItem]) -> Vec<Bytes> {
     items.iter().filter_map(keys_if_spent).flatten().collect()
 }
 
-fn purge(scope: v1::PurgeScope) -> Change {
+pub(super) fn purge(scope: v1::PurgeScope) -> Change {
     Change::Purge(v1::QueuePurge { scope: scope as i32 })
 }
 
