@@ -183,7 +183,7 @@ fn newer_formats_are_distinguished_from_corruption() {
     assert_eq!(with(45, 5), CommandError::UnknownCondition { operation: 0, condition: 5 });
     assert_eq!(with(46, 1), CommandError::StrayVersion(0));
     assert_eq!(with(42, 0), CommandError::TrailingBytes(13));
-    for newer in [with(0, 4), with(1, 3), with(44, 9), with(45, 4)] {
+    for newer in [with(0, 4), with(1, 3), with(44, 9), with(45, 5)] {
         assert!(newer.from_newer_version());
     }
     assert!(!with(46, 1).from_newer_version());

@@ -196,6 +196,11 @@ impl Escrow {
         Some(account.check_bounds(*addition))
     }
 
+    /// Whether the key has an account, but no stored value yet.
+    fn is_creating(&self, key: &[u8]) -> bool {
+        self.accounts.get(key).is_some_and(|account| account.stored.value.is_none())
+    }
+
     fn is_full(&self) -> bool {
         self.adds >= SHARD_ADDS_MAX
     }

@@ -183,6 +183,10 @@ impl Machine {
         let (evaluation, mut evaluated) = (self.evaluation(version, now_ms), Evaluated::default());
         for (position, operation) in (0..).zip(operations) {
             let Operation { key, action, .. } = operation;
+            // The reservations that would create the key may all abort, and this add would then create it.
+            if matches!(operation.condition, Condition::IfPresent) && self.escrow.is_creating(key) {
+                return Err(Outcome::LostRace);
+            }
             let (result, stored) = match self.escrow.verdict(key, action, Lane::of(&transaction), now_ms) {
                 Some(Verdict::Admit) => (OperationOutcome { version, existed: false, sum: None }, None),
                 Some(Verdict::Reject(error)) => {
@@ -210,7 +214,7 @@ impl Machine {
     }
 }
 
-/// The addition of an add without a condition on the version. A key with an account counts as present.
+/// The addition of an add without a condition on the version.
 fn plain_addition(operation: &Operation) -> Option<Addition> {
     let Action::Add { addition, .. } = operation.action else { return None };
     matches!(operation.condition, Condition::None | Condition::IfPresent).then_some(addition)

@@ -292,6 +292,19 @@ fn account_keeps_the_deadline_and_admits_no_add_after_it() {
 }
 
 #[test]
+fn reservation_does_not_make_an_absent_key_present() {
+    let if_present = |key| Operation { condition: Condition::IfPresent, ..add(key, 1) };
+    let mut shard = Shard::with("stored", 5);
+    shard.reserve(id(1, 2), [add("absent", 1), add("stored", 1)]);
+    assert_eq!(shard.prepare(id(2, 2), if_present("absent")), Outcome::LostRace);
+    assert_eq!(shard.step(vec![if_present("absent")], decide(id(3, HERE))).outcome, Outcome::LostRace);
+    let version = shard.reserve(id(4, 2), [if_present("stored")]);
+    shard.finish(id(1, 2), Decision::Abort);
+    assert_eq!(shard.commit(id(4, 2), version + 1), [(6, version + 1)]);
+    assert_eq!(shard.store.version(b"absent"), None);
+}
+
+#[test]
 fn add_whose_deadline_depends_on_the_order_locks_its_key() {
     let mut shard = Shard::default();
     shard.write(expiring("lease", Expiry::Lease { ttl_ms: 500 }));
