@@ -114,9 +114,9 @@ impl Cells {
     }
 }
 
-/// Adds up the values of the cells and `pending`. Only the result must fit in 64 bits, so the order does not matter.
-pub fn total<'a>(values: impl IntoIterator<Item = &'a [u8]>, pending: i64) -> Result<i64, AddError> {
-    let mut sum = i128::from(pending);
+/// Adds up the values of the cells. Only the result must fit in 64 bits, so the order does not matter.
+pub fn total<'a>(values: impl IntoIterator<Item = &'a [u8]>) -> Result<i64, AddError> {
+    let mut sum = 0_i128;
     for value in values {
         sum += i128::from(counter::parse(value).ok_or(AddError::NotAnInteger)?);
     }
@@ -178,10 +178,10 @@ mod tests {
     #[test]
     fn only_the_whole_total_must_fit() {
         let highest = counter::format(i64::MAX);
-        assert_eq!(total([&highest[..], b"5", b"-6"], 1), Ok(i64::MAX));
-        assert_eq!(total([&highest[..]], 1), Err(AddError::Overflow));
-        assert_eq!(total([&b"1"[..], b"1.0"], 0), Err(AddError::NotAnInteger));
-        assert_eq!(total([], 0), Ok(0));
+        assert_eq!(total([&highest[..], b"5", b"-5"]), Ok(i64::MAX));
+        assert_eq!(total([&highest[..], b"1"]), Err(AddError::Overflow));
+        assert_eq!(total([&b"1"[..], b"1.0"]), Err(AddError::NotAnInteger));
+        assert_eq!(total([]), Ok(0));
     }
 
     proptest! {

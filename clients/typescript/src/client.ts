@@ -262,7 +262,8 @@ export abstract class Client extends Reader implements AsyncDisposable {
 
   /**
    * Adds to a spread counter, exactly once: a total, such as a fee account, that has a cell on each shard. The cells
-   * are the ordinary keys `KEY{~NUMBER}`. In a transaction or an atomic batch, the add involves no further shard.
+   * are the ordinary keys `KEY{~NUMBER}`. In a transaction or an atomic batch, the add uses a shard that commits
+   * anyway. Only the add that creates a cell involves other shards.
    * @throws AddFailed if the cell is not an integer, or would overflow.
    */
   async addSpread(

@@ -11,8 +11,10 @@
 //! | No cell, and has a TTL | The root, with that TTL | No shard has a cell |
 //! | Anything else | An add without a TTL | The root is absent |
 //!
-//! A failed condition is not recorded, and the next attempt looks again. So an add that races with the deadline either
-//! joins the old counter while its lock keeps the root alive, or begins a new one once every old cell has expired.
+//! A failed condition is not recorded, and the next attempt looks again. So an add with a TTL that races with the
+//! deadline either joins the old counter while its lock keeps the root alive, or begins a new one once every old cell
+//! has expired. An add without a TTL checks only the root, so it can begin a new counter while a shard whose log time
+//! lags still has an old cell.
 //!
 //! The cells of 0.4.0 can have deadlines without a root. An add with a TTL then copies the latest one.
 
@@ -94,7 +96,7 @@ fn may_be_absent<H: Host>(attempt: &Attempt<'_, H>, add: &KeyOperation, failures
 }
 
 async fn replace_adds<H: Host>(attempt: &Attempt<'_, H>, failures: u32) -> Result<Transaction, AttemptError> {
-    let Attempt { host, request, ring, .. } = *attempt;
+    let Attempt { host, request, .. } = *attempt;
     let transaction = &request.transaction;
     let [_, adds] = transaction.split_at_cells();
     let creations: Vec<Option<Creation<'_>>> = adds
@@ -107,27 +109,24 @@ async fn replace_adds<H: Host>(attempt: &Attempt<'_, H>, failures: u32) -> Resul
         .collect();
     // Most counters have no deadline, so a first attempt without a TTL assumes that they have no root.
     let must_read = failures > 0 || creations.iter().flatten().any(|it| it.add.has_expiry());
-    let to_read = creations.iter().flatten().filter(|_| must_read);
-    let keys: Vec<&Bytes> = to_read.flat_map(|it| [it.cell, it.cells.prefix()]).collect();
-    let timeout_ms = timeout_ms(STEP_TIMEOUT.min(request.deadline.since(host.now())));
-    let template = v1::Batch { timeout_ms, ..v1::Batch::default() };
-    // The commit validates all that is read here.
-    let reply = get_all(ring, &keys, template, |batch| async move { host.get(&batch).await }).await;
-    let reply = reply.map_err(|failure| {
-        let message = format!("cannot read the deadline of a spread counter: {}", failure.message);
-        AttemptError::Retry(Failure::unavailable(message))
-    })?;
-    let mut results = reply.results.into_iter();
+    let to_read: Vec<&Creation<'_>> = creations.iter().flatten().filter(|_| must_read).collect();
+    // The commit validates all that is read here. The cells come first, so that an add whose cell exists does not
+    // depend on the root's shard.
+    let keys: Vec<&Bytes> = to_read.iter().map(|it| it.cell).collect();
+    let own_cells = read_keys(attempt, &keys).await?;
+    let absent = to_read.iter().zip(&own_cells).filter(|(_, cell)| !cell.existed);
+    let keys: Vec<&Bytes> = absent.map(|(it, _)| it.cells.prefix()).collect();
+    let mut roots = read_keys(attempt, &keys).await?.into_iter();
+    let mut own_cells = own_cells.into_iter();
 
     let mut replacement = Replacement::default();
     for (add, creation) in adds.iter().zip(creations) {
-        let Some(creation) = creation else {
+        let Some(creation) = creation.filter(|_| !own_cells.next().is_some_and(|cell| cell.existed)) else {
             replacement.on_cells.push(add.clone());
             continue;
         };
-        let [cell, root] = [(); 2].map(|()| results.next().unwrap_or_default());
+        let root = roots.next().unwrap_or_default();
         match *creation.add {
-            _ if cell.existed => replacement.on_cells.push(add.clone()),
             Action::Add { ttl_ms: Some(ttl_ms), .. } if !root.existed => {
                 let found = read_cells(host, request, creation.cells, None).await;
                 let found = found.map_err(|error| at_position(error, creation.position))?;
@@ -148,6 +147,20 @@ async fn replace_adds<H: Host>(attempt: &Attempt<'_, H>, failures: u32) -> Resul
         .into());
     }
     Ok(replaced)
+}
+
+async fn read_keys<H: Host>(
+    attempt: &Attempt<'_, H>,
+    keys: &[&Bytes],
+) -> Result<Vec<v1::OperationResult>, AttemptError> {
+    let Attempt { host, request, ring, .. } = *attempt;
+    let timeout_ms = timeout_ms(STEP_TIMEOUT.min(request.deadline.since(host.now())));
+    let template = v1::Batch { timeout_ms, ..v1::Batch::default() };
+    let reply = get_all(ring, keys, template, |batch| async move { host.get(&batch).await }).await;
+    reply.map(|reply| reply.results).map_err(|failure| {
+        let message = format!("cannot read the deadline of a spread counter: {}", failure.message);
+        AttemptError::Retry(Failure::unavailable(message))
+    })
 }
 
 fn at_position(error: AttemptError, position: usize) -> AttemptError {

@@ -11,7 +11,8 @@
 //!
 //! All cells have [one deadline](super::cells), but each shard reaches it by its own log time, and is read at its own
 //! instant. So cells that are about to expire count only if a later snapshot shows that no shard has reached their
-//! deadline. Otherwise the attempt is repeated until they are all gone. This includes a client's scan of the cells.
+//! deadline. Otherwise the attempt is repeated until they are all gone. This includes a client's scan of exactly the
+//! cells, if its transaction is validated. An absent root does not excuse that scan: the root may have expired first.
 
 use bytes::Bytes;
 use krita_node_api::request::counters::Total;
@@ -251,7 +252,7 @@ pub(super) async fn read_cells(
         }
         query.cursor = page.cursor;
     }
-    let total = cells::total(items.iter().map(|item| &item.value[..]), 0).map_err(failed)?;
+    let total = cells::total(items.iter().map(|item| &item.value[..])).map_err(failed)?;
     Ok(Found { items, total, range: ScannedRange { range, seen, query: Bytes::new() } })
 }
 

@@ -49,7 +49,7 @@ impl SpreadAdds {
 
 /// Adds up a counter's scanned cells.
 pub(crate) fn sum_of(cells: &Cells, scanned: &[(Bytes, Record)]) -> Result<i64> {
-    cells::total(scanned.iter().map(|(_, record)| &record.value[..]), 0)
+    cells::total(scanned.iter().map(|(_, record)| &record.value[..]))
         .map_err(|error| failed(&Bytes::copy_from_slice(cells.name()), error, cells.total_message(error)))
 }
 
