@@ -257,9 +257,12 @@ impl Writer<'_> {
             // In the other modes, the cluster has no cells but those of the backup.
             if options.mode == Mode::Mix {
                 let mut counters = counters.lock().unwrap_or_else(PoisonError::into_inner);
-                chunk.retain(|it| {
-                    !counters.take(&it.key, it.value.as_deref().unwrap_or_default(), it.deadline_ms)
-                });
+                for record in std::mem::take(&mut chunk) {
+                    let value = record.value.as_deref().unwrap_or_default();
+                    if !counters.take(&record.key, value, record.deadline_ms).map_err(BackupError::Refused)? {
+                        chunk.push(record);
+                    }
+                }
             }
             let put = |it: Record| (it.key, it.value.unwrap_or_default(), chunks::expiry_at(it.deadline_ms));
             if writes {

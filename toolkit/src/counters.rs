@@ -19,6 +19,13 @@ use crate::shown;
 /// How many counters are replaced at a time.
 const THREADS: usize = 8;
 
+/// The most memory that one [`Counters`] may take.
+const HELD_BYTES_MAX: usize = 1 << 30;
+
+/// The approximate memory of a counter without its cells, and of a cell without its key.
+const COUNTER_BYTES: usize = 1_024;
+const CELL_BYTES: usize = 256;
+
 /// The cells of one counter by key, each with its value, and its deadline in milliseconds since 1970 or 0.
 pub type Counter = BTreeMap<Bytes, (Bytes, u64)>;
 
@@ -26,16 +33,32 @@ pub type Counter = BTreeMap<Bytes, (Bytes, u64)>;
 #[derive(Default, Debug)]
 pub struct Counters {
     by_prefix: BTreeMap<Bytes, Counter>,
+    /// An estimate of the memory that `by_prefix` takes.
+    held_bytes: usize,
 }
 
 impl Counters {
     /// Keeps a key if it is a cell, and returns whether it is. The last value of a key wins.
-    pub fn take(&mut self, key: &[u8], value: &[u8], deadline_ms: u64) -> bool {
-        let Some(prefix) = prefix_of_cell(key, value) else { return false };
+    ///
+    /// # Errors
+    /// The cells take too much memory. The counters are then incomplete, and must not be written.
+    pub fn take(&mut self, key: &[u8], value: &[u8], deadline_ms: u64) -> Result<bool, String> {
+        let Some(prefix) = prefix_of_cell(key, value) else { return Ok(false) };
+        self.held_bytes += match self.by_prefix.get(prefix) {
+            Some(counter) if counter.contains_key(key) => 0,
+            Some(_) => CELL_BYTES + key.len(),
+            None => COUNTER_BYTES + CELL_BYTES + key.len(),
+        };
+        if self.held_bytes > HELD_BYTES_MAX {
+            return Err(format!(
+                "cannot hold more than {} GiB of spread counters in memory: copy fewer keys at a time, by prefix",
+                HELD_BYTES_MAX >> 30
+            ));
+        }
         // The arguments may be parts of large buffers.
         let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
         self.by_prefix.entry(key.slice(..prefix.len())).or_default().insert(key, (value, deadline_ms));
-        true
+        Ok(true)
     }
 
     /// Each counter, with the prefix of its cells.
@@ -137,11 +160,11 @@ mod tests {
     fn cells_are_grouped_by_counter_in_any_order() {
         let mut counters = Counters::default();
         for (key, value) in [("a{~1}", "1"), ("{b}{~0}", "2"), ("a{~", "3"), ("a{~1}", "-4")] {
-            assert!(counters.take(key.as_bytes(), value.as_bytes(), 9), "{key}");
+            assert!(counters.take(key.as_bytes(), value.as_bytes(), 9).unwrap(), "{key}");
         }
         for (key, value) in [("a", "1"), ("mail/{~1}", "1"), ("a{~1}/b", "1"), ("a{~}", "1"), ("a{~2}", "{}")]
         {
-            assert!(!counters.take(key.as_bytes(), value.as_bytes(), 0), "{key}");
+            assert!(!counters.take(key.as_bytes(), value.as_bytes(), 0).unwrap(), "{key}");
         }
         let cells = [("a{~".into(), ("3".into(), 9)), ("a{~1}".into(), ("-4".into(), 9))];
         assert_eq!(counters.get(b"a{~"), &Counter::from(cells));
@@ -149,9 +172,17 @@ mod tests {
     }
 
     #[test]
+    fn memory_is_bounded() {
+        let held_bytes = HELD_BYTES_MAX - COUNTER_BYTES - CELL_BYTES - "a{~1}".len();
+        let mut counters = Counters { held_bytes, ..Counters::default() };
+        let taken = ["a{~1}", "a{~1}", "b", "a{~2}"].map(|key| counters.take(key.as_bytes(), b"1", 0).ok());
+        assert_eq!(taken, [Some(true), Some(true), Some(false), None]);
+    }
+
+    #[test]
     fn prefix_must_not_divide_a_counter() {
         let mut counters = Counters::default();
-        counters.take(b"a{~12}", b"1", 0);
+        counters.take(b"a{~12}", b"1", 0).unwrap();
         let is_whole = ["", "a", "a{~", "a{~1"].map(|it| counters.check_selected_by(it.as_bytes()).is_ok());
         assert_eq!(is_whole, [true, true, true, false]);
     }

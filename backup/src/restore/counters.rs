@@ -45,7 +45,7 @@ mod tests {
 
     fn counters(keys: &[&str]) -> Counters {
         let mut counters = Counters::default();
-        keys.iter().for_each(|key| assert!(counters.take(key.as_bytes(), b"1", 0)));
+        keys.iter().for_each(|key| assert!(counters.take(key.as_bytes(), b"1", 0).unwrap()));
         counters
     }
 

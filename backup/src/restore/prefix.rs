@@ -16,7 +16,7 @@ use krita_toolkit::scan::ResumingScan;
 use krita_toolkit::shown;
 use kritaclient::blocking::Client;
 use kritaclient::v1::ClusterRestore;
-use kritaclient::{BatchOperation, Error, ReadOptions, Record as Live, ScanOptions};
+use kritaclient::{BatchOperation, Error, ErrorCode, ReadOptions, Record as Live, ScanOptions};
 
 use super::counters::differences;
 use super::queues::Pauses;
@@ -230,7 +230,9 @@ impl<'a> PrefixRestore<'a> {
             for record in chunk {
                 let key = self.prefixes.rename(&record.key)?;
                 let value = record.value.as_deref().unwrap_or_default();
-                if !self.pauses.add(&key) && !counters.take(&key, value, record.deadline_ms) {
+                if !self.pauses.add(&key)
+                    && !counters.take(&key, value, record.deadline_ms).map_err(BackupError::Refused)?
+                {
                     sorter.push(Record { key, ..record })?;
                 }
             }
@@ -311,11 +313,19 @@ impl<'a> PrefixRestore<'a> {
     /// that it finds to `pauses`, and the cells to `counters`.
     fn scan(&self, counters: &mut Counters) -> impl Iterator<Item = Result<(Bytes, Live), Error>> {
         let range = ScanOptions::prefix(self.prefixes.to.clone());
-        ResumingScan::new(self.client, ScanOptions { page_items: PAGE_KEYS, ..range }).filter(move |item| {
-            let Ok((key, found)) = item else { return true };
-            let deadline_ms = found.deadline.map_or(0, |deadline| deadline.at_ms());
-            !self.pauses.add(key) && !counters.take(key, &found.value, deadline_ms)
-        })
+        ResumingScan::new(self.client, ScanOptions { page_items: PAGE_KEYS, ..range }).filter_map(
+            move |item| {
+                let Ok((key, found)) = &item else { return Some(item) };
+                if self.pauses.add(key) {
+                    return None;
+                }
+                let deadline_ms = found.deadline.map_or(0, |deadline| deadline.at_ms());
+                match counters.take(key, &found.value, deadline_ms) {
+                    Ok(is_cell) => (!is_cell).then_some(item),
+                    Err(reason) => Some(Err(Error::new(ErrorCode::InvalidArgument, reason))),
+                }
+            },
+        )
     }
 
     fn policy(&self) -> Policy {

@@ -285,8 +285,6 @@ struct Import<'c> {
     keys: u64,
     chunk: Chunk,
     counters: Counters,
-    /// The prefix of the exported keys; empty for other input.
-    prefix: Bytes,
     /// The running SHA-256 of all lines before the current one.
     digest: Context,
 }
@@ -299,19 +297,8 @@ impl<'c> Import<'c> {
             keys: 0,
             chunk: Chunk::default(),
             counters: Counters::default(),
-            prefix: Bytes::new(),
             digest: Context::new(&SHA256),
         }
-    }
-
-    /// Keeps what a line says about spread counters. Returns whether it is a cell.
-    fn hold_back(&mut self, line: &Line) -> bool {
-        match line {
-            Line::Pair(key, value, deadline_ms) => return self.counters.take(key, value, *deadline_ms),
-            Line::Header(header) => self.prefix = header.prefix.clone(),
-            Line::End(_) => {}
-        }
-        false
     }
 
     fn digest_so_far(&self) -> String {
@@ -324,7 +311,7 @@ impl<'c> Import<'c> {
         while source.offset() < state.offset
             && let Some(line) = source.next(0)?
         {
-            self.hold_back(&line);
+            source.hold_back(&mut self.counters, &line, self.keys)?;
             self.digest.update(source.last());
         }
         // Older releases recorded no digest.
@@ -397,7 +384,7 @@ impl<'c> Import<'c> {
             // validated.
             source.check_order(order, &line, self.keys)?;
             self.chunk.lines += u64::from(matches!(line, Line::Pair(..)));
-            if !self.hold_back(&line)
+            if !source.hold_back(&mut self.counters, &line, self.keys)?
                 && let Line::Pair(key, value, deadline_ms) = line
             {
                 self.chunk.bytes += key.len() + value.len();
@@ -413,7 +400,7 @@ impl<'c> Import<'c> {
                 self.keys
             )));
         }
-        self.counters.check_selected_by(&self.prefix).map_err(Failure::Refused)?;
+        self.counters.check_selected_by(source.exported_prefix()).map_err(Failure::Refused)?;
         counters::replace(self.client, self.counters.iter(), self.on_timeout).map_err(|error| {
             let done = "all keys were imported except for some spread counters, which also need read permission; \
                         rerun with --resume to continue (from stdin, start over)";
@@ -565,6 +552,24 @@ mod tests {
             .and_then(|mut source| source.check(|_| ()))
             .map_err(|error| error.message().unwrap())?;
         Ok((found.keys(), found.duplicate_keys()))
+    }
+
+    #[test]
+    fn validation_refuses_only_an_export_whose_prefix_divides_a_counter() {
+        let export = |prefix: &str| {
+            let header = json!({ "krita_export": 1, "prefix": prefix });
+            let cell = json!({ "key": "fees{~12}", "value": "5" });
+            format!("{header}\n{cell}\n{}\n", end_line(1))
+        };
+        for key_prefix in ["", "copy/"] {
+            let columns = Columns { key_prefix: key_prefix.to_owned(), ..Columns::default() };
+            assert_eq!(check_text(&export("fees"), &columns), Ok((1, 0)));
+            let refusal = check_text(&export("fees{~1"), &columns).unwrap_err();
+            assert!(
+                refusal.contains("only some cells") && refusal.ends_with("nothing was imported"),
+                "{refusal}"
+            );
+        }
     }
 
     fn check_lines(lines: &[String]) -> Result<(u64, u64), String> {

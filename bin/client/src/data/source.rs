@@ -2,6 +2,9 @@
 
 use std::io::BufRead;
 
+use bytes::Bytes;
+use krita_toolkit::counters::Counters;
+
 use super::forms::{Columns, InputKind, JsonLines, as_lines};
 use super::lines::{Line, ignored_fields, object, parse_object, prefixed};
 use super::sequence::SequenceCheck;
@@ -16,6 +19,8 @@ pub(crate) struct ImportReader<'r> {
     formed: JsonLines<'r>,
     columns: Columns,
     name: String,
+    /// The prefix by which an export has selected its keys, after `--key-prefix`. Empty until a header is read.
+    exported_prefix: Bytes,
 }
 
 impl<'r> ImportReader<'r> {
@@ -26,7 +31,7 @@ impl<'r> ImportReader<'r> {
     pub(crate) fn open(from: impl BufRead + 'r, columns: &Columns, name: &str) -> Result<Self> {
         let formed = as_lines(from, InputKind::Pairs(columns.clone()))
             .map_err(|error| Failure::Refused(format!("{name}: {error}; nothing was imported")))?;
-        Ok(Self { formed, columns: columns.clone(), name: name.to_owned() })
+        Ok(Self { formed, columns: columns.clone(), name: name.to_owned(), exported_prefix: Bytes::new() })
     }
 
     /// Reads and validates the whole file, and passes each offset to `progress`.
@@ -35,13 +40,28 @@ impl<'r> ImportReader<'r> {
     /// The first problem in the file.
     pub(crate) fn check(&mut self, progress: impl Fn(u64)) -> Result<SequenceCheck> {
         let mut order = self.order();
+        let mut counters = Counters::default();
         while let Some(line) = self.next(0)? {
             self.check_order(&mut order, &line, 0)?;
+            self.hold_back(&mut counters, &line, 0)?;
             progress(self.offset());
         }
         let name = &self.name;
-        order.end().map_err(|reason| Failure::Refused(format!("{name}: {reason}; nothing was imported")))?;
+        let refused = |reason: String| Failure::Refused(format!("{name}: {reason}; nothing was imported"));
+        order.end().map_err(refused)?;
+        counters.check_selected_by(&self.exported_prefix).map_err(refused)?;
         Ok(order)
+    }
+
+    /// Adds the line that was read last to `counters` if it is a cell, and returns whether it is.
+    pub(super) fn hold_back(&self, counters: &mut Counters, line: &Line, imported: u64) -> Result<bool> {
+        let Line::Pair(key, value, deadline_ms) = line else { return Ok(false) };
+        counters.take(key, value, *deadline_ms).map_err(|reason| self.invalid(&reason, imported))
+    }
+
+    /// The prefix of all keys of an export, as they are imported. Empty for other input.
+    pub(super) fn exported_prefix(&self) -> &[u8] {
+        &self.exported_prefix
     }
 
     /// Returns a new check for the order of the lines in this file.
@@ -81,7 +101,12 @@ impl<'r> ImportReader<'r> {
         let object = object(text)?;
         let (key, value, deadline_ms) = match parse_object(&object)? {
             Line::Pair(key, value, deadline_ms) => (key, value, deadline_ms),
-            line @ (Line::Header(_) | Line::End(_)) => return Ok(Some(line)),
+            Line::Header(header) => {
+                self.exported_prefix =
+                    [self.columns.key_prefix.as_bytes(), &header.prefix[..]].concat().into();
+                return Ok(Some(Line::Header(header)));
+            }
+            line @ Line::End(_) => return Ok(Some(line)),
         };
         ignored_fields(&object).for_each(|name| warnings.ignore_column(name));
         if *is_table && self.columns.spaces == Spaces::Auto {
