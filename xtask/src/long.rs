@@ -95,7 +95,7 @@ const TESTS: [(&str, &str, &str); 20] = [
 ];
 
 /// The seeded simulations: a test program, a part of the tests' names, and a number of seeds that take a few minutes.
-const SIMULATIONS: [(&str, &str, u64); 20] = [
+const SIMULATIONS: [(&str, &str, u64); 21] = [
     ("clusters", "cluster::", 40),
     ("clusters", "moves::replicas_move", 20),
     ("clusters", "contention::", 60),
