@@ -60,6 +60,16 @@ def test_fence_rejects_a_former_holder(client: KritaClient, prefix: str) -> None
             client.transact(work, fence=current)
 
 
+def test_transaction_that_scans_all_shards_releases_its_lock(client: KritaClient, prefix: str) -> None:
+    def work(transaction: Transaction) -> None:
+        transaction.scan(prefix + "orders/")
+        transaction.delete(prefix)
+
+    with client.lock(prefix, ttl=LONG) as held:
+        client.transact(work, fence=held)
+        assert client.get(prefix) is None
+
+
 def test_holder_notices_a_deleted_key(client: KritaClient, prefix: str) -> None:
     with client.lock(prefix, ttl=2) as held:
         client.delete(prefix, if_version=held.fencing_number)

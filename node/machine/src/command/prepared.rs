@@ -43,6 +43,17 @@ impl WriteCommand {
         self.omits_prepared
     }
 
+    /// Whether the command commits a prepared transaction, whose prepare has checked each write that may break a lease.
+    pub fn commits_only_prepared_writes(&self, transactions: &Transactions) -> bool {
+        // A commit lists its writes in the order of its prepare.
+        self.prepared_writes(transactions).is_some_and(|mut prepared| {
+            self.operations
+                .iter()
+                .filter(|own| own.may_break_lease())
+                .all(|own| prepared.any(|write| write.key == own.key))
+        })
+    }
+
     fn restore(mut self, transactions: &Transactions) -> Self {
         let Some(prepared) = self.prepared_writes(transactions) else { return self };
         let mut carried = std::mem::take(&mut self.operations).into_iter().peekable();

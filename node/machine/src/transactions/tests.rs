@@ -437,6 +437,19 @@ fn commits() -> [Step; 2] {
 }
 
 #[test]
+fn decision_needs_no_check_of_leases_only_if_all_its_writes_are_prepared() {
+    let (shard, writes) = prepared_for_commit();
+    let more = [&writes[..], &[put("read", Condition::None)]].concat();
+    for (number, operations, expected) in
+        [(1, &writes[..], true), (1, &writes[2..], true), (1, &more[..], false), (2, &writes[..], false)]
+    {
+        let step = decide(transaction(number));
+        let command = WriteCommand::of_step(NOW, RequestId::default(), operations.to_vec(), step).unwrap();
+        assert_eq!(command.commits_only_prepared_writes(shard.machine.transactions()), expected);
+    }
+}
+
+#[test]
 fn commit_that_omits_prepared_writes_has_the_effect_of_one_that_carries_them() {
     for (step, (bytes_max, carried)) in
         commits().into_iter().flat_map(|it| [(it.clone(), (8, 1)), (it, (9, 0))])
