@@ -9,7 +9,8 @@
 use krita_node_base::failure::Failure;
 use krita_proto::range_delete::KEEP_QUEUES;
 
-/// Nodes of 0.4.0 skip this prefix in the cursor of a range delete.
+/// Nodes of 0.4.0 skip this prefix in the cursor of a range delete, and report a partial reply as a success. So during
+/// an upgrade, only a reply without a cursor proves that the delete is finished.
 const MARK: &str = "q-";
 
 /// How a caller learns that its change is not finished.

@@ -125,12 +125,15 @@ impl QueueRequest {
                 check_change(&request)?;
                 let queue = authorized(OperationKind::ChangeQueue, &request.queue)?;
                 let command = match request.change {
-                    // Without a cursor, a late attempt of a purge or a redrive would include later jobs.
-                    Some(change)
-                        if request.cursor.is_empty()
-                            && (request.cursor_first || !matches!(change, Change::Configure(_))) =>
-                    {
+                    Some(change) if request.cursor_first && request.cursor.is_empty() => {
                         QueueCommand::Change { queue, change, cursor: START_CURSOR.to_owned() }
+                    }
+                    // Without a cursor, a late attempt would include later jobs.
+                    Some(Change::Purge(_) | Change::Redrive(_)) if request.cursor.is_empty() => {
+                        return Err(Failure::invalid(
+                            "a purge, a redrive or a queue's deletion must have a cursor or set cursor_first; \
+                             upgrade the client",
+                        ));
                     }
                     Some(change) => QueueCommand::Change { queue, change, cursor: request.cursor },
                     None => QueueCommand::Withdraw { queue, receive_id: request.withdraw },
@@ -253,15 +256,21 @@ mod tests {
     }
 
     #[test]
-    fn redrive_without_a_cursor_only_asks_for_one() {
-        for (cursor_first, sent, expected) in
-            [(false, "", START_CURSOR), (true, "", START_CURSOR), (true, "c", "c")]
-        {
+    fn redrive_without_a_cursor_must_ask_for_one() {
+        for (cursor_first, sent, expected) in [
+            (false, "", Err(ErrorCode::InvalidArgument)),
+            (true, "", Ok(START_CURSOR)),
+            (false, "c", Ok("c")),
+        ] {
             let change = Some(Change::Redrive(v1::QueueRedrive::default()));
             let request = v1::ChangeQueue { queue: "mail".into(), change, ..Default::default() };
             let command =
                 authorize("admin", &v1::ChangeQueue { cursor_first, cursor: sent.into(), ..request });
-            assert!(matches!(command, Ok(QueueCommand::Change { cursor, .. }) if cursor == expected));
+            let cursor = command.map(|command| {
+                let QueueCommand::Change { cursor, .. } = command else { panic!("a redrive is a change") };
+                cursor
+            });
+            assert_eq!(cursor, expected.map(str::to_owned));
         }
     }
 

@@ -195,8 +195,10 @@ pub(super) async fn change_queue(call: &Call, body: IncomingBody) -> Result<Resp
     let caller = call.admit().await?;
     let mut request = decode_request::<v1::ChangeQueue>(call, body, BODY_BYTES_MAX).await?;
     let reporting = Reporting::of_request(&mut request.cursor);
+    let follows_cursors = request.cursor_first;
+    request.cursor_first |= !matches!(request.change, Some(v1::change_queue::Change::Configure(_)));
     let reply = call.gateway.execute_within(&caller, &request, call.left()).await?;
-    if !request.cursor_first {
+    if !follows_cursors {
         Status::check_finished(reporting, reply.cursor.clone())?;
     }
     Ok(unary(frame(&reply)))

@@ -86,6 +86,7 @@ pub(super) async fn serve(
         change: Some(change),
         timeout_ms,
         cursor: cursor(call)?,
+        cursor_first: endpoint != QueueEndpoint::Configure,
         ..Default::default()
     };
     let reporting = Reporting::of_request(&mut request.cursor);

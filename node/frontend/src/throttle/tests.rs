@@ -162,7 +162,12 @@ fn purge_and_redrive_pay_for_each_job() {
         for change in [purge, v1::change_queue::Change::Redrive(Default::default())] {
             let caller = limit(&server, 10_000);
             server.backend.respond(&v1::ChangeQueueReply { jobs: 300, ..Default::default() });
-            let request = v1::ChangeQueue { queue: "q".into(), change: Some(change), ..Default::default() };
+            let request = v1::ChangeQueue {
+                queue: "q".into(),
+                change: Some(change),
+                cursor_first: true,
+                ..Default::default()
+            };
             server.gateway().execute(&caller, &request).await.unwrap();
             assert_eq!(caller.units_spent(), 1 + 300);
         }

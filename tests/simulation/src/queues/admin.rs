@@ -167,8 +167,11 @@ async fn counts(client: &mut Client) -> Option<v1::QueueCounts> {
 
 /// Follows the cursors of a change, and returns the number of jobs. `None`: a request has failed.
 async fn change(client: &mut Client, change: Change) -> Option<u64> {
+    let cursor_first = !matches!(change, Change::Configure(_));
     let first = v1::ChangeQueue { queue: queue_name().into(), change: Some(change), timeout_ms: 0 };
-    let (mut request, mut jobs) = (krita_proto::v1::ChangeQueue::from(first), 0);
+    let mut request =
+        krita_proto::v1::ChangeQueue { cursor_first, ..krita_proto::v1::ChangeQueue::from(first) };
+    let mut jobs = 0;
     loop {
         let reply = match client.read_wire(1, wire::Request::ChangeQueue(request.clone())).await.ok()? {
             wire::Response::ChangeQueue(reply) => reply,
