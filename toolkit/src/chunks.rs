@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use krita_proto::feature::Feature;
 use kritaclient::blocking::Client;
-use kritaclient::{Error, ErrorCode, Expiry, Operation, OperationOutcome};
+use kritaclient::{Error, ErrorCode, Expiry, Operation, OperationOutcome, ReadOptions};
 
 use crate::shown;
 
@@ -81,11 +81,27 @@ pub fn expiry_at(deadline_ms: u64) -> Expiry {
 
 /// Writes every pair, or returns the error that remains after all retries.
 pub fn put(client: &Client, pairs: Vec<(Bytes, Bytes, Expiry)>, on_timeout: OnTimeout) -> Result<(), Error> {
+    let keys = pairs.iter().map(|(key, ..)| key.clone()).collect();
     let send =
         |pairs| client.put_many_expiring(pairs).into_iter().map(|result| result.map(|_| true)).collect();
     write(pairs, on_timeout, send, |errors| settle(client, errors), || settles(client))
         .left
-        .map_or(Ok(()), |error| Err(with_duplicate_key(error)))
+        .map_or(Ok(()), |error| Err(with_locked_key(client, keys, with_duplicate_key(error))))
+}
+
+/// If a held lock has rejected a write of `keys`, adds its key to the message. The error does not name that key, so
+/// this reads the keys, which needs read permission.
+fn with_locked_key(client: &Client, keys: Vec<Bytes>, error: Error) -> Error {
+    if !error.is_lock_held() {
+        return error;
+    }
+    let reads = client.read_records_with(keys.clone(), ReadOptions::default());
+    let locked = keys
+        .iter()
+        .zip(reads)
+        .find_map(|(key, read)| read.ok()?.record?.deadline?.is_lease.then(|| format!("{}: ", shown(key))));
+    let (key, message) = (locked.unwrap_or_default(), &error.detail().message);
+    Error::new(error.code(), format!("{key}{message}; a rerun also fails until the lock is released"))
 }
 
 /// Adds the rejected key to the message of a unique violation, for a command that writes many keys.

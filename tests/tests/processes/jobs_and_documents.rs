@@ -77,15 +77,18 @@ fn range_delete_spares_queues_and_locks_and_says_so() {
     let rest = Rest::of(&cluster, 1);
     fill(&client);
     let lock = client.lock("orders/import", WAIT).unwrap();
-    for line in ["delete --prefix ord --dry-run", "delete --prefix ord --yes"] {
+    for (line, keys, locks) in [
+        ("delete --prefix ord --dry-run", "would delete 4 keys\n", "spares any held locks"),
+        ("delete --prefix ord --yes", "deleted 3 keys\n", "spares 1 held lock"),
+    ] {
         let (result, notes) = run(&cluster, line);
-        assert!(result.ends_with(" 3 keys\n"), "{result}");
-        assert!(
-            notes.contains("spares the queue \"orders\"") && notes.contains("spares 1 held lock"),
-            "{notes}"
-        );
+        assert_eq!(result, keys);
+        assert!(notes.contains("spares the queue \"orders\"") && notes.contains(locks), "{notes}");
     }
     assert_eq!(run(&cluster, "delete --prefix orders/a --dry-run").1, "");
+    let import =
+        cluster.client_with_input(1, &["import", "-"], b"{\"key\":\"orders/import\",\"value\":\"1\"}\n");
+    assert!(import.stderr.contains("orders/import: cannot write the key"), "{}", import.stderr);
     assert_eq!(
         rest.call("DELETE", "/v1/range?prefix=orders/&keep_queues=true", &[], b"").expect(200).json(),
         json!({ "deleted": 0, "cursor": null, "spared_queues": ["orders"], "spared_locks": 1 })

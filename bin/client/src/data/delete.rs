@@ -57,7 +57,7 @@ pub(super) fn range(delete: &DeleteArguments, target: &Target, print: &mut Print
         }
     }
     let (verb, keys) = if delete.dry_run {
-        ("would delete", jobs + count_exactly(client, &selection)?)
+        ("would delete", jobs + count(client, &selection)?)
     } else {
         let progress = match (!delete.yes).then(|| count(client, &selection)).transpose()? {
             Some(keys) => {
@@ -146,7 +146,7 @@ impl Selection {
         let limits: Vec<String> =
             limits.map(|(name, bytes)| format!("{name} \"{}\"", shown(bytes))).collect();
         match limits.is_empty() {
-            true => "EVERY key in the cluster".to_owned(),
+            true => "EVERY key in the cluster outside queues and held locks".to_owned(),
             false => format!("all keys with {}", limits.join(" and ")),
         }
     }
@@ -163,23 +163,19 @@ fn note_locks(locks: u64) {
     }
 }
 
-/// Counts the keys outside queues on the servers. That is quick, but includes held locks.
+/// Counts the keys outside queues on the servers, whose count cannot exclude held locks.
 fn count(client: &Client, selection: &Selection) -> Result<u64> {
     let mut query = Query::from(selection.range.clone());
     query.includes_queues = false;
-    match client.count(query) {
-        Err(error) if needs_upgrade(&error) => count_exactly(client, selection),
-        keys => Ok(keys?),
+    let keys = match client.count(query) {
+        Err(error) if needs_upgrade(&error) => {
+            selection.keys(client).try_fold(0_u64, |keys, item| item.map(|_| keys + 1))?
+        }
+        keys => keys?,
+    };
+    if keys > 0 {
+        note::say(format_args!("this spares any held locks, although the count includes them"));
     }
-}
-
-/// Counts the keys that the delete would remove outside queues.
-fn count_exactly(client: &Client, selection: &Selection) -> Result<u64> {
-    let (mut keys, mut locks) = (0, 0);
-    for item in selection.keys(client) {
-        *(if item?.1 { &mut locks } else { &mut keys }) += 1;
-    }
-    note_locks(locks);
     Ok(keys)
 }
 
@@ -270,7 +266,10 @@ mod tests {
         let selected = selection(&["--prefix", "log/", "--end", "log/2026"]).unwrap();
         assert_eq!((&selected.range.start[..], &selected.range.end[..]), (&b"log/"[..], &b"log/2026"[..]));
         assert_eq!(selected.description(), r#"all keys with prefix "log/" and end "log/2026""#);
-        assert_eq!(selection(&["--prefix", ""]).unwrap().description(), "EVERY key in the cluster");
+        assert_eq!(
+            selection(&["--prefix", ""]).unwrap().description(),
+            "EVERY key in the cluster outside queues and held locks"
+        );
     }
 
     #[test]
