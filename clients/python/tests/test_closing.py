@@ -213,10 +213,10 @@ def test_with_block_logs_one_warning_if_its_lock_was_deleted(
     assert not lock.release() and warnings(caplog).count("deleted or overwritten") == 1
 
 
-def test_async_with_block_reports_that_its_lock_was_overwritten(prefix: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_async_with_block_reports_that_its_lock_was_deleted(prefix: str, caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
-        async with AsyncKritaClient() as client, client.lock(prefix, ttl=LONG):
-            await client.put(prefix, "operator")
+        async with AsyncKritaClient() as client, client.lock(prefix, ttl=LONG) as held:
+            await client.delete(prefix, if_version=held.fencing_number)
 
     asyncio.run(main())
     assert "deleted or overwritten" in warnings(caplog)

@@ -65,7 +65,8 @@ def test_deleting_the_lock_kills_the_process_group(client: KritaClient, prefix: 
 
 
 def test_lost_lock_is_reported_even_if_the_command_has_succeeded(prefix: str) -> None:
-    delete = [sys.executable, "-m", "kritaclient", "delete", prefix]
+    script = '"$0" -m kritaclient delete "$1" --if-version "$KRITA_FENCING_NUMBER"'
+    delete = ["sh", "-c", script, sys.executable, prefix]
     ended = subprocess.run(lock(prefix, "--ttl", "10m", "--", *delete), capture_output=True, timeout=60)
     assert ended.returncode == 76 and b"exited with 0, but may have run without the lock" in ended.stderr
 

@@ -135,7 +135,7 @@ pub fn records(input: &[u8]) {
     let (area, item) = AREAS[usize::from(*area) % AREAS.len()];
     with_node(Node::new, |node| {
         let queue = format!("q{}", node.inputs);
-        let call = |method, path: &str, body: &str| {
+        let call = |method: &str, path: &str, body: &str| {
             node.call(method, &format!("/v1/queues/{queue}{path}"), body.as_bytes())
         };
         let jobs = r#"{"jobs": [{"value": "1"}, {"value": "2"}, {"value": "3", "delay": 1},
@@ -165,9 +165,18 @@ pub fn records(input: &[u8]) {
         let state = ["ready", "delayed", "blocked", "in_flight", "dead"][usize::from(choice / 8) % 5];
         call("GET", &format!("/jobs?state={state}&timeout_ms=200"), "");
         call("GET", &format!("/job?id={ID}&timeout_ms=200"), "");
-        call("POST", "/redrive?timeout_ms=200", "{}");
+        let finish = |method: &str, path: &str, body: &str| {
+            let mut cursor = "start".to_owned();
+            // A corrupt record may keep a change from finishing.
+            for _ in 0..8 {
+                let response = call(method, &format!("{path}&cursor={}", escaped(&cursor)), body);
+                let Some(next) = response.field("cursor").and_then(RawJson::to_text) else { break };
+                cursor = next.to_string();
+            }
+        };
+        finish("POST", "/redrive?timeout_ms=200", "{}");
         call("GET", "?timeout_ms=200", "");
-        call("DELETE", "?timeout_ms=500", "");
+        finish("DELETE", "?timeout_ms=500", "");
     });
 }
 

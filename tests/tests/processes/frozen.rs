@@ -62,12 +62,6 @@ fn java_programs_still_work() {
 
 #[test]
 #[ignore = "long suite"]
-fn long_rust_python_and_typescript_clients_work_with_servers_of_c25210a() {
-    run_on_released_servers(&RELEASES[..1]);
-}
-
-#[test]
-#[ignore = "long suite"]
 fn long_rust_python_and_typescript_clients_work_with_servers_of_0ab8f97() {
     run_on_released_servers(&RELEASES[..2]);
 }

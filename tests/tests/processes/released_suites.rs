@@ -22,6 +22,38 @@ use crate::python::with_cluster;
 
 const SUITE_MAX: Duration = Duration::from_secs(900);
 
+/// Parts of the names of Python tests that expect behavior which the server no longer has.
+const PYTHON_OUTDATED: [&str; 10] = [
+    // A plain write no longer changes a held lock.
+    "with_block_logs_one_warning_if_its_lock_was_deleted",
+    "async_with_block_reports_that_its_lock_was_overwritten",
+    "exit_reports_a_lost_lock",
+    "deleting_the_lock_kills_the_process_group",
+    "lost_lock_is_reported_even_if_the_command_has_succeeded",
+    "command_that_creates_its_own_process_group_is_stopped",
+    "fence_rejects_a_former_holder",
+    "holder_notices_a_deleted_key",
+    // A range delete no longer deletes queues by default.
+    "a_delete_spares_a_queue_or_names_it",
+    "an_interrupted_delete_names_its_queue",
+];
+
+/// The same for TypeScript, as regular expressions.
+const TYPESCRIPT_OUTDATED: [&str; 7] = [
+    // A plain write no longer changes a held lock.
+    "a lost lock is signalled and fences its transactions",
+    // The first request of a range delete or a purge now fails with a cursor, unless it has the cursor `start`.
+    "many keys, large values, scans and ranges",
+    "aggregates are exact",
+    "examples print the documented output",
+    "a range delete spares or names their queue",
+    "a range delete or a purge that fails on a later page",
+    "purges work on a node that rejects the new parameters",
+];
+
+/// This release's purges, redrives and deletions of queues have no cursor, which the server now requires.
+const WITHOUT_QUEUE_CURSORS: &str = "c25210a";
+
 #[test]
 #[ignore = "long suite"]
 fn long_python_tests_of_c25210a_pass() {
@@ -107,16 +139,31 @@ fn python_tests_pass(commit: &str) {
 
     let cluster = Cluster::start_automatic(3);
     // The type checks contact no server.
-    let pytest = ["-m", "pytest", "-k", "not mypy and not stubs_match"];
+    let mut skipped = [&["mypy", "stubs_match"][..], &PYTHON_OUTDATED[..]].concat();
+    if commit == WITHOUT_QUEUE_CURSORS {
+        // The fixture of these tests deletes its queue.
+        skipped.push("test_queues.py");
+    }
+    let selection = format!("not ({})", skipped.join(" or "));
+    let pytest = ["-m", "pytest", "-k", selection.as_str()];
     println!("{}", succeed(with_cluster(python().args(pytest), &cluster)));
 }
 
 fn typescript_tests_pass(commit: &str) {
     let Some(source) = release::source(commit) else { return };
     let Some(package) = with_tools(&source.join("clients/typescript").to_string_lossy()) else { return };
+    let mut skipped = TYPESCRIPT_OUTDATED.to_vec();
+    if commit == WITHOUT_QUEUE_CURSORS {
+        skipped.extend(["a job keeps its body and its labels", "failed jobs become dead letters"]);
+    }
+    let options = format!("--test-skip-pattern=\"{}\"", skipped.join("|"));
     // One test compares the wire types with the server's OpenAPI document, which has grown. They contain no code.
     for script in ["build", "generate", "test:built"] {
-        println!("{}", succeed(Command::new("npm").args(["run", script]).current_dir(&package)));
+        let mut npm = Command::new("npm");
+        println!(
+            "{}",
+            succeed(npm.args(["run", script]).env("NODE_OPTIONS", &options).current_dir(&package))
+        );
     }
 }
 
