@@ -5,7 +5,6 @@
 //! cursor with a report back unchanged.
 
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
 
 /// The first cursor of a delete that spares queues, and the start of its later ones.
 pub const KEEP_QUEUES: &str = "keep-queues";
@@ -31,29 +30,14 @@ pub fn add_to_report(report: &mut BTreeSet<String>, queues: impl IntoIterator<It
     }
 }
 
-/// Prepends `qNAME-` to a cursor for each queue, with the name in hexadecimal.
-pub fn with_report(queues: &BTreeSet<String>, cursor: &str) -> String {
-    let mut text = String::new();
-    for queue in queues.iter().take(REPORTED_QUEUES_MAX) {
-        text.push('q');
-        queue.bytes().for_each(|byte| write!(text, "{byte:02x}").expect("a string accepts any text"));
-        text.push('-');
-    }
-    text + cursor
-}
-
 /// Adds the queues that a cursor reports to `queues`, and returns the rest. That is empty at the end of the range.
+/// A report is a prefix `qNAME-` for each queue, with the name in hexadecimal.
 pub fn read_report<'a>(mut cursor: &'a str, queues: &mut BTreeSet<String>) -> &'a str {
     while let Some((queue, rest)) = split_name(cursor) {
         add_to_report(queues, [queue]);
         cursor = rest;
     }
     cursor
-}
-
-/// Returns a cursor without its report.
-pub fn without_report(cursor: &str) -> &str {
-    read_report(cursor, &mut BTreeSet::new())
 }
 
 fn split_name(cursor: &str) -> Option<(String, &str)> {
@@ -67,11 +51,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn report_round_trips_and_leaves_other_text_alone() {
+    fn report_is_read_and_other_text_is_left_alone() {
         let queues = BTreeSet::from(["a-b".to_owned(), "é/{x}".to_owned()]);
         for cursor in ["", "d", "dq61-", KEEP_QUEUES, "q6-", "q6é-", "qff-"] {
             let mut found = BTreeSet::new();
-            assert_eq!(read_report(&with_report(&queues, cursor), &mut found), cursor);
+            assert_eq!(read_report(&format!("q612d62-qc3a92f7b787d-{cursor}"), &mut found), cursor);
             assert_eq!(found, queues);
         }
     }

@@ -173,7 +173,7 @@ export class QuotaExceeded extends NotApplied {
   override readonly name = 'QuotaExceeded';
 }
 
-/** A lock has expired, was released, or its key was deleted or overwritten. */
+/** A lock has expired, was released, or its key was deleted. */
 export class LockLost extends NotApplied {
   protected static override readonly code: string = 'LOCK_LOST';
   override readonly name = 'LockLost';

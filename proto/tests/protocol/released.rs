@@ -1,7 +1,6 @@
 //! Checks that the encodings of release 0ab8f97 keep their meaning, and that converting a message to its frozen shape
 //! equals decoding it in that shape.
 
-use std::collections::BTreeSet;
 use std::fmt::Debug;
 
 use krita_proto::error::{ErrorCode, says_read_only};
@@ -39,8 +38,7 @@ fn client_requests_keep_their_encoding() {
 fn replies_keep_their_encoding() {
     let changed = v1::ChangeQueueReply { more: true, cursor: "c".into(), ..Default::default() };
     check::<_, frozen::ChangeQueueReply>(changed, b"\x10\x01\x22\x01c");
-    let cursor = range_delete::with_report(&BTreeSet::from(["a".to_owned()]), "d");
-    let deleted = v1::DeleteRangeReply { cursor, ..Default::default() };
+    let deleted = v1::DeleteRangeReply { cursor: "q61-d".into(), ..Default::default() };
     check::<_, frozen::DeleteRangeReply>(deleted, b"\x12\x05q61-d");
 }
 

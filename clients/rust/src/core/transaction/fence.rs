@@ -10,7 +10,7 @@ use super::commit::{Commit, Failure, Subject};
 use crate::error::{Error, Result};
 use crate::types::{BatchOperation, Operation};
 
-const REASON: &str = "it has expired, or its key was deleted or overwritten; nothing was written";
+const REASON: &str = "it has expired, or its key was deleted; nothing was written";
 
 /// A lock's key and fencing number, if the transaction has one.
 #[derive(Debug, Default)]

@@ -1,6 +1,6 @@
 package io.krita.client;
 
-/** The lock that fences a write has expired or was released, or its key was deleted or overwritten. */
+/** The lock that fences a write has expired or was released, or its key was deleted. */
 public final class LockLostException extends NotAppliedException {
     private static final long serialVersionUID = 1L;
 
