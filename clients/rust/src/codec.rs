@@ -28,8 +28,7 @@ pub trait Codec {
 
 /// Stores `T` as JSON with serde, so that queries, indexes and patches work on it.
 ///
-/// Integers of up to 128 bits are exact. For exact decimals, use a string or `Box<serde_json::value::RawValue>`;
-/// `f64` and `serde_json::Value` round them.
+/// Integers of up to 128 bits are exact. For exact decimals, use a string; `f64` and `serde_json::Value` round them.
 pub struct Json<T>(PhantomData<fn() -> T>);
 
 impl<T> Json<T> {
@@ -143,15 +142,16 @@ fn decode_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::value::RawValue;
-
     use super::*;
     use crate::v1;
 
     #[test]
-    fn large_integers_and_raw_decimals_are_exact() {
-        let codec = Json::<(u128, Box<RawValue>)>::new();
-        let text = "[340282366920938463463374607431768211455,0.1000000000000000000000010]";
+    fn large_integers_and_all_member_names_round_trip() {
+        let codec = Json::<(u128, [serde_json::Value; 2])>::new();
+        let text = concat!(
+            "[340282366920938463463374607431768211455,",
+            r#"[{"$serde_json::private::RawValue":"{}"},{"$serde_json::private::Number":"1"}]]"#
+        );
         assert_eq!(codec.encode(&codec.decode(text.as_bytes()).unwrap()).unwrap(), text);
     }
 
