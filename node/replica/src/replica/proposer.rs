@@ -300,7 +300,7 @@ impl Proposer<'_> {
     fn protect_leases(&self, command: WriteCommand, stamp: Stamp) -> WriteCommand {
         let fence = self.machine.data().map_or(0, |machine| machine.standby_fence());
         let is_primary = stamp.primary_epoch.is_some_and(|epoch| fence <= epoch);
-        // The prepare has protected the leases. Its commit has no conditions, so a release would look like a plain delete.
+        // The prepare has protected the leases. Its commit has no conditions, so a release looks like a plain delete.
         let is_checked =
             self.machine.transactions().is_some_and(|it| command.commits_only_prepared_writes(it));
         match is_primary && !is_checked && stamp.feature >= Feature::ProtectedLeases.version() {
