@@ -98,7 +98,7 @@ impl RestError {
 
     /// 428: a change needs another request. See [`crate::unfinished`].
     pub(crate) fn unfinished(failure: Failure) -> Self {
-        let action = Some("pass the cursor in the parameter cursor, and repeat until the status is 200");
+        let action = Some("pass the cursor in the parameter cursor, and repeat until cursor is null");
         Self { status: Some(StatusCode::PRECONDITION_REQUIRED), action, ..failure.into() }
     }
 
