@@ -271,6 +271,9 @@ export interface components {
                 node_id: string;
                 node_number: number;
             }[];
+            promoted_from?: string;
+            read_only?: boolean;
+            restored_from?: string;
             shards: number;
             slices: number;
         };

@@ -34,6 +34,7 @@ use crate::deadline::Deadline;
 use crate::executor::{Executor, RETRY_INTERVAL, Scope, decode_reply};
 use crate::long_polls::{LongPolls, Received};
 use crate::monitoring::probes::Probes;
+use crate::rest::conditions::REQUEST_ID_HEADER;
 use crate::rest::console::Console;
 use crate::rest::cors::Cors;
 use crate::survey::Listers;
@@ -48,7 +49,7 @@ pub(super) const TOKEN_HEADER: HeaderName = HeaderName::from_static("token");
 /// The header (or gRPC metadata) in which a client may name the cluster that it expects.
 const CLUSTER_HEADER: HeaderName = HeaderName::from_static("krita-cluster");
 
-/// The header (or gRPC metadata) that names the cluster to which a request ID belongs.
+/// The header (or gRPC metadata) in which a client may give the ID of the cluster that it expects.
 const CLUSTER_ID_HEADER: HeaderName = HeaderName::from_static("krita-cluster-id");
 
 /// What the HTTP handlers of one core share.
@@ -131,20 +132,25 @@ impl Gateway {
         if let Some(name) = headers.get(CLUSTER_HEADER) {
             self.admission.check_cluster_name(name.as_bytes())?;
         }
-        let caller = self.admission.authenticate(token(headers).unwrap_or_default(), origin.address).await?;
-        headers.get(CLUSTER_ID_HEADER).map_or(Ok(()), |id| self.check_cluster_id(id.as_bytes()))?;
-        Ok(caller)
+        // This comes first, because a client would blame its token for the rejection by another cluster.
+        self.check_cluster_id(headers)?;
+        self.admission.authenticate(token(headers).unwrap_or_default(), origin.address).await
     }
 
-    /// A standby or a restored cluster can have the name, address and data of another, but not its sessions. It would
-    /// apply a retry again, or settle it as not applied. So it responds as to a session that it has forgotten.
-    fn check_cluster_id(&self, hexadecimal: &[u8]) -> Result<(), Failure> {
+    /// A standby or a restored cluster can have the name, address, certificates and tokens of another, but not its ID.
+    fn check_cluster_id(&self, headers: &HeaderMap) -> Result<(), Failure> {
+        let Some(hexadecimal) = headers.get(CLUSTER_ID_HEADER) else { return Ok(()) };
         let mut id = [0; 16];
         hex::decode_to_slice(hexadecimal, &mut id)
             .map_err(|_| Failure::invalid("Krita-Cluster-Id must be the cluster_id from /v1/cluster"))?;
         if self.management.cluster().ok_or_else(|| self.backend.not_serving())?.record.cluster_id.0 == id {
             return Ok(());
         }
+        if !headers.contains_key(REQUEST_ID_HEADER) {
+            let message = "the node belongs to another cluster than the one that the request is for";
+            return Err(Failure::new(ErrorCode::WrongCluster, message));
+        }
+        // The other cluster may have applied an earlier attempt, so respond as to a session that was forgotten.
         let message =
             "the request ID is another cluster's, which may have applied it; this attempt was not applied";
         Err(Failure { log_time_ms: self.management.log_time_ms(), ..Failure::unknown_outcome(message) })

@@ -36,6 +36,7 @@ pub mod http;
 mod idempotency;
 mod in_flight;
 mod index_listing;
+mod lineage;
 pub mod listener;
 mod lock_listing;
 mod locking;

@@ -142,7 +142,11 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
         if let (Some(peer), Some(remembered)) = (peer, &hello.remembered) {
             self.backend.on_remembered_logs(peer, remembered);
         }
-        if connection.accept(correlation, &self.backend.hello_reply(peer)).is_err() {
+        let lineage = peer.is_none().then(|| crate::lineage::lineage(&self.meta));
+        if connection
+            .accept(correlation, &v1::HelloReply { lineage, ..self.backend.hello_reply(peer) })
+            .is_err()
+        {
             return;
         }
         let (receiver, sender) = connection.split();

@@ -78,6 +78,7 @@ impl PeerHandler for CoreBackend {
             removed: cluster.zip(uuid).is_some_and(|(cluster, uuid)| cluster.state.has_left(uuid)),
             feature_version_max: peer.map_or(0, |_| self.node.config().feature_version_max),
             missing_safeguards: peer.map_or(0, |_| self.node.input().safeguards.missing().0),
+            lineage: None,
         }
     }
 

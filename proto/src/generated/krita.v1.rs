@@ -130,6 +130,22 @@ pub struct HelloReply {
     /// Only between nodes: as in `Hello`.
     #[prost(uint32, tag = "11")]
     pub missing_safeguards: u32,
+    /// Only for clients.
+    #[prost(message, optional, tag = "12")]
+    pub lineage: ::core::option::Option<Lineage>,
+}
+/// Whether a cluster accepts writes, and which cluster it has replaced. Only a primary with complete data names one.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Lineage {
+    /// The cluster is a standby, or was demoted.
+    #[prost(bool, tag = "1")]
+    pub read_only: bool,
+    /// The ID of the primary in whose place this cluster was promoted.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub promoted_from: ::prost::bytes::Bytes,
+    /// The first bytes of the ID of the cluster whose backup was restored into this one.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub restored_from: ::prost::bytes::Bytes,
 }
 /// Identifies a node. The UUID is created with the data directory, so a wiped node is a new node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

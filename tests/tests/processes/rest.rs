@@ -533,6 +533,11 @@ fn unauthenticated_requests_reveal_nothing(nodes: &[Rest]) {
     }
     let elsewhere = nodes[0].call("GET", "/v1/kv/account", &[("Krita-Cluster", "another")], b"");
     assert_error(&elsewhere, 421, "WRONG_CLUSTER");
+    // The token may be valid in the cluster that the request is for.
+    let id = ("Krita-Cluster-Id", "00112233445566778899aabbccddeeff");
+    assert_error(&nodes[0].with_token("krita_wrong").put("/v1/kv/account", &[id], b""), 421, "WRONG_CLUSTER");
+    let retry = [id, ("Krita-Request-Id", "session=1, sequence=1")];
+    assert_error(&nodes[0].put("/v1/kv/account", &retry, b""), 520, "UNKNOWN_OUTCOME");
 }
 
 fn cluster_shards_and_nodes_are_listed(nodes: &[Rest]) {

@@ -12,6 +12,7 @@ use super::bodies::cluster::{Cluster, Gossip, Member, MemberDetails, MemberStatu
 use super::{RestResult, response};
 use crate::gateway::Gateway;
 use crate::idempotency;
+use crate::lineage::lineage;
 use crate::monitoring::{MEMBER_TIMEOUT, member_status, own_status};
 
 /// The status that a member has reported, or why it did not respond.
@@ -62,7 +63,8 @@ impl MemberReport {
 pub(crate) async fn cluster(gateway: &Rc<Gateway>) -> RestResult {
     let status = gateway.execute_as_node(&v1::ClusterStatus {}).await?;
     let hash_tags = idempotency::tag_phase(gateway) == TagPhase::On;
-    Ok(response::ok(&Cluster::from_wire(&status, gateway.slice_count()?, hash_tags)))
+    let lineage = lineage(gateway.meta());
+    Ok(response::ok(&Cluster::from_wire(&status, &lineage, gateway.slice_count()?, hash_tags)))
 }
 
 /// `GET /v1/shards`.

@@ -47,7 +47,7 @@ mod batch;
 mod bodies;
 mod changes;
 mod compaction;
-mod conditions;
+pub(crate) mod conditions;
 pub(super) mod console;
 mod contention_routes;
 pub(super) mod cors;
@@ -181,7 +181,9 @@ pub(crate) async fn serve(gateway: Rc<Gateway>, request: Request<IncomingBody>) 
         }
         None => !matches!(response.status(), StatusCode::PAYLOAD_TOO_LARGE | StatusCode::REQUEST_TIMEOUT),
     };
-    if !is_read && head.version < Version::HTTP_2 {
+    // A load balancer may lead the client's next connection to the right cluster.
+    let is_misdirected = response.status() == StatusCode::MISDIRECTED_REQUEST;
+    if (!is_read || is_misdirected) && head.version < Version::HTTP_2 {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
     response

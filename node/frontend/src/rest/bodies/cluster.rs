@@ -25,6 +25,18 @@ pub(crate) struct Cluster<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "bool")]
     hash_tags: Option<bool>,
+    /// True for a standby or a demoted cluster, and otherwise absent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "bool")]
+    read_only: Option<bool>,
+    /// For a primary that was a standby: the cluster_id of the primary that it has replaced.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    promoted_from: Option<String>,
+    /// For a primary whose restore has finished: the start of the cluster_id of the backup's cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    restored_from: Option<String>,
     members: Vec<ClusterMember<'a>>,
 }
 
@@ -37,7 +49,13 @@ struct ClusterMember<'a> {
 }
 
 impl<'a> Cluster<'a> {
-    pub(crate) fn from_wire(status: &'a v1::ClusterStatusReply, slices: u32, hash_tags: bool) -> Self {
+    pub(crate) fn from_wire(
+        status: &'a v1::ClusterStatusReply,
+        lineage: &v1::Lineage,
+        slices: u32,
+        hash_tags: bool,
+    ) -> Self {
+        let predecessor = |id: &[u8]| (!id.is_empty()).then(|| hex::encode(id));
         let members = status.members.iter().map(|member| ClusterMember {
             node_number: member.node_number,
             node_id: &member.node_id,
@@ -52,6 +70,9 @@ impl<'a> Cluster<'a> {
             slices,
             feature_version: Some(status.feature_version),
             hash_tags: Some(hash_tags),
+            read_only: lineage.read_only.then_some(true),
+            promoted_from: predecessor(&lineage.promoted_from),
+            restored_from: predecessor(&lineage.restored_from),
             members: members.collect(),
         }
     }
