@@ -58,6 +58,8 @@ type request struct {
 	stream    bool          // the caller reads the response's body
 	probe     bool          // asks about the node itself, and takes no timeout
 
+	anyCluster bool // has no cluster ID
+
 	header  http.Header // further headers
 	untimed bool        // the route may reject timeout_ms
 	raw     bool        // the application interprets the response, which may be stale
@@ -76,6 +78,8 @@ type call struct {
 	failed string      // the last node that may have caused a failure
 	token  *credential // of the last attempt
 	sentAt time.Time   // of the last attempt
+
+	cluster string // the ID that the last attempt was for
 
 	expiresAt      time.Time // from when nodes reject the last attempt
 	abandonedUntil time.Time // the same for the last attempt with an unknown outcome
@@ -204,7 +208,9 @@ func (c *call) attempt(ctx context.Context) (*response, *Error) {
 	}
 	if !c.uncertain() {
 		// An uncertain write keeps its token, because its record belongs to that token's name.
-		c.token = cmp.Or(c.as, c.client.tokens.current())
+		c.token, c.cluster = cmp.Or(c.as, c.client.tokens.current()), c.client.clusterID()
+	} else if c.cluster != c.client.clusterID() {
+		return nil, errorf(ErrOutcomeUnknown, "it was sent to a cluster that has since been replaced")
 	} else if elapsed(c.uncertainSince) > maxUncertainty {
 		return nil, errorf(ErrOutcomeUnknown, "the cluster may no longer remember it")
 	}
@@ -215,6 +221,9 @@ func (c *call) attempt(ctx context.Context) (*response, *Error) {
 	resp, e := c.exchange(ctx)
 	if c.only == "" && (e == nil || e.Code == ErrNotFound || e.Outcome == OutcomeNeverApplied) {
 		c.client.nodes.served(c.node, c.waitUntil.IsZero() && time.Since(c.sentAt) > slowResponse)
+	}
+	if e != nil && c.only == "" && (e.ReadOnly || e.Code == errWrongCluster) {
+		c.client.suspectReplacement()
 	}
 	if e == nil || !e.Retry {
 		shown = served

@@ -19,6 +19,7 @@ type Client struct {
 	pool      *http.Transport
 	transport http.RoundTripper // pool, with the application's middleware
 	tokens    *tokenSource
+	binding   binding
 	nodes     *nodeList
 	throttle  *throttle
 	puts      *putBatcher // nil with middleware or a hook, which must see the context of each put
@@ -60,7 +61,6 @@ func Connect(ctx context.Context, config Config) (*Client, error) {
 	defer cancel()
 	var err error
 	if c.tokens, err = newTokenSource(ctx, config); err == nil {
-		// Every later request names the cluster, because an address may pass to another one.
 		c.config.ClusterName, err = c.discover(ctx)
 	}
 	if err != nil {
@@ -121,16 +121,10 @@ func (c *Client) cleanUp(req request) {
 	})
 }
 
-type clusterReply struct {
-	Name     string `json:"cluster_name"`
-	Feature  int    `json:"feature_version"`
-	HashTags bool   `json:"hash_tags"`
-	Members  []struct{ Address string }
-}
-
 // discover learns the cluster's members, and returns its name.
 func (c *Client) discover(ctx context.Context) (string, error) {
 	var cluster clusterReply
+	previous := c.clusterID()
 	resp, err := c.send(ctx, request{method: http.MethodGet, path: "/v1/cluster", into: &cluster, probe: true})
 	if err != nil {
 		return "", err
@@ -138,15 +132,14 @@ func (c *Client) discover(ctx context.Context) (string, error) {
 	if cluster.Name == "" {
 		return "", errorf(ErrConfiguration, "%s is not a Krita node", resp.node)
 	}
-	c.anchors.Store(cluster.HashTags && cluster.Feature >= anchorFeature)
-	if !c.config.DisableDiscovery {
-		var members []string
-		for _, member := range cluster.Members {
-			if node, err := memberURL(member.Address, resp.node); err == nil {
-				members = append(members, node)
-			}
+	if cluster.node = resp.node; previous == "" {
+		if cluster, err = c.firstCluster(ctx, cluster); err != nil {
+			return "", err
 		}
-		c.nodes.learn(members)
+	}
+	c.adopt(previous, cluster)
+	if cluster.ReadOnly && previous != "" {
+		c.suspectReplacement()
 	}
 	c.identify(ctx, c.tokens.current())
 	return cluster.Name, nil

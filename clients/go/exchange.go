@@ -78,10 +78,8 @@ func (c *call) exchange(ctx context.Context) (*response, *Error) {
 	}
 	if err == nil {
 		resp.header = head.Header
-		c.client.floor.learn(head.Header, floor)
-		c.client.clock.learn(head.Header)
-		if hint := head.Header.Get("Krita-Leader"); hint != "" {
-			c.client.routes.learn(hint, c.node)
+		if !c.anyCluster && head.StatusCode != http.StatusMisdirectedRequest && c.cluster == c.client.clusterID() {
+			c.learn(head.Header, floor)
 		}
 		if c.stream && head.StatusCode == http.StatusOK {
 			resp.stream = &stream{body: head.Body, abort: abort}
@@ -100,6 +98,15 @@ func (c *call) exchange(ctx context.Context) (*response, *Error) {
 	}
 	resp.status = head.StatusCode
 	return resp, c.interpret(head.StatusCode, resp)
+}
+
+// learn takes the reports in a response of the client's own cluster.
+func (c *call) learn(h http.Header, sentFloor uint64) {
+	c.client.floor.learn(h, sentFloor)
+	c.client.clock.learn(h)
+	if hint := h.Get("Krita-Leader"); hint != "" {
+		c.client.routes.learn(hint, c.node)
+	}
 }
 
 // interpret decodes a response, and rejects a stale read.
@@ -154,6 +161,9 @@ func (c *call) setHeaders(h http.Header, limit time.Duration) (floor uint64) {
 	}
 	if name := c.client.config.ClusterName; name != "" {
 		h.Set("Krita-Cluster", name)
+	}
+	if c.cluster != "" && !c.anyCluster {
+		h.Set("Krita-Cluster-Id", c.cluster)
 	}
 	if config := &c.client.config; c.route != "" && (!config.DisableDiscovery || len(config.Nodes) > 1) {
 		h.Set("Krita-Routing", "node")
@@ -210,8 +220,13 @@ func (c *call) decode(status int, body []byte) *Error {
 		var r result
 		if json.Unmarshal(body, &r) == nil && r.Error != nil && r.Error.Name != "" {
 			e := r.Error.decode(status)
-			// Once the cluster has been found, another one at some address is only an outage of that node.
-			e.Retry = e.Retry || e.Code == errWrongCluster && !c.probe
+			// Once the cluster has been found, another one at some address is only an outage of that node. A node of
+			// release 0.4.0 rejects the cluster's ID as an unknown outcome, which a read cannot have.
+			isForeign := e.Code == errWrongCluster && (!c.probe || c.cluster != "")
+			if isForeign || e.Code == ErrOutcomeUnknown && !e.Retry && c.cluster != "" {
+				c.client.nodes.markDown(c.node)
+				e.Retry = isForeign || !c.mayWrite()
+			}
 			return e
 		}
 	}

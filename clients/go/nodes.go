@@ -99,6 +99,37 @@ func (n *nodeList) learn(members []string) {
 	n.nodes = nodes
 }
 
+// forgetAllBut drops what is known about the previous cluster's nodes. The next cluster has responded at seed.
+func (n *nodeList) forgetAllBut(seed string) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.nodes = newNodeList(n.seeds).nodes
+	if it := n.find(seed); it != nil {
+		it.health = responding
+	}
+}
+
+// addresses returns those that may get the token, and of them the seeds and the members that have ever responded.
+func (n *nodeList) addresses() (known, used []string) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	for _, it := range n.nodes {
+		if it.health != unreached {
+			used = append(used, it.url)
+		}
+		if it.health != unreached || !it.doubtful {
+			known = append(known, it.url)
+		}
+	}
+	return known, used
+}
+
+func (n *nodeList) anyReady() bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return slices.ContainsFunc(n.nodes, func(it *node) bool { return it.health == ready })
+}
+
 func (n *nodeList) startProbing(probe func(url string)) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -182,6 +213,10 @@ func (c *Client) probe(ctx context.Context, url string) {
 		c.nodes.served(url, false)
 	default:
 		c.nodes.markDown(url)
+		// Calls prefer the members, even if those are all down, so only a probe may meet the successor at a seed.
+		if e != nil && e.Code == errWrongCluster && !c.nodes.anyReady() {
+			c.suspectReplacement()
+		}
 	}
 }
 

@@ -67,6 +67,12 @@ func (t *routeTable) learn(hint, sender string) {
 	t.routes = slices.Insert(t.routes, t.firstReaching(first), route{first, last, node})
 }
 
+func (t *routeTable) clear() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.routes = nil
+}
+
 func (t *routeTable) firstReaching(position uint64) int {
 	i, _ := slices.BinarySearchFunc(t.routes, position, func(r route, p uint64) int { return cmp.Compare(r.last, p) })
 	return i

@@ -165,6 +165,9 @@ func (w *Watch) receive() *Error {
 	}
 	var name string
 	for w.lines.Scan() {
+		if w.call.cluster != w.client.clusterID() {
+			return errorf(ErrUnavailable, "the cluster of %s has been replaced", w.call.node)
+		}
 		field, value, _ := bytes.Cut(w.lines.Bytes(), []byte(":"))
 		switch string(field) {
 		case "event":

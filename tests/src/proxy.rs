@@ -46,7 +46,19 @@ struct State {
     losing: Option<Messages>,
     /// The sockets whose input is being discarded.
     broken: Vec<TcpStream>,
+    /// The ports that new connections take in turn instead of their node's, and the connections since they were set.
+    backends: Vec<u16>,
+    balanced: Vec<TcpStream>,
     is_stopped: bool,
+}
+
+impl State {
+    /// Returns the next backend for a connection, if there are any.
+    fn balance(&mut self, client: &TcpStream) -> io::Result<Option<u16>> {
+        let Some(turn) = self.balanced.len().checked_rem(self.backends.len()) else { return Ok(None) };
+        self.balanced.push(client.try_clone()?);
+        Ok(Some(self.backends[turn]))
+    }
 }
 
 impl Proxy {
@@ -69,6 +81,15 @@ impl Proxy {
     /// The port that leads to a node.
     pub fn port(&self, node: u16) -> u16 {
         self.base_port + node - 1
+    }
+
+    /// Acts as a load balancer for these ports from now on, and closes the connections that it has balanced before.
+    pub fn lead_to(&self, ports: &[u16]) {
+        let mut state = lock(&self.state);
+        state.backends = ports.to_vec();
+        for socket in state.balanced.drain(..) {
+            drop(socket.shutdown(Shutdown::Both));
+        }
     }
 
     /// Discards these messages, until [`Proxy::heal`].
@@ -106,7 +127,8 @@ fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
 }
 
 fn relay(client: &TcpStream, port: u16, spares_native: bool, state: &Mutex<State>) -> io::Result<()> {
-    let node = TcpStream::connect(("127.0.0.1", port))?;
+    let backend = lock(state).balance(client)?;
+    let node = TcpStream::connect(("127.0.0.1", backend.unwrap_or(port)))?;
     // The first message of TLS names the protocol in plain text.
     let mut hello = [0; 4096];
     let length = client.peek(&mut hello)?;

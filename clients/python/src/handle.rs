@@ -64,7 +64,7 @@ impl Handle {
             if let Ok(parents) = connection.client() {
                 // The seed nodes may have left the cluster, so also use the members that the parent process has
                 // discovered.
-                options.nodes = parents.known_nodes();
+                parents.pass_cluster_to(&mut options);
             }
             *connection = new_connection(py, options)?;
         }

@@ -224,12 +224,6 @@ impl Cluster {
         }
     }
 
-    /// Returns which nodes may receive a request for the cluster's metadata. A seed node always may, even if it belongs
-    /// to a re-created cluster that this client has not noticed yet.
-    fn admin_recipient(&self, target: &Target) -> Recipient {
-        if self.is_seed(&target.address) { Recipient::Address } else { self.any_node() }
-    }
-
     /// Reads the cluster metadata through any node.
     pub(crate) async fn read_cluster(
         &self,
@@ -247,10 +241,10 @@ impl Cluster {
     pub(crate) async fn events(&self, after: u64, limit: Duration, timeout: Duration) -> Result<Events> {
         let request = Request::NodeStatus(v1::NodeStatus { events_after: Some(after), ..Default::default() });
         let (began, mut best, mut error) = (Instant::now(), None::<Events>, None);
+        let recipient = self.bound_recipient().await?;
         let last_id = |list: &v1::EventList| list.events.last().map(|event| event.id);
         for target in self.informants() {
-            let result =
-                self.send_tracked(&target, &self.admin_recipient(&target), request.clone(), limit).await;
+            let result = self.send_tracked(&target, &recipient, request.clone(), limit).await;
             match result.map_err(|node_failure| node_failure.error) {
                 Ok(Response::NodeStatus(status)) => match status.events {
                     Some(list) => {
@@ -285,12 +279,13 @@ impl Cluster {
         timeout: Duration,
     ) -> Result<Response> {
         let mut round = Round::begin(timeout);
+        let recipient = self.bound_recipient().await?;
         loop {
             let targets = self.informants();
             for target in &targets {
                 let Some(limit) = round.node_limit(targets.len()) else { break };
                 request.set_timeout_ms(server_timeout_ms(milliseconds(limit)));
-                match self.send_tracked(target, &self.admin_recipient(target), request.clone(), limit).await {
+                match self.send_tracked(target, &recipient, request.clone(), limit).await {
                     Ok(response) => return Ok(response),
                     Err(node_failure) => round.record(node_failure),
                 }
@@ -313,13 +308,14 @@ impl Cluster {
         };
         let unknown = |message| Error::new(ErrorCode::UnknownOutcome, message);
         let (mut round, mut attempts) = (Round::begin(timeout), self.begin_change(change));
+        // All attempts go to one cluster, because a successor would not recognize the change's id.
+        let recipient = self.bound_recipient().await?;
         let failure = 'rounds: loop {
             let mut failed = None;
             let targets = self.informants();
             for target in &targets {
                 let Some(limit) = round.node_limit(targets.len()) else { break };
                 let request = attempts.request(server_timeout_ms(milliseconds(limit)));
-                let recipient = self.admin_recipient(target);
                 let node_failure = match self.send_tracked(target, &recipient, request, limit).await {
                     Ok(Response::ClusterChange(reply)) => return Ok(reply),
                     Ok(other) => return Err(unexpected(&other)),

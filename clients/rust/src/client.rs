@@ -99,6 +99,13 @@ impl Client {
         self.cluster.known_nodes()
     }
 
+    /// Makes `options` lead to this client's cluster, also through the members that it has discovered. Never blocks, so
+    /// a forked child may call it on its parent's client.
+    #[doc(hidden)]
+    pub fn pass_cluster_to(&self, options: &mut Options) {
+        self.cluster.pass_to(options);
+    }
+
     /// Returns a client that shares this one's connections but has a different default timeout.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {

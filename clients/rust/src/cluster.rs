@@ -9,6 +9,7 @@ mod any_node;
 pub(crate) mod bundles;
 pub(crate) mod fan_out;
 mod greeting;
+mod identity;
 pub(crate) mod map;
 mod nearest;
 pub(crate) mod outage;
@@ -25,6 +26,7 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use self::identity::Binding;
 use self::nearest::Nearest;
 pub(crate) use self::parallel::in_parallel;
 use self::routing::{OnMismatch, Recipient, connection_timed_out};
@@ -53,7 +55,7 @@ pub(crate) use crate::transport::server_timeout_ms;
 use crate::transport::{AttemptTimeout, Connector};
 use crate::unresolved::{Clocks, UnresolvedWrite, UnresolvedWrites};
 use crate::{KeyPlacement, v1};
-use krita_proto::error::ErrorCode;
+use krita_proto::error::{ErrorCode, says_read_only};
 use krita_proto::ring::Ring;
 use krita_proto::routing::TIMEOUT_MS_MAX;
 
@@ -78,6 +80,8 @@ pub(crate) struct Cluster {
     throttle: Throttle,
     /// Serializes refreshes of the shard map. Callers that waited for a refresh share its result.
     refreshing: tokio::sync::Mutex<Refreshed>,
+    /// Serializes the searches for the cluster's successor.
+    searching: tokio::sync::Mutex<()>,
     /// Notified when a write ends, which may free a slot in its session's window.
     write_ended: Notify,
     /// Wakes the background task that refreshes the shard map.
@@ -99,6 +103,7 @@ struct Refreshed {
 }
 
 struct State {
+    binding: Binding,
     topology: Option<Topology>,
     reachability: Reachability,
     nearest: Nearest,
@@ -124,6 +129,7 @@ impl Cluster {
         }
         let connector = Connector::new(&options)?;
         let state = State {
+            binding: Binding::new(options.cluster_id.clone()),
             topology: None,
             reachability: Reachability::default(),
             nearest: Nearest::default(),
@@ -146,6 +152,7 @@ impl Cluster {
             state: Mutex::new(state),
             throttle: Throttle::new(),
             refreshing: tokio::sync::Mutex::default(),
+            searching: tokio::sync::Mutex::default(),
             write_ended: Notify::new(),
             refresh_requested: Arc::default(),
         })
@@ -201,11 +208,6 @@ impl Cluster {
         let has_second =
             |map: &Topology| map.has_second_replica(request.route().shard(map.ring(), slice), now);
         self.state().topology.as_ref().is_some_and(has_second)
-    }
-
-    /// The cluster's id, if it is known.
-    pub(crate) fn id(&self) -> Option<Bytes> {
-        self.state().topology.as_ref().map(|topology| topology.cluster_id().clone())
     }
 
     /// Drops all connections after a suspend. The nodes have closed them, but this machine has not noticed.
@@ -301,7 +303,7 @@ impl Cluster {
         cluster_id: &Option<Bytes>,
     ) -> Error {
         match (error, ticket) {
-            // Record the write only if the cluster is still the same. A re-created cluster could not resolve it.
+            // Record the write only if the cluster is still the same. Its successor could not resolve it.
             (Error::UnknownOutcome(detail), Some(open)) if self.id() == *cluster_id => {
                 let mut state = self.state();
                 let id = state.sessions.request_id(&open.ticket);
@@ -348,7 +350,7 @@ impl Cluster {
             let (mut target, permit) = self.admit(call, slice, avoid, request, tickets).await?;
             let now = self.now();
             if self.id() != cluster_id {
-                // The cluster was re-created, so the request's shard no longer exists.
+                // The successor has other shards, and does not know the earlier attempts.
                 return Err(call.abort(now));
             }
             let attempt_ms = self.attempt_ms(call, slice, request, bytes, now);
@@ -501,6 +503,9 @@ impl Cluster {
 
     /// Learns the log time and the leader from a server's error.
     fn record_refusal(&self, error: &ServerError) {
+        if says_read_only(error.code, &error.message.message) {
+            self.suspect_replacement();
+        }
         let now = self.now();
         let mut state = self.state();
         if error.message.log_time_ms != 0 {

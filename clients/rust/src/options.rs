@@ -44,6 +44,9 @@ pub struct Options {
     pub client_name: String,
     /// The token's file, and the token that it had at first.
     token_file: Option<(PathBuf, String)>,
+    /// The cluster to which the client is bound from the start.
+    #[cfg(feature = "tokio")]
+    pub(crate) cluster_id: Option<bytes::Bytes>,
     #[cfg(feature = "tokio")]
     pub(crate) token_callback: Option<crate::token::TokenCallback>,
     #[cfg(feature = "tokio")]
@@ -70,6 +73,8 @@ impl Options {
             nodes: nodes.into_iter().map(Into::into).collect(),
             token: String::new(),
             token_file: None,
+            #[cfg(feature = "tokio")]
+            cluster_id: None,
             #[cfg(feature = "tokio")]
             token_callback: None,
             security: Security::Tls { ca_pem: Vec::new() },

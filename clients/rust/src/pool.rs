@@ -59,6 +59,11 @@ impl Pool {
         self.link_in(address, core, 0).await
     }
 
+    /// Opens a connection that is not part of the pool.
+    pub(crate) async fn unshared_link(&self, address: &str) -> Result<Link> {
+        self.connector.connect(address, None, &mut false).await
+    }
+
     /// Returns the first connection for long polls that has a free slot, and that slot.
     pub(crate) async fn poll_link(&self, address: &str, core: Option<u16>) -> Result<(Arc<Link>, PollSlot)> {
         for lane in 1..=POLL_LANES_MAX {

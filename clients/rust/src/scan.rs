@@ -302,7 +302,7 @@ impl Scan {
         };
         let (part, reply) = fetched.unwrap_or_else(|failure| std::panic::resume_unwind(failure.into_panic()));
         if self.cluster.id() != self.cluster_id {
-            let message = "the cluster was re-created during the scan: restart the scan";
+            let message = "the cluster was replaced during the scan: restart the scan";
             return Err(Error::new(ErrorCode::Unavailable, message));
         }
         self.versions = OnceLock::new();

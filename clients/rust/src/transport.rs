@@ -18,6 +18,7 @@ use bytes::{Buf, Bytes};
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::TIMEOUT_MS_MAX;
 use krita_proto::trace_context::TraceContext;
+use krita_proto::v1::{HelloReply, Lineage};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::AbortHandle;
@@ -35,7 +36,6 @@ use crate::resolver::Resolver;
 use crate::tls::tls_configuration;
 use crate::token::TokenSource;
 use crate::traceparent::TraceSource;
-use crate::v1;
 
 /// The capacity of a connection's request queue. Further callers wait for a free slot.
 const QUEUE_MAX: usize = 256;
@@ -114,6 +114,8 @@ pub(crate) struct Link {
     /// The cluster id from the handshake. It is empty if the node has not joined a cluster, and `None` if the node
     /// reported no identity.
     cluster_id: Option<Bytes>,
+    /// That cluster's lineage at the time of the handshake.
+    lineage: Lineage,
     /// The node's number in that cluster, if it has one and reported it.
     node_number: Option<u32>,
     /// The token of the handshake, and its source.
@@ -180,9 +182,9 @@ impl Shared {
     }
 }
 
-/// How long the client believes a handshake that reported no cluster id. After that, the node may have joined a
-/// cluster.
-const UNJOINED_TRUST_MS: u64 = 100;
+/// How long the client believes a handshake that did not report its cluster's id. After that, the address may lead to
+/// a member.
+const MISMATCH_TRUST_MS: u64 = 100;
 
 /// Opens connections to one cluster.
 pub(crate) struct Connector {
@@ -309,14 +311,14 @@ async fn greet(
     connection: &mut Connection,
     address: &str,
     is_tls: bool,
-) -> Result<v1::HelloReply> {
+) -> Result<HelloReply> {
     let broken =
         |error: std::io::Error| unreachable_node(address, format!("the handshake was interrupted: {error}"));
     stream.write_all_buf(connection.outgoing()).await.map_err(broken)?;
     stream.flush().await.map_err(broken)?;
     loop {
         match connection.next_wire_event() {
-            Ok(Some(Event::Ready(reply))) => return Ok(reply.into()),
+            Ok(Some(Event::Ready(reply))) => return Ok(reply),
             Ok(Some(Event::Answer { .. })) => {
                 return Err(misconfigured(
                     address,
@@ -347,7 +349,7 @@ async fn greet(
 }
 
 impl Link {
-    fn start(stream: Box<dyn Stream>, connection: Connection, hello: &v1::HelloReply) -> Self {
+    fn start(stream: Box<dyn Stream>, connection: Connection, hello: &HelloReply) -> Self {
         let (sender, receiver) = mpsc::channel(QUEUE_MAX);
         let shared = Arc::new(Shared::new());
         let driver = Driver {
@@ -365,7 +367,19 @@ impl Link {
         let node_number = hello.node.as_ref().map(|node| node.node_number).filter(|number| *number != 0);
         let (poll_slots, log_time_ms) = (Arc::new(Semaphore::new(IN_FLIGHT_MAX)), hello.log_time_ms.into());
         let (token, trace_source) = (None, TraceSource::default());
-        Self { sender, shared, task, poll_slots, log_time_ms, cluster_id, node_number, token, trace_source }
+        let lineage = hello.lineage.clone().unwrap_or_default();
+        Self {
+            sender,
+            shared,
+            task,
+            poll_slots,
+            log_time_ms,
+            cluster_id,
+            lineage,
+            node_number,
+            token,
+            trace_source,
+        }
     }
 
     /// Whether requests may be sent on this connection.
@@ -377,6 +391,11 @@ impl Link {
     /// Whether the node belongs to this cluster, or reported no identity. A different cluster may have the same name.
     pub(crate) fn is_of(&self, cluster_id: &Bytes) -> bool {
         self.cluster_id.as_ref().is_none_or(|own| own == cluster_id)
+    }
+
+    /// The ID and the lineage of the node's cluster, if it has reported one.
+    pub(crate) fn cluster(&self) -> Option<(Bytes, Lineage)> {
+        Some((self.cluster_id.clone().filter(|id| !id.is_empty())?, self.lineage.clone()))
     }
 
     /// The node's number, if it reported one in the handshake.
@@ -478,8 +497,14 @@ impl Link {
 
     /// Closes a connection that was opened before the node joined a cluster, because it may have joined one since.
     pub(crate) fn close_if_unjoined(&self) {
-        let is_unjoined = self.cluster_id.as_ref().is_some_and(Bytes::is_empty);
-        if is_unjoined && self.shared.elapsed_ms() >= UNJOINED_TRUST_MS {
+        if self.cluster_id.as_ref().is_some_and(Bytes::is_empty) {
+            self.close_unless_new();
+        }
+    }
+
+    /// Closes a connection that does not lead to the client's cluster, because the next one to its address may.
+    pub(crate) fn close_unless_new(&self) {
+        if self.shared.elapsed_ms() >= MISMATCH_TRUST_MS {
             self.close();
         }
     }
@@ -691,7 +716,7 @@ mod tests {
         connection.received(hello.len());
         assert!(matches!(connection.next_wire_event(), Ok(Some(Event::Ready(_)))));
         let (near, far) = tokio::io::duplex(CHUNK_BYTES);
-        (Link::start(Box::new(near), connection, &v1::HelloReply::default()), far)
+        (Link::start(Box::new(near), connection, &HelloReply::default()), far)
     }
 
     fn attempt_timeout(idle_ms: u64, deadline_ms: u64) -> AttemptTimeout {

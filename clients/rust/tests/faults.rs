@@ -333,13 +333,15 @@ async fn token_rotation_is_not_retried() {
 #[tokio::test]
 async fn scan_of_a_recreated_cluster_is_complete() {
     let cluster = Fake::start(3, 1).await;
+    cluster.world().cluster_id = "lost".into();
     let client = cluster.client().await;
     for key in 0..20 {
         client.put(format!("key{key}"), "v").await.unwrap();
     }
     {
         let mut world = cluster.world();
-        (world.cluster_id, world.shard_count) = ("restored".into(), 8);
+        world.restore();
+        world.shard_count = 8;
     }
     client.cluster_status().await.unwrap();
     let mut scan = client.scan(ScanOptions::default());
@@ -355,13 +357,15 @@ async fn scan_of_a_recreated_cluster_is_complete() {
 #[tokio::test]
 async fn scan_during_cluster_recreation_fails_or_is_complete() {
     let cluster = Fake::start(3, 1).await;
+    cluster.world().cluster_id = "lost".into();
     let client = cluster.client().await;
     for key in 0..20 {
         client.put(format!("key{key}"), "v").await.unwrap();
     }
     {
         let mut world = cluster.world();
-        (world.cluster_id, world.shard_count) = ("restored".into(), 8);
+        world.restore();
+        world.shard_count = 8;
         world.faults.push_back(Fault::Close);
     }
     let mut found = Vec::new();

@@ -1,10 +1,12 @@
 // Sends requests to the cluster: discovery, failover, time limits, the retries of reads, and closing. Every feature
 // of the client is built on this class and on the Writer.
 
+import { type Answer, Binding, MISDIRECTED, answerOf, idHeader, memberUrls } from './binding.js';
 import { Call, type CallOptions, isShed } from './call.js';
 import { type Timer, clock } from './clock.js';
 import { type Data, milliseconds } from './data.js';
 import {
+  AccessError,
   ClientClosed,
   ConfigurationError,
   DeadlineExceeded,
@@ -17,10 +19,10 @@ import {
 } from './errors.js';
 import { VersionFloor } from './floor.js';
 import { Nearest } from './nearest.js';
-import { Nodes, baseUrl } from './nodes.js';
+import { Nodes } from './nodes.js';
 import { OptionChecker } from './options.js';
 import { type Hash, Routes } from './routes.js';
-import { type LaneName, type Load, Throttle } from './throttle.js';
+import { type LaneName, type Load, Throttle, loadOf } from './throttle.js';
 import { type TokenSettings, Tokens } from './tokens.js';
 import { type TraceSource, traceHeaders } from './tracing.js';
 import type { Exchange, HttpResponse, Transport, Wire } from './transport.js';
@@ -129,6 +131,7 @@ export class Cluster {
   acceptsAnchors = false;
   readonly #nodes: Nodes;
   readonly #seeds: string[];
+  readonly #binding: Binding;
   readonly #nearest = new Nearest(
     (node) => this.#isReady(node),
     (node) => this.#isMember(node),
@@ -158,6 +161,7 @@ export class Cluster {
     this.options = new OptionChecker(settings);
     this.#nodes = new Nodes(nodes, (node) => this.#isReady(node));
     this.#seeds = nodes;
+    this.#binding = new Binding(nodes, this.#nodes, this.#ask.bind(this), this.#use.bind(this));
     this.#discovers = discover;
     this.#tokens = new Tokens(
       settings,
@@ -173,6 +177,11 @@ export class Cluster {
   /** Aborts when `close` is called. It ends waits; other calls get time to finish. */
   get closing(): AbortSignal {
     return this.#closing.signal;
+  }
+
+  /** The ID of the cluster that the client uses now. */
+  get id(): string | undefined {
+    return this.#binding.id;
   }
 
   /** Whose idempotency keys a request would use now. */
@@ -298,7 +307,7 @@ export class Cluster {
   /** Makes one attempt to open a stream. The result reads a part of the body, and fails after `silenceMs`. */
   async stream(call: Call, request: Request, silenceMs: number) {
     if (!this.#isGreeted()) await this.#greet(call);
-    const { node, exchange, limitMs, authorization } = this.#start(call, request);
+    const { node, exchange, limitMs, authorization, clusterId } = this.#start(call, request);
     // If the token ends a stream, the attempt to reopen that stream replaces it.
     const retryIfRotated = (error: Error) =>
       this.#tokens.mayReplace(error) ? new UnavailableError('the token has ended', { cause: error }) : error;
@@ -310,13 +319,19 @@ export class Cluster {
       throw await this.#tokens.retryIfRotated(call, rejection, authorization);
     }
     this.floor.learn(head, 0);
-    const chunk = (reading: Call) =>
-      this.#await(reading, node, exchange, head.chunk(), Math.min(silenceMs, reading.remainingMs + GRACE_MS));
+    const chunk = async (reading: Call) => {
+      const waitMs = Math.min(silenceMs, reading.remainingMs + GRACE_MS);
+      const bytes = await this.#await(reading, node, exchange, head.chunk(), waitMs);
+      if (clusterId === this.id) return bytes;
+      exchange.cancel();
+      throw new UnavailableError(`the cluster of ${node} has been replaced`);
+    };
     return { node, chunk, retryIfRotated, cancel: () => exchange.cancel() };
   }
 
   /** Prefers another node if `error` may be the fault of `node`, for example because it is cut off. */
   blame(node: string, error: unknown): void {
+    if (error instanceof AccessError && error.readOnly) this.#binding.suspectReplacement();
     if (error instanceof RateLimited || !(error instanceof UnavailableError) || error.contended) return;
     // Another node would need new connections, and would forward the request to the same leader. It may be below a
     // limit, though, such as that on long polls.
@@ -371,29 +386,47 @@ export class Cluster {
   async #discover(): Promise<void> {
     if (this.#tokens.isMissing) await this.#tokens.load();
     const call = new Call(Math.max(ATTEMPT_MS_MIN, this.timeoutMs), [this.#closed.signal]);
+    const previous = this.id;
     const reply = await this.#exchange(call, { method: 'GET', path: '/v1/cluster', untimed: true });
-    const cluster = reply.json<Partial<Wire['Cluster']>>();
-    const { cluster_name: name, log_time_ms: logTimeMs, members } = cluster;
-    if (!name || logTimeMs === undefined || !members) throw new ConfigurationError(`${reply.node} is not a Krita node`);
-    // A discovered address may belong to another cluster by the time it is used.
-    this.#headers['krita-cluster'] = name;
-    this.logTimeMs = logTimeMs;
-    if (this.#discovers) this.#nodes.learn(members.map((member) => member.address));
-    this.#routes?.learnMembers(members.map(({ address }) => baseUrl(address, reply.node.startsWith('http:'))));
+    const answer = answerOf(reply);
+    if (!answer) throw new ConfigurationError(`${reply.node} is not a Krita node`);
+    this.#binding.adopt(previous, previous === undefined ? await this.#binding.firstCluster(answer) : answer);
+    if (answer.read_only && previous !== undefined) this.#binding.suspectReplacement();
+  }
+
+  #use(cluster: Answer, isNew: boolean): void {
+    if (isNew) {
+      this.#nodes.forgetAllBut(cluster.node);
+      this.#routes?.clear();
+    }
+    this.#headers['krita-cluster'] = cluster.cluster_name;
+    this.logTimeMs = cluster.log_time_ms;
+    if (this.#discovers) this.#nodes.learn(cluster.members.map((member) => member.address));
+    this.#routes?.learnMembers(memberUrls(cluster));
     this.acceptsAnchors = cluster.hash_tags === true && (cluster.feature_version ?? 0) >= ANCHOR_FEATURE;
     this.#greetedAt = clock.now();
   }
 
+  async #ask(node: string, id?: string): Promise<Answer | undefined> {
+    const reply = await this.#probe(node, '/v1/cluster', this.#credentials(id));
+    return reply && answerOf(reply);
+  }
+
+  /** The headers that name a cluster, and the token. */
+  #credentials(id: string | undefined): Record<string, string> {
+    return { ...this.#headers, ...idHeader(id), ...this.#tokens.headers };
+  }
+
   /** Probes a node. An impaired node still serves requests, and reports its state only at `/readyz`. */
   async #isReady(node: string): Promise<boolean> {
-    const reply = await this.#probe(node, '/readyz', {});
+    const reply = await this.#probe(node, '/readyz', idHeader(this.id));
     // A proxy may not pass this path on, which is no fault of its node.
-    return reply !== undefined && reply.head.status < 500;
+    return reply !== undefined && reply.head.status < 500 && reply.head.status !== MISDIRECTED;
   }
 
   async #isMember(node: string): Promise<boolean> {
     if (this.#nodes.isDoubtful(node)) return false;
-    const reply = await this.#probe(node, '/v1/cluster', { ...this.#headers, ...this.#tokens.headers });
+    const reply = await this.#probe(node, '/v1/cluster', this.#credentials(this.id));
     this.#nodes.recordProbe(node, reply !== undefined);
     return reply?.json<Partial<Wire['Cluster']>>().cluster_name === this.#headers['krita-cluster'];
   }
@@ -419,21 +452,24 @@ export class Cluster {
   }
 
   async #exchange(call: Call, request: Request, headers?: Record<string, string>): Promise<Reply> {
-    const { node, exchange, limitMs, floor, authorization } = this.#start(call, request, headers);
+    const { node, exchange, limitMs, floor, authorization, clusterId } = this.#start(call, request, headers);
     const sentAt = clock.now();
     const complete = exchange.response.then(async (head) => new Reply(node, head, await head.bytes()));
     const reply = await this.#await(call, node, exchange, complete, limitMs);
     this.#tokens.observe(reply.head.status);
-    this.floor.learn(reply.head, floor);
-    const logTimeMs = request.expires ? Number(reply.head.header('krita-log-time')) : 0;
-    if (logTimeMs > 0) this.logTimeMs = logTimeMs;
+    if (reply.head.status !== MISDIRECTED && clusterId === this.id) {
+      this.floor.learn(reply.head, floor);
+      const logTimeMs = request.expires ? Number(reply.head.header('krita-log-time')) : 0;
+      if (logTimeMs > 0) this.logTimeMs = logTimeMs;
+      const hint = request.routingKey && reply.head.header('krita-leader');
+      if (hint) this.#routes?.learn(hint, node);
+    }
     if (request.waitUntil === undefined) {
       this.#nodes.observe(node, clock.now() - sentAt);
       this.#routes?.observe(node, clock.now() - sentAt);
     }
-    const hint = request.routingKey && reply.head.header('krita-leader');
-    if (hint) this.#routes?.learn(hint, node);
     if (reply.head.status < 300) {
+      this.#nodes.recordProbe(node, true);
       this.#servedAt.set(node, clock.now());
       return reply;
     }
@@ -444,7 +480,7 @@ export class Cluster {
     // A short-lived token may also expire during the next long poll, so that no response would show it to be valid.
     const isRotated = reply.head.status === 401 && error instanceof UnavailableError;
     if (isRotated && request.waitUntil !== undefined) {
-      const probed = await this.#probe(node, '/v1/whoami', { ...this.#headers, ...this.#tokens.headers });
+      const probed = await this.#probe(node, '/v1/whoami', this.#credentials(this.id));
       if (probed) this.#tokens.observe(probed.head.status);
     }
     const isTimeout = error instanceof DeadlineExceeded && !error.contended;
@@ -467,7 +503,7 @@ export class Cluster {
     const query = parameters.flatMap(([name, value]) =>
       value === undefined ? [] : `${name}=${encodeURIComponent(value)}`,
     );
-    const headers = { ...this.#headers, ...this.#tokens.headers, ...request.headers, ...extraHeaders };
+    const headers = { ...this.#credentials(this.id), ...request.headers, ...extraHeaders };
     if (call.trace) Object.assign(headers, call.trace);
     const floor = this.floor.attach(request.method, headers);
     const limitMs = waitMs + timeoutMs + GRACE_MS;
@@ -479,7 +515,7 @@ export class Cluster {
     const node = this.#choose(call, request);
     const url = node + request.path + (query.length > 0 ? `?${query.join('&')}` : '');
     const exchange = this.transport.send(url, { method: request.method, headers, body });
-    return { node, exchange, limitMs, floor, authorization: headers.authorization };
+    return { node, exchange, limitMs, floor, authorization: headers.authorization, clusterId: this.id };
   }
 
   /** A failure drops its node from the routes, so a retry goes to another node only if that may help. */
@@ -521,7 +557,11 @@ export class Cluster {
     }
     let error: Error = typeof detail?.name === 'string' ? errorOf(detail) : this.#foreignError(call, request, reply);
     // Once the cluster has been found, a foreign server at one address is only an outage of that node.
-    if (detail?.name === 'WRONG_CLUSTER' && this.#greetedAt !== undefined) error = new UnavailableError(error.message);
+    if (detail?.name === 'WRONG_CLUSTER' && this.#greetedAt !== undefined) {
+      error = new UnavailableError(error.message);
+      this.#nodes.markDown(reply.node);
+      this.#binding.suspectReplacement();
+    }
     this.blame(reply.node, error);
     return error;
   }
@@ -542,12 +582,6 @@ export class Cluster {
     if (isOutage) return new UnavailableError(message);
     return new ConfigurationError(`${node} responded with status ${status}, and is not a Krita node`);
   }
-}
-
-/** @internal Returns what a failed attempt shows about its node's load. */
-export function loadOf(error: unknown): Load {
-  if (isShed(error)) return 'overloaded';
-  return error instanceof KritaError && !(error instanceof UnavailableError) ? 'served' : 'unknown';
 }
 
 /** Returns the method and the resource, such as `GET kv`. */

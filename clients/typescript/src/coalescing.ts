@@ -8,10 +8,11 @@
 
 import { Call, isShed } from './call.js';
 import { clock } from './clock.js';
-import { type Cluster, loadOf } from './cluster.js';
+import type { Cluster } from './cluster.js';
 import { identity } from './data.js';
 import { DeadlineExceeded, KritaError, OutcomeUnknown, RequestError, errorOf, ruleOf } from './errors.js';
 import { type Encoded, batchBody } from './operations.js';
+import { loadOf } from './throttle.js';
 import type { Wire } from './transport.js';
 import { Write, type Writer } from './writer.js';
 

@@ -63,6 +63,23 @@ export class Nodes {
     return this.#current;
   }
 
+  /** The addresses that may get the token. */
+  get known(): string[] {
+    return this.#all.filter((node) => !this.isDoubtful(node) || this.#hasResponded.get(node));
+  }
+
+  /** The seeds, and the members that have ever responded. */
+  get used(): string[] {
+    return this.#all.filter((node) => this.#seeds.includes(node) || this.#hasResponded.get(node));
+  }
+
+  /** Drops what is known about the previous cluster's nodes. The next cluster has responded at `seed`. */
+  forgetAllBut(seed: string): void {
+    this.#current = seed;
+    this.#avoided.delete(seed);
+    this.#hasResponded.clear();
+  }
+
   /** Replaces the discovered nodes. The seeds always stay. */
   learn(addresses: string[]): void {
     const insecure = this.#current.startsWith('http:');

@@ -54,6 +54,13 @@ export class Routes {
     for (const node of this.#members) if (!this.#reachable.has(node)) this.#checkIfDue(node);
   }
 
+  /** Drops what is known about the previous cluster. */
+  clear(): void {
+    this.#routes = [];
+    this.#reachable.clear();
+    this.#checkedAt.clear();
+  }
+
   /** Returns the next member in turn. */
   next(): string | undefined {
     for (const node of this.#members) if (!this.#reachable.has(node)) this.#checkIfDue(node);

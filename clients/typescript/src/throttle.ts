@@ -4,9 +4,9 @@
 // or that has waited too long for a slot, is *deferred*. It no longer delays new calls, and its next attempt costs one
 // retry from the client's budget. The rules are those of throttle.rs in the Rust client.
 
-import type { Call } from './call.js';
+import { type Call, isShed } from './call.js';
 import { clock } from './clock.js';
-import { DeadlineExceeded } from './errors.js';
+import { DeadlineExceeded, KritaError, UnavailableError } from './errors.js';
 
 /** The most slots of a lane. Those of `gets` and `puts` count operations in shared batches, the others connections. */
 const SLOTS = { urgent: 128, ordinary: 128, locking: 512, gets: 4096, puts: 4096 };
@@ -227,4 +227,10 @@ export class Throttle {
     next.grant(isDeferred);
     return true;
   }
+}
+
+/** @internal Returns what a failed attempt shows about its node's load. */
+export function loadOf(error: unknown): Load {
+  if (isShed(error)) return 'overloaded';
+  return error instanceof KritaError && !(error instanceof UnavailableError) ? 'served' : 'unknown';
 }

@@ -68,6 +68,7 @@ class Sent<R> {
   #sentAt: Time | undefined;
   #headers: Record<string, string> | undefined;
   #owner: string | undefined;
+  #clusterId: string | undefined;
 
   constructor(
     readonly writes: Write<R>[],
@@ -85,15 +86,16 @@ class Sent<R> {
 
   /** Returns the headers of an attempt that is about to leave. Throws if it might not find the earlier ones' record. */
   stamp(cluster: Cluster): Record<string, string> {
-    const { owner, needsIdentity } = cluster;
+    const { id, owner, needsIdentity } = cluster;
     const [now, recorded] = [{ monotonicMs: clock.now(), wallMs: clock.wallMs() }, this.#recordedAt];
     if (needsIdentity) throw new UnavailableError('the token was rotated');
+    if (recorded && id !== this.#clusterId) throw new FailedError('its cluster has since been replaced');
     if (recorded && owner !== this.#owner) throw new FailedError('an earlier attempt had another token');
     // The monotonic clock stops while the machine is suspended.
     if (recorded && Math.max(now.monotonicMs - recorded.monotonicMs, now.wallMs - recorded.wallMs) > RETRY_MS_MAX) {
       throw new FailedError('the cluster may no longer remember the earlier attempts');
     }
-    [this.#sentAt, this.#owner] = [now, owner];
+    [this.#sentAt, this.#owner, this.#clusterId] = [now, owner, id];
     for (const write of this.writes) write.sent = this;
     // A write keeps its scope, because only a claim reveals to a retry that hash tags have been turned on.
     return (this.#headers ??= {

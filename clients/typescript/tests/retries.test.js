@@ -101,7 +101,7 @@ test('a write is sent again if the client has the wrong time', async () => {
   assert.equal(await skewed.add('skewed'), 1n);
 });
 
-test('another cluster that takes over the address applies a write that it lacks once', async () => {
+test('another cluster that takes over the address gets neither a retry nor a later write', async () => {
   const standby = await startNode();
   let origin, headers;
   await intercepted(
@@ -115,10 +115,14 @@ test('another cluster that takes over the address applies a write that it lacks 
       return isSwitched ? loseResponse(send) : send();
     }
     const { pathname, search } = new URL(url);
-    return fetchOf(standby)(origin + pathname + search, { ...init, headers: { ...init.headers, ...headers } });
+    return fetchOf(standby)(origin + pathname + search, {
+      ...init,
+      headers: { ...init.headers, authorization: headers.authorization },
+    });
   });
-  assert.equal(await client.add('switched'), 1n);
-  assert.equal(await client.add('switched', 10), 11n);
+  await rejection(client.add('switched', 1, { timeout: 1 }), krita.OutcomeUnknown);
+  await rejection(client.add('switched', 10, { timeout: 1 }), krita.UnavailableError);
+  assert.equal(await intercepted(standby, (_, __, send) => send()).get('switched'), undefined);
 });
 
 test('a permanent error after a lost request cancels the write, and is reported', async () => {

@@ -12,6 +12,7 @@ mod costs;
 mod counters;
 mod data;
 mod driver;
+mod identity;
 mod losses;
 mod networks;
 mod overload;
@@ -196,6 +197,15 @@ fn no_client_costs_more_than_the_rust_client() {
         clients::NAMES.into_iter().filter_map(|name| Program::build(name, output.path())).collect();
     let failed = costs::compare(&mut programs);
     assert!(failed.is_empty(), "failed comparisons:\n{}", failed.join("\n"));
+}
+
+#[test]
+fn all_clients_move_only_to_a_successor() {
+    let (output, machine) = (TestDirectory::new("drivers"), networks::Machine::new());
+    let mut programs: Vec<_> =
+        clients::NAMES.into_iter().filter_map(|name| Program::build(name, output.path())).collect();
+    programs.iter_mut().for_each(|program| program.move_to(&machine));
+    identity::check(&mut programs);
 }
 
 #[test]

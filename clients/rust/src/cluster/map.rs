@@ -1,4 +1,4 @@
-//! Fetches and refreshes the client's shard map, and detects a cluster that was re-created.
+//! Fetches and refreshes the client's shard map.
 
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
@@ -8,14 +8,14 @@ use krita_proto::error::ErrorCode;
 use krita_proto::ordering::SortCold as _;
 use tokio::time::Instant;
 
+use super::routing::Recipient;
 use super::{Cluster, more_actionable, unexpected};
 use crate::core::Timestamp;
 use crate::core::retry::milliseconds;
-use crate::core::session::Sessions;
 use crate::core::topology::{Target, Topology, TopologyError};
 use crate::core::wire::{Request, Response};
 use crate::error::{Error, Result};
-use crate::unresolved::UnresolvedWrites;
+use crate::options::Options;
 use crate::v1;
 
 /// The timeout of a cluster status request to one node.
@@ -54,6 +54,8 @@ pub(crate) async fn refresh_in_background(cluster: Weak<Cluster>) {
         if cluster.state().topology.is_none() && !cluster.has_greeted.load(Ordering::Relaxed) {
             continue;
         }
+        // The search comes first, because the silent members of a lost site could use up the time of every refresh.
+        cluster.follow_successor().await;
         let deadline = cluster.now().after(milliseconds(MAP_TIMEOUT));
         if let Err(error) = cluster.refresh(deadline).await {
             tracing::debug!(%error, "cannot refresh the shard map");
@@ -111,65 +113,63 @@ impl Cluster {
         nodes
     }
 
-    /// Returns the first usable status that a node reports, and updates the map from it.
+    /// See [`Client::pass_cluster_to`](crate::Client::pass_cluster_to).
+    pub(crate) fn pass_to(&self, options: &mut Options) {
+        // Without the ID, a discovered address could bind the other client to a different cluster.
+        let Some(id) = self.state.try_lock().ok().and_then(|it| it.binding.cluster_id.clone()) else {
+            return;
+        };
+        (options.cluster_id, options.nodes) = (Some(id), self.known_nodes());
+    }
+
+    /// Returns the first usable status of the client's cluster or of its successor, and updates the map from it.
     pub(crate) async fn fetch_status(&self) -> Result<v1::ClusterStatusReply> {
-        let (mut best_error, mut voters, mut others) = (None, 0, Vec::new());
+        let cluster_id = self.id();
+        let status = self.ask_informants().await;
+        if status.is_ok() {
+            return status;
+        }
+        self.follow_successor().await;
+        if self.id() == cluster_id { status } else { self.ask_informants().await }
+    }
+
+    async fn ask_informants(&self) -> Result<v1::ClusterStatusReply> {
+        let mut best_error = None;
         for target in self.informants() {
-            // Behind a tunnel, an advertised address may lead to an unrelated cluster. Such an address has no vote on
-            // whether this cluster was re-created.
-            let has_vote =
-                self.is_seed(&target.address) || self.state().reachability.was_reached(&target.address);
-            voters += usize::from(has_vote);
-            let error = match self.status_of(&target).await {
-                Ok(status) => match self.learn(&status) {
-                    Ok(()) => return Ok(status),
-                    Err(error) => {
-                        others.extend((has_vote && error == TopologyError::OtherCluster).then_some(status));
-                        Error::new(ErrorCode::NotReady, format!("{}: {error}", target.address))
+            let error = match self.status_of(&target, &self.any_node()).await {
+                Ok(status) => {
+                    self.bind(&status).await?;
+                    let Err(error) = self.learn(&status) else { return Ok(status) };
+                    if error == TopologyError::OtherCluster {
+                        self.suspect_replacement();
                     }
-                },
+                    Error::new(ErrorCode::NotReady, format!("{}: {error}", target.address))
+                }
                 Err(error) => error,
             };
             best_error = Some(more_actionable(best_error, error));
         }
-        // A single node may belong to an unrelated cluster. If a majority reports the same new id and no node reports
-        // the old one, the cluster was re-created, perhaps from a backup.
-        if let Some(status) = others.first()
-            && others.len() * 2 > voters
-            && others.iter().all(|other| other.cluster_id == status.cluster_id)
-        {
-            self.reset_cluster(status)?;
-            return Ok(others.swap_remove(0));
-        }
         Err(best_error.expect("there is at least one node"))
     }
 
-    /// Discards the map, sessions and unresolved writes of the previous cluster.
-    fn reset_cluster(&self, status: &v1::ClusterStatusReply) -> Result<()> {
-        let topology =
-            Topology::new(status).map_err(|error| Error::new(ErrorCode::NotReady, error.to_string()))?;
-        tracing::warn!(
-            "the cluster was re-created with the same name; discarding the cached shard map and sessions"
-        );
-        let mut state = self.state();
-        (state.topology, state.sessions) = (Some(topology), Sessions::default());
-        state.unresolved = UnresolvedWrites::default();
-        drop(state);
-        // Also record the log time, and drop the connections to former members.
-        self.learn(status).map_err(|error| Error::new(ErrorCode::NotReady, error.to_string()))
-    }
-
-    async fn status_of(&self, target: &Target) -> Result<v1::ClusterStatusReply> {
+    pub(super) async fn status_of(
+        &self,
+        target: &Target,
+        recipient: &Recipient,
+    ) -> Result<v1::ClusterStatusReply> {
         let request = Request::ClusterStatus(v1::ClusterStatus {});
-        match self.send_once(target, &self.any_node(), request, STATUS_TIMEOUT).await? {
+        match self.send_once(target, recipient, request, STATUS_TIMEOUT).await? {
             Response::ClusterStatus(status) => Ok(status),
             other => Err(unexpected(&other)),
         }
     }
 
-    fn learn(&self, status: &v1::ClusterStatusReply) -> Result<(), TopologyError> {
+    pub(super) fn learn(&self, status: &v1::ClusterStatusReply) -> Result<(), TopologyError> {
         let now = self.now();
         let mut state = self.state();
+        if state.binding.cluster_id.as_ref() != Some(&status.cluster_id) {
+            return Err(TopologyError::OtherCluster);
+        }
         match &mut state.topology {
             Some(topology) => topology.update(status)?,
             empty => *empty = Some(Topology::new(status)?),

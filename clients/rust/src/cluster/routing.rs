@@ -48,6 +48,15 @@ impl Recipient {
         }
     }
 
+    /// Closes a connection to a node that is not of the cluster. The node may join it, and a load balancer may choose
+    /// another node for the next connection.
+    fn close_if_foreign(&self, link: &Link) {
+        match self {
+            Self::AnyNode(id) | Self::Member(id) if !link.is_of(id) => link.close_unless_new(),
+            Self::Address | Self::AnyNode(_) | Self::Member(_) => {}
+        }
+    }
+
     /// Whether the seed node behind `link` may receive a request for `target`. A seed can receive a request for a
     /// specific member only if it has identified itself as that member.
     fn accepts_seed(&self, link: &Link, target: &Target) -> bool {
@@ -133,7 +142,7 @@ impl Cluster {
                 match pool.link(&candidate.address, candidate.core).await {
                     Ok(link) if accepts(&recipient, &link, &target) => Ok((candidate, link)),
                     Ok(link) => {
-                        link.close_if_unjoined();
+                        recipient.close_if_foreign(&link);
                         Err((candidate, Unusable::Mismatch(link)))
                     }
                     Err(error) => Err((candidate, Unusable::Failed(error))),
@@ -148,12 +157,14 @@ impl Cluster {
             }
             Err(failures) => failures,
         };
+        if failures.iter().any(|(_, why)| matches!(why, Unusable::Mismatch(_))) {
+            self.suspect_replacement();
+        }
         let own = failures.into_iter().find(|(candidate, _)| candidate == target);
         match (own.expect("the target is a candidate").1, on_mismatch) {
             (Unusable::Failed(error), OnMismatch::Send | OnMismatch::Fail) => Err(error),
             (Unusable::Mismatch(link), OnMismatch::Send) => {
-                // Reconnect if needed: the connection may just have been closed because it was opened before the node
-                // joined the cluster.
+                // Reconnect if needed: the connection may just have been closed because of the mismatch.
                 let link =
                     if link.is_open() { link } else { self.pool.link(&target.address, target.core).await? };
                 Ok(Route { target: target.clone(), link })
@@ -176,7 +187,7 @@ impl Cluster {
             Err(_) => return Err(connection_timed_out(target)),
         };
         if !recipient.accepts(&link, target) {
-            link.close_if_unjoined();
+            recipient.close_if_foreign(&link);
             return Err(Attempt::NotSent(mismatch(target, recipient)));
         }
         link.long_poll(request, slot, attempt_timeout).await

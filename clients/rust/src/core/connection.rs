@@ -229,7 +229,7 @@ impl Connection {
                     Some(Event::Answer { correlation, answer })
                 })
             }
-            Some(frame) => self.greeted(&frame).map(Event::Ready).map(Some),
+            Some(frame) => self.greeted(&frame).map(|reply| Some(Event::Ready(reply.into()))),
         }
     }
 
@@ -243,15 +243,15 @@ impl Connection {
                     Some(wire::Event::Answer { correlation, answer })
                 })
             }
-            Some(frame) => self.greeted(&frame).map(|reply| Some(wire::Event::Ready(reply.into()))),
+            Some(frame) => self.greeted(&frame).map(wire::Event::Ready).map(Some),
         }
     }
 
-    fn greeted(&mut self, frame: &Frame) -> Result<v1::HelloReply, ConnectionError> {
+    fn greeted(&mut self, frame: &Frame) -> Result<krita_proto::v1::HelloReply, ConnectionError> {
         if frame.kind == FrameKind::Error {
             return Err(ConnectionError::Refused(ServerError::from_wire(frame.decode()?)));
         }
-        let reply: v1::HelloReply = frame.decode()?;
+        let reply: krita_proto::v1::HelloReply = frame.decode()?;
         if reply.protocol_version != PROTOCOL_VERSION {
             return Err(ConnectionError::Protocol(format!(
                 "the server uses protocol version {}, but this client uses version {PROTOCOL_VERSION}",

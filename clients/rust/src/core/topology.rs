@@ -133,7 +133,7 @@ const JITTER_MAX: Duration = Duration::from_millis(2);
 pub enum TopologyError {
     /// The status is from a different cluster with the same name.
     #[error(
-        "the node belongs to a different cluster with the same name; the cluster may have been re-created"
+        "the node belongs to a different cluster with the same name; to use that cluster, create a new client"
     )]
     OtherCluster,
     /// The status has no shards or members yet, too many shards, or hash ranges that do not cover the ring.

@@ -51,6 +51,7 @@ pub(crate) struct World {
     /// The feature version that the nodes report.
     pub(crate) feature_version: u32,
     pub(crate) cluster_id: Bytes,
+    pub(crate) restored_from: Bytes,
     /// The nodes' addresses, starting with node 1.
     pub(crate) addresses: Vec<String>,
     /// The node that leads every shard.
@@ -199,6 +200,11 @@ async fn serve(number: u32, mut stream: TcpStream, world: Arc<Mutex<World>>) {
 }
 
 impl World {
+    /// Turns the nodes into those of a cluster that was restored from this one.
+    pub(crate) fn restore(&mut self) {
+        self.restored_from = std::mem::replace(&mut self.cluster_id, "restored".into());
+    }
+
     /// Handles one frame. Returns whether to keep the connection open.
     fn answer(&mut self, node: u32, frame: &Frame, out: &mut BytesMut) -> bool {
         let correlation = frame.correlation;
@@ -211,7 +217,9 @@ impl World {
                 }
                 let cluster_id = self.cluster_id.clone();
                 let node = v1::NodeIdentity { cluster_id, node_number: node, ..Default::default() };
-                let reply = v1::HelloReply {
+                let restored_from = self.restored_from.clone();
+                let reply = krita_proto::v1::HelloReply {
+                    lineage: Some(krita_proto::v1::Lineage { restored_from, ..Default::default() }),
                     protocol_version: 1,
                     log_time_ms: 1_000_000,
                     node: Some(node),

@@ -107,7 +107,7 @@ async fn recreated_cluster_is_noticed_through_a_tunnel() {
     let (cluster, real) = cluster_advertising(advertised).await;
     let client = connect(&cluster, &real[1..2]).await;
     client.put("k", "v").await.unwrap();
-    cluster.world().cluster_id = "restored".into();
+    cluster.world().restore();
     assert_eq!(client.cluster_status().await.unwrap().cluster_id, "restored");
 }
 

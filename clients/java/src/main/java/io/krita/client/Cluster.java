@@ -36,11 +36,14 @@ final class Cluster {
     /** The feature version from which every node accepts an anchor key. */
     private static final int ANCHOR_FEATURE = 23;
     private static final int GATE_SLOTS = 256;
+    /** The HTTP status of {@code WRONG_CLUSTER}. */
+    private static final int MISDIRECTED = 421;
 
     private record GateKey(Request.Lane lane, String leader) {}
 
     private final Transport transport;
     private final Nodes nodes;
+    private final Binding binding;
     private final Routes routes = new Routes();
     private final Tokens tokens;
     private final Tracer tracer;
@@ -68,6 +71,7 @@ final class Cluster {
         configured = settings.urls();
         this.discovers = discovers;
         nodes = new Nodes(settings.urls());
+        binding = new Binding(configured, nodes, this::ask, this::use);
         tokens = new Tokens(Objects.requireNonNullElse(settings.token(), () -> ""),
                 Math.max(TOKEN_LOAD_MS_MIN, Deadline.millis(timeout)), token -> identify(token, IDENTIFY_MS_MAX));
         name = settings.clusterName();
@@ -76,6 +80,11 @@ final class Cluster {
     void connect(Call call) {
         tokens.loadFirst(call);
         discover(call);
+    }
+
+    /** Returns the ID of the cluster that the client uses now. */
+    String id() {
+        return binding.id();
     }
 
     Lifetime lifetime() {
@@ -116,22 +125,51 @@ final class Cluster {
 
     private void discover(Call call) {
         Request request = new Request("GET", "cluster").untimed();
+        String previous = id();
         Reply reply = call.retry(() -> {
             Reply received = attempt(call, request);
             jsonOf(call, received);
             return received;
         });
-        JsonNode cluster = reply.json();
-        // Later requests name the cluster, because an address may pass to another one.
-        name = Json.text(cluster, "cluster_name").orElseThrow(
-                () -> Failure.local(ErrorCode.WRONG_CLUSTER, reply.node() + " is not a Krita node").toException());
-        acceptsAnchors =
-                cluster.path("hash_tags").asBoolean() && cluster.path("feature_version").asInt() >= ANCHOR_FEATURE;
-        List<String> members = Json.elements(cluster, "members").filter(member -> discovers)
-                .flatMap(member -> memberUrl(member.path("address").asText(), reply.node()).stream()).toList();
-        nodes.learn(members, node -> Background.POOL.execute(() -> probe(node)));
+        Binding.Answer answer = new Binding.Answer(reply.node(), reply.json());
+        if (Json.text(answer.cluster(), "cluster_name").isEmpty()) {
+            throw Failure.local(ErrorCode.WRONG_CLUSTER, reply.node() + " is not a Krita node").toException();
+        }
+        binding.adopt(previous, previous.isEmpty() ? binding.firstCluster(answer) : answer);
+        if (!answer.isPrimary() && !previous.isEmpty()) {
+            binding.suspectReplacement();
+        }
         nextDiscovery.set(Deadline.afterMs(DISCOVERY_INTERVAL_MS));
         identify(tokens.current(), call.remainingMs());
+    }
+
+    private void use(Binding.Answer answer, boolean isNew) {
+        if (isNew) {
+            routes.clear();
+            nodes.forgetAllBut(answer.node());
+        }
+        JsonNode cluster = answer.cluster();
+        name = cluster.path("cluster_name").asText();
+        acceptsAnchors =
+                cluster.path("hash_tags").asBoolean() && cluster.path("feature_version").asInt() >= ANCHOR_FEATURE;
+        List<String> members = answer.addresses().filter(address -> discovers)
+                .flatMap(address -> memberUrl(address, answer.node()).stream()).toList();
+        nodes.learn(members, node -> Background.POOL.execute(() -> probe(node)));
+    }
+
+    private Optional<Binding.Answer> ask(String node, String clusterId) {
+        try {
+            Reply reply = get(node, "/v1/cluster", clusterId);
+            return Optional.of(new Binding.Answer(node, reply.json())).filter(answer -> !answer.id().isEmpty());
+        } catch (KritaException e) {
+            return Optional.empty();
+        }
+    }
+
+    /** Sends one request that is no part of a call. */
+    private Reply get(String node, String path, String clusterId) {
+        return exchange(new Transport.Message(waitCall(Deadline.afterMs(0)), node, "GET", path,
+                headers(tokens.current(), 0, clusterId), Bytes.EMPTY, Request.ATTEMPT_MS, 0));
     }
 
     private static Optional<String> memberUrl(String address, String sender) {
@@ -153,9 +191,7 @@ final class Cluster {
 
     /** Finds out whether a node of this cluster is ready at an address. */
     private void probe(String node) {
-        Call call = waitCall(Deadline.afterMs(0));
-        Function<String, Reply> get = path -> exchange(new Transport.Message(
-                call, node, "GET", path, headers(tokens.current(), 0), Bytes.EMPTY, Request.ATTEMPT_MS, 0));
+        Function<String, Reply> get = path -> get(node, path, id());
         try {
             Reply cluster = get.apply("/v1/cluster");
             if (cluster.failure(false).filter(e -> e.code() == ErrorCode.UNAUTHENTICATED || e.isLimit()).isPresent()) {
@@ -165,6 +201,10 @@ final class Cluster {
                 nodes.probed(node, get.apply("/readyz").status() < 500 ? Nodes.Health.READY : Nodes.Health.RESPONDING);
             } else {
                 nodes.markDown(node);
+                // Calls prefer the members, even if all are down, so only a probe may meet the successor at a seed.
+                if (cluster.status() == MISDIRECTED && !nodes.isAnyReady()) {
+                    binding.suspectReplacement();
+                }
             }
         } catch (KritaException e) {
             Background.LOG.log(Level.DEBUG, "cannot probe a node", e);
@@ -222,19 +262,16 @@ final class Cluster {
         rediscoverIfDue();
         // A read sends 0, which only asks for the node's report.
         long sentFloor = request.isGet() ? 0 : floor.get();
-        Map<String, String> headers = headers(token, sentFloor);
+        String clusterId = request.clusterId().orElseGet(this::id);
+        Map<String, String> headers = headers(token, sentFloor, clusterId);
         if (request.routingKey() != null && nodes.hasChoice()) {
             headers.put("Krita-Routing", "node");
         }
         String node = nodes.choose(routes.leaderOf(request.routingKey()), call.failedNode());
         Deadline slow = Deadline.afterMs(SLOW_MS);
         Reply reply = exchange(request.toMessage(call, node, headers, clock));
-        routes.learn(reply);
-        clock.learn(reply);
-        long reported = reply.number(FLOOR_HEADER);
-        // A lower report refutes the floor that was sent: it stems from a cluster that had this address before.
-        if (reported > 0 && !floor.compareAndSet(sentFloor, reported)) {
-            observe(reported);
+        if (reply.status() != MISDIRECTED && clusterId.equals(id())) {
+            learn(reply, sentFloor);
         }
         if (reply.isRefusal(request.isGet())) {
             throw refusal(call, reply).toException();
@@ -248,9 +285,28 @@ final class Cluster {
             nodes.served(node, slow.hasPassed() && !request.isLongPoll());
         }
         if (failure.isPresent()) {
+            // A node of release 0.4.0 rejects the cluster's ID as an unknown outcome, which a read cannot have.
+            boolean mayBeForeign = failure.get().code() == ErrorCode.UNKNOWN_OUTCOME && !failure.get().retry();
+            if (mayBeForeign && !clusterId.isEmpty()) {
+                nodes.markDown(node);
+                if (request.lane() == Request.Lane.READ) {
+                    failure = Optional.of(Failure.inconclusive(failure.get().message()));
+                }
+            }
             throw blame(call, node, failure.get()).toException();
         }
         return reply;
+    }
+
+    /** Takes the reports in a response of the client's own cluster. */
+    private void learn(Reply reply, long sentFloor) {
+        routes.learn(reply);
+        clock.learn(reply);
+        long reported = reply.number(FLOOR_HEADER);
+        // A lower report refutes the floor that was sent: it stems from a cluster that had this address before.
+        if (reported > 0 && !floor.compareAndSet(sentFloor, reported)) {
+            observe(reported);
+        }
     }
 
     /** Runs an attempt with the current token, and once more if that token has been rotated. */
@@ -319,6 +375,9 @@ final class Cluster {
 
     /** Leaves a node that may be at fault. Returns the failure that the call should act on. */
     Failure blame(String node, Failure failure) {
+        if (failure.code() == ErrorCode.WRONG_CLUSTER || failure.details().path("read_only").asBoolean()) {
+            binding.suspectReplacement();
+        }
         if (failure.code() == ErrorCode.WRONG_CLUSTER && nextDiscovery.get() != null) {
             // Once the cluster has been found, a foreign server at one address is only an outage of that node.
             nodes.markDown(node);
@@ -343,7 +402,7 @@ final class Cluster {
         return Failure.local(code, message + " and no Krita error");
     }
 
-    private Map<String, String> headers(String token, long sentFloor) {
+    private Map<String, String> headers(String token, long sentFloor, String clusterId) {
         Map<String, String> headers = new HashMap<>();
         headers.put(FLOOR_HEADER, Long.toString(sentFloor));
         if (!token.isEmpty()) {
@@ -351,6 +410,9 @@ final class Cluster {
         }
         if (name != null) {
             headers.put("Krita-Cluster", name);
+        }
+        if (!clusterId.isEmpty()) {
+            headers.put("Krita-Cluster-Id", clusterId);
         }
         return headers;
     }

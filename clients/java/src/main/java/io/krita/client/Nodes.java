@@ -10,6 +10,7 @@ import java.util.Map;
 import java.util.Optional;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.function.Consumer;
+import java.util.function.Predicate;
 import java.util.regex.Pattern;
 import java.util.stream.Stream;
 
@@ -122,6 +123,30 @@ final class Nodes {
         }
         probe = prober;
         probeDue();
+    }
+
+    /** Drops what is known about the previous cluster's nodes. The next cluster has responded at {@code seed}. */
+    synchronized void forgetAllBut(String seed) {
+        nodes.clear();
+        seeds.forEach(url -> nodes.put(url, new Node(url.equals(seed) ? Health.RESPONDING : Health.DOWN)));
+    }
+
+    /** Returns the addresses that may get the token. */
+    List<String> known() {
+        return urlsOf(node -> node.health != Health.UNREACHED || !node.isDoubtful);
+    }
+
+    /** Returns the seeds, and the members that have ever responded. */
+    List<String> used() {
+        return urlsOf(node -> node.health != Health.UNREACHED);
+    }
+
+    boolean isAnyReady() {
+        return !urlsOf(node -> node.health == Health.READY).isEmpty();
+    }
+
+    private synchronized List<String> urlsOf(Predicate<Node> condition) {
+        return nodes.keySet().stream().filter(url -> condition.test(nodes.get(url))).toList();
     }
 
     synchronized boolean hasChoice() {

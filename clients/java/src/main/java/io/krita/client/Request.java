@@ -43,6 +43,7 @@ final class Request {
     private Function<JsonNode, Optional<Failure>> verdict;
     /** A {@link Write} changes it. The method does not decide, because many reads are POSTs. */
     private Lane lane = Lane.READ;
+    private volatile String clusterId;
 
     Request(String method, String route) {
         this.method = method;
@@ -153,6 +154,15 @@ final class Request {
     Request in(Lane other) {
         lane = other;
         return this;
+    }
+
+    /** Makes the next attempts fail at any other cluster, even if the client has moved there. */
+    void bindTo(String id) {
+        clusterId = id;
+    }
+
+    Optional<String> clusterId() {
+        return Optional.ofNullable(clusterId);
     }
 
     Lane lane() {

@@ -33,6 +33,10 @@ final class Routes {
         reply.headers().firstValue("Krita-Leader").ifPresent(hint -> learn(hint, reply.node()));
     }
 
+    synchronized void clear() {
+        routes.clear();
+    }
+
     private synchronized void learn(String hint, String sender) {
         Matcher fields = HINT.matcher(hint);
         if (!fields.lookingAt()) {

@@ -157,12 +157,16 @@ public final class Watch implements AutoCloseable {
      * An error that persists then fails the next connection.
      */
     private String read(Call call, String token) {
+        String clusterId = cluster.id();
         Reply reply = cluster.attempt(call, request, token);
         Failure end = Failure.inconclusive(reply.node() + " has ended the stream");
         String position = null;
         try (InputStream stream = Objects.requireNonNullElseGet(reply.stream(), InputStream::nullInputStream)) {
             BufferedReader lines = new BufferedReader(new InputStreamReader(stream, UTF_8));
             for (Event event = Event.read(lines); event != null; event = Event.read(lines)) {
+                if (!clusterId.equals(cluster.id())) {
+                    break;
+                }
                 if (event.name().equals("error")) {
                     end = Failure.parse(event.data().path("error"), 0);
                     break;

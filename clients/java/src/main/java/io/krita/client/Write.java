@@ -24,8 +24,9 @@ final class Write {
      * The first uncertain attempt.
      *
      * @param token later attempts need one with the same name, because an idempotency key belongs to that name
+     * @param clusterId only this cluster can decide the write
      */
-    private record Doubt(String token, Deadline resendUntil) {}
+    private record Doubt(String token, String clusterId, Deadline resendUntil) {}
 
     private final Cluster cluster;
     private final Request request;
@@ -105,10 +106,15 @@ final class Write {
             throw Failure.local(ErrorCode.INVALID_ARGUMENT, message).toException();
         }
         Doubt known = doubt;
+        if (!known.clusterId().equals(cluster.id())) {
+            String message = "the write was sent to a cluster that has since been replaced";
+            throw Failure.local(ErrorCode.WRONG_CLUSTER, message).toException();
+        }
         try {
             return attempt(call, decoder, known.token());
         } catch (NotAppliedException e) {
-            doubt = new Doubt(cluster.successor(call, e, known.token()).orElseThrow(() -> e), known.resendUntil());
+            String token = cluster.successor(call, e, known.token()).orElseThrow(() -> e);
+            doubt = new Doubt(token, known.clusterId(), known.resendUntil());
             // The token's source may have taken long.
             if (hasExpired()) {
                 throw e;
@@ -118,7 +124,8 @@ final class Write {
     }
 
     private <T> T attempt(Call call, Function<Reply, T> decoder, String token) {
-        Doubt first = isUncertain() ? doubt : new Doubt(token, Deadline.after(RESEND_WINDOW));
+        Doubt first = isUncertain() ? doubt : new Doubt(token, cluster.id(), Deadline.after(RESEND_WINDOW));
+        request.bindTo(first.clusterId());
         try {
             return decoder.apply(cluster.attempt(call, request, first.token()));
         } catch (NotAppliedException e) {
