@@ -104,7 +104,8 @@ pub(super) async fn send_across_purge(
         };
         let (_, cursor) = join(call(Request::Transact(transaction(vec![send, put]))), purging).await;
         assert_eq!(purge(&cursor).await.jobs, 0, "a late attempt has deleted a later job");
-        assert_eq!(purge("").await.jobs, 1);
+        let later = purge(START_CURSOR).await.cursor;
+        assert_eq!(purge(&later).await.jobs, 1);
     }
 }
 
