@@ -229,7 +229,7 @@ features! {
     TagIndexes = 23,
     /// An aggregate can read whole values, such as counters.
     WholeValues = 23,
-    /// A purge or a deletion of a queue spares the jobs that were committed after its bound.
+    /// Every leader compares the bound of a purge with the commits of jobs, so a range delete can delete queues.
     PurgesByCommit = 24,
     /// Only a lock's own operations change its lease. Range deletes spare leases and queues.
     ProtectedLeases = 24,

@@ -554,9 +554,9 @@ pub struct OperationAdd {
     pub condition: ::core::option::Option<Condition>,
 }
 /// Adds to a spread counter, whose total is the sum of its cells. A cell is an ordinary counter under the key
-/// `NAME{~NUMBER}`. The node chooses a cell on the transaction's coordinator shard, so the add involves no further
-/// shard. A name with a hash tag has only one cell. Requires write permission on the name, hash tags and feature
-/// version 23.
+/// `NAME{~NUMBER}`. The node chooses a cell on the transaction's coordinator shard, so only an add that creates a cell
+/// involves a further shard. A name with a hash tag has only one cell. Requires write permission on the name, hash tags
+/// and feature version 23.
 ///
 /// The message is not a kind of Operation, which cannot grow. Instead, the request has one empty Operation in the place
 /// of each spread add. A node of an earlier release rejects that, and so never ignores the add.
@@ -567,7 +567,7 @@ pub struct OperationAddSpread {
     pub key: ::prost::bytes::Bytes,
     #[prost(sint64, tag = "2")]
     pub delta: i64,
-    /// The TTL of the cell if this add creates it, in milliseconds.
+    /// The TTL of the counter if this add creates it, in milliseconds.
     #[prost(uint64, optional, tag = "3")]
     pub ttl_ms: ::core::option::Option<u64>,
 }
@@ -2123,11 +2123,11 @@ pub struct NodeOrder {
 pub mod node_order {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Order {
-        /// A new node with `wait_for_order` forms a cluster with these nodes, including itself. Send the same command to
-        /// each of them.
+        /// An empty node that waits forms a cluster with these nodes, including itself; none = its `peers`. Send the same
+        /// command to each of them.
         #[prost(message, tag = "1")]
         Create(super::NodeAddresses),
-        /// A new node with `wait_for_order` joins the cluster of these members.
+        /// An empty node that waits joins the cluster of these members.
         #[prost(message, tag = "2")]
         Join(super::NodeAddresses),
         /// The node shuts down and erases its data directory, if it belongs to the named cluster.
@@ -2839,8 +2839,8 @@ pub struct NodeStatusReply {
     /// The number of connections of all clients below level 2, including those that `old_clients` omits.
     #[prost(uint32, tag = "32")]
     pub old_connections: u32,
-    /// The lowest number of voters of any shard that owns a hash range, and the number of voters per shard when all
-    /// members are healthy.
+    /// The fewest voters of any shard that owns a hash range, without those of retired nodes, and the number that each
+    /// such shard should have.
     #[prost(uint32, tag = "33")]
     pub replication_factor: u32,
     #[prost(uint32, tag = "34")]
