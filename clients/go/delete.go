@@ -46,7 +46,8 @@ func (c *Client) deleteRange(ctx context.Context, r Range, option string) (total
 		query := r.inURL()
 		query.Set(option, "true")
 		query.Set("cursor", cursor)
-		if err := c.do(ctx, request{method: http.MethodDelete, path: "/v1/range", query: query, into: &page}); err != nil {
+		next := request{method: http.MethodDelete, path: "/v1/range", query: query, into: &page}
+		if err := c.do(ctx, next); err != nil {
 			if cursor == first {
 				return total, err
 			}
@@ -57,7 +58,9 @@ func (c *Client) deleteRange(ctx context.Context, r Range, option string) (total
 		}
 		total.Deleted += page.Deleted
 		total.SparedLocks += page.SparedLocks
-		total.SparedQueues = slices.Compact(slices.Sorted(slices.Values(append(total.SparedQueues, page.SparedQueues...))))
+		total.SparedQueues = append(total.SparedQueues, page.SparedQueues...)
+		slices.Sort(total.SparedQueues)
+		total.SparedQueues = slices.Compact(total.SparedQueues)
 		cursor = page.Cursor
 	}
 	return total, nil

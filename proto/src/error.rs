@@ -27,8 +27,7 @@ pub const KEY_REUSED_ADVICE: &str =
 pub const LOCK_HELD_MESSAGE: &str = "cannot write the key: it is a held lock; nothing was applied";
 
 /// The advice for a plain write to a held lock.
-pub const LOCK_HELD_ADVICE: &str =
-    "use another key, or wait for the release; to break the lock, delete its key with a condition on its version";
+pub const LOCK_HELD_ADVICE: &str = "use another key, or wait for the release; to break the lock, delete its key with a condition on its version";
 
 /// Recognizes the error of a read-only cluster where [`v1::Error::read_only`] is missing: nodes of 0ab8f97 neither set
 /// nor forward that field, and the Rust client's released errors cannot hold it.

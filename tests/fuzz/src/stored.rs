@@ -319,7 +319,7 @@ impl Node {
         let (first, all) = (fields.first().cloned().unwrap_or_default(), fields.join(","));
         let measures = format!(r#", "group_by": [{first}], "sum": [{all}], "min": [{all}], "avg": [{all}]"#);
         run("/v1/aggregate", "groups", &measures);
-        let (order, reverse) = (["a", "t"][self.inputs as usize % 2], self.inputs % 3 == 0);
+        let (order, reverse) = (["a", "t"][self.inputs as usize % 2], self.inputs.is_multiple_of(3));
         let ordered = format!(
             r#"{{"prefix": "d/{{t}}", "where": {filter}, "order_by": "{order}", "reverse": {reverse},
                 "select": ["a", "b.c", "tags"], "check_types": true}}"#

@@ -319,10 +319,10 @@ fn parse(line: &[u8]) -> Result<Line, String> {
     {
         distinct_fields(inner)?;
     }
-    if let Some(json) = object.remove("json") {
-        if object.contains_key("value_base64") || object.insert("value".to_owned(), json).is_some() {
-            return Err("both \"json\" and a value are set: remove one".to_owned());
-        }
+    if let Some(json) = object.remove("json")
+        && (object.contains_key("value_base64") || object.insert("value".to_owned(), json).is_some())
+    {
+        return Err("both \"json\" and a value are set: remove one".to_owned());
     }
     match object.get("op").and_then(Value::as_str) {
         Some("check_range") => return range_check(&object),

@@ -42,7 +42,7 @@ pub(super) struct Status {
     code: u8,
     message: String,
     /// The Krita error, or `None` for an error of gRPC itself, such as an unknown method.
-    failure: Option<Failure>,
+    failure: Option<Box<Failure>>,
     /// The cursor with which an unfinished change continues.
     cursor: Option<Box<str>>,
 }
@@ -50,7 +50,7 @@ pub(super) struct Status {
 impl From<Failure> for Status {
     fn from(failure: Failure) -> Self {
         let code = if failure.lock_held { CODE_FAILED_PRECONDITION } else { failure.code.row().grpc };
-        Self { code, message: failure.message.clone(), failure: Some(failure), cursor: None }
+        Self { code, message: failure.message.clone(), failure: Some(Box::new(failure)), cursor: None }
     }
 }
 
