@@ -85,9 +85,13 @@ const ROUNDS_MAX: usize = 16;
 
 #[test]
 fn system_calls_are_within_bounds() {
-    // Use infrequent heartbeats, and a long election timeout so that leaders stay.
-    let settings =
-        [("KRITA_CORES", "1"), ("KRITA_HEARTBEAT_INTERVAL_MS", "500"), ("KRITA_ELECTION_TIMEOUT_MS", "2000")];
+    // Use infrequent heartbeats, and a long election timeout so that leaders stay. The bounds of gets assume a lease.
+    let settings = [
+        ("KRITA_CORES", "1"),
+        ("KRITA_HEARTBEAT_INTERVAL_MS", "500"),
+        ("KRITA_ELECTION_TIMEOUT_MS", "2000"),
+        ("KRITA_LEADER_LEASE", "true"),
+    ];
     let cluster = Cluster::start_empty_with(3, 3, 8, &settings);
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime starts");
