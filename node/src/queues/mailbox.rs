@@ -207,6 +207,13 @@ impl Mailbox {
         self.notify_of_change();
     }
 
+    /// Whether a change disturbs a partition that has no worker.
+    pub(super) fn is_disturbed_by(layout: Layout, key: ParsedKey<'_>, change: &KeyChange<'_>) -> bool {
+        let mailbox = Self::new(layout);
+        mailbox.record(key, change);
+        mailbox.is_disturbed.get()
+    }
+
     /// Wakes the worker for a change. A parked one loads the partition.
     pub(super) fn notify_of_change(&self) {
         self.is_changed.set(true);
@@ -396,6 +403,18 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
+
+    #[test]
+    fn end_of_a_pause_disturbs_a_partition_without_a_worker_and_a_send_does_not() {
+        let (layout, value) = (Layout::new("jobs", 0), Bytes::new());
+        let disturbs = |area, value: Option<&Bytes>| {
+            let key = ParsedKey { prefix: layout.prefix(), area, item: "" };
+            let change = KeyChange { key: layout.prefix(), version: 1, value, deadline_ms: value.map(|_| 0) };
+            Mailbox::is_disturbed_by(layout.clone(), key, &change)
+        };
+        assert!(disturbs(Area::Paused, None));
+        assert!(!disturbs(Area::New, Some(&value)));
+    }
 
     #[test]
     fn deduplication_id_shortens_the_wait_until_all_jobs_have_moved() {

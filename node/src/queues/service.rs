@@ -5,7 +5,7 @@
 //! capacity, the partition is *pending*. If too many are, the core rejects sends.
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
@@ -70,7 +70,8 @@ pub(crate) struct QueueService<Q> {
     shards: RefCell<BTreeMap<ShardNumber, Rc<LedShard>>>,
     pub(super) cache: Rc<Cache>,
     /// The prefixes of the pending partitions. A task starts their workers, and ends when it has removed the last.
-    pending: RefCell<BTreeSet<(ShardNumber, Bytes)>>,
+    /// The value is whether a client has disturbed the partition since it last had a worker.
+    pending: RefCell<BTreeMap<(ShardNumber, Bytes), bool>>,
     next_tick: Cell<Instant>,
 }
 
@@ -83,6 +84,8 @@ struct LedShard {
     tag: OnceCell<Option<SpreadTag>>,
     /// No plain job has got this name or a higher one in this term.
     next_name: Cell<u64>,
+    /// A client has disturbed a partition that did not fit among the pending ones, so every new worker recounts.
+    has_unlisted_disturbance: Cell<bool>,
     /// By prefix. A worker removes its own entry when it ends.
     mailboxes: RefCell<BTreeMap<Bytes, Rc<Mailbox>>>,
 }
@@ -325,6 +328,7 @@ impl<Q: Requests> QueueService<Q> {
                 range,
                 tag: OnceCell::new(),
                 next_name: Cell::new(0),
+                has_unlisted_disturbance: Cell::new(false),
                 mailboxes: RefCell::default(),
             });
             let (service, subscriber) = (Rc::downgrade(self), Subscriber(Rc::downgrade(&shard)));
@@ -365,21 +369,22 @@ impl<Q: Requests> QueueService<Q> {
 
     /// Starts the workers of the pending partitions. It goes round, so that later ones cannot overtake one forever.
     async fn open_pending(self: Rc<Self>) {
-        let mut last = None;
+        let mut last: Option<(ShardNumber, Bytes)> = None;
         while !self.pending.borrow().is_empty() {
             self.await_capacity().await;
             let (number, prefix) = {
-                let mut pending = self.pending.borrow_mut();
-                let next = last.and_then(|last| pending.range(last..).next()).or(pending.first()).cloned();
-                let next = next.expect("only this task removes pending partitions");
-                pending.remove(&next);
-                self.admission.set_queue_backlog(pending.len() >= self.cache.counts().pending_partitions);
-                next
+                let pending = self.pending.borrow();
+                let next = last.and_then(|last| pending.range(last..).next()).or(pending.first_key_value());
+                next.expect("only this task removes pending partitions").0.clone()
             };
+            // The entry is removed afterwards, because `open` reads it.
             let shard = self.shards.borrow().get(&number).cloned();
             if let Some((shard, layout)) = shard.zip(Layout::of_prefix(&prefix)) {
                 self.open(&shard, layout);
             }
+            self.pending.borrow_mut().remove(&(number, prefix.clone()));
+            let waiting = self.pending.borrow().len();
+            self.admission.set_queue_backlog(waiting >= self.cache.counts().pending_partitions);
             last = Some((number, prefix));
         }
     }
@@ -406,11 +411,21 @@ impl<Q: Requests> QueueService<Q> {
         let known = shard.mailboxes.borrow().get(key.prefix).cloned();
         // A key that has merely expired starts no worker.
         let is_expiry = change.deadline_ms.is_none() && matches!(key.area, Area::Timer | Area::Deduplication);
-        let open = || self.open_or_defer(shard, &Layout::of_prefix(key.prefix).filter(|_| !is_expiry)?);
-        if let Some(mailbox) = known.or_else(open) {
+        let layout = || Layout::of_prefix(key.prefix).filter(|_| !is_expiry);
+        if let Some(mailbox) = known.or_else(|| self.open_or_defer(shard, &layout()?)) {
             mailbox.record(key, change);
-        } else if key.area == Area::Sent && change.value.is_some() {
+            return;
+        }
+        if key.area == Area::Sent && change.value.is_some() {
             self.metrics.queues.count(JobEvent::Sent);
+        }
+        // A later load finds every other effect of the change in the keys.
+        if layout().is_some_and(|layout| Mailbox::is_disturbed_by(layout, key, change)) {
+            let mut pending = self.pending.borrow_mut();
+            match pending.get_mut(&(shard.number, Bytes::copy_from_slice(key.prefix))) {
+                Some(is_disturbed) => *is_disturbed = true,
+                None => shard.has_unlisted_disturbance.set(true),
+            }
         }
     }
 
@@ -422,7 +437,7 @@ impl<Q: Requests> QueueService<Q> {
             if pending.is_empty() {
                 self.runtime.spawn(TaskClass::Foreground, "pending-queues", self.clone().open_pending());
             }
-            pending.insert((shard.number, layout.prefix().clone()));
+            pending.entry((shard.number, layout.prefix().clone())).or_default();
             self.admission.set_queue_backlog(pending.len() >= pending_max);
         }
         mailbox
@@ -444,6 +459,10 @@ impl<Q: Requests> QueueService<Q> {
             return None;
         }
         let (prefix, mailbox) = (layout.prefix().clone(), Rc::new(Mailbox::new(layout.clone())));
+        // A request can start the worker of a pending partition before its turn.
+        let is_disturbed =
+            self.pending.borrow_mut().get_mut(&(shard.number, prefix.clone())).is_some_and(std::mem::take);
+        mailbox.is_disturbed.set(is_disturbed || shard.has_unlisted_disturbance.get());
         shard.mailboxes.borrow_mut().insert(prefix.clone(), mailbox.clone());
         let store = Store::new(shard.leadership.clone(), layout);
         let (shard, cache) = (shard.clone(), self.cache.clone());
