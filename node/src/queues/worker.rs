@@ -203,6 +203,7 @@ impl<Q: Requests> Worker<Q> {
         let began = runtime.now();
         let mut partition =
             Partition::load(&self.store, mailbox, &self.metrics.queues, self.stored_counts.get()).await?;
+        self.cache.resize(mailbox, partition.job_bytes());
         let load_time = runtime.now().since(began);
         // A report includes the settings.
         partition.refresh().await?;
@@ -331,6 +332,7 @@ impl<Q: Requests> Worker<Q> {
         let loaded = async {
             let mut partition =
                 Partition::load(&self.store, mailbox, &self.metrics.queues, StoredCounts::Trusted).await?;
+            self.cache.resize(mailbox, partition.job_bytes());
             partition.refresh().await.map(|_| partition)
         };
         let loaded = loaded.await;
