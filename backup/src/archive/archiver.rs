@@ -231,6 +231,7 @@ impl<S: Source> Archiver<S> {
             Ok(()) => {}
             Err(Problem::Fatal(failure)) => return Err(failure),
             Err(Problem::Transient(reason)) => {
+                self.source.check_cluster()?;
                 self.warn(&reason);
                 self.source.sleep(RETRY_PAUSE);
             }

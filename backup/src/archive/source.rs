@@ -49,6 +49,9 @@ pub(super) trait Source {
 
     fn sleep(&mut self, duration: Duration);
 
+    /// Fails if another cluster has taken this one's place, so that no retry can succeed.
+    fn check_cluster(&self) -> Result<(), Error>;
+
     /// Starts the stream of changes after a version, or else at the present.
     fn follow(&mut self, after: Option<u64>) -> Result<(), Error>;
 
@@ -144,6 +147,10 @@ impl Source for Cluster {
 
     fn sleep(&mut self, duration: Duration) {
         thread::sleep(duration);
+    }
+
+    fn check_cluster(&self) -> Result<(), Error> {
+        self.client.check_cluster()
     }
 
     fn follow(&mut self, after: Option<u64>) -> Result<(), Error> {

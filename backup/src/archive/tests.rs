@@ -73,6 +73,10 @@ impl World {
 }
 
 impl Source for Fake {
+    fn check_cluster(&self) -> Result<(), ClusterError> {
+        Ok(())
+    }
+
     fn now_ms(&self) -> u64 {
         self.world.borrow().now_ms
     }

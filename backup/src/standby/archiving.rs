@@ -31,7 +31,10 @@ pub(crate) fn while_not_standby(
     loop {
         if check()? {
             location.observer().note("this cluster is a standby, so archiving starts once it is promoted");
-            while matches!(check(), Ok(true) | Err(Error::Unavailable(_))) {
+            while let waiting @ (Ok(true) | Err(Error::Unavailable(_))) = check() {
+                if waiting.is_err() {
+                    client.check_cluster()?;
+                }
                 thread::sleep(4 * POLL_INTERVAL);
             }
         }

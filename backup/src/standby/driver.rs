@@ -130,6 +130,7 @@ impl<'a> Driver<'a> {
                     sleep(if timeout.is_some() { POLL_INTERVAL } else { RETRY_PAUSE });
                 }
                 Flow::Retry(failure) => {
+                    self.setup.own.check_cluster()?;
                     let warning = format!("the standby is delayed, and will retry: {failure}");
                     if topic.age(&warning).is_none_or(|age| age > REPORT_INTERVAL) {
                         observer.warn(&warning);

@@ -347,6 +347,8 @@ forward! { async Client.client:
     pub fn split_shard(&self, shard: u32, position: Option<u64>) -> Result<u64>;
     pub fn merge_shard(&self, shard: u32, neighbour: Option<u32>) -> Result<u64>;
     pub fn cluster_id(&self) -> Result<Bytes>;
+    #[doc(hidden)]
+    pub fn check_cluster(&self) -> Result<()>;
     pub fn node_status(&self, address: &str) -> Result<v1::NodeStatusReply>;
     pub fn node_diagnostics(&self, address: &str, request: v1::DiagnosticsRequest) -> Result<v1::NodeStatusReply>;
     pub fn member_status(&self, member: &v1::Member, cluster_id: &Bytes) -> Result<v1::NodeStatusReply>;

@@ -106,6 +106,13 @@ impl Client {
         self.cluster.pass_to(options);
     }
 
+    /// Fails if another cluster has taken over the configured addresses, and the client cannot move to it. A service
+    /// that retries without a limit calls this after a failure, because only a new client can use that cluster.
+    #[doc(hidden)]
+    pub async fn check_cluster(&self) -> Result<()> {
+        Box::pin(self.cluster.check_displacement()).await
+    }
+
     /// Returns a client that shares this one's connections but has a different default timeout.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {

@@ -47,6 +47,9 @@ pub struct Options {
     /// The cluster to which the client is bound from the start.
     #[cfg(feature = "tokio")]
     pub(crate) cluster_id: Option<bytes::Bytes>,
+    /// How many addresses at the end of `nodes` were discovered by another client, and not configured.
+    #[cfg(feature = "tokio")]
+    pub(crate) inherited_nodes: usize,
     #[cfg(feature = "tokio")]
     pub(crate) token_callback: Option<crate::token::TokenCallback>,
     #[cfg(feature = "tokio")]
@@ -75,6 +78,8 @@ impl Options {
             token_file: None,
             #[cfg(feature = "tokio")]
             cluster_id: None,
+            #[cfg(feature = "tokio")]
+            inherited_nodes: 0,
             #[cfg(feature = "tokio")]
             token_callback: None,
             security: Security::Tls { ca_pem: Vec::new() },

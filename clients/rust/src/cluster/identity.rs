@@ -39,6 +39,10 @@ impl Binding {
     pub(super) fn new(cluster_id: Option<Bytes>) -> Self {
         Self { cluster_id, wants_search: false, searched_at: None }
     }
+
+    fn has_suspected(&self) -> bool {
+        self.wants_search || self.searched_at.is_some()
+    }
 }
 
 /// What the node at an address has reported about its cluster.
@@ -118,8 +122,31 @@ impl Cluster {
         (binding.wants_search, binding.searched_at) = (false, Some(Instant::now()));
     }
 
+    /// See [`Client::check_cluster`](crate::Client::check_cluster).
+    pub(crate) async fn check_displacement(&self) -> Result<()> {
+        // An ordinary outage must not cost a survey.
+        let Some(own) = self.id().filter(|_| self.state().binding.has_suspected()) else { return Ok(()) };
+        let mut addresses: Vec<String> = self.informants().into_iter().map(|target| target.address).collect();
+        for _ in 0..CONFIRMATIONS {
+            let answers = self.survey(&addresses).await;
+            if !is_displaced(&own, self.configured_nodes(), &answers) {
+                return Ok(());
+            }
+            addresses = answers.into_iter().map(|it| it.address).collect();
+        }
+        self.state().binding.wants_search = true;
+        self.follow_successor().await;
+        if self.id() != Some(own) {
+            return Ok(());
+        }
+        Err(Error::new(
+            ErrorCode::WrongCluster,
+            "the configured addresses now lead to another cluster: restart this program to use that cluster",
+        ))
+    }
+
     async fn find_successor(&self, own: &Bytes) -> Option<v1::ClusterStatusReply> {
-        let (seeds, targets) = (&self.options.nodes, self.informants());
+        let (seeds, targets) = (self.configured_nodes(), self.informants());
         let known: Vec<String> = targets.into_iter().map(|target| target.address).collect();
         let is_used = |it: &&String| self.is_seed(it) || self.state().reachability.was_reached(it);
         let used: Vec<String> = known.iter().filter(is_used).cloned().collect();
@@ -187,6 +214,12 @@ fn successor<'a>(own: &[u8], seeds: &[String], used: &[String], answers: &'a [An
     })
 }
 
+/// Whether most seeds lead to other clusters, and no address leads to the client's own.
+fn is_displaced(own: &[u8], seeds: &[String], answers: &[Answer]) -> bool {
+    answers.iter().all(|it| it.cluster_id != own)
+        && is_most(seeds, |seed| answers.iter().any(|it| it.address == seed))
+}
+
 /// Whether a predecessor, which may be only the start of an ID, is this cluster.
 fn names(predecessor: &[u8], cluster_id: &[u8]) -> bool {
     !predecessor.is_empty() && cluster_id.starts_with(predecessor)
@@ -205,6 +238,19 @@ mod tests {
     /// A case without `own` is a first choice. An empty `chosen` means none.
     const CASES: &str =
         concat!(env!("CARGO_MANIFEST_DIR"), "/../typescript/tests/shared/identity_rules.json");
+
+    #[test]
+    fn cluster_is_displaced_only_if_it_is_silent_and_most_seeds_lead_elsewhere() {
+        let seeds = ["a", "b", "c"].map(String::from);
+        let answer = |address: &str, cluster_id: &'static str| Answer {
+            address: address.to_owned(),
+            cluster_id: Bytes::from(cluster_id),
+            lineage: Lineage::default(),
+        };
+        let answers = [answer("a", "new"), answer("b", "new"), answer("member", "own")];
+        let displaced = [0, 1, 2, 3].map(|count| is_displaced(b"own", &seeds, &answers[..count]));
+        assert_eq!(displaced, [false, false, true, false]);
+    }
 
     #[test]
     fn rules_match_those_of_the_other_clients() {

@@ -120,6 +120,13 @@ impl Cluster {
             return;
         };
         (options.cluster_id, options.nodes) = (Some(id), self.known_nodes());
+        options.inherited_nodes = options.nodes.len() - self.configured_nodes().len();
+    }
+
+    /// The seed nodes without the inherited members, which stay with their cluster when a DNS name moves to another.
+    pub(super) fn configured_nodes(&self) -> &[String] {
+        let nodes = &self.options.nodes;
+        &nodes[..nodes.len().saturating_sub(self.options.inherited_nodes)]
     }
 
     /// Returns the first usable status of the client's cluster or of its successor, and updates the map from it.
