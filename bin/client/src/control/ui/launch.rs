@@ -20,12 +20,14 @@ use crate::output::Printer;
 pub(in crate::control) fn run(target: &Target, arguments: &UiArguments, print: &mut Printer<'_>) -> Result {
     let mut options = target.options()?;
     // Fetching the status needs no quorum. It also reports a wrong token or certificate here instead of in the browser.
-    for member in target.client()?.cluster_status()?.members {
+    let status = target.client()?.cluster_status()?;
+    for member in status.members {
         if !options.nodes.contains(&member.address) {
             options.nodes.push(member.address);
         }
     }
-    let upstream = Upstream::new(&options)?.with_token_file(target.token_file());
+    let upstream =
+        Upstream::new(&options)?.with_cluster_id(&status.cluster_id).with_token_file(target.token_file());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let port = arguments.local_port.unwrap_or(0);
     let listener = runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, port))).map_err(|error| {

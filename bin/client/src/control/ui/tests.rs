@@ -100,6 +100,7 @@ fn own_user_id() -> u32 {
 async fn start_proxy(user_id: u32, nodes: &[&Node]) -> SocketAddr {
     let nodes = nodes.iter().map(|node| node.address.to_string());
     let upstream = Upstream::new(&Options::new("test", nodes).insecure().token("secret")).unwrap();
+    let upstream = upstream.with_cluster_id(&[0x0a, 0x0b]);
     let (listener, address) = listen().await;
     tokio::spawn(proxy::serve(listener, Guard::new(address, user_id), upstream));
     address
@@ -131,6 +132,7 @@ async fn proxy_adds_the_token_to_a_console_request_and_streams_the_response() {
     for headers in node.requests() {
         assert_eq!(headers["authorization"], "Bearer secret");
         assert_eq!(headers["krita-cluster"], "test");
+        assert_eq!(headers["krita-cluster-id"], "0a0b");
         assert!(!headers.contains_key("origin") && !headers.contains_key("cookie"));
     }
 }

@@ -73,7 +73,7 @@ pub(super) struct Upstream {
     nodes: Vec<String>,
     tls: Option<TlsConnector>,
     connect_timeout: Duration,
-    /// The headers with the token and the cluster name. They are added to requests that lack them.
+    /// The headers with the token and the cluster's name and ID. They are added to requests that lack them.
     credentials: HeaderMap,
     token_file: Option<PathBuf>,
     /// The current connection. The mutex is held while connecting, so that concurrent requests share one attempt.
@@ -115,6 +115,14 @@ impl Upstream {
         }
         let (nodes, connect_timeout) = (options.nodes.clone(), options.connect_timeout);
         Ok(Self { nodes, tls, connect_timeout, credentials, token_file: None, current: Mutex::default() })
+    }
+
+    /// Makes the nodes of other clusters reject the requests. A test restore can have this one's name and tokens.
+    pub(super) fn with_cluster_id(mut self, cluster_id: &[u8]) -> Self {
+        let value =
+            HeaderValue::from_str(&hex::encode(cluster_id)).expect("hexadecimal digits are printable");
+        self.credentials.insert("krita-cluster-id", value);
+        self
     }
 
     /// Follows a rotated token. Each request reads the file, because a streamed body cannot be resent after a 401.
