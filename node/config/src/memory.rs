@@ -49,6 +49,9 @@ const REPLICATION_BYTES_WANTED: u64 = 64 * MIB;
 /// The memory of an idle native or HTTP/1.1 connection without buffers: its tasks and its TLS session.
 pub const CONNECTION_BYTES: u64 = 16 << 10;
 
+/// The most long polls of a core, however much memory it has.
+const LONG_POLLS_MAX: usize = 32 * 1024;
+
 /// One core's parts of the memory limit, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CoreMemory {
@@ -73,6 +76,31 @@ pub struct CoreCounts {
     pub pending_partitions: usize,
     /// The memory of the partitions whose workers have loaded them, in bytes.
     pub loaded_partition_bytes: usize,
+}
+
+/// The counts of the work that long polls cause. That work has no part of its own, and uses the headroom.
+impl CoreCounts {
+    /// The rounds of waits and acquires that a core passes to other cores, and also those that it forwards to other
+    /// nodes, on a node with this many cores.
+    ///
+    /// One core may have to forward the long polls of all cores. The extra share is for rounds that outlast a canceled
+    /// poll.
+    pub fn relayed_rounds(self, cores: u16) -> usize {
+        (self.long_polls * (usize::from(cores) + 1)).min(LONG_POLLS_MAX)
+    }
+
+    /// The reads of the change history that a core serves, and also those that it relays.
+    ///
+    /// A watch of all shards needs up to three reads for each batch of 64 shards. The minimum allows that even if all
+    /// reads of a ring of 65,536 shards pass through one core.
+    pub fn history_reads(self) -> usize {
+        (4 * self.long_polls).clamp(4 * 1024, 16 * 1024)
+    }
+
+    /// The watchers that scan or catch up at once. Each holds a few MiB. With two, one slow read does not block all.
+    pub fn watch_reads(self) -> usize {
+        (self.long_polls / 256).clamp(2, 8)
+    }
 }
 
 impl CoreMemory {
@@ -109,7 +137,7 @@ impl Config {
             usize::try_from(part / 16 * sixteenths / bytes_each).unwrap_or(usize::MAX).min(count_max)
         };
         CoreCounts {
-            long_polls: count(4, 6 << 10, 32 * 1024),
+            long_polls: count(4, 6 << 10, LONG_POLLS_MAX),
             // Each has a watch on eight partitions.
             received_queues: count(4, 32 << 10, 2 * 1024),
             partitions: count(4, 3 << 10, 48 * 1024),

@@ -391,6 +391,15 @@ fn counts_follow_the_memory_of_a_core() {
     assert_eq!(counts(512, 4), [682, 128, 1_365, 3]);
     assert_eq!(counts(4_096, 4), [5_461, 1_024, 10_922, 24]);
     assert_eq!(counts(65_536, 8), [32_768, 2_048, 49_152, 201]);
+
+    let derived = |limit_mib: u32, cores| {
+        let counts = accepted(&format!("memory_bytes: {limit_mib}MiB\ncores: {cores}")).core_counts(cores);
+        [counts.relayed_rounds(cores), counts.history_reads(), counts.watch_reads()]
+    };
+    assert_eq!(derived(512, 4), [3_410, 4_096, 2]);
+    assert_eq!(derived(512, 2), [4_095, 5_460, 5]);
+    assert_eq!(derived(4_096, 4), [27_305, 16_384, 8]);
+    assert_eq!(derived(65_536, 8), [32_768, 16_384, 8]);
 }
 
 #[test]

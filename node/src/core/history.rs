@@ -42,12 +42,14 @@ impl HistoryComponents {
         let (runtime, metrics) = (handles.runtime.clone(), handles.metrics.clone());
         let cores = ShardCores::prepare(handles);
         let memory = handles.memory.clone();
+        let running = handles.running.clone();
         move |core| {
             let cores = Rc::new(cores(core));
-            let relay = RelayService::new(runtime.clone(), cores.clone(), memory.clone());
+            let relay = RelayService::new(runtime.clone(), running.clone(), cores.clone(), memory.clone());
             let host = HistoryHost { relay: RelayClient::new(runtime.clone(), cores.clone()), cores };
+            let reads_max = move || running.counts().watch_reads();
             Self {
-                hub: Hub::new(runtime, HistoryClient::new(host), metrics, &memory),
+                hub: Hub::new(runtime, HistoryClient::new(host), metrics, &memory, reads_max),
                 service,
                 relay,
                 upkeep,

@@ -46,6 +46,10 @@ impl Host for WaiterHost {
         self.running.counts().long_polls
     }
 
+    fn relayed_rounds_max(&self) -> usize {
+        self.running.counts().relayed_rounds(self.running.cores())
+    }
+
     fn feature(&self) -> u32 {
         self.meta.feature()
     }

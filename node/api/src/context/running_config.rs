@@ -42,6 +42,11 @@ impl RunningConfig {
         self.config.borrow().clone()
     }
 
+    /// How many cores share the memory limit.
+    pub fn cores(&self) -> u16 {
+        self.cores
+    }
+
     /// How many objects of each kind the memory limit allows this core.
     pub fn counts(&self) -> CoreCounts {
         self.config.borrow().core_counts(self.cores)

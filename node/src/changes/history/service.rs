@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::PinnedView;
+use krita_node_api::context::RunningConfig;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::history::HistoryStep;
@@ -47,15 +48,13 @@ pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 const IDLE_ROUNDS_MAX: u32 = 8;
 const IDLE_PAUSE: Duration = Duration::from_millis(20);
 
-/// The most requests in progress on one core.
-const READS_MAX: usize = 16 * 1_024;
-
 /// The highest version that a request may ask to resolve. It leaves a margin, because the ceiling that is reserved
 /// above it must also be a valid version.
 const RESOLVE_MAX: u64 = CLOCK_MAX.midpoint(VERSION_MAX);
 
 pub(crate) struct HistoryService {
     runtime: Runtime,
+    running: Rc<RunningConfig>,
     replicas: Rc<ReplicaSet>,
     leader: LeaderHandle,
     peers: Rc<Peers>,
@@ -120,6 +119,7 @@ impl HistoryService {
     pub(crate) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
+            running: handles.running.clone(),
             replicas: handles.replicas.clone(),
             leader: LeaderHandle::new(handles),
             peers: handles.peers.clone(),
@@ -130,7 +130,7 @@ impl HistoryService {
 
     /// Starts a task that answers the request.
     pub(crate) fn on_request(self: &Rc<Self>, wire: v1::ReadHistory, responder: Responder) {
-        if self.in_progress.get() >= READS_MAX {
+        if self.in_progress.get() >= self.running.counts().history_reads() {
             return responder.fail(&Failure::shed("too many reads of the history are in progress"));
         }
         let Some(cluster) = self.replicas.cluster() else {

@@ -73,6 +73,9 @@ pub(crate) trait Host: Clone + 'static {
     /// How many long polls the memory limit allows this core.
     fn long_polls_max(&self) -> usize;
 
+    /// How many rounds the memory limit allows this core to pass to other cores, and how many to other nodes.
+    fn relayed_rounds_max(&self) -> usize;
+
     /// The cluster's feature version.
     fn feature(&self) -> u32;
 

@@ -89,7 +89,8 @@ impl<H: Host> Relay<H> {
             true => &self.forwarded,
             false => &self.forwarded_counted,
         };
-        let slot = request.may_park().then(|| quota().take(request.tenant)).transpose();
+        let take = || quota().take_within(request.tenant, self.host.relayed_rounds_max());
+        let slot = request.may_park().then(take).transpose();
         slot.map_err(|exceeded| reject(self.host.metrics(), exceeded, "one core forwards to other nodes"))
     }
 
@@ -188,7 +189,7 @@ impl<H: Host> Relay<H> {
         };
         let request = ShardRequest { tenant: poll.tenant, ..self.host.decode(M::KIND, &body)? };
         let slot = (request.may_park() && self.host.is_on_other_core(request.shard))
-            .then(|| self.on_other_cores.take(poll.tenant))
+            .then(|| self.on_other_cores.take_within(poll.tenant, self.host.relayed_rounds_max()))
             .transpose()
             .map_err(|exceeded| reject(self.host.metrics(), exceeded, "one core passes to other cores"))?;
         let changes_data = request.changes_data();

@@ -103,6 +103,10 @@ impl Host for FakeHost {
         usize::MAX
     }
 
+    fn relayed_rounds_max(&self) -> usize {
+        usize::MAX
+    }
+
     fn feature(&self) -> u32 {
         Feature::Expiry.version()
     }

@@ -53,13 +53,15 @@ impl<H: History> CatchUp<H> {
         Self { kept: RefCell::default() }
     }
 
-    /// Returns the next page, whose end position is beyond `wanted.from`. It may have no changes.
+    /// Returns the next page, whose end position is beyond `wanted.from`. It may have no changes. No more readers
+    /// are kept afterwards than the `reads_max` that may run at once.
     pub(super) async fn page(
         &self,
         clock: &Runtime,
         history: &H,
         tail: &Tail,
         wanted: Wanted<'_>,
+        reads_max: usize,
     ) -> Result<Page, Interrupt> {
         let Wanted { range, from, until, limit } = wanted;
         let target = tail.resolved().ok_or(Interrupt::Retired)?;
@@ -81,10 +83,10 @@ impl<H: History> CatchUp<H> {
         }
         let page = backlog.buffer.page(range, from, until, limit);
         let mut kept = self.kept.borrow_mut();
-        if kept.len() == KEPT_MAX {
+        kept.push_back(Backlog { last_used: clock.now(), ..backlog });
+        while kept.len() > KEPT_MAX.min(reads_max) {
             kept.pop_front();
         }
-        kept.push_back(Backlog { last_used: clock.now(), ..backlog });
         Ok(page)
     }
 

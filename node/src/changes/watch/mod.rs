@@ -53,8 +53,9 @@ use self::tail::{Tail, VERSION_TIMEOUT};
 use self::tails::Tails;
 use crate::changes::history::api::{History, HistoryError};
 
-/// How many watchers of one core may scan or catch up at once. Each of them holds a few MiB.
-const READS_MAX: u64 = 8;
+/// The units that concurrent scans and catch-up reads share. The size of a share sets their number, so a reload can
+/// change it.
+const READ_UNITS: u64 = 1_024;
 
 /// The buffer size limit of a tail that serves a single request.
 const PRIVATE_BUFFER_BYTES_MAX: usize = 256 << 10;
@@ -69,8 +70,10 @@ pub(crate) struct Hub<H: History> {
     memory: RefCell<Reservation>,
     catch_up: CatchUp<H>,
     extensions: RefCell<Extensions>,
-    /// Limits concurrent scans and catch-up reads to [`READS_MAX`].
+    /// Limits concurrent scans and catch-up reads to `reads_max`.
     reads: Rc<Budget>,
+    /// How many watchers the memory limit allows to scan or catch up at once; at least 1.
+    reads_max: Box<dyn Fn() -> usize>,
 }
 
 /// What a request needs to know about the cluster.
@@ -97,9 +100,10 @@ impl<H: History + 'static> Hub<H> {
         history: H,
         metrics: Rc<CoreMetrics>,
         memory: &MemoryBudget,
+        reads_max: impl Fn() -> usize + 'static,
     ) -> Rc<Self> {
         let memory = RefCell::new(memory.empty(Lane::Changes));
-        let (tails, catch_up, reads) = (RefCell::default(), CatchUp::new(), Budget::new(READS_MAX));
+        let (tails, catch_up, reads) = (RefCell::default(), CatchUp::new(), Budget::new(READ_UNITS));
         Rc::new(Self {
             runtime,
             history,
@@ -109,6 +113,7 @@ impl<H: History + 'static> Hub<H> {
             catch_up,
             extensions: RefCell::default(),
             reads,
+            reads_max: Box::new(reads_max),
         })
     }
 
@@ -196,12 +201,12 @@ impl<H: History + 'static> Hub<H> {
     async fn catch_up(&self, tail: &Tail, wanted: Wanted<'_>) -> Result<Page, Interrupt> {
         let _turn = self.turn_to_read(tail).await?;
         metrics::count(&self.metrics.watches.catch_up_reads);
-        self.catch_up.page(&self.runtime, &self.history, tail, wanted).await
+        self.catch_up.page(&self.runtime, &self.history, tail, wanted, (self.reads_max)()).await
     }
 
     /// Waits until a watcher may read from the shards. A paused watch gets no turn, because its read would fail.
     async fn turn_to_read(&self, tail: &Tail) -> Result<Share, Interrupt> {
-        let turn = self.reads.take(1).await;
+        let turn = self.reads.take(READ_UNITS / (self.reads_max)() as u64).await;
         if tail.is_retired() {
             return Err(Interrupt::Retired);
         }

@@ -302,8 +302,8 @@ fn run(test: impl AsyncFnOnce(World) + 'static) {
             readers: Cell::new(0),
             records_previous: Cell::new(false),
         }));
-        let hubs =
-            [(); 2].map(|()| Hub::new(runtime.clone(), fake.clone(), metrics.clone(), &MemoryBudget::new(0)));
+        let hubs = [(); 2]
+            .map(|()| Hub::new(runtime.clone(), fake.clone(), metrics.clone(), &MemoryBudget::new(0), || 8));
         test(World { fake, hubs, metrics, runtime }).await;
     });
 }

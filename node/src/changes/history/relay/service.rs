@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use krita_net::{Lane, MemoryBudget, Reservation};
+use krita_node_api::context::RunningConfig;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_proto::v1::{self, HistoryMode};
@@ -25,9 +26,8 @@ pub(super) const GATHER_MAX: Duration = Duration::from_millis(5);
 /// A session without running reads is dropped, with its results, once it has had no poll for one or two such intervals.
 pub(super) const SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The limits of one core: its sessions, and its reads whose results have not been sent.
+/// The most sessions of one core.
 const SESSIONS_MAX: usize = 4 * 1_024;
-pub(super) const READS_MAX: usize = 16 * 1_024;
 
 /// A result up to this size is kept even if the pool is full, so that large pages do not fail quiet watches.
 const SMALL_RESULT_BYTES: usize = 1 << 10;
@@ -41,6 +41,7 @@ pub(crate) trait LocalCores: 'static {
 /// Answers `RelayHistory`.
 pub(crate) struct RelayService<C> {
     runtime: Runtime,
+    running: Rc<RunningConfig>,
     cores: C,
     memory: MemoryBudget,
     sessions: RefCell<BTreeMap<SessionKey, Session>>,
@@ -72,8 +73,13 @@ struct Session {
 }
 
 impl<C: LocalCores> RelayService<C> {
-    pub(crate) fn new(runtime: Runtime, cores: C, memory: MemoryBudget) -> Rc<Self> {
-        Rc::new(Self { runtime, cores, memory, sessions: RefCell::default() })
+    pub(crate) fn new(
+        runtime: Runtime,
+        running: Rc<RunningConfig>,
+        cores: C,
+        memory: MemoryBudget,
+    ) -> Rc<Self> {
+        Rc::new(Self { runtime, running, cores, memory, sessions: RefCell::default() })
     }
 
     /// Starts the poll's reads, and responds as soon as its session has a result.
@@ -88,8 +94,9 @@ impl<C: LocalCores> RelayService<C> {
             // An empty response would make the client repeat the poll at once.
             return responder.fail(&Failure::unavailable("the node no longer has the reads of this poll"));
         }
+        let reads_max = self.running.counts().history_reads();
         if (known.is_none() && sessions.len() >= SESSIONS_MAX)
-            || sessions.values().map(Session::reads).sum::<usize>() + reads.len() > READS_MAX
+            || sessions.values().map(Session::reads).sum::<usize>() + reads.len() > reads_max
         {
             // Fail only the new reads. A failed poll would also end those that are running.
             let failure = Failure::shed("too many reads of the history are being relayed");

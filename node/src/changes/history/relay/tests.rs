@@ -17,7 +17,7 @@ use krita_proto::v1::{self, HistoryMode};
 use krita_runtime::{Runtime, TaskClass, join_all, timeout};
 use prost::Message as _;
 
-use super::service::{GATHER_MAX, READS_MAX, SESSION_CHECK_INTERVAL};
+use super::service::{GATHER_MAX, SESSION_CHECK_INTERVAL};
 use super::{LocalCores, POLL_READS_MAX, RelayClient, RelayLink, RelayService};
 use crate::changes::history::service::REPLY_BYTES_MAX;
 
@@ -25,6 +25,10 @@ use crate::changes::history::service::REPLY_BYTES_MAX;
 const LATENCY: Duration = Duration::from_micros(100);
 const SETTLE: Duration = Duration::from_millis(10);
 const LIMIT: Duration = Duration::from_secs(8);
+
+/// The memory limit of the test's two cores, and the reads that it allows each of them.
+const SETTINGS: &str = "memory_bytes: 256MiB";
+const READS_MAX: usize = 4_096;
 
 /// Cores whose reads run until the test ends them. Each shard has at most one read of each mode.
 struct Cores {
@@ -96,12 +100,17 @@ impl RelayLink for Rc<Network> {
 }
 
 fn run(test: impl AsyncFnOnce(World) + 'static) {
-    testing::run(async move |context| {
+    testing::run_with_config(SETTINGS, async move |context| {
         let runtime = context.runtime.clone();
         let cores = Rc::new(Cores { runtime: runtime.clone(), running: RefCell::default(), reads: 0.into() });
         let network = Rc::new(Network {
             runtime: runtime.clone(),
-            service: RelayService::new(runtime.clone(), cores.clone(), MemoryBudget::new(0)),
+            service: RelayService::new(
+                runtime.clone(),
+                context.running.clone(),
+                cores.clone(),
+                MemoryBudget::new(0),
+            ),
             polls: Cell::new(0),
             open_polls: Cell::new(0),
             loses_next_response: Cell::new(false),
