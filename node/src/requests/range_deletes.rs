@@ -88,6 +88,10 @@ impl Requests for Rc<Core> {
         self.router.ask(&request).await
     }
 
+    async fn transact(&self, request: v1::Transact) -> Result<v1::TransactReply, Failure> {
+        self.router.ask(&request).await
+    }
+
     async fn delete_queue(
         &self,
         queue: &str,

@@ -16,11 +16,13 @@
 //! Below [`Feature::BoundedDeletes`] there is no first step. A request is then still dropped if its caller has
 //! disconnected by the end of the listing.
 //!
-//! # Queues and locks
+//! # Queues, locks and spread counters
 //!
 //! No batch contains a held lock, or a key of a queue. A queue's leaders keep moving its jobs to new keys, which would
 //! look like later writes. So a queue is either spared, or deleted by its own deletion, with the same bound.
+//! Likewise, a [spread counter](counters) is either spared, or deleted by one transaction.
 
+mod counters;
 mod events;
 mod page;
 #[cfg(test)]
@@ -92,6 +94,8 @@ pub(crate) trait Requests {
 
     async fn batch(&self, request: v1::Batch) -> Result<v1::BatchReply, Failure>;
 
+    async fn transact(&self, request: v1::Transact) -> Result<v1::TransactReply, Failure>;
+
     /// Deletes what a queue had at the version `bound`, or as much of that as there is time for.
     async fn delete_queue(
         &self,
@@ -156,6 +160,10 @@ impl RangeDeleter {
         let mut page = self.list(requests, request, SCAN_ITEMS_MAX, now + timeout / 2).await?;
         // This must follow the listing: a caller that still waits has not written anything after its call.
         interest.check()?;
+        let counters = match requests.feature() >= Feature::WholeCounters.version() {
+            true => counters::take(&mut page.keys, &request.range)?,
+            false => Vec::new(),
+        };
         let bound = match request.bound {
             VersionBound::AtMost(bound) => bound,
             VersionBound::Wanted => u64::MAX,
@@ -164,7 +172,9 @@ impl RangeDeleter {
         let deadline = now + timeout * 7 / 8;
         let queues = join_all(page.queues.iter().map(|queue| requests.delete_queue(queue, bound, deadline)));
         let keys = self.delete_keys(requests, std::mem::take(&mut page.keys), deadline);
-        let (queues, mut results) = join(queues, keys).await;
+        let counters = self.delete_counters(requests, counters, bound, deadline);
+        let (queues, (mut results, of_counters)) = join(queues, join(keys, counters)).await;
+        results.extend(of_counters);
         self.metrics.range_deleted_keys.update(|count| count + results.iter().flatten().sum::<u64>());
         for result in queues {
             results.extend(result.iter().filter(|reply| reply.more).map(|_| Err(Failure::deadline())));
@@ -260,9 +270,7 @@ impl RangeDeleter {
         items: Vec<v1::ScanItem>,
         deadline: Instant,
     ) -> Vec<Result<u64, Failure>> {
-        // A batch that times out has an unknown outcome, and its keys are not counted. So no batch starts close to the
-        // deadline.
-        let start_by = self.runtime.now() + deadline.since(self.runtime.now()) / 2;
+        let start_by = self.start_by(deadline);
         let keys = items.len();
         let batches = into_batches(items, &requests.ring(), requests.feature());
         let at_once = (KEYS_AT_ONCE * batches.len() / keys.max(1)).clamp(1, BATCHES_AT_ONCE_MAX);
@@ -325,6 +333,11 @@ impl RangeDeleter {
             Err(_) => is_beyond_page(key),
         });
         Ok(())
+    }
+
+    /// When the last write may start. One that times out has an unknown outcome, and its keys are not counted.
+    fn start_by(&self, deadline: Instant) -> Instant {
+        self.runtime.now() + deadline.since(self.runtime.now()) / 2
     }
 
     /// The time until a deadline, or an error if it has passed.

@@ -12,6 +12,7 @@ use krita_proto::keys::successor;
 use krita_proto::queue::partition_prefix;
 use krita_proto::queue_keys::QueueKey;
 use krita_proto::ring::slice_of;
+use krita_proto::routing::RangeDigest;
 use krita_runtime::Runtime;
 use prost::Message as _;
 
@@ -22,6 +23,8 @@ const SHARDS: u32 = 4;
 const FIRST: &str = "b1-keep-queues";
 const TIMEOUT: Duration = Duration::from_secs(8);
 const LATENCY: Duration = Duration::from_millis(10);
+/// The cells of a spread counter, ascending.
+const CELLS: [&str; 3] = ["k/fees{~", "k/fees{~1}", "k/fees{~2}"];
 
 /// The keys of all shards, with their versions.
 struct FakeCluster {
@@ -35,6 +38,11 @@ struct FakeCluster {
     /// The batches that have failed because of `failures`.
     failed: RefCell<Vec<v1::Batch>>,
     batches: Cell<usize>,
+    /// The transactions that were sent.
+    transactions: RefCell<Vec<v1::Transact>>,
+    /// Like `races`, but just before the next transaction.
+    commit_races: RefCell<Vec<(Bytes, Option<u64>)>>,
+    feature: Cell<u32>,
     page_items: Cell<usize>,
     scan_items: Cell<usize>,
     /// The kind of read that is stale.
@@ -76,6 +84,9 @@ fn run(keys: usize, test: impl AsyncFnOnce(&FakeCluster) + 'static) {
             failures: RefCell::default(),
             failed: RefCell::default(),
             batches: Cell::new(0),
+            transactions: RefCell::default(),
+            commit_races: RefCell::default(),
+            feature: Cell::new(FEATURE_MAX),
             page_items: Cell::new(usize::MAX),
             scan_items: Cell::new(usize::MAX),
             stale: Cell::new(None),
@@ -126,6 +137,20 @@ impl FakeCluster {
         self.keys.borrow_mut().extend((0..jobs).map(|job| (key(job).into(), 1)));
     }
 
+    /// Creates keys with version 1.
+    fn add_keys(&self, keys: &[&'static str]) {
+        self.keys.borrow_mut().extend(keys.iter().map(|key| (Bytes::from(*key), 1)));
+    }
+
+    fn change(&self, changes: Vec<(Bytes, Option<u64>)>) {
+        for (key, version) in changes {
+            match version {
+                Some(version) => self.keys.borrow_mut().insert(key, version),
+                None => self.keys.borrow_mut().remove(&key),
+            };
+        }
+    }
+
     /// Writes a key with the lowest version that its shard may still issue.
     fn put(&self, key: Bytes) {
         let (shard, mut keys) = (slice_of(&key, SHARDS), self.keys.borrow_mut());
@@ -174,7 +199,7 @@ impl Requests for FakeCluster {
     }
 
     fn feature(&self) -> u32 {
-        FEATURE_MAX
+        self.feature.get()
     }
 
     fn latest_version(&self) -> u64 {
@@ -202,12 +227,7 @@ impl Requests for FakeCluster {
         for lock in items.iter_mut().filter(|item| self.locks.borrow().contains(&item.key)) {
             lock.deadline = Some(v1::Deadline { lease: true, ..Default::default() });
         }
-        for (key, version) in self.races.take() {
-            match version {
-                Some(version) => self.keys.borrow_mut().insert(key, version),
-                None => self.keys.borrow_mut().remove(&key),
-            };
-        }
+        self.change(self.races.take());
         Ok(v1::QueryReply {
             items,
             cursor,
@@ -232,6 +252,28 @@ impl Requests for FakeCluster {
         };
         self.failed.borrow_mut().push(batch);
         Err(failure)
+    }
+
+    async fn transact(&self, transaction: v1::Transact) -> Result<v1::TransactReply, Failure> {
+        self.transactions.borrow_mut().push(transaction.clone());
+        self.runtime.sleep(LATENCY).await;
+        self.change(self.commit_races.take());
+        let mut deletes = Vec::new();
+        for operation in transaction.operations {
+            match operation.operation {
+                Some(v1::operation::Operation::Delete(delete)) => deletes.push((delete.key, None)),
+                Some(v1::operation::Operation::CheckRange(check)) => {
+                    let mut found = RangeDigest::default();
+                    self.items(&check.start, &check.end).iter().for_each(|it| found.add(&it.key, it.version));
+                    if (found.keys, found.digest) != (check.keys, check.digest) {
+                        return Err(Failure::new(ErrorCode::ConditionFailed, ""));
+                    }
+                }
+                other => panic!("{other:?}"),
+            }
+        }
+        self.change(deletes);
+        Ok(v1::TransactReply::default())
     }
 
     /// Deletes at most 100 jobs.
@@ -285,6 +327,85 @@ fn queue_that_reaches_beyond_the_range_is_spared() {
             v1::DeleteRange { prefix: partition_prefix("k/q", 3), delete_queues: true, ..Default::default() };
         assert_eq!(cluster.finish(request).await[0].spared_queues, ["k/q"]);
         assert_eq!(cluster.left().len(), 5);
+    });
+}
+
+#[test]
+fn counter_is_deleted_by_one_transaction_that_changes_nothing_if_it_is_late() {
+    run(1, async |cluster| {
+        cluster.add_keys(&CELLS);
+        // The first page ends within the counter.
+        cluster.page_items.set(2);
+        let replies = cluster.finish(v1::DeleteRange { prefix: "k/".into(), ..Default::default() }).await;
+        assert_eq!(replies.iter().map(|it| it.deleted).collect::<Vec<_>>(), [0, 4, 0]);
+        assert!(cluster.left().is_empty());
+        let mut sent = cluster.transactions.take();
+        assert_eq!((sent.len(), cluster.batches.get()), (1, 1));
+
+        CELLS.into_iter().for_each(|cell| cluster.put(cell.into()));
+        assert!(cluster.transact(sent.remove(0)).await.is_err());
+        assert_eq!(cluster.delete(FIRST).await.unwrap().0, 0);
+        assert_eq!(cluster.left(), CELLS);
+    });
+}
+
+#[test]
+fn counter_survives_whole_if_an_add_changes_or_creates_a_cell() {
+    for (cell, cells) in [(CELLS[2], 3), ("k/fees{~7}", 4)] {
+        for step in 0..3 {
+            run(1, async move |cluster| {
+                cluster.add_keys(&CELLS);
+                let add = vec![(Bytes::from(cell), Some(2))];
+                match step {
+                    0 => cluster.change(add),
+                    1 => *cluster.races.borrow_mut() = add,
+                    _ => *cluster.commit_races.borrow_mut() = add,
+                }
+                assert_eq!(cluster.delete(FIRST).await, Ok((1, String::new())));
+                assert_eq!(cluster.left().len(), cells);
+            });
+        }
+    }
+}
+
+#[test]
+fn counter_is_deleted_although_a_cell_expires_meanwhile() {
+    run(0, async |cluster| {
+        cluster.add_keys(&CELLS);
+        cluster.commit_races.replace(vec![(CELLS[0].into(), None)]);
+        assert_eq!(cluster.delete(FIRST).await, Ok((2, String::new())));
+        assert!(cluster.left().is_empty());
+    });
+}
+
+#[test]
+fn range_that_divides_a_counter_is_refused() {
+    run(0, async |cluster| {
+        cluster.add_keys(&CELLS);
+        for (start, end, expected) in [
+            ("k/", CELLS[2], Err(ErrorCode::InvalidArgument)),
+            (CELLS[1], "k0", Err(ErrorCode::InvalidArgument)),
+            ("k/", CELLS[0], Ok(0)),
+            (CELLS[0], "k/fees{\x7f", Ok(3)),
+        ] {
+            assert_eq!(cluster.left(), CELLS);
+            let (start, end) = (Bytes::from(start), Bytes::from(end));
+            let request = v1::DeleteRange { start, end, cursor: FIRST.into(), ..Default::default() };
+            assert_eq!(cluster.send(&request, TIMEOUT).await.map(|reply| reply.deleted), expected);
+        }
+    });
+}
+
+#[test]
+fn other_keys_and_cells_before_the_upgrade_need_no_transaction() {
+    run(0, async |cluster| {
+        cluster.add_keys(&["k/a{~1}", "k/a{~1}/b", "k/b{~}", "k/c/{~1}", "k/{tag}{~0}"]);
+        cluster.locks.replace(vec!["k/a{~1}/b".into()]);
+        assert_eq!(cluster.delete(FIRST).await, Ok((4, String::new())));
+        cluster.add_keys(&CELLS);
+        cluster.feature.set(Feature::WholeCounters.version() - 1);
+        assert_eq!(cluster.delete(FIRST).await, Ok((3, String::new())));
+        assert!(cluster.transactions.borrow().is_empty());
     });
 }
 
