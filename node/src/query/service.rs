@@ -286,6 +286,9 @@ impl QueryService {
                 return Err(Failure::range_moved(part));
             }
             view.check_readable(&keys)?;
+            if request.snapshot_id.is_some() {
+                view.check_counter_is_whole(&query.range).await?;
+            }
             let indexes = self.ready_indexes(request, ShardNumber(position.shard), &view)?;
             let stop_at = (self.runtime.now() + READ_TIME_MAX.min(request.timeout / 4)).min(*deadline);
             let bounds = Bounds {

@@ -14,6 +14,7 @@ use krita_node_api::request::SnapshotRequest;
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
+use krita_node_machine::versions::version_at;
 use krita_node_replica::context::Handles;
 use krita_node_replica::context::fan_out::{self, Batch, Destination, LeaderCache, RETRY_BACKOFF, Topology};
 use krita_proto::error::ErrorCode;
@@ -198,15 +199,18 @@ impl<H: Host> SnapshotCoordinator<H> {
         join_all(requests).await.into_iter().flatten().collect()
     }
 
-    /// Sends a round that must succeed on every member. Returns the failure that matters most for the next attempt.
+    /// Sends a round that must succeed on every member. Returns the latest log time in the replies, or the failure that
+    /// matters most for the next attempt.
     async fn require(
         &self,
         members: &[Member],
         request: &v1::CutShards,
         limit: Duration,
-    ) -> Result<(), (ShardNumber, Failure)> {
-        let results = self.round(members, request, limit).await.into_iter();
-        let failures = results.filter_map(|((to, _), result)| Some((to.shard, result.err()?)));
+    ) -> Result<u64, (ShardNumber, Failure)> {
+        let results = self.round(members, request, limit).await;
+        let times = results.iter().filter_map(|(_, result)| result.as_ref().ok()).map(|cut| cut.log_time_ms);
+        let latest_ms = times.max().unwrap_or(0);
+        let failures = results.into_iter().filter_map(|((to, _), result)| Some((to.shard, result.err()?)));
         let weight = |failure: &Failure| {
             (
                 failure.cause == ErrorCause::Limit,
@@ -214,7 +218,7 @@ impl<H: Host> SnapshotCoordinator<H> {
                 failure.cause.is_shed(),
             )
         };
-        failures.max_by_key(|(_, failure)| weight(failure)).map_or(Ok(()), Err)
+        failures.max_by_key(|(_, failure)| weight(failure)).map_or(Ok(latest_ms), Err)
     }
 
     /// Ends the holds and releases the views of a failed attempt, in a new task. What this misses expires by itself.
@@ -359,7 +363,7 @@ impl<H: Host> Attempts<'_, H> {
             age_ms: timeout_ms(self.now().since(self.began)),
             ..Default::default()
         };
-        self.coordinator.require(members, &begin, hold / 2).await?;
+        let latest_marker_ms = self.coordinator.require(members, &begin, hold / 2).await?;
         // Every member has its marker now, and none has applied a later entry. This instant is the snapshot's.
         let limit = CONFIRM_TIME_MAX.min(self.time_left());
         let confirm = v1::CutShards {
@@ -367,6 +371,7 @@ impl<H: Host> Attempts<'_, H> {
             scan_id,
             timeout_ms: timeout_ms(limit),
             tenant: self.job.tenant.to_wire(),
+            version: version_at(latest_marker_ms),
             ..Default::default()
         };
         self.coordinator.require(members, &confirm, limit).await?;

@@ -38,6 +38,9 @@
 //!   written before the view is complete.
 //! - **Expiry.** A view uses its marker's log time. No read uses a later time before t, or an earlier one after t. The
 //!   attempt is repeated if an excluded transaction's write lock keeps alive a key that was due before the request.
+//! - **Spread counters.** The markers' log times differ, so the views can disagree on whether a counter has expired.
+//!   Round 3 reports the latest of those times, and a view refuses a read of exactly a counter's cells if it shows one
+//!   that was due by then. So such a read finds all cells or none. Members of 0.4.0 do not take part in this.
 //! - **Transfers.** A member must own its range at its marker. A range that is sealed later is taken over after t, with
 //!   a clock above V. A shard that owns nothing is not a member, but its decisions are below the clock of the shard
 //!   that took its range, so a complete snapshot can still classify them by version.

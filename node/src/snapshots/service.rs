@@ -15,6 +15,7 @@ use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
+use krita_node_machine::versions::VERSIONS_PER_MS;
 use krita_node_replica::context::fan_out::BATCH_SHARDS_MAX;
 use krita_node_replica::context::leader_handle::deposed;
 use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
@@ -87,9 +88,11 @@ impl CutService {
                 let released: Vec<_> =
                     parts.iter().map(|(shard, _)| self.release(id, *shard, deadline)).collect();
                 let tenant = Tenant::from_wire(wire.tenant);
+                let latest_marker_ms = wire.version / VERSIONS_PER_MS;
                 self.runtime.spawn(TaskClass::Foreground, "confirm-cut", async move {
                     let complete = |(part, released): (&Part, _)| {
-                        service.complete(Scan { tenant, ..view_of(id, part.1) }, part.0, released, deadline)
+                        let scan = Scan { tenant, ..view_of(id, part.1) };
+                        service.complete(scan, part.0, released, latest_marker_ms, deadline)
                     };
                     let results = join_all(parts.iter().zip(released).map(complete)).await;
                     responder.message(&reply(&parts, results));
@@ -135,14 +138,18 @@ impl CutService {
         Ok(v1::ShardCut { version: clock.version, log_time_ms: clock.log_time_ms, ..Default::default() })
     }
 
+    /// Proposes the marker, and returns its log time.
     fn begin(
         &self,
         plan: &Rc<CutPlan>,
         (shard, range): Part,
         deadline: Instant,
     ) -> Result<v1::ShardCut, Failure> {
-        self.with_replica(shard, |replica, stamp| replica.begin_cut(stamp, plan.clone(), range, deadline))?;
-        Ok(v1::ShardCut::default())
+        let clock = self.with_replica(shard, |replica, stamp| {
+            replica.begin_cut(stamp, plan.clone(), range, deadline)?;
+            replica.cut_clock(stamp, range)
+        })?;
+        Ok(v1::ShardCut { log_time_ms: clock.log_time_ms, ..Default::default() })
     }
 
     /// Ends the hold, and starts to confirm the leadership. That must not happen earlier: a successor could have
@@ -166,6 +173,7 @@ impl CutService {
         scan: Scan,
         shard: ShardNumber,
         released: Result<(PendingCut, Leadership), Failure>,
+        latest_marker_ms: u64,
         deadline: Instant,
     ) -> Result<v1::ShardCut, Failure> {
         let (cut, leadership) = released?;
@@ -175,7 +183,8 @@ impl CutService {
             return Err(Failure::unavailable("it has no quorum, or a transaction has not finished in time"));
         };
         leadership.map_err(|_| deposed())??;
-        let view = cut.map_err(|_| deposed())??.into_view().await?;
+        let mut view = cut.map_err(|_| deposed())??.into_view().await?;
+        view.latest_marker_ms = latest_marker_ms;
         self.with_replica(shard, |replica, _| self.views.hold(replica.source(), &scan, Rc::new(view), true))?;
         Ok(v1::ShardCut::default())
     }

@@ -417,6 +417,41 @@ fn expiry_is_evaluated_at_the_marker() {
 }
 
 #[test]
+fn view_refuses_a_counter_that_may_have_expired_in_another_view() {
+    run(async |fixture| {
+        let cells = [("gone{~1}", 500), ("expiring{~1}", 5_000), ("live{~1}", 50_000)];
+        fixture.write(cells.map(|(key, ttl_ms)| put_for(key, ttl_ms)).into()).await;
+        fixture.sleep(SECOND).await;
+        let version = fixture.future_version();
+        fixture.begin(version).await;
+        let latest_marker = version_at(fixture.context.clock.now_ms() + 10_000);
+        let confirm = v1::CutShards { version: latest_marker, ..Default::default() };
+        assert_eq!(fixture.round(CutRound::Confirm, confirm).await, None);
+        let view = fixture.view(ID, version);
+        for (range, expected) in [
+            (keys("expiring{~", "expiring{\x7f"), Some(ErrorCode::SnapshotEnded)),
+            (keys("gone{~", "gone{\x7f"), None),
+            (keys("live{~", "live{\x7f"), None),
+            (keys("a", "z"), None),
+        ] {
+            let error = view.check_counter_is_whole(&range).await.err().map(|failure| failure.code);
+            assert_eq!(error, expected, "{range:?}");
+        }
+    });
+}
+
+#[test]
+fn last_round_reports_the_log_time_of_the_markers() {
+    run(async |fixture| {
+        let written = fixture.write(vec![put("a", "1")]).await;
+        fixture.sleep(SECOND).await;
+        let snapshot = fixture.take(SnapshotCoverage::Ring).await.unwrap();
+        let latest_marker = version_at(fixture.view(snapshot.scan_id, snapshot.version).latest_marker_ms);
+        assert!(written < latest_marker && latest_marker < fixture.future_version(), "{latest_marker}");
+    });
+}
+
+#[test]
 fn cut_fails_if_an_excluded_transaction_has_kept_an_overdue_key_alive() {
     run(async |fixture| {
         fixture.write(vec![put_for("a", 500)]).await;

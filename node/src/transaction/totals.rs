@@ -13,6 +13,7 @@
 //! instant. So cells that are about to expire count only if a later snapshot shows that no shard has reached their
 //! deadline. Otherwise the attempt is repeated until they are all gone. This includes a client's scan of exactly the
 //! cells, if its transaction is validated. An absent root does not excuse that scan: the root may have expired first.
+//! A transaction that reads a snapshot is not validated, so the [views](crate::snapshots) refuse such a scan instead.
 
 use bytes::Bytes;
 use krita_node_api::request::counters::Total;

@@ -55,7 +55,11 @@ pub(super) async fn pinned_page(
     view: &ShardView,
     scan: &Scan,
 ) -> Result<Option<v1::ScanReply>, Failure> {
-    view.check_readable(&scan.range())?;
+    let range = scan.range();
+    view.check_readable(&range)?;
+    if scan.of_moment {
+        view.check_counter_is_whole(&range).await?;
+    }
     let page = match view.is_misdirected(scan) {
         true => None,
         false => match page_of(source, view, scan, Effort::Bounded).await {

@@ -14,7 +14,9 @@ use krita_node_api::request::Scan;
 use krita_node_base::clock::Clock;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
+use krita_node_machine::expiry::has_expired;
 use krita_node_machine::ownership::Ownership;
+use krita_proto::cells::Cells;
 use krita_proto::error::ErrorCode;
 use krita_proto::placement::{KeyPlacement, PlacedRange};
 use krita_proto::ring::HashRange;
@@ -26,7 +28,11 @@ use crate::peers::Peers;
 use crate::replica::expiry::{LeaseTracker, PostponedReads, ReadTime};
 use crate::replica::load::Load;
 use crate::replica::owned::Owned;
+use crate::replica::reads::index_failure;
 use crate::replica::views::Views;
+
+/// How many of a counter's cells on one shard are examined for its deadline, which they all share.
+const EXAMINED_CELLS_MAX: usize = 256;
 
 /// How long one peer has to return a value.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -102,6 +108,8 @@ pub struct ShardView {
     pub version: u64,
     /// The read time, which decides which of the view's keys have expired.
     pub time: ReadTime,
+    /// For the view of a cut, the latest log time at which any of its views evaluates expiry. Otherwise 0.
+    pub latest_marker_ms: u64,
     /// The most recent key ranges in which a page found no live key, each with that page's part of the ring, oldest
     /// first.
     pub skipped: RefCell<Vec<(HashRange, KeyRange)>>,
@@ -122,6 +130,27 @@ impl ShardView {
         if self.in_doubt.range::<Bytes, _>(&keys.start..).next().is_some_and(|key| keys.contains(key)) {
             let message = "cannot read a key that a transaction was writing: its coordinator shard was unavailable \
                            when the snapshot was taken; take a new snapshot";
+            return Err(Failure::new(ErrorCode::SnapshotEnded, message));
+        }
+        Ok(())
+    }
+
+    /// Fails if these keys are exactly the cells of a spread counter, and the view shows a cell although another view
+    /// of the snapshot may have reached the counter's deadline.
+    pub async fn check_counter_is_whole(&self, keys: &KeyRange) -> Result<(), Failure> {
+        let cells = keys.start.strip_suffix(b"{~").and_then(|name| Cells::of(name).ok());
+        if cells.is_none_or(|cells| cells.is_pinned() || cells.end() != keys.end) {
+            return Ok(());
+        }
+        // Boxed, so that this rare path does not enlarge the future of every read.
+        let slots = Box::pin(self.keys.scan(&keys.start, Some(&keys.end[..]), EXAMINED_CELLS_MAX)).await;
+        let is_expiring = slots.map_err(|error| index_failure(&error))?.iter().any(|(key, slot)| {
+            has_expired(slot.deadline, self.latest_marker_ms)
+                && self.time.is_live(key, slot.deadline) == Ok(true)
+        });
+        if is_expiring {
+            let message = "cannot read a spread counter that was expiring when the snapshot was taken: take a new \
+                           snapshot";
             return Err(Failure::new(ErrorCode::SnapshotEnded, message));
         }
         Ok(())
@@ -181,7 +210,7 @@ impl ReadSource {
         let keys = self.store.pinned(self.shard)?;
         let (version, ownership) = (self.version_at(keys.applied().0), self.owned.current());
         let (skipped, range, in_doubt) = Default::default();
-        Ok(ShardView { version, keys, time, skipped, ownership, range, in_doubt })
+        Ok(ShardView { version, keys, time, latest_marker_ms: 0, skipped, ownership, range, in_doubt })
     }
 
     /// A deadline as the reply to a read reports it.
