@@ -458,7 +458,7 @@ fn default_disk_reserve_has_one_segment_per_core() {
 #[test]
 fn virtual_machine_uses_a_lease_only_on_request() {
     let on_machine = |may_be_virtual, lines: &str| {
-        let text = format!("{EXAMPLE}{lines}\n");
+        let text = format!("{EXAMPLE}insecure: true\n{lines}\n");
         let file = Some((Path::new("krita.yaml"), text.as_str()));
         load(Sources { file, may_be_virtual, ..Sources::default() }).expect("valid").config
     };

@@ -234,7 +234,8 @@ fn full_disk_is_reported_ahead_of_warnings() {
 
 #[test]
 fn replication_factor_of_one_causes_a_warning() {
-    let status = || Some(v1::NodeStatusReply { replication_factor_target: 1, ..serving(1) });
+    let status =
+        || Some(v1::NodeStatusReply { replication_factor: 1, replication_factor_target: 1, ..serving(1) });
     check(
         [status(), status(), status()],
         Severity::Warning,

@@ -142,8 +142,8 @@ fn schemas_agree_with_the_node_on_edge_cases(checker: &Path, node: &Rest) {
         ("extend", "QueueExtendBody", true, update("visibility", json!(86_400))),
         ("extend", "QueueExtendBody", false, update("visibility", json!(86_401))),
         ("extend", "QueueExtendBody", false, update("visibility", json!(0))),
-        ("redrive", "QueueRedriveBody", true, json!({ "ids": ["a".repeat(32)] })),
-        ("redrive", "QueueRedriveBody", false, json!({ "ids": [""] })),
+        ("redrive?cursor=start", "QueueRedriveBody", true, json!({ "ids": ["a".repeat(32)] })),
+        ("redrive?cursor=start", "QueueRedriveBody", false, json!({ "ids": [""] })),
     ] {
         let target = format!("/v1/queues/document/{action}");
         let status = node.call("POST", &target, &json_type, body.to_string().as_bytes()).status;
