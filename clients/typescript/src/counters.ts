@@ -5,7 +5,7 @@
 
 import type { BufferedWrites } from './buffer.js';
 import type { Request } from './cluster.js';
-import { type Data, bytesOf, describe, identity, inBody, inUrl, textOf } from './data.js';
+import { type Data, bytesOf, checkedKey, describe, identity, inBody, inUrl, textOf } from './data.js';
 import type { Entry } from './entry.js';
 import { IntegerOverflow } from './errors.js';
 import { type Addition, type Encoded, encodeAddSpread, fits64Bits } from './operations.js';
@@ -21,7 +21,7 @@ export class SpreadAdds {
   }
 
   push(key: Data, addition: Addition): void {
-    const cell = Uint8Array.of(...cellPrefix(key), ...bytesOf('own}'));
+    const cell = checkedKey(Uint8Array.of(...cellPrefix(key), ...bytesOf('own}')));
     const writes = this.#bufferOf(cell);
     if (!this.isOwnCell(identity(cell))) {
       this.#counters.set(identity(cell), { key, ttl: addition.ttl, writes });

@@ -230,9 +230,7 @@ test('a prefetched job is not charged for its timeout', async () => {
 });
 
 test('receives work on a node that rejects the new parameters', async () => {
-  const old = intercepted(node, (url, init) =>
-    fetchOf(node)(url.replace(/\b(prefetch|receive_id)=/, 'new='), init),
-  );
+  const old = intercepted(node, (url, init) => fetchOf(node)(url.replace(/\b(prefetch|receive_id)=/, 'new='), init));
   await old.queue('old').sendMany(bodies(2));
   assert.deepEqual([(await one(old.queue('old'))).attempts, await old.queue('old').purge()], [1, 2]);
 });
