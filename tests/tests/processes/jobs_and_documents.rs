@@ -89,8 +89,11 @@ fn range_delete_spares_queues_and_locks_and_says_so() {
     let import =
         cluster.client_with_input(1, &["import", "-"], b"{\"key\":\"orders/import\",\"value\":\"1\"}\n");
     assert!(import.stderr.contains("orders/import: cannot write the key"), "{}", import.stderr);
+    let target = "/v1/range?prefix=orders/&keep_queues=true";
+    let first = rest.call("DELETE", target, &[], b"").expect(428).json();
+    let cursor = first["cursor"].as_str().unwrap();
     assert_eq!(
-        rest.call("DELETE", "/v1/range?prefix=orders/&keep_queues=true", &[], b"").expect(200).json(),
+        rest.call("DELETE", &format!("{target}&cursor={cursor}"), &[], b"").expect(200).json(),
         json!({ "deleted": 0, "cursor": null, "spared_queues": ["orders"], "spared_locks": 1 })
     );
     assert_eq!(client.delete_to_end(&mut RangeDelete::prefix("~queues/").delete_queues()).unwrap(), 0);

@@ -5,7 +5,7 @@ use krita_tests::seeds;
 
 #[test]
 fn orders_balances_and_jobs_agree_on_many_shards() {
-    let seeds = seeds::chosen(0..2);
+    let seeds = seeds::chosen([0, 4]);
     let runs = seeds::all(&seeds, ("checkouts::", "KRITA_SEED"), |seed| {
         checkouts::run(*seed, seeds::one().is_some())
     });

@@ -4,7 +4,6 @@
 use std::fs;
 use std::path::Path;
 use std::process::{Child, Stdio};
-use std::thread;
 
 use krita_tests::process::{Cluster, end, wait_until};
 use krita_tests::proxy::{Messages, Proxy};
@@ -12,7 +11,6 @@ use krita_tests::rest::Rest;
 use kritaclient::blocking::Client;
 use serde_json::{Value, json};
 
-use super::MOMENT;
 use super::driver::{Driver, Pending, Program, REPLY_MAX};
 
 /// Each cluster has its own value for this key.
@@ -139,10 +137,7 @@ impl Clients<'_> {
     /// A call that is running during a move may fail.
     fn repeat_until(&self, command: impl Fn(&str) -> Value, expected: &Value) {
         for driver in self.drivers {
-            let has_moved = || {
-                let outcome = self.start_one(driver, command(driver.name)).outcome();
-                outcome.inspect_err(|_| thread::sleep(MOMENT)).ok()
-            };
+            let has_moved = || self.start_one(driver, command(driver.name)).outcome().ok();
             let what = format!("{} has moved", driver.name);
             assert_eq!(wait_until(&what, REPLY_MAX, has_moved).unwrap(), *expected, "{}", driver.name);
         }
@@ -224,7 +219,6 @@ fn switch(primary: &Cluster, standby: &Cluster) {
     let promote = ["standby", "promote", "--primary", primary.profile().to_str().unwrap()];
     // The command changes nothing until the standby has caught up.
     let is_promoted = || {
-        thread::sleep(MOMENT);
         standby
             .control_command(1, &token_of(standby), &promote)
             .output()
