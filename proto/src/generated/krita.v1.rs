@@ -7056,7 +7056,8 @@ pub struct CutShards {
     /// For BEGIN: the longest that a shard holds back later entries. Otherwise the longest that it waits.
     #[prost(uint32, tag = "4")]
     pub timeout_ms: u32,
-    /// For BEGIN: the version of the cut, and the snapshot's key range.
+    /// For BEGIN: the version of the cut, and the snapshot's key range. For CONFIRM, `version` is the log time of the
+    /// latest marker, as a version.
     #[prost(uint64, tag = "5")]
     pub version: u64,
     #[prost(bytes = "bytes", tag = "6")]
@@ -7091,7 +7092,8 @@ pub struct CutShardsReply {
 pub struct ShardCut {
     #[prost(uint32, tag = "1")]
     pub shard: u32,
-    /// For PROBE: an estimate of the version of the last proposed entry, and the log time of the next one.
+    /// For PROBE: an estimate of the version of the last proposed entry, and the log time of the next one. For BEGIN:
+    /// the log time of the marker.
     #[prost(uint64, tag = "2")]
     pub version: u64,
     #[prost(uint64, tag = "3")]

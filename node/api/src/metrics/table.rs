@@ -162,7 +162,9 @@ metrics! {
         "Connections accepted. A connection that moves to another core is counted twice.";
     ConnectionsRefused, Counter, "krita_connections_refused_total", [], "Connections closed immediately because of a connection limit.";
     ClientLimits, Counter, "krita_client_limits_total", ["limit"], "Times a client was rejected or throttled, by the limit that it reached.";
-    ConnectionsMax, Gauge, "krita_client_connections_max", [], "Client connection limit, from connections_max, memory_bytes and the open file limit. With HTTP/2 or gRPC, as few as a fifth may fit the memory.";
+    ConnectionsMax, Gauge, "krita_client_connections_max", [],
+        "Client connection limit, from connections_max, memory_bytes and the open file limit. With HTTP/2 or gRPC, as few as a fifth may fit \
+         the memory.";
     OversizedTags, Gauge, "krita_oversized_tags", ["limit"], "Hash tags above shard_bytes_max or shard_load_max on shards that this node leads.";
     OldConnections, Gauge, "krita_old_client_connections", [], "Open connections of clients from releases without automatic sharding.";
     HandshakesFailed, Counter, "krita_handshakes_failed_total", ["cause"], "Connections rejected during the handshake, by cause.";
