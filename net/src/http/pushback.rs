@@ -97,7 +97,7 @@ impl StreamLimit {
         self.applies.get()
     }
 
-    /// Restores the streams for good. A proxy may have sent only gRPC until now.
+    /// Restores the streams permanently. A proxy may have sent only gRPC until now.
     pub(super) fn abolish(&self) {
         self.applies.set(false);
         self.limit.set(None);
