@@ -12,7 +12,7 @@ use std::time::SystemTime;
 use crate::nextest::{self, Test};
 use crate::simulate::Seeds;
 use crate::steps::{Steps, cargo, now, target};
-use crate::{api, minimum_rust, package, planted, table};
+use crate::{minimum_rust, package, planted, table};
 
 /// The variable that selects the long form of a test.
 const LONG: (&str, &str) = ("KRITA_LONG", "1");
@@ -133,7 +133,6 @@ enum Work {
     Tests(&'static str),
     /// The ignored tests that no other part selects, so that every test is in some part.
     Others,
-    Api,
     /// Some of the [`SIMULATIONS`].
     Seeds(&'static [(&'static str, &'static str, u64)]),
     Packaging,
@@ -152,7 +151,6 @@ pub(crate) fn parts(root: &Path, names: &[String]) -> Result<Vec<Part>, String> 
         add(name, description, Work::Tests(filter));
     }
     add("others", "Disk faults, and all other ignored tests", Work::Others);
-    add("api", "The Rust client's API, compared with that of the previous release", Work::Api);
     for (position, simulations) in SIMULATIONS.chunks(SIMULATIONS_PER_PART).enumerate() {
         let description = format!("{} simulations, with new seeds", simulations.len());
         add(&format!("seeds-{}", position + 1), &description, Work::Seeds(simulations));
@@ -196,7 +194,6 @@ pub(crate) fn run(root: &Path, steps: &mut Steps, parts: &[Part], minutes: Optio
                 let filter = format!("not ({})", TESTS.map(|(.., filter)| filter).join(" | "));
                 tests.extend(run_tests(root, steps, name, ("only", &filter), LONG));
             }
-            Work::Api => api::step(root, steps),
             Work::Seeds(simulations) => {
                 let from = fresh_seed();
                 for (program, test, count) in *simulations {

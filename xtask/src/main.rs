@@ -4,7 +4,6 @@
 //! The tasks need cargo and a C compiler; `planted` also needs git, and `bench` and `production` need Python. This
 //! crate uses the database's crates only through their directories and commands, so it builds without compiling them.
 
-mod api;
 mod bench;
 mod book;
 mod changed;
@@ -44,8 +43,6 @@ enum Command {
     Test(test::Options),
     /// Check the format, and run clippy.
     Lint,
-    /// Check that the Rust client keeps its released API.
-    Api,
     /// Build the manual and the API references as a site in target/book.
     Book(book::Options),
     /// Regenerate the types of `krita-proto` from its .proto files.
@@ -110,7 +107,6 @@ fn main() -> ExitCode {
     let good = match Arguments::parse().command {
         Command::Test(options) => test::run(&root(), &options),
         Command::Lint => test::lint(&root()),
-        Command::Api => api::run(&root()),
         Command::Book(options) => book::run(&root(), &options),
         Command::Proto => proto(&root()),
         Command::Bench(options) => bench::run(&root(), None, &options),

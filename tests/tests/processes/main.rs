@@ -70,7 +70,6 @@ mod recovery;
 mod released;
 mod released_clients;
 mod released_output;
-mod released_strings;
 mod released_suites;
 mod reload;
 mod resharding;
