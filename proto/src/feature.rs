@@ -240,6 +240,9 @@ features! {
 /// The lowest feature version that this release supports.
 pub const FEATURE_MIN: u32 = 1;
 
+/// The feature version of the previous release. A node does no data work before its cluster has reached it.
+pub const FEATURE_PREVIOUS: u32 = 23;
+
 /// The highest feature version that this release supports: that of the last [`Feature`].
 pub const FEATURE_MAX: u32 = Feature::ALL[Feature::ALL.len() - 1].version();
 

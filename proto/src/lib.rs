@@ -27,6 +27,7 @@ pub mod keys;
 pub mod lease_status;
 pub mod lost_range;
 pub mod merge;
+pub mod old_logs;
 pub mod ordering;
 mod patch;
 pub mod paths;

@@ -1,6 +1,6 @@
 //! Applies the commands that report a job's progress, cancel it or finish it.
 
-use krita_proto::feature::Feature;
+use krita_proto::old_logs;
 
 use crate::job::{Change, Job, JobKind, JobState};
 use crate::map::{Role, Shard};
@@ -177,7 +177,7 @@ impl MetaState {
             let member = self.member(node_of(id));
             member.is_none_or(|member| member.state == MemberState::Retired)
         };
-        self.feature >= Feature::OrphanedJobs.version()
+        self.feature >= old_logs::ORPHANED_JOBS
             && change.enters_new
             && !shard.is_joint()
             && change.enters.is_some_and(|id| is_gone(id) && shard.replica(id).is_none())

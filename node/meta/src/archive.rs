@@ -1,7 +1,6 @@
 //! Continuous backup as the cluster sees it: whether it is enabled, and its recovery point. Part of shard 0's
 //! state. The leader of each data shard reads it, and keeps the history that the archiver still needs.
 
-use krita_proto::feature::Feature;
 use krita_proto::restore::WITHDRAWN_POINT_MS;
 use krita_proto::v1;
 
@@ -65,12 +64,12 @@ impl Archive {
         }))
     }
 
-    /// The command that records an archiver's report at this feature version and log time.
-    pub(crate) fn command(self, report: v1::MetaArchiveProgress, feature: u32, now_ms: u64) -> Command {
+    /// The command that records an archiver's report at this log time.
+    pub(crate) fn command(self, report: v1::MetaArchiveProgress, now_ms: u64) -> Command {
         // A time in the future would hide a stalled archiver.
         let (point_ms, gap_ms) = (report.recovery_point_ms.min(now_ms), report.last_gap_ms.min(now_ms));
         let is_withdrawn = point_ms == WITHDRAWN_POINT_MS;
-        match self.at(now_ms).filter(|_| feature >= Feature::RecoveryPointResets.version()) {
+        match self.at(now_ms) {
             Some(valid) if is_withdrawn || Some(valid) != self.0 => {
                 Command::ResetArchive(v1::MetaArchiveProgress {
                     recovery_point_ms: if is_withdrawn { 0 } else { point_ms.max(valid.recovery_point_ms) },
@@ -143,22 +142,17 @@ mod tests {
         assert_eq!(state.archive.status(HOUR_MS).unwrap().recovery_point_ms, 0);
         for (recovery_point_ms, stored_ms) in [(50, 50), (40, 50), (0, 50), (WITHDRAWN_POINT_MS, 0)] {
             let report = v1::MetaArchiveProgress { recovery_point_ms, last_gap_ms: 0 };
-            let older = Feature::RecoveryPointResets.version() - 1;
-            assert!(state.archive.command(report, older, HOUR_MS).feature() <= older);
-            let command = state.archive.command(report, state.feature, HOUR_MS);
+            let command = state.archive.command(report, HOUR_MS);
             apply(&mut state, &Command::decode(&command.encode()).unwrap()).unwrap();
             assert_eq!(state.archive.state().unwrap().recovery_point_ms, stored_ms);
         }
     }
 
     #[test]
-    fn archive_requires_its_feature_and_survives_a_snapshot() {
-        let (mut state, feature) = (formed(3, 8, 3), Feature::ContinuousBackup.version());
+    fn archive_survives_a_snapshot() {
+        let mut state = formed(3, 8, 3);
+        crate::testing::raise_feature(&mut state);
         let enable = Command::SetArchive { retain_ms: HOUR_MS, at_ms: 7 };
-        state.members.values_mut().for_each(|member| member.node.feature_max = feature);
-        state.feature = feature - 1;
-        assert!(matches!(apply(&mut state, &enable), Err(Refusal::Feature { .. })));
-        state.feature = feature;
         for command in [enable, Command::ReportArchive { recovery_point_ms: 9, last_gap_ms: 8 }] {
             assert_eq!(Command::decode(&command.encode()).as_ref(), Ok(&command));
             assert_eq!(apply(&mut state, &command), Ok(Effect::Changed));

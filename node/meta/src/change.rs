@@ -3,7 +3,6 @@
 use krita_node_base::failure::Failure;
 use krita_node_machine::versions::CLOCK_MAX;
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change as Wire;
@@ -255,19 +254,12 @@ impl MetaChange {
                 }
             },
             Self::AdvanceVersions(_) | Self::ReportRates(_) => Ok(None),
-            // Below this feature version, the time of the backup is not recorded. The backup is still complete, and the
-            // response reports no change.
-            Self::RecordBackup => Ok((state.feature().0 >= Feature::BackupTime.version())
-                .then_some(Command::RecordBackup { at_ms: now_ms })),
-            Self::RecordRestore(restore) => {
-                Ok(state.records_events().then_some(Command::RecordRestore(*restore)))
-            }
+            Self::RecordBackup => Ok(Some(Command::RecordBackup { at_ms: now_ms })),
+            Self::RecordRestore(restore) => Ok(Some(Command::RecordRestore(*restore))),
             Self::Restore(next) => Ok(Some(Command::Restore(v1::MetaRestore { since_ms: now_ms, ..*next }))),
             Self::Standby(next) => {
-                // An older replica would drop these fields, and diverge.
-                let guarded = next.guarded && state.feature >= Feature::StandbyGuard.version();
-                let admits_scans = guarded && next.admits_scans;
-                Ok(Some(Command::Standby(v1::MetaStandby { guarded, admits_scans, ..next.clone() })))
+                let admits_scans = next.guarded && next.admits_scans;
+                Ok(Some(Command::Standby(v1::MetaStandby { admits_scans, ..next.clone() })))
             }
             Self::Mirror { epoch, change } => crate::mirror::command(state, *epoch, change, now_ms),
             Self::RecordSlices(count) => Ok(Some(Command::SetRecordSlices(*count))),
@@ -275,9 +267,7 @@ impl MetaChange {
             Self::SetArchive(retain_ms) => {
                 Ok(Some(Command::SetArchive { retain_ms: *retain_ms, at_ms: now_ms }))
             }
-            Self::ReportArchive(progress) => {
-                Ok(Some(state.archive.command(*progress, state.feature, now_ms)))
-            }
+            Self::ReportArchive(progress) => Ok(Some(state.archive.command(*progress, now_ms))),
             Self::Move { shard, from, to } => move_command(state, *shard, *from, *to),
             Self::Trial(change) => change.command(state, now_ms),
             Self::Member(number, to) => {

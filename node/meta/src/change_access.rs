@@ -5,7 +5,6 @@ use std::num::NonZeroU64;
 use krita_node_base::failure::Failure;
 use krita_proto::admin::RIGHTS;
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::ordering::SortCold as _;
 use krita_proto::v1;
 
@@ -178,7 +177,6 @@ impl AccessChange {
                 if let Some(role) = terms.roles.iter().find(|role| state.role(role).is_none()) {
                     return Err(no_role(role));
                 }
-                terms.jwt.as_deref().map_or(Ok(()), |binding| check_overlap(state, name, binding, now_ms))?;
                 let expires_ms = match lifetime_ms {
                     0 => 0,
                     lifetime => now_ms.saturating_add(*lifetime),
@@ -195,14 +193,11 @@ impl AccessChange {
                     |reason: &str| Failure::invalid(format!("cannot rotate token {name:?}: {reason}"));
                 let mut terms = match (&token.terms.jwt, lifetime_ms) {
                     (Some(_), None) => return Err(refuse("it is bound to JWTs, and has no secret")),
-                    (Some(binding), Some(_)) => {
-                        check_overlap(state, name, binding, now_ms)?;
-                        token.terms.clone()
-                    }
+                    (Some(_), Some(_)) => token.terms.clone(),
                     (None, None) if (1..=now_ms).contains(&token.terms.expires_ms) => {
                         return Err(refuse("it has expired; give it a new lifetime (--expires)"));
                     }
-                    (None, _) => rotated(state, &token.terms, *digest, *keep_ms, now_ms),
+                    (None, _) => rotated(&token.terms, *digest, *keep_ms, now_ms),
                 };
                 if let Some(lifetime_ms) = lifetime_ms {
                     terms.expires_ms = now_ms.saturating_add(lifetime_ms.get());
@@ -235,13 +230,9 @@ impl AccessChange {
 }
 
 /// The terms of a token after a rotation.
-fn rotated(state: &MetaState, old: &TokenTerms, digest: [u8; 32], keep_ms: u64, now_ms: u64) -> TokenTerms {
+fn rotated(old: &TokenTerms, digest: [u8; 32], keep_ms: u64, now_ms: u64) -> TokenTerms {
     let latest = PreviousSecret { digest: old.digest, until_ms: now_ms.saturating_add(keep_ms) };
-    let most = match keep_ms {
-        0 => 0,
-        _ if state.feature().0 >= Feature::SeveralPreviousSecrets.version() => PREVIOUS_MAX,
-        _ => 1,
-    };
+    let most = if keep_ms == 0 { 0 } else { PREVIOUS_MAX };
     // A renewal must neither extend nor revive an old secret.
     let end_ms = NonZeroU64::new(old.expires_ms).map_or(u64::MAX, NonZeroU64::get);
     // Earlier secrets keep their grace periods, in case a client rotates again because it lost the new secret.
@@ -250,28 +241,6 @@ fn rotated(state: &MetaState, old: &TokenTerms, digest: [u8; 32], keep_ms: u64, 
         .map(|secret| PreviousSecret { until_ms: secret.until_ms.min(end_ms), ..secret })
         .filter(|secret| secret.until_ms > now_ms);
     TokenTerms { digest, previous: previous.take(most).collect(), ..old.clone() }
-}
-
-/// Earlier releases reject a JWT that matches two tokens, so a binding that includes another would lock out its users.
-fn check_overlap(state: &MetaState, own: &str, new: &v1::JwtBinding, now_ms: u64) -> Result<(), Failure> {
-    if state.feature().0 >= Feature::JwtUnions.version() {
-        return Ok(());
-    }
-    let includes = |a: &v1::JwtBinding, b: &v1::JwtBinding| b.claims.iter().all(|it| a.claims.contains(it));
-    for (name, token) in state.tokens() {
-        if let Some(old) = token.terms.jwt.as_deref()
-            && name != own
-            && old.issuer == new.issuer
-            && !(1..=now_ms).contains(&token.terms.expires_ms)
-            && !new.claims.is_empty()
-            && (includes(old, new) || includes(new, old))
-        {
-            let message =
-                format!("token {name:?} already matches these JWTs: revoke it, or name other claims");
-            return Err(Failure::new(ErrorCode::ConditionFailed, message));
-        }
-    }
-    Ok(())
 }
 
 fn digest_or_none(digest: &[u8]) -> Result<[u8; 32], Failure> {

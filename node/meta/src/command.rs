@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use krita_node_machine::indexes::IndexId;
-use krita_proto::feature::Feature;
+use krita_proto::old_logs;
 use krita_proto::v1;
 use krita_raft::ReplicaId;
 
@@ -325,7 +325,7 @@ impl Command {
     /// version, so no node receives a command that it cannot decode.
     pub fn feature(&self) -> u32 {
         match self {
-            Self::SetLeaderZones(_) => Feature::LeaderZones.version(),
+            Self::SetLeaderZones(_) => old_logs::LEADER_ZONES,
             Self::SetSetting { setting, value, .. } => setting.feature(*value),
             Self::Join(_)
             | Self::UpdateMember { .. }
@@ -341,59 +341,49 @@ impl Command {
             | Self::ReportProgress { .. }
             | Self::CancelJob { .. }
             | Self::FinishJob { .. } => 1,
-            Self::PutToken { terms, .. } if terms.jwt.is_some() => Feature::JwtBindings.version(),
-            Self::PutRole { grants, .. } if lists(grants, Rights::CREATE) => {
-                Feature::CreatePermission.version()
-            }
+            Self::PutToken { terms, .. } if terms.jwt.is_some() => old_logs::JWT_BINDINGS,
+            Self::PutRole { grants, .. } if lists(grants, Rights::CREATE) => old_logs::CREATE_PERMISSION,
             Self::PutToken { terms, .. } if lists(&terms.grants, Rights::CREATE) => {
-                Feature::CreatePermission.version()
+                old_logs::CREATE_PERMISSION
             }
-            Self::PutRole { grants, .. } if lists(grants, Rights::BACKUP) => {
-                Feature::BackupPermission.version()
-            }
+            Self::PutRole { grants, .. } if lists(grants, Rights::BACKUP) => old_logs::BACKUP_PERMISSION,
             Self::PutToken { terms, .. } if lists(&terms.grants, Rights::BACKUP) => {
-                Feature::BackupPermission.version()
+                old_logs::BACKUP_PERMISSION
             }
-            Self::PutRole { grants, .. } if lists(grants, Rights::MONITOR) => Feature::TokenTerms.version(),
-            Self::PutToken { terms, .. } if terms.rate != 0 => Feature::TokenRates.version(),
-            Self::PutToken { terms, .. } if terms.previous.len() > 1 => {
-                Feature::SeveralPreviousSecrets.version()
-            }
-            Self::PutToken { terms, .. } if !terms.are_plain() => Feature::TokenTerms.version(),
+            Self::PutRole { grants, .. } if lists(grants, Rights::MONITOR) => old_logs::TOKEN_TERMS,
+            Self::PutToken { terms, .. } if terms.rate != 0 => old_logs::TOKEN_RATES,
+            Self::PutToken { terms, .. } if terms.previous.len() > 1 => old_logs::SEVERAL_PREVIOUS_SECRETS,
+            Self::PutToken { terms, .. } if !terms.are_plain() => old_logs::TOKEN_TERMS,
             Self::PutRole { .. }
             | Self::DeleteRole { .. }
             | Self::PutToken { .. }
-            | Self::DeleteToken { .. } => Feature::AccessControl.version(),
-            Self::UseToken { .. } => Feature::TokenTerms.version(),
-            Self::RecordBackup { .. } => Feature::BackupTime.version(),
-            Self::RecordRestore(_) | Self::RecordProcesses(_) => Feature::Events.version(),
-            Self::Restore(_) => Feature::RestoreRecord.version(),
-            Self::Standby(_) => Feature::Standby.version(),
-            Self::SetRecordSlices(_) => Feature::RecordBackups.version(),
-            Self::ResetArchive(_) => Feature::RecoveryPointResets.version(),
-            Self::RangeDeleted(deletion) if deletion.erase_prefixes => Feature::Erasure.version(),
-            Self::RangeDeleted(_) => Feature::RangeDeleteEvents.version(),
-            Self::SetTagPhase { .. } => Feature::HashTags.version(),
-            Self::SetArchive { .. } | Self::ReportArchive { .. } => Feature::ContinuousBackup.version(),
-            Self::FailTransfer { .. } => Feature::TransferFailures.version(),
-            Self::Quota(_) => Feature::StorageQuotas.version(),
-            Self::PutFeed(_) | Self::DeleteFeed { .. } => Feature::Watch.version(),
+            | Self::DeleteToken { .. } => old_logs::ACCESS_CONTROL,
+            Self::UseToken { .. } => old_logs::TOKEN_TERMS,
+            Self::RecordBackup { .. } => old_logs::BACKUP_TIME,
+            Self::RecordRestore(_) | Self::RecordProcesses(_) => old_logs::EVENTS,
+            Self::Restore(_) => old_logs::RESTORE_RECORD,
+            Self::Standby(_) => old_logs::STANDBY,
+            Self::SetRecordSlices(_) => old_logs::RECORD_BACKUPS,
+            Self::ResetArchive(_) => old_logs::RECOVERY_POINT_RESETS,
+            Self::RangeDeleted(deletion) if deletion.erase_prefixes => old_logs::ERASURE,
+            Self::RangeDeleted(_) => old_logs::RANGE_DELETE_EVENTS,
+            Self::SetTagPhase { .. } => old_logs::HASH_TAGS,
+            Self::SetArchive { .. } | Self::ReportArchive { .. } => old_logs::CONTINUOUS_BACKUP,
+            Self::FailTransfer { .. } => old_logs::TRANSFER_FAILURES,
+            Self::Quota(_) => old_logs::STORAGE_QUOTAS,
+            Self::PutFeed(_) | Self::DeleteFeed { .. } => old_logs::WATCH,
             Self::CreateIndex(index) | Self::CreateTenantIndex(index)
                 if index.definition.scope == krita_node_machine::indexes::Scope::Tags =>
             {
-                Feature::TagIndexes.version()
+                old_logs::TAG_INDEXES
             }
             Self::CreateIndex(index) | Self::CreateTenantIndex(index) if index.definition.is_per_tag() => {
-                Feature::UniquePerTag.version()
+                old_logs::UNIQUE_PER_TAG
             }
-            Self::CreateIndex(index) if !index.definition.has_text_terms() => {
-                Feature::CompoundIndexes.version()
-            }
-            Self::CreateTenantIndex(_) | Self::RebuildIndex(_) => Feature::CompoundIndexes.version(),
-            Self::CreateIndex(_) | Self::DropIndex(_) => Feature::Queries.version(),
-            Self::StartTransfer(_) | Self::SwitchRing { .. } | Self::RemoveShard { .. } => {
-                Feature::Sharding.version()
-            }
+            Self::CreateIndex(index) if !index.definition.has_text_terms() => old_logs::COMPOUND_INDEXES,
+            Self::CreateTenantIndex(_) | Self::RebuildIndex(_) => old_logs::COMPOUND_INDEXES,
+            Self::CreateIndex(_) | Self::DropIndex(_) => old_logs::QUERIES,
+            Self::StartTransfer(_) | Self::SwitchRing { .. } | Self::RemoveShard { .. } => old_logs::SHARDING,
         }
     }
 }

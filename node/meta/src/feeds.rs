@@ -121,11 +121,10 @@ impl FeedChange {
 
 #[cfg(test)]
 mod tests {
-    use krita_proto::feature::Feature;
 
     use super::*;
     use crate::MetaState;
-    use crate::testing::{apply, formed};
+    use crate::testing::{apply, formed, raise_feature};
 
     fn feed(prefix: &str, retain_ms: u64) -> Feed {
         Feed { prefix: Bytes::copy_from_slice(prefix.as_bytes()), retain_ms }
@@ -133,8 +132,7 @@ mod tests {
 
     fn cluster() -> MetaState {
         let mut state = formed(3, 8, 3);
-        state.feature = Feature::Watch.version();
-        state.members.values_mut().for_each(|member| member.node.feature_max = Feature::Watch.version());
+        raise_feature(&mut state);
         state
     }
 
@@ -191,14 +189,5 @@ mod tests {
         }
         assert_eq!(feeds.put(&feed("one more", 60_000)), Err(Refusal::Full("feeds")));
         assert_eq!(feeds.put(&feed("0", 90_000)), Ok(Effect::Changed));
-    }
-
-    #[test]
-    fn creating_a_feed_is_refused_until_the_cluster_enables_feeds() {
-        let refusal = apply(&mut formed(3, 8, 3), &Command::PutFeed(feed("pay/", 60_000)));
-        assert!(
-            matches!(refusal, Err(Refusal::Feature { needed, .. }) if needed == Feature::Watch.version()),
-            "{refusal:?}"
-        );
     }
 }

@@ -15,7 +15,6 @@ use krita_node_machine::indexes::{
     Definition, FIELDS_BYTES_MAX, INDEXES_MAX, IndexId, PREFIX_BYTES_MAX, Scope, TEXT_INDEXES_MAX,
 };
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::ordering::{CollectTree as _, SortCold as _};
 use krita_proto::v1;
 use krita_proto::v1::meta_rebuild_index::Step as WireStep;
@@ -257,7 +256,7 @@ impl IndexCatalog {
         }
         let id = index.id().max(self.last_id.next());
         if index.definition.has_text_terms() {
-            // Older nodes apply this command too, so all replicas must use their limits.
+            // Only old logs create such an index, and replay must apply the limits of their releases.
             if self.maintained().count() >= TEXT_INDEXES_MAX || id > IndexId::MAX {
                 return Err(Refusal::Full("64 indexes"));
             }
@@ -380,22 +379,16 @@ impl IndexChange {
                 Some(_) => Err(Failure::new(ErrorCode::ConditionFailed, NAME_TAKEN)),
                 None => {
                     index.check().map_err(|refusal| Failure::invalid(refusal.to_string()))?;
-                    let mut index = index.with_id(IndexId(now_ms));
+                    let mut index = index.with_id(IndexId(now_ms)).with_instant_terms();
                     if index.definition.kind().is_per_tag {
                         if state.tag_phase() != crate::TagPhase::On {
                             return Err(Failure::invalid(NEEDS_TAGS));
                         }
-                        // Earlier releases can have a unique one, with global entries. They reject any other.
-                        let is_released =
-                            index.definition.is_unique() && state.feature < Feature::TagIndexes.version();
-                        index.definition.scope = if is_released { Scope::All } else { Scope::Tags };
+                        index.definition.scope = Scope::Tags;
                     }
                     Ok(Some(match creator {
-                        _ if state.feature < Feature::CompoundIndexes.version() => {
-                            Command::CreateIndex(index)
-                        }
-                        Creator::ClusterAdmin => Command::CreateIndex(index.with_instant_terms()),
-                        Creator::Tenant => Command::CreateTenantIndex(index.with_instant_terms()),
+                        Creator::ClusterAdmin => Command::CreateIndex(index),
+                        Creator::Tenant => Command::CreateTenantIndex(index),
                     }))
                 }
             },
@@ -414,7 +407,7 @@ mod tests {
 
     use super::*;
     use crate::index_limits::INDEXES_PER_KEY_MAX;
-    use crate::testing::{apply, formed};
+    use crate::testing::{apply, formed, raise_feature};
 
     const NOW_MS: u64 = 1_000;
 
@@ -429,9 +422,15 @@ mod tests {
 
     fn cluster() -> MetaState {
         let mut state = formed(3, 8, 3);
-        state.feature = Feature::Queries.version();
-        state.members.values_mut().for_each(|member| member.node.feature_max = Feature::Queries.version());
+        raise_feature(&mut state);
         state
+    }
+
+    /// Applies the entry with which an old log creates an index with text terms.
+    fn create_text(state: &mut MetaState, name: &str, prefix: &str, field: &str) -> Outcome {
+        let index = NamedIndex::from_wire(wire(name, prefix, field)).unwrap().with_id(IndexId(NOW_MS));
+        assert!(index.definition.has_text_terms());
+        apply(state, &Command::decode(&Command::CreateIndex(index).encode()).unwrap())
     }
 
     /// Applies a change, and returns whether the state changed.
@@ -490,26 +489,18 @@ mod tests {
     }
 
     #[test]
-    fn indexes_are_limited_per_key_and_per_cluster() {
+    fn text_indexes_are_limited_per_key_and_per_cluster() {
         let mut state = cluster();
         for number in 0..INDEXES_PER_KEY_MAX {
-            create(&mut state, &format!("a{number}"), "a/b/", "f").unwrap();
+            create_text(&mut state, &format!("a{number}"), "a/b/", "f").unwrap();
         }
         for prefix in ["", "a/", "a/b/", "a/b/c/"] {
-            assert_eq!(create(&mut state, "more", prefix, "f"), Err(ErrorCode::InvalidArgument));
+            assert!(create_text(&mut state, "more", prefix, "f").is_err());
         }
         for number in INDEXES_PER_KEY_MAX..TEXT_INDEXES_MAX {
-            create(&mut state, &format!("a{number}"), &format!("a/{number}/"), "f").unwrap();
+            create_text(&mut state, &format!("a{number}"), &format!("a/{number}/"), "f").unwrap();
         }
-        assert_eq!(create(&mut state, "more", "z/", "f"), Err(ErrorCode::InvalidArgument));
-    }
-
-    fn upgrade(state: &mut MetaState) {
-        state.feature = Feature::CompoundIndexes.version();
-        state
-            .members
-            .values_mut()
-            .for_each(|member| member.node.feature_max = Feature::CompoundIndexes.version());
+        assert!(create_text(&mut state, "more", "z/", "f").is_err());
     }
 
     /// Applies a step, and checks that the command and the resulting state survive their encodings.
@@ -526,13 +517,9 @@ mod tests {
     }
 
     #[test]
-    fn new_kinds_of_indexes_need_the_feature_version_that_ends_text_terms() {
+    fn new_indexes_have_instant_terms_beside_an_old_text_index() {
         let mut state = cluster();
-        for fields in ["a, b", "a[]"] {
-            assert_eq!(create(&mut state, "new", "acct/", fields), Err(ErrorCode::InvalidArgument));
-        }
-        create(&mut state, "old", "acct/", "a").unwrap();
-        upgrade(&mut state);
+        create_text(&mut state, "old", "acct/", "a").unwrap();
         assert_eq!(create(&mut state, "old", "acct/", "a"), Ok(false));
         for (name, fields) in [("plain", "a"), ("compound", "a, b[].c")] {
             assert_eq!(create(&mut state, name, "acct/", fields), Ok(true));
@@ -546,9 +533,8 @@ mod tests {
     #[test]
     fn rebuild_keeps_exactly_one_visible_index_under_the_name() {
         let mut state = cluster();
-        create(&mut state, "a", "acct/", "a").unwrap();
-        create(&mut state, "b", "acct/", "b").unwrap();
-        upgrade(&mut state);
+        create_text(&mut state, "a", "acct/", "a").unwrap();
+        create_text(&mut state, "b", "acct/", "b").unwrap();
         let [a, b, replacement] = [0, 1, 2].map(|number| IndexId(NOW_MS + number));
         let visible = |state: &MetaState| state.indexes.all().iter().map(NamedIndex::id).collect::<Vec<_>>();
         assert_eq!(rebuild(&mut state, start(a)), Effect::Changed);
@@ -568,8 +554,7 @@ mod tests {
         // The drop is planned before the swap, and applied before or after it.
         for is_swapped in [false, true] {
             let mut state = cluster();
-            create(&mut state, "a", "acct/", "a").unwrap();
-            upgrade(&mut state);
+            create_text(&mut state, "a", "acct/", "a").unwrap();
             rebuild(&mut state, start(IndexId(NOW_MS)));
             let command = IndexChange::drop(wire("a", "acct/", "")).command(&state, NOW_MS).unwrap().unwrap();
             if is_swapped {
@@ -578,15 +563,5 @@ mod tests {
             apply(&mut state, &command).unwrap();
             assert_eq!(state.indexes.maintained().count(), 0);
         }
-    }
-
-    #[test]
-    fn creating_an_index_is_refused_until_the_cluster_enables_indexes() {
-        let index = NamedIndex::from_wire(wire("a", "acct/", "email")).unwrap();
-        let refusal = apply(&mut formed(3, 8, 3), &Command::CreateIndex(index));
-        assert!(
-            matches!(refusal, Err(Refusal::Feature { needed, .. }) if needed == Feature::Queries.version()),
-            "{refusal:?}"
-        );
     }
 }

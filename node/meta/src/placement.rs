@@ -14,7 +14,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use krita_proto::feature::Feature;
+use krita_proto::old_logs;
 use krita_proto::ordering::SortCold as _;
 use krita_proto::routing::SHARDS_MAX;
 use krita_proto::sharding::ShardNumber;
@@ -81,10 +81,10 @@ pub fn place(members: &[Candidate], shard_count: u32, replication_factor: u32) -
 /// The number of shards with which a cluster starts if its members have these core counts, and all support this
 /// feature version: one per core. The planner wants the same number.
 ///
-/// Without [`Feature::ShardPerCore`], there are at least two per node if each node holds only a part of the data.
+/// Without [`old_logs::SHARD_PER_CORE`], there are at least two per node if each node holds only a part of the data.
 /// Stored cluster records depend on both rules.
 pub fn shards_for_cores(cores: &[u32], replication_factor: u32, feature: u32) -> u32 {
-    let is_paired = feature < Feature::ShardPerCore.version() && cores.len() > replication_factor as usize;
+    let is_paired = feature < old_logs::SHARD_PER_CORE && cores.len() > replication_factor as usize;
     let per_node_min = if is_paired { 2 } else { 1 };
     cores.iter().fold(0, |sum: u32, cores| sum.saturating_add((*cores).max(per_node_min))).min(SHARDS_MAX)
 }

@@ -149,7 +149,6 @@ impl Quotas {
 
 #[cfg(test)]
 mod tests {
-    use krita_proto::feature::Feature;
     use proptest::prelude::*;
 
     use super::*;
@@ -165,12 +164,8 @@ mod tests {
     }
 
     #[test]
-    fn commands_need_the_feature_and_survive_a_snapshot() {
+    fn commands_survive_a_snapshot() {
         let mut state = formed(3, 8, 3);
-        let refusal = apply(&mut state, &Command::Quota(set(b"a/", 10)));
-        assert!(
-            matches!(refusal, Err(Refusal::Feature { needed, .. }) if needed == Feature::StorageQuotas.version())
-        );
         raise_feature(&mut state);
         let id = state.applied_index() + 1;
         for command in

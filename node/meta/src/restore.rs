@@ -116,7 +116,6 @@ impl RestoreRecord {
 
 #[cfg(test)]
 mod tests {
-    use krita_proto::feature::Feature;
 
     use super::*;
     use crate::testing::{apply, formed, raise_feature};
@@ -171,9 +170,8 @@ mod tests {
     }
 
     #[test]
-    fn record_requires_its_feature_and_survives_a_snapshot() {
+    fn record_survives_a_snapshot() {
         let (mut state, command) = (formed(1, 1, 1), Command::Restore(step(Phase::Keys, 1)));
-        assert_eq!(command.feature(), Feature::RestoreRecord.version());
         assert_eq!(Command::decode(&command.encode()).as_ref(), Ok(&command));
         raise_feature(&mut state);
         assert_eq!(apply(&mut state, &command), Ok(Effect::Changed));

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use krita_node_base::safeguards::Requirement;
 use krita_proto::admin::{HASH_TAGS, REQUIRE_AUDIT, REQUIRE_ENCRYPTION, SETTINGS, SettingRow};
-use krita_proto::feature::Feature;
+use krita_proto::old_logs;
 use krita_proto::safeguards::{Safeguard, Safeguards};
 
 use crate::types::Version;
 
-/// The highest `idempotency_records_max` that members accept if they do not support [`Feature::TokenTags`].
+/// The highest `idempotency_records_max` that members accept if they do not support [`old_logs::TOKEN_TAGS`].
 const RECORDS_MAX_BEFORE_TOKEN_TAGS: u64 = 1_000_000_000;
 
 /// The settings of the cluster that are whole numbers.
@@ -129,7 +129,7 @@ impl Setting {
     pub fn feature(self, value: u64) -> u32 {
         match self {
             Self::IdempotencyRecordsMax if value > RECORDS_MAX_BEFORE_TOKEN_TAGS && self.allows(value) => {
-                Feature::TokenTags.version()
+                old_logs::TOKEN_TAGS
             }
             Self::ReplicationFactor
             | Self::ReplaceAfterMs
@@ -140,17 +140,17 @@ impl Setting {
             | Self::MoveBytesPerSecondMax
             | Self::ReadFallback
             | Self::Balance => 1,
-            Self::HashTags => Feature::HashTags.version(),
-            Self::RequireEncryption | Self::RequireAudit => Feature::Requirements.version(),
-            Self::HistoryRetainMs | Self::HistoryDiskPercent => Feature::Watch.version(),
+            Self::HashTags => old_logs::HASH_TAGS,
+            Self::RequireEncryption | Self::RequireAudit => old_logs::REQUIREMENTS,
+            Self::HistoryRetainMs | Self::HistoryDiskPercent => old_logs::WATCH,
             Self::AutoShard
             | Self::ClientLevelMin
             | Self::ShardBytesMax
             | Self::ShardLoadMax
             | Self::ReplicationFactorMin
             | Self::IdempotencyRetainMs
-            | Self::IdempotencyRecordsMax => Feature::Sharding.version(),
-            Self::BalanceCores => Feature::CoreBalance.version(),
+            | Self::IdempotencyRecordsMax => old_logs::SHARDING,
+            Self::BalanceCores => old_logs::CORE_BALANCE,
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use krita_proto::feature::Feature;
+use krita_proto::old_logs;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::sharding::SliceNumber;
 use krita_raft::ReplicaId;
@@ -97,12 +97,12 @@ impl MetaState {
     /// If the placements are not those of the record.
     pub fn formed(record: &ClusterRecord, placements: &[ShardPlacement]) -> Self {
         // The founders of a cluster that shards automatically have declared that they support this feature version.
-        let feature = if record.auto_shards.is_some() { Feature::Sharding.version() } else { FEATURE_MIN };
+        let feature = if record.auto_shards.is_some() { old_logs::SHARDING } else { FEATURE_MIN };
         // So have those of a cluster with hash tags. No node that lacks them may ever join it.
-        let feature = if record.placement.uses_tags() { Feature::HashTags.version() } else { feature };
-        let feature = if record.balances_cores() { Feature::CoreBalance.version() } else { feature };
+        let feature = if record.placement.uses_tags() { old_logs::HASH_TAGS } else { feature };
+        let feature = if record.balances_cores() { old_logs::CORE_BALANCE } else { feature };
         // At a lower version, the planner would split the shards, and a node that rejects the record could join.
-        let feature = if record.needs_shard_per_core() { Feature::ShardPerCore.version() } else { feature };
+        let feature = if record.needs_shard_per_core() { old_logs::SHARD_PER_CORE } else { feature };
         let mut members: BTreeMap<NodeNumber, Member> = record
             .members
             .iter()

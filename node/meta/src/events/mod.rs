@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 pub use describe::describe;
 use krita_proto::events::{EVENTS_MAX, EventKind};
-use krita_proto::feature::Feature;
+use krita_proto::old_logs;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1;
 
@@ -122,7 +122,7 @@ fn names_deleted_prefix(event: &v1::ClusterEvent, feeds: &[crate::Feed]) -> bool
 impl MetaState {
     /// Whether the cluster records events and the times of jobs.
     pub fn records_events(&self) -> bool {
-        self.feature >= Feature::Events.version()
+        self.feature >= old_logs::EVENTS
     }
 
     /// The events whose id is above `after`, for a client.

@@ -12,7 +12,6 @@ mod alignment;
 
 use std::cmp::Reverse;
 
-use krita_proto::feature::Feature;
 use krita_proto::ordering::SortCold as _;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::SliceNumber;
@@ -52,9 +51,7 @@ const WAITING_MAX: usize = 16;
 pub fn shards_wanted(state: &MetaState) -> usize {
     let counts = |state| matches!(state, MemberState::Active | MemberState::Draining);
     let members = || state.members().filter(|member| counts(member.state));
-    // A leader of an earlier release would split what this one has merged.
-    let is_one_enough = state.settings().get(Setting::BalanceCores) == 1
-        && state.feature().0 >= Feature::ShardPerCore.version();
+    let is_one_enough = state.settings().get(Setting::BalanceCores) == 1;
     let per_node_min = if is_one_enough || members().count() <= factor::target(state) { 1 } else { 2 };
     members().map(|member| member.node.cores.max(per_node_min) as usize).sum::<usize>().max(1)
 }
@@ -96,7 +93,6 @@ pub(super) fn may_transfer(table: &Table<'_>) -> bool {
 
 fn is_automatic(table: &Table<'_>) -> bool {
     table.state.settings().get(Setting::AutoShard) == 1
-        && table.state.feature().0 >= Feature::Sharding.version()
 }
 
 /// What automatic transfers wait for, if anything.

@@ -1,6 +1,6 @@
 //! Tests of splitting, merging and removing shards, and of the map with which an automatic cluster starts.
 
-use krita_proto::feature::Feature;
+use krita_proto::old_logs;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use prost::Message;
@@ -59,10 +59,7 @@ fn initial_shards_of_an_auto_sharded_cluster_own_whole_slices() {
     for shards in 1..=64 {
         let state = automatic(shards);
         assert!(!state.map().ring().divides_a_slice() && state.map().data_shards() == shards);
-        assert_eq!(
-            (state.feature().0, state.settings().get(Setting::AutoShard)),
-            (Feature::Sharding.version(), 1)
-        );
+        assert_eq!((state.feature().0, state.settings().get(Setting::AutoShard)), (old_logs::SHARDING, 1));
         assert_eq!(MetaState::decode(&state.encode()), Ok(state));
     }
 }

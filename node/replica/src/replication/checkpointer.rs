@@ -11,7 +11,7 @@ use futures_util::stream::{self, StreamExt};
 use krita_engine::{LogError, LogMark, ShardId, Store};
 use krita_node_api::context::{Lifecycle, MetaView};
 use krita_node_meta::node_of;
-use krita_proto::feature::Feature;
+use krita_proto::old_logs;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::{Index, Suspicion};
 use krita_runtime::{Backoff, OwnedFuture, Runtime, join_all};
@@ -170,14 +170,14 @@ impl Checkpointer {
 
     /// Converts the log to the newest format that all members can read; `None` if it has that format.
     async fn upgrade_format(&self, store: &Store) -> Option<Result<(), LogError>> {
-        let has = |feature: Feature| self.meta.feature() >= feature.version();
-        if has(Feature::CopiedEntries) && !store.copies_entries() {
+        let has = |version: u32| self.meta.feature() >= version;
+        if has(old_logs::COPIED_ENTRIES) && !store.copies_entries() {
             Some(store.enable_entry_copies().await)
-        } else if has(Feature::SlicedRuns) && !store.has_slices() {
+        } else if has(old_logs::SLICED_RUNS) && !store.has_slices() {
             Some(store.enable_slices().await)
-        } else if has(Feature::CompressedRuns) && !store.compresses() {
+        } else if has(old_logs::COMPRESSED_RUNS) && !store.compresses() {
             Some(store.enable_compression().await)
-        } else if has(Feature::InlineValues) && !store.inlines_values() {
+        } else if has(old_logs::INLINE_VALUES) && !store.inlines_values() {
             Some(store.enable_inline_values().await)
         } else {
             None

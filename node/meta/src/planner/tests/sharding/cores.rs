@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 
@@ -117,11 +116,9 @@ fn grown_cluster_has_the_layout_of_a_new_one() {
 }
 
 #[test]
-fn upgraded_one_core_nodes_merge_their_shards_only_at_the_new_feature_version() {
+fn upgraded_one_core_nodes_merge_their_shards() {
     let record = ClusterRecord { auto_shards: Some(12), ..record_with_cores(&[1; 6], 3) };
     let state = MetaState::formed(&record, &place_on_cores(&[1; 6], 12, 3));
-    let mixed = MetaState { feature: Feature::ShardPerCore.version() - 1, ..state.clone() };
-    assert_eq!(shards_wanted(&mixed), 12);
     let model = Model::of(Cluster { state, ..Cluster::new(6, 1, 3) }, 1);
     assert_eq!(layout(&model.cluster.state), layout(&formed_with_cores(&[1; 6], 3)));
 }
