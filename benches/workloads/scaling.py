@@ -140,7 +140,7 @@ def _sizes(text: str) -> list[int]:
 
 def _simulate(sizes: list[int], cores: int) -> str:
     log("simulating")
-    test = "test -p krita-simulation --test clusters scale::throughput -- --nocapture"
+    test = "test -p krita-simulation --test performance scale::throughput -- --nocapture"
     environment = {**BUILD_ENVIRONMENT, "KRITA_SIZES": ",".join(f"{it}x{cores}" for it in sizes)}
     command = [os.environ.get("CARGO", "cargo"), *test.split()]
     result = subprocess.run(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True)

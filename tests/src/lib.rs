@@ -5,8 +5,10 @@
 
 pub mod atomic_reads;
 pub mod callgrind;
+pub mod calls;
 pub mod clients;
 pub mod data;
+pub mod desk;
 pub mod expiry;
 pub mod history;
 pub mod linearizability;
@@ -27,4 +29,5 @@ pub mod serializability;
 pub mod source;
 pub mod stage;
 pub mod strace;
+pub mod tellers;
 pub mod watch;

@@ -13,7 +13,7 @@ use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use crate::process::{end, wait_until};
+use crate::process::{Cluster, end, wait_until};
 use crate::seeds::environment;
 use crate::source::{root, target};
 
@@ -194,4 +194,11 @@ pub fn with_package() -> Option<PathBuf> {
     static PYTHON: OnceLock<Result<PathBuf, String>> = OnceLock::new();
     let prepare = || fetched().and_then(|(_, python)| BuildDirectory::lock("install")?.install(&python));
     or_skip(PYTHON.get_or_init(prepare).clone())
+}
+
+/// Sets the environment variables through which a Python client finds the cluster.
+pub fn with_cluster<'a>(command: &'a mut Command, cluster: &Cluster) -> &'a mut Command {
+    command.env("KRITA_HOST", "127.0.0.1").env("KRITA_PORT", cluster.port(1).to_string());
+    command.env("KRITA_CLUSTER_NAME", cluster.cluster_name()).env("KRITA_TOKEN", cluster.token());
+    command.env("KRITA_TLS_CERT_PATH", cluster.certificates())
 }

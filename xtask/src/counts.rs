@@ -1,5 +1,5 @@
 //! `cargo xtask counts`: prints how requests, log entries, sockets and idle messages grow with the size of a simulated
-//! cluster. The test in `tests/simulation/tests/clusters/counts.rs` measures them.
+//! cluster. The test in `tests/simulation/tests/performance/counts.rs` measures them.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -18,8 +18,10 @@ pub(crate) struct Options {
 
 /// The command that runs the test with the large sizes.
 fn test(root: &Path) -> Command {
-    let mut command =
-        cargo(root, &["test", "--quiet", "-p", "krita-simulation", "--test", "clusters", "counts::clusters"]);
+    let mut command = cargo(
+        root,
+        &["test", "--quiet", "-p", "krita-simulation", "--test", "performance", "counts::clusters"],
+    );
     command.env("KRITA_LONG", "1");
     command
 }

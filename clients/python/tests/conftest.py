@@ -1,5 +1,5 @@
 """Shared fixtures. The tests find their cluster through KRITA_HOST, KRITA_PORT, KRITA_CLUSTER_NAME, KRITA_TOKEN and
-KRITA_TLS_CERT_PATH. `cargo test -p krita-tests --test processes python::` starts a three-node cluster
+KRITA_TLS_CERT_PATH. `cargo test -p krita-tests --test database python::` starts a three-node cluster
 with TLS, and runs these tests on the wheel.
 """
 

@@ -9,11 +9,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use krita_tests::process::{Cluster, TestDirectory, run, wait_until};
+use krita_tests::tellers::{ALL_COINS, coins, with_tellers};
 use kritaclient::blocking::Client;
 use kritaclient::{Bytes, HashRange, Operation, ScanOptions};
 use serde_json::Value;
-
-use crate::snapshots::{ALL_COINS, coins, with_tellers};
 
 const OK: i32 = 0;
 const FAILED: i32 = 1;

@@ -16,11 +16,11 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use krita_tests::desk::{Workstation, document, fences};
 use krita_tests::process::{await_closed_beside, end, wait_until};
 use krita_tests::python::with_package;
 use krita_tests::source::files;
 
-use crate::desk::{Workstation, document, fences};
 use crate::grpc::python_packages;
 
 /// How long one command may take on a busy machine.

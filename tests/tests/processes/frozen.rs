@@ -16,12 +16,10 @@ use std::process::Command;
 use krita_tests::clients::{go_program, java_program};
 use krita_tests::npm::typescript_program;
 use krita_tests::process::{Cluster, TestDirectory, run};
-use krita_tests::python::with_package;
+use krita_tests::python::{with_cluster, with_package};
 use krita_tests::release;
 use krita_tests::source::root;
 use kritaclient::Options;
-
-use crate::python::with_cluster;
 
 /// A release, and its Rust program.
 type Release = (&'static str, fn(Options) -> kritaclient::Result<()>);

@@ -5,8 +5,7 @@ use std::process::Command;
 
 use krita_tests::clients::{go_program, java_program, succeed, tool};
 use krita_tests::process::{Cluster, TestDirectory, command_path};
-
-use crate::python::with_cluster;
+use krita_tests::python::with_cluster;
 
 #[test]
 fn go_client_passes_its_lints() {

@@ -8,6 +8,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 use krita_proto::v1;
+use krita_tests::calls::Channel;
 use krita_tests::npm::with_tools;
 use krita_tests::process::{Cluster, TestDirectory, end, signal, wait_until};
 use krita_tests::rest::Rest;
@@ -15,8 +16,6 @@ use kritaclient::blocking::Client;
 use kritaclient::{Error, ErrorCode, WatchOptions};
 use prost::Message as _;
 use serde_json::{Value, json};
-
-use crate::calls::Channel;
 
 const WAIT_MAX: Duration = Duration::from_secs(60);
 

@@ -10,11 +10,10 @@ use std::fs::{self, File};
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
+use krita_tests::desk::{Workstation, blocks, document};
 use krita_tests::network::{Network, TEST_HOST};
 use krita_tests::process::{end, wait_until};
 use krita_tests::source::root;
-
-use crate::desk::{Workstation, blocks, document};
 
 const MACHINES: u16 = 3;
 

@@ -9,9 +9,8 @@
 use std::fs;
 use std::process::Command;
 
+use krita_tests::desk::{self, Workstation};
 use krita_tests::process::free_ports;
-
-use crate::desk::{self, Workstation};
 
 /// The pages whose blocks are run, in the order of a cluster's life cycle.
 const PAGES: [&str; 9] = [

@@ -9,11 +9,9 @@ use std::process::Command;
 
 use krita_tests::npm::typescript_program;
 use krita_tests::process::{Cluster, run};
-use krita_tests::python::with_package;
+use krita_tests::python::{with_cluster, with_package};
 use krita_tests::rest::Rest;
 use krita_tests::source::root;
-
-use crate::python::with_cluster;
 
 /// For each mistake and front end: the calls, each with a part of its error message.
 type Table = BTreeMap<String, BTreeMap<String, BTreeMap<String, String>>>;

@@ -10,13 +10,12 @@ use std::time::Duration;
 
 use krita_tests::npm::typescript_program;
 use krita_tests::process::{Cluster, TestDirectory, command_path, wait_until};
-use krita_tests::python::with_package;
+use krita_tests::python::{with_cluster, with_package};
 use krita_tests::seeds;
 use krita_tests::source::root;
 use kritaclient::blocking::Client;
 use kritaclient::{Nack, NewJob, ReceiveOptions, ScanOptions, v1};
 
-use crate::python::with_cluster;
 use crate::queue_workers::Worker;
 
 const QUEUES: [&str; 3] = ["a", "b", "c"];

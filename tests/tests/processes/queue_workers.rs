@@ -12,13 +12,11 @@ use std::time::Duration;
 
 use krita_tests::npm::typescript_program;
 use krita_tests::process::{Cluster, TestDirectory, command_path, end, signal, wait_until};
-use krita_tests::python::with_package;
+use krita_tests::python::{with_cluster, with_package};
 use krita_tests::seeds;
 use krita_tests::source::root;
 use kritaclient::blocking::Client;
 use kritaclient::{NewJob, ScanOptions, Shutdown, WorkOptions, v1};
-
-use crate::python::with_cluster;
 
 const WAIT: Duration = Duration::from_secs(300);
 

@@ -5,12 +5,11 @@
 use std::time::{Duration, Instant};
 
 use krita_proto::v1;
+use krita_tests::calls::status_of;
 use krita_tests::process::{Cluster, run, wait_until};
 use krita_tests::rest::{Rest, await_token};
 use kritaclient::ErrorCode;
 use kritaclient::blocking::Client;
-
-use crate::calls::status_of;
 
 const LIMIT: Duration = Duration::from_secs(30);
 const RESOURCE_EXHAUSTED: u32 = 8;

@@ -8,13 +8,12 @@ use std::thread;
 use std::time::Duration;
 
 use krita_proto::v1;
+use krita_tests::calls::status_of;
 use krita_tests::process::{Cluster, CommandResult, run, wait_until};
 use krita_tests::rest::{Rest, await_token};
 use kritaclient::blocking::Client;
 use kritaclient::{ErrorCode, ScanOptions};
 use serde_json::{Value, json};
-
-use crate::calls::status_of;
 
 const DONE: i32 = 0;
 const DENIED: i32 = 4;

@@ -15,13 +15,11 @@ use std::time::Duration;
 
 use krita_tests::npm::typescript_program;
 use krita_tests::process::{Cluster, TestDirectory, end, wait_until};
-use krita_tests::python::with_package;
+use krita_tests::python::{with_cluster, with_package};
 use krita_tests::source::root;
 use kritaclient::ScanOptions;
 use kritaclient::blocking::Client;
 use serde_json::{Value, json};
-
-use crate::python::with_cluster;
 
 const WAIT: Duration = Duration::from_secs(90);
 const CUSTOMERS: usize = 6;

@@ -9,18 +9,16 @@ use std::process::{Child, Command};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use krita_proto::v1;
+use krita_tests::calls::Channel;
 use krita_tests::npm::typescript_program;
 use krita_tests::process::{Cluster, TestDirectory, end, run, wait_until};
-use krita_tests::python::{tools, with_package};
+use krita_tests::python::{tools, with_cluster, with_package};
 use krita_tests::rest::Rest;
 use krita_tests::source::root;
 use kritaclient::blocking::Client;
 use kritaclient::{ScanOptions, with_traceparent};
 use prost::Message as _;
 use serde_json::Value;
-
-use crate::calls::Channel;
-use crate::python::with_cluster;
 
 const WAIT_MAX: Duration = Duration::from_secs(30);
 

@@ -29,7 +29,7 @@ const MAY_SLEEP: [(&str, &str); 33] = [
     ("backup/src/archive/source.rs", "the archiver paces its reads and its retries"),
     ("backup/src/archive/prune.rs", "a command that waits for a running backup to end"),
     ("bin/client/src/control/compact.rs", "a command that polls a node until its compaction has ended"),
-    ("tests/tests/processes/atomic_reads.rs", "a workload that varies the time between its requests"),
+    ("tests/tests/database/atomic_reads.rs", "a workload that varies the time between its requests"),
     ("bin/client/src/control/events.rs", "a command that polls for new events"),
     ("bin/client/src/control/jobs.rs", "a command that polls a job until it has ended"),
     (

@@ -1,4 +1,4 @@
-//! When any node's process dies, its shards accept writes again within 500 ms of virtual time. `processes/kills.rs`
+//! When any node's process dies, its shards accept writes again within 500 ms of virtual time. `database/kills.rs`
 //! measures the same on real processes.
 
 use std::time::Duration;

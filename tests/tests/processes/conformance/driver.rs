@@ -67,14 +67,13 @@ use std::time::Duration;
 use krita_tests::clients::{go_program, is_selected, java_program};
 use krita_tests::npm::typescript_program;
 use krita_tests::process::{Cluster, end};
-use krita_tests::python::with_package;
+use krita_tests::python::{with_cluster, with_package};
 use krita_tests::source::root;
 use serde_json::{Value, json};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use super::networks::Machine;
 use super::rust_driver;
-use crate::python::with_cluster;
 
 /// How long a command may take on a busy machine.
 pub(super) const REPLY_MAX: Duration = Duration::from_secs(45);

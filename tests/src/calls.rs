@@ -7,12 +7,13 @@ use bytes::Bytes;
 use h2::RecvStream;
 use h2::client::{SendRequest, handshake};
 use http::{HeaderMap, Request, Response, header};
-use krita_tests::process::wait_until;
-use krita_tests::rest::Rest;
 use prost::Message;
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+
+use crate::process::wait_until;
+use crate::rest::Rest;
 
 const UNAVAILABLE: u32 = 14;
 
@@ -24,7 +25,7 @@ const RESPONSE_MAX: Duration = Duration::from_secs(30);
 
 /// Makes a unary call with the node and token of `to`, and returns its status. Retries while the shard has no leader.
 #[track_caller]
-pub(crate) fn status_of(to: &Rest, method: &str, message: &impl Message) -> u32 {
+pub fn status_of(to: &Rest, method: &str, message: &impl Message) -> u32 {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let message = message.encode_to_vec();
     let mut last = UNAVAILABLE;
@@ -39,11 +40,7 @@ pub(crate) fn status_of(to: &Rest, method: &str, message: &impl Message) -> u32 
 }
 
 /// Sends the only message of a call on a new connection, and returns the start of the response.
-pub(crate) async fn begin(
-    to: &Rest,
-    method: &str,
-    message: &[u8],
-) -> Result<Response<RecvStream>, Box<dyn Error>> {
+pub async fn begin(to: &Rest, method: &str, message: &[u8]) -> Result<Response<RecvStream>, Box<dyn Error>> {
     Channel::open(to).await?.begin(method, message).await
 }
 
@@ -52,7 +49,7 @@ async fn call(to: &Rest, method: &str, message: &[u8]) -> Result<u32, Box<dyn Er
 }
 
 /// A connection for any number of calls.
-pub(crate) struct Channel {
+pub struct Channel {
     client: SendRequest<Bytes>,
     token: String,
     metadata: Vec<(&'static str, String)>,
@@ -60,7 +57,7 @@ pub(crate) struct Channel {
 
 impl Channel {
     /// Connects to the node of `to`. Calls carry its token.
-    pub(crate) async fn open(to: &Rest) -> Result<Self, Box<dyn Error>> {
+    pub async fn open(to: &Rest) -> Result<Self, Box<dyn Error>> {
         let socket = TcpStream::connect(("127.0.0.1", to.port())).await?;
         socket.set_nodelay(true)?;
         let connector = TlsConnector::from(to.tls_for(b"h2"));
@@ -71,13 +68,13 @@ impl Channel {
     }
 
     /// Adds metadata to all calls.
-    pub(crate) fn with_metadata(mut self, name: &'static str, value: &str) -> Self {
+    pub fn with_metadata(mut self, name: &'static str, value: &str) -> Self {
         self.metadata.push((name, value.to_owned()));
         self
     }
 
     /// Makes one unary call, and returns its status.
-    pub(crate) async fn call(&self, method: &str, message: &[u8]) -> Result<u32, Box<dyn Error>> {
+    pub async fn call(&self, method: &str, message: &[u8]) -> Result<u32, Box<dyn Error>> {
         let response = self.begin(method, message).await?;
         final_status(response).await
     }

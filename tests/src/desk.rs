@@ -9,23 +9,25 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use krita_tests::process::{TestDirectory, command_path, run};
-use krita_tests::source::root;
+use crate::process::{TestDirectory, command_path, run};
+use crate::source::root;
 
 /// The time limit for one code block. On a busy machine, a node starts slowly.
 const BLOCK_MAX: Duration = Duration::from_secs(180);
 
 /// The directory and environment in which the manual's commands run.
-pub(crate) struct Workstation {
-    pub(crate) folder: TestDirectory,
+pub struct Workstation {
+    /// The parent of the working directory, the tools and the machines.
+    pub folder: TestDirectory,
     /// Substitutions for the manual's text, such as host names.
-    pub(crate) words: Vec<(String, String)>,
+    pub words: Vec<(String, String)>,
     /// The prefix of every command, for example to enter a network namespace.
-    pub(crate) command_prefix: Vec<String>,
+    pub command_prefix: Vec<String>,
 }
 
 impl Workstation {
-    pub(crate) fn new(name: &str) -> Self {
+    /// Creates a workstation in a new test directory.
+    pub fn new(name: &str) -> Self {
         let desk = Self { folder: TestDirectory::new(name), words: Vec::new(), command_prefix: Vec::new() };
         fs::create_dir_all(desk.tools()).unwrap();
         fs::create_dir_all(desk.folder.path().join("desk")).unwrap();
@@ -40,12 +42,12 @@ impl Workstation {
     }
 
     /// The directory that holds the files of the simulated remote machines.
-    pub(crate) fn machines(&self) -> PathBuf {
+    pub fn machines(&self) -> PathBuf {
         self.folder.path().join("machines")
     }
 
     /// Installs a stub script at the front of the PATH.
-    pub(crate) fn tool(&self, name: &str, text: &str) {
+    pub fn tool(&self, name: &str, text: &str) {
         let path = self.tools().join(name);
         // The file may not exist yet.
         let _ = fs::remove_file(&path);
@@ -54,7 +56,7 @@ impl Workstation {
     }
 
     /// Builds a command in the working directory, without the test's Krita and cargo variables.
-    pub(crate) fn command(&self, words: &[&str]) -> Command {
+    pub fn command(&self, words: &[&str]) -> Command {
         let mut all = self.command_prefix.iter().map(String::as_str).chain(words.iter().copied());
         let mut command = Command::new(all.next().expect("a command has a name"));
         command.args(all).current_dir(self.folder.path().join("desk"));
@@ -69,12 +71,12 @@ impl Workstation {
     }
 
     /// Applies the substitutions to text from the manual.
-    pub(crate) fn substitute(&self, text: &str) -> String {
+    pub fn substitute(&self, text: &str) -> String {
         self.words.iter().fold(text.to_owned(), |text, (written, meant)| text.replace(written, meant))
     }
 
     /// Runs a code block, asserts that it succeeds, and returns its stdout.
-    pub(crate) fn type_in(&self, block: &str) -> String {
+    pub fn type_in(&self, block: &str) -> String {
         let text = self.substitute(block);
         let limit = BLOCK_MAX.as_secs().to_string();
         // Stay in the test's process group, so that killing the test also kills the block.
@@ -88,19 +90,19 @@ impl Workstation {
 }
 
 /// Reads a document by its path from the repository root.
-pub(crate) fn document(path: &str) -> String {
+pub fn document(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
 /// Returns the fenced code blocks of a Markdown text, in order. Each is a pair of the info string (the text after the
 /// opening fence) and the code.
-pub(crate) fn fences(text: &str) -> impl Iterator<Item = (&str, &str)> {
+pub fn fences(text: &str) -> impl Iterator<Item = (&str, &str)> {
     // Opening and closing fences alternate, so every second part is a block.
     text.split("```").skip(1).step_by(2).map(|block| block.split_once('\n').expect("a block has lines"))
 }
 
 /// Returns the code blocks whose info string is one of `marks`, in order.
-pub(crate) fn blocks(text: &str, marks: &[&str]) -> Vec<String> {
+pub fn blocks(text: &str, marks: &[&str]) -> Vec<String> {
     let found: Vec<String> =
         fences(text).filter(|(mark, _)| marks.contains(mark)).map(|(_, code)| code.to_owned()).collect();
     assert!(!found.is_empty(), "no block is marked {marks:?}");

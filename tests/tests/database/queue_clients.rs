@@ -6,14 +6,13 @@
 use std::time::Duration;
 
 use krita_proto::v1;
+use krita_tests::calls::status_of;
+use krita_tests::desk::{blocks, document};
 use krita_tests::process::{Cluster, wait_until};
 use krita_tests::rest::Rest;
 use kritaclient::blocking::Client;
 use kritaclient::{Error, NewJob, ReceiveOptions, Result, Shutdown, WorkOptions};
 use serde_json::{Value, json};
-
-use crate::calls::status_of;
-use crate::desk::{blocks, document};
 
 /// Longer than any test, so a job that arrives twice was released and did not time out.
 const LONG: Duration = Duration::from_secs(3_600);

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use krita_tests::desk::{blocks, document, fences};
 use krita_tests::process::Cluster;
 use krita_tests::source::files;
 use kritaclient::blocking::Client;
@@ -11,8 +12,6 @@ use kritaclient::{
     Add, Aggregation, Bytes, Condition, Error, ErrorCode, Field, Json, Once, Operation, Options, Query,
     Result, ScanOptions, parse_path,
 };
-
-use crate::desk::{blocks, document, fences};
 
 async fn connect(node: &str, cluster: &str, ca: &str, token: &str) -> Result<kritaclient::Client> {
     let options = Options::new(cluster, [node]).certificates(ca)?.token(token);

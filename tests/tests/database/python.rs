@@ -18,7 +18,7 @@ use krita_proto::routing::shard_of;
 use krita_tests::process::{
     Cluster, StopOnDrop, Stopwatch, TestDirectory, command_path, end, free_ports, wait_until,
 };
-use krita_tests::python::{run, with_package};
+use krita_tests::python::{run, with_cluster, with_package};
 use krita_tests::source::{root, target};
 use kritaclient::blocking::Client;
 use kritaclient::{Condition, Entry, Error, WriteOptions};
@@ -50,13 +50,6 @@ const SHARDS: u32 = 64;
 fn kills() -> usize {
     let long = std::env::var("KRITA_LONG").is_ok_and(|value| value == "1");
     if long { 20 } else { 3 }
-}
-
-/// Sets the environment variables through which a Python client finds the cluster.
-pub(crate) fn with_cluster<'a>(command: &'a mut Command, cluster: &Cluster) -> &'a mut Command {
-    command.env("KRITA_HOST", "127.0.0.1").env("KRITA_PORT", cluster.port(1).to_string());
-    command.env("KRITA_CLUSTER_NAME", cluster.cluster_name()).env("KRITA_TOKEN", cluster.token());
-    command.env("KRITA_TLS_CERT_PATH", cluster.certificates())
 }
 
 #[test]

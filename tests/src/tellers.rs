@@ -1,42 +1,43 @@
-//! Snapshots of all shards on real nodes are consistent under concurrent transfers.
+//! A workload for real nodes: threads that transfer money between accounts, whose sum stays constant.
 
-#![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
+#![allow(clippy::disallowed_methods, reason = "the tellers are real threads")]
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use krita_tests::process::{Cluster, StopOnDrop, wait_until};
 use kritaclient::blocking::Client;
-use kritaclient::{Bytes, Error, ScanOptions};
+use kritaclient::{Bytes, Error};
+
+use crate::process::StopOnDrop;
 
 /// The sum of all account balances.
-pub(crate) const ALL_COINS: u64 = ACCOUNTS * OPENED_WITH;
+pub const ALL_COINS: u64 = ACCOUNTS * OPENED_WITH;
 
 const ACCOUNTS: u64 = 200;
 const OPENED_WITH: u64 = 100;
 const TELLERS: u64 = 8;
-const REPORTS: u64 = 20;
 
 /// How long a transfer may take on a busy machine.
-const WAIT_MAX: Duration = Duration::from_secs(60);
+pub const WAIT_MAX: Duration = Duration::from_secs(60);
 
 fn account(number: u64) -> String {
     format!("acct/{number:04}")
 }
 
-fn number(value: &[u8]) -> u64 {
+/// Parses a balance.
+pub fn number(value: &[u8]) -> u64 {
     String::from_utf8_lossy(value).parse().expect("only numbers are written")
 }
 
 /// Sums the balances of the accounts among these keys.
-pub(crate) fn coins(found: &BTreeMap<Bytes, Bytes>) -> u64 {
+pub fn coins(found: &BTreeMap<Bytes, Bytes>) -> u64 {
     found.iter().filter(|(key, _)| key.starts_with(b"acct/")).map(|(_, value)| number(value)).sum()
 }
 
 /// Opens the accounts, and transfers money between them while `body` runs. `body` receives the count of transfers.
-pub(crate) fn with_tellers<T>(client: &Client, body: impl FnOnce(&AtomicU64) -> T) -> T {
+pub fn with_tellers<T>(client: &Client, body: impl FnOnce(&AtomicU64) -> T) -> T {
     let opened = client.transact(|t| {
         (0..ACCOUNTS).for_each(|number| t.put(account(number), OPENED_WITH.to_string()));
         Ok(())
@@ -80,28 +81,4 @@ pub(crate) fn with_tellers<T>(client: &Client, body: impl FnOnce(&AtomicU64) -> 
         let _stop = StopOnDrop(&ended);
         body(&transfers)
     })
-}
-
-#[test]
-fn snapshots_are_consistent_under_concurrent_transfers() {
-    let cluster = Cluster::start_automatic(3);
-    let client =
-        Client::connect(cluster.client_options().timeout(WAIT_MAX)).expect("the cluster is available");
-    with_tellers(&client, |transfers| {
-        for report in 0..REPORTS {
-            client.put("report", report.to_string()).expect("the cluster is available");
-            let snapshot = client.snapshot().expect("the cluster is available");
-            client.put("report", "later").expect("the cluster is available");
-            let accounts = snapshot.scan(ScanOptions::prefix("acct/"));
-            let coins: u64 = accounts.map(|item| number(&item.expect("it is held").value)).sum();
-            assert_eq!(coins, ALL_COINS);
-            let found = snapshot.get("report").expect("it is held").expect("it was written before");
-            assert_eq!(number(&found.value), report, "neither older nor newer");
-            let before = transfers.load(Ordering::Relaxed);
-            let moved = wait_until("money moves", WAIT_MAX, || {
-                (transfers.load(Ordering::Relaxed) > before).then_some(())
-            });
-            moved.unwrap_or_else(|error| panic!("{error}"));
-        }
-    });
 }

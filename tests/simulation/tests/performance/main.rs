@@ -1,0 +1,8 @@
+//! What simulated clusters cost, and how they behave under load and at scale. These tests take long or need valgrind,
+//! so they belong to the extended suite.
+
+mod cost;
+mod counts;
+mod load;
+mod overload;
+mod scale;
