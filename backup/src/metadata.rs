@@ -181,8 +181,7 @@ impl Metadata {
     }
     /// Reads the cluster's current metadata, if the client's token and the cluster's release allow it.
     pub(super) fn read(client: &Client) -> Result<Result<Self, Inaccessible>, BackupError> {
-        let read = v1::ClusterRead { without_shards: true, with_digests: true, ..Default::default() };
-        match client.read_metadata(read) {
+        match client.export_cluster() {
             Ok(state) => {
                 let promoted_from = crate::standby::promoted_from(client)?;
                 Ok(Self::of(state).map(|metadata| Self { promoted_from, ..metadata }))

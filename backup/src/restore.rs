@@ -320,7 +320,7 @@ impl Writer<'_> {
         // Tokens come last, because a cluster without the record does not reject applications.
         let (tokens, others): (Vec<_>, Vec<_>) =
             changes.iter().partition(|it| matches!(it, Change::RestoreToken(_)));
-        let apply = |change: &Change| match self.client.change_metadata(change.clone()) {
+        let apply = |change: &Change| match self.client.change_cluster(change.clone()) {
             // Repeating the restore would meet the same refusal.
             Err(error @ Error::InvalidRequest(_)) if self.options.allow_incomplete => {
                 self.source.observer().warn(&format!("some metadata is not restored: {error}"));
@@ -388,7 +388,7 @@ fn note_metadata(plan: &Plan, options: RestoreOptions, observer: &dyn Observer) 
 /// Reports the start or the end of a restore to the cluster, which records an event. A failed report does not fail the
 /// restore.
 fn record(client: &Client, observer: &dyn Observer, restore: v1::ClusterRestore) {
-    match client.change_metadata(Change::RecordRestore(restore)) {
+    match client.change_cluster(Change::RecordRestore(restore)) {
         // Older releases do not support this request, and the token may be limited to the restored prefixes.
         Ok(_) | Err(Error::InvalidRequest(_) | Error::Denied(_)) => {}
         Err(error) => observer.note(&format!("cannot record the restore as an event: {error}")),
@@ -482,7 +482,7 @@ fn advance_versions(client: &Client, floor: u64, observer: &dyn Observer) -> Res
     let mut attempts = 0;
     loop {
         attempts += 1;
-        match client.change_metadata(Change::AdvanceVersions(floor)) {
+        match client.change_cluster(Change::AdvanceVersions(floor)) {
             Ok(_) => return Ok(()),
             // The cluster runs an older release or has not raised its feature version, or the token may write only the
             // restored prefixes. Only the clock then keeps new versions above the old ones.

@@ -6,7 +6,7 @@
 //! An index per hash tag is stored with the tag as its last field, which is also the only form that
 //! release 0ab8f97 knows. A node converts the option `per_tag` of a request to that form.
 
-use krita_proto::released::v1;
+use krita_proto::v1;
 
 use crate::{Error, Path};
 

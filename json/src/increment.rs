@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use krita_proto::released::v1;
+use krita_proto::v1;
 
 use crate::document::is_object;
 use crate::error::check_limit;

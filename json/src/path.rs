@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use krita_proto::released::v1;
+use krita_proto::v1;
 
 use crate::error::check_limit;
 use crate::scanner::quote;

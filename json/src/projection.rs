@@ -1,6 +1,6 @@
 //! Projections, which reduce a JSON value to selected fields.
 
-use krita_proto::released::v1;
+use krita_proto::v1;
 
 use crate::document::find_fields;
 use crate::error::check_limit;

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 use std::fmt;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use krita_proto::released::v1;
-use krita_proto::released::v1::json_scalar::Scalar as Wire;
+use krita_proto::v1;
+use krita_proto::v1::json_scalar::Scalar as Wire;
 
 use crate::decimal::Decimal;
 use crate::document::is_json;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use crate::ordering::CollectTree as _;
-use crate::released::v1;
 use crate::ring::HashRange;
+use crate::v1;
 
 impl v1::MetaQuota {
     /// Whether writes that store a value under the prefix are rejected.

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::released::for_both_shapes;
 use crate::routing::{BATCH_OPERATIONS_MAX, BATCH_PARTS_MAX, ENTRY_BYTES_MAX, shard_of};
 use crate::v1;
 
@@ -114,29 +113,27 @@ impl v1::Batch {
     }
 }
 
-for_both_shapes! {
-    impl v1::BatchReply {
-        /// Takes the reply to each part of a batch, given their numbers of operations. Returns `None` if the reply does
-        /// not match those parts.
-        pub fn take_parts(&mut self, lengths: &[usize]) -> Option<Vec<v1::BatchPartReply>> {
-            if self.parts.is_empty() {
-                if self.results.len() != lengths.iter().sum::<usize>() {
-                    return None;
-                }
-                let mut results = std::mem::take(&mut self.results).into_iter();
-                let part = |length: &usize| v1::BatchPartReply {
-                    results: results.by_ref().take(*length).collect(),
-                    ..Default::default()
-                };
-                return Some(lengths.iter().map(part).collect());
+impl v1::BatchReply {
+    /// Takes the reply to each part of a batch, given their numbers of operations. Returns `None` if the reply does
+    /// not match those parts.
+    pub fn take_parts(&mut self, lengths: &[usize]) -> Option<Vec<v1::BatchPartReply>> {
+        if self.parts.is_empty() {
+            if self.results.len() != lengths.iter().sum::<usize>() {
+                return None;
             }
-            let matches = self.parts.len() == lengths.len()
-                && self.parts.iter().zip(lengths).all(|(part, length)| {
-                    (part.error.is_some() || part.results.len() == *length)
-                        && part.omitted.iter().all(|position| (*position as usize) < *length)
-                });
-            matches.then(|| std::mem::take(&mut self.parts))
+            let mut results = std::mem::take(&mut self.results).into_iter();
+            let part = |length: &usize| v1::BatchPartReply {
+                results: results.by_ref().take(*length).collect(),
+                ..Default::default()
+            };
+            return Some(lengths.iter().map(part).collect());
         }
+        let matches = self.parts.len() == lengths.len()
+            && self.parts.iter().zip(lengths).all(|(part, length)| {
+                (part.error.is_some() || part.results.len() == *length)
+                    && part.omitted.iter().all(|position| (*position as usize) < *length)
+            });
+        matches.then(|| std::mem::take(&mut self.parts))
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::fmt::Display;
 
-use crate::released::v1;
+use crate::v1;
 
 /// The state of a node whose shards all have a reachable leader.
 pub const SERVING: &str = "serving";

@@ -2,10 +2,7 @@
 //!
 //! A code's number never changes. The gRPC code, HTTP status and exit code are derived from it, so that every interface
 //! reports an error in the same way.
-//!
-//! The Rust client exports the enum, so it gets no new variants: see `docs/internals/client_compatibility.md`.
 
-use crate::released::for_both_shapes;
 use crate::v1::{self, ErrorCause, ErrorOutcome};
 
 /// The message with which a standby rejects a write. It never changes: see [`says_read_only`].
@@ -261,51 +258,64 @@ impl v1::Error {
             declared => declared,
         }
     }
-}
 
-for_both_shapes! {
-    impl v1::Error {
-        /// Derives the fields `retry` and `outcome` from the others, so it also works for an earlier release's error.
-        #[doc(hidden)]
-        pub fn retry_rule(&self) -> RetryRule {
-            let (retry, outcome) = match self.error_code() {
-                // The shard records these, so a retry would get the same error even after its cause is gone.
-                E::ConditionFailed | E::OutOfBounds | E::IntegerOverflow | E::NotAnInteger | E::NotJson
-                | E::NotANumber | E::UniqueViolation | E::JobLost | E::QueueFull => (false, ErrorOutcome::NeverApplied),
-                E::NotLeader | E::Unavailable | E::Overloaded | E::DeadlineExceeded | E::Corruption | E::NotReady
-                | E::RangeMoved | E::RateLimited => (true, ErrorOutcome::AttemptNotApplied),
-                // Without a delay, the shortage is likely to outlast the call.
-                E::ResourceExhausted => (self.retry_after_ms != 0, ErrorOutcome::AttemptNotApplied),
-                // The earlier request is probably the same operation, which a restarted program has computed again.
-                E::InvalidArgument if self.idempotency_key_reused => (false, ErrorOutcome::Unknown),
-                E::InvalidArgument | E::WrongCluster | E::Unauthenticated | E::PermissionDenied | E::SnapshotEnded
-                | E::HistoryGone | E::QuotaExceeded => (false, ErrorOutcome::AttemptNotApplied),
-                // A log time means that the shard does not know the session, which no retry changes.
-                E::UnknownOutcome => (self.log_time_ms == 0, ErrorOutcome::Unknown),
-                E::Internal => (false, ErrorOutcome::Unknown),
-            };
-            RetryRule { retry, outcome }
-        }
+    /// Derives the fields `retry` and `outcome` from the others, so it also works for an earlier release's error.
+    pub fn retry_rule(&self) -> RetryRule {
+        let (retry, outcome) = match self.error_code() {
+            // The shard records these, so a retry would get the same error even after its cause is gone.
+            E::ConditionFailed
+            | E::OutOfBounds
+            | E::IntegerOverflow
+            | E::NotAnInteger
+            | E::NotJson
+            | E::NotANumber
+            | E::UniqueViolation
+            | E::JobLost
+            | E::QueueFull => (false, ErrorOutcome::NeverApplied),
+            E::NotLeader
+            | E::Unavailable
+            | E::Overloaded
+            | E::DeadlineExceeded
+            | E::Corruption
+            | E::NotReady
+            | E::RangeMoved
+            | E::RateLimited => (true, ErrorOutcome::AttemptNotApplied),
+            // Without a delay, the shortage is likely to outlast the call.
+            E::ResourceExhausted => (self.retry_after_ms != 0, ErrorOutcome::AttemptNotApplied),
+            // The earlier request is probably the same operation, which a restarted program has computed again.
+            E::InvalidArgument if self.idempotency_key_reused => (false, ErrorOutcome::Unknown),
+            E::InvalidArgument
+            | E::WrongCluster
+            | E::Unauthenticated
+            | E::PermissionDenied
+            | E::SnapshotEnded
+            | E::HistoryGone
+            | E::QuotaExceeded => (false, ErrorOutcome::AttemptNotApplied),
+            // A log time means that the shard does not know the session, which no retry changes.
+            E::UnknownOutcome => (self.log_time_ms == 0, ErrorOutcome::Unknown),
+            E::Internal => (false, ErrorOutcome::Unknown),
+        };
+        RetryRule { retry, outcome }
+    }
 
-        /// The error's code. Use this instead of the field `code`, which the native protocol sets to `INVALID_ARGUMENT`
-        /// for a violation of a unique index, to `RESOURCE_EXHAUSTED` for an exceeded quota, and to `OVERLOADED` for
-        /// an exceeded rate.
-        pub fn error_code(&self) -> ErrorCode {
-            if self.rate_limited {
-                ErrorCode::RateLimited
-            } else if self.unique_index.is_some() {
-                ErrorCode::UniqueViolation
-            } else if self.quota_retry_after_ms != 0 {
-                ErrorCode::QuotaExceeded
-            } else {
-                ErrorCode::from_number(self.code)
-            }
+    /// The error's code. Use this instead of the field `code`, which the native protocol sets to `INVALID_ARGUMENT`
+    /// for a violation of a unique index, to `RESOURCE_EXHAUSTED` for an exceeded quota, and to `OVERLOADED` for
+    /// an exceeded rate.
+    pub fn error_code(&self) -> ErrorCode {
+        if self.rate_limited {
+            ErrorCode::RateLimited
+        } else if self.unique_index.is_some() {
+            ErrorCode::UniqueViolation
+        } else if self.quota_retry_after_ms != 0 {
+            ErrorCode::QuotaExceeded
+        } else {
+            ErrorCode::from_number(self.code)
         }
+    }
 
-        /// The suggested delay before a retry, in milliseconds; 0 = none. Use this instead of `retry_after_ms`.
-        pub fn retry_delay_ms(&self) -> u32 {
-            self.retry_after_ms.max(self.quota_retry_after_ms)
-        }
+    /// The suggested delay before a retry, in milliseconds; 0 = none. Use this instead of `retry_after_ms`.
+    pub fn retry_delay_ms(&self) -> u32 {
+        self.retry_after_ms.max(self.quota_retry_after_ms)
     }
 }
 

@@ -5,7 +5,7 @@
 use std::fmt::Display;
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::released::v1;
+use crate::v1;
 
 /// The most events that a cluster retains.
 pub const EVENTS_MAX: usize = 2_000;

@@ -2,7 +2,7 @@
 //!
 //! It depends on no other Krita crate, and does no I/O. The native protocol sends each message of [`v1`] in one
 //! [`frame`]. [`routing`] defines how clients and nodes locate a key. `docs/internals/wire_protocol.md` describes all
-//! three. `cargo xtask proto` regenerates `generated/`. [`released`] has the shapes that the Rust client exports.
+//! three. `cargo xtask proto` regenerates `generated/`.
 //!
 //! Logic that both clients and nodes need is also defined here: [`batch`], [`bundle`], [`keys`], [`merge`],
 //! [`paths`], [`pinning`], [`protection`], [`settings`], [`survey`], [`text`], [`trace_context`], [`waits`] and
@@ -39,7 +39,6 @@ pub mod queue_keys;
 pub mod queue_restore;
 pub mod range_delete;
 pub mod redundancy;
-pub mod released;
 pub mod restore;
 pub mod ring;
 pub mod routing;

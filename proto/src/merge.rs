@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 
 use crate::keys::successor;
-use crate::released::v1;
 use crate::ring::{HashRange, Ring};
+use crate::v1;
 
 /// The largest page that [`Merge::page_items`] suggests.
 const ITEMS_MAX: usize = 1_000;

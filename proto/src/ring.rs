@@ -6,8 +6,8 @@
 use std::fmt;
 
 use crate::placement::KeyPlacement;
-use crate::released::v1;
 use crate::routing::ring_position;
+use crate::v1;
 
 /// The level of a client that knows only slices. Such a client does not send a level.
 pub const CLIENT_LEVEL_SLICES: u32 = 1;

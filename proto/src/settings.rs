@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use crate::admin::SettingRow;
-use crate::released::v1;
+use crate::v1;
 
 /// Parses a number of bytes with an optional unit: B, KiB, MiB, GiB or TiB.
 pub fn parse_bytes(text: &str) -> Option<u64> {

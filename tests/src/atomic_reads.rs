@@ -13,9 +13,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use krita_proto::counter::{self, Addition};
 use krita_proto::keys::successor;
-use krita_proto::released::v1;
-use krita_proto::released::v1::operation::Operation as Wire;
 use krita_proto::routing::RangeDigest;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
 use kritaclient::Filter;
 use kritaclient::core::message::{Request, Response};
 

@@ -95,7 +95,7 @@ impl NativeConnection {
     /// # Errors
     /// If the connection is closed, or accepts no more requests.
     pub fn send(&mut self, request: &Request) -> io::Result<()> {
-        self.connection.send(request).map_err(io::Error::other)?;
+        self.connection.send(request, None).map_err(io::Error::other)?;
         self.write()
     }
 

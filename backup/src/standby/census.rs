@@ -76,7 +76,7 @@ fn count_recoveries(record: &StandbyRecord<'_>, shards: &[v1::MetaShard]) -> Res
     let counts = in_parallel(counted.collect(), |shard| -> Result<u64, BackupError> {
         let action = Some(Action::Look(v1::ShardLook::default()));
         let view =
-            record.client().send_shard_command(v1::ShardCommand { shard, action, ..Default::default() })?;
+            record.client().send_shard_command(v1::ShardOrder { shard, action, ..Default::default() })?;
         Ok(view.term / TERMS_PER_RECOVERY)
     })?;
     Ok((counts.iter().sum(), counts.first().copied().unwrap_or(0)))

@@ -165,7 +165,7 @@ fn send(record: &mut StandbyRecord<'_>, change: Change) -> Result<(), Error> {
     }
     // The epoch does not protect this request, so check that the cluster has not been promoted.
     record.save()?;
-    client.change_metadata(change).map(drop)
+    client.change_cluster(change).map(drop)
 }
 
 #[cfg(test)]

@@ -2,9 +2,9 @@
 
 use krita_proto::feature::Feature;
 use krita_proto::routing::{ENTRY_BYTES_MAX, TRANSACTION_BYTES_MAX};
+use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::{self, ClusterMode, expiry::Expiry, operation::Operation};
 use kritaclient::Error;
-use kritaclient::v1::cluster_change::Change;
 
 use super::batches::{CHANGES_MAX, entry_bytes};
 use super::mirror::drop_indexes;

@@ -7,12 +7,11 @@ use bytes::Bytes;
 use krita_proto::admin::right_named;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
-use krita_proto::released::v1;
-use krita_proto::released::v1::cluster_change::Change;
-use krita_proto::v1 as current;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
 
 use crate::cluster::unexpected;
-use crate::core::wire::{Request, Response};
+use crate::core::message::{Request, Response};
 use crate::{Client, Error, Result};
 
 /// The permissions of a new token. The server rejects a token with no permissions.
@@ -60,20 +59,15 @@ impl From<TokenPermissions> for TokenOptions {
 
 /// The JWTs that authenticate as a token.
 #[derive(Clone, PartialEq, Debug)]
-pub struct JwtBinding(current::JwtBinding);
+pub struct JwtBinding(v1::JwtBinding);
 
 impl JwtBinding {
     /// The JWTs of `issuer` that have all of 1 to 8 claims, such as `("sub", "payments")`. An array matches if it
     /// contains the value. A name that starts with a slash is a JSON Pointer.
     pub fn new<S: Into<String>>(issuer: &str, claims: impl IntoIterator<Item = (S, S)>) -> Self {
-        let claims = claims
-            .into_iter()
-            .map(|(name, value)| current::JwtClaim { name: name.into(), value: value.into() });
-        Self(current::JwtBinding {
-            issuer: issuer.to_owned(),
-            claims: claims.collect(),
-            manage_tokens: false,
-        })
+        let claims =
+            claims.into_iter().map(|(name, value)| v1::JwtClaim { name: name.into(), value: value.into() });
+        Self(v1::JwtBinding { issuer: issuer.to_owned(), claims: claims.collect(), manage_tokens: false })
     }
 
     /// Sets whether their holders may create and rotate tokens, given the admin permission. By default, they may not.
@@ -150,7 +144,7 @@ impl Client {
             key_prefix,
             rights: right_named(name).expect("the permission table has this name"),
         });
-        let token = current::ClusterToken {
+        let token = v1::ClusterToken {
             name: name.to_owned(),
             digest: Bytes::new(),
             grants: permissions.grants().into_iter().chain(more).collect(),
@@ -159,7 +153,7 @@ impl Client {
             rate: rate.map_or(0, NonZeroU32::get),
             jwt: jwt.map(|binding| binding.0),
         };
-        self.change_metadata(current::cluster_change::Change::CreateToken(token)).await
+        self.change_cluster(Change::CreateToken(token)).await
     }
 
     /// Like [`Client::rotate_token`], but the token, which may have expired, is then valid for `lifetime`. The old
@@ -169,31 +163,13 @@ impl Client {
     /// The token does not exist, this client may not manage it, or the feature version is below 22.
     pub async fn renew_token(&self, name: &str, keep: Duration, lifetime: Duration) -> Result<String> {
         self.require_token_feature(Feature::TokenRenewal, "renewing a token").await?;
-        let rotation = current::ClusterRotation {
+        let rotation = v1::ClusterRotation {
             name: name.to_owned(),
             digest: Bytes::new(),
             keep_ms: milliseconds(keep),
             lifetime_ms: milliseconds(lifetime).max(1),
         };
-        Ok(self.change_metadata(current::cluster_change::Change::RotateToken(rotation)).await?.secret)
-    }
-
-    /// Like [`Client::read_cluster`], with the fields that the released messages lack.
-    #[doc(hidden)]
-    pub async fn read_metadata(&self, read: v1::ClusterRead) -> Result<current::MetaSnapshot> {
-        match self.cluster().read_from_any_node(Request::ClusterRead(read), self.default_timeout()).await? {
-            Response::ClusterRead(reply) => Ok(reply.state.unwrap_or_default()),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    /// Like [`Client::change_cluster`], with the fields that the released messages lack.
-    #[doc(hidden)]
-    pub async fn change_metadata(
-        &self,
-        change: current::cluster_change::Change,
-    ) -> Result<v1::ClusterChangeReply> {
-        self.cluster().change_cluster(change, self.default_timeout()).await
+        Ok(self.change_cluster(Change::RotateToken(rotation)).await?.secret)
     }
 
     /// A leader of an older release would ignore the option, and report success.
@@ -216,7 +192,7 @@ impl Client {
     /// The token does not exist, or this client may not manage it.
     pub async fn rotate_token(&self, name: &str, keep: Duration) -> Result<String> {
         let (name, keep_ms) = (name.to_owned(), milliseconds(keep));
-        let rotation = v1::ClusterRotation { name, digest: Bytes::new(), keep_ms };
+        let rotation = v1::ClusterRotation { name, digest: Bytes::new(), keep_ms, ..Default::default() };
         Ok(self.change_cluster(Change::RotateToken(rotation)).await?.secret)
     }
 

@@ -4,19 +4,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
+use krita_proto::v1::node_order::Order;
 use tokio::time::Instant;
 
 use crate::client::events::Events;
 use crate::cluster::routing::Recipient;
 use crate::cluster::{Cluster, Delivery, NodeFailure, more_actionable, server_timeout_ms, unexpected};
 use crate::core::call::CallKind;
+use crate::core::message::{Request, Response};
 use crate::core::retry::milliseconds;
 use crate::core::topology::Target;
-use crate::core::wire::cluster_change::Change;
-use crate::core::wire::{self, Request, Response};
 use crate::error::{Error, Result};
-use crate::v1;
-use crate::v1::AdminCommand;
 
 /// Fails if a status comes from a node other than `member` of this cluster. Identity fields that are missing on either
 /// side are not compared: older releases report no identity, and a new node has neither a number nor a cluster.
@@ -162,19 +162,19 @@ impl Cluster {
     pub(crate) async fn send_node_command(
         &self,
         address: &str,
-        command: AdminCommand,
+        command: Order,
         limit: Duration,
     ) -> Result<()> {
         let (target, recipient) = match &command {
             // These commands are for a node that is not a member yet, so do not treat the address as that of a lost
             // member.
-            AdminCommand::Create(_) | AdminCommand::Join(_) => {
+            Order::Create(_) | Order::Join(_) => {
                 (Target { node_number: 0, address: address.to_owned(), core: None }, Recipient::Address)
             }
-            AdminCommand::Erase(_) | AdminCommand::Compact(_) => self.resolve_address(address),
+            Order::Erase(_) | Order::Compact(_) | Order::Erasure(_) => self.resolve_address(address),
         };
-        let command = v1::NodeCommand { order: Some(command) };
-        match self.send_once(&target, &recipient, Request::NodeOrder(command.into()), limit).await? {
+        let command = v1::NodeOrder { order: Some(command) };
+        match self.send_once(&target, &recipient, Request::NodeOrder(command), limit).await? {
             Response::NodeOrder(_) => Ok(()),
             other => Err(unexpected(&other)),
         }
@@ -184,13 +184,13 @@ impl Cluster {
     pub(crate) async fn erasure_step(
         &self,
         address: &str,
-        step: wire::ErasureStep,
+        step: v1::ErasureStep,
         limit: Duration,
-    ) -> Result<wire::ErasureStatus> {
+    ) -> Result<v1::ErasureStatus> {
         let (target, recipient) = self.resolve_address(address);
-        let command = wire::NodeOrder { order: Some(wire::node_order::Order::Erasure(step)) };
+        let command = v1::NodeOrder { order: Some(Order::Erasure(step)) };
         match self.send_once(&target, &recipient, Request::NodeOrder(command), limit).await {
-            Ok(Response::NodeOrder(wire::NodeOrderReply { erasure: Some(status), .. })) => Ok(status),
+            Ok(Response::NodeOrder(v1::NodeOrderReply { erasure: Some(status), .. })) => Ok(status),
             Ok(other) => Err(unexpected(&other)),
             Err(error) if error.code() == ErrorCode::InvalidArgument => {
                 let message =
@@ -209,13 +209,13 @@ impl Cluster {
         limit: Duration,
     ) -> Result<v1::CompactionStatus> {
         let (target, recipient) = self.resolve_address(address);
-        let command = v1::NodeCommand { order: Some(AdminCommand::Compact(request)) };
+        let command = v1::NodeOrder { order: Some(Order::Compact(request)) };
         let too_old = || {
             let message =
                 format!("cannot compact {address}: its version has no manual compaction; upgrade it");
             Error::new(ErrorCode::InvalidArgument, message)
         };
-        match self.send_once(&target, &recipient, Request::NodeOrder(command.into()), limit).await {
+        match self.send_once(&target, &recipient, Request::NodeOrder(command), limit).await {
             Ok(Response::NodeOrder(reply)) => reply.compaction.ok_or_else(too_old),
             Ok(other) => Err(unexpected(&other)),
             // A node that supports this request never rejects it as invalid.
@@ -231,7 +231,7 @@ impl Cluster {
         timeout: Duration,
     ) -> Result<v1::MetaSnapshot> {
         match self.read_from_any_node(Request::ClusterRead(read), timeout).await? {
-            Response::ClusterRead(reply) => Ok(reply.state.unwrap_or_default().into()),
+            Response::ClusterRead(reply) => Ok(reply.state.unwrap_or_default()),
             other => Err(unexpected(&other)),
         }
     }
@@ -369,18 +369,18 @@ impl Cluster {
     pub(crate) async fn recover_shard(
         &self,
         address: &str,
-        command: v1::ShardCommand,
+        command: v1::ShardOrder,
         limit: Duration,
     ) -> Result<v1::ShardView> {
         let (target, recipient) = self.resolve_address(address);
-        match self.send_once(&target, &recipient, Request::ShardOrder(command.into()), limit).await? {
-            Response::ShardView(view) => Ok(view.into()),
+        match self.send_once(&target, &recipient, Request::ShardOrder(command), limit).await? {
+            Response::ShardView(view) => Ok(view),
             other => Err(unexpected(&other)),
         }
     }
 
     /// Sends an admin command to a shard's leader.
-    pub(crate) async fn send_shard_command(&self, command: wire::ShardOrder) -> Result<wire::ShardView> {
+    pub(crate) async fn send_shard_command(&self, command: v1::ShardOrder) -> Result<v1::ShardView> {
         let mut call = self.call(CallKind::Read, None);
         self.with_topology(&mut call, |_| ()).await?;
         match self.run(call, CallKind::Read, command.shard, Request::ShardOrder(command)).await? {

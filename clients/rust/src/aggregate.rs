@@ -1,10 +1,10 @@
 //! The result of an aggregation, and how the pages of a query add up to it.
 
 use krita_json::{Aggregation, Groups, Number, SkipCounter};
+use krita_proto::v1;
 
 use crate::error::{Error, Result};
 use crate::query::{Explanation, Query};
-use crate::v1;
 
 /// The result of an [`Aggregation`].
 #[derive(Clone, PartialEq, Eq, Debug)]

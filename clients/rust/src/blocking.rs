@@ -37,7 +37,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
-use krita_proto::released::v1::{BackupStepReply, backup_step::Step};
+use krita_proto::v1;
+use krita_proto::v1::{BackupStepReply, backup_step::Step};
 use tokio::runtime::{Handle, Runtime};
 
 pub use self::expiry::Lock;
@@ -55,7 +56,6 @@ use crate::types::{
     OperationOutcome, Read, ReadOptions, ScanItem, ScanOptions, ScannedRange, ShardVersion, WriteOptions,
     Written,
 };
-use crate::v1;
 
 /// Owns the runtime. On drop it waits briefly for release requests in flight. It does not wait for other tasks, because
 /// a DNS lookup may hang.
@@ -300,12 +300,12 @@ impl Client {
     }
 
     /// An alias of [`Client::send_shard_command`].
-    pub fn order_shard(&self, command: v1::ShardCommand) -> Result<v1::ShardView> {
+    pub fn order_shard(&self, command: v1::ShardOrder) -> Result<v1::ShardView> {
         self.send_shard_command(command)
     }
 
     /// An alias of [`Client::send_node_command`].
-    pub fn order_node(&self, address: &str, command: v1::AdminCommand) -> Result<()> {
+    pub fn order_node(&self, address: &str, command: v1::node_order::Order) -> Result<()> {
         self.send_node_command(address, command)
     }
 }
@@ -352,15 +352,15 @@ forward! { async Client.client:
     pub fn node_status(&self, address: &str) -> Result<v1::NodeStatusReply>;
     pub fn node_diagnostics(&self, address: &str, request: v1::DiagnosticsRequest) -> Result<v1::NodeStatusReply>;
     pub fn member_status(&self, member: &v1::Member, cluster_id: &Bytes) -> Result<v1::NodeStatusReply>;
-    pub fn send_shard_command(&self, command: v1::ShardCommand) -> Result<v1::ShardView>;
+    pub fn send_shard_command(&self, command: v1::ShardOrder) -> Result<v1::ShardView>;
     pub fn recover_shard(&self, address: &str, shard: u32, recovery: v1::ShardRecovery) -> Result<v1::ShardView>;
     pub fn verify(&self, shard: u32) -> Result<v1::VerifyReply>;
     pub fn verify_all(&self, shards: Vec<u32>) -> Vec<(u32, Result<v1::VerifyReply>)>;
     pub fn read_cluster(&self, without_shards: bool) -> Result<v1::MetaSnapshot>;
     #[doc(hidden)]
-    pub fn zone_report(&self) -> Result<Option<krita_proto::v1::ZoneReport>>;
+    pub fn zone_report(&self) -> Result<Option<v1::ZoneReport>>;
     #[doc(hidden)]
-    pub fn set_leader_zones(&self, zones: krita_proto::v1::LeaderZones, dry_run: bool) -> Result<bool>;
+    pub fn set_leader_zones(&self, zones: v1::LeaderZones, dry_run: bool) -> Result<bool>;
     pub fn events(&self, after: u64) -> Result<crate::Events>;
     pub fn export_cluster(&self) -> Result<v1::MetaSnapshot>;
     pub fn storage_quotas(&self) -> Result<Vec<v1::MetaQuota>>;
@@ -374,10 +374,6 @@ forward! { async Client.client:
     pub fn create_token_with_warnings(&self, name: &str, options: crate::TokenOptions)
         -> Result<v1::ClusterChangeReply>;
     pub fn renew_token(&self, name: &str, keep: Duration, lifetime: Duration) -> Result<String>;
-    #[doc(hidden)]
-    pub fn read_metadata(&self, read: v1::ClusterRead) -> Result<krita_proto::v1::MetaSnapshot>;
-    #[doc(hidden)]
-    pub fn change_metadata(&self, change: krita_proto::v1::cluster_change::Change) -> Result<v1::ClusterChangeReply>;
     pub fn set_token_rate(&self, name: &str, rate: Option<std::num::NonZeroU32>) -> Result<()>;
     pub fn token_rates(&self) -> Result<Vec<v1::RateUsage>>;
     pub fn revoke_token(&self, name: &str) -> Result<()>;
@@ -385,12 +381,12 @@ forward! { async Client.client:
     pub fn start_compaction(&self, address: &str, shard: Option<u32>) -> Result<v1::CompactionStatus>;
     pub fn compaction_status(&self, address: &str) -> Result<v1::CompactionStatus>;
     #[doc(hidden)]
-    pub fn erasure_step(&self, address: &str, step: krita_proto::v1::ErasureStep)
-        -> Result<krita_proto::v1::ErasureStatus>;
-    pub fn send_node_command(&self, address: &str, command: v1::AdminCommand) -> Result<()>;
+    pub fn erasure_step(&self, address: &str, step: v1::ErasureStep)
+        -> Result<v1::ErasureStatus>;
+    pub fn send_node_command(&self, address: &str, command: v1::node_order::Order) -> Result<()>;
     pub fn health(&self) -> Result<Vec<MemberHealth>>;
     #[doc(hidden)]
-    pub fn drop_lost(&self, shard: u32, digest: u64) -> Result<krita_proto::v1::ShardView>;
+    pub fn drop_lost(&self, shard: u32, digest: u64) -> Result<v1::ShardView>;
     #[doc(hidden)]
     pub fn backup_step(&self, step: Step, standby_epoch: u64) -> Result<BackupStepReply>;
     #[doc(hidden)]

@@ -19,15 +19,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
 use krita_proto::ordering::SortCold as _;
+use krita_proto::v1;
 
 use crate::admin_commands::ADMIN_TIMEOUT;
 use crate::cluster::map::{discover_if_idle, refresh_in_background};
 use crate::cluster::{Cluster, in_parallel, unexpected};
 use crate::core::batch::{Plannable, added, basic_outcome, batch_outcome, plan_atomic_in};
 use crate::core::call::{Call, CallKind};
-use crate::core::message::{check_key, check_value, condition_to_wire};
+use crate::core::message::{Request, Response, check_key, check_value, condition_to_wire};
 use crate::core::retry::milliseconds;
-use crate::core::wire::{Request, Response};
 use crate::error::{Error, Result};
 use crate::expiry::{Record, RecordRead};
 use crate::options::Options;
@@ -37,7 +37,6 @@ use crate::types::{
     Add, Added, BatchOperation, BatchOutcome, Consistency, Deleted, Entry, MemberHealth, Operation,
     OperationOutcome, Read, ReadOptions, ScanOptions, WriteOptions, Written,
 };
-use crate::v1;
 
 /// The maximum number of concurrent requests of one call.
 const REQUESTS_IN_FLIGHT_MAX: usize = 128;
@@ -429,12 +428,12 @@ impl Client {
 
     /// Sends an admin command to a shard's leader: change the replica set, transfer leadership, or list the replicas.
     /// See `docs/internals/wire_protocol.md`. Retrying a command is safe. Requires an admin token.
-    pub async fn send_shard_command(&self, command: v1::ShardCommand) -> Result<v1::ShardView> {
-        self.cluster.send_shard_command(command.into()).await.map(Into::into)
+    pub async fn send_shard_command(&self, command: v1::ShardOrder) -> Result<v1::ShardView> {
+        self.cluster.send_shard_command(command).await
     }
 
     /// An alias of [`Client::send_shard_command`].
-    pub async fn order_shard(&self, command: v1::ShardCommand) -> Result<v1::ShardView> {
+    pub async fn order_shard(&self, command: v1::ShardOrder) -> Result<v1::ShardView> {
         self.send_shard_command(command).await
     }
 
@@ -449,7 +448,8 @@ impl Client {
     ) -> Result<v1::ShardView> {
         let action = Some(v1::shard_order::Action::Recover(recovery));
         let timeout_ms = ADMIN_TIMEOUT.as_millis() as u32;
-        let command = v1::ShardCommand { shard, configuration_index: 0, action, timeout_ms };
+        let command =
+            v1::ShardOrder { shard, configuration_index: 0, action, timeout_ms, ..Default::default() };
         self.cluster.recover_shard(address, command, ADMIN_TIMEOUT + HEALTH_TIMEOUT).await
     }
 
@@ -473,7 +473,7 @@ impl Client {
     }
 
     /// Like [`Client::read_cluster`] without the shard map, but with the digests of tokens, for a backup. Requires
-    /// admin permission on all keys. Nodes of older releases leave the digests empty.
+    /// admin permission on all keys.
     pub async fn export_cluster(&self) -> Result<v1::MetaSnapshot> {
         let read = v1::ClusterRead { without_shards: true, with_digests: true, ..v1::ClusterRead::default() };
         self.cluster.read_cluster(read, self.default_timeout()).await
@@ -499,7 +499,7 @@ impl Client {
     /// Changes the cluster metadata: sets a setting, starts or cancels a job, or chooses a leader. After an error
     /// nothing has changed, except after [`Error::UnknownOutcome`], when retrying is safe.
     pub async fn change_cluster(&self, change: v1::cluster_change::Change) -> Result<v1::ClusterChangeReply> {
-        self.cluster.change_cluster(change.into(), self.default_timeout()).await
+        self.cluster.change_cluster(change, self.default_timeout()).await
     }
 
     /// Starts a scrub on the node at `address`: it reads and verifies all of its data. The node's status shows the
@@ -524,21 +524,17 @@ impl Client {
 
     /// Starts or polls a step of `kritactl compact --erase`.
     #[doc(hidden)]
-    pub async fn erasure_step(
-        &self,
-        address: &str,
-        step: krita_proto::v1::ErasureStep,
-    ) -> Result<krita_proto::v1::ErasureStatus> {
+    pub async fn erasure_step(&self, address: &str, step: v1::ErasureStep) -> Result<v1::ErasureStatus> {
         self.cluster.erasure_step(address, step, self.node_timeout(HEALTH_TIMEOUT)).await
     }
 
-    /// Instructs the node at `address` to create a cluster, join one, or erase itself. See [`v1::NodeCommand`].
-    pub async fn send_node_command(&self, address: &str, command: v1::AdminCommand) -> Result<()> {
+    /// Instructs the node at `address` to create a cluster, join one, or erase itself. See [`v1::NodeOrder`].
+    pub async fn send_node_command(&self, address: &str, command: v1::node_order::Order) -> Result<()> {
         self.cluster.send_node_command(address, command, self.node_timeout(HEALTH_TIMEOUT)).await
     }
 
     /// An alias of [`Client::send_node_command`].
-    pub async fn order_node(&self, address: &str, command: v1::AdminCommand) -> Result<()> {
+    pub async fn order_node(&self, address: &str, command: v1::node_order::Order) -> Result<()> {
         self.send_node_command(address, command).await
     }
 

@@ -23,6 +23,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use krita_proto::v1::cluster_change::Change;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -31,16 +32,15 @@ use self::nearest::Nearest;
 pub(crate) use self::parallel::in_parallel;
 use self::routing::{OnMismatch, Recipient, connection_timed_out};
 use self::tickets::{OpenTicket, Tickets};
+use crate::KeyPlacement;
 use crate::core::Timestamp;
 use crate::core::abandoned::ChangeAttempts;
 use crate::core::call::{Attempt, Call, CallKind, Next, Retry};
-use crate::core::message::{self, ServerError};
+use crate::core::message::{Request, Response, ServerError};
 use crate::core::retry::{RetryBudget, milliseconds};
 use crate::core::session::Sessions;
 use crate::core::topology::{Target, Topology};
 use crate::core::transaction::{Context, Exchange, HotKeys};
-use crate::core::wire::cluster_change::Change;
-use crate::core::wire::{Request, Response};
 use crate::error::{Error, Result};
 use crate::lifetime::Lifetime;
 use crate::options::{Options, node_address};
@@ -54,10 +54,10 @@ use crate::trace::Tracing;
 pub(crate) use crate::transport::server_timeout_ms;
 use crate::transport::{AttemptTimeout, Connector};
 use crate::unresolved::{Clocks, UnresolvedWrite, UnresolvedWrites};
-use crate::{KeyPlacement, v1};
 use krita_proto::error::{ErrorCode, says_read_only};
 use krita_proto::ring::Ring;
 use krita_proto::routing::TIMEOUT_MS_MAX;
+use krita_proto::v1;
 
 /// The maximum round-trip time of a request that resolves a write, by both the monotonic and the wall clock. The
 /// request reports the write's age, from which the shard decides whether it would still have a record of the write. The
@@ -249,11 +249,7 @@ impl Cluster {
     }
 
     /// Sends one request of a transaction, with retries.
-    pub(crate) async fn exchange(
-        &self,
-        exchange: Exchange,
-        timeout: Option<Duration>,
-    ) -> Result<message::Response> {
+    pub(crate) async fn exchange(&self, exchange: Exchange, timeout: Option<Duration>) -> Result<Response> {
         let kind = exchange.kind();
         let mut call = exchange.call(self.options.retry, self.now(), self.timeout_ms(timeout));
         let ring = self.with_topology(&mut call, |topology| topology.ring().clone()).await?;
@@ -263,7 +259,7 @@ impl Cluster {
         for claim in claims {
             claim.notify_one();
         }
-        Ok(response.into_released())
+        Ok(response)
     }
 
     /// Runs a call on one shard, with retries. A write whose outcome stays unknown is recorded, so that it can be

@@ -143,7 +143,7 @@ fn decode_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::v1;
+    use krita_proto::v1;
 
     #[test]
     fn large_integers_and_all_member_names_round_trip() {

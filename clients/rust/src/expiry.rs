@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use krita_proto::expiry::check_ttl;
-use krita_proto::released::v1;
+use krita_proto::v1;
 
 use crate::core::batch::detached;
 use crate::core::retry::milliseconds;

@@ -15,8 +15,7 @@ use tokio::task::{AbortHandle, JoinHandle};
 use crate::client::Client;
 use crate::core::Timestamp;
 use crate::core::lock::{AcquireStep, Acquisition, Lease, LeaseStep, LockOptions, LockRequest};
-use crate::core::message::Response;
-use crate::core::wire;
+use crate::core::message::{Request, Response};
 use crate::error::{Error, Result};
 use crate::lifetime::{Lifetime, joined, shutting_down};
 use crate::waiter::Outage;
@@ -354,12 +353,11 @@ async fn send(client: &Client, request: LockRequest) -> Result<Response> {
     let mut call = cluster.call(kind, Some(Duration::from_millis(request.timeout_ms)));
     let ring = cluster.with_topology(&mut call, |topology| topology.ring().clone()).await?;
     let (slice, request) = request.into_request_in(&ring);
-    let request = wire::Request::from(request);
     // A release looks like any other delete.
-    if matches!(request, wire::Request::Delete(_)) {
+    if matches!(request, Request::Delete(_)) {
         call.make_urgent();
     }
-    cluster.run(call, kind, slice, request).await.map(wire::Response::into_released)
+    cluster.run(call, kind, slice, request).await
 }
 
 fn unconfirmed() -> Error {

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_json::{Filter, Path};
+use krita_proto::v1;
 
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 use crate::types::{Consistency, ScanOptions};
-use crate::v1;
 
 /// Like [`Filter::parse`], with this crate's error. To keep user input out of the text, build the filter from
 /// [`Field`](crate::Field)s instead.

@@ -15,6 +15,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::keys::prefix_end;
 use krita_proto::queue_keys::QueueKey;
 use krita_proto::routing::{SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX};
+use krita_proto::v1;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
@@ -23,15 +24,14 @@ use crate::cluster::outage::inherit_holder;
 use crate::cluster::{Cluster, in_parallel, unexpected};
 use crate::core::call::CallKind;
 use crate::core::merge::{Fetch, Merge, Merged};
+use crate::core::message::{Request, Response};
 use crate::core::parts::{join_pages, page_in};
 use crate::core::topology::Topology;
-use crate::core::wire::{Request, Response};
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 use crate::random::unpredictable;
 use crate::snapshot::PinnedViews;
 use crate::types::{ScanItem, ScanOptions, ShardVersion};
-use crate::v1;
 
 /// The default page sizes without and with values. At most two pages per shard are in memory.
 const PAGE_KEYS: u32 = 512;

@@ -9,21 +9,20 @@ use krita_proto::error::ErrorCode;
 use krita_proto::keys::successor;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::{HashRange, slice_at};
+use krita_proto::v1::{self, SnapshotCoverage};
 use tokio::runtime::Handle;
 
 use crate::client::Client;
 use crate::cluster::{Cluster, in_parallel, unexpected};
 use crate::core::call::CallKind;
-use crate::core::message::check_key;
+use crate::core::message::{Request, Response, check_key};
 use crate::core::parts::{SnapshotPart, SnapshotViews};
 use crate::core::topology::Topology;
-use crate::core::wire::{Request, Response};
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 use crate::lifetime::{Resource, joined};
 use crate::scan::{Scan, read_pages, release};
 use crate::types::{Consistency, Entry, ScanOptions};
-use crate::v1::{self, SnapshotCoverage, TakeSnapshotReplyExt};
 
 /// The maximum number of concurrent reads in one call.
 const GETS_IN_FLIGHT_MAX: usize = 128;
@@ -41,7 +40,7 @@ pub(crate) struct PinnedViews {
     cluster: Arc<Cluster>,
     pub(crate) views: SnapshotViews,
     /// Identifies the snapshot in a query.
-    reply: v1::TakeSnapshotReply,
+    reply: v1::MomentReply,
     range: ScanOptions,
     /// The runtime that sends the release.
     runtime: Handle,
@@ -152,7 +151,7 @@ impl Client {
         };
         let shard = cluster.with_topology(&mut call, slice_of).await?;
         let request =
-            Request::Moment(v1::TakeSnapshot { shard, start, end, timeout_ms: 0, coverage: coverage.into() });
+            Request::Moment(v1::Moment { shard, start, end, timeout_ms: 0, coverage: coverage.into() });
         let reply = match cluster.run(call, CallKind::Read, shard, request).await? {
             Response::Moment(reply) => reply,
             other => return Err(unexpected(&other)),
@@ -160,7 +159,7 @@ impl Client {
         let views = SnapshotViews::new(&reply).ok_or_else(|| {
             Error::new(ErrorCode::Internal, "the snapshot's views do not cover the hash ring")
         })?;
-        let reply = v1::TakeSnapshotReply { served_by: None, ..reply };
+        let reply = v1::MomentReply { served_by: None, ..reply };
         let (runtime, is_released) = (Handle::current(), AtomicBool::new(false));
         let pinned = PinnedViews { cluster: cluster.clone(), views, reply, range, runtime, is_released };
         Ok(Snapshot { pinned: Arc::new(pinned), timeout: self.timeout() })
@@ -176,7 +175,7 @@ impl Snapshot {
 
     /// The snapshot's maximum lifetime, counted from when it was taken.
     pub fn lifetime(&self) -> Duration {
-        Duration::from_millis(self.pinned.reply.lifetime_ms().into())
+        Duration::from_millis(self.pinned.reply.life_ms.into())
     }
 
     /// An alias of [`Snapshot::lifetime`].
@@ -316,7 +315,7 @@ impl Snapshot {
     }
 
     /// Identifies the snapshot in a query.
-    pub(crate) fn to_wire(&self) -> v1::TakeSnapshotReply {
+    pub(crate) fn to_wire(&self) -> v1::MomentReply {
         self.pinned.reply.clone()
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use krita_proto::frame::FrameKind;
-use krita_proto::released::v1;
+use krita_proto::v1;
 use tokio::time::Instant;
 
 /// The trace of one call. `Display` prints a multi-line timeline.

@@ -26,10 +26,11 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsConnector;
 
 use crate::core::call::{Attempt, LAST_ATTEMPT_MS};
+use crate::core::connection::Event;
 use crate::core::connection::{Connection, ConnectionError, Greeting, IN_FLIGHT_MAX};
 use crate::core::floor::VersionFloor;
+use crate::core::message::{Request, Response};
 use crate::core::retry::milliseconds;
-use crate::core::wire::{Event, Request, Response};
 use crate::error::{Error, Result};
 use crate::options::{Options, Security};
 use crate::resolver::Resolver;
@@ -317,7 +318,7 @@ async fn greet(
     stream.write_all_buf(connection.outgoing()).await.map_err(broken)?;
     stream.flush().await.map_err(broken)?;
     loop {
-        match connection.next_wire_event() {
+        match connection.next_event() {
             Ok(Some(Event::Ready(reply))) => return Ok(reply),
             Ok(Some(Event::Answer { .. })) => {
                 return Err(misconfigured(
@@ -597,7 +598,7 @@ impl Driver {
             }
             outgoing.request.set_timeout_ms(server_timeout_ms(left_ms));
         }
-        match self.connection.send_wire(&outgoing.request, outgoing.context.as_deref()) {
+        match self.connection.send(&outgoing.request, outgoing.context.as_deref()) {
             Ok(correlation) => {
                 self.waiting.insert(correlation, outgoing.caller);
             }
@@ -664,7 +665,7 @@ impl Driver {
         self.shared.record_activity();
         self.shared.partial_response_bytes.fetch_add(bytes, Ordering::Relaxed);
         loop {
-            match self.connection.next_wire_event() {
+            match self.connection.next_event() {
                 Ok(None) => return Poll::Ready(Ok(())),
                 Ok(Some(Event::Answer { correlation, answer })) => {
                     self.shared.partial_response_bytes.store(0, Ordering::Relaxed);
@@ -689,7 +690,7 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
-    use crate::v1;
+    use krita_proto::v1;
 
     /// The simulated slow link transfers this many bytes, then pauses.
     const CHUNK_BYTES: usize = 16 * 1024;
@@ -714,7 +715,7 @@ mod tests {
         let hello = encoded(1, &v1::HelloReply { protocol_version: 1, ..Default::default() });
         connection.space()[..hello.len()].copy_from_slice(&hello);
         connection.received(hello.len());
-        assert!(matches!(connection.next_wire_event(), Ok(Some(Event::Ready(_)))));
+        assert!(matches!(connection.next_event(), Ok(Some(Event::Ready(_)))));
         let (near, far) = tokio::io::duplex(CHUNK_BYTES);
         (Link::start(Box::new(near), connection, &HelloReply::default()), far)
     }

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use krita_json::{Increment, IncrementError, Increments, PatchError};
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::prefix_end;
-use krita_proto::released::v1;
 use krita_proto::routing::RangeDigest;
+use krita_proto::v1;
 
 use crate::expiry::{ExpiringPut, Record, Touch, ttl_ms};
 
@@ -281,10 +281,10 @@ impl AddSpread {
         Self { ttl: Some(ttl), ..self }
     }
 
-    pub(crate) fn to_wire(&self) -> crate::Result<krita_proto::v1::OperationAddSpread> {
+    pub(crate) fn to_wire(&self) -> crate::Result<v1::OperationAddSpread> {
         crate::core::transaction::cells_of(&self.key)?;
         let ttl_ms = self.ttl.map(ttl_ms).transpose()?;
-        Ok(krita_proto::v1::OperationAddSpread { key: self.key.clone(), delta: self.delta, ttl_ms })
+        Ok(v1::OperationAddSpread { key: self.key.clone(), delta: self.delta, ttl_ms })
     }
 }
 

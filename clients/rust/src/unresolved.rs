@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use krita_proto::released::v1;
+use krita_proto::v1;
 
 use crate::core::Timestamp;
 use crate::core::retry::milliseconds;

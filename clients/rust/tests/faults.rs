@@ -17,8 +17,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use fake::{Fake, Fault, refusal, session_refusal};
+use krita_proto::v1;
 use kritaclient::{
-    Add, Client, Condition, Error, ErrorCode, Operation, OperationOutcome, ScanOptions, Transaction, v1,
+    Add, Client, Condition, Error, ErrorCode, Operation, OperationOutcome, ScanOptions, Transaction,
 };
 
 #[tokio::test]

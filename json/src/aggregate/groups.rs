@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use krita_proto::released::v1;
+use krita_proto::v1;
 
 use super::{Aggregation, Function, GROUPS_BYTES_MAX, GROUPS_MAX};
 use crate::decimal::Decimal;

@@ -13,7 +13,7 @@ mod tests;
 use std::fmt;
 
 use krita_proto::feature::Feature;
-use krita_proto::released::v1;
+use krita_proto::v1;
 
 pub use groups::Groups;
 pub use rows::Aggregator;

@@ -4,7 +4,7 @@
 //! caller adds such counts to its request.
 
 use krita_proto::feature::Feature;
-use krita_proto::released::v1;
+use krita_proto::v1;
 
 use super::{Aggregation, Function, MEASURES_MAX};
 

@@ -1,7 +1,7 @@
 //! Converts filters from and to their protobuf form.
 
-use krita_proto::released::v1;
-use krita_proto::released::v1::filter::Filter as Wire;
+use krita_proto::v1;
+use krita_proto::v1::filter::Filter as Wire;
 
 use super::{Comparison, Filter, Junction, Node, Predicate, Size, check_depth};
 use crate::{Error, FILTER_CONSTANTS_MAX, Path, Scalar};

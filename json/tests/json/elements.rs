@@ -4,7 +4,7 @@ use krita_json::{
     Aggregation, Aggregator, Field, Filter, IndexFields, Path, Projection, TermKind, order_term,
 };
 use krita_proto::feature::Feature;
-use krita_proto::released::v1;
+use krita_proto::v1;
 
 use crate::{filter, path};
 

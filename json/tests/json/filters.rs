@@ -4,8 +4,8 @@ use krita_json::{
     CONSTANT_BYTES_MAX, FILTER_BYTES_MAX, FILTER_CONDITIONS_MAX, FILTER_CONSTANTS_MAX, FILTER_DEPTH_MAX,
     Field, Filter, PATH_BYTES_MAX, PATH_DEPTH_MAX, Path, Scalar, is_json, validate_json,
 };
-use krita_proto::released::v1;
-use krita_proto::released::v1::filter::Filter as Wire;
+use krita_proto::v1;
+use krita_proto::v1::filter::Filter as Wire;
 use proptest::collection::vec;
 use proptest::prelude::*;
 

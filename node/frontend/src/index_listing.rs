@@ -99,7 +99,6 @@ fn summarize(
     shards: &[(ShardNumber, Option<v1::IndexProgressReply>)],
     is_readable: impl Fn(&[u8]) -> bool,
 ) -> v1::IndexInfo {
-    let index = krita_proto::released::v1::MetaIndex::from(index);
     let replies = shards.iter().filter_map(|(_, reply)| reply.as_ref());
     let parts = replies.filter_map(|reply| {
         // A shard reports its indexes in the order of their ids.

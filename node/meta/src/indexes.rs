@@ -43,7 +43,6 @@ impl NamedIndex {
     /// Decodes an index. Fails if its fields are invalid. The other limits are checked when the index is created.
     pub fn from_wire(wire: v1::MetaIndex) -> Result<Self, Failure> {
         let has_only_tag_entries = wire.per_tag;
-        let wire = krita_proto::released::v1::MetaIndex::from(wire);
         let options = IndexKind::of(&wire);
         let is_tags = options.is_per_tag && (has_only_tag_entries || !options.is_unique);
         let scope = if is_tags { Scope::Tags } else { Scope::All };
@@ -68,7 +67,7 @@ impl NamedIndex {
             prefix: prefix.clone(),
             instant_terms: !self.definition.has_text_terms(),
             per_tag: *scope == Scope::Tags,
-            ..self.definition.kind().declare(fields.paths()).into()
+            ..self.definition.kind().declare(fields.paths())
         }
     }
 
@@ -416,7 +415,7 @@ mod tests {
             id: 7,
             name: name.into(),
             prefix: prefix.to_owned().into(),
-            ..Uniqueness::None.declare(&Path::parse_list(field).unwrap_or_default()).into()
+            ..Uniqueness::None.declare(&Path::parse_list(field).unwrap_or_default())
         }
     }
 

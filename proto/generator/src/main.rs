@@ -3,14 +3,12 @@
 //! for reflection.
 
 mod checksum;
-mod released;
 
 use std::error::Error;
 use std::fs;
 use std::path::Path;
 
 use prost::Message;
-use protox::prost_reflect::prost_types::FileDescriptorSet;
 
 /// The files whose messages are sent in native frames, between nodes and between clients and nodes.
 const NATIVE: [&str; 6] = [
@@ -34,9 +32,6 @@ const GRPC: [&str; 5] = [
 /// The details of gRPC errors. Reflection serves them, so that tools can decode an error; no Rust types are generated.
 const REFLECTED: [&str; 2] = ["google/rpc/status.proto", "google/rpc/error_details.proto"];
 
-/// The descriptors of package `krita.v1` at c25210a, whose messages the Rust client exports. They never change.
-const RELEASED: &[u8] = include_bytes!("c25210a.bin");
-
 fn main() -> Result<(), Box<dyn Error>> {
     let base =
         Path::new(env!("CARGO_MANIFEST_DIR")).parent().ok_or("the generator must be inside krita-proto")?;
@@ -53,23 +48,12 @@ fn main() -> Result<(), Box<dyn Error>> {
         file.source_code_info = None;
     }
     fs::write(out.join("services.bin"), published.encode_to_vec())?;
-    // Both runs write the same file, so the current messages come last.
-    let released = compile(FileDescriptorSet::decode(RELEASED)?, &out)?;
-    let current = compile(descriptors, &out)?;
-    let kinds = fs::read_to_string(base.join("src/frame/kinds.rs"))?;
-    let is_frame = |message: &str| kinds.contains(&format!("\n    {message} = "));
-    fs::write(out.join("released.rs"), released::copies(&released, &current, is_frame))?;
-    fs::write(out.join(checksum::FILE), checksum::of(base, &checksum::FOLDERS)?)?;
-    Ok(())
-}
-
-/// Writes the Rust types to `out`, and returns the code of package `krita.v1`.
-fn compile(descriptors: FileDescriptorSet, out: &Path) -> Result<String, Box<dyn Error>> {
-    prost_build::Config::new().bytes(["."]).out_dir(out).compile_fds(descriptors)?;
+    prost_build::Config::new().bytes(["."]).out_dir(&out).compile_fds(descriptors)?;
     // prost omits `Eq` and `Hash` from a message with a list of messages. No message has a float or a map, so all can
     // have them.
     let native = out.join("krita.v1.rs");
     let code = fs::read_to_string(&native)?.replace("PartialEq, ::prost::", "PartialEq, Eq, Hash, ::prost::");
-    fs::write(native, &code)?;
-    Ok(code)
+    fs::write(native, code)?;
+    fs::write(out.join(checksum::FILE), checksum::of(base, &checksum::FOLDERS)?)?;
+    Ok(())
 }

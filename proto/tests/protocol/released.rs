@@ -1,45 +1,35 @@
-//! Checks that the encodings of release 0ab8f97 keep their meaning, and that converting a message to its frozen shape
-//! equals decoding it in that shape.
+//! Checks that messages which earlier releases have sent or stored keep their encoding.
 
 use std::fmt::Debug;
 
-use krita_proto::error::{ErrorCode, says_read_only};
-use krita_proto::released::v1 as frozen;
 use krita_proto::{queue, range_delete, v1};
 use prost::Message;
 
-fn check<M, Frozen>(message: M, encoded: &[u8])
-where
-    M: Message + Default + PartialEq + Debug + From<Frozen>,
-    Frozen: Message + Default + PartialEq + Debug + From<M>,
-{
+fn check<M: Message + Default + PartialEq + Debug>(message: M, encoded: &[u8]) {
     assert_eq!(message.encode_to_vec(), encoded, "{message:?}");
     assert_eq!(M::decode(encoded).unwrap(), message);
-    let frozen = Frozen::from(message);
-    assert_eq!(frozen, Frozen::decode(encoded).unwrap());
-    assert_eq!(frozen.encode_to_vec(), M::from(frozen).encode_to_vec());
 }
 
 #[test]
 fn client_requests_keep_their_encoding() {
     let transact = v1::Transact { shard: 1, standby_epoch: 7, ..Default::default() };
-    check::<_, frozen::Transact>(transact, b"\x08\x01\xb0\x04\x07");
+    check(transact, b"\x08\x01\xb0\x04\x07");
     let watch = v1::Watch { start: "a".into(), idempotency_records: true, ..Default::default() };
-    check::<_, frozen::Watch>(watch, b"\x0a\x01a\xb0\x04\x01");
+    check(watch, b"\x0a\x01a\xb0\x04\x01");
     let receive = v1::ReceiveJobs { queue: "q".into(), prefetch: 2, receive_id: 3, ..Default::default() };
-    check::<_, frozen::ReceiveJobs>(receive, b"\x0a\x01q\x30\x02\x38\x03");
+    check(receive, b"\x0a\x01q\x30\x02\x38\x03");
     let change = v1::ChangeQueue { cursor: queue::START_CURSOR.into(), withdraw: 3, ..Default::default() };
-    check::<_, frozen::ChangeQueue>(change, b"\x32\x05start\x38\x03");
+    check(change, b"\x32\x05start\x38\x03");
     let delete = v1::DeleteRange { cursor: range_delete::KEEP_QUEUES.into(), ..Default::default() };
-    check::<_, frozen::DeleteRange>(delete, b"\x2a\x0bkeep-queues");
+    check(delete, b"\x2a\x0bkeep-queues");
 }
 
 #[test]
 fn replies_keep_their_encoding() {
     let changed = v1::ChangeQueueReply { more: true, cursor: "c".into(), ..Default::default() };
-    check::<_, frozen::ChangeQueueReply>(changed, b"\x10\x01\x22\x01c");
+    check(changed, b"\x10\x01\x22\x01c");
     let deleted = v1::DeleteRangeReply { cursor: "q61-d".into(), ..Default::default() };
-    check::<_, frozen::DeleteRangeReply>(deleted, b"\x12\x05q61-d");
+    check(deleted, b"\x12\x05q61-d");
 }
 
 #[test]
@@ -52,7 +42,7 @@ fn records_of_shard_0_keep_their_encoding() {
         (Command::Standby(Default::default()), b"\x08\x15\xca\x04\0"),
         (Command::RecordSlices(8), b"\x08\x15\xd0\x04\x08"),
     ] {
-        check::<_, frozen::MetaCommand>(v1::MetaCommand { feature: 21, command: Some(command) }, encoded);
+        check(v1::MetaCommand { feature: 21, command: Some(command) }, encoded);
     }
     let snapshot = v1::MetaSnapshot {
         format: 1,
@@ -61,35 +51,20 @@ fn records_of_shard_0_keep_their_encoding() {
         record_slices: 8,
         ..Default::default()
     };
-    check::<_, frozen::MetaSnapshot>(snapshot, b"\x08\x01\xb2\x04\0\xba\x04\0\xc0\x04\x08");
+    check(snapshot, b"\x08\x01\xb2\x04\0\xba\x04\0\xc0\x04\x08");
     let change = Some(v1::cluster_change::Change::RangeDeleted(Default::default()));
-    check::<_, frozen::ClusterChange>(v1::ClusterChange { change, timeout_ms: 0, id: None }, b"\xb2\x04\0");
+    check(v1::ClusterChange { change, timeout_ms: 0, id: None }, b"\xb2\x04\0");
 }
 
 #[test]
-fn nested_message_loses_only_its_later_fields() {
+fn nested_errors_keep_their_encoding() {
     let error = v1::Error { code: 4, read_only: true, ..Default::default() };
     let outcome = v1::KeyOutcome {
         outcome: Some(v1::key_outcome::Outcome::Error(error.clone())),
         ..Default::default()
     };
-    check::<_, frozen::KeyOutcome>(outcome, b"\x1a\x04\x08\x04\x50\x01");
+    check(outcome, b"\x1a\x04\x08\x04\x50\x01");
     let parts = vec![v1::BatchPartReply { error: Some(error), ..Default::default() }];
     let reply = v1::BatchReply { parts, ..Default::default() };
-    check::<_, frozen::BatchReply>(reply, b"\x3a\x06\x12\x04\x08\x04\x50\x01");
-}
-
-#[test]
-fn read_only_cluster_of_an_earlier_release_is_recognized() {
-    for message in [
-        "cannot write: this cluster is a read-only standby; connect to the primary",
-        "cannot write: this cluster was demoted, and is read-only; connect to the new primary",
-    ] {
-        assert!(says_read_only(ErrorCode::PermissionDenied, message));
-        assert!(
-            !says_read_only(ErrorCode::UnknownOutcome, message),
-            "an earlier attempt may have been applied"
-        );
-    }
-    assert!(!says_read_only(ErrorCode::PermissionDenied, "this token may not write \"read-only\""));
+    check(reply, b"\x3a\x06\x12\x04\x08\x04\x50\x01");
 }

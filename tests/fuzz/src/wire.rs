@@ -277,7 +277,7 @@ pub fn server(input: &[u8]) {
                     has_sent = true;
                     for request in requests() {
                         // The send may fail, because the server may have announced a tiny frame limit.
-                        drop(connection.send(&request));
+                        drop(connection.send(&request, None));
                     }
                 }
                 Ok(Some(_)) => {}

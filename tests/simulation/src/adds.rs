@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use krita_proto::counter::{self, Addition};
-use krita_proto::released::v1;
-use krita_proto::released::v1::operation::Operation as Wire;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
 use kritaclient::ErrorCode;
 use kritaclient::core::call::Attempt;
 use kritaclient::core::message::{Request, Response};
@@ -51,7 +51,7 @@ pub(super) fn transaction(
 
 pub(super) async fn call(node: &mut NodeClient, request: &Request) -> Result<Response, v1::Error> {
     node.link.call(&node.runtime, request, LIMIT).await.map_err(|attempt| match attempt {
-        Attempt::Refused(error) => error.message,
+        Attempt::Refused(error) => *error.message,
         other => panic!("{request:?} got no response: {other:?}"),
     })
 }

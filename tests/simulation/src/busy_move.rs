@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::admin::{SettingRow, node_of_replica};
-use krita_proto::released::v1;
-use krita_proto::released::v1::cluster_change::Change;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
 use krita_runtime::sim::{Random, Simulation};
 use kritaclient::core::message::{Request, Response};
 
@@ -96,7 +96,8 @@ pub fn run(seed: u64) -> Result<MoveReport, String> {
 /// Repeats a change until the cluster accepts it. A node that has just joined cannot receive replicas yet.
 fn change(cluster: &LoadedCluster, change: Change) -> Result<(), String> {
     cluster.run("submitting a change", move |runtime, addresses| async move {
-        let request = Request::ClusterChange(v1::ClusterChange { change: Some(change), timeout_ms: 0 });
+        let request =
+            Request::ClusterChange(v1::ClusterChange { change: Some(change), ..Default::default() });
         while !matches!(call_any_node(&runtime, &addresses, &request).await, Response::ClusterChange(_)) {}
     })
 }

@@ -22,7 +22,6 @@ use kritaclient::core::parts::{SnapshotViews, join_pages, page_in};
 use kritaclient::core::retry::{RetryBudget, RetryPolicy};
 use kritaclient::core::session::{Sessions, Ticket};
 use kritaclient::core::topology::{Target, Topology};
-use kritaclient::core::wire;
 use kritaclient::{Error, ErrorCode, KeyPlacement};
 
 use super::late_attempts::Tap;
@@ -200,46 +199,32 @@ impl Lane {
         self.run_call(kind, call, slice, request).await
     }
 
-    /// Like [`Self::run`], for a call that has been set up already.
-    async fn run_call(
-        &mut self,
-        kind: CallKind,
-        call: Call,
-        slice: u32,
-        request: Request,
-    ) -> Result<Response, Error> {
-        self.run_wire(kind, call, slice, request.into()).await.map(wire::Response::into_released)
-    }
-
-    /// Like [`Self::run`], for a request without a session that has all fields of the current protocol.
-    pub(crate) async fn read_wire(
-        &mut self,
-        slice: u32,
-        request: wire::Request,
-    ) -> Result<wire::Response, Error> {
+    /// Like [`Self::run`], for a request without a session.
+    pub(crate) async fn read(&mut self, slice: u32, request: Request) -> Result<Response, Error> {
         let call = self.new_call(CallKind::Read).with_wait(request.wait_ms(), self.now());
-        self.run_wire(CallKind::Read, call, slice, request).await
+        self.run_call(CallKind::Read, call, slice, request).await
     }
 
-    pub(crate) async fn run_wire(
+    /// Like [`Self::run`], for a call that has been set up already.
+    pub(crate) async fn run_call(
         &mut self,
         kind: CallKind,
         mut call: Call,
         slice: u32,
-        request: wire::Request,
-    ) -> Result<wire::Response, Error> {
+        request: Request,
+    ) -> Result<Response, Error> {
         if std::mem::take(&mut self.wants_map) {
             // If the refresh fails, the call uses the old map.
             let _ = self.refresh().await;
         }
         self.learn_topology(&mut call).await?;
-        if let wire::Request::Scan(scan) = &request
+        if let Request::Scan(scan) = &request
             && scan.hash_range.is_none()
         {
-            return self.read_slice(call, scan).await.map(wire::Response::Scan);
+            return self.read_slice(call, scan).await.map(Response::Scan);
         }
         let response = self.send(kind, call, slice, request).await?;
-        if let wire::Response::Moment(reply) = &response {
+        if let Response::Moment(reply) = &response {
             let views = SnapshotViews::new(reply).expect("a snapshot covers the ring");
             self.snapshot = Some((reply.scan_id, views));
         }
@@ -254,9 +239,8 @@ impl Lane {
             for request in &requests {
                 let now = self.now();
                 let call = Call::new(CallKind::Read, self.options.policy, now, call.deadline().since(now));
-                match self.send(CallKind::Read, call, scan.shard, wire::Request::Scan(request.clone())).await
-                {
-                    Ok(wire::Response::Scan(page)) => pages.push(page),
+                match self.send(CallKind::Read, call, scan.shard, Request::Scan(request.clone())).await {
+                    Ok(Response::Scan(page)) => pages.push(page),
                     Ok(other) => panic!("unexpected response to a scan: {other:?}"),
                     Err(error)
                         if error.code() == ErrorCode::RangeMoved && self.pages_of_slice(scan) != requests =>
@@ -290,8 +274,8 @@ impl Lane {
         kind: CallKind,
         mut call: Call,
         slice: u32,
-        mut request: wire::Request,
-    ) -> Result<wire::Response, Error> {
+        mut request: Request,
+    ) -> Result<Response, Error> {
         let mut guard = TicketGuard { shared: self.shared.clone(), ticket: None };
         if kind != CallKind::Read {
             guard.ticket = Some(self.begin_write(slice, &request, &call).await?);
@@ -317,14 +301,6 @@ impl Lane {
         request: &Request,
         limit: Duration,
     ) -> Result<Response, Attempt> {
-        self.send_wire_to_any_node(&request.clone().into(), limit).await.map(wire::Response::into_released)
-    }
-
-    pub(crate) async fn send_wire_to_any_node(
-        &mut self,
-        request: &wire::Request,
-        limit: Duration,
-    ) -> Result<wire::Response, Attempt> {
         let address = self.options.nodes[self.random.index(self.options.nodes.len())].clone();
         self.attempt(&Target { node_number: 0, address, core: None }, request, limit).await
     }
@@ -342,14 +318,14 @@ impl Lane {
         &mut self,
         call: &mut Call,
         slice: u32,
-        request: &mut wire::Request,
+        request: &mut Request,
         ticket: &mut Option<Ticket>,
-    ) -> Result<wire::Response, Error> {
+    ) -> Result<Response, Error> {
         let mut avoid = None;
         loop {
             let now = self.now();
             let Some(attempt_ms) = call.attempt_ms(now) else { return Err(call.give_up(now)) };
-            if let (wire::Request::Settle(settle), Some((_, sent_at))) = (&mut *request, &self.unsettled)
+            if let (Request::Settle(settle), Some((_, sent_at))) = (&mut *request, &self.unsettled)
                 && ticket.is_none()
             {
                 // With the age of an earlier attempt, a newer leader would claim to have led since the write.
@@ -389,7 +365,7 @@ impl Lane {
         call: &mut Call,
         attempt: Attempt,
         slice: u32,
-        request: &wire::Request,
+        request: &Request,
         ticket: &mut Option<Ticket>,
     ) -> Result<Retry, Error> {
         let retry = self.after_failure(call, attempt).await?;
@@ -405,7 +381,7 @@ impl Lane {
         Ok(retry)
     }
 
-    async fn begin_write(&self, slice: u32, request: &wire::Request, call: &Call) -> Result<Ticket, Error> {
+    async fn begin_write(&self, slice: u32, request: &Request, call: &Call) -> Result<Ticket, Error> {
         loop {
             let (now, random) = (self.now(), self.random.next());
             let scope = request.route().session(&self.known_ring(), slice);
@@ -423,9 +399,9 @@ impl Lane {
     async fn attempt(
         &mut self,
         target: &Target,
-        request: &wire::Request,
+        request: &Request,
         limit: Duration,
-    ) -> Result<wire::Response, Attempt> {
+    ) -> Result<Response, Attempt> {
         if let Some(tap) = self.tap.as_ref().filter(|tap| tap.wants(request)) {
             return Box::pin(tap.send(&target.address, request, limit)).await;
         }
@@ -457,7 +433,7 @@ impl Lane {
             }
         };
         let rest = limit.saturating_sub(self.runtime.now().since(start));
-        let outcome = link.call_wire(&self.runtime, request, rest).await;
+        let outcome = link.call(&self.runtime, request, rest).await;
         if link.is_open().await {
             self.links.insert(key, link);
         }
@@ -471,7 +447,7 @@ impl Lane {
         }
     }
 
-    fn succeeded(&mut self, target: &Target, response: &wire::Response, ticket: Option<&Ticket>) {
+    fn succeeded(&mut self, target: &Target, response: &Response, ticket: Option<&Ticket>) {
         let now = self.now();
         let mut shared = self.shared.borrow_mut();
         shared.budget.succeeded();
@@ -555,10 +531,9 @@ impl Lane {
                 targets.push(Target { node_number: 0, address: address.clone(), core: None });
             }
         }
-        let request = wire::Request::ClusterStatus(v1::ClusterStatus {});
+        let request = Request::ClusterStatus(v1::ClusterStatus {});
         for target in targets {
-            if let Ok(wire::Response::ClusterStatus(status)) =
-                self.attempt(&target, &request, STATUS_TIMEOUT).await
+            if let Ok(Response::ClusterStatus(status)) = self.attempt(&target, &request, STATUS_TIMEOUT).await
             {
                 let now = self.now();
                 let mut shared = self.shared.borrow_mut();

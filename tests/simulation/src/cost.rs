@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use krita_proto::released::v1;
+use krita_proto::v1;
 use krita_runtime::Stream;
 use krita_runtime::sim::{
     DiskOptions, HostId, Latency, NetworkOptions, Random, Simulation, SimulationOptions,

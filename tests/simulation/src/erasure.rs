@@ -10,7 +10,7 @@ use krita_proto::v1;
 use krita_runtime::sim::{HostId, Random, Simulation};
 use krita_runtime::{Runtime, TaskClass};
 use krita_tests::markers::{marker, markers_in};
-use kritaclient::core::wire::{Request, Response};
+use kritaclient::core::message::{Request, Response};
 
 use crate::cluster::Cluster;
 use crate::plan::Plan;
@@ -156,7 +156,7 @@ impl World {
         self.cluster.simulation.block_on(self.client, async move |runtime: Runtime| {
             for _ in 0..ATTEMPTS_MAX {
                 if let Some(mut node) = NodeClient::reach(&runtime, &address).await
-                    && let Ok(response) = node.link.call_wire(&runtime, &request, LIMIT).await
+                    && let Ok(response) = node.link.call(&runtime, &request, LIMIT).await
                 {
                     return response;
                 }

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::admin::node_of_replica;
-use krita_proto::released::v1;
-use krita_proto::released::v1::cluster_change::Change;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
 use krita_runtime::sim::{HostId, Random, Simulation};
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};
@@ -179,7 +179,7 @@ pub fn run(seed: u64, faults: Faults) -> Result<GrowthReport, String> {
     for number in numbers {
         growing.run("decommissioning a node", move |runtime, addresses| async move {
             let change = Some(Change::Decommission(number));
-            let request = Request::ClusterChange(v1::ClusterChange { change, timeout_ms: 0 });
+            let request = Request::ClusterChange(v1::ClusterChange { change, ..Default::default() });
             while !matches!(call_any_node(&runtime, &addresses, &request).await, Response::ClusterChange(_)) {
             }
         })?;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use krita_proto::released::v1;
+use krita_proto::v1;
 use krita_proto::v1::MemberRole;
 use krita_proto::v1::shard_order::Action;
 use krita_tests::data;
@@ -43,7 +43,7 @@ async fn elect(mut mover: Mover) {
     for voter in voters.iter().cycle().take(LEADERS) {
         let action = Some(Action::TransferLeader(voter.replica_id));
         let configuration_index = view.configuration_index;
-        mover.send(v1::ShardOrder { shard: 1, configuration_index, action, timeout_ms: 0 }).await;
+        mover.send(v1::ShardOrder { shard: 1, configuration_index, action, ..Default::default() }).await;
         let pause = mover.lane.random.between(PAUSE_MS.0, PAUSE_MS.1);
         mover.lane.runtime.sleep(Duration::from_millis(pause)).await;
     }

@@ -161,7 +161,7 @@ fn reads() -> [Request; 4] {
         Request::Get(v1::Get { key: "key".into(), timeout_ms, ..Default::default() }),
         Request::Batch(v1::Batch { shard, operations: get(), timeout_ms, ..Default::default() }),
         Request::Scan(v1::Scan { shard, items_max: 1, timeout_ms, ..Default::default() }),
-        Request::Transact(v1::Transact { shard, operations: get(), timeout_ms, ..Default::default() }.into()),
+        Request::Transact(v1::Transact { shard, operations: get(), timeout_ms, ..Default::default() }),
     ]
 }
 

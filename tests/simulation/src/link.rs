@@ -12,13 +12,12 @@ use futures_util::StreamExt as _;
 use futures_util::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use krita_runtime::{Runtime, Stream, timeout};
 use kritaclient::core::call::Attempt;
-use kritaclient::core::connection::{Connection, ConnectionError, Greeting};
+use kritaclient::core::connection::{Connection, ConnectionError, Event, Greeting};
 use kritaclient::core::message::{Request, Response};
-use kritaclient::core::wire::{self, Event};
 use kritaclient::{Error, ErrorCode};
 
 /// A request for [`Link::pipeline`], and the channel for its outcome.
-pub(crate) type Pipelined = (wire::Request, oneshot::Sender<Result<wire::Response, Attempt>>);
+pub(crate) type Pipelined = (Request, oneshot::Sender<Result<Response, Attempt>>);
 
 /// A connection that has completed its handshake. It carries one request at a time, and skips late responses to
 /// requests that have timed out.
@@ -60,17 +59,7 @@ impl Link {
         request: &Request,
         limit: Duration,
     ) -> Result<Response, Attempt> {
-        self.call_wire(runtime, &request.clone().into(), limit).await.map(wire::Response::into_released)
-    }
-
-    /// Like [`Self::call`], with all fields of the current protocol.
-    pub(crate) async fn call_wire(
-        &mut self,
-        runtime: &Runtime,
-        request: &wire::Request,
-        limit: Duration,
-    ) -> Result<wire::Response, Attempt> {
-        let correlation = match self.connection.send_wire(request, None) {
+        let correlation = match self.connection.send(request, None) {
             Ok(correlation) => correlation,
             Err(error) => {
                 self.is_broken = true;
@@ -103,7 +92,7 @@ impl Link {
         poll_fn(|context| {
             while let Poll::Ready(call) = calls.poll_next_unpin(context) {
                 let Some((request, caller)) = call else { return Poll::Ready(()) };
-                match self.connection.send_wire(&request, None) {
+                match self.connection.send(&request, None) {
                     Ok(correlation) => drop(callers.insert(correlation, caller)),
                     Err(error) => {
                         let error = Error::new(ErrorCode::Overloaded, error.to_string());
@@ -126,7 +115,7 @@ impl Link {
     /// Sends requests, and reads nothing.
     pub(crate) async fn send_without_reading(&mut self, requests: &[Request]) {
         for request in requests {
-            self.connection.send(request).expect("it is open");
+            self.connection.send(request, None).expect("it is open");
         }
         while !self.connection.outgoing().is_empty() {
             let written = self.stream.write(self.connection.outgoing()).await;
@@ -161,7 +150,7 @@ impl Link {
 
     fn poll_move(&mut self, context: &mut Context<'_>) -> Poll<Result<Event, String>> {
         loop {
-            match self.connection.next_wire_event() {
+            match self.connection.next_event() {
                 Ok(Some(event)) => return Poll::Ready(Ok(event)),
                 Ok(None) => {}
                 Err(error @ ConnectionError::Refused(_)) => return Poll::Ready(Err(error.to_string())),

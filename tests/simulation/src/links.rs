@@ -8,7 +8,7 @@ use std::time::Duration;
 use krita_node::config::Config;
 use krita_proto::frame::FrameKind;
 use krita_proto::keys::successor;
-use krita_proto::released::v1;
+use krita_proto::v1;
 use krita_runtime::CoreId;
 use krita_runtime::sim::{CrashOptions, Endpoint, HostId, Random, Simulation, Socket, Tap};
 use kritaclient::core::connection::Greeting;

@@ -5,8 +5,8 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_proto::released::v1;
-use krita_proto::released::v1::cluster_change::Change;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Runtime;
 use krita_runtime::sim::{HostId, Random, Simulation};
 use kritaclient::core::connection::Greeting;
@@ -84,7 +84,8 @@ impl MetaCluster {
 
     fn change(&self, what: &'static str, change: Change) -> Result<v1::ClusterChangeReply, String> {
         self.run(what, move |runtime, addresses| async move {
-            let request = Request::ClusterChange(v1::ClusterChange { change: Some(change), timeout_ms: 0 });
+            let request =
+                Request::ClusterChange(v1::ClusterChange { change: Some(change), ..Default::default() });
             loop {
                 if let Response::ClusterChange(reply) = call_any_node(&runtime, &addresses, &request).await {
                     return reply;

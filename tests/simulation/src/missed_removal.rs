@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_proto::feature::Feature;
-use krita_proto::released::v1;
+use krita_proto::v1;
 use krita_proto::v1::shard_order::Action;
 use krita_proto::v1::{MemberRole, OrderOutcome};
 use krita_tests::data::key_on;
@@ -29,7 +29,7 @@ pub(crate) async fn retry_command(mover: &mut Mover, shard: u32, action: Action)
         if let Some(view) = mover.look(shard).await {
             let configuration_index = view.configuration_index;
             let action = Some(action.clone());
-            let order = v1::ShardOrder { shard, configuration_index, action, timeout_ms: 0 };
+            let order = v1::ShardOrder { shard, configuration_index, action, ..Default::default() };
             let answer = mover.send(order).await;
             if let Some(view) = answer.filter(|view| view.outcome() == OrderOutcome::Done) {
                 return view;

@@ -17,10 +17,10 @@ use std::fmt;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_proto::released::v1;
-use krita_proto::released::v1::operation::Operation as Wire;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::RangeDigest;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};
 use kritaclient::core::parts::SnapshotViews;

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_proto::released::v1;
+use krita_proto::v1;
 use krita_proto::v1::shard_order::Action;
 use krita_proto::v1::{MemberRole, OrderOutcome};
 use kritaclient::core::call::CallKind;
@@ -128,7 +128,7 @@ impl Mover {
         let Some(view) = self.look(shard).await else { return };
         let Some(action) = self.decide(&view) else { return };
         let configuration_index = view.configuration_index;
-        let order = v1::ShardOrder { shard, configuration_index, action: Some(action), timeout_ms: 0 };
+        let order = v1::ShardOrder { shard, configuration_index, action: Some(action), ..Default::default() };
         if self.remembered.len() == REMEMBERED {
             self.remembered.remove(0);
         }
@@ -243,7 +243,7 @@ pub(crate) async fn finish(worker: Worker, moves: Rc<Moves>, (shards, nodes): (u
                 };
                 let configuration_index = view.configuration_index;
                 let order =
-                    v1::ShardOrder { shard, configuration_index, action: Some(action), timeout_ms: 0 };
+                    v1::ShardOrder { shard, configuration_index, action: Some(action), ..Default::default() };
                 mover.order(order).await;
             }
             mover.lane.runtime.sleep(PAUSE).await;

@@ -10,9 +10,9 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_proto::released::v1;
-use krita_proto::released::v1::cluster_change::Change;
-use krita_proto::released::v1::shard_order::Action as Order;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
+use krita_proto::v1::shard_order::Action as Order;
 use krita_runtime::sim::Random;
 use kritaclient::core::call::Attempt;
 use kritaclient::core::connection::Greeting;
@@ -509,7 +509,13 @@ impl Operator {
             };
             let recovery = v1::ShardRecovery { replica_id, last_index, lost_nodes: lost.to_vec() };
             let action = Some(Order::Recover(recovery));
-            let order = v1::ShardOrder { shard, configuration_index: 0, action, timeout_ms: 2_000 };
+            let order = v1::ShardOrder {
+                shard,
+                configuration_index: 0,
+                action,
+                timeout_ms: 2_000,
+                ..Default::default()
+            };
             let (address, request) = (self.site.addresses()[machine].clone(), Request::ShardOrder(order));
             let outcome = Rc::new(Cell::new(None));
             let slot = outcome.clone();
@@ -539,8 +545,11 @@ impl Operator {
         let (is_done, refusal) = (Rc::new(Cell::new(None)), Rc::new(RefCell::new(String::new())));
         let (done, refused) = (is_done.clone(), refusal.clone());
         self.site.simulation.spawn_on(self.site.client, |runtime| async move {
-            let request =
-                Request::ClusterChange(v1::ClusterChange { change: Some(change), timeout_ms: 2_000 });
+            let request = Request::ClusterChange(v1::ClusterChange {
+                change: Some(change),
+                timeout_ms: 2_000,
+                ..Default::default()
+            });
             for address in addresses.iter().cycle() {
                 if let Ok((mut link, _)) = Link::open(&runtime, address, &greeting(), CALL_TIMEOUT).await {
                     match link.call(&runtime, &request, 2 * CALL_TIMEOUT).await {

@@ -1,8 +1,8 @@
 //! Merge patches as a client sees them, on a single node that is killed and restarted.
 
 use bytes::Bytes;
-use krita_proto::released::v1;
-use krita_proto::released::v1::operation::Operation as Wire;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
 use kritaclient::ErrorCode;
 use kritaclient::core::message::{Request, Response};
 

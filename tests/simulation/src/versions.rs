@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use krita_proto::released::v1;
+use krita_proto::v1;
 use kritaclient::core::message::{Request, Response};
 
 use super::single_node::{LIMIT, NodeClient};
@@ -93,7 +93,7 @@ pub fn advanced_versions_survive_a_restart(seed: u64) {
     let floor = cluster.run_script(|mut node, runtime| async move {
         let floor = (runtime.wall_clock().0 + HOUR_MS as u64) * 1_000;
         let change = Some(v1::cluster_change::Change::AdvanceVersions(floor));
-        call(&mut node, Request::ClusterChange(v1::ClusterChange { change, timeout_ms: 0 })).await;
+        call(&mut node, Request::ClusterChange(v1::ClusterChange { change, ..Default::default() })).await;
         floor
     });
     cluster.set_clock(0);

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use krita_node::meta::Setting;
 use krita_proto::keys::prefix_end;
 use krita_proto::placement::KeyPlacement;
-use krita_proto::released::v1;
-use krita_proto::released::v1::cluster_change::Change;
-use krita_proto::released::v1::watch::From;
 use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, HashRange};
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
+use krita_proto::v1::watch::From;
 use kritaclient::core::message::{Request, Response};
 
 use crate::sharding::scripts::{await_shards, call, change};

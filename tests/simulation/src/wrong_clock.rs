@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::released::v1;
-use krita_proto::released::v1::operation::Operation as Wire;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
 use krita_runtime::Runtime;
 use krita_runtime::sim::{DiskControl, HostId, Random, Simulation};
 use krita_tests::data::key_on;

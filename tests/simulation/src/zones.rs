@@ -6,7 +6,7 @@ use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Runtime;
 use krita_runtime::sim::{HostId, Latency, Random, Simulation};
-use kritaclient::core::wire::{Request, Response};
+use kritaclient::core::message::{Request, Response};
 
 use super::cluster::Cluster;
 use super::plan::Plan;
@@ -97,11 +97,7 @@ impl Sites {
         let address = self.cluster.nodes[1].address.clone();
         self.cluster.simulation.block_on(self.client, async move |runtime: Runtime| {
             let mut client = NodeClient::reach(&runtime, &address).await.expect("the node serves");
-            client
-                .link
-                .call_wire(&runtime, &request, Duration::from_secs(10))
-                .await
-                .expect("the node responds")
+            client.link.call(&runtime, &request, Duration::from_secs(10)).await.expect("the node responds")
         })
     }
 

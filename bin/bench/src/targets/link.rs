@@ -20,8 +20,7 @@ use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass, timeout};
 use kritaclient::RetryPolicy;
 use kritaclient::core::connection::{Connection, Event, Greeting};
-use kritaclient::core::message::{Response, ServerError};
-use kritaclient::core::wire::Request;
+use kritaclient::core::message::{Request, Response, ServerError};
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 
@@ -110,7 +109,7 @@ impl Link {
         stream.flush().await.map_err(unreachable)?;
         let reply = loop {
             match connection.next_event() {
-                Ok(Some(Event::Ready(reply))) => break reply.into(),
+                Ok(Some(Event::Ready(reply))) => break reply,
                 Ok(Some(Event::Answer { .. })) => {
                     return Err(refused(
                         "the server sent a response before the handshake completed".to_owned(),
@@ -148,7 +147,7 @@ impl Link {
         let (sender, receiver) = oneshot::channel();
         let waker = {
             let mut state = self.state.borrow_mut();
-            let sent = state.connection.send_wire(request, None);
+            let sent = state.connection.send(request, None);
             let correlation =
                 sent.map_err(|error| Problem::new(format!("NOT_SENT ({error})"), Fate::NotSent))?;
             state.waiting.insert(correlation, sender);

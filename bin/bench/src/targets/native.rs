@@ -15,8 +15,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use krita_proto::error::ErrorCode;
-use krita_proto::released::v1;
 use krita_proto::ring::Ring;
+use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass};
 use kritaclient::RetryPolicy;
 use kritaclient::core::Moment;
@@ -28,7 +28,6 @@ use kritaclient::core::parts::page_in;
 use kritaclient::core::session::{LogClock, Sessions, Ticket};
 use kritaclient::core::topology::{Target as Destination, Topology};
 use kritaclient::core::transaction::HotKeys;
-use kritaclient::core::wire;
 use rustls::ClientConfig;
 
 use super::link::Link;
@@ -239,7 +238,7 @@ impl Native {
     }
 
     /// Sends a request once, to the leader of its shard, and updates the map from the response.
-    async fn attempt(&self, caller: Caller, slice: u32, request: &wire::Request) -> Outcome {
+    async fn attempt(&self, caller: Caller, slice: u32, request: &Wire) -> Outcome {
         let shard = request.route().shard(self.topology.borrow().ring(), slice);
         let group = self.group_of(shard)?;
         let slot = caller.worker as usize % group.slots.len();
@@ -269,8 +268,7 @@ impl Native {
     }
 
     /// Sends a read, and retries it as the client library would.
-    async fn read(&self, caller: Caller, slice: u32, request: impl Into<wire::Request>) -> Outcome {
-        let mut request = request.into();
+    async fn read(&self, caller: Caller, slice: u32, mut request: Wire) -> Outcome {
         let mut retries = Retries::new(CallKind::Read, caller, self.now());
         loop {
             request.set_timeout_ms(retries.remaining_ms(self.now()));
@@ -324,8 +322,7 @@ impl Native {
 
     /// Sends a write, and retries it as the client library would. Its request id ensures that it is applied at most
     /// once.
-    async fn write(&self, caller: Caller, slice: u32, request: impl Into<wire::Request>) -> Outcome {
-        let mut request = request.into();
+    async fn write(&self, caller: Caller, slice: u32, mut request: Wire) -> Outcome {
         let mut retries = Retries::new(CallKind::Write { condition_is_remembered: true }, caller, self.now());
         let mut write = self.begin_write(slice, &request);
         loop {
@@ -353,7 +350,7 @@ impl Native {
     }
 
     /// Takes a request id from any session whose window has space. Waiting for a window would throttle the load.
-    fn begin_write(&self, slice: u32, request: &wire::Request) -> OpenWrite {
+    fn begin_write(&self, slice: u32, request: &Wire) -> OpenWrite {
         let now = self.now();
         let scope = request.route().session(self.topology.borrow().ring(), slice);
         let begin = |sessions: &Rc<RefCell<Sessions>>| {
@@ -468,7 +465,7 @@ fn greeting(settings: &ClientSettings, core: Option<u16>) -> Greeting {
 }
 
 async fn status(link: &Link) -> Result<v1::ClusterStatusReply, Problem> {
-    match link.call(&Wire::ClusterStatus(v1::ClusterStatus {}).into()).await? {
+    match link.call(&Wire::ClusterStatus(v1::ClusterStatus {})).await? {
         Ok(Response::ClusterStatus(status)) => Ok(status),
         Ok(_) => Err(Problem::unexpected_response()),
         Err(error) => Err(problem(&error)),
@@ -626,7 +623,7 @@ mod tests {
                 None,
                 Topology::new(&status).unwrap(),
             );
-            let outcome = native.attempt(Caller::patient(0), 1, &Wire::Get(v1::Get::default()).into()).await;
+            let outcome = native.attempt(Caller::patient(0), 1, &Wire::Get(v1::Get::default())).await;
             assert_eq!(outcome, Err(Problem::refused("NOT_CONNECTED")));
             assert_eq!(native.now().0 / 1_000, RetryPolicy::default().attempt_timeout.as_secs());
             assert_eq!(native.group_of(1).unwrap().destination.node_number, 2);

@@ -80,7 +80,7 @@ fn is_redirect(error: &ServerError) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use krita_proto::released::v1;
+    use krita_proto::v1;
 
     use super::*;
 

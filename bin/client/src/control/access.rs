@@ -304,8 +304,7 @@ pub(super) fn token(target: &Target, command: &Token, print: &mut Printer<'_>) -
         }
         Token::Rotate { name, keep, expires } => secrets::rotate(client, name, *keep, *expires, print),
         Token::List => {
-            let state =
-                client.read_metadata(v1::ClusterRead { without_shards: true, ..Default::default() })?;
+            let state = client.read_cluster(true)?;
             for token in &state.tokens {
                 print.item(|out| token_text(out, token), || token_value(token))?;
             }

@@ -10,8 +10,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use krita_proto::v1::ClusterRotation;
 use krita_proto::v1::cluster_change::Change;
+use kritaclient::ErrorCode;
 use kritaclient::blocking::Client;
-use kritaclient::{ErrorCode, v1};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::json;
@@ -39,7 +39,7 @@ pub(super) fn rotate(
     print: &mut Printer<'_>,
 ) -> Result {
     // Read first, because the rotation may end this command's own secret.
-    let state = client.read_metadata(v1::ClusterRead { without_shards: true, ..Default::default() })?;
+    let state = client.read_cluster(true)?;
     let token = state.tokens.iter().find(|token| token.name == name);
     // A token for JWTs has no secret. If the token is unknown here, the cluster decides.
     let own = token
@@ -55,7 +55,7 @@ pub(super) fn rotate(
         keep_ms: milliseconds(keep),
         lifetime_ms: lifetime.map_or(0, |lifetime| milliseconds(lifetime).max(1)),
     };
-    let (secret, doubt) = match (client.change_metadata(Change::RotateToken(rotation)), own) {
+    let (secret, doubt) = match (client.change_cluster(Change::RotateToken(rotation)), own) {
         (Ok(reply), own) => (own.unwrap_or(reply.secret), None),
         (Err(error), Some(own)) if error.code() == ErrorCode::UnknownOutcome => (own, Some(error)),
         (Err(error), _) => return Err(error.into()),

@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use krita_proto::v1;
+
 use super::{Client, Threads, Transaction};
 use crate::core::queue::{Job, JobStatus, JobUpdate, Nack, NewJob, ReceiveOptions, Schedule};
 use crate::error::Result;
 use crate::queue::{HandlerError, QueueTransaction, WorkOptions};
-use crate::v1;
 
 impl Client {
     /// See [`crate::Client::queue`].

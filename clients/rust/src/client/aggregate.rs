@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use krita_json::{Aggregation, Groups, SkipCounter};
+use krita_proto::v1;
 
 use super::Client;
 use super::query::{feature_version, fetch};
@@ -12,7 +13,6 @@ use crate::core::query::Pager;
 use crate::error::Result;
 use crate::query::Query;
 use crate::snapshot::Snapshot;
-use crate::v1;
 
 impl Client {
     /// Computes counts, sums, minimums, maximums and averages of a query's matches on the servers. Each key counts

@@ -5,7 +5,7 @@ use krita_proto::v1::{self, backup_step::Step};
 
 use crate::cluster::unexpected;
 use crate::core::call::CallKind;
-use crate::core::wire::{Request, Response};
+use crate::core::message::{Request, Response};
 use crate::{Client, KeyPlacement, Result};
 
 impl Client {

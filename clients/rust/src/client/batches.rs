@@ -3,16 +3,16 @@
 
 use futures_util::future::join_all;
 use krita_proto::error::ErrorCode;
-use krita_proto::released::v1;
 use krita_proto::ring::Ring;
+use krita_proto::v1;
 
 use super::{Client, REQUESTS_IN_FLIGHT_MAX};
 use crate::cluster::bundles::PartCall;
 use crate::cluster::{in_parallel, unexpected};
 use crate::core::batch::{Bundle, Group, Plan, bundles, bundles_at_once};
 use crate::core::call::{Call, CallKind};
+use crate::core::message::{Request, Response};
 use crate::core::topology::Topology;
-use crate::core::wire::{Request, Response};
 use crate::error::{Error, Result};
 use crate::types::{Consistency, ReadOptions};
 

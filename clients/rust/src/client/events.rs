@@ -1,8 +1,9 @@
 //! Reads the cluster's events from the nodes' local copies.
 
+use krita_proto::v1;
+
 use super::{Client, HEALTH_TIMEOUT};
 use crate::error::Result;
-use crate::v1;
 
 /// The cluster's events, as one node knows them.
 #[derive(Clone, PartialEq, Eq, Debug)]

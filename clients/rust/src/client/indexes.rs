@@ -7,14 +7,14 @@ use bytes::Bytes;
 use krita_json::{IndexFields, IndexKind, Path, TermKind};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
 
 use super::Client;
 use crate::cluster::{Cluster, in_parallel, unexpected};
 use crate::core::call::CallKind;
-use crate::core::wire::{self, Request, Response};
+use crate::core::message::{Request, Response};
 use crate::error::{Detail, Error, Result};
-use crate::v1;
-use crate::v1::cluster_change::Change;
 use crate::waiter::Waiter;
 
 /// The initial and the maximum pause between two checks of an index build.
@@ -117,9 +117,7 @@ pub struct Index {
 }
 
 impl Index {
-    fn from_wire(info: wire::IndexInfo) -> Result<Self> {
-        // Every release lists the tag as a field, whereas only later ones set `per_tag`.
-        let info = v1::IndexInfo::from(info);
+    fn from_wire(info: v1::IndexInfo) -> Result<Self> {
         let (kind, fields) = IndexKind::of_listed(&info);
         // A node of an earlier release reports only `field`.
         let first = [info.field.clone().unwrap_or_default()];
@@ -200,8 +198,8 @@ impl Client {
         let index = v1::MetaIndex { name: name.to_owned(), prefix, ..kind.declare(fields.paths()) };
         let needs_new_release = index.field.is_empty();
         // The declaration ends with the tag too, because an earlier release would ignore the field.
-        let index = wire::MetaIndex { per_tag: is_per_tag, ..index.into() };
-        let change = wire::cluster_change::Change::CreateIndex(index);
+        let index = v1::MetaIndex { per_tag: is_per_tag, ..index };
+        let change = v1::cluster_change::Change::CreateIndex(index);
         match self.cluster.change_cluster(change, self.default_timeout()).await {
             Ok(_) => Ok(()),
             Err(error @ Error::InvalidRequest(_)) if needs_new_release => match self.read_cluster(true).await

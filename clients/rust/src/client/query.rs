@@ -11,19 +11,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_core::Stream;
 use krita_proto::error::ErrorCode;
+use krita_proto::v1;
 
 use super::Client;
 use crate::cluster::{Cluster, unexpected};
 use crate::core::call::CallKind;
+use crate::core::message::{Request, Response};
 use crate::core::query::{Pager, RangeDelete};
 use crate::core::topology::Topology;
-use crate::core::wire::{Request, Response};
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 use crate::query::{Explanation, Query, QueryPage};
 use crate::snapshot::Snapshot;
 use crate::types::{ScanItem, ScanOptions};
-use crate::v1;
 
 /// The number of items that [`Client::query_page`] returns if the query has no limit.
 const PAGE_LIMIT_DEFAULT: u64 = 1_000;
@@ -83,9 +83,9 @@ impl Client {
     /// [`RangeDelete::is_done`]. The first call only fixes which keys to delete. After an error, the next call
     /// continues from the same position.
     pub async fn delete_next(&self, delete: &mut RangeDelete) -> Result<()> {
-        let Some(request) = delete.wire_request()? else { return Ok(()) };
+        let Some(request) = delete.request()? else { return Ok(()) };
         match self.cluster.run_anywhere(Request::DeleteRange(request), self.timeout).await? {
-            Response::DeleteRange(reply) => delete.wire_received(reply),
+            Response::DeleteRange(reply) => delete.received(reply),
             other => Err(unexpected(&other)),
         }
     }

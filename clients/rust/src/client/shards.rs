@@ -1,13 +1,13 @@
 //! Lists, splits and merges shards.
 
 use krita_proto::error::ErrorCode;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
 
 use super::Client;
 use crate::core::call::CallKind;
 use crate::core::topology::Shard;
 use crate::error::{Error, Result};
-use crate::v1;
-use crate::v1::cluster_change::Change;
 
 impl Client {
     /// Returns the shards that own keys, in the order of the ring. They change when shards split or merge, and their
@@ -20,8 +20,8 @@ impl Client {
 
     /// For `kritactl shard drop-lost`; see `ShardOrder.drop_lost` in the protocol.
     #[doc(hidden)]
-    pub async fn drop_lost(&self, shard: u32, digest: u64) -> Result<krita_proto::v1::ShardView> {
-        let command = krita_proto::v1::ShardOrder { shard, drop_lost: Some(digest), ..Default::default() };
+    pub async fn drop_lost(&self, shard: u32, digest: u64) -> Result<v1::ShardView> {
+        let command = v1::ShardOrder { shard, drop_lost: Some(digest), ..Default::default() };
         self.cluster.send_shard_command(command).await
     }
 

@@ -1,12 +1,13 @@
 //! Passes attempts through the [throttle](crate::throttle), and classifies requests and their outcomes for it.
 
 use krita_proto::error::ErrorCode;
+use krita_proto::v1;
 
 use super::Cluster;
 use super::tickets::Tickets;
 use crate::core::call::{Attempt, Call};
+use crate::core::message::{Request, Response};
 use crate::core::topology::Target;
-use crate::core::wire::{self, Request, Response};
 use crate::error::{Error, Result};
 use crate::throttle::{Candidate, Class, LaneKey, Load, Permit};
 
@@ -63,8 +64,8 @@ impl Cluster {
 ///
 /// An optimistic commit holds nothing. If it were urgent, nothing would limit the retries of most transactions.
 pub(super) fn is_urgent(request: &Request) -> bool {
-    use wire::operation::Operation::{Ack, Extend, Nack, Renew};
-    let updates_lease = |operations: &[wire::Operation]| {
+    use v1::operation::Operation::{Ack, Extend, Nack, Renew};
+    let updates_lease = |operations: &[v1::Operation]| {
         operations.iter().any(|it| matches!(it.operation, Some(Renew(_) | Ack(_) | Nack(_) | Extend(_))))
     };
     match request {

@@ -6,13 +6,13 @@ use std::time::Duration;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::slice_at;
+use krita_proto::v1;
 
 use super::Cluster;
 use crate::core::call::CallKind;
+use crate::core::message::{Request, Response};
 use crate::core::topology::Topology;
-use crate::core::wire::{Request, Response};
 use crate::error::{Error, Result};
-use crate::v1;
 
 /// The timeout of the probe that distinguishes an older node from an invalid request.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -4,16 +4,16 @@
 //! of one write: it is applied at most once, and an unknown outcome can be resolved.
 
 use bytes::Bytes;
+use krita_proto::v1;
 
 use super::Cluster;
 use super::tickets::{OpenTicket, Tickets};
 use crate::core::batch::{Bundle, PartResult};
 use crate::core::call::{Attempt, Call};
-use crate::core::wire::{Request, Response};
+use crate::core::message::{Request, Response};
 use crate::error::Result;
 use crate::throttle::Load;
 use crate::unresolved::Clocks;
-use crate::v1;
 
 /// The call of one group, after the attempts that sent its bundle.
 pub(crate) struct PartCall<'a> {
@@ -51,7 +51,7 @@ impl Cluster {
             Ok(Response::Batch(mut reply)) => {
                 let errors = reply.parts.iter_mut().filter_map(|part| part.error.as_mut());
                 errors.for_each(crate::core::message::ServerError::preserve_cause);
-                bundle.results(reply.into())
+                bundle.results(reply)
             }
             // A response of another kind matches no part.
             Ok(_) => bundle.results(v1::BatchReply::default()),
@@ -83,7 +83,7 @@ impl Cluster {
                 if let Some(open) = &ticket {
                     self.state().sessions.succeeded(&open.ticket);
                 }
-                return Ok(Response::Batch(reply.into()));
+                return Ok(Response::Batch(reply));
             }
             // A connection follows a rotated token only when a whole request is rejected.
             Some(Err(error)) if error.code == crate::ErrorCode::Unauthenticated => None,

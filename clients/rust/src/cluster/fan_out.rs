@@ -11,6 +11,7 @@ use bytes::{Bytes, BytesMut};
 use krita_proto::bundle::{self, Outstanding};
 use krita_proto::feature::Feature;
 use krita_proto::frame::{Frame, FrameKind, HEADER_BYTES};
+use krita_proto::v1;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
@@ -19,14 +20,12 @@ use super::tickets::Tickets;
 use super::{Cluster, in_parallel, server_timeout_ms};
 use crate::core::Timestamp;
 use crate::core::call::{Attempt, Call, CallKind};
-use crate::core::message::{self, ServerError};
+use crate::core::message::{Request, Response, ServerError};
 use crate::core::topology::Target;
 use crate::core::transaction::Exchange;
-use crate::core::wire::{Request, Response};
 use crate::error::Result;
 use crate::throttle::{Candidate, Class, LaneKey, Load};
 use crate::transport::AttemptTimeout;
-use crate::v1;
 
 /// A scan or a lock request for one shard. It is safe to repeat.
 pub(crate) struct Part {
@@ -102,15 +101,15 @@ impl Cluster {
         self: &Arc<Self>,
         exchanges: Vec<Exchange>,
         timeout: Option<Duration>,
-    ) -> Vec<Result<message::Response>> {
+    ) -> Vec<Result<Response>> {
         let slice_count = self.ring().map_or(1, |ring| ring.slice_count());
         let parts = exchanges.into_iter().map(|exchange| {
             let call = exchange.call(self.options.retry, self.now(), self.timeout_ms(timeout));
             let (slice, request) = exchange.into_request(slice_count);
-            Part { call, slice, request: request.into() }
+            Part { call, slice, request }
         });
         let parts: Vec<Part> = parts.collect();
-        self.run_parts(parts).await.into_iter().map(|it| it.map(Response::into_released)).collect()
+        self.run_parts(parts).await
     }
 
     /// Sends the parts that can share a bundle, and returns a future for each part, in order. The other parts are sent

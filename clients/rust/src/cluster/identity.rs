@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use krita_proto::error::ErrorCode;
+use krita_proto::v1;
 use krita_proto::v1::Lineage;
 use tokio::time::Instant;
 
@@ -16,7 +17,6 @@ use crate::core::session::Sessions;
 use crate::core::topology::{Target, Topology};
 use crate::error::{Error, Result};
 use crate::unresolved::UnresolvedWrites;
-use crate::v1;
 
 /// How long a survey waits for an address.
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(1500);

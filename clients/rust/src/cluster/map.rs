@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use krita_proto::error::ErrorCode;
 use krita_proto::ordering::SortCold as _;
+use krita_proto::v1;
 use tokio::time::Instant;
 
 use super::routing::Recipient;
 use super::{Cluster, more_actionable, unexpected};
 use crate::core::Timestamp;
+use crate::core::message::{Request, Response};
 use crate::core::retry::milliseconds;
 use crate::core::topology::{Target, Topology, TopologyError};
-use crate::core::wire::{Request, Response};
 use crate::error::{Error, Result};
 use crate::options::Options;
-use crate::v1;
 
 /// The timeout of a cluster status request to one node.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);

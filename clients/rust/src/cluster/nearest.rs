@@ -12,8 +12,8 @@ use super::{Cluster, State};
 use crate::ErrorCode;
 use crate::core::Timestamp;
 use crate::core::call::{Attempt, Call};
+use crate::core::message::Request;
 use crate::core::topology::Target;
-use crate::core::wire::Request;
 
 const SAMPLES: usize = 8;
 

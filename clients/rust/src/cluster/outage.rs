@@ -5,14 +5,14 @@ use std::future::Future;
 use std::sync::Weak;
 
 use krita_proto::error::ErrorCode;
+use krita_proto::v1;
 
 use super::Cluster;
 use crate::core::call::{Attempt, Call, Retry};
+use crate::core::message::Request;
 use crate::core::topology::Topology;
-use crate::core::wire::Request;
 use crate::error::{Error, Result};
 use crate::throttle::Load;
-use crate::v1;
 
 /// A transaction, as its requests see it.
 pub(crate) trait LockHolder: Send + Sync {

@@ -14,8 +14,8 @@ use krita_proto::ordering::SortCold as _;
 
 use super::Cluster;
 use crate::core::call::Attempt;
+use crate::core::message::{Request, Response};
 use crate::core::topology::Target;
-use crate::core::wire::{Request, Response};
 use crate::error::{Error, Result};
 use crate::reachability::Plan;
 use crate::staggered::first_success;

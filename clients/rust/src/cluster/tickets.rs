@@ -8,9 +8,9 @@ use tokio::time::Instant;
 use super::Cluster;
 use crate::core::batch::Bundle;
 use crate::core::call::{Call, CallKind};
+use crate::core::message::Request;
 use crate::core::routing::{Operations, Route};
 use crate::core::session::{SessionScope, Ticket};
-use crate::core::wire::Request;
 use crate::error::Result;
 use crate::random::unpredictable;
 
@@ -96,7 +96,7 @@ impl Cluster {
                     let route = Route::Batch {
                         slice: group.shard,
                         range: None,
-                        operations: Operations::Current(&group.operations),
+                        operations: Operations(&group.operations),
                     };
                     part.request_id = id_of(ticket, group.shard, route)?;
                     if part.request_id.is_none() {

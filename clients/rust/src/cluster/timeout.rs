@@ -3,7 +3,7 @@
 use super::Cluster;
 use crate::core::Timestamp;
 use crate::core::call::Call;
-use crate::core::wire::Request;
+use crate::core::message::Request;
 
 /// The minimum timeout for the first replica that a read tries, if any replica may serve the read. If there is enough
 /// time, half of it is reserved for a second replica.

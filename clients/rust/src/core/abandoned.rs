@@ -10,13 +10,14 @@
 //! | A shard order or a backup step | It has a deadline, and the retry waits until that has passed |
 
 use krita_proto::error::ErrorCode;
+use krita_proto::v1;
+use krita_proto::v1::backup_step::Step;
+use krita_proto::v1::cluster_change::Change;
+use krita_proto::v1::shard_order::Action;
 
 use crate::core::Timestamp;
 use crate::core::call::Attempt;
-use crate::core::wire::backup_step::Step;
-use crate::core::wire::cluster_change::Change;
-use crate::core::wire::shard_order::Action;
-use crate::core::wire::{self, Request, Response};
+use crate::core::message::{Request, Response};
 
 /// The most ids that one change of the cluster metadata tries.
 const CHANGE_IDS_MAX: u32 = 4;
@@ -70,7 +71,7 @@ impl Remedy {
 }
 
 /// The other orders name the configuration that they change.
-fn is_unconditional_order(order: &wire::ShardOrder) -> bool {
+fn is_unconditional_order(order: &v1::ShardOrder) -> bool {
     matches!(order.action, Some(Action::TransferLeader(_)))
         || order.drop_lost.is_some_and(|digest| digest != 0)
 }
@@ -87,8 +88,8 @@ fn is_unconditional_step(step: &Step) -> bool {
 }
 
 /// The request that keeps every attempt of an acquire from being granted later.
-pub(super) fn settlement(acquire: &wire::Acquire) -> Request {
-    Request::Settle(wire::Settle {
+pub(super) fn settlement(acquire: &v1::Acquire) -> Request {
+    Request::Settle(v1::Settle {
         key: acquire.key.clone(),
         request_id: acquire.request_id,
         ..Default::default()
@@ -96,8 +97,8 @@ pub(super) fn settlement(acquire: &wire::Acquire) -> Request {
 }
 
 /// The reply to an acquire that has been settled. `refusal` is that of its last attempt.
-pub(super) fn settled(refusal: wire::AcquireReply, reply: &wire::SettleReply) -> Response {
-    let granted = wire::AcquireReply { acquired: true, version: reply.version, ticket: 0, ..refusal };
+pub(super) fn settled(refusal: v1::AcquireReply, reply: &v1::SettleReply) -> Response {
+    let granted = v1::AcquireReply { acquired: true, version: reply.version, ticket: 0, ..refusal };
     Response::Acquire(if reply.applied { granted } else { refusal })
 }
 
@@ -105,7 +106,7 @@ pub(super) fn settled(refusal: wire::AcquireReply, reply: &wire::SettleReply) ->
 #[derive(Clone, Debug)]
 pub struct ChangeAttempts {
     change: Change,
-    id: wire::ChangeId,
+    id: v1::ChangeId,
     ids: u32,
     may_be_applied: bool,
 }
@@ -113,12 +114,12 @@ pub struct ChangeAttempts {
 impl ChangeAttempts {
     /// `time_ms` is the log time, or else the wall clock. `random` must be 64 unpredictable bits.
     pub fn new(change: Change, time_ms: u64, random: u64) -> Self {
-        Self { change, id: wire::ChangeId { time_ms, random }, ids: 1, may_be_applied: false }
+        Self { change, id: v1::ChangeId { time_ms, random }, ids: 1, may_be_applied: false }
     }
 
     /// The next attempt.
     pub fn request(&self, timeout_ms: u32) -> Request {
-        Request::ClusterChange(wire::ClusterChange {
+        Request::ClusterChange(v1::ClusterChange {
             change: Some(self.change.clone()),
             timeout_ms,
             id: Some(self.id),
@@ -148,7 +149,7 @@ impl ChangeAttempts {
 
 #[cfg(test)]
 mod tests {
-    use krita_proto::released::v1;
+    use krita_proto::v1;
 
     use super::*;
     use crate::core::call::{Call, CallKind, Next};
@@ -175,7 +176,7 @@ mod tests {
 
     #[test]
     fn retry_of_a_leader_transfer_waits_for_the_deadline_of_a_lost_attempt() {
-        let order = wire::ShardOrder { action: Some(Action::TransferLeader(3)), ..Default::default() };
+        let order = v1::ShardOrder { action: Some(Action::TransferLeader(3)), ..Default::default() };
         let (mut call, mut request) = (call(CallKind::Read), Request::ShardOrder(order));
         call.prepare(&mut request, Timestamp(0), 2_000, || 50_000);
         assert!(matches!(request, Request::ShardOrder(order) if order.attempt_deadline_ms == 52_000));
@@ -198,16 +199,16 @@ mod tests {
 
     #[test]
     fn acquire_that_is_refused_after_a_lost_attempt_is_settled() {
-        let refusal = Response::Acquire(wire::AcquireReply { ticket: 4, ..Default::default() });
+        let refusal = Response::Acquire(v1::AcquireReply { ticket: 4, ..Default::default() });
         for applied in [false, true] {
             let mut call = call(CallKind::Write { condition_is_remembered: true });
-            let mut request = Request::Acquire(wire::Acquire::default());
+            let mut request = Request::Acquire(v1::Acquire::default());
             assert_eq!(call.conclude(&mut request, refusal.clone(), Timestamp(0)), Some(refusal.clone()));
             assert!(matches!(call.failed(lost(), Timestamp(0), 0), Next::Retry(_)));
             assert_eq!(call.conclude(&mut request, refusal.clone(), Timestamp(9)), None);
             call.prepare(&mut request, Timestamp(9), 2_000, || 0);
             assert!(matches!(&request, Request::Settle(settle) if settle.age_ms == 9));
-            let reply = Response::Settle(wire::SettleReply { applied, version: 7, ..Default::default() });
+            let reply = Response::Settle(v1::SettleReply { applied, version: 7, ..Default::default() });
             let Some(Response::Acquire(reply)) = call.conclude(&mut request, reply, Timestamp(10)) else {
                 panic!("the call has ended");
             };

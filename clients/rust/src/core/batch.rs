@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use krita_proto::batch::{ANY_SLICE, Part, split_by};
-use krita_proto::released::v1;
-use krita_proto::released::v1::operation::Operation as Wire;
 use krita_proto::ring::{Ring, slice_at};
 use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX};
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
 
 use crate::core::call::CallKind;
 use crate::core::message::{check_key, check_value, condition_to_wire};

@@ -6,14 +6,13 @@
 //! earlier attempt. Any other rejection covers only its own attempt.
 
 use krita_proto::error::ErrorCode;
-use krita_proto::released::v1;
+use krita_proto::v1;
 use krita_proto::v1::ErrorOutcome;
 
 use crate::core::Timestamp;
 use crate::core::abandoned::{self, Remedy};
-use crate::core::message::ServerError;
+use crate::core::message::{Request, Response, ServerError};
 use crate::core::retry::{RetryPolicy, milliseconds};
-use crate::core::wire::{self, Request, Response};
 use crate::error::{Detail, Error};
 
 /// The number of consecutive redirects that are followed without a backoff. Further redirects suggest that the nodes
@@ -147,7 +146,7 @@ pub struct Call {
     /// What the latest attempt needs if it is abandoned.
     remedy: Remedy,
     /// The reply to an acquire whose request id is being settled.
-    refusal: Option<Box<wire::AcquireReply>>,
+    refusal: Option<Box<v1::AcquireReply>>,
 }
 
 impl Call {

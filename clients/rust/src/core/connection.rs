@@ -10,13 +10,12 @@ use bytes::BytesMut;
 use krita_proto::frame::{
     self, BODY_BYTES_MAX, Flags, Frame, FrameError, FrameKind, FrameReader, PROTOCOL_VERSION,
 };
-use krita_proto::released::v1;
 use krita_proto::trace_context::TraceContext;
+use krita_proto::v1;
 use krita_proto::version_floor;
 
 use crate::core::floor::VersionFloor;
 use crate::core::message::{Request, Response, ServerError};
-use crate::core::wire;
 
 /// The maximum number of requests in flight on one connection.
 pub const IN_FLIGHT_MAX: usize = 1024;
@@ -106,10 +105,9 @@ impl Connection {
             cluster_name: greeting.cluster_name.clone(),
             token: greeting.token.clone(),
             wanted_core_plus_one: greeting.core.map_or(0, |core| u32::from(core) + 1),
-            node: None,
             client: greeting.client_name.clone(),
-            remembered: None,
             client_level: krita_proto::ring::CLIENT_LEVEL_HASH_TAGS,
+            ..Default::default()
         };
         let mut outgoing = BytesMut::new();
         frame::encode(&mut outgoing, Flags::NONE, HELLO_CORRELATION, &hello)
@@ -130,32 +128,10 @@ impl Connection {
         Self { floor, ..self }
     }
 
-    /// Queues a request. Returns the correlation id that its response will carry.
-    pub fn send(&mut self, request: &Request) -> Result<u64, SendError> {
-        self.queue(request.kind(), |outgoing, correlation| request.encode(outgoing, correlation))
-    }
-
-    /// Like [`Connection::send`]. Only [`Connection::next_wire_event`] can decode the response.
-    #[doc(hidden)]
-    pub fn send_wire(
-        &mut self,
-        request: &wire::Request,
-        context: Option<&TraceContext>,
-    ) -> Result<u64, SendError> {
-        let start = self.outgoing.len();
-        let correlation =
-            self.queue(request.kind(), |outgoing, correlation| request.encode(outgoing, correlation))?;
-        if let Some(context) = context {
-            self.add_context(start, context);
-        }
-        Ok(correlation)
-    }
-
-    fn queue(
-        &mut self,
-        kind: FrameKind,
-        encode: impl FnOnce(&mut BytesMut, u64) -> Result<(), FrameError>,
-    ) -> Result<u64, SendError> {
+    /// Queues a request. Returns the correlation id that its response will carry. A request that would be too large
+    /// with its trace context is sent without.
+    pub fn send(&mut self, request: &Request, context: Option<&TraceContext>) -> Result<u64, SendError> {
+        let kind = request.kind();
         if !self.ready {
             return Err(SendError::NotReady);
         }
@@ -164,7 +140,7 @@ impl Connection {
         }
         let before = self.outgoing.len();
         let correlation = self.next_correlation;
-        let encoded = encode(&mut self.outgoing, correlation);
+        let encoded = request.encode(&mut self.outgoing, correlation);
         let bytes = match encoded {
             Ok(()) => self.outgoing.len() - before - frame::HEADER_BYTES,
             Err(FrameError::TooLong { length, .. }) => length,
@@ -181,15 +157,10 @@ impl Connection {
         if floor != 0 {
             frame::prepend_field(&mut self.outgoing, before, &version_floor::field(floor));
         }
+        if let Some(context) = context {
+            self.add_context(before, context);
+        }
         self.in_flight.insert(correlation, (expected, floor));
-        Ok(correlation)
-    }
-
-    /// Like [`Connection::send`], with a trace context. A request that would be too large with it is sent without.
-    pub fn send_traced(&mut self, request: &Request, context: &TraceContext) -> Result<u64, SendError> {
-        let start = self.outgoing.len();
-        let correlation = self.send(request)?;
-        self.add_context(start, context);
         Ok(correlation)
     }
 
@@ -224,34 +195,16 @@ impl Connection {
     pub fn next_event(&mut self) -> Result<Option<Event>, ConnectionError> {
         match self.reader.next_frame()? {
             None => Ok(None),
-            Some(mut frame) if self.ready => {
-                self.answer(&mut frame, Response::decode, |correlation, answer| {
-                    Some(Event::Answer { correlation, answer })
-                })
-            }
-            Some(frame) => self.greeted(&frame).map(|reply| Some(Event::Ready(reply.into()))),
+            Some(frame) if self.ready => self.answer(frame).map(Some),
+            Some(frame) => self.greeted(&frame).map(Event::Ready).map(Some),
         }
     }
 
-    /// Like [`Connection::next_event`], with all fields of the response.
-    #[doc(hidden)]
-    pub fn next_wire_event(&mut self) -> Result<Option<wire::Event>, ConnectionError> {
-        match self.reader.next_frame()? {
-            None => Ok(None),
-            Some(mut frame) if self.ready => {
-                self.answer(&mut frame, wire::Response::decode, |correlation, answer| {
-                    Some(wire::Event::Answer { correlation, answer })
-                })
-            }
-            Some(frame) => self.greeted(&frame).map(wire::Event::Ready).map(Some),
-        }
-    }
-
-    fn greeted(&mut self, frame: &Frame) -> Result<krita_proto::v1::HelloReply, ConnectionError> {
+    fn greeted(&mut self, frame: &Frame) -> Result<v1::HelloReply, ConnectionError> {
         if frame.kind == FrameKind::Error {
             return Err(ConnectionError::Refused(ServerError::from_wire(frame.decode()?)));
         }
-        let reply: krita_proto::v1::HelloReply = frame.decode()?;
+        let reply: v1::HelloReply = frame.decode()?;
         if reply.protocol_version != PROTOCOL_VERSION {
             return Err(ConnectionError::Protocol(format!(
                 "the server uses protocol version {}, but this client uses version {PROTOCOL_VERSION}",
@@ -265,12 +218,7 @@ impl Connection {
         Ok(reply)
     }
 
-    fn answer<R, E>(
-        &mut self,
-        frame: &mut Frame,
-        decode: impl FnOnce(FrameKind, &Frame) -> Result<R, FrameError>,
-        event: impl FnOnce(u64, Result<R, ServerError>) -> E,
-    ) -> Result<E, ConnectionError> {
+    fn answer(&mut self, mut frame: Frame) -> Result<Event, ConnectionError> {
         let correlation = frame.correlation;
         if correlation == 0 && frame.kind == FrameKind::Error {
             return Err(ConnectionError::Refused(ServerError::from_wire(frame.decode()?)));
@@ -288,9 +236,9 @@ impl Connection {
         let answer = if frame.kind == FrameKind::Error {
             Err(ServerError::from_wire(frame.decode()?))
         } else {
-            Ok(decode(expected, frame)?)
+            Ok(Response::decode(expected, &frame)?)
         };
-        Ok(event(correlation, answer))
+        Ok(Event::Answer { correlation, answer })
     }
 }
 
@@ -337,13 +285,13 @@ mod tests {
         let expected =
             b"\x1e\0\0\0\x01\0\0\0\x01\0\0\0\0\0\0\0\x08\x01\x12\x01c\x1a\x01t\x20\x01\x32\x04test\x40\x03";
         assert_eq!(&connection.outgoing()[..], expected);
-        assert_eq!(connection.send(&get("k")), Err(SendError::NotReady));
+        assert_eq!(connection.send(&get("k"), None), Err(SendError::NotReady));
     }
 
     #[test]
     fn responses_may_arrive_in_any_order() {
         let mut connection = ready();
-        let [first, second] = [get("a"), get("b")].map(|request| connection.send(&request).unwrap());
+        let [first, second] = [get("a"), get("b")].map(|request| connection.send(&request, None).unwrap());
         let reply = v1::GetReply { found: true, value: "v".into(), ..Default::default() };
         feed(&mut connection, second, &reply);
         let error = v1::Error { code: ErrorCode::NotLeader as u32, ..Default::default() };
@@ -362,7 +310,7 @@ mod tests {
         assert!(matches!(strange.next_event(), Err(ConnectionError::Protocol(_))));
 
         let mut mismatched = ready();
-        let correlation = mismatched.send(&get("k")).unwrap();
+        let correlation = mismatched.send(&get("k"), None).unwrap();
         feed(&mut mismatched, correlation, &v1::WriteReply::default());
         assert!(matches!(mismatched.next_event(), Err(ConnectionError::Frame(_))));
 
@@ -385,11 +333,11 @@ mod tests {
     fn request_size_and_count_are_bounded() {
         let mut connection = ready();
         let large = Request::Put(v1::Put { value: vec![0; 2000].into(), ..Default::default() });
-        assert!(matches!(connection.send(&large), Err(SendError::TooLarge { limit: 1000, .. })));
+        assert!(matches!(connection.send(&large, None), Err(SendError::TooLarge { limit: 1000, .. })));
         assert!(connection.outgoing().is_empty(), "the oversized request is not queued");
         for _ in 0..IN_FLIGHT_MAX {
-            connection.send(&get("k")).unwrap();
+            connection.send(&get("k"), None).unwrap();
         }
-        assert_eq!(connection.send(&get("k")), Err(SendError::Full));
+        assert_eq!(connection.send(&get("k"), None), Err(SendError::Full));
     }
 }

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use krita_proto::merge::MergeOptions;
 pub use krita_proto::merge::{BadPage, Fetch, Merged};
 use krita_proto::ordering::CollectTree as _;
-use krita_proto::released::v1;
 use krita_proto::ring::{HashRange, Ring};
+use krita_proto::v1;
 
 use crate::types::ShardVersion;
 

@@ -2,11 +2,11 @@
 
 use krita_proto::error::{ErrorCode, STANDBY_MESSAGE, says_read_only};
 use krita_proto::routing::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use krita_proto::v1;
 use krita_proto::v1::{ErrorCause, ErrorOutcome};
 
 use crate::error::{Detail, Error, Result};
 use crate::types::Condition;
-use crate::v1;
 
 /// One request.
 #[derive(Clone, PartialEq, Debug)]
@@ -24,7 +24,7 @@ pub enum Request {
     /// Resolves a write whose outcome is unknown.
     Settle(v1::Settle),
     /// Takes a snapshot of all shards.
-    Moment(v1::TakeSnapshot),
+    Moment(v1::Moment),
     /// Reads one page of a shard's keys.
     Scan(v1::Scan),
     /// Reads the members and the shard map.
@@ -40,9 +40,9 @@ pub enum Request {
     /// Changes the cluster metadata.
     ClusterChange(v1::ClusterChange),
     /// Changes or lists a shard's replicas. It is safe to retry.
-    ShardOrder(v1::ShardCommand),
+    ShardOrder(v1::ShardOrder),
     /// Instructs a node to create a cluster, join one, or erase itself.
-    NodeOrder(v1::NodeCommand),
+    NodeOrder(v1::NodeOrder),
     /// Lists the oldest locks of all shards.
     ListLocks(v1::ListLocks),
     /// Acquires a lease, waiting for its turn.
@@ -69,6 +69,10 @@ pub enum Request {
     ChangeQueue(v1::ChangeQueue),
     /// Carries requests for several shards of one node; see [`krita_proto::bundle`].
     Bundle(v1::Bundle),
+    /// Reads a job by its id.
+    GetJob(v1::GetJob),
+    /// Runs one step of a backup, a restore or a standby.
+    BackupStep(v1::BackupStep),
 }
 
 /// A successful response.
@@ -85,7 +89,7 @@ pub enum Response {
     /// The response to a request that resolves an unknown outcome.
     Settle(v1::SettleReply),
     /// The response to a snapshot request.
-    Moment(v1::TakeSnapshotReply),
+    Moment(v1::MomentReply),
     /// The response to a scan.
     Scan(v1::ScanReply),
     /// The response to a cluster status request.
@@ -103,7 +107,7 @@ pub enum Response {
     /// The response to a shard admin command.
     ShardView(v1::ShardView),
     /// The response to a node admin command.
-    NodeOrder(v1::NodeCommandReply),
+    NodeOrder(v1::NodeOrderReply),
     /// The response to a lock listing.
     ListLocks(v1::ListLocksReply),
     /// The response to an acquire.
@@ -128,6 +132,10 @@ pub enum Response {
     ChangeQueue(v1::ChangeQueueReply),
     /// Some of the responses to a bundle.
     Bundle(v1::BundleReply),
+    /// The response to a read of a job.
+    GetJob(Box<v1::GetJobReply>),
+    /// The response to a backup step.
+    BackupStep(Box<v1::BackupStepReply>),
 }
 
 /// An error response from the server.
@@ -146,15 +154,15 @@ impl ServerError {
     }
 
     /// Converts an error to the released shape.
-    pub(crate) fn from_wire(mut error: super::wire::Error) -> Self {
+    pub(crate) fn from_wire(mut error: v1::Error) -> Self {
         Self::preserve_cause(&mut error);
-        Self::new(error.into())
+        Self::new(error)
     }
 
     /// Makes an error's declared cause survive the conversion to the released types, which have no fields for it. There
     /// the delay stands for the cause, and a fixed sentence for `read_only`. A node that declares these fields may
     /// therefore choose any delay and any wording.
-    pub(crate) fn preserve_cause(error: &mut super::wire::Error) {
+    pub(crate) fn preserve_cause(error: &mut v1::Error) {
         let (code, cause) = (error.error_code(), error.error_cause());
         if cause != ErrorCause::implied_by(code, error.retry_after_ms) {
             error.retry_after_ms = cause.delay_ms();

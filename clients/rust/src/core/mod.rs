@@ -39,8 +39,6 @@ pub mod session;
 pub mod topology;
 pub mod transaction;
 pub(crate) mod wait_limit;
-#[doc(hidden)]
-pub mod wire;
 
 /// A point in time, in milliseconds since an origin chosen by the caller.
 ///

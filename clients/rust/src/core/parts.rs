@@ -2,9 +2,9 @@
 
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::{HashRange, slice_at};
+use krita_proto::v1;
 
 use crate::error::{Error, Result};
-use crate::v1::{self, TakeSnapshotReplyExt, ViewExt};
 
 /// One shard's view in a snapshot. Its hash range does not change if shards split or merge later.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -34,18 +34,18 @@ pub struct SnapshotViews {
 impl SnapshotViews {
     /// Decodes the response to a snapshot request. Returns `None` unless its views cover exactly the ring, or one
     /// position.
-    pub fn new(reply: &v1::TakeSnapshotReply) -> Option<Self> {
+    pub fn new(reply: &v1::MomentReply) -> Option<Self> {
         let slice_count = u32::try_from(reply.applied_index.len()).ok().filter(|count| *count > 0)?;
         let of_slice = |(shard, version): (u32, &u64)| SnapshotPart {
             shard,
             hash_range: HashRange::of_slice(shard, slice_count),
             version: *version,
             is_missing: false,
-            holder: reply.holders().get(shard as usize - 1).copied().unwrap_or(0),
+            holder: reply.held_by.get(shard as usize - 1).copied().unwrap_or(0),
         };
         let of_wire = |part: &v1::SnapshotPart| {
             let hash_range = HashRange::from_wire(part.hash_range.as_ref()?)?;
-            let (shard, version, holder) = (part.shard_number, part.applied_index, part.holder());
+            let (shard, version, holder) = (part.shard_number, part.applied_index, part.held_by);
             Some(SnapshotPart { shard, hash_range, version, is_missing: holder == 0, holder })
         };
         let parts: Vec<SnapshotPart> = match reply.parts.is_empty() {
@@ -166,7 +166,7 @@ mod tests {
             shard_number: 4,
         };
         let parts = parts.iter().map(part).collect();
-        SnapshotViews::new(&v1::TakeSnapshotReply { applied_index: vec![1, 2], parts, ..Default::default() })
+        SnapshotViews::new(&v1::MomentReply { applied_index: vec![1, 2], parts, ..Default::default() })
     }
 
     #[test]

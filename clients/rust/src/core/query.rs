@@ -11,14 +11,13 @@ use krita_json::{Filter, Path, Projection};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::queue_keys::without_queues;
-use krita_proto::range_delete::{KEEP_QUEUES, WITH_QUEUES, add_to_report, read_report};
+use krita_proto::range_delete::{KEEP_QUEUES, WITH_QUEUES, add_to_report};
 use krita_proto::routing::SCAN_ITEMS_MAX;
+use krita_proto::v1;
 
-use crate::core::wire;
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 use crate::query::{Direction, Explanation, Query, QueryPage};
-use crate::v1;
 
 /// The default number of items per request. The node also limits the size of a page in bytes.
 const PAGE_ITEMS_DEFAULT: u32 = 1_000;
@@ -96,7 +95,7 @@ impl Pager {
 
     /// Reads from a snapshot, which must cover the range.
     #[must_use]
-    pub fn on_snapshot(mut self, snapshot: v1::TakeSnapshotReply) -> Self {
+    pub fn on_snapshot(mut self, snapshot: v1::MomentReply) -> Self {
         self.template.snapshot = Some(snapshot);
         // Only the nodes that hold the snapshot can serve it.
         self.template.set_consistency(v1::Consistency::Linearizable);
@@ -212,7 +211,7 @@ impl LocalEvaluation {
 /// The progress of deleting a range of keys. It spares held locks, and by default queues.
 #[derive(Clone, Debug)]
 pub struct RangeDelete {
-    template: wire::DeleteRange,
+    template: v1::DeleteRange,
     position: Position,
     deleted: u64,
     queues: BTreeSet<String>,
@@ -223,21 +222,21 @@ pub struct RangeDelete {
 impl RangeDelete {
     /// Deletes the keys that start with `prefix`, which must not be empty.
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
-        Self::new(wire::DeleteRange { prefix: prefix.into(), ..wire::DeleteRange::default() })
+        Self::new(v1::DeleteRange { prefix: prefix.into(), ..v1::DeleteRange::default() })
     }
 
     /// Deletes the keys from `start`, inclusive, to `end`, exclusive. One of the bounds may be empty, which leaves that
     /// side unbounded.
     pub fn range(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
-        Self::new(wire::DeleteRange { start: start.into(), end: end.into(), ..wire::DeleteRange::default() })
+        Self::new(v1::DeleteRange { start: start.into(), end: end.into(), ..v1::DeleteRange::default() })
     }
 
     /// Deletes every key in the cluster.
     pub fn all() -> Self {
-        Self::new(wire::DeleteRange { all: true, ..wire::DeleteRange::default() })
+        Self::new(v1::DeleteRange { all: true, ..v1::DeleteRange::default() })
     }
 
-    fn new(template: wire::DeleteRange) -> Self {
+    fn new(template: v1::DeleteRange) -> Self {
         let is_empty = is_empty_range(&template.start, &template.end);
         let position = if is_empty { Position::End } else { Position::after(String::new()) };
         Self {
@@ -279,15 +278,11 @@ impl RangeDelete {
     /// # Errors
     /// The range has no bounds, and was not created by [`RangeDelete::all`].
     pub fn request(&self) -> Result<Option<v1::DeleteRange>> {
-        Ok(self.wire_request()?.map(Into::into))
-    }
-
-    pub(crate) fn wire_request(&self) -> Result<Option<wire::DeleteRange>> {
-        let wire::DeleteRange { start, end, prefix, all, .. } = &self.template;
+        let v1::DeleteRange { start, end, prefix, all, .. } = &self.template;
         if start.is_empty() && end.is_empty() && prefix.is_empty() && !all {
             return Err(Error::invalid("a range delete must have a prefix or a bound; nothing was deleted"));
         }
-        let request = |cursor: &str| wire::DeleteRange {
+        let request = |cursor: &str| v1::DeleteRange {
             cursor: cursor.to_owned(),
             reads_queues: true,
             ..self.template.clone()
@@ -300,14 +295,9 @@ impl RangeDelete {
     /// # Errors
     /// The replies make no progress.
     pub fn received(&mut self, reply: v1::DeleteRangeReply) -> Result<()> {
-        self.wire_received(reply.into())
-    }
-
-    pub(crate) fn wire_received(&mut self, mut reply: wire::DeleteRangeReply) -> Result<()> {
         add_to_report(&mut self.queues, reply.queues);
         add_to_report(&mut self.spared_queues, reply.spared_queues);
         self.spared_locks = self.spared_locks.saturating_add(reply.spared_locks);
-        reply.cursor = read_report(&reply.cursor, &mut self.queues).to_owned();
         self.deleted = self.deleted.saturating_add(reply.deleted);
         // A node returns the same cursor if it has deleted only some of a page's keys.
         if reply.deleted > 0 && !reply.cursor.is_empty() {
@@ -493,21 +483,34 @@ mod tests {
             [(KEEP_QUEUES, "one")].into_iter().chain([("one", "one"); 5]).chain([("one", "")])
         {
             assert_eq!(delete.request().unwrap().unwrap().cursor, sent);
-            delete.received(v1::DeleteRangeReply { deleted: 3, cursor: returned.to_owned() }).unwrap();
+            delete
+                .received(v1::DeleteRangeReply {
+                    deleted: 3,
+                    cursor: returned.to_owned(),
+                    ..Default::default()
+                })
+                .unwrap();
         }
         assert_eq!((delete.is_done(), delete.deleted()), (true, 21));
     }
 
     #[test]
     fn range_delete_sends_and_reads_both_forms_of_its_options() {
-        let request = RangeDelete::prefix("a").wire_request().unwrap().unwrap();
+        let request = RangeDelete::prefix("a").request().unwrap().unwrap();
         assert!(request.keep_queues && request.reads_queues && request.cursor == "keep-queues");
-        let request = RangeDelete::prefix("a").delete_queues().wire_request().unwrap().unwrap();
+        let request = RangeDelete::prefix("a").delete_queues().request().unwrap().unwrap();
         assert!(request.delete_queues && !request.keep_queues && request.cursor == "with-queues");
         let mut delete = RangeDelete::all();
-        delete.received(v1::DeleteRangeReply { deleted: 1, cursor: "q61-d".into() }).unwrap();
-        let last = wire::DeleteRangeReply { deleted: 1, queues: vec!["b".into()], ..Default::default() };
-        delete.wire_received(last).unwrap();
+        delete
+            .received(v1::DeleteRangeReply {
+                deleted: 1,
+                queues: vec!["a".into()],
+                cursor: "d".into(),
+                ..Default::default()
+            })
+            .unwrap();
+        let last = v1::DeleteRangeReply { deleted: 1, queues: vec!["b".into()], ..Default::default() };
+        delete.received(last).unwrap();
         assert!(delete.is_done());
         assert_eq!(delete.queues().collect::<Vec<_>>(), ["a", "b"]);
     }

@@ -16,8 +16,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 pub use krita_proto::queue::JobIds;
 use krita_proto::queue::{self as rules, ERROR_BYTES_MAX, JOBS_MAX, JobEdit, QueueError};
-use krita_proto::released::v1;
-use krita_proto::released::v1::operation::Operation as Wire;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -197,16 +197,9 @@ impl From<v1::QueueJob> for Job {
             last_error: optional(job.last_error),
             sent_at: time_of(job.sent_at_ms),
             ready_at: time_of(job.ready_at_ms),
-            suspect: None,
+            suspect: job.suspect,
             lost: LostFlag::default(),
         }
-    }
-}
-
-#[doc(hidden)]
-impl From<krita_proto::v1::QueueJob> for Job {
-    fn from(job: krita_proto::v1::QueueJob) -> Self {
-        Self { suspect: job.suspect, ..v1::QueueJob::from(job).into() }
     }
 }
 
@@ -356,7 +349,7 @@ impl ReceiveOptions {
             jobs_max: count.max(self.prefetch) as u32,
             visibility_ms: rules::check_visibility(visibility_ms(self.visibility)).map_err(invalid)?,
             wait_ms,
-            timeout_ms: 0,
+            ..Default::default()
         })
     }
 }

@@ -6,13 +6,12 @@
 use bytes::Bytes;
 use krita_proto::batch::ANY_SLICE;
 use krita_proto::placement::{KeyPlacement, hash_tag};
-use krita_proto::released::v1;
-use krita_proto::released::v1::operation::Operation as Wire;
 use krita_proto::ring::{HashRange, Ring};
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
 
 use crate::core::message::Request;
 use crate::core::session::SessionScope;
-use crate::core::wire;
 
 /// Returns the number of the shard that serves a request for `slice`.
 pub fn shard_for(ring: &Ring, slice: u32, request: &Request) -> u32 {
@@ -51,7 +50,7 @@ pub fn is_divided(ring: &Ring, slice: u32, request: &Request) -> bool {
     request.route().is_divided(ring, slice)
 }
 
-/// The fields that select the shard of a request, in either of its forms. The functions above describe the methods.
+/// The fields that select the shard of a request. The functions above describe the methods.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub enum Route<'a> {
@@ -80,24 +79,14 @@ pub enum Route<'a> {
     },
 }
 
-/// The operations of a batch. The two types differ once `Operation`, or a message in it, has grown.
-#[doc(hidden)]
+/// The operations of a batch.
 #[derive(Clone, Copy, Debug)]
-pub enum Operations<'a> {
-    Frozen(&'a [v1::Operation]),
-    Current(&'a [wire::Operation]),
-}
+pub struct Operations<'a>(pub(crate) &'a [v1::Operation]);
 
 impl<'a> Operations<'a> {
     /// Each operation's key, and whether the operation is a get.
     fn iter(self) -> impl Iterator<Item = (Option<&'a Bytes>, bool)> + Clone {
-        let (frozen, current) = match self {
-            Self::Frozen(operations) => (operations, &[][..]),
-            Self::Current(operations) => (&[][..], operations),
-        };
-        let frozen = frozen.iter().map(|it| (it.key(), matches!(it.operation, Some(Wire::Get(_)))));
-        let is_get = |it: &wire::Operation| matches!(it.operation, Some(wire::operation::Operation::Get(_)));
-        frozen.chain(current.iter().map(move |it| (it.key(), is_get(it))))
+        self.0.iter().map(|it| (it.key(), matches!(it.operation, Some(Wire::Get(_)))))
     }
 
     fn keys(self) -> impl Iterator<Item = &'a Bytes> + Clone {
@@ -111,8 +100,8 @@ impl<'a> Operations<'a> {
 }
 
 impl<'a> Route<'a> {
-    pub(super) fn of_backup_step(request: &wire::BackupStep) -> Self {
-        use wire::backup_step::Step;
+    pub(super) fn of_backup_step(request: &v1::BackupStep) -> Self {
+        use v1::backup_step::Step;
         let of_record = |key: &[u8]| key.first_chunk().copied().map(u64::from_be_bytes);
         Self::Position(request.step.as_ref().and_then(|step| match step {
             Step::ReadRecords(start) | Step::DeleteRecords(start) => of_record(start),

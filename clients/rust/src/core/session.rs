@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use krita_proto::released::v1;
+use krita_proto::v1;
 
 use crate::core::Timestamp;
 

@@ -13,9 +13,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::placement::KeyPlacement;
-use krita_proto::released::v1;
 use krita_proto::ring::{HashRange, Ring};
 use krita_proto::routing::SHARDS_MAX;
+use krita_proto::v1;
 
 use crate::core::Timestamp;
 use crate::core::parts::covers_ring;

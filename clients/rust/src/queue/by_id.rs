@@ -2,12 +2,13 @@
 
 use krita_proto::error::ErrorCode;
 use krita_proto::queue::check_id;
+use krita_proto::v1;
 
 use super::Queue;
 use crate::cluster::unexpected;
+use crate::core::message::{Request, Response};
 use crate::core::queue::{JobStatus, Schedule, checked_name, invalid};
 use crate::core::transaction::FunctionOutcome;
-use crate::core::wire::{self, Request, Response};
 use crate::error::{Error, Result};
 use crate::transaction::{Transaction, TransactionAttempt};
 
@@ -15,7 +16,7 @@ impl Queue {
     /// Returns a job and its state, or `None` if it was acknowledged, canceled or never sent.
     pub async fn get(&self, id: &str) -> Result<Option<JobStatus>> {
         check_id(id).map_err(invalid)?;
-        let request = wire::GetJob { queue: checked_name(&self.name)?, id: id.to_owned(), timeout_ms: 0 };
+        let request = v1::GetJob { queue: checked_name(&self.name)?, id: id.to_owned(), timeout_ms: 0 };
         let response = self.run(Request::GetJob(request)).await.map_err(|error| match error {
             // The request is valid, so an earlier release is the likely cause.
             Error::InvalidRequest(detail) => Error::new(

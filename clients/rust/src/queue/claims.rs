@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use krita_proto::released::v1::operation::Operation as Wire;
+use krita_proto::v1::operation::Operation as Wire;
 use tokio::sync::Notify;
 
-use crate::core::wire::Request;
+use crate::core::message::Request;
 
 /// The claims of the running handlers, by receipt.
 #[derive(Default)]

@@ -12,8 +12,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use krita_proto::queue::START_CURSOR;
-use krita_proto::released::v1;
-use krita_proto::released::v1::change_queue::Change;
+use krita_proto::v1;
+use krita_proto::v1::change_queue::Change;
 use serde::Serialize;
 
 pub(crate) use self::claims::Claims;
@@ -22,11 +22,11 @@ pub use self::receiver::{Claimed, Receiver};
 pub use self::worker::{Shutdown, WorkOptions};
 use crate::client::Client;
 use crate::cluster::unexpected;
+use crate::core::message::{Request, Response};
 use crate::core::queue::{
     Job, JobIds, JobUpdate, Nack, NewJob, ReceiveOptions, Updates, checked_name, commit,
 };
 use crate::core::retry::milliseconds;
-use crate::core::wire::{self, Request, Response};
 use crate::error::Result;
 use crate::transaction::{Transaction, TransactionAttempt};
 
@@ -202,21 +202,16 @@ impl Queue {
     }
 
     /// Repeats a change until it is complete. Returns the last reply, with the jobs of all replies.
-    async fn change(&self, change: Change) -> Result<wire::ChangeQueueReply> {
+    async fn change(&self, change: Change) -> Result<v1::ChangeQueueReply> {
         self.change_after(0, change).await
     }
 
     /// Like [`Queue::change`], in a call that has already changed this many jobs.
-    async fn change_after(&self, mut jobs: u64, change: Change) -> Result<wire::ChangeQueueReply> {
+    async fn change_after(&self, mut jobs: u64, change: Change) -> Result<v1::ChangeQueueReply> {
         let (queue, cursor) = (checked_name(&self.name)?, START_CURSOR.to_owned());
         let is_atomic = matches!(change, Change::Configure(_));
-        let mut request = wire::ChangeQueue {
-            queue,
-            change: Some(change),
-            cursor,
-            cursor_first: true,
-            ..Default::default()
-        };
+        let mut request =
+            v1::ChangeQueue { queue, change: Some(change), cursor, cursor_first: true, ..Default::default() };
         let mut has_begun = jobs > 0;
         loop {
             let response = match self.run(Request::ChangeQueue(request.clone())).await {
@@ -231,7 +226,7 @@ impl Queue {
             let Response::ChangeQueue(reply) = response else { return Err(unexpected(&response)) };
             jobs += reply.jobs;
             if !reply.more {
-                return Ok(wire::ChangeQueueReply { jobs, ..reply });
+                return Ok(v1::ChangeQueueReply { jobs, ..reply });
             }
             // A node of an earlier release returns no cursor, and the next request may reach another node.
             if !reply.cursor.is_empty() {

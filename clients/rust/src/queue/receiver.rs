@@ -13,7 +13,7 @@ use std::time::Duration;
 use krita_proto::error::ErrorCode;
 use krita_proto::placement::hash_tag;
 use krita_proto::queue::queue_prefix;
-use krita_proto::released::v1;
+use krita_proto::v1;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -22,10 +22,10 @@ use super::Queue;
 use crate::client::Client;
 use crate::cluster::unexpected;
 use crate::core::call::CallKind;
+use crate::core::message::{Request, Response};
 use crate::core::queue::{Job, JobUpdate, Nack, ReceiveOptions};
 use crate::core::retry::milliseconds;
 use crate::core::topology::Topology;
-use crate::core::wire::{self, Request, Response};
 use crate::error::{Error, Result};
 use crate::lifetime::{Resource, shutting_down};
 use crate::waiter::Waiter;
@@ -63,7 +63,7 @@ impl Poll {
 
     fn spawn_withdrawal(&self) {
         let (queue, withdraw) = (self.queue.name.clone().into(), self.receive_id);
-        let request = Request::ChangeQueue(wire::ChangeQueue { queue, withdraw, ..Default::default() });
+        let request = Request::ChangeQueue(v1::ChangeQueue { queue, withdraw, ..Default::default() });
         let cluster = self.queue.client.cluster().clone();
         let withdrawal = async move { cluster.run_anywhere(request, Some(WITHDRAW_TIMEOUT)).await };
         self.queue.client.cluster().lifetime.spawn_release(&self.runtime, withdrawal);
@@ -132,7 +132,7 @@ impl Receiver {
         let v1::ReceiveJobs { queue, jobs_max, visibility_ms, .. } =
             self.options.request(&self.queue.name, limit, 0)?;
         let prefetch = jobs_max - limit as u32;
-        let request = wire::ReceiveJobs { queue, jobs_max, visibility_ms, prefetch, ..Default::default() };
+        let request = v1::ReceiveJobs { queue, jobs_max, visibility_ms, prefetch, ..Default::default() };
         if !std::mem::replace(&mut self.is_registered, true) {
             let resource: Arc<dyn Resource> = self.held.clone();
             client.cluster().lifetime.register(Arc::downgrade(&resource))?;
@@ -167,7 +167,7 @@ impl Receiver {
     }
 
     /// Waits for the poll of a cancelled call if it is still in flight, and otherwise for a new one.
-    async fn next_response(&mut self, request: wire::ReceiveJobs, waiter: &Waiter<'_>) -> Result<Claimed> {
+    async fn next_response(&mut self, request: v1::ReceiveJobs, waiter: &Waiter<'_>) -> Result<Claimed> {
         // If the wait ends first, only a new poll can confirm that the queue is empty.
         if !waiter.remaining().is_zero()
             && let Some(response) = self.take_over_poll()
@@ -177,7 +177,7 @@ impl Receiver {
         }
         let wait_ms = milliseconds(waiter.remaining().min(POLL_WAIT_MAX)) as u32;
         let receive_id = self.queue.client.cluster().with_context(|context| context.random).max(1);
-        let request = wire::ReceiveJobs { wait_ms, receive_id, ..request };
+        let request = v1::ReceiveJobs { wait_ms, receive_id, ..request };
         let (sender, response) = oneshot::channel();
         let (queue, sender) = (self.queue.clone(), Mutex::new(Some(sender)));
         let polling = Arc::new(Poll { queue, receive_id, runtime: Handle::current(), sender });
@@ -221,7 +221,7 @@ impl Receiver {
     }
 }
 
-async fn poll(queue: Queue, choice: u32, request: wire::ReceiveJobs, timeout: Duration) -> Result<Claimed> {
+async fn poll(queue: Queue, choice: u32, request: v1::ReceiveJobs, timeout: Duration) -> Result<Claimed> {
     let cluster = queue.client.cluster().clone();
     let mut call = cluster.call(CallKind::Read, Some(timeout));
     // A queue with a hash tag has `choice` 0 at first, and so starts at the slice of its tag.

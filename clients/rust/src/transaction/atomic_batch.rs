@@ -1,13 +1,13 @@
 //! A transaction whose reads were made earlier, and which commits in one request.
 
 use bytes::Bytes;
+use krita_proto::v1;
 
 use crate::client::Client;
 use crate::core::queue::{JobUpdate, NewJob};
 use crate::core::transaction::Commit;
 use crate::error::Result;
 use crate::types::{BatchOperation, ScannedRange};
-use crate::v1;
 
 /// Writes, checks and operations on jobs, for [`Client::commit_atomic`]. An error's operation index counts them in the
 /// order of the fields, without the checks of written keys.

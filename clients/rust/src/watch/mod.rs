@@ -17,6 +17,7 @@ use bytes::Bytes;
 use futures_core::Stream;
 use krita_proto::ring::slice_at;
 use krita_proto::routing::WAIT_MS_MAX;
+use krita_proto::v1;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -24,15 +25,13 @@ pub use self::types::{Change, ChangeKind, Pause, WatchFrom, WatchOptions, WatchP
 use crate::client::Client;
 use crate::cluster::{Cluster, unexpected};
 use crate::core::call::CallKind;
-use crate::core::message::check_key;
+use crate::core::message::{Request, Response, check_key};
 use crate::core::retry::milliseconds;
 use crate::core::routing::position_of_watch;
-use crate::core::wire::{self, Request, Response};
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 use crate::lifetime::joined;
 use crate::random::unpredictable;
-use crate::v1;
 use crate::waiter::{Waiter, advised_pause};
 
 /// The delay before the next request of a paused watch.
@@ -349,7 +348,7 @@ impl Poller {
             first.wrapping_add(self.moves) % slice_count + 1
         });
         let slice = slice.await?;
-        let request = Request::Watch(wire::Watch {
+        let request = Request::Watch(v1::Watch {
             start: options.start.clone(),
             end: options.end.clone(),
             from: from.into_wire(),

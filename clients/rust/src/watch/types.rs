@@ -8,12 +8,12 @@ use krita_json::Filter;
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::{prefix_end, successor};
 use krita_proto::routing::CHANGE_VALUE_BYTES_MAX;
+use krita_proto::v1;
 
 use crate::core::batch::detached;
 use crate::core::retry::milliseconds;
 use crate::error::{Error, Result};
 use crate::expiry::Deadline;
-use crate::v1;
 
 const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(10);
 

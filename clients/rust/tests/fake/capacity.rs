@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use krita_proto::frame::{BODY_BYTES_MAX, FrameKind, FrameReader};
-use kritaclient::{ErrorCode, v1};
+use krita_proto::v1;
+use kritaclient::ErrorCode;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::Instant;

@@ -1,7 +1,8 @@
 //! Queries, range deletes and patches against fake nodes that replay scripted pages.
 
 use krita_proto::frame::FrameKind;
-use kritaclient::{Error, ErrorCode, Json, Patch, Query, v1};
+use krita_proto::v1;
+use kritaclient::{Error, ErrorCode, Json, Patch, Query};
 
 use crate::fake::{Fake, Fault, refusal};
 

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use kritaclient::{Client, Error, ErrorCode, LockOptions, WatchOptions, v1};
+use krita_proto::v1;
+use kritaclient::{Client, Error, ErrorCode, LockOptions, WatchOptions};
 
 use crate::fake::{Fake, Fault, refusal};
 

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use kritaclient::{ChangeKind, Error, ErrorCode, Pause, WatchOptions, v1};
+use krita_proto::v1;
+use kritaclient::{ChangeKind, Error, ErrorCode, Pause, WatchOptions};
 
 use crate::fake::{Fake, Fault, refusal};
 

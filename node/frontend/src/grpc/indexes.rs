@@ -28,7 +28,7 @@ pub(super) async fn create(call: &Call, body: IncomingBody) -> Result<Response<O
     let kind = IndexKind { is_unique: unique, is_per_tag: per_tag || has_tag_field };
     let fields: Result<Vec<Path>, _> = field.iter().chain(&fields).map(Path::from_wire).collect();
     let fields = fields.map_err(|error| Failure::invalid(format!("cannot index this field: {error}")))?;
-    let index = v1::MetaIndex { name, prefix, ..kind.declare(&fields).into() };
+    let index = v1::MetaIndex { name, prefix, ..kind.declare(&fields) };
     execute(call, &caller, Change::CreateIndex(index), timeout_ms).await
 }
 

@@ -8,7 +8,7 @@ use krita_node_api::topology::cluster::Cluster;
 use krita_node_meta::planner::admission;
 use krita_node_meta::{META_SHARD, MemberState, MetaState};
 use krita_proto::protection::Protection;
-use krita_proto::released::v1::MetaSnapshot;
+use krita_proto::v1::MetaSnapshot;
 use krita_proto::{condition, v1, waits};
 
 use super::probes::{Liveness, Observation, Report};
@@ -98,7 +98,7 @@ impl Overview {
         let own_status = own.and_then(MemberView::current_status);
         let metadata = Metadata {
             feature_version: state.feature().0,
-            summary: state.to_summary().into(),
+            summary: state.to_summary(),
             waiting_jobs: admission::jobs_without_voters(state),
             age_ms: own_status.map(|status| status.metadata_age_ms).filter(|age_ms| *age_ms != u64::MAX),
             has_quorum: placement.has_meta_quorum,

@@ -12,9 +12,9 @@ use krita_node_meta::planner::admission;
 use krita_node_meta::{Member, NodeNumber, Rights};
 use krita_proto::admin::{SettingRow, find_member, is_active};
 use krita_proto::error::ErrorCode;
-use krita_proto::released::v1::MetaSnapshot;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
+use krita_proto::v1::MetaSnapshot;
 use krita_proto::v1::cluster_change::Change;
 use krita_proto::zones::LEADER_ZONES;
 use serde::de::DeserializeOwned;
@@ -121,7 +121,7 @@ pub(crate) async fn settings(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResu
     let allowed = gateway.authorizer().authorize_everywhere(&call.caller, Rights::MONITOR);
     gateway.auditor().record_if_denied(&call.caller, || AuditEvent::new("cluster settings", ""), allowed)?;
     let cluster = cluster()?;
-    let settings = Settings::from_wire(&cluster.state.to_message().into(), cluster.genesis.settings());
+    let settings = Settings::from_wire(&cluster.state.to_message(), cluster.genesis.settings());
     let mut response = response::ok(&settings);
     response::mark_stale(response.headers_mut(), cluster.state.applied_index());
     Ok(response)
@@ -219,7 +219,7 @@ pub(crate) async fn read(gateway: &Gateway, call: &Call<'_>) -> Result<v1::Clust
 /// Returns only the metadata of [`read`].
 pub(crate) async fn state(gateway: &Rc<Gateway>, call: &Call<'_>) -> Result<MetaSnapshot, RestError> {
     let missing = || Failure::unavailable("the response from shard 0 has no cluster metadata");
-    Ok(read(gateway, call).await?.state.ok_or_else(missing)?.into())
+    Ok(read(gateway, call).await?.state.ok_or_else(missing)?)
 }
 
 pub(crate) async fn send_change(

@@ -66,18 +66,15 @@ fn events(call: &Call<'_>, cluster: &Cluster, sees_keys: bool) -> RestResult {
 
 async fn metrics(gateway: &Gateway, call: &Call<'_>, cluster: &Cluster) -> RestResult {
     let since_ms = call.query.number("since_ms", 0, VERSION_MAX)?.unwrap_or(0);
-    let only = call
-        .query
-        .text("node")?
-        .map(|named| number_of(&cluster.state.to_summary().into(), named))
-        .transpose()?;
+    let only =
+        call.query.text("node")?.map(|named| number_of(&cluster.state.to_summary(), named)).transpose()?;
     let collected = metrics::collect(gateway, cluster, only, since_ms).await;
     Ok(response::ok(&RecentMetrics::new(collected)))
 }
 
 async fn may_stop(gateway: &Gateway, call: &Call<'_>, cluster: &Cluster) -> RestResult {
     let named = call.named()?;
-    let node_number = number_of(&cluster.state.to_summary().into(), &named)?;
+    let node_number = number_of(&cluster.state.to_summary(), &named)?;
     let node_id =
         cluster.members().find(|member| member.number == node_number).map_or(named, |it| it.node_id);
     let (shards, missing_nodes, restart_problem) = may_stop::check(gateway, cluster, node_number).await?;

@@ -7,9 +7,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node::meta::Setting;
-use krita_proto::released::v1;
-use krita_proto::released::v1::cluster_change::Change;
 use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
 use krita_runtime::sim::{HostId, Latency};
 use krita_tests::atomic_reads::{AtomicReads, Database};
 use kritaclient::core::message::{Request, Response};

@@ -6,8 +6,8 @@ use krita_proto::v1;
 use kritaclient::Error;
 use kritaclient::core::batch::{Bundle, Group, PartResult, Plan, bundles};
 use kritaclient::core::call::{Attempt, Call, CallKind};
+use kritaclient::core::message::{Request, Response};
 use kritaclient::core::session::Ticket;
-use kritaclient::core::wire::{Request, Response};
 
 use super::Lane;
 
@@ -35,7 +35,7 @@ impl Lane {
     pub(crate) async fn run_bundle(&mut self, bundle: &Bundle) -> Vec<GroupResult> {
         if let [group] = bundle.groups() {
             return vec![
-                self.run_wire(group.kind(), self.new_call(group.kind()), group.shard, alone(group))
+                self.run_call(group.kind(), self.new_call(group.kind()), group.shard, alone(group))
                     .await
                     .map(results_of),
             ];
@@ -58,7 +58,7 @@ impl Lane {
         let request_ids: Vec<_> = tickets.iter().map(|ticket| ticket.as_ref().map(id_of)).collect();
         let mut request = Request::Batch(bundle.to_request(request_ids, LINEARIZABLE));
         let parts = match self.run_attempts(&mut call, bundle.slice(), &mut request, &mut None).await {
-            Ok(Response::Batch(reply)) => bundle.results(reply.into()),
+            Ok(Response::Batch(reply)) => bundle.results(reply),
             Ok(other) => panic!("unexpected response to a batch: {other:?}"),
             Err(_) => Vec::new(),
         };

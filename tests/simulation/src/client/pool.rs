@@ -11,8 +11,8 @@ use futures_util::StreamExt as _;
 use krita_runtime::{Runtime, TaskClass, timeout};
 use kritaclient::core::call::Attempt;
 use kritaclient::core::connection::Greeting;
+use kritaclient::core::message::{Request, Response};
 use kritaclient::core::topology::Target;
-use kritaclient::core::wire;
 
 use crate::cluster::CLUSTER_NAME;
 use crate::link::{Link, Pipelined};
@@ -39,9 +39,9 @@ impl Pool {
     pub(super) async fn call(
         &self,
         target: &Target,
-        request: &wire::Request,
+        request: &Request,
         limit: Duration,
-    ) -> Result<wire::Response, Attempt> {
+    ) -> Result<Response, Attempt> {
         let (sender, response) = oneshot::channel();
         let address = self.detours.get(&target.address).unwrap_or(&target.address);
         self.send((address.clone(), target.core), (request.clone(), sender));

@@ -14,7 +14,6 @@ use kritaclient::core::transaction::{
     Attempt, Context, Exchange, FunctionOutcome, HotKeys, Intent, KeyRange, LockPlan, Source, Step,
     Transaction,
 };
-use kritaclient::core::wire;
 use kritaclient::{Error, Record, ScanOptions};
 
 use crate::client::Lane;
@@ -338,7 +337,7 @@ pub(crate) async fn send_on(
     let (kind, call) = (exchange.kind(), exchange.call(lane.policy(), lane.now(), timeout_ms));
     let ring = Ring::plain(shard_count).with_placement(KeyPlacement::HashTag);
     let (shard, request) = exchange.into_wire_in(&ring, || lane.random.next());
-    lane.run_wire(kind, call, shard, request).await.map(wire::Response::into_released)
+    lane.run_call(kind, call, shard, request).await
 }
 
 pub(crate) fn number_of(value: &[u8]) -> i64 {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use krita_proto::keys::prefix_end;
-use krita_proto::released::v1;
+use krita_proto::v1;
 use krita_runtime::Runtime;
 use krita_runtime::sim::Endpoint;
 use kritaclient::core::message::{Request, Response};

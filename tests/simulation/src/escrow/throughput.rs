@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::counter::Addition;
-use krita_proto::released::v1;
-use krita_proto::released::v1::cluster_change::Change;
-use krita_proto::released::v1::operation::Operation as Wire;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
+use krita_proto::v1::operation::Operation as Wire;
 use krita_runtime::sim::{Random, Simulation};
 use krita_tests::data::key_on;
 use kritaclient::core::call::CallKind;

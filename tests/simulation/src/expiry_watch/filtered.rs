@@ -10,9 +10,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::released::v1::operation::Operation as Wire;
-use krita_proto::released::v1::watch::From;
-use krita_proto::released::v1::{self, ChangeKind};
+use krita_proto::v1::operation::Operation as Wire;
+use krita_proto::v1::watch::From;
+use krita_proto::v1::{self, ChangeKind};
 use kritaclient::core::call::Attempt;
 use kritaclient::core::message::{Request, Response};
 use kritaclient::json::Increments;
@@ -169,6 +169,7 @@ impl Watcher {
             timeout_ms: TIMEOUT_MS,
             filter: Some(filter().to_wire()),
             previous: true,
+            ..Default::default()
         });
         let limit = Duration::from_millis((wait_ms + TIMEOUT_MS + 300).into());
         match client.worker.lane.send_to_any_node(&request, limit).await {

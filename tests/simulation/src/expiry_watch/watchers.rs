@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::released::v1;
-use krita_proto::released::v1::watch::From;
+use krita_proto::v1;
+use krita_proto::v1::watch::From;
 use krita_tests::data::key_on;
 use krita_tests::watch::{Event, Origin, Stream};
 use kritaclient::ErrorCode;

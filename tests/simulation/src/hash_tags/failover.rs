@@ -7,7 +7,7 @@ use bytes::Bytes;
 use krita_node::meta::Setting;
 use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement;
-use krita_proto::released::v1;
+use krita_proto::v1;
 use krita_runtime::sim::{HostId, Simulation};
 use krita_runtime::{Runtime, timeout};
 use kritaclient::core::message::{Request, Response};
@@ -173,5 +173,8 @@ impl Upgraded {
 }
 
 fn request_for_tags() -> Request {
-    Request::ClusterChange(v1::ClusterChange { change: Some(setting(Setting::HashTags, 1)), timeout_ms: 0 })
+    Request::ClusterChange(v1::ClusterChange {
+        change: Some(setting(Setting::HashTags, 1)),
+        ..Default::default()
+    })
 }

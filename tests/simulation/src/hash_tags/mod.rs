@@ -9,8 +9,8 @@ use bytes::Bytes;
 use krita_node::meta::Setting;
 use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement;
-use krita_proto::released::v1;
-use krita_proto::released::v1::cluster_change::Change;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Runtime;
 use krita_runtime::sim::{Random, Simulation};
 use kritaclient::core::call::Attempt;
@@ -285,7 +285,7 @@ fn setting(setting: Setting, value: u64) -> Change {
 
 /// Sends the request to turn on hash tags once. The error is the node's message.
 async fn request_tags(node: &mut NodeClient) -> Result<v1::ClusterChangeReply, String> {
-    let change = v1::ClusterChange { change: Some(setting(Setting::HashTags, 1)), timeout_ms: 0 };
+    let change = v1::ClusterChange { change: Some(setting(Setting::HashTags, 1)), ..Default::default() };
     match node.link.call(&node.runtime, &Request::ClusterChange(change), LIMIT).await {
         Ok(Response::ClusterChange(reply)) => Ok(reply),
         Err(Attempt::Refused(error)) => Err(error.message.message),

@@ -8,7 +8,7 @@ use krita_proto::v1;
 use krita_proto::v1::backup_step::Step;
 use krita_proto::v1::cluster_change::Change;
 use krita_raft::ReplicaId;
-use kritaclient::core::wire::{Request, Response};
+use kritaclient::core::message::{Request, Response};
 
 use super::world::{HOUR_MS, World};
 use super::{NODES, SHARDS};
@@ -165,7 +165,7 @@ async fn orders(world: &mut World) {
     // The shard has lost nothing, so the outcome does not matter. The late attempt must not even be considered.
     world.arm();
     let drop_lost = v1::ShardOrder { action: None, drop_lost: Some(1), ..look };
-    drop(world.lane.read_wire(1, Request::ShardOrder(drop_lost)).await);
+    drop(world.lane.read(1, Request::ShardOrder(drop_lost)).await);
     world.deliver("drop-lost").await;
 }
 

@@ -5,8 +5,8 @@ use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation;
 use krita_tests::data::key_on;
+use kritaclient::core::message::{Request, Response};
 use kritaclient::core::query::RangeDelete;
-use kritaclient::core::wire::{Request, Response};
 use kritaclient::{ErrorCode, KeyPlacement};
 use prost::Message as _;
 
@@ -204,10 +204,10 @@ async fn range_delete(world: &mut World) {
     world.arm();
     let mut delete = RangeDelete::prefix("range/");
     while let Some(request) = delete.request().expect("the range has a prefix") {
-        let Response::DeleteRange(reply) = world.call(Request::DeleteRange(request.into())).await else {
+        let Response::DeleteRange(reply) = world.call(Request::DeleteRange(request)).await else {
             panic!("unexpected response to a range delete");
         };
-        delete.received(reply.into()).expect("the delete makes progress");
+        delete.received(reply).expect("the delete makes progress");
     }
     world.disarm();
     fill(world).await;

@@ -13,7 +13,7 @@ use krita_proto::v1::operation::Operation;
 use krita_raft::ReplicaId;
 use krita_runtime::sim::{HostId, NetworkControl};
 use krita_tests::data::key_on;
-use kritaclient::core::wire::{Request, Response};
+use kritaclient::core::message::{Request, Response};
 
 use super::SHARDS;
 use super::admin::nodes_of;
@@ -44,14 +44,14 @@ pub(super) async fn run(world: &mut World, network: &NetworkControl, nodes: &[(H
     };
     // The first receive makes the core watch the partitions, so the second begins with a claim.
     let mut link = world.tap.connect(&address, LIMIT).await.expect("the node runs");
-    link.call_wire(&world.runtime, &receive(WATCH_MS, 0), LIMIT).await.expect("the partitions are available");
+    link.call(&world.runtime, &receive(WATCH_MS, 0), LIMIT).await.expect("the partitions are available");
     queues::send(world, Job::Plain).await;
     let before = world.keys().await;
 
     for (other, _) in nodes.iter().filter(|(other, _)| other != host) {
         network.partition_one_way(*host, *other);
     }
-    let answer = link.call_wire(&world.runtime, &receive(1, RECEIVE_TIMEOUT_MS), LIMIT).await;
+    let answer = link.call(&world.runtime, &receive(1, RECEIVE_TIMEOUT_MS), LIMIT).await;
     assert!(answer.is_err(), "the node has reached a partition: {answer:?}");
     // The nodes' clocks differ slightly.
     world.runtime.sleep(Duration::from_millis(100)).await;
@@ -132,7 +132,7 @@ async fn separate_leaders(world: &mut World) -> [String; 2] {
 async fn leader_of(world: &mut World, shard: u32) -> u32 {
     let action = Some(v1::shard_order::Action::Look(v1::ShardLook {}));
     let look = Request::ShardOrder(v1::ShardOrder { shard, action, ..Default::default() });
-    let Ok(Response::ShardView(view)) = world.lane.read_wire(shard, look).await else {
+    let Ok(Response::ShardView(view)) = world.lane.read(shard, look).await else {
         panic!("shard {shard} has no view");
     };
     node_of(ReplicaId(view.leader)).0

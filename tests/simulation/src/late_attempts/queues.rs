@@ -9,7 +9,7 @@ use krita_proto::v1;
 use krita_proto::v1::change_queue::Change;
 use krita_proto::v1::operation::Operation;
 use kritaclient::ErrorCode;
-use kritaclient::core::wire::{Request, Response};
+use kritaclient::core::message::{Request, Response};
 use prost::Message as _;
 
 use super::tap::Fault;
@@ -74,7 +74,7 @@ async fn jobs(world: &mut World, kind: Job) {
     let release = v1::OperationNack { queue: QUEUE.into(), receipt, action, ..Default::default() };
     let release = transaction(vec![Operation::Nack(release)]);
     world.tap.arm(Some(Fault::Hold));
-    world.lane.read_wire(release.shard, Request::Transact(release)).await.expect("the job is claimed");
+    world.lane.read(release.shard, Request::Transact(release)).await.expect("the job is claimed");
     world.disarm();
     receive(world).await;
     world.deliver("release").await;
@@ -145,7 +145,7 @@ async fn receive(world: &mut World) -> String {
     for _ in 0..10 {
         let (queue, receive_id) = (QUEUE.into(), world.lane.random.next().max(1));
         let request = v1::ReceiveJobs { queue, visibility_ms: HOUR_MS, receive_id, ..Default::default() };
-        match world.lane.read_wire(1, Request::ReceiveJobs(request)).await {
+        match world.lane.read(1, Request::ReceiveJobs(request)).await {
             Ok(Response::ReceiveJobs(reply)) if !reply.jobs.is_empty() => {
                 return reply.jobs[0].receipt.clone();
             }

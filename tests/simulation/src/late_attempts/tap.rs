@@ -13,7 +13,7 @@ use krita_runtime::sim::Random;
 use kritaclient::ErrorCode;
 use kritaclient::core::call::Attempt;
 use kritaclient::core::connection::Greeting;
-use kritaclient::core::wire::{Request, Response};
+use kritaclient::core::message::{Request, Response};
 use prost::Message as _;
 
 use super::coverage::{Class, class_of, kinds_of};
@@ -124,7 +124,7 @@ impl Tap {
 
     /// Sends a request once, on a new connection.
     pub(super) async fn deliver(&self, address: &str, request: &Request, limit: Duration) -> Answer {
-        self.connect(address, limit).await?.call_wire(&self.runtime, request, limit).await
+        self.connect(address, limit).await?.call(&self.runtime, request, limit).await
     }
 
     pub(super) async fn connect(&self, address: &str, limit: Duration) -> Result<Link, Attempt> {

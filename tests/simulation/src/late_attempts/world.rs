@@ -17,8 +17,8 @@ use krita_runtime::Runtime;
 use krita_runtime::sim::Random;
 use kritaclient::core::abandoned::ChangeAttempts;
 use kritaclient::core::call::{Attempt, CallKind};
+use kritaclient::core::message::{Request, Response};
 use kritaclient::core::retry::RetryPolicy;
-use kritaclient::core::wire::{Request, Response};
 use kritaclient::{ErrorCode, KeyPlacement};
 
 use super::SHARDS;
@@ -259,7 +259,7 @@ impl World {
     /// Makes a call that has no request id.
     pub(super) async fn call(&mut self, request: Request) -> Response {
         self.hold_write(&request).await;
-        let response = self.lane.read_wire(1, request.clone()).await;
+        let response = self.lane.read(1, request.clone()).await;
         response.unwrap_or_else(|error| panic!("{request:?} has failed: {error}"))
     }
 
@@ -284,7 +284,7 @@ impl World {
     pub(super) async fn try_write(&mut self, key: &[u8], request: Request) -> kritaclient::Result<Response> {
         self.hold_write(&request).await;
         let call = self.lane.new_call(WRITE).with_wait(request.wait_ms(), self.lane.now());
-        self.lane.run_wire(WRITE, call, slice_of(key), request).await
+        self.lane.run_call(WRITE, call, slice_of(key), request).await
     }
 
     pub(super) async fn put(&mut self, key: impl Into<Bytes>, value: &'static str) {
@@ -306,14 +306,14 @@ impl World {
     /// late attempts.
     pub(super) async fn delete_outside_session(&mut self, key: impl Into<Bytes>) {
         let delete = v1::Delete { key: key.into(), ..Default::default() };
-        self.lane.read_wire(slice_of(&delete.key), Request::Delete(delete)).await.expect("the shard serves");
+        self.lane.read(slice_of(&delete.key), Request::Delete(delete)).await.expect("the shard serves");
     }
 
     /// Like [`Self::delete_outside_session`], for a lease with this version.
     pub(super) async fn release_outside_session(&mut self, key: &'static str, version: u64) {
         let condition = Some(v1::Condition { condition: Some(v1::condition::Condition::IfVersion(version)) });
         let delete = v1::Delete { key: key.into(), condition, ..Default::default() };
-        self.lane.read_wire(slice_of(&delete.key), Request::Delete(delete)).await.expect("the shard serves");
+        self.lane.read(slice_of(&delete.key), Request::Delete(delete)).await.expect("the shard serves");
     }
 
     /// Changes the metadata through any node, with the attempts that the client library would make.
@@ -322,7 +322,7 @@ impl World {
         let mut attempts =
             ChangeAttempts::new(change.clone(), self.lane.log_time_ms(), self.lane.random.next());
         for _ in 0..ROUNDS_MAX {
-            let answer = self.lane.send_wire_to_any_node(&attempts.request(0), LIMIT).await;
+            let answer = self.lane.send_to_any_node(&attempts.request(0), LIMIT).await;
             match &answer {
                 Ok(Response::ClusterChange(reply)) => return reply.clone(),
                 Err(Attempt::Lost(_) | Attempt::TimedOut) => attempts.abandon(),

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::released::v1;
+use krita_proto::v1;
 use krita_runtime::TaskClass;
 use krita_runtime::sim::{CpuCosts, HostId};
 use krita_tests::seeds;

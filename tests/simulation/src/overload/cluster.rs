@@ -15,7 +15,7 @@ use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Runtime;
 use krita_runtime::sim::{HostId, Latency, Simulation, SimulationOptions};
 use kritaclient::RetryPolicy;
-use kritaclient::core::wire;
+use kritaclient::core::message::Request;
 
 use super::TIMEOUT;
 use super::plan::{Bottleneck, Plan};
@@ -115,12 +115,9 @@ impl Cluster {
             Change::Setting(v1::ClusterSetting { setting: Setting::AutoShard.number(), value: 0 });
         let mut lane = self.client(ADMIN).lane();
         for change in [no_splits, token(FLOOD), token(QUIET)] {
-            let request = wire::Request::ClusterChange(v1::ClusterChange {
-                change: Some(change),
-                timeout_ms: 0,
-                id: None,
-            });
-            self.simulation.drive(lane.read_wire(1, request)).expect("the cluster has formed");
+            let request =
+                Request::ClusterChange(v1::ClusterChange { change: Some(change), timeout_ms: 0, id: None });
+            self.simulation.drive(lane.read(1, request)).expect("the cluster has formed");
         }
         // Every node must know the tokens.
         self.simulation.run_for(Duration::from_secs(1));

@@ -13,15 +13,14 @@ use krita_proto::counter::{self, Addition};
 use krita_proto::keys::{prefix_end, successor};
 use krita_proto::placement::KeyPlacement;
 use krita_proto::queue::{JobIds, for_routing};
-use krita_proto::released::v1;
-use krita_proto::released::v1::operation::Operation as Wire;
 use krita_proto::routing::coordinator_key;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
 use krita_runtime::timeout;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};
 use kritaclient::core::query::Pager;
 use kritaclient::core::transaction::{HotKeys, Intent};
-use kritaclient::core::wire;
 use kritaclient::{Condition, Error, Filter, Query};
 
 use super::TIMEOUT;
@@ -240,15 +239,10 @@ impl Caller {
     }
 
     async fn receive(&mut self) -> Result<Outcome, Error> {
-        let request = krita_proto::v1::ReceiveJobs {
-            queue: QUEUE.into(),
-            jobs_max: 1,
-            visibility_ms: 60_000,
-            ..Default::default()
-        };
+        let request =
+            v1::ReceiveJobs { queue: QUEUE.into(), jobs_max: 1, visibility_ms: 60_000, ..Default::default() };
         let shard = self.any_shard();
-        let wire::Response::ReceiveJobs(mut reply) =
-            self.0.lane.read_wire(shard, wire::Request::ReceiveJobs(request)).await?
+        let Response::ReceiveJobs(mut reply) = self.0.lane.read(shard, Request::ReceiveJobs(request)).await?
         else {
             panic!("unexpected response to a receive");
         };

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::released::v1;
-use krita_proto::released::v1::cluster_change::Change;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
 use kritaclient::core::message::{Request, Response};
 use kritaclient::core::query::Pager;
 use kritaclient::json::declare_index;
@@ -192,16 +192,17 @@ async fn verify(client: &mut Client, index: Index, shard: u32) {
 /// Returns the number of stale entries. A count that reads an index in its order examines all entries of its range, but
 /// counts only those that are not stale.
 async fn stale_entries(client: &mut Client, index: Index) -> Option<u64> {
-    let equals =
-        |path: &str, value: u64| Filter::parse(&format!("{path} = {value}")).expect("the filter is valid");
-    let filters: Vec<Option<Filter>> = match index.leading {
-        Some(path) => (0..VALUES).map(|value| Some(equals(path, value))).collect(),
+    let equalities: Vec<Option<String>> = match index.leading {
+        Some(path) => (0..VALUES).map(|value| Some(format!("{path} = {value}"))).collect(),
         None => vec![None],
     };
     let mut stale = 0;
-    for filter in filters {
+    for equality in equalities {
+        // Without a condition on the order's field, the query would also search the keys for documents that lack it.
+        let conditions: Vec<String> = equality.into_iter().chain(index.last.map(Field::any_value)).collect();
+        let filter = Filter::parse(&conditions.join(" and ")).expect("the filter is valid");
         let mut query = Query::prefix(index.prefix).use_index(index.name);
-        (query.filter, query.order_by) = (filter, index.last.map(Field::path));
+        (query.filter, query.order_by) = (Some(filter), index.last.map(Field::path));
         let mut pager = Pager::counting(query);
         read_pages(client, &mut pager).await?;
         stale += pager.explanation().examined - pager.count();

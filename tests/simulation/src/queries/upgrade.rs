@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::feature::Feature;
-use krita_proto::released::v1;
-use krita_proto::released::v1::cluster_change::Change;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
 use kritaclient::core::message::{Request, Response};
 use kritaclient::core::query::Pager;
 use kritaclient::{Path, Query};

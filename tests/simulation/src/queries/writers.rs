@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::released::v1;
-use krita_proto::released::v1::operation::Operation as Wire;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
 use kritaclient::RangeDelete;
 use kritaclient::core::call::Attempt;
 use kritaclient::core::message::{Request, Response};

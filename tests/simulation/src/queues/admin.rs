@@ -5,10 +5,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use krita_proto::keys::{prefix_end, successor};
 use krita_proto::queue::{DELAY_MS_MAX, queue_prefix};
-use krita_proto::released::v1;
-use krita_proto::released::v1::change_queue::Change;
+use krita_proto::v1;
+use krita_proto::v1::change_queue::Change;
 use kritaclient::core::message::{Request, Response};
-use kritaclient::core::wire;
 
 use super::history::{Outcome, Update};
 use super::writes::{EFFECTS, Form, effect_key};
@@ -145,7 +144,7 @@ async fn peek_dead(board: &Board, client: &mut Client) -> Option<Vec<usize>> {
             panic!("unexpected response to a peek");
         };
         for job in &page.jobs {
-            let number = board.borrow().identify(&job.clone().into());
+            let number = board.borrow().identify(job);
             board.borrow_mut().jobs[number].deaths.push(job.attempts);
             dead.push(number);
         }
@@ -168,13 +167,16 @@ async fn counts(client: &mut Client) -> Option<v1::QueueCounts> {
 /// Follows the cursors of a change, and returns the number of jobs. `None`: a request has failed.
 async fn change(client: &mut Client, change: Change) -> Option<u64> {
     let cursor_first = !matches!(change, Change::Configure(_));
-    let first = v1::ChangeQueue { queue: queue_name().into(), change: Some(change), timeout_ms: 0 };
-    let mut request =
-        krita_proto::v1::ChangeQueue { cursor_first, ..krita_proto::v1::ChangeQueue::from(first) };
+    let mut request = v1::ChangeQueue {
+        queue: queue_name().into(),
+        change: Some(change),
+        cursor_first,
+        ..Default::default()
+    };
     let mut jobs = 0;
     loop {
-        let reply = match client.read_wire(1, wire::Request::ChangeQueue(request.clone())).await.ok()? {
-            wire::Response::ChangeQueue(reply) => reply,
+        let reply = match client.read(1, Request::ChangeQueue(request.clone())).await.ok()? {
+            Response::ChangeQueue(reply) => reply,
             other => panic!("unexpected response to a change of the queue: {other:?}"),
         };
         jobs += reply.jobs;

@@ -2,7 +2,7 @@
 
 use krita_proto::queue::{JobEdit, JobHandle, scheduled_time_ms};
 use krita_proto::v1;
-use kritaclient::core::wire::{Request, Response};
+use kritaclient::core::message::{Request, Response};
 
 use super::history::{Edit, History, Outcome, Update};
 use super::writes::{self, Form};
@@ -67,7 +67,7 @@ pub(super) async fn reschedule_distant_jobs(board: &Board, client: &mut Client) 
 async fn look_up(board: &Board, client: &mut Client, job: usize) -> Option<(usize, Box<v1::GetJobReply>)> {
     let (id, started) = (board.borrow().jobs[job].send.id.clone(), client.now());
     let response = client
-        .read_wire(1, Request::GetJob(v1::GetJob { queue: queue_name().into(), id, timeout_ms: 0 }))
+        .read(1, Request::GetJob(v1::GetJob { queue: queue_name().into(), id, timeout_ms: 0 }))
         .await
         .ok()?;
     let Response::GetJob(reply) = response else { panic!("unexpected response to a lookup") };

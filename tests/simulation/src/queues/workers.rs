@@ -8,7 +8,7 @@ use krita_proto::v1;
 use krita_proto::v1::NackAction;
 use krita_proto::v1::operation::Operation as Wire;
 use kritaclient::core::call::Attempt;
-use kritaclient::core::wire::{Request, Response};
+use kritaclient::core::message::{Request, Response};
 
 use super::history::{Delivery, Outcome, Update};
 use super::writes::{self, Form};
@@ -51,7 +51,7 @@ pub(super) fn receive_request(jobs_max: u32, visibility_ms: u32, wait_ms: u32) -
 pub(super) async fn receive(board: &Board, client: &mut Client, request: v1::ReceiveJobs) -> Vec<Held> {
     let (requested, slice) =
         (client.now(), client.random().between(1, client.world.shard_count.into()) as u32);
-    let response = client.read_wire(slice, Request::ReceiveJobs(request.clone())).await;
+    let response = client.read(slice, Request::ReceiveJobs(request.clone())).await;
     response.map(|response| record(board, client, &request, requested, response)).unwrap_or_default()
 }
 
@@ -89,12 +89,12 @@ async fn disconnect(board: &Board, client: &mut Client, visibility_ms: u32) {
     let (receive_id, requested) = (client.pick(&[0, client.random().next()]), client.now());
     let request = v1::ReceiveJobs { receive_id, ..receive_request(1, visibility_ms, 2_000) };
     let limit = Duration::from_millis(client.random().between(20, 300));
-    match client.worker.lane.send_wire_to_any_node(&Request::ReceiveJobs(request.clone()), limit).await {
+    match client.worker.lane.send_to_any_node(&Request::ReceiveJobs(request.clone()), limit).await {
         Ok(response) => drop(record(board, client, &request, requested, response)),
         Err(Attempt::TimedOut) if receive_id != 0 => {
             let withdrawal =
                 v1::ChangeQueue { queue: queue_name().into(), withdraw: receive_id, ..Default::default() };
-            let response = client.read_wire(1, Request::ChangeQueue(withdrawal)).await;
+            let response = client.read(1, Request::ChangeQueue(withdrawal)).await;
             client.add("withdrawn receives", u64::from(response.is_ok()));
         }
         Err(Attempt::TimedOut) => client.count("disconnects while waiting"),

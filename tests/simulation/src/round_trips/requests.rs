@@ -7,10 +7,10 @@ use bytes::Bytes;
 use krita_proto::counter;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::queue::{JobIds, for_routing};
-use krita_proto::released::v1;
-use krita_proto::released::v1::cluster_change::Change;
-use krita_proto::released::v1::operation::Operation as Wire;
 use krita_proto::routing::coordinator_key;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
+use krita_proto::v1::operation::Operation as Wire;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};
 use kritaclient::json::Uniqueness;
@@ -69,7 +69,7 @@ pub(super) async fn create_unique_index(lane: &mut Lane) -> Result<(), Error> {
         if reply.indexes.is_empty() {
             let declared = Uniqueness::Global.declare(&[Path::new(["email"]).expect("the name is valid")]);
             let index = v1::MetaIndex { name: INDEX.to_owned(), prefix: USERS.into(), ..declared };
-            let change = v1::ClusterChange { change: Some(Change::CreateIndex(index)), timeout_ms: 0 };
+            let change = v1::ClusterChange { change: Some(Change::CreateIndex(index)), ..Default::default() };
             lane.run(CallKind::Read, 1, Request::ClusterChange(change)).await?;
         }
         lane.runtime.sleep(Duration::from_millis(500)).await;

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_node::base::events;
-use krita_proto::released::v1;
-use krita_proto::released::v1::operation::Operation;
 use krita_proto::ring::HashRange;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};
 use kritaclient::core::parts::{SnapshotViews, page_in};

@@ -19,9 +19,9 @@ use std::time::Duration;
 
 use krita_node::meta::Setting;
 use krita_proto::admin::node_of_replica;
-use krita_proto::released::v1;
-use krita_proto::released::v1::cluster_change::Change;
 use krita_proto::ring::HashRange;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
 
 use crate::trace::{self, EventLog};
 pub use costs::{Cost, Costs};

@@ -9,9 +9,9 @@ use bytes::Bytes;
 use krita_node::meta::Setting;
 use krita_proto::admin::is_active;
 use krita_proto::placement::KeyPlacement;
-use krita_proto::released::v1;
-use krita_proto::released::v1::cluster_change::Change;
 use krita_proto::ring::{HashRange, Ring};
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
 use krita_runtime::sim::{HostId, NetworkOptions, Simulation, SimulationOptions};
 use krita_tests::data;
 use kritaclient::core::call::CallKind;
@@ -167,7 +167,7 @@ impl World {
     /// Repeats a change until the cluster accepts it.
     pub(super) fn change(&self, change: &Change) {
         let request =
-            Request::ClusterChange(v1::ClusterChange { change: Some(change.clone()), timeout_ms: 0 });
+            Request::ClusterChange(v1::ClusterChange { change: Some(change.clone()), ..Default::default() });
         for attempt in 1..=CHANGE_ATTEMPTS_MAX {
             let Err(error) = self.try_call(CallKind::Read, 1, request.clone()) else { return };
             assert!(attempt < CHANGE_ATTEMPTS_MAX, "{change:?} is never accepted: {error}");

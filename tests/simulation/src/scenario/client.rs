@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::keys::{prefix_end, successor};
-use krita_proto::released::v1;
-use krita_proto::released::v1::operation::Operation as Wire;
 use krita_proto::routing::coordinator_key;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
 use krita_runtime::sim::Random;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};
-use kritaclient::core::wire;
 use kritaclient::{Error, ErrorCode};
 
 use super::{Phase, World};
@@ -83,15 +82,6 @@ impl Client {
 
     pub(crate) async fn read(&mut self, shard: u32, request: Request) -> Result<Response, Failure> {
         let outcome = self.worker.lane.run(CallKind::Read, shard, request).await;
-        outcome.map_err(|error| self.classify(&error))
-    }
-
-    pub(crate) async fn read_wire(
-        &mut self,
-        shard: u32,
-        request: wire::Request,
-    ) -> Result<wire::Response, Failure> {
-        let outcome = self.worker.lane.read_wire(shard, request).await;
         outcome.map_err(|error| self.classify(&error))
     }
 

@@ -2,8 +2,8 @@
 //! finish.
 
 use krita_node::meta::Setting;
-use krita_proto::released::v1;
-use krita_proto::released::v1::cluster_change::Change;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
 use kritaclient::Error;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::Request;
@@ -50,6 +50,6 @@ pub(crate) async fn work(mut client: Client, node_count: usize) {
 /// Sends one change of the cluster's metadata.
 pub(crate) async fn send(client: &mut Client, change: Change) -> Result<(), Error> {
     tracing::info!(?change, "operator");
-    let request = Request::ClusterChange(v1::ClusterChange { change: Some(change), timeout_ms: 0 });
+    let request = Request::ClusterChange(v1::ClusterChange { change: Some(change), ..Default::default() });
     client.worker.lane.run(CallKind::Read, 1, request).await.map(drop)
 }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use krita_proto::released::v1;
-use krita_proto::released::v1::cluster_change::Change;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
 
 use super::resharder::{await_jobs, has_shard, owning_shards, pause, send};
 use super::scripted::{self, SLICES, take_snapshot};

@@ -17,9 +17,8 @@ use krita_proto::spread::SpreadTag;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
 use krita_runtime::join_all;
-use kritaclient::core::message::Response;
+use kritaclient::core::message::{Request, Response};
 use kritaclient::core::transaction::{Commit, Exchange, HotKeys, total_of};
-use kritaclient::core::wire;
 use kritaclient::{Add, AddSpread, BatchOperation, Condition, Error, NewJob, Operation};
 use prost::Message as _;
 
@@ -91,7 +90,7 @@ pub fn retries_return_the_first_outcome() {
 
         let ring = Ring::plain(SLICES).with_placement(KeyPlacement::HashTag);
         let cases = cases.into_iter().map(|(exchange, expected)| match exchange.into_wire_in(&ring, || 0) {
-            (_, wire::Request::Transact(request)) => (request, expected),
+            (_, Request::Transact(request)) => (request, expected),
             (_, other) => unreachable!("{other:?} is a transaction"),
         });
         repeat_across_transfers(cluster, cases.collect(), |cluster| assert_eq!(total(cluster), 5));
@@ -268,8 +267,8 @@ async fn add_at(lane: &mut Lane, anchor: u64, name: &'static str, delta: i64, tt
 async fn deadlines(lane: &mut Lane, name: &str) -> Vec<u64> {
     let cells = Cells::of(name.as_bytes()).expect("the name is valid");
     let query = v1::Query { start: cells.prefix().clone(), end: cells.end(), ..Default::default() };
-    match lane.read_wire(1, wire::Request::Query(query.into())).await {
-        Ok(wire::Response::Query(page)) => {
+    match lane.read(1, Request::Query(query.into())).await {
+        Ok(Response::Query(page)) => {
             page.items.iter().map(|it| it.deadline.map_or(0, |it| it.at_ms)).collect()
         }
         other => panic!("unexpected response: {other:?}"),
@@ -331,9 +330,9 @@ fn delete(key: Bytes, version: u64) -> Kind {
 }
 
 fn depth(cluster: &mut Scripted, queue: Bytes) -> u64 {
-    let request = wire::Request::ListQueues(v1::ListQueues { queue, ..Default::default() });
-    match cluster.call(async |lane| lane.read_wire(1, request).await) {
-        Ok(wire::Response::ListQueues(reply)) => reply.queues[0].counts.unwrap_or_default().depth(),
+    let request = Request::ListQueues(v1::ListQueues { queue, ..Default::default() });
+    match cluster.call(async |lane| lane.read(1, request).await) {
+        Ok(Response::ListQueues(reply)) => reply.queues[0].counts.unwrap_or_default().depth(),
         other => panic!("unexpected response: {other:?}"),
     }
 }
@@ -351,8 +350,8 @@ fn keys_around_the_cell() -> Vec<Bytes> {
 }
 
 async fn log_time_ms(lane: &mut Lane) -> u64 {
-    match lane.read_wire(1, wire::Request::ClusterStatus(v1::ClusterStatus::default())).await {
-        Ok(wire::Response::ClusterStatus(status)) => status.log_time_ms,
+    match lane.read(1, Request::ClusterStatus(v1::ClusterStatus::default())).await {
+        Ok(Response::ClusterStatus(status)) => status.log_time_ms,
         other => panic!("unexpected response: {other:?}"),
     }
 }
@@ -379,8 +378,8 @@ async fn read_total(lane: &mut Lane) -> i64 {
 }
 
 async fn send(lane: &mut Lane, request: v1::Transact) -> Ended {
-    match lane.read_wire(request.shard, wire::Request::Transact(request)).await {
-        Ok(response) => Ok(total_of(Ok(response.into_released()), &FEES.into()).ok()),
+    match lane.read(request.shard, Request::Transact(request)).await {
+        Ok(response) => Ok(total_of(Ok(response), &FEES.into()).ok()),
         Err(Error::ConditionFailed { operation, .. } | Error::AddFailed { operation, .. }) => Err(operation),
         Err(error) => panic!("the request fails with {error}"),
     }

@@ -7,10 +7,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node::meta::Setting;
-use krita_proto::released::v1;
-use krita_proto::released::v1::cluster_change::Change;
-use krita_proto::released::v1::meta_job::Kind;
 use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
+use krita_proto::v1::meta_job::Kind;
 use krita_runtime::sim::Random;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};
@@ -256,7 +256,8 @@ pub(crate) async fn set(lane: &mut Lane, setting: Setting, value: u64) {
 
 /// Returns whether the change was acknowledged.
 pub(crate) async fn send(lane: &mut Lane, change: Change) -> bool {
-    let request = Request::ClusterChange(v1::ClusterChange { change: Some(change.clone()), timeout_ms: 0 });
+    let request =
+        Request::ClusterChange(v1::ClusterChange { change: Some(change.clone()), ..Default::default() });
     let error = lane.run(CallKind::Read, 1, request).await.err();
     tracing::info!(?change, error = error.as_ref().map(ToString::to_string), "resharder");
     error.is_none()

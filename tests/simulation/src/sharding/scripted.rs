@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node::meta::Setting;
-use krita_proto::released::v1;
-use krita_proto::released::v1::cluster_change::Change;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
 use krita_runtime::sim::Random;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request, Response};

@@ -8,10 +8,10 @@ use futures_util::future::join;
 use krita_node::meta::Setting;
 use krita_proto::error::ErrorCode;
 use krita_proto::placement::KeyPlacement;
-use krita_proto::released::v1;
-use krita_proto::released::v1::cluster_change::Change;
-use krita_proto::released::v1::operation::Operation;
 use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, HashRange};
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
+use krita_proto::v1::operation::Operation;
 use krita_runtime::sim::Random;
 use kritaclient::core::call::Attempt;
 use kritaclient::core::message::{Request, Response};
@@ -269,7 +269,7 @@ pub(crate) async fn call(node: &mut NodeClient, request: Request) -> Result<Resp
 
 /// Repeats a change until the cluster accepts it. The cluster rejects it while the previous transfer is running.
 pub(crate) async fn change(node: &mut NodeClient, change: Change) {
-    let request = Request::ClusterChange(v1::ClusterChange { change: Some(change), timeout_ms: 0 });
+    let request = Request::ClusterChange(v1::ClusterChange { change: Some(change), ..Default::default() });
     for _ in 0..ATTEMPTS_MAX {
         if call(node, request.clone()).await.is_ok() {
             return;

@@ -3,8 +3,8 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_proto::released::v1;
-use krita_proto::released::v1::operation::Operation as Wire;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
 use kritaclient::Error;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::Request;

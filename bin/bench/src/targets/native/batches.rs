@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use futures_util::future::join_all;
 use krita_proto::error::ErrorCode;
-use krita_proto::released::v1;
+use krita_proto::v1;
 use kritaclient::Operation;
 use kritaclient::core::batch::{Bundle, Group, bundles, plan_chunks_in};
 use kritaclient::core::message::{Request as Wire, Response};

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use krita_proto::released::v1;
 use krita_proto::routing::coordinator_key;
+use krita_proto::v1;
 use kritaclient::core::call::CallKind;
 use kritaclient::core::message::{Request as Wire, Response};
 use kritaclient::core::queue::JobIds;
@@ -36,7 +36,7 @@ impl Running<'_> {
                 && let Slot::Open(link) =
                     &*group.slots[self.caller.worker as usize % group.slots.len()].borrow()
             {
-                let _response = link.send(&request.into());
+                let _response = link.send(&request);
             }
         }
     }

@@ -83,7 +83,7 @@ pub(super) fn of_cluster(client: Option<&Client>, members: &[MemberHealth]) -> V
     let reports: Vec<Report<'_>> = names.zip(replies.into_iter().map(|it| it.ok()?.diagnostics)).collect();
     let mut checks = settings(&reports);
     checks.push(encryption(&reports));
-    checks.push(match client.read_metadata(v1::ClusterRead { without_shards: true, ..Default::default() }) {
+    checks.push(match client.read_cluster(true) {
         Ok(state) => tokens(&state.tokens, now() * 1_000),
         Err(error) => Check::unknown("token expiry", format!("cannot list the tokens: {error}")),
     });

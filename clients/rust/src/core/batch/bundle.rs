@@ -8,8 +8,8 @@
 use krita_proto::batch::{ANY_SLICE, Size, bundle};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
-use krita_proto::released::v1;
 use krita_proto::ring::Ring;
+use krita_proto::v1;
 
 use super::{Group, GroupLimit, chunks_at_once};
 use crate::core::call::CallKind;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
 use krita_proto::expiry::{LEASE_VALUE_BYTES_MAX, check_lease_ttl};
-use krita_proto::released::v1;
+use krita_proto::v1;
 
 use super::lease::{Lease, release, renewal};
 use super::{LockOptions, LockRequest, WRITE};

@@ -1,8 +1,8 @@
 //! A granted lease: how long the holder may rely on it, when to renew it, and why it ended.
 
 use bytes::Bytes;
-use krita_proto::released::v1;
-use krita_proto::released::v1::operation::Operation as Wire;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
 
 use super::{LockRequest, WRITE};
 use crate::core::Timestamp;
@@ -28,6 +28,7 @@ const DELETED: &str = "its key was deleted or overwritten";
 
 /// What the holder's driver does next.
 #[derive(Clone, PartialEq, Debug)]
+#[allow(clippy::large_enum_variant, reason = "a driver holds one step at a time")]
 pub enum LeaseStep {
     /// Wait this many milliseconds, then call [`Lease::step`] again.
     Sleep(u64),

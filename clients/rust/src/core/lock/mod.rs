@@ -24,8 +24,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::placement::KeyPlacement;
-use krita_proto::released::v1;
 use krita_proto::ring::Ring;
+use krita_proto::v1;
 
 pub use self::acquisition::{AcquireStep, Acquisition};
 pub use self::lease::{Lease, LeaseStep};

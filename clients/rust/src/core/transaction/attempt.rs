@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use krita_proto::released::v1;
+use krita_proto::v1;
 
 use super::counters::SpreadAdds;
 use super::jobs::JobBuffer;

@@ -6,11 +6,11 @@ use std::fmt;
 use bytes::Bytes;
 use krita_proto::placement::{KeyPlacement, hash_tag};
 use krita_proto::queue::{JOBS_MAX, JobHandle, for_coordinator, for_routing};
-use krita_proto::released::v1;
-use krita_proto::released::v1::operation::Operation as Wire;
 use krita_proto::ring::Ring;
 use krita_proto::routing::choose_coordinator;
+use krita_proto::v1;
 use krita_proto::v1::OperationAddSpread;
+use krita_proto::v1::operation::Operation as Wire;
 
 use super::exchange::Exchange;
 use super::hot_keys::HotKeys;

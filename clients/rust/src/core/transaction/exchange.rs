@@ -3,16 +3,16 @@
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
 use krita_proto::placement::{KeyPlacement, hash_tag};
-use krita_proto::released::v1;
-use krita_proto::released::v1::operation::Operation as Wire;
 use krita_proto::ring::{HashRange, Ring, slice_at};
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
 use krita_proto::v1::{CounterTotal, OperationAddSpread};
 
 use super::counters::cells_of;
+use crate::core::Timestamp;
 use crate::core::call::{Call, CallKind};
 use crate::core::message::{Request, Response, check_key};
 use crate::core::retry::RetryPolicy;
-use crate::core::{Timestamp, wire};
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 
@@ -23,7 +23,6 @@ pub struct Exchange {
     message: Message,
     /// True if the transaction reads and writes the same key. The error for a lock timeout then suggests `add`.
     advises_add: bool,
-    /// The fields that the released message does not have.
     spread_adds: Vec<OperationAddSpread>,
     total: Option<Box<CounterTotal>>,
 }
@@ -113,14 +112,13 @@ impl Exchange {
     /// Like [`Exchange::into_request_in`], and also supports spread counters. If a request belongs to no shard,
     /// `random` chooses its coordinator.
     #[doc(hidden)]
-    pub fn into_wire_in(mut self, ring: &Ring, random: impl FnOnce() -> u64) -> (u32, wire::Request) {
+    pub fn into_wire_in(mut self, ring: &Ring, random: impl FnOnce() -> u64) -> (u32, Request) {
         let (spread_adds, total) = (std::mem::take(&mut self.spread_adds), self.total.take());
         if let Message::Transact { coordinator, .. } = &mut self.message {
             coordinator.get_or_insert_with(|| random().to_string().into());
         }
-        let (slice, request) = self.into_request_in(ring);
-        let mut request = wire::Request::from(request);
-        if let wire::Request::Transact(transact) = &mut request {
+        let (slice, mut request) = self.into_request_in(ring);
+        if let Request::Transact(transact) = &mut request {
             (transact.spread_adds, transact.total) = (spread_adds, total.map(|total| *total));
         }
         (slice, request)

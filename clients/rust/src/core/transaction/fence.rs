@@ -3,7 +3,7 @@
 //! earlier version.
 
 use bytes::Bytes;
-use krita_proto::released::v1;
+use krita_proto::v1;
 
 use super::attempt::Attempt;
 use super::commit::{Commit, Failure, Subject};

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use krita_proto::queue::{JobEdit, JobHandle, delay_until, scheduled_time_ms};
-use krita_proto::released::v1;
-use krita_proto::released::v1::operation::Operation as Wire;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
 
 use crate::core::queue::{Job, JobStatus, time_of};
 

@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
-use krita_proto::released::v1;
-use krita_proto::released::v1::operation::Operation as Wire;
 use krita_proto::ring::{HashRange, Ring};
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
 
 use super::commit::{Commit, Subject};
 use super::exchange::{Exchange, entries};

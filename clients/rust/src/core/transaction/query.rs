@@ -7,6 +7,7 @@ use bytes::Bytes;
 use krita_json::{Aggregation, Aggregator, Filter, Groups, Projection, SkipCounter, Term, order_term};
 use krita_proto::keys::prefix_end;
 use krita_proto::routing::TRANSACTION_RANGE_KEYS_MAX;
+use krita_proto::v1;
 use prost::Message as _;
 
 use super::scan::KeyRange;
@@ -17,7 +18,6 @@ use crate::error::{Error, Result};
 use crate::expiry::Record;
 use crate::query::{Direction, Query};
 use crate::types::Consistency;
-use crate::v1;
 
 /// The lock of a query with a filter costs a request to each shard, so the first retry does without it. Later retries
 /// take it, so that they cannot starve.
@@ -137,7 +137,7 @@ impl QueryRead {
 
     /// Reads from a snapshot, which must cover the range.
     #[must_use]
-    pub fn on_snapshot(self, snapshot: v1::TakeSnapshotReply) -> Self {
+    pub fn on_snapshot(self, snapshot: v1::MomentReply) -> Self {
         Self { pager: self.pager.on_snapshot(snapshot), ..self }
     }
 

@@ -8,7 +8,7 @@ use krita_node_config::Config;
 use krita_node_meta::Rights;
 use krita_node_meta::access::{CLAIMS_MAX, GRANTS_MAX, RATE_MAX, TOKEN_GRANTS_MAX, TOKEN_ROLES_MAX};
 use krita_proto::protection;
-use krita_proto::released::v1::MetaSnapshot;
+use krita_proto::v1::MetaSnapshot;
 use krita_proto::{admin, v1};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

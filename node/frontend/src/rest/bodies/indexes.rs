@@ -41,7 +41,7 @@ impl IndexBody {
         };
         let fields: Vec<Path> = fields.into_iter().map(FieldBody::into_path).collect::<Result<_, _>>()?;
         let kind = IndexKind { is_unique: self.unique == Some(true), is_per_tag: self.per_tag == Some(true) };
-        Ok(v1::MetaIndex { name: self.name, prefix, ..kind.declare(&fields).into() })
+        Ok(v1::MetaIndex { name: self.name, prefix, ..kind.declare(&fields) })
     }
 }
 

@@ -1,9 +1,8 @@
 //! An operator's requests: status, scrubs, splits and merges. Each function retries until it succeeds.
 
-use krita_proto::released::v1;
-use krita_proto::released::v1::cluster_change::Change;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
 use kritaclient::core::message::{Request, Response};
-use kritaclient::core::wire;
 
 use super::client::Client;
 use crate::sharding::{owning_shards, read_state, send};
@@ -31,27 +30,23 @@ pub(super) async fn drop_lost(client: &Client) {
     }
     let runtime = &client.lane.runtime;
     let request = |digest: u64| {
-        wire::Request::ShardOrder(krita_proto::v1::ShardOrder {
-            shard: 1,
-            drop_lost: Some(digest),
-            ..Default::default()
-        })
+        Request::ShardOrder(v1::ShardOrder { shard: 1, drop_lost: Some(digest), ..Default::default() })
     };
     let mut has_tried = false;
     for address in client.live.iter().cycle() {
         let mut node = NodeClient::reach(runtime, address).await.expect("the node runs");
         // The drop may find more bad blocks, so each attempt needs a new listing.
-        let digest = match node.link.call_wire(runtime, &request(0), LIMIT).await {
-            Ok(wire::Response::ShardView(view)) if view.lost_digest != 0 => view.lost_digest,
-            Ok(wire::Response::ShardView(_)) if has_tried => return,
+        let digest = match node.link.call(runtime, &request(0), LIMIT).await {
+            Ok(Response::ShardView(view)) if view.lost_digest != 0 => view.lost_digest,
+            Ok(Response::ShardView(_)) if has_tried => return,
             other => {
                 client.back_off(format!("{other:?}")).await;
                 continue;
             }
         };
         has_tried = true;
-        match node.link.call_wire(runtime, &request(digest), LIMIT).await {
-            Ok(wire::Response::ShardView(_)) => return,
+        match node.link.call(runtime, &request(digest), LIMIT).await {
+            Ok(Response::ShardView(_)) => return,
             other => client.back_off(format!("{other:?}")).await,
         }
     }

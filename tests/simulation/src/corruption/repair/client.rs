@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::keys::{prefix_end, successor};
-use krita_proto::released::v1;
-use krita_proto::released::v1::operation::Operation;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation;
 use krita_tests::data::key_on;
 use kritaclient::Error;
 use kritaclient::core::call::CallKind;

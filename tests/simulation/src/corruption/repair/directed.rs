@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::keys::prefix_end;
-use krita_proto::released::v1;
+use krita_proto::v1;
 use krita_runtime::sim::{Random, ReadFault};
 use kritaclient::json::Uniqueness;
 
@@ -281,6 +281,8 @@ impl Trial {
 
     fn play_stall_with_unreadable_log(&mut self) {
         self.prepare();
+        // Otherwise the restart may load the block into the cache before the fault, and the follower would not stall.
+        self.run.cluster.block_cache_bytes.set(0);
         self.deadline = self.run.simulation.now() + HEALS_WITHIN;
         self.serve(&self.nodes());
         let leader = self.step("find the leader", async |client| leader(client).await);

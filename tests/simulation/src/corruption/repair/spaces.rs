@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use krita_node::meta::Setting;
 use krita_proto::keys::prefix_end;
-use krita_proto::released::v1;
-use krita_proto::released::v1::cluster_change::Change;
+use krita_proto::v1;
+use krita_proto::v1::cluster_change::Change;
 use krita_runtime::timeout;
 use krita_tests::data::key_on;
 use kritaclient::core::call::CallKind;
@@ -111,7 +111,8 @@ impl Client {
     }
 
     async fn change(&mut self, change: Change) {
-        let request = Request::ClusterChange(v1::ClusterChange { change: Some(change), timeout_ms: 0 });
+        let request =
+            Request::ClusterChange(v1::ClusterChange { change: Some(change), ..Default::default() });
         self.call(CallKind::Read, 1, request).await;
     }
 

@@ -7,9 +7,9 @@ mod locks;
 mod queries;
 mod timeouts;
 
-use krita_proto::released::v1;
-use krita_proto::released::v1::operation::Operation as Wire;
 use krita_proto::ring::slice_of;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
 use proptest::prelude::*;
 
 use super::*;
