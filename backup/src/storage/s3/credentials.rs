@@ -1,28 +1,34 @@
 //! Finds AWS credentials where the AWS tools do, in this order: variables, web identity, the profile, the container's
 //! role and the instance's role. They are fetched again every few minutes, so a long command outlives temporary
 //! credentials, and notices a rewritten credentials file.
+//!
+//! `reqsign` fetches them. Its default chain is not used, because after an error it continues with another identity,
+//! and it sends `AssumeRole` to Amazon even if another endpoint is configured.
 
 use std::fmt;
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use async_trait::async_trait;
-use object_store::aws::{AmazonS3Builder, AwsAuthorizer, AwsCredential};
-use object_store::client::{HttpRequest, HttpRequestBody};
-use object_store::{CredentialProvider, HeaderValue};
-use reqwest::{Method, Url};
-use serde::Deserialize;
+use bytes::Bytes;
+use object_store::CredentialProvider;
+use object_store::aws::{AwsAuthorizer, AwsCredential};
+use object_store::client::HttpRequestBody;
+use reqsign_aws_core::{
+    AssumeRoleWithWebIdentityCredentialProvider, Credential, ECSCredentialProvider, IMDSv2CredentialProvider,
+    ProcessCredentialProvider,
+};
+use reqsign_core::{CommandExecute, CommandOutput, Context, Error, HttpSend, ProvideCredential};
+use reqwest::Url;
 use tokio::runtime::Runtime;
 
-use super::super::read_text;
-use super::http::{Http, element, is_loopback, no_retries, root_cause};
-use super::settings::{Settings, parse_url};
+use super::http::{Http, causes, element, is_loopback};
+use super::settings::{Settings, parse_url, setting};
 
 /// Credentials are fetched again this long before they expire, or after this long if their expiry is unknown. An
 /// instance gets new credentials at least five minutes before the old ones expire.
-const REFRESH_MARGIN: Duration = Duration::from_secs(4 * 60);
+const REFRESH_MARGIN: Duration = Duration::from_mins(4);
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 /// The longest chain of `source_profile` settings. A longer one is a cycle.
@@ -32,6 +38,8 @@ const PROFILES_MAX: usize = 8;
 const ECS_HOST: &str = "169.254.170.2";
 const EKS_HOSTS: [&str; 2] = ["169.254.170.23", "[fd00:ec2::23]"];
 const INSTANCE_URL: &str = "http://169.254.169.254";
+
+const SESSION_NAME: &str = "kritactl";
 
 const NONE_FOUND: &str = "no AWS credentials were found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or \
                           AWS_PROFILE, or give this machine a role";
@@ -87,18 +95,20 @@ impl Credentials {
     fn fetch(&self, runtime: &Runtime) -> Result<Current, String> {
         let settings = self.settings.reload()?;
         let (source, origin) = Source::choose(&settings)?;
-        let fetched = source.fetch(&settings, runtime).map_err(|reason| match source {
+        let fetched = runtime.block_on(source.fetch(&settings)).map_err(|reason| match source {
             Source::Instance(_) => format!("{NONE_FOUND} (the instance metadata service: {reason})"),
-            Source::Keys(_) | Source::Role { .. } | Source::Process(_) | Source::Container(_) => {
-                format!("cannot get credentials from {origin}: {reason}")
-            }
+            Source::Keys(_)
+            | Source::WebIdentity(_)
+            | Source::Role { .. }
+            | Source::Process(_)
+            | Source::Container(_) => format!("cannot get credentials from {origin}: {reason}"),
         })?;
-        let expiry = fetched.expiration.as_deref().and_then(|time| humantime::parse_rfc3339(time).ok());
+        let expiry = fetched.expires_in.map(|time| time.as_system_time());
         let usable_for = expiry.map_or(REFRESH_MARGIN, |expiry| {
             expiry.duration_since(SystemTime::now()).unwrap_or_default().saturating_sub(REFRESH_MARGIN)
         });
         let refresh_at = Instant::now() + usable_for.max(REFRESH_INTERVAL_MIN);
-        Ok(Current { credential: Arc::new(fetched.into()), origin, refresh_at })
+        Ok(Current { credential: Arc::new(for_signing(fetched)?), origin, refresh_at })
     }
 }
 
@@ -117,75 +127,18 @@ impl fmt::Debug for Credentials {
     }
 }
 
-/// Credentials in the JSON format of a container's service and of a `credential_process`.
-#[derive(Clone, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct AccessKey {
-    access_key_id: String,
-    secret_access_key: String,
-    #[serde(alias = "Token")]
-    session_token: Option<String>,
-    expiration: Option<String>,
-}
-
-impl AccessKey {
-    fn new(id: &str, secret: &str, token: Option<&str>) -> Self {
-        let session_token = token.map(str::to_owned);
-        Self {
-            access_key_id: id.to_owned(),
-            secret_access_key: secret.to_owned(),
-            session_token,
-            expiration: None,
-        }
-    }
-
-    /// Returns `None` if both the ID and the secret are missing.
-    fn of_parts(id: Option<&str>, secret: Option<&str>, token: Option<&str>) -> Result<Option<Self>, String> {
-        match (id, secret) {
-            (Some(id), Some(secret)) => Ok(Some(Self::new(id, secret, token))),
-            (None, None) => Ok(None),
-            (Some(_), None) => {
-                Err("the AWS access key ID is set, but its secret access key is not".to_owned())
-            }
-            (None, Some(_)) => {
-                Err("the AWS secret access key is set, but its access key ID is not".to_owned())
-            }
-        }
-    }
-
-    fn of_json(json: &[u8]) -> Result<Self, String> {
-        // The parser's message could quote a secret.
-        serde_json::from_slice(json)
-            .map_err(|_| "it must return JSON with AccessKeyId and SecretAccessKey".to_owned())
-    }
-}
-
-impl From<AccessKey> for AwsCredential {
-    fn from(key: AccessKey) -> Self {
-        let token = key.session_token.filter(|token| !token.is_empty());
-        Self { key_id: key.access_key_id, secret_key: key.secret_access_key, token }
-    }
-}
-
 /// How credentials are obtained.
 enum Source {
-    Keys(AccessKey),
-    /// A role that is assumed through STS.
+    Keys(Credential),
+    WebIdentity(AssumeRoleWithWebIdentityCredentialProvider),
+    /// A role that the credentials of `base` assume, with these parameters of `AssumeRole`.
     Role {
-        arn: String,
-        session: Option<String>,
-        external_id: Option<String>,
-        proof: Proof,
+        parameters: Vec<(&'static str, String)>,
+        base: Box<Source>,
     },
     Process(String),
     Container(Url),
     Instance(Url),
-}
-
-/// What entitles the caller to a role.
-enum Proof {
-    WebIdentity(PathBuf),
-    Credentials(Box<Source>),
 }
 
 impl Source {
@@ -198,12 +151,8 @@ impl Source {
         } else if let (Some(file), Some(arn)) =
             (variable("AWS_WEB_IDENTITY_TOKEN_FILE"), variable("AWS_ROLE_ARN"))
         {
-            let session = variable("AWS_ROLE_SESSION_NAME").map(str::to_owned);
-            let proof = Proof::WebIdentity(settings.path(file));
-            Ok((
-                Self::Role { arn: arn.to_owned(), session, external_id: None, proof },
-                format!("the role {arn}"),
-            ))
+            let source = Self::of_web_identity(settings, arn, file, variable("AWS_ROLE_SESSION_NAME"));
+            Ok((source, format!("the role {arn}")))
         } else if let Some(source) = Self::of_profile(settings, profile, PROFILES_MAX)? {
             Ok((source, format!("the AWS profile {profile}")))
         } else if let Some(container) = Self::of_container(settings)? {
@@ -213,21 +162,34 @@ impl Source {
         }
     }
 
+    /// Returns `None` if both the ID and the secret are missing.
+    fn of_keys([id, secret, token]: [Option<&str>; 3]) -> Result<Option<Self>, String> {
+        match (id, secret) {
+            (Some(id), Some(secret)) => Ok(Some(Self::Keys(credential(id, secret, token)))),
+            (None, None) => Ok(None),
+            _ => Err("the AWS access key ID and its secret access key must both be set".to_owned()),
+        }
+    }
+
     fn of_variables(settings: &Settings) -> Result<Option<Self>, String> {
-        let [id, secret, token] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"]
-            .map(|name| settings.variable(name));
-        Ok(AccessKey::of_parts(id, secret, token)?.map(Self::Keys))
+        Self::of_keys(
+            ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"]
+                .map(|it| settings.variable(it)),
+        )
+    }
+
+    fn of_web_identity(settings: &Settings, arn: &str, file: &str, session: Option<&str>) -> Self {
+        let provider =
+            AssumeRoleWithWebIdentityCredentialProvider::with_config(arn.to_owned(), settings.path(file));
+        Self::WebIdentity(provider.with_role_session_name(session.unwrap_or(SESSION_NAME).to_owned()))
     }
 
     fn of_profile(settings: &Settings, name: &str, profiles_left: usize) -> Result<Option<Self>, String> {
-        let get = |setting: &str| settings.profile(name)?.get(setting).map(String::as_str);
-        let keys = AccessKey::of_parts(
-            get("aws_access_key_id"),
-            get("aws_secret_access_key"),
-            get("aws_session_token"),
-        );
-        let own =
-            keys?.map(Self::Keys).or(get("credential_process").map(|line| Self::Process(line.to_owned())));
+        let profile = settings.profile(name)?;
+        let get = |name: &str| setting(&profile, name);
+        let keys =
+            Self::of_keys(["aws_access_key_id", "aws_secret_access_key", "aws_session_token"].map(get))?;
+        let own = keys.or(get("credential_process").map(|line| Self::Process(line.to_owned())));
         let is_interactive = get("role_arn").is_some() && get("mfa_serial").is_some()
             || own.is_none()
                 && get("sso_session").or(get("sso_start_url")).or(get("login_session")).is_some();
@@ -238,26 +200,29 @@ impl Source {
             ));
         }
         let Some(arn) = get("role_arn") else { return Ok(own) };
-        let base = |source: Option<Self>| source.map(|source| Proof::Credentials(Box::new(source)));
-        let proof = match (get("web_identity_token_file"), get("source_profile"), get("credential_source")) {
-            (Some(file), ..) => Some(Proof::WebIdentity(settings.path(file))),
-            (_, Some(source), _) if source == name => base(own),
+        let session = get("role_session_name");
+        let base = match (get("web_identity_token_file"), get("source_profile"), get("credential_source")) {
+            (Some(file), ..) => return Ok(Some(Self::of_web_identity(settings, arn, file, session))),
+            (_, Some(source), _) if source == name => own,
             (_, Some(source), _) if profiles_left > 0 => {
-                base(Self::of_profile(settings, source, profiles_left - 1)?)
+                Self::of_profile(settings, source, profiles_left - 1)?
             }
-            (.., Some("Environment")) => base(Self::of_variables(settings)?),
-            (.., Some("EcsContainer")) => base(Self::of_container(settings)?),
-            (.., Some("Ec2InstanceMetadata")) => base(Self::of_instance(settings)?),
+            (.., Some("Environment")) => Self::of_variables(settings)?,
+            (.., Some("EcsContainer")) => Self::of_container(settings)?,
+            (.., Some("Ec2InstanceMetadata")) => Self::of_instance(settings)?,
             _ => None,
         };
-        let proof = proof.ok_or_else(|| {
+        let base = base.ok_or_else(|| {
             format!(
                 "the AWS profile {name} has a role_arn, but no source_profile or credential_source that works"
             )
         })?;
-        let [session, external_id] =
-            ["role_session_name", "external_id"].map(|name| get(name).map(str::to_owned));
-        Ok(Some(Self::Role { arn: arn.to_owned(), session, external_id, proof }))
+        let mut parameters = vec![
+            ("RoleArn", arn.to_owned()),
+            ("RoleSessionName", session.unwrap_or(SESSION_NAME).to_owned()),
+        ];
+        parameters.extend(get("external_id").map(|id| ("ExternalId", id.to_owned())));
+        Ok(Some(Self::Role { parameters, base: Box::new(base) }))
     }
 
     fn of_container(settings: &Settings) -> Result<Option<Self>, String> {
@@ -285,120 +250,126 @@ impl Source {
         Ok(Some(Self::Instance(parse_url(url, ENDPOINT)?)))
     }
 
-    fn fetch(&self, settings: &Settings, runtime: &Runtime) -> Result<AccessKey, String> {
-        let key = match self {
-            Self::Keys(key) => key.clone(),
-            Self::Role { arn, session, external_id, proof } => {
-                let mut form =
-                    vec![("RoleArn", &**arn), ("RoleSessionName", session.as_deref().unwrap_or("kritactl"))];
-                form.extend(external_id.as_deref().map(|id| ("ExternalId", id)));
-                assume_role(&form, proof, settings, runtime)?
+    async fn fetch(&self, settings: &Settings) -> Result<Credential, String> {
+        let context = settings.context.clone();
+        match self {
+            Self::Keys(keys) => Ok(keys.clone()),
+            Self::WebIdentity(provider) => {
+                let (url, _) = settings.endpoint("sts", &settings.region()?)?;
+                let context = context.with_http_send(Http::new(&url, settings)?);
+                ask(provider.clone().with_sts_endpoint(url), context).await
             }
-            Self::Process(line) => run_process(line)?,
-            Self::Container(url) => ask_container(url, settings, runtime)?,
-            Self::Instance(url) => ask_instance(url, settings, runtime)?,
-        };
-        // The signer puts these into headers, and panics on other characters.
-        let is_printable = |text: &String| text.chars().all(|c| c.is_ascii_graphic());
-        match is_printable(&key.access_key_id) && key.session_token.iter().all(is_printable) {
-            true => Ok(key),
-            false => Err("the access key ID and the session token must be ASCII without spaces".to_owned()),
+            Self::Role { parameters, base } => {
+                assume_role(parameters, &for_signing(Box::pin(base.fetch(settings)).await?)?, settings).await
+            }
+            Self::Process(line) => {
+                ask(
+                    ProcessCredentialProvider::new().with_command(line),
+                    context.with_command_execute(Processes),
+                )
+                .await
+            }
+            Self::Container(url) => {
+                let provider = ECSCredentialProvider::new().with_endpoint(url.as_str());
+                ask(provider, context.with_http_send(Http::for_metadata(url, settings)?)).await
+            }
+            Self::Instance(url) => {
+                let provider =
+                    IMDSv2CredentialProvider::new().with_endpoint(url.as_str().trim_end_matches('/'));
+                ask(provider, context.with_http_send(Http::for_metadata(url, settings)?)).await
+            }
         }
     }
 }
 
-fn assume_role(
-    form: &[(&str, &str)],
-    proof: &Proof,
+async fn ask(
+    provider: impl ProvideCredential<Credential = Credential>,
+    context: Context,
+) -> Result<Credential, String> {
+    // The other causes come from parsers, whose messages could quote a secret.
+    let reason =
+        |error: Error| causes(&error).filter(|it| it.is::<Error>()).last().unwrap_or(&error).to_string();
+    provider.provide_credential(&context).await.map_err(reason)?.ok_or_else(|| "it has none".to_owned())
+}
+
+async fn assume_role(
+    parameters: &[(&str, String)],
+    base: &AwsCredential,
     settings: &Settings,
-    runtime: &Runtime,
-) -> Result<AccessKey, String> {
+) -> Result<Credential, String> {
     let region = settings.region()?;
     let (url, _) = settings.endpoint("sts", &region)?;
-    let request_with = |more: &[(&str, &str)]| {
-        // A form is encoded like a query.
-        let mut encoder = url.clone();
-        encoder
-            .query_pairs_mut()
-            .clear()
-            .append_pair("Version", "2011-06-15")
-            .extend_pairs(more.iter().chain(form));
-        let mut request = request(Method::POST, &url, encoder.query().unwrap_or_default().to_owned().into())?;
-        request
-            .headers_mut()
-            .insert("content-type", HeaderValue::from_static("application/x-www-form-urlencoded"));
-        Ok::<_, String>(request)
+    // A form is encoded like a query.
+    let mut form = url.clone();
+    form.set_query(Some("Action=AssumeRole&Version=2011-06-15"));
+    form.query_pairs_mut().extend_pairs(parameters);
+    let body = HttpRequestBody::from(form.query().unwrap_or_default().to_owned());
+    let request =
+        http::Request::post(url.as_str()).header("content-type", "application/x-www-form-urlencoded");
+    let mut request = request.body(body).map_err(|error| error.to_string())?;
+    AwsAuthorizer::new(base, "sts", &region)
+        .try_authorize(&mut request, None)
+        .map_err(|error| error.to_string())?;
+    let response = Http::new(&url, settings)?.send(request).await.map_err(|fault| fault.to_string())?;
+    let body = response.into_body().bytes().await.map_err(|error| error.to_string())?;
+    let xml = String::from_utf8_lossy(&body);
+    let [Some(id), Some(secret), token, expiration] =
+        ["AccessKeyId", "SecretAccessKey", "SessionToken", "Expiration"].map(|name| element(&xml, name))
+    else {
+        return Err("the response of STS has no credentials".to_owned());
     };
-    let request = match proof {
-        Proof::WebIdentity(file) => request_with(&[
-            ("Action", "AssumeRoleWithWebIdentity"),
-            ("WebIdentityToken", &read_token(file)?),
-        ])?,
-        Proof::Credentials(source) => {
-            let mut request = request_with(&[("Action", "AssumeRole")])?;
-            let credential = source.fetch(settings, runtime)?.into();
-            let signed = AwsAuthorizer::new(&credential, "sts", &region).try_authorize(&mut request, None);
-            signed.map(|()| request).map_err(|error| error.to_string())?
-        }
-    };
-    let xml = response_to(request, &Http::new(&url, settings)?, runtime)?;
-    let [id, secret, token, expiration] =
-        ["AccessKeyId", "SecretAccessKey", "SessionToken", "Expiration"].map(|name| element(&xml, name));
-    let key = AccessKey::of_parts(id, secret, token)?.ok_or("the response of STS has no credentials")?;
-    Ok(AccessKey { expiration: expiration.map(str::to_owned), ..key })
+    Ok(Credential {
+        expires_in: expiration.and_then(|time| time.parse().ok()),
+        ..credential(id, secret, token)
+    })
 }
 
-fn run_process(line: &str) -> Result<AccessKey, String> {
-    let words = shlex::split(line).unwrap_or_default();
-    let (program, arguments) = words.split_first().ok_or("its credential_process must be a command line")?;
-    let output = Command::new(program).args(arguments).stderr(Stdio::inherit()).output();
-    match output.map_err(|error| format!("cannot run {program}: {error}"))? {
-        output if output.status.success() => AccessKey::of_json(&output.stdout),
-        output => Err(format!("{program} ended with {}", output.status)),
+fn credential(id: &str, secret: &str, token: Option<&str>) -> Credential {
+    let session_token = token.map(str::to_owned);
+    Credential {
+        access_key_id: id.to_owned(),
+        secret_access_key: secret.to_owned(),
+        session_token,
+        expires_in: None,
     }
 }
 
-fn ask_container(url: &Url, settings: &Settings, runtime: &Runtime) -> Result<AccessKey, String> {
-    let mut request = request(Method::GET, url, HttpRequestBody::empty())?;
-    let file = settings.variable("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE");
-    let from_file = file.map(|file| read_token(&settings.path(file))).transpose()?;
-    if let Some(token) = from_file.as_deref().or(settings.variable("AWS_CONTAINER_AUTHORIZATION_TOKEN")) {
-        let token =
-            HeaderValue::from_str(token).map_err(|_| "its authorization token must be one line of text")?;
-        request.headers_mut().insert("authorization", token);
+fn for_signing(found: Credential) -> Result<AwsCredential, String> {
+    let token = found.session_token.filter(|token| !token.is_empty());
+    // The signer puts these into headers, and panics on other characters.
+    if !token.iter().chain([&found.access_key_id]).all(|text| text.chars().all(|c| c.is_ascii_graphic())) {
+        return Err("the AWS access key ID and the session token must be ASCII without spaces".to_owned());
     }
-    AccessKey::of_json(response_to(request, &Http::for_metadata(url, settings)?, runtime)?.as_bytes())
+    Ok(AwsCredential { key_id: found.access_key_id, secret_key: found.secret_access_key, token })
 }
 
-fn ask_instance(url: &Url, settings: &Settings, runtime: &Runtime) -> Result<AccessKey, String> {
-    // `object_store` offers its client of the metadata service only as part of a bucket's client.
-    let store = AmazonS3Builder::new()
-        .with_bucket_name("unused")
-        .with_metadata_endpoint(url.as_str().trim_end_matches('/'))
-        .with_http_connector(Http::for_metadata(url, settings)?)
-        .with_retry(no_retries())
-        .build();
-    let found = store.and_then(|store| runtime.block_on(store.credentials().get_credential()));
-    let found = found.map_err(|error| root_cause(&error))?;
-    Ok(AccessKey::new(&found.key_id, &found.secret_key, found.token.as_deref()))
+impl HttpSend for Http {
+    async fn http_send(&self, request: http::Request<Bytes>) -> Result<http::Response<Bytes>, Error> {
+        let response = self.send(request.map(HttpRequestBody::from)).await;
+        let (head, body) = response.map_err(|fault| Error::unexpected(fault.to_string()))?.into_parts();
+        let body = body.bytes().await.map_err(|error| Error::unexpected(error.to_string()))?;
+        Ok(http::Response::from_parts(head, body))
+    }
 }
 
-fn request(method: Method, url: &Url, body: HttpRequestBody) -> Result<HttpRequest, String> {
-    let mut request = HttpRequest::new(body);
-    *request.method_mut() = method;
-    *request.uri_mut() = url.as_str().parse().map_err(|_| format!("{url} is no valid URL"))?;
-    Ok(request)
-}
+/// Runs a `credential_process`, which may prompt the user on stderr.
+#[derive(Debug)]
+struct Processes;
 
-fn response_to(request: HttpRequest, http: &Http, runtime: &Runtime) -> Result<String, String> {
-    let response = runtime.block_on(http.send(request)).map_err(|fault| fault.to_string())?;
-    let body = runtime.block_on(response.into_body().bytes()).map_err(|error| error.to_string())?;
-    Ok(String::from_utf8_lossy(&body).into_owned())
-}
-
-fn read_token(file: &std::path::Path) -> Result<String, String> {
-    let text = read_text(file).map_err(|error| format!("cannot read {}: {error}", file.display()))?;
-    Ok(text.trim().to_owned())
+impl CommandExecute for Processes {
+    async fn command_execute<'a>(
+        &'a self,
+        program: &'a str,
+        arguments: &'a [&'a str],
+    ) -> Result<CommandOutput, Error> {
+        let output = Command::new(program).args(arguments).stderr(Stdio::inherit()).output();
+        let output = output.map_err(|error| Error::unexpected(format!("cannot run {program}: {error}")))?;
+        Ok(CommandOutput {
+            status: output.status.code().unwrap_or(-1),
+            stdout: output.stdout,
+            stderr: Vec::new(),
+        })
+    }
 }
 
 #[cfg(test)]
@@ -411,8 +382,8 @@ mod tests {
     /// Returns the description of the chosen source, or the error. Nothing is contacted.
     fn chosen(config: &str, variables: &[(&str, &str)]) -> String {
         let variables = [variables, &[("AWS_EC2_METADATA_DISABLED", "true")]].concat();
-        Source::choose(&settings(config, "", &variables).unwrap())
-            .map_or_else(|error| error, |(_, origin)| origin)
+        let (settings, _home) = settings(config, "", &variables).unwrap();
+        Source::choose(&settings).map_or_else(|error| error, |(_, origin)| origin)
     }
 
     #[test]
@@ -433,7 +404,7 @@ mod tests {
 
     #[test]
     fn incomplete_settings_are_errors_and_not_skipped() {
-        assert!(chosen(KEYS, &[("AWS_ACCESS_KEY_ID", "id")]).contains("its secret access key is not"));
+        assert!(chosen(KEYS, &[("AWS_ACCESS_KEY_ID", "id")]).contains("must both be set"));
         assert!(chosen("[default]\nsso_session = work\n", &[]).contains("export-credentials"));
         let cycle = "[default]\nrole_arn = a\nsource_profile = b\n\
                      [profile b]\nrole_arn = b\nsource_profile = default\n";

@@ -1,24 +1,43 @@
 //! The AWS settings: environment variables, which take precedence, and a profile in the shared `config` and
-//! `credentials` files. An empty variable counts as unset.
+//! `credentials` files. `reqsign` parses the files. An empty variable counts as unset.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use futures_util::FutureExt as _;
+use reqsign_aws_core::{Profile, SharedConfig};
+use reqsign_core::{Context, FileRead, StaticEnv};
 use reqwest::Url;
 
 use krita_proto::ordering::CollectTree as _;
 
 use super::super::read_text;
 
-/// The settings of one section. A nested setting has a name such as `s3.endpoint_url`.
-pub(super) type Section = BTreeMap<String, String>;
+const CONFIG_FILE: (&str, &str) = ("AWS_CONFIG_FILE", "~/.aws/config");
+const CREDENTIALS_FILE: (&str, &str) = ("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials");
+
+/// A selected profile has at least one of these settings. `reqsign` returns a missing profile as an empty one.
+const USUAL_SETTINGS: &str = "aws_access_key_id credential_process role_arn sso_session sso_start_url login_session \
+                              region endpoint_url services s3 ca_bundle output";
 
 #[derive(Clone)]
 pub(super) struct Settings {
     variables: BTreeMap<String, String>,
-    /// The sections of both files, named as in the `config` file, such as `profile default`.
-    sections: BTreeMap<String, Section>,
+    /// The selected profile.
+    profile: Profile,
+    /// The variables and the files, for `reqsign`.
+    pub(super) context: Context,
+}
+
+#[derive(Debug)]
+struct Files;
+
+impl FileRead for Files {
+    async fn file_read(&self, path: &str) -> reqsign_core::Result<Vec<u8>> {
+        let unreadable = |error| reqsign_core::Error::config_invalid(format!("cannot read {path}: {error}"));
+        read_text(Path::new(path)).map(String::into_bytes).map_err(unreadable)
+    }
 }
 
 impl Settings {
@@ -34,26 +53,29 @@ impl Settings {
     /// Reads the files that these variables name.
     pub(super) fn load(variables: impl IntoIterator<Item = (String, String)>) -> Result<Self, String> {
         let trimmed = variables.into_iter().map(|(name, value)| (name, value.trim().to_owned()));
-        let variables = trimmed.filter(|(_, value)| !value.is_empty()).collect_tree();
-        let mut settings = Self { variables, sections: BTreeMap::new() };
-        for (variable, default) in
-            [("AWS_CONFIG_FILE", "~/.aws/config"), ("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials")]
-        {
+        let variables: BTreeMap<_, _> = trimmed.filter(|(_, value)| !value.is_empty()).collect_tree();
+        let home_dir = variables.get("HOME").map(PathBuf::from);
+        let environment = StaticEnv { home_dir, envs: variables.clone().into_iter().collect() };
+        let context = Context::new().with_env(environment).with_file_read(Files);
+        let name = variables.get("AWS_PROFILE").or(variables.get("AWS_DEFAULT_PROFILE"));
+        let name = name.map_or("default", String::as_str).to_owned();
+        let profile = load_section(&SharedConfig::new().with_profile(&name), &context)?;
+        let settings = Self { variables, profile, context };
+        // `reqsign` skips a file that it cannot read, which could select another server or identity.
+        for (variable, default) in [CONFIG_FILE, CREDENTIALS_FILE] {
             let path = settings.path(settings.variable(variable).unwrap_or(default));
             match read_text(&path) {
-                Ok(text) => settings.add_file(&text),
+                Ok(_) => {}
                 Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {}
                 // A sandboxed service cannot enter its home directory.
                 Err(_) if settings.variable(variable).is_none() && !path.exists() => {}
                 Err(error) => return Err(format!("cannot read {}: {error}", path.display())),
             }
         }
-        match settings.explicit_profile() {
-            Some(name) if name != "default" && settings.profile(name).is_none() => {
-                Err(format!("the AWS profile {name} is in neither the config nor the credentials file"))
-            }
-            Some(_) | None => Ok(settings),
+        if name != "default" && USUAL_SETTINGS.split(' ').all(|it| settings.profile.get(it).is_none()) {
+            return Err(format!("the AWS profile {name} is in neither the config nor the credentials file"));
         }
+        Ok(settings)
     }
 
     /// Reads the files again.
@@ -61,51 +83,21 @@ impl Settings {
         Self::load(self.variables.clone())
     }
 
-    fn add_file(&mut self, text: &str) {
-        let (mut section, mut parent) = (String::new(), None::<String>);
-        for line in text.lines() {
-            let (is_indented, line) = (line.starts_with([' ', '\t']), line.trim());
-            if let Some((header, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-                let words: Vec<&str> = header.split_whitespace().map(|word| word.trim_matches('"')).collect();
-                let has_kind = words.len() > 1 && ["profile", "services", "sso-session"].contains(&words[0]);
-                section = format!("{}{}", if has_kind { "" } else { "profile " }, words.join(" "));
-                parent = None;
-                self.sections.entry(section.clone()).or_default();
-            } else if let Some((name, value)) = line.split_once('=').filter(|_| !line.starts_with(['#', ';']))
-            {
-                let name = name.trim().to_ascii_lowercase();
-                let comment = [" #", " ;", "\t#", "\t;"].iter().filter_map(|start| value.find(start)).min();
-                let value = value[..comment.unwrap_or(value.len())].trim();
-                parent = parent.filter(|_| is_indented);
-                let name = parent.as_ref().map_or(name.clone(), |parent| format!("{parent}.{name}"));
-                if !value.is_empty() {
-                    self.sections.entry(section.clone()).or_default().insert(name, value.to_owned());
-                } else if !is_indented {
-                    parent = Some(name);
-                }
-            }
-        }
-    }
-
     pub(super) fn variable(&self, name: &str) -> Option<&str> {
         self.variables.get(name).map(String::as_str)
     }
 
-    fn explicit_profile(&self) -> Option<&str> {
-        self.variable("AWS_PROFILE").or(self.variable("AWS_DEFAULT_PROFILE"))
-    }
-
     pub(super) fn profile_name(&self) -> &str {
-        self.explicit_profile().unwrap_or("default")
+        self.profile.name()
     }
 
-    pub(super) fn profile(&self, name: &str) -> Option<&Section> {
-        self.sections.get(&format!("profile {name}"))
+    pub(super) fn profile(&self, name: &str) -> Result<Profile, String> {
+        load_section(&SharedConfig::new().with_profile(name), &self.context)
     }
 
     /// A setting of the selected profile.
     pub(super) fn of_profile(&self, name: &str) -> Option<&str> {
-        self.profile(self.profile_name())?.get(name).map(String::as_str)
+        setting(&self.profile, name)
     }
 
     /// A variable, or else a setting of the selected profile.
@@ -165,12 +157,19 @@ impl Settings {
     /// Returns the URL of a service, `s3` or `sts`, and whether that is Amazon's own.
     pub(super) fn endpoint(&self, service: &str, region: &str) -> Result<(Url, bool), String> {
         let nested = format!("{service}.endpoint_url");
-        let services =
-            self.of_profile("services").and_then(|name| self.sections.get(&format!("services {name}")));
+        // `reqsign` returns only profiles. It looks one up in a credentials file by the section's full name.
+        let config_file = self.variable(CONFIG_FILE.0).unwrap_or(CONFIG_FILE.1);
+        let section = |name| {
+            SharedConfig::new().with_credentials_file(config_file).with_profile(format!("services {name}"))
+        };
+        let services = self
+            .of_profile("services")
+            .map(|name| load_section(&section(name), &self.context))
+            .transpose()?;
         let configured = self
             .variable(&format!("AWS_ENDPOINT_URL_{}", service.to_ascii_uppercase()))
             .or(self.variable("AWS_ENDPOINT_URL"))
-            .or(services.and_then(|services| services.get(&nested)).map(String::as_str))
+            .or(services.as_ref().and_then(|services| setting(services, &nested)))
             .or(self.of_profile(&nested))
             .or(self.of_profile("endpoint_url"));
         let country = if region.starts_with("cn-") { ".cn" } else { "" };
@@ -179,6 +178,22 @@ impl Settings {
         let is_amazon = url.as_str().trim_end_matches('/') == amazon;
         Ok((url, is_amazon))
     }
+}
+
+fn load_section(config: &SharedConfig, context: &Context) -> Result<Profile, String> {
+    config.load(context).now_or_never().expect("`Files` never waits").map_err(|error| error.to_string())
+}
+
+/// A setting that is not empty. A nested setting has a name such as `s3.endpoint_url`.
+pub(super) fn setting<'p>(profile: &'p Profile, name: &str) -> Option<&'p str> {
+    let value = match name.split_once('.') {
+        None => profile.get(name)?,
+        Some((parent, child)) => {
+            let mut nested = profile.get(parent)?.lines().filter_map(|line| line.split_once('='));
+            nested.rfind(|(name, _)| name.trim() == child)?.1.trim()
+        }
+    };
+    (!value.is_empty()).then_some(value)
 }
 
 /// Parses the URL of a server. `name` names the setting in the error.
@@ -197,18 +212,21 @@ pub(super) mod tests {
     use super::*;
     use crate::storage::tests::Scratch;
 
-    /// Loads settings from these files and variables alone.
+    /// Loads settings from these files and variables alone. The files last as long as the returned folder.
     pub(crate) fn settings(
         config: &str,
         credentials: &str,
         variables: &[(&str, &str)],
-    ) -> Result<Settings, String> {
+    ) -> Result<(Settings, Scratch), String> {
         let home = Scratch::new();
         std::fs::create_dir(home.join(".aws")).unwrap();
         home.file(".aws/config", config);
         home.file(".aws/credentials", credentials);
         let variables = variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-        Settings::load(variables.chain([("HOME".to_owned(), home.join("").display().to_string())]))
+        Ok((
+            Settings::load(variables.chain([("HOME".to_owned(), home.join("").display().to_string())]))?,
+            home,
+        ))
     }
 
     const CONFIG: &str = "\u{feff}[default]\r\nregion = eu-west-1 # Ireland\r\n\r\n\
@@ -218,7 +236,7 @@ pub(super) mod tests {
     #[test]
     fn variables_override_the_profile_unless_they_are_empty() {
         let place = |variables: &[(&str, &str)]| {
-            let settings = settings(CONFIG, "", variables)?;
+            let (settings, _home) = settings(CONFIG, "", variables)?;
             let region = settings.region()?;
             Ok::<_, String>(format!("{region} {}", settings.endpoint("s3", &region)?.0))
         };
@@ -235,7 +253,8 @@ pub(super) mod tests {
 
     #[test]
     fn credentials_file_overrides_the_config_file() {
-        let settings = settings(CONFIG, "[own]\nregion = later\n", &[("AWS_PROFILE", "own")]).unwrap();
+        let (settings, _home) =
+            settings(CONFIG, "[own]\nregion = later\n", &[("AWS_PROFILE", "own")]).unwrap();
         assert_eq!(settings.region().unwrap(), "later");
         assert_eq!(settings.of_profile("s3.addressing_style"), Some("virtual"));
     }

@@ -17,14 +17,14 @@ fn list(world: &World, location: &str, variables: &[(&str, &str)]) -> CommandRes
 }
 
 fn credentials_json(id: &str) -> String {
-    let rest = r#""Token": "", "Expiration": "2999-01-01T00:00:00Z""#;
+    let rest = r#""Version": 1, "Code": "Success", "Token": "", "Expiration": "2999-01-01T00:00:00Z""#;
     format!(r#"{{"AccessKeyId": "{id}", "SecretAccessKey": "{SECRET_ACCESS_KEY}", {rest}}}"#)
 }
 
 pub(super) fn come_from_profiles_and_roles(world: &World) {
     let (location, mock) = (world.location("credentials"), world.proxy.endpoint());
     let config = format!(
-        "[profile keys]\nendpoint_url = {}\n[profile process]\ncredential_process = cat 'the key.json'\n\
+        "[profile keys]\nendpoint_url = {}\n[profile process]\ncredential_process = cat \"the key.json\"\n\
          [profile role]\nrole_arn = arn:aws:iam::123456789012:role/backup\nsource_profile = keys\n",
         world.server.endpoint()
     );
@@ -44,8 +44,10 @@ pub(super) fn come_from_profiles_and_roles(world: &World) {
             Some("backup") if has_session == "session" => json.clone(),
             None if request.is("PUT", "/latest/api/token") => "session".to_owned(),
             None if request.is("GET", "/pod") && request.header("authorization") == "a+b" => json.clone(),
-            None if form.contains("&WebIdentityToken=a%2Bb&RoleArn=web") => format!(
-                "<AccessKeyId>{ACCESS_KEY_ID}</AccessKeyId><SecretAccessKey>{SECRET_ACCESS_KEY}</SecretAccessKey>"
+            None if form.contains("&RoleArn=web&WebIdentityToken=a%2Bb&") => format!(
+                "<Response><AssumeRoleWithWebIdentityResult><Credentials><AccessKeyId>{ACCESS_KEY_ID}</AccessKeyId>\
+                 <SecretAccessKey>{SECRET_ACCESS_KEY}</SecretAccessKey><Expiration>2999-01-01T00:00:00Z</Expiration>\
+                 </Credentials></AssumeRoleWithWebIdentityResult></Response>"
             ),
             Some(_) | None => return Fault::None,
         };
