@@ -12,7 +12,7 @@ use krita_tests::source::{assert_none, root};
 /// The crates that are not checked. Each has no dependencies, has no Rust tests, or consists only of dependencies.
 const EXCEPTED: [&str; 4] = ["krita-raft", "krita-console", "krita-python", "krita-features"];
 
-/// The packages with programs, which are also built without their development dependencies.
+/// The packages with programs, which are also built for tests without their development dependencies.
 const PROGRAMS: [&str; 3] = ["krita", "krita-bench", "krita-init"];
 
 /// Returns the enabled feature sets of each package version. A package can have two: one for the target, and one for
@@ -36,10 +36,11 @@ fn each_crate_uses_the_same_dependency_features_as_the_workspace() {
     let all = features(&["--workspace"]);
     let members = all.keys().filter_map(|package| package.split_once(' ')).map(|(name, _)| name);
     let members = members.filter(|name| name.starts_with("krita-") && !EXCEPTED.contains(name));
-    let tested = members.map(|member| [member, "--edges=normal,build,dev"]);
+    let tested = members.map(|member| (member, &["--edges=normal,build,dev"][..]));
+    let built = PROGRAMS.map(|program| (program, &["--edges=no-dev", "--features=krita-features/tests"][..]));
     let mut findings = BTreeSet::new();
-    for [member, edges] in tested.chain(PROGRAMS.map(|program| [program, "--edges=no-dev"])) {
-        for (package, wanted) in features(&["--package", member, edges]) {
+    for (member, options) in tested.chain(built) {
+        for (package, wanted) in features(&[&["--package", member], options].concat()) {
             for features in wanted.difference(&all[&package]) {
                 findings.insert(format!(
                     "{package} has only [{features}] when {member} is built by itself: give it in \
@@ -50,4 +51,18 @@ fn each_crate_uses_the_same_dependency_features_as_the_workspace() {
         }
     }
     assert_none(&findings.into_iter().collect::<Vec<_>>());
+}
+
+#[test]
+fn release_builds_contain_no_test_utilities() {
+    // What `cargo build --release` selects, and what the packages and the wheel do.
+    for packages in [&[][..], &["--package=krita", "--package=krita-python", "--package=krita-client"]] {
+        let built = features(&[&["--edges=no-dev"], packages].concat());
+        assert!(built.keys().any(|package| package.starts_with("tokio v")));
+        let for_tests =
+            built.into_iter().filter(|(_, sets)| sets.iter().any(|set| set.contains("test-util")));
+        assert_none(&Vec::from_iter(
+            for_tests.map(|(package, _)| format!("{package} has test-util in a release")),
+        ));
+    }
 }
