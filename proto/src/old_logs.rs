@@ -74,6 +74,8 @@ pub const ERASURE: u32 = 22;
 pub const COPIED_ENTRIES: u32 = 23;
 /// With `balance_cores`, a node with one core adds one shard to the cluster, and not two.
 pub const SHARD_PER_CORE: u32 = 23;
+/// Shard 0 records the ids of changes, and applies each at most once.
+pub const CHANGE_IDS: u32 = 23;
 /// The settings `require_encryption` and `require_audit`.
 pub const REQUIREMENTS: u32 = 23;
 /// An index per hash tag has no global entries and needs no claims. It need not be unique.

@@ -6,7 +6,7 @@
 use krita_node_base::failure::Failure;
 use krita_node_meta::change_ids::Standing;
 use krita_node_meta::{Command, MetaState};
-use krita_proto::feature::Feature;
+use krita_proto::old_logs;
 use krita_proto::v1;
 
 use crate::cluster::host::MetaGroup;
@@ -24,7 +24,8 @@ pub(super) enum Attempt {
 
 /// Looks up a change's id. The state may be stale: a command with a record is checked again when it is applied.
 pub(super) fn recall(state: &MetaState, id: Option<v1::ChangeId>, now_ms: u64) -> Result<Attempt, Failure> {
-    let Some(id) = id.filter(|_| state.feature >= Feature::ChangeIds.version()) else {
+    // A cluster that waits for its upgrade can retire a node, and its older members cannot store the id.
+    let Some(id) = id.filter(|_| state.feature >= old_logs::CHANGE_IDS) else {
         return Ok(Attempt::First(None));
     };
     // After the clocks have been set back, all remembered ids may be further ahead than a new one may otherwise be.

@@ -15,7 +15,6 @@ use krita_node_replica::context::bundler::{Links, Response};
 use krita_node_replica::context::fan_out::{Destination, Topology};
 use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_node_replica::peers::{Peers, relay};
-use krita_proto::feature::Feature;
 use krita_proto::frame::{FrameKind, RequestMessage};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -64,9 +63,7 @@ impl ShardCores {
         local: fn(Box<Q>) -> NodeRequest,
         limit: Duration,
     ) -> Result<Q::Reply, Failure> {
-        let has_bundles = self.meta.feature() >= Feature::NodeFanOut.version();
-        let remote =
-            self.peers.core_of_shard(to.node, to.shard).filter(|_| has_bundles && !self.is_local(to.node));
+        let remote = self.peers.core_of_shard(to.node, to.shard).filter(|_| !self.is_local(to.node));
         let Some(core) = remote else { return self.request_alone(to, request, local, limit).await };
         let response = self.core()?.bundler.send(to, Q::KIND, relay::encode(core, &request).into(), limit);
         let reply = response.await.and_then(|frame| match frame.kind {

@@ -22,7 +22,6 @@ use krita_node_replica::context::leader_handle::LeaderTerm;
 use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_replica::replica::source::Counters;
 use krita_node_replica::replica::views::Views;
-use krita_proto::feature::Feature;
 use krita_proto::v1;
 use krita_runtime::{CoreId, Instant, Runtime, TaskClass};
 
@@ -99,9 +98,6 @@ impl Eraser {
     ) -> Result<v1::ErasureStatus, Failure> {
         if !self.replicas.is_serving() {
             return Err(self.replicas.not_serving());
-        }
-        if self.meta.feature() < Feature::Erasure.version() {
-            return Err(Failure::needs_upgrade("erasures"));
         }
         let mut total = v1::ErasureStatus { started: true, ..Default::default() };
         for id in (0..self.cores).map(CoreId) {

@@ -14,7 +14,6 @@ use krita_node_machine::indexes::{IndexId, Phase, ShardIndex};
 use krita_node_machine::ownership::Ownership;
 use krita_node_machine::unique::Verification;
 use krita_node_replica::replica::Replica;
-use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::Instant;
@@ -38,9 +37,6 @@ impl Indexer {
         deadline: Instant,
         responder: Responder,
     ) {
-        if self.meta.feature() < Feature::Queries.version() {
-            return responder.fail(&Failure::needs_upgrade("indexes"));
-        }
         match request {
             IndexRequest::Progress => responder.result(self.progress(shard, deadline).await),
             IndexRequest::Verify { name, start } => {

@@ -1,6 +1,6 @@
 //! Serves the pages of queries on the client's core. A page is built in rounds, and usually needs only one. Each round
-//! sends one `QueryNode` to every node from which [`Merge`] needs more keys. Until all nodes support that, it sends one
-//! `QueryShards` to every such core. If the page has only one shard, on this core, its first round reads it directly.
+//! sends one `QueryNode` to every node from which [`Merge`] needs more keys. If the page has only one shard, on this
+//! core, its first round reads it directly.
 //!
 //! A shard that fails is retried without the others, on another node if that may help. If the ring has changed by then,
 //! the page starts again with the new ring, so no key is counted twice or missed.
@@ -26,7 +26,6 @@ use krita_node_replica::context::fan_out::{self, Destination, LeaderCache, RETRY
 use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_node_replica::replica::reads::snapshot_ended;
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_proto::sharding::{ShardNumber, ShardRing};
@@ -39,7 +38,7 @@ use crate::query::explain::Reports;
 use crate::query::merge::{Level, Merge, Round};
 use crate::query::node_reader::PARTS_MAX;
 use crate::query::plan::{self, Part};
-use crate::query::rounds::{Host, Reads, ShardPart, failure_of_request, timeout_ms};
+use crate::query::rounds::{Host, Reads, failure_of_request, timeout_ms};
 use crate::query::service::Prepared;
 use crate::query::shapes::{Length, SHORT_EXAMINED_MAX, SHORT_TIME_MAX, Shapes};
 
@@ -67,15 +66,14 @@ struct Page<'a, H> {
     stages: &'a StageRecorder,
     on_failed_round: &'a dyn Fn(),
     node_number: u32,
-    level: Level,
     /// The parts of the page's plan.
     parts: Vec<Part>,
     /// The sources of the merge, which numbers them from 1. Each part belongs to exactly one.
     sources: Vec<Source>,
     /// The ID of the most promising index; 0 if there is none.
     index_id: u64,
-    /// The indexes among which the shards choose, once all nodes can do that.
-    plan: Option<v1::QueryPlan>,
+    /// The indexes among which the shards choose.
+    plan: v1::QueryPlan,
     candidates: &'a [Candidate<'a>],
     times: Times,
     /// The shards that have failed in this page.
@@ -87,7 +85,7 @@ struct Page<'a, H> {
     reports: Reports,
 }
 
-/// Parts that are read as one stream. At [`Level::Shards`], that is a single part.
+/// Parts that are read as one stream.
 struct Source {
     node: u32,
     /// The consistency level to request. It is never `Available`.
@@ -151,9 +149,7 @@ impl<H: Host> Coordinator<H> {
     ) -> Result<v1::QueryReply, Failure> {
         stages.enter("plan");
         let cluster = self.replicas.cluster().ok_or_else(|| self.replicas.not_serving())?;
-        let state = self.meta.state().clone().filter(|state| state.feature().0 >= Feature::Queries.version());
-        let state = state.ok_or_else(|| Failure::needs_upgrade("queries"))?;
-        request.check_features(state.feature().0)?;
+        let state = self.meta.state().clone().ok_or_else(|| self.replicas.not_serving())?;
         let parts = match &request.snapshot {
             None => plan::of_ring(&self.host.ring(), &request.query.range),
             Some(snapshot) => {
@@ -161,16 +157,16 @@ impl<H: Host> Coordinator<H> {
             }
         };
         let (_slot, times) = (self.check_memory(request)?, self.times(request, timeout));
-        let (feature, placement) = (state.feature().0, self.host.ring().placement());
+        let placement = self.host.ring().placement();
         // A hidden index with text terms has just been replaced. It still serves older cursors and snapshots.
         let replaced = state.indexes().hidden().iter().filter(|index| index.definition.has_text_terms());
         let current;
-        let plans = match request.plans(state.indexes().all().iter().chain(replaced), feature, placement) {
+        let plans = match request.plans(state.indexes().all().iter().chain(replaced), placement) {
             Ok(plans) => plans,
             // The client does not retry this error, so confirm it with current metadata instead of a copy that may lag.
             Err(_) => {
                 current = self.host.current_indexes(timeout / 2).await?;
-                request.plans(&current, feature, placement)?
+                request.plans(&current, placement)?
             }
         };
         let mut result = Err(Failure::deadline());
@@ -181,11 +177,10 @@ impl<H: Host> Coordinator<H> {
                 stages,
                 on_failed_round,
                 node_number: cluster.node_number,
-                level: if feature >= Feature::NodeFanOut.version() { Level::Nodes } else { Level::Shards },
                 parts: parts.clone(),
                 sources: Vec::new(),
                 index_id: plan.candidates.first().map_or(0, |candidate| candidate.read.id.0),
-                plan: (feature >= Feature::ShardPlanning.version()).then(|| plan.to_wire()),
+                plan: plan.to_wire(),
                 candidates: &plan.candidates,
                 times,
                 failures: BTreeMap::new(),
@@ -305,7 +300,7 @@ impl<H: Host> Page<'_, H> {
         self.sources = self.sources_of(0..self.parts.len());
         let ClientQuery { query, items_max, start, .. } = self.request;
         let shard_counts = self.sources.iter().map(|source| source.parts.len());
-        Merge::new(query.direction, query.output, *items_max, start.clone(), self.level, shard_counts)
+        Merge::new(query.direction, query.output, *items_max, start.clone(), Level::Nodes, shard_counts)
             .for_query(query)
     }
 
@@ -316,13 +311,9 @@ impl<H: Host> Page<'_, H> {
             let part = &self.parts[index];
             routed.entry((self.node_of(part), self.consistency(part.shard))).or_default().push(index);
         }
-        let parts_max = match self.level {
-            Level::Shards => 1,
-            Level::Nodes => PARTS_MAX,
-        };
         let mut sources = Vec::new();
         for ((node, consistency), parts) in routed {
-            sources.extend(parts.chunks(parts_max).map(|parts| Source {
+            sources.extend(parts.chunks(PARTS_MAX).map(|parts| Source {
                 node,
                 consistency,
                 parts: parts.to_vec(),
@@ -360,16 +351,7 @@ impl<H: Host> Page<'_, H> {
         {
             return vec![response];
         }
-        match self.level {
-            Level::Nodes => {
-                join_all(asked.iter().map(|(number, after)| self.send_to_node(round, *number, after))).await
-            }
-            Level::Shards => {
-                let levels = [Consistency::Linearizable, Consistency::Any];
-                let requests = levels.map(|consistency| self.send_to_cores(round, consistency, &asked));
-                join_all(requests).await.into_iter().flatten().collect()
-            }
-        }
+        join_all(asked.iter().map(|(number, after)| self.send_to_node(round, *number, after))).await
     }
 
     async fn send_to_node(&self, round: &Round, number: u32, after: &Position) -> Response {
@@ -406,23 +388,6 @@ impl<H: Host> Page<'_, H> {
         };
         let reports = source.parts.iter().copied().zip(reply.reports).collect();
         Response { source: number, page: reply.page, failed, scanned, reports }
-    }
-
-    /// Reads those of the sources that need this consistency level. Each has one part.
-    async fn send_to_cores(
-        &self,
-        round: &Round,
-        consistency: Consistency,
-        asked: &[&(u32, Position)],
-    ) -> Vec<Response> {
-        let parts = asked.iter().filter_map(|(number, after)| {
-            let source = Some(self.source(*number)).filter(|source| source.consistency == consistency)?;
-            let position = self.position(source.parts[0], after);
-            Some(ShardPart { source: *number, node: source.node, position })
-        });
-        let reads = self.reads(round, consistency, self.request.for_shards.clone());
-        let results = reads.send(&self.coordinator.host, parts.collect()).await;
-        results.into_iter().map(|(number, result)| self.shard_response(number, result)).collect()
     }
 
     /// Reads a source without parsing, planning and merging again, if it is one shard of this core. Returns `None`
@@ -470,7 +435,7 @@ impl<H: Host> Page<'_, H> {
             round,
             query,
             index_id: self.index_id,
-            plan: self.plan.clone(),
+            plan: Some(self.plan.clone()),
             limit: left + self.times.grace,
         }
     }

@@ -1,5 +1,4 @@
-//! Sends one round of `QueryShards` to the cores that own some shards. [`super::node_reader`] does that within its
-//! node. The coordinator does it across the cluster while some nodes cannot merge their own shards.
+//! Sends one round of `QueryShards` to the cores that own some shards, for [`super::node_reader`].
 
 use std::rc::Rc;
 use std::sync::Arc;

@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use krita_node_api::context::MetaView;
 use krita_node_api::metrics::queues::Backlog;
 use krita_node_api::queue::invalid;
 use krita_node_api::queue::layout::{Area, Layout, REGISTRY};
@@ -19,7 +18,6 @@ use krita_node_machine::command::step::SHARDS_MAX;
 use krita_node_machine::versions::version_at;
 use krita_node_replica::context::{Handles, LogClock};
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::frame::RequestMessage;
 use krita_proto::keys::successor;
 use krita_proto::ordering::SortCold as _;
@@ -55,18 +53,12 @@ pub(super) type PartitionResult = Result<v1::QueuePartitionReply, Failure>;
 pub(crate) struct Administrator<Q> {
     runtime: Runtime,
     clock: Rc<LogClock>,
-    meta: Rc<MetaView>,
     requests: Q,
 }
 
 impl<Q: Requests> Administrator<Q> {
     pub(super) fn new(handles: &Handles<'_>, requests: Q) -> Self {
-        Self {
-            runtime: handles.runtime.clone(),
-            clock: handles.clock.clone(),
-            meta: handles.meta.clone(),
-            requests,
-        }
+        Self { runtime: handles.runtime.clone(), clock: handles.clock.clone(), requests }
     }
 
     /// Executes an authorized command within `timeout`, and responds.
@@ -87,9 +79,6 @@ impl<Q: Requests> Administrator<Q> {
             }
             QueueCommand::Change { queue, change, cursor } => {
                 responder.result(self.change(queue, change, cursor, deadline).await);
-            }
-            QueueCommand::Get { .. } | QueueCommand::Withdraw { .. } if !self.has_job_control() => {
-                responder.fail(&Failure::needs_upgrade("lookups of jobs and withdrawals of receives"));
             }
             QueueCommand::Get { queue, id } => responder.result(self.get(queue, id, deadline).await),
             QueueCommand::Withdraw { queue, receive_id } => {
@@ -322,8 +311,7 @@ impl<Q: Requests> Administrator<Q> {
             "" | START_CURSOR => self.next_versions(queue, deadline).await?,
             cursor => decode_bounds(queue, cursor).ok_or_else(invalid_cursor)?,
         };
-        // An earlier release would not understand the cursor.
-        let next_cursor = (!cursor.is_empty() && self.has_job_control()).then(|| encode_bounds(&bounds));
+        let next_cursor = (!cursor.is_empty()).then(|| encode_bounds(&bounds));
         if let Some(cursor) = next_cursor.clone().filter(|_| cursor == START_CURSOR) {
             return Ok(v1::ChangeQueueReply { more: true, cursor, ..Default::default() });
         }
@@ -408,10 +396,6 @@ impl<Q: Requests> Administrator<Q> {
             join_all((0..PARTITIONS).map(&with_members)).await.into_iter().flatten().collect();
         results.sort_cold_by(|(one, _), (other, _)| one.cmp(other));
         results
-    }
-
-    pub(super) fn has_job_control(&self) -> bool {
-        self.meta.feature() >= Feature::JobControl.version()
     }
 
     async fn send(&self, request: v1::QueuePartition, deadline: Instant) -> PartitionResult {

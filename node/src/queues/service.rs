@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_node_api::context::MetaView;
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::metrics::queues::{Backlog, JobEvent};
 use krita_node_api::queue::layout::{self, Area, Layout, REGISTRY, with_prefix};
@@ -25,7 +24,6 @@ use krita_node_replica::context::leader_handle::deposed;
 use krita_node_replica::context::{Handles, LeaderHandle, LogClock, ReplicaSet};
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::queues::KeyChange;
-use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::queue::{PARTITIONS, local_partition};
 use krita_proto::ring::HashRange;
@@ -63,7 +61,6 @@ pub(crate) struct QueueService<Q> {
     replicas: Rc<ReplicaSet>,
     leader: LeaderHandle,
     clock: Rc<LogClock>,
-    meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
     admission: Rc<Admission>,
     admin: Rc<Administrator<Q>>,
@@ -129,7 +126,6 @@ impl<Q: Requests> QueueService<Q> {
             replicas: handles.replicas.clone(),
             leader: LeaderHandle::new(handles),
             clock: handles.clock.clone(),
-            meta: handles.meta.clone(),
             metrics: handles.metrics.clone(),
             admission,
             admin,
@@ -141,7 +137,7 @@ impl<Q: Requests> QueueService<Q> {
 
     /// Follows changes of leadership and of hash ranges, and updates the metrics.
     pub(crate) fn tick(self: &Rc<Self>, now: Instant) {
-        if now < self.next_tick.get() || self.meta.feature() < Feature::Queues.version() {
+        if now < self.next_tick.get() {
             return;
         }
         self.next_tick.set(now + TICK_INTERVAL);
@@ -220,11 +216,6 @@ impl<Q: Requests> QueueService<Q> {
         request: v1::QueuePartition,
         deadline: Instant,
     ) -> Result<v1::QueuePartitionReply, Failure> {
-        if self.meta.feature() < Feature::Queues.version() {
-            return Err(Failure::not_ready(
-                "this node does not know yet that the cluster supports queues; retry",
-            ));
-        }
         let layout = Layout::new(&request.queue, request.partition);
         let action = request.action.expect("the request has been validated");
         // A send that was prepared before a purge's bound can commit below it, if its coordinator's versions lag.

@@ -462,7 +462,7 @@ impl<Q: Requests> Worker<Q> {
     fn until_sweep(&self, partition: &Partition<'_>, now_ms: u64) -> Option<Duration> {
         let jobs = v1::QueueCounts { in_flight: partition.claims.count() as u64, ..partition.counts };
         let due_ms = self.mailbox.alias_sweep.borrow().due_ms(jobs)?;
-        self.admin.has_job_control().then(|| Duration::from_millis(due_ms.saturating_sub(now_ms)))
+        Some(Duration::from_millis(due_ms.saturating_sub(now_ms)))
     }
 
     /// Serves one redrive or purge. Returns whether the partition must be loaded again.

@@ -13,7 +13,6 @@ use krita_node_base::failure::Failure;
 use krita_node_frontend::executor::decode_failure;
 use krita_node_replica::context::fan_out::{Destination, Topology as _};
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_runtime::TaskClass;
@@ -82,7 +81,7 @@ pub(super) fn dispatch(core: &Rc<Core>, request: ShardRequest, responder: Respon
 /// The node to try first. `None` if ordinary routing is at least as good.
 fn destination(core: &Core, request: &ShardRequest) -> Option<Destination> {
     let (cores, shard) = (&core.shard_cores, request.shard);
-    if core.meta.feature() < Feature::NodeFanOut.version() || !core.replicas.is_serving() {
+    if !core.replicas.is_serving() {
         return None;
     }
     if let Some(node) = request.view_holder() {

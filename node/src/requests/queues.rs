@@ -8,7 +8,6 @@ use krita_node_api::queue::require_hash_tags;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
-use krita_proto::feature::Feature;
 use krita_proto::v1;
 use krita_runtime::TaskClass;
 
@@ -35,8 +34,5 @@ pub(super) fn serve(core: &Core, request: Rc<QueueRequest>, timeout: Duration, r
 
 fn check_support(core: &Core) -> Result<(), Failure> {
     let cluster = core.replicas.cluster().ok_or_else(|| core.replicas.not_serving())?;
-    if core.meta.feature() < Feature::Queues.version() {
-        return Err(Failure::needs_upgrade("queues"));
-    }
     require_hash_tags(cluster.ring().placement())
 }

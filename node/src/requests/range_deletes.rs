@@ -4,12 +4,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use krita_node_api::range::delete::RangeDelete;
+use krita_node_api::range::delete::{RangeDelete, VersionBound};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::TransactionId;
 use krita_proto::events::format_time_ms;
-use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
@@ -17,20 +16,17 @@ use krita_runtime::{Instant, TaskClass};
 
 use crate::core::Core;
 use crate::transaction::{fan_out_step, step_message_for_part};
-use crate::writes::range_delete::{Requests, only_fixes_bound};
+use crate::writes::range_delete::Requests;
 
 /// Deletes one page in a task of its own. Once it has listed the page, it continues if the client disconnects.
 pub(super) fn serve(core: &Rc<Core>, request: Rc<RangeDelete>, timeout: Duration, responder: Responder) {
     if !core.replicas.is_serving() {
         return responder.fail(&core.replicas.not_serving());
     }
-    if core.meta.feature() < Feature::Queries.version() {
-        return responder.fail(&Failure::needs_upgrade("range deletes"));
-    }
     let owned = core.clone();
     core.runtime.spawn(TaskClass::Foreground, "delete-range", async move {
         let began_ms = owned.clock.now_ms();
-        let may_delete = !only_fixes_bound(&request, owned.meta.feature());
+        let may_delete = request.bound != VersionBound::Wanted;
         let result = owned.range_deleter.delete_page(&owned, &request, timeout, &responder.interest()).await;
         let deletion = may_delete.then(|| owned.range_deleter.events().of_page(&request, &result, began_ms));
         // The reply comes first, so that deletes do not depend on shard 0.
@@ -45,7 +41,7 @@ pub(super) fn serve(core: &Rc<Core>, request: Rc<RangeDelete>, timeout: Duration
 async fn record(core: &Core, deletion: v1::MetaRangeDeletion) {
     let change = Some(v1::cluster_change::Change::RangeDeleted(deletion.clone()));
     let change = v1::ClusterChange { change, timeout_ms: 0, id: None };
-    if core.meta.feature() < Feature::RangeDeleteEvents.version() || core.router.ask(&change).await.is_err() {
+    if core.router.ask(&change).await.is_err() {
         let v1::MetaRangeDeletion { caller, start, deleted, complete, before_ms, .. } = deletion;
         let (key, restore_at) = (start.escape_ascii(), format_time_ms(before_ms));
         tracing::info!(caller, %key, deleted, complete, %restore_at, "a range was deleted");

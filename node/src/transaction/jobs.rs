@@ -12,7 +12,6 @@ use krita_node_api::request::KeyOperation;
 use krita_node_api::request::transaction::Transaction;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1;
 
@@ -36,12 +35,11 @@ pub(super) async fn run_with_jobs<H: Host>(attempt: Attempt<'_, H>, failures: u3
         true => Some(Box::pin(resolve(&attempt, &leased)).await?),
         false => None,
     };
-    let placed = (host.feature() >= Feature::PlacedJobs.version()).then(|| {
+    let placed =
         transaction.place_sends(resolved.as_ref().unwrap_or(&transaction.operations), |fixed, jobs| {
             host.job_destination(&id, fixed, jobs).filter(|it| ring.shard_of(it.layout.prefix()) == shard)
-        })
-    });
-    let (operations, moved) = match placed.flatten() {
+        });
+    let (operations, moved) = match placed {
         Some(Placed { operations, moved }) => (Some(operations), moved),
         None => (resolved, BTreeSet::new()),
     };

@@ -59,8 +59,6 @@ struct JobDriver<'a, H> {
 
 /// What a job's task remembers between rounds.
 struct Memory {
-    /// Why this task has cancelled the job. Only the newer feature versions store that with the job.
-    failure: Option<&'static str>,
     /// The last obstacle to a reset that was logged.
     conflict: Option<Conflict>,
     reported_at: Instant,
@@ -130,7 +128,7 @@ impl TransferDriver {
 impl<'a, H: MetaGroup + ShardRequests> JobDriver<'a, H> {
     /// Runs until the job has ended, or this node no longer leads.
     async fn take_steps(&self) {
-        let mut memory = Memory { failure: None, conflict: None, reported_at: self.driver.runtime.now() };
+        let mut memory = Memory { conflict: None, reported_at: self.driver.runtime.now() };
         let mut target_seen_at = self.driver.runtime.now();
         while let Some((state, job, transfer)) = self.current() {
             let target = self.remote(transfer.target).inspect().await.ok();
@@ -181,16 +179,13 @@ impl<'a, H: MetaGroup + ShardRequests> JobDriver<'a, H> {
             Next::Switch => self.switch().await,
             Next::Fail(reason) => {
                 tracing::warn!(job = job.0, reason, "cancelling a split or merge");
-                memory.failure = Some(reason);
-                let mut command = Command::FailTransfer { job, expected, failure: reason.to_owned() };
-                if command.feature() > situation.state.feature().0 {
-                    command = Command::CancelJob { job, expected };
-                }
-                self.host.try_command(&command).await
+                self.host
+                    .try_command(&Command::FailTransfer { job, expected, failure: reason.to_owned() })
+                    .await
             }
             Next::Finish => {
                 let stored = Some(situation.job.failure.as_str()).filter(|reason| !reason.is_empty());
-                let (state, failure) = match (situation.transfer.phase, stored.or(memory.failure)) {
+                let (state, failure) = match (situation.transfer.phase, stored) {
                     (TransferPhase::Switched, _) => (JobState::Done, ""),
                     (TransferPhase::Copying, Some(reason)) => (JobState::Failed, reason),
                     (TransferPhase::Copying, None) => (JobState::Cancelled, ""),

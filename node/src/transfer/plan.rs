@@ -11,7 +11,6 @@ use krita_node_meta::planner::admission::{NO_SPACE, has_nodes, has_voters, neede
 use krita_node_meta::{
     Job, JobKind, JobState, MemberState, MetaState, ShardNumber, Transfer, TransferKind, TransferPhase,
 };
-use krita_proto::feature::Feature;
 
 use crate::transfer::recovery::is_erased;
 use crate::transfer::remote::Report;
@@ -249,10 +248,9 @@ pub(super) fn may_seed(state: &MetaState, job: &Job, transfer: &Transfer) -> boo
             == (JobState::Running, TransferKind::Split, TransferPhase::Copying)
 }
 
-/// Whether all nodes know seeds, and the shard's members have never changed. A map that lacks the shard is outdated.
+/// Whether the shard's members have never changed. A map that lacks the shard is outdated.
 pub(super) fn is_seedable(state: &MetaState, target: ShardNumber) -> bool {
-    state.feature().0 >= Feature::SeededSplits.version()
-        && state.map().shard(target).is_none_or(|shard| shard.configuration_index == 0)
+    state.map().shard(target).is_none_or(|shard| shard.configuration_index == 0)
 }
 
 /// Whether the shard was created for a split that was cancelled, so that it has never owned anything.

@@ -18,7 +18,6 @@ use krita_node_replica::context::leader_handle::deposed;
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::receipts::record_bytes;
 use krita_node_replica::replica::transfer::Drain;
-use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::Instant;
@@ -54,9 +53,6 @@ impl Transfers {
         request: TransferRequest,
         deadline: Instant,
     ) -> Result<v1::TransferReply, Failure> {
-        if self.meta.feature() < Feature::Sharding.version() {
-            return Err(Failure::needs_upgrade("splitting and merging shards"));
-        }
         let leader = self.replicas.inspect(shard, |replica| Leader::new(self.clone(), replica));
         let leader = leader.ok_or_else(deposed)?;
         // This also waits until a new leader has applied its log.

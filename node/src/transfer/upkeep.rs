@@ -7,7 +7,6 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::transfer::{Purge, TransferAction, TransferId};
 use krita_node_machine::ownership::{Ownership, Stage};
-use krita_proto::feature::Feature;
 use krita_proto::keys::successor;
 use krita_proto::v1;
 use krita_runtime::TaskClass;
@@ -64,7 +63,7 @@ async fn purge_page(leader: &Leader) -> Result<Option<Duration>, Failure> {
         let (store, shard) = (replica.store(), replica.engine_shard());
         store.data_bytes(shard) > store.keys_estimate(shard) * PACED_KEY_BYTES
     })?;
-    if leader.transfers.meta.feature() >= Feature::SeededSplits.version() && !has_large_values {
+    if !has_large_values {
         drop(view);
         return purge_all(leader, id).await.map(|()| None);
     }

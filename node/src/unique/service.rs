@@ -21,7 +21,6 @@ use krita_node_machine::unique::Claim;
 use krita_node_replica::context::leader_handle::LeaderTerm;
 use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
-use krita_proto::feature::Feature;
 use krita_proto::keys::successor;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::ring::HashRange;
@@ -77,9 +76,6 @@ impl ClaimService {
         deadline: Instant,
         hold: impl AsyncFn(&Write, Instant) -> Result<Guard, Failure>,
     ) -> Result<v1::ClaimStepReply, Failure> {
-        if self.meta.feature() < Feature::UniqueIndexes.version() {
-            return Err(Failure::needs_upgrade("unique indexes"));
-        }
         let leader = self.replicas.inspect(shard, |replica| self.leader.term_of(replica));
         let leader = leader.ok_or_else(shard_left)?;
         match request {

@@ -21,7 +21,6 @@ use krita_node_machine::spaces::CLAIMS;
 use krita_node_machine::unique::Claim;
 use krita_node_replica::context::leader_handle::LeaderTerm;
 use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
-use krita_proto::feature::Feature;
 use krita_proto::keys::successor;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
@@ -81,7 +80,6 @@ impl ClaimSweeper {
     /// Starts a pass if one is due, and the cluster may have claims.
     pub(super) fn tick(self: &Rc<Self>, host: &impl Host) {
         if self.due.get().is_none_or(|due| self.runtime.now() < due)
-            || self.meta.feature() < Feature::UniqueIndexes.version()
             || self.meta.state().as_ref().is_none_or(|state| state.indexes().last_id() == IndexId(0))
         {
             return;

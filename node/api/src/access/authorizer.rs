@@ -22,7 +22,6 @@ use krita_node_meta::change_ids::Standing;
 use krita_node_meta::permissions::{Access, KnownSecret, Permissions};
 use krita_node_meta::{MetaState, Rights};
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use prost::Message as _;
@@ -456,10 +455,7 @@ impl Authorizer {
                 check_somewhere(permissions, Rights::READ, "take a snapshot")?;
                 on_range(OperationKind::Snapshot, &snapshot.range.start, &snapshot.range.end)
             }
-            ShardOperation::MetaRead { .. } => {
-                let feature = self.state.borrow().as_ref().map_or(0, |state| state.feature().0);
-                restrict_meta_read(permissions, feature, request)
-            }
+            ShardOperation::MetaRead { .. } => restrict_meta_read(permissions, request),
             ShardOperation::MetaChange(change) => {
                 self.check_meta_change(permissions, &change.change, change.id)?;
                 apply_tenant_limits(permissions, request)
@@ -589,21 +585,15 @@ impl Authorizer {
 
 /// Restricts a read of the metadata to the roles and tokens that the caller administers. The caller must administer
 /// some prefix, or have the monitor permission, unless it reads only the storage quotas. A backup reads everything.
-fn restrict_meta_read(
-    permissions: &Permissions,
-    feature: u32,
-    request: &mut ShardRequest,
-) -> Result<(), Failure> {
+fn restrict_meta_read(permissions: &Permissions, request: &mut ShardRequest) -> Result<(), Failure> {
     if permissions.may_everywhere(Rights::BACKUP) {
         return Ok(());
     }
     let read = v1::ClusterRead::decode(request.body.clone())
         .map_err(|error| Failure::invalid(format!("cannot decode the request: {error}")))?;
-    // A leader of an earlier release would ignore `only_quotas`.
-    let is_open = read.only_quotas && feature >= Feature::StorageQuotas.version();
     let key_prefixes: Vec<Bytes> = permissions.with(Rights::ADMINISTER).cloned().collect();
     if let (true, Some(required)) =
-        (key_prefixes.is_empty() && !is_open, OperationKind::ClusterRead.permission())
+        (key_prefixes.is_empty() && !read.only_quotas, OperationKind::ClusterRead.permission())
     {
         check_everywhere(permissions, required)?;
     }

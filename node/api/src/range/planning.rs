@@ -9,7 +9,6 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::{Definition, IndexId, Scope};
 use krita_node_meta::indexes::NamedIndex;
-use krita_proto::feature::Feature;
 use krita_proto::placement::{KeyPlacement, common_hash_tag, through_hash_tag};
 use krita_proto::v1;
 
@@ -115,7 +114,7 @@ impl IndexRead {
 }
 
 impl Plan<'_> {
-    /// The plan for the shards. Requires [`Feature::ShardPlanning`].
+    /// The plan for the shards.
     pub fn to_wire(&self) -> v1::QueryPlan {
         v1::QueryPlan {
             index_ids: self.candidates.iter().map(|candidate| candidate.read.id.0).collect(),
@@ -136,10 +135,8 @@ impl ClientQuery {
     pub fn plans<'a>(
         &self,
         indexes: impl IntoIterator<Item = &'a NamedIndex>,
-        feature_version: u32,
         placement: KeyPlacement,
     ) -> Result<Vec<Plan<'a>>, Failure> {
-        let shards_choose = feature_version >= Feature::ShardPlanning.version();
         let is_safe = |candidate: &Candidate<'_>| {
             candidate.read.stays_in_range()
                 || self.may_read(&candidate.index.definition.prefix)
@@ -162,19 +159,16 @@ impl ClientQuery {
         let is_needed = |other: &Candidate<'_>| {
             self.names(other) || usable.iter().all(|safe| safe.read.fields != other.read.fields)
         };
-        let others: Vec<_> = others.into_iter().filter(|other| shards_choose && is_needed(other)).collect();
+        let others: Vec<_> = others.into_iter().filter(is_needed).collect();
         usable.extend(others);
-        if let IndexUse::Named(name) = &self.index_use {
-            if !shards_choose {
-                return Err(Failure::needs_upgrade("queries that name an index"));
-            }
-            if !usable.iter().chain(&per_tag).any(|candidate| self.names(candidate)) {
-                return Err(Failure::invalid(format!(
-                    "cannot use the index {}: it must exist, its prefix must cover the query's range, and the filter \
-                     or the order must use its first field",
-                    shown(name.as_bytes())
-                )));
-            }
+        if let IndexUse::Named(name) = &self.index_use
+            && !usable.iter().chain(&per_tag).any(|candidate| self.names(candidate))
+        {
+            return Err(Failure::invalid(format!(
+                "cannot use the index {}: it must exist, its prefix must cover the query's range, and the filter or \
+                 the order must use its first field",
+                shown(name.as_bytes())
+            )));
         }
         let kinds: &[TermKind] = match (&self.query.order_by, &self.cursor_terms) {
             (Some(_), Some(terms)) => std::slice::from_ref(terms),
@@ -182,10 +176,7 @@ impl ClientQuery {
             (None, _) => &[TermKind::Instant],
         };
         let plans = kinds.iter().filter_map(|&terms| {
-            let (mut candidates, first_is_named) = self.ranked(&usable, terms)?;
-            if !shards_choose {
-                candidates.truncate(1);
-            }
+            let (candidates, first_is_named) = self.ranked(&usable, terms)?;
             let is_confined = !candidates.iter().all(is_safe);
             Some(Plan { candidates, terms, first_is_named, is_confined, outside_tag })
         });
@@ -206,7 +197,7 @@ impl ClientQuery {
         }
         match self.query.order_by.as_ref().filter(|_| plans.is_empty()) {
             None => Ok(plans),
-            Some(field) => Err(self.cannot_order(field, &usable, shards_choose)),
+            Some(field) => Err(self.cannot_order(field, &usable)),
         }
     }
 
@@ -253,14 +244,14 @@ impl ClientQuery {
             && through_hash_tag(start).is_some_and(|prefix| self.may_read(prefix))
     }
 
-    fn cannot_order(&self, field: &Path, usable: &[Candidate<'_>], shards_choose: bool) -> Failure {
+    fn cannot_order(&self, field: &Path, usable: &[Candidate<'_>]) -> Failure {
         if usable.iter().any(|candidate| candidate.read.access.order != RangeOrder::Unordered) {
             return Failure::invalid(format!(
                 "cannot continue after this cursor: the index on {field} has been rebuilt, and now orders times by \
                  instant; start the query again"
             ));
         }
-        let (readable, command) = match useful_index(&self.query).filter(|_| shards_choose) {
+        let (readable, command) = match useful_index(&self.query) {
             Some(index) => ("", index.command()),
             None => (
                 " and is readable with this token",

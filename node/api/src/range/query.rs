@@ -12,7 +12,6 @@ use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_meta::Rights;
 use krita_node_meta::permissions::Permissions;
-use krita_proto::feature::Feature;
 use krita_proto::keys::prefix_end;
 use krita_proto::routing::{
     EXCEPT_KEYS_BYTES_MAX, KEY_BYTES_MAX, SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX, TIMEOUT_MS_MAX,
@@ -170,29 +169,6 @@ impl ClientQuery {
             permissions: authorizer.permissions(caller)?,
             query: Rc::new(query),
         })
-    }
-
-    /// Fails if the request uses a feature that the cluster's version lacks.
-    pub fn check_features(&self, feature_version: u32) -> Result<(), Failure> {
-        let filter_feature = self.query.filter.as_ref().and_then(Filter::required_feature);
-        if filter_feature.is_some_and(|needed| feature_version < needed.version()) {
-            return Err(Failure::needs_upgrade("filters on array elements and times"));
-        }
-        if self.query.aggregation.as_ref().is_some_and(|it| feature_version < it.required_feature().version())
-        {
-            let is_known = feature_version >= Feature::Aggregates.version();
-            return Err(Failure::needs_upgrade(if is_known {
-                "aggregates of whole values"
-            } else {
-                "aggregates"
-            }));
-        }
-        let is_in_transaction =
-            self.for_check.is_some() || self.query.except_keys.iter().any(|key| !key.is_empty());
-        if is_in_transaction && feature_version < Feature::QueryChecks.version() {
-            return Err(Failure::needs_upgrade("queries in transactions"));
-        }
-        Ok(())
     }
 
     /// The request's own timeout, or the default if it has none.

@@ -310,7 +310,7 @@ pub struct SnapshotRequest {
 }
 
 /// The value of `applied_index` in a resumed scan, whose earlier pages were read by another request, possibly from
-/// another leader. Requires [`Feature::ResumedScans`](krita_proto::feature::Feature::ResumedScans).
+/// another leader.
 pub const RESUMED: u64 = u64::MAX;
 
 /// A request for one page of keys, in order.

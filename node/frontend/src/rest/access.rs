@@ -4,8 +4,6 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_net::http::{OutgoingBody, Response};
-use krita_node_base::failure::Failure;
-use krita_proto::feature::Feature;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 
@@ -93,12 +91,6 @@ pub(crate) async fn create_token(
 ) -> RestResult {
     let name = call.named()?;
     let token = parse::<TokenBody>(call, body).await?.into_wire(name)?;
-    if token.rate != 0 {
-        require(gateway, call, Feature::TokenRates, "rates").await?;
-    }
-    if token.jwt.is_some() {
-        require(gateway, call, Feature::JwtBindings, "tokens for JWTs").await?;
-    }
     find_roles(gateway, call, &token.roles).await?;
     respond_with_secret(gateway, call, Change::CreateToken(token)).await
 }
@@ -111,9 +103,6 @@ pub(crate) async fn rotate_token(
 ) -> RestResult {
     let name = call.named()?;
     let RotationBody { keep_ms, lifetime_ms } = parse(call, body).await?;
-    if lifetime_ms != 0 {
-        require(gateway, call, Feature::TokenRenewal, "renewals of tokens").await?;
-    }
     find_token(gateway, call, &name).await?;
     let rotation = v1::ClusterRotation { name, digest: Bytes::new(), keep_ms, lifetime_ms };
     respond_with_secret(gateway, call, Change::RotateToken(rotation)).await
@@ -146,17 +135,4 @@ pub(crate) async fn set_rate(gateway: &Rc<Gateway>, call: &Call<'_>, rate: u32) 
     let name = call.named()?;
     find_token(gateway, call, &name).await?;
     apply_change(gateway, call, Change::SetTokenRate(v1::ClusterTokenRate { name, rate })).await
-}
-
-/// Fails unless all nodes support a feature. A leader of an older release would ignore its field.
-async fn require(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-    feature: Feature,
-    name: &str,
-) -> Result<(), RestError> {
-    match state(gateway, call).await?.feature >= feature.version() {
-        true => Ok(()),
-        false => Err(Failure::needs_upgrade(name).into()),
-    }
 }

@@ -29,7 +29,6 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::keys::successor;
 use krita_proto::merge::{Fetch, Merge, MergeOptions, Merged};
@@ -201,12 +200,11 @@ impl Scanner {
         };
         let positions = ring.placement().positions(&range.start, &range.end);
         let parts: Vec<_> = ring.parts(positions).filter(|_| !is_empty).map(|(_, part)| part).collect();
-        let has_bundles = gateway.feature() >= Feature::NodeFanOut.version();
-        let pace = match has_bundles && parts.len() > fetches_at_once(&range) {
+        let pace = match parts.len() > fetches_at_once(&range) {
             true => Pace::All { page_bytes_max: (BYTES_MAX / parts.len()) as u32 },
             false => Pace::Few,
         };
-        let page_items_min = if has_bundles { items_for_one_round(range.limit, parts.len()) } else { 1 };
+        let page_items_min = items_for_one_round(range.limit, parts.len());
         let (part_count, merge) = (parts.len(), Merge::of_parts(parts, &options));
         Ok(Self {
             gateway: gateway.clone(),
@@ -340,10 +338,7 @@ impl Scanner {
     /// Requests a page. If `bytes_max` is 0, the page has at least one item of any size.
     fn start_fetch(&mut self, Fetch { shard: part, start, applied_index }: Fetch, bytes_max: u32) {
         let (gateway, caller) = (self.gateway.clone(), self.caller.clone());
-        // Send `RESUMED` only if the cluster supports it, because older releases would interpret it as a log index.
-        let is_resumed = applied_index == 0
-            && self.range.scan.is_resumed
-            && gateway.feature() >= Feature::ResumedScans.version();
+        let is_resumed = applied_index == 0 && self.range.scan.is_resumed;
         let applied_index = if is_resumed { RESUMED } else { applied_index };
         let hash_range = self.merge.hash_range(part);
         // Without a byte limit, only the merge's estimate bounds the memory of many pages.

@@ -62,8 +62,7 @@ impl<L: Links> Bundler<L> {
         Self { runtime, links, queued: RefCell::default() }
     }
 
-    /// Queues a request for another node at once, and returns the wait for its response. The cluster must have
-    /// `Feature::NodeFanOut`.
+    /// Queues a request for another node at once, and returns the wait for its response.
     pub fn send(
         self: &Rc<Self>,
         to: Destination,

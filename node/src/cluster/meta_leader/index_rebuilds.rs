@@ -9,7 +9,6 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use krita_node_machine::indexes::IndexId;
 use krita_node_meta::{Command, IndexCatalog, MetaState, RebuildStep, ShardNumber};
-use krita_proto::feature::Feature;
 use krita_proto::v1;
 use krita_runtime::Instant;
 
@@ -37,9 +36,6 @@ impl IndexRebuilds {
         now: Instant,
         now_ms: u64,
     ) -> bool {
-        if state.feature().0 < Feature::CompoundIndexes.version() {
-            return false;
-        }
         let step = match (self.local_step(state.indexes(), now, now_ms), state.indexes().rebuild()) {
             (Some(step), _) => step,
             (None, Some((old, new))) if is_ready_everywhere(host, state, new.definition.id).await => {

@@ -39,7 +39,6 @@ impl Fixture {
 #[test]
 fn each_key_is_aggregated_once_across_rounds_pages_and_retries() {
     run(async |fixture| {
-        fixture.set_feature(Feature::Aggregates);
         fixture.fill(18_000, |number| format!(r#"{{"k":{},"n":0.10}}"#, number % 3)).await;
         // The shards then reach different positions in each round.
         fixture.write(1, (0..2_000).map(|number| put(format!("d/{number:05}x"), "not JSON"))).await;
@@ -53,11 +52,9 @@ fn each_key_is_aggregated_once_across_rounds_pages_and_retries() {
 }
 
 #[test]
-fn aggregation_fails_below_its_feature_version_and_above_its_limit() {
+fn aggregation_fails_above_its_limit() {
     run(async |fixture| {
         let query = aggregated(&sum_by("k"), all());
-        assert_eq!(code(fixture.page(&query).await), Some(ErrorCode::NotReady));
-        fixture.set_feature(Feature::Aggregates);
         fixture.fill(GROUPS_MAX + 1, |number| format!(r#"{{"k":{number}}}"#)).await;
         let failure = fixture.page(&v1::Query { for_check: true, ..query }).await.unwrap_err();
         assert!(
@@ -70,7 +67,6 @@ fn aggregation_fails_below_its_feature_version_and_above_its_limit() {
 #[test]
 fn check_changes_only_with_the_result() {
     run(async |fixture| {
-        fixture.set_feature(Feature::QueryChecks);
         fixture.write(1, [put("d/2", r#"{"k":1,"n":1}"#), put("d/4", r#"{"k":1,"n":1}"#)]).await;
         let matches = || filtered("k = 1");
         let first = v1::Query { items_max: 1, ..matches() };
@@ -98,7 +94,6 @@ fn check_changes_only_with_the_result() {
 #[test]
 fn transaction_reads_its_locked_range_without_waiting_for_its_own_writes() {
     run(async |fixture| {
-        fixture.set_feature(Feature::QueryChecks);
         fixture.fill(3, |_| String::new()).await;
         let (transaction, ranges) =
             (fixture.transaction(), vec![KeyRange { start: "d/".into(), end: "d0".into() }]);
@@ -122,12 +117,9 @@ fn transaction_reads_its_locked_range_without_waiting_for_its_own_writes() {
 #[test]
 fn whole_values_sum_counters_and_count_all_other_values() {
     run(async |fixture| {
-        fixture.set_feature(Feature::Aggregates);
         let values = ["9223372036854775807", "-250", "9223372036854775807", r#"{"n": 1}"#, "12,50"];
         fixture.fill(values.len(), |number| values[number].to_owned()).await;
         let total = Aggregation::default().sum(Path::parse(".").unwrap());
-        assert_eq!(code(fixture.page(&aggregated(&total, all())).await), Some(ErrorCode::NotReady));
-        fixture.set_feature(Feature::WholeValues);
         assert_eq!(fixture.sums(&total, all()).await.0, [(5, "18446744073709551364".to_owned())]);
         assert_eq!(code(fixture.page(&ordered(".", all())).await), Some(ErrorCode::InvalidArgument));
     });

@@ -137,9 +137,6 @@ fn shard_without_a_quorum_is_read_only_if_stale_results_are_accepted() {
             assert!(page.stale && page.items.len() == 2);
         }
         assert_eq!(fixture.network.fallbacks.get(), 1);
-        fixture.set_feature(Feature::Queries);
-        assert!(fixture.page(&query(Consistency::Available)).await.unwrap().stale);
-        assert_eq!(fixture.network.fallbacks.get(), 2);
     });
 }
 

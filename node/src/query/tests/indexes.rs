@@ -100,7 +100,6 @@ fn random_queries_agree_with_a_model_with_and_without_the_index() {
                 timeout_ms: 60_000,
                 ..all()
             };
-            fixture.set_feature(if case % 3 == 0 { Feature::Queries } else { Feature::NodeFanOut });
             fixture.network.latency.set(SECOND * random.below(2) as u32);
             fixture.network.faults.replace((0..8).map(|_| random.chance(0.2)).collect());
             let items = fixture.results(query.clone()).await.items;
@@ -185,18 +184,9 @@ fn node_with_old_metadata_orders_by_a_new_index() {
 }
 
 #[test]
-fn below_version_18_a_token_uses_no_range_of_an_index_whose_prefix_it_cannot_read() {
+fn token_cannot_query_beyond_its_prefix() {
     run(async |fixture| {
-        fixture.create_index("d/", "a").await;
-        fixture.write(1, [put("d/1", r#"{"a": 1}"#), put("d/2", r#"{"a": 2}"#)]).await;
         let caller = fixture.authorizer.authenticate("narrow").unwrap();
         assert_eq!(code(fixture.page_as(&caller, &counted(all())).await), Some(ErrorCode::PermissionDenied));
-        let query = v1::Query { prefix: "d/1".into(), ..filtered("a > 0") };
-        let page = fixture.page_as(&caller, &query).await.unwrap();
-        assert_eq!((page.count, page.examined, &page.index[..]), (1, 1, ""));
-        assert_eq!(
-            code(fixture.page_as(&caller, &ordered("a", query)).await),
-            Some(ErrorCode::InvalidArgument)
-        );
     });
 }

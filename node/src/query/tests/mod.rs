@@ -31,7 +31,7 @@ use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::proposals::Stamp;
 use krita_node_replica::replication::Replication;
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
+use krita_proto::feature::FEATURE_MAX;
 use krita_proto::frame::FrameKind;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1::{self, Consistency, QueryOutput};
@@ -120,7 +120,6 @@ fn run(test: impl AsyncFnOnce(Fixture) + 'static) {
         let authorizer = Authorizer::new(Some(TokenDigest::of("admin")), || 0);
         authorizer.follow(&state_with_tokens(&[("narrow", "d/1", Rights::READ)]));
         let fixture = Fixture { context, network, coordinator, authorizer, transactions: Cell::new(0) };
-        fixture.set_feature(Feature::NodeFanOut);
         fixture.sleep(2 * SECOND).await;
         test(fixture).await;
     });
@@ -166,11 +165,6 @@ impl Fixture {
         self.context.meta.set(Arc::new(state));
     }
 
-    /// Below [`Feature::NodeFanOut`], the coordinator sends its requests to the cores.
-    fn set_feature(&self, feature: Feature) {
-        self.change_metadata(|state| state.feature = feature.version());
-    }
-
     fn replica<T>(&self, shard: u32, change: impl FnOnce(&mut Replica) -> T) -> T {
         self.context.replicas.with_replica(ShardNumber(shard), change).expect("the replica exists")
     }
@@ -187,12 +181,10 @@ impl Fixture {
 
     async fn step(&self, shard: u32, operations: Vec<Operation>, step: Step) -> Outcome {
         let now = self.context.runtime.now();
-        let feature =
-            if matches!(step, Step::Index(_)) { Feature::CompoundIndexes } else { Feature::Queries };
         let stamp = Stamp {
             now,
             clock_ms: self.context.clock.now_ms(),
-            feature: feature.version(),
+            feature: FEATURE_MAX,
             primary_epoch: Some(0),
         };
         let propose = |replica: &mut Replica| {

@@ -50,16 +50,6 @@ fn failed_shard_is_retried_without_the_others_of_its_node() {
 }
 
 #[test]
-fn cluster_with_an_older_node_gets_no_requests_for_whole_nodes() {
-    run(async |fixture| {
-        fixture.fill(6, |_| String::new()).await;
-        fixture.set_feature(Feature::Queries);
-        let (page, requests) = fixture.page_and_requests(all()).await;
-        assert_eq!((page.items.len(), requests.len()), (6, 0));
-    });
-}
-
-#[test]
 fn node_returns_no_more_than_its_limits_for_all_shards_together() {
     run(async |fixture| {
         fixture.fill(40, |number| "v".repeat(if number == 12 { 20_000 } else { 1 })).await;

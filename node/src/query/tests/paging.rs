@@ -31,25 +31,6 @@ fn invalid_queries_are_rejected() {
 }
 
 #[test]
-fn queries_wait_for_the_feature_version() {
-    run(async |fixture| {
-        fixture.change_metadata(|state| state.feature = Feature::Queries.version() - 1);
-        assert_eq!(code(fixture.page(&all()).await), Some(ErrorCode::NotReady));
-    });
-}
-
-#[test]
-fn filters_on_elements_and_times_wait_for_the_feature_version() {
-    run(async |fixture| {
-        fixture.change_metadata(|state| state.feature = Feature::RichFilters.version() - 1);
-        for text in ["a contains 1", r#"a > time "2026-01-01T00:00:00Z""#] {
-            assert_eq!(code(fixture.page(&filtered(text)).await), Some(ErrorCode::NotReady));
-        }
-        assert_eq!(code(fixture.page(&filtered("a = 1")).await), None);
-    });
-}
-
-#[test]
 fn query_reads_the_intersection_of_its_bounds_and_its_prefix() {
     run(async |fixture| {
         fixture.write(1, ["c", "d/1", "d/2", "d/3", "e"].map(|key| put(key, ""))).await;

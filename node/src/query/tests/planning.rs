@@ -41,7 +41,6 @@ impl Fixture {
         scope: Scope,
         unique: Uniqueness,
     ) -> NamedIndex {
-        self.set_feature(Feature::ShardPlanning);
         let name = fields.replace(", ", "_").replace("[]", "");
         let fields = IndexFields::new(TermKind::Instant, Path::parse_list(fields).unwrap()).unwrap();
         let definition = Definition { id: IndexId(1), prefix: prefix.into(), fields, unique, scope };
@@ -151,8 +150,6 @@ fn narrow_range_is_preferred_to_a_common_value_unless_the_query_names_an_index()
         for query in [named("missing"), unusable, v1::Query { without_index: true, ..named("status") }] {
             assert_eq!(code(fixture.page(&query).await), Some(ErrorCode::InvalidArgument));
         }
-        fixture.set_feature(Feature::NodeFanOut);
-        assert_eq!(code(fixture.page(&named("status")).await), Some(ErrorCode::NotReady));
     });
 }
 

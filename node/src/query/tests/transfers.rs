@@ -70,7 +70,6 @@ fn query_of_a_moved_range_waits_for_the_new_map_and_counts_each_key_once() {
 #[test]
 fn aggregation_that_meets_a_moved_range_adds_each_key_once() {
     run(async |fixture| {
-        fixture.set_feature(Feature::Aggregates);
         fixture.fill_by_hash().await;
         let ring = ManualTransfer::begin(&fixture.context, 1, second_quarter()).await.switch().await;
         let follow = async {

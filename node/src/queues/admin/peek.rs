@@ -5,7 +5,6 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use krita_node_api::queue::layout::{Area, Layout, NAME_DIGITS, parse_name};
 use krita_node_base::failure::Failure;
-use krita_proto::feature::Feature;
 use krita_proto::keys::successor;
 use krita_proto::ordering::SortCold as _;
 use krita_proto::queue::PARTITIONS;
@@ -44,9 +43,8 @@ impl<Q: Requests> Administrator<Q> {
         let pages = reports.into_iter().map(|(partition, report)| async move {
             let counts = report?.counts.unwrap_or_default();
             let in_flight = state == v1::QueueJobState::InFlight;
-            let has_plain = self.meta.feature() >= Feature::PlacedJobs.version()
-                && ((in_flight && counts.in_flight > 0)
-                    || (state == v1::QueueJobState::Ready && counts.ready > 0));
+            let has_plain = (in_flight && counts.in_flight > 0)
+                || (state == v1::QueueJobState::Ready && counts.ready > 0);
             let plain = match has_plain {
                 true => {
                     self.peek_plain(queue, partition, in_flight, jobs_max, after.as_ref(), deadline).await?

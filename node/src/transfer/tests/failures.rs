@@ -157,17 +157,6 @@ fn a_failed_transfer_keeps_its_reason_when_shard_0_changes_leader() {
 }
 
 #[test]
-fn failed_transfer_reports_its_reason_at_an_old_feature_version() {
-    run(async |fixture| {
-        fixture.change_metadata(|state| state.feature = Feature::Sharding.version());
-        let job = fixture.merge_without_space().await;
-        assert_eq!(fixture.job(job).failure, "", "older nodes would not store it");
-        assert_eq!(fixture.end_of(job).await, JobState::Failed);
-        assert_eq!(fixture.job(job).failure, NO_SPACE);
-    });
-}
-
-#[test]
 fn a_forced_recovery_of_the_source_cancels_the_copy() {
     run(async |fixture| {
         fixture.fill(100).await;

@@ -26,7 +26,7 @@ use krita_node_replica::context::testing::{self, TestContext};
 use krita_node_replica::replica::proposals::Stamp;
 use krita_node_replica::replica::{Replica, raft_time};
 use krita_node_replica::replication::Replication;
-use krita_proto::feature::Feature;
+use krita_proto::feature::FEATURE_MAX;
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::ring_position;
@@ -257,7 +257,7 @@ impl Fixture {
         let stamp = Stamp {
             now: self.now(),
             clock_ms: self.context.clock.now_ms(),
-            feature: Feature::Sharding.version(),
+            feature: FEATURE_MAX,
             primary_epoch: Some(0),
         };
         let deadline = stamp.now + 10 * SECOND;

@@ -13,9 +13,6 @@
 //! - **The other requests** carry that cursor, and skip the keys above the bound.
 //! - **Each delete of a batch** is conditional on the listed version.
 //!
-//! Below [`Feature::BoundedDeletes`] there is no first step. A request is then still dropped if its caller has
-//! disconnected by the end of the listing.
-//!
 //! # Queues, locks and spread counters
 //!
 //! No batch contains a held lock, or a key of a queue. A queue's leaders keep moving its jobs to new keys, which would
@@ -152,9 +149,9 @@ impl RangeDeleter {
             QuotaExceeded::Total(_) => Failure::shed("too many range deletes are in progress; retry later"),
         })?;
         let now = self.runtime.now();
-        if only_fixes_bound(request, requests.feature()) {
+        let VersionBound::AtMost(bound) = request.bound else {
             return self.fix_bound(requests, request, now + timeout * 7 / 8).await;
-        }
+        };
         // The listing must leave time for the deletes, and the deletes must leave time for the reply to reach the
         // client.
         let mut page = self.list(requests, request, SCAN_ITEMS_MAX, now + timeout / 2).await?;
@@ -163,10 +160,6 @@ impl RangeDeleter {
         let counters = match requests.feature() >= Feature::WholeCounters.version() {
             true => counters::take(&mut page.keys, &request.range)?,
             false => Vec::new(),
-        };
-        let bound = match request.bound {
-            VersionBound::AtMost(bound) => bound,
-            VersionBound::Wanted => u64::MAX,
         };
         page.keys.retain(|item| item.version <= bound);
         let deadline = now + timeout * 7 / 8;
@@ -272,7 +265,7 @@ impl RangeDeleter {
     ) -> Vec<Result<u64, Failure>> {
         let start_by = self.start_by(deadline);
         let keys = items.len();
-        let batches = into_batches(items, &requests.ring(), requests.feature());
+        let batches = into_batches(items, &requests.ring());
         let at_once = (KEYS_AT_ONCE * batches.len() / keys.max(1)).clamp(1, BATCHES_AT_ONCE_MAX);
         let deletes = batches.into_iter().map(async |batch| match self.runtime.now() <= start_by {
             true => self.delete_batch(requests, batch, deadline).await,
@@ -362,15 +355,10 @@ impl Batch {
     }
 }
 
-/// Whether a request is the first of two or more, and deletes nothing.
-pub(crate) fn only_fixes_bound(request: &RangeDelete, feature: u32) -> bool {
-    request.bound == VersionBound::Wanted && feature >= Feature::BoundedDeletes.version()
-}
-
-/// Groups ascending keys by shard, and also by slice if the feature version requires that. The groups' batches
-/// alternate, so that all shards work in parallel.
-fn into_batches(items: Vec<v1::ScanItem>, ring: &ShardRing, feature: u32) -> Vec<Batch> {
-    let is_by_slice = feature < Feature::ShardBatches.version() || ring.is_plain();
+/// Groups ascending keys by shard, which names its slice in a plain ring. The groups' batches alternate, so that
+/// all shards work in parallel.
+fn into_batches(items: Vec<v1::ScanItem>, ring: &ShardRing) -> Vec<Batch> {
+    let is_by_slice = ring.is_plain();
     let (mut batches, mut open) = (Vec::new(), BTreeMap::<(SliceNumber, ShardNumber), Vec<_>>::new());
     let batch = |(slice, shard): (SliceNumber, ShardNumber), keys| {
         let mut parts = ring.parts(slice.checked_range(ring.slice_count()).unwrap_or(HashRange::ALL));

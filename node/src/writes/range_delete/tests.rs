@@ -410,17 +410,14 @@ fn other_keys_and_cells_before_the_upgrade_need_no_transaction() {
 }
 
 #[test]
-fn no_batch_spans_shards_and_batches_span_slices_once_the_cluster_allows_it() {
+fn batches_span_slices_but_no_shards() {
     let ring = ShardRing::new(2, vec![(0, ShardNumber(1)), (1 << 62, ShardNumber(3))]).unwrap();
-    let newest = Feature::ShardBatches.version();
-    for (feature, slices) in [(newest - 1, vec![1, 1, 2]), (newest, vec![0, 0])] {
-        let items = (0..100).map(|number| v1::ScanItem { key: key(number), ..Default::default() });
-        let batches = into_batches(items.collect(), &ring, feature);
-        assert_eq!(batches.iter().map(|batch| batch.slice.0).collect::<Vec<_>>(), slices);
-        for Batch { part, keys, .. } in batches {
-            assert!(ring.owner_of(part).is_some());
-            assert!(keys.iter().all(|(key, _)| part.contains(ring.position(key))));
-        }
+    let items = (0..100).map(|number| v1::ScanItem { key: key(number), ..Default::default() });
+    let batches = into_batches(items.collect(), &ring);
+    assert_eq!(batches.iter().map(|batch| batch.slice.0).collect::<Vec<_>>(), [0, 0]);
+    for Batch { part, keys, .. } in batches {
+        assert!(ring.owner_of(part).is_some());
+        assert!(keys.iter().all(|(key, _)| part.contains(ring.position(key))));
     }
 }
 
