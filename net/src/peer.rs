@@ -25,7 +25,6 @@ use bytes::{Bytes, BytesMut};
 use futures_channel::oneshot;
 use futures_util::future::{Either, select};
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::frame::{Flags, Frame, FrameError, FrameKind, FrameMessage, KindRole, RequestMessage};
 use krita_proto::v1;
 use krita_runtime::{Backoff, Instant, Notify, Runtime, TaskClass, jitter, timeout};
@@ -179,8 +178,6 @@ struct Inner {
     /// Wakes the probes.
     traffic: Notify,
     wants_probe: Cell<bool>,
-    /// Whether the connected process knows `CancelRequest`. With an earlier release, it would end the connection.
-    can_cancel: Cell<bool>,
     floors: floors::Floors,
 }
 
@@ -198,7 +195,6 @@ impl PeerLink {
             changed: Waiters::default(),
             traffic: Notify::new(),
             wants_probe: Cell::new(false),
-            can_cancel: Cell::new(false),
             floors: floors::Floors::default(),
         });
         runtime.spawn(TaskClass::Control, "peer-link", inner.clone().run());
@@ -428,7 +424,6 @@ impl Drop for Awaited {
         let is_unanswered = self.inner.awaiting.borrow_mut().remove(&self.correlation).is_some();
         if is_unanswered
             && is_cancelable(self.kind)
-            && self.inner.can_cancel.get()
             && let Some(sender) = &*self.inner.sender.borrow()
         {
             // If the queue is full, or the connection has been replaced, the request ends at its deadline.
@@ -525,8 +520,6 @@ impl Inner {
 
     fn connected(&self, sender: FrameSender, reply: v1::HelloReply, detour: Option<&Detour>) {
         *self.sender.borrow_mut() = Some(sender);
-        self.floors.on_connected(&reply);
-        self.can_cancel.set(reply.feature_version_max >= Feature::CancelRequests.version());
         {
             let mut state = self.state.borrow_mut();
             state.connected = true;

@@ -3,9 +3,8 @@
 
 use std::cell::Cell;
 
-use krita_proto::feature::Feature;
 use krita_proto::frame::{Flags, Frame, FrameKind};
-use krita_proto::{v1, version_floor};
+use krita_proto::version_floor;
 
 use crate::{FrameSender, SendError};
 
@@ -14,15 +13,9 @@ pub(super) struct Floors {
     pub(super) floor: Cell<u64>,
     /// The highest version in any response.
     pub(super) reported: Cell<u64>,
-    /// Whether the connected process knows the flag of a node's floor. An earlier release would reject the request.
-    is_supported: Cell<bool>,
 }
 
 impl Floors {
-    pub(super) fn on_connected(&self, reply: &v1::HelloReply) {
-        self.is_supported.set(reply.feature_version_max >= Feature::VersionFloors.version());
-    }
-
     /// Queues a request with the floor, if there is one.
     pub(super) fn send(
         &self,
@@ -33,7 +26,7 @@ impl Floors {
         body: &[u8],
     ) -> Result<(), SendError> {
         let floor = self.floor.get();
-        match self.is_supported.get() && FrameSender::can_carry(floor, body) {
+        match FrameSender::can_carry(floor, body) {
             true => sender.send_with_version(kind, flags.with_node_floor(), correlation, floor, body),
             false => sender.send_body(kind, flags, correlation, body),
         }

@@ -11,7 +11,6 @@ use krita_net::{
     RequestError, accept,
 };
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::frame::{Flags, FrameKind};
 use krita_proto::v1;
 use krita_runtime::{CoreId, TaskClass};
@@ -24,10 +23,6 @@ type Received = Rc<RefCell<Vec<FrameKind>>>;
 /// The other node. It accepts `connections` one after another, then stops listening. It answers Identify, refuses
 /// Form, does not answer SnapshotBegin, and closes the connection at SnapshotChunk.
 fn serve(world: &World, connections: usize) -> Received {
-    serve_as_release(world, connections, 0)
-}
-
-fn serve_as_release(world: &World, connections: usize, feature_version_max: u32) -> Received {
     let received = Received::default();
     let (task, log) = (world.clone(), received.clone());
     world.spawn(TaskClass::Foreground, "server", async move {
@@ -38,7 +33,7 @@ fn serve_as_release(world: &World, connections: usize, feature_version_max: u32)
             let accepted =
                 accept(&world, stream, Bytes::new(), &AcceptOptions::new(None, CoreId(0), 1)).await;
             let Ok(Accepted::Here(mut incoming)) = accepted else { panic!("one core") };
-            let reply = v1::HelloReply { feature_version_max, ..Default::default() };
+            let reply = v1::HelloReply::default();
             incoming.connection.accept(incoming.correlation, &reply).unwrap();
             let (mut receiver, sender) = incoming.connection.split();
             while let Ok(frame) = receiver.receive().await {
@@ -118,26 +113,20 @@ fn link_reports_a_distinct_result_for_each_request_outcome() {
 }
 
 #[test]
-fn unanswered_write_is_canceled_if_the_peer_supports_that() {
+fn unanswered_write_is_canceled() {
     use FrameKind::{CancelRequest, Get, Put, TransactionStep};
-    let version = Feature::CancelRequests.version();
-    for (version, expected) in [
-        (version, vec![Get, Put, CancelRequest, TransactionStep, Get]),
-        (version - 1, vec![Get, Put, TransactionStep, Get]),
-    ] {
-        let world = World::default();
-        let received = serve_as_release(&world, 1, version);
-        world.block_on(async {
-            world.let_tasks_run().await;
-            let link = PeerLink::start(&world, options(&Rc::default()));
-            for kind in [Get, Put, TransactionStep, Get] {
-                let response = link.forward(kind, &Bytes::new(), world.now() + Duration::from_secs(1)).await;
-                assert_eq!(response.is_ok(), kind == Get);
-            }
-            link.stop();
-        });
-        assert_eq!(*received.borrow(), expected);
-    }
+    let world = World::default();
+    let received = serve(&world, 1);
+    world.block_on(async {
+        world.let_tasks_run().await;
+        let link = PeerLink::start(&world, options(&Rc::default()));
+        for kind in [Get, Put, TransactionStep, Get] {
+            let response = link.forward(kind, &Bytes::new(), world.now() + Duration::from_secs(1)).await;
+            assert_eq!(response.is_ok(), kind == Get);
+        }
+        link.stop();
+    });
+    assert_eq!(*received.borrow(), [Get, Put, CancelRequest, TransactionStep, Get]);
 }
 
 #[test]

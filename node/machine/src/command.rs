@@ -63,7 +63,6 @@
 //! (see [`CommandError::from_newer_version`]).
 
 use bytes::{BufMut, Bytes, BytesMut};
-use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::{
@@ -76,6 +75,7 @@ pub mod digest;
 mod error;
 pub mod history;
 pub mod index;
+pub mod old_formats;
 mod operation;
 pub mod parts;
 pub mod patch;
@@ -95,6 +95,7 @@ pub mod unique;
 pub use compression::is_compressed;
 pub use counters::CounterNote;
 pub use error::CommandError;
+use old_formats::{FORMAT_EVICTS_SESSIONS, FORMAT_HAS_DIGEST, FORMAT_STEP_HAS_DIGEST, FORMAT_VERSION};
 pub use operation::{Action, Condition, Expiry, Operation, PutValue};
 pub(super) use operation::{decode_add_error, encode_add_error};
 use prepared::OMITS_PREPARED;
@@ -109,18 +110,6 @@ use step::Step;
 pub use sweep::{DueKey, SWEEP_KEYS_MAX, Sweep};
 use transfer::{RANGE_BYTES, put_range, take_range};
 use unique::{CLEARANCE, Clearance};
-
-/// The format of every command until the cluster is at [`Feature::SessionEviction`].
-pub const FORMAT_VERSION: u8 = 1;
-
-/// A format with the same layout as format 1, in which the shard evicts idle sessions if its session table is full.
-const FORMAT_EVICTS_SESSIONS: u8 = 2;
-
-/// A format with the same layout as format 1, in which the session stores a [`digest`] of the write with its outcome.
-const FORMAT_HAS_DIGEST: u8 = 3;
-
-/// A format only for steps, in which a four-byte [`digest`] of the client's whole request follows the step.
-const FORMAT_STEP_HAS_DIGEST: u8 = 4;
 
 /// A format with the layout of format 3 for writes and of format 4 for steps, in which the command's version comes from
 /// the shard's clock.
@@ -261,7 +250,7 @@ impl WriteCommand {
         Self { format: self.format.max(FORMAT_STEP_HAS_DIGEST), request_digest, ..self }
     }
 
-    /// Adds a scope: a shard applies the command only if it owns all of `scope`. Requires feature version 15.
+    /// Adds a scope: a shard applies the command only if it owns all of `scope`.
     #[must_use]
     pub fn with_scope(self, scope: HashRange) -> Self {
         Self { format: self.format.max(FORMAT_SCOPED), scope: Some(scope), ..self }
@@ -314,18 +303,10 @@ impl WriteCommand {
         })
     }
 
-    /// Selects the newest format that this feature version allows.
+    /// Makes the command take its version from the shard's clock. A leader proposes only such commands.
     #[must_use]
-    pub fn at_feature(self, version: u32) -> Self {
-        let format = match version {
-            _ if self.scope.is_some() => self.format,
-            _ if version >= Feature::ClockVersions.version() => FORMAT_CLOCKED,
-            _ if self.step.is_some() => self.format,
-            _ if version >= Feature::WriteDigests.version() => FORMAT_HAS_DIGEST,
-            _ if version >= Feature::SessionEviction.version() => FORMAT_EVICTS_SESSIONS,
-            _ => FORMAT_VERSION,
-        };
-        Self { format, ..self }
+    pub fn clocked(self) -> Self {
+        Self { format: self.format.max(FORMAT_CLOCKED), ..self }
     }
 
     /// Makes the command fail instead of [breaking a lease](Operation::may_break_lease), if it carries the operations

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use krita_proto::counter;
-use krita_proto::feature::Feature;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
@@ -91,9 +90,7 @@ fn different_write_with_a_used_request_id_is_rejected() {
     let write = |key: &str, value: &str, condition| {
         let operation =
             Operation::put(Bytes::copy_from_slice(key.as_bytes()), value.to_owned().into(), condition);
-        WriteCommand::new(NOW, request(7, 1), vec![operation])
-            .expect("valid")
-            .at_feature(Feature::WriteDigests.version())
+        WriteCommand::new(NOW, request(7, 1), vec![operation]).expect("valid").in_old_format(3)
     };
     let mut shard = Shard::default();
     assert_eq!(shard.apply(&write("a", "1", Condition::None)).outcome, applied(1, false));
@@ -103,19 +100,14 @@ fn different_write_with_a_used_request_id_is_rejected() {
         assert_eq!(shard.apply(&other).outcome, Outcome::OtherRequest);
     }
     let delete = Operation::delete(Bytes::from_static(b"a"), Condition::None);
-    let delete = WriteCommand::new(NOW, request(7, 1), vec![delete])
-        .expect("valid")
-        .at_feature(Feature::WriteDigests.version());
+    let delete = WriteCommand::new(NOW, request(7, 1), vec![delete]).expect("valid").in_old_format(3);
     assert_eq!(shard.apply(&delete).outcome, Outcome::OtherRequest);
     // The digest ignores conditions, because a condition on a value may resolve to a different version on a retry.
     assert_eq!(shard.apply(&write("a", "1", Condition::IfVersion(9))).outcome, applied(1, false));
     // A write from before the cluster enabled digests is not checked.
     let earlier = put(NOW, request(7, 2), "a");
     let first = shard.apply(&earlier).outcome;
-    assert_eq!(
-        shard.apply(&put(NOW, request(7, 2), "b").at_feature(Feature::WriteDigests.version())).outcome,
-        first
-    );
+    assert_eq!(shard.apply(&put(NOW, request(7, 2), "b").in_old_format(3)).outcome, first);
 }
 
 #[test]
@@ -304,8 +296,7 @@ fn full_table_evicts_idle_sessions() {
     }
     let mut at = |now_ms, session| {
         let newcomer = RequestId { session, register_until_ms: now_ms + 1, ..request(1, 1) };
-        let outcome =
-            shard.apply(&put(now_ms, newcomer, "a").at_feature(Feature::SessionEviction.version())).outcome;
+        let outcome = shard.apply(&put(now_ms, newcomer, "a").in_old_format(2)).outcome;
         (outcome, shard.machine.sessions().len())
     };
     // The first session was last used at NOW, so it becomes idle only after NOW + IDLE_MS.
@@ -425,18 +416,18 @@ proptest! {
         let (mut now_ms, mut outcomes) = (NOW, FirstOutcomes::new());
         for copy in &before {
             now_ms += copy.passes_ms;
-            let command = command_of(copy, now_ms).at_feature(Feature::SessionEviction.version());
+            let command = command_of(copy, now_ms).in_old_format(2);
             check(&mut outcomes, copy, &shard.apply(&command))?;
         }
         now_ms += idle_ms;
         for session in 1..=SESSIONS_MAX as u64 {
             let newcomer = RequestId { session: 100 + session, register_until_ms: now_ms + 1, ..request(1, 1) };
-            shard.apply(&put(now_ms, newcomer, "a").at_feature(Feature::SessionEviction.version()));
+            shard.apply(&put(now_ms, newcomer, "a").in_old_format(2));
         }
         prop_assert_eq!(shard.machine.sessions().len(), SESSIONS_MAX);
         for copy in &after {
             now_ms += copy.passes_ms;
-            let command = command_of(copy, now_ms).at_feature(Feature::SessionEviction.version());
+            let command = command_of(copy, now_ms).in_old_format(2);
             check(&mut outcomes, copy, &shard.apply(&command))?;
         }
     }

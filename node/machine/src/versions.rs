@@ -7,10 +7,8 @@
 //! A transaction over several shards commits at one version, above the version of each participant's prepare. Every
 //! participant advances its clock to that version, so a key's version grows whatever the wall clocks do.
 //!
-//! Before the cluster is at [`Feature::ClockVersions`], a version is the index of the log entry, because replicas of
-//! older releases must compute the same. The first command that requires the clock starts it, permanently.
-//!
-//! [`Feature::ClockVersions`]: krita_proto::feature::Feature::ClockVersions
+//! In the [old formats](crate::command::old_formats), a version is the index of the log entry. The first command that
+//! requires the clock starts it, permanently.
 
 /// The highest version that a command may carry. JSON numbers can represent all versions up to it exactly.
 pub const VERSION_MAX: u64 = (1 << 53) - 1;

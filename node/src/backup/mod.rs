@@ -23,7 +23,6 @@ use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::reads::read_failure;
 use krita_node_replica::replica::receipts::read_page;
-use krita_proto::feature::Feature;
 use krita_proto::keys::successor;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
@@ -76,8 +75,6 @@ impl BackupService {
         deadline: Instant,
         is_archived: impl Future<Output = Result<bool, Failure>>,
     ) -> Result<v1::BackupStepReply, Failure> {
-        // The client has seen this feature version, so this node is only behind.
-        self.until(shard, deadline, |_| self.meta.feature() >= Feature::RecordBackups.version()).await?;
         self.replicas.barrier(shard, self.runtime.now(), deadline).await?;
         let range = self.inspect(shard, |replica| replica.source().owned.current().range())?;
         let range = range.filter(|range| range.contains(start.position())).ok_or_else(Failure::not_owner)?;

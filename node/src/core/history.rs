@@ -9,7 +9,6 @@ use krita_node_api::context::messages::NodeRequest;
 use krita_node_base::failure::Failure;
 use krita_node_replica::context::Handles;
 use krita_node_replica::context::fan_out::{Destination, Topology};
-use krita_proto::feature::Feature;
 use krita_proto::ordering::SortCold as _;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing};
@@ -107,10 +106,6 @@ impl Host for HistoryHost {
         request: v1::ReadHistory,
         limit: Duration,
     ) -> Result<v1::ReadHistoryReply, Failure> {
-        let feature = self.cores.meta.feature();
-        if feature < Feature::Watch.version() {
-            return Err(Failure::needs_upgrade("watches"));
-        }
         // A watch of one key or one tag has nothing to fan out, and should not depend on a further core.
         let is_one_position = |position: &v1::HistoryPosition| {
             position
@@ -119,8 +114,7 @@ impl Host for HistoryHost {
                 .and_then(HashRange::from_wire)
                 .is_some_and(|it| it.first() == it.last())
         };
-        let may_relay =
-            feature >= Feature::HistoryRelay.version() && !request.positions.iter().all(is_one_position);
+        let may_relay = !request.positions.iter().all(is_one_position);
         match self.cores.relay_core(node).filter(|_| may_relay) {
             Some(core) => self.relay.read(node, core, request, limit).await,
             None => send_directly(&self.cores, node, request, limit).await,

@@ -280,7 +280,6 @@ impl Core {
                 running: running.clone(),
                 replicas: replicas.clone(),
                 clock: clock.clone(),
-                meta: meta.clone(),
                 metrics: metrics.clone(),
                 router: router.clone(),
                 stages: stages.clone(),

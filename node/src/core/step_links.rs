@@ -2,13 +2,12 @@
 
 use std::rc::Rc;
 
+use krita_node_api::context::CoreMesh;
 use krita_node_api::context::messages::CoreMessage;
-use krita_node_api::context::{CoreMesh, MetaView};
 use krita_node_meta::node_of;
 use krita_node_replica::context::leader_table::Reported;
 use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_node_replica::peers::{PeerCore, Peers};
-use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::CoreId;
@@ -20,7 +19,6 @@ pub(crate) struct StepLinks {
     core: CoreId,
     replicas: Rc<ReplicaSet>,
     mesh: Rc<CoreMesh>,
-    meta: Rc<MetaView>,
     peers: Rc<Peers>,
     leaders: Rc<LeaderLinks>,
 }
@@ -28,8 +26,7 @@ pub(crate) struct StepLinks {
 impl StepLinks {
     pub(crate) fn new(handles: &Handles<'_>, leaders: Rc<LeaderLinks>) -> Self {
         let (replicas, mesh) = (handles.replicas.clone(), handles.mesh.clone());
-        let (meta, peers) = (handles.meta.clone(), handles.peers.clone());
-        Self { core: handles.runtime.core(), replicas, mesh, meta, peers, leaders }
+        Self { core: handles.runtime.core(), replicas, mesh, peers: handles.peers.clone(), leaders }
     }
 
     /// See [`crate::transaction::Host::leader_address`].
@@ -53,9 +50,7 @@ impl StepLinks {
         if node_number == serving.cluster.node_number {
             return Some(if owner == self.core { Address::Here } else { Address::Core(owner) });
         }
-        let is_usable = self.meta.feature() >= Feature::StepBatches.version()
-            && self.peers.is_connected(node_number)
-            && !self.peers.is_unlikely_to_lead(node_number);
+        let is_usable = self.peers.is_connected(node_number) && !self.peers.is_unlikely_to_lead(node_number);
         let core = self.peers.core_of_shard(node_number, shard).filter(|_| is_usable)?;
         Some(Address::Peer(PeerCore { node_number, core }))
     }

@@ -10,7 +10,6 @@ use krita_node_base::tenant::Tenant;
 use krita_node_replica::context::Serving;
 use krita_node_replica::peers::PeerCore;
 use krita_node_replica::replica::{Replica, raft_time};
-use krita_proto::feature::Feature;
 use krita_raft::{ReplicaId, Time};
 use krita_runtime::Instant;
 
@@ -98,10 +97,7 @@ impl Core {
                 replica.raft_mut().peer_unreachable(raft_time(now), id)
             });
         }
-        // The oldest release ignores the promise in a burst. No member runs it at this feature version.
-        for refusing in
-            news.unreachable.iter().filter(|_| self.meta.feature() >= Feature::IdleLinks.version())
-        {
+        for refusing in &news.unreachable {
             self.for_each_member_on(serving, *refusing, |replica, id| {
                 replica.raft_mut().suspect_crash(raft_time(now), id, self.peers.own_promise())
             });

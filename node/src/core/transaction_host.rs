@@ -8,7 +8,7 @@ use bytes::Bytes;
 use krita_engine::StateNow;
 use krita_net::{Lane, Pool, Reservation};
 use krita_node_api::context::messages::NodeRequest;
-use krita_node_api::context::{Lifecycle, MetaView, RunningConfig};
+use krita_node_api::context::{Lifecycle, MetaView};
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::queue::layout::Layout;
 use krita_node_api::queue::placement::Destination;
@@ -31,7 +31,6 @@ use krita_node_replica::replica::pages::range_digest;
 use krita_node_replica::replica::proposer::Admitted;
 use krita_node_replica::replica::reads::AsOf;
 use krita_node_replica::replica::transfer::NewLocks;
-use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::RangeDigest;
@@ -63,7 +62,6 @@ pub(crate) struct TransactionHost {
     leader: LeaderHandle,
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
-    running: Rc<RunningConfig>,
     lock_memory: Rc<Pool>,
     reader: Rc<ShardReader>,
     stages: Rc<Stages>,
@@ -88,7 +86,6 @@ impl TransactionHost {
             leader: LeaderHandle::new(handles),
             meta: handles.meta.clone(),
             metrics: handles.metrics.clone(),
-            running: handles.running.clone(),
             lock_memory: Rc::new(handles.memory.pool(Lane::Locks)),
             reader: Rc::new(ShardReader::new(handles.runtime.clone(), handles.replicas.clone())),
             stages,
@@ -142,10 +139,6 @@ impl Host for TransactionHost {
 
     fn try_reserve_locks(&self, bytes: usize) -> Option<Reservation> {
         self.lock_memory.try_take(bytes as u64)
-    }
-
-    fn snapshot_ttl(&self) -> Duration {
-        self.running.config().snapshot_ttl
     }
 
     fn metrics(&self) -> &CoreMetrics {
@@ -367,7 +360,7 @@ impl Host for TransactionHost {
     }
 
     fn reader(&self) -> Option<&ShardReader> {
-        (self.feature() >= Feature::UnlockedReads.version()).then_some(&*self.reader)
+        Some(&*self.reader)
     }
 
     fn job_destination(&self, attempt: &TransactionId, fixed: &Layout, jobs: usize) -> Option<Destination> {

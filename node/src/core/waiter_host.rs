@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_api::context::{MetaView, RunningConfig};
+use krita_node_api::context::RunningConfig;
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::request::{ShardRequest, Write};
 use krita_node_api::responder::Responder;
@@ -27,7 +27,6 @@ pub(crate) struct WaiterHost {
     pub(super) running: Rc<RunningConfig>,
     pub(super) replicas: Rc<ReplicaSet>,
     pub(super) clock: Rc<LogClock>,
-    pub(super) meta: Rc<MetaView>,
     pub(super) metrics: Rc<CoreMetrics>,
     pub(super) router: Rc<RouterHandle>,
     pub(super) stages: Rc<Stages>,
@@ -48,10 +47,6 @@ impl Host for WaiterHost {
 
     fn relayed_rounds_max(&self) -> usize {
         self.running.counts().relayed_rounds(self.running.cores())
-    }
-
-    fn feature(&self) -> u32 {
-        self.meta.feature()
     }
 
     fn clock_ms(&self) -> u64 {

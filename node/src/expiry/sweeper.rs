@@ -22,7 +22,6 @@ use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::proposals::Stamp;
 use krita_node_replica::replica::reads::AsOf;
 use krita_node_replica::replica::source::ReadSource;
-use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Notify, Runtime, TaskClass};
 
@@ -172,9 +171,7 @@ impl Sweeper {
     }
 
     fn needs_checkpoint(&self, replica: &Replica, queue: Queue, now: Instant) -> bool {
-        queue == Queue::Leases
-            && replica.is_lease_checkpoint_due(now)
-            && self.meta.feature() >= Feature::LeaseClock.version()
+        queue == Queue::Leases && replica.is_lease_checkpoint_due(now)
     }
 
     /// Whether the lost key has been dropped or repaired, so that the queue must be read from its start.

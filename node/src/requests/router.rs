@@ -85,7 +85,7 @@ impl Core {
         if let Some(holder) = request.view_holder() {
             return self.take_hop(self.view_finder.first_hop(holder, &request), request, responder);
         }
-        if matches!(request.operation, ShardOperation::Snapshot(_)) && super::snapshots::has_cuts(self) {
+        if matches!(request.operation, ShardOperation::Snapshot(_)) {
             return super::snapshots::serve_here(self, request, responder);
         }
         let owner = match self.replicas.serving().as_ref() {
@@ -373,7 +373,7 @@ impl Core {
                 self.runtime.spawn(TaskClass::Foreground, "settle", settled);
             }
             ShardOperation::Snapshot(request) => {
-                super::snapshots::serve(self, shard, Job { request: *request, tenant, deadline }, responder);
+                super::snapshots::serve(self, Job { request: *request, tenant, deadline }, responder);
             }
             ShardOperation::Lock(request) => {
                 let report = move || core.governor.record_rejection(Resource::Locks, tenant);

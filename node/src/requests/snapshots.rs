@@ -15,8 +15,7 @@ use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::pages::page_of_cut;
 use krita_node_replica::replica::reads::{PendingRead, Read};
 use krita_node_replica::replica::views::ViewKind;
-use krita_proto::feature::Feature;
-use krita_proto::sharding::{ShardNumber, ShardRing};
+use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_runtime::{Instant, TaskClass};
 
@@ -25,30 +24,19 @@ use crate::core::shard_cores::ShardCores;
 use crate::snapshots::{Host, Job};
 use crate::transaction;
 
-/// Whether snapshots are cuts, which any core can coordinate. A freeze needs the leader of a shard.
-pub(super) fn has_cuts(core: &Core) -> bool {
-    core.meta.feature() >= Feature::SnapshotCuts.version()
-}
-
-/// Coordinates a snapshot on the core that has received its request. Requires [`has_cuts`].
+/// Coordinates a snapshot on the core that has received its request.
 #[cold]
 pub(super) fn serve_here(core: &Rc<Core>, request: ShardRequest, responder: Responder) {
-    let ShardRequest { shard, operation: ShardOperation::Snapshot(snapshot), tenant, timeout, .. } = request
-    else {
+    let ShardRequest { operation: ShardOperation::Snapshot(snapshot), tenant, timeout, .. } = request else {
         unreachable!("the router passes only requests for snapshots")
     };
     let now = core.runtime.now();
     let job = Job { request: *snapshot, tenant, deadline: now + timeout };
-    serve(core, shard, job, responder.until(now + timeout));
+    serve(core, job, responder.until(now + timeout));
 }
 
-/// Takes a snapshot in a task of its own. Unless the cluster [`has_cuts`], this core must lead `shard`.
-pub(super) fn serve(core: &Rc<Core>, shard: ShardNumber, job: Job, responder: Responder) {
-    if !has_cuts(core) {
-        let freeze = core.transactions.snapshots.clone().open(job.tenant, shard, job.deadline, responder);
-        core.runtime.spawn(TaskClass::Foreground, "moment", freeze);
-        return;
-    }
+/// Takes a snapshot in a task of its own.
+pub(super) fn serve(core: &Rc<Core>, job: Job, responder: Responder) {
     let owned = core.clone();
     core.runtime.spawn(TaskClass::Foreground, "snapshot", async move {
         let coordinator = &owned.snapshot_coordinator;

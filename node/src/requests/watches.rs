@@ -23,13 +23,6 @@ use crate::requests::backend::CoreBackend;
 /// Serves an authorized request in a task of its own, until the front end abandons it.
 pub(super) fn serve(core: &Rc<Core>, request: v1::Watch, receipts: Receipts, responder: Responder) {
     let Some(cluster) = core.replicas.cluster() else { return responder.fail(&core.replicas.not_serving()) };
-    if core.meta.feature() < Feature::Watch.version() {
-        return responder.fail(&Failure::needs_upgrade("watches"));
-    }
-    if (request.filter.is_some() || request.previous) && core.meta.feature() < Feature::WatchFilters.version()
-    {
-        return responder.fail(&Failure::needs_upgrade("watches with a filter or previous values"));
-    }
     let cluster = ClusterInfo {
         id: cluster.record.cluster_id,
         log_time_ms: core.clock.now_ms(),

@@ -6,7 +6,7 @@
 //! | [`CutService`] | Executes a round on the shards that this core leads; `replica::cuts` keeps their state |
 //!
 //! Nothing here is durable. If a coordinator or a leader fails, the attempt fails, and the other shards drop their cuts
-//! after a time limit. Below [`Feature::SnapshotCuts`], `transaction::snapshot` freezes the shards instead.
+//! after a time limit.
 //!
 //! # The cut
 //!
@@ -44,8 +44,6 @@
 //! - **Transfers.** A member must own its range at its marker. A range that is sealed later is taken over after t, with
 //!   a clock above V. A shard that owns nothing is not a member, but its decisions are below the clock of the shard
 //!   that took its range, so a complete snapshot can still classify them by version.
-//!
-//! [`Feature::SnapshotCuts`]: krita_proto::feature::Feature::SnapshotCuts
 
 mod coordinator;
 mod margins;

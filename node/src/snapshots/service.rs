@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_util::future::join;
-use krita_node_api::context::MetaView;
 use krita_node_api::metrics::{CoreMetrics, count};
 use krita_node_api::request::{Route, Scan};
 use krita_node_api::responder::Responder;
@@ -25,7 +24,6 @@ use krita_node_replica::replica::proposals::Stamp;
 use krita_node_replica::replica::reads::AsOf;
 use krita_node_replica::replica::views::Views;
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::TIMEOUT_MS_MAX;
@@ -37,7 +35,6 @@ pub(crate) struct CutService {
     runtime: Runtime,
     replicas: Rc<ReplicaSet>,
     leader: LeaderHandle,
-    meta: Rc<MetaView>,
     views: Rc<Views>,
     metrics: Rc<CoreMetrics>,
 }
@@ -54,7 +51,6 @@ impl CutService {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),
             leader: LeaderHandle::new(handles),
-            meta: handles.meta.clone(),
             views: handles.views.clone(),
             metrics: handles.metrics.clone(),
         }
@@ -111,9 +107,6 @@ impl CutService {
     fn decode(&self, wire: &v1::CutShards) -> Result<(CutRound, Vec<Part>), Failure> {
         if !self.replicas.is_serving() {
             return Err(self.replicas.not_serving());
-        }
-        if self.meta.feature() < Feature::SnapshotCuts.version() {
-            return Err(Failure::needs_upgrade("snapshots"));
         }
         let round = CutRound::try_from(wire.round).map_err(|_| Failure::invalid("the round is unknown"))?;
         if !(1..=BATCH_SHARDS_MAX).contains(&wire.positions.len()) {

@@ -28,7 +28,6 @@ use krita_node_machine::transactions::ATTEMPT_TTL_MS;
 use krita_node_machine::{FailedOperation, Outcome, ranks};
 use krita_node_replica::admission::Origin;
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
@@ -206,8 +205,7 @@ impl<H: Host> Attempt<'_, H> {
         assert!(!parts.contains_key(&shard), "the plan keeps the coordinator's part apart");
         if strategy != Strategy::PrepareOthers {
             // This is the last change of the id, which every step carries.
-            self.id.escrow &= self.host.feature() >= Feature::PreparedEscrow.version()
-                && !self.request.adds_within_ranges();
+            self.id.escrow &= !self.request.adds_within_ranges();
         }
         let commit = match strategy {
             Strategy::ReadBatch | Strategy::ReadUnlocked => unreachable!("{strategy:?} locks nothing"),

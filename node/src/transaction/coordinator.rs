@@ -274,13 +274,10 @@ impl<H: Host> Coordinator<H> {
         loop {
             let mut id = ids.next(host, request.shard);
             id.number = owner.map_or(id.number, |owner| (owner.id & OWNER_BITS) | (id.number & !OWNER_BITS));
-            id.read_only =
-                host.feature() >= Feature::Contention.version() && !request.transaction.changes_data();
-            id.escrow = host.feature() >= Feature::Escrow.version()
-                && request.transaction.has_adds()
-                && request.may_race();
+            id.read_only = !request.transaction.changes_data();
+            id.escrow = request.transaction.has_adds() && request.may_race();
             let ring = host.ring()?;
-            if id.escrow && host.feature() >= Feature::MoreLanes.version() {
+            if id.escrow {
                 id.lane_doublings = self.lanes.doublings(&ring, request.shard, || host.now());
             }
             let attempt = Attempt {

@@ -16,7 +16,6 @@ use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_runtime::Instant;
 
-use crate::transaction::freezes::Freezes;
 use crate::transaction::host::{Host, HostExt as _, Proposal, outcome_of, shard_left};
 use crate::transaction::outbox::Outbox;
 use crate::transaction::wire::{STEP_TIMEOUT, step_message};
@@ -24,7 +23,6 @@ use crate::transaction::wire::{STEP_TIMEOUT, step_message};
 pub(super) struct Finisher<H: Host> {
     host: H,
     outbox: Rc<Outbox<H>>,
-    freezes: Rc<Freezes>,
     deliveries: Rc<RefCell<Deliveries>>,
 }
 
@@ -59,8 +57,8 @@ impl Deliveries {
 }
 
 impl<H: Host> Finisher<H> {
-    pub(super) fn new(host: H, outbox: Rc<Outbox<H>>, freezes: Rc<Freezes>) -> Self {
-        Self { host, outbox, freezes, deliveries: Rc::default() }
+    pub(super) fn new(host: H, outbox: Rc<Outbox<H>>) -> Self {
+        Self { host, outbox, deliveries: Rc::default() }
     }
 
     /// Sends a decision to the participants, unless it is on its way to them.
@@ -103,7 +101,6 @@ impl<H: Host> Finisher<H> {
             || (!decision.commits() && self.host.admits(shard, &transaction))
         {
             outcome_of(self.propose(shard, transaction, decision, deadline)).await?;
-            self.freezes.end(transaction, self.host.now());
         }
         Ok(())
     }

@@ -112,9 +112,6 @@ pub(crate) trait Host: Clone + 'static {
     /// Takes bytes from the core's pool for the locks of reads for update, if they are free now.
     fn try_reserve_locks(&self, bytes: usize) -> Option<Reservation>;
 
-    /// The longest that a snapshot lasts.
-    fn snapshot_ttl(&self) -> Duration;
-
     /// The node's clock for the log, in milliseconds since 1970.
     fn clock_ms(&self) -> u64;
 
@@ -238,7 +235,7 @@ pub(crate) trait Host: Clone + 'static {
         self.send(kind, body, tenant).await
     }
 
-    /// Reads this core's shards without locks; `None` if the cluster cannot do that yet.
+    /// Reads this core's shards without locks; `None` if they have no views, as in the scripts.
     fn reader(&self) -> Option<&ShardReader>;
 
     /// Where a shard that this core leads can store a number of jobs that an attempt sends to a fixed partition.

@@ -11,7 +11,6 @@
 //! | [`ShardReader`] | reads a shard without locks, for `read_only` and for scans that commit in one entry |
 //! | [`SnapshotReads`] | reads hot keys from a shared snapshot, so that their writers do not wait |
 //! | [`Resolver`] | completes transactions whose coordinator has crashed or fallen silent |
-//! | [`SnapshotCoordinator`] | freezes all shards for a snapshot, in a cluster that cannot cut them yet |
 //!
 //! Hash ranges move between shards, and the [`Host`]'s ring may be stale. Every step that depends on what a shard owns
 //! therefore has keys or a scope, which the shard's state machine checks. A rejected attempt is planned again.
@@ -34,7 +33,6 @@ mod credits;
 #[cfg(test)]
 mod entry_tests;
 mod finisher;
-mod freezes;
 mod gets;
 mod host;
 mod jobs;
@@ -58,7 +56,6 @@ mod scripts;
 mod seniority;
 mod settle;
 mod shard_reader;
-mod snapshot;
 mod snapshot_reads;
 pub(crate) mod snapshot_views;
 mod strategy;
@@ -75,10 +72,8 @@ pub(crate) use read_for_update::ReadForUpdate;
 pub(crate) use resolver::Resolver;
 pub(crate) use settle::settle_write;
 pub(crate) use shard_reader::ShardReader;
-pub(crate) use snapshot::{SnapshotCoordinator, release_scan};
 pub(crate) use snapshot_reads::SnapshotReads;
-pub(crate) use wire::release_locks;
-pub(crate) use wire::{fan_out_step, send, step_message_for_part};
+pub(crate) use wire::{fan_out_step, release_locks, release_scan, send, step_message_for_part};
 
 /// The transaction components of one core, connected to each other.
 pub(crate) struct TransactionService<H: Host> {
@@ -88,16 +83,14 @@ pub(crate) struct TransactionService<H: Host> {
     pub(crate) locks: Rc<LockManager<H>>,
     pub(crate) read_for_update: Rc<ReadForUpdate<H>>,
     pub(crate) resolver: Rc<Resolver<H>>,
-    pub(crate) snapshots: Rc<SnapshotCoordinator<H>>,
     pub(crate) snapshot_reads: Rc<SnapshotReads<H>>,
     outbox: Rc<outbox::Outbox<H>>,
 }
 
 impl<H: Host> TransactionService<H> {
     pub(crate) fn new(host: H) -> Self {
-        let freezes = Rc::<freezes::Freezes>::default();
         let outbox = Rc::new(outbox::Outbox::new(host.clone()));
-        let finisher = Rc::new(finisher::Finisher::new(host.clone(), outbox.clone(), freezes.clone()));
+        let finisher = Rc::new(finisher::Finisher::new(host.clone(), outbox.clone()));
         let resolver = Rc::new(Resolver::new(host.clone(), finisher.clone()));
         let locks = Rc::new(LockManager::new(host.clone(), resolver.clone()));
         let participant = Rc::new(Participant::new(
@@ -106,20 +99,18 @@ impl<H: Host> TransactionService<H> {
             finisher.clone(),
             resolver.clone(),
             outbox.clone(),
-            freezes.clone(),
         ));
         let snapshot_reads = Rc::new(SnapshotReads::new(host.clone()));
         Self {
             coordinator: Rc::new(Coordinator::new(
                 host.clone(),
                 locks.clone(),
-                finisher.clone(),
+                finisher,
                 participant.clone(),
                 outbox.clone(),
                 snapshot_reads.clone(),
             )),
             snapshot_reads,
-            snapshots: Rc::new(SnapshotCoordinator::new(host.clone(), finisher, freezes)),
             participant,
             read_for_update: Rc::new(ReadForUpdate::new(host.clone(), locks.clone())),
             locks,

@@ -6,7 +6,7 @@
 //! A batch is sent once, to where the leader seems to be, and can be lost. A step is therefore sent as a request of its
 //! own, which searches for the leader, in these cases:
 //!
-//! - It is large, or no leader is known and connected, or the cluster is below feature version 23.
+//! - It is large, or no leader is known and connected.
 //! - The receiver does not lead the shard.
 //! - Before the response arrives, the connection is lost, the leader changes, or [`RESEND_AFTER`] passes.
 //!

@@ -22,7 +22,6 @@ use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::unique::Demands;
 use krita_node_replica::admission::Origin;
 use krita_node_replica::replica::transfer::NewLocks;
-use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -32,7 +31,6 @@ use prost::Message as _;
 
 use crate::transaction::claimant::{Claiming, Verdict, claim};
 use crate::transaction::finisher::Finisher;
-use crate::transaction::freezes::{Freezes, is_frozen_first};
 use crate::transaction::host::{Host, HostExt as _, Proposal, part_moved, shard_closed, shard_left};
 use crate::transaction::listing::list_locks;
 use crate::transaction::lock_manager::{Adds, Guard, LockManager, Request, WaitError, claims_of};
@@ -80,7 +78,6 @@ pub(crate) struct Participant<H: Host> {
     finisher: Rc<Finisher<H>>,
     resolver: Rc<Resolver<H>>,
     outbox: Rc<Outbox<H>>,
-    freezes: Rc<Freezes>,
     /// Raft bounds the unapplied entries.
     proposed: RefCell<Vec<Proposed<H>>>,
     /// The numbers of the attempts that this core's coordinator is working on.
@@ -94,10 +91,9 @@ impl<H: Host> Participant<H> {
         finisher: Rc<Finisher<H>>,
         resolver: Rc<Resolver<H>>,
         outbox: Rc<Outbox<H>>,
-        freezes: Rc<Freezes>,
     ) -> Self {
         let (proposed, attempts) = Default::default();
-        Self { host, locks, finisher, resolver, outbox, freezes, proposed, attempts }
+        Self { host, locks, finisher, resolver, outbox, proposed, attempts }
     }
 
     /// Until [`Self::end_attempt`], a shard that asks about the attempt is told to wait for its decision.
@@ -158,10 +154,7 @@ impl<H: Host> Participant<H> {
                     Ok(step_reply(TransactionState::Prepared, version))
                 }
                 (Ok(rejected), true) => self.rejection(*shard, transaction, &rejected),
-                (Ok(_), false) => {
-                    self.freezes.end(*transaction, self.host.now());
-                    Ok(step_reply(TransactionState::Finished, 0))
-                }
+                (Ok(_), false) => Ok(step_reply(TransactionState::Finished, 0)),
             };
             if let Some(priority) = guard.take().map(|guard| guard.priority()) {
                 self.locks.release(*shard, priority);
@@ -248,7 +241,6 @@ impl<H: Host> Participant<H> {
                 locks: list_locks(&self.host, &self.locks, &self.resolver, shard, limit),
                 ..finished()
             }),
-            StepAction::Freeze => self.freeze(shard, transaction, scope()?, deadline).await,
             StepAction::Finish(decision) => {
                 self.finisher.finish(shard, transaction, decision, deadline).await.map(|()| finished())
             }
@@ -291,32 +283,6 @@ impl<H: Host> Participant<H> {
         named.or_else(slice).ok_or_else(|| Failure::invalid("the transaction step must name a hash range"))
     }
 
-    /// Blocks writes to the shard for a snapshot.
-    async fn freeze(
-        &self,
-        shard: ShardNumber,
-        transaction: TransactionId,
-        scope: HashRange,
-        deadline: Instant,
-    ) -> StepResult {
-        self.check_owns(shard, Some(scope), &[])?;
-        if !self.host.admits(shard, &transaction) || self.would_delay_transfer(shard, NewLocks::Span) {
-            return Ok(conflict());
-        }
-        if is_frozen_first(scope) {
-            let is_frozen = self
-                .host
-                .transactions(shard, |known| known.locks().freezers().any(|other| other != transaction));
-            if is_frozen == Some(true) || !self.freezes.begin(transaction, self.host.now()) {
-                return Ok(conflict());
-            }
-        }
-        match self.host.execute_within(shard, scope, Step::Freeze(transaction), deadline).await? {
-            Outcome::Prepared { version } => Ok(step_reply(TransactionState::Prepared, version)),
-            rejected => self.rejection(shard, &transaction, &rejected),
-        }
-    }
-
     /// Waits for the part's keys and ranges, and locks them.
     async fn prepare(&self, shard: ShardNumber, part: Part, deadline: Instant) -> StepResult {
         let Part { transaction, priority, operations, ranges: scanned, scope, clearance, narrows_queries } =
@@ -334,10 +300,7 @@ impl<H: Host> Participant<H> {
             query_locks = Box::pin(QueryLocks::list(&self.host, reads)).await;
         }
         let claims = claims_of(&operations, query_locks.claims(&ranges), Adds::of(&transaction));
-        // Pass the conditions only if the feature is enabled: a coordinator of an older release would retry a stale
-        // prepare until its deadline.
-        let conditions =
-            if self.host.feature() >= Feature::Contention.version() { &operations[..] } else { &[] };
+        let conditions = &operations[..];
         let request = Request { shard, priority, claims, conditions, holding: Some(transaction), deadline };
         let guard = match self.locks.acquire(request).await {
             Ok(guard) => guard,
@@ -395,7 +358,7 @@ impl<H: Host> Participant<H> {
     ) -> Result<Option<v1::TransactionStepReply>, Failure> {
         self.check_owns(shard, scope, operations)?;
         if !self.host.admits(shard, transaction) {
-            return self.vote_when_full().map(Some);
+            return Err(too_many_transactions());
         }
         if self.would_starve_scan(shard, operations) {
             return Ok(Some(conflict()));
@@ -463,14 +426,6 @@ impl<H: Host> Participant<H> {
         if owns { Ok(()) } else { Err(part_moved()) }
     }
 
-    /// The response of a shard that has no capacity for another transaction.
-    fn vote_when_full(&self) -> StepResult {
-        match self.host.feature() >= Feature::ShedPrepares.version() {
-            true => Err(too_many_transactions()),
-            false => Ok(conflict()),
-        }
-    }
-
     /// The response to a prepare that locked nothing.
     fn rejection(&self, shard: ShardNumber, transaction: &TransactionId, outcome: &Outcome) -> StepResult {
         let failure = self.host.refusal(shard, outcome);
@@ -482,7 +437,7 @@ impl<H: Host> Participant<H> {
             }
             Outcome::Locked(_) => Ok(v1::TransactionStepReply { lost_race: true, ..conflict() }),
             Outcome::LostRace | Outcome::Over => Ok(conflict()),
-            Outcome::NoRoom => self.vote_when_full(),
+            Outcome::NoRoom => Err(too_many_transactions()),
             Outcome::NotOwner => Err(part_moved()),
             _ => Err(failure),
         }
@@ -503,10 +458,7 @@ impl<H: Host> Participant<H> {
         // No task will decide an attempt of an earlier leader, or one whose abort was lost. An abort is always safe,
         // because the log orders it after any decision in flight.
         let is_orphan = !self.attempts.borrow().contains(&transaction.number);
-        // Do not abort a snapshot that is still running. On a slow network it takes longer than participants wait, but
-        // it has its own time limit.
-        let may_abort =
-            (is_orphan || if_undecided == IfUndecided::Abort) && !self.freezes.is_coordinating(&transaction);
+        let may_abort = is_orphan || if_undecided == IfUndecided::Abort;
         if !may_abort && self.host.log_time_ms(shard) <= transaction.deadline_ms {
             return Ok(step_reply(TransactionState::Undecided, 0));
         }

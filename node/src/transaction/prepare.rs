@@ -19,7 +19,6 @@ use krita_node_machine::indexes::IndexId;
 use krita_node_machine::transactions::ATTEMPT_TTL_MS;
 use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::routing::RangeDigest;
 use krita_proto::sharding::{ShardNumber, ShardRing};
@@ -307,7 +306,7 @@ pub(super) async fn prepare_all<'a, H: Host>(
         let confirmed = Box::pin(vote_of(voter)).await.1.ok().and_then(|reply| violation_in(part, &reply));
         return Err(confirmed.unwrap_or_else(|| AttemptError::Retry(conflict())));
     }
-    Ok(if host.feature() >= Feature::ClockVersions.version() { above } else { 0 })
+    Ok(above)
 }
 
 /// The violation of an index per hash tag that a vote reports.

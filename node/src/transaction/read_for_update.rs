@@ -18,7 +18,6 @@ use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::routing::RangeDigest;
 use krita_proto::sharding::ShardNumber;
@@ -75,9 +74,8 @@ impl<H: Host> ReadForUpdate<H> {
         let memory = self.host.try_reserve_locks(memory_of(&request));
         let fits = memory.is_some()
             && self.locks.with_queue(shard, |queue| queue.has_capacity_for(&claims)) != Some(false);
-        // A coordinator of an older release would not pass on the owner, so the commit would wait for its own lock.
         // Without the locks, the transaction is optimistic but still correct.
-        if !fits || self.host.feature() < Feature::Contention.version() {
+        if !fits {
             return responder.result(self.read(shard, &request, deadline).await);
         }
         let is_busy = self.busy_claim(shard, &claims).is_some();

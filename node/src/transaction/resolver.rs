@@ -3,8 +3,8 @@
 //! transaction only if it is not working on it, because aborting slow transactions would add to an overload.
 //!
 //! While the coordinator's shard is unavailable, a transaction that writes is *in doubt* and keeps its locks. The locks
-//! of a snapshot or a read-only transaction expire instead. That is safe because its coordinator accepts the result
-//! only within [`READ_WITHIN`] of the first prepare, on the monotonic clock.
+//! of a read-only transaction expire instead. That is safe because its coordinator accepts the result only within
+//! [`READ_WITHIN`] of the first prepare, on the monotonic clock. A freeze from an old log expires in the same way.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +29,6 @@ pub(super) const ASK_AFTER: Duration = Duration::from_millis(100);
 const OVERDUE_AFTER: Duration = Duration::from_secs(1);
 
 /// The age at which a participant demands an abort, if a request waits for a lock. A client's attempt lasts longer.
-/// A coordinator of an earlier release aborts only on demand, or when the attempt expires.
 const ABORT_AFTER: Duration = Duration::from_millis(1_500);
 
 // A waiter must not treat a transaction as in doubt before its abort was demanded.
@@ -47,11 +46,11 @@ const REDELIVER_AFTER: Duration = Duration::from_secs(2);
 /// The age at which a transaction that still holds locks has most likely lost its coordinator.
 pub(super) const IN_DOUBT_AFTER: Duration = Duration::from_secs(2);
 
-/// The longest time from the first lock of a snapshot or a read-only transaction until its last read.
+/// The longest time from the first lock of a read-only transaction until its last read.
 pub(super) const READ_WITHIN: Duration = Duration::from_secs(5);
 
-/// The age at which the locks of a snapshot or a read-only transaction expire. The time beyond [`READ_WITHIN`] is a
-/// margin for clocks that run at different rates.
+/// The age at which the locks of a read-only transaction expire. The time beyond [`READ_WITHIN`] is a margin for clocks
+/// that run at different rates.
 const EXPIRE_AFTER: Duration = Duration::from_secs(10);
 
 const _: () = assert!(EXPIRE_AFTER.as_millis() >= 2 * READ_WITHIN.as_millis());

@@ -23,7 +23,6 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::sessions::{IDLE_MS, REGISTER_WINDOW_MAX_MS};
 use krita_node_machine::{FailedOperation, Outcome};
-use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -56,10 +55,6 @@ async fn outcome(
     settle: &Settle,
     deadline: Instant,
 ) -> Result<v1::SettleReply, Failure> {
-    if host.feature() < Feature::Transactions.version() {
-        let message = "cannot settle writes until every node supports it: the cluster is being upgraded";
-        return Err(Failure::not_ready(message));
-    }
     let began = host.now();
     // Add the timeout to the age. It bounds how long this request was in transit, because the client does not wait
     // longer.

@@ -31,8 +31,7 @@ use krita_proto::v1;
 use krita_runtime::{Instant, TaskClass, timeout};
 
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
-use crate::transaction::snapshot::release_scan;
-use crate::transaction::wire::{STEP_TIMEOUT, send};
+use crate::transaction::wire::{STEP_TIMEOUT, release_scan, send};
 
 /// The least time between a failed snapshot and the next one.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
@@ -93,7 +92,6 @@ impl<H: Host> SnapshotReads<H> {
     pub(crate) fn is_hot(&self, replica: &Replica, key: &[u8]) -> bool {
         replica.machine().has_locks()
             && replica.led_machine().is_some_and(|machine| machine.escrow().adds_to(key) >= HOT_ADDS_MIN)
-            && self.host.reader().is_some()
     }
 
     /// Reads keys atomically and linearizably. Returns `None` if the caller must read them from their shard.
@@ -118,7 +116,6 @@ impl<H: Host> SnapshotReads<H> {
         range: &KeyRange,
         deadline: Instant,
     ) -> Option<Rc<ShardView>> {
-        self.host.reader()?;
         let until = self.host.now() + POLL_TIME_MAX.min(deadline.since(self.host.now()) / 4);
         loop {
             let adds: usize = self.host.inspect(shard, |it| {

@@ -47,7 +47,7 @@ pub(super) struct Facts {
     pub(super) meets_escrow: bool,
     /// The transaction writes nothing, no session must record it, and shards can read without locks.
     pub(super) needs_no_entry: bool,
-    /// The cluster's feature version lets shards read without locks.
+    /// The host can read its shards without locks.
     pub(super) has_unlocked_reads: bool,
     /// No earlier attempt has lost a race, or met a violation of a unique index.
     pub(super) is_optimistic: bool,

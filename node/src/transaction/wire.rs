@@ -17,7 +17,7 @@ use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_proto::v1::transaction_step::Step;
-use krita_runtime::TaskClass;
+use krita_runtime::{TaskClass, join_all};
 use prost::Message as _;
 
 use crate::transaction::host::{Host, timeout_ms};
@@ -178,5 +178,21 @@ pub(crate) fn release_locks(host: &impl Host, ring: &ShardRing, owner: v1::LockO
     let sender = host.clone();
     host.runtime().spawn(TaskClass::Foreground, "release-locks", async move {
         drop(send(&sender, release, Tenant::default()).await);
+    });
+}
+
+/// Releases a scan's views on the shards of `positions`, in a new task. A view that is missed expires by itself.
+pub(crate) fn release_scan<H: Host>(host: &H, scan_id: u64, ring: &ShardRing, positions: HashRange) {
+    let release = |(_, part): (ShardNumber, HashRange)| v1::Scan {
+        shard: SliceNumber::at(part.first(), ring.slice_count()).0,
+        hash_range: Some(part.to_wire()),
+        scan_id,
+        release: true,
+        ..v1::Scan::default()
+    };
+    let requests: Vec<_> = ring.parts(positions).map(release).collect();
+    let sender = host.clone();
+    host.runtime().spawn(TaskClass::Foreground, "scan-release", async move {
+        join_all(requests.into_iter().map(|request| fan_out(&sender, request, Tenant::default()))).await;
     });
 }

@@ -17,7 +17,6 @@ use krita_node_meta::planner::admission::{WAITING_FOR_REPLICAS, has_voters, job_
 use krita_node_replica::context::leader_handle::deposed;
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::transfer::Drain;
-use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
@@ -424,7 +423,6 @@ impl<'a, H: ShardRequests> Sender<'a, H> {
         // A deposed leader could report a lower history ceiling than its successor has promised.
         self.leader.confirm(self.leader.now() + STEP_TIMEOUT).await?;
         let take_over = self.leader.inspect(|_, machine| machine.take_over(imports))?.ok_or_else(deposed)?;
-        let take_over = take_over.with_history_for(self.leader.transfers.meta.feature());
         self.target.commit(self.leader.slice_count()?, take_over, Vec::new()).await?;
         let pause = self.sealed_at.map_or(Duration::ZERO, |sealed_at| self.leader.now().since(sealed_at));
         self.leader.transfers.metrics.transfers.count_handover(pause);
@@ -480,12 +478,10 @@ impl<'a, H: ShardRequests> Sender<'a, H> {
 
     fn exporter(&self) -> Result<Exporter, Failure> {
         let meta = &self.leader.transfers.meta;
-        let has_lease_clock = meta.feature() >= Feature::LeaseClock.version();
         self.leader.inspect(|replica, _| {
             let now_ms = replica.state().log_time_now(self.leader.now());
             let are_held = meta.state().as_ref().is_some_and(|it| it.standby.may_hold_leases(now_ms));
-            let lease_ttls =
-                if has_lease_clock && !are_held { LeaseTtls::Remaining } else { LeaseTtls::Full };
+            let lease_ttls = if are_held { LeaseTtls::Full } else { LeaseTtls::Remaining };
             Ok(Exporter::new(replica.source().clone(), pin(replica)?, self.range, lease_ttls))
         })?
     }

@@ -19,7 +19,6 @@ use krita_node_replica::peers::free_space::FreeSpace;
 use krita_node_replica::replica::proposer::KeyClaim;
 use krita_node_replica::replica::reads::Read;
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation;
@@ -56,7 +55,6 @@ enum Id {
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Refusal {
-    FeatureVersion,
     DiskFull,
     Quota,
     KeyCapacity,
@@ -240,7 +238,7 @@ async fn check_all(leader: &Rc<Leader>, envelope: Envelope, kind: Kind, id: Id) 
     if kind == Kind::Unique {
         enforce_unique_index(leader).await;
     }
-    let refusals = [FeatureVersion, DiskFull, Quota, KeyCapacity, UnconfirmedClock, LockTimeout];
+    let refusals = [DiskFull, Quota, KeyCapacity, UnconfirmedClock, LockTimeout];
     let refusals = refusals.into_iter().filter(|refusal| *refusal != KeyCapacity || id != Id::Session);
     let table = refusals.flat_map(|it| {
         [Absent, Held, Waiting, Blocked, Proposed, Overdue, Applied].map(|earlier| (it, earlier))
@@ -303,10 +301,6 @@ async fn check_all(leader: &Rc<Leader>, envelope: Envelope, kind: Kind, id: Id) 
 fn impose(leader: &Leader, refusal: Refusal) -> ErrorCode {
     let (context, config) = (&leader.shard.context, leader.shard.context.node.config());
     match refusal {
-        Refusal::FeatureVersion => {
-            leader.change_metadata(|state| state.feature = Feature::Expiry.version() - 1);
-            ErrorCode::NotReady
-        }
         Refusal::DiskFull => {
             context.peers.set_own_space(FreeSpace { headroom: Headroom::Full, free_bytes: 0 });
             ErrorCode::ResourceExhausted

@@ -117,9 +117,9 @@ fn commands() -> Vec<WriteCommand> {
     let part = |operations, request| Part { operations, anchor: 0, request, receipt: None, patches: None };
     let parts = Parts(vec![part(2, RequestId { sequence: 21, ..request }), part(1, RequestId::default())]);
     let parts = WriteCommand::of_step(1_005, RequestId::default(), operations.clone(), Step::Parts(parts));
-    let parts = parts.expect("within all limits").at_feature(17);
+    let parts = parts.expect("within all limits").clocked();
     vec![
-        one.clone().at_feature(9),
+        one.clone().in_old_format(3),
         many.expect("within all limits"),
         step(3, vec![Operation::check("d".into(), 1)], Step::Prepare(transaction)),
         step(4, operations.clone(), Step::Finish { transaction, decision }),
@@ -133,11 +133,11 @@ fn commands() -> Vec<WriteCommand> {
         step(7, vec![], Step::Settle(TransactionId { number: 78, ..transaction })),
         step(8, vec![], Step::Forget(vec![transaction])),
         step(9, vec![], Step::Freeze(TransactionId { number: 79, ..transaction })),
-        one.at_feature(10),
-        WriteCommand::new(1_002, RequestId::default(), expiring).expect("within all limits").at_feature(12),
-        step(18, vec![], Step::Expire(sweep)).at_feature(12),
-        step(16, vec![], Step::History(HistoryStep::Record(vec![Default::default()]))).at_feature(13),
-        step(17, vec![], Step::History(HistoryStep::Reserve(8_000_000))).at_feature(13),
+        one.clocked(),
+        WriteCommand::new(1_002, RequestId::default(), expiring).expect("within all limits").clocked(),
+        step(18, vec![], Step::Expire(sweep)).clocked(),
+        step(16, vec![], Step::History(HistoryStep::Record(vec![Default::default()]))).clocked(),
+        step(17, vec![], Step::History(HistoryStep::Reserve(8_000_000))).clocked(),
         step(13, vec![add.clone()], Step::Prepare(TransactionId { number: 80, ..transaction })),
         step(
             14,
@@ -146,24 +146,24 @@ fn commands() -> Vec<WriteCommand> {
         ),
         WriteCommand::new(1_003, RequestId { sequence: 15, ..request }, vec![add])
             .expect("within all limits"),
-        step(19, operations.clone(), Step::Patch(PatchStep::Apply(vec![1]))).at_feature(14),
-        step(20, vec![Operation::check("hh".into(), 0)], Step::Patch(rejection)).at_feature(14),
-        step(10, vec![], Step::AdvanceClock(5_000_000)).at_feature(10),
+        step(19, operations.clone(), Step::Patch(PatchStep::Apply(vec![1]))).clocked(),
+        step(20, vec![Operation::check("hh".into(), 0)], Step::Patch(rejection)).clocked(),
+        step(10, vec![], Step::AdvanceClock(5_000_000)).clocked(),
         step(
             11,
             operations.clone(),
             Step::Finish { transaction, decision: Decision::Commit { version: 6_000_000 } },
         ),
         step(12, operations, Step::Decide { transaction, others: vec![ShardNumber(3)], above: 7_000_000 })
-            .at_feature(10),
+            .clocked(),
     ]
     .into_iter()
-    .chain(index_steps().map(|index| step(19, vec![], Step::Index(index)).at_feature(14)))
+    .chain(index_steps().map(|index| step(19, vec![], Step::Index(index)).clocked()))
     .chain(transfer_commands())
     .chain([parts])
     .chain(Span::of(&[("a".into(), 1), ("b".into(), 2)]).map(|span| step(21, vec![], Step::DeleteSpan(span))))
     .chain([step(22, vec![], Step::Skip(3)), step(23, vec![], Step::Adopt(1))])
-    .chain(per_tag_steps().map(|index| step(24, vec![], Step::Index(index)).at_feature(23)))
+    .chain(per_tag_steps().map(|index| step(24, vec![], Step::Index(index)).clocked()))
     .collect()
 }
 

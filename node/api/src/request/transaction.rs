@@ -126,8 +126,6 @@ pub enum StepAction {
     },
     /// Reads keys and ranges without locking them.
     Read { operations: Vec<KeyOperation>, ranges: Vec<ScannedRange>, round: ReadRound },
-    /// Blocks writes to the shard.
-    Freeze,
     /// Applies the coordinator's decision.
     Finish(Decision),
     /// Like `PassVersion`, and also ends the shard's recordings, as a restore requires.
@@ -297,7 +295,8 @@ pub fn step_from_wire(message: v1::TransactionStep) -> Result<StepRequest, Failu
         Step::PassVersion(version) => StepAction::PassVersion(version),
         Step::Settle(true) => StepAction::Settle(IfUndecided::Abort),
         Step::Settle(false) => StepAction::Settle(IfUndecided::Report),
-        Step::Freeze(_) => StepAction::Freeze,
+        // A node of 0.4.0 can send this while it replays shard 0. Its retry takes a cut.
+        Step::Freeze(_) => return Err(Failure::unavailable("snapshots do not freeze shards; retry")),
         Step::ListLocks(limit) => StepAction::ListLocks(limit as usize),
     };
     let hash_range = message.hash_range.as_ref().map(Route::hash_range).transpose()?;

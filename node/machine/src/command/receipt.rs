@@ -95,7 +95,7 @@ pub enum ReceiptStep {
 }
 
 impl TokenTag {
-    /// The tag of every receipt before [`Feature::TokenTags`].
+    /// The tag of the receipts in old logs and records, which have none.
     pub const NONE: Self = Self(0);
 
     /// The tag for a caller, given its name as the audit log shows it. Tags are stored, so this function must never

@@ -115,7 +115,6 @@ fn is_shared(payload: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use krita_proto::feature::FEATURE_MAX;
 
     use super::*;
     use crate::command::receipt::{Receipt, ReceiptId, TokenTag};
@@ -124,9 +123,7 @@ mod tests {
 
     fn decide(log_time_ms: u64, operation: Operation) -> WriteCommand {
         let step = Step::Decide { transaction: TransactionId::default(), others: Vec::new(), above: 0 };
-        WriteCommand::of_step(log_time_ms, RequestId::default(), vec![operation], step)
-            .unwrap()
-            .at_feature(FEATURE_MAX)
+        WriteCommand::of_step(log_time_ms, RequestId::default(), vec![operation], step).unwrap().clocked()
     }
 
     fn put(bytes: usize) -> Operation {

@@ -14,7 +14,6 @@
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
-use krita_proto::feature::Feature;
 use krita_proto::keys::successor;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
@@ -101,6 +100,6 @@ impl WriteCommand {
         let deletes =
             keys.iter().map(|(key, version)| Operation::delete(key.clone(), Condition::IfVersion(*version)));
         let write = Self::new(self.log_time_ms, RequestId::default(), deletes.collect()).ok()?;
-        Some(write.at_feature(Feature::RangeTombstones.version()))
+        Some(write.clocked())
     }
 }

@@ -15,10 +15,10 @@ fn any_condition() -> impl Strategy<Value = Condition> {
 fn any_command() -> impl Strategy<Value = WriteCommand> {
     let change = (any_condition(), prop::option::of(vec(any::<u8>(), 0..300)));
     let operations = btree_map(vec(any::<u8>(), 1..40), change, 1..8);
-    let (feature, scope) =
-        (1..=Feature::WriteDigests.version(), any::<(u64, u64)>().prop_map(|(a, b)| HashRange::new(a, b)));
-    (any::<u64>(), any::<[u64; 4]>(), operations, feature, scope).prop_map(
-        |(log_time_ms, request, operations, feature, scope)| {
+    let (format, scope) =
+        (FORMAT_VERSION..=FORMAT_HAS_DIGEST, any::<(u64, u64)>().prop_map(|(a, b)| HashRange::new(a, b)));
+    (any::<u64>(), any::<[u64; 4]>(), operations, format, scope).prop_map(
+        |(log_time_ms, request, operations, format, scope)| {
             let [session, sequence, lowest_unacknowledged, register_until_ms] = request;
             let request = RequestId { session, sequence, lowest_unacknowledged, register_until_ms };
             let operations = operations.into_iter().map(|(key, (condition, value))| match value {
@@ -27,7 +27,7 @@ fn any_command() -> impl Strategy<Value = WriteCommand> {
             });
             let command =
                 WriteCommand::new(log_time_ms, request, operations.collect()).expect("within the limits");
-            scope.into_iter().fold(command.at_feature(feature), WriteCommand::with_scope)
+            scope.into_iter().fold(command.in_old_format(format), WriteCommand::with_scope)
         },
     )
 }
@@ -80,11 +80,10 @@ fn encoding_matches_the_documented_layout() {
     expected.extend_from_slice(&[2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 4, 0]);
     expected.extend_from_slice(b"gone");
     assert_eq!(bytes, expected);
-    // Once all members support it, the cluster uses the second format.
     expected[0] = 2;
-    assert_eq!(command.clone().at_feature(Feature::SessionEviction.version()).encode(), expected);
+    assert_eq!(command.clone().in_old_format(2).encode(), expected);
     expected[0] = 3;
-    assert_eq!(command.at_feature(Feature::WriteDigests.version()).encode(), expected);
+    assert_eq!(command.in_old_format(3).encode(), expected);
 }
 
 fn add() -> Operation {
@@ -151,7 +150,7 @@ fn fast_path_accepts_only_intact_steps() {
         let put = Operation::put(key("key"), key("value"), Condition::IfVersion(6));
         let command = WriteCommand::of_step(1, RequestId::default(), vec![put], step).expect("valid");
         let command = scope.into_iter().fold(command, WriteCommand::with_scope);
-        let sound = command.at_feature(Feature::Sharding.version()).encode();
+        let sound = command.clocked().encode();
         assert!(is_sound_step(&sound), "a step with one put takes the fast path");
         let agrees = |payload: Vec<u8>| {
             let payload = Bytes::from(payload);

@@ -32,7 +32,6 @@ use std::ops::RangeInclusive;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::Deadline;
-use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::KEY_BYTES_MAX;
 use krita_proto::sharding::ShardNumber;
@@ -296,7 +295,7 @@ impl WriteCommand {
         puts: Vec<Operation>,
     ) -> Result<Self, CommandError> {
         let command = Self::of_step(log_time_ms, RequestId::default(), puts, Step::Transfer(step))?;
-        command.at_feature(Feature::ClockVersions.version()).for_one_entry()
+        command.clocked().for_one_entry()
     }
 
     /// The transfer step, if the command is one.
@@ -491,15 +490,6 @@ impl TransferStep {
 }
 
 impl TransferAction {
-    /// Makes a take-over encode its history in the newest format that this feature version allows.
-    #[must_use]
-    pub fn with_history_for(mut self, feature: u32) -> Self {
-        if let Self::TakeOver(take_over) = &mut self {
-            take_over.history.set_feature(feature);
-        }
-        self
-    }
-
     /// The step number that encodes the action.
     pub fn kind(&self) -> u8 {
         match self {

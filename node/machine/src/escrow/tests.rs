@@ -1,6 +1,5 @@
 //! Adds in escrow on one shard, whose machine is restarted after every entry.
 
-use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use proptest::collection::vec;
@@ -52,7 +51,7 @@ impl Shard {
     }
 
     fn apply(&mut self, command: WriteCommand) -> Applied {
-        let command = WriteCommand::decode(&command.at_feature(Feature::Escrow.version()).encode()).unwrap();
+        let command = WriteCommand::decode(&command.clocked().encode()).unwrap();
         let applied = self.machine.apply(self.machine.applied_index() + 1, &command, &self.store);
         let mut versions = applied.sums.iter().map(|sum| sum.version);
         for change in applied.changes.iter().cloned() {

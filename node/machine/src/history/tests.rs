@@ -1,7 +1,6 @@
 //! What the state machine records, and what it keeps across checkpoints.
 
 use krita_proto::counter::Addition;
-use krita_proto::feature::Feature;
 
 use super::*;
 use crate::KeyVersions;
@@ -29,7 +28,7 @@ impl KeyVersions for NoKeys {
 
 /// Applies the encoding of a command, restarts the machine, and returns what was recorded.
 fn apply(machine: &mut Machine, command: Result<WriteCommand, CommandError>) -> Vec<krita_proto::v1::Change> {
-    let command = command.unwrap().at_feature(Feature::ClockVersions.version());
+    let command = command.unwrap().clocked();
     assert_eq!(WriteCommand::decode(&command.encode()).as_ref(), Ok(&command));
     let applied = machine.apply(machine.applied_index() + 1, &command, &NoKeys);
     assert_eq!(Machine::decode(&machine.encode()).as_ref(), Ok(&*machine));
@@ -131,15 +130,12 @@ fn a_recording_stops_only_if_it_ended_before_the_time_in_the_step() {
 }
 
 #[test]
-fn a_handover_keeps_its_released_encoding_until_the_feature_version_rises() {
-    let encoded = |feature| {
-        let mut handover = Machine::new().history_handover(HashRange::ALL);
-        handover.set_feature(feature);
-        assert_eq!(Handover::decode(&handover.encode()).as_ref(), Some(&handover));
-        handover.encode()
-    };
-    assert_eq!(encoded(15), [0; 10][..]);
-    assert_eq!(encoded(Feature::FlatPeriods.version()), [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1][..]);
+fn a_handover_decodes_with_and_without_its_last_byte() {
+    let handover = Machine::new().history_handover(HashRange::ALL);
+    assert_eq!(handover.encode(), [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1][..]);
+    assert_eq!(Handover::decode(&handover.encode()), Some(handover));
+    let old = Bytes::from_static(&[0; 10]);
+    assert_eq!(Handover::decode(&old).map(|handover| handover.encode()), Some(old));
     assert_eq!(Handover::decode(&Bytes::from_static(&[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2])), None);
 }
 
@@ -176,8 +172,7 @@ fn archived_history_keeps_a_large_value_in_pieces() {
 fn take_over_continues_archiving() {
     let (mut source, mut target) = (recording(), recording());
     step(&mut source, HistoryStep::SetArchived(true));
-    let mut handover = source.history_handover(HashRange::ALL);
-    handover.set_feature(Feature::ContinuousBackup.version());
+    let handover = source.history_handover(HashRange::ALL);
     target.take_over_history(&Handover::decode(&handover.encode()).unwrap(), None);
     assert!(target.history().is_archived());
 }
@@ -194,8 +189,7 @@ fn previous_values_are_recorded_only_in_their_ranges_and_after_a_take_over() {
     step(&mut source, HistoryStep::RecordPrevious(vec![KeyRange { start: "b".into(), end: "c".into() }]));
     assert_eq!(have_previous(&mut source), [false, true]);
 
-    let mut handover = source.history_handover(HashRange::ALL);
-    handover.set_feature(Feature::WatchFilters.version());
+    let handover = source.history_handover(HashRange::ALL);
     target.take_over_history(&Handover::decode(&handover.encode()).unwrap(), None);
     assert_eq!(have_previous(&mut target), [false, true]);
 

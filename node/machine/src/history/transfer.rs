@@ -4,7 +4,6 @@
 //! Records of a range that a shard does not own stay until retention drops them. Readers filter them out.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 
@@ -31,7 +30,7 @@ const HAS_RECEIPTS: u8 = 8;
 pub struct Handover {
     ceiling: u64,
     periods: Periods,
-    /// Whether the target must flatten the periods; see [`Feature::FlatPeriods`].
+    /// Whether the target must flatten the periods. It is false only in old logs.
     flattens: bool,
     /// The target must keep large values from the take-over on, even if its leader has not learned that yet.
     is_archived: bool,
@@ -40,13 +39,6 @@ pub struct Handover {
 }
 
 impl Handover {
-    /// Selects the newest form that all replicas can apply at this feature version.
-    pub fn set_feature(&mut self, feature: u32) {
-        self.flattens = feature >= Feature::FlatPeriods.version();
-        // The source has applied an entry of a later feature version, even if this node has not learned of it yet.
-        self.flattens |= self.is_archived || !self.previous_recordings.is_empty();
-    }
-
     /// The ceiling (u64, little-endian), then the periods, and then the byte 1 or 3 if the target must flatten them.
     /// If that byte includes the bit 4, the recordings of previous values follow.
     pub fn encode(&self) -> Bytes {
@@ -153,7 +145,7 @@ impl Machine {
         Handover {
             ceiling,
             periods: self.history.periods_of(range),
-            flattens: false,
+            flattens: true,
             is_archived,
             has_receipts,
             previous_recordings,

@@ -51,7 +51,7 @@ impl Shard {
     }
 
     fn apply(&mut self, command: Result<WriteCommand, CommandError>) -> Outcome {
-        let command = command.unwrap().at_feature(14);
+        let command = command.unwrap().clocked();
         assert_eq!(WriteCommand::decode(&command.encode()).as_ref(), Ok(&command));
         let applied = self.machine.apply(self.log_index() + 1, &command, &self.versions);
         let restarted = Machine::decode(&self.machine.encode()).unwrap();

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use bytes::{Bytes, BytesMut};
 use krita_engine::{Change, Deadline};
 use krita_proto::counter::{self, Addition};
-use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 
 use super::*;
@@ -106,7 +105,7 @@ impl Shard {
     fn command(&self, operations: Vec<Operation>, step: Step) -> WriteCommand {
         let command =
             WriteCommand::of_step(START_MS + self.elapsed_ms, RequestId::default(), operations, step);
-        command.unwrap().at_feature(Feature::ClockVersions.version())
+        command.unwrap().clocked()
     }
 
     fn step(&mut self, receipt: Receipt, operations: Vec<Operation>, step: Step) -> Outcome {

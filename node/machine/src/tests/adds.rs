@@ -35,9 +35,7 @@ impl Shard {
     }
 
     fn write(&mut self, request: RequestId, operations: Vec<Operation>) -> Outcome {
-        self.replicate(
-            WriteCommand::new(NOW, request, operations).unwrap().at_feature(Feature::Contention.version()),
-        )
+        self.replicate(WriteCommand::new(NOW, request, operations).unwrap().clocked())
     }
 
     fn step(&mut self, request: RequestId, operations: Vec<Operation>, step: Step) -> Outcome {

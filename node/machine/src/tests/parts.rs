@@ -1,6 +1,5 @@
 //! Tests of commands that carry several parts of a batch, on a shard that owns the first three of four slices.
 
-use krita_proto::feature::FEATURE_MAX;
 use krita_proto::ring::{HashRange, Ring};
 
 use super::*;
@@ -33,7 +32,7 @@ fn part(operation: &Operation) -> Part {
 
 fn command(operations: Vec<Operation>, parts: Vec<Part>) -> Result<WriteCommand, CommandError> {
     let command = WriteCommand::of_step(NOW, RequestId::default(), operations, Step::Parts(Parts(parts)))?;
-    Ok(command.at_feature(FEATURE_MAX))
+    Ok(command.clocked())
 }
 
 /// Applies one part for each operation, and returns their outcomes.
@@ -46,9 +45,7 @@ fn together(shard: &mut Shard, operations: &[Operation]) -> Vec<Outcome> {
 }
 
 fn alone(shard: &mut Shard, operation: &Operation) -> Outcome {
-    shard.replicate(
-        WriteCommand::new(NOW, request(7, 1), vec![operation.clone()]).unwrap().at_feature(FEATURE_MAX),
-    )
+    shard.replicate(WriteCommand::new(NOW, request(7, 1), vec![operation.clone()]).unwrap().clocked())
 }
 
 #[test]

@@ -95,7 +95,7 @@ impl Shard {
     }
 
     fn apply(&mut self, command: WriteCommand) -> Outcome {
-        let command = command.at_feature(18);
+        let command = command.clocked();
         assert_eq!(WriteCommand::decode(&command.encode()).as_ref(), Ok(&command));
         let applied = self.machine.apply(self.machine.applied_index() + 1, &command, &self.keys);
         let restarted = Machine::decode(&self.machine.encode()).unwrap();

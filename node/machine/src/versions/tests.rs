@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use krita_engine::Change;
-use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use proptest::prelude::*;
 
@@ -16,7 +15,6 @@ use crate::{KeyVersions, Machine, Outcome};
 
 const NOW: u64 = 1_800_000_000_000;
 const HOUR_MS: u64 = 3_600_000;
-const BEFORE_CLOCKS: u32 = Feature::ClockVersions.version() - 1;
 
 #[derive(Clone, Default)]
 struct Keys(BTreeMap<Bytes, u64>);
@@ -63,14 +61,19 @@ impl Shard {
     }
 
     /// Puts the key `k`, and returns its version.
-    fn put(&mut self, log_time_ms: u64, feature: u32) -> u64 {
-        self.apply(&WriteCommand::new(log_time_ms, RequestId::default(), put()).unwrap().at_feature(feature));
+    fn put(&mut self, log_time_ms: u64) -> u64 {
+        self.apply(&WriteCommand::new(log_time_ms, RequestId::default(), put()).unwrap().clocked());
+        self.version()
+    }
+
+    fn put_in_old_format(&mut self, log_time_ms: u64) -> u64 {
+        self.apply(&WriteCommand::new(log_time_ms, RequestId::default(), put()).unwrap().in_old_format(3));
         self.version()
     }
 
     fn step(&mut self, log_time_ms: u64, operations: Vec<Operation>, step: Step) -> Outcome {
         let command = WriteCommand::of_step(log_time_ms, RequestId::default(), operations, step).unwrap();
-        self.apply(&command.at_feature(Feature::ClockVersions.version()))
+        self.apply(&command.clocked())
     }
 
     fn prepare(&mut self, log_time_ms: u64, operations: Vec<Operation>) -> u64 {
@@ -102,39 +105,38 @@ fn put() -> Vec<Operation> {
 #[test]
 fn versions_are_log_indexes_until_the_clock_starts() {
     let mut shard = Shard::default();
-    assert_eq!([shard.put(NOW, BEFORE_CLOCKS), shard.put(NOW, BEFORE_CLOCKS)], [1, 2]);
+    assert_eq!([shard.put_in_old_format(NOW), shard.put_in_old_format(NOW)], [1, 2]);
     assert_eq!(shard.machine.encode()[0], 1, "older releases can read the checkpoint");
-    assert_eq!(shard.put(NOW, Feature::ClockVersions.version()), NOW * 1000);
+    assert_eq!(shard.put(NOW), NOW * 1000);
 }
 
 #[test]
 fn a_command_in_an_older_format_does_not_stop_the_clock() {
     let mut shard = Shard::default();
-    shard.put(NOW, Feature::ClockVersions.version());
-    assert_eq!(shard.put(NOW, BEFORE_CLOCKS), NOW * 1000 + 1);
+    shard.put(NOW);
+    assert_eq!(shard.put_in_old_format(NOW), NOW * 1000 + 1);
 }
 
 #[test]
 fn a_rolled_back_shard_does_not_reuse_a_version() {
     let mut shard = Shard::default();
-    shard.put(NOW, Feature::ClockVersions.version());
+    shard.put(NOW);
     let mut image = shard.clone();
-    let lost = shard.put(NOW + 10, Feature::ClockVersions.version());
-    assert!(image.put(NOW + 20, Feature::ClockVersions.version()) > lost);
+    let lost = shard.put(NOW + 10);
+    assert!(image.put(NOW + 20) > lost);
 }
 
 #[test]
 fn versions_keep_growing_after_the_clock_is_advanced_beyond_log_time() {
     let (mut shard, floor) = (Shard::default(), (NOW + HOUR_MS) * 1000);
     assert_eq!(shard.step(NOW, vec![], Step::AdvanceClock(floor)), Outcome::Finished);
-    assert!(shard.put(NOW, Feature::ClockVersions.version()) > floor);
+    assert!(shard.put(NOW) > floor);
 }
 
 #[test]
 fn a_retry_returns_the_original_version() {
     let request = RequestId { session: 7, sequence: 1, lowest_unacknowledged: 1, register_until_ms: NOW + 1 };
-    let write =
-        |time| WriteCommand::new(time, request, put()).unwrap().at_feature(Feature::ClockVersions.version());
+    let write = |time| WriteCommand::new(time, request, put()).unwrap().clocked();
     let mut shard = Shard::default();
     let first = shard.apply(&write(NOW));
     assert!(matches!(&first, Outcome::Applied(results) if results[0].version == NOW * 1000));
@@ -144,7 +146,7 @@ fn a_retry_returns_the_original_version() {
 #[test]
 fn a_transaction_commits_at_one_version_above_every_prepare() {
     let [mut coordinator, mut fast, mut reader] = [(); 3].map(|()| Shard::default());
-    let before = fast.put(NOW + HOUR_MS, Feature::ClockVersions.version());
+    let before = fast.put(NOW + HOUR_MS);
     let check = vec![Operation::check("k".into(), 0)];
     let above = fast.prepare(NOW + HOUR_MS, put()).max(reader.prepare(NOW, check));
     coordinator.step(
@@ -160,13 +162,10 @@ fn a_transaction_commits_at_one_version_above_every_prepare() {
     fast.step(NOW + HOUR_MS + 50, put(), Step::Finish { transaction: TRANSACTION, decision });
     assert_eq!(fast.version(), version, "although this shard's clock has passed it");
     reader.step(NOW, vec![], Step::Finish { transaction: TRANSACTION, decision });
-    assert!(
-        reader.put(NOW, Feature::ClockVersions.version()) > version,
-        "a participant that only read advances too"
-    );
+    assert!(reader.put(NOW) > version, "a participant that only read advances too");
 }
 
-/// A leader that has just restarted may not know the feature version yet, and then ignores the prepares' versions.
+/// The decisions in old logs ignore the prepares' versions.
 #[test]
 fn participants_assign_their_own_versions_if_the_decision_has_no_prepare_version() {
     let [mut coordinator, mut fast] = [(); 2].map(|()| Shard::default());
@@ -184,8 +183,8 @@ fn participants_assign_their_own_versions_if_the_decision_has_no_prepare_version
 #[test]
 fn replicas_that_assign_different_versions_have_different_hashes() {
     let [mut one, mut other] = [(); 2].map(|()| Shard::default());
-    one.put(NOW, Feature::ClockVersions.version());
-    other.put(NOW + 1, Feature::ClockVersions.version());
+    one.put(NOW);
+    other.put(NOW + 1);
     assert_ne!(one.machine.state_hash(), other.machine.state_hash());
 }
 
@@ -202,8 +201,7 @@ proptest! {
     ) {
         let (mut shard, mut previous) = (Shard::default(), 0);
         for (log_time_ms, is_clocked) in writes {
-            let feature = if is_clocked { Feature::ClockVersions.version() } else { BEFORE_CLOCKS };
-            let version = shard.put(log_time_ms, feature);
+            let version = if is_clocked { shard.put(log_time_ms) } else { shard.put_in_old_format(log_time_ms) };
             prop_assert!(previous < version && version <= VERSION_MAX);
             prop_assert_eq!(shard.machine.version(), version);
             previous = version;

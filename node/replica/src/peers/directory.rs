@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use krita_node_api::topology::cluster::default_log;
 use krita_node_api::topology::peer_summary::Handshake;
 use krita_node_meta::META_SHARD;
-use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 
 use crate::peers::PeerCore;
@@ -18,7 +17,7 @@ pub(super) struct Directories(BTreeMap<u32, Directory>);
 /// meanwhile.
 pub(super) struct Directory {
     cores: u16,
-    /// The node's number of logs; 0 if it does not serve yet, or runs a release that cannot split shards.
+    /// The node's number of logs; 0 if it does not serve yet.
     logs: u16,
     /// Its `shard_cores` lists the owning core of each shard, starting with shard 1. `u32::MAX` means that the node has
     /// no replica.
@@ -91,16 +90,6 @@ impl Directory {
     /// Whether the core that replied had opened its logs. Otherwise the directory is empty.
     pub(super) fn is_serving(&self) -> bool {
         !self.handshake.reply.shard_cores.is_empty()
-    }
-
-    /// Whether the node serves, relays requests to its other cores, and expects keep-alives only as announced.
-    pub(super) fn has_idle_links(&self) -> bool {
-        self.is_serving() && self.handshake.reply.feature_version_max >= Feature::IdleLinks.version()
-    }
-
-    /// Whether the node serves, and runs a release without [`Feature::IdleLinks`].
-    pub(super) fn is_of_earlier_release(&self) -> bool {
-        self.is_serving() && !self.has_idle_links()
     }
 
     /// The core that owns a data shard, if it is known.

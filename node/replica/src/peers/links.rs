@@ -43,7 +43,7 @@ pub(super) struct Link {
 #[derive(Clone, Copy)]
 struct Remote {
     boot_id: u64,
-    has_idle_links: bool,
+    is_serving: bool,
 }
 
 /// The counters of all of a core's links to one node. They include the closed links, so that they never decrease.
@@ -165,7 +165,7 @@ impl Link {
     }
 
     pub(super) fn on_connected(&self, directory: &Directory) {
-        let remote = Remote { boot_id: directory.boot_id(), has_idle_links: directory.has_idle_links() };
+        let remote = Remote { boot_id: directory.boot_id(), is_serving: directory.is_serving() };
         self.remote.set(Some(remote));
         self.hasten_keep_alive();
     }
@@ -174,11 +174,10 @@ impl Link {
         self.remote.set(None);
     }
 
-    /// Whether the other end needs a burst at every heartbeat, even without a shared group. An earlier release takes
-    /// silence for a failure. A core that is still starting closes the connection at the first burst after it has
-    /// started, so that the handshake is repeated.
+    /// Whether the other end needs a burst at every heartbeat, even without a shared group. A core that is still
+    /// starting closes the connection at the first burst after it has started, so that the handshake is repeated.
     pub(super) fn needs_heartbeats(&self) -> bool {
-        self.remote.get().is_some_and(|remote| !remote.has_idle_links)
+        self.remote.get().is_some_and(|remote| !remote.is_serving)
     }
 
     /// Whether the link is connected to another process than the one with this boot ID. After a power cut, a connection

@@ -16,10 +16,6 @@
 //! not while a request is pending. A connection to a machine that has lost power can seem open, so a new boot ID closes
 //! the links to the previous process. Followers keep links to each other too, because a vote that is sent while its
 //! link connects is lost.
-//!
-//! A node below feature version 17 cannot relay requests, and takes silence for a failure. Links to it are therefore
-//! direct, send keep-alives at the heartbeat interval, and stay open. A node of release 0.2.0 or earlier can be the
-//! destination of a detour, but opens or relays none, accuses no peer, and is never evicted.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

@@ -162,7 +162,7 @@ impl Peers {
 impl State {
     /// The core at which a request for `core` enters a node.
     fn entry(&self, node_number: u32, core: Option<u16>, own_core: u16) -> PeerCore {
-        let relays = self.directories.get(node_number).is_some_and(Directory::has_idle_links);
+        let relays = self.directories.get(node_number).is_some_and(Directory::is_serving);
         if let Some(core) = core.filter(|_| !relays) {
             return PeerCore { node_number, core };
         }

@@ -6,7 +6,6 @@
 //! - Every core with which it shares a Raft group. For core 0, that includes core 0 of every member.
 //! - One core on each of [`WITNESSES_MIN`] nodes, if its groups involve fewer. Only other nodes can notice that a log
 //!   has lost writes, so they must receive its position even if its replicas have no peers.
-//! - Core 0 of every node of an earlier release, which expects the reports of all cores.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +17,6 @@ use krita_node_api::topology::view::View;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::Instant;
 
-use crate::peers::directory::Directory;
 use crate::peers::keep_alive::{Paces, Relation};
 use crate::peers::{PeerCore, Peers, State};
 
@@ -126,8 +124,8 @@ impl State {
                 *known = relation.max(*known);
             }
         }
-        for &node in others {
-            if own_core == 0 || self.directories.get(node).is_some_and(Directory::is_of_earlier_release) {
+        if own_core == 0 {
+            for &node in others {
                 relations.entry(PeerCore::first_of(node)).or_insert(Relation::Member);
             }
         }

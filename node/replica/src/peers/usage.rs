@@ -46,10 +46,6 @@ impl Peers {
         let Some(cluster) = state.members.cluster() else { return 0 };
         let has_direct_links = state.allows_direct_links();
         let for_requests = |node: u32| match state.directories.get(node) {
-            // Each of its cores may connect to each of this node's, and the reverse.
-            Some(directory) if directory.is_of_earlier_release() => {
-                DESCRIPTORS_PER_KEPT_LINK * u64::from(directory.cores())
-            }
             // A link to and from each of its cores.
             Some(directory) if has_direct_links => 2 * u64::from(directory.cores()),
             // One link to the node, and this core's share of that node's links.

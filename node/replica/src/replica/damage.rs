@@ -203,7 +203,6 @@ fn no_ops_for(index: Index, commands: &[WriteCommand]) -> Commands {
 mod tests {
     use krita_node_machine::command::step::{Decision, TransactionId};
     use krita_node_machine::{EntryCursor, Machine};
-    use krita_proto::feature::FEATURE_MAX;
 
     use super::*;
     use crate::replica::key_count::tests::NoKeys;
@@ -212,9 +211,8 @@ mod tests {
     fn skipped_finish_keeps_its_locks_but_advances_the_clock() {
         let [first, second] =
             [1, 2].map(|number| TransactionId { number, deadline_ms: 9, ..Default::default() });
-        let command = |step| {
-            WriteCommand::of_step(1, Default::default(), Vec::new(), step).unwrap().at_feature(FEATURE_MAX)
-        };
+        let command =
+            |step| WriteCommand::of_step(1, Default::default(), Vec::new(), step).unwrap().clocked();
         let mut machine = Machine::new();
         machine.apply(1, &command(Step::Prepare(first)), &NoKeys);
         let finish = Step::Finish { transaction: first, decision: Decision::Commit { version: 70_000 } };

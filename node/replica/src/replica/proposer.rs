@@ -116,14 +116,13 @@ impl Proposer<'_> {
         let log_time_ms = self.next_log_time_ms(stamp);
         let gets = write.operations.iter().filter(|operation| matches!(operation.action, Action::Get));
         gets.for_each(|get| self.load.count_key(&get.key));
-        let (command, shape) = match build_command(admitted, write, log_time_ms, stamp.feature, self.machine)
-        {
+        let (command, shape) = match build_command(admitted, write, log_time_ms, self.machine) {
             Ok((command, shape)) if claim == KeyClaim::Pending => (command.with_claim(), shape),
             Ok(built) => built,
             Err(failure) => return responder.fail(&failure),
         };
         let command = self.protect_leases(command, stamp);
-        self.commit_above_floor(stamp, log_time_ms);
+        self.commit_above_floor(log_time_ms);
         match self.append(now, Payload(command.encode())) {
             Ok(at) => {
                 self.log_time.proposed(now, log_time_ms);
@@ -176,44 +175,34 @@ impl Proposer<'_> {
         if matches!(step, Step::Decide { .. } | Step::DeleteSpan(_))
             || (is_load && !is_prepare && !operations.is_empty())
         {
-            self.commit_above_floor(stamp, log_time_ms);
+            self.commit_above_floor(log_time_ms);
         }
         if is_prepare
-            && stamp.feature >= Feature::Watch.version()
             && self.decisions.as_deref_mut().is_some_and(Decisions::take_wants_ceiling)
             && let (Some(history), Some(machine)) = (&mut self.history, self.machine.data())
         {
             history.raise_ceiling(self.group.raft_mut(), now, log_time_ms, machine);
         }
-        let has_digest = stamp.feature >= Feature::TransactionDigests.version() && request.digest != 0;
-        let command = WriteCommand::of_step(log_time_ms, request.id, operations, step);
-        let command = command
-            .map(|command| if has_digest { command.with_request_digest(request.digest) } else { command });
-        // If the shard has taken part in a transfer, the feature is enabled, even if this node's metadata is stale.
-        let has_scopes = stamp.feature >= Feature::Sharding.version()
-            || self.machine.data().is_some_and(|machine| !machine.ownership().is_plain());
-        let command = command.map(|command| match (request.scope, request.receipt) {
-            (Some(scope), Some(receipt)) => command.with_receipt(receipt, scope.first()),
-            (Some(scope), None) if has_scopes => command.with_scope(scope),
-            (Some(_), None) | (None, _) => command,
+        let command = WriteCommand::of_step(log_time_ms, request.id, operations, step).and_then(|command| {
+            let command = command.clocked().with_request_digest(request.digest);
+            let command = match (request.scope, request.receipt) {
+                (Some(scope), Some(receipt)) => command.with_receipt(receipt, scope.first()),
+                (Some(scope), None) => command.with_scope(scope),
+                (None, _) => command,
+            };
+            command.with_clearance(request.clearance).with_counter_note(request.counter_note).for_one_entry()
         });
-        let command = command.map(|command| command.with_clearance(request.clearance));
-        let command = command.map(|command| command.with_counter_note(request.counter_note));
-        let command = match command.and_then(|command| command.at_feature(stamp.feature).for_one_entry()) {
+        let command = match command {
             Ok(command) => self.protect_leases(command, stamp),
             Err(error) => return waiter.fail(Failure::invalid(error.to_string())),
         };
         let inline_bytes_max = self.store.inline_value_bytes();
-        let share = Share::of(&command, inline_bytes_max)
-            .filter(|_| stamp.feature >= Feature::SharedEntries.version());
+        let share = Share::of(&command, inline_bytes_max);
         let command = match self.machine.transactions() {
-            Some(transactions) if stamp.feature >= Feature::OmittedWrites.version() => {
-                command.without_prepared_writes(transactions, inline_bytes_max)
-            }
-            Some(_) | None => command,
+            Some(transactions) => command.without_prepared_writes(transactions, inline_bytes_max),
+            None => command,
         };
-        let may_compress = stamp.feature >= Feature::CompressedImports.version();
-        let payload = Payload(if may_compress { command.encode_compressed() } else { command.encode() });
+        let payload = Payload(command.encode_compressed());
         match self.append_step(now, log_time_ms, payload, share) {
             Ok((at, position)) => {
                 self.log_time.proposed(now, log_time_ms);
@@ -311,8 +300,8 @@ impl Proposer<'_> {
 
     /// Usually the log time alone puts a command above the floor.
     #[inline]
-    fn commit_above_floor(&mut self, stamp: Stamp, log_time_ms: u64) {
-        if self.floor >= version_at(log_time_ms) && stamp.feature >= Feature::Watch.version() {
+    fn commit_above_floor(&mut self, log_time_ms: u64) {
+        if self.floor >= version_at(log_time_ms) {
             self.commit_above(self.floor.min(CLOCK_MAX));
         }
     }
@@ -337,7 +326,6 @@ fn build_command(
     admitted: Admitted,
     write: Write,
     log_time_ms: u64,
-    feature: u32,
     machine: &ShardMachine,
 ) -> Result<(WriteCommand, ReplyShape), Failure> {
     let shape = ReplyShape::of(&write);
@@ -349,7 +337,7 @@ fn build_command(
     if let Some((receipt, anchor)) = receipt {
         command = command.with_receipt(receipt, anchor).for_one_entry().map_err(invalid)?;
     }
-    Ok((command.at_feature(feature), shape))
+    Ok((command.clocked(), shape))
 }
 
 #[inline]

@@ -8,9 +8,9 @@
 //! It is shorter than each promise by twice the allowed clock drift. A new leader needs a vote from that majority, so
 //! the lease has ended before that leader commits a write.
 //!
-//! The promise travels as `election_timeout_ms`. The oldest release ignores that field, so fast failover needs feature
-//! version 17. A node promises a third of its timeout, but all of it if `leader_lease_ms` is set, or if heartbeats
-//! could not renew so short a lease. If a reload shortens the promise, earlier messages keep the whole timeout.
+//! The promise travels as `election_timeout_ms`. A node promises a third of its timeout, but all of it if
+//! `leader_lease_ms` is set, or if heartbeats could not renew so short a lease. If a reload shortens the promise,
+//! earlier messages keep the whole timeout.
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -10,10 +10,11 @@ use krita_node_machine::command::step::Step;
 use krita_node_machine::command::transfer::{
     ImportBatch, KeyState, Outgoing, Purge, TransferAction, TransferId, TransferStep,
 };
+use krita_node_machine::history::Handover;
 use krita_node_machine::{Machine, Outcome};
 use krita_node_replica::context::testing::TestContext;
 use krita_node_replica::replica::proposals::Stamp;
-use krita_proto::feature::Feature;
+use krita_proto::feature::FEATURE_MAX;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::ring_position;
@@ -34,13 +35,16 @@ pub(crate) struct ManualTransfer<'a> {
     target: u32,
     range: HashRange,
     imports: u64,
+    /// Whether the take-over has the form of old logs, which lacks the last byte.
+    pub(crate) has_old_handover: bool,
 }
 
 impl<'a> ManualTransfer<'a> {
     /// Starts to move a range from a shard to the other one.
     pub(crate) async fn begin(context: &'a TestContext, source: u32, range: HashRange) -> Self {
         let target = 3 - source;
-        let mut transfer = Self { context, id: TransferId(0), source, target, range, imports: 0 };
+        let mut transfer =
+            Self { context, id: TransferId(0), source, target, range, imports: 0, has_old_handover: false };
         transfer.id =
             TransferId(transfer.inspect(source, |machine| machine.ownership().last_transfer().0) + 1);
         transfer.step(target, TransferAction::Accept(range), Vec::new()).await;
@@ -82,7 +86,13 @@ impl<'a> ManualTransfer<'a> {
         self.seal().await;
         self.copy().await;
         let take_over = self.inspect(self.source, |machine| machine.take_over(self.imports));
-        let take_over = take_over.expect("the range is sealed").with_history_for(self.context.meta.feature());
+        let mut take_over = take_over.expect("the range is sealed");
+        if self.has_old_handover
+            && let TransferAction::TakeOver(take_over) = &mut take_over
+        {
+            let encoded = take_over.history.encode();
+            take_over.history = Handover::decode(&encoded.slice(..encoded.len() - 1)).expect("it is valid");
+        }
         self.step(self.target, take_over, Vec::new()).await;
         let start = |shard| {
             Some((self.inspect(shard, |machine| machine.ownership().range())?.first(), ShardNumber(shard)))
@@ -124,7 +134,7 @@ impl<'a> ManualTransfer<'a> {
 
     async fn step(&self, shard: u32, action: TransferAction, puts: Vec<Operation>) {
         let (now, clock_ms) = (self.context.runtime.now(), self.context.clock.now_ms());
-        let stamp = Stamp { now, clock_ms, feature: Feature::Sharding.version(), primary_epoch: Some(0) };
+        let stamp = Stamp { now, clock_ms, feature: FEATURE_MAX, primary_epoch: Some(0) };
         let step =
             Step::Transfer(TransferStep { id: self.id, shard: ShardNumber(shard), slice_count: 2, action });
         let outcome = self.context.replicas.with_replica(ShardNumber(shard), |replica| {

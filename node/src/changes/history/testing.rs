@@ -21,7 +21,6 @@ use krita_node_replica::context::testing::{self, TestContext};
 use krita_node_replica::replica::proposals::Stamp;
 use krita_node_replica::replica::{Replica, raft_time};
 use krita_node_replica::replication::Replication;
-use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing};
@@ -147,8 +146,7 @@ impl Fixture {
         step: Step,
     ) -> Outcome {
         let clock_ms = self.node.context.clock.now_ms() + ahead_ms;
-        let stamp =
-            Stamp { now: self.now(), clock_ms, feature: Feature::Watch.version(), primary_epoch: Some(0) };
+        let stamp = Stamp { now: self.now(), clock_ms, feature: FEATURE_MAX, primary_epoch: Some(0) };
         let (request, deadline) = (ClientRequest::default(), stamp.now + SECOND);
         let outcome = self.replica(shard, |replica| {
             replica.proposer().propose_step(stamp, request, operations, step, deadline)

@@ -12,7 +12,6 @@ use krita_node_machine::versions::version_at;
 use krita_node_meta::{Feed, Setting, Version};
 use krita_node_replica::peers::free_space::FreeSpace;
 use krita_node_replica::replica::raft_time;
-use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -232,16 +231,6 @@ fn a_position_stays_valid_for_the_whole_retention_without_a_poll() {
             !fixture.history(1).recordings().contains(b"b/1"),
             "a feed does not prolong other recordings"
         );
-    });
-}
-
-#[test]
-fn idle_recordings_stop_within_13_minutes_at_an_old_feature_version() {
-    run(async |fixture| {
-        fixture.change_metadata(|state| state.feature = Feature::RecordingRetention.version() - 1);
-        fixture.start("a/").await;
-        fixture.sleep(13 * MINUTE).await;
-        assert!(fixture.history(1).recordings().is_empty());
     });
 }
 

@@ -12,7 +12,6 @@ use krita_node_machine::spaces::HISTORY;
 use krita_node_machine::versions::version_at;
 use krita_node_meta::{Feed, Setting, Version};
 use krita_node_replica::peers::free_space::FreeSpace;
-use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::ring_position;
@@ -172,9 +171,10 @@ fn a_take_over_in_the_previous_format_keeps_the_history() {
     run(async |fixture| {
         let start = fixture.start("a/").await;
         let change = fixture.put(&key_in(second_quarter(), "a/"), "x").await;
-        for (source, feature) in [(1, 15), (2, 15), (1, 15), (2, Feature::FlatPeriods.version())] {
-            fixture.change_metadata(|state| state.feature = feature);
-            fixture.transfer(source, second_quarter()).await;
+        for (source, is_old) in [(1, true), (2, true), (1, true), (2, false)] {
+            let mut transfer = fixture.begin(source, second_quarter()).await;
+            transfer.has_old_handover = is_old;
+            fixture.finish(transfer).await;
             assert_eq!(fixture.shown(&mut fixture.reader("a/", start)).await.unwrap(), change);
         }
     });

@@ -14,7 +14,6 @@ use krita_node_machine::history::{RECORDING_TTL_MS, Recordings, Retention};
 use krita_node_meta::{MetaState, Setting};
 use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_replica::replica::source::Counters;
-use krita_proto::feature::Feature;
 use krita_proto::keys::prefix_end;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Notify, Runtime, timeout};
@@ -52,7 +51,6 @@ struct Policy {
     retain_ms: u64,
     /// How long a recording continues after its last poll: the default retention. Feeds do not depend on polls.
     record_ms: u64,
-    feature: u32,
 }
 
 impl HistoryUpkeep {
@@ -89,11 +87,10 @@ impl HistoryUpkeep {
     /// Proposes at most one entry for each shard. Returns whether a shard needs `may_stop_archiving`.
     fn maintain(&self, may_stop_archiving: bool) -> bool {
         let stamp = self.leader.stamp();
-        let Some(state) = self.meta.state().clone().filter(|_| stamp.feature >= Feature::Watch.version())
-        else {
+        let Some(state) = self.meta.state().clone() else {
             return false;
         };
-        let (policy, share) = (Policy::of(&state, stamp.feature, stamp.clock_ms), Share::of(&state));
+        let (policy, share) = (Policy::of(&state, stamp.clock_ms), Share::of(&state));
         let mut guard = self.replicas.serving_mut();
         let Some(serving) = guard.as_mut() else { return false };
         let mut has_deferred = false;
@@ -143,7 +140,7 @@ impl HistoryUpkeep {
 }
 
 impl Policy {
-    fn of(state: &MetaState, feature: u32, now_ms: u64) -> Self {
+    fn of(state: &MetaState, now_ms: u64) -> Self {
         let (feeds, is_archived) = (state.feeds().iter(), state.archive.state().is_some());
         let default_ms = state.settings().get(Setting::HistoryRetainMs);
         Self {
@@ -157,7 +154,6 @@ impl Policy {
                 .map(|feed| feed.retain_ms)
                 .fold(default_ms.max(state.archive.retain_ms(now_ms)), u64::max),
             record_ms: default_ms,
-            feature,
         }
     }
 
@@ -174,11 +170,7 @@ impl Policy {
         // that the target has imported.
         let is_transferring = ownership.stage().moving_range().is_some();
         let has_keys = ownership.is_plain() || ownership.range().is_some() || is_transferring;
-        if has_keys
-            && self.is_archived
-            && !history.has_receipts()
-            && self.feature >= Feature::RecordBackups.version()
-        {
+        if has_keys && self.is_archived && !history.has_receipts() {
             return Some(HistoryStep::ArchiveReceipts);
         }
         if has_keys && self.is_archived && !history.is_archived() {
@@ -212,9 +204,6 @@ impl Policy {
     /// Returns the entry that stops the recordings that were not polled during the whole retention period, if there are
     /// any.
     fn stop(&self, recordings: &Recordings, now_ms: u64) -> Option<HistoryStep> {
-        if self.feature < Feature::RecordingRetention.version() {
-            return recordings.has_idle(now_ms).then_some(HistoryStep::StopIdle);
-        }
         let time_ms = now_ms.saturating_sub(self.record_ms.saturating_sub(RECORDING_TTL_MS));
         recordings.has_idle(time_ms).then_some(HistoryStep::StopEndedBefore(time_ms))
     }

@@ -76,9 +76,6 @@ pub(crate) trait Host: Clone + 'static {
     /// How many rounds the memory limit allows this core to pass to other cores, and how many to other nodes.
     fn relayed_rounds_max(&self) -> usize;
 
-    /// The cluster's feature version.
-    fn feature(&self) -> u32;
-
     /// The log clock, in milliseconds.
     fn clock_ms(&self) -> u64;
 

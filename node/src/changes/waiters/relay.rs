@@ -10,11 +10,10 @@ use krita_node_api::request::long_poll::{LONG_POLL_LIMITS, reject, to_millisecon
 use krita_node_api::request::receipt::prepend;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
-use krita_node_base::quota::{Quota, QuotaLimits, QuotaSlot};
+use krita_node_base::quota::{Quota, QuotaSlot};
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::receipt::Receipt;
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::frame::RequestMessage;
 use krita_proto::v1;
 use krita_runtime::Instant;
@@ -28,18 +27,12 @@ pub(super) const ROUND_MAX: Duration = Duration::from_secs(5);
 pub(super) const RETRY_DURATION_MAX: Duration = Duration::from_millis(1_500);
 const RETRY_INTERVAL: Duration = Duration::from_millis(25);
 
-/// The most rounds that may wait on other nodes until [`Feature::UncountedWaits`] is enabled. It is half of the
-/// requests that a node accepts from one link.
-const COUNTED_ROUND_LIMITS: QuotaLimits = QuotaLimits { per_token: 1024, total: 2 * 1024 };
-
 /// The polls of one core's clients.
 pub(crate) struct Relay<H> {
     host: H,
     /// Quotas for the rounds that wait on other cores and on other nodes. A round can outlast the poll that started it.
     on_other_cores: Quota,
     forwarded: Quota,
-    /// The quota that is used instead of `forwarded` until [`Feature::UncountedWaits`] is enabled.
-    forwarded_counted: Quota,
 }
 
 /// One poll in progress.
@@ -54,12 +47,7 @@ struct Poll {
 
 impl<H: Host> Relay<H> {
     pub(crate) fn new(host: H) -> Self {
-        Self {
-            host,
-            on_other_cores: Quota::new(LONG_POLL_LIMITS),
-            forwarded: Quota::new(LONG_POLL_LIMITS),
-            forwarded_counted: Quota::new(COUNTED_ROUND_LIMITS),
-        }
+        Self { host, on_other_cores: Quota::new(LONG_POLL_LIMITS), forwarded: Quota::new(LONG_POLL_LIMITS) }
     }
 
     /// Serves a valid, authorized `Wait`.
@@ -85,11 +73,7 @@ impl<H: Host> Relay<H> {
     /// Admits a request that the router is about to forward to another node. The result must be held until the response
     /// arrives, so that waiting rounds leave capacity on the link for other requests.
     pub(crate) fn admit_forwarded(&self, request: &ShardRequest) -> Result<Option<QuotaSlot>, Failure> {
-        let quota = || match self.host.feature() >= Feature::UncountedWaits.version() {
-            true => &self.forwarded,
-            false => &self.forwarded_counted,
-        };
-        let take = || quota().take_within(request.tenant, self.host.relayed_rounds_max());
+        let take = || self.forwarded.take_within(request.tenant, self.host.relayed_rounds_max());
         let slot = request.may_park().then(take).transpose();
         slot.map_err(|exceeded| reject(self.host.metrics(), exceeded, "one core forwards to other nodes"))
     }
@@ -179,9 +163,6 @@ impl<H: Host> Relay<H> {
     async fn attempt<M: RequestMessage>(&self, poll: &Poll, message: &M) -> Result<M::Reply, Failure> {
         if !poll.client.is_wanted() {
             return Err(abandoned());
-        }
-        if self.host.feature() < Feature::Expiry.version() {
-            return Err(Failure::needs_upgrade("leases and waits"));
         }
         let body = match &poll.receipt {
             Some(receipt) => prepend(receipt, &message.encode_to_vec()),

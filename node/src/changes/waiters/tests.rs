@@ -9,7 +9,6 @@ use krita_node_api::access::testing::shard_request;
 use krita_node_api::request::{ShardOperation, Write};
 use krita_node_base::tenant::Tenant;
 use krita_node_replica::replica::subscriptions::Subscriptions;
-use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::ShardRing;
 use krita_runtime::sim::{Simulation, SimulationOptions};
@@ -105,10 +104,6 @@ impl Host for FakeHost {
 
     fn relayed_rounds_max(&self) -> usize {
         usize::MAX
-    }
-
-    fn feature(&self) -> u32 {
-        Feature::Expiry.version()
     }
 
     fn clock_ms(&self) -> u64 {

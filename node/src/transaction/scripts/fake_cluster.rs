@@ -228,9 +228,6 @@ impl FakeCluster {
             ShardOperation::Lock(lock) => {
                 service.read_for_update.clone().serve(shard, *lock, deadline, responder, || ()).await
             }
-            ShardOperation::Snapshot(_) => {
-                service.snapshots.clone().open(request.tenant, shard, deadline, responder).await
-            }
             ShardOperation::Settle(settle) => settle_write(host, shard, settle, deadline, responder).await,
             ShardOperation::Scan(scan) => {
                 let items = self.read(shard.0, KeyRange { start: scan.start, end: scan.end }).await;
@@ -304,11 +301,7 @@ impl FakeHost {
 
     fn append(&self, command: WriteCommand) -> Proposal {
         let (proposer, proposal) = oneshot::channel();
-        self.cluster()
-            .shard(self.number)
-            .log
-            .borrow_mut()
-            .push_back((command.at_feature(FEATURE_MAX), proposer));
+        self.cluster().shard(self.number).log.borrow_mut().push_back((command.clocked(), proposer));
         proposal
     }
 }
@@ -342,10 +335,6 @@ impl Host for FakeHost {
 
     fn try_reserve_locks(&self, bytes: usize) -> Option<Reservation> {
         MemoryBudget::new(0).try_reserve(Lane::Locks, bytes)
-    }
-
-    fn snapshot_ttl(&self) -> Duration {
-        Duration::from_secs(300)
     }
 
     fn feature(&self) -> u32 {

@@ -13,7 +13,6 @@
 //! | `A get a@1` | a plain read |
 //! | `A lock a@1 shared:b@1`, `A release 1` | a read for update on one shard, and its release |
 //! | `A cancel 1` | the release of a client that has not received its priority |
-//! | `A snapshot 1` | a cluster-wide snapshot that shard 1 coordinates |
 //! | `timeout=500` in a request | its timeout in milliseconds, instead of 20 s |
 //! | `stall 1`, `resume 1` | the shard stops committing its log, or continues |
 //! | `cut 1`, `heal 1` | the shard loses its connections to the others, or regains them |
@@ -90,7 +89,6 @@ impl Record {
             Some(Step::Prepare(id) | Step::PrepareRanges { transaction: id, .. }) => {
                 format!("prepare {}", self.name_of(id))
             }
-            Some(Step::Freeze(id)) => format!("freeze {}", self.name_of(id)),
             Some(Step::Decide { transaction, .. }) => format!("decide {}", self.name_of(transaction)),
             Some(Step::Settle(id)) => format!("settle {}", self.name_of(id)),
             Some(Step::Finish { transaction, decision: Decision::Abort }) => {
@@ -271,17 +269,6 @@ impl Script {
                 let lock = Some(v1::LockRequest { owner, release: true, ..Default::default() });
                 let request = v1::Batch { shard: arguments[0].parse().unwrap(), lock, ..Default::default() };
                 self.request(name, request, |_, _| "released".to_owned());
-            }
-            "snapshot" => {
-                let request =
-                    v1::Moment { shard: arguments[0].parse().unwrap(), timeout_ms, ..Default::default() };
-                self.request(name, request, |_, reply| match reply.parts.len() {
-                    0 => "snapshot taken".to_owned(),
-                    // A fake view's version is its shard's number.
-                    parts => {
-                        format!("snapshot taken in {parts} parts, views by slice {:?}", reply.applied_index)
-                    }
-                });
             }
             "settle" => {
                 let request = v1::Settle {
@@ -469,8 +456,6 @@ scripts! {
     settle_follows_moved_range,
     slow_holder_is_not_invalidated,
     slow_transaction_is_aborted_only_for_a_waiter,
-    snapshot_waits_for_prepared_transaction,
-    snapshot_waits_for_range_in_transit,
     stale_transaction_does_not_wound,
     unavailable_participant,
     writer_is_not_overtaken,

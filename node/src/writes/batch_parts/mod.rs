@@ -12,7 +12,6 @@ use std::rc::Rc;
 
 use futures_util::stream::{self, StreamExt as _};
 use krita_net::{MemoryBudget, Reservation};
-use krita_node_api::context::MetaView;
 use krita_node_api::part_replies::PartReplies;
 use krita_node_api::request::parts::Parts;
 use krita_node_api::request::{KeyOperation, KeyOperationExt as _, Write};
@@ -24,7 +23,6 @@ use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::proposer::KeyClaim;
 use krita_node_replica::replica::reads::AsOf;
 use krita_proto::batch::Size;
-use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass};
@@ -52,7 +50,6 @@ pub(crate) struct PartExecutor<H: Host> {
     runtime: Runtime,
     replicas: Rc<ReplicaSet>,
     leader: LeaderHandle,
-    meta: Rc<MetaView>,
     memory: MemoryBudget,
     stages: Rc<Stages>,
     pipeline: Rc<Pipeline<H>>,
@@ -84,7 +81,6 @@ impl<H: Host> PartExecutor<H> {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),
             leader: LeaderHandle::new(handles),
-            meta: handles.meta.clone(),
             memory,
             stages,
             pipeline,
@@ -214,8 +210,7 @@ impl<H: Host> PartExecutor<H> {
         let (mut entry, mut proposed) = (Vec::new(), Vec::new());
         self.replicas.inspect(shard, |replica| {
             let operations = shared.parts.iter().flat_map(|(_, resolved)| resolved.operations());
-            let can_share = self.meta.feature() >= Feature::ShardBatches.version()
-                && check_index_entries(replica, operations).is_ok();
+            let can_share = check_index_entries(replica, operations).is_ok();
             for (part, resolved) in shared.parts {
                 let write = part.request.write();
                 let has_turn = resolved.holds_keys() || !self.pipeline.is_contended(replica, write);

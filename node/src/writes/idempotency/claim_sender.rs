@@ -16,7 +16,6 @@ use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::receipt::{CLAIMS_MAX, Receipt};
-use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -39,8 +38,7 @@ pub(crate) trait ClaimRouter: Clone + 'static {
 
 impl<H: Host> ClaimRouter for H {
     fn shard_for_shared_claim(&self, position: u64) -> Option<ShardNumber> {
-        let ring = self.ring().ok().filter(|_| self.feature() >= Feature::LeaderClaims.version())?;
-        Some(ring.shard_at(position))
+        Some(self.ring().ok()?.shard_at(position))
     }
 
     async fn send_claims(&self, body: Bytes) -> Result<Bytes, Failure> {

@@ -24,7 +24,6 @@ use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::reads::read_failure;
 use krita_node_replica::replica::receipts::{read_record, record_in_memory};
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime};
@@ -131,9 +130,6 @@ impl IdempotencyRecords {
         receipt: Receipt,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        if self.meta.feature() < Feature::Sharding.version() {
-            return Err(Failure::needs_upgrade("idempotency keys"));
-        }
         // A new leader could otherwise mistake a retry for a new key.
         self.replicas.await_current(shard, self.runtime.now(), deadline).await?;
         let (outcome, success) = match self.outcome(shard, &receipt, receipt.claim_position()).await? {
@@ -179,10 +175,7 @@ impl IdempotencyRecords {
             let ledger = replica.led_machine().map(Machine::ledger);
             let Some(ledger) = ledger.filter(|ledger| ledger.records() > 0) else { continue };
             led_records += ledger.records();
-            by_records = by_records.max(match self.meta.feature() < Feature::TokenTags.version() {
-                true => Fullest::new(TokenTag::NONE, ledger.records(), records_max),
-                false => Fullest::by_records(ledger, records_max),
-            });
+            by_records = by_records.max(Fullest::by_records(ledger, records_max));
             spare_bytes =
                 Some(self.admission.disk_space().spare_bytes(replica).min(spare_bytes.unwrap_or(u64::MAX)));
         }

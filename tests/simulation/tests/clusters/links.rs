@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_runtime::sim::Endpoint;
 use krita_simulation::links::{ObservedCluster, WriteCounts};
@@ -90,23 +89,6 @@ fn idle_cores_send_little_and_still_fail_over_within_three_seconds() {
     let led: BTreeSet<u32> =
         (0..NODES).filter(|node| *node != victim).flat_map(|node| cluster.led_by(node)).collect();
     assert_eq!(led, (0..=SHARDS).collect());
-}
-
-#[test]
-fn node_of_an_earlier_release_gets_direct_links_and_keep_alives_from_every_core() {
-    let cluster = ObservedCluster::form(&[4, 4, 4], 3, |node, config| {
-        if node == 1 {
-            config.feature_version_max = Feature::IdleLinks.version() - 1;
-        }
-    });
-    cluster.query(0, SPARE_CORE);
-    cluster.run_for(BEYOND_IDLE);
-    let status = cluster.status(1);
-    let led = status.shards.iter().filter(|replica| replica.role == "leader");
-    let expected: BTreeSet<Endpoint> =
-        led.map(|replica| replica.core as u16).chain([0]).map(|core| cluster.core(1, core)).collect();
-    let writes = cluster.run_for(Duration::from_millis(300));
-    assert_eq!(receivers(&writes, cluster.core(0, SPARE_CORE), FrameKind::RaftBurst), expected);
 }
 
 #[test]

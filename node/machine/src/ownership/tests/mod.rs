@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use krita_engine::{Change, Deadline, Space};
 use krita_proto::counter;
-use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::ring_position;
 use krita_proto::routing::value_checksum;
@@ -129,13 +128,11 @@ fn request(sequence: u64) -> RequestId {
 }
 
 fn write(request: RequestId, operations: Vec<Operation>) -> WriteCommand {
-    WriteCommand::new(NOW_MS, request, operations).unwrap().at_feature(Feature::ClockVersions.version())
+    WriteCommand::new(NOW_MS, request, operations).unwrap().clocked()
 }
 
 fn step(operations: Vec<Operation>, step: Step) -> WriteCommand {
-    WriteCommand::of_step(NOW_MS, RequestId::default(), operations, step)
-        .unwrap()
-        .at_feature(Feature::ClockVersions.version())
+    WriteCommand::of_step(NOW_MS, RequestId::default(), operations, step).unwrap().clocked()
 }
 
 /// Two plain shards, each of which owns one of the ring's two slices.
@@ -161,7 +158,7 @@ impl Shard {
 
     fn write(&mut self, operation: Operation) -> Outcome {
         let command = WriteCommand::new(self.now_ms, RequestId::default(), vec![operation]).unwrap();
-        self.apply(&command.at_feature(Feature::ClockVersions.version()))
+        self.apply(&command.clocked())
     }
 
     fn command(&self, id: u64, (action, puts): (TransferAction, Vec<Operation>)) -> WriteCommand {

@@ -40,7 +40,6 @@ use krita_node_machine::command::step::Step;
 use krita_node_machine::command::{Commands, WriteCommand, decode_commands};
 use krita_node_machine::ownership::Stage;
 use krita_node_machine::{Machine, spaces};
-use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::{EntryKind, Index};
@@ -285,9 +284,6 @@ impl Target {
     /// Proposes a step, and waits until it is committed. The replica need not be able to apply it.
     async fn commit(&self, step: Step) -> Result<Index, Failure> {
         let stamp = self.repairer.leader.stamp();
-        if stamp.feature < Feature::RangeRepair.version() {
-            return Err(Failure::needs_upgrade("repairs of key ranges"));
-        }
         let (term, index) = self.change(|replica| {
             let deadline = stamp.now + APPLY_TIMEOUT;
             let mut outcome =
@@ -384,7 +380,6 @@ mod tests {
     use krita_node_machine::command::span::Span;
     use krita_node_machine::command::step::{Decision, TransactionId};
     use krita_node_machine::command::{Condition, Operation, share_entry};
-    use krita_proto::feature::FEATURE_MAX;
 
     use super::*;
     use crate::replica::key_count::tests::NoKeys;
@@ -394,7 +389,7 @@ mod tests {
         let id = |number| TransactionId { number, deadline_ms: 9, ..TransactionId::default() };
         let command = |key: &'static str, step| {
             let delete = Operation::delete(key.into(), Condition::None);
-            WriteCommand::of_step(1, Default::default(), vec![delete], step).unwrap().at_feature(FEATURE_MAX)
+            WriteCommand::of_step(1, Default::default(), vec![delete], step).unwrap().clocked()
         };
         let mut machine = Machine::new();
         machine.apply(1, &command("a", Step::Prepare(id(1))), &NoKeys);

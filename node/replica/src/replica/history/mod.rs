@@ -10,7 +10,6 @@ use krita_node_machine::command::step::{KeyRange, Step};
 use krita_node_machine::command::{RequestId, WriteCommand, log_time_of};
 use krita_node_machine::history::History;
 use krita_node_machine::versions::version_at;
-use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_raft::{EntryKind, Index, ProposeError, Raft, Term};
 use krita_runtime::{Instant, Notify};
@@ -120,12 +119,6 @@ impl<'a> LedHistory<'a> {
     }
 
     fn append(&mut self, stamp: Stamp, step: HistoryStep) -> Result<Index, Failure> {
-        if stamp.feature < Feature::Watch.version() {
-            return Err(Failure::needs_upgrade("watches"));
-        }
-        if stamp.feature < Feature::WatchFilters.version() && matches!(step, HistoryStep::RecordPrevious(_)) {
-            return Err(Failure::needs_upgrade("watch filters"));
-        }
         let log_time_ms =
             self.log_time.next(stamp.now, self.machine.log_time_ms(), self.clock.for_log_ms(stamp.clock_ms));
         let proposed = self.leader.propose(self.group.raft_mut(), stamp.now, step_payload(log_time_ms, step));
@@ -236,10 +229,5 @@ impl HistoryLeader {
 
 fn step_payload(log_time_ms: u64, step: HistoryStep) -> Payload {
     let command = WriteCommand::of_step(log_time_ms, RequestId::default(), Vec::new(), Step::History(step));
-    Payload(
-        command
-            .expect("the caller has checked the ranges and versions")
-            .at_feature(Feature::Watch.version())
-            .encode(),
-    )
+    Payload(command.expect("the caller has checked the ranges and versions").clocked().encode())
 }

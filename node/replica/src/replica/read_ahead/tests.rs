@@ -11,7 +11,6 @@ use krita_node_machine::expiry::HELD_LEASE;
 use krita_node_machine::history::COPIED_VALUE_BYTES_MAX;
 use krita_node_machine::{Machine, Outcome};
 use krita_proto::counter::{AddError, Addition};
-use krita_proto::feature::Feature;
 
 use super::*;
 use crate::context::testing::{self, TestContext};
@@ -133,7 +132,7 @@ impl Shard {
     async fn apply_with_previous(&mut self, range: KeyRange) -> Vec<Previous> {
         let step = Step::History(HistoryStep::RecordPrevious(vec![range]));
         let record = WriteCommand::of_step(0, RequestId::default(), Vec::new(), step).unwrap();
-        let record = record.at_feature(Feature::WatchFilters.version());
+        let record = record.clocked();
         let mut recorder = Machine::new();
         recorder.apply(1, &record, &self.read_ahead.state_for(&self.store, SHARD, &record).unwrap());
         let history = recorder.history();
@@ -271,7 +270,7 @@ fn record_is_read_again_after_a_command_that_names_it() {
         let [first, other] = [1, 2].map(|id| {
             let step = Step::Receipt(ReceiptStep::Sweep(vec![RecordKey::new(0, ReceiptId([id; 16]))]));
             let sweep = WriteCommand::of_step(0, RequestId::default(), Vec::new(), step).unwrap();
-            sweep.at_feature(Feature::WatchFilters.version())
+            sweep.clocked()
         });
         let wanted = read_ahead.plan(
             &store,

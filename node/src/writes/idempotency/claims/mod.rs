@@ -13,7 +13,6 @@ use krita_node_machine::command::receipt::{CLAIMS_MAX, Receipt, ReceiptStep};
 use krita_node_machine::command::step::Step;
 use krita_node_meta::Setting;
 use krita_node_replica::replica::Replica;
-use krita_proto::feature::Feature;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -29,8 +28,7 @@ impl IdempotencyRecords {
     /// Whether an entry that is proposed now may claim this key: the shard stores the claim, has none yet, and has
     /// capacity for it.
     pub(crate) async fn may_claim_with_write(&self, shard: ShardNumber, receipt: &Receipt) -> bool {
-        self.meta.feature() >= Feature::LeaderClaims.version()
-            && self.replicas.inspect(shard, |replica| stores_claim(replica, receipt)) == Some(true)
+        self.replicas.inspect(shard, |replica| stores_claim(replica, receipt)) == Some(true)
             && matches!(self.outcome(shard, receipt, receipt.claim_position()).await, Ok(None))
             && self.replicas.inspect(shard, |replica| self.has_capacity(replica, receipt)) == Some(true)
     }

@@ -104,11 +104,3 @@ fn concurrent_writes_do_not_claim_keys_beyond_the_limit() {
         assert_eq!(rejected.count(), 2, "the first write has two records: {results:?}");
     });
 }
-
-#[test]
-fn write_does_not_carry_its_claim_before_the_cluster_supports_that() {
-    run(async |leader| {
-        leader.change_metadata(|state| state.feature = Feature::LeaderClaims.version() - 1);
-        assert_eq!(leader.put(&[("a", 1, 1)]).await.1, 2);
-    });
-}
