@@ -231,8 +231,8 @@ impl Scraper {
     }
 
     fn sample_indexes(&self, serving: &Serving, sample: &mut CoreSample) {
-        let led = serving.replicas.values().filter_map(Replica::led_indexes);
-        let building = led.flat_map(|(indexes, _)| indexes.live()).filter(|index| index.is_building());
+        let led = serving.replicas.values().filter_map(Replica::led_machine);
+        let building = led.flat_map(|machine| machine.indexes().live()).filter(|index| index.is_building());
         sample.add(Id::IndexesBuilding, &[], building.count() as u64);
         sample.add(
             Id::IndexBytes,

@@ -11,7 +11,6 @@ use futures_util::stream::{self, StreamExt as _};
 use krita_engine::{ShardId, Space, Store};
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::history::HistoryStep;
-use krita_node_machine::command::index::CLEANED_BY_CHECKPOINTS;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::{DueKey, Sweep};
 use krita_node_machine::expiry::{Queue, parse_queue_item, queue_item};
@@ -170,7 +169,8 @@ impl Purge<'_> {
                 "a split or merge has not finished"
             } else if !indexes.dropped().is_empty()
                 || indexes.live().iter().any(|index| is_dropped(index.definition.id))
-                || (!indexes.live().is_empty() && indexes.cleaned_through() != CLEANED_BY_CHECKPOINTS)
+                || (!indexes.live().is_empty()
+                    && (!indexes.is_cleaned_by_checkpoints() || indexes.needs_sweep()))
             {
                 "obsolete index entries are still being removed"
             } else if machine

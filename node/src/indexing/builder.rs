@@ -9,16 +9,10 @@ use krita_node_machine::command::index::{BuildBatch, IndexStep};
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::{IndexId, Phase};
 
-use crate::indexing::cleaner;
 use crate::indexing::worker::Worker;
 
 /// Reads and commits the next batch.
 pub(super) async fn build(worker: &Worker, id: IndexId) -> Result<(), Failure> {
-    // First clean any window that began before the index was added. For a key written earlier in such a window, the
-    // window has neither the value nor the entry that a batch inserts. If the window also recorded the next write to
-    // that key, the batch's stale entry would never be removed.
-    worker.with_cleaning(|_, cleaning| cleaning.end_window_older_than(id))?;
-    cleaner::clean(worker).await?;
     let Some((view, index)) = worker.view()?.only(id) else { return Ok(()) };
     let Phase::Building { next: from } = index.phase else { return Ok(()) };
     let view = view.for_build(&index.definition);

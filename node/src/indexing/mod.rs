@@ -9,7 +9,7 @@
 //! | `plan` | Decides what a shard needs: reconciles its indexes with shard 0, and lists its other jobs |
 //! | `worker` | The task of one shard |
 //! | `builder` | Indexes the keys that existed before an index was added |
-//! | `cleaner` | Removes the entries of dropped indexes, and stale ones until checkpoints take that over |
+//! | `sweep` | Removes the stale entries that are older than the cleaning by checkpoints |
 //! | `view` | Reads values from a pinned view, and computes their entries |
 //! | `inspect` | Serves `IndexProgress` and `VerifyIndex` |
 
@@ -18,20 +18,18 @@ use std::rc::Rc;
 use krita_net::{Lane, Pool};
 use krita_node_api::context::{Lifecycle, MetaView};
 use krita_node_api::metrics::CoreMetrics;
-use krita_node_machine::indexes::IndexId;
 use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
-use krita_proto::feature::Feature;
 use krita_runtime::{Runtime, TaskClass};
 
-use crate::indexing::plan::{Conditions, Job};
+use crate::indexing::plan::Job;
 use crate::indexing::worker::Worker;
 
 mod builder;
-mod cleaner;
 mod inspect;
 mod plan;
+mod sweep;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -79,21 +77,7 @@ impl Indexer {
     fn jobs(&self, replica: &Replica) -> Vec<Job> {
         let state = self.meta.state();
         let Some(catalog) = state.as_ref().map(|state| state.indexes()) else { return Vec::new() };
-        let has_indexes =
-            replica.machine().data().is_some_and(|machine| !machine.indexes().live().is_empty());
-        if (catalog.last_id() == IndexId(0) && !has_indexes)
-            || self.meta.feature() < Feature::Queries.version()
-        {
-            return Vec::new();
-        }
-        let Some((indexes, cleaning)) = replica.led_indexes() else { return Vec::new() };
-        let now = self.runtime.now();
-        let conditions = Conditions {
-            now,
-            is_disk_full: self.disk_space.rejection_of_values(replica).is_some(),
-            may_hand_over: self.meta.feature() >= Feature::CheckpointCleaning.version(),
-            tracks_spelling: self.meta.feature() >= Feature::UtcIndexes.version(),
-        };
-        plan::jobs(catalog, indexes, cleaning, conditions)
+        let Some(machine) = replica.led_machine() else { return Vec::new() };
+        plan::jobs(catalog, machine.indexes(), || self.disk_space.rejection_of_values(replica).is_some())
     }
 }

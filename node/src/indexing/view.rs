@@ -1,4 +1,4 @@
-//! Reads values from a pinned view of a shard, and computes the index entries that they need. The builder, the cleaner
+//! Reads values from a pinned view of a shard, and computes the index entries that they need. The builder, the sweep
 //! and `VerifyIndex` all read through it, in bounded memory.
 
 use std::cell::Cell;
@@ -28,7 +28,7 @@ use smallvec::SmallVec;
 pub(super) const PAGE_ITEMS_MAX: usize = 512;
 const PAGE_BYTES_MAX: u64 = 1 << 20;
 
-/// The most entries that the keys of one page need, if the page is read for the cleaner. Their bytes count against
+/// The most entries that the keys of one page need, if the page is read for a sweep. Their bytes count against
 /// [`PAGE_BYTES_MAX`] too.
 const CHECKED_ENTRIES_MAX: usize = 16 * STEP_ENTRIES_MAX;
 
@@ -69,7 +69,7 @@ impl IndexedView {
     pub(super) fn pin(replica: &Replica, reading: &Pool) -> Result<Self, Failure> {
         let not_ready =
             || Failure::unavailable(format!("the leader of shard {} is not ready yet", replica.shard()));
-        let (indexes, _) = replica.led_indexes().ok_or_else(not_ready)?;
+        let indexes = replica.led_machine().ok_or_else(not_ready)?.indexes();
         let source = replica.source().clone();
         let keys = source.store.pinned(source.shard).map_err(failure)?;
         let (indexes, reading) = (indexes.shared().clone(), reading.clone());
@@ -86,11 +86,6 @@ impl IndexedView {
         })
     }
 
-    /// Combines the indexes of this view with the keys of an earlier view.
-    pub(super) fn with_keys(self, keys: PinnedView) -> Self {
-        Self { keys, ..self }
-    }
-
     /// Restricts the view to one index. Returns `None` if the view does not have that index.
     pub(super) fn only(mut self, id: IndexId) -> Option<(Self, ShardIndex)> {
         let index = self.indexes.get(id)?.clone();
@@ -105,11 +100,6 @@ impl IndexedView {
 
     pub(super) fn source(&self) -> &ReadSource {
         &self.source
-    }
-
-    /// Releases the view.
-    pub(super) fn into_source(self) -> Rc<ReadSource> {
-        self.source
     }
 
     /// Whether a value that was read contradicts the [spelling](ShardIndex::spelling) of an index.

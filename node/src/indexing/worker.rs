@@ -1,23 +1,20 @@
 //! The task that maintains the indexes of one shard, for at most one term.
-//!
-//! It runs its jobs one after another. So a write that overtakes a batch of the builder is cleaned only after
-//! that batch is in the log, and the stale entry that the batch inserts is removed too.
 
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::index::IndexStep;
 use krita_node_machine::command::step::Step;
-use krita_node_machine::indexes::Indexes;
-use krita_node_replica::context::leader_handle::{LeaderTerm, deposed};
+use krita_node_replica::context::leader_handle::LeaderTerm;
 use krita_node_replica::replica::Replica;
-use krita_node_replica::replica::indexing::Cleaning;
 
 use crate::indexing::plan::Job;
 use crate::indexing::view::IndexedView;
-use crate::indexing::{Indexer, builder, cleaner};
+use crate::indexing::{Indexer, builder, sweep};
 
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -28,11 +25,13 @@ const REST_AFTER_FAILURE: Duration = Duration::from_secs(1);
 pub(super) struct Worker {
     pub(super) indexer: Rc<Indexer>,
     pub(super) leader: LeaderTerm,
+    /// The entry from which the sweep continues. It starts again in each term.
+    pub(super) sweep_from: RefCell<Option<Bytes>>,
 }
 
 impl Worker {
     pub(super) fn new(indexer: Rc<Indexer>, replica: &Replica) -> Self {
-        Self { leader: indexer.leader.term_of(replica), indexer }
+        Self { leader: indexer.leader.term_of(replica), indexer, sweep_from: RefCell::default() }
     }
 
     /// Runs until the shard has no work.
@@ -68,16 +67,6 @@ impl Worker {
         self.leader.inspect(|replica| IndexedView::pin(replica, &self.indexer.reading))?
     }
 
-    /// Reads or changes what the leader knows about stale entries.
-    pub(super) fn with_cleaning<T>(
-        &self,
-        change: impl FnOnce(&Indexes, &mut Cleaning) -> T,
-    ) -> Result<T, Failure> {
-        self.leader
-            .change(|replica| replica.led_indexes_mut().map(|(indexes, cleaning)| change(indexes, cleaning)))?
-            .ok_or_else(deposed)
-    }
-
     /// Proposes a step, and waits until it is applied.
     pub(super) async fn commit(&self, step: IndexStep) -> Result<Outcome, Failure> {
         self.leader.commit(Step::Index(step), Vec::new(), self.indexer.runtime.now() + PROPOSAL_TIMEOUT).await
@@ -86,10 +75,8 @@ impl Worker {
     async fn execute(&self, job: Job) -> Result<(), Failure> {
         match job {
             Job::Propose(step) => self.commit(step).await.map(drop),
-            Job::Clean => cleaner::clean(self).await,
             Job::Build(id) => builder::build(self, id).await,
-            Job::Purge(id) => cleaner::purge(self, id).await,
-            Job::Sweep => cleaner::sweep(self).await,
+            Job::Sweep => sweep::next_page(self).await,
         }
     }
 }

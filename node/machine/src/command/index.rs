@@ -29,10 +29,10 @@ use crate::indexes::{Definition, IndexId, POSITION_BYTES_MAX, entry_prefix, put_
 /// The most entries in one step.
 pub const STEP_ENTRIES_MAX: usize = 1024;
 
-/// The argument of [`IndexStep::Cleaned`] that ends the leader's cleaning permanently. From feature version 21.
+/// The argument of [`IndexStep::Cleaned`] that leaves all stale entries to checkpoints, permanently.
 pub const CLEANED_BY_CHECKPOINTS: u64 = u64::MAX;
 
-/// Like [`CLEANED_BY_CHECKPOINTS`], but the leader has yet to finish with the earlier writes.
+/// Like [`CLEANED_BY_CHECKPOINTS`], but the leader has yet to sweep those of the earlier writes.
 pub const CLEANING_ENDS: u64 = u64::MAX - 1;
 
 /// The step numbers of [`IndexStep`].
@@ -51,17 +51,17 @@ const PURGE: u8 = 48;
 /// A command that maintains the indexes, and changes no key. Each step is safe to apply late or twice.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum IndexStep {
-    /// Adds an index, so that writes maintain it, and starts its build.
+    /// Like [`Self::AddUtc`], for any spelling. Only old logs have it.
     Add(Definition),
-    /// Like [`Self::Add`], and tracks whether all its times are spelled in UTC.
+    /// Adds an index, so that writes maintain it, and starts its build. Tracks whether all its times are in UTC.
     AddUtc(Definition),
     /// Continues a build: inserts the index entries for the next batch of keys.
     Build(BuildBatch),
     /// Drops an index.
     Drop(IndexId),
-    /// Records that a dropped index has no entries left.
+    /// Records that a dropped index has no entries left. Only old logs have it.
     Forget(IndexId),
-    /// Deletes all entries of a dropped index with one range tombstone, and forgets it. From feature version 22.
+    /// Deletes all entries of a dropped index with one range tombstone, and forgets it.
     Purge(IndexId),
     /// Removes stale index entries, except those that a put may have inserted again.
     Remove {
@@ -70,8 +70,8 @@ pub enum IndexStep {
         /// The entries.
         entries: Vec<Bytes>,
     },
-    /// Records that no stale index entries remain from the writes up to this log index. With
-    /// [`CLEANED_BY_CHECKPOINTS`], it leaves those of all later writes to the replicas' checkpoints.
+    /// Records [`CLEANING_ENDS`] or [`CLEANED_BY_CHECKPOINTS`]. In an old log, it can record that no stale entries
+    /// remain from the writes up to a log index.
     Cleaned(u64),
 }
 

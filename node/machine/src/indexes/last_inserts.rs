@@ -1,4 +1,4 @@
-//! Remembers when puts last inserted index entries, so that the cleaner cannot remove an entry that is needed again.
+//! Remembers when puts last inserted index entries, so that a sweep cannot remove an entry that is needed again.
 //! Part of a shard's replicated state.
 //!
 //! The table has a fixed size, like the version table of TL2 (Dice, Shalev and Shavit, DISC 2006): each entry hashes to

@@ -54,8 +54,7 @@ pub use stamp::Stamp;
 /// The most indexes in a cluster.
 pub const INDEXES_MAX: usize = 1024;
 
-/// The most indexes in a cluster below feature version 18, where all have text terms. Older nodes enforce it when they
-/// apply a command, so it remains the limit for adding such an index.
+/// The limit for adding an index with text terms, which only old logs do.
 pub const TEXT_INDEXES_MAX: usize = 64;
 
 /// The maximum number of indexes that a shard maintains. An index with text terms counts twice while it is rebuilt.
@@ -170,13 +169,12 @@ impl Indexes {
         self.last_write
     }
 
-    /// The log index up to which the stale entries of all writes have been removed. Only performance depends on this
-    /// value.
-    pub fn cleaned_through(&self) -> u64 {
-        if self.cleaned_through == CLEANING_ENDS { 0 } else { self.cleaned_through }
+    /// Whether stale entries may remain from the writes that no checkpoint has cleaned.
+    pub fn needs_sweep(&self) -> bool {
+        self.cleaned_through == CLEANING_ENDS
     }
 
-    /// Whether checkpoints remove the stale entries of new writes, and not the leader.
+    /// Whether checkpoints remove the stale entries of new writes.
     pub fn is_cleaned_by_checkpoints(&self) -> bool {
         self.cleaned_through >= CLEANING_ENDS
     }

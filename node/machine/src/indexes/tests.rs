@@ -149,7 +149,7 @@ fn put_gets_an_entry_only_if_it_is_applied_to_a_covered_key_and_has_a_term() {
 }
 
 #[test]
-fn write_outside_all_indexes_gives_the_cleaner_no_work() {
+fn write_outside_all_indexes_needs_no_sweep() {
     let mut shard = Shard::with_indexes(&[1]);
     shard.write(vec![put("b/1", 5)]);
     assert_eq!(shard.machine.indexes().last_write(), 0);

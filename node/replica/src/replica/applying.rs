@@ -352,15 +352,6 @@ impl Replica {
         role.queues.observe(command, applied);
         role.observers.on_applied(&source.runtime, command, changes);
         role.usage.observe(source, changes);
-        let indexes = machine.indexes();
-        if indexes.last_write() == position.index.0 && !indexes.is_cleaned_by_checkpoints() {
-            // An earlier leader may have built an index between its writes, and a cleaning window would not include
-            // those entries.
-            match position.term == self.group.raft().term() {
-                true => role.cleaning.record(source, indexes, changes),
-                false => role.cleaning.miss(indexes),
-            }
-        }
     }
 
     /// Stage 5. Takes the changes out of `applied`.

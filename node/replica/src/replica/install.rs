@@ -113,7 +113,7 @@ impl Replica {
         self.lifecycle.has_only_log = false;
         // A leader has served nothing in this term, and its role may derive from a placeholder of the machine.
         if let Some(role) = &mut self.role {
-            *role = LeaderRole::new(self.state.machine.data(), self.state.source.runtime.now());
+            *role = LeaderRole::new();
         }
         self.blocked.request_retry();
     }

@@ -12,14 +12,12 @@
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Machine;
-use krita_node_machine::indexes::Indexes;
 use krita_raft::{Index, Term};
 use krita_runtime::Instant;
 
 use crate::replica::Replica;
 use crate::replica::cuts::Cuts;
 use crate::replica::history::{HistoryLeader, LedHistory};
-use crate::replica::indexing::Cleaning;
 use crate::replica::queues::QueueChanges;
 use crate::replica::read_sets::Observers;
 use crate::replica::tags::TagFindings;
@@ -28,7 +26,6 @@ use crate::replica::usage::Usage;
 /// The state of one term of leadership.
 pub struct LeaderRole {
     pub(super) history: HistoryLeader,
-    pub(super) cleaning: Cleaning,
     pub(super) tags: TagFindings,
     pub cuts: Cuts,
     pub observers: Observers,
@@ -40,11 +37,9 @@ pub struct LeaderRole {
 }
 
 impl LeaderRole {
-    /// `machine` is `None` on shard 0.
-    pub(super) fn new(machine: Option<&Machine>, now: Instant) -> Self {
+    pub(super) fn new() -> Self {
         Self {
             history: HistoryLeader::default(),
-            cleaning: Cleaning::new(machine, now),
             tags: TagFindings::default(),
             cuts: Cuts::new(),
             observers: Observers::default(),
@@ -85,17 +80,6 @@ impl Replica {
         self.state.machine.data().filter(|_| is_led)
     }
 
-    /// The shard's indexes and the cleaner's state, under the conditions of [`Self::led_machine`].
-    pub fn led_indexes(&self) -> Option<(&Indexes, &Cleaning)> {
-        Some((self.led_machine()?.indexes(), &self.role.as_ref()?.cleaning))
-    }
-
-    /// Like [`Self::led_indexes`], for changing the cleaner's state.
-    pub fn led_indexes_mut(&mut self) -> Option<(&Indexes, &mut Cleaning)> {
-        self.led_machine()?;
-        Some((self.state.machine.data()?.indexes(), &mut self.role.as_mut()?.cleaning))
-    }
-
     /// The shard's change history, under the conditions of [`Self::led_machine`].
     ///
     /// # Errors
@@ -122,7 +106,7 @@ impl Replica {
         tracing::debug!(name: events::BECAME_LEADER, shard = self.shard().0, term = term.0, "became leader");
         self.group.set_leader(Some(self.id()), now);
         self.state.log_time.leads(now);
-        self.role = Some(LeaderRole::new(self.state.machine.data(), now));
+        self.role = Some(LeaderRole::new());
         self.state.source.views.supersede(self.shard());
     }
 

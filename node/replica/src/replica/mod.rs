@@ -62,7 +62,6 @@ pub mod expiry;
 pub mod group;
 pub mod hashes;
 pub mod history;
-pub mod indexing;
 pub mod install;
 pub(crate) mod key_count;
 pub mod key_sample;

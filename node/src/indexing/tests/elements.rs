@@ -7,7 +7,6 @@ use krita_node_machine::command::step::Step;
 use krita_node_machine::command::{Condition, Operation};
 use krita_node_machine::indexes::IndexId;
 use krita_node_meta::{NamedIndex, RebuildStep};
-use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement::WholeKey;
 use krita_proto::v1;
 
@@ -26,8 +25,7 @@ async fn write_all(fixture: &Fixture, value: Bytes) {
 async fn create_and_build(fixture: &Fixture) -> IndexId {
     let fields = declare_index(&Path::parse_list("g, list[]").unwrap(), false);
     let index =
-        NamedIndex::from_wire(v1::MetaIndex { name: "list".into(), prefix: "a/".into(), ..fields.into() })
-            .unwrap();
+        NamedIndex::from_wire(v1::MetaIndex { name: "list".into(), prefix: "a/".into(), ..fields }).unwrap();
     fixture.change_metadata(|state| assert!(state.indexes.create(&index).is_ok()));
     let id = fixture.catalog().last_id();
     fixture.wait_until(|| fixture.is_ready(id)).await;
@@ -44,7 +42,7 @@ fn build_divides_keys_with_many_entries_among_steps() {
 }
 
 #[test]
-fn cleaner_removes_only_the_elements_that_are_gone() {
+fn checkpoint_removes_only_the_elements_that_are_gone() {
     run(async |fixture| {
         create_and_build(&fixture).await;
         // The third value overflows, and has one entry.
@@ -98,7 +96,6 @@ fn shard_keeps_both_indexes_of_a_rebuild_until_it_is_finished() {
 fn build_finds_a_time_with_an_offset() {
     for (zone, spelling) in [("Z", Spelling::Utc), ("+02:00", Spelling::Any)] {
         run(async move |fixture| {
-            fixture.change_metadata(|state| state.feature = Feature::UtcIndexes.version());
             write_all(&fixture, format!(r#"{{"g":1,"list":[1,"2026-03-01T10:00:00{zone}"]}}"#).into()).await;
             let id = create_and_build(&fixture).await;
             assert_eq!(fixture.indexes(|indexes| indexes.get(id).unwrap().spelling), spelling);

@@ -21,7 +21,7 @@ use krita_node_replica::context::testing::{self, TestContext};
 use krita_node_replica::replica::proposals::Stamp;
 use krita_node_replica::replica::{Replica, raft_time};
 use krita_node_replica::replication::Replication;
-use krita_proto::feature::Feature;
+use krita_proto::feature::FEATURE_MAX;
 use krita_proto::placement::KeyPlacement::WholeKey;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, TaskClass};
@@ -41,6 +41,8 @@ const TICK: Duration = Duration::from_millis(50);
 struct Fixture {
     context: TestContext,
     indexer: Rc<Indexer>,
+    /// Whether the core's tick leaves the indexer out.
+    is_paused: Rc<Cell<bool>>,
     transactions: Cell<u64>,
 }
 
@@ -50,15 +52,18 @@ fn run(test: impl AsyncFnOnce(Fixture) + 'static) {
         let replication = Replication::new(&context.handles(), context.opener.clone());
         let indexer = Rc::new(Indexer::new(&context.handles(), replication.disk_space.clone()));
         context.drive_data_shards(replication);
-        let (runtime, ticked) = (context.runtime.clone(), indexer.clone());
+        let is_paused = Rc::new(Cell::new(false));
+        let (runtime, ticked, paused) = (context.runtime.clone(), indexer.clone(), is_paused.clone());
         context.runtime.spawn(TaskClass::Foreground, "tick", async move {
             loop {
                 runtime.sleep(TICK).await;
-                ticked.tick();
+                if !paused.get() {
+                    ticked.tick();
+                }
             }
         });
-        let fixture = Fixture { context, indexer, transactions: Cell::new(0) };
-        fixture.change_metadata(|state| state.feature = Feature::Queries.version());
+        let fixture = Fixture { context, indexer, is_paused, transactions: Cell::new(0) };
+        fixture.change_metadata(|state| state.feature = FEATURE_MAX);
         fixture.sleep(2 * SECOND).await;
         test(fixture).await;
     });
@@ -142,7 +147,7 @@ impl Fixture {
         let stamp = Stamp {
             now: self.now(),
             clock_ms: self.context.clock.now_ms(),
-            feature: Feature::Queries.version(),
+            feature: FEATURE_MAX,
             primary_epoch: Some(0),
         };
         let (request, deadline) = (ClientRequest::default(), stamp.now + SECOND);
@@ -172,7 +177,7 @@ impl Fixture {
     async fn elect(&self) {
         self.replica(|replica| replica.raft_mut().step_down(raft_time(self.now())));
         let is_led =
-            |replica: &mut Replica| replica.raft().leader().is_some() && replica.led_indexes().is_some();
+            |replica: &mut Replica| replica.raft().leader().is_some() && replica.led_machine().is_some();
         self.wait_until(|| self.replica(is_led)).await;
     }
 
@@ -190,9 +195,15 @@ impl Fixture {
         (needed.difference(&stored).count(), stored.difference(&needed).count())
     }
 
-    /// Waits for `duration`, and then asserts that no entry is missing or stale.
+    async fn checkpoint(&self) {
+        let (shard, checkpoint) = self.replica(|replica| (replica.engine_shard(), replica.checkpoint()));
+        self.context.store().checkpoint(shard, checkpoint).await.unwrap();
+    }
+
+    /// Waits for `duration`, takes a checkpoint, and then asserts that no entry is missing or stale.
     async fn assert_exact_after(&self, duration: Duration) {
         self.sleep(duration).await;
+        self.checkpoint().await;
         assert_eq!(self.missing_and_stale().await, (0, 0));
     }
 

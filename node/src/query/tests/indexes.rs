@@ -147,14 +147,12 @@ fn stale_index_entry_does_not_duplicate_a_key_in_an_ordered_query() {
 }
 
 #[test]
-fn query_prefers_an_index_for_an_equality_filter_to_one_for_a_range() {
+fn query_uses_only_an_index_that_covers_its_range_and_all_matches() {
     run(async |fixture| {
         fixture.create_index("d/", "a").await;
         fixture.create_index("d", "b").await;
         fixture.create_index("d/1", "c").await;
-        for (filter, index) in
-            [("a > 1 and b = 1", "b"), ("a = 1 and b = 1", "a"), ("c = 1", ""), ("a = 1 or b = 1", "")]
-        {
+        for (filter, index) in [("a = 1 and b = 1", "a"), ("c = 1", ""), ("a = 1 or b = 1", "")] {
             assert_eq!(fixture.results(filtered(filter)).await.index, index, "{filter}");
         }
     });

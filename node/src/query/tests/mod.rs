@@ -233,7 +233,7 @@ impl Fixture {
         self.step(shard, Vec::new(), Step::Index(IndexStep::Build(batch))).await;
     }
 
-    /// Creates an index on an empty prefix. No cleaner runs, so all stale entries stay.
+    /// Creates an index on an empty prefix. No checkpoint cleans it, so all stale entries stay.
     async fn create_index(&self, prefix: &'static str, field: &str) {
         let index = self.declare_index(prefix, field);
         for shard in SHARDS {
