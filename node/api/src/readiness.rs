@@ -26,7 +26,9 @@ pub enum Readiness {
     Electing {
         shards: u32,
     },
-    /// The cluster is new and has not reached its feature version, so it rejects transactions.
+    /// The cluster is below the feature version of the previous release, so the node does no data work.
+    Held,
+    /// The node has not applied any of the cluster's metadata yet.
     Initializing,
     /// The node has not caught up since it started. Only a probe that asks for this gets it.
     CatchingUp,
@@ -92,9 +94,8 @@ impl fmt::Display for Readiness {
             Self::CatchingUp => write!(f, "catching up with the other replicas"),
             Self::Impaired => write!(f, "the node is much slower than the others"),
             Self::StandbyLoading => write!(f, "the standby is loading its data"),
-            Self::Initializing => {
-                write!(f, "the new cluster does not accept transactions until every member has registered")
-            }
+            Self::Held => write!(f, "waiting until every member runs this release, or has been retired"),
+            Self::Initializing => write!(f, "waiting for the cluster's metadata"),
         }
     }
 }

@@ -5,7 +5,7 @@
 
 use krita_node_base::auth::TokenDigest;
 use krita_node_meta::identity::MEMBERS_MAX;
-use krita_node_meta::{FEATURE_MAX, FEATURE_MIN};
+use krita_node_meta::{FEATURE_MAX, FEATURE_PREVIOUS};
 use krita_proto::paths::check_local;
 use krita_proto::pinning::Pinning;
 use krita_proto::routing::{NAME_BYTES_MAX, TIMEOUT_MS_MAX};
@@ -214,7 +214,7 @@ pub const KEYS: [Key; 62] = [
         "Do not form or join a cluster automatically: a new node waits for `kritactl cluster create` or `kritactl node \
          join`, and ignores peers and join."),
     key("feature_version_max", Kind::IntegerOrAuto {
-            min: FEATURE_MIN as u64, max: FEATURE_MAX as u64, unit: "feature version",
+            min: FEATURE_PREVIOUS as u64, max: FEATURE_MAX as u64, unit: "feature version",
         }, Some("auto"),
         "Highest feature version that this node enables. auto: the highest that it supports. The cluster moves to the \
          highest version that all nodes enable and never goes back, so set this before an upgrade that you may want to \

@@ -382,13 +382,6 @@ impl Gateway {
         metrics::count(&self.metrics.reads_fallen_back);
     }
 
-    /// Delays a request for `path` until a new cluster has its features. Health probes and metrics do not wait.
-    pub(super) async fn await_founding(&self, path: &str) {
-        if self.meta.is_founding() && (path.starts_with("/v1/") || path.starts_with("/krita.")) {
-            Box::pin(self.meta.founded(self.runtime())).await;
-        }
-    }
-
     /// The cluster's feature version.
     pub(super) fn feature(&self) -> u32 {
         self.meta.feature()

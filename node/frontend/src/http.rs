@@ -73,7 +73,6 @@ impl HttpService for Service {
     fn call(&self, request: Request<IncomingBody>) -> impl Future<Output = Response<OutgoingBody>> + 'static {
         let gateway = self.gateway.clone();
         async move {
-            gateway.await_founding(request.uri().path()).await;
             match grpc::is_grpc(request.headers().get(header::CONTENT_TYPE)) {
                 true => grpc::serve(gateway, request).await,
                 // Box the REST future, which is much larger, so that gRPC calls do not copy it.
@@ -245,20 +244,6 @@ mod tests {
             let response = server.http("GET /v1/kv/shop/1", READER_TOKEN).await;
             assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("blue"), "{response}");
             assert_eq!(server.backend.executed(), [FrameKind::Get]);
-        });
-    }
-
-    #[test]
-    fn request_waits_for_a_new_cluster_but_a_probe_does_not() {
-        run("", async |server| {
-            server.handles().meta.set_founding(true);
-            server.backend.respond(&v1::GetReply { found: true, ..Default::default() });
-            let mut get = std::pin::pin!(server.http("GET /v1/kv/shop/1", READER_TOKEN));
-            assert!(timeout(server.runtime(), Duration::from_secs(1), &mut get).await.is_err());
-            assert!(server.http_without_token("GET /livez").await.starts_with("HTTP/1.1 "));
-            assert_eq!(server.backend.executed(), []);
-            server.handles().meta.set_founding(false);
-            assert!(get.await.starts_with("HTTP/1.1 200"));
         });
     }
 

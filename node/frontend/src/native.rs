@@ -213,13 +213,6 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
         }
         while !self.lifecycle.is_ending() {
             let mut received = receiver.receive_if(&memory, &admit).await;
-            // Peers must pass, because they raise the feature version. The node's status explains the wait.
-            if self.meta.is_founding()
-                && session.peer.is_none()
-                && matches!(&received, Ok(Received::Frame(frame, _)) if frame.kind != FrameKind::NodeStatus)
-            {
-                Box::pin(self.meta.founded(&self.runtime)).await;
-            }
             if let Ok(Received::Frame(frame, _)) = &mut received
                 && (session.peer.is_none() || frame.flags.has_node_floor())
                 && let Some(floor) = version_floor::take(&mut frame.body)

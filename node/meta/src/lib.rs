@@ -105,8 +105,8 @@ pub use transfer::{
     TransferPlan, TransferReason,
 };
 pub use types::{
-    FEATURE_MAX, FEATURE_MIN, JobNumber, META_SHARD, NodeNumber, ShardNumber, Version, generation_of,
-    node_of, replica_id, shard_of,
+    FEATURE_MAX, FEATURE_MIN, FEATURE_PREVIOUS, JobNumber, META_SHARD, NodeNumber, ShardNumber, Version,
+    generation_of, node_of, replica_id, shard_of,
 };
 pub use wire::CommandError;
 

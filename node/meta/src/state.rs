@@ -103,6 +103,7 @@ impl MetaState {
         let feature = if record.balances_cores() { old_logs::CORE_BALANCE } else { feature };
         // At a lower version, the planner would split the shards, and a node that rejects the record could join.
         let feature = if record.needs_shard_per_core() { old_logs::SHARD_PER_CORE } else { feature };
+        let feature = record.start_feature.unwrap_or(feature);
         let mut members: BTreeMap<NodeNumber, Member> = record
             .members
             .iter()
@@ -131,6 +132,9 @@ impl MetaState {
         }
         if record.auto_shards.is_some() {
             settings.set.insert(Setting::AutoShard, (1, Version(0)));
+        }
+        if record.start_feature.is_some() {
+            settings.set.insert(Setting::ClientLevelMin, (2, Version(0)));
         }
         if record.balances_cores() {
             settings.set.insert(Setting::BalanceCores, (1, Version(0)));

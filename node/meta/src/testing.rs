@@ -66,6 +66,7 @@ pub fn record(nodes: u32, shards: u32, replication_factor: u32) -> ClusterRecord
         shard_count: shards,
         auto_shards: None,
         founder_cores: Vec::new(),
+        start_feature: None,
         placement: KeyPlacement::WholeKey,
         replication_factor: replication_factor.min(nodes),
     }

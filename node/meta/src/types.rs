@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-pub use krita_proto::feature::{FEATURE_MAX, FEATURE_MIN};
+pub use krita_proto::feature::{FEATURE_MAX, FEATURE_MIN, FEATURE_PREVIOUS};
 pub use krita_proto::sharding::ShardNumber;
 use krita_raft::ReplicaId;
 

@@ -209,6 +209,7 @@ mod tests {
             shard_count: 1,
             auto_shards: None,
             founder_cores: Vec::new(),
+            start_feature: None,
             placement: krita_proto::placement::KeyPlacement::WholeKey,
             replication_factor: 1,
         };

@@ -150,6 +150,7 @@ mod tests {
             replication_factor: 2,
             auto_shards: 0,
             founder_cores: Vec::new(),
+            start: None,
             hash_tags: false,
         };
         let state = formed(3, 8, 3).encode();

@@ -13,6 +13,7 @@
 //! | [`meta_service`] | the leader of shard 0 | reads and changes the cluster metadata |
 //! | [`events`] | the leader of shard 0 | adds what gossip knows to the cluster's events, and logs them |
 //! | [`tag_driver`] | the leader of shard 0 | drives an attempt to turn on hash tags |
+//! | [`hold`] | every core | prevents data work until an older cluster has been upgraded |
 //! | [`reports`] | every core | reports this node's description and token uses to shard 0 |
 //! | [`rate_reports`] | core 0 | reports the use of tokens' rates to shard 0, and receives this node's shares |
 //! | [`rebuild_check`] | every core | confirms that other nodes can rebuild a log that is unreadable at startup |
@@ -37,6 +38,7 @@ pub(crate) mod duplicates;
 pub(crate) mod events;
 pub(crate) mod gossip;
 pub(crate) mod groups;
+pub(crate) mod hold;
 pub(crate) mod host;
 mod joining;
 mod leader_transfers;

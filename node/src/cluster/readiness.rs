@@ -11,26 +11,19 @@
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
-use std::time::Duration;
 
 use krita_node_api::context::messages::NodeRequest;
-use krita_node_api::context::{Lifecycle, LocalNode, MetaView};
+use krita_node_api::context::{Lifecycle, MetaView};
 use krita_node_api::readiness::{Readiness, Wait};
-use krita_node_meta::FEATURE_MIN;
 use krita_node_replica::context::{Handles, ReplicaSet, Serving};
 use krita_node_replica::peers::Peers;
 use krita_proto::condition;
-use krita_proto::feature::Feature;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1::ClusterMode;
 use krita_runtime::{CoreId, Runtime};
 
 use crate::cluster::catch_up::CatchUp;
 use crate::cluster::host::CoreRequests;
-
-/// The longest that clients wait for a new cluster's feature version. A founder that has failed cannot register.
-const FOUNDING_MAX: Duration = Duration::from_secs(4);
-const FOUNDING_POLL: Duration = Duration::from_millis(10);
 
 /// What one core reports about the shards that it owns, including those that have no replica on this node.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -59,6 +52,8 @@ pub(crate) struct CoreReport {
     is_standby_loading: bool,
     #[prost(message, optional, tag = "10")]
     stall: Option<StallReport>,
+    #[prost(bool, tag = "11")]
+    is_held: bool,
 }
 
 /// One of a core's stalled replicas.
@@ -82,6 +77,8 @@ fn decide(cores: &[CoreReport]) -> Readiness {
     let mut stalls = cores.iter().filter_map(|core| core.stall);
     if !cores.iter().all(|core| core.is_running) {
         Readiness::NotRunning
+    } else if cores.iter().any(|core| core.is_held) {
+        Readiness::Held
     } else if let Some(stall) = stalls.find(|stall| stall.is_alone || 2 * available <= total) {
         Readiness::Stalled { shard: stall.shard, wait: Wait::ALL[stall.wait as usize] }
     } else if replaying > 0 {
@@ -102,22 +99,9 @@ fn decide(cores: &[CoreReport]) -> Readiness {
     }
 }
 
-/// The feature versions from which a new cluster raises its version. No release ends at the second, so a cluster that
-/// has it is new.
-const STARTING_VERSIONS: [u32; 2] = [FEATURE_MIN, Feature::CoreBalance.version()];
-
-/// Whether a new cluster has yet to raise its feature version. `attainable` gives the version that it can reach.
-///
-/// A new cluster raises its version in one step, once all members have registered. A later raise is part of an upgrade,
-/// during which nodes must stay ready. Nodes must also stay ready if a member supports no higher version.
-fn is_initializing(active: u32, attainable: impl FnOnce() -> u32) -> bool {
-    STARTING_VERSIONS.contains(&active) && attainable() > active
-}
-
 pub(crate) struct ReadinessCheck {
     runtime: Runtime,
     cores: u16,
-    node: Rc<LocalNode>,
     lifecycle: Rc<Lifecycle>,
     replicas: Rc<ReplicaSet>,
     meta: Rc<MetaView>,
@@ -130,7 +114,6 @@ impl ReadinessCheck {
         Self {
             runtime: handles.runtime.clone(),
             cores: handles.mesh.cores(),
-            node: handles.node.clone(),
             lifecycle: handles.lifecycle.clone(),
             replicas: handles.replicas.clone(),
             meta: handles.meta.clone(),
@@ -176,7 +159,8 @@ impl ReadinessCheck {
         let Some(serving) = guard.as_ref().filter(|_| is_running) else { return CoreReport::default() };
         let mut report = CoreReport {
             is_running,
-            is_initializing: self.is_cluster_initializing(serving),
+            is_held: self.meta.is_held(),
+            is_initializing: serving.cluster.state.applied_index() == 0,
             replaying: replaying(serving),
             has_caught_up: self.catch_up.has_succeeded(),
             is_impaired: self.peers.health().impairment().is_some(),
@@ -206,51 +190,13 @@ impl ReadinessCheck {
         report
     }
 
-    /// What delays this core's startup, as problems for the node's status.
-    pub(super) fn startup_problems(&self, serving: &Serving) -> Vec<String> {
-        let mut problems = Vec::new();
+    /// What delays this core's startup, as a problem for the node's status.
+    pub(super) fn startup_problem(&self, serving: &Serving) -> Option<String> {
+        if self.meta.is_held() {
+            return Some(self.meta.hold_reason());
+        }
         let shards = replaying(serving);
-        if shards > 0 {
-            problems.push(format!("{} is {}", self.runtime.core(), Readiness::Replaying { shards }));
-        }
-        if self.is_cluster_initializing(serving) {
-            problems.push(Readiness::Initializing.to_string());
-        }
-        problems
-    }
-
-    /// Makes this core's clients wait until the new cluster has every feature that all of its founders support.
-    ///
-    /// The cluster cannot simply start at that version. Every release derives the initial state from the cluster
-    /// record, so an earlier one that joins, or is rolled back to, would replay the log from a different state.
-    pub(crate) async fn hold_clients(&self) {
-        let deadline = self.runtime.now() + FOUNDING_MAX;
-        let will_rise = |serving: &Serving| self.meta.feature() < self.attainable_feature(serving);
-        self.meta.set_founding(true);
-        while self.runtime.now() < deadline && self.replicas.serving().as_ref().is_some_and(will_rise) {
-            self.runtime.sleep(FOUNDING_POLL).await;
-        }
-        self.meta.set_founding(false);
-    }
-
-    fn is_cluster_initializing(&self, serving: &Serving) -> bool {
-        is_initializing(self.meta.feature(), || self.attainable_feature(serving))
-    }
-
-    /// The feature version that the cluster can reach now. A member that is not known yet does not limit it.
-    fn attainable_feature(&self, serving: &Serving) -> u32 {
-        // Use gossip, because the cluster's state cannot distinguish an unregistered member from one that supports only
-        // the lowest version.
-        let view = self.meta.gossip_view();
-        // Do not wait for a member that is down. It cannot register, and without it the others can still serve all
-        // requests except transactions.
-        let is_down = |node| view.standing(node).is_some_and(|standing| standing.down_since().is_some());
-        if serving.cluster.others().any(|member| is_down(member.node_uuid)) {
-            return self.meta.feature();
-        }
-        let members = view.nodes().filter(|(node, _)| serving.cluster.number_of(*node).is_some());
-        let supported = members.map(|(_, sighting)| sighting.profile.feature_version);
-        supported.fold(self.node.config().feature_version_max, u32::min)
+        (shards > 0).then(|| format!("{} is {}", self.runtime.core(), Readiness::Replaying { shards }))
     }
 
     /// This node, and the members that it is connected to and that gossip has not declared down.
@@ -323,17 +269,14 @@ mod tests {
     }
 
     #[test]
-    fn node_is_not_ready_until_a_new_cluster_accepts_transactions() {
+    fn node_is_not_ready_without_metadata() {
         let initializing = CoreReport { is_initializing: true, ..core(32, 32) };
         assert_eq!(decide(&[core(32, 32), initializing]), Readiness::Initializing);
     }
 
     #[test]
-    fn only_a_new_cluster_waits_for_its_feature_version() {
-        assert!(is_initializing(FEATURE_MIN, || 9));
-        assert!(!is_initializing(FEATURE_MIN, || FEATURE_MIN), "a member holds it back");
-        assert!(!is_initializing(2, || 9), "an upgrade");
-        assert!(is_initializing(17, || 18), "a new cluster with default settings");
-        assert!(!is_initializing(15, || 18), "an upgrade from e307288");
+    fn hold_is_reported_instead_of_the_outage_that_it_causes() {
+        let held = CoreReport { is_held: true, replaying: 2, ..core(0, 32) };
+        assert_eq!(decide(&[core(32, 32), held]), Readiness::Held);
     }
 }

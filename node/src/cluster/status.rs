@@ -253,7 +253,7 @@ impl StatusReporter {
                 via.node_id
             )
         }));
-        reply.problems.extend(self.readiness.startup_problems(serving));
+        reply.problems.extend(self.readiness.startup_problem(serving));
         reply.problems.extend(self.counters.losses.borrow().iter().cloned());
         // One cause usually affects many shards, so the first stands for all.
         let mut failing = self.replicas.failing_tasks(now);
@@ -332,6 +332,8 @@ impl StatusReporter {
             own
         } else if self.lifecycle.is_stopping() {
             "stopping".to_owned()
+        } else if self.meta.is_held() {
+            self.meta.hold_reason()
         } else if !has_opened_all {
             format!("{}, not all cores have opened their logs", condition::ELECTING)
         } else {

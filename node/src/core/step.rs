@@ -45,6 +45,10 @@ impl Core {
         node_number: u32,
         message: GroupMessage,
     ) {
+        // A message for an unknown replica could create one.
+        if self.meta.is_held() && message.shard != meta::META_SHARD {
+            return;
+        }
         let known = serving.replicas.get(message.shard).map(|replica| replica.id().0);
         if known != Some(message.message.to.0) {
             return self.replication.membership.on_message_for_unknown(serving, node_number, &message);

@@ -45,6 +45,9 @@ impl Core {
                     });
                 }
                 self.mesh.report_abandoned();
+                if self.meta.is_held() {
+                    continue;
+                }
                 self.stages.records.tick(now);
                 self.transfers.tick(&self);
                 self.transfer_driver.tick(&self);
@@ -74,7 +77,8 @@ impl Core {
         let mut superseded = Vec::new();
         let mut is_any_awake = false;
         let mut has_transactions = false;
-        for replica in serving.replicas.values_mut().filter(|replica| !replica.lifecycle().is_removing()) {
+        let is_live = |replica: &Replica| !replica.lifecycle().is_removing() && !replica.lifecycle().is_held;
+        for replica in serving.replicas.values_mut().filter(|replica| is_live(replica)) {
             let next_tick = replica.raft().next_tick();
             has_transactions |= replica.machine().has_transactions();
             is_any_awake |= next_tick != Time::NEVER;
@@ -97,7 +101,8 @@ impl Core {
                 replica.raft_mut().peer_unreachable(raft_time(now), id)
             });
         }
-        for refusing in &news.unreachable {
+        // The oldest release ignores the promise in a burst, and a held node's peers may run it.
+        for refusing in news.unreachable.iter().filter(|_| !self.meta.is_held()) {
             self.for_each_member_on(serving, *refusing, |replica, id| {
                 replica.raft_mut().suspect_crash(raft_time(now), id, self.peers.own_promise())
             });

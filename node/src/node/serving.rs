@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use krita_node_api::context::messages::Serve;
-use krita_node_api::topology::cluster::Cluster;
 use krita_node_base::failure::NodeFailure;
+use krita_node_meta::META_SHARD;
 use krita_node_replica::replication::health_monitor::HealthMonitor;
 use krita_node_replica::replication::stall_monitor::StallMonitor;
 use krita_node_replica::storage::size_sampler::sample_sizes;
@@ -13,6 +13,7 @@ use krita_proto::condition;
 use krita_runtime::TaskClass;
 
 use crate::cluster::groups::ShardGroups;
+use crate::cluster::hold::Hold;
 use crate::cluster::host::Startup;
 use crate::cluster::host::is_archived;
 use crate::cluster::meta_leader::MetaLeader;
@@ -38,17 +39,15 @@ impl Core {
         self.running.promise(serve.promised);
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "open", async move {
-            if let Err(failure) = core.open(Arc::new(serve.cluster.clone())).await {
+            if let Err(failure) = core.open(&serve).await {
                 core.lifecycle.fail(failure.0);
-            } else if serve.is_founding {
-                // Nothing has been awaited since the core began to serve, so no request has passed yet.
-                core.cluster.readiness.hold_clients().await;
             }
         });
     }
 
     /// Opens the logs of this core, and starts its replicas and their background work.
-    async fn open(self: &Rc<Self>, cluster: Arc<Cluster>) -> Result<(), NodeFailure> {
+    async fn open(self: &Rc<Self>, serve: &Serve) -> Result<(), NodeFailure> {
+        let cluster = Arc::new(serve.cluster.clone());
         let check = RebuildCheck::new(&self.handles());
         let can_rebuild = async |log: u16| check.can_rebuild(&cluster, log).await;
         let timing = || self.replication.timing.current();
@@ -78,15 +77,20 @@ impl Core {
         // Apply the metadata that core 0 has already sent. On core 0, publish the metadata that was restored from disk.
         self.replication.metadata.reload(&**self);
         self.replication.metadata.publish(&**self);
+        let hold = Hold::begin(&self.handles(), serve.is_released.clone());
         // No request has been served yet, so this node's own clock cannot have entered a log unchecked.
         self.clock.adjust(&self.peers, &self.replicas);
         self.repair.lost_writes.check_early_reports();
         self.replication.group_commit.publish_log_marks();
         self.replicas.set_status(condition::SERVING.to_owned(), Vec::new());
         self.start_background();
+        if hold.released().await {
+            self.start_data_work();
+        }
         Ok(())
     }
 
+    /// Starts the tasks that shard 0 and the reports need. They also run on a held core.
     fn start_background(self: &Rc<Self>) {
         let core = self.clone();
         self.runtime.spawn(TaskClass::Control, "tick", async move {
@@ -98,8 +102,34 @@ impl Core {
         self.runtime.spawn(TaskClass::Background, "checkpoint", self.replication.checkpointer.clone().run());
         self.runtime.spawn(TaskClass::Foreground, "disk-space", self.replication.disk_space.clone().run());
         self.runtime.spawn(TaskClass::Foreground, "pace", self.replication.catch_up_pacer.clone().run());
-        self.runtime.spawn(TaskClass::Background, "rebuild", self.replication.rebuilder.clone().run());
         self.runtime.spawn(TaskClass::Background, "memory", self.repair.lost_writes.clone().save_positions());
+        self.sweeper.start();
+        // This marks the replica dirty, so that it applies its committed entries.
+        self.replicas.with_replica(META_SHARD, |_| ());
+        self.runtime.spawn(TaskClass::Foreground, "health", HealthMonitor::new(&self.handles()).run());
+        if self.node.is_first_core() {
+            let leader = MetaLeader::new(&self.handles(), self.clone());
+            self.runtime.spawn(TaskClass::Foreground, "lead", leader.run());
+            let reporter = Reporter::new(&self.handles(), self.clone());
+            self.runtime.spawn(TaskClass::Background, "describe", reporter.report_description());
+            let record = self.cluster.recent_metrics.clone().run(self.clone());
+            self.runtime.spawn(TaskClass::Foreground, "recent-metrics", record);
+            self.runtime.spawn(
+                TaskClass::Background,
+                "copy-metrics",
+                self.cluster.metrics_copies.clone().run(),
+            );
+            self.runtime.spawn(
+                TaskClass::Background,
+                "promise",
+                self.cluster.promises.clone().expire_earlier(),
+            );
+        }
+    }
+
+    /// Starts the tasks that read or change the data shards.
+    fn start_data_work(self: &Rc<Self>) {
+        self.runtime.spawn(TaskClass::Background, "rebuild", self.replication.rebuilder.clone().run());
         let core = self.clone();
         let upkeep = self.history.upkeep.clone().run(async move || is_archived(&core).await);
         self.runtime.spawn(TaskClass::Foreground, "history-upkeep", upkeep);
@@ -117,34 +147,16 @@ impl Core {
         self.runtime.spawn(TaskClass::Background, "token-uses", report);
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "transactions", core.transactions.resolver.clone().run());
-        self.sweeper.start();
-        self.runtime.spawn(TaskClass::Foreground, "health", HealthMonitor::new(&self.handles()).run());
         let stalls = StallMonitor::new(&self.handles(), self.replication.read_errors.clone());
         self.runtime.spawn(TaskClass::Foreground, "stalls", stalls.run());
         self.runtime.spawn(TaskClass::Foreground, "quota-meter", Meter::new(&self.handles()).run());
         let return_reads = return_postponed_reads(&self.handles(), self.opener.postponed_reads());
         self.runtime.spawn(TaskClass::Foreground, "postponed-reads", return_reads);
         if self.node.is_first_core() {
-            let leader = MetaLeader::new(&self.handles(), self.clone());
-            self.runtime.spawn(TaskClass::Foreground, "lead", leader.run());
             let collect = collect_usage(self.runtime.clone(), self.lifecycle.clone(), self.clone());
             self.runtime.spawn(TaskClass::Foreground, "quota-usage", collect);
-            let reporter = Reporter::new(&self.handles(), self.clone());
-            self.runtime.spawn(TaskClass::Background, "describe", reporter.report_description());
             let rates = RateReporter::new(&self.handles(), self.clone());
             self.runtime.spawn(TaskClass::Foreground, "rate-reports", rates.run());
-            let record = self.cluster.recent_metrics.clone().run(self.clone());
-            self.runtime.spawn(TaskClass::Foreground, "recent-metrics", record);
-            self.runtime.spawn(
-                TaskClass::Background,
-                "copy-metrics",
-                self.cluster.metrics_copies.clone().run(),
-            );
-            self.runtime.spawn(
-                TaskClass::Background,
-                "promise",
-                self.cluster.promises.clone().expire_earlier(),
-            );
         }
         if let Some(serving) = self.replicas.serving().as_ref() {
             for log in &serving.logs {
@@ -159,7 +171,7 @@ impl Core {
             }
         }
         self.runtime.spawn(TaskClass::Foreground, "balance", self.replication.leader_balancer.clone().run());
-        // The only replica of a group becomes its leader immediately, so it already has output.
+        // A restored replica has committed entries to apply.
         let mut guard = self.replicas.serving_mut();
         if let Some(serving) = guard.as_mut() {
             for replica in serving.replicas.values_mut() {

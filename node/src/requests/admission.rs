@@ -24,6 +24,7 @@ use krita_node_replica::context::ReplicaSet;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 
+use crate::cluster::hold;
 use crate::core::Core;
 use crate::query::Length;
 use crate::writes::deduplicator::has_only_throttled_retries;
@@ -55,6 +56,9 @@ pub(super) enum Arrival {
 /// Routes a request once the governor has admitted it.
 #[inline(always)]
 pub(super) fn admit(core: &Rc<Core>, arrival: Arrival, request: ShardRequest, mut responder: Responder) {
+    if let Err(held) = hold::admit(&core.meta, &request) {
+        return responder.fail(&held);
+    }
     if let Some(mut work) = describe(&core.replicas, &request) {
         work.has_begun |= request.forwarded || arrival == Arrival::OtherCore;
         if work.units >= BULK_UNITS

@@ -92,6 +92,9 @@ impl Backend for CoreBackend {
     }
 
     fn execute_long_poll(&self, poll: LongPoll, tenant: Tenant, responder: Responder) {
+        if let Err(held) = self.meta.check_released() {
+            return responder.fail(&held);
+        }
         match poll {
             LongPoll::Watch(watch, receipts) => super::watches::serve(self, watch, receipts, responder),
             LongPoll::Receive(request, _) => admission::admit_receive(self, request, tenant, responder),
@@ -107,10 +110,19 @@ impl Backend for CoreBackend {
     }
 
     fn execute_on_range(&self, request: RangeRequest, timeout: Duration, responder: Responder) {
+        if let Err(held) = self.meta.check_released() {
+            return responder.fail(&held);
+        }
         admission::admit_range(self, request, timeout, responder);
     }
 
     fn execute_on_node(&self, request: NodeRequest, responder: Responder) {
+        if let NodeRequest::Order(order) = &request
+            && matches!(order.order, Some(Order::Compact(_) | Order::Erasure(_)))
+            && let Err(held) = self.meta.check_released()
+        {
+            return responder.fail(&held);
+        }
         // Any core can run a compaction, whereas other admin commands go to core 0.
         if let NodeRequest::Order(order) = &request
             && let v1::NodeOrder { order: Some(Order::Compact(compact)) } = **order

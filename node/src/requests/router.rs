@@ -28,6 +28,7 @@ use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
 use krita_runtime::{CoreId, Instant, Runtime, TaskClass};
 
+use crate::cluster::hold;
 use crate::cluster::host::is_archived;
 use crate::core::Core;
 use crate::core::leader_links::{Envelope, RESPONSE_TIME, Start};
@@ -75,9 +76,12 @@ impl Core {
     }
 
     /// Passes the request to the core that owns its shard, or to another node.
-    pub(crate) fn dispatch(self: &Rc<Self>, request: ShardRequest, responder: Responder) {
+    pub(crate) fn dispatch(self: &Rc<Self>, mut request: ShardRequest, responder: Responder) {
         if let Some(removed) = self.replication.node_removal.failure() {
             return responder.fail(&removed);
+        }
+        if let Err(held) = hold::admit(&self.meta, &mut request) {
+            return responder.fail(&held);
         }
         if request.fans_out {
             return super::fan_out::dispatch(self, request, responder);

@@ -6481,7 +6481,7 @@ pub struct ClusterRecord {
     pub cluster_id: ::prost::bytes::Bytes,
     #[prost(message, repeated, tag = "3")]
     pub members: ::prost::alloc::vec::Vec<Member>,
-    /// The number of slices.
+    /// The number of slices. With `start` it is 0, so that releases without that field reject the record.
     #[prost(uint32, tag = "4")]
     pub shard_count: u32,
     #[prost(uint32, tag = "5")]
@@ -6496,6 +6496,17 @@ pub struct ClusterRecord {
     /// The cluster has had hash tags from its start.
     #[prost(bool, tag = "10")]
     pub hash_tags: bool,
+    /// Set if the cluster started at feature version 24 or later. Otherwise the other fields imply its first version.
+    #[prost(message, optional, tag = "11")]
+    pub start: ::core::option::Option<ClusterStart>,
+}
+/// How a cluster started.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClusterStart {
+    #[prost(uint32, tag = "1")]
+    pub feature_version: u32,
+    #[prost(uint32, tag = "2")]
+    pub slice_count: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Form {

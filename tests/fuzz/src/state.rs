@@ -331,6 +331,7 @@ fn formed() -> MetaState {
         shard_count: 4,
         auto_shards: None,
         founder_cores: Vec::new(),
+        start_feature: None,
         placement: KeyPlacement::WholeKey,
         replication_factor: 3,
     };

@@ -1,6 +1,7 @@
 //! The messages between the cores of one node.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -215,6 +216,6 @@ pub struct Serve {
     /// The longest election timeout that this node used before it restarted. Leader leases on other nodes may still
     /// rely on that timeout.
     pub promised: Duration,
-    /// This process has formed the cluster, as opposed to joining it or restarting in it.
-    pub is_founding: bool,
+    /// Set by the first core that knows that the cluster has reached the feature version of the previous release.
+    pub is_released: Arc<AtomicBool>,
 }

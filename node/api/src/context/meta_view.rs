@@ -4,25 +4,24 @@
 use std::cell::{Cell, Ref, RefCell, RefMut};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
+use krita_node_base::failure::Failure;
 use krita_node_meta::planner::Observed;
 use krita_node_meta::planner::explain::WaitBoard;
 use krita_node_meta::{FEATURE_MIN, MetaState, Setting, ShardNumber};
-use krita_runtime::Runtime;
+use krita_proto::feature::FEATURE_PREVIOUS;
 
 use crate::context::old_clients::OldClients;
 use crate::topology::view::View;
-
-/// How often a request that waits for a new cluster checks whether it may continue.
-const FOUNDING_POLL: Duration = Duration::from_millis(10);
 
 /// The newest metadata that this core has received. It may arrive before the core starts to serve.
 #[derive(Default)]
 pub struct MetaView {
     state: RefCell<Option<Arc<MetaState>>>,
     gossip: RefCell<Arc<View>>,
-    is_founding: Cell<bool>,
+    is_held: Cell<bool>,
+    /// A feature version that the cluster has reached, although `state` may be older while shard 0 is replayed.
+    feature_floor: Cell<u32>,
     /// The measurements that the planner uses. This field and `splits_waiting` are set only on core 0 of the meta
     /// group's leader.
     observed: RefCell<Rc<Observed>>,
@@ -57,25 +56,48 @@ impl MetaView {
 
     /// The cluster's feature version, as far as this core knows.
     pub fn feature(&self) -> u32 {
-        self.state().as_ref().map_or(FEATURE_MIN, |state| state.feature().0)
+        self.state().as_ref().map_or(FEATURE_MIN, |state| state.feature().0).max(self.feature_floor.get())
     }
 
-    /// Whether this node has just formed its cluster, whose feature version is about to rise. Clients must wait for
-    /// that. It takes a few seconds at most.
+    /// Whether this core must do no data work, because its cluster may be below [`FEATURE_PREVIOUS`].
     #[inline]
-    pub fn is_founding(&self) -> bool {
-        self.is_founding.get()
+    pub fn is_held(&self) -> bool {
+        self.is_held.get()
     }
 
-    pub fn set_founding(&self, is_founding: bool) {
-        self.is_founding.set(is_founding);
+    pub fn hold(&self) {
+        self.is_held.set(true);
     }
 
-    /// Completes once [`Self::is_founding`] is false.
-    pub async fn founded(&self, clock: &Runtime) {
-        while self.is_founding() {
-            clock.sleep(FOUNDING_POLL).await;
+    /// Records that the cluster has reached this feature version, which ends the hold.
+    pub fn release(&self, feature: u32) {
+        assert!(feature >= FEATURE_PREVIOUS, "only that version ends the hold");
+        self.feature_floor.set(feature);
+        self.is_held.set(false);
+    }
+
+    /// Fails with a retryable error while the core is held.
+    #[inline]
+    pub fn check_released(&self) -> Result<(), Failure> {
+        match self.is_held() {
+            true => Err(Failure::not_ready(format!("this node is not ready: {}", self.hold_reason()))),
+            false => Ok(()),
         }
+    }
+
+    /// What a held core waits for.
+    #[cold]
+    pub fn hold_reason(&self) -> String {
+        let state = self.state();
+        let older = state.iter().flat_map(|state| {
+            let older = state.supported_features().filter(|(_, feature)| *feature < FEATURE_PREVIOUS);
+            older.filter_map(|(number, _)| Some(state.member(number)?.node.node_id.as_str()))
+        });
+        let advice = match older.collect::<Vec<_>>().join(", ").as_str() {
+            "" => "shard 0 needs a leader to raise it".to_owned(),
+            older => format!("start this release on {older}, or retire a node that will not return"),
+        };
+        format!("waiting for feature version {FEATURE_PREVIOUS}: {advice}")
     }
 
     /// Returns the value of a setting, or its default if this core has no metadata yet.

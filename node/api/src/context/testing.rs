@@ -62,6 +62,7 @@ impl TestContext {
             shard_count: 2,
             auto_shards: None,
             founder_cores: Vec::new(),
+            start_feature: None,
             placement: krita_proto::placement::KeyPlacement::WholeKey,
             replication_factor: nodes.into(),
         };

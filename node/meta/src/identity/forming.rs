@@ -25,16 +25,15 @@
 //!
 //! # The initial state
 //!
-//! Every release must derive the same state from the record, so it has only what all founders support. By default, a
-//! cluster starts at feature version 17, with 64 slices, one shard per core and hash tags. With a founder of version 15
-//! or 16 it starts at 15 with at most 64 shards, and with an older one it has 64. The log then raises the feature
-//! version, and founders briefly delay their clients until it has. A cluster starts at version 23 if a release before
-//! that would derive more shards from its cores ([`ClusterRecord::needs_shard_per_core`]).
+//! Every release must derive the same state from the record, so it has only what all founders support. If all support
+//! feature version 24 or a later one, the record names that version, and earlier releases reject it. Otherwise the
+//! record is the one that release 0.4.0 would write, so that nodes of that release can found, join and replay the
+//! cluster. Such a record implies a lower first version, usually 17, and the nodes are held until the log raises it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 
-use krita_proto::feature::Feature;
+use krita_proto::feature::{FEATURE_PREVIOUS, Feature};
 use krita_proto::v1;
 
 use crate::identity::{ClusterId, ClusterRecord, ClusterState, Identity, MEMBERS_MAX, Member, NodeUuid};
@@ -404,6 +403,7 @@ impl Forming {
             founder_cores: founder_cores.unwrap_or_default(),
             placement: self.placement(),
             replication_factor,
+            start_feature: Some(self.feature()).filter(|feature| *feature > FEATURE_PREVIOUS),
         };
         // In a cluster of one node, the record is final at once, because no other node must accept it.
         Some(ClusterState { record, formed: self.peers.len() == 1 })
@@ -481,6 +481,9 @@ impl Forming {
         }
         if record.placement.uses_tags() && !options.supports_hash_tags {
             return Err("cannot use hash tags: it sets a lower feature_version_max".to_owned());
+        }
+        if record.start_feature.is_some_and(|feature| feature > options.feature_max) {
+            return Err(format!("supports only feature version {}", options.feature_max));
         }
         for member in &record.members {
             let (node_id, node_uuid) = if member.address == options.advertised_address {

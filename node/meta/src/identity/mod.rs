@@ -51,7 +51,7 @@ pub const MEMBERS_MAX: usize = 1024;
 const FORMAT_VERSION: u32 = 1;
 
 /// The newest format that this version reads.
-const FORMAT_MAX: u32 = FormatMark::Encrypted as u32;
+const FORMAT_MAX: u32 = FormatMark::StartVersion as u32;
 
 /// A format version of these files that older releases refuse to open. Each variant names the feature whose data
 /// those releases could not read.
@@ -65,8 +65,11 @@ pub enum FormatMark {
     HashRanges = 4,
     /// Keys that are placed by their hash tags.
     HashTags = 5,
-    /// Encryption at rest. Only encrypted directories have this mark, so a later one must record that separately.
+    /// Encryption at rest. Only encrypted directories have this mark, so a later mark on the identity file must record
+    /// that separately.
     Encrypted = 6,
+    /// A cluster record that names its first feature version. Only the cluster file has this mark.
+    StartVersion = 7,
 }
 
 /// The first byte of the cluster file's body on a node that joined an existing cluster.
@@ -127,6 +130,8 @@ pub struct ClusterRecord {
     pub placement: KeyPlacement,
     /// Replicas of each shard; at most the number of members.
     pub replication_factor: u32,
+    /// The first feature version, from 24 on. `None`: the other fields imply it.
+    pub start_feature: Option<u32>,
 }
 
 impl ClusterRecord {
@@ -173,7 +178,10 @@ impl From<&ClusterRecord> for v1::ClusterRecord {
             cluster_name: record.cluster_name.clone(),
             cluster_id: record.cluster_id.to_bytes(),
             members: record.members.iter().map(v1::Member::from).collect(),
-            shard_count: record.shard_count,
+            shard_count: if record.start_feature.is_some() { 0 } else { record.shard_count },
+            start: record
+                .start_feature
+                .map(|feature_version| v1::ClusterStart { feature_version, slice_count: record.shard_count }),
             replication_factor: record.replication_factor,
             auto_shards: if record.needs_shard_per_core() {
                 SHARD_PER_CORE
@@ -229,10 +237,11 @@ impl TryFrom<&v1::ClusterRecord> for ClusterRecord {
         if uuids.windows(2).any(|pair| pair[0] == pair[1]) {
             return Err(InvalidRecord("two members have the same UUID"));
         }
-        if message.shard_count == 0 || message.shard_count > krita_proto::routing::SHARDS_MAX {
+        let shard_count = message.start.map_or(message.shard_count, |start| start.slice_count);
+        if shard_count == 0 || shard_count > krita_proto::routing::SHARDS_MAX {
             return Err(InvalidRecord("number of shards out of range"));
         }
-        let auto_shards = decode_auto_shards(message)?;
+        let auto_shards = decode_auto_shards(message, shard_count)?;
         let factor = message.replication_factor;
         if factor == 0 || factor as usize > members.len() {
             return Err(InvalidRecord("replication factor out of range"));
@@ -241,18 +250,19 @@ impl TryFrom<&v1::ClusterRecord> for ClusterRecord {
             cluster_name: message.cluster_name.clone(),
             cluster_id,
             members,
-            shard_count: message.shard_count,
+            shard_count,
             auto_shards,
             founder_cores: message.founder_cores.clone(),
             placement: KeyPlacement::from_wire(message.hash_tags),
             replication_factor: factor,
+            start_feature: message.start.map(|start| start.feature_version),
         })
     }
 }
 
-fn decode_auto_shards(message: &v1::ClusterRecord) -> Result<Option<u32>, InvalidRecord> {
+fn decode_auto_shards(message: &v1::ClusterRecord, shard_count: u32) -> Result<Option<u32>, InvalidRecord> {
     let cores = &message.founder_cores;
-    if cores.is_empty() && message.auto_shards <= message.shard_count {
+    if cores.is_empty() && message.auto_shards <= shard_count {
         return Ok((message.auto_shards != 0).then_some(message.auto_shards));
     }
     let feature =
@@ -611,10 +621,11 @@ fn seal(magic: &[u8; 8], body: &[u8]) -> Vec<u8> {
     seal_as(FORMAT_VERSION, magic, body)
 }
 
-/// An older release would ignore a record's placement, and so derive another initial state. The identity file is marked
-/// only after the cluster has formed, so the file with such a record must exclude those releases itself.
+/// An older release would ignore a record's placement or first version, and so derive another initial state. The
+/// identity file is marked only after the cluster has formed, so this file must exclude those releases itself.
 fn seal_cluster(record: &ClusterRecord, body: &[u8]) -> Vec<u8> {
     let format = if record.placement.uses_tags() { FormatMark::HashTags as u32 } else { FORMAT_VERSION };
+    let format = if record.start_feature.is_some() { FormatMark::StartVersion as u32 } else { format };
     seal_as(format, &CLUSTER_MAGIC, body)
 }
 

@@ -63,6 +63,7 @@ fn state() -> ClusterState {
         shard_count: 64,
         auto_shards: None,
         founder_cores: Vec::new(),
+        start_feature: None,
         placement: KeyPlacement::WholeKey,
         replication_factor: 3,
     };
@@ -119,10 +120,14 @@ fn cluster_state_round_trips() {
 }
 
 #[test]
-fn accepted_record_with_hash_tags_excludes_older_releases() {
-    for (placement, format) in [(KeyPlacement::WholeKey, 1), (KeyPlacement::HashTag, 5)] {
+fn accepted_record_with_hash_tags_or_a_first_version_excludes_older_releases() {
+    for (placement, start_feature, format) in [
+        (KeyPlacement::WholeKey, None, 1),
+        (KeyPlacement::HashTag, None, 5),
+        (KeyPlacement::HashTag, Some(24), 7),
+    ] {
         let (disk, mut state) = (SmallFiles::default(), state());
-        state.record.placement = placement;
+        (state.record.placement, state.record.start_feature) = (placement, start_feature);
         disk.run(async |runtime| store_cluster(runtime, &directory(), &state).await).expect("stored");
         assert_eq!(disk.files.borrow()[&directory().join(CLUSTER_FILE)][8], format);
         assert_eq!(
@@ -189,8 +194,8 @@ fn unusable_files_are_classified_and_left_unchanged() {
     load(&disk, "node1").expect("fresh");
     let good = disk.files.borrow()[&directory().join(IDENTITY_FILE)].clone();
     let mut newer = good.clone();
-    newer[8] = 7;
-    assert!(matches!(read(&newer), IdentityError::Newer { format: 7, .. }));
+    newer[8] = 8;
+    assert!(matches!(read(&newer), IdentityError::Newer { format: 8, .. }));
     assert!(matches!(read(b"some other program's file"), IdentityError::Foreign(_)));
     assert!(matches!(read(&seal(&CLUSTER_MAGIC, b"x")), IdentityError::Foreign(_)));
     assert!(matches!(read(&vec![0; FILE_BYTES_MAX + 1]), IdentityError::Foreign(_)));

@@ -14,6 +14,7 @@
 //! | quarantined | yes | yes | no | yes |
 //! | only its log could be opened | yes | yes | no | no |
 //! | replacing its state | yes | no | no | no |
+//! | held, until the cluster has been upgraded | no | no | no | no |
 //! | stopped | no | yes | no | yes |
 //! | removing | no | no | no | yes |
 //!
@@ -31,6 +32,8 @@ pub struct ReplicaLifecycle {
     install: Install,
     /// The state could not be opened, but the log is intact. The replica takes part in Raft, and needs a snapshot.
     pub(crate) has_only_log: bool,
+    /// The cluster may have members that cannot read what this release writes.
+    pub is_held: bool,
     pub suspect: SuspectState,
 }
 
@@ -72,23 +75,24 @@ impl ReplicaLifecycle {
             phase: Phase::Active,
             install: Install::Idle,
             has_only_log: false,
+            is_held: false,
             suspect: SuspectState::new(mark),
         }
     }
 
     /// Whether Raft messages may be passed to the replica.
     pub fn may_step(&self) -> bool {
-        matches!(self.phase, Phase::Active)
+        matches!(self.phase, Phase::Active) && !self.is_held
     }
 
     /// Whether the replica's Raft output may be written to the log and sent.
     pub fn may_emit(&self) -> bool {
-        !self.is_replacing_state() && !self.is_removing()
+        !self.is_replacing_state() && !self.is_removing() && !self.is_held
     }
 
     /// Whether committed entries may be applied.
     pub(crate) fn may_apply(&self) -> bool {
-        matches!(self.phase, Phase::Active) && self.has_valid_state()
+        self.may_step() && self.has_valid_state()
     }
 
     /// Whether reads may be answered from the applied state. A state that cannot advance is not served.
@@ -103,7 +107,7 @@ impl ReplicaLifecycle {
 
     /// Whether a checkpoint may be written. What a stopped replica has applied is still correct.
     pub(crate) fn may_checkpoint(&self) -> bool {
-        !self.is_replacing_state() && !self.has_only_log
+        !self.is_replacing_state() && !self.has_only_log && !self.is_held
     }
 
     /// Whether the store holds the state at the replica's applied index: it is neither corrupt nor being replaced.
@@ -173,7 +177,7 @@ impl ReplicaLifecycle {
 
     /// Whether a new snapshot may be received. A suspect mark must be durable first, or a crash could lose it.
     pub(super) fn may_install(&self) -> bool {
-        !self.is_removing() && !self.is_installing() && self.suspect.is_mark_durable()
+        !self.is_removing() && !self.is_held && !self.is_installing() && self.suspect.is_mark_durable()
     }
 
     /// Whether the state may be discarded. No other task may be about to replace it, or to store a suspect mark.

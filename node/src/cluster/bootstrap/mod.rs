@@ -263,13 +263,11 @@ impl Bootstrap {
     }
 
     async fn run(self: &Rc<Self>, plan: Plan, host: &impl Startup) -> Result<(), NodeFailure> {
-        let was_forming = matches!(plan, Plan::Form) && self.with_forming(|it| it.formed().is_none());
         let membership = match plan {
             Plan::Form => self.form().await?,
             Plan::Join(members) => self.join(&members).await?,
             Plan::Rejoin(joined) => Some(Membership::Joined(Admitted { joined, state: None })),
         };
-        let is_founding = was_forming && matches!(membership, Some(Membership::Founder(_)));
         let cluster = match membership {
             None => return Ok(()),
             Some(Membership::Founder(record)) => {
@@ -293,7 +291,8 @@ impl Bootstrap {
                 .map_err(|error| NodeFailure(format!("cannot record the node's first start: {error}")))?;
         }
         self.gossip.start(&cluster)?;
-        let serve = Arc::new(Serve { cluster, promised: self.promises.recover().await?, is_founding });
+        let promised = self.promises.recover().await?;
+        let serve = Arc::new(Serve { cluster, promised, is_released: Arc::default() });
         self.mesh.broadcast(|| CoreMessage::Serve(serve.clone()));
         host.start_serving(serve);
         Ok(())

@@ -18,6 +18,7 @@ use krita_node_meta::planner::factor::Outages;
 use krita_node_meta::planner::waits::Waits;
 use krita_node_meta::{Command, FEATURE_MAX, Member, MemberState, MetaState, NodeDescription, NodeNumber};
 use krita_node_replica::context::{Handles, LogClock};
+use krita_proto::feature::FEATURE_PREVIOUS;
 use krita_proto::ordering::CollectTree as _;
 use krita_raft::Term;
 use krita_runtime::{Instant, Runtime};
@@ -84,8 +85,8 @@ impl<H: MetaGroup + ShardRequests + Splits + AuditTrail> MetaLeader<H> {
     pub(crate) async fn run(self) {
         let (mut memory, mut is_busy, mut outages) = (Memory::default(), false, Outages::default());
         while !self.lifecycle.is_ending() && !self.lifecycle.is_stopping() {
-            // The clients of a new cluster wait for the round that raises its feature version.
-            is_busy |= self.meta.is_founding();
+            // All clients wait for the round that raises the feature version.
+            is_busy |= self.meta.is_held();
             self.runtime.sleep(if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL }).await;
             self.observer.track_members(&mut outages);
             match self.host.leader_state() {
@@ -118,6 +119,9 @@ impl<H: MetaGroup + ShardRequests + Splits + AuditTrail> MetaLeader<H> {
             if !self.host.try_command(&command).await {
                 break;
             }
+        }
+        if self.meta.is_held() {
+            return is_busy;
         }
         // Run these concurrently, because they may wait for the same leaderless shard.
         let reconcile = self.jobs.reconcile_map(&self.host, state, &mut memory.cursor);
@@ -158,11 +162,12 @@ fn address_commands(state: &MetaState, live_address: impl Fn(&Member) -> Option<
     members().filter(must_release).map(release).collect()
 }
 
-/// Raises the feature version to the highest that every member supports.
+/// Raises the feature version to the highest that every member supports. A raise that does not end the hold would only
+/// prevent a rollback.
 fn feature_command(state: &MetaState) -> Option<Command> {
     let (active, expected) = state.feature();
     let to = state.supported_features().map(|(_, feature)| feature).min()?.min(FEATURE_MAX);
-    (to > active).then_some(Command::RaiseFeature { to, expected })
+    (to > active && to >= FEATURE_PREVIOUS).then_some(Command::RaiseFeature { to, expected })
 }
 
 #[cfg(test)]

@@ -32,6 +32,7 @@ use super::host::{
 
 mod bootstrap;
 mod groups;
+mod hold;
 mod membership;
 mod meta_leader;
 mod meta_service;

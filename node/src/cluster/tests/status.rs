@@ -96,19 +96,6 @@ fn the_cluster_status_has_the_leaders_that_the_cores_know() {
 }
 
 #[test]
-fn clients_wait_a_bounded_time_for_founders_that_never_register() {
-    run(async |fixture| {
-        serve_isolated(&fixture).await;
-        let readiness = ReadinessCheck::new(&fixture.handles());
-        fixture.spawn(async move { readiness.hold_clients().await });
-        fixture.pass_seconds(3).await;
-        assert!(fixture.meta.is_founding());
-        fixture.pass_seconds(2).await;
-        assert!(!fixture.meta.is_founding());
-    });
-}
-
-#[test]
 fn an_isolated_node_is_not_ready() {
     run(async |fixture| {
         serve_isolated(&fixture).await;

@@ -10,12 +10,3 @@ fn first_request_has_all_features() {
         assert_eq!(first_feature_versions(seed, &supported), supported, "seed {seed}");
     }
 }
-
-#[test]
-fn first_request_has_the_features_of_the_oldest_founder() {
-    for (seed, oldest) in [2, 9, 15, 17, 18].into_iter().enumerate() {
-        let mut supported = [FEATURE_MAX; 3];
-        supported[seed % 3] = oldest;
-        assert_eq!(first_feature_versions(seed as u64, &supported), [oldest; 3], "seed {seed}");
-    }
-}

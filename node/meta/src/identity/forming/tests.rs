@@ -363,6 +363,7 @@ fn proposer_of_a_partly_formed_cluster_rejects_a_new_shard_count() {
         shard_count: 6,
         auto_shards: None,
         founder_cores: Vec::new(),
+        start_feature: None,
         placement: krita_proto::placement::KeyPlacement::WholeKey,
         replication_factor: 3,
     };
@@ -600,6 +601,23 @@ fn one_core_nodes_start_with_one_shard_each_only_if_all_founders_support_that() 
         world.settle();
         assert!(world.all_formed());
         assert_eq!(world.finals[0].auto_shards, Some(shards), "{older:?}");
+    }
+}
+
+#[test]
+fn record_names_its_feature_version_only_if_no_founder_needs_the_previous_release() {
+    for (supported, expected) in [([24, 24, 24], Some(24)), ([24, 23, 24], None), ([23, 24, 24], None)] {
+        let mut world = World::new(3);
+        for (at, feature_max) in supported.into_iter().enumerate() {
+            let options = FormingOptions { feature_max, ..options(at, 3) };
+            world.nodes[at].process =
+                Some(Forming::new(options, identity(at, 0), None).expect("valid options"));
+        }
+        world.settle();
+        assert!(world.all_formed());
+        assert_eq!((world.finals[0].start_feature, world.finals[0].shard_count), (expected, 64));
+        let as_released_reads_it = v1::ClusterRecord { start: None, ..(&world.finals[0]).into() };
+        assert_eq!(ClusterRecord::try_from(&as_released_reads_it).is_ok(), expected.is_none());
     }
 }
 
