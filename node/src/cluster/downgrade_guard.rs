@@ -5,17 +5,17 @@ use std::path::Path;
 
 use krita_node_meta::identity;
 use krita_node_meta::identity::{FormatMark, Identity};
-use krita_proto::feature::Feature;
+use krita_proto::feature::FEATURE_PREVIOUS;
 use krita_runtime::Runtime;
 
 /// Owned by the task on core 0 that follows the cluster's state.
 #[derive(Default)]
 pub(crate) struct DowngradeGuard {
-    marked: Option<FormatMark>,
+    is_marked: bool,
 }
 
 impl DowngradeGuard {
-    /// Marks the directory if the cluster's feature version requires it. After an error, the next call tries again.
+    /// Marks the directory once the cluster has ruled out a rollback. After an error, the next call tries again.
     pub(crate) async fn follow(
         &mut self,
         disk: &Runtime,
@@ -23,20 +23,13 @@ impl DowngradeGuard {
         node: &Identity,
         feature: u32,
     ) -> Result<(), String> {
-        let mark = match feature {
-            _ if feature >= Feature::HashTags.version() => FormatMark::HashTags,
-            _ if feature >= Feature::Sharding.version() => FormatMark::HashRanges,
-            _ if feature >= Feature::Expiry.version() => FormatMark::KeySpaces,
-            _ if feature >= Feature::ClockVersions.version() => FormatMark::ClockVersions,
-            _ => return Ok(()),
-        };
-        if self.marked >= Some(mark) {
+        if self.is_marked || feature < FEATURE_PREVIOUS {
             return Ok(());
         }
-        identity::exclude_older_releases(disk, directory, node, mark)
+        identity::exclude_older_releases(disk, directory, node, FormatMark::HashTags)
             .await
             .map_err(|error| error.to_string())?;
-        self.marked = Some(mark);
+        self.is_marked = true;
         Ok(())
     }
 }
@@ -49,12 +42,12 @@ mod tests {
 
     /// After a restart, a node may see an old feature version again while it replays the log of shard 0.
     #[test]
-    fn directory_mark_rises_with_the_feature_version_and_never_falls() {
+    fn directory_is_marked_only_when_no_old_node_remains_and_stays_marked() {
         let simulation = Simulation::new(1, SimulationOptions::default());
         simulation.block_on(simulation.add_host("node1"), async |runtime| {
             let directory = Path::new("/data");
             runtime.create_directory(directory).await.unwrap();
-            for (feature, format) in [(9, 1), (11, 2), (12, 3), (10, 3), (15, 4), (17, 5)] {
+            for (feature, format) in [(FEATURE_PREVIOUS - 1, 1), (FEATURE_PREVIOUS, 5), (10, 5)] {
                 let node =
                     identity::load_or_create_identity(&runtime, directory, &[], "node1").await.unwrap();
                 DowngradeGuard::default().follow(&runtime, directory, &node, feature).await.unwrap();

@@ -275,8 +275,7 @@ impl<H: Host> Participant<H> {
         }
     }
 
-    /// Returns the step's hash range. A request from an earlier release names none, and refers to the slice with the
-    /// shard's number.
+    /// Returns the step's hash range. A step that names none refers to the slice with the shard's number.
     fn scope_of(&self, shard: ShardNumber, named: Option<HashRange>) -> Result<HashRange, Failure> {
         let slice_count = self.host.ring()?.slice_count();
         let slice = || shard.plain_slice().checked_range(slice_count);

@@ -14,7 +14,6 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
 use krita_node_meta::Setting;
 use krita_node_meta::TagPhase;
-use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::placement::hash_tag;
@@ -126,11 +125,10 @@ pub(super) async fn prepare(
     limit: Option<Duration>,
 ) -> Result<Prepared, Failure> {
     let prepared = attach_receipt(gateway, caller, kind, body, limit).await?;
-    // An earlier feature version completes the write instead, which makes its outcome final too. A standby must not
-    // decide, because its follower may still copy the write.
+    // A standby must not decide, because its follower may still copy the write.
     let is_writable =
         || gateway.meta().state().as_ref().is_some_and(|state| state.standby.admit(0, 0).is_ok());
-    if caller.cancels() && gateway.feature() >= Feature::CanceledReceipts.version() && is_writable() {
+    if caller.cancels() && is_writable() {
         Box::pin(cancel(gateway, kind, &prepared)).await?;
     }
     Ok(prepared)
@@ -179,7 +177,7 @@ async fn attach_receipt(
         return Ok(Prepared { caller, body: prepend_waived(&receipt, &body), limit });
     }
     // Only the claim reveals that hash tags have moved the anchor, so it must precede a cancel.
-    if summary.is_single && !caller.cancels() && gateway.feature() >= Feature::LeaderClaims.version() {
+    if summary.is_single && !caller.cancels() {
         return Ok(Prepared { caller, body: prepend_unclaimed(&receipt, &body), limit });
     }
     let (began, deadline) = (gateway.runtime().now(), gateway.deadline(summary.timeout_ms, limit));
@@ -305,8 +303,7 @@ fn retain_ms_of(headers: &HeaderMap) -> Result<Option<u32>, Failure> {
     }
 }
 
-/// Whether a write in this scope goes without a claim. Its receipt is the same either way, so a retry through an
-/// older node finds the record too.
+/// Whether a write in this scope goes without a claim. Its receipt is the same either way.
 fn waives_claim(gateway: &Gateway, scope: IdempotencyScope, summary: &Summary) -> Result<bool, Failure> {
     let name = match scope {
         IdempotencyScope::Key if summary.may_waive_claim => "key",
@@ -320,7 +317,7 @@ fn waives_claim(gateway: &Gateway, scope: IdempotencyScope, summary: &Summary) -
              a retry after a restore, check whether the write was applied before you send it in the default scope",
         )));
     }
-    Ok(gateway.feature() >= Feature::WaivedClaims.version())
+    Ok(true)
 }
 
 pub(super) fn tag_phase(gateway: &Gateway) -> TagPhase {
@@ -445,10 +442,6 @@ fn receipt_for(
             "a write must not have both an idempotency key and a request id: remove one",
         ));
     }
-    if gateway.feature() < Feature::Sharding.version() {
-        return Err(Failure::needs_upgrade("idempotency keys"));
-    }
-    let token = if gateway.feature() < Feature::TokenTags.version() { TokenTag::NONE } else { token };
     let retain_ms = retain_ms
         .unwrap_or_else(|| gateway.setting(Setting::IdempotencyRetainMs).try_into().unwrap_or(u32::MAX));
     Ok(Receipt { id, digest: placed_digest(summary, tag_phase(gateway))?, retain_ms, token })

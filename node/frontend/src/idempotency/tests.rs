@@ -1,10 +1,9 @@
 //! Tests of the requests that the front ends send to the fake backend for a write with an idempotency key.
 
 use krita_net::http::HeaderValue;
-use krita_node_api::access::testing::{encode, state_with_tokens};
+use krita_node_api::access::testing::encode;
 use krita_node_api::rejection::refusal_of;
 use krita_node_machine::Outcome;
-use krita_node_meta::MetaState;
 use krita_proto::error::ErrorCode;
 
 use super::*;
@@ -21,13 +20,6 @@ fn put_on(slice: u32) -> v1::Operation {
     v1::Operation {
         operation: Some(Kind::Put(v1::OperationPut { key: key_on(slice), ..Default::default() })),
     }
-}
-
-/// Loads the metadata of a cluster whose leaders may be too old to claim keys.
-fn load_metadata_before_leader_claims(server: &TestServer) {
-    let mut state = MetaState::clone(&state_with_tokens(&[]));
-    state.feature = Feature::LeaderClaims.version() - 1;
-    server.gateway().meta().set(state.into());
 }
 
 #[test]
@@ -57,24 +49,18 @@ fn only_a_single_operation_leaves_its_claim_to_the_leader() {
 }
 
 #[test]
-fn write_is_sent_after_its_key_is_claimed_and_carries_the_same_receipt() {
+fn retry_of_a_write_carries_the_same_receipt() {
     run("", async |server| {
-        load_metadata_before_leader_claims(&server);
+        server.load_newest_metadata();
         for request in ["PUT /v1/kv/a", "PUT /v1/kv/a?timeout_ms=900", "PUT /v1/kv/b"] {
-            server.backend.respond(&v1::BatchReply::default());
             server.backend.respond(&v1::WriteReply::default());
             assert_eq!(status(&server, request, ADMIN_TOKEN, "").await, 200);
         }
-        assert_eq!(server.backend.executed()[..2], [FrameKind::Batch, FrameKind::Put]);
+        assert_eq!(server.backend.executed(), [FrameKind::Put; 3]);
         let receipts: Vec<Receipt> = server.backend.receipts().into_iter().map(Option::unwrap).collect();
-        assert!(
-            receipts[..4].iter().all(|receipt| *receipt == receipts[0]),
-            "a retry may change its timeout"
-        );
-        assert!(receipts[4].id == receipts[0].id && receipts[4].digest != receipts[0].digest);
+        assert_eq!(receipts[1], receipts[0], "a retry may change its timeout");
+        assert!(receipts[2].id == receipts[0].id && receipts[2].digest != receipts[0].digest);
         assert_eq!(receipts[0].token, TokenTag::of("admin"));
-        assert_eq!(server.records.take().len(), 3, "claims are not audited");
-        assert_eq!(server.backend.unclaimed(), [false; 6]);
     });
 }
 
@@ -123,21 +109,33 @@ fn cancel_settles_the_receipt_at_the_anchor_before_the_write_is_sent() {
 #[test]
 fn write_is_not_sent_if_claiming_its_idempotency_key_fails() {
     run("", async |server| {
-        load_metadata_before_leader_claims(&server);
+        server.load_newest_metadata();
+        server.backend.respond(&refusal_of(&Outcome::KeyReused, 0).to_wire());
+        let key = Idempotency::Key(id_of("admin", "k"), TokenTag(1), IdempotencyScope::Token, None);
+        let body = encode(&v1::Batch { operations: vec![put_on(1), put_on(2)], ..Default::default() });
+        let caller = server.admin().with_idempotency(key);
+        let result = server.gateway().execute_encoded(&caller, FrameKind::Batch, body, None).await;
+        assert_eq!(result.unwrap_err().code, ErrorCode::InvalidArgument);
+        assert_eq!(server.backend.executed(), [FrameKind::Batch], "only the claim");
+    });
+}
+
+#[test]
+fn reused_idempotency_key_has_its_own_status() {
+    run("", async |server| {
+        server.load_newest_metadata();
         server.backend.respond(&refusal_of(&Outcome::KeyReused, 0).to_wire());
         let headers = format!("token: {ADMIN_TOKEN}\r\nidempotency-key: k\r\n");
         let response = server.http_with_headers("DELETE /v1/kv/a", &headers).await;
         for part in ["HTTP/1.1 422", r#""name":"INVALID_ARGUMENT""#, r#""idempotency_key_reused":true"#] {
             assert!(response.contains(part), "{response}");
         }
-        assert_eq!(server.backend.executed(), [FrameKind::Batch]);
     });
 }
 
 #[test]
 fn rejected_request_does_not_claim_its_idempotency_key() {
     run("", async |server| {
-        assert_eq!(status(&server, "PUT /v1/kv/a", ADMIN_TOKEN, "").await, 503, "before the upgrade");
         server.load_newest_metadata();
         assert_eq!(status(&server, "PUT /v1/kv/shop/a", READER_TOKEN, "").await, 403);
         assert_eq!(status(&server, "POST /v1/leases/shop/a?ttl=9s", READER_TOKEN, "").await, 403);
@@ -292,24 +290,19 @@ fn retry_of_a_write_to_a_tagged_key_has_another_digest_once_hash_tags_are_on() {
 }
 
 #[test]
-fn narrow_scope_keeps_the_receipt_and_needs_no_claim_once_all_leaders_know_it() {
+fn narrow_scope_keeps_the_receipt_and_needs_no_claim() {
     run("", async |server| {
         let put = async |scope: &str| {
             status(&server, "PUT /v1/kv/a", ADMIN_TOKEN, &format!("krita-idempotency-scope: {scope}\r\n"))
                 .await
         };
-        (0..4).for_each(|_| server.backend.respond(&v1::WriteReply::default()));
-        load_metadata_before_leader_claims(&server);
-        assert_eq!(put("key").await, 200);
+        (0..2).for_each(|_| server.backend.respond(&v1::WriteReply::default()));
         server.load_newest_metadata();
         assert_eq!([put("key").await, put("token").await, put("keys").await], [200, 200, 400]);
         let without_key = format!("token: {ADMIN_TOKEN}\r\nkrita-idempotency-scope: keys\r\n");
         assert!(server.http_with_headers("DELETE /v1/kv/a", &without_key).await.starts_with("HTTP/1.1 400"));
-        assert_eq!(
-            server.backend.executed(),
-            [FrameKind::Batch, FrameKind::Put, FrameKind::Put, FrameKind::Put]
-        );
-        assert_eq!(server.backend.unclaimed(), [false, false, false, true]);
+        assert_eq!(server.backend.executed(), [FrameKind::Put; 2]);
+        assert_eq!(server.backend.unclaimed(), [false, true]);
         assert!(server.backend.receipts().windows(2).all(|pair| pair[0] == pair[1]));
     });
 }

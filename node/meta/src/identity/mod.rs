@@ -54,15 +54,9 @@ const FORMAT_VERSION: u32 = 1;
 const FORMAT_MAX: u32 = FormatMark::StartVersion as u32;
 
 /// A format version of these files that older releases refuse to open. Each variant names the feature whose data
-/// those releases could not read.
+/// those releases could not read. Old directories can also have the marks 2 to 4.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum FormatMark {
-    /// Versions from a hybrid clock.
-    ClockVersions = 2,
-    /// Deadlines and key spaces.
-    KeySpaces = 3,
-    /// Shards that split and merge.
-    HashRanges = 4,
     /// Keys that are placed by their hash tags.
     HashTags = 5,
     /// Encryption at rest. Only encrypted directories have this mark, so a later mark on the identity file must record

@@ -107,7 +107,7 @@ pub fn at_capacity(shard: krita_node_meta::ShardNumber) -> Failure {
 }
 
 impl Fullest {
-    pub fn new(token: TokenTag, used: u64, limit: u64) -> Self {
+    fn new(token: TokenTag, used: u64, limit: u64) -> Self {
         Self { token, fraction: (used as f64 / limit.max(1) as f64).min(1.0) }
     }
 
