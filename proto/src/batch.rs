@@ -8,8 +8,7 @@ use bytes::Bytes;
 use crate::routing::{BATCH_OPERATIONS_MAX, BATCH_PARTS_MAX, ENTRY_BYTES_MAX, shard_of};
 use crate::v1;
 
-/// The value of `Batch.shard` if the keys may be in several slices. Requires
-/// [`Feature::ShardBatches`](crate::feature::Feature::ShardBatches).
+/// The value of `Batch.shard` if the keys may be in several slices.
 pub const ANY_SLICE: u32 = 0;
 
 /// An upper bound on the bytes that a part adds to a request or a log entry, besides its operations.

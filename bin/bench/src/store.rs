@@ -1,12 +1,10 @@
 //! The documents, indexes, fees and queue of the workloads `order`, `query` and `jobs`. Each phase has its own. The
 //! main thread creates, audits and removes them with the client library, whichever protocol is measured.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_cli::note;
-use krita_proto::feature::Feature;
 use kritaclient::{Client, IndexDefinition, NewJob, Query, v1};
 
 use crate::Failure;
@@ -34,9 +32,6 @@ pub struct Store {
     /// The name of the queue. It also starts the keys of the orders and the names of the indexes.
     name: String,
     next_order: AtomicU64,
-    /// Whether the cluster lacked spread counters and indexes per tag at the start. The orders then have global indexes
-    /// and no fee, even after an upgrade.
-    is_legacy: AtomicBool,
     /// The change of the number of jobs since the load.
     pub(crate) jobs: Bounds,
 }
@@ -44,14 +39,7 @@ pub struct Store {
 impl Store {
     pub(crate) fn new(workload: Workload, size: u64, run: u32) -> Self {
         let name = format!("bench_{run:08x}");
-        Self {
-            workload,
-            size,
-            name,
-            next_order: AtomicU64::new(0),
-            is_legacy: AtomicBool::new(false),
-            jobs: Bounds::default(),
-        }
+        Self { workload, size, name, next_order: AtomicU64::new(0), jobs: Bounds::default() }
     }
 
     pub(crate) fn queue(&self) -> String {
@@ -62,9 +50,9 @@ impl Store {
         Effect::Send { queue: self.queue(), body: JOB_BODY }
     }
 
-    /// Each order adds 1 to one spread counter, unless the cluster started without those.
-    pub(crate) fn new_fee(&self) -> Option<Effect> {
-        (!self.is_legacy()).then(|| Effect::AddSpread { key: self.fees().into(), delta: 1 })
+    /// Each order adds 1 to one spread counter.
+    pub(crate) fn new_fee(&self) -> Effect {
+        Effect::AddSpread { key: self.fees().into(), delta: 1 }
     }
 
     pub(crate) fn new_order(&self, user: u64, merchant: u64) -> Effect {
@@ -83,14 +71,6 @@ impl Store {
     }
 
     pub(crate) async fn create(&self, client: &Client) -> Result<(), Failure> {
-        let needed = Feature::SpreadCounters.version().max(Feature::TagIndexes.version());
-        self.is_legacy.store(client.feature_version().await? < needed, Ordering::Relaxed);
-        if self.workload == Workload::Order && self.is_legacy() {
-            note::say(format_args!(
-                "the cluster is below feature version {needed}: orders have global indexes and no fee, so the \
-                 results are not comparable with those of a newer cluster"
-            ));
-        }
         for (name, definition) in self.indexes() {
             client.create_index_with(&name, definition).await?;
         }
@@ -137,20 +117,14 @@ impl Store {
             if orders != jobs {
                 return Err(Failure::new(format!("each order must have a job, but {orders} have {jobs}")));
             }
-            if !self.is_legacy()
-                && let fees = client.get_total(self.fees()).await?
-                && fees != orders.cast_signed()
-            {
+            let fees = client.get_total(self.fees()).await?;
+            if fees != orders.cast_signed() {
                 return Err(Failure::new(format!("each order must have a fee, but {orders} have {fees}")));
             }
         }
         let loaded = if self.workload == Workload::Jobs { self.size } else { 0 };
         let change = jobs.cast_signed() - loaded.cast_signed();
         self.jobs.check(format_args!("the number of jobs in {}", self.name), change).map_err(Failure::new)
-    }
-
-    fn is_legacy(&self) -> bool {
-        self.is_legacy.load(Ordering::Relaxed)
     }
 
     fn prefix(&self) -> String {
@@ -170,10 +144,7 @@ impl Store {
         if self.workload != Workload::Order {
             return Vec::new();
         }
-        let by = |field| match self.is_legacy() {
-            true => IndexDefinition::new(self.prefix(), [path("user"), path(field)]),
-            false => IndexDefinition::new(self.prefix(), [path(field)]).per_tag(),
-        };
+        let by = |field| IndexDefinition::new(self.prefix(), [path(field)]).per_tag();
         let name = |field| format!("{}_{field}", self.name);
         vec![(name("reference"), by("reference").unique_per_tag()), (name("created"), by("created"))]
     }

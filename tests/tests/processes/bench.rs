@@ -120,17 +120,6 @@ fn open_loop_completes_orders_queries_and_jobs_over_every_protocol() {
     scenarios.finish();
 }
 
-/// The soak test starts its orders on the previous release.
-#[test]
-fn orders_run_on_a_cluster_without_spread_counters_and_indexes_per_tag() {
-    let cluster = Cluster::start_release(&command_path("kritad"), 1, &[("KRITA_FEATURE_VERSION_MAX", "22")]);
-    let line = "order --keys 50 --clients 2 --rate 20 --deadline-ms 60000 --retry";
-    let result = bench(&cluster, line, 1);
-    assert!(result.stderr.contains("orders have global indexes and no fee"), "{}", result.stderr);
-    let document: Value = serde_json::from_slice(&result.stdout).expect("it prints JSON");
-    assert_eq!(document["rows"][0]["timeline"]["steps"][0]["timely"], 20);
-}
-
 #[test]
 fn open_loop_skips_the_operations_that_exceed_its_bound() {
     let cluster = Cluster::start(1);

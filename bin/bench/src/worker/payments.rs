@@ -97,11 +97,8 @@ impl<T: Target> Thread<T> {
         let deltas: Vec<i64> = postings.iter().map(|posting| posting.delta).collect();
         let request = match arguments.method() {
             Method::Add if operation == Operation::Order => {
-                let order =
-                    [Some(store.new_order(payers[0], payers[1])), store.new_fee(), Some(store.new_job())];
-                Request::Commit(
-                    postings.into_iter().map(Effect::Add).chain(order.into_iter().flatten()).collect(),
-                )
+                let order = [store.new_order(payers[0], payers[1]), store.new_fee(), store.new_job()];
+                Request::Commit(postings.into_iter().map(Effect::Add).chain(order).collect())
             }
             Method::Add => Request::Add(postings),
             Method::ReadModifyWrite => Request::ReadModifyWrite(postings),
