@@ -1,12 +1,15 @@
 //! Decodes text files as editors and shells save them. Nodes and clients read the same files, such as `krita.yaml`,
-//! so they must detect the same encodings.
+//! so they must accept the same encodings.
 
-use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
+use encoding_rs::{Encoding, UTF_8};
 
 /// Why a file is not valid text.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum InvalidText {
-    /// The file starts like UTF-16, but is malformed.
+    /// The file has NUL characters, which no text has.
+    #[error("the file is binary, or UTF-16 without a byte-order mark")]
+    Nul,
+    /// The file has the byte-order mark of UTF-16, but is malformed.
     #[error("the file is not valid UTF-16")]
     Utf16,
     /// The file is neither UTF-16 nor valid UTF-8.
@@ -19,22 +22,15 @@ pub enum InvalidText {
     },
 }
 
-/// Detects UTF-16 from the first bytes of a file, which must be a byte-order mark or a UTF-16 encoded ASCII character.
-pub fn detect_utf16(head: &[u8]) -> Option<&'static Encoding> {
-    match head {
-        [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => Some(UTF_16LE),
-        [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => Some(UTF_16BE),
-        _ => None,
-    }
-}
-
-/// Decodes a file in UTF-8 or UTF-16, and removes its byte-order mark if it has one.
+/// Decodes a file in UTF-8, or in UTF-16 with a byte-order mark. Removes the mark.
 ///
 /// # Errors
 /// The file is malformed or has another encoding.
 pub fn decode(bytes: &[u8]) -> Result<String, InvalidText> {
-    let encoding = detect_utf16(bytes).unwrap_or(UTF_8);
-    let (text, is_malformed) = encoding.decode_with_bom_removal(bytes);
+    let (text, encoding, is_malformed) = UTF_8.decode(bytes);
+    if text.contains('\0') {
+        return Err(InvalidText::Nul);
+    }
     if !is_malformed {
         return Ok(text.into_owned());
     }
@@ -51,13 +47,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unicode_is_decoded_with_or_without_a_byte_order_mark() {
+    fn only_utf16_needs_a_byte_order_mark() {
         let text = "zone: Zürich 🏔\n";
-        for saved in [text.to_owned(), format!("\u{feff}{text}")] {
-            let utf16 = |bytes: fn(u16) -> [u8; 2]| saved.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
-            for bytes in [saved.clone().into_bytes(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
-                assert_eq!(decode(&bytes).as_deref(), Ok(text), "{bytes:?}");
-            }
+        let marked = format!("\u{feff}{text}");
+        for saved in [text, &marked] {
+            assert_eq!(decode(saved.as_bytes()).as_deref(), Ok(text));
+        }
+        for bytes in [u16::to_le_bytes, u16::to_be_bytes] {
+            let utf16 = |text: &str| Vec::from_iter(text.encode_utf16().flat_map(bytes));
+            assert_eq!(decode(&utf16(&marked)).as_deref(), Ok(text));
+            assert_eq!(decode(&utf16(text)), Err(InvalidText::Nul));
         }
     }
 

@@ -88,12 +88,10 @@ mod tests {
         assert!(matches!(find(Some("alone"), &here), Err(Failure::Refused(_))));
         fs::write(alone.join(NODE_FILE), b"cluster_name: M\xfcller\n").unwrap();
         let Err(Failure::Refused(reason)) = find(Some("alone"), &here) else { panic!("it is refused") };
-        assert!(reason.ends_with("krita.yaml is not UTF-8: save it as UTF-8"), "{reason}");
-        for mark in ["", "\u{feff}"] {
-            let wide = format!("{mark}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
-            fs::write(alone.join(NODE_FILE), wide).unwrap();
-            assert_eq!(find(Some("alone"), &here).unwrap().nodes, ["127.0.0.1:7"]);
-        }
+        assert!(reason.ends_with("krita.yaml: the file is not UTF-8: save it as UTF-8"), "{reason}");
+        let wide = Vec::from_iter(format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes));
+        fs::write(alone.join(NODE_FILE), wide).unwrap();
+        assert_eq!(find(Some("alone"), &here).unwrap().nodes, ["127.0.0.1:7"]);
         fs::write(alone.join(NODE_FILE), format!("\u{feff}{text}").replace('\n', "\r\n")).unwrap();
         assert_eq!(find(Some("alone"), &here).unwrap().nodes, ["127.0.0.1:7"]);
         fs::remove_dir_all(&here).unwrap();

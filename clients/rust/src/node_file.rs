@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use krita_proto::text::decode;
+use krita_proto::text::{InvalidText, decode};
 use krita_proto::yaml;
 use serde_json::Value;
 use serde_saphyr::DuplicateKeyPolicy;
@@ -34,8 +34,7 @@ impl NodeFile {
     pub fn read(path: &Path) -> Result<Self, String> {
         let bytes =
             std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-        let text =
-            decode(&bytes).map_err(|_| format!("{} is not UTF-8: save it as UTF-8", path.display()))?;
+        let text = decode(&bytes).map_err(|error| not_text(path, &error))?;
         let keys: Value = yaml::parse(&text, DuplicateKeyPolicy::Error)
             .map_err(|error| format!("{} is not valid YAML: {error}", path.display()))?;
         Ok(Self { path: path.to_owned(), keys })
@@ -102,17 +101,21 @@ impl NodeFile {
     }
 }
 
-/// Reads a PEM file. Accepts UTF-8 and UTF-16, with or without a byte-order mark, and indented lines.
+/// Reads a PEM file. Accepts UTF-8, UTF-16 with a byte-order mark, and indented lines.
 ///
 /// # Errors
-/// The file cannot be read.
+/// The file cannot be read, or is not text.
 pub fn read_pem(path: &Path) -> std::io::Result<Vec<u8>> {
     let bytes = std::fs::read(path)?;
     let flush = |text: String| -> String {
         text.split_inclusive('\n').map(|line| line.trim_start_matches([' ', '\t'])).collect()
     };
-    // Text outside the PEM blocks may have any encoding, so a file that cannot be decoded is returned unchanged.
-    Ok(decode(&bytes).map_or(bytes, |text| flush(text).into_bytes()))
+    match decode(&bytes) {
+        Ok(text) => Ok(flush(text).into_bytes()),
+        // Text outside the PEM blocks may have any encoding.
+        Err(InvalidText::Utf8 { .. }) => Ok(bytes),
+        Err(error @ (InvalidText::Nul | InvalidText::Utf16)) => Err(std::io::Error::other(error)),
+    }
 }
 
 /// Reads a token from a file such as `admin.token`.
@@ -121,8 +124,12 @@ pub fn read_pem(path: &Path) -> std::io::Result<Vec<u8>> {
 /// A message, if the file cannot be read or is not text.
 pub fn read_token(path: &Path) -> Result<String, String> {
     let bytes = std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-    let text = decode(&bytes).map_err(|_| format!("{} is not a text file", path.display()))?;
+    let text = decode(&bytes).map_err(|error| not_text(path, &error))?;
     Ok(text.trim().to_owned())
+}
+
+fn not_text(path: &Path, error: &InvalidText) -> String {
+    format!("cannot read {}: {error}: save it as UTF-8", path.display())
 }
 
 #[cfg(test)]
@@ -158,16 +165,17 @@ mod tests {
             |text| text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
         ];
         let begin = "-----BEGIN CERTIFICATE-----\r\n";
-        for save in saves {
-            for mark in ["", "\u{feff}"] {
-                std::fs::write(&file, save(&format!("{mark}secret\r\n"))).unwrap();
-                assert_eq!(read_token(&file), Ok("secret".to_owned()));
-                std::fs::write(&file, save(&format!("{mark}{begin}"))).unwrap();
-                assert_eq!(read_pem(&file).unwrap(), begin.as_bytes());
-                std::fs::write(&file, save(&format!("{mark}    {begin}\t{begin}"))).unwrap();
-                assert_eq!(read_pem(&file).unwrap(), begin.repeat(2).as_bytes());
-            }
+        for (save, mark) in [(saves[0], ""), (saves[0], "\u{feff}"), (saves[1], "\u{feff}")] {
+            std::fs::write(&file, save(&format!("{mark}secret\r\n"))).unwrap();
+            assert_eq!(read_token(&file), Ok("secret".to_owned()));
+            std::fs::write(&file, save(&format!("{mark}{begin}"))).unwrap();
+            assert_eq!(read_pem(&file).unwrap(), begin.as_bytes());
+            std::fs::write(&file, save(&format!("{mark}    {begin}\t{begin}"))).unwrap();
+            assert_eq!(read_pem(&file).unwrap(), begin.repeat(2).as_bytes());
         }
+        std::fs::write(&file, saves[1](begin)).unwrap();
+        assert!(read_token(&file).unwrap_err().contains("without a byte-order mark"));
+        assert!(read_pem(&file).unwrap_err().to_string().contains("without a byte-order mark"));
         let noted = [b"M\xfcller\n", begin.as_bytes()].concat();
         std::fs::write(&file, &noted).unwrap();
         assert_eq!(read_pem(&file).unwrap(), noted);

@@ -24,7 +24,7 @@ pub fn text_of(bytes: &[u8]) -> Result<String, String> {
             );
         }
         _ => text::decode(bytes).map_err(|error| match error {
-            InvalidText::Utf16 => format!("1:1: {error}: save it as UTF-8"),
+            InvalidText::Nul | InvalidText::Utf16 => format!("1:1: {error}: save it as UTF-8"),
             InvalidText::Utf8 { line, column } => {
                 format!("{line}:{column}: {error}, probably Windows-1252 (\"ANSI\"): save it as UTF-8")
             }
@@ -84,15 +84,13 @@ mod tests {
         let text = "cluster_name: \"Zürich\"\nport: 8080\n";
         let marked = format!("\u{feff}{text}");
         let wide = |text: &str, bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect();
-        let forms: [Vec<u8>; 8] = [
+        let forms: [Vec<u8>; 6] = [
             text.into(),
             marked.clone().into(),
             text.replace('\n', "\r\n").into(),
             text.replace('\n', "\r").into(),
             wide(&marked, u16::to_le_bytes),
             wide(&marked, u16::to_be_bytes),
-            wide(text, u16::to_le_bytes),
-            wide(text, u16::to_be_bytes),
         ];
         for form in forms {
             assert_eq!(text_of(&form), Ok(text.to_owned()), "{form:?}");
@@ -102,6 +100,7 @@ mod tests {
             (&b"port: 1\nzone: Z\xfcrich\n"[..], "2:8: the file is not UTF-8, probably Windows-1252"),
             (b"\x1f\x8b\x08", "gzip"),
             (b"PK\x03\x04", "plain text"),
+            (b"a\0:\0", "UTF-16 without a byte-order mark"),
             (b"\xff\xfea", "not valid UTF-16"),
         ] {
             let error = text_of(bytes).expect_err(reason);

@@ -380,10 +380,8 @@ fn input_encodings_are_detected(world: &World) {
     let wide =
         |text: &str| format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
     let lines = "put saved 'a b'\r\nget saved\r\n";
-    for lines in [wide(lines), lines.replace("\r\n", "\r").into_bytes()] {
-        let answer = world.client_with_input(&["shell"], &lines).expect(OK);
-        assert_eq!(answer.text().lines().last(), Some("a b"));
-    }
+    let answer = world.client_with_input(&["shell"], &wide(lines)).expect(OK);
+    assert_eq!(answer.text().lines().last(), Some("a b"));
     let table = "op;key;value\r\nput;saved;x;\r\nget;fruit-1;\r\n".replace("x;", "\"x;\"");
     let list = "[{\"op\":\"put\",\"key\":\"saved\",\"value\":\"x;\"}]";
     for operations in [wide(&table), wide(list), list.into()] {

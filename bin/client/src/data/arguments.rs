@@ -232,7 +232,7 @@ object. Its cells are strings, unless you pass --type or --infer-types. Inferenc
 text, and numbers keep their digits. An empty cell is null in a column of any type but string.
 
 A table with duplicate keys is rejected unless you pass --last-wins. In JSON input, the last value of a key always \
-wins. The file may be UTF-8 or UTF-16, with any line endings.
+wins. The file may be UTF-8, or UTF-16 with a byte-order mark.
 
 Examples:
   kritaclient import backup.jsonl --dry-run

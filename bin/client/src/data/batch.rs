@@ -22,7 +22,6 @@ use super::expiry::parse_ttl;
 use super::forms::{InputKind, JsonLines, as_lines};
 use super::idempotency;
 use super::lines::{bytes_of, object};
-use super::warnings::Advice;
 use super::write::{open, settled};
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
@@ -34,7 +33,8 @@ use crate::print::insert_deadline;
 const OPERATIONS_MAX: usize = 100_000;
 const BYTES_MAX: u64 = 256 * 1024 * 1024;
 
-const ADVICE: Advice = Advice { keep: "put quotes around the field", trim: "remove it from the file" };
+/// How to remove the spaces around a key.
+const ADVICE: &str = "remove it from the file";
 
 /// The atomicity of a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -202,7 +202,7 @@ pub(crate) fn read(from: impl BufRead, name: &str) -> Result<ParsedBatch> {
         let line = match lines.next() {
             Ok(Some(line)) => line.to_vec(),
             Ok(None) => {
-                return Ok(ParsedBatch { warnings: warnings.messages(name, &ADVICE), contents: batch });
+                return Ok(ParsedBatch { warnings: warnings.messages(name, ADVICE), contents: batch });
             }
             Err(error) => return Err(refused(lines.position(), &error.to_string())),
         };

@@ -1,10 +1,8 @@
-//! Converts input to UTF-8: handles byte-order marks, UTF-16, and the line endings of classic Mac OS. Recognizes common
-//! binary formats, and names them in the error.
+//! Converts input to UTF-8, as its byte-order mark says. Recognizes common binary formats, and names them in the error.
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
-use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_16BE, UTF_16LE};
-use krita_proto::text::detect_utf16;
+use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8};
 
 /// How much of a file is examined to detect its format.
 const HEAD_BYTES: u64 = 64 * 1024;
@@ -63,26 +61,28 @@ impl<'r> Text<'r> {
     ) -> io::Result<Self> {
         let (mut head, mut all) = peek(Box::new(from))?;
         reject_binary(&head)?;
-        if let Some(encoding) = detect_utf16(&head).or_else(|| detect_utf16_by_zeros(&head)) {
-            let decoder = Some(encoding.new_decoder_without_bom_handling());
-            (head, all) = peek(Box::new(BufReader::new(Transcoder { from: all, decoder })))?;
-        }
-        if let Some(rest) = head.strip_prefix(b"\xef\xbb\xbf") {
-            head = rest.to_vec();
-            all.read_exact(&mut [0; 3])?;
+        if let Some((encoding, mark_bytes)) = Encoding::for_bom(&head) {
+            all.read_exact(&mut [0; 3][..mark_bytes])?;
+            head.drain(..mark_bytes);
+            if encoding != UTF_8 {
+                let decoder = Some(encoding.new_decoder_without_bom_handling());
+                (head, all) = peek(Box::new(BufReader::new(Transcoder { from: all, decoder })))?;
+            }
         }
         Ok(Self { head, all })
     }
 
-    /// Returns the text. If all lines in `head` end in a bare carriage return, carriage returns are converted to line
-    /// feeds. Use this only for formats in which a line cannot contain a carriage return.
-    pub(super) fn into_lines(self) -> Box<dyn BufRead + 'r> {
-        let has_mac_line_endings = self.head.contains(&b'\r') && !self.head.contains(&b'\n');
-        if has_mac_line_endings {
-            Box::new(BufReader::new(CarriageReturnConverter(self.all)))
-        } else {
-            self.all
+    /// Returns the text, for a reader that splits it at line feeds.
+    ///
+    /// # Errors
+    /// Its lines end in bare carriage returns, so that it would be read as one line.
+    pub(super) fn into_lines(self) -> io::Result<Box<dyn BufRead + 'r>> {
+        if self.head.contains(&b'\r') && !self.head.contains(&b'\n') {
+            return Err(io::Error::other(
+                "the lines end in a carriage return alone: save them with LF or CRLF",
+            ));
         }
+        Ok(self.all)
     }
 }
 
@@ -105,21 +105,14 @@ fn reject_binary(head: &[u8]) -> io::Result<()> {
         }
         [0xd0, 0xcf, 0x11, 0xe0, ..] => "the input is a workbook (.xls): save the sheet as CSV (UTF-8)",
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => "the input is UTF-32: save it as UTF-8",
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => return Ok(()),
+        // Later lines may hold values with NUL characters.
+        _ if head.iter().take_while(|byte| **byte != b'\n').any(|byte| *byte == 0) => {
+            "the input is binary, or UTF-16 without a byte-order mark: save it as UTF-8"
+        }
         _ => return Ok(()),
     };
     Err(io::Error::other(reason))
-}
-
-/// Detects UTF-16 text that has no byte-order mark and starts with a non-ASCII character. In such text, each comma and
-/// line ending still has a zero byte on one side.
-fn detect_utf16_by_zeros(head: &[u8]) -> Option<&'static Encoding> {
-    let zeros = |from: usize| head.iter().skip(from).step_by(2).filter(|byte| **byte == 0).count();
-    let is_utf8 = std::str::from_utf8(head).map_or_else(|error| error.error_len().is_none(), |_| true);
-    match (is_utf8, zeros(0), zeros(1)) {
-        (false, 0, 1..) => Some(UTF_16LE),
-        (false, 1.., 0) => Some(UTF_16BE),
-        _ => None,
-    }
 }
 
 /// Converts a stream to UTF-8. Unlike `encoding_rs_io`, it rejects malformed input instead of replacing it.
@@ -156,19 +149,6 @@ impl<R: BufRead> Read for Transcoder<R> {
     }
 }
 
-/// Replaces carriage returns with line feeds.
-struct CarriageReturnConverter<R>(R);
-
-impl<R: Read> Read for CarriageReturnConverter<R> {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let length = self.0.read(out)?;
-        for byte in out[..length].iter_mut().filter(|byte| **byte == b'\r') {
-            *byte = b'\n';
-        }
-        Ok(length)
-    }
-}
-
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
@@ -182,14 +162,12 @@ pub(super) mod tests {
             ("with a mark", marked.clone().into()),
             ("UTF-16LE with a mark", wide(&marked, u16::to_le_bytes)),
             ("UTF-16BE with a mark", wide(&marked, u16::to_be_bytes)),
-            ("UTF-16LE", wide(text, u16::to_le_bytes)),
-            ("UTF-16BE", wide(text, u16::to_be_bytes)),
         ]
     }
 
     fn read(bytes: &[u8]) -> Result<String, String> {
         let mut text = String::new();
-        let decoded = Text::of_file(bytes).and_then(|it| it.into_lines().read_to_string(&mut text));
+        let decoded = Text::of_file(bytes).and_then(|it| it.into_lines()?.read_to_string(&mut text));
         decoded.map(|_| text).map_err(|error| error.to_string())
     }
 
@@ -202,18 +180,20 @@ pub(super) mod tests {
                 assert_eq!(read(&bytes), Ok(text.to_owned()), "{form}");
             }
         }
-        assert_eq!(read(b"a\rb\r"), Ok("a\nb\n".to_owned()));
-        assert_eq!(read(b"a\r\nb"), Ok("a\r\nb".to_owned()));
+        assert_eq!(read(b"a\r\n\0"), Ok("a\r\n\0".to_owned()));
     }
 
     #[test]
-    fn binary_formats_are_named_in_the_error() {
+    fn unsupported_formats_are_named_in_the_error() {
         for (bytes, reason) in [
             (&b"\x1f\x8b\x08"[..], "gzip: decompress it first, or pipe it through zcat"),
             (b"\x28\xb5\x2f\xfd", "zstd"),
             (b"PK\x03\x04", "save the sheet as CSV"),
             (b"\xd0\xcf\x11\xe0", ".xls)"),
             (b"\xff\xfe\0\0a\0\0\0", "UTF-32"),
+            (b"a\0\n\0", "UTF-16 without a byte-order mark"),
+            (b"\0a\0\n", "UTF-16 without a byte-order mark"),
+            (b"a\rb\r", "a carriage return alone"),
             (b"\xff\xfea\0b", "in the middle of a character"),
             (b"\xff\xfe\0\xd8a\0", "not valid UTF-16"),
         ] {
@@ -234,7 +214,7 @@ pub(super) mod tests {
             }
         }
         let mut line = String::new();
-        let mut lines = Text::of_lines(BufReader::new(Typed(0))).unwrap().into_lines();
+        let mut lines = Text::of_lines(BufReader::new(Typed(0))).unwrap().into_lines().unwrap();
         lines.read_line(&mut line).unwrap();
         assert_eq!(line, "a\n");
     }

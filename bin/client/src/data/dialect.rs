@@ -6,7 +6,7 @@ use std::io::{self, BufReader, Read};
 
 use super::decode::Text;
 use super::postgres::{self, Format, unescaped};
-use super::rows::{Row, Table, rows};
+use super::rows::{Row, Separator, Table, rows};
 use super::spaces::Spaces;
 use super::warnings::Warnings;
 
@@ -37,12 +37,13 @@ impl Dialect {
         self,
         text: Text<'r>,
         spaces: Spaces,
+        separator: Option<Separator>,
         warnings: &Warnings,
     ) -> Result<Table<'r>, (u64, io::Error)> {
         match self {
             Self::Auto => {
                 let all = Box::new(BufReader::new(Watched { from: text.all, warnings: warnings.clone() }));
-                let table = rows(Text { head: text.head, all }, spaces)?;
+                let table = rows(Text { head: text.head, all }, spaces, separator)?;
                 if table.separator != b'\t' {
                     return Ok(table);
                 }
@@ -54,7 +55,7 @@ impl Dialect {
                 });
                 Ok(Table { rows: Box::new(checked), ..table })
             }
-            Self::Spreadsheet => rows(text, spaces),
+            Self::Spreadsheet => rows(text, spaces, separator),
             Self::PostgresText => postgres::open(text, Format::Text).map_err(|error| (1, error)),
             Self::PostgresCsv => postgres::open(text, Format::Csv).map_err(|error| (1, error)),
         }

@@ -21,7 +21,7 @@ use super::lines::{
     DEADLINE, Element, Lines, batch_only_error, checked_deadline, is_batch_only, line_with_deadline,
     pair_line,
 };
-use super::rows::{Row, Table};
+use super::rows::{Row, Separator, Table};
 use super::spaces::Spaces;
 use super::warnings::{Warnings, listed};
 use crate::output::base64_decoded;
@@ -47,6 +47,9 @@ pub struct Columns {
     /// Choose how to read the quotes, escapes and nulls of a table.
     #[arg(long, value_enum, default_value_t = Dialect::Auto)]
     pub dialect: Dialect,
+    /// Split the rows of a table at this character [default: the only one in the header row].
+    #[arg(long, value_enum)]
+    pub separator: Option<Separator>,
     /// Choose what to do with unquoted spaces around the fields of a table.
     #[arg(long, value_enum, default_value_t = Spaces::Auto)]
     pub spaces: Spaces,
@@ -314,6 +317,13 @@ impl InputKind {
         }
     }
 
+    fn separator(&self) -> Option<Separator> {
+        match self {
+            Self::Pairs(columns) => columns.separator,
+            Self::Operations => None,
+        }
+    }
+
     fn line_of_object(&self, object: Vec<u8>, warnings: &Warnings) -> io::Result<String> {
         let object = String::from_utf8(object).map_err(|_| io::Error::other(NOT_UTF8))?;
         match self {
@@ -398,8 +408,13 @@ pub(super) fn as_lines<'r>(from: impl BufRead + 'r, wanted: InputKind) -> io::Re
     let (warnings, is_table) = (Warnings::default(), text.is_table());
     let lines = match text.first_byte() {
         None => Lines::new(text.all, 0),
-        Some(_) if wanted.dialect().is_postgres() && wanted.spaces() == Spaces::Trim => {
-            return Err(io::Error::other("--spaces trim does not apply to PostgreSQL's dialects"));
+        Some(_)
+            if wanted.dialect().is_postgres()
+                && (wanted.spaces() == Spaces::Trim || wanted.separator().is_some()) =>
+        {
+            return Err(io::Error::other(
+                "--spaces trim and --separator do not apply to PostgreSQL's dialects",
+            ));
         }
         Some(_) if is_table => Lines::new(of_rows(text, wanted, warnings.clone()), 0),
         Some(_) if matches!(&wanted, InputKind::Pairs(columns) if columns.types.are_given()) => {
@@ -411,7 +426,7 @@ pub(super) fn as_lines<'r>(from: impl BufRead + 'r, wanted: InputKind) -> io::Re
             return Err(io::Error::other("--dialect applies only to tables with a header row"));
         }
         Some(b'[') => of_elements(text, wanted, warnings.clone()),
-        Some(_) => Lines::new(of_objects(text, wanted, warnings.clone()), 0),
+        Some(_) => Lines::new(of_objects(text.into_lines()?, wanted, warnings.clone()), 0),
     };
     Ok(JsonLines { lines, is_table, warnings })
 }
@@ -420,18 +435,22 @@ fn of_elements<'r>(text: Text<'r>, wanted: InputKind, warnings: Warnings) -> Lin
     let last = Element::default();
     let current = Rc::clone(&last);
     // `as_text` converts one element per read, so `current` is never ahead of the line that is being parsed.
-    let made = (1..).zip(Elements::new(text.into_lines())).map(move |(number, (line, element))| {
+    let made = (1..).zip(Elements::new(text.all)).map(move |(number, (line, element))| {
         current.set(Some((line, number)));
         ConvertedLine { line, text: element.and_then(|element| wanted.line_of_object(element, &warnings)) }
     });
     Lines::of_elements(as_text(made), last)
 }
 
-fn of_objects<'r>(text: Text<'r>, wanted: InputKind, warnings: Warnings) -> Box<dyn BufRead + 'r> {
+fn of_objects<'r>(
+    text: Box<dyn BufRead + 'r>,
+    wanted: InputKind,
+    warnings: Warnings,
+) -> Box<dyn BufRead + 'r> {
     if wanted.takes_objects_as_they_are() {
-        return text.into_lines();
+        return text;
     }
-    let lines = (1..).zip(text.into_lines().split(b'\n'));
+    let lines = (1..).zip(text.split(b'\n'));
     let is_blank =
         |line: &io::Result<Vec<u8>>| line.as_ref().is_ok_and(|line| line.iter().all(u8::is_ascii_whitespace));
     as_text(lines.filter(move |(_, line)| !is_blank(line)).map(move |(line, object)| ConvertedLine {
@@ -442,16 +461,13 @@ fn of_objects<'r>(text: Text<'r>, wanted: InputKind, warnings: Warnings) -> Box<
 
 fn of_rows<'r>(text: Text<'r>, mut wanted: InputKind, warnings: Warnings) -> Box<dyn BufRead + 'r> {
     let failed = |line, error| as_text(iter::once(ConvertedLine { line, text: Err(error) }));
-    let Table { names, line, separator, is_trimmed, rows } =
-        match wanted.dialect().open(text, wanted.spaces(), &warnings) {
+    let Table { names, line, separator, rows } =
+        match wanted.dialect().open(text, wanted.spaces(), wanted.separator(), &warnings) {
             Ok(table) => table,
             Err((line, error)) => return failed(line, error),
         };
     if let Err(error) = wanted.take_header(&names) {
         return failed(line, error);
-    }
-    if is_trimmed && wanted.spaces() == Spaces::Auto {
-        warnings.trim_spaces();
     }
     let may_be_postgres = separator == b'\t' && wanted.dialect() == Dialect::Auto;
     let advise = move |error: io::Error| match may_be_postgres {
@@ -514,7 +530,7 @@ mod tests {
             list.to_owned(),
         ];
         for text in &texts {
-            for end in ["\n", "\r\n", "\r"] {
+            for end in ["\n", "\r\n"] {
                 for last in ["", end] {
                     // A spreadsheet writes a line break inside quotes as a line feed, whichever line ending it uses for
                     // rows.

@@ -120,7 +120,7 @@ mod tests {
         #[test]
         fn removing_formula_guards_restores_the_original_text(key in FIELD, value in FIELD) {
             let file = exported(&key, &value);
-            let table = rows(Text::of_file(&file[..]).unwrap(), Spaces::Auto).unwrap();
+            let table = rows(Text::of_file(&file[..]).unwrap(), Spaces::Auto, None).unwrap();
             let fields: Vec<String> = table.rows.flat_map(|(_, row)| row.unwrap()).map(|field| field.1).collect();
             prop_assert_eq!(fields, [key, value, "7".to_owned()]);
         }

@@ -33,6 +33,7 @@ use super::extended_json::ExtendedJson;
 use super::forms::Columns;
 use super::inference::infer;
 use super::lines::Line;
+use super::rows::Separator;
 use super::sequence::SequenceCheck;
 use super::source::ImportReader;
 use super::spaces::Spaces;
@@ -493,6 +494,7 @@ impl State {
                 // Earlier releases did not write these fields.
                 whole_row: value["whole_row"].as_bool().unwrap_or_default(),
                 key_prefix: text("key_prefix").unwrap_or_default(),
+                separator: text("separator").and_then(|name| Separator::from_str(&name, false).ok()),
                 spaces: text("spaces")
                     .and_then(|name| Spaces::from_str(&name, false).ok())
                     .unwrap_or_default(),
@@ -522,6 +524,7 @@ impl State {
             "value_column": self.columns.value_column,
             "whole_row": self.columns.whole_row,
             "key_prefix": self.columns.key_prefix,
+            "separator": self.columns.separator.and_then(|it| Some(it.to_possible_value()?.get_name().to_owned())),
             "spaces": self.columns.spaces.to_possible_value().map(|value| value.get_name().to_owned()),
             "extended_json": self.columns.extended_json.to_possible_value().map(|it| it.get_name().to_owned()),
             "dialect": self.columns.dialect.to_possible_value().map(|it| it.get_name().to_owned()),
@@ -633,6 +636,7 @@ mod tests {
             whole_row: true,
             key_prefix: "p/".to_owned(),
             last_wins: true,
+            separator: Some(Separator::Tab),
             spaces: Spaces::Keep,
             dialect: Dialect::PostgresCsv,
             types: ColumnTypes {

@@ -73,10 +73,9 @@ struct Evidence {
 /// Invalid input ends the survey without an error, because the import reports it.
 pub(super) fn infer(from: impl BufRead, columns: &Columns) -> (Columns, Vec<String>) {
     let mut columns = columns.clone();
-    let table = Text::of_file(from)
-        .ok()
-        .filter(Text::is_table)
-        .and_then(|text| columns.dialect.open(text, columns.spaces, &Warnings::default()).ok());
+    let table = Text::of_file(from).ok().filter(Text::is_table).and_then(|text| {
+        columns.dialect.open(text, columns.spaces, columns.separator, &Warnings::default()).ok()
+    });
     let Some(Table { names, separator, rows, .. }) = table else { return (columns, Vec::new()) };
     let mut survey = Survey::default();
     for (line, mut row) in rows.map_while(|(line, row)| Some((line, row.ok()?))) {
@@ -220,8 +219,12 @@ impl Evidence {
             None if self.numbers == 0 => Ok(ColumnType::Boolean),
             None if self.booleans > 0 => Err("it has both numbers and booleans".to_owned()),
             None if names_codes(name) => Err("its name suggests codes".to_owned()),
-            // Spreadsheets use semicolons where the comma is the decimal separator.
-            None if separator == b';' && self.has_grouping_point && !self.has_decimal_point => {
+            // Where the comma is the decimal separator, a spreadsheet separates fields with any other character.
+            None if separator != b','
+                && !dialect.is_postgres()
+                && self.has_grouping_point
+                && !self.has_decimal_point =>
+            {
                 Err("its points may separate thousands".to_owned())
             }
             None => Ok(ColumnType::Number),
@@ -286,7 +289,7 @@ mod tests {
     #[test]
     fn a_column_has_one_type_in_every_form_of_the_file() {
         let table = "k,price,area,ok\r\na,1.10,10001,TRUE\r\nb,,00501,false\r\n,,,\r\nc,-120,7,\r\n";
-        for separator in [",", ";", "\t", ", "] {
+        for separator in [",", ";", "\t"] {
             for (form, bytes) in forms(&table.replace(',', separator)) {
                 let (values, notes) = import(&bytes, inferring()).unwrap();
                 let expected = [

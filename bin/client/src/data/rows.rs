@@ -20,14 +20,28 @@ pub(super) type Row = Vec<(String, String)>;
 /// The line on which a row begins, and the row or its error.
 pub(super) type Numbered = (u64, io::Result<Row>);
 
+/// What separates the fields of a table.
+#[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(u8)]
+#[allow(missing_docs, reason = "the help would repeat each name")]
+pub enum Separator {
+    #[value(alias = ",")]
+    Comma = b',',
+    #[value(alias = ";")]
+    Semicolon = b';',
+    Tab = b'\t',
+    #[value(alias = "|")]
+    Bar = b'|',
+}
+
+const SEPARATORS: &[u8] = b",;\t|";
+
 /// A table whose header row has been read.
 pub(super) struct Table<'r> {
     pub(super) names: Vec<String>,
     /// The line of the header row.
     pub(super) line: u64,
     pub(super) separator: u8,
-    /// Whether spaces around fields are removed.
-    pub(super) is_trimmed: bool,
     pub(super) rows: Box<dyn Iterator<Item = Numbered> + 'r>,
 }
 
@@ -35,21 +49,26 @@ pub(super) struct Table<'r> {
 /// cleared cells.
 ///
 /// # Errors
-/// The header row is invalid. The error includes its line number.
-pub(super) fn rows(text: Text<'_>, spaces: Spaces) -> Result<Table<'_>, (u64, io::Error)> {
+/// The header row is invalid or ambiguous. The error includes its line number.
+pub(super) fn rows(
+    text: Text<'_>,
+    spaces: Spaces,
+    separator: Option<Separator>,
+) -> Result<Table<'_>, (u64, io::Error)> {
     let Text { head, mut all } = text;
     let end = head.iter().position(|byte| matches!(byte, b'\r' | b'\n')).unwrap_or(head.len());
     // Excel declares the separator in a first line such as `sep=;`.
-    let (separator, head, first_line) = match head[..end].strip_prefix(b"sep=") {
+    let (declared, head, first_line) = match head[..end].strip_prefix(b"sep=") {
         Some(separator) => {
             let length = end + if head[end..].starts_with(b"\r\n") { 2 } else { 1 };
             io::copy(&mut (&mut all).take(length as u64), &mut io::sink()).map_err(|error| (1, error))?;
-            (separator.first().copied().unwrap_or(b','), head.get(length..).unwrap_or_default(), 2)
+            (separator.first().copied(), head.get(length..).unwrap_or_default(), 2)
         }
-        None => (separator_of(&head), &head[..], 1),
+        None => (None, &head[..], 1),
     };
-    let is_trimmed = spaces.trims(head, separator);
-    if is_trimmed {
+    let declared = separator.map(|separator| separator as u8).or(declared);
+    let separator = separator_of(head, declared, spaces).map_err(|error| (first_line, error))?;
+    if spaces == Spaces::Trim {
         all = Box::new(BufReader::new(Trimmed::new(all, separator)));
     }
     let row_starts = RowStarts::default();
@@ -84,7 +103,7 @@ pub(super) fn rows(text: Text<'_>, spaces: Spaces) -> Result<Table<'_>, (u64, io
     let rows = records.map(move |(line, row)| (line, row.and_then(|row| named(&columns, &row, text_of))));
     let is_blank = |row: &Row| row.iter().all(|(_, text)| text.is_empty());
     let rows = Box::new(rows.filter(move |(_, row)| !row.as_ref().is_ok_and(is_blank)));
-    Ok(Table { names, line, separator, is_trimmed, rows })
+    Ok(Table { names, line, separator, rows })
 }
 
 fn named(names: &[String], row: &csv::StringRecord, text_of: fn(&str) -> String) -> io::Result<Row> {
@@ -114,22 +133,46 @@ pub(super) fn check_names(names: &[String]) -> io::Result<()> {
     }
 }
 
-/// Guesses the separator. Prefers one that splits the header and the first row into equally many fields, then the one
-/// with the most fields.
-fn separator_of(head: &[u8]) -> u8 {
-    let fit = |separator: &u8| {
-        let mut reader = csv::ReaderBuilder::new();
-        let reader = reader.delimiter(*separator).flexible(true).has_headers(false).from_reader(head);
-        let rows = reader.into_byte_records().map_while(Result::ok);
-        let mut lengths =
-            rows.filter(|row| row.len() > 1 || !row.as_slice().trim_ascii().is_empty()).map(|row| row.len());
-        let names = lengths.next().unwrap_or_default();
-        (names > 1 && lengths.next().is_none_or(|fields| fields == names), names)
-    };
-    // In a tie, the last candidate (the semicolon) wins, because files with decimal commas use semicolons. A table with
-    // one column has no separator, and defaults to the comma.
-    let best = b"|\t,;".iter().copied().max_by_key(fit);
-    best.filter(|separator| fit(separator).1 > 1).unwrap_or(b',')
+/// Returns the declared separator, or else the only one that the header row has outside quotes.
+///
+/// # Errors
+/// The header row has several, or a space after one. Each reading of such a table would store other values.
+fn separator_of(head: &[u8], declared: Option<u8>, spaces: Spaces) -> io::Result<u8> {
+    let candidates = if declared.is_some() { declared.as_slice() } else { SEPARATORS };
+    let is_line_end = |byte: &u8| matches!(byte, b'\r' | b'\n');
+    let is_text = |byte: &u8| !(byte.is_ascii_whitespace() || *byte == b'"' || candidates.contains(byte));
+    let blank = &head[..head.iter().position(is_text).unwrap_or(0)];
+    let header = &head[blank.iter().rposition(is_line_end).map_or(0, |end| end + 1)..];
+    let (mut found, mut is_spaced) = (None, false);
+    let (mut is_quoted, mut may_open_quote) = (false, true);
+    for (at, byte) in header.iter().enumerate() {
+        match byte {
+            // The second quote of an escaped pair opens the field again.
+            b'"' if may_open_quote => is_quoted = !is_quoted,
+            _ if is_quoted => {}
+            _ if is_line_end(byte) => break,
+            _ if candidates.contains(byte) => {
+                if let Some(other) = found.replace(*byte).filter(|other| other != byte) {
+                    let [one, other] = [other, *byte].map(u8::escape_ascii);
+                    return Err(io::Error::other(format!(
+                        "the header row has two separators, '{one}' and '{other}': put quotes around the names that \
+                         contain one, or import with --separator"
+                    )));
+                }
+                is_spaced |= header.get(at + 1) == Some(&b' ');
+                may_open_quote = true;
+            }
+            b' ' => {}
+            _ => may_open_quote = false,
+        }
+    }
+    if is_spaced && spaces == Spaces::Auto {
+        return Err(io::Error::other(
+            "the header row has a space after a separator, so spaces may or may not belong to the values: remove \
+             them, or import with --spaces trim or --spaces keep",
+        ));
+    }
+    Ok(declared.or(found).unwrap_or(b','))
 }
 
 fn of_table(error: csv::Error) -> io::Error {
@@ -249,7 +292,7 @@ mod tests {
     use super::*;
 
     fn read(table: &str) -> Result<Vec<(u64, String)>, String> {
-        let table = rows(Text::of_file(table.as_bytes()).unwrap(), Spaces::Auto);
+        let table = rows(Text::of_file(table.as_bytes()).unwrap(), Spaces::Auto, None);
         let rows = table.map_err(|(line, error)| format!("line {line}: {error}"))?.rows;
         let shown = |(line, row): (u64, io::Result<Row>)| {
             let row = row.map_err(|error| format!("line {line}: {error}"))?;
@@ -278,8 +321,9 @@ mod tests {
             assert_eq!(read(table), Ok(vec![(line, "a,=1 b=2".to_owned())]), "{table:?}");
         }
         for (table, wanted) in [
-            ("a;b, c, d\n1;2,5\n", "a=1 b, c, d=2,5"),
-            ("a;b, c\n1;2,5\n", "a=1 b, c=2,5"),
+            ("a;\"b, \"\"c\"\", d\"\n1;2,5\n", "a=1 b, \"c\", d=2,5"),
+            ("sep=;\na;b, c\n1;2,5\n", "a=1 b, c=2,5"),
+            ("5\" nails;b\n1;2,5\n", "5\" nails=1 b=2,5"),
             ("\r\na;b\r\n1;2\r\n", "a=1 b=2"),
             ("a|b\n1|2\n", "a=1 b=2"),
             (" \n;\na;b\n1;2\n", "a=1 b=2"),
@@ -296,7 +340,9 @@ mod tests {
         for (table, reason) in [
             ("a,b\n1,2\n3,\"x\n4,5\n6,7\n", "the quote that opens on line 3 is never closed"),
             ("a,b\n \n1\n", "line 3: the row has 1 fields"),
-            ("a, a\n1,2\n", "two columns are named \"a\""),
+            ("key,a;b;c\nk,1;2;3\n", "line 1: the header row has two separators, ',' and ';'"),
+            ("a, b\n1, 2\n", "--spaces trim or --spaces keep"),
+            ("a,a \n1,2\n", "two columns are named \"a\""),
             ("a,b\n1,2\n3,\"{\\\"sum\\\":12}\"\n", "line 3: text follows a closing quote"),
             ("a,b\n1,\"x\" \n", "line 2: a space follows a closing quote"),
             ("a,\"b\\\"c\"\n1,2\n", "line 1: text follows a closing quote"),
@@ -315,7 +361,7 @@ mod tests {
     fn rows_before_a_malformed_row_are_returned_unchanged() {
         let long = "x".repeat(100_000);
         let table = format!("a,b\n1,2\n\"y\ny\",{long}\n3,\"{long}\"z\n4,5\n");
-        let rows = rows(Text::of_file(table.as_bytes()).unwrap(), Spaces::Auto).unwrap().rows;
+        let rows = rows(Text::of_file(table.as_bytes()).unwrap(), Spaces::Auto, None).unwrap().rows;
         let rows: Vec<_> = rows.take(3).map(|(line, row)| (line, row.is_ok())).collect();
         assert_eq!(rows, [(2, true), (3, true), (5, false)]);
     }

@@ -69,7 +69,7 @@ pub(super) fn run(target: &Target, print: &mut Printer<'_>) -> Result {
     }
     let refused = |error: io::Error| Failure::Refused(format!("stdin: {error}"));
     // Stdin is not locked for the whole loop: if it is a terminal, a command may prompt or read from it.
-    let lines = Text::of_lines(BufReader::new(io::stdin())).map_err(refused)?.into_lines();
+    let lines = Text::of_lines(BufReader::new(io::stdin())).and_then(Text::into_lines).map_err(refused)?;
     let mut is_stdout_open = true;
     for (number, line) in (1_u64..).zip(lines.split(b'\n')) {
         let line = String::from_utf8(line.map_err(refused)?)

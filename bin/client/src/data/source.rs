@@ -9,10 +9,10 @@ use super::forms::{Columns, InputKind, JsonLines, as_lines};
 use super::lines::{Line, ignored_fields, object, parse_object, prefixed};
 use super::sequence::SequenceCheck;
 use super::spaces::Spaces;
-use super::warnings::Advice;
 use crate::failure::{Failure, Result};
 
-const ADVICE: Advice = Advice { keep: "use --spaces keep", trim: "import with --spaces trim" };
+/// How to remove the spaces around a key.
+const ADVICE: &str = "import with --spaces trim";
 
 /// A file that is being read.
 pub(crate) struct ImportReader<'r> {
@@ -92,7 +92,7 @@ impl<'r> ImportReader<'r> {
 
     /// Prints the warnings for the lines read so far.
     pub(super) fn print_warnings(&self) {
-        self.formed.warnings.print(&self.name, &ADVICE);
+        self.formed.warnings.print(&self.name, ADVICE);
     }
 
     fn parse_next(&mut self) -> Result<Option<Line>, String> {
@@ -151,7 +151,7 @@ pub(super) mod tests {
                 pairs.push(String::from_utf8([&key[..], b"=", &value].concat()).unwrap());
             }
         }
-        Ok((pairs, source.formed.warnings.messages("f", &ADVICE).join("\n")))
+        Ok((pairs, source.formed.warnings.messages("f", ADVICE).join("\n")))
     }
 
     #[test]
@@ -223,10 +223,11 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn spaces_after_separators_are_removed_if_the_header_has_them() {
-        let (pairs, warnings) = import("value, key\n1, a\n2, \" b, c\"\n", "").unwrap();
+    fn flags_settle_an_ambiguous_header() {
+        let (pairs, _) = import("key,value,a;b\nk,1;2,3\n", "--separator ,").unwrap();
+        assert_eq!(pairs, ["k=1;2"]);
+        let (pairs, _) = import("value, key\n1, a\n2, \" b, c\"\n", "--spaces trim").unwrap();
         assert_eq!(pairs, ["a=1", " b, c=2"]);
-        assert!(warnings.contains("--spaces keep"), "{warnings}");
         let kept = import("value, key\n1, a\n", "--spaces keep");
         assert_eq!(kept, Ok((vec![" a=1".to_owned()], String::new())));
     }
@@ -257,7 +258,7 @@ pub(super) mod tests {
             ("\n\nid,name\n1,x\n".to_owned(), "line 3: the header row has no column \"key\""),
             ("sep=;\nkey;key\n".to_owned(), "line 2: two columns"),
             (format!("[{pair},{pair},{{}}]"), "line 1, element 3: "),
-            (format!("[\r{pair},\r{{}}]"), "line 3: "),
+            (format!("[\r\n{pair},\r\n{{}}]"), "line 3: "),
             (format!("[{pair}]\n\nx"), "line 3: "),
             (
                 format!("{pair}\n{pair}\n{{x}}"),

@@ -8,30 +8,13 @@ use std::io::{self, BufRead, Cursor, Read};
 /// What to do with unquoted spaces around the fields of a table.
 #[derive(clap::ValueEnum, Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub enum Spaces {
-    /// Remove them if the header row has a space after every separator.
+    /// Store them, but reject a table whose header row has a space after a separator.
     #[default]
     Auto,
     /// Remove them.
     Trim,
     /// Store them.
     Keep,
-}
-
-impl Spaces {
-    /// Whether to trim a table that starts with `head`.
-    pub(super) fn trims(self, head: &[u8], separator: u8) -> bool {
-        match self {
-            Self::Trim => true,
-            Self::Keep => false,
-            Self::Auto => {
-                let mut lines = head.split(|byte| matches!(byte, b'\r' | b'\n'));
-                let header = lines.find(|line| line.iter().any(|byte| ![b' ', separator].contains(byte)));
-                let names = header.unwrap_or_default().split(|byte| *byte == separator).skip(1);
-                let mut names = names.filter(|name| !name.trim_ascii().is_empty()).peekable();
-                names.peek().is_some() && names.all(|name| name.starts_with(b" "))
-            }
-        }
-    }
 }
 
 /// A reader that removes the unquoted spaces around a table's fields. Line numbers are unchanged.
@@ -114,21 +97,6 @@ mod tests {
             let input = BufReader::with_capacity(chunk_bytes, table.as_bytes());
             Trimmed::new(input, b',').read_to_string(&mut trimmed).unwrap();
             assert_eq!(trimmed, "a  b,\" c, \"\" d \",\r\n,5\" x");
-        }
-    }
-
-    #[test]
-    fn spaces_in_the_header_enable_trimming_by_default() {
-        for (head, trims) in [
-            ("a, b, c\n1,2,3", true),
-            ("\r\n,,\r\na, b,\r\n", true),
-            ("a,b\n1, 2", false),
-            ("a, b,c", false),
-            ("a,\"b, c\"", false),
-            ("a b", false),
-            ("", false),
-        ] {
-            assert_eq!(Spaces::Auto.trims(head.as_bytes(), b','), trims, "{head:?}");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Collects what `import` and `batch` must report about a file that they accept: ignored columns, spaces that were
-//! removed from fields or left in keys, numbers that are stored as text, and patches that replace a whole value.
+//! Collects what `import` and `batch` must report about a file that they accept: ignored columns, spaces that were left
+//! in keys, numbers that are stored as text, and patches that replace a whole value.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
@@ -28,7 +28,6 @@ struct Collected {
     /// The ignored columns, in order of first appearance.
     ignored: Vec<String>,
     has_more_ignored: bool,
-    is_trimmed: bool,
     /// The rows whose cells are all stored as strings, and the name of their key column.
     untyped: Survey,
     key_column: Option<String>,
@@ -58,11 +57,6 @@ impl Warnings {
         } else {
             collected.has_more_ignored = true;
         }
-    }
-
-    /// Records that spaces were removed from fields although the user did not request that.
-    pub(super) fn trim_spaces(&self) {
-        self.0.borrow_mut().is_trimmed = true;
     }
 
     /// Records a row that is stored as an object of strings, because the user gave no column types.
@@ -116,11 +110,12 @@ impl Warnings {
     }
 
     /// Prints the warnings to stderr.
-    pub(super) fn print(&self, file: &str, advice: &Advice) {
+    pub(super) fn print(&self, file: &str, advice: &str) {
         self.messages(file, advice).iter().for_each(note::say);
     }
 
-    pub(super) fn messages(&self, file: &str, advice: &Advice) -> Vec<String> {
+    /// Returns the warnings. `advice` says how to remove the spaces around a key.
+    pub(super) fn messages(&self, file: &str, advice: &str) -> Vec<String> {
         let collected = self.0.borrow();
         let mut messages: Vec<String> = collected.extended_json.messages(file).collect();
         messages.extend(collected.dialect_signs.warning().map(|text| format!("warning: {file}: {text}")));
@@ -130,13 +125,6 @@ impl Warnings {
                 "warning: {file}: these columns are not imported: {}{more}; to store each row as a JSON object \
                  with all columns, use --whole-row",
                 listed(collected.ignored.iter().map(String::as_str))
-            ));
-        }
-        if collected.is_trimmed {
-            messages.push(format!(
-                "note: {file}: the header row has a space after each separator, so spaces around all fields are \
-                 removed; to keep them, {}",
-                advice.keep
             ));
         }
         let is_key =
@@ -159,8 +147,8 @@ impl Warnings {
         if let Some((line, key)) = &collected.first_padded {
             messages.push(format!(
                 "warning: {file}, line {line}: the key \"{key}\" starts or ends with whitespace ({} in total); if \
-                 that is not intended, {}",
-                collected.padded_keys, advice.trim
+                 that is not intended, {advice}",
+                collected.padded_keys
             ));
         }
         if let Some((position, key)) = &collected.first_replacing {
@@ -173,12 +161,6 @@ impl Warnings {
     }
 }
 
-/// A command's advice on how to keep or remove spaces.
-pub(super) struct Advice {
-    pub(super) keep: &'static str,
-    pub(super) trim: &'static str,
-}
-
 /// Formats column names for a message.
 pub(super) fn listed<'n>(names: impl Iterator<Item = &'n str>) -> String {
     let names = names.map(|name| if name.is_empty() { "(unnamed)".into() } else { shown(name.as_bytes()) });
@@ -189,23 +171,19 @@ pub(super) fn listed<'n>(names: impl Iterator<Item = &'n str>) -> String {
 mod tests {
     use super::*;
 
-    const ADVICE: Advice = Advice { keep: "keep", trim: "trim" };
-
     #[test]
     fn a_row_of_totals_is_reported() {
         let warnings = Warnings::default();
         warnings.check_total("totally", 2);
         warnings.check_total("Grand Total:", 3);
-        assert!(
-            warnings.messages("f", &Advice { keep: "", trim: "" })[0].contains("line 3: this looks like")
-        );
+        assert!(warnings.messages("f", "")[0].contains("line 3: this looks like"));
     }
 
     #[test]
     fn the_list_of_ignored_columns_is_bounded() {
         let warnings = Warnings::default();
         (0..1_000).for_each(|number| warnings.ignore_column(&format!("c{}", number / 2)));
-        let message = &warnings.messages("f", &ADVICE)[0];
+        let message = &warnings.messages("f", "trim")[0];
         assert!(message.contains(": c0, c1, c2,") && message.contains("c19 and more;"), "{message}");
     }
 
@@ -215,7 +193,7 @@ mod tests {
         for (line, key) in (2..).zip(["a b", " b", "c\t", "\u{a0}d"]) {
             warnings.check_key(key.as_bytes(), line);
         }
-        let message = &warnings.messages("f", &ADVICE)[0];
+        let message = &warnings.messages("f", "trim")[0];
         assert!(message.contains("line 3: the key \" b\"") && message.contains("(3 in total)"), "{message}");
     }
 }

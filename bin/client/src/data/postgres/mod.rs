@@ -36,7 +36,7 @@ pub(super) fn open(text: Text<'_>, format: Format) -> io::Result<Table<'_>> {
         Some((line, fields.and_then(|fields| named(&columns, fields))))
     });
     let separator = if format == Format::Text { b'\t' } else { b',' };
-    Ok(Table { names, line: 1, separator, is_trimmed: false, rows: Box::new(rows) })
+    Ok(Table { names, line: 1, separator, rows: Box::new(rows) })
 }
 
 /// The character that a backslash and `letter` stand for in the text format.
