@@ -137,7 +137,7 @@ func (c *Config) loadCA() error {
 		return err
 	}
 	c.TLS = &tls.Config{RootCAs: x509.NewCertPool()}
-	if !c.TLS.RootCAs.AppendCertsFromPEM([]byte(indentation.ReplaceAllString(pem, ""))) {
+	if !c.TLS.RootCAs.AppendCertsFromPEM(regexp.MustCompile(`(?m)^[ \t]+`).ReplaceAll([]byte(pem), nil)) {
 		return fmt.Errorf("%s must contain a certificate in PEM form", path)
 	}
 	return nil
@@ -189,36 +189,32 @@ func profileConfig(name string) (c Config, port string, err error) {
 	return c, "", fmt.Errorf("profile %q must have krita.yaml, admin.token or certs (searched %q)", name, directories)
 }
 
-var (
-	indentation  = regexp.MustCompile(`(?m)^[ \t]+`)
-	yamlComment  = regexp.MustCompile(`(?m)(^|[ \t])#.*`)
-	yamlFirstKey = regexp.MustCompile(`\A(?:(?:%.*|---)?[ \t]*\n)*( *)["']?\w+["']? *:`)
-	yamlSetting  = regexp.MustCompile(`(?m)^["']?(\w+)["']? *:(.*(?:\n+[ \t-].*)*)`)
-	yamlPeer     = regexp.MustCompile(`(?:(\w+):\s+["']?)?((?:\[[\da-fA-F]*:[\da-fA-F:.]*\]|\w[\w.-]*)(?::\d+)?)`)
-)
-
-// readNodeFile reads a node's configuration. The standard library has no YAML parser, so it understands only
-// top-level scalars and the list of peers.
+// readNodeFile reads a node's configuration.
 func (c *Config) readNodeFile(path string) (port string, err error) {
 	text, err := readText(path)
 	if err != nil {
 		return "", err
 	}
-	text = yamlComment.ReplaceAllString(text, "")
-	// The first key's indentation is that of the top level.
-	if first := yamlFirstKey.FindStringSubmatch(text); first != nil {
-		text = strings.ReplaceAll("\n"+text, "\n"+first[1], "\n")
-	} else if strings.Contains(text, ":") {
-		// Ignoring the file would lead to another address.
-		return "", fmt.Errorf("%s must have one top-level key per line", path)
+	document, err := parseYAML(text)
+	if err != nil {
+		return "", fmt.Errorf("%s: %w", path, err)
+	}
+	members, ok := document.(map[string]any)
+	if !ok && document != nil {
+		return "", fmt.Errorf("%s must be a mapping of settings", path)
 	}
 	settings := map[string]string{}
-	for _, match := range yamlSetting.FindAllStringSubmatch(text, -1) {
-		settings[match[1]] = strings.Trim(match[2], " \t\n\"'")
+	for name, value := range members {
+		settings[name], _ = value.(string)
 	}
-	for _, match := range yamlPeer.FindAllStringSubmatch(settings["peers"], -1) {
-		if match[1] == "" || match[1] == "address" {
-			c.Nodes = append(c.Nodes, match[2])
+	c.Nodes = strings.Fields(strings.ReplaceAll(settings["peers"], ",", " "))
+	peers, _ := members["peers"].([]any)
+	for _, peer := range peers {
+		if fields, ok := peer.(map[string]any); ok {
+			peer = fields["address"]
+		}
+		if address, ok := peer.(string); ok {
+			c.Nodes = append(c.Nodes, address)
 		}
 	}
 	if len(c.Nodes) == 0 {
@@ -238,28 +234,22 @@ func (c *Config) readNodeFile(path string) (port string, err error) {
 	return settings["port"], nil
 }
 
-// readText reads a file in UTF-8 or UTF-16, with or without a byte-order mark, and with any line endings. Nodes and the
-// other clients read the same files, and detect the encoding by the same rule.
+// readText reads a file in UTF-8, or in the encoding that its byte-order mark names.
 func readText(path string) (string, error) {
 	data, err := os.ReadFile(path)
 	text := string(data)
-	var order binary.ByteOrder
-	switch {
-	case len(data) < 2:
-	case text[:2] == "\xff\xfe" || data[0] != 0 && data[1] == 0:
-		order = binary.LittleEndian
-	case text[:2] == "\xfe\xff" || data[0] == 0 && data[1] != 0:
-		order = binary.BigEndian
-	}
-	if order != nil {
+	orders := map[string]binary.ByteOrder{"\xff\xfe": binary.LittleEndian, "\xfe\xff": binary.BigEndian}
+	if order := orders[text[:min(2, len(text))]]; order != nil {
 		units := make([]uint16, len(data)/2)
 		for i := range units {
 			units[i] = order.Uint16(data[2*i:])
 		}
 		text = string(utf16.Decode(units))
 	}
-	// Files that were joined have a mark each.
-	return strings.NewReplacer("\r\n", "\n", "\r", "\n", "\ufeff", "").Replace(text), err
+	if strings.Contains(text, "\x00") {
+		return "", fmt.Errorf("%s has NUL bytes, as in UTF-16 without a byte-order mark: save it as UTF-8", path)
+	}
+	return strings.TrimPrefix(text, "\ufeff"), err
 }
 
 // findFile returns the path of the first of names that exists in dir, or "".

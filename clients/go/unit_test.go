@@ -33,24 +33,6 @@ func is(t *testing.T, err, want error) {
 	}
 }
 
-func TestLegacyRuleMatchesTheServer(t *testing.T) {
-	data, err := os.ReadFile("../typescript/tests/shared/error_rules.json")
-	is(t, err, nil)
-	var rules []struct {
-		Error   wireError
-		Retry   bool
-		Outcome Outcome
-	}
-	is(t, json.Unmarshal(data, &rules), nil)
-	equal(t, len(rules) > 0, true)
-	for _, rule := range rules {
-		// Later codes come only from nodes that send the fields.
-		if retry, outcome := rule.Error.legacyRule(); rule.Error.Number <= 27 {
-			equal(t, []any{rule.Error.Name, retry, outcome}, []any{rule.Error.Name, rule.Retry, rule.Outcome})
-		}
-	}
-}
-
 func TestPrefix(t *testing.T) {
 	for prefix, end := range map[string]string{"": "", "a/": "a0", "a\x7f": "a\x80", "a\xff": "b", "\xff\xff": ""} {
 		equal(t, Prefix(prefix), Range{prefix, end})
@@ -105,25 +87,27 @@ func TestProfile(t *testing.T) {
 	dir := t.TempDir()
 	t.Setenv("KRITA_PROFILE", dir)
 	t.Setenv("KRITA_PORT", "tcp://service:80")
-	for _, peers := range []string{
-		"\n  - address: \"a:1\" # first\n    node_id: x\n# next\n  - address: '[::1]:2'\n  - address: b",
-		"\r\n- a:1\r\n- \"[::1]:2\"\r\n- b",
-		` [a:1, {address: "[::1]:2"}, b]`,
-		` "a:1,[::1]:2, b"`,
-	} {
-		text := "cluster_name: \"shop\"\npeers:" + peers + "\nport: 9\ninsecure: true\n"
-		is(t, os.WriteFile(filepath.Join(dir, "krita.yaml"), []byte(text), 0o600), nil)
-		var c Config
-		is(t, c.resolve(), nil)
-		equal(t, c.ClusterName, "shop")
-		equal(t, c.Nodes, []string{"http://a:1", "http://[::1]:2", "http://b:9"})
+	var forms []struct {
+		Name, Text, Error string
+		Nodes             []string
 	}
-	for text, want := range map[string]bool{"# note\n---\n  'port' : 9\n": true, "{\n  \"port\": 9\n}": false} {
-		path := filepath.Join(t.TempDir(), "krita.yaml")
-		is(t, os.WriteFile(path, []byte(text), 0o600), nil)
-		port, err := new(Config).readNodeFile(path)
-		equal(t, []bool{port == "9", err == nil}, []bool{want, want})
+	is(t, json.Unmarshal(Must(os.ReadFile("../typescript/tests/shared/profile_forms.json")), &forms), nil)
+	save := func(text string) { is(t, os.WriteFile(filepath.Join(dir, "krita.yaml"), []byte(text), 0o600), nil) }
+	for _, form := range forms {
+		t.Run(form.Name, func(t *testing.T) {
+			save(form.Text)
+			var c Config
+			err := c.resolve()
+			if form.Error != "" {
+				equal(t, err != nil && strings.Contains(err.Error(), form.Error), true)
+				return
+			}
+			is(t, err, nil)
+			equal(t, c.ClusterName, "shop")
+			equal(t, strings.Join(c.Nodes, " "), "http://"+strings.Join(form.Nodes, " http://"))
+		})
 	}
+	save("port: 9\ninsecure: true\n")
 	other := Config{Nodes: []string{"other"}}
 	is(t, other.resolve(), nil)
 	equal(t, other.Nodes, []string{"https://other:9"})

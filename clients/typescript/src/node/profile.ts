@@ -116,7 +116,7 @@ function ofFolder(folder: string): Profile {
   const text = (key: string) => (typeof keys[key] === 'string' && keys[key]) || undefined;
   const peers = typeof keys.peers === 'string' ? keys.peers.split(',') : [keys.peers].flat();
   const nodes = peers
-    .map((peer) => (peer as { address?: unknown } | undefined)?.address ?? peer)
+    .map((peer) => (peer as { address?: unknown } | null | undefined)?.address ?? peer)
     .flatMap((address) => (typeof address === 'string' && address.trim() ? address.trim() : []));
   const [advertised, certificates] = [text('advertised_address'), text('tls_cert_path')];
   const configured = certificates && resolve(dirname(nodeFile), certificates, 'ca.crt');
@@ -126,15 +126,16 @@ function ofFolder(folder: string): Profile {
     clusterName: text('cluster_name'),
     tokenFile,
     ca: ca ?? (configured && existsSync(configured) ? configured : undefined),
-    insecure: text('insecure') === 'true',
+    insecure: text('insecure')?.toLowerCase() === 'true',
   };
 }
 
-/** Every scalar is read as a string. */
+/** Every scalar but null is read as a string. */
 function readYaml(path: string): Record<string, unknown> {
   const text = read(path);
   try {
-    return (parse(text, { schema: 'failsafe' }) ?? {}) as Record<string, unknown>;
+    const keys: unknown = parse(text, { schema: 'failsafe', customTags: ['null'], strict: false, logLevel: 'error' });
+    return (keys ?? {}) as Record<string, unknown>;
   } catch (cause) {
     throw new ConfigurationError(`${path} is not valid YAML: ${String(cause)}`, { cause });
   }
@@ -148,17 +149,13 @@ function pemOf(ca: string): string {
   throw new ConfigurationError(`${isText ? 'ca' : ca} must contain a certificate in PEM form`);
 }
 
-/**
- * Reads UTF-8 or UTF-16, with or without a byte-order mark, and with any line endings. Nodes and the other clients read
- * the same files, and detect the encoding by the same rule.
- */
+/** Reads a file in UTF-8, or in the encoding that its byte-order mark names. */
 function read(path: string): string {
   try {
     const bytes = readFileSync(path);
-    const head = bytes.subarray(0, 2).toString('hex');
-    const encoding = /^(fffe|..00)$/.test(head) ? 'utf-16le' : /^(feff|00..)$/.test(head) ? 'utf-16be' : 'utf-8';
-    // Files that were joined have a mark each.
-    return new TextDecoder(encoding).decode(bytes).replaceAll('\ufeff', '').replace(/\r\n?/g, '\n');
+    const text = new TextDecoder({ fffe: 'utf-16le', feff: 'utf-16be' }[bytes.toString('hex', 0, 2)]).decode(bytes);
+    if (!text.includes('\0')) return text;
+    throw new Error('it has NUL bytes, as in UTF-16 without a byte-order mark: save it as UTF-8');
   } catch (cause) {
     throw new ConfigurationError(`cannot read ${path}: ${(cause as Error).message}`, { cause });
   }

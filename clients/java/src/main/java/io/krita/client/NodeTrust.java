@@ -39,7 +39,8 @@ final class NodeTrust extends X509ExtendedTrustManager {
 
     static SSLContext contextOf(Path ca) {
         Path file = Files.isDirectory(ca) ? ca.resolve("ca.crt") : ca;
-        try (InputStream pem = new ByteArrayInputStream(certificatesIn(file))) {
+        String text = Profile.read(file).replaceAll("(?m)^[ \\t]+|[ \\t]+$", "");
+        try (InputStream pem = new ByteArrayInputStream(text.getBytes(UTF_8))) {
             KeyStore anchors = KeyStore.getInstance(KeyStore.getDefaultType());
             anchors.load(null, null);
             for (Certificate certificate : CertificateFactory.getInstance("X.509").generateCertificates(pem)) {
@@ -97,12 +98,6 @@ final class NodeTrust extends X509ExtendedTrustManager {
     @Override
     public X509Certificate[] getAcceptedIssuers() {
         return standard.getAcceptedIssuers();
-    }
-
-    /** Returns PEM without its indentation, and any other form, such as DER, as it is. */
-    private static byte[] certificatesIn(Path file) throws IOException {
-        String text = Profile.read(file).replaceAll("(?m)^[ \\t]+|[ \\t]+$", "");
-        return text.contains("-----BEGIN") ? text.getBytes(UTF_8) : Files.readAllBytes(file);
     }
 
     private static boolean isNodeName(List<?> name) {

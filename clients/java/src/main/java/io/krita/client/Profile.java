@@ -1,12 +1,9 @@
 package io.krita.client;
 
-import static java.nio.charset.StandardCharsets.ISO_8859_1;
-import static java.nio.charset.StandardCharsets.UTF_16BE;
-import static java.nio.charset.StandardCharsets.UTF_16LE;
+import static java.nio.charset.StandardCharsets.UTF_16;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import java.io.IOException;
-import java.nio.charset.Charset;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.List;
@@ -119,18 +116,17 @@ record Profile(List<String> nodes, Integer port, String clusterName, Supplier<St
         return Integer.parseInt(text);
     }
 
-    /**
-     * Reads UTF-8 or UTF-16, with or without a byte-order mark, and with any line endings. Nodes and the other clients
-     * read the same files, and detect the encoding by the same rule.
-     */
+    /** Reads a file in UTF-8, or in the encoding that its byte-order mark names. */
     static String read(Path file) {
         try {
             byte[] bytes = Files.readAllBytes(file);
-            String head = new String(bytes, 0, Math.min(2, bytes.length), ISO_8859_1);
-            Charset charset = head.matches("\\xff\\xfe|[^\\x00]\\x00") ? UTF_16LE
-                    : head.matches("\\xfe\\xff|\\x00[^\\x00]") ? UTF_16BE : UTF_8;
-            // Files that were joined have a mark each.
-            return new String(bytes, charset).replace("\ufeff", "").replaceAll("\r\n?", "\n");
+            boolean isWide = bytes.length > 0 && (bytes[0] == (byte) 0xff || bytes[0] == (byte) 0xfe);
+            String text = new String(bytes, isWide ? UTF_16 : UTF_8);
+            if (text.contains("\0")) {
+                throw new IllegalArgumentException(
+                        file + " has NUL bytes, as in UTF-16 without a byte-order mark: save it as UTF-8");
+            }
+            return text.replaceFirst("^\ufeff", "");
         } catch (IOException e) {
             throw new IllegalArgumentException("cannot read " + file + ": " + e, e);
         }

@@ -3,10 +3,13 @@ package io.krita.client;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertNull;
 import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import com.fasterxml.jackson.databind.JsonNode;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import org.junit.jupiter.api.Test;
@@ -29,16 +32,20 @@ class ProfileTest {
     }
 
     @Test
-    void readsEveryFormOfPeers() {
-        for (String peers : List.of(" a:1,[::1]:2", " ['a:1', '[::1]:2']", "\n- a:1\n# - c:3\n- address: '[::1]:2'")) {
-            assertEquals(List.of("a:1", "[::1]:2"), NodeFile.parse("peers:" + peers + "\njoin: [d:4]").addresses());
+    void readsEveryFormOfTheNodeFile() throws IOException {
+        for (JsonNode form : Json.parse(Files.readAllBytes(Path.of("../typescript/tests/shared/profile_forms.json")))) {
+            String name = form.get("name").asText();
+            write("krita.yaml", form.get("text").asText());
+            if (form.has("error")) {
+                String message = assertThrows(IllegalArgumentException.class, () -> find(Map.of()), name).getMessage();
+                assertTrue(message.contains(form.get("error").asText()), message);
+            } else {
+                List<String> urls = new ArrayList<>();
+                form.get("nodes").forEach(node -> urls.add("http://" + node.asText()));
+                assertEquals(urls, find(Map.of()).urls(), name);
+                assertEquals("shop", find(Map.of()).clusterName(), name);
+            }
         }
-    }
-
-    @Test
-    void fileThatCannotBeUnderstoodIsNotIgnored() {
-        assertEquals(List.of("a:1"), NodeFile.parse("# note\n---\n  'peers' :\n  - a:1\n  join: [d:4]").addresses());
-        assertThrows(IllegalArgumentException.class, () -> NodeFile.parse("{\n  \"port\": 9\n}"));
     }
 
     @Test
