@@ -191,7 +191,7 @@ export type MetricName =
   | `${'cpu' | 'busiest_core'}_percent`
   | `${'memory' | 'stored' | 'free'}_bytes`;
 
-export interface Metrics extends Partial<Record<MetricName, (number | null)[]>> {
+export interface Metrics extends Record<MetricName, (number | null)[]> {
   interval_ms: number;
   time_ms: number;
   missing_nodes: string[];
@@ -243,10 +243,9 @@ export interface Activity {
   keys_hidden: boolean;
   slow_requests: SlowRequest[];
   hot_keys: { key_base64: string; per_second: number; shard: number | null }[];
-  /** A node of an earlier release lacks these three. */
-  contended_keys?: ContendedKey[];
-  queries?: { key_base64: string; pages: number; examined: number; matched: number }[];
-  findings?: { kind: string; cause: string; remedy: string }[];
+  contended_keys: ContendedKey[];
+  queries: { key_base64: string; pages: number; examined: number; matched: number }[];
+  findings: { kind: string; cause: string; remedy: string }[];
 }
 
 export interface Outcome {
@@ -267,8 +266,8 @@ export interface Setting {
   description: string;
   value: number;
   default: number;
-  /** The value with which the cluster was formed. Earlier releases omit it. */
-  initial?: number;
+  /** The value with which the cluster was formed. */
+  initial: number;
   least: number;
   most: number;
 }

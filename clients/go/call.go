@@ -132,8 +132,6 @@ func (c *Client) do(ctx context.Context, req request) error {
 // write, on the same client. If it fails with ErrOutcomeUnknown too, it can be repeated.
 //
 // If another call has committed with the write's [IdempotencyKey], Resolve returns true and [ErrAlreadyApplied].
-//
-// With nodes of release 0ab8f97, Resolve and all retries require an idempotency_retain_ms of at least 600000.
 func (c *Client) Resolve(ctx context.Context, unknown error) (applied bool, err error) {
 	defer c.trace(&ctx, "Resolve")(&err)
 	unresolved := details(unknown).unresolved

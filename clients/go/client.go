@@ -27,7 +27,7 @@ type Client struct {
 	clock     logClock
 	hot       hotKeys
 	routes    routeTable
-	anchors   atomic.Bool // hash tags are on, and every node accepts an anchor key
+	anchors   atomic.Bool // hash tags are on, so a batch can have an anchor key
 	tasks     *taskGroup
 }
 
@@ -125,7 +125,17 @@ func (c *Client) cleanUp(req request) {
 func (c *Client) discover(ctx context.Context) (string, error) {
 	var cluster clusterReply
 	previous := c.clusterID()
-	resp, err := c.send(ctx, request{method: http.MethodGet, path: "/v1/cluster", into: &cluster, probe: true})
+	req := request{method: http.MethodGet, path: "/v1/cluster", into: &cluster, probe: true}
+	// A node that restarts reports an earlier version until it has replayed its log, so this error is retried.
+	req.verdict = func([]byte) *Error {
+		if previous != "" || cluster.Name == "" || cluster.Feature >= minFeatureVersion {
+			return nil
+		}
+		return errorf(ErrUnavailable,
+			"the cluster has feature version %d, but the client needs %d: upgrade the cluster",
+			cluster.Feature, minFeatureVersion)
+	}
+	resp, err := c.send(ctx, req)
 	if err != nil {
 		return "", err
 	}

@@ -70,7 +70,6 @@ type reason string
 
 const (
 	reasonConflict  reason = "conflict"
-	reasonCapacity  reason = "capacity"
 	reasonLostShard reason = "lost_shard"
 )
 

@@ -17,6 +17,8 @@ const (
 	searchInterval = time.Second
 	// A load balancer may lead to both clusters, so a move repeats the survey of the seeds this often.
 	confirmations = 16
+	// minFeatureVersion is that of release 0.4.0. An older node would ignore fields of some requests.
+	minFeatureVersion = 23
 )
 
 // A binding is the cluster that a client uses.
@@ -67,7 +69,7 @@ func (c *Client) adopt(previous string, cluster clusterReply) {
 		c.routes.clear()
 		c.nodes.forgetAllBut(cluster.node)
 	}
-	c.anchors.Store(cluster.HashTags && cluster.Feature >= anchorFeature)
+	c.anchors.Store(cluster.HashTags)
 	if !c.config.DisableDiscovery {
 		c.nodes.learn(cluster.memberURLs())
 	}

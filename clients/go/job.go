@@ -23,7 +23,7 @@ type Job struct {
 	LastError string // why the previous attempt failed, if known
 	SentAt    time.Time
 
-	suspect *bool // whether a worker should run the job alone, if the node has said so
+	suspect bool // whether a worker should run the job alone
 	claim   *claim
 }
 
@@ -138,7 +138,7 @@ type wireJob struct {
 	LastError string `json:"last_error"`
 	SentAtMs  int64  `json:"sent_at_ms"`
 	Receipt   string `json:"receipt"`
-	Suspect   *bool  `json:"suspect"`
+	Suspect   bool   `json:"suspect"`
 }
 
 func (w wireJob) decode(q *Queue, visibility time.Duration) *Job {

@@ -275,9 +275,6 @@ func (s *readSet) lockMatches(ctx context.Context, sel selection) error {
 	span := sel.inBody()
 	span["where"] = sel.where
 	err := s.acquire(ctx, object{"ranges": []object{span}}, nil, nil)
-	if errors.Is(err, ErrInvalidArgument) {
-		return s.lockRanges(ctx, []Range{sel.Range}) // An earlier release can lock only whole ranges.
-	}
 	if err == nil {
 		s.queryRanges = append(s.queryRanges, sel.Range)
 	}

@@ -12,11 +12,7 @@ import (
 	"sync"
 )
 
-const (
-	// anchorFeature is the feature version from which every node accepts an anchor key.
-	anchorFeature   = 23
-	fixedPartitions = 8
-)
+const fixedPartitions = 8
 
 // A routeTable has the leaders that hints have named.
 type routeTable struct {

@@ -33,7 +33,8 @@ func (f *fleet) RoundTrip(r *http.Request) (*http.Response, error) {
 		f.served[host] += countTrue(r.URL.Path != "/v1/cluster")
 		return nil, io.ErrUnexpectedEOF
 	case r.URL.Path == "/v1/cluster":
-		body = `{"cluster_name":"c",` + f.cluster + `"members":[{"address":"a"},{"address":"b"},{"address":"c"}]}`
+		body = `{"cluster_name":"c","feature_version":23,` + f.cluster +
+			`"members":[{"address":"a"},{"address":"b"},{"address":"c"}]}`
 	case r.URL.Path == "/readyz":
 		status = max(status, f.status[host])
 	default:
@@ -131,12 +132,10 @@ func TestPlainHTTPProbesDoubtfulMembersOnlyAfterTheSeedFails(t *testing.T) {
 	}
 }
 
-func TestOnlyNodesOfThisReleaseGetAnchorsAndWaivedClaimsForTags(t *testing.T) {
+func TestAnchorsAndWaivedClaimsNeedHashTags(t *testing.T) {
 	for cluster, want := range map[string][]string{
-		`"feature_version":23,"hash_tags":true,`:  {"unique", "{a}", ""},
-		`"feature_version":23,"hash_tags":false,`: {"", "", "{a}"},
-		`"feature_version":22,"hash_tags":true,`:  {"", "", "{a}"},
-		``:                                        {"", "", "{a}"},
+		`"hash_tags":true,`:  {"unique", "{a}", ""},
+		`"hash_tags":false,`: {"", "", "{a}"},
 	} {
 		f := &fleet{cluster: cluster}
 		f.run(t, func(t *testing.T, c *Client, _ func() error) {

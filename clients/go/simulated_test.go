@@ -24,7 +24,7 @@ import (
 type script func(*http.Request) (int, string)
 
 func (s script) RoundTrip(r *http.Request) (*http.Response, error) {
-	status, body := 200, `{"cluster_name":"c","members":[{"address":"b.invalid:1"}]}`
+	status, body := 200, `{"cluster_name":"c","feature_version":23,"members":[{"address":"b.invalid:1"}]}`
 	if r.URL.Path == "/v1/whoami" {
 		// The first two secrets belong to one token.
 		body = fmt.Sprintf(`{"kind":"token","name":%q}`, max(r.Header.Get("Authorization"), "Bearer 2"))
@@ -190,7 +190,7 @@ func TestRetryBudget(t *testing.T) {
 	}
 }
 
-func TestDeclaredCauseTakesPrecedenceOverDelay(t *testing.T) {
+func TestCauseDecidesAndTheDelayDoesNot(t *testing.T) {
 	decode := func(code Code, cause reason, delayMs int) *Error {
 		var w wireError
 		body := fmt.Sprintf(`{"name":%q,"cause":%q,"retry_after_ms":%d}`, string(code), string(cause), delayMs)
@@ -199,11 +199,10 @@ func TestDeclaredCauseTakesPrecedenceOverDelay(t *testing.T) {
 	}
 	shed := func(cause reason, delayMs int) bool { return decode(errOverloaded, cause, delayMs).shed() }
 	equal(t, []bool{shed("capacity", 10), shed("limit", 10), shed("conflict", 200)}, []bool{true, true, false})
-	equal(t, []bool{shed("", 10), shed("", 11)}, []bool{false, true})
 	lost := func(cause reason, delayMs int) bool {
 		return decode(ErrUnavailable, cause, delayMs).reason == reasonLostShard
 	}
-	equal(t, []bool{lost("lost_shard", 50), lost("", 1000), lost("", 50)}, []bool{true, true, false})
+	equal(t, []bool{lost("lost_shard", 50), lost("", 1000), lost("", 50)}, []bool{true, false, false})
 }
 
 // Once it is set, the first node responds to nothing. If it passed a probe, the client would rightly return to it.
@@ -309,7 +308,7 @@ func work(t *testing.T, visibility time.Duration, jobs ...string) string {
 }
 
 func TestWorkerRunsSuspectAlone(t *testing.T) {
-	jobs := []string{`{"id":"a"}`, `{"id":"s","attempts":3,"last_error":"` + timedOut + `"}`, `{"id":"b"}`}
+	jobs := []string{`{"id":"a"}`, `{"id":"s","suspect":true}`, `{"id":"b"}`}
 	equal(t, work(t, time.Hour, jobs...), "+a -a +s -s +b -b")
 	equal(t, work(t, 40*time.Second, jobs...), "+a +s -a +b -s -b") // The grace periods end first.
 }
@@ -459,36 +458,54 @@ func TestBatchedPutsApplyOnce(t *testing.T) {
 	}
 }
 
-func TestRetryLocksMatchesOrElseTheRange(t *testing.T) {
-	for _, want := range [][]bool{{true}, {true, false}} {
-		var filtered []bool // whether each lock request has a filter
-		commits := 0
-		simulate(t, func(r *http.Request) (int, string) {
-			switch r.URL.Path {
-			case "/v1/query":
-				return 200, `{"items":[],"check_range":{}}`
-			case "/v1/locks/release":
-				return 200, `{}`
-			case "/v1/locks":
-				body, _ := io.ReadAll(r.Body)
-				if filtered = append(filtered, strings.Contains(string(body), `"where"`)); len(filtered) < len(want) {
-					return 400, refusal(ErrInvalidArgument, false, OutcomeNeverApplied)
-				}
-				return 200, `{"lock_token":"t","results":[]}`
-			}
-			if commits++; commits <= conflictsBeforeQueryLocks {
-				return 412, `{"error":{"name":"CONDITION_FAILED","outcome":"never_applied","operation":1}}`
-			}
-			return 200, `{"results":[{},{}]}`
-		}, func(t *testing.T, c *Client) {
-			is(t, c.Transact(t.Context(), func(tx *Tx) error {
-				_, err := tx.Query(Prefix("o"), Exists("open"))
-				tx.Put("x", nil)
-				return err
-			}), nil)
-			equal(t, filtered, want)
-		})
-	}
+func TestRetryLocksMatches(t *testing.T) {
+	var filtered []bool // whether each lock request has a filter
+	commits := 0
+	simulate(t, func(r *http.Request) (int, string) {
+		switch r.URL.Path {
+		case "/v1/query":
+			return 200, `{"items":[],"check_range":{}}`
+		case "/v1/locks/release":
+			return 200, `{}`
+		case "/v1/locks":
+			body, _ := io.ReadAll(r.Body)
+			filtered = append(filtered, strings.Contains(string(body), `"where"`))
+			return 200, `{"lock_token":"t","results":[]}`
+		}
+		if commits++; commits <= conflictsBeforeQueryLocks {
+			return 412, `{"error":{"name":"CONDITION_FAILED","outcome":"never_applied","operation":1}}`
+		}
+		return 200, `{"results":[{},{}]}`
+	}, func(t *testing.T, c *Client) {
+		is(t, c.Transact(t.Context(), func(tx *Tx) error {
+			_, err := tx.Query(Prefix("o"), Exists("open"))
+			tx.Put("x", nil)
+			return err
+		}), nil)
+		equal(t, filtered, []bool{true})
+	})
+}
+
+// A versions responds with these feature versions in turn, and then repeats the last one.
+type versions struct {
+	reported []int
+	asked    atomic.Int32
+}
+
+func (v *versions) RoundTrip(*http.Request) (*http.Response, error) {
+	version := v.reported[min(int(v.asked.Add(1)), len(v.reported))-1]
+	body := fmt.Sprintf(`{"cluster_name":"c","feature_version":%d}`, version)
+	return &http.Response{StatusCode: 200, Body: io.NopCloser(strings.NewReader(body))}, nil
+}
+
+func TestOldClusterIsRefusedButARestartIsAwaited(t *testing.T) {
+	simulateOver(t, &versions{reported: []int{17, 17, 23}}, func(*testing.T, *Client) {})
+	synctest.Test(t, func(t *testing.T) {
+		wrap := func(http.RoundTripper) http.RoundTripper { return &versions{reported: []int{22}} }
+		_, err := Connect(t.Context(), Config{Nodes: []string{"a.invalid:1"}, Token: "t", WrapTransport: wrap})
+		is(t, err, ErrUnavailable)
+		equal(t, strings.Contains(err.Error(), "feature version 22"), true)
+	})
 }
 
 func TestWritesExpireWhenTheyAreAbandoned(t *testing.T) {

@@ -95,7 +95,6 @@ func (r result) entry(key string) Entry {
 }
 
 type wireError struct {
-	Number         int     `json:"code"`
 	Name           Code    `json:"name"`
 	Message        string  `json:"message"`
 	Action         string  `json:"action"`
@@ -110,15 +109,11 @@ type wireError struct {
 	LockHeld       bool    `json:"lock_held"`
 	Operation      *int    `json:"operation"`
 	Contended      bool    `json:"contended"`
-	KeyReused      bool    `json:"idempotency_key_reused"`
-	LogTimeMs      int64   `json:"log_time_ms"`
 }
 
 func (w *wireError) decode(status int) *Error {
-	retry, outcome := w.Retry, w.Outcome
-	if outcome == "" {
-		retry, outcome = w.legacyRule()
-	} else if outcome != OutcomeNeverApplied && outcome != OutcomeAttemptNotApplied {
+	outcome := w.Outcome
+	if outcome != OutcomeNeverApplied && outcome != OutcomeAttemptNotApplied {
 		outcome = OutcomeUnknown
 	}
 	return &Error{
@@ -126,7 +121,7 @@ func (w *wireError) decode(status int) *Error {
 		Message:        w.Message,
 		Action:         w.Action,
 		Outcome:        outcome,
-		Retry:          retry,
+		Retry:          w.Retry,
 		RetryAfter:     time.Duration(w.RetryAfterMs) * time.Millisecond,
 		Key:            string(w.Key),
 		CurrentVersion: w.CurrentVersion,
@@ -136,44 +131,7 @@ func (w *wireError) decode(status int) *Error {
 		status:         status,
 		operation:      w.Operation,
 		contended:      w.Contended,
-		reason:         w.reason(),
-	}
-}
-
-// reason returns the error's cause. A node before release 0.4.0 shows it only by the delay that it suggests.
-func (w *wireError) reason() reason {
-	switch {
-	case w.Cause != "":
-		return w.Cause
-	case w.Name == errOverloaded && w.RetryAfterMs <= 10:
-		return reasonConflict
-	case w.Name == errOverloaded:
-		return reasonCapacity
-	case w.Name == ErrUnavailable && w.RetryAfterMs >= 1000:
-		return reasonLostShard
-	default:
-		return ""
-	}
-}
-
-// legacyRule stands in for the fields that nodes of earlier releases do not send. It never needs a new code.
-func (w *wireError) legacyRule() (retry bool, outcome Outcome) {
-	if w.KeyReused {
-		return false, OutcomeUnknown
-	}
-	switch w.Number {
-	case 5, 16, 17, 18, 20, 22, 23, 24, 25:
-		return false, OutcomeNeverApplied
-	case 6, 7, 8, 10, 12, 13, 21, 27:
-		return true, OutcomeAttemptNotApplied
-	case 0, 1, 2, 3, 4, 15, 19, 26:
-		return false, OutcomeAttemptNotApplied
-	case 9:
-		return w.RetryAfterMs > 0, OutcomeAttemptNotApplied
-	case 11:
-		return w.LogTimeMs == 0, OutcomeUnknown
-	default:
-		return false, OutcomeUnknown
+		reason:         w.Cause,
 	}
 }
 

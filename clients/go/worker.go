@@ -15,7 +15,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"net/http"
 	"runtime/debug"
 	"sync"
 	"sync/atomic"
@@ -24,8 +23,7 @@ import (
 
 const (
 	minGrace   = 30 * time.Second
-	limitDelay = time.Second                     // until a job that has met one of Krita's limits returns
-	timedOut   = "the visibility timeout passed" // a LastError that the protocol defines
+	limitDelay = time.Second // until a job that has met one of Krita's limits returns
 )
 
 // A Handler processes a job. Its context ends, with [ErrJobLost] as the cause, if the claim is lost. It does not end
@@ -134,7 +132,7 @@ func (w *worker) round(ctx context.Context) *delivery {
 				jobs := w.claim(ctx, s)
 				for _, job := range jobs {
 					switch d := w.hold(s, job); {
-					case !w.isSuspect(job, len(jobs)):
+					case !job.suspect:
 						w.start(d)
 					case suspect.CompareAndSwap(nil, d):
 						end()
@@ -179,27 +177,6 @@ func (w *worker) claim(ctx context.Context, s *source) []*Job {
 		}
 	})
 	return jobs
-}
-
-// isSuspect reports whether a job has timed out in its second or a later attempt, or with one attempt left.
-func (w *worker) isSuspect(job *Job, delivered int) bool {
-	if job.suspect != nil {
-		return *job.suspect
-	}
-	// Earlier releases leave the decision to the worker. They deliver a suspect alone, so other jobs need no request.
-	if job.LastError != timedOut || job.Attempts != 2 || delivered > 1 {
-		return job.LastError == timedOut && job.Attempts > 2
-	}
-	ctx, cancel := context.WithTimeout(w.base, time.Second)
-	defer cancel()
-	var info struct {
-		Settings struct {
-			MaxAttempts int `json:"max_attempts"`
-		}
-	}
-	q := job.claim.queue
-	err := q.client.do(ctx, request{method: http.MethodGet, path: q.path(""), into: &info})
-	return err != nil || info.Settings.MaxAttempts == 2
 }
 
 func (w *worker) runAlone(ctx context.Context, suspect *delivery) {

@@ -209,12 +209,8 @@ UNKNOWN = '''
         seconds of the write: much later, the shard may no longer have a record of it.
         """
         if self.client is None:
-            raise RequestError("this error has no client attached: call client.settle(error), awaited with asyncio")
-        return bool(self.client.settle(self, timeout=timeout))
-
-    def settle(self, *, timeout: float | None = None) -> bool:
-        """An alias of :meth:`resolve`."""
-        return self.resolve(timeout=timeout)
+            raise RequestError("this error has no client attached: call client.resolve(error), awaited with asyncio")
+        return bool(self.client.resolve(self, timeout=timeout))
 '''
 
 TAIL = '''

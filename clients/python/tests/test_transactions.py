@@ -319,7 +319,7 @@ def test_unknown_outcome_in_a_multi_key_write_is_resolved(client: KritaClient, p
     for write in (put_many, batch):
         attempts = (write([f"{prefix}{number}/{part}" for part in range(8)]) for number in range(5000))
         error = next(filter(None, attempts))
-        assert error.settle(timeout=20) == client.settle(error)
+        assert error.resolve(timeout=20) == client.resolve(error)
 
 
 def test_asyncio_resolves_unknown_outcomes(prefix: str) -> None:
@@ -348,10 +348,10 @@ def test_asyncio_resolves_unknown_outcomes(prefix: str) -> None:
                 attempts = (write(number) for number in range(5000))
                 while (error := await next(attempts)) is None:
                     pass
-                with pytest.raises(RequestError, match=r"client\.settle"):
-                    error.settle()
+                with pytest.raises(RequestError, match=r"client\.resolve"):
+                    error.resolve()
                 was_applied = await client.resolve(error, timeout=20)
-                assert was_applied == await client.settle(error)
+                assert was_applied == await client.resolve(error)
 
     asyncio.run(main())
 

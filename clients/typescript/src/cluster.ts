@@ -111,8 +111,8 @@ const PROBE_MS_MAX = 1500;
 const POLL_MS_MAX = 5000;
 const CLOSE_MS = 2000;
 
-/** The feature version from which every node accepts an anchor key. */
-const ANCHOR_FEATURE = 23;
+/** That of release 0.4.0. An older node would ignore fields of some requests. */
+const FEATURE_VERSION_MIN = 23;
 
 const WHOAMI: Request = { method: 'GET', path: '/v1/whoami', untimed: true };
 
@@ -127,7 +127,7 @@ export class Cluster {
   readonly resources = new Set<Resource>();
   readonly floor = new VersionFloor();
   readonly throttle = new Throttle();
-  /** Hash tags are on, and every node accepts an anchor key. */
+  /** Hash tags are on, so a batch can have an anchor key. */
   acceptsAnchors = false;
   readonly #nodes: Nodes;
   readonly #seeds: string[];
@@ -390,6 +390,11 @@ export class Cluster {
     const reply = await this.#exchange(call, { method: 'GET', path: '/v1/cluster', untimed: true });
     const answer = answerOf(reply);
     if (!answer) throw new ConfigurationError(`${reply.node} is not a Krita node`);
+    // A node that restarts reports an earlier version until it has replayed its log, so this error is retried.
+    if (previous === undefined && (answer.feature_version ?? 0) < FEATURE_VERSION_MIN) {
+      this.#nodes.leave(reply.node);
+      throw new UnavailableError(`the cluster is below feature version ${FEATURE_VERSION_MIN}: upgrade the cluster`);
+    }
     this.#binding.adopt(previous, previous === undefined ? await this.#binding.firstCluster(answer) : answer);
     if (answer.read_only && previous !== undefined) this.#binding.suspectReplacement();
   }
@@ -403,7 +408,7 @@ export class Cluster {
     this.logTimeMs = cluster.log_time_ms;
     if (this.#discovers) this.#nodes.learn(cluster.members.map((member) => member.address));
     this.#routes?.learnMembers(memberUrls(cluster));
-    this.acceptsAnchors = cluster.hash_tags === true && (cluster.feature_version ?? 0) >= ANCHOR_FEATURE;
+    this.acceptsAnchors = cluster.hash_tags === true;
     this.#greetedAt = clock.now();
   }
 

@@ -100,25 +100,17 @@ export function withoutPrefix({ prefix = '', start = '', end = '' }: Bounds): { 
 
 /** @internal */
 export function toBase64(data: Data): string {
-  const bytes = bytesOf(data);
-  let binary = '';
-  for (let at = 0; at < bytes.length; at += 8192) {
-    binary += String.fromCharCode.apply(null, bytes.subarray(at, at + 8192) as unknown as number[]);
-  }
-  return btoa(binary);
+  return bytesOf(data).toBase64();
 }
 
 /** @internal */
 export function fromBase64(text: string): Uint8Array {
-  const binary = atob(text);
-  const bytes = new Uint8Array(binary.length);
-  for (let at = 0; at < bytes.length; at++) bytes[at] = binary.charCodeAt(at);
-  return bytes;
+  return Uint8Array.fromBase64(text);
 }
 
 /** @internal Keys in URLs are always base64url, because URL parsers and proxies rewrite paths such as `a/../b`. */
 export function inUrl(data: Data): string {
-  return toBase64(data).replaceAll('+', '-').replaceAll('/', '_').replaceAll('=', '');
+  return bytesOf(data).toBase64({ alphabet: 'base64url', omitPadding: true });
 }
 
 /** @internal Returns the query parameters of a range. */

@@ -1,7 +1,6 @@
 // The errors of the client, typed by what the caller does next. A write is applied if the call returns, not applied
 // if it throws NotApplied, and undecided if it throws OutcomeUnknown.
 
-import { RULES } from './rules.js';
 import type { components } from './wire.js';
 
 /** The fields that all errors can have. */
@@ -327,20 +326,8 @@ export function errorOf(wire: components['schemas']['ErrorDetail'], key?: string
     readOnly: wire.read_only,
     lockHeld: wire.lock_held,
   });
-  const [, , retry = false, outcome = 'unknown'] =
-    RULES.find(([name, field]) => name === wire.name && (!field || field in wire)) ?? [];
-  const cause = wire.cause ?? impliedCause(wire);
-  rules.set(error, { retry: wire.retry ?? retry, outcome: wire.outcome ?? outcome, cause });
+  rules.set(error, { retry: wire.retry ?? false, outcome: wire.outcome ?? 'unknown', cause: wire.cause });
   return error;
-}
-
-/** A node before release 0.4.0 shows the cause only by the delay that it suggests. */
-function impliedCause(wire: components['schemas']['ErrorDetail']): string | undefined {
-  const delayMs = wire.retry_after_ms ?? 0;
-  if (wire.name === 'UNAVAILABLE' && delayMs >= 1000) return 'lost_shard';
-  if (wire.name !== 'OVERLOADED') return undefined;
-  if (delayMs <= 10) return 'conflict';
-  return delayMs < 1000 ? 'capacity' : 'limit';
 }
 
 /** @internal Throws the error of a call that is not atomic. `count` is its progress, if a request has succeeded. */

@@ -20,7 +20,7 @@ export class VersionFloor {
     return sent;
   }
 
-  /** Records the report in a response. Nodes of earlier releases send none. */
+  /** Records the report in a response. A proxy's response has none. */
   learn(response: HttpResponse, sent: number): void {
     const reported = Number(response.header(HEADER));
     if (!Number.isSafeInteger(reported) || reported <= 0) return;

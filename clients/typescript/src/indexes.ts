@@ -121,12 +121,11 @@ function indexOf(wire: Wire['Index']): Index {
     name: wire.name,
     prefix: wire.prefix ?? fromBase64(wire.prefix_base64),
     field: wire.field,
-    // Nodes of earlier releases omit these.
-    fields: wire.fields ?? [wire.field],
-    unique: wire.unique ?? false,
+    fields: wire.fields,
+    unique: wire.unique,
     ...(wire.per_tag ? { perTag: true } : {}),
-    failed: wire.failed ?? false,
-    duplicates: (wire.duplicates ?? []).map((pair) => [
+    failed: wire.failed,
+    duplicates: wire.duplicates.map((pair) => [
       pair.key ?? fromBase64(pair.key_base64),
       pair.other_key ?? fromBase64(pair.other_key_base64),
     ]),

@@ -104,7 +104,7 @@ export class JobInfo<T = unknown> {
 export class Job<T = unknown> extends JobInfo<T> {
   /** The proof of this delivery. */
   readonly receipt: string;
-  readonly #suspect: boolean | undefined;
+  readonly #suspect: boolean;
   readonly #queue: string;
   readonly #visibility: number;
   readonly #commit: Commit;
@@ -116,7 +116,7 @@ export class Job<T = unknown> extends JobInfo<T> {
   constructor(wire: Wire['QueueJob'], queue: string, visibility: number, commit: Commit, options: OptionChecker) {
     super(wire);
     this.receipt = wire.receipt ?? '';
-    this.#suspect = wire.suspect ?? undefined;
+    this.#suspect = wire.suspect === true;
     this.#queue = queue;
     this.#visibility = visibility;
     this.#commit = commit;
@@ -128,8 +128,8 @@ export class Job<T = unknown> extends JobInfo<T> {
     return this.#claim.signal;
   }
 
-  /** @internal Whether a worker should run the job alone, if the node has said so. */
-  get suspect(): boolean | undefined {
+  /** @internal Whether a worker should run the job alone. */
+  get suspect(): boolean {
     return this.#suspect;
   }
 

@@ -3,7 +3,6 @@
 import type { CallOptions } from './call.js';
 import type { Cluster, Request } from './cluster.js';
 import type { Entry } from './entry.js';
-import { RequestError } from './errors.js';
 
 /** Consecutive items. There may be none, because the work for one page is bounded. */
 export interface Page<T> {
@@ -136,12 +135,6 @@ export class Query<T = unknown> extends Results<Entry<T>, QueryPage<T>> {
  * @internal Sends one request of a range delete, or of a change of a queue. The first, which has no `cursor`, only
  * fixes what the change affects, so that no late attempt includes later writes.
  */
-export function fetchChange<T>(cluster: Cluster, options: CallOptions, request: Request, cursor?: string): Promise<T> {
-  const send = (cursor?: string) => cluster.fetch<T>(options, { ...request, query: { ...request.query, cursor } });
-  if (cursor !== undefined) return send(cursor);
-  return send('start').catch((error: unknown) => {
-    // An earlier release rejects that cursor.
-    if (error instanceof RequestError) return send();
-    throw error;
-  });
+export function fetchChange<T>(cluster: Cluster, options: CallOptions, request: Request, cursor = 'start'): Promise<T> {
+  return cluster.fetch<T>(options, { ...request, query: { ...request.query, cursor } });
 }

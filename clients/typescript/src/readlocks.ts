@@ -148,10 +148,6 @@ export class ReadLocks {
         ).reverse();
         return errors.map((error) => (error instanceof AccessError ? error : entries.pop()));
       } catch (error) {
-        // An earlier release can lock only whole ranges.
-        if (error instanceof RequestError && spans.some(({ where }) => where !== undefined)) {
-          return this.#acquire(call, keys, spans.map(withoutFilter));
-        }
         await call.backOff(error);
       }
     }

@@ -1,7 +1,7 @@
 // Receives jobs with long polls, and releases those that never reach the application.
 //
 // A poll whose response will not be used is withdrawn, so that the cluster releases its jobs even if the program exits
-// next. Earlier releases cannot do that, so a canceled poll also runs to its end, unless the client is closed.
+// next. The withdrawal can fail, so a canceled poll also runs to its end, unless the client is closed.
 
 import './dispose.js';
 
@@ -26,10 +26,6 @@ const VISIBILITY_DEFAULT = 30;
 const ATTEMPT_MS_FIRST = 3000;
 const ATTEMPT_MS_MAX = 24_000;
 const WITHDRAW_SECONDS = 1.5;
-
-/** For this long after a node has rejected the parameters that earlier releases lack, polls omit them. */
-const OLD_NODE_MS = 60_000;
-const oldNodeAt = new WeakMap<Cluster, number>();
 
 /** How many jobs a poll claims, and how many of those the application does not start at once. */
 interface Demand {
@@ -110,22 +106,13 @@ export class Claims<T> {
     const request: Request = { method: 'POST', path: `${this.#path}/receive`, unqueued: true, waitUntil, attemptMs };
     await cluster.ready(call);
     call.throwIfCanceled();
-    const send = (added?: Request['query']) =>
-      cluster.attempt(new Call(call.remainingMs, [cluster.closing], call.trace), {
-        ...request,
-        expires: true,
-        query: { ...this.#query, limit, ...added },
-      });
-    const sendToOldNode = async (error: unknown) => {
-      if (!(error instanceof RequestError)) throw error;
-      const reply = await send();
-      oldNodeAt.set(cluster, clock.now());
-      return reply;
-    };
     const [random = 0n] = crypto.getRandomValues(new BigUint64Array(1));
     const id = String((random >> 1n) | 1n);
-    const isOld = clock.now() - (oldNodeAt.get(cluster) ?? -Infinity) < OLD_NODE_MS;
-    const sent = isOld ? send() : send({ prefetch, receive_id: id }).catch(sendToOldNode);
+    const sent = cluster.attempt(new Call(call.remainingMs, [cluster.closing], call.trace), {
+      ...request,
+      expires: true,
+      query: { ...this.#query, limit, prefetch, receive_id: id },
+    });
     const polled = sent.then((reply) => reply.json<Wire['QueueJobsReceived']>().jobs.map(this.#jobOf));
     try {
       return await call.race(polled);

@@ -24,7 +24,6 @@ import type { Job } from './job.js';
 import { JOBS_MAX } from './operations.js';
 import type { Queue } from './queue.js';
 import type { Claims } from './receiver.js';
-import { RULES } from './rules.js';
 
 export interface WorkOptions {
   /** How many jobs of each queue run at a time. Default: 1. */
@@ -42,10 +41,8 @@ export interface WorkOptions {
 /** A method's parameter is bivariant, so a handler may declare the type of its bodies. It is not checked. */
 export type Handler = { handle(job: Job): unknown }['handle'];
 
-/** The `lastError` of a job whose visibility timeout has passed. The protocol defines it. */
-const TIMED_OUT = 'the visibility timeout passed';
-
-const SETTINGS_TIMEOUT_MS = 1000;
+/** The codes of the cluster's limits on load and space. */
+const LIMITS = ['OVERLOADED', 'RATE_LIMITED', 'RESOURCE_EXHAUSTED', 'QUOTA_EXCEEDED', 'QUEUE_FULL'];
 
 /** The pause before a failed ack or nack is repeated. */
 const RETRY_MS = 250;
@@ -61,7 +58,6 @@ const GRACE_MS_MIN = 30_000;
 
 /** One queue of a worker. `start` runs a job, and never rejects. */
 interface Lane {
-  queue: Queue;
   claims: Claims<unknown>;
   running: Running;
   start: (job: Job) => Promise<void>;
@@ -99,7 +95,7 @@ export async function work(
     const claims = queue.claims({ visibility, wait });
     const running = new Running(Math.max(claims.visibilityMs, GRACE_MS_MIN), activity);
     const start = (job: Job) => run(job, running.conflicts(job), handler, claims.visibilityMs, onError).catch(fail);
-    return { queue, claims, start, running };
+    return { claims, start, running };
   });
   const removals = [signal, cluster.closing].map((it) => it && onAbort(it, () => stop.abort()));
   const drain = () =>
@@ -186,7 +182,7 @@ async function serve(lane: Lane, concurrency: number, round: Round, activity: Ac
     if (jobs.length > 0) activity.countJobs(jobs.length);
     else await activity.afterEmptyPoll(epoch, round.end.signal);
     for (const job of jobs) {
-      if (!(await isSuspect(lane, job, jobs.length))) running.add(job, lane.start(job));
+      if (!job.suspect) running.add(job, lane.start(job));
       else if (round.suspect) running.add(job, claims.release([job]));
       else {
         round.suspect = { lane, job, stopExtending: keepClaimed(job, claims.visibilityMs) };
@@ -194,20 +190,6 @@ async function serve(lane: Lane, concurrency: number, round: Round, activity: Ac
       }
     }
   }
-}
-
-/** Whether a job has timed out in its second or a later attempt, or with one attempt left. */
-async function isSuspect({ queue, claims }: Lane, job: Job, delivered: number): Promise<boolean> {
-  if (job.suspect !== undefined) return job.suspect;
-  // Earlier releases leave the decision to the worker.
-  const hasTimedOut = job.lastError === TIMED_OUT;
-  // The cluster delivers a suspect alone, so other jobs need no request.
-  if (hasTimedOut && job.attempts === 2 && delivered === 1) {
-    const timeout = Math.min(SETTINGS_TIMEOUT_MS, claims.visibilityMs / 3) / 1000;
-    const info = await queue.info({ timeout }).catch(() => undefined);
-    return !info || info.settings.maxAttempts === 2;
-  }
-  return hasTimedOut && job.attempts > 2;
 }
 
 /** Returns `false` if the job is known to be lost. */
@@ -277,8 +259,7 @@ function isLimit(error: unknown, depth = 0): boolean {
   if (error instanceof ManyFailed) {
     return error.results.every((result: unknown) => !(result instanceof KritaError) || isLimit(result, depth + 1));
   }
-  const [, , , , status] = RULES.find(([name]) => error instanceof KritaError && name === error.code) ?? [];
-  return status === 429 || status === 507 || isLimit(error.cause, depth + 1);
+  return (error instanceof KritaError && LIMITS.includes(error.code)) || isLimit(error.cause, depth + 1);
 }
 
 function isOutage(error: unknown): boolean {

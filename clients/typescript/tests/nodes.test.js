@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import { setImmediate as nextTurn } from 'node:timers/promises';
 
-import { PACKAGE, range } from './support.js';
+import { CLUSTER, PACKAGE, range, wireError } from './support.js';
 
 const { clock } = await import(`${PACKAGE}dist/clock.js`);
 const { Cluster } = await import(`${PACKAGE}dist/cluster.js`);
@@ -27,11 +27,11 @@ async function connect(t, nodes) {
     if (pathname === '/readyz') probed.push(hostname);
     if (isDown) throw new Error('refused');
     if (pathname === '/readyz') return readyz === 'hangs' ? new Promise(() => {}) : reply(readyz, {});
-    if (pathname === '/v1/cluster') return reply(200, { cluster_name: 'mock', log_time_ms: 1, members });
+    if (pathname === '/v1/cluster') return reply(200, { ...CLUSTER, members });
     if (pathname === '/redirected') return reply(302, {});
     await nextTurn();
     now += latencyMs;
-    return pathname === '/lost' ? reply(503, { error: { name: 'UNAVAILABLE', message: '' } }) : reply(200, hostname);
+    return pathname === '/lost' ? reply(503, { error: wireError('UNAVAILABLE') }) : reply(200, hostname);
   }
   const send = (url) => ({ response: respond(new URL(url)), mayBeSent: () => true, cancel: () => canceled.push(url) });
   const cluster = new Cluster({ nodes: ['http://a:8080'], transport: { send, close() {} }, discover: true });

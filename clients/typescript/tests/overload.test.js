@@ -5,7 +5,7 @@ import { readFileSync } from 'node:fs';
 import { test } from 'node:test';
 import { setImmediate as nextTurn } from 'node:timers/promises';
 
-import { PACKAGE, range } from './support.js';
+import { CLUSTER, PACKAGE, range, wireError } from './support.js';
 
 const { Call, isShed } = await import(`${PACKAGE}dist/call.js`);
 const { clock } = await import(`${PACKAGE}dist/clock.js`);
@@ -18,7 +18,7 @@ const { Transactor } = await import(`${PACKAGE}dist/transactor.js`);
 const { Writer } = await import(`${PACKAGE}dist/writer.js`);
 
 const TICK_MS = 10;
-const SHED = { error: { name: 'OVERLOADED', message: 'busy', retry_after_ms: 200 } };
+const SHED = { error: wireError('OVERLOADED', { cause: 'capacity', retry_after_ms: 200 }) };
 
 /** Returns the function that advances the clock by one tick. */
 function mockClock(t) {
@@ -46,8 +46,7 @@ async function connect(t, isShared) {
   const execute = () => new Promise((end) => (node.attempts++, node.queue.push({ at: clock.now(), end })));
   async function respond({ hostname, pathname }, body) {
     if (pathname === '/readyz') return reply(200, {});
-    if (pathname === '/v1/cluster')
-      return reply(200, { cluster_name: 'mock', log_time_ms: 1, members: [{ address: 'b' }] });
+    if (pathname === '/v1/cluster') return reply(200, { ...CLUSTER, members: [{ address: 'b' }] });
     node.hosts.add(hostname);
     if (pathname === '/v1/batch')
       return reply(200, { results: await Promise.all(JSON.parse(body).operations.map(execute)) });
@@ -119,13 +118,12 @@ test('the limit follows the rule of all clients', () => {
   }
 });
 
-test('the declared cause decides how to retry, and the delay does only without one', () => {
-  const error = (name, cause, retry_after_ms) => errorOf({ name, message: '', cause, retry_after_ms });
+test('the declared cause decides how to retry, and the delay does not', () => {
+  const error = (name, cause, retry_after_ms) => errorOf(wireError(name, { cause, retry_after_ms }));
   const shed = (cause, delayMs) => isShed(error('OVERLOADED', cause, delayMs));
   assert.ok(shed('capacity', 10) && shed('limit', 10) && shed('newer', 10) && !shed('conflict', 200));
-  assert.ok(shed(undefined, 11) && shed(undefined, 1000) && !shed(undefined, 10));
   const retries = (cause, delayMs) => new Call(10_000, []).mayRetry(error('UNAVAILABLE', cause, delayMs));
-  assert.ok(retries(undefined, 50) && !retries(undefined, 1000) && !retries('lost_shard', 50));
+  assert.ok(retries(undefined, 50) && retries(undefined, 1000) && !retries('lost_shard', 50));
 });
 
 test('a release passes waiting calls, and canceled ones are never sent', async (t) => {
@@ -166,7 +164,7 @@ test('urgency ends with the locks of an attempt', async (t) => {
   const isUrgent = [];
   t.mock.method(cluster, 'attempt', async (call, { path }) => {
     if (path === '/v1/locks') isUrgent.push(call.isUrgent);
-    if (path === '/v1/batch' && isUrgent.length === 1) throw errorOf({ name: 'CONDITION_FAILED', operation: 0 });
+    if (path === '/v1/batch' && isUrgent.length === 1) throw errorOf(wireError('CONDITION_FAILED', { operation: 0 }));
     return { json: () => ({ lock_token: 't', results: [{ found: false }] }) };
   });
   const body = async (transaction) => transaction.put('k', `${await transaction.get('k', { forUpdate: true })}`);

@@ -20,6 +20,7 @@ import {
   run,
   startNode,
   until,
+  wireError,
 } from './support.js';
 
 const node = await startNode();
@@ -77,7 +78,7 @@ test('resolve reports an unknown outcome, and blocks a late copy', async () => {
 
 test('an error after a lost attempt is not reported as not applied', async () => {
   let writes = 0;
-  const denial = () => Response.json({ error: { name: 'PERMISSION_DENIED', message: 'denied' } }, { status: 403 });
+  const denial = () => Response.json({ error: wireError('PERMISSION_DENIED', { message: 'denied' }) }, { status: 403 });
   const flaky = intercepted(node, (_, init, send) =>
     !isWrite(init) ? send() : writes++ ? denial() : loseResponse(send),
   );
@@ -86,7 +87,7 @@ test('an error after a lost attempt is not reported as not applied', async () =>
 
 test('a read-only cluster differs from a missing grant', async () => {
   for (const readOnly of [true, undefined]) {
-    const error = { name: 'PERMISSION_DENIED', message: 'denied', read_only: readOnly };
+    const error = wireError('PERMISSION_DENIED', { message: 'denied', read_only: readOnly });
     const denial = () => Response.json({ error }, { status: 403 });
     const denied = intercepted(node, (_, init, send) => (isWrite(init) ? denial() : send()));
     assert.equal((await rejection(denied.add('denied'), krita.AccessError)).readOnly, readOnly);
@@ -127,7 +128,7 @@ test('another cluster that takes over the address gets neither a retry nor a lat
 
 test('a permanent error after a lost request cancels the write, and is reported', async () => {
   let writes = 0;
-  const full = () => Response.json({ error: { name: 'QUOTA_EXCEEDED', message: 'full' } }, { status: 507 });
+  const full = () => Response.json({ error: wireError('QUOTA_EXCEEDED', { message: 'full' }) }, { status: 507 });
   const flaky = intercepted(node, (_, init, send) =>
     !isWrite(init) || isCancel(init) ? send() : writes++ ? full() : Promise.reject(new Error('lost')),
   );
@@ -145,7 +146,7 @@ test('a partly applied batch is not repeated once the cluster may have forgotten
     const { results } = await (await send()).json();
     // The machine is suspended for ten minutes.
     clock.wallMs = () => wallMs() + 600_000;
-    return Response.json({ results: [results[0], { error: { name: 'UNAVAILABLE', message: 'no leader' } }] });
+    return Response.json({ results: [results[0], { error: wireError('UNAVAILABLE', { message: 'no leader' }) }] });
   });
   try {
     const adds = ['partly/a', 'partly/b'].map((key) => ({ op: 'add', key, delta: 1 }));
@@ -295,7 +296,7 @@ test('a response that arrives while the process is paused is used', async () => 
 });
 
 test('putMany stops sending in an outage', async () => {
-  const [down, sent] = [{ error: { name: 'UNAVAILABLE', message: 'no leader' } }, new Set()];
+  const [down, sent] = [{ error: wireError('UNAVAILABLE', { message: 'no leader' }) }, new Set()];
   const client = intercepted(node, (_, init, send) =>
     isWrite(init) ? (sent.add(init.body), Response.json(down, { status: 503 })) : send(),
   );
@@ -350,12 +351,12 @@ test('a transaction releases its locks while a read is stuck, and still validate
 });
 
 test('a call retries during an election, but not for a lost shard', async () => {
-  for (const [retry_after_ms, expected] of [
-    [50, ['done', 2]],
-    [1000, ['UNAVAILABLE', 1]],
+  for (const [cause, expected] of [
+    [undefined, ['done', 2]],
+    ['lost_shard', ['UNAVAILABLE', 1]],
   ]) {
     let writes = 0;
-    const error = { code: 7, name: 'UNAVAILABLE', message: 'no leader', retry_after_ms };
+    const error = wireError('UNAVAILABLE', { message: 'no leader', cause });
     const flaky = intercepted(node, (_, init, send) =>
       isWrite(init) && ++writes === 1 ? Response.json({ error }, { status: 503 }) : send(),
     );
@@ -406,7 +407,7 @@ test("AlreadyApplied of an inner call is not the transaction's", async () => {
 });
 
 test('a range delete or a purge that fails on a later page is partly applied', async () => {
-  const error = { code: 4, name: 'PERMISSION_DENIED', message: 'denied' };
+  const error = wireError('PERMISSION_DENIED', { message: 'denied' });
   for (const call of [(it) => it.deleteRange({ prefix: 'paged/' }), (it) => it.queue('paged').purge()]) {
     let pages = 2;
     const flaky = intercepted(node, (_, init, send) => {
@@ -434,7 +435,7 @@ test('late attempts of a range delete spare later keys', async () => {
 
 test('a wait outlasts many tokens that expire during its polls', async () => {
   await db.queue('expiring').send('job');
-  const error = { code: 3, name: 'UNAUTHENTICATED', message: 'the JWT has expired' };
+  const error = wireError('UNAUTHENTICATED', { message: 'the JWT has expired' });
   const send = fetchOf(node);
   let loads = 0;
   const fetch = async (url, init) => {
@@ -452,22 +453,27 @@ test('a wait outlasts many tokens that expire during its polls', async () => {
   assert.equal(loads, 7);
 });
 
-test("a retry locks a query's matches, or its range if the node rejects the filter", async () => {
-  const error = { name: 'INVALID_ARGUMENT', message: 'unknown field `where`' };
-  for (const isOld of [true, false]) {
-    const filters = [];
-    const client = intercepted(node, async (url, init, send) => {
-      if (new URL(url).pathname !== '/v1/locks') return send();
-      const { ranges } = await new Response(init.body).json();
-      filters.push(ranges[0].where);
-      return isOld && ranges[0].where ? Response.json({ error }, { status: 400 }) : send();
+test("a retry locks a query's matches", async () => {
+  const filters = [];
+  const client = intercepted(node, async (url, init, send) => {
+    if (new URL(url).pathname === '/v1/locks') filters.push((await new Response(init.body).json()).ranges[0].where);
+    return send();
+  });
+  await client.transact(async (t) => {
+    const count = await t.count({ prefix: 'matches/' }, { where: 'open = 1' });
+    if (count < 2) await db.put(`matches/${count}`, '{"open":1}');
+    t.put('match count', String(count));
+  });
+  assert.deepEqual([...new Set(filters)], ['open = 1']);
+});
+
+test('an old cluster is refused, but the restart of a node is awaited', async () => {
+  const reporting = (versions) =>
+    intercepted(node, async (url, _, send) => {
+      if (!url.endsWith('/v1/cluster')) return send();
+      return Response.json({ ...(await (await send()).json()), feature_version: versions.shift() ?? 22 });
     });
-    const prefix = `matches/${isOld}/`;
-    await client.transact(async (t) => {
-      const count = await t.count({ prefix }, { where: 'open = 1' });
-      if (count < 2) await db.put(prefix + count, '{"open":1}');
-      t.put('match count', String(count));
-    });
-    assert.deepEqual([...new Set(filters)], isOld ? ['open = 1', undefined] : ['open = 1']);
-  }
+  assert.equal(await reporting([17, 17, 23]).get('absent'), undefined);
+  const error = await rejection(reporting([]).put('absent', '', { timeout: 0.5 }), krita.UnavailableError);
+  assert.match(error.message, /feature version 23/);
 });

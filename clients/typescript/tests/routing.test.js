@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import { setImmediate as nextTurn } from 'node:timers/promises';
 
-import { PACKAGE, range } from './support.js';
+import { CLUSTER, PACKAGE, range } from './support.js';
 
 const { clock } = await import(`${PACKAGE}dist/clock.js`);
 const { coordinatorKey } = await import(`${PACKAGE}dist/coordinator.js`);
@@ -52,7 +52,7 @@ test('a job is coordinated at its partition, unless it can follow another write'
 
 test('over plain HTTP, members are contacted only if the seed is one, or on loopback', async () => {
   const members = ['a.invalid:1', 'b.invalid:1', '127.0.0.1:2'];
-  const body = { cluster_name: 'c', log_time_ms: 1, members: members.map((address) => ({ address })) };
+  const body = { ...CLUSTER, members: members.map((address) => ({ address })) };
   const head = { status: 200, header: () => undefined, bytes: async () => Buffer.from(JSON.stringify(body)) };
   for (const [seed, expected] of [
     ['http://localhost:1', ['127.0.0.1:2', 'localhost:1']],

@@ -63,6 +63,18 @@ export function intercepted(node, intercept, options) {
   });
 }
 
+/** What a mock node reports about its cluster, without the members. */
+export const CLUSTER = { cluster_name: 'mock', feature_version: 23, log_time_ms: 1 };
+
+/** The rule that a node sends with each error. */
+export const RULES = JSON.parse(readFileSync(`${PACKAGE}tests/shared/error_rules.json`, 'utf8'));
+
+/** Returns an error as a node sends it. */
+export function wireError(name, fields) {
+  const { error, retry, outcome } = RULES.findLast((rule) => rule.error.name === name);
+  return { ...error, message: '', retry, outcome, ...fields };
+}
+
 export const isWrite = (init) => 'idempotency-key' in init.headers;
 export const isCancel = (init) => 'krita-idempotency-cancel' in init.headers;
 

@@ -23,13 +23,13 @@ export function toText(bytes) {
 }
 
 /** @param {string} base64 @returns {Bytes} */
-export const fromBase64 = (base64) => Uint8Array.from(atob(base64), (character) => character.charCodeAt(0));
+export const fromBase64 = (base64) => Uint8Array.fromBase64(base64);
 
 /** @param {Bytes} bytes */
-export const toBase64 = (bytes) => btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(''));
+export const toBase64 = (bytes) => bytes.toBase64();
 
 /** @param {Bytes} bytes */
-export const toBase64Url = (bytes) => toBase64(bytes).replaceAll('+', '-').replaceAll('/', '_').replaceAll('=', '');
+export const toBase64Url = (bytes) => bytes.toBase64({ alphabet: 'base64url', omitPadding: true });
 
 /** @param {number} byte */
 export const hexByte = (byte) => byte.toString(16).padStart(2, '0');

@@ -24,6 +24,6 @@ export function mergeMetrics(known, latest, names) {
   const isRecent = (/** @type {number} */ atMs) => atMs > lastMs - HISTORY_MS && atMs <= lastMs;
   const points = [...byTime.values()].filter(({ atMs }) => isRecent(atMs)).sort((a, b) => a.atMs - b.atMs);
   const merged = { ...latest, at_ms: points.map(({ atMs }) => atMs), nodes: points.map(({ nodes }) => nodes) };
-  for (const name of names) merged[name] = points.map(({ source, index }) => source[name]?.[index] ?? null);
+  for (const name of names) merged[name] = points.map(({ source, index }) => source[name][index] ?? null);
   return merged;
 }

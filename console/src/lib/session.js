@@ -25,9 +25,6 @@ export const whoami = (signal) => call('GET', '/v1/whoami', { signal, timeoutMs:
 async function readOverview(signal) {
   /** @type {Overview} */
   const overview = await call('GET', '/v1/cluster/overview', { signal, timeoutMs: TIMEOUT_MS });
-  // During an upgrade, `kritactl ui` may switch to a node of an earlier release, which lacks these fields.
-  overview.waits ??= [];
-  overview.jobs = overview.jobs.map((job) => Object.assign({ started_ms: null, ended_ms: null }, job));
   overview.members.sort((a, b) => byName(a.node_id, b.node_id));
   return overview;
 }

@@ -25,12 +25,12 @@ export function activityPage({ signal }) {
     live(signal, poll, (activity) => [
       missingNodes(activity.missing_nodes),
       activity.keys_hidden && notice('info', 'Keys that this token may not read are not shown.'),
-      activity.findings?.map(({ cause, remedy }) =>
+      activity.findings.map(({ cause, remedy }) =>
         notice('warning', `Problem: ${cause}.`, detail(`Remedy: ${remedy}`)),
       ),
-      section('Contended keys', muted('last minute'), contendedKeys(activity.contended_keys ?? [])),
+      section('Contended keys', muted('last minute'), contendedKeys(activity.contended_keys)),
       section('Hot keys', null, hotKeys(activity.hot_keys)),
-      section('Queries', muted('last minute'), queries(activity.queries ?? [])),
+      section('Queries', muted('last minute'), queries(activity.queries)),
       section('Slow requests', muted('100 ms or more, newest first'), slowRequests(activity.slow_requests)),
     ]),
   ];

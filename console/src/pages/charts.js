@@ -113,8 +113,7 @@ function chartData(metrics, chart, toMs, rangeMs) {
   const first = metrics.at_ms.filter((ms) => ms < toMs - spanMs).length;
   const series = columnsOf(chart).map((name) => ({
     name: chart.series[name] ?? name,
-    // A node of an earlier release lacks some columns.
-    values: metrics[name]?.slice(first) ?? [],
+    values: metrics[name].slice(first),
   }));
   return { fromMs: toMs - spanMs, toMs, intervalMs: metrics.interval_ms, times: metrics.at_ms.slice(first), series };
 }

@@ -39,7 +39,7 @@ export function settingsPage({ session, signal }) {
         columns: [
           { title: 'Setting', kind: 'wide', cell: (setting) => [code(setting.name), detail(description(setting))] },
           { title: 'Value', cell: currentValue },
-          { title: 'Initial value', cell: (setting) => muted(show(setting, initial(setting))) },
+          { title: 'Initial value', cell: (setting) => muted(show(setting, setting.initial)) },
           session.identity.may_administer && { title: 'Actions', kind: 'actions', cell: edit },
         ],
       }),
@@ -73,9 +73,6 @@ function age({ overview }) {
 const description = (setting) => setting.description.split('`').map((part, index) => (index % 2 ? code(part) : part));
 
 /** @param {Setting} setting */
-const initial = (setting) => setting.initial ?? setting.default;
-
-/** @param {Setting} setting */
 const isSwitch = (setting) => setting.least === 0 && setting.most === 1;
 
 /** @param {Setting} setting */
@@ -95,7 +92,7 @@ function show(setting, value) {
 
 /** @param {Setting} setting */
 function currentValue(setting) {
-  const changed = setting.value !== initial(setting) && h('span', { class: 'tag' }, 'changed');
+  const changed = setting.value !== setting.initial && h('span', { class: 'tag' }, 'changed');
   return h('span', { class: 'inline' }, h('strong', {}, show(setting, setting.value)), changed);
 }
 
@@ -130,7 +127,7 @@ const range = (setting) => `from ${exact(setting, setting.least)} to ${exact(set
 function editSetting(setting, done) {
   const { name } = setting;
   const value = exact(setting, setting.value);
-  const hint = `The initial value was ${show(setting, initial(setting))}.`;
+  const hint = `The initial value was ${show(setting, setting.initial)}.`;
   const base = isDuration(setting) ? 'milliseconds' : isSize(setting) && 'bytes';
   const unit = base ? ` A number without a unit is ${base}.` : '';
   const field = isSwitch(setting)

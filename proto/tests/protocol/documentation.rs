@@ -1,5 +1,5 @@
 //! Compares the manual's tables of frame kinds, errors, limits and cluster settings, and its example frames, with the
-//! code. `KRITA_BLESS=1` rewrites the tables of errors, and the clients' copies of the retry rules.
+//! code. `KRITA_BLESS=1` rewrites the tables of errors, and the retry rules in the clients' tests.
 
 #![allow(clippy::disallowed_methods, reason = "this test reads and writes a page in the source tree")]
 
@@ -80,20 +80,17 @@ fn documented_errors_match_the_code() {
 }
 
 #[test]
-fn retry_rules_of_the_clients_match_the_code() {
+fn retry_rules_in_the_tests_of_the_clients_match_the_code() {
     fn indented(text: &str) -> Vec<&str> {
         text.lines().filter(|line| line.starts_with("  ")).collect()
     }
-    let mut source = Vec::new();
     let mut cases = Vec::new();
     for (code, field, value, rule) in retry_rules() {
         let (retry, outcome) = (rule.retry, rule.outcome_name());
-        source.push(format!("  ['{code}', '{field}', {retry}, '{outcome}', {}],", code.row().http));
         let detail = if field.is_empty() { String::new() } else { format!(r#","{field}":{value}"#) };
         let error = format!(r#"{{"code":{},"name":"{code}"{detail}}}"#, code as u32);
         cases.push(format!(r#"  {{"error":{error},"retry":{retry},"outcome":"{outcome}"}}"#));
     }
-    check_generated("clients/typescript/src/rules.ts", indented, &source.join("\n"));
     check_generated("clients/typescript/tests/shared/error_rules.json", indented, &cases.join(",\n"));
 }
 

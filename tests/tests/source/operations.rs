@@ -42,7 +42,7 @@ const OPERATIONS: &[(&str, [&str; 6])] = &[
     ("Lock",        ["LockRequest",          "Batch",         "readForUpdate", "get_for_update", "transact",      NOT_IN_CLI]),
     ("ListLocks",   ["ListLocks",            "ListLocks",     "listLocks",     "list_locks",     "list_locks",    "kritactl locks"]),
     // The CLI settles its writes by itself.
-    ("Settle",      ["Settle",               "Settle",        "settle",        "settle",         "settle",        "kritaclient put"]),
+    ("Settle",      ["Settle",               "Settle",        "settle",        "resolve",        "resolve",       "kritaclient put"]),
     ("Scan",        ["Scan",                 "Scan",          "scan",          "scan",           "scan",          "kritaclient scan"]),
     ("Query",       ["Query",                "Query",         "query",         "query",          "query",         "kritaclient query"]),
     ("Count",       ["Query",                "Query",         "count",         "count",          "count",         "kritaclient query"]),

@@ -508,11 +508,6 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         """Whether a call with this key has committed within its TTL. After ``False``, one in flight still can."""
         return await Marker(self, self._handle, idempotency_key, timeout).read() is not None
 
-    async def settle(self, error: OutcomeUnknown, *, timeout: float | None = None) -> bool:
-        """An alias of :meth:`resolve`."""
-        # On the blocking client, self.resolve is not a coroutine function.
-        return await ClientMethods.resolve(self, error, timeout=timeout)
-
     async def get_many(
         self,
         keys: Iterable[Bytes],
@@ -706,7 +701,7 @@ class BaseSnapshot(BaseQueries[QueryT], Generic[ScanT, QueryT]):
 
     @property
     def version(self) -> int | None:
-        """A write is in the snapshot if and only if its version is at most this. ``None`` below feature version 17."""
+        """A write is in the snapshot if and only if its version is at most this."""
         return self._snapshot.version()
 
     @property

@@ -36,8 +36,6 @@ T = TypeVar("T")
 
 #: A CA certificate: a path, or PEM text.
 CaCertificate = Union[str, bytes, "os.PathLike[str]"]
-#: An alias of ``CaCertificate``.
-Authority = CaCertificate
 
 Pairs = Union[Mapping[Any, Bytes], Iterable[tuple[Bytes, Bytes]]]
 

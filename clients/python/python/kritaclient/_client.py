@@ -134,7 +134,6 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
     persist = blocking(ClientMethods.persist)
     resolve = blocking(ClientMethods.resolve)
     was_applied = blocking(ClientMethods.was_applied)
-    settle = blocking(ClientMethods.settle)
     get_many = blocking(ClientMethods.get_many)
     get_together = blocking(ClientMethods.get_together)
     put_many = blocking(ClientMethods.put_many)

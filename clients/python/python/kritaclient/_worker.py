@@ -27,7 +27,7 @@ from typing import Any, Generic, Literal
 
 from . import _native
 from ._activity import Activity
-from ._jobs import Update, queue_info_of
+from ._jobs import Update
 from ._queue import _ACK, AsyncJob, BaseQueue, Job, JobT, _text_of
 from ._running import blocking
 from ._values import Duration
@@ -35,13 +35,7 @@ from .errors import JobLost, KritaError, ManyFailed, OutcomeUnknown, Unavailable
 
 _logger = logging.getLogger("kritaclient")
 
-#: The ``last_error`` of a job whose visibility timeout has passed. The protocol defines it.
-_TIMED_OUT = "the visibility timeout passed"
-
 _CONCURRENCY_MAX = 1000
-
-#: The timeout for reading a queue's settings, in seconds.
-_SETTINGS_TIMEOUT = 1.0
 
 #: A job's grace period is its visibility timeout, but at least this many seconds.
 _GRACE_MIN = 30.0
@@ -185,7 +179,7 @@ class Lane(ABC, Generic[JobT]):
         suspect = None
         for job in jobs:
             self._running[job.receipt] = job
-            if not await self._is_suspect(job, len(jobs)):
+            if not job._suspect:
                 self._begin(job)
             elif self.turn.acquire(blocking=False):
                 suspect = job
@@ -216,21 +210,6 @@ class Lane(ABC, Generic[JobT]):
         while not await self._until(has_news, _RETRY_INTERVAL) and not poll.was_busy:
             pass
         return []
-
-    async def _is_suspect(self, job: JobT, delivered: int) -> bool:
-        """Whether a job has timed out in its second or a later attempt, or with one attempt left."""
-        if job._suspect is not None:
-            return job._suspect
-        # Earlier releases leave the decision to the worker.
-        has_timed_out = job.last_error == _TIMED_OUT
-        # The cluster delivers a suspect alone, so other jobs need no request.
-        if has_timed_out and job.attempts == 2 and delivered == 1:
-            try:
-                (info,) = await self._queue._run(self._queue._queue.info(_SETTINGS_TIMEOUT))
-            except (KritaError, RuntimeError):
-                return True
-            return queue_info_of(info).settings.max_attempts == 2
-        return has_timed_out and job.attempts > 2
 
     async def _run_alone(self, job: JobT) -> None:
         """Runs a suspect once the worker is drained. The caller has acquired ``turn``."""

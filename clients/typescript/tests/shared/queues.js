@@ -6,7 +6,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import * as krita from 'kritaclient';
 
-import { fetchOf, intercepted, isCancel, isWrite, loseResponse, range, rejection, until } from '../support.js';
+import { intercepted, isCancel, isWrite, loseResponse, range, rejection, until } from '../support.js';
 import { db, node } from './node.js';
 
 const bodies = (count) => range(count).map((body) => ({ body }));
@@ -227,12 +227,6 @@ test('a prefetched job is not charged for its timeout', async () => {
   await stalled.next();
   assert.deepEqual([(await one(queue)).attempts, (await one(queue)).attempts], [2, 1]);
   await stalled.return();
-});
-
-test('receives work on a node that rejects the new parameters', async () => {
-  const old = intercepted(node, (url, init) => fetchOf(node)(url.replace(/\b(prefetch|receive_id)=/, 'new='), init));
-  await old.queue('old').sendMany(bodies(2));
-  assert.deepEqual([(await one(old.queue('old'))).attempts, await old.queue('old').purge()], [1, 2]);
 });
 
 test('a retried purge keeps the jobs that were sent after it began', async () => {

@@ -1,12 +1,11 @@
 // Transactions: isolation, retries and misuse.
 
 import assert from 'node:assert/strict';
-import { readFileSync } from 'node:fs';
 import { test } from 'node:test';
 
 import * as krita from 'kritaclient';
 
-import { intercepted, isCancel, isWrite, loseResponse, range, rejection } from '../support.js';
+import { RULES, intercepted, isCancel, isWrite, loseResponse, range, rejection, wireError } from '../support.js';
 import { db, node } from './node.js';
 
 const texts = async (...keys) => (await db.getTogether(keys)).map((entry) => entry?.text());
@@ -255,17 +254,17 @@ test('the loser of a race for an idempotency key learns of the commit despite it
   assert.deepEqual(await texts(idempotencyKey), ['5']);
 });
 
-test("a write follows each error's rule, from the node or else from the generated table", async () => {
-  const rules = JSON.parse(readFileSync(new URL('error_rules.json', import.meta.url), 'utf8'));
+test("a write follows each error's rule, even if it does not know the code", async () => {
   let script = [];
   const client = intercepted(node, (_, init, send) => {
-    if (isCancel(init)) return Response.json({ error: { name: 'INTERNAL', message: '' } }, { status: 500 });
+    if (isCancel(init)) return Response.json({ error: wireError('INTERNAL') }, { status: 500 });
     return isWrite(init) && script.length > 0 ? script.shift()(send) : send();
   });
-  for (const { error, retry, outcome } of rules.filter(({ error }) => error.name !== 'WRONG_CLUSTER')) {
-    for (const sent of [error, { code: 999, name: 'FUTURE', retry, outcome }]) {
+  for (const { error, retry, outcome } of RULES.filter(({ error }) => error.name !== 'WRONG_CLUSTER')) {
+    for (const sent of [error, { code: 999, name: 'FUTURE' }]) {
       const key = `rules/${crypto.randomUUID()}`;
-      script = [loseResponse, () => Response.json({ error: { message: '', ...sent } }, { status: 429 })];
+      const body = { error: { message: '', retry, outcome, ...sent } };
+      script = [loseResponse, () => Response.json(body, { status: 429 })];
       if (retry) assert.equal(await client.add(key), 1n, error.name);
       else
         await assert.rejects(

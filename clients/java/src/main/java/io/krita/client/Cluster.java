@@ -33,8 +33,8 @@ final class Cluster {
     private static final long WAIT_EXCESS_MS = 500;
     /** From this latency on, the client probes a node. */
     private static final long SLOW_MS = 50;
-    /** The feature version from which every node accepts an anchor key. */
-    private static final int ANCHOR_FEATURE = 23;
+    /** That of release 0.4.0. An older node would ignore fields of some requests. */
+    private static final int FEATURE_VERSION_MIN = 23;
     private static final int GATE_SLOTS = 256;
     /** The HTTP status of {@code WRONG_CLUSTER}. */
     private static final int MISDIRECTED = 421;
@@ -128,7 +128,14 @@ final class Cluster {
         String previous = id();
         Reply reply = call.retry(() -> {
             Reply received = attempt(call, request);
-            jsonOf(call, received);
+            JsonNode cluster = jsonOf(call, received);
+            int version = cluster.path("feature_version").asInt();
+            // A node that restarts reports an earlier version until it has replayed its log, so this error is retried.
+            if (previous.isEmpty() && cluster.has("cluster_name") && version < FEATURE_VERSION_MIN) {
+                call.avoid(received.node());
+                throw Failure.local(ErrorCode.UNAVAILABLE, "the cluster has feature version " + version
+                        + ", but the client needs " + FEATURE_VERSION_MIN + ": upgrade the cluster").toException();
+            }
             return received;
         });
         Binding.Answer answer = new Binding.Answer(reply.node(), reply.json());
@@ -150,8 +157,7 @@ final class Cluster {
         }
         JsonNode cluster = answer.cluster();
         name = cluster.path("cluster_name").asText();
-        acceptsAnchors =
-                cluster.path("hash_tags").asBoolean() && cluster.path("feature_version").asInt() >= ANCHOR_FEATURE;
+        acceptsAnchors = cluster.path("hash_tags").asBoolean();
         List<String> members = answer.addresses().filter(address -> discovers)
                 .flatMap(address -> memberUrl(address, answer.node()).stream()).toList();
         nodes.learn(members, node -> Background.POOL.execute(() -> probe(node)));
@@ -184,7 +190,7 @@ final class Cluster {
         return Optional.ofNullable(routes.leaderOf(key));
     }
 
-    /** Whether hash tags are on, and every node accepts an anchor key. */
+    /** Whether hash tags are on, so that a batch can have an anchor key. */
     boolean acceptsAnchors() {
         return acceptsAnchors;
     }

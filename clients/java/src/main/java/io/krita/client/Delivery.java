@@ -13,9 +13,6 @@ import java.util.function.BiConsumer;
 
 /** Follows one job of a {@link Worker} from its claim to its end: extends it, runs it, and reports the result. */
 final class Delivery {
-    /** The last error of a job whose visibility timeout has passed. The protocol defines it. */
-    private static final Optional<String> TIMED_OUT = Optional.of("the visibility timeout passed");
-    private static final Duration SETTINGS_TIMEOUT = Duration.ofSeconds(1);
     private static final Duration LIMIT_DELAY = Duration.ofSeconds(1);
     private static final long RETRY_MS = 250;
     private static final int EXTENSIONS_PER_TIMEOUT = 3;
@@ -38,27 +35,6 @@ final class Delivery {
 
     JobQueue queue() {
         return job.queue();
-    }
-
-    /** Whether the job may have crashed a worker: it timed out after its first attempt, or has one attempt left. */
-    boolean isSuspect(int jobsReceived) {
-        return job.suspect().orElseGet(() -> looksSuspect(jobsReceived));
-    }
-
-    /** Decides for earlier releases, which leave that to the worker. */
-    private boolean looksSuspect(int jobsReceived) {
-        if (!job.lastError().equals(TIMED_OUT)) {
-            return false;
-        }
-        // The cluster delivers a suspect alone, so other jobs need no request.
-        if (job.attempts() != 2 || jobsReceived > 1) {
-            return job.attempts() > 2;
-        }
-        try {
-            return queue().describe(SETTINGS_TIMEOUT).path("settings").path("max_attempts").asInt() == 2;
-        } catch (KritaException e) {
-            return true;
-        }
     }
 
     /** A lost job, or the next of its group, can be delivered while the lost job's handler still runs. */

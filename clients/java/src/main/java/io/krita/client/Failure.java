@@ -15,21 +15,17 @@ import java.util.stream.Stream;
  */
 record Failure(ErrorCode code, String message, boolean retry, Outcome outcome, int status, ObjectNode details)
         implements Serializable {
-    /** A node before release 0.4.0 shows an error's cause only by the delay that it suggests. */
-    private static final long CONFLICT_DELAY_MS_MAX = 10;
-    private static final long LOST_SHARD_DELAY_MS_MIN = 1000;
     private static final int CAUSES_MAX = 16;
 
-    /** Parses a node's error. Its own {@code retry} and {@code outcome} take precedence. */
+    /** Parses a node's error. */
     static Failure parse(JsonNode error, int status) {
         if (!(error instanceof ObjectNode details)) {
             return inconclusive("the response has neither a result nor an error");
         }
         ErrorCode code = ErrorCode.named(error.path("name").asText());
         String advice = Json.text(error, "action").map(action -> " (" + action + ")").orElse("");
-        Rule rule = defaultRule(code, error);
-        boolean retry = error.path("retry").asBoolean(rule.retry());
-        Outcome outcome = Json.text(error, "outcome").map(Outcome::named).orElse(rule.outcome());
+        boolean retry = error.path("retry").asBoolean();
+        Outcome outcome = Outcome.named(error.path("outcome").asText());
         return new Failure(code, error.path("message").asText() + advice, retry, outcome, status, details);
     }
 
@@ -39,8 +35,17 @@ record Failure(ErrorCode code, String message, boolean retry, Outcome outcome, i
     }
 
     static Failure local(ErrorCode code, String message, ObjectNode details) {
-        Rule rule = defaultRule(code, details);
-        return new Failure(code, message, rule.retry(), rule.outcome(), 0, details);
+        Outcome outcome = switch (code) {
+            case CONDITION_FAILED, OUT_OF_BOUNDS, INTEGER_OVERFLOW, NOT_AN_INTEGER, NOT_JSON, UNIQUE_VIOLATION,
+                    JOB_LOST, LOCK_LOST -> Outcome.NEVER_APPLIED;
+            case UNKNOWN_OUTCOME, INTERNAL -> Outcome.UNKNOWN;
+            default -> Outcome.ATTEMPT_NOT_APPLIED;
+        };
+        boolean retry = switch (code) {
+            case UNAVAILABLE, OVERLOADED, DEADLINE_EXCEEDED, UNKNOWN_OUTCOME -> true;
+            default -> false;
+        };
+        return new Failure(code, message, retry, outcome, 0, details);
     }
 
     /** Returns the error of a request that may have reached a node, but has no usable response. */
@@ -88,16 +93,15 @@ record Failure(ErrorCode code, String message, boolean retry, Outcome outcome, i
 
     /** Whether a node has rejected the request for lack of capacity. */
     boolean isShed() {
-        return code == ErrorCode.OVERLOADED && !hasCause("conflict", retryAfterMs() <= CONFLICT_DELAY_MS_MAX);
+        return code == ErrorCode.OVERLOADED && !hasCause("conflict");
     }
 
     boolean isLostShard() {
-        return code == ErrorCode.UNAVAILABLE && hasCause("lost_shard", retryAfterMs() >= LOST_SHARD_DELAY_MS_MIN);
+        return code == ErrorCode.UNAVAILABLE && hasCause("lost_shard");
     }
 
-    /** Whether the node has declared this cause. Returns {@code isImplied} if it has declared none. */
-    private boolean hasCause(String cause, boolean isImplied) {
-        return Json.text(details, "cause").map(cause::equals).orElse(isImplied);
+    private boolean hasCause(String cause) {
+        return details.path("cause").asText().equals(cause);
     }
 
     /** Whether the request has met one of the cluster's limits on load or space. A batch's result has no status. */
@@ -120,23 +124,4 @@ record Failure(ErrorCode code, String message, boolean retry, Outcome outcome, i
             default -> retry ? new UnavailableException(this, cause) : new NotAppliedException(this, cause);
         };
     }
-
-    /** The rule for the client's own errors, and for nodes of earlier releases, which send none. */
-    private static Rule defaultRule(ErrorCode code, JsonNode error) {
-        return switch (code) {
-            case CONDITION_FAILED, OUT_OF_BOUNDS, INTEGER_OVERFLOW, NOT_AN_INTEGER, NOT_JSON, UNIQUE_VIOLATION,
-                    JOB_LOST, QUEUE_FULL, NOT_A_NUMBER, LOCK_LOST -> new Rule(false, Outcome.NEVER_APPLIED);
-            case NOT_LEADER, UNAVAILABLE, OVERLOADED, DEADLINE_EXCEEDED, CORRUPTION, NOT_READY, RANGE_MOVED,
-                    RATE_LIMITED -> new Rule(true, Outcome.ATTEMPT_NOT_APPLIED);
-            case NOT_FOUND, WRONG_CLUSTER, UNAUTHENTICATED, PERMISSION_DENIED, SNAPSHOT_ENDED, HISTORY_GONE, CANCELED,
-                    QUOTA_EXCEEDED, ALREADY_APPLIED, CLIENT_CLOSED -> new Rule(false, Outcome.ATTEMPT_NOT_APPLIED);
-            case RESOURCE_EXHAUSTED -> new Rule(error.has("retry_after_ms"), Outcome.ATTEMPT_NOT_APPLIED);
-            case INVALID_ARGUMENT -> new Rule(false,
-                    error.path("idempotency_key_reused").asBoolean() ? Outcome.UNKNOWN : Outcome.ATTEMPT_NOT_APPLIED);
-            case UNKNOWN_OUTCOME -> new Rule(!error.has("log_time_ms"), Outcome.UNKNOWN);
-            case INTERNAL -> new Rule(false, Outcome.UNKNOWN);
-        };
-    }
-
-    private record Rule(boolean retry, Outcome outcome) {}
 }

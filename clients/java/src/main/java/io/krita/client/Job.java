@@ -61,9 +61,9 @@ public final class Job extends Value {
         return Json.text(fields, "last_error");
     }
 
-    /** Returns whether a worker should run the job alone, if the node has said so. */
-    Optional<Boolean> suspect() {
-        return Optional.of(fields.path("suspect")).filter(JsonNode::isBoolean).map(JsonNode::asBoolean);
+    /** Whether the job may have crashed a worker, and so should run alone. */
+    boolean isSuspect() {
+        return fields.path("suspect").asBoolean();
     }
 
     /** Returns when the job was sent, by the cluster's clock. */

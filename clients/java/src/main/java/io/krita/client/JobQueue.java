@@ -106,15 +106,12 @@ public final class JobQueue {
 
     /** Counts the jobs. A queue that was never used is empty. */
     public Counts counts() {
-        JsonNode queue = client.trace("counts", () -> describe(client.timeout()));
+        JsonNode queue =
+                client.trace("counts", () -> cluster.fetch(cluster.call(client.timeout()), request("GET", "")));
         JsonNode counts = queue.path("counts");
         return new Counts(counts.path("ready").asLong(), counts.path("delayed").asLong(),
                 counts.path("blocked").asLong(), counts.path("in_flight").asLong(), counts.path("dead").asLong(),
                 queue.path("unavailable_partitions").asInt() == 0);
-    }
-
-    JsonNode describe(Duration timeout) {
-        return cluster.fetch(cluster.call(timeout), request("GET", ""));
     }
 
     Request request(String method, String route) {

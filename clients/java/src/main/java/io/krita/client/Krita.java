@@ -235,7 +235,6 @@ public final class Krita extends RangeReader implements AutoCloseable {
 
     /**
      * Decides a write by resending it, so a write that never arrived is applied now. Call it within 5 minutes.
-     * Servers below feature version 22 must have an {@code idempotency_retain_ms} of at least 600,000, as by default.
      *
      * @return true if the write is applied, exactly once; false if it never will be
      * @throws OutcomeUnknownException if the write is still undecided

@@ -66,16 +66,8 @@ final class ReadLocks {
     void acquireMatches(Call call, Range range, Filter filter) {
         ObjectNode body = Json.object().put("lock_token", token);
         body.putArray("ranges").add(filter.toJson(range));
-        try {
-            send(call, body);
-            queryRanges.add(range);
-        } catch (NotAppliedException e) {
-            if (e.code() != ErrorCode.INVALID_ARGUMENT) {
-                throw e;
-            }
-            // An earlier release can lock only whole ranges.
-            acquire(call, List.of(), key -> false, List.of(range));
-        }
+        send(call, body);
+        queryRanges.add(range);
     }
 
     private JsonNode send(Call call, ObjectNode body) {

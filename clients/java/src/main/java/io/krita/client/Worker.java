@@ -258,7 +258,7 @@ public final class Worker implements AutoCloseable {
         for (Job job : jobs) {
             Delivery delivery = new Delivery(job, handlers.get(queue), visibility, onError);
             try {
-                accept(delivery, delivery.isSuspect(jobs.size()));
+                accept(delivery, job.isSuspect());
             } catch (OutOfMemoryError e) {
                 delivery.finish();
                 throw e;

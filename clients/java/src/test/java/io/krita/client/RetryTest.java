@@ -12,10 +12,6 @@ import static org.junit.jupiter.api.Assertions.assertNotEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
-import com.fasterxml.jackson.databind.JsonNode;
-import java.io.IOException;
-import java.nio.file.Files;
-import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
 import java.util.Objects;
@@ -31,14 +27,13 @@ import org.junit.jupiter.api.Timeout;
 @Timeout(60)
 class RetryTest {
     @Test
-    void earlierServersGetTheRulesOfCurrentOnes() throws IOException {
-        JsonNode rules = Json.parse(Files.readAllBytes(Path.of("../typescript/tests/shared/error_rules.json")));
-        assertFalse(rules.isEmpty());
-        for (JsonNode rule : rules) {
-            Failure failure = Failure.parse(rule.get("error"), 0);
-            assertEquals(rule.get("retry").asBoolean(), failure.retry(), rule::toString);
-            assertEquals(Outcome.named(rule.get("outcome").asText()), failure.outcome(), rule::toString);
-        }
+    void oldClusterIsRefusedButRestartIsAwaited() {
+        AtomicInteger replayed = new AtomicInteger(21);
+        assertEquals(7, new FakeCluster(WRITTEN).reporting(replayed::incrementAndGet).connect().put("k", "v"));
+        FakeCluster old = new FakeCluster().reporting(() -> 22);
+        KritaException error = assertThrows(UnavailableException.class,
+                () -> old.connect(Krita.builder().timeout(Duration.ofSeconds(1))));
+        assertTrue(error.getMessage().contains("feature version 22"), error::getMessage);
     }
 
     @Test
@@ -116,13 +111,12 @@ class RetryTest {
     }
 
     @Test
-    void declaredCauseTakesPrecedenceOverTheDelay() {
+    void causeDecidesAndTheDelayDoesNot() {
         assertTrue(failure(ErrorCode.OVERLOADED, "capacity", 10).isShed());
         assertTrue(failure(ErrorCode.OVERLOADED, "limit", 10).isShed());
         assertFalse(failure(ErrorCode.OVERLOADED, "conflict", 200).isShed());
-        assertFalse(failure(ErrorCode.OVERLOADED, null, 10).isShed());
         assertTrue(failure(ErrorCode.UNAVAILABLE, "lost_shard", 50).isLostShard());
-        assertFalse(failure(ErrorCode.UNAVAILABLE, null, 50).isLostShard());
+        assertFalse(failure(ErrorCode.UNAVAILABLE, null, 1000).isLostShard());
     }
 
     private static Failure failure(ErrorCode code, String cause, int delayMs) {

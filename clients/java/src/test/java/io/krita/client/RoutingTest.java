@@ -83,7 +83,7 @@ class RoutingTest {
     }
 
     @Test
-    void earlierServerGetsNoAnchorAndClaimsTheKeyOfTaggedWrite() {
+    void clusterWithoutHashTagsGetsNoAnchorAndClaimsTheKeyOfTaggedWrite() {
         FakeCluster cluster = new FakeCluster(WRITTEN);
         cluster.connect().transact(transaction -> transaction.put("{a}", "1"));
         assertNull(cluster.headers("Krita-Idempotency-Scope").get(0));

@@ -65,13 +65,13 @@ class TransactionTest {
     }
 
     @Test
-    void retryLocksMatchesOrElseTheRange() {
+    void retryLocksMatches() {
         Transport count = reply(200, "{'count':0,'check_range':{}}");
         Transport conflict = error(412, "CONDITION_FAILED", "'operation':1");
-        FakeCluster cluster = new FakeCluster(count, conflict, count, conflict, error(400, "INVALID_ARGUMENT"),
-                reply(200, "{'results':[]}"), count, WRITTEN);
+        FakeCluster cluster = new FakeCluster(count, conflict, count, conflict, reply(200, "{'results':[]}"),
+                count, WRITTEN);
         cluster.connect().transact(t -> t.put("x", "n" + t.count(Range.prefix("o"), Filter.exists("open"))));
-        assertEquals(List.of(true, false), cluster.sent().stream().filter(it -> it.target().startsWith("/v1/locks"))
+        assertEquals(List.of(true), cluster.sent().stream().filter(it -> it.target().startsWith("/v1/locks"))
                 .map(it -> it.body().text().contains("where")).toList());
     }
 

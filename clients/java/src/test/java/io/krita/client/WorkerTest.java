@@ -42,7 +42,7 @@ class WorkerTest {
 
     @Test
     void ackOutlastsLostShard() throws InterruptedException {
-        FakeCluster cluster = work(job -> {}, error(503, "UNAVAILABLE", "'retry_after_ms':1000"), WRITTEN);
+        FakeCluster cluster = work(job -> {}, error(503, "UNAVAILABLE", "'cause':'lost_shard'"), WRITTEN);
         assertTrue(cluster.body(2).contains("'ack'"), cluster.body(2));
     }
 
@@ -74,7 +74,7 @@ class WorkerTest {
 
     @Test
     void suspectStartsAfterTheOtherJobHasEnded() throws InterruptedException {
-        String suspect = "{'id':'s','value_base64':'','attempts':3,'last_error':'the visibility timeout passed'}";
+        String suspect = "{'id':'s','value_base64':'','attempts':3,'suspect':true}";
         FakeCluster cluster =
                 new FakeCluster(reply(200, "{'jobs':[" + suspect + "," + JOB + "]}"), WRITTEN, WRITTEN, NO_JOBS);
         Krita db = cluster.connect();
