@@ -326,7 +326,9 @@ mod tests {
             ("post code", "2000", false),
             ("mean", "10001", true),
         ] {
-            let (values, _) = import(format!("k;{name}\na;{cell}\n").as_bytes(), inferring()).unwrap();
+            let table = format!("k;{name}\na;{cell}\n");
+            let (values, _) = import(table.as_bytes(), inferring()).unwrap();
+            assert_eq!(import(table.replace(';', "\t").as_bytes(), inferring()).unwrap().0, values);
             assert_eq!(values[0].contains(&format!(":{cell}")), is_number, "{values:?}");
         }
     }
