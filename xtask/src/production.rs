@@ -70,9 +70,11 @@ impl ServerOptions {
         if let Some(folder) = &self.programs {
             return folder.canonicalize().map_err(|error| format!("no {}: {error}", folder.display()));
         }
-        let mut build = steps::cargo(root, &["build", "--locked", "--profile=production", STANDALONE]);
-        build.args(["-p", "krita", "-p", "krita-bench", "-p", "krita-init"]);
-        succeed(build.args(OTHER_PROGRAMS.iter().flat_map(|name| ["--bin", name])))?;
+        let build = || steps::cargo(root, &["build", "--locked", "--profile=production"]);
+        // In one build, the programs would get the features of the load generator's dependencies.
+        succeed(build().args(["-p", "krita-bench"]))?;
+        let programs = ["--bin=init", "--bin=kritaclient", "--bin=kritactl"];
+        succeed(build().args([STANDALONE, "-p", "krita", "-p", "krita-init"]).args(programs))?;
         Ok(steps::target(root).join("production"))
     }
 }

@@ -132,7 +132,7 @@ fn extended_suite(root: &Path, steps: &mut Steps) -> Vec<Test> {
 }
 
 fn quick_suite(root: &Path, steps: &mut Steps) -> Vec<Test> {
-    steps.run("programs", &mut cargo(root, &["build", "-p", "krita"]));
+    steps.run("programs", &mut cargo(root, &["build", "-p", "krita", "--features=krita-features/tests"]));
     nextest::run(
         root,
         steps,
