@@ -119,10 +119,11 @@ export class Admin {
   }
 
   async #startJob(options: CallOptions, path: string, body: object): Promise<number | undefined> {
-    return (await this.#change<{ job: number | null }>(options, path, body)).job ?? undefined;
+    const request: Request = { method: 'POST', path, json: JSON.stringify(body) };
+    return (await sendChange<{ job: number | null }>(this.#cluster, options, request)).job ?? undefined;
   }
 
-  /** Sends a change whose retry could not return its secret, or that an earlier release would apply again. */
+  /** Sends a change whose retry could not return its secret. */
   #change<T>(options: CallOptions, path: string, body: object): Promise<T> {
     const request: Request = { method: 'POST', path, json: JSON.stringify(body), attemptMs: Infinity };
     return sendChange(this.#cluster, options, request, true);
