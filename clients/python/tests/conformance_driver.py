@@ -270,7 +270,11 @@ class Session:
         if ending.get("fail"):
             raise RuntimeError("the handler has failed")
         if "steps" in ending:
-            await self.transact(ending)
+            try:
+                await self.transact(ending)
+            except KritaError as error:
+                # The worker must find a limit among the causes of an error too.
+                raise RuntimeError("cannot continue") from error
 
     async def transact(self, command: Command) -> object:
         async def body(t: Any) -> object:  # noqa: ANN401

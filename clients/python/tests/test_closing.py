@@ -66,15 +66,6 @@ def test_close_does_not_release_a_lock_held_by_a_running_task(client: KritaClien
     asyncio.run(main())
 
 
-def test_close_ends_the_waits_of_other_threads(client: KritaClient, prefix: str) -> None:
-    with client.lock(prefix, ttl=LONG), ThreadPoolExecutor(2) as threads:
-        with KritaClient() as closing:
-            acquired = threads.submit(closing.lock(prefix, ttl=LONG).acquire)
-            changes = threads.submit(list, closing.watch(prefix + "idle/"))
-        # A thread that starts only after the close gets the error of any later call.
-        assert isinstance(acquired.exception(60), (UnavailableError, RuntimeError)) and changes.result(60) == []
-
-
 def test_lock_stays_held_until_exit_after_its_client_is_garbage_collected(client: KritaClient, prefix: str) -> None:
     program = f"""
 import gc

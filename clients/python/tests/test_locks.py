@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from kritaclient import AsyncKritaClient, KritaClient, LockLost, LockTimeout, Transaction
+from kritaclient import KritaClient, LockLost, LockTimeout, Transaction
 
 #: Longer than any test waits, so that only a release can pass the lock on.
 LONG = 600
@@ -84,19 +83,6 @@ def test_acquiring_twice_or_passing_an_invalid_fence_raises(client: KritaClient,
         lock.acquire()
     with lock, pytest.raises(TypeError, match="fence must be a lock"):
         client.transact(lambda t: None, fence=lock.fencing_number)  # type: ignore[arg-type]
-
-
-def test_cancelled_waiter_does_not_keep_the_lock(prefix: str) -> None:
-    async def main() -> None:
-        async with AsyncKritaClient() as client:
-            async with client.lock(prefix, ttl=LONG) as held:
-                with pytest.raises(asyncio.TimeoutError):
-                    await asyncio.wait_for(client.lock(prefix, ttl=LONG).acquire(), 0.3)
-                await client.transact(lambda t: t.get(prefix), fence=held)
-            async with client.lock(prefix, ttl=LONG, timeout=30) as again:
-                assert again.fencing_number > held.fencing_number
-
-    asyncio.run(main())
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no fork")

@@ -17,7 +17,6 @@ from kritaclient import (
     KritaClient,
     KritaError,
     Queue,
-    QueueFull,
     Transaction,
     UnavailableError,
 )
@@ -173,26 +172,3 @@ def test_transaction_that_keeps_the_claim_does_not_hide_its_loss(
     queue.send("job")
     client.work({queue: handle}, visibility=3, wait=0)
     assert lost == ["job"]
-
-
-def test_limit_costs_no_attempt(client: KritaClient, queue: Queue, prefix: str) -> None:
-    full = client.queue(prefix + "full")
-    full.send("first")
-    full.configure(max_depth=1)
-    queue.send("job")
-    attempts = []
-
-    def handle(job: Job) -> None:
-        attempts.append(job.attempts)
-        try:
-            full.send("next")
-        except QueueFull as error:
-            full.configure(max_depth=0)
-            raise RuntimeError("cannot continue") from error
-
-    def is_drained() -> bool:
-        client.work({queue: handle}, wait=0)
-        return queue.info().depth == 0
-
-    until(is_drained)
-    assert (attempts, queue.info().dead) == ([1, 1], 0)

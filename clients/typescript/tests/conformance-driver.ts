@@ -279,7 +279,12 @@ class Session {
     this.#startedJobs.push({ body: job.text(), attempts: job.attempts });
     const { fail, steps } = await this.#jobEndings.pop();
     if (fail) throw new Error('the handler has failed');
-    if (steps) await this.#db.transact((t) => this.#runSteps(t, steps));
+    try {
+      if (steps) await this.#db.transact((t) => this.#runSteps(t, steps));
+    } catch (cause) {
+      // The worker must find a limit among the causes of an error too.
+      throw new Error('cannot continue', { cause });
+    }
   }
 
   async #runSteps(t: krita.Transaction, steps: Command[] = []): Promise<unknown[]> {

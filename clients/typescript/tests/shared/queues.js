@@ -401,19 +401,3 @@ test('an ack that did not commit does not hide the loss of its job', async () =>
   await db.work({ uncommitted }, { visibility: 3, wait: 0, onError: () => {} });
   assert.ok(reason instanceof krita.JobLost);
 });
-
-test('a limit costs a job no attempt', async () => {
-  const [queue, full] = [db.queue('limited'), db.queue('limited-next')];
-  await full.send('first');
-  await full.configure({ maxDepth: 1 });
-  await queue.configure({ maxAttempts: 1 });
-  await queue.send('job');
-  const attempts = [];
-  const stop = new AbortController();
-  const limited = async (job) => {
-    if (attempts.push(job.attempts) === 2) return stop.abort();
-    await full.send('next').catch((cause) => Promise.reject(new Error('cannot continue', { cause })));
-  };
-  await db.work({ limited }, { wait: 30, signal: stop.signal, onError: () => {} });
-  assert.deepEqual([attempts, (await queue.info()).dead], [[1, 1], 0]);
-});

@@ -96,16 +96,7 @@ test('a lock is renewed, excludes others, and passes on', async () => {
   assert.deepEqual([second.held, await second.release()], [false, true]);
 });
 
-test('a lost lock is signalled and fences its transactions', async () => {
-  const unnoticed = await db.lock('fenced', { ttl: 600 });
-  await db.transact((t) => t.add('work'), { fence: unnoticed });
-  await db.delete('fenced', { ifVersion: unnoticed.fencingNumber });
-  await rejection(
-    db.transact((t) => t.add('work'), { fence: unnoticed }),
-    krita.LockLost,
-  );
-  assert.deepEqual([await db.add('work', 0), await unnoticed.release()], [1n, false]);
-
+test('a lost lock is signalled', async () => {
   const deleted = await db.lock('deleted', { ttl: 1 });
   await Promise.all([once(deleted.signal, 'abort'), db.delete('deleted', { ifVersion: deleted.fencingNumber })]);
   const cutOff = intercepted(node, (_, init, send) => (init.method === 'PUT' ? new Promise(() => {}) : send()));

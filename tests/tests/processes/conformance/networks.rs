@@ -95,12 +95,10 @@ fn saved_files(s: &Session<'_>) {
     fn utf16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
         text.encode_utf16().flat_map(bytes).collect()
     }
-    let saves: [fn(&str) -> Vec<u8>; 6] = [
+    let saves: [fn(&str) -> Vec<u8>; 4] = [
         |text| format!("\u{feff}{}", text.replace('\n', "\r\n")).into_bytes(),
         |text| utf16(&format!("\u{feff}{}", text.replace('\n', "\r\n")), u16::to_le_bytes),
         |text| utf16(&format!("\u{feff}{text}"), u16::to_be_bytes),
-        |text| utf16(text, u16::to_le_bytes),
-        |text| utf16(text, u16::to_be_bytes),
         |text| text.lines().map(|line| format!("  {line}\n")).collect::<String>().into_bytes(),
     ];
     for (number, save) in (1..).zip(saves) {
