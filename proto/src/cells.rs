@@ -64,6 +64,18 @@ impl Cells {
         Ok(Self { prefix: [name, SEPARATOR].concat().into() })
     }
 
+    /// The counter whose adds could have written this key. Most keys are ruled out by their last bytes.
+    pub fn of_cell(key: &[u8]) -> Option<Self> {
+        let prefix = match key.strip_suffix(b"}") {
+            Some(rest) => {
+                let digits = rest.iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
+                (digits > 0).then_some(&rest[..rest.len() - digits])?
+            }
+            None => key,
+        };
+        Self::of(prefix.strip_suffix(SEPARATOR)?).ok()
+    }
+
     /// The [prefix](Self::prefix) of the counter of which `key` would be a cell.
     pub fn prefix_of(key: &[u8]) -> Option<&[u8]> {
         memmem::find(key, SEPARATOR).map(|at| &key[..at + SEPARATOR.len()])
@@ -192,6 +204,7 @@ mod tests {
             let expected = if cells.is_pinned() { position(&name) } else { SpreadTag(tag).position() };
             prop_assert_eq!(position(&key), expected);
             prop_assert_eq!(Cells::prefix_of(&key), Some(&cells.prefix()[..]));
+            prop_assert_eq!(Cells::of_cell(&key), Some(cells));
         }
 
         #[test]

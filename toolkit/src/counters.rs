@@ -43,7 +43,7 @@ impl Counters {
     /// # Errors
     /// The cells take too much memory. The counters are then incomplete, and must not be written.
     pub fn take(&mut self, key: &[u8], value: &[u8], deadline_ms: u64) -> Result<bool, String> {
-        let Some(prefix) = prefix_of_cell(key, value) else { return Ok(false) };
+        let Some(prefix) = Cells::prefix_of(key).filter(|_| is_cell(key, value)) else { return Ok(false) };
         self.held_bytes += match self.by_prefix.get(prefix) {
             Some(counter) if counter.contains_key(key) => 0,
             Some(_) => CELL_BYTES + key.len(),
@@ -118,7 +118,7 @@ fn replace_one(
     let attempt = || {
         client.transact(|transaction| {
             for (key, value) in transaction.scan(ScanOptions::prefix(prefix.clone()))? {
-                if prefix_of_cell(&key, &value).is_some() {
+                if is_cell(&key, &value) {
                     transaction.delete(key);
                 }
             }
@@ -140,16 +140,9 @@ fn replace_one(
     attempt()
 }
 
-/// The prefix of a counter's cells, if a spread add could have written this key and value.
-fn prefix_of_cell<'a>(key: &'a [u8], value: &[u8]) -> Option<&'a [u8]> {
-    let prefix = Cells::prefix_of(key)?;
-    let is_named_like_a_cell = match &key[prefix.len()..] {
-        [] => true,
-        [digits @ .., b'}'] => !digits.is_empty() && digits.iter().all(u8::is_ascii_digit),
-        _ => false,
-    };
-    let name = prefix.strip_suffix(b"{~")?;
-    (is_named_like_a_cell && Cells::of(name).is_ok() && counter::parse(value).is_some()).then_some(prefix)
+/// Whether a spread add could have written this key and value.
+fn is_cell(key: &[u8], value: &[u8]) -> bool {
+    Cells::of_cell(key).is_some() && counter::parse(value).is_some()
 }
 
 #[cfg(test)]

@@ -42,8 +42,8 @@ pub(super) struct Counter {
 /// The range can omit cells of one of the counters.
 pub(super) fn take(keys: &mut Vec<v1::ScanItem>, range: &KeyRange) -> Result<Vec<Counter>, Failure> {
     let mut counters: Vec<Counter> = Vec::new();
-    for item in keys.extract_if(.., |item| counter_of(&item.key).is_some()) {
-        let cells = counter_of(&item.key).expect("only cells are extracted");
+    for item in keys.extract_if(.., |item| is_spread(&item.key)) {
+        let cells = Cells::of_cell(&item.key).expect("only cells are extracted");
         match counters.last_mut() {
             Some(last) if last.cells == cells => last.listed.push(item),
             _ => counters.push(Counter { cells, listed: vec![item] }),
@@ -144,23 +144,15 @@ impl RangeDeleter {
     }
 }
 
-/// The counter without a hash tag whose adds could have written this key. Most keys are ruled out by their last bytes.
-fn counter_of(key: &[u8]) -> Option<Cells> {
-    let prefix = match key.strip_suffix(b"}") {
-        Some(rest) => {
-            let digits = rest.iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
-            (digits > 0).then_some(&rest[..rest.len() - digits])?
-        }
-        None => key,
-    };
-    Cells::of(prefix.strip_suffix(b"{~")?).ok().filter(|cells| !cells.is_pinned())
+/// Whether the key is named like a cell of a counter without a hash tag.
+fn is_spread(key: &[u8]) -> bool {
+    Cells::of_cell(key).is_some_and(|cells| !cells.is_pinned())
 }
 
 /// Whether all keys are named like cells, none is a held lock, and one transaction can check and delete them.
 fn can_be_cells(items: &[v1::ScanItem]) -> bool {
-    let is_cell = |item: &v1::ScanItem| {
-        counter_of(&item.key).is_some() && item.deadline.is_none_or(|deadline| !deadline.lease)
-    };
+    let is_cell =
+        |item: &v1::ScanItem| is_spread(&item.key) && item.deadline.is_none_or(|deadline| !deadline.lease);
     let bytes: usize = items.iter().map(|item| DELETE_BYTES_MAX + item.key.len()).sum();
     items.len() < BATCH_OPERATIONS_MAX && bytes <= TRANSACTION_BYTES_MAX && items.iter().all(is_cell)
 }
