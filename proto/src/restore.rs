@@ -1,12 +1,17 @@
 //! What the nodes and `kritactl` share about restores: the meaning of the restore record of shard 0, and the limits of
 //! idempotency records in a [`v1::BackupStep`].
 
+use serde::{Deserialize, Serialize};
+
 use crate::events::format_time_ms;
 use crate::v1;
 
 /// As the recovery point of a [`v1::MetaArchiveProgress`]: the reported point can no longer be restored. A cluster
 /// below feature version 21 takes this for a late report.
 pub const WITHDRAWN_POINT_MS: u64 = 1;
+
+/// The source of a [`v1::MetaRestore`] that a promotion has left.
+pub const PROMOTION_SOURCE: u64 = 0;
 
 /// The length of the key of an idempotency record.
 pub const RECORD_KEY_BYTES: usize = 24;
@@ -25,6 +30,19 @@ pub const MIRRORED_SETTINGS: &[&str] =
 /// Whether a role, or a token with these roles, belongs to one site. A follower neither copies nor deletes it.
 pub fn is_site_local(name: &str, roles: &[String]) -> bool {
     roles.iter().map(String::as_str).chain([name]).any(|name| name.starts_with("standby-"))
+}
+
+/// A state of a cluster: all its changes up to a version. A promoted standby stores that of its former primary as
+/// `promoted_from`, in the JSON of [`v1::MetaStandby::progress`].
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+pub struct Lineage {
+    /// The cluster's ID, in hexadecimal.
+    pub cluster_id: String,
+    /// The version of the last change.
+    pub version: u64,
+    /// Whether some of those changes may be missing, because the standby was promoted with `--allow-incomplete`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_incomplete: bool,
 }
 
 /// The phase of a restore of all keys. The numbers are stored.

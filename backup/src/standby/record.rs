@@ -6,6 +6,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+pub(crate) use krita_proto::restore::Lineage;
 use krita_proto::v1::{self, ClusterMode, backup_step::Step};
 use kritaclient::Error;
 use kritaclient::blocking::Client;
@@ -22,17 +23,7 @@ use crate::steps::{cluster_status, in_lanes, position_of, read_state};
 /// How often a change is tried. A running follower may change the record between a read and a write.
 const UPDATE_ATTEMPTS: u32 = 20;
 
-/// A state of a cluster: all its changes up to a version.
-#[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub(crate) struct Lineage {
-    pub(super) cluster_id: String,
-    pub(super) version: u64,
-    /// Whether some of those changes may be missing, because the standby was promoted with `--allow-incomplete`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) is_incomplete: bool,
-}
-
-/// The part of the record that only `kritactl` reads.
+/// The part of the record that only `kritactl` writes. The nodes read `promoted_from`.
 #[derive(Clone, PartialEq, Eq, Hash, Default, Debug, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Progress {

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use krita_node_api::context::MetaView;
-use krita_proto::restore::Phase;
+use krita_proto::restore::{Lineage, PROMOTION_SOURCE, Phase};
 use krita_proto::v1;
 
 /// Returns the lineage according to this core's metadata. Without metadata, the cluster has replaced no other.
@@ -20,8 +20,7 @@ fn lineage_of(restore: Option<v1::MetaRestore>, standby: &v1::MetaStandby) -> v1
     match restore {
         None => v1::Lineage::default(),
         Some(record) if record.phase != Phase::Finished as u32 => v1::Lineage::default(),
-        // A promotion leaves a record without a source.
-        Some(v1::MetaRestore { source: 0, .. }) => v1::Lineage {
+        Some(v1::MetaRestore { source: PROMOTION_SOURCE, .. }) => v1::Lineage {
             promoted_from: former_primary(&standby.progress).unwrap_or_default(),
             ..v1::Lineage::default()
         },
@@ -35,8 +34,12 @@ fn lineage_of(restore: Option<v1::MetaRestore>, standby: &v1::MetaStandby) -> v1
 
 /// Reads the ID that `kritactl standby promote` has stored.
 fn former_primary(progress: &str) -> Option<Bytes> {
-    let progress: serde_json::Value = serde_json::from_str(progress).ok()?;
-    hex::decode(progress.pointer("/promoted_from/cluster_id")?.as_str()?).ok().map(Bytes::from)
+    #[derive(serde::Deserialize)]
+    struct Promoted {
+        promoted_from: Lineage,
+    }
+    let Promoted { promoted_from } = serde_json::from_str(progress).ok()?;
+    hex::decode(promoted_from.cluster_id).ok().map(Bytes::from)
 }
 
 #[cfg(test)]
@@ -57,7 +60,7 @@ mod tests {
             (record(Phase::Abandoned, source), Primary, (false, "", "")),
             (record(Phase::Finished, source), Primary, (false, "", "01020304")),
             (record(Phase::Finished, source), Demoted, (true, "", "")),
-            (record(Phase::Finished, 0), Primary, (false, "0a0b", "")),
+            (record(Phase::Finished, PROMOTION_SOURCE), Primary, (false, "0a0b", "")),
             (None, Following, (true, "", "")),
         ] {
             let standby =

@@ -92,6 +92,7 @@ impl RestoreRecord {
         Self(Some(v1::MetaRestore {
             phase,
             as_of_ms,
+            source: krita_proto::restore::PROMOTION_SOURCE,
             since_ms: as_of_ms,
             needs_archiver: true,
             ..Default::default()

@@ -4073,7 +4073,7 @@ pub struct MetaStandby {
     /// The source's time up to which the standby has its data, in milliseconds since 1970.
     #[prost(uint64, tag = "4")]
     pub as_of_ms: u64,
-    /// The follower's own state, as JSON. The nodes do not read it.
+    /// The follower's own state, as JSON. The nodes read only `promoted_from`.
     #[prost(string, tag = "5")]
     pub progress: ::prost::alloc::string::String,
     /// Unless the cluster is a primary, only the follower may change the mirrored metadata. A loading standby rejects

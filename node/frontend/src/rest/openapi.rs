@@ -168,7 +168,9 @@ fn document() -> Value {
         "info": {
             "title": "Krita",
             "version": env!("CARGO_PKG_VERSION"),
-            "description": "REST API of Krita, a distributed key-value database with transactions.",
+            "description": "REST API of Krita, a distributed key-value database with transactions. Any request may \
+                            name its cluster in the header Krita-Cluster, or give its cluster_id from /v1/cluster in \
+                            Krita-Cluster-Id. A node of another cluster rejects the request.",
             "license": { "name": "MIT", "identifier": "MIT" },
         },
         "servers": [{ "url": "/" }],
