@@ -139,10 +139,8 @@ impl<'f, S: ChangeStream> ChangeLog<'f, S> {
 
     /// Fails, so that the backup starts another attempt, if a snapshot has its keys in other slices than the log.
     pub(super) fn check_placement(&self, snapshot: &Versions) -> Result<(), Error> {
-        match snapshot.placement() == self.placement {
-            true => Ok(()),
-            false => Err(Error::new(ErrorCode::Unavailable, "hash tags were turned on during the backup")),
-        }
+        (snapshot.placement() == self.placement)
+            .ok_or_else(|| Error::new(ErrorCode::Unavailable, "hash tags were turned on during the backup"))
     }
 
     /// Records the changes that the snapshot `end` contains: first those in `unrecorded`, then those from the stream.

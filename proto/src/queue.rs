@@ -263,10 +263,8 @@ pub fn check_name(name: &[u8]) -> Result<&str, QueueError> {
 /// # Errors
 /// The text is not an id.
 pub fn check_id(id: &str) -> Result<(), QueueError> {
-    match is_hex(id.as_bytes(), ID_DIGITS) {
-        true => Ok(()),
-        false => Err(error(format!("the id of a job must be {ID_DIGITS} lowercase hexadecimal digits"))),
-    }
+    is_hex(id.as_bytes(), ID_DIGITS)
+        .ok_or_else(|| error(format!("the id of a job must be {ID_DIGITS} lowercase hexadecimal digits")))
 }
 
 /// Returns the visibility timeout that a field `visibility_ms` stands for.
@@ -537,10 +535,8 @@ fn check_delay_or_time(delay_ms: u64) -> Result<(), QueueError> {
 }
 
 fn check_length(what: &str, bytes: usize, bytes_max: usize) -> Result<(), QueueError> {
-    match bytes <= bytes_max {
-        true => Ok(()),
-        false => Err(error(format!("{what} must be at most {bytes_max} bytes, not {bytes}"))),
-    }
+    (bytes <= bytes_max)
+        .ok_or_else(|| error(format!("{what} must be at most {bytes_max} bytes, not {bytes}")))
 }
 
 fn check_delay(what: &str, delay_ms: u64) -> Result<(), QueueError> {

@@ -223,10 +223,9 @@ impl OpenPoll {
         if self.polls.runtime.now() >= self.deadline + CHECK_INTERVAL {
             return Err(Failure::deadline());
         }
-        match self.sink.is_open() {
-            true => Ok(()),
-            false => Err(Failure::unavailable("the client is no longer waiting for the response")),
-        }
+        self.sink
+            .is_open()
+            .ok_or_else(|| Failure::unavailable("the client is no longer waiting for the response"))
     }
 
     fn check(&self) {

@@ -234,10 +234,9 @@ async fn commit(
 }
 
 fn check_count(count: usize) -> Result<(), Failure> {
-    match (1..=JOBS_MAX).contains(&count) {
-        true => Ok(()),
-        false => Err(Failure::invalid(format!("a request must have 1 to {JOBS_MAX} jobs, not {count}"))),
-    }
+    (1..=JOBS_MAX)
+        .contains(&count)
+        .ok_or_else(|| Failure::invalid(format!("a request must have 1 to {JOBS_MAX} jobs, not {count}")))
 }
 
 #[cfg(test)]

@@ -106,10 +106,8 @@ impl NamedIndex {
         if self.definition.fields_bytes() > FIELDS_BYTES_MAX {
             return Err(Refusal::Invalid("the fields of an index must be at most 2,048 bytes in all"));
         }
-        match self.definition.prefix.len() <= PREFIX_BYTES_MAX {
-            true => Ok(()),
-            false => Err(Refusal::Invalid("the prefix of an index must be at most 1,024 bytes")),
-        }
+        (self.definition.prefix.len() <= PREFIX_BYTES_MAX)
+            .ok_or(Refusal::Invalid("the prefix of an index must be at most 1,024 bytes"))
     }
 }
 

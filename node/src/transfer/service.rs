@@ -196,10 +196,9 @@ async fn drain(leader: &Leader, id: TransferId) -> Result<(), Failure> {
         let (mut prepared, locks) = (machine.transactions().prepared(), machine.transactions().locks());
         !prepared.any(|id| locks.holds_ranges(&id) || locks.is_frozen_by(&id))
     };
-    match wait_for(leader, now + DRAIN_WAIT_MAX, is_drained).await? {
-        true => Ok(()),
-        false => Err(Failure::unavailable("the shard has a range lock or is frozen")),
-    }
+    wait_for(leader, now + DRAIN_WAIT_MAX, is_drained)
+        .await?
+        .ok_or_else(|| Failure::unavailable("the shard has a range lock or is frozen"))
 }
 
 /// Waits for a condition. Returns whether it held in time.

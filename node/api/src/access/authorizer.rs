@@ -527,10 +527,9 @@ impl Authorizer {
         };
         let state = self.state.borrow();
         let index = state.as_ref().and_then(|state| state.indexes().named(name));
-        match permissions.may(Rights::ADMINISTER, index.map_or(&[], |index| &index.definition.prefix)) {
-            true => Ok(()),
-            false => Err(denied("verify this index", permissions, Rights::ADMINISTER)),
-        }
+        permissions
+            .may(Rights::ADMINISTER, index.map_or(&[], |index| &index.definition.prefix))
+            .ok_or_else(|| denied("verify this index", permissions, Rights::ADMINISTER))
     }
 
     fn check_meta_change(
@@ -555,14 +554,12 @@ impl Authorizer {
                     false => Err(denied("manage this role or token", permissions, Rights::ADMINISTER)),
                 }
             }
-            MetaChange::Feed(change) => match permissions.may(Rights::ADMINISTER, change.prefix()) {
-                true => Ok(()),
-                false => Err(denied("manage a feed with this prefix", permissions, Rights::ADMINISTER)),
-            },
-            MetaChange::Index(change) => match permissions.may(Rights::ADMINISTER, change.prefix()) {
-                true => Ok(()),
-                false => Err(denied("manage an index with this prefix", permissions, Rights::ADMINISTER)),
-            },
+            MetaChange::Feed(change) => permissions
+                .may(Rights::ADMINISTER, change.prefix())
+                .ok_or_else(|| denied("manage a feed with this prefix", permissions, Rights::ADMINISTER)),
+            MetaChange::Index(change) => permissions
+                .may(Rights::ADMINISTER, change.prefix())
+                .ok_or_else(|| denied("manage an index with this prefix", permissions, Rights::ADMINISTER)),
             MetaChange::Trial(change) => self.check_meta_change(permissions, change, None),
             // A retention of 0 disables continuous backup and its alert, which only an admin may do.
             MetaChange::SetArchive(1..) | MetaChange::ReportArchive(_) => {
@@ -571,12 +568,9 @@ impl Authorizer {
             MetaChange::RecordBackup => check_range(permissions, Rights::READ, &[], &[]),
             MetaChange::RecordRestore(_) => check_range(permissions, Rights::WRITE, &[], &[]),
 
-            MetaChange::AdvanceVersions(floor) if !is_far_ahead(*floor, (self.now_ms)()) => {
-                match permissions.may_everywhere(Rights::WRITE) {
-                    true => Ok(()),
-                    false => Err(denied("advance the versions of all keys", permissions, Rights::WRITE)),
-                }
-            }
+            MetaChange::AdvanceVersions(floor) if !is_far_ahead(*floor, (self.now_ms)()) => permissions
+                .may_everywhere(Rights::WRITE)
+                .ok_or_else(|| denied("advance the versions of all keys", permissions, Rights::WRITE)),
             // All other changes, including any that are added later, require admin permission on all keys.
             _ => check_everywhere(permissions, Rights::ADMINISTER),
         }

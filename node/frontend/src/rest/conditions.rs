@@ -330,10 +330,9 @@ pub(crate) fn require_no_coding(headers: &HeaderMap) -> Result<(), RestError> {
     let lines = headers.get_all(header::CONTENT_ENCODING).iter();
     let mut codings =
         lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b',')).map(<[u8]>::trim_ascii);
-    match codings.all(|coding| coding.is_empty() || coding.eq_ignore_ascii_case(b"identity")) {
-        true => Ok(()),
-        false => Err(RestError::coding()),
-    }
+    codings
+        .all(|coding| coding.is_empty() || coding.eq_ignore_ascii_case(b"identity"))
+        .ok_or_else(RestError::coding)
 }
 
 #[cfg(test)]

@@ -178,10 +178,7 @@ impl Snapshot {
                 key.len()
             )));
         }
-        match keys.iter().all(|key| self.range.contains(key)) {
-            true => Ok(()),
-            false => Err(Failure::outside_snapshot()),
-        }
+        keys.iter().all(|key| self.range.contains(key)).ok_or_else(Failure::outside_snapshot)
     }
 
     async fn read(

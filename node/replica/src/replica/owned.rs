@@ -76,9 +76,6 @@ impl Owned {
     /// Fails unless a confirmed read may read this key.
     #[inline]
     pub fn check_key(&self, key: &[u8]) -> Result<(), Failure> {
-        match self.is_plain.get() || self.current.borrow().owns_key(key) {
-            true => Ok(()),
-            false => Err(Failure::not_owner()),
-        }
+        (self.is_plain.get() || self.current.borrow().owns_key(key)).ok_or_else(Failure::not_owner)
     }
 }

@@ -98,10 +98,8 @@ impl AsOf {
 
     /// Fails if the store is now behind the index at which the read was confirmed.
     pub fn check(self, source: &ReadSource) -> Result<(), Failure> {
-        match self.is_reached_by(source.store.applied(source.shard)) {
-            true => Ok(()),
-            false => Err(Failure::unavailable("this replica is catching up after corruption: retry")),
-        }
+        self.is_reached_by(source.store.applied(source.shard))
+            .ok_or_else(|| Failure::unavailable("this replica is catching up after corruption: retry"))
     }
 
     fn is_reached_by(self, applied: Option<Index>) -> bool {
