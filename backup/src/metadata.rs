@@ -295,7 +295,8 @@ impl Metadata {
             plan.is_incomplete |= !present.tokens.contains_key(name);
             plan.skipped.push(format!("token {name:?} is not restored: {reason}"));
         }
-        for (name, value) in &self.settings {
+        // The backups of earlier releases have this setting, which every cluster now sets for itself.
+        for (name, value) in self.settings.iter().filter(|(name, _)| *name != "client_level_min") {
             let reason = match (SettingRow::named(name), present.settings.get(name)) {
                 (None, _) => "this release has no such setting".to_owned(),
                 (Some(_), Some(other)) if other != value => {

@@ -31,7 +31,7 @@ pub struct SettingRow {
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// Every cluster setting, ordered by number. All are integers; `docs/reference/cluster_settings.md` describes them.
-pub const SETTINGS: [SettingRow; 22] = [
+pub const SETTINGS: [SettingRow; 21] = [
     SettingRow { number: 1, name: "replication_factor", least: 1, default: 3, most: 7 },
     SettingRow { number: 2, name: "replace_after_ms", least: 1_000, default: 300_000, most: 30 * DAY_MS },
     SettingRow { number: 3, name: "meta_replace_after_ms", least: 1_000, default: 30_000, most: 30 * DAY_MS },
@@ -44,7 +44,6 @@ pub const SETTINGS: [SettingRow; 22] = [
     SettingRow { number: 10, name: "history_retain_ms", least: 1_000, default: 3_600_000, most: 30 * DAY_MS },
     SettingRow { number: 11, name: "history_disk_percent", least: 1, default: 10, most: 90 },
     SettingRow { number: 12, name: "auto_shard", least: 0, default: 0, most: 1 },
-    SettingRow { number: 13, name: "client_level_min", least: 1, default: 1, most: 2 },
     SettingRow { number: 14, name: "shard_bytes_max", least: 1 << 10, default: 4 << 30, most: 1 << 40 },
     SettingRow { number: 15, name: "shard_load_max", least: 1, default: 20_000, most: 1_000_000_000 },
     SettingRow { number: 16, name: "replication_factor_min", least: 0, default: 0, most: 7 },
@@ -354,8 +353,8 @@ mod tests {
     }
 
     #[test]
-    fn settings_have_consecutive_numbers_and_valid_defaults() {
-        assert!(SETTINGS.iter().zip(1..).all(|(row, number)| row.number == number));
+    fn settings_have_ascending_numbers_and_valid_defaults() {
+        assert!(SETTINGS.is_sorted_by(|one, next| one.number < next.number));
         assert!(SETTINGS.iter().all(|row| (row.least..=row.most).contains(&row.default)));
         let set = v1::MetaSettingValue { setting: 5, value: 7, version: 1 };
         let state = v1::MetaSnapshot { settings: vec![set], ..Default::default() };

@@ -9,9 +9,6 @@ use crate::placement::KeyPlacement;
 use crate::routing::ring_position;
 use crate::v1;
 
-/// The level of a client that knows only slices. Such a client does not send a level.
-pub const CLIENT_LEVEL_SLICES: u32 = 1;
-
 /// The level of a client that routes by hash range, and so supports shards that end inside a slice.
 pub const CLIENT_LEVEL_HASH_RANGES: u32 = 2;
 

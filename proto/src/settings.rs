@@ -93,7 +93,9 @@ impl SettingRow {
         }
         let other = |name| Self::named(name).map_or(0, |row| row.value_in(state));
         let warning = match (self.name, value < current) {
-            ("replication_factor", _) => return factor_warnings(current, value, other("replication_factor_min")),
+            ("replication_factor", _) => {
+                return factor_warnings(current, value, other("replication_factor_min"));
+            }
             ("replication_factor_min", _) => {
                 return Vec::from_iter(floor_warning(current, value, other("replication_factor")));
             }
@@ -120,18 +122,21 @@ impl SettingRow {
                 "a shard rejects a token's new idempotency keys once that token has {value} records on it; a write \
                  takes two"
             ),
-            ("client_level_min", false) => "old clients are rejected from now on, and later splits may prevent \
-                                            lowering the setting again; `kritactl status` lists connected old clients"
-                .to_owned(),
-            ("balance_cores", false) => "the setting cannot be turned off again; with auto_shard, shards now split, \
+            ("balance_cores", false) => {
+                "the setting cannot be turned off again; with auto_shard, shards now split, \
                                          merge and move until all cores have an equal share"
-                .to_owned(),
-            ("hash_tags", false) => "keys that contain a {tag} are placed by that tag from now on, and hash_tags \
+                    .to_owned()
+            }
+            ("hash_tags", false) => {
+                "keys that contain a {tag} are placed by that tag from now on, and hash_tags \
                                      cannot be turned off again"
-                .to_owned(),
-            ("read_fallback", false) => "when no leader is reachable, reads of all clients may return stale values \
+                    .to_owned()
+            }
+            ("read_fallback", false) => {
+                "when no leader is reachable, reads of all clients may return stale values \
                                          instead of failing"
-                .to_owned(),
+                    .to_owned()
+            }
             _ => return Vec::new(),
         };
         vec![warning]
@@ -275,7 +280,6 @@ mod tests {
             ("replace_after_ms", &["16MiB", "off", "1500us", "-5m", "1.5"], "milliseconds"),
             ("balance", &["5m", "1B"], "on, off"),
             ("replication_factor", &["on", "3B", "3ms", "3%"], "without a unit"),
-            ("client_level_min", &["on"], "without a unit"),
         ] {
             for text in texts {
                 assert!(row(name).parse(text).unwrap_err().contains(forms), "{name} {text}");
@@ -309,7 +313,6 @@ mod tests {
             ("history_disk_percent", 1, &[], "HISTORY_GONE"),
             ("idempotency_retain_ms", 1000, &[], "a second time"),
             ("idempotency_records_max", 10, &[], "once that token has 10 records"),
-            ("client_level_min", 2, &[], "old clients are rejected"),
             ("balance_cores", 1, &[], "cannot be turned off"),
             ("read_fallback", 1, &[], "stale"),
             ("hash_tags", 1, &[], "cannot be turned off"),

@@ -5,9 +5,6 @@ use crate::{condition, v1};
 /// The kind of the wait for a quorum of shard 0, without which the cluster cannot repair or change anything.
 pub const NO_QUORUM: &str = "no_quorum";
 
-/// The kind of the wait that `NodeStatusReply.splits_waiting` also reports.
-pub const BALANCE_CORES: &str = "balance_cores";
-
 /// The kind of the wait of a node that rejects requests because it is overloaded.
 pub const OVERLOAD: &str = "overload";
 

@@ -24,7 +24,6 @@ const TESTS: [(&str, &str, &str); 20] = [
         "Upgrades, rollbacks and current clients with the servers of earlier releases",
         "test(/^(rolling_upgrade|queue_upgrade|frozen|recovery::upgrade)::long_/)",
     ),
-    ("released-clients", "The clients of earlier releases", "test(/^released_clients::long_/)"),
     ("released-suites", "The client tests of earlier releases", "test(/^released_suites::long_/)"),
     ("kubernetes", "The Helm chart on a real control plane", "test(/^kubernetes::long_/)"),
     (

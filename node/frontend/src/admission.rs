@@ -219,14 +219,6 @@ impl Admission {
         }
     }
 
-    /// Logs that a client was rejected because its client level is too low. The log is rate-limited.
-    pub(super) fn report_old_client(&self, client: &str, address: Option<SocketAddr>) {
-        if let Some(suppressed) = self.log_throttle.admit("client level", self.runtime.now()) {
-            let peer = address.map(tracing::field::display);
-            tracing::warn!(peer, client, suppressed, "rejected a client below client_level_min");
-        }
-    }
-
     /// Counts a failed handshake and logs its cause. The log is rate-limited, because health probes fail the handshake
     /// every few seconds.
     pub(super) fn report_failed_handshake(&self, error: &AcceptError) {

@@ -399,7 +399,7 @@ async fn apply_divided(
         timeout_ms: to_milliseconds(deadline.left(gateway.runtime())?).max(1),
         ..Default::default()
     };
-    divided_writes::apply(gateway, caller, batch, gateway.ring()?.placement()).await
+    divided_writes::apply(gateway, caller, batch).await
 }
 
 /// Divides a hash range by shard, in ring order, and assigns each operation at `positions` to the part that contains

@@ -47,12 +47,10 @@ mod moves_tests;
 mod native;
 mod queues;
 pub mod range_request;
-mod released_clients;
 mod rest;
 mod routing;
 mod scanning;
 mod settling;
-mod slice_view;
 mod snapshots;
 mod survey;
 #[cfg(test)]

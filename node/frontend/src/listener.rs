@@ -22,7 +22,6 @@ use crate::backend::{Backend, Management, PeerHandler};
 use crate::gateway::Gateway;
 use crate::http::HttpFrontEnd;
 use crate::native::NativeFrontEnd;
-use crate::released_clients::Translator;
 use crate::survey::Listers;
 
 /// How long an HTTP connection stays open if its address has too many connections, so that the client can read the
@@ -50,7 +49,6 @@ impl<B: Backend + Management + PeerHandler + Clone + 'static> Listener<B> {
         let admission = Rc::new(Admission::new(handles, backend.clone()));
         let listers = Rc::new(Listers::new(handles, backend.clone()));
         let gateway = Rc::new(Gateway::new(handles, admission.clone(), listers.clone(), backend.clone()));
-        let translator = Translator::new(gateway.clone());
         Rc::new(Self {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
@@ -62,7 +60,6 @@ impl<B: Backend + Management + PeerHandler + Clone + 'static> Listener<B> {
                 handles,
                 admission.clone(),
                 listers,
-                translator,
                 gateway.floors().clone(),
                 backend,
             ),

@@ -23,7 +23,7 @@ use krita_node_base::failure::Failure;
 use krita_node_base::rates::{Limiter, Rejection};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{Frame, FrameKind};
-use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
+use krita_proto::ring::CLIENT_LEVEL_HASH_TAGS;
 use krita_proto::safeguards::Safeguards;
 use krita_proto::{v1, version_floor};
 use krita_runtime::{Runtime, TaskClass};
@@ -36,12 +36,10 @@ use crate::bundles::{Bundles, Sender};
 use crate::in_flight::{ConnectionSink, InFlight, LargeSink, LongPollSink, REQUEST_BYTES};
 use crate::long_polls::LongPolls;
 use crate::range_request::RangeRequest;
-use crate::released_clients::{ReleasedClient, Translator};
-use crate::slice_view::AdaptingSink;
 use crate::survey::Listers;
 use crate::throttle::{Throttle, Unread};
 use crate::version_floors::Floors;
-use crate::{Handles, attempts, long_polls, slice_view};
+use crate::{Handles, attempts, long_polls};
 
 mod session;
 
@@ -67,7 +65,6 @@ pub(super) struct NativeFrontEnd<B> {
     memory: MemoryBudget,
     listers: Rc<Listers>,
     long_polls: Rc<LongPolls>,
-    translator: Rc<Translator>,
     floors: Rc<Floors>,
     throttle: Throttle,
     backend: B,
@@ -78,7 +75,6 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
         handles: &Handles<'_>,
         admission: Rc<Admission>,
         listers: Rc<Listers>,
-        translator: Rc<Translator>,
         floors: Rc<Floors>,
         backend: B,
     ) -> Self {
@@ -95,7 +91,6 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
             memory: handles.memory.clone(),
             listers,
             long_polls: handles.long_polls.clone(),
-            translator,
             floors,
             node: handles.node.clone(),
             throttle: Throttle::new(handles),
@@ -131,11 +126,6 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
             Ok(address_slot) => address_slot,
             Err(failure) => return connection.refuse(&failure.to_wire()).await,
         };
-        let is_old = peer.is_none() && hello.client_level < CLIENT_LEVEL_HASH_RANGES;
-        if is_old && let Err(failure) = self.meta.old_clients().admit() {
-            self.admission.report_old_client(&hello.client, address);
-            return connection.refuse(&failure.to_wire()).await;
-        }
         let is_early = self.backend.ring().is_none();
         // Nodes do not count against the connection limit.
         let _slot = peer.is_none().then_some(slot);
@@ -156,25 +146,17 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
         let sink =
             Rc::new(ConnectionSink { runtime: self.runtime.clone(), in_flight: in_flight.clone(), is_node });
         let peer = peer.map(|peer| Peer { identity: peer.clone(), number: Cell::new(None), is_early });
-        let host = address.map(|address| address.ip());
-        let old_client =
-            is_old.then(|| self.meta.old_clients().register(&hello.client, host, sender.clone()));
-        let released = ReleasedClient::of(&hello).filter(|_| !is_node);
-        let (reserved, adaptation) = (Cell::new(None), Cell::new(None));
         let bundles = Bundles::new(in_flight.clone(), memory.clone());
         let session = Session {
             sender,
             in_flight,
-            reserved,
+            reserved: Cell::new(None),
             charge: Cell::new(None),
             sink,
             bundles,
             caller,
             address,
             peer,
-            released,
-            old_client,
-            adaptation,
             span: Cell::new(None),
         };
         self.serve_frames(receiver, session, memory).await;
@@ -191,6 +173,11 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
                     .map_err(Failure::not_ready)?;
                 self.backend.validate_peer(peer).map(|()| Caller::Node)
             }
+            // Such a client would compute wrong positions for keys with hash tags.
+            None if hello.client_level < CLIENT_LEVEL_HASH_TAGS => Err(Failure::new(
+                ErrorCode::WrongCluster,
+                "cannot serve a client that does not support hash tags (client level 3): upgrade the client",
+            )),
             None => self.admission.authenticate(&hello.token, address).await,
         }
     }
@@ -309,10 +296,6 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
             return session.plain_responder(frame.correlation).fail(&failure);
         }
         let has_span = self.tracer.is_enabled() && self.begin_span(session, &mut frame);
-        // The gateway applies the token's rate to a translated request.
-        if session.released.is_some_and(|client| self.translate(session, client, &frame)) {
-            return;
-        }
         if self
             .throttle
             .limiter(&session.caller)
@@ -326,12 +309,6 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
         // A forwarded request keeps its deadline, so this also covers a delay between nodes.
         if let Err(late) = attempts::admit_message(&self.backend, frame.kind, &frame.body) {
             return self.responder(session, &frame, false).fail(&late);
-        }
-        if session.old_client.is_some()
-            && slice_view::applies_to(frame.kind)
-            && let Err(failure) = self.adapt(session, &mut frame)
-        {
-            return self.responder(session, &frame, false).fail(&failure);
         }
         let decoded = self.backend.decode(
             frame.kind,
@@ -402,17 +379,6 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
             .is_ok()
     }
 
-    /// Passes a released client's request to the translator if it needs one, and returns whether it did.
-    #[cold]
-    fn translate(&self, session: &Session, client: ReleasedClient, frame: &Frame) -> bool {
-        let request = self.backend.ring().and_then(|ring| client.intercept(&ring, frame.kind, &frame.body));
-        let Some(request) = request else { return false };
-        let measured = self.measure(session, frame);
-        let responder = self.responder(session, frame, request.changes_data()).measured(measured);
-        self.translator.spawn(request, session.audited_caller(), responder);
-        true
-    }
-
     /// Handles each request of a bundle as if it had arrived in a frame of its own.
     async fn on_bundle(&self, session: &mut Session, frame: Frame, reservation: Option<Reservation>) {
         session.reserved.set(reservation);
@@ -431,19 +397,6 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
             }
         }
         session.sink = connection_sink;
-    }
-
-    /// Translates an old client's admin request from slices to shards.
-    #[cold]
-    fn adapt(&self, session: &Session, frame: &mut Frame) -> Result<(), Failure> {
-        if let Some(state) = self.meta.state().as_ref() {
-            session.adaptation.set(slice_view::adapt_request(
-                state.map().ring(),
-                frame.kind,
-                &mut frame.body,
-            )?);
-        }
-        Ok(())
     }
 
     /// Handles a client's request that no single shard serves.
@@ -582,9 +535,6 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
         } else {
             session.in_flight.begin();
         }
-        if let Some(adaptation) = session.adaptation.take() {
-            sink = Rc::new(AdaptingSink { inner: sink, meta: self.meta.clone(), adaptation });
-        }
         if bytes >= REQUEST_BYTES {
             // A peer's bytes do not count towards the connection's limit, or its large forwarded requests could cause
             // its transaction steps to be rejected.
@@ -634,7 +584,6 @@ fn not_forwarded_by_member(request: &ShardRequest) -> Failure {
 #[cfg(test)]
 mod tests {
     use krita_net::{ConnectError, Connection};
-    use krita_node_meta::testing::{formed, resharding_state};
     use krita_proto::frame::{Flags, FrameMessage};
 
     use super::*;
@@ -766,24 +715,15 @@ mod tests {
     }
 
     #[test]
-    fn old_client_is_disconnected_and_rejected_once_client_level_min_rises() {
+    fn client_that_does_not_know_hash_tags_is_rejected() {
         run("", async |server| {
-            let hello =
-                |client_level| v1::Hello { client: "shop\n1".into(), client_level, ..client(ADMIN_TOKEN) };
-            let mut old = server.connect(hello(0)).await.unwrap();
-            let mut new = server.connect(hello(CLIENT_LEVEL_HASH_RANGES)).await.unwrap();
-            let meta = server.handles().meta;
-            assert_eq!((meta.old_clients().count(), &*meta.old_clients().list()[0].name), (1, "shop1"));
-
-            meta.set(Arc::new(resharding_state(formed(3, 4, 3))));
-            let last = old.receive().await.unwrap();
-            assert_eq!((last.correlation, decode_failure(&last.body).code), (0, ErrorCode::WrongCluster));
-            assert!(old.receive().await.is_err());
-            assert!(matches!(server.connect(hello(1)).await, Err(ConnectError::Refused(_))));
-
-            server.backend.respond(&v1::WriteReply::default());
-            assert_eq!(request(&mut new, Flags::NONE, &put()).await, Ok(FrameKind::WriteReply));
-            assert!(server.connect(node(MEMBER)).await.is_ok());
+            for client_level in [1, 2] {
+                let hello = v1::Hello { client_level, ..client(ADMIN_TOKEN) };
+                let Err(ConnectError::Refused(error)) = server.connect(hello).await else {
+                    panic!("not rejected")
+                };
+                assert_eq!(ErrorCode::from_number(error.code), ErrorCode::WrongCluster);
+            }
         });
     }
 

@@ -189,7 +189,10 @@ impl TestServer {
     }
 
     /// Opens a native connection.
-    pub(super) async fn connect(&self, hello: v1::Hello) -> Result<Connection, ConnectError> {
+    pub(super) async fn connect(&self, mut hello: v1::Hello) -> Result<Connection, ConnectError> {
+        if hello.client_level == 0 {
+            hello.client_level = krita_proto::ring::CLIENT_LEVEL_HASH_TAGS;
+        }
         let options = ConnectOptions {
             address: self.address.clone(),
             core: None,

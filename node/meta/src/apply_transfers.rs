@@ -25,12 +25,8 @@ impl MetaState {
 
     /// Whether a shard boundary may be inside a slice.
     pub fn may_divide_slices(&self) -> bool {
-        self.rejects_old_clients() || self.settings.get(Setting::BalanceCores) == 1
-    }
-
-    /// Whether the cluster rejects clients that route by slice.
-    pub fn rejects_old_clients(&self) -> bool {
         self.settings.get(Setting::ClientLevelMin) >= u64::from(CLIENT_LEVEL_HASH_RANGES)
+            || self.settings.get(Setting::BalanceCores) == 1
     }
 
     /// The transfer that a command would start now.

@@ -178,8 +178,8 @@ pub enum Refusal {
         /// The transfer.
         job: JobNumber,
     },
-    /// The split would divide a slice, which clients of level 1 could not route.
-    #[error("cannot split shard {0} at this position: turn on the cluster setting balance_cores first")]
+    /// The split would divide a slice, which an upgraded cluster allows only once its leader has said so.
+    #[error("cannot split shard {0} at this position: the upgrade of the cluster has not finished; retry")]
     InsideSlice(ShardNumber),
     /// The change does not fit the shard's configuration.
     #[error("shard {shard}: {what}")]

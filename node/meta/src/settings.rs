@@ -155,7 +155,10 @@ impl Setting {
     }
 
     fn row(self) -> &'static SettingRow {
-        let row = SETTINGS.iter().find(|row| row.number == self.number());
+        // Old logs and checkpoints have this setting, so the state machine knows it, but users do not.
+        const RETIRED: &[SettingRow] =
+            &[SettingRow { number: 13, name: "client_level_min", least: 1, default: 1, most: 2 }];
+        let row = SETTINGS.iter().chain(RETIRED).find(|row| row.number == self.number());
         row.expect("every setting has its row")
     }
 
@@ -189,9 +192,7 @@ impl Setting {
             Self::AutoShard => {
                 "1 splits and merges shards automatically; a cluster that is formed without `shards` starts with 1"
             }
-            Self::ClientLevelMin => {
-                "2 rejects the clients of releases without automatic sharding; a new cluster does not need it"
-            }
+            Self::ClientLevelMin => "2 allows shard boundaries inside slices",
             Self::ShardBytesMax => "The size at which a shard is split automatically",
             Self::ShardLoadMax => "The requests per second at which a shard is split automatically",
             Self::ReplicationFactorMin => {
@@ -312,7 +313,7 @@ mod tests {
     fn descriptions_match_the_manual() {
         let page = include_str!("../../../docs/reference/cluster_settings.md");
         let page = page.replace("[stale reads](../develop/consistency.md#stale-reads)", "stale reads");
-        for setting in Setting::ALL {
+        for setting in Setting::ALL.into_iter().filter(|setting| *setting != Setting::ClientLevelMin) {
             assert!(page.contains(&format!("| {} |", setting.description())), "{}", setting.name());
         }
     }

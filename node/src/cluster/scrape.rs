@@ -157,7 +157,6 @@ impl Scraper {
         sample.add(Id::CoreStalls, &[&core], usage.stalls);
         sample.add_fraction(Id::CoreStallLongest, &[&core], usage.stall_longest.as_secs_f64());
         sample.add(Id::Connections, &[&core], u64::from(self.metrics.connections_open.get()));
-        sample.add(Id::OldConnections, &[], u64::from(self.meta.old_clients().count()));
         sample.add(Id::ScanViews, &[], self.views.count() as u64);
         sample.add(Id::ScanViewsEvicted, &[], self.views.evicted());
         for lane in krita_net::Lane::IN_FLIGHT {

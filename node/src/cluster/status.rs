@@ -6,7 +6,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_api::context::messages::NodeRequest;
-use krita_node_api::context::old_clients::summarize;
 use krita_node_api::context::{Lifecycle, LocalNode, MetaView, RunningConfig};
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::topology::cluster::Cluster;
@@ -202,8 +201,6 @@ impl StatusReporter {
             cores: u32::from(self.cores),
             uptime_ms: now.since(self.node.started_at()).as_millis() as u64,
             version: self.node.input().build.version.to_owned(),
-            old_clients: self.meta.old_clients().list(),
-            old_connections: self.meta.old_clients().count(),
             condition: Some(v1::NodeCondition {
                 reports_all_replicas: self.replicas.status().state == condition::SERVING
                     && !self.lifecycle.is_stopping(),
@@ -268,7 +265,6 @@ impl StatusReporter {
             reply.waits.push(overload::wait(&self.node.config().node_id, &serving.cluster.state, pressure));
         }
         reply.storage = Some(storage);
-        reply.splits_waiting = self.meta.splits_waiting().iter().map(|shard| shard.0).collect();
         let gossip = self.meta.gossip_view();
         reply.shards_under_replicated = under_replicated(&self.peers, &gossip, serving);
         for replica in serving.replicas.values() {
@@ -475,10 +471,7 @@ fn merge(status: &mut v1::NodeStatusReply, part: v1::NodeStatusReply) {
     status.shards_led += part.shards_led;
     status.shards_with_leader += part.shards_with_leader;
     status.shards_under_replicated += part.shards_under_replicated;
-    status.splits_waiting.extend(part.splits_waiting);
     status.oversized_tags.extend(part.oversized_tags);
-    status.old_clients = summarize(status.old_clients.drain(..).chain(part.old_clients));
-    status.old_connections += part.old_connections;
     status.shards.extend(part.shards);
     status.slow_requests.extend(part.slow_requests);
     status.hot_keys.extend(part.hot_keys);

@@ -55,8 +55,7 @@ pub struct Hello {
     /// Only between nodes: the positions of the receiver's logs that the sender last saw.
     #[prost(message, optional, tag = "7")]
     pub remembered: ::core::option::Option<RememberedLogs>,
-    /// 3 = the client follows hash ranges and hash tags; 2 = only hash ranges; 0 or 1 = it knows only slices. The setting
-    /// `client_level_min` can require 2.
+    /// Must be 3 for a client: it follows hash ranges and hash tags. A node rejects a lower level.
     #[prost(uint32, tag = "8")]
     pub client_level: u32,
     /// Only on the link of a member: the safeguards that the sender lacks, as bits. 1 = encryption at rest, 2 = an audit
@@ -2602,8 +2601,7 @@ pub struct NodeStatus {
     /// epoch; 0 = none.
     #[prost(uint64, tag = "2")]
     pub metrics_since_ms: u64,
-    /// Only for gRPC, which has no Hello: as `Hello.client_level`. Below 2, `NodeStatusReply.shards` has a row for each
-    /// slice that a replica serves, which matches `ClusterStatusReply.shards`.
+    /// Has no effect. Below 2, a node of release 0.4.0 lists slices instead of shards over gRPC.
     #[prost(uint32, tag = "3")]
     pub client_level: u32,
     /// Return nothing but the metrics of the member with this number: in `metrics` if it is the responding node, and else
@@ -2829,16 +2827,6 @@ pub struct NodeStatusReply {
     /// Only if `events_after` was set, and the node has the cluster's metadata.
     #[prost(message, optional, tag = "52")]
     pub events: ::core::option::Option<EventList>,
-    /// Shards that should be split or resized, but cannot be until the setting `balance_cores` is on. Only the leader
-    /// of shard 0 sets this; at most 16.
-    #[prost(uint32, repeated, tag = "30")]
-    pub splits_waiting: ::prost::alloc::vec::Vec<u32>,
-    /// The clients below level 2 that are connected to this node; at most 16.
-    #[prost(message, repeated, tag = "31")]
-    pub old_clients: ::prost::alloc::vec::Vec<OldClient>,
-    /// The number of connections of all clients below level 2, including those that `old_clients` omits.
-    #[prost(uint32, tag = "32")]
-    pub old_connections: u32,
     /// The fewest voters of any shard that owns a hash range, without those of retired nodes, and the number that each
     /// such shard should have.
     #[prost(uint32, tag = "33")]
@@ -2896,18 +2884,6 @@ pub struct ArchiveStatus {
     /// When the archiver last lost changes, in milliseconds since 1970; 0 = never.
     #[prost(uint64, tag = "3")]
     pub last_gap_ms: u64,
-}
-/// A client that knows only slices, with the number of its connections from one host.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct OldClient {
-    /// From `Hello.client`; at most 64 characters.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// The host's IP address; empty = unknown.
-    #[prost(string, tag = "2")]
-    pub address: ::prost::alloc::string::String,
-    #[prost(uint32, tag = "3")]
-    pub connections: u32,
 }
 /// A node's metrics for one interval of a few seconds. The intervals of all nodes end at the same log times, so they can
 /// be added.

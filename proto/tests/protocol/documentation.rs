@@ -194,6 +194,7 @@ fn documented_example_frames_round_trip() {
         cluster_name: "mycluster".into(),
         token: "secret".into(),
         wanted_core_plus_one: 2,
+        client_level: 3,
         ..Default::default()
     };
     check(&frames[0], 1, &hello);

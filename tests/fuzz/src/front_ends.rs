@@ -177,6 +177,7 @@ pub fn stranger_examples() -> Vec<Vec<u8>> {
 
 fn hello(node: Option<v1::NodeIdentity>) -> Vec<u8> {
     let hello = v1::Hello {
+        client_level: krita_proto::ring::CLIENT_LEVEL_HASH_TAGS,
         protocol_version: PROTOCOL_VERSION,
         cluster_name: CLUSTER_NAME.to_owned(),
         node,

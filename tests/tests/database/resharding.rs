@@ -41,6 +41,5 @@ fn commands_use_the_new_shard_numbers_after_a_merge_and_a_split() {
     for line in ["shard show 1", "compact --shard 1", "shard recover 1 --lost 9"] {
         assert!(run(line).expect(1).stderr.contains("shard 1 does not exist"), "{line}");
     }
-    assert!(run("shard split 4").expect(1).stderr.contains("balance_cores"));
     assert_eq!(cluster.client(1, &["get", "a"]).expect(0).text(), "1");
 }

@@ -13,14 +13,13 @@ use krita_proto::keys::prefix_end;
 use krita_proto::routing::CORE_DOMAIN;
 use krita_proto::v1;
 use krita_proto::v1::watch::From;
+use krita_tests::calls;
 use krita_tests::process::{Cluster, wait_until};
 use krita_tests::rest::{Connection, Rest, await_token};
 use krita_tests::run_scenarios;
 use prost::Message as _;
 use rustls_pki_types::ServerName;
 use serde_json::{Value, json};
-
-use crate::calls;
 
 const WAIT_MAX: Duration = Duration::from_secs(60);
 const JSON: (&str, &str) = ("Content-Type", "application/json");
@@ -156,6 +155,7 @@ impl Native {
         let stream = rustls::StreamOwned::new(session, socket);
         let mut native = Self { stream, reader: FrameReader::new(frame::BODY_BYTES_MAX) };
         let hello = v1::Hello {
+            client_level: krita_proto::ring::CLIENT_LEVEL_HASH_TAGS,
             protocol_version: PROTOCOL_VERSION,
             cluster_name: cluster.cluster_name().to_owned(),
             token: node.token().to_owned(),

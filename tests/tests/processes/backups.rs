@@ -151,7 +151,6 @@ fn long_backups_scans_and_snapshots_stay_correct_across_splits_and_merges() {
 
     let last = with_tellers(&client, |_| {
         reshard(&client, || client.merge_shard(1, Some(2)));
-        cluster.control(1, &["cluster", "set", "client_level_min", "2"]).expect(OK);
         backup(&cluster, &folder, &[]);
         let inside_slice_2 = HashRange::of_slice(2, 2).first();
         reshard(&client, || client.split_shard(2, Some(inside_slice_2)));

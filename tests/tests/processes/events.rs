@@ -34,7 +34,7 @@ fn log_of(cluster: &Cluster, node: u16) -> String {
 fn split_and_lost_node_are_logged_briefly_and_listed_without_a_quorum() {
     let mut cluster = Cluster::start_empty(3, 3, 3);
     await_events(&cluster, "--kind feature_raised", 1);
-    control(&cluster, "cluster set client_level_min 2");
+    control(&cluster, "cluster set moves_max 65");
     cluster.client(1, &["put", "secret-key", "secret-value"]).expect(0);
 
     let logs = |cluster: &Cluster| cluster.numbers().map(|node| log_of(cluster, node)).collect::<Vec<_>>();
@@ -65,11 +65,11 @@ fn split_and_lost_node_are_logged_briefly_and_listed_without_a_quorum() {
     let printed = |text: &str| {
         wait_until(text, LIMIT, || fs::read_to_string(&followed).ok().filter(|all| all.contains(text)))
     };
-    let past = printed("client_level_min was changed from 1 to 2");
+    let past = printed("moves_max was changed from 64 to 65");
     cluster.stop(3, LIMIT);
     let new = printed("node3 is down: it was shut down");
     end(&mut follow);
-    assert_eq!(past.and(new).unwrap().matches("client_level_min").count(), 1);
+    assert_eq!(past.and(new).unwrap().matches("moves_max").count(), 1);
 
     let lost = wait_until("node 1 has the event", LIMIT, || {
         rest.get("/v1/cluster/events?node=node3&warnings").expect(200).json()["events"]
@@ -138,7 +138,7 @@ fn single_node_records_backups_and_restarts_hides_prefixes_and_limits_warnings()
     let log = log_of(&cluster, 1);
     // The log begins with a cluster that the setup has discarded.
     let (_, own) = log.rsplit_once("cluster formed").expect("the node has formed a cluster");
-    assert_eq!(own.matches("feature_raised").count(), 1, "{log}");
+    assert_eq!(own.matches("feature_raised").count(), 0, "{log}");
     let (summaries, refusals): (Vec<&str>, Vec<&str>) =
         log.lines().filter(|line| line.contains("refused: ")).partition(|line| line.contains(" suppressed="));
     assert!((refusals.len(), summaries.len()) == (10, 1) && !log.contains("secret"), "{log}");

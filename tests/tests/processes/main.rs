@@ -2,8 +2,6 @@
 //!
 //! `cargo test --workspace` builds the programs too; `cargo test -p krita-tests` does not.
 
-use krita_tests::{calls, desk, python};
-
 mod audit;
 mod auto_join;
 mod auto_sharding;
@@ -57,7 +55,6 @@ mod queue_workers;
 mod rates;
 mod recovery;
 mod released;
-mod released_clients;
 mod released_output;
 mod released_suites;
 mod reload;

@@ -20,17 +20,10 @@ fn rest_rejects_requests_that_it_would_misinterpret_or_partly_ignore() {
         arrays_are_not_objects(&node);
         unused_bodies_are_rejected(&node);
         unused_headers_are_rejected(&node);
-        slice_numbers_are_not_shard_numbers(&node, "no such shard");
+        slice_numbers_are_not_shard_numbers(&node);
         rejected_requests_changed_nothing(&node);
         placeholder_bodies_are_accepted(&node);
     }
-}
-
-#[test]
-fn cluster_without_balance_cores_rejects_an_ambiguous_shard_number() {
-    let cluster = Cluster::start_waiting(1, 1, &[("KRITA_FEATURE_VERSION_MAX", "16")]);
-    cluster.await_health(std::time::Duration::from_secs(30));
-    slice_numbers_are_not_shard_numbers(&Rest::of(&cluster, 1), "pass client_level=2");
 }
 
 fn assert_rejected(node: &Rest, request: &str, headers: &[(&str, &str)], body: &str, reason: &str) {
@@ -66,10 +59,10 @@ fn arrays_are_not_objects(node: &Rest) {
 }
 
 /// The node has fewer shards than slices, so 64 is a valid slice number but not a shard number.
-fn slice_numbers_are_not_shard_numbers(node: &Rest, without_level: &str) {
+fn slice_numbers_are_not_shard_numbers(node: &Rest) {
     let body = r#"{"to": "node1"}"#;
     for request in ["POST /v1/shards/64/move", "POST /v1/shards/64/transfer-leader"] {
-        assert_rejected(node, request, &[JSON], body, without_level);
+        assert_rejected(node, request, &[JSON], body, "no such shard");
         assert_rejected(node, &format!("{request}?client_level=2"), &[JSON], body, "no such shard");
     }
 }

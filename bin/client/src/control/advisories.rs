@@ -1,32 +1,23 @@
-//! The part of `kritactl status` that concerns the whole cluster: splits that are waiting, oversized hash tags, old
-//! clients, the replication factor, safeguards that only some nodes have, the recovery point and the cluster's waits.
+//! The part of `kritactl status` that concerns the whole cluster: oversized hash tags, the replication factor,
+//! safeguards that only some nodes have, the recovery point and the cluster's waits.
 //! These advisories do not make a node unhealthy, but missing replicas make the cluster so.
 
-use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-use krita_proto::ordering::CollectTree as _;
 use krita_proto::protection::Protection;
 use krita_proto::redundancy::MissingReplicas;
 use krita_proto::safeguards::Difference;
-use krita_proto::waits::BALANCE_CORES;
 use kritaclient::{MemberHealth, v1};
 use serde_json::{Value, json};
 
 use super::cert::timestamp;
-use super::survey::listed;
 use super::waits::Waits;
 
 /// The advisories that the members report.
 pub(super) struct Advisories<'a> {
-    splits_waiting: BTreeSet<u32>,
     oversized_tags: Vec<&'a v1::OversizedTag>,
-    /// Each old client, with the node to which it is connected.
-    old_clients: Vec<(&'a str, &'a v1::OldClient)>,
-    /// The number of connections of old clients, including clients that the nodes do not list.
-    old_connections: u64,
     missing_replicas: Option<MissingReplicas>,
     /// Whether the cluster has several nodes, but only one replica of each shard.
     is_unreplicated: bool,
@@ -40,13 +31,8 @@ impl<'a> Advisories<'a> {
     pub(super) fn of(members: &'a [MemberHealth]) -> Self {
         let reports =
             || members.iter().filter_map(|member| Some((&*member.node_id, member.status.as_ref().ok()?)));
-        let old_clients =
-            reports().flat_map(|(node, status)| status.old_clients.iter().map(move |client| (node, client)));
         Self {
-            splits_waiting: reports().flat_map(|(_, status)| &status.splits_waiting).copied().collect_tree(),
             oversized_tags: reports().flat_map(|(_, status)| &status.oversized_tags).collect(),
-            old_clients: old_clients.collect(),
-            old_connections: reports().map(|(_, status)| u64::from(status.old_connections)).sum(),
             is_unreplicated: members.len() > 1
                 && reports().any(|(_, status)| status.replication_factor_target == 1),
             differences: Difference::among(
@@ -84,8 +70,8 @@ impl<'a> Advisories<'a> {
         for difference in &self.differences {
             writeln!(out, "warning: {}: set {}", difference.message(), difference.safeguard.keys())?;
         }
-        // These kinds have their own lines.
-        self.waits.except(|wait| wait.kind == BALANCE_CORES || Protection::covers(wait)).write_text(out)?;
+        // These waits have their own lines.
+        self.waits.except(Protection::covers).write_text(out)?;
         // The remaining advice needs a quorum.
         if self.waits.lacks_quorum() {
             return Ok(());
@@ -95,13 +81,6 @@ impl<'a> Advisories<'a> {
                 out,
                 "warning: every shard has only one replica, so one failed disk loses data: run `kritactl cluster set \
                  replication_factor 3`"
-            )?;
-        }
-        if !self.splits_waiting.is_empty() {
-            writeln!(
-                out,
-                "{} cannot split further: run `kritactl cluster set balance_cores 1`",
-                listed(&self.splits_waiting)
             )?;
         }
         for tag in &self.oversized_tags {
@@ -122,16 +101,7 @@ impl<'a> Advisories<'a> {
                 tag.shard
             )?;
         }
-        if self.old_connections > 0 {
-            writeln!(
-                out,
-                "connections of old clients, which are faster once they are upgraded: {}",
-                self.old_connections
-            )?;
-        }
-        self.old_clients.iter().try_for_each(|(node, v1::OldClient { name, address, connections })| {
-            writeln!(out, "    {name:?} at {address}: {connections} to {node}")
-        })
+        Ok(())
     }
 
     /// Adds one field per advisory to the command's result.
@@ -153,9 +123,6 @@ impl<'a> Advisories<'a> {
         if self.is_unreplicated {
             result["single_replica"] = true.into();
         }
-        if !self.splits_waiting.is_empty() {
-            result["splits_waiting"] = json!(self.splits_waiting);
-        }
         if !self.oversized_tags.is_empty() {
             let entry = |tag: &&v1::OversizedTag| {
                 json!({
@@ -166,14 +133,6 @@ impl<'a> Advisories<'a> {
                 })
             };
             result["oversized_tags"] = self.oversized_tags.iter().map(entry).collect();
-        }
-        if self.old_connections > 0 {
-            let entry = |(node, client): &(&str, &v1::OldClient)| {
-                let v1::OldClient { name, address, connections } = client;
-                json!({ "node_id": node, "name": name, "address": address, "connections": connections })
-            };
-            result["old_connections"] = self.old_connections.into();
-            result["old_clients"] = self.old_clients.iter().map(entry).collect();
         }
     }
 }
@@ -236,19 +195,7 @@ mod tests {
         let healthy =
             v1::NodeStatusReply { replication_factor: 3, replication_factor_target: 3, ..Default::default() };
         assert_eq!(text(healthy.clone()), "");
-        let text = text(v1::NodeStatusReply {
-            replication_factor_target: 5,
-            splits_waiting: vec![4],
-            old_clients: vec![v1::OldClient {
-                name: "shop".into(),
-                address: "10.0.0.7".into(),
-                connections: 2,
-            }],
-            old_connections: 3,
-            ..healthy
-        });
-        for part in ["only 3 of 5 replicas", "shard 4 cannot split", "upgraded: 3", "at 10.0.0.7: 2 to n1"] {
-            assert!(text.contains(part), "{text}");
-        }
+        let text = text(v1::NodeStatusReply { replication_factor_target: 5, ..healthy });
+        assert!(text.contains("only 3 of 5 replicas"), "{text}");
     }
 }

@@ -8,10 +8,9 @@ use std::sync::Arc;
 use krita_node_base::failure::Failure;
 use krita_node_meta::planner::Observed;
 use krita_node_meta::planner::explain::WaitBoard;
-use krita_node_meta::{FEATURE_MIN, MetaState, Setting, ShardNumber};
+use krita_node_meta::{FEATURE_MIN, MetaState, Setting};
 use krita_proto::feature::FEATURE_PREVIOUS;
 
-use crate::context::old_clients::OldClients;
 use crate::topology::view::View;
 
 /// The newest metadata that this core has received. It may arrive before the core starts to serve.
@@ -22,14 +21,10 @@ pub struct MetaView {
     is_held: Cell<bool>,
     /// A feature version that the cluster has reached, although `state` may be older while shard 0 is replayed.
     feature_floor: Cell<u32>,
-    /// The measurements that the planner uses. This field and `splits_waiting` are set only on core 0 of the meta
-    /// group's leader.
+    /// The measurements that the planner uses. Set only on core 0 of the meta group's leader.
     observed: RefCell<Rc<Observed>>,
-    splits_waiting: RefCell<Vec<ShardNumber>>,
     /// Set only on core 0.
     waits: RefCell<WaitBoard>,
-    /// The clients that know only slices. They are disconnected before a state that rejects them becomes visible.
-    old_clients: Rc<OldClients>,
 }
 
 impl MetaView {
@@ -40,13 +35,7 @@ impl MetaView {
 
     /// Replaces the cluster metadata.
     pub fn set(&self, state: Arc<MetaState>) {
-        self.old_clients.follow(&state);
         *self.state.borrow_mut() = Some(state);
-    }
-
-    /// The connected clients that know only slices.
-    pub fn old_clients(&self) -> &Rc<OldClients> {
-        &self.old_clients
     }
 
     /// The log index of shard 0 that the state reflects, or 0 if there is no state yet.
@@ -127,14 +116,5 @@ impl MetaView {
     /// What the cluster waits for, as far as this core knows.
     pub fn waits(&self) -> RefMut<'_, WaitBoard> {
         self.waits.borrow_mut()
-    }
-
-    /// The shards whose split or resize is blocked because no slice may be divided, as of the planner's last run.
-    pub fn splits_waiting(&self) -> Vec<ShardNumber> {
-        self.splits_waiting.borrow().clone()
-    }
-
-    pub fn set_splits_waiting(&self, shards: Vec<ShardNumber>) {
-        *self.splits_waiting.borrow_mut() = shards;
     }
 }

@@ -8,7 +8,6 @@ mod local_node;
 mod mesh;
 pub mod messages;
 mod meta_view;
-pub mod old_clients;
 mod running_config;
 pub mod testing;
 

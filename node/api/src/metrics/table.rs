@@ -166,7 +166,6 @@ metrics! {
         "Client connection limit, from connections_max, memory_bytes and the open file limit. With HTTP/2 or gRPC, as few as a fifth may fit \
          the memory.";
     OversizedTags, Gauge, "krita_oversized_tags", ["limit"], "Hash tags above shard_bytes_max or shard_load_max on shards that this node leads.";
-    OldConnections, Gauge, "krita_old_client_connections", [], "Open connections of clients from releases without automatic sharding.";
     HandshakesFailed, Counter, "krita_handshakes_failed_total", ["cause"], "Connections rejected during the handshake, by cause.";
     InFlightBytes, Gauge, "krita_in_flight_bytes", ["kind"], "Memory reserved for requests, responses, scan pages and replication traffic in flight.";
     InFlightLimit, Gauge, "krita_in_flight_limit_bytes", [], "Memory budget for requests and responses in flight, summed over all cores.";

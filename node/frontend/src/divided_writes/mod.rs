@@ -1,5 +1,5 @@
-//! Applies writes that have one request id but belong to several shards, or to another shard than their sender thinks,
-//! at most once. They come from released clients, and from REST and gRPC batches whose slice is divided.
+//! Applies a REST or gRPC batch at most once although its slice is divided, so that its one request id must cover
+//! several shards.
 //!
 //! The sender retries and settles the writes at their anchor. They first leave a **marker** there, which
 //! records the request id as divided. Their [parts](plan) then go to the real shards, under [derived ids](sessions). A
@@ -23,19 +23,16 @@ use std::collections::BTreeMap;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use krita_node_api::access::Caller;
 use krita_node_api::access::events::of_batch;
-use krita_node_api::rejection::was_settled;
 use krita_node_api::request::{KeyOperation, batch_operation, check_distinct};
 use krita_node_api::storage_quotas;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
-use krita_proto::placement::KeyPlacement;
 use krita_proto::routing::BATCH_OPERATIONS_MAX;
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 
 use self::plan::Part;
 use self::sessions::PartSession;
-pub(crate) use self::sessions::RegistrationLimits;
 use crate::batching::{self, PARTS_AT_ONCE, is_get, key_of};
 use crate::deadline::Deadline;
 use crate::executor::Scope;
@@ -53,16 +50,13 @@ struct Attempt<'a> {
     deadline: Deadline,
     /// The position at which the sender expects the session.
     anchor: u64,
-    /// Whether the first write really has that position.
-    is_anchor_right: bool,
 }
 
-/// Executes a batch that has a write. `of_sender` is the placement by which its sender has computed the anchor.
+/// Executes a batch that has a write.
 pub(crate) async fn apply(
     gateway: &Gateway,
     caller: &Caller,
     batch: v1::Batch,
-    of_sender: KeyPlacement,
 ) -> Result<v1::BatchReply, Failure> {
     let operations = &batch.operations[..];
     let decoded = validate(operations)?;
@@ -71,9 +65,8 @@ pub(crate) async fn apply(
     let (ring, log_time_ms) = (gateway.ring()?, gateway.management().log_time_ms());
     let deadline = gateway.deadline(batch.timeout_ms, None);
     let first_write = operations.iter().find(|operation| !is_get(operation)).expect("the batch has a write");
-    let anchor = of_sender.position(key_of(first_write));
-    let is_anchor_right = anchor == ring.position(key_of(first_write));
-    let attempt = Attempt { gateway, caller, ring: &ring, operations, deadline, anchor, is_anchor_right };
+    let anchor = ring.position(key_of(first_write));
+    let attempt = Attempt { gateway, caller, ring: &ring, operations, deadline, anchor };
     let id = batch.request_id.filter(|id| id.session != 0);
     let parts = plan::parts(ring.placement(), operations);
     let cannot_register = |id: v1::RequestId| id.register_until_ms < log_time_ms + REGISTRATION_LEFT_MIN_MS;
@@ -132,15 +125,12 @@ impl Attempt<'_> {
             Ok((part.indexes.clone(), self.send(&part.indexes, id).await?))
         };
         let is_whole = match id {
-            _ if self.is_anchor_right && parts.len() == 1 => true,
+            _ if parts.len() == 1 => true,
             Some(id) => !self.settle(v1::Settle { divide: true, ..self.marker(id) }).await?.divided,
             None => false,
         };
         if is_whole {
             // If the id already has an outcome at the anchor, the shard repeats it.
-            if !self.is_anchor_right {
-                return Err(was_settled());
-            }
             let writes: Vec<usize> =
                 (0..self.operations.len()).filter(|at| !is_get(&self.operations[*at])).collect();
             let results = self.send(&writes, id).await?;

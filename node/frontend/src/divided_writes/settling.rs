@@ -31,31 +31,6 @@ struct Search<'a> {
     deadline: Deadline,
 }
 
-/// Returns whether a write was applied; if not, it never will be.
-pub(crate) async fn settle(
-    gateway: &Gateway,
-    caller: &Caller,
-    request: &v1::Settle,
-) -> Result<v1::SettleReply, Failure> {
-    let at_anchor = match gateway.execute_part(caller, request, None, Scope::Part).await {
-        Err(failure) if failure.code == ErrorCode::RangeMoved => {
-            let (marker_slice, id) = (SliceNumber(request.shard), request.request_id.unwrap_or_default());
-            // The node decodes a request before it authorizes it, so authorize the client for one part of the slice.
-            let position = Some(marker_slice.range(gateway.slice_count()?).first());
-            match gateway
-                .execute_part(caller, &v1::Settle { position, ..request.clone() }, None, Scope::Part)
-                .await
-            {
-                Err(failure) if failure.code != ErrorCode::UnknownOutcome => return Err(failure),
-                Ok(_) | Err(_) => {}
-            }
-            Search::new(gateway, request)?.settle_in(&[marker_slice], id).await?
-        }
-        result => result?,
-    };
-    follow_marker(gateway, request, at_anchor).await
-}
-
 /// Returns the outcome of a write, given the reply of the shard that has its session. The request for that reply must
 /// have authorized the client.
 pub(crate) async fn follow_marker(

@@ -11,7 +11,7 @@ use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
 
-use super::sessions::{PartSession, RegistrationLimits};
+use super::sessions::PartSession;
 use super::{plan, settling};
 use crate::testing::{LOG_TIME_MS, SHARD_COUNT, TestServer, run};
 
@@ -53,7 +53,7 @@ async fn delete_two_tags(server: &TestServer, id: v1::RequestId) -> Result<v1::B
     server.backend.set_ring(Some(tagged_ring()));
     let operations = vec![delete("{ann}"), delete("{bob}")];
     let batch = v1::Batch { operations, request_id: Some(id), ..Default::default() };
-    super::apply(&server.gateway(), &server.admin(), batch, KeyPlacement::WholeKey).await
+    super::apply(&server.gateway(), &server.admin(), batch).await
 }
 
 #[test]
@@ -120,24 +120,18 @@ fn write_with_several_parts_needs_a_session_that_can_register() {
 }
 
 #[test]
-fn registration_limit_is_restored_for_later_writes() {
-    let (limits, later) = (RegistrationLimits::default(), v1::RequestId { register_until_ms: 0, ..ID });
-    assert_eq!(limits.restore(later, LOG_TIME_MS), later);
-    assert_eq!([limits.restore(ID, LOG_TIME_MS), limits.restore(later, LOG_TIME_MS)], [ID; 2]);
-}
-
-#[test]
 fn settle_searches_other_slices_only_if_it_finds_a_marker() {
     run("", async |server| {
-        let (gateway, caller) = (server.gateway(), server.admin());
+        let gateway = server.gateway();
         let request = v1::Settle { shard: 1, request_id: Some(ID), ..Default::default() };
-        server.backend.respond(&v1::SettleReply::default());
-        assert!(!settling::settle(&gateway, &caller, &request).await.unwrap().applied);
-        assert_eq!(server.backend.executed().len(), 1);
+        assert!(
+            !settling::follow_marker(&gateway, &request, v1::SettleReply::default()).await.unwrap().applied
+        );
+        assert_eq!(server.backend.executed(), []);
 
-        server.backend.respond(&v1::SettleReply { divided: true, ..Default::default() });
+        let marker = v1::SettleReply { divided: true, ..Default::default() };
         (1..SHARD_COUNT).for_each(|_| server.backend.respond(&v1::SettleReply::default()));
         server.backend.respond(&v1::SettleReply { applied: true, version: 9, ..Default::default() });
-        assert_eq!(settling::settle(&gateway, &caller, &request).await.unwrap().version, 9);
+        assert_eq!(settling::follow_marker(&gateway, &request, marker).await.unwrap().version, 9);
     });
 }

@@ -7,7 +7,6 @@ use krita_net::http::{BodySender, Done, HeaderMap, HeaderValue, IncomingBody, Ou
 use krita_node_base::failure::Failure;
 use krita_proto::frame::{BODY_BYTES_MAX, FrameKind};
 use krita_proto::queue_keys::without_queues;
-use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
 use krita_runtime::{TaskClass, timeout};
@@ -20,7 +19,7 @@ use super::status::Status;
 use crate::scanning::{Page, PageSize, Scanner};
 use crate::snapshots::Snapshot;
 use crate::unfinished::Reporting;
-use crate::{aggregating, batching, settling, slice_view};
+use crate::{aggregating, batching, settling};
 
 /// The default and the maximum number of items in a page.
 const PAGE_ITEMS_DEFAULT: usize = 500;
@@ -39,20 +38,6 @@ pub(super) async fn native(
     let request = read_request(call, body, BODY_BYTES_MAX).await?;
     let reply = call.gateway.execute_encoded(&caller, kind, request, call.left()).await?;
     Ok(unary(framed(&reply)))
-}
-
-/// Returns the node's status. Its replicas are listed by slice, unless the client's level supports hash ranges.
-pub(super) async fn node_status(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
-    let caller = call.admit().await?;
-    let request = decode_request::<v1::NodeStatus>(call, body, BODY_BYTES_MAX).await?;
-    let mut status = call.gateway.execute_within(&caller, &request, call.left()).await?;
-    let meta = call.gateway.meta();
-    let is_by_slice = request.shards && request.client_level < CLIENT_LEVEL_HASH_RANGES;
-    if let Some(state) = meta.state().as_ref().filter(|_| is_by_slice) {
-        meta.old_clients().admit()?;
-        slice_view::adapt_node_status(state.map(), &mut status);
-    }
-    Ok(unary(frame(&status)))
 }
 
 /// Adds to a counter and returns the sum.

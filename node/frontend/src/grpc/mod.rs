@@ -217,7 +217,7 @@ async fn dispatch(call: Call, body: IncomingBody) -> Result<Response<OutgoingBod
         "/krita.v1.Krita/ListLocks" => data::native(&call, FrameKind::ListLocks, body).await,
         "/krita.v1.Krita/Settle" => Box::pin(data::settle(&call, body)).await,
         "/krita.v1.Krita/Status" => data::native(&call, FrameKind::ClusterStatus, body).await,
-        "/krita.v1.Krita/NodeStatus" => Box::pin(data::node_status(&call, body)).await,
+        "/krita.v1.Krita/NodeStatus" => data::native(&call, FrameKind::NodeStatus, body).await,
         "/krita.v1.Krita/Batch" => Box::pin(data::batch(&call, body)).await,
         "/krita.v1.Krita/Scan" => Box::pin(data::scan(call, body)).await,
         "/krita.v1.Krita/Query" => Box::pin(data::query(&call, body)).await,

@@ -6,7 +6,6 @@ use std::rc::Rc;
 
 use krita_net::{FrameSender, Reservation};
 use krita_node_api::access::{Caller, Origin};
-use krita_node_api::context::old_clients::Registration;
 use krita_node_api::metrics::FrontEnd;
 use krita_node_api::responder::{ReplySink, Responder};
 use krita_node_api::tracer::Span;
@@ -15,8 +14,6 @@ use krita_proto::v1;
 
 use crate::bundles::Bundles;
 use crate::in_flight::InFlight;
-use crate::released_clients::ReleasedClient;
-use crate::slice_view::Adaptation;
 use crate::throttle::ChargingSink;
 
 /// The state of one accepted connection.
@@ -36,12 +33,6 @@ pub(super) struct Session {
     pub(super) address: Option<SocketAddr>,
     /// Set if the other end is a node.
     pub(super) peer: Option<Peer>,
-    /// Set if the other end is a client of an earlier release.
-    pub(super) released: Option<ReleasedClient>,
-    /// Set if the other end is a client that knows only slices.
-    pub(super) old_client: Option<Registration>,
-    /// How the reply to the current frame must be translated for an old client. It is moved to the frame's responder.
-    pub(super) adaptation: Cell<Option<Adaptation>>,
     /// The span of the current frame, if it is traced. It is moved to the frame's responder.
     pub(super) span: Cell<Option<Box<Span>>>,
 }

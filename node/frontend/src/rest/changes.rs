@@ -12,7 +12,6 @@ use krita_node_meta::planner::admission;
 use krita_node_meta::{Member, NodeNumber, Rights};
 use krita_proto::admin::{SettingRow, find_member, is_active};
 use krita_proto::error::ErrorCode;
-use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::MetaSnapshot;
 use krita_proto::v1::cluster_change::Change;
@@ -26,7 +25,7 @@ use super::bodies::admin::{
 use super::dry_run::{self, Action};
 use super::error::RestError;
 use super::kv::parse_json;
-use super::{Call, RequestBody, RestResult, response, shard_numbers};
+use super::{Call, RequestBody, RestResult, response};
 use crate::attempts;
 use crate::gateway::Gateway;
 use crate::monitoring::overview;
@@ -68,7 +67,6 @@ pub(crate) async fn move_replica(
     let state = state(gateway, call).await?;
     let number = |named: Option<String>| named.map_or(Ok(0), |named| number_of(&state, &named));
     let (from_node, to_node) = (number(from)?, number(to)?);
-    shard_numbers::check(gateway, call, ShardNumber(shard))?;
     dry_run::execute(gateway, call, Action::Move(v1::ClusterMove { shard, from_node, to_node })).await
 }
 
@@ -81,7 +79,6 @@ pub(crate) async fn transfer_leader(
     let shard = call.number()?;
     let TransferLeaderBody { to } = parse(call, body).await?;
     let node = number_of(&state(gateway, call).await?, &to)?;
-    shard_numbers::check(gateway, call, ShardNumber(shard))?;
     dry_run::execute(gateway, call, Action::Lead(v1::ClusterLead { shard, node })).await
 }
 

@@ -17,9 +17,8 @@ use krita_runtime::TaskClass;
 
 use super::bodies::admin::Compaction;
 use super::changes::not_found;
-use super::management_routes::{CHANGE_ERRORS, NODE, SHARD_MAX};
+use super::management_routes::{CHANGE_ERRORS, CLIENT_LEVEL, NODE, SHARD_MAX};
 use super::routes::{Access, Endpoint, Kind, Operation, Parameter, ResponseSpec};
-use super::shard_numbers::{self, CLIENT_LEVEL};
 use super::{Call, RestResult, response};
 use crate::gateway::Gateway;
 
@@ -66,7 +65,6 @@ pub(super) const SHOW: Operation = Operation {
 /// `POST /v1/nodes/{node}/compact`.
 pub(super) async fn start(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     let shard = call.query.number("shard", 0, SHARD_MAX)?;
-    shard_numbers::client_level(call)?;
     serve(gateway, call, v1::NodeCompact { start: true, shard }).await
 }
 
@@ -96,9 +94,6 @@ async fn serve(gateway: &Rc<Gateway>, call: &Call<'_>, request: v1::NodeCompact)
         request.shard.filter(|shard| cluster.state.map().shard(ShardNumber(*shard)).is_none())
     {
         return Err(not_found(format!("there is no shard {shard}; see /v1/shards")));
-    }
-    if let Some(shard) = request.shard {
-        shard_numbers::check(gateway, call, ShardNumber(shard))?;
     }
     // Run the request in a separate task, so that it is audited even if the client disconnects.
     let (task, caller, name, described) = (gateway.clone(), call.caller.clone(), node.clone(), described());

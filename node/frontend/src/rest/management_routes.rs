@@ -13,7 +13,6 @@ use super::dry_run::DRY_RUN;
 use super::routes::{
     Access, Content, Endpoint, Kind, Operation, Parameter, READ_ERRORS, ResponseSpec, Route,
 };
-use super::shard_numbers::CLIENT_LEVEL;
 
 /// The error statuses of an admin command. 404 means that the resource in the path does not exist.
 pub(super) const CHANGE_ERRORS: &[u16] =
@@ -46,6 +45,8 @@ pub(super) const ROUTES: &[Route] = &[
 
 pub(super) const NODE: Parameter =
     Parameter::path("node", Kind::Text { min: 1, max: 128 }, "The node's node_id or node number.");
+pub(super) const CLIENT_LEVEL: Parameter =
+    Parameter::query("client_level", Kind::Number { min: 1, max: 2 }, "Has no effect.");
 const SHARD: Parameter = Parameter::path("shard", Kind::Number { min: 0, max: SHARD_MAX }, "Shard number.");
 const JOB: Parameter = Parameter::path("job", Kind::Number { min: 1, max: u32::MAX }, "Job number.");
 

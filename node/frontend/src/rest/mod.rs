@@ -81,7 +81,6 @@ mod ranges;
 mod response;
 mod routes;
 mod scan;
-mod shard_numbers;
 mod snapshots;
 mod unused;
 mod watch;

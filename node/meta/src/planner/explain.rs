@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1;
-use krita_proto::waits::{BALANCE_CORES, NO_QUORUM, WAITS_MAX};
+use krita_proto::waits::{NO_QUORUM, WAITS_MAX};
 
 use crate::driver::Waiting;
 use crate::loss::has_majority;
@@ -270,12 +270,6 @@ impl Describer<'_> {
                 NO_ACTION,
                 "",
             ),
-            Wait::BalanceCores => description(
-                BALANCE_CORES,
-                format!("{transfers} for the setting balance_cores, because it would divide a slice."),
-                "Turn the setting on. It cannot be turned off again.",
-                "kritactl cluster set balance_cores 1 --dry-run",
-            ),
             Wait::BalanceOff => description(
                 "balance_off",
                 format!(
@@ -446,7 +440,6 @@ fn subject(wait: Wait) -> Option<NodeNumber> {
         | Wait::Repairs
         | Wait::Statistics
         | Wait::HashTags
-        | Wait::BalanceCores
         | Wait::BalanceOff
         | Wait::Feature => None,
     }

@@ -190,30 +190,11 @@ pub enum Finding {
         /// The number of such nodes.
         nodes: u64,
     },
-    /// A shard should be divided inside a slice, which neither `balance_cores` nor `client_level_min` allows.
-    WaitsForClientLevel {
-        /// The shard.
-        shard: ShardNumber,
-    },
     /// A shard's range should move, but the replicas that would receive it lack the disk space.
     NoSpaceForTransfer {
         /// The first such shard.
         shard: ShardNumber,
     },
-}
-
-impl Finding {
-    /// The shard of a [`Finding::WaitsForClientLevel`]; `None` for any other finding.
-    pub fn waiting_shard(&self) -> Option<ShardNumber> {
-        match *self {
-            Self::WaitsForClientLevel { shard } => Some(shard),
-            Self::WithoutQuorum { .. }
-            | Self::NoRoom { .. }
-            | Self::TooFewNodes { .. }
-            | Self::Uneven { .. }
-            | Self::NoSpaceForTransfer { .. } => None,
-        }
-    }
 }
 
 /// The output of the planner.

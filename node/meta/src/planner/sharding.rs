@@ -19,10 +19,10 @@ use krita_proto::sharding::SliceNumber;
 use self::alignment::Alignment;
 pub(super) use self::alignment::target_grid;
 use crate::planner::byte_sample::ByteSample;
+use crate::planner::factor;
 use crate::planner::statistics::{SAMPLES_MAX, ShardStatistics};
 use crate::planner::table::Table;
 use crate::planner::waits::{self, Wait};
-use crate::planner::{Finding, factor};
 use crate::resharding::split_position;
 use crate::{MemberState, MetaState, Setting, TransferCause, TransferPlan};
 
@@ -39,9 +39,6 @@ const TRANSFERS_MAX: usize = 8;
 
 /// A shard is not split because of its size if the average shard's hash range is this many times as wide as its own.
 const NARROWEST_DIVISOR: u128 = 16;
-
-/// The most shards that one plan reports as waiting for permission to divide a slice.
-const WAITING_MAX: usize = 16;
 
 /// The minimum number of shards that a cluster should have: one per core. Any more would make transactions span more
 /// shards, and batches smaller. Outages and drains do not change the number.
@@ -135,17 +132,6 @@ pub(super) fn bytes_in(state: &MetaState, bytes: u64, part: HashRange, range: Ha
         bytes
     } else {
         portion(bytes, part, range)
-    }
-}
-
-/// Reports that a shard could be divided if a boundary were allowed inside a slice.
-pub(super) fn report_waiting(table: &mut Table<'_>, row: usize) {
-    let finding = Finding::WaitsForClientLevel { shard: table.shard_number(row) };
-    let shard = table.shard_number(row);
-    table.waits.add(Wait::BalanceCores, shard);
-    let waiting = table.findings.iter().filter_map(Finding::waiting_shard);
-    if waiting.count() < WAITING_MAX && !table.findings.contains(&finding) {
-        table.findings.push(finding);
     }
 }
 
@@ -293,7 +279,6 @@ impl<'a> Policy<'_, 'a> {
         };
         let state = self.table.state;
         if !state.may_divide_slices() && !upper.is_whole_slices(state.map().ring().slice_count()) {
-            report_waiting(self.table, row);
             return false;
         }
         if self.slots == 0 || !self.table.may_move(row) {

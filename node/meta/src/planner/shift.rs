@@ -7,7 +7,7 @@
 
 use krita_proto::ring::HashRange;
 
-use crate::planner::sharding::{may_transfer, owners, portion, report_waiting, slice_cuts};
+use crate::planner::sharding::{may_transfer, owners, portion, slice_cuts};
 use crate::planner::statistics::NO_SKEW;
 use crate::planner::table::Table;
 use crate::{Setting, TransferCause, TransferPlan};
@@ -43,14 +43,10 @@ pub(super) fn shift(table: &mut Table<'_>) {
     let pairs = owners.windows(2).flat_map(|pair| [(pair[0], pair[1]), (pair[1], pair[0])]);
     let shifts: Vec<Shift> = pairs.flat_map(|(source, target)| candidates(table, source, target)).collect();
     let allowed = shifts.iter().filter(|shift| shift.is_whole_slices || table.state.may_divide_slices());
-    match (allowed.max_by_key(|shift| shift.gain), shifts.iter().max_by_key(|shift| shift.gain)) {
-        (Some(&Shift { source, target, position, bytes, .. }), _) => {
-            let (target, expected) = (table.shard_number(target), table.shard(target).version);
-            let plan = TransferPlan::Shift { position, target, expected };
-            table.transfer(source, plan, TransferCause::Balance, bytes);
-        }
-        (None, Some(shift)) => report_waiting(table, shift.source),
-        (None, None) => {}
+    if let Some(&Shift { source, target, position, bytes, .. }) = allowed.max_by_key(|shift| shift.gain) {
+        let (target, expected) = (table.shard_number(target), table.shard(target).version);
+        let plan = TransferPlan::Shift { position, target, expected };
+        table.transfer(source, plan, TransferCause::Balance, bytes);
     }
 }
 

@@ -57,8 +57,6 @@ pub enum Wait {
     Statistics,
     /// Transfers wait for the attempt to turn on hash tags.
     HashTags,
-    /// Transfers wait for permission to divide a slice.
-    BalanceCores,
     /// Moves would improve the balance, but the setting `balance` is off.
     BalanceOff,
     /// The feature version waits for members that do not support the next one.

@@ -16,10 +16,13 @@ use krita_node_api::context::{Lifecycle, MetaView};
 use krita_node_meta::planner::explain::Source;
 use krita_node_meta::planner::factor::Outages;
 use krita_node_meta::planner::waits::Waits;
-use krita_node_meta::{Command, FEATURE_MAX, Member, MemberState, MetaState, NodeDescription, NodeNumber};
+use krita_node_meta::{
+    Command, FEATURE_MAX, Member, MemberState, MetaState, NodeDescription, NodeNumber, Setting,
+};
 use krita_node_replica::context::{Handles, LogClock};
 use krita_proto::feature::FEATURE_PREVIOUS;
 use krita_proto::ordering::CollectTree as _;
+use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
 use krita_raft::Term;
 use krita_runtime::{Instant, Runtime};
 
@@ -110,6 +113,7 @@ impl<H: MetaGroup + ShardRequests + Splits + AuditTrail> MetaLeader<H> {
         let live_address = |member: &Member| view.live_address(member.node.node_uuid).map(str::to_owned);
         let mut commands = health_commands(state, &health, self.clock.now_ms());
         commands.extend(feature_command(state));
+        commands.extend(slice_command(state));
         commands.extend(address_commands(state, live_address));
         let mut is_busy = false;
         for command in &commands {
@@ -170,9 +174,16 @@ fn feature_command(state: &MetaState) -> Option<Command> {
     (to > active && to >= FEATURE_PREVIOUS).then_some(Command::RaiseFeature { to, expected })
 }
 
+/// Allows shard boundaries inside slices in a cluster of an earlier release, which forbade them for its oldest clients.
+fn slice_command(state: &MetaState) -> Option<Command> {
+    let (setting, value) = (Setting::ClientLevelMin, CLIENT_LEVEL_HASH_RANGES.into());
+    let is_due = state.feature >= FEATURE_PREVIOUS && state.settings().get(setting) < value;
+    is_due.then(|| Command::SetSetting { setting, value, expected: state.settings().version(setting) })
+}
+
 #[cfg(test)]
 mod tests {
-    use krita_node_meta::testing::{apply, description, formed};
+    use krita_node_meta::testing::{apply, description, formed, raise_feature};
 
     use super::*;
 
@@ -209,5 +220,15 @@ mod tests {
         apply(&mut state, &raise).expect("accepted");
         assert_eq!(state.feature().0, FEATURE_MAX);
         assert_eq!(feature_command(&state), None);
+    }
+
+    #[test]
+    fn upgraded_cluster_is_allowed_to_divide_slices_once() {
+        let mut state = formed(3, 8, 3);
+        assert_eq!(slice_command(&state), None, "an older node may still serve old clients");
+        raise_feature(&mut state);
+        let allow = slice_command(&state).expect("the cluster has been upgraded");
+        apply(&mut state, &allow).expect("accepted");
+        assert!(state.may_divide_slices() && slice_command(&state).is_none());
     }
 }

@@ -66,7 +66,6 @@ impl Observer {
     /// Discards the measurements that only a leader keeps up to date.
     pub(super) fn forget(&self) {
         self.meta.update_observed(|observed| *observed = Observed::default());
-        self.meta.set_splits_waiting(Vec::new());
         self.meta.waits().step_down();
     }
 

@@ -140,7 +140,6 @@ impl Rebalancer {
             schedule.findings.clone_from(&plan.findings);
         }
         schedule.empty_for = (plan.steps.is_empty() && !is_paused).then_some(basis);
-        self.meta.set_splits_waiting(plan.findings.iter().filter_map(Finding::waiting_shard).collect());
         self.meta.waits().update(Source::Planner, plan.waits, self.clock.now_ms());
         let started = start(group, &state, &plan.steps).await;
         started.iter().filter_map(|step| audit_event(&state, step)).for_each(|event| group.audit(event));
@@ -238,9 +237,6 @@ fn finding_text(finding: &Finding) -> String {
         }
         Finding::Uneven { nodes } => {
             format!("{nodes} nodes are unbalanced, and no single move would improve that")
-        }
-        Finding::WaitsForClientLevel { shard } => {
-            format!("a split of shard {shard} waits for the setting balance_cores")
         }
         Finding::NoSpaceForTransfer { shard } => {
             format!("a split or merge of shard {shard} waits for disk space")

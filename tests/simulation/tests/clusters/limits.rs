@@ -71,7 +71,12 @@ fn connect_options(node: usize) -> ConnectOptions {
 }
 
 fn hello(token: &str) -> v1::Hello {
-    v1::Hello { cluster_name: "simulated".to_owned(), token: token.to_owned(), ..Default::default() }
+    v1::Hello {
+        client_level: krita_proto::ring::CLIENT_LEVEL_HASH_TAGS,
+        cluster_name: "simulated".to_owned(),
+        token: token.to_owned(),
+        ..Default::default()
+    }
 }
 
 /// One native connection that pipelines its requests and never retries.

@@ -239,7 +239,11 @@ async fn start_cluster(simulation: &Simulation, runtime: Runtime) -> Client {
 fn connect(runtime: &Runtime, address: String) -> PeerLink {
     let connection = ConnectionOptions::default();
     let options = ConnectOptions { address, core: None, tls: None, timeout: TIMEOUT, connection };
-    let hello = || v1::Hello { cluster_name: "simulated".to_owned(), ..Default::default() };
+    let hello = || v1::Hello {
+        client_level: krita_proto::ring::CLIENT_LEVEL_HASH_TAGS,
+        cluster_name: "simulated".to_owned(),
+        ..Default::default()
+    };
     PeerLink::start(runtime, PeerOptions::new(options, Rc::new(hello)))
 }
 

@@ -153,7 +153,7 @@ pub(super) fn compare(programs: &mut [Program]) -> Vec<String> {
 
 fn start_with_divided_slices() -> Cluster {
     let cluster = Cluster::start_empty(3, 3, 3);
-    for line in ["cluster set client_level_min 2", "shard split 1", "shard split 2"] {
+    for line in ["shard split 1", "shard split 2"] {
         let arguments: Vec<&str> = line.split(' ').collect();
         let is_done = || (cluster.control(1, &arguments).code == Some(0)).then_some(());
         wait_until(line, REPLY_MAX, is_done).unwrap();

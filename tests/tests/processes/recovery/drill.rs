@@ -92,8 +92,6 @@ impl Drill {
     }
 
     fn reshard(&mut self, site: &Site, verb: &str) {
-        // Otherwise no slice may be divided.
-        site.control(&["cluster", "set", "balance_cores", "1"]).expect(OK);
         poll(verb, || {
             let shards = site.client.shards().ok()?;
             let shard = shards[self.below(shards.len() as u64) as usize].number.to_string();

@@ -294,8 +294,6 @@ fn split_inside_a_slice_waits_until_the_minimum_client_level_is_2() {
     model.bytes = 400 * GIB;
     model.settle();
     assert_eq!(model.shards(), 64);
-    assert_eq!(model.findings.iter().filter_map(Finding::waiting_shard).count(), 16);
-    assert_eq!(model.cluster.wait_kinds(), ["balance_cores"]);
     model.cluster.set(Setting::ClientLevelMin, 2);
     model.settle();
     assert_eq!((model.shards(), &model.findings[..]), (128, &[][..]));
@@ -423,7 +421,6 @@ fn with_one_idle_core(divisor: u64) -> Model {
 #[test]
 fn idle_core_is_used_for_another_split_if_the_busiest_shard_cannot_split() {
     let model = with_one_idle_core(1_000);
-    assert_eq!(model.findings.iter().filter_map(Finding::waiting_shard).count(), 1);
     assert_eq!(model.count(TransferCause::Load), 1);
 }
 

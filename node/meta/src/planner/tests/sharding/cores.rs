@@ -10,7 +10,7 @@ use super::{Cluster, GIB, Model};
 use crate::identity::ClusterRecord;
 use crate::placement::place_on_cores;
 use crate::planner::sharding::shards_wanted;
-use crate::testing::{apply, formed_with_cores, record_with_cores, set_client_level};
+use crate::testing::{apply, formed_with_cores, record_with_cores};
 use crate::{
     Command, MetaState, NodeNumber, Setting, Shard, ShardNumber, TransferCause, Version, node_of, replica_id,
 };
@@ -72,7 +72,7 @@ fn new_cluster_is_even_from_the_start() {
     {
         let formed = formed_with_cores(&vec![cores; nodes as usize], 3);
         assert_even(&formed);
-        assert_eq!((formed.map().ring().shard_count(), formed.rejects_old_clients()), (shards, false));
+        assert_eq!(formed.map().ring().shard_count(), shards);
         assert_eq!(formed.map().ring().divides_a_slice(), cores > 1);
         assert_eq!(shards_wanted(&formed), shards);
         assert_eq!(MetaState::decode(&formed.encode()).as_ref(), Ok(&formed));
@@ -249,8 +249,4 @@ fn earlier_cluster_is_balanced_only_after_the_operator_opts_in() {
     let (state, setting) = (&mut model.cluster.state, Setting::BalanceCores);
     let turn_off = Command::SetSetting { setting, value: 0, expected: state.settings().version(setting) };
     assert!(apply(state, &turn_off).is_err());
-    for (level, rejects) in [(2, true), (1, false)] {
-        set_client_level(state, level).unwrap();
-        assert_eq!(state.rejects_old_clients(), rejects);
-    }
 }
