@@ -7,6 +7,7 @@ pub mod atomic_reads;
 pub mod callgrind;
 pub mod calls;
 pub mod clients;
+pub mod costs;
 pub mod data;
 pub mod desk;
 pub mod expiry;

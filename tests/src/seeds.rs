@@ -2,6 +2,7 @@
 //!
 //! `KRITA_SEED=n` runs only that seed, with the nodes' logs on standard error (`RUST_LOG` filters them).
 //! `KRITA_SEEDS=a..b` runs that range, excluding `b`. With `KRITA_FAIL_FAST=1`, no seed starts after a failure.
+//! `KRITA_SAFETY_ONLY=1` omits the thresholds of speed, which only the fixed seeds must meet.
 
 use std::fmt::Display;
 use std::num::NonZero;
@@ -45,8 +46,19 @@ pub fn is_long() -> bool {
     environment("KRITA_LONG").is_some()
 }
 
-/// Returns the first `ordinary` cases, or all of them in the long suite, where a part in `xtask/src/long.rs` must
-/// select the test. Never sample a seed that has found a safety bug.
+/// Whether the seeds are fresh, so that a failure must mean a violation of safety or progress, and never low speed.
+pub fn is_safety_only() -> bool {
+    environment("KRITA_SAFETY_ONLY").is_some()
+}
+
+/// Whether these seeds must together reach a scenario's rare events, for which `needed` of the fixed seeds suffice.
+/// A few fresh seeds may miss one by chance.
+pub fn must_cover(seeds: &[u64], needed: usize) -> bool {
+    seeds.len() >= if is_safety_only() { needed.max(100) } else { needed }
+}
+
+/// Returns the first `ordinary` cases, or all of them in the long suite. Never sample a seed that has found a safety
+/// bug.
 pub fn sample<T>(cases: impl IntoIterator<Item = T>, ordinary: usize) -> impl Iterator<Item = T> {
     cases.into_iter().take(if is_long() { usize::MAX } else { ordinary })
 }
@@ -76,13 +88,14 @@ pub fn all<C: Display + Sync, T: Send>(
     let (next, found, failed) = (AtomicUsize::new(0), Mutex::new(Vec::new()), Mutex::new(Vec::new()));
     let (test, variable) = replay;
     let fail_fast = environment("KRITA_FAIL_FAST").is_some();
+    let mode = if is_safety_only() { "KRITA_SAFETY_ONLY=1 " } else { "" };
     let work = || {
         while let Some((position, case)) = take(&next, cases) {
             match caught(|| run(case)) {
                 Ok(outcome) => found.lock().expect("the mutex is not poisoned").push((position, outcome)),
                 Err(violations) => {
                     println!(
-                        "{case} failed:\n{violations}\nreplay it with\n  {variable}={case} cargo test -p \
+                        "{case} failed:\n{violations}\nreplay it with\n  {mode}{variable}={case} cargo test -p \
                          krita-simulation {test} -- --nocapture"
                     );
                     failed.lock().expect("the mutex is not poisoned").push(case.to_string());

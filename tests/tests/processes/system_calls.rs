@@ -1,4 +1,4 @@
-//! Counts the system calls per put and get on three real nodes with `strace`. The bounds barely depend on timing.
+//! Counts the system calls per put and get on three real nodes with `strace`, for `krita_tests::costs`.
 //! `krita-simulation` counts instructions and allocations.
 //!
 //! `cargo test -p krita-tests --test processes system_calls:: -- --nocapture` prints the counts. Without strace (Debian
@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use krita_proto::v1;
+use krita_tests::calls::Channel;
+use krita_tests::costs::{self, Costs};
 use krita_tests::process::{Cluster, Stopwatch};
 use krita_tests::rest::Rest;
 use krita_tests::stage::{Stage, Work};
 use krita_tests::strace::Strace;
 use kritaclient::Client;
 use prost::Message as _;
-
-use crate::calls::Channel;
 
 /// One client's connections.
 struct Connections {
@@ -40,52 +40,29 @@ struct Calls {
 const NETWORK: [&str; 4] = ["sendto", "sendmsg", "recvfrom", "recvmsg"];
 const EXECUTOR: [&str; 6] = ["io_uring_enter", "ppoll", "futex", "clock_nanosleep", "read", "write"];
 
-/// How many system calls an operation may cost, with TLS.
-///
-/// On two busy CPUs, the six stages make about 10, 2.7, 2.0, 2.0, 3.7 and 2.6 network calls. They make about 7.7, 0.4,
-/// 1.1, 0.1, 0.5 and 0.3 calls of the executor, which is one per wake-up. The bounds detect one extra call, except for
-/// single puts, whose count includes more timers and heartbeats on a slow machine.
-const CALL_BOUNDS: [(Stage, Calls); 6] = [
-    (
-        Stage { work: Work::Put, clients: 1, calls_each: 60 },
-        Calls { network: 17.0, executor: 14.0, barriers: 0.0, others: 1.0 },
-    ),
-    (
-        Stage { work: Work::Put, clients: 64, calls_each: 16 },
-        Calls { network: 3.4, executor: 1.2, barriers: 0.0, others: 0.5 },
-    ),
-    (
-        Stage { work: Work::Get, clients: 1, calls_each: 300 },
-        Calls { network: 2.6, executor: 1.9, barriers: 0.0, others: 0.5 },
-    ),
-    (
-        Stage { work: Work::Get, clients: 64, calls_each: 80 },
-        Calls { network: 2.6, executor: 0.8, barriers: 0.0, others: 0.5 },
-    ),
-    (
-        Stage { work: Work::GrpcPut, clients: 64, calls_each: 16 },
-        Calls { network: 4.9, executor: 1.4, barriers: 0.0, others: 0.5 },
-    ),
-    (
-        Stage { work: Work::GrpcGet, clients: 64, calls_each: 40 },
-        Calls { network: 3.7, executor: 1.2, barriers: 0.0, others: 0.5 },
-    ),
+/// The stages, with TLS. None has single puts, whose counts are mostly timers and heartbeats on a slow machine.
+const STAGES: [Stage; 5] = [
+    Stage { work: Work::Put, clients: 64, calls_each: 16 },
+    Stage { work: Work::Get, clients: 1, calls_each: 300 },
+    Stage { work: Work::Get, clients: 64, calls_each: 80 },
+    Stage { work: Work::GrpcPut, clients: 64, calls_each: 16 },
+    Stage { work: Work::GrpcGet, clients: 64, calls_each: 40 },
 ];
+
+/// How far timers and batching move a count. It is less than one call, so that an extra call per operation shows.
+const NOISE: f64 = 0.7;
 
 /// The allowance per second for background system calls, such as polling the configuration files and disk space. Three
 /// nodes make about 20 per second, which matters when a busy machine makes a stage slow.
 const OTHERS_EACH_SECOND: f64 = 40.0;
 
-/// Other load on the machine only adds calls, so the test takes the minimum of this many rounds.
-const ROUNDS: usize = 4;
-
-/// `strace` makes probes late, so a link may open connections to look for a better path. These trials become rarer.
-/// If all rounds so far had one, the test runs up to this many in total.
-const ROUNDS_MAX: usize = 16;
+/// A count is the median of this many rounds. `strace` makes probes late, so in some rounds a link opens connections to
+/// look for a better path.
+const ROUNDS: usize = 5;
 
 #[test]
-fn system_calls_are_within_bounds() {
-    // Use infrequent heartbeats, and a long election timeout so that leaders stay. The bounds of gets assume a lease.
+fn system_calls_per_request() {
+    // Use infrequent heartbeats, and a long election timeout so that leaders stay. The counts of gets assume a lease.
     let settings = [
         ("KRITA_CORES", "1"),
         ("KRITA_HEARTBEAT_INTERVAL_MS", "500"),
@@ -95,21 +72,17 @@ fn system_calls_are_within_bounds() {
     let cluster = Cluster::start_empty_with(3, 3, 8, &settings);
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime starts");
-    let clients_max = CALL_BOUNDS.iter().map(|(stage, _)| stage.clients).max().unwrap_or_default();
+    let clients_max = STAGES.iter().map(|stage| stage.clients).max().unwrap_or_default();
     // Each client has its own connections, like independent programs. The first calls open them.
     let nodes = [1, 2, 3].into_iter().cycle().take(clients_max);
     let clients = runtime.block_on(join_all(nodes.map(|node| connect(&cluster, node))));
     for work in [Work::Put, Work::Get, Work::GrpcGet] {
         runtime.block_on(serve(&clients, Stage { work, clients: clients_max, calls_each: 4 }));
     }
-    let mut exceeded = Vec::new();
-    for (stage, max) in CALL_BOUNDS {
-        let mut lowest =
-            Calls { network: f64::MAX, executor: f64::MAX, barriers: f64::MAX, others: f64::MAX };
-        let mut rounds: Vec<BTreeMap<String, u64>> = Vec::new();
-        while rounds.len() < ROUNDS
-            || (rounds.len() < ROUNDS_MAX && rounds.iter().all(|counts| counts.contains_key("connect")))
-        {
+    let mut found = Costs::new();
+    for stage in STAGES {
+        let mut rounds = Vec::new();
+        for _ in 0..ROUNDS {
             let strace = match Strace::attach(&cluster) {
                 Ok(strace) => strace,
                 Err(reason) => return println!("SKIP: {reason}"),
@@ -117,32 +90,20 @@ fn system_calls_are_within_bounds() {
             let watch = Stopwatch::start();
             runtime.block_on(serve(&clients, stage));
             let counts = strace.detach();
-            lowest = lowest.min(Calls::of(&counts, stage, watch.elapsed()));
-            rounds.push(counts);
+            println!("{stage}: {counts:?}");
+            rounds.push(Calls::of(&counts, stage, watch.elapsed()));
         }
-        let name = stage.to_string();
-        println!(
-            "{name}: {:.2} system calls that send and receive (at most {:.2}), {:.2} of the executor (at most \
-             {:.2}), {:.2} barriers (at most {:.2}), {:.2} others (at most {:.2})",
-            lowest.network,
-            max.network,
-            lowest.executor,
-            max.executor,
-            lowest.barriers,
-            max.barriers,
-            lowest.others,
-            max.others
-        );
-        // Zero network calls would mean that strace traced the wrong processes.
-        let is_within = lowest.network <= max.network
-            && lowest.executor <= max.executor
-            && lowest.barriers <= max.barriers
-            && lowest.others <= max.others;
-        if lowest.network == 0.0 || !is_within {
-            exceeded.push((name, rounds));
-        }
+        let mut median = |count: fn(&Calls) -> f64| {
+            rounds.sort_by(|one, other| count(one).total_cmp(&count(other)));
+            count(&rounds[ROUNDS / 2])
+        };
+        assert!(median(|it| it.network) > 0.0, "{stage}: strace has traced the wrong processes");
+        assert!(median(|it| it.barriers) == 0.0, "{stage}: the nodes call membarrier");
+        found.insert(format!("{stage}: network"), median(|it| it.network));
+        found.insert(format!("{stage}: executor"), median(|it| it.executor));
+        found.insert(format!("{stage}: others"), median(|it| it.others));
     }
-    assert!(exceeded.is_empty(), "out of bounds: {exceeded:?}");
+    costs::check_with_noise("system calls", found, NOISE);
 }
 
 impl Calls {
@@ -157,15 +118,6 @@ impl Calls {
             executor: executor / operations,
             barriers: barriers / operations,
             others: (all - network - executor - barriers - besides).max(0.0) / operations,
-        }
-    }
-
-    fn min(self, other: Self) -> Self {
-        Self {
-            network: self.network.min(other.network),
-            executor: self.executor.min(other.executor),
-            barriers: self.barriers.min(other.barriers),
-            others: self.others.min(other.others),
         }
     }
 }

@@ -36,7 +36,6 @@ mod queues;
 mod quotas;
 mod read_races;
 mod repair;
-mod round_trips;
 mod sharding;
 mod shutdown;
 mod slow_reads;

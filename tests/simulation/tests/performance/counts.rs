@@ -3,7 +3,7 @@
 
 use krita_simulation::counts::{self, Size, Table};
 use krita_simulation::scale;
-use krita_tests::seeds;
+use krita_tests::{costs, seeds};
 
 /// The sizes of the ordinary suite: one with several cores, and one with more nodes than a shard has replicas.
 const SMALL: &str = "3x1,3x4,5x2";
@@ -40,13 +40,17 @@ fn every_kind_of_batch_costs_one_request_and_one_log_entry_per_shard() {
 
 #[test]
 fn claim_of_an_idempotency_key_shares_an_entry_with_its_write_or_with_other_claims() {
-    use counts::idempotency::{WRITES, measure};
-    let entries = scale::logged(|| measure(1));
-    println!("{entries:?}");
-    // Measured: 167, 107, 0 and 9 entries. About a third of the puts carry their claim.
-    assert!((WRITES * 3 / 2..=WRITES * 7 / 4).contains(&entries.sequential_puts), "{entries:?}");
-    assert!(entries.concurrent_puts <= WRITES * 5 / 4, "{entries:?}");
-    assert!(entries.retries == 0 && entries.reuses <= WRITES / 4, "{entries:?}");
+    let entries = scale::logged(|| counts::idempotency::measure(1));
+    // About a third of the sequential puts carry their claim.
+    let counted = [
+        ("sequential puts", entries.sequential_puts),
+        ("concurrent puts", entries.concurrent_puts),
+        ("reuses", entries.reuses),
+    ];
+    assert!(entries.sequential_puts >= counts::idempotency::WRITES && entries.retries == 0, "{entries:?}");
+    let counted = counted.map(|(name, count)| (format!("{name}: entries"), count as f64));
+    // The order of tasks decides which concurrent claims share an entry.
+    costs::check_with_noise("idempotency keys", counted.into(), 4.0);
 }
 
 #[test]

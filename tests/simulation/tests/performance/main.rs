@@ -3,6 +3,8 @@
 
 mod cost;
 mod counts;
+mod hot_keys;
 mod load;
 mod overload;
+mod round_trips;
 mod scale;

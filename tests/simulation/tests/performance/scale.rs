@@ -4,28 +4,14 @@
 
 use std::time::Duration;
 
-use krita_simulation::counts;
 use krita_simulation::scale::{self, Costs, Longest, Size, Workload, throughput};
-use krita_tests::seeds;
+use krita_tests::{costs, seeds};
 
 /// During a transfer, the latency of calls outside the moved range may rise by at most this factor.
 const SLOWDOWN_MAX: u32 = 3;
 
 /// How long a call may wait while its shard's leadership moves, including the client's backoff.
 const LEADER_TRANSFER_MAX: Duration = Duration::from_millis(200);
-
-/// The upper bounds for saturated clusters of one-core nodes: the workload, the nodes, the log entries and the sends
-/// per transaction, and the busiest core's CPU time relative to the mean. Lower a bound when its count falls.
-const LIMITS: [(Workload, u16, [f64; 3]); 8] = [
-    (Workload::Transfer, 3, [0.18, 0.45, 1.05]),
-    (Workload::Transfer, 6, [0.2, 0.95, 1.05]),
-    (Workload::Transfer, 9, [0.2, 1.3, 1.05]),
-    (Workload::Transfer, 24, [0.2, 2.25, 1.05]),
-    (Workload::Checkout, 3, [0.55, 1.35, 1.05]),
-    (Workload::Checkout, 6, [0.6, 2.5, 1.05]),
-    (Workload::Checkout, 9, [0.6, 3.15, 1.05]),
-    (Workload::Checkout, 24, [0.6, 4.4, 1.05]),
-];
 
 #[test]
 fn throughput_needs_few_entries_and_sends_and_loads_the_cores_evenly() {
@@ -36,23 +22,22 @@ fn throughput_needs_few_entries_and_sends_and_loads_the_cores_evenly() {
             (sizes.to_owned(), &[Workload::Transfer, Workload::Checkout][..])
         }
     };
+    let is_recorded = seeds::environment("KRITA_SIZES").is_none() && seeds::chosen(1..2) == [1];
     for seed in seeds::chosen(1..2) {
         let sizes = sizes.split(',').map(|size| size.parse().unwrap_or_else(|error| panic!("{error}")));
         let results: Vec<_> =
             sizes.flat_map(|size| scale::logged(|| throughput::measure(seed, size, workloads))).collect();
         println!("\n{}", throughput::table(&results));
-        for (workload, nodes, limits) in LIMITS {
-            let size = counts::Size { nodes, cores: 1 };
-            for result in results.iter().filter(|result| (result.workload, result.size) == (workload, size)) {
-                assert!(result.keys() >= 1.95, "seed {seed}: {workload} does not pay for all its keys");
-                let found = [result.entries(), result.sends(), result.busiest];
-                let is_within =
-                    found.into_iter().zip(limits).all(|(found, limit)| 0.0 < found && found <= limit);
-                assert!(
-                    is_within,
-                    "seed {seed}: {workload} on {nodes} nodes: {found:.2?} exceeds {limits:?}"
-                );
-            }
+        let mut found = costs::Costs::new();
+        for result in &results {
+            let name = format!("{} on {} nodes", result.workload, result.size.nodes).to_lowercase();
+            let counted =
+                [("entries", result.entries()), ("sends", result.sends()), ("busiest core", result.busiest)];
+            assert!(!is_recorded || result.keys() >= 1.95, "{name} does not pay for all its keys");
+            found.extend(counted.map(|(what, count)| (format!("{name}: {what}"), count)));
+        }
+        if is_recorded {
+            costs::check("saturation", found);
         }
     }
 }

@@ -15,8 +15,12 @@ use super::driver::{Driver, Program, REPLY_MAX};
 /// The calls of one measurement. As many come before it, in which the client learns the leaders.
 const CALLS: usize = 40;
 
-/// A measurement is repeated this often before it fails, because a leader may move during one.
-const ROUNDS: usize = 3;
+/// A measurement is divided into this many intervals, and each count is their median. That omits what the cluster does
+/// now and then by itself, such as moving a leader or closing the partitions of a queue.
+const INTERVALS: usize = 5;
+
+/// The cluster's steady work per call, such as the sweeps of idempotency records: two entries in an interval.
+const MARGIN: f64 = 0.25;
 
 /// How many payments compete for one balance.
 const PAYERS: usize = 12;
@@ -54,10 +58,9 @@ impl Cost {
         }
     }
 
-    /// The margin covers the cluster's own work, such as the sweeps of idempotency records.
     fn exceeds(self, other: Self) -> bool {
         let counts = |cost: Self| [cost.entries, cost.forwarded, cost.round_trips];
-        iter::zip(counts(self), counts(other)).any(|(own, limit)| own > 1.05 * limit + 0.15)
+        iter::zip(counts(self), counts(other)).any(|(own, limit)| own > 1.05 * limit + MARGIN)
     }
 }
 
@@ -101,10 +104,18 @@ impl Caller<'_> {
 
     fn measure(&self, workload: Workload) -> Cost {
         (0..CALLS).for_each(|number| workload(self, number));
-        let before = Cost::so_far(self.nodes);
-        (0..CALLS).for_each(|number| workload(self, number));
-        let after = Cost::so_far(self.nodes);
-        let per_call = |count: fn(Cost) -> f64| (count(after) - count(before)) / CALLS as f64;
+        let calls = CALLS / INTERVALS;
+        let mut totals = vec![Cost::so_far(self.nodes)];
+        for first in (0..CALLS).step_by(calls) {
+            (first..first + calls).for_each(|number| workload(self, number));
+            totals.push(Cost::so_far(self.nodes));
+        }
+        let per_call = |count: fn(Cost) -> f64| {
+            let mut counts: Vec<f64> =
+                totals.windows(2).map(|pair| count(pair[1]) - count(pair[0])).collect();
+            counts.sort_by(f64::total_cmp);
+            counts[INTERVALS / 2] / calls as f64
+        };
         Cost {
             entries: per_call(|cost| cost.entries),
             forwarded: per_call(|cost| cost.forwarded),
@@ -121,22 +132,17 @@ pub(super) fn compare(programs: &mut [Program]) -> Vec<String> {
     let rust = Caller { driver: &reference, nodes: &nodes };
     rust.connect(cluster.token());
     let till = create_till_token(&cluster);
-    let mut limits = WORKLOADS.map(|(_, workload)| rust.measure(workload));
+    let limits = WORKLOADS.map(|(_, workload)| rust.measure(workload));
     let mut failed = Vec::new();
     for program in programs {
         let driver = program.start(&cluster, cluster.port(1));
         let caller = Caller { driver: &driver, nodes: &nodes };
         let checked = caught(|| {
             caller.connect(cluster.token());
-            for ((name, workload), limit) in iter::zip(WORKLOADS, &mut limits) {
-                let mut cost = caller.measure(workload);
-                for _ in 1..ROUNDS {
-                    if cost.exceeds(*limit) {
-                        (*limit, cost) = (rust.measure(workload), caller.measure(workload));
-                    }
-                }
+            for ((name, workload), limit) in iter::zip(WORKLOADS, limits) {
+                let cost = caller.measure(workload);
                 println!("{}/{name}: {cost:.2?}, against {limit:.2?}", driver.name);
-                if cost.exceeds(*limit) {
+                if cost.exceeds(limit) {
                     failed.push(format!("{}/{name}: {cost:.2?} exceeds Rust's {limit:.2?}", driver.name));
                 }
             }
@@ -202,13 +208,8 @@ fn concurrent_puts_take_one_entry_at_most(c: &Caller<'_>) {
             |index| c.start(json!({"op": "put", "key": format!("burst/{number}/{index}"), "value": "1"}));
         [0, 1, 2].map(put).into_iter().for_each(|put| drop(put.result()));
     };
-    // The queues of the earlier workloads close their partitions after some seconds, which takes entries too.
-    let mut rounds = Vec::new();
-    let is_cheap = (0..ROUNDS).any(|_| {
-        rounds.push(c.measure(burst).entries);
-        rounds.last().is_some_and(|entries| *entries <= 3.2)
-    });
-    assert!(is_cheap, "three concurrent puts took {rounds:.2?} entries");
+    let entries = c.measure(burst).entries;
+    assert!(entries <= 3.0 + MARGIN, "three concurrent puts took {entries:.2} entries");
 }
 
 fn denial_names_the_key(c: &Caller<'_>) {
