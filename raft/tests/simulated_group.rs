@@ -68,7 +68,8 @@ fn run(test: &str, ordinary: u64, world: fn(u64, bool) -> World) -> Option<(u64,
         }
     }
     eprintln!("{seeds} seeds: {totals:?}");
-    Some((seeds, totals))
+    // Fresh seeds may miss a rare event by chance.
+    environment("KRITA_SAFETY_ONLY").is_none().then_some((seeds, totals))
 }
 
 #[test]

@@ -666,7 +666,7 @@ fn store_recovers_all_acknowledged_writes_after_random_crashes() {
     let counts = Rc::new(RefCell::new(Counts::default()));
     for_seeds_with_encryption("model", 80 / case_step(4) as u64, |seed| run_seed(seed, &counts));
     println!("{:?}", counts.borrow());
-    if std::env::var("KRITA_SEED").is_err() {
+    if ["KRITA_SEED", "KRITA_SAFETY_ONLY"].iter().all(|name| std::env::var_os(name).is_none()) {
         let counts = counts.borrow();
         let all = [counts.truncations, counts.checkpoints, counts.installs, counts.removals, counts.replayed];
         let more =

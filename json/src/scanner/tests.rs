@@ -46,7 +46,9 @@ fn check_tree(text: &str) {
 #[test]
 fn agrees_with_serde_on_all_short_sequences_of_tokens() {
     let tokens = ["", "{", "}", "[", "]", ",", ":", "\"a\":", "\"a\"", "0", "1", "-", ".", "e", " "];
-    for number in 0..tokens.len().pow(5) {
+    // The step has no factor in common with the numbers of tokens and paddings.
+    let step = if std::env::var_os("KRITA_LONG").is_some() { 1 } else { 13 };
+    for number in (0..tokens.len().pow(5)).step_by(step) {
         let text: String = (0..5).map(|at| tokens[number / tokens.len().pow(at) % tokens.len()]).collect();
         check(&text);
         check(&format!("[{text}]"));

@@ -1,5 +1,5 @@
 //! Golden files: each line `> INPUT` is followed by its output and an empty line. Lines with `#` are comments.
-//! `KRITA_REWRITE=1 cargo test -p krita-json` updates the outputs; review the difference.
+//! `KRITA_BLESS=1 cargo test -p krita-json` updates the outputs; review the difference.
 
 #![allow(clippy::disallowed_methods, reason = "golden files are in the source tree")]
 
@@ -15,7 +15,7 @@ pub(crate) fn check(name: &str, output_of: impl Fn(&str) -> String) {
         }
     }
     actual.pop();
-    if std::env::var_os("KRITA_REWRITE").is_some() {
+    if std::env::var_os("KRITA_BLESS").is_some() {
         return std::fs::write(file, actual).unwrap();
     }
     for (number, (actual, expected)) in (1..).zip(actual.lines().zip(expected.lines())) {

@@ -2,7 +2,7 @@
 //!
 //! A script in `tests/scripts` is a sequence of `> command` lines, each followed by what then happens. Replicas are
 //! numbers. Each has its own clock, and a disk that writes at once unless it is held. Messages wait on their links
-//! until they are delivered. `KRITA_REWRITE=1 cargo test -p krita-raft scripts::` updates the scripts with what
+//! until they are delivered. `KRITA_BLESS=1 cargo test -p krita-raft scripts::` updates the scripts with what
 //! happens now; read the difference before you commit it.
 //!
 //! | command | meaning |
@@ -66,7 +66,7 @@ fn scripts_match_recorded_output() {
         if output == script {
             continue;
         }
-        if std::env::var_os("KRITA_REWRITE").is_some() {
+        if std::env::var_os("KRITA_BLESS").is_some() {
             std::fs::write(&path, output).unwrap();
             continue;
         }

@@ -1,6 +1,6 @@
 //! Runs every target on its examples and on thousands of deterministic mutations.
 //!
-//! `KRITA_SEEDS=a..b` tries other mutations, and `KRITA_REWRITE=1` regenerates the examples. An input that has found a
+//! `KRITA_SEEDS=a..b` tries other mutations, and `KRITA_BLESS=1` regenerates the examples. An input that has found a
 //! bug stays in `corpus/TARGET`.
 
 #![allow(clippy::disallowed_methods, reason = "this test reads files of the source tree")]
@@ -52,7 +52,7 @@ fn check(name: &str) {
         let limit = Rlimit { current: Some(MEMORY_BYTES_MAX), maximum: getrlimit(Resource::As).maximum };
         setrlimit(Resource::As, limit).expect("lowering a limit is always allowed");
     }
-    if std::env::var_os("KRITA_REWRITE").is_some_and(|value| !value.is_empty()) {
+    if std::env::var_os("KRITA_BLESS").is_some_and(|value| !value.is_empty()) {
         rewrite(name);
     }
     let examples = inputs(name);

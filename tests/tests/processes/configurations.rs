@@ -1,6 +1,6 @@
 //! Compares the output of `kritactl config check` for invalid files with `tests/golden/configurations.txt`. To
 //! regenerate that file, run this command and review the diff:
-//! `KRITA_REWRITE=1 cargo test -p krita-tests --test processes configurations::`.
+//! `KRITA_BLESS=1 cargo test -p krita-tests --test processes configurations::`.
 
 #![allow(clippy::disallowed_methods, reason = "this test writes files and runs a command on them")]
 
@@ -100,11 +100,11 @@ fn config_check_explains_each_invalid_configuration() {
         }
     }
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden/configurations.txt");
-    if std::env::var_os("KRITA_REWRITE").is_some() {
+    if std::env::var_os("KRITA_BLESS").is_some() {
         fs::write(&path, &transcript).expect("the golden file can be written");
     }
     let expected = fs::read_to_string(&path).unwrap_or_default();
-    assert_eq!(transcript, expected, "KRITA_REWRITE=1 regenerates the golden file");
+    assert_eq!(transcript, expected, "KRITA_BLESS=1 regenerates the golden file");
 }
 
 /// Builds a command that takes all its settings from a directory created by `init`.

@@ -2,7 +2,7 @@
 //!
 //! The store writes the logs in the simulator, from a fixed seed. To regenerate `tests/golden/inspector`, run this
 //! command and review the diff:
-//! `KRITA_REWRITE=1 cargo test -p krita-tests --test processes inspector::`.
+//! `KRITA_BLESS=1 cargo test -p krita-tests --test processes inspector::`.
 
 #![allow(
     clippy::disallowed_methods,
@@ -122,12 +122,12 @@ fn file(directory: &Path, prefix: &str) -> String {
 
 fn golden(name: &str, found: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden/inspector").join(name);
-    if std::env::var_os("KRITA_REWRITE").is_some() {
+    if std::env::var_os("KRITA_BLESS").is_some() {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, found).unwrap();
     }
     let expected = fs::read_to_string(&path).unwrap_or_default();
-    assert_eq!(found, expected, "{name}: KRITA_REWRITE=1 writes what is printed now");
+    assert_eq!(found, expected, "{name}: KRITA_BLESS=1 writes what is printed now");
 }
 
 #[test]

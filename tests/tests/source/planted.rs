@@ -1,5 +1,5 @@
-//! Checks, in the long suite, that each planted bug's patch still applies. `cargo xtask planted` checks that a test
-//! catches it.
+//! Checks that each planted bug's patch still applies, because any commit's slice of the long suite may need it.
+//! `cargo xtask planted` checks that a test catches it.
 
 #![allow(clippy::disallowed_methods, reason = "it runs git")]
 
@@ -10,7 +10,6 @@ use krita_tests::process::run;
 use krita_tests::source::{assert_none, root};
 
 #[test]
-#[ignore = "long suite"]
 fn planted_patches_apply() {
     let patches = fs::read_dir(root().join("tests/planted")).expect("the folder exists").flatten();
     let mut count = 0;

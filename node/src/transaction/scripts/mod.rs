@@ -3,7 +3,7 @@
 //! A script is a sequence of `> command` lines, each followed by the entries that the shards then apply and the
 //! responses that the clients receive within 20 ms. A key names its slice, `ann@2`, which shard 2 owns at first.
 //! A client is any capitalized word.
-//! `KRITA_REWRITE=1 cargo test -p krita-node transaction::scripts` updates the scripts; review the difference.
+//! `KRITA_BLESS=1 cargo test -p krita-node transaction::scripts` updates the scripts; review the difference.
 //!
 //! | command | meaning |
 //! |---|---|
@@ -405,7 +405,7 @@ fn check(name: &str) {
             writeln!(found, "  {event}").unwrap();
         }
     }
-    match std::env::var_os("KRITA_REWRITE") {
+    match std::env::var_os("KRITA_BLESS") {
         Some(_) => std::fs::write(&path, found).unwrap(),
         None => assert!(found == expected, "the events of {name}.txt are now:\n{found}"),
     }

@@ -9,6 +9,7 @@ use krita_node::meta::generation_of;
 use krita_proto::v1;
 use krita_raft::ReplicaId;
 use krita_tests::data::key_on;
+use krita_tests::seeds;
 use kritaclient::core::message::Request;
 
 use super::{ADAPTS_WITHIN, Fault, Kind};
@@ -20,7 +21,7 @@ use crate::single_node::NodeClient;
 
 const PREFIX: &str = "lasting";
 
-/// Two thirds of the transactions must be this quick. Every fault that delays adds more.
+/// Two thirds of the transactions must be this quick, on fixed seeds. Every fault that delays adds more.
 const TRANSACTION_MAX: Duration = Duration::from_millis(70);
 const TRANSACTIONS: usize = 24;
 
@@ -56,7 +57,8 @@ pub(super) async fn check((cluster, fault): (Rc<Cluster>, Fault), mut client: Cl
         latencies.push(client.now() - began);
     }
     latencies.sort();
-    if !matches!(fault.kind, Kind::DistantNode | Kind::UniformOverload)
+    if !seeds::is_safety_only()
+        && !matches!(fault.kind, Kind::DistantNode | Kind::UniformOverload)
         && latencies[2 * TRANSACTIONS / 3] > TRANSACTION_MAX
     {
         client.violation(format!("transactions are slow: {latencies:.0?}"));

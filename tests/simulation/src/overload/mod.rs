@@ -3,11 +3,11 @@
 //! Callers that wait for each response slow down with the cluster, so they cannot overload it. A run uses such a closed
 //! loop only to measure the capacity. It then offers a light load, a spike and the light load again in an open loop,
 //! while another token sends a few requests and a lease is renewed. At the end, the nodes must be idle, and their data
-//! must agree with every outcome.
+//! must agree with every outcome. That is the verdict on safety, for any seed. Speed is reported separately.
 //!
 //! - `plan`: what the seed chooses. `cluster`: the nodes and their bottleneck.
 //! - `load`: the loops. `operations`: their requests, and the audit.
-//! - `rules`: the bounds on throughput and latency.
+//! - `rules`: the targets for throughput and latency.
 //! - [`catch_up`]: a separate run, in which a node returns to a saturated cluster.
 
 pub mod catch_up;
@@ -19,6 +19,8 @@ mod rules;
 
 use std::rc::Rc;
 use std::time::Duration;
+
+use krita_tests::seeds;
 
 use crate::trace::{self, EventLog};
 use cluster::{ADMIN, Cluster};
@@ -42,14 +44,28 @@ const RECOVERS_WITHIN: Duration = Duration::from_secs(2);
 /// The time after the last response in which the nodes must finish their own work, such as the release of locks.
 const IDLE_WITHIN: Duration = Duration::from_secs(1);
 
+/// The same for a fresh seed, in which only work that never ends is a failure.
+const IDLE_AT_LAST: Duration = Duration::from_secs(15);
+
 /// The tasks that serve a connection or a partition, and so may outlive the request that started them.
 const LASTING_TASKS: [&str; 4] = ["connection", "connection-writer", "peer-link", "queue-partition"];
 
-/// Runs one seed, and returns a line of figures. `shown`: the nodes' logs go to standard error.
+/// How fast the cluster was in a run without a violation.
+#[derive(Debug)]
+pub struct Speed {
+    /// The plan and its figures, in one line.
+    pub figures: String,
+    /// The timely work during the spike, as a share of the capacity.
+    pub timely_share: f64,
+    /// The targets that the run has missed.
+    pub misses: Vec<String>,
+}
+
+/// Runs one seed. `shown`: the nodes' logs go to standard error.
 ///
 /// # Errors
-/// The figures and the violations, as text.
-pub fn run(seed: u64, shown: bool) -> Result<String, String> {
+/// The figures and the violations, as text: wrong data, a leak, or a rejection that is not retryable.
+pub fn run(seed: u64, shown: bool) -> Result<Speed, String> {
     let event_log = EventLog::default();
     let plan = Plan::draw(seed);
     trace::listen(&event_log, shown, || {
@@ -66,11 +82,11 @@ pub fn run(seed: u64, shown: bool) -> Result<String, String> {
         let blames_flood = cluster.blames_flood();
         cluster.simulation.run_for(IDLE_WITHIN);
         cluster.speed_up();
+        if seeds::is_safety_only() {
+            cluster.simulation.run_for(IDLE_AT_LAST);
+        }
 
         let mut violations = Vec::new();
-        if !blames_flood && !measured.rejection_latency().is_zero() {
-            violations.push("no node reports the token that overloads it".to_owned());
-        }
         let mut tasks = cluster.tasks_started(&measured.spike);
         tasks.retain(|name, _| !LASTING_TASKS.contains(name));
         if !tasks.is_empty() {
@@ -87,11 +103,19 @@ pub fn run(seed: u64, shown: bool) -> Result<String, String> {
             measured.samples = load.finish();
             cluster.speed_up();
         }
-        violations.extend(measured.violations());
+        let mut misses = measured.misses();
+        if !blames_flood && !measured.rejection_latency().is_zero() {
+            misses.push("no node reports the token that overloads it".to_owned());
+        }
+        violations.extend(measured.final_rejection().map(|it| format!("an error is not retryable: {it:?}")));
         let audit = cluster.simulation.drive(admin.audit(&measured.samples));
         violations.extend(audit.unwrap_or_else(|error| vec![format!("cannot audit the data: {error}")]));
         match violations.is_empty() {
-            true => Ok(measured.to_string()),
+            true => Ok(Speed {
+                figures: measured.to_string(),
+                timely_share: measured.timely_share(Kind::keys),
+                misses,
+            }),
             false => Err(format!("{measured}\n{}", violations.join("\n"))),
         }
     })

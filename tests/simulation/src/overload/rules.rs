@@ -1,4 +1,4 @@
-//! The figures of a run, and the bounds that they must meet.
+//! The figures of a run, and the targets of speed that the fixed seeds must meet.
 //!
 //! Three rules have an allowance, each for a cost that admission cannot avoid:
 //!
@@ -67,7 +67,8 @@ pub(super) struct Measured {
 }
 
 impl Measured {
-    pub(super) fn violations(&self) -> Vec<String> {
+    /// Returns the targets that the run has missed.
+    pub(super) fn misses(&self) -> Vec<String> {
         let Plan { kinds, cores, shards, .. } = self.plan;
         let is_behind_floors = kinds.contains(&Kind::Get) && (cores, shards) == (1, 6);
         let quiet_put_max = if is_behind_floors { QUIET_PUT_BEHIND_FLOORS_MAX } else { QUIET_PUT_MAX };
@@ -94,13 +95,13 @@ impl Measured {
                 "too many requests fail during catch-up",
             ),
         ];
-        let mut violations: Vec<_> =
+        let mut misses: Vec<_> =
             bounds.into_iter().filter(|(holds, _)| !holds).map(|(_, text)| text.to_owned()).collect();
         let mut forbid = |text: &str, is_wrong: &dyn Fn(&Sample) -> bool| {
             let mut wrong = self.samples.iter().filter(|it| is_wrong(it));
             if let Some(first) = wrong.next() {
                 let start = self.spike.start;
-                violations
+                misses
                     .push(format!("{} {text}; the spike began at {start:.2?}; {first:?}", 1 + wrong.count()));
             }
         };
@@ -109,14 +110,16 @@ impl Measured {
         forbid("requests fail under light load", &|it| {
             [&self.before, &self.recovered].iter().any(|period| period.contains(&it.began)) && !it.is_timely()
         });
-        forbid(
-            "errors are not retryable",
-            &|it| matches!(&it.outcome, Outcome::NotApplied(error) if !matches!(error, Error::Unavailable(_))),
-        );
         if self.unknown() as f64 >= UNKNOWN_SHARE_MAX * self.flood(&self.spike).count() as f64 {
             forbid("outcomes are unknown", &|it| matches!(it.outcome, Outcome::Unknown(_)));
         }
-        violations
+        misses
+    }
+
+    /// Returns a request that was rejected with an error that a client would not retry.
+    pub(super) fn final_rejection(&self) -> Option<&Sample> {
+        let is_final = |error: &Error| !matches!(error, Error::Unavailable(_));
+        self.samples.iter().find(|it| matches!(&it.outcome, Outcome::NotApplied(error) if is_final(error)))
     }
 
     /// Logs the flood's outcomes by the time at which its operations began.
@@ -144,7 +147,7 @@ impl Measured {
 
     /// The timely work under standing overload, divided by that in the closed loop. An overloaded node serves the kinds
     /// of a mix in other proportions than they arrive in, so each result has a weight.
-    fn timely_share(&self, weight: impl Fn(Kind) -> u32) -> f64 {
+    pub(super) fn timely_share(&self, weight: impl Fn(Kind) -> u32) -> f64 {
         goodput(&self.samples, &self.standing, &weight) / goodput(&self.samples, &self.saturated, &weight)
     }
 

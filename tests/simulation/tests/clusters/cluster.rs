@@ -43,7 +43,7 @@ fn cluster_is_linearizable_under_faults() {
     let reports = seeds::all(&seeds, ("cluster::", "KRITA_SEED"), |seed| krita_simulation::run(*seed, false));
     reports.iter().for_each(|report| totals.add(report));
     println!("{totals}");
-    if seeds.len() >= 12 {
+    if seeds::must_cover(&seeds, 12) {
         let sum = &totals.sum;
         for (what, count) in [
             ("election", sum.elections),

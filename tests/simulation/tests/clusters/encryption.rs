@@ -11,7 +11,7 @@ fn encrypted_cluster_is_linearizable_under_faults() {
     let reports = seeds::all(&seeds, ("encryption::", "KRITA_SEED"), |seed| {
         krita_simulation::run_with_encryption(*seed, seeds::one().is_some())
     });
-    if seeds.len() >= 12 {
+    if seeds::must_cover(&seeds, 12) {
         assert!(reports.iter().any(|report| report.crashes > 0), "no seed had a crash");
     }
 }

@@ -20,7 +20,7 @@ fn ttls_locks_and_watches_stay_correct_under_faults() {
     });
     let total: Counts = runs.into_iter().sum();
     println!("{} seeds: {total}", seeds.len());
-    if workloads == Workloads::Both && seeds.len() >= 6 {
+    if workloads == Workloads::Both && seeds::must_cover(&seeds, 6) {
         for event in [
             "expiries",
             "leases lost",
@@ -36,18 +36,21 @@ fn ttls_locks_and_watches_stay_correct_under_faults() {
 
 #[test]
 fn filtered_views_equal_the_result_of_a_query_under_faults() {
-    let seeds = seeds::chosen(0..2);
+    let seeds = seeds::chosen(seeds::sample(0..2, 1));
     let runs = seeds::all(&seeds, ("expiry_watch::filtered", "KRITA_SEED"), |seed| {
         expiry_watch::filtered::run(*seed, seeds::one().is_some())
     });
     let total: Counts = runs.into_iter().sum();
     println!("{} seeds: {total}", seeds.len());
-    assert!(seeds.len() < 2 || total.get("keys that left a filter") > 0, "no key left a filter");
+    assert!(
+        !seeds::must_cover(&seeds, 2) || total.get("keys that left a filter") > 0,
+        "no key left a filter"
+    );
 }
 
 #[test]
 fn filtered_views_equal_the_result_of_a_query_while_shards_split_and_merge() {
-    let seeds = seeds::chosen(0..2);
+    let seeds = seeds::chosen(seeds::sample(0..2, 1));
     let runs = seeds::all(&seeds, ("expiry_watch::filtered", "KRITA_SEED"), |seed| {
         sharding::run_filtered_watches(*seed, seeds::one().is_some())
     });

@@ -14,7 +14,7 @@ fn no_request_with_an_idempotency_key_is_applied_twice() {
     });
     let total: Counts = runs.into_iter().sum();
     println!("{} seeds: {total}", seeds.len());
-    if seeds.len() >= 2 {
+    if seeds::must_cover(&seeds, 2) {
         let requests =
             ["successful requests", "retries", "concurrent duplicates", "reused keys", "races for a key"];
         for event in requests.into_iter().chain(["writes with their claim", "shared claims", "faults"]) {

@@ -19,7 +19,7 @@ fn bank_transfers_conserve_the_total_under_faults() {
     for (seed, (_, bank)) in seeds.iter().zip(&counts) {
         println!("seed {seed}: {bank}");
     }
-    if seeds.len() >= 8 {
+    if seeds::must_cover(&seeds, 8) {
         assert!(counts.iter().any(|(report, _)| report.node_bundles > 0), "no seed sent a bundle");
         let has_checked = |bank: &str| !bank.contains("seats checked 0,");
         assert!(counts.iter().any(|(_, bank)| has_checked(bank)), "no seed committed the check of a query");

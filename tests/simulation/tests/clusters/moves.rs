@@ -21,22 +21,17 @@ fn replicas_move_without_violating_linearizability() {
     let (seeds, mut totals) = (seeds::chosen(seeds::sample(SEEDS, 0).chain(REGRESSIONS)), Totals::default());
     let run = |seed: &u64| krita_simulation::run_with_moves(*seed, false);
     let reports = seeds::all(&seeds, ("moves::", "KRITA_SEED"), run);
+    if !seeds::is_safety_only() {
+        assert_eq!(run(&seeds[0]).as_ref(), Ok(&reports[0]), "the same seed must produce the same run");
+    }
     reports.iter().for_each(|report| totals.add(report));
     println!("{totals}");
-    if totals.seeds >= 6 {
+    if seeds::must_cover(&seeds, 6) {
         let sum = &totals.sum;
         assert!(sum.swaps >= totals.seeds, "replicas moved: {} swaps", sum.swaps);
         assert!(sum.opened >= totals.seeds && sum.dropped >= totals.seeds, "replicas came and went");
         assert!(sum.missed_removals > 0, "some replica missed its removal");
     }
-}
-
-#[test]
-fn same_seed_produces_the_same_run() {
-    let run =
-        |_| krita_simulation::run_with_moves(3, false).unwrap_or_else(|violations| panic!("{violations}"));
-    let [one, other] = [0, 1].map(run);
-    assert_eq!(one, other);
 }
 
 #[test]

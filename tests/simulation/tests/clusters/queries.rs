@@ -11,12 +11,12 @@ const STALE_METADATA_SEED: u64 = 798_940_617_000_113;
 
 #[test]
 fn queries_return_correct_results_while_indexes_are_built_and_dropped() {
-    let seeds = seeds::chosen((0..3).chain([LATE_PARTICIPANT_SEED, STALE_METADATA_SEED]));
+    let seeds = seeds::chosen(seeds::sample(0..3, 0).chain([LATE_PARTICIPANT_SEED, STALE_METADATA_SEED]));
     let runs =
         seeds::all(&seeds, ("queries::", "KRITA_SEED"), |seed| queries::run(*seed, seeds::one().is_some()));
     let total: Counts = runs.into_iter().sum();
     println!("{} seeds: {total}", seeds.len());
-    if seeds.len() >= 3 {
+    if seeds::must_cover(&seeds, 5) {
         for event in [
             "index builds",
             "index drops",

@@ -14,7 +14,7 @@ fn no_job_is_lost_or_acknowledged_twice_and_groups_stay_in_order() {
         seeds::all(&seeds, ("queues::", "KRITA_SEED"), |seed| queues::run(*seed, seeds::one().is_some()));
     let total: Counts = runs.into_iter().sum();
     println!("{} seeds: {total}", seeds.len());
-    if seeds.len() >= 4 {
+    if seeds::must_cover(&seeds, 4) {
         for event in [
             "faults",
             "splits",
@@ -52,7 +52,7 @@ fn no_job_is_lost_or_acknowledged_twice_and_groups_stay_in_order() {
     if seeds.contains(&DISTANT_JOB_SEED) {
         assert!(total.get("distant jobs") > 0, "no distant job was rescheduled at the end");
     }
-    if seeds.len() >= 50 {
+    if seeds::must_cover(&seeds, 50) {
         assert!(total.get("settled writes") > 0, "the seeds had no settled writes");
     }
 }

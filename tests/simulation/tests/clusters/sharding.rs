@@ -25,7 +25,7 @@ fn every_workload_stays_correct_while_shards_split_and_merge() {
     };
     let mut total: Counts = run(&seeds).into_iter().sum();
     println!("{} seeds: {total}", seeds.len());
-    if seeds.len() >= 7 {
+    if seeds::must_cover(&seeds, 7) {
         for seed in spare_seeds() {
             if total.get("batches that span slices") == 0 {
                 total = run(&[seed]).into_iter().chain([total]).sum();

@@ -5,12 +5,12 @@ use krita_tests::seeds;
 
 #[test]
 fn no_two_keys_have_one_value_and_no_value_stays_blocked() {
-    let seeds = seeds::chosen(0..4);
+    let seeds = seeds::chosen(seeds::sample(0..4, 2));
     let runs =
         seeds::all(&seeds, ("unique::", "KRITA_SEED"), |seed| unique::run(*seed, seeds::one().is_some()));
     let total: Counts = runs.into_iter().sum();
     println!("{} seeds: {total}", seeds.len());
-    if seeds.len() >= 4 {
+    if seeds::must_cover(&seeds, 4) {
         for event in [
             "index builds",
             "values assigned under a ready index",

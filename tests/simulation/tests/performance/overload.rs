@@ -3,6 +3,7 @@
 use krita_simulation::overload;
 use krita_tests::seeds;
 
+/// Seeds that have missed a target of speed.
 const REGRESSION_SEEDS: [u64; 5] = [
     // A burst of short queries must not count as reports.
     38,
@@ -20,10 +21,26 @@ const REGRESSION_SEEDS: [u64; 5] = [
 fn spike_costs_only_the_excess() {
     // Puts, a busy key, queries, queues and transfers. Seed 235 needs the reserve of a full lane, and seed 302 a
     // floor that a slow disk completes.
-    let seeds = seeds::chosen([0, 2, 3, 4, 8, 235, 302].into_iter().chain(REGRESSION_SEEDS));
-    seeds::all(&seeds, ("overload::", "KRITA_SEED"), |seed| {
-        overload::run(*seed, seeds::one().is_some()).map(|figures| println!("{seed}: {figures}"))
+    let seeds = [0, 2, 3, 4, 8, 235, 302].into_iter().chain(seeds::sample(REGRESSION_SEEDS, 0));
+    let seeds = seeds::chosen(seeds);
+    let runs = seeds::all(&seeds, ("overload::spike", "KRITA_SEED"), |seed| {
+        let speed = overload::run(*seed, seeds::one().is_some())?;
+        println!("{seed}: {}; missed targets: {:?}", speed.figures, speed.misses);
+        if speed.misses.is_empty() || seeds::is_safety_only() {
+            Ok(speed)
+        } else {
+            Err(format!("the cluster is safe, but too slow:\n{}", speed.misses.join("\n")))
+        }
     });
+    let mut shares: Vec<f64> = runs.iter().map(|speed| speed.timely_share).collect();
+    shares.sort_by(f64::total_cmp);
+    let missed = runs.iter().filter(|speed| !speed.misses.is_empty()).count();
+    if seeds::is_safety_only() {
+        println!(
+            "NOTE: {missed} of {} spikes miss a target of speed; timely shares: {shares:.2?}",
+            runs.len()
+        );
+    }
 }
 
 #[test]
