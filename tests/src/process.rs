@@ -137,6 +137,21 @@ impl Cluster {
         cluster
     }
 
+    /// Starts one node with four empty shards, on old data whose hash tags are off.
+    ///
+    /// # Panics
+    /// If it does not become healthy in time.
+    pub fn start_without_hash_tags() -> Self {
+        let mut cluster = Self::prepare_empty(1, &[("KRITA_SHARDS", "4")]);
+        let archive = crate::source::root().join("tests/released/without_hash_tags.tar.gz");
+        let data = cluster.data_directory(1);
+        fs::create_dir_all(data).expect("the test's directory is writable");
+        run(Command::new("tar").arg("-xzpf").arg(archive).arg("-C").arg(data), &[]).expect(0);
+        cluster.start_node(1);
+        cluster.await_health(START_MAX);
+        cluster
+    }
+
     /// Starts nodes with empty data directories, without waiting for them to become healthy.
     pub fn start_waiting(nodes: u16, nodes_max: u16, settings: &[(&str, &str)]) -> Self {
         Self::start_under(Vec::new(), nodes, nodes_max, settings)

@@ -132,6 +132,8 @@ pub struct Config {
     pub inline_value_bytes: u64,
     /// Overrides the size of run files. It is not a setting: the simulator uses it to cut small runs.
     pub run_file_bytes: Option<u64>,
+    /// Whether a new cluster has hash tags. It is not a setting: the simulator uses it to form one like old data has.
+    pub forms_with_hash_tags: bool,
     /// The rate of the background scrub, over all cores of the node; 0 = only on request.
     pub scrub_bytes_per_second: u64,
     /// Whether the node shares `peers` or `join` with all other nodes, and replaces an unusable data directory itself.
@@ -453,6 +455,7 @@ fn assemble(values: &Values<'_>, errors: &mut Errors<'_>, warnings: &mut Vec<Str
         checkpoint_after_bytes: values.bytes("checkpoint_after_bytes"),
         inline_value_bytes: values.bytes("inline_value_bytes"),
         run_file_bytes: None,
+        forms_with_hash_tags: true,
         scrub_bytes_per_second: values.bytes("scrub_bytes_per_second"),
         console: values.boolean("console"),
         cors_origins: split_addresses(values.text("cors_origins")),

@@ -111,6 +111,7 @@ impl Config {
             checkpoint_after_bytes,
             inline_value_bytes,
             run_file_bytes: _,
+            forms_with_hash_tags: _,
             scrub_bytes_per_second,
             auto_join,
             wait_for_order,

@@ -5,6 +5,7 @@ use std::time::Duration;
 use krita_json::{Aggregation, Groups, SkipCounter};
 use krita_node_api::access::Caller;
 use krita_node_base::failure::Failure;
+use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::routing::TIMEOUT_MS_MAX;
 use krita_proto::v1;
@@ -72,7 +73,10 @@ async fn read_all(
         let left = deadline.left(gateway.runtime())?;
         let scope = if total.is_none() { Scope::MainPart } else { Scope::Part };
         let mut page = gateway.execute_part(caller, &query, Some(left), scope).await?;
-        let partial = page.aggregates.take().ok_or_else(|| Failure::needs_upgrade("aggregates"))?;
+        let partial = page
+            .aggregates
+            .take()
+            .ok_or_else(|| Failure::new(ErrorCode::Internal, "the page has no aggregates"))?;
         groups.merge(&partial).map_err(invalid)?;
         query.cursor.clone_from(&page.cursor);
         let sum = match total.take() {

@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 
 use krita_node_api::rejection::is_divided;
 use krita_node_base::failure::Failure;
-use krita_proto::routing::TRANSACTION_BYTES_MAX;
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 
@@ -143,15 +142,6 @@ impl<'a> Plan<'a> {
         }
         groups
     }
-}
-
-/// The error of a cluster that cannot yet divide writes that have a request id.
-pub(super) fn needs_idempotency_key() -> Failure {
-    Failure::invalid(format!(
-        "cannot apply these writes under one request id: they are on several shards, which allows only puts \
-         and adds without return_value, of at most {TRANSACTION_BYTES_MAX} bytes. This attempt was not applied: send \
-         only them with an Idempotency-Key, or in an atomic batch with a new request id"
-    ))
 }
 
 #[cfg(test)]

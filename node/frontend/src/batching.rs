@@ -16,7 +16,6 @@ use krita_node_base::failure::Failure;
 use krita_proto::batch::Part;
 use krita_proto::counter::{self, COUNTER_BYTES_MAX};
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::placement::{KeyPlacement, hash_tag};
 use krita_proto::queue::{for_coordinator, for_routing};
@@ -213,19 +212,11 @@ async fn transact(
     let v1::KeyBatch {
         mut operations, request_id, timeout_ms, lock_owner, coordinator_key, spread_adds, ..
     } = request;
-    if !spread_adds.is_empty() {
-        counters::check_feature(gateway)?;
-    }
     let request_id = request_id.filter(|id| id.session != 0).map(atomic_id);
     if !coordinator_key.is_empty() && request_id.is_some_and(|id| !id.coordinate_by_key) {
         return Err(Failure::invalid(
             "the request id of a batch with a coordinator_key must have coordinate_by_key set",
         ));
-    }
-    if request_id.is_some_and(|id| id.coordinate_by_key) && gateway.feature() < Feature::Contention.version()
-    {
-        // An older node would send a retry or a settle to a different shard.
-        return Err(Failure::needs_upgrade("request ids with coordinate_by_key"));
     }
     queues::assign_ids(gateway, caller, request_id.as_ref(), named_anchor, &salt, &mut operations);
     let committed: Vec<v1::OperationResult> = operations.iter().map(queues::committed_result).collect();
@@ -337,7 +328,6 @@ async fn execute_by_slice(
         deadline,
         batch: &request,
         caller,
-        feature: gateway.feature(),
         falls_back: gateway.backend().reads_fall_back(),
         send: |caller: Caller, batch: v1::Batch, left: Duration| async move {
             if batch.consistency != consistency {
@@ -390,9 +380,6 @@ async fn apply_divided(
     part: &batch_plan::Part,
     deadline: Deadline,
 ) -> Result<v1::BatchReply, Failure> {
-    if gateway.feature() < Feature::ShardBatches.version() {
-        return Err(batch_plan::needs_idempotency_key());
-    }
     let batch = v1::Batch {
         operations: part.positions.iter().map(|position| request.operations[*position].clone()).collect(),
         request_id: request.request_id,
@@ -656,21 +643,17 @@ mod tests {
     }
 
     #[test]
-    fn coordinator_key_with_a_request_id_requires_coordinate_by_key_and_its_feature() {
+    fn coordinator_key_with_a_request_id_requires_coordinate_by_key() {
         run("", async |server| {
             let request = v1::KeyBatch {
                 operations: vec![put_on(1)],
                 atomic: true,
+                request_id: Some(id(7)),
                 coordinator_key: key_on(1),
                 ..Default::default()
             };
-            for (id, code) in [(id(7), ErrorCode::InvalidArgument), (id_by_key(7), ErrorCode::NotReady)] {
-                let request = v1::KeyBatch { request_id: Some(id), ..request.clone() };
-                assert_eq!(
-                    batch(&server.gateway(), &server.admin(), request, None).await.unwrap_err().code,
-                    code
-                );
-            }
+            let failure = batch(&server.gateway(), &server.admin(), request, None).await.unwrap_err();
+            assert_eq!(failure.code, ErrorCode::InvalidArgument);
         });
     }
 

@@ -7,7 +7,6 @@ use krita_node_api::access::{Caller, Idempotency};
 use krita_node_base::failure::Failure;
 use krita_proto::counter;
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::placement::{KeyPlacement, hash_tag};
 use krita_proto::queue::for_coordinator;
 use krita_proto::sharding::SliceNumber;
@@ -64,14 +63,6 @@ pub(crate) async fn move_total(
     Ok(v1::KeyMoveTotalReply { moved })
 }
 
-/// Fails before a request claims its idempotency key, and before an older leader calls it malformed.
-pub(super) fn check_feature(gateway: &Gateway) -> Result<(), Failure> {
-    match gateway.feature() >= Feature::SpreadCounters.version() {
-        true => Ok(()),
-        false => Err(Failure::needs_upgrade("spread counters")),
-    }
-}
-
 /// Returns the operation by which to route an atomic batch that has only spread adds, and sends that follow their
 /// coordinator. Unless a counter has a hash tag, its key is made up, so that such batches use all shards.
 pub(super) fn anchor(
@@ -110,7 +101,6 @@ async fn execute(
     timeout_ms: u32,
     limit: Option<Duration>,
 ) -> Result<(i64, Vec<v1::OperationResult>), Failure> {
-    check_feature(gateway)?;
     let ring = gateway.ring()?;
     let slices = idempotency::restored_slices(gateway, caller).map_or(ring.slice_count(), |it| it.count);
     let start_of = |slice: SliceNumber| slice.range(slices).first();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_node_api::context::messages::{CoreMessage, RequestFromCore};
 use krita_node_api::request::backup::BackupRequest;
-use krita_node_api::request::{KeyOperation, KeyOperationExt as _, ShardOperation, ShardRequest, Write};
+use krita_node_api::request::{ShardOperation, ShardRequest, Write};
 use krita_node_api::responder::{Interest, ReplySink, Responder};
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_api::topology::view::View;
@@ -16,13 +16,12 @@ use krita_node_base::failure::Failure;
 use krita_node_base::governor::Resource;
 use krita_node_base::tenant::Tenant;
 use krita_node_meta::ShardNumber;
-use krita_node_replica::admission::{Origin, check_cancel};
+use krita_node_replica::admission::check_cancel;
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::proposer::KeyClaim;
 use krita_node_replica::replica::reads::{self, PendingRead, Read};
 use krita_node_replica::replica::unconfirmed::Unconfirmed;
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
@@ -76,11 +75,11 @@ impl Core {
     }
 
     /// Passes the request to the core that owns its shard, or to another node.
-    pub(crate) fn dispatch(self: &Rc<Self>, mut request: ShardRequest, responder: Responder) {
+    pub(crate) fn dispatch(self: &Rc<Self>, request: ShardRequest, responder: Responder) {
         if let Some(removed) = self.replication.node_removal.failure() {
             return responder.fail(&removed);
         }
-        if let Err(held) = hold::admit(&self.meta, &mut request) {
+        if let Err(held) = hold::admit(&self.meta, &request) {
             return responder.fail(&held);
         }
         if request.fans_out {
@@ -455,27 +454,11 @@ impl Core {
         self.forward(Start::Voters, request, responder);
     }
 
-    /// Checks that a request may be sent to another node. The caller holds the result until that node has responded.
-    fn admit_forwarded(&self, request: &ShardRequest) -> Result<impl Sized + use<>, Failure> {
-        if matches!(request.operation, ShardOperation::Index(_))
-            && self.meta.feature() < Feature::Queries.version()
-        {
-            return Err(Failure::needs_upgrade("indexes"));
-        }
-        // A leader of an earlier release would ignore the condition of an add.
-        if let ShardOperation::Write(write) = &request.operation
-            && write.operations.iter().any(KeyOperation::has_extended_condition)
-        {
-            Origin::Write(write).check_features(self.meta.feature())?;
-        }
-        self.waiters.relay.admit_forwarded(request)
-    }
-
     /// Forwards the request to the node that leads the shard.
     pub(super) fn forward(self: &Rc<Self>, start: Start, mut request: ShardRequest, responder: Responder) {
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "forward", async move {
-            let _slot = match core.admit_forwarded(&request) {
+            let _slot = match core.waiters.relay.admit_forwarded(&request) {
                 Ok(slot) => slot,
                 Err(failure) => return responder.fail(&failure),
             };

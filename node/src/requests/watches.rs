@@ -9,7 +9,6 @@ use krita_node_api::access::Caller;
 use krita_node_api::request::long_poll::Receipts;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
-use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardRing;
@@ -50,10 +49,6 @@ pub(super) fn serve(core: &Rc<Core>, request: v1::Watch, receipts: Receipts, res
 impl ShardScanner for Rc<Core> {
     fn ring(&self) -> Arc<ShardRing> {
         self.replicas.serving_ring()
-    }
-
-    fn has_bundles(&self) -> bool {
-        self.meta.feature() >= Feature::NodeFanOut.version()
     }
 
     async fn scan(&self, request: v1::Scan) -> Result<v1::ScanReply, Failure> {

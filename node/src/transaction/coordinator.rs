@@ -20,7 +20,6 @@ use krita_node_machine::command::unique::UniqueStep;
 use krita_node_machine::expiry::HELD_LEASE;
 use krita_node_machine::transactions::ATTEMPT_TTL_MS;
 use krita_node_machine::{FailedOperation, Outcome};
-use krita_node_replica::admission::Origin;
 use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
@@ -263,8 +262,6 @@ impl<H: Host> Coordinator<H> {
 
     async fn retry(&self, request: &Request) -> TransactResult {
         let Self { host, locks, finisher, participant, outbox, outages, snapshots, .. } = self;
-        // An attempt checks this too, but only after it has replaced the patches by puts.
-        Origin::Coordinator(&request.transaction, &[]).check_features(host.feature())?;
         let owner = request.transaction.lock_owner;
         let retried = Retried::write(request.transaction.request.id);
         let began_ms =

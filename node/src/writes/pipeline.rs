@@ -41,7 +41,6 @@ use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::parts::ResolvedPart;
 use krita_node_replica::replica::patch::{Attempt, Retry};
 use krita_node_replica::replica::proposer::{Admitted, KeyClaim};
-use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Backoff, Instant, Runtime, TaskClass, jitter};
 
@@ -158,8 +157,7 @@ impl<H: Host> Pipeline<H> {
             }
             KeyClaim::Done | KeyClaim::Pending => self.is_ready(replica, &write),
         };
-        let may_be_span =
-            spans::is_candidate(&write) && self.leader.stamp().feature >= Feature::RangeTombstones.version();
+        let may_be_span = spans::is_candidate(&write);
         if is_ready
             && !may_be_span
             && !is_throttled_retry(replica, &write)

@@ -21,12 +21,16 @@ pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     /// Overrides the default snapshot TTL on nodes that start after it is set.
     pub(crate) snapshot_ttl: Cell<Option<Duration>>,
-    /// Makes the nodes that start after it is set behave like an earlier release.
+    /// Makes the nodes that start after it is set behave like the previous release.
     pub(crate) feature_version_max: Cell<Option<u32>>,
+    /// Whether the cluster is formed with hash tags.
+    pub(crate) forms_with_hash_tags: Cell<bool>,
     /// Overrides the default disk reserve on nodes that start after it is set.
     pub(crate) disk_reserve_bytes: Cell<Option<u64>>,
     /// Overrides the default budget of the memtables on nodes that start after it is set.
     pub(crate) memtable_bytes: Cell<Option<u64>>,
+    /// The size of the block cache on nodes that start after it is set. It begins as the plan's.
+    pub(crate) block_cache_bytes: Cell<u64>,
     pub(crate) encryption: Cell<Encryption>,
     random: Random,
 }
@@ -92,8 +96,10 @@ impl Cluster {
             nodes: (1..=plan.nodes).map(node).collect(),
             snapshot_ttl: Cell::new(None),
             feature_version_max: Cell::new(None),
+            forms_with_hash_tags: Cell::new(true),
             disk_reserve_bytes: Cell::new(None),
             memtable_bytes: Cell::new(None),
+            block_cache_bytes: Cell::new(plan.block_cache_bytes),
             encryption: Cell::new(Encryption::Off),
             random: simulation.random(),
         }
@@ -143,12 +149,13 @@ impl Cluster {
         config.checkpoint_after_bytes = self.plan.checkpoint_after_bytes;
         config.inline_value_bytes = self.plan.inline_value_bytes;
         config.run_file_bytes = self.plan.run_file_bytes;
-        config.block_cache_bytes = self.plan.block_cache_bytes;
+        config.block_cache_bytes = self.block_cache_bytes.get();
         config.value_cache_bytes = self.plan.value_cache_bytes;
         config.disk_reserve_bytes = self.disk_reserve_bytes.get().unwrap_or(config.disk_reserve_bytes);
         config.memtable_bytes = self.memtable_bytes.get().unwrap_or(config.memtable_bytes);
         config.snapshot_ttl = self.snapshot_ttl.get().unwrap_or(config.snapshot_ttl);
         config.feature_version_max = self.feature_version_max.get().unwrap_or(config.feature_version_max);
+        config.forms_with_hash_tags = self.forms_with_hash_tags.get();
         let keys = match self.encryption.get() {
             Encryption::Off => 0,
             Encryption::Fixed => 1,

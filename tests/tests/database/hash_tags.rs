@@ -1,26 +1,15 @@
 //! An upgraded cluster turns on hash tags with `kritactl`, while a client keeps its map from before. Operations
 //! inside a tag continue while all other shards are down.
 
-use std::time::Duration;
-
 use bytes::Bytes;
-use krita_tests::process::{Cluster, wait_until};
+use krita_tests::process::Cluster;
 use kritaclient::blocking::Client;
 use kritaclient::{KeyPlacement, Result, ScanItem, ScanOptions};
 
-const OLDER: &str = "KRITA_FEATURE_VERSION_MAX";
-const LIMIT: Duration = Duration::from_secs(60);
-
 #[test]
 fn client_with_a_map_from_before_hash_tags_recovers() {
-    let mut cluster = Cluster::start_empty_with(1, 1, 4, &[(OLDER, "16")]);
-    cluster.unset(OLDER);
-    assert_eq!(cluster.stop(1, LIMIT), Some(0));
-    cluster.start_node(1);
-    cluster.await_health(LIMIT);
+    let cluster = Cluster::start_without_hash_tags();
     let client = Client::connect(cluster.client_options()).expect("the cluster is available");
-    let is_upgraded = || client.read_cluster(true).ok().filter(|state| state.feature > 16);
-    wait_until("the feature version rises", LIMIT, is_upgraded).unwrap_or_else(|error| panic!("{error}"));
     // Only read before the change: after a write with a session, turning on hash tags would wait for a minute.
     assert_eq!(client.get("order/{ann}/0").expect("the cluster serves"), None);
     let status = || cluster.control(1, &["status"]).expect(0).text();

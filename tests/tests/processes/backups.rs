@@ -297,8 +297,8 @@ fn backups_restore_between_clusters_with_and_without_hash_tags() {
     let (mut expected, mut previous) = (BTreeMap::<Bytes, Bytes>::new(), None::<(PathBuf, String)>);
     // Only one cluster can run at a time, so each restores the backup of the one before it.
     for (tag, has_tags) in [("ann", false), ("bob", true), ("eve", false)] {
-        let settings: &[_] = if has_tags { &[] } else { &[("KRITA_FEATURE_VERSION_MAX", "16")] };
-        let cluster = Cluster::start_empty_with(1, 1, 4, settings);
+        let cluster =
+            if has_tags { Cluster::start_empty(1, 1, 4) } else { Cluster::start_without_hash_tags() };
         let client = Client::connect(cluster.client_options()).expect("it is available");
         assert_eq!(client.cluster_status().unwrap().hash_tags, has_tags);
         if let Some((made, prefix)) = previous {

@@ -4,12 +4,10 @@
 
 use std::time::Duration;
 
-use krita_tests::process::{Cluster, command_path};
+use krita_tests::process::Cluster;
 use krita_tests::rest::Rest;
 use kritaclient::blocking::Client;
-use kritaclient::{
-    Aggregation, Json, NewJob, Query, RangeDelete, ScanOptions, TypedItem, is_queue_key, parse_path,
-};
+use kritaclient::{Json, NewJob, Query, RangeDelete, ScanOptions, TypedItem, is_queue_key};
 use serde_json::{Value, json};
 
 const JOBS: u64 = 1_000;
@@ -24,14 +22,6 @@ fn fill(client: &Client) {
     client.queue("orders").send_many(jobs.collect::<Vec<_>>()).unwrap();
     // This waits until the leader has moved the new jobs.
     client.queue("orders").info().unwrap();
-}
-
-/// Starts and fills a cluster that may still get nodes of the previous release.
-fn start_at_feature_20() -> (Cluster, Client) {
-    let cluster = Cluster::start_release(&command_path("kritad"), 1, &[("KRITA_FEATURE_VERSION_MAX", "20")]);
-    let client = Client::connect(cluster.client_options().timeout(WAIT)).unwrap();
-    fill(&client);
-    (cluster, client)
 }
 
 fn run(cluster: &Cluster, line: &str) -> (String, String) {
@@ -107,27 +97,4 @@ fn range_delete_spares_queues_and_locks_and_says_so() {
     );
     assert_eq!(client.queue("orders").info().unwrap().counts.unwrap().depth(), 0);
     assert_eq!(client.get("orders/import").unwrap().unwrap().version, lock.fence().number());
-}
-
-#[test]
-fn aggregate_gets_no_added_counts_below_feature_21() {
-    let (cluster, client) = start_at_feature_20();
-    let (query, sum) = (Query::prefix("orders/"), Aggregation::default().sum(parse_path("n").unwrap()));
-    for result in
-        [client.aggregate(query.clone(), &sum), client.transact(|t| t.aggregate(query.clone(), &sum))]
-    {
-        let value = &result.unwrap().groups[0].values[0];
-        assert_eq!((&value.json[..], value.skipped), ("4", None));
-    }
-    let (headers, body) = ([("Content-Type", "application/json")], br#"{"prefix": "orders/", "sum": ["n"]}"#);
-    let result = Rest::of(&cluster, 1).call("POST", "/v1/aggregate", &headers, body).expect(200).json();
-    assert_eq!(result["groups"][0].get("skipped"), None);
-}
-
-#[test]
-fn delete_command_names_a_queue_or_spares_it_below_feature_21() {
-    let (cluster, _client) = start_at_feature_20();
-    assert_eq!(run(&cluster, "delete --prefix ord --dry-run --keep-queues").0.trim(), "would delete 3 keys");
-    assert_eq!(run(&cluster, "delete --prefix ord --yes --keep-queues").0.trim(), "deleted 3 keys");
-    assert!(run(&cluster, "delete --prefix ord --yes").1.contains("the queue \"orders\""));
 }

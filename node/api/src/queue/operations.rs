@@ -11,7 +11,7 @@ use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::placement::KeyPlacement;
-use krita_proto::queue::{JOBS_MAX, JobHandle, Receipt, check_visibility, partition_of, scheduled_time_ms};
+use krita_proto::queue::{JOBS_MAX, JobHandle, Receipt, check_visibility, partition_of};
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
 use prost::Message as _;
@@ -50,18 +50,6 @@ impl Transaction {
     /// Whether the request has an operation on a job.
     pub fn has_jobs(&self) -> bool {
         (0..self.operations.len()).any(|index| self.is_part_of_next(index))
-    }
-
-    /// Whether the request schedules a job, or uses a job's handle.
-    pub fn has_job_control(&self) -> bool {
-        let is_scheduled = |value: &Bytes| {
-            v1::StoredJob::decode(value.clone()).is_ok_and(|job| scheduled_time_ms(job.ready_at_ms).is_some())
-        };
-        self.operations.iter().any(|(_, operation)| {
-            let area = parse(&operation.key).map(|key| key.area);
-            area == Some(Area::Edit)
-                || (area == Some(Area::New) && operation.action.value().is_some_and(is_scheduled))
-        })
     }
 
     /// Whether the operation at this index of `operations` stands for the same job as the next one.
@@ -352,17 +340,6 @@ mod tests {
             [0, 2, 3].map(code_at),
             [ErrorCode::QueueFull, ErrorCode::JobLost, ErrorCode::ConditionFailed]
         );
-    }
-
-    #[test]
-    fn only_schedules_and_handles_need_job_control() {
-        use krita_proto::queue::{JobEdit, delay_until};
-        let Kind::Send(plain) = send(2, "") else { unreachable!() };
-        let scheduled = Kind::Send(v1::OperationSend { delay_ms: delay_until(1_800_000_000_000), ..plain });
-        let cancel = JobEdit::Cancel.to_operation("q".into(), format!("3-{:032x}-7", 9));
-        let needs =
-            |job| transaction(vec![send(1, ""), job], KeyPlacement::HashTag).unwrap().has_job_control();
-        assert_eq!([ack(), scheduled, cancel].map(needs), [false, true, true]);
     }
 
     #[test]

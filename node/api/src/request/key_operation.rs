@@ -17,8 +17,7 @@ pub trait KeyOperationExt {
 
     fn has_value_condition(&self) -> bool;
 
-    /// Whether the operation requires `Feature::ExtendedConditions`, because it is a conditional add or its condition
-    /// is a list of versions. Transactions support neither.
+    /// Whether the operation is a conditional add, or its condition is a list of versions. Transactions support neither.
     fn has_extended_condition(&self) -> bool;
 
     fn has_unresolved_condition(&self) -> bool;

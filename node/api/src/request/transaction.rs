@@ -18,11 +18,12 @@ use krita_proto::v1;
 use prost::Message as _;
 
 use crate::queue::operations::{EXISTS, translate};
-use crate::request::counters::Counters;
+use crate::request::counters::{Counters, check_cell_write};
+use crate::request::decode::key_operation;
 use crate::request::receipt::{is_waived, receipt_of};
 use crate::request::{
     Action, Checked, ClientRequest, Condition, Decoded, KeyOperation, KeyOperationExt as _, Route,
-    ShardOperation, batch_operation, check_distinct, check_range, malformed,
+    ShardOperation, check_distinct, check_range, malformed,
 };
 
 /// Operations on the keys of any shards, which apply atomically.
@@ -81,10 +82,6 @@ impl Transaction {
 
     pub fn has_patches(&self) -> bool {
         self.operations.iter().any(|(_, operation)| operation.action.is_patch())
-    }
-
-    pub fn has_expiry(&self) -> bool {
-        self.operations.iter().any(|(_, operation)| operation.action.has_expiry())
     }
 
     /// The operation at this position of the request, unless it is a range check.
@@ -188,6 +185,7 @@ pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
     }
     check_ranges(&ranges)?;
     let mut operations = operations_of(of_keys, KeyOperation::has_extended_condition)?;
+    operations.iter().try_for_each(check_cell_write)?;
     if message.copies_leases && message.standby_epoch != 0 {
         operations = with_leases(operations)?;
     }
@@ -361,9 +359,9 @@ fn operations_of(
             Some(v1::operation::Operation::Check(check)) => {
                 let put = v1::OperationDelete { key: check.key, condition: check.condition };
                 let checked = v1::Operation { operation: Some(v1::operation::Operation::Delete(put)) };
-                KeyOperation { action: Action::Check, ..batch_operation(checked)? }
+                KeyOperation { action: Action::Check, ..key_operation(checked)? }
             }
-            _ => batch_operation(operation)?,
+            _ => key_operation(operation)?,
         });
     }
     if operations.iter().any(|operation| operation.action.is_renewal()) {

@@ -17,7 +17,6 @@ use krita_node_api::access::Caller;
 use krita_node_base::failure::Failure;
 use krita_proto::batch::{ANY_SLICE, Size, bundle};
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::routing::ENTRY_BYTES_MAX;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
@@ -45,8 +44,6 @@ pub(super) struct Sender<'a, S> {
     pub(super) batch: &'a v1::KeyBatch,
     /// The client, with the receipt if the batch has claimed an idempotency key.
     pub(super) caller: &'a Caller,
-    /// The cluster's feature version.
-    pub(super) feature: u32,
     /// The cluster's setting `read_fallback`.
     pub(super) falls_back: bool,
     /// Executes one request within a time limit.
@@ -75,7 +72,7 @@ impl Request {
         (1..ENTRY_BYTES_MAX).contains(&self.value_bytes)
     }
 
-    /// Whether the message lists its parts. Otherwise it is a batch of one slice, which every release accepts.
+    /// Whether the message lists its parts. Otherwise it is a batch of one slice.
     fn is_bundle(&self) -> bool {
         self.parts.len() > 1 || self.has_share()
     }
@@ -118,7 +115,7 @@ where
 
     fn requests(&self, ring: &ShardRing, parts: Vec<Part>) -> VecDeque<Request> {
         // Each part has its own record, and one request cancels only one.
-        if self.feature < Feature::ShardBatches.version() || self.caller.cancels() {
+        if self.caller.cancels() {
             return parts.into_iter().map(|part| self.request(vec![part])).collect();
         }
         let describe = |part: &Part| {

@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 
-use krita_proto::feature::FEATURE_MAX;
 use krita_proto::ring::HashRange;
 use krita_proto::v1::operation::Operation as Kind;
 use krita_runtime::sim::{Simulation, SimulationOptions};
@@ -12,7 +11,6 @@ use crate::batch_plan::{Identity, Plan};
 
 const SLICES: u32 = 64;
 const LATENCY: Duration = Duration::from_millis(10);
-const BEFORE_BUNDLES: u32 = Feature::ShardBatches.version() - 1;
 
 /// How long a shard takes, and its response.
 type Response = (Duration, Result<v1::BatchReply, Failure>);
@@ -60,7 +58,6 @@ fn success(message: &v1::Batch) -> Response {
 /// Sends a batch with a deadline of one second. `respond` gets each message and its time limit.
 fn send(
     ring: ShardRing,
-    feature: u32,
     batch: v1::KeyBatch,
     respond: impl Fn(&v1::Batch, Duration) -> Response + 'static,
 ) -> Sent {
@@ -85,7 +82,6 @@ fn send(
             deadline,
             batch: &batch,
             caller: &Caller::Node,
-            feature,
             falls_back: false,
             send,
         };
@@ -107,25 +103,22 @@ impl Sent {
 fn each_shard_gets_one_request_in_which_every_slice_has_the_request_id() {
     let request_id = Some(v1::RequestId { session: 7, sequence: 1, ..Default::default() });
     let puts = || v1::KeyBatch { request_id, ..batch(|_, key| put(key)) };
-    let sent = send(two_shards(), FEATURE_MAX, puts(), |message, _| success(message));
+    let sent = send(two_shards(), puts(), |message, _| success(message));
     assert_eq!((sent.messages.len(), sent.count(None)), (2, 64));
     for message in &sent.messages {
         assert_eq!((message.shard, message.request_id, message.parts.len()), (ANY_SLICE, None, 32));
         assert!(message.parts.iter().all(|part| part.request_id == request_id));
     }
-    let sent = send(two_shards(), BEFORE_BUNDLES, puts(), |message, _| success(message));
-    assert_eq!(sent.messages.len(), 64);
-    assert!(sent.messages.iter().all(|message| message.parts.is_empty() && message.request_id == request_id));
 }
 
 #[test]
 fn gets_for_many_shards_run_at_once_with_a_share_of_the_memory() {
     let gets = || batch(|_, key| get(key));
-    let sent = send(ShardRing::plain(SLICES), FEATURE_MAX, gets(), |message, _| success(message));
+    let sent = send(ShardRing::plain(SLICES), gets(), |message, _| success(message));
     assert!(sent.took < 2 * LATENCY, "{:?}", sent.took);
     let limits: usize = sent.messages.iter().map(|message| message.value_bytes_max as usize).sum();
     assert_eq!((sent.messages.len(), limits), (64, VALUE_BYTES_AT_ONCE));
-    let sent = send(two_shards(), FEATURE_MAX, gets(), |message, _| success(message));
+    let sent = send(two_shards(), gets(), |message, _| success(message));
     assert!(sent.messages.iter().all(|message| message.value_bytes_max == 0));
 }
 
@@ -135,7 +128,7 @@ fn gets_that_exceed_their_share_are_sent_again_eight_at_a_time() {
         0 => success(message),
         _ => (LATENCY, Err(Failure::invalid("too large"))),
     };
-    let sent = send(ShardRing::plain(SLICES), FEATURE_MAX, batch(|_, key| get(key)), respond);
+    let sent = send(ShardRing::plain(SLICES), batch(|_, key| get(key)), respond);
     assert_eq!((sent.messages.len(), sent.count(None)), (128, 64));
     assert!(sent.took >= 8 * LATENCY, "{:?}", sent.took);
 }
@@ -157,7 +150,7 @@ fn only_parts_that_were_not_executed_are_sent_again() {
         (LATENCY, Ok(v1::BatchReply { parts, ..Default::default() }))
     };
     let operations = batch(|slice, key| if slice == 1 { get(key) } else { put(key) });
-    let sent = send(two_shards(), FEATURE_MAX, operations, respond);
+    let sent = send(two_shards(), operations, respond);
     let mut alone: Vec<u32> = sent.messages[2..].iter().map(|message| message.shard).collect();
     alone.sort_unstable();
     assert_eq!(alone, [1, 2, 34]);
@@ -172,7 +165,7 @@ fn writes_of_a_bundle_with_an_unknown_outcome_are_not_sent_again() {
         false => (LATENCY, Err(Failure::unknown_outcome("lost"))),
     };
     let operations = batch(|slice, key| if slice == 1 { get(key) } else { put(key) });
-    let sent = send(two_shards(), FEATURE_MAX, operations, respond);
+    let sent = send(two_shards(), operations, respond);
     assert_eq!(
         (sent.messages.len(), sent.count(None), sent.count(Some(ErrorCode::UnknownOutcome))),
         (3, 1, 63)
@@ -183,15 +176,17 @@ fn writes_of_a_bundle_with_an_unknown_outcome_are_not_sent_again() {
 fn all_requests_of_a_batch_share_one_deadline() {
     // No shard has a leader. A read that may fall back succeeds after three quarters of its time.
     let respond = |message: &v1::Batch, left: Duration| match v1::Consistency::try_from(message.consistency) {
+        // The gets exceed their share, so they are sent again eight at a time.
+        _ if message.value_bytes_max != 0 => (Duration::ZERO, Err(Failure::invalid("too large"))),
         Ok(v1::Consistency::Any) => (Duration::ZERO, success(message).1),
         Ok(v1::Consistency::Available) => (left * 3 / 4, success(message).1),
         Ok(v1::Consistency::Linearizable) | Err(_) => (left, Err(Failure::unavailable("no leader"))),
     };
     for (consistency, expected) in
-        [(v1::Consistency::Linearizable, (8, 0)), (v1::Consistency::Available, (64, 64))]
+        [(v1::Consistency::Linearizable, (64 + 8, 0)), (v1::Consistency::Available, (64 + 64, 64))]
     {
         let gets = v1::KeyBatch { consistency: consistency as i32, ..batch(|_, key| get(key)) };
-        let sent = send(ShardRing::plain(SLICES), BEFORE_BUNDLES, gets, respond);
+        let sent = send(ShardRing::plain(SLICES), gets, respond);
         assert_eq!((sent.messages.len(), sent.count(None)), expected);
         assert!(sent.took < Duration::from_millis(1_100), "{:?}", sent.took);
     }

@@ -26,7 +26,8 @@ use std::path::{Path, PathBuf};
 
 use krita_node_base::twin_files;
 use krita_node_base::twin_files::Twins;
-use krita_proto::feature::{FEATURE_MIN, Feature};
+use krita_proto::feature::FEATURE_MIN;
+use krita_proto::old_logs;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::v1;
 use krita_runtime::Runtime;
@@ -72,7 +73,7 @@ const JOINED: u8 = 2;
 /// The encoded `auto_shards` of a record with `founder_cores`. Releases that would ignore those cores reject it.
 const SHARDS_BY_CORES: u32 = u32::MAX;
 
-/// Replaces [`SHARDS_BY_CORES`] if the record [needs](ClusterRecord::needs_shard_per_core) [`Feature::ShardPerCore`].
+/// Replaces [`SHARDS_BY_CORES`] if the record [needs a shard per core](ClusterRecord::needs_shard_per_core).
 /// Releases that would derive more shards from the cores reject it.
 const SHARD_PER_CORE: u32 = u32::MAX - 1;
 
@@ -139,7 +140,7 @@ impl ClusterRecord {
         !self.founder_cores.is_empty()
     }
 
-    /// Whether the cluster started with fewer shards than it would have without [`Feature::ShardPerCore`].
+    /// Whether the cluster started with fewer shards than it would have without [`old_logs::SHARD_PER_CORE`].
     pub fn needs_shard_per_core(&self) -> bool {
         let paired = shards_for_cores(&self.founder_cores, self.replication_factor, FEATURE_MIN);
         self.founding_shards() < paired && self.balances_cores()
@@ -259,8 +260,7 @@ fn decode_auto_shards(message: &v1::ClusterRecord, shard_count: u32) -> Result<O
     if cores.is_empty() && message.auto_shards <= shard_count {
         return Ok((message.auto_shards != 0).then_some(message.auto_shards));
     }
-    let feature =
-        if message.auto_shards == SHARD_PER_CORE { Feature::ShardPerCore.version() } else { FEATURE_MIN };
+    let feature = if message.auto_shards == SHARD_PER_CORE { old_logs::SHARD_PER_CORE } else { FEATURE_MIN };
     let is_valid = matches!(message.auto_shards, SHARDS_BY_CORES | SHARD_PER_CORE)
         && cores.len() == message.members.len()
         && cores.iter().all(|cores| (1..=u32::from(u16::MAX)).contains(cores));

@@ -24,7 +24,6 @@ use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::Expiry;
 use krita_node_machine::command::receipt::TokenTag;
 use krita_node_meta::Setting;
-use krita_proto::feature::Feature;
 
 use crate::context::{Handles, ReplicaSet};
 use crate::replica::Replica;
@@ -107,7 +106,6 @@ impl Admission {
         origin: Origin<'_>,
         operations: impl Operations<'a>,
     ) -> Result<(), Failure> {
-        origin.check_features(self.meta.feature())?;
         self.check_mode(replica, origin)?;
         check_ownership(replica, origin)?;
         if let Err(failure) = check_not_stalled(replica)
@@ -281,56 +279,6 @@ pub fn check_cancel(replica: &Replica, token: TokenTag, meta: &MetaView) -> Resu
     }
 }
 
-impl Origin<'_> {
-    /// Fails if the request needs a feature version above the cluster's.
-    #[inline]
-    pub fn check_features(self, version: u32) -> Result<(), Failure> {
-        match version < krita_proto::feature::FEATURE_MAX {
-            true => self.missing_feature(version).map_or(Ok(()), |name| Err(Failure::needs_upgrade(name))),
-            false => Ok(()),
-        }
-    }
-
-    #[cold]
-    fn missing_feature(self, version: u32) -> Option<&'static str> {
-        let uses: &[(Feature, bool, &str)] = match self {
-            Self::Write(write) | Self::Shrinking(write) => {
-                let any = |test: fn(&KeyOperation) -> bool| write.operations.iter().any(test);
-                let has_conditions = any(KeyOperation::has_extended_condition);
-                let has_options = any(|it| matches!(it.action, Action::Patch(_, Some(_))));
-                &[
-                    (Feature::Sharding, write.receipt.is_some(), "idempotency keys"),
-                    (
-                        Feature::ExtendedConditions,
-                        has_conditions,
-                        "conditions on several versions or on adds",
-                    ),
-                    (Feature::Expiry, any(|it| it.action.has_expiry()), "TTLs and leases"),
-                    (Feature::Contention, any(|it| it.action.is_add()), "adds"),
-                    (Feature::Queries, write.has_patches(), "patches"),
-                    (Feature::ExtendedPatches, has_options, "patches with a TTL or increments"),
-                ]
-            }
-            Self::Coordinator(transaction, _) => &[
-                (Feature::Sharding, transaction.request.receipt.is_some(), "idempotency keys"),
-                (Feature::Transactions, true, "transactions"),
-                (Feature::RangeChecks, !transaction.ranges.is_empty(), "range checks"),
-                (Feature::Contention, transaction.has_adds(), "adds"),
-                (Feature::Expiry, transaction.has_expiry(), "TTLs"),
-                (Feature::QueryChecks, transaction.has_queries(), "queries in transactions"),
-                (Feature::ExtendedPatches, transaction.has_patches(), "patches in atomic writes"),
-                (Feature::Queues, transaction.has_jobs(), "queues"),
-                (Feature::JobControl, transaction.has_job_control(), "scheduled and canceled jobs"),
-                (Feature::SpreadCounters, !transaction.counters.is_empty(), "spread counters"),
-            ],
-            Self::Participant | Self::QueueWorker => &[],
-        };
-        uses.iter()
-            .find(|(feature, is_used, _)| *is_used && version < feature.version())
-            .map(|(.., name)| *name)
-    }
-}
-
 /// Fails if the index entries of one log entry would take too much memory. Those of a single put never do.
 #[inline]
 pub fn check_index_entries<'a>(replica: &Replica, operations: impl Operations<'a>) -> Result<(), Failure> {
@@ -403,34 +351,4 @@ fn check_clock<'a>(replica: &Replica, mut operations: impl Operations<'a>) -> Re
         ));
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_operation_needs_its_feature_version() {
-        let addition = krita_proto::counter::Addition::new(1, None, None);
-        let add = Action::Add { addition, return_value: false, ttl_ms: None };
-        let cases = [
-            (Action::Delete, Some(Condition::NotVersion(0)), Feature::ExtendedConditions),
-            (add.clone(), Some(Condition::Version(7)), Feature::ExtendedConditions),
-            (add, None, Feature::Contention),
-            (Action::PutExpiring("v".into(), Expiry::Keep), None, Feature::Expiry),
-            (Action::Touch { ttl_ms: None }, None, Feature::Expiry),
-        ];
-        for (action, condition, feature) in cases {
-            let operations = vec![KeyOperation { key: "k".into(), condition, action }];
-            let write = Write {
-                operations,
-                request_id: Default::default(),
-                is_batch: true,
-                transaction: 0,
-                receipt: None,
-            };
-            assert!(Origin::Write(&write).check_features(feature.version() - 1).is_err());
-            assert!(Origin::Write(&write).check_features(feature.version()).is_ok());
-        }
-    }
 }

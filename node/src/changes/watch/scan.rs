@@ -28,9 +28,6 @@ pub(crate) trait ShardScanner {
     /// Which shard owns which hash range, as far as the core knows.
     fn ring(&self) -> Arc<ShardRing>;
 
-    /// Whether all nodes accept bundles, and limit a page to its request's `bytes_max`.
-    fn has_bundles(&self) -> bool;
-
     /// Executes the request once, on the shard's leader. Requests that start together share a bundle per node.
     async fn scan(&self, request: v1::Scan) -> Result<v1::ScanReply, Failure>;
 }
@@ -68,7 +65,7 @@ pub(super) async fn page(
     let (mut merge, mut fetches) =
         (Merge::of_parts(parts.iter().map(|(_, part)| *part), &options), FuturesUnordered::new());
     let (mut items, mut bytes) = (Vec::new(), 0);
-    let mut in_rounds = scanner.has_bundles() && parts.len() > FETCHES_MAX;
+    let mut in_rounds = parts.len() > FETCHES_MAX;
     loop {
         match merge.next_item() {
             Merged::End => return Ok(ScanPage { items, next_key: None }),
@@ -142,17 +139,12 @@ mod tests {
     /// Shards that respond at once, and record the byte limit of each request.
     struct Shards {
         values: BTreeMap<Bytes, Bytes>,
-        has_bundles: bool,
         limits: RefCell<Vec<usize>>,
     }
 
     impl ShardScanner for Shards {
         fn ring(&self) -> Arc<ShardRing> {
             Arc::new(ShardRing::plain(SHARD_COUNT as u32))
-        }
-
-        fn has_bundles(&self) -> bool {
-            self.has_bundles
         }
 
         async fn scan(&self, scan: v1::Scan) -> Result<v1::ScanReply, Failure> {
@@ -179,12 +171,12 @@ mod tests {
     }
 
     /// Checks the first page of 1,000 keys, one of which has a value of this size. Returns the requests' byte limits.
-    fn limits_of_first_page(has_bundles: bool, value_bytes: usize) -> Vec<usize> {
+    fn limits_of_first_page(value_bytes: usize) -> Vec<usize> {
         let key = |number: usize| Bytes::from(format!("k/{number:04}"));
         let mut values: BTreeMap<Bytes, Bytes> =
             (0..1_000).map(|number| (key(number), Bytes::new())).collect();
         values.insert(key(50), vec![0; value_bytes].into());
-        let (shards, range) = (Shards { values, has_bundles, limits: RefCell::default() }, prefix("k/"));
+        let (shards, range) = (Shards { values, limits: RefCell::default() }, prefix("k/"));
         let limit = PageLimit { changes_max: 100, bytes_max: BYTES_MAX };
         let request = ScanRequest { range: &range, next_key: &range.start, limit, timeout_ms: 1 };
         let Some(Ok(first)) = page(&shards, request).now_or_never() else { panic!("the scan has failed") };
@@ -195,16 +187,11 @@ mod tests {
 
     #[test]
     fn page_takes_one_round_in_which_the_shards_share_the_memory() {
-        assert_eq!(limits_of_first_page(true, 1), [BYTES_MAX / SHARD_COUNT; SHARD_COUNT]);
+        assert_eq!(limits_of_first_page(1), [BYTES_MAX / SHARD_COUNT; SHARD_COUNT]);
     }
 
     #[test]
     fn item_that_exceeds_its_share_is_read_without_a_byte_limit() {
-        assert!(limits_of_first_page(true, BYTES_MAX / SHARD_COUNT).contains(&0));
-    }
-
-    #[test]
-    fn cluster_without_bundles_gets_no_rounds() {
-        assert!(limits_of_first_page(false, 1).iter().all(|limit| *limit == 0));
+        assert!(limits_of_first_page(BYTES_MAX / SHARD_COUNT).contains(&0));
     }
 }

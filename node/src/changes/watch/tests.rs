@@ -232,10 +232,6 @@ impl ShardScanner for Fake {
         self.0.ring.borrow().clone()
     }
 
-    fn has_bundles(&self) -> bool {
-        true
-    }
-
     async fn scan(&self, scan: v1::Scan) -> Result<v1::ScanReply, Failure> {
         self.0.runtime.sleep(LATENCY).await;
         let part = HashRange::from_wire(&scan.hash_range.unwrap()).unwrap();

@@ -29,7 +29,6 @@ use krita_node_meta::{MetaState, identity};
 use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_node_replica::peers::Peers;
 use krita_node_replica::storage::ownership::{self, FoundingShards};
-use krita_proto::feature::Feature;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
@@ -231,16 +230,14 @@ impl Bootstrap {
 
     fn prepare_forming(&self, peers: Vec<String>, stored: Option<ClusterState>) -> Result<Plan, NodeFailure> {
         let config = self.node.config();
-        let shards_automatically =
-            config.shards.is_none() && config.feature_version_max >= Feature::Sharding.version();
         let options = FormingOptions {
             cluster_name: config.cluster_name.clone(),
             advertised_address: config.advertised_address.clone(),
             initial_peers: peers,
             shard_count: config.shards.unwrap_or(SLICES_DEFAULT),
-            auto_shard_cores: NonZeroU32::new(self.mesh.cores().into()).filter(|_| shards_automatically),
-            balances_cores: config.feature_version_max >= Feature::CoreBalance.version(),
-            supports_hash_tags: config.feature_version_max >= Feature::HashTags.version(),
+            auto_shard_cores: NonZeroU32::new(self.mesh.cores().into()).filter(|_| config.shards.is_none()),
+            balances_cores: true,
+            supports_hash_tags: config.forms_with_hash_tags,
             feature_max: config.feature_version_max,
             replication_factor: config.replication_factor,
         };

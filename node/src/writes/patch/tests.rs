@@ -8,7 +8,6 @@ use krita_node_replica::context::testing::ADMITTED;
 use krita_node_replica::replica::patch::Retry;
 use krita_node_replica::replica::proposer::KeyClaim;
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::v1;
 
 use super::*;
@@ -49,10 +48,6 @@ async fn response(pending: Pending) -> Response {
 }
 
 impl Leader {
-    fn set_feature(&self, feature: u32) {
-        self.change_metadata(|state| state.feature = feature);
-    }
-
     fn send(&self, sequence: u64, operations: Vec<KeyOperation>) -> Pending {
         self.submit(Write { request_id: self.id(sequence), ..batch_of(operations) }, KeyClaim::Done)
     }
@@ -290,14 +285,6 @@ fn timeout_leaves_the_request_id_unused() {
 }
 
 #[test]
-fn patches_need_their_feature_version() {
-    run(async |leader| {
-        leader.set_feature(Feature::Queries.version() - 1);
-        assert_eq!(failure(leader.execute(1, vec![patch("k", "{}")]).await).0, ErrorCode::NotReady);
-    });
-}
-
-#[test]
 fn patch_is_accepted_within_the_size_limit() {
     let operations = |bytes| {
         let patch = v1::OperationPatch { key: "k".into(), patch: object_of(bytes), condition: None };
@@ -313,12 +300,9 @@ fn patch_is_accepted_within_the_size_limit() {
 }
 
 #[test]
-fn increments_need_their_feature_version_and_apply_once() {
+fn increments_apply_once() {
     run(async |leader| {
-        leader.set_feature(Feature::Queries.version());
         let take = || vec![increment("n=1.5,at_most=3", Some(HOUR_MS))];
-        assert_eq!(failure(leader.execute(1, take()).await).0, ErrorCode::NotReady);
-        leader.set_feature(Feature::ExtendedPatches.version());
         let first = leader.execute(1, take()).await;
         assert_eq!(leader.execute(1, take()).await, first);
         leader.execute(2, take()).await.unwrap();

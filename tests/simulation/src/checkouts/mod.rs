@@ -11,8 +11,6 @@ use std::cell::RefCell;
 use std::ops::ControlFlow;
 use std::rc::Rc;
 
-use krita_proto::feature::Feature;
-
 use crate::plan::Plan;
 use crate::scenario::{Harness, Phase, Running};
 use crate::sharding::Resharder;
@@ -37,7 +35,7 @@ pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
             _ => |plan| Plan { shards: SHARDS, load: plan.load / 4, ..plan },
         };
         let harness = Harness::with_plan(seed, event_log.clone(), adjust);
-        let harness = if seed % 4 == 3 { harness.upgraded_to(Feature::PlacedJobs) } else { harness };
+        let harness = if seed % 4 == 3 { harness.upgraded() } else { harness };
         let mut harness = harness.resharded_by(resharder.clone());
         if run_phases(&mut harness, &Rc::default()).is_continue() {
             harness.check_cluster();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_node::meta::Setting;
-use krita_proto::feature::Feature;
+use krita_proto::feature::FEATURE_MAX;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::v1;
 use krita_runtime::sim::{HostId, Simulation};
@@ -71,18 +71,16 @@ impl Upgraded {
         plan.nodes = NODES;
         let cluster = Cluster::new(&Simulation::new(seed, plan.options()), &plan);
         let nodes = Self { client: cluster.simulation.add_host("client"), cluster };
-        nodes.cluster.feature_version_max.set(Some(Feature::HashTags.version() - 1));
+        nodes.cluster.forms_with_hash_tags.set(false);
         (0..NODES).for_each(|node| nodes.cluster.boot(node));
         nodes.put("plain".into());
-        nodes.cluster.feature_version_max.set(None);
+        nodes.cluster.forms_with_hash_tags.set(true);
         for node in 0..NODES {
             nodes.cluster.power_cut(node);
             nodes.cluster.boot(node);
         }
-        nodes.wait_until("the feature version rises", || {
-            nodes.status().feature_version >= Feature::HashTags.version()
-        });
-        assert!(!nodes.status().hash_tags, "an upgrade does not turn on hash tags");
+        nodes.wait_until("the nodes serve again", || nodes.status().feature_version == FEATURE_MAX);
+        assert!(!nodes.status().hash_tags, "a restart does not turn on hash tags");
         nodes
     }
 

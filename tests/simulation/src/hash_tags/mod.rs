@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_node::meta::Setting;
-use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
@@ -194,37 +193,16 @@ pub fn oversized_tag_is_reported_and_not_split() {
 }
 
 impl Upgraded {
-    /// Forms the cluster at the version before `feature`, runs a script, and restarts it without that limit.
-    pub(crate) fn after(
-        seed: u64,
-        feature: Feature,
-        script: impl AsyncFnOnce(&mut NodeClient) + 'static,
-    ) -> Self {
+    fn new(seed: u64) -> Self {
         let plan = plan();
         let cluster = Cluster::new(&Simulation::new(seed, plan.options()), &plan);
-        cluster.feature_version_max.set(Some(feature.version() - 1));
+        cluster.forms_with_hash_tags.set(false);
         cluster.boot_on(0, plan.cores_max);
         let mut upgraded = Self { cluster, clients: 0 };
-        upgraded.run(script);
-        upgraded.cluster.feature_version_max.set(None);
+        upgraded.run(async |node| put(node, "plain".into(), "kept").await);
+        upgraded.cluster.forms_with_hash_tags.set(true);
         upgraded.restart();
-        upgraded
-    }
-
-    fn new(seed: u64) -> Self {
-        let mut upgraded =
-            Self::after(seed, Feature::HashTags, async |node| put(node, "plain".into(), "kept").await);
-        upgraded.run(async |node| {
-            for _ in 0..ATTEMPTS_MAX {
-                let read = call(node, Request::ClusterRead(v1::ClusterRead::default())).await;
-                let Ok(Response::ClusterRead(reply)) = read else { panic!("{read:?}") };
-                if reply.state.is_some_and(|state| state.feature >= Feature::HashTags.version()) {
-                    return assert!(!has_tags(node).await, "an upgrade does not turn on hash tags");
-                }
-                node.runtime.sleep(PAUSE).await;
-            }
-            panic!("the feature version does not rise");
-        });
+        upgraded.run(async |node| assert!(!has_tags(node).await, "a restart does not turn on hash tags"));
         upgraded
     }
 

@@ -20,7 +20,6 @@ use std::ops::ControlFlow;
 use std::rc::Rc;
 use std::sync::LazyLock;
 
-use krita_proto::feature::Feature;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::queue::{PARTITIONS, partition_prefix};
 
@@ -64,7 +63,7 @@ pub fn run(seed: u64, shown: bool) -> Result<Counts, String> {
     let (event_log, resharder) = (EventLog::default(), Rc::new(Resharder::draw(seed)));
     let outcome = trace::listen(&event_log, shown, || {
         let harness = Harness::new(seed, event_log.clone()).resharded_by(resharder.clone());
-        let harness = if seed % 4 == 1 { harness.upgraded_to(Feature::PlacedJobs) } else { harness };
+        let harness = if seed % 4 == 1 { harness.upgraded() } else { harness };
         run_with(harness, History { has_distant_jobs: seed == DISTANT_JOB_SEED, ..History::default() })
     });
     let counts = outcome.map_err(|violations| format!("{violations}\nwith {resharder}"))?;

@@ -16,7 +16,7 @@ use std::ops::ControlFlow;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_proto::feature::Feature;
+use krita_proto::feature::FEATURE_PREVIOUS;
 use krita_runtime::sim::Random;
 
 use crate::client::Shared;
@@ -196,9 +196,9 @@ impl Harness {
         ControlFlow::Continue(())
     }
 
-    /// Forms the cluster at the version before `feature`. [`Self::run_faults`] then begins with a rolling upgrade.
-    pub(crate) fn upgraded_to(self, feature: Feature) -> Self {
-        self.run.cluster.feature_version_max.set(Some(feature.version() - 1));
+    /// Forms the cluster at the previous feature version. [`Self::run_faults`] then begins with a rolling upgrade.
+    pub(crate) fn upgraded(self) -> Self {
+        self.run.cluster.feature_version_max.set(Some(FEATURE_PREVIOUS));
         self
     }
 

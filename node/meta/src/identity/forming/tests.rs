@@ -17,7 +17,7 @@ fn options(node: usize, nodes: usize) -> FormingOptions {
         auto_shard_cores: None,
         balances_cores: false,
         supports_hash_tags: false,
-        feature_max: Feature::ShardPerCore.version(),
+        feature_max: old_logs::SHARD_PER_CORE,
         replication_factor: 3,
     }
 }
@@ -593,7 +593,7 @@ fn one_core_nodes_start_with_one_shard_each_only_if_all_founders_support_that() 
             let options = FormingOptions {
                 auto_shard_cores: NonZeroU32::new(1),
                 balances_cores: true,
-                feature_max: Feature::ShardPerCore.version() - u32::from(older == Some(at)),
+                feature_max: old_logs::SHARD_PER_CORE - u32::from(older == Some(at)),
                 ..options(at, 4)
             };
             node.process = Some(Forming::new(options, identity(at, 0), None).expect("valid options"));

@@ -23,7 +23,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::feature::Feature;
+use krita_proto::feature::{FEATURE_MAX, FEATURE_PREVIOUS};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::sim::{DiskControl, Random};
@@ -155,10 +155,9 @@ impl Trial {
     /// Writes the data, and stops all nodes to empty their caches.
     fn prepare(&mut self) {
         let circumstance = self.scenario.circumstance;
-        let limit =
-            (circumstance == Circumstance::Migration).then_some(Feature::CompressedRuns.version() - 1);
+        let limit = (circumstance == Circumstance::Upgrade).then_some(FEATURE_PREVIOUS);
         self.run.cluster.feature_version_max.set(limit);
-        let feature = limit.unwrap_or(Feature::SlicedRuns.version());
+        let feature = limit.unwrap_or(FEATURE_MAX);
         self.boot(&self.nodes());
         self.step("write the data", async move |client| {
             await_feature(client, feature).await;
@@ -194,7 +193,7 @@ impl Trial {
                 self.disk(nodes[2]).wipe();
                 self.boot(&nodes[2..]);
             }
-            Circumstance::Restart | Circumstance::Migration => {
+            Circumstance::Restart | Circumstance::Upgrade => {
                 self.corrupt(&nodes[..victim_count], &nodes);
                 self.boot(&nodes);
             }
@@ -307,10 +306,8 @@ impl Trial {
         if let Some((_, change, shards)) = transfer {
             self.step("finish the transfer", async move |client| reshard(client, change, shards).await);
         }
-        if circumstance == Circumstance::Migration {
-            self.step("finish the upgrade", async |client| {
-                await_feature(client, Feature::SlicedRuns.version()).await
-            });
+        if circumstance == Circumstance::Upgrade {
+            self.step("finish the upgrade", async |client| await_feature(client, FEATURE_MAX).await);
         }
         circumstance == Circumstance::Merge && source == self.scenario.subject.shard()
     }

@@ -64,8 +64,8 @@ pub(super) enum Circumstance {
     Rebuild,
     Split,
     Merge,
-    /// The files have disk format 5, and the nodes restart without a limit on the feature version.
-    Migration,
+    /// The cluster has the previous feature version, and the nodes restart without that limit.
+    Upgrade,
     /// A snapshot of the cluster is read, as by a backup.
     Backup,
     /// The fault begins while all nodes are down.
@@ -86,7 +86,7 @@ impl Circumstance {
         Self::Rebuild,
         Self::Split,
         Self::Merge,
-        Self::Migration,
+        Self::Upgrade,
         Self::Backup,
         Self::Restart,
         Self::IntactReplicaLags,
@@ -135,9 +135,7 @@ impl Scenario {
         ];
         let circumstance = Circumstance::ALL[seed as usize % Circumstance::ALL.len()];
         let mut subject = subjects[seed as usize % subjects.len()];
-        // Below feature version 22, a replica that starts without its state has no vote.
-        if circumstance.loses_keys() || (circumstance == Circumstance::Migration && subject.space().is_none())
-        {
+        if circumstance.loses_keys() {
             subject = Data;
         }
         let fault = match random.below(5) {
