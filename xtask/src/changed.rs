@@ -11,7 +11,7 @@ use crate::steps::{Steps, cargo};
 /// is the nextest filter that omits the process tests.
 const SOURCE: &str = "krita-tests";
 const CLUSTERS: &str = "krita-simulation";
-const NOT_CLUSTERS: &str = "not binary(processes)";
+const NOT_CLUSTERS: &str = "not (binary(database) | binary(processes))";
 
 /// Files that affect how every crate is built or linted.
 const GLOBAL_FILES: [&str; 5] =

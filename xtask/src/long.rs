@@ -1,124 +1,23 @@
 //! `cargo xtask test --long [PART]`: the checks that are too slow for the ordinary suite.
 //!
-//! Each part does a fixed amount of work, which is sized for at most 40 minutes on two slow cores once the ordinary
+//! Each part does a fixed amount of work, which is sized for about 40 minutes on two slow cores once the ordinary
 //! suite has been built. Divide a part that outgrows this. The parts share files in the target folder, so run them one
 //! at a time.
 
-#![allow(clippy::disallowed_methods, reason = "no Runtime here: each run has seeds of its own")]
-
 use std::path::Path;
-use std::time::SystemTime;
 
-use crate::nextest::{self, Test};
-use crate::simulate::Seeds;
-use crate::steps::{Steps, cargo, now, target};
+use crate::nextest::{self, Run, Test};
+use crate::safety::{self, SIMULATIONS, Simulation};
+use crate::steps::{Steps, cargo, now, target, unix_seconds};
 use crate::{minimum_rust, package, planted, table};
 
-/// The variable that selects the long form of a test.
-const LONG: (&str, &str) = ("KRITA_LONG", "1");
+/// The test targets with the most work, and the number of parts among which each one's tests are divided.
+const TARGETS: [(&str, usize); 4] = [("database", 2), ("processes", 8), ("clusters", 5), ("performance", 3)];
 
-/// The parts that run tests with [`LONG`]: a name, a description, and a filter of cargo-nextest.
-const TESTS: [(&str, &str, &str); 20] = [
-    (
-        "upgrade",
-        "Upgrades, rollbacks and current clients with the servers of earlier releases",
-        "test(/^(rolling_upgrade|queue_upgrade|frozen|recovery::upgrade)::long_/)",
-    ),
-    ("released-suites", "The client tests of earlier releases", "test(/^released_suites::long_/)"),
-    ("kubernetes", "The Helm chart on a real control plane", "test(/^kubernetes::long_/)"),
-    (
-        "crashes",
-        "Repeated kills, and the storage soak",
-        "binary(processes) & test(/^(kills::|python::increments|storage_soak::)/)",
-    ),
-    (
-        "backups",
-        "Restores across faults, splits and merges, and from SeaweedFS",
-        "binary(processes) & test(/^(point_in_time::|backups::long_|buckets::long_)/)",
-    ),
-    (
-        "clients",
-        "The slow gRPC, Python and TypeScript tests",
-        "binary(processes) & test(/^(grpc::|python::python_package|typescript::)/)",
-    ),
-    (
-        "conformance",
-        "More random transactions, and 20,000 payments through faults in Go and in Java",
-        "test(/^conformance::/)",
-    ),
-    ("drill", "100 restores and 20 promotions of a shop under faults", "test(/^recovery::drill::/)"),
-    (
-        "sites",
-        "The model check of the roles, and 200 random commands at two sites",
-        "test(/^(recovery::operators::|standby::machine::model::long_)/)",
-    ),
-    (
-        "workers",
-        "100,000 jobs through stops and kills of workers, and their grace periods",
-        "test(/^queue_(workers|suspects)::/)",
-    ),
-    (
-        "guides",
-        "The examples of the developer guide, and every workload of krita-bench",
-        "binary(processes) & test(/^(documents::developer_guide|bench::every_workload)/)",
-    ),
-    (
-        "scenarios",
-        "All fixed seeds for lasting faults, splits and merges, expiry, joins and packet loss",
-        "binary(clusters) & test(/^(liveness|stalls|sharding|expiry_watch|joining|gossip)::/)",
-    ),
-    ("queries", "Random queries, compared with a model", "test(/^query::tests::differential/)"),
-    ("rest", "Boundary values and random requests for every REST method", "test(/^rest::rest_data/)"),
-    (
-        "scale",
-        "Growth to 50 simulated nodes and 800 shards, and the throughput of 24 nodes",
-        "test(/^(scale::(shards_follow|throughput)|growth::resizing)|sharding::cores::/)",
-    ),
-    (
-        "counts",
-        "The costs of operations, also on large simulated clusters",
-        "binary(clusters) & test(/^(cost|counts)::/)",
-    ),
-    (
-        "exhaustive",
-        "All fixed seeds and cases of the simulations, the storage tests and the alert rules",
-        "binary(clusters) & test(/^(cluster|contention|encryption|failover|full_disks|money|moves|operators)::/) \
-         | binary(storage) & test(/^(compaction|full|inspect|model)::/) | test(/^metrics::alert_rules/)",
-    ),
-    ("repair", "1,000 seeds with corruption on several replicas", "binary(clusters) & test(/^repair::/)"),
-    (
-        "components",
-        "All cases of corruption, held scans, mass expiry, and gossip with 500 nodes",
-        "binary(clusters) & test(/^(corruption|held_scans)::/) | test(/^deadlines::mass_expiry/) | binary(gossip)",
-    ),
-];
+/// The same number for all other tests.
+const OTHERS_PARTS: usize = 2;
 
-/// The seeded simulations: a test program, a part of the tests' names, and a number of seeds that take a few minutes.
-const SIMULATIONS: [(&str, &str, u64); 21] = [
-    ("clusters", "cluster::", 40),
-    ("clusters", "moves::replicas_move", 20),
-    ("clusters", "contention::", 60),
-    ("clusters", "failover::paused_machine", 200),
-    ("clusters", "expiry_watch::", 100),
-    ("clusters", "queries::", 150),
-    ("clusters", "sharding::every", 60),
-    ("clusters", "unique::", 100),
-    ("clusters", "liveness::", 100),
-    ("clusters", "repair::", 150),
-    ("clusters", "stalls::", 100),
-    ("clusters", "overload::", 28),
-    ("clusters", "escrow::bounded", 100),
-    ("clusters", "atomic_reads::reads_without", 2_000),
-    ("clusters", "atomic_reads::hot_counters", 2_000),
-    ("clusters", "checkouts::", 30),
-    ("clusters", "queues::", 100),
-    ("clusters", "idempotency::", 100),
-    ("clusters", "auto_join::missing_volumes", 500),
-    ("simulated_group", "", 4_000),
-    ("storage", "model::", 1_000),
-];
-
-const SIMULATIONS_PER_PART: usize = 9;
+const SIMULATIONS_PER_PART: usize = 7;
 
 /// A part of the long suite.
 pub(crate) struct Part {
@@ -128,12 +27,13 @@ pub(crate) struct Part {
 }
 
 enum Work {
-    /// The tests that a filter selects.
-    Tests(&'static str),
-    /// The ignored tests that no other part selects, so that every test is in some part.
-    Others,
-    /// Some of the [`SIMULATIONS`].
-    Seeds(&'static [(&'static str, &'static str, u64)]),
+    /// Some tests in their long forms, on fixed seeds: a filter and a partition of cargo-nextest.
+    Tests {
+        filter: String,
+        partition: String,
+    },
+    /// Simulations on fresh seeds.
+    Seeds(&'static [Simulation]),
     Packaging,
     Benchmarks,
     /// A part of the planted bugs, counted from 0.
@@ -146,12 +46,16 @@ pub(crate) fn parts(root: &Path, names: &[String]) -> Result<Vec<Part>, String> 
     let mut add = |name: &str, description: &str, work| {
         parts.push(Part { name: name.into(), description: description.into(), work });
     };
-    for (name, description, filter) in TESTS {
-        add(name, description, Work::Tests(filter));
+    let targets = TARGETS.map(|(name, count)| (name, format!("binary({name})"), count));
+    let others = format!("not ({})", targets.clone().map(|(_, filter, _)| filter).join(" | "));
+    for (name, filter, count) in targets.into_iter().chain([("others", others, OTHERS_PARTS)]) {
+        for number in 1..=count {
+            let work = Work::Tests { filter: filter.clone(), partition: format!("count:{number}/{count}") };
+            add(&format!("{name}-{number}"), "Long forms and ignored tests, on fixed seeds", work);
+        }
     }
-    add("others", "Disk faults, and all other ignored tests", Work::Others);
     for (position, simulations) in SIMULATIONS.chunks(SIMULATIONS_PER_PART).enumerate() {
-        let description = format!("{} simulations, with new seeds", simulations.len());
+        let description = format!("{} simulations on fresh seeds, for safety alone", simulations.len());
         add(&format!("seeds-{}", position + 1), &description, Work::Seeds(simulations));
     }
     add("packaging", "A build with the minimum Rust version, and lintian", Work::Packaging);
@@ -188,18 +92,12 @@ pub(crate) fn run(root: &Path, steps: &mut Steps, parts: &[Part], minutes: Optio
             continue;
         }
         match work {
-            Work::Tests(filter) => tests.extend(run_tests(root, steps, name, ("all", filter), LONG)),
-            Work::Others => {
-                let filter = format!("not ({})", TESTS.map(|(.., filter)| filter).join(" | "));
-                tests.extend(run_tests(root, steps, name, ("only", &filter), LONG));
+            Work::Tests { filter, partition } => {
+                tests.extend(run_tests(root, steps, name, &["-E", filter, "--partition", partition]));
             }
             Work::Seeds(simulations) => {
-                let from = fresh_seed();
-                for (program, test, count) in *simulations {
-                    let seeds = Seeds { from, to: from + count }.to_string();
-                    let (name, filter) =
-                        (format!("{program} {test} {seeds}"), format!("binary({program}) & test(/^{test}/)"));
-                    tests.extend(run_tests(root, steps, &name, ("all", &filter), ("KRITA_SEEDS", &seeds)));
+                for simulation in *simulations {
+                    tests.extend(safety::run(root, steps, *simulation, unix_seconds()));
                 }
             }
             Work::Packaging => {
@@ -223,25 +121,8 @@ pub(crate) fn run(root: &Path, steps: &mut Steps, parts: &[Part], minutes: Optio
     tests
 }
 
-/// Uses the ordinary suite's build. `ignored` is nextest's `--run-ignored`. It fails if no test matches.
-fn run_tests(
-    root: &Path,
-    steps: &mut Steps,
-    name: &str,
-    (ignored, filter): (&str, &str),
-    variable: (&str, &str),
-) -> Vec<Test> {
-    let selection = ["--workspace", "--run-ignored", ignored, "-E", filter];
-    nextest::run_as(
-        root,
-        steps,
-        &nextest::Run { name, profile: "long", environment: &[variable] },
-        &selection,
-    )
-}
-
-/// Derives the first seed from the clock. Runs that start a second apart are a million seeds apart.
-fn fresh_seed() -> u64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    since.as_secs() % 1_000_000_000 * 1_000_000
+/// Runs the long forms of the tests that cargo-nextest selects with these arguments. It fails if no test matches.
+pub(crate) fn run_tests(root: &Path, steps: &mut Steps, name: &str, arguments: &[&str]) -> Vec<Test> {
+    let run = Run { name, profile: "long", environment: &[("KRITA_LONG", "1")] };
+    nextest::run_as(root, steps, &run, &[&["--workspace", "--run-ignored", "all"], arguments].concat())
 }

@@ -1,10 +1,11 @@
-//! Development tasks: `cargo xtask test`, `lint`, `simulate`, `counts`, `planted`, `proto`, `bench`, `fuzz`,
-//! `production`, `package`, `set-version` and `release`.
+//! Development tasks: `cargo xtask test`, `lint`, `simulate`, `counts`, `planted`, `bless`, `proto`, `bench`,
+//! `fuzz`, `production`, `package`, `set-version` and `release`.
 //!
 //! The tasks need cargo and a C compiler; `planted` also needs git, and `bench` and `production` need Python. This
 //! crate uses the database's crates only through their directories and commands, so it builds without compiling them.
 
 mod bench;
+mod bless;
 mod book;
 mod changed;
 mod counts;
@@ -16,8 +17,11 @@ mod package;
 mod planted;
 mod production;
 mod release;
+mod safety;
 mod simulate;
+mod slice;
 mod steps;
+mod suites;
 mod table;
 mod test;
 mod version;
@@ -43,6 +47,8 @@ enum Command {
     Test(test::Options),
     /// Check the format, and run clippy.
     Lint,
+    /// Regenerate the golden files, the generated pages and code, and the recorded costs.
+    Bless(bless::Options),
     /// Build the manual and the API references as a site in target/book.
     Book(book::Options),
     /// Regenerate the types of `krita-proto` from its .proto files.
@@ -107,8 +113,9 @@ fn main() -> ExitCode {
     let good = match Arguments::parse().command {
         Command::Test(options) => test::run(&root(), &options),
         Command::Lint => test::lint(&root()),
+        Command::Bless(options) => bless::run(&root(), &options),
         Command::Book(options) => book::run(&root(), &options),
-        Command::Proto => proto(&root()),
+        Command::Proto => bless::proto(&root()).status().is_ok_and(|status| status.success()),
         Command::Bench(options) => bench::run(&root(), None, &options),
         Command::Compare(options) => bench::run(&root(), Some("compare"), &options),
         Command::Counts(options) => counts::run(&root(), &options),
@@ -128,14 +135,6 @@ fn main() -> ExitCode {
         }
     };
     if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-}
-
-/// Regenerates the protobuf types. The generator is outside the workspace, so it is built only for this command.
-fn proto(root: &Path) -> bool {
-    let target = steps::target(root).join("generator");
-    let mut command =
-        steps::cargo(root, &["run", "--quiet", "--manifest-path", "proto/generator/Cargo.toml"]);
-    command.env("CARGO_TARGET_DIR", target).status().is_ok_and(|status| status.success())
 }
 
 /// Returns the root of the workspace from which cargo started this program. The path is read at run time, because

@@ -24,6 +24,8 @@ pub(crate) struct Test {
     pub(crate) took: Duration,
     /// The reasons why the test was wholly or partly skipped: the text that it printed after `SKIP: `.
     pub(crate) skips: Vec<String>,
+    /// What it has measured without judging it: the text that it printed after `NOTE: `.
+    pub(crate) notes: Vec<String>,
     /// The start of its panic message, if it failed.
     pub(crate) failure: Option<String>,
 }
@@ -49,10 +51,7 @@ pub(crate) fn run_as(root: &Path, steps: &mut Steps, run: &Run<'_>, selection: &
         steps.not_run(run.name, "cargo-nextest does not build");
         return Vec::new();
     };
-    if cfg!(unix) {
-        compiling.env("KRITA_NEXT_RUSTC_WRAPPER", std::env::var_os("RUSTC_WRAPPER").unwrap_or_default());
-        compiling.env("RUSTC_WRAPPER", root.join("xtask/rustc-wrapper.sh"));
-    }
+    compile_tests_quickly(root, &mut compiling);
     if !steps.run("compiling", compiling.args(["run", "--no-run"]).args(selection)) {
         steps.not_run(run.name, "they do not build");
         return Vec::new();
@@ -78,6 +77,14 @@ pub(crate) fn run_as(root: &Path, steps: &mut Steps, run: &Run<'_>, selection: &
             }
             Vec::new()
         }
+    }
+}
+
+/// Makes cargo compile most test programs without optimization.
+pub(crate) fn compile_tests_quickly(root: &Path, cargo: &mut Command) {
+    if cfg!(unix) {
+        cargo.env("KRITA_NEXT_RUSTC_WRAPPER", std::env::var_os("RUSTC_WRAPPER").unwrap_or_default());
+        cargo.env("RUSTC_WRAPPER", root.join("xtask/rustc-wrapper.sh"));
     }
 }
 
@@ -115,17 +122,18 @@ fn read(text: &str) -> Result<Vec<Test>, String> {
         let seconds: f64 =
             attribute("time")?.parse().map_err(|_| "a test's time is not a number".to_owned())?;
         let printed = case.descendants().filter(roxmltree::Node::is_text).filter_map(|node| node.text());
-        let printed = printed.flat_map(str::lines);
+        let printed: Vec<&str> = printed.flat_map(str::lines).map(str::trim_start).collect();
+        let after = |mark: &str| {
+            printed.iter().filter_map(|line| line.strip_prefix(mark)).map(str::to_owned).collect()
+        };
         let failure = case.children().find(|node| node.has_tag_name("failure"));
         let reason =
             |node: roxmltree::Node<'_, '_>| node.text().or(node.attribute("type")).map(message_start);
         Ok(Test {
             name: format!("{} {}", attribute("classname")?, attribute("name")?),
             took: Duration::try_from_secs_f64(seconds).unwrap_or_default(),
-            skips: printed
-                .filter_map(|line| line.trim_start().strip_prefix("SKIP: "))
-                .map(str::to_owned)
-                .collect(),
+            skips: after("SKIP: "),
+            notes: after("NOTE: "),
             failure: failure.map(|node| reason(node).unwrap_or_default()),
         })
     };

@@ -13,6 +13,7 @@
 #![allow(clippy::disallowed_methods, reason = "it copies the real tree and times real processes")]
 
 mod bugs;
+mod in_place;
 mod switches;
 
 use std::collections::BTreeMap;
@@ -27,6 +28,7 @@ use crate::changed;
 use crate::simulate::Seeds;
 use crate::steps::{cargo, now};
 use bugs::{Bug, Files, Planting};
+pub(crate) use in_place::{Group, run_group};
 
 /// The default seeds of the long run. A bug must be caught within them.
 const SEEDS: Seeds = Seeds { from: 0, to: 500 };
@@ -103,6 +105,8 @@ enum Outcome {
     Hangs,
     /// The test fails even without the bug.
     FailsAnyway,
+    /// The time of a slice ended before the test did.
+    OutOfTime,
 }
 
 struct Row {
@@ -115,21 +119,25 @@ struct Row {
 
 /// Runs every patch and prints a table. Returns true if all bugs were caught.
 pub(crate) fn run(root: &Path, options: Options) -> bool {
-    match run_all(root, &options) {
-        Ok(rows) => {
-            let cells = rows.iter().map(|Row { name, header, outcome, seconds }| {
-                vec![name.clone(), outcome.text().to_string(), format!("{seconds:.0}"), header.bug.clone()]
-            });
-            println!("\n{}", crate::table::format(&["patch", "caught by", "seconds", "bug"], cells));
-            let caught = rows.iter().filter(|row| row.outcome.is_caught()).count();
-            println!("{caught} of {} planted bugs caught", rows.len());
-            caught == rows.len()
-        }
-        Err(error) => {
-            println!("planted: {error}");
-            false
-        }
-    }
+    let rows = run_all(root, &options).inspect_err(|error| println!("planted: {error}"));
+    rows.is_ok_and(|rows| {
+        report(&rows);
+        rows.iter().all(|row| row.outcome.is_caught())
+    })
+}
+
+fn report(rows: &[Row]) {
+    let cells = rows.iter().map(|Row { name, header, outcome, seconds }| {
+        vec![name.clone(), outcome.text().to_string(), format!("{seconds:.0}"), header.bug.clone()]
+    });
+    println!("\n{}", crate::table::format(&["patch", "caught by", "seconds", "bug"], cells));
+    let caught = rows.iter().filter(|row| row.outcome.is_caught()).count();
+    println!("{caught} of {} planted bugs caught", rows.len());
+}
+
+/// Divides all bugs into the groups of the slices.
+pub(crate) fn groups(root: &Path) -> Result<Vec<Group>, String> {
+    Ok(bugs::groups(bugs::read(root)?).into_iter().map(Group).collect())
 }
 
 /// Describes each part of the long suite that runs planted bugs.
@@ -252,6 +260,7 @@ impl Outcome {
             Self::DoesNotBuild => "no build",
             Self::Hangs => "hangs",
             Self::FailsAnyway => "fails anyway",
+            Self::OutOfTime => "undecided: left to the long suite",
         }
     }
 }
@@ -384,25 +393,35 @@ impl Workbench {
     }
 
     fn cargo(&self, command: &TestCommand, arguments: &[&str], log: &Path) -> Result<Ending, String> {
-        let output = File::create(log).map_err(|error| format!("{}: {error}", log.display()))?;
-        let errors = output.try_clone().map_err(|error| error.to_string())?;
         let mut process = cargo(&self.tree, &[]);
         for package in UNOPTIMIZED {
             process.arg("--config").arg(format!("profile.dev.package.{package}.opt-level=0"));
         }
         process.args(arguments).env("CARGO_TARGET_DIR", &self.target).env("CARGO_INCREMENTAL", "1");
-        // A function with switches has several bodies, and an unoptimized one has stack space for each.
-        process.env("RUST_MIN_STACK", (16 << 20).to_string());
-        process.env("KRITA_FAIL_FAST", "1").envs(command.environment.iter().cloned());
-        process.stdin(Stdio::null()).stdout(output).stderr(errors).process_group(0);
-        let mut child = process.spawn().map_err(|error| format!("cargo: {error}"))?;
-        let guard = Guard::of(&child);
-        let ending = wait(&mut child, log);
-        drop(guard);
-        // Reap cargo, which has exited or has been killed by the guard.
-        let _ = child.wait();
-        Ok(ending)
+        run_logged(process, command, log, TIME_MAX)
     }
+}
+
+/// Runs cargo with the variables of `command`, for at most `limit`.
+fn run_logged(
+    mut process: Command,
+    command: &TestCommand,
+    log: &Path,
+    limit: Duration,
+) -> Result<Ending, String> {
+    let output = File::create(log).map_err(|error| format!("{}: {error}", log.display()))?;
+    let errors = output.try_clone().map_err(|error| error.to_string())?;
+    // A function with switches has several bodies, and an unoptimized one has stack space for each.
+    process.env("RUST_MIN_STACK", (16 << 20).to_string());
+    process.env("KRITA_FAIL_FAST", "1").envs(command.environment.iter().cloned());
+    process.stdin(Stdio::null()).stdout(output).stderr(errors).process_group(0);
+    let mut child = process.spawn().map_err(|error| format!("cargo: {error}"))?;
+    let guard = Guard::of(&child);
+    let ending = wait(&mut child, log, limit);
+    drop(guard);
+    // Reap cargo, which has exited or has been killed by the guard.
+    let _ = child.wait();
+    Ok(ending)
 }
 
 /// Kills cargo's process group, which includes the tests, when the guard is dropped or this program exits in any way.
@@ -429,8 +448,8 @@ impl Drop for Guard {
     }
 }
 
-/// Waits until the process exits, exceeds `TIME_MAX`, or keeps running for `SAYS_WHY_WITHIN` after a test has failed.
-fn wait(child: &mut Child, log: &Path) -> Ending {
+/// Waits until the process exits, exceeds `limit`, or keeps running for `SAYS_WHY_WITHIN` after a test has failed.
+fn wait(child: &mut Child, log: &Path, limit: Duration) -> Ending {
     let started = now();
     let mut failed_at = None;
     loop {
@@ -446,7 +465,7 @@ fn wait(child: &mut Child, log: &Path) -> Ending {
         if failed_at.is_some_and(|at| at.elapsed() > SAYS_WHY_WITHIN) {
             return Ending::Failed;
         }
-        if started.elapsed() > TIME_MAX {
+        if failed_at.is_none() && started.elapsed() > limit {
             return Ending::Hangs;
         }
     }

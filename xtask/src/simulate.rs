@@ -34,7 +34,7 @@ impl fmt::Display for Seeds {
 
 /// Runs the seeds; true if all pass. A failing seed prints the command that replays it.
 pub(crate) fn run(root: &Path, seeds: Seeds, release: bool) -> bool {
-    let mut arguments = vec!["test", "--package", "krita-simulation", "cluster::"];
+    let mut arguments = vec!["test", "--package", "krita-simulation", "--test", "clusters", "cluster::"];
     if release {
         arguments.push("--release");
     }

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 /// Makes the release profile build faster, for the simulator: it counts work, so it needs no link-time optimization.
 pub(crate) const QUICK_RELEASE: [(&str, &str); 2] =
@@ -103,9 +103,6 @@ impl Steps {
     /// `skips_allowed` is false.
     pub(crate) fn summary(&self, skips_allowed: bool) -> bool {
         println!("\nsummary: elapsed time and CPU time");
-        for reason in &self.skips {
-            println!("SKIP  {reason}");
-        }
         let times = |took: Duration, used: Duration| {
             format!("{:>7.1} s  {:>7.1} s", took.as_secs_f64(), used.as_secs_f64())
         };
@@ -116,11 +113,18 @@ impl Steps {
             };
             println!("{word}  {}  {name:<12} {remark}", times(*took, *used));
         }
+        for reason in &self.skips {
+            println!("SKIP  {reason}");
+        }
         let passed = self.done.iter().all(|step| step.result == StepResult::Pass);
         let good = passed && (skips_allowed || self.skips.is_empty());
         let took = self.done.iter().map(|step| step.took).sum();
         let used = self.done.iter().map(|step| step.used).sum();
-        println!("{}  {}  in all", if good { "PASS" } else { "FAIL" }, times(took, used));
+        let skipped = match self.skips.len() {
+            0 => String::new(),
+            count => format!(", but INCOMPLETE: this machine has skipped {count} of the checks"),
+        };
+        println!("{}  {}  in all{skipped}", if good { "PASS" } else { "FAIL" }, times(took, used));
         good
     }
 }
@@ -179,6 +183,12 @@ pub(crate) fn target(root: &Path) -> PathBuf {
 #[allow(clippy::disallowed_methods, reason = "no Runtime here: steps are timed in real time")]
 pub(crate) fn now() -> Instant {
     Instant::now()
+}
+
+/// The seconds since 1970.
+#[allow(clippy::disallowed_methods, reason = "no Runtime here: each run has seeds of its own")]
+pub(crate) fn unix_seconds() -> u64 {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
 fn describe(command: &Command) -> String {

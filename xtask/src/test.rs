@@ -1,94 +1,106 @@
 //! `cargo xtask test` and `cargo xtask lint`: the checks that a change must pass before it is merged.
 //!
 //! The **default suite** is for people. It covers the database itself, takes minutes, and needs no optional tool. The
-//! **extended suite** is defined as everything else, so every test that is not ignored is in exactly one of them.
+//! **extended suite** has everything else, so every test that is not ignored is in exactly one of them.
 
 use std::path::Path;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 
 use crate::nextest::{self, Test};
 use crate::steps::{Steps, cargo};
-use crate::{changed, long};
+use crate::{changed, long, slice, suites};
 
 /// How many of the slowest tests the summary lists.
 const SLOWEST: usize = 10;
 
-/// The crates whose tests the default suite does not even compile: the tools around the database.
-const EXTENDED_CRATES: [&str; 6] =
-    ["krita-backup", "krita-bench", "krita-cli", "krita-fuzz", "krita-toolkit", "xtask"];
-
-/// The modules, and one single test, of the process tests that the default suite runs.
-const DEFAULT_CLUSTERS: &str = "cluster|hash_tags|health|kills|lost_majority|network|python|queue_clients|resharding\
-    |rust_guide|snapshots|storage_faults|temporary|transactions|version_floors|watch_clients|watches\
-    |released::data_directories.*";
-
-/// The modules of the simulations that it omits. They count costs, which takes long or needs valgrind.
-const EXTENDED_SIMULATIONS: &str = "cost|counts|load|overload|scale";
-
 /// What `--quick` builds, and the tests of it that it runs.
 const QUICK_TARGETS: &str =
-    "-p krita-raft -p krita-simulation -p krita-tests --test scenarios --test clusters --test processes";
+    "-p krita-raft -p krita-simulation -p krita-tests --test scenarios --test clusters --test database";
 const QUICK_TESTS: &str = "binary(scenarios) \
     | binary(clusters) & test(/^(queries::|sharding::every)/) \
-    | binary(processes) & test(/^cluster::/)";
+    | binary(database) & test(/^cluster::/)";
 
 /// What to test.
 #[derive(Clone, Debug, Args)]
+#[command(group = ArgGroup::new("suite"), group = ArgGroup::new("listed").args(["long", "slice"]))]
 pub(crate) struct Options {
-    /// Run the tests that the default suite omits: the tools, the other clients, and those that need a browser or S3.
-    #[arg(long, conflicts_with_all = ["changed", "long", "quick"])]
+    /// Run the tests that the default suite omits: the tools, the other clients, costs, and the source checks.
+    #[arg(long, group = "suite")]
     extended: bool,
     /// Run only these parts of the long suite. Without a name, run the lints, the other suites and every part.
-    #[arg(long, value_name = "PART", num_args = 0.., conflicts_with = "changed")]
+    #[arg(long, value_name = "PART", num_args = 0.., group = "suite")]
     long: Option<Vec<String>>,
-    /// List the parts of the long suite; run nothing.
-    #[arg(long, requires = "long")]
+    /// Run the long forms of the tests whose names contain this text, including the ignored tests.
+    #[arg(long, value_name = "TEXT", group = "suite")]
+    long_tests: Option<String>,
+    /// Run one short slice of the long suite [default: the one that the commit chooses].
+    #[arg(long, value_name = "N", group = "suite")]
+    slice: Option<Option<usize>>,
+    /// List the parts or the slices of the long suite; run nothing.
+    #[arg(long, requires = "listed")]
     list: bool,
-    /// List only their names, as a JSON array.
-    #[arg(long, requires = "list")]
+    /// List only the names of the parts, as a JSON array.
+    #[arg(long, requires = "list", conflicts_with = "slice")]
     json: bool,
     /// Start no further part of the long suite after this time, and report the remaining ones as skipped.
     #[arg(long, value_name = "N", requires = "long")]
     minutes: Option<u64>,
     /// Lint and test only the crates affected by uncommitted changes (or else by the last commit), without clusters.
-    #[arg(long)]
+    #[arg(long, group = "suite")]
     changed: bool,
     /// Build and run only Raft's scenarios, some simulator seeds and a real three-node cluster.
-    #[arg(long, conflicts_with_all = ["changed", "long"])]
+    #[arg(long, group = "suite")]
     quick: bool,
 }
 
 /// Runs a suite and prints a summary; returns whether it passed. With `CI=true`, a test that prints `SKIP: reason`
 /// counts as failed.
 pub(crate) fn run(root: &Path, options: &Options) -> bool {
-    let mut steps = Steps::default();
-    let parts = options.long.as_ref().map_or(Ok(Vec::new()), |names| long::parts(root, names));
-    let Ok(parts) = parts.inspect_err(|reason| eprintln!("{reason}")) else { return false };
     if options.list {
-        println!("{}", if options.json { long::names_as_json(&parts) } else { long::list(&parts) });
-        return true;
+        return list(root, options)
+            .map(|list| println!("{list}"))
+            .inspect_err(|error| eprintln!("{error}"))
+            .is_ok();
     }
-    let names_parts = options.long.as_ref().is_some_and(|names| !names.is_empty());
-    let mut tests = match options {
-        _ if names_parts => Vec::new(),
-        Options { changed: true, .. } => {
-            check_format(root, &mut steps);
-            changed::run(root, &mut steps)
-        }
-        Options { quick: true, .. } => quick_suite(root, &mut steps),
-        Options { extended: true, .. } => extended_suite(root, &mut steps),
-        Options { long: Some(_), .. } => {
-            run_lints(root, &mut steps);
-            [default_suite(root, &mut steps), extended_suite(root, &mut steps)].concat()
-        }
-        Options { long: None, .. } => default_suite(root, &mut steps),
-    };
-    tests.extend(long::run(root, &mut steps, &parts, options.minutes));
+    let mut steps = Steps::default();
+    let tests = run_suite(root, &mut steps, options);
+    let Ok(mut tests) = tests.inspect_err(|error| eprintln!("{error}")) else { return false };
     print_slowest(&mut tests);
+    tests.iter().flat_map(|test| &test.notes).for_each(|note| println!("\nnote: {note}"));
     print_failed(&tests);
-    // A part that was requested by name has not passed if it skipped anything.
-    steps.summary(!nextest::is_ci() && !names_parts)
+    // What was requested by name has not passed if it skipped anything.
+    let is_named =
+        options.long_tests.is_some() || options.long.as_ref().is_some_and(|names| !names.is_empty());
+    steps.summary(!nextest::is_ci() && !is_named)
+}
+
+fn list(root: &Path, options: &Options) -> Result<String, String> {
+    let Some(names) = &options.long else { return slice::list(root) };
+    let parts = long::parts(root, names)?;
+    Ok(if options.json { long::names_as_json(&parts) } else { long::list(&parts) })
+}
+
+fn run_suite(root: &Path, steps: &mut Steps, options: &Options) -> Result<Vec<Test>, String> {
+    Ok(match options {
+        Options { changed: true, .. } => {
+            check_format(root, steps);
+            changed::run(root, steps)
+        }
+        Options { quick: true, .. } => quick_suite(root, steps),
+        Options { extended: true, .. } => extended_suite(root, steps),
+        Options { slice: Some(chosen), .. } => slice::run(root, steps, *chosen)?,
+        Options { long_tests: Some(text), .. } => long::run_tests(root, steps, text, &[text.as_str()]),
+        Options { long: Some(names), .. } => {
+            let (parts, mut tests) = (long::parts(root, names)?, Vec::new());
+            if names.is_empty() {
+                run_lints(root, steps);
+                tests = [default_suite(root, steps)?, extended_suite(root, steps)].concat();
+            }
+            [tests, long::run(root, steps, &parts, options.minutes)].concat()
+        }
+        Options { long: None, .. } => default_suite(root, steps)?,
+    })
 }
 
 /// Checks the format, and runs clippy with warnings as errors.
@@ -108,25 +120,13 @@ fn check_format(root: &Path, steps: &mut Steps) {
     steps.run("format", &mut cargo(root, &["fmt", "--all", "--check"]));
 }
 
-/// The nextest filter for the extended suite's tests outside [`EXTENDED_CRATES`].
-fn extended_tests() -> String {
-    format!(
-        "binary(source) | binary(processes) & not test(/^({DEFAULT_CLUSTERS})(::|$)/) \
-         | binary(clusters) & test(/^({EXTENDED_SIMULATIONS})::/)"
-    )
-}
-
-fn default_suite(root: &Path, steps: &mut Steps) -> Vec<Test> {
-    let filter = format!("not ({})", extended_tests());
-    let mut selection = vec!["--workspace", "-E", &filter];
-    selection.extend(EXTENDED_CRATES.iter().flat_map(|name| ["--exclude", name]));
-    nextest::run(root, steps, &selection)
+fn default_suite(root: &Path, steps: &mut Steps) -> Result<Vec<Test>, String> {
+    let selection = suites::default(root)?;
+    Ok(nextest::run(root, steps, &selection.iter().map(String::as_str).collect::<Vec<_>>()))
 }
 
 fn extended_suite(root: &Path, steps: &mut Steps) -> Vec<Test> {
-    let crates = EXTENDED_CRATES.map(|name| format!("package({name})")).join(" | ");
-    let tests =
-        nextest::run(root, steps, &["--workspace", "-E", &format!("{crates} | {}", extended_tests())]);
+    let tests = nextest::run(root, steps, &["--workspace", "-E", &suites::extended()]);
     steps.run("examples", &mut cargo(root, &["test", "--workspace", "--doc", "--quiet"]));
     tests
 }

@@ -1,4 +1,4 @@
-//! Reads the patches in `tests/planted`, decides how each bug is planted, and divides the bugs into parts.
+//! Reads the patches in `tests/planted`, decides how each bug is planted, and divides the bugs into parts and groups.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,6 +11,9 @@ use super::{Header, header};
 
 /// The estimated seconds of one part. The rest of its 40 minutes is for the build without a bug.
 const PART_SECONDS: u32 = 30 * 60;
+
+/// The estimated seconds of one slice's group. That is one simulation, or six unit tests.
+const GROUP_SECONDS: u32 = 60;
 
 /// File contents, by their path in the workspace.
 pub(super) type Files = BTreeMap<PathBuf, String>;
@@ -75,6 +78,23 @@ pub(super) fn parts(bugs: Vec<Bug>) -> Vec<Vec<Bug>> {
     parts
 }
 
+/// Divides the bugs into groups for the slices. A group changes one crate, and builds the tests of one.
+pub(super) fn groups(mut bugs: Vec<Bug>) -> Vec<Vec<Bug>> {
+    bugs.sort_by_cached_key(Bug::build);
+    let mut groups: Vec<Vec<Bug>> = Vec::new();
+    for bug in bugs {
+        let has_room =
+            |group: &[Bug]| group.iter().chain([&bug]).map(Bug::seconds).sum::<u32>() <= GROUP_SECONDS;
+        match groups.last_mut() {
+            Some(group) if !bug.needs_build() && group[0].build() == bug.build() && has_room(group) => {
+                group.push(bug)
+            }
+            _ => groups.push(vec![bug]),
+        }
+    }
+    groups
+}
+
 impl Bug {
     fn read(root: &Path, patch: &Path) -> io::Result<Self> {
         let name = patch.file_stem().unwrap_or_default().to_string_lossy().into_owned();
@@ -94,6 +114,13 @@ impl Bug {
 
     pub(super) fn needs_build(&self) -> bool {
         matches!(self.planting, Planting::Rebuild(_))
+    }
+
+    /// What decides the cost of its build: the tested package, the changed crates, and whether it has no switch.
+    fn build(&self) -> (Option<String>, Vec<PathBuf>, bool) {
+        let package = self.header.caught_by.arguments.iter().skip_while(|it| *it != "-p").nth(1);
+        let crates = self.paths.iter().map(|path| path.iter().take_while(|name| *name != "src").collect());
+        (package.cloned(), crates.collect(), self.needs_build())
     }
 
     /// Estimates the time on two slow cores: for the test with and without the bug, and for its own build.
