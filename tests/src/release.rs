@@ -16,6 +16,9 @@ use crate::python::run;
 use crate::seeds::environment;
 use crate::source::{root, target};
 
+/// The commit of the previous release, 0.4.0.
+pub const PREVIOUS: &str = "5c571e2";
+
 const BUILD_MAX: Duration = Duration::from_secs(3_000);
 
 /// Returns the folder with the clients of a commit. `None` if git does not have the commit; the reason is printed.

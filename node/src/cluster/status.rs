@@ -110,7 +110,8 @@ impl StatusReporter {
             log_time_ms: self.clock.now_ms(),
             sightings: self.sightings(&cluster),
             ranges,
-            feature_version: cluster.state.feature,
+            // The state is older while shard 0 is replayed, and clients refuse an old version.
+            feature_version: cluster.state.feature.max(self.meta.feature()),
             hash_tags: cluster.ring().placement().uses_tags(),
             empty_shards: empty.map(|(number, _)| place_of(number)).collect(),
         })

@@ -1,15 +1,16 @@
-//! Rolling upgrades under load: from the real servers of earlier releases and back, and from one feature version to a
-//! higher one.
+//! Rolling upgrades under load: from the real servers of the previous release and back, and from its feature version to
+//! the current one.
 
 #![allow(clippy::disallowed_methods, reason = "these tests use real processes")]
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use krita_proto::feature::FEATURE_MAX;
+use krita_proto::feature::{FEATURE_MAX, FEATURE_PREVIOUS};
 use krita_tests::process::{Cluster, StopOnDrop, command_path, wait_until};
 use krita_tests::release;
 use kritaclient::blocking::Client;
@@ -32,26 +33,8 @@ pub(crate) fn feature(client: &Client) -> u32 {
 
 #[test]
 #[ignore = "long suite"]
-fn long_c25210a_upgrades_rolls_back_and_upgrades_again_under_faults() {
-    upgrade_roll_back_and_upgrade("c25210a", 20);
-}
-
-#[test]
-#[ignore = "long suite"]
-fn long_0ab8f97_upgrades_rolls_back_and_upgrades_again_under_faults() {
-    upgrade_roll_back_and_upgrade("0ab8f97", 21);
-}
-
-#[test]
-#[ignore = "long suite"]
-fn long_59a6f54_upgrades_rolls_back_and_upgrades_again_under_faults() {
-    upgrade_roll_back_and_upgrade("59a6f54", 22);
-}
-
-/// Starts with the release at `commit`, whose highest feature version is `released_feature`. That may also be the
-/// current release's highest.
-fn upgrade_roll_back_and_upgrade(commit: &str, released_feature: u32) {
-    let Some(previous) = release::server(commit) else { return };
+fn long_previous_release_upgrades_rolls_back_and_upgrades_again_under_faults() {
+    let Some(previous) = release::server(release::PREVIOUS) else { return };
     let current = command_path("kritad");
     assert!(
         std::fs::read(&previous).unwrap() != std::fs::read(&current).unwrap(),
@@ -59,7 +42,7 @@ fn upgrade_roll_back_and_upgrade(commit: &str, released_feature: u32) {
     );
     let settings = [
         // The manual requires this setting for a rollback.
-        (VERSION_MAX, &*released_feature.to_string()),
+        (VERSION_MAX, &*FEATURE_PREVIOUS.to_string()),
         // Each release must open the other's checkpoints too, not only its log.
         ("KRITA_CHECKPOINT_AFTER_BYTES", "1MiB"),
     ];
@@ -69,7 +52,7 @@ fn upgrade_roll_back_and_upgrade(commit: &str, released_feature: u32) {
         wait_until("the feature version rises", LIMIT, || (feature(&client) == version).then_some(()))
             .unwrap();
     };
-    await_feature(released_feature);
+    await_feature(FEATURE_PREVIOUS);
     let (workload, bank) = (Workload::new(&cluster), Bank::open(&cluster));
     let state = client.read_cluster(true).expect("the cluster is available");
     let readers = Readers::new(&cluster, state.slice_count);
@@ -89,6 +72,44 @@ fn upgrade_roll_back_and_upgrade(commit: &str, released_feature: u32) {
     workload.run_during(|| bank.run_during(|| readers.run_during(upgrades)));
     workload.check(&cluster);
     cluster.control(1, &["verify"]).expect(0);
+}
+
+#[test]
+#[ignore = "long suite"]
+fn long_new_node_in_a_cluster_that_is_too_old_is_held_and_can_be_rolled_back() {
+    let Some(previous) = release::server(release::PREVIOUS) else { return };
+    let too_old = (FEATURE_PREVIOUS - 1).to_string();
+    let mut cluster = Cluster::start_release(&previous, 3, &[(VERSION_MAX, &*too_old)]);
+    // The current clients refuse such a cluster.
+    let Some(clients) = release::clients(release::PREVIOUS) else { return };
+    let released = |cluster: &Cluster, program: &str, arguments: &[&str]| {
+        let mut command = Command::new(clients.join(program));
+        let output = command.arg("--profile").arg(cluster.profile()).args(arguments).output().unwrap();
+        output.status.success().then(|| String::from_utf8(output.stdout).unwrap().trim().to_owned())
+    };
+    let succeed = |cluster: &Cluster, program: &str, arguments: &[&str]| {
+        wait_until(arguments[0], LIMIT, || released(cluster, program, arguments)).unwrap()
+    };
+    succeed(&cluster, "kritaclient", &["put", "a", "1"]);
+
+    cluster.kill(3);
+    cluster.unset(VERSION_MAX);
+    cluster.set_server(&command_path("kritad"));
+    cluster.start_node(3);
+    let names_the_others = || {
+        let status = cluster.control(3, &["status"]);
+        status.text().contains("start this release on node1, node2,").then_some(())
+    };
+    wait_until("the status names the old nodes", LIMIT, names_the_others).unwrap();
+    succeed(&cluster, "kritaclient", &["put", "a", "2"]);
+
+    cluster.kill(3);
+    cluster.set(VERSION_MAX, &too_old);
+    cluster.set_server(&previous);
+    cluster.start_node(3);
+    succeed(&cluster, "kritaclient", &["health-check", "--all"]);
+    succeed(&cluster, "kritactl", &["verify"]);
+    assert_eq!(succeed(&cluster, "kritaclient", &["get", "a"]), "2");
 }
 
 /// Restarts the three nodes with `server`, one at a time.
@@ -140,7 +161,8 @@ fn split_a_shard(cluster: &Cluster) {
 /// The feature version rises only when all nodes allow it. After that, a node with a lower limit refuses to start.
 #[test]
 fn no_request_fails_while_restarts_raise_the_feature_version() {
-    let mut cluster = Cluster::start_empty_with(3, 3, SHARDS, &[(VERSION_MAX, "1")]);
+    let previous = FEATURE_PREVIOUS.to_string();
+    let mut cluster = Cluster::start_empty_with(3, 3, SHARDS, &[(VERSION_MAX, &*previous)]);
     let client = Client::connect(cluster.client_options()).expect("the cluster is available");
     let (is_over, calls) = (AtomicBool::new(false), AtomicU64::new(0));
     thread::scope(|scope| {
@@ -165,7 +187,7 @@ fn no_request_fails_while_restarts_raise_the_feature_version() {
         }
         cluster.unset(VERSION_MAX);
         for node in [1, 2, 3] {
-            assert_eq!(feature(&client), 1, "node {node} is not upgraded yet");
+            assert_eq!(feature(&client), FEATURE_PREVIOUS, "node {node} is not upgraded yet");
             if node == 3 {
                 let status = || cluster.control(1, &["status", "-o", "json"]).json();
                 let is_named =
@@ -176,13 +198,15 @@ fn no_request_fails_while_restarts_raise_the_feature_version() {
             cluster.start_node(node);
             cluster.await_health(LIMIT);
         }
-        let risen = wait_until("all know the newer version", LIMIT, || (feature(&client) > 1).then_some(()));
+        let risen = wait_until("all know the newer version", LIMIT, || {
+            (feature(&client) == FEATURE_MAX).then_some(())
+        });
         risen.unwrap_or_else(|error| panic!("{error}"));
     });
     println!("{} calls, none failed", calls.into_inner());
     cluster.await_equal_replicas(&client, LIMIT);
 
-    cluster.set(VERSION_MAX, "1");
+    cluster.set(VERSION_MAX, &previous);
     assert_eq!(cluster.stop(3, LIMIT), Some(0));
     cluster.start_node(3);
     let ended = wait_until("the older version exits", LIMIT, || cluster.ended(3));

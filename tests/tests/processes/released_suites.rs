@@ -1,4 +1,4 @@
-//! Runs the clients of earlier releases, with their own tests from git history, against the current server.
+//! Runs the clients of the previous release, with their own tests from git history, against the current server.
 //!
 //! The Python package wraps the Rust client, whose own tests use a fake server. The Go and Java clients need no
 //! build of their release, so their tests are in the extended suite. Those also compile the release's programs against
@@ -13,12 +13,11 @@ use std::time::Duration;
 use krita_tests::clients::{java_program, tool};
 use krita_tests::npm::with_tools;
 use krita_tests::process::{Cluster, TestDirectory, command_path};
-use krita_tests::python::{run, with_package};
-use krita_tests::release;
+use krita_tests::python::{run, with_cluster, with_package};
+use krita_tests::release::{self, PREVIOUS};
 use krita_tests::source::root;
 
 use crate::go_and_java::maven_verify;
-use crate::python::with_cluster;
 
 const SUITE_MAX: Duration = Duration::from_secs(900);
 
@@ -51,59 +50,13 @@ const TYPESCRIPT_OUTDATED: [&str; 7] = [
     "purges work on a node that rejects the new parameters",
 ];
 
-/// This release's purges, redrives and deletions of queues have no cursor, which the server now requires.
-const WITHOUT_QUEUE_CURSORS: &str = "c25210a";
+// These tests of the Go and Java clients delete a range without the cursor that the server now requires.
+const GO_OUTDATED: &str = "TestClusterRawRequests";
+const JAVA_OUTDATED: &str = "ReportTest#rawRequestsReachOtherRoutes";
 
 #[test]
-#[ignore = "long suite"]
-fn long_python_tests_of_c25210a_pass() {
-    python_tests_pass("c25210a");
-}
-
-#[test]
-#[ignore = "long suite"]
-fn long_python_tests_of_0ab8f97_pass() {
-    python_tests_pass("0ab8f97");
-}
-
-#[test]
-#[ignore = "long suite"]
-fn long_python_tests_of_59a6f54_pass() {
-    python_tests_pass("59a6f54");
-}
-
-#[test]
-#[ignore = "long suite"]
-fn long_typescript_tests_of_c25210a_pass() {
-    typescript_tests_pass("c25210a");
-}
-
-#[test]
-#[ignore = "long suite"]
-fn long_typescript_tests_of_0ab8f97_pass() {
-    typescript_tests_pass("0ab8f97");
-}
-
-#[test]
-#[ignore = "long suite"]
-fn long_typescript_tests_of_59a6f54_pass() {
-    typescript_tests_pass("59a6f54");
-}
-
-#[test]
-fn go_tests_of_59a6f54_pass() {
-    go_tests_pass("59a6f54");
-}
-
-#[test]
-fn java_tests_of_59a6f54_pass() {
-    java_tests_pass("59a6f54");
-}
-
-/// The release's tools, examples and tests of the public API use more of it than the frozen programs do.
-#[test]
-fn go_programs_of_59a6f54_compile() {
-    let (Some(source), Some(mut go)) = (release::source("59a6f54"), tool("go", "go")) else { return };
+fn go_programs_of_the_previous_release_compile() {
+    let (Some(source), Some(mut go)) = (release::source(PREVIOUS), tool("go", "go")) else { return };
     let (released, module) = (source.join("clients/go"), TestDirectory::new("released-go"));
     let programs = ["internal", "examples", "example_test.go", "cluster_test.go"].map(|it| released.join(it));
     succeed(Command::new("cp").arg("-r").args(programs).arg(module.path()));
@@ -115,8 +68,8 @@ fn go_programs_of_59a6f54_compile() {
 }
 
 #[test]
-fn java_programs_of_59a6f54_compile() {
-    let (Some(source), output) = (release::source("59a6f54"), TestDirectory::new("released-java")) else {
+fn java_programs_of_the_previous_release_compile() {
+    let (Some(source), output) = (release::source(PREVIOUS), TestDirectory::new("released-java")) else {
         return;
     };
     for (folder, class) in [("tools", "ConformanceDriver"), ("tools", "PutBench"), ("examples", "Transfer")] {
@@ -124,9 +77,11 @@ fn java_programs_of_59a6f54_compile() {
     }
 }
 
-fn python_tests_pass(commit: &str) {
-    let Some(source) = release::source(commit) else { return };
-    let Some(clients) = release::clients(commit) else { return };
+#[test]
+#[ignore = "long suite"]
+fn long_python_tests_of_the_previous_release_pass() {
+    let Some(source) = release::source(PREVIOUS) else { return };
+    let Some(clients) = release::clients(PREVIOUS) else { return };
     // This environment has the tests' dependencies and the package's entry points. PYTHONPATH replaces its code.
     let Some(interpreter) = with_package() else { return };
     let python = || {
@@ -139,24 +94,18 @@ fn python_tests_pass(commit: &str) {
 
     let cluster = Cluster::start_automatic(3);
     // The type checks contact no server.
-    let mut skipped = [&["mypy", "stubs_match"][..], &PYTHON_OUTDATED[..]].concat();
-    if commit == WITHOUT_QUEUE_CURSORS {
-        // The fixture of these tests deletes its queue.
-        skipped.push("test_queues.py");
-    }
+    let skipped = [&["mypy", "stubs_match"][..], &PYTHON_OUTDATED[..]].concat();
     let selection = format!("not ({})", skipped.join(" or "));
     let pytest = ["-m", "pytest", "-k", selection.as_str()];
     println!("{}", succeed(with_cluster(python().args(pytest), &cluster)));
 }
 
-fn typescript_tests_pass(commit: &str) {
-    let Some(source) = release::source(commit) else { return };
+#[test]
+#[ignore = "long suite"]
+fn long_typescript_tests_of_the_previous_release_pass() {
+    let Some(source) = release::source(PREVIOUS) else { return };
     let Some(package) = with_tools(&source.join("clients/typescript").to_string_lossy()) else { return };
-    let mut skipped = TYPESCRIPT_OUTDATED.to_vec();
-    if commit == WITHOUT_QUEUE_CURSORS {
-        skipped.extend(["a job keeps its body and its labels", "failed jobs become dead letters"]);
-    }
-    let options = format!("--test-skip-pattern=\"{}\"", skipped.join("|"));
+    let options = format!("--test-skip-pattern=\"{}\"", TYPESCRIPT_OUTDATED.join("|"));
     // One test compares the wire types with the server's OpenAPI document, which has grown. They contain no code.
     for script in ["build", "generate", "test:built"] {
         let mut npm = Command::new("npm");
@@ -167,14 +116,22 @@ fn typescript_tests_pass(commit: &str) {
     }
 }
 
-fn go_tests_pass(commit: &str) {
-    let (Some(source), Some(mut go)) = (release::source(commit), tool("go", "go")) else { return };
+#[test]
+fn go_tests_of_the_previous_release_pass() {
+    let (Some(source), Some(mut go)) = (release::source(PREVIOUS), tool("go", "go")) else { return };
     // These tests start their own cluster.
-    println!("{}", succeed(go.args(["test", "-count=1", "."]).current_dir(source.join("clients/go"))));
+    println!(
+        "{}",
+        succeed(
+            go.args(["test", "-count=1", "-skip", GO_OUTDATED, "."]).current_dir(source.join("clients/go"))
+        )
+    );
 }
 
-fn java_tests_pass(commit: &str) {
-    let (Some(source), Some(mut maven)) = (release::source(commit), maven_verify()) else { return };
+#[test]
+fn java_tests_of_the_previous_release_pass() {
+    let (Some(source), Some(mut maven)) = (release::source(PREVIOUS), maven_verify()) else { return };
+    maven.arg(format!("-Dtest=*Test,!{JAVA_OUTDATED}"));
     let cluster = Cluster::start_automatic(1);
     println!("{}", succeed(with_cluster(maven.current_dir(source.join("clients/java")), &cluster)));
 }

@@ -1,10 +1,10 @@
-//! A pair of sites that an earlier release has set up is upgraded, and switches there and back.
+//! A pair of sites that the previous release has set up is upgraded, and switches there and back.
 
 use std::path::Path;
 use std::process::Command;
 
 use krita_tests::process::{Cluster, command_path};
-use krita_tests::release;
+use krita_tests::release::{self, PREVIOUS};
 
 use super::shop::{self, Shop};
 use super::{Daemon, OK, Site, now_ms};
@@ -32,18 +32,10 @@ fn services(site: &Site, other: &Site) -> [Daemon; 2] {
 
 #[test]
 #[ignore = "long suite"]
-fn long_pair_of_0ab8f97_upgrades_and_switches() {
-    upgrade_and_switch("0ab8f97");
-}
-
-#[test]
-#[ignore = "long suite"]
-fn long_pair_of_59a6f54_upgrades_and_switches() {
-    upgrade_and_switch("59a6f54");
-}
-
-fn upgrade_and_switch(commit: &str) {
-    let (Some(server), Some(clients)) = (release::server(commit), release::clients(commit)) else { return };
+fn long_pair_of_the_previous_release_upgrades_and_switches() {
+    let (Some(server), Some(clients)) = (release::server(PREVIOUS), release::clients(PREVIOUS)) else {
+        return;
+    };
     let mut east = site_of_release(Cluster::start_empty(1, 1, 2), &server);
     let mut west = site_of_release(east.cluster.start_beside(1, 3), &server);
     let spawn_released = |site: &Site, words: [&str; 3]| {
