@@ -2,6 +2,7 @@
 //! an exclusive lock, and then locks all other shards at once, with one bundle per node. The shards' leaders hold the
 //! locks; this module releases them if the client cancels its request.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -254,17 +255,11 @@ async fn execute(
     deadline: Deadline,
     scope: Scope<'_>,
 ) -> Result<v1::BatchReply, Failure> {
+    let mut batch = Cow::Borrowed(batch);
     if !filters.is_empty() {
-        let mut narrowed = batch.clone();
-        narrowed.operations.extend_from_slice(filters);
-        let limit = Some(deadline.left(gateway.runtime())?);
-        match gateway.execute_part(caller, &narrowed, limit, scope).await {
-            // A leader of an earlier release can lock only whole ranges.
-            Err(failure) if failure.code == ErrorCode::InvalidArgument => {}
-            result => return result,
-        }
+        batch.to_mut().operations.extend_from_slice(filters);
     }
-    gateway.execute_part(caller, batch, Some(deadline.left(gateway.runtime())?), scope).await
+    gateway.execute_part(caller, &*batch, Some(deadline.left(gateway.runtime())?), scope).await
 }
 
 /// Executes the batches of many parts at once.

@@ -43,11 +43,6 @@ use crate::cluster::version_floor;
 /// A change fails after this many version conflicts.
 const ATTEMPTS_MAX: u32 = 5;
 
-/// A new cluster raises its feature version only once all members have described themselves. A change that needs a
-/// higher version is retried for this long, at this interval.
-const FEATURE_TIMEOUT: Duration = Duration::from_secs(4);
-const FEATURE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
-
 /// How long a change waits for a read barrier.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -327,7 +322,6 @@ impl MetaService {
         let (is_trial, first) =
             (matches!(change, MetaChange::Trial(..)), |reply| Committed { reply, is_repeated: false });
         let mut last = Failure::unavailable("the cluster metadata changed concurrently too often: retry");
-        let feature_deadline = self.runtime.now() + FEATURE_TIMEOUT;
         let (mut attempts, mut is_confirmed) = (0, false);
         while attempts < ATTEMPTS_MAX {
             let (_, state) = group
@@ -391,9 +385,6 @@ impl MetaService {
                 Err(refusal @ Refusal::Version { .. }) => {
                     last = refused(&refusal);
                     attempts += 1;
-                }
-                Err(Refusal::Feature { .. }) if self.runtime.now() < feature_deadline => {
-                    self.runtime.sleep(FEATURE_RETRY_INTERVAL).await;
                 }
                 Err(refusal) => return Err(refused(&refusal)),
             }

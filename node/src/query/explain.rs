@@ -21,7 +21,7 @@ pub(super) struct Reports {
 }
 
 impl Reports {
-    /// Records the report of a part's latest round. An older node sends none.
+    /// Records the report of a part's latest round.
     pub(super) fn record(&mut self, part: usize, report: Option<v1::ShardReport>) {
         let Some(report) = report.filter(|report| report.budget.is_some()) else { return };
         let known = self.by_part.entry(part).or_default();

@@ -6,7 +6,7 @@
 //! | 1. Deduplicate | Answers a retry from its session or record, and claims a new idempotency key | [`New`] |
 //! | 2. Lock | Waits for older requests and transactions that have the keys | [`Locked`] |
 //! | 3. Resolve | Reads what the entry depends on: compared values, patched values, unique values | [`Resolved`] |
-//! | 4. Admit | Checks feature version, ownership, disk space, quotas and other limits | [`Admitted`] |
+//! | 4. Admit | Checks ownership, disk space, quotas and other limits | [`Admitted`] |
 //! | 5. Propose | Appends the entry. The replica responds when it applies it. | |
 //!
 //! A write becomes a [`Request`] before any stage can wait, which registers it with the deduplicator.

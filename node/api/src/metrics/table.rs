@@ -113,7 +113,7 @@ metrics! {
         "Secondary indexes that are being built, summed over the shards that this node leads.";
     IndexKeysBuilt, Counter, "krita_secondary_index_keys_built_total", [], "Keys that this node has examined to build secondary indexes.";
     IndexEntriesRemoved, Counter, "krita_secondary_index_entries_removed_total", [],
-        "Entries of secondary indexes that were stale or dropped, and that this node has removed one by one.";
+        "Stale entries of secondary indexes that this node's sweeps have removed.";
     IndexSweeps, Counter, "krita_secondary_index_sweeps_total", [],
         "Sweeps of a shard's secondary indexes for stale entries.";
     UniqueViolations, Counter, "krita_unique_violations_total", [], "Writes for which this node has found a value of a unique index taken.";

@@ -26,7 +26,7 @@ pub enum Condition {
     /// The key has none of these versions.
     VersionNotIn(Box<[u64]>),
     /// The key still has this version, which the coordinator read to compute the operation. No client sends it. Its
-    /// failure is not a result of the request: the coordinator reads the key again. Requires feature version 18.
+    /// failure is not a result of the request: the coordinator reads the key again.
     Unchanged(u64),
     /// Like `Unchanged`, but the key may have any version except 0. Requires feature version 24.
     Present,

@@ -270,7 +270,7 @@ impl Machine {
         self.sessions.retain(owned);
     }
 
-    /// Deletes keys without reading them or adding them to the history. The sweeper and the index cleaner later remove
+    /// Deletes keys without reading them or adding them to the history. The sweeper and checkpoints later remove
     /// their queue items and index entries.
     fn delete_unrecorded<'a>(&mut self, keys: impl Iterator<Item = &'a Bytes>, changes: &mut Changes) {
         for key in keys {

@@ -118,27 +118,6 @@ fn no_op_metadata_change_is_confirmed_by_a_read_barrier() {
 }
 
 #[test]
-fn a_change_waits_for_the_feature_version_of_a_new_cluster() {
-    run(async |fixture| {
-        fixture.lead(1).await;
-        let raise = async {
-            fixture.pass_seconds(1).await;
-            raise_feature(Arc::make_mut(fixture.host.led.borrow_mut().as_mut().unwrap()));
-        };
-        let (reply, ()) = futures_util::future::join(change(&fixture, create_token("app")), raise).await;
-        assert!(reply.unwrap().changed && fixture.host.proposals.get() > 1);
-    });
-}
-
-#[test]
-fn the_wait_for_a_feature_version_is_bounded() {
-    run(async |fixture| {
-        fixture.lead(1).await;
-        assert_eq!(change(&fixture, create_token("app")).await, Err(ErrorCode::InvalidArgument));
-    });
-}
-
-#[test]
 fn nodes_join_one_at_a_time() {
     run(async |fixture| {
         fixture.lead(1).await;

@@ -10,7 +10,7 @@ pub(crate) struct OpenedSnapshot {
     pub snapshot: String,
     /// The snapshot expires after this many milliseconds at the latest.
     pub ttl_ms: u32,
-    /// A write is in the snapshot if and only if its version is at most this. It is 0 below feature version 17.
+    /// A write is in the snapshot if and only if its version is at most this.
     pub version: u64,
     /// The shards that were unavailable. A read that needs one of them fails with SNAPSHOT_ENDED.
     pub missing_shards: Vec<u32>,
