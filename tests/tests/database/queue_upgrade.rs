@@ -1,5 +1,5 @@
-//! Upgrades the queues of a real 59a6f54 cluster, whose successor stores jobs differently, while the clients of both
-//! releases use them. One queue is busy throughout. Another keeps jobs in every state until the end.
+//! Upgrades the queues of a real cluster of the previous release, while the clients of both releases use them. One
+//! queue is busy throughout. Another keeps jobs in every state until the end.
 
 #![allow(clippy::disallowed_methods, reason = "this test uses real processes")]
 
@@ -11,20 +11,19 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use krita_proto::feature::FEATURE_MAX;
+use krita_proto::feature::{FEATURE_MAX, FEATURE_PREVIOUS};
 use krita_proto::placement::KeyPlacement;
 use krita_proto::queue::{PARTITIONS, Receipt, partition_prefix};
 use krita_tests::process::{
     Cluster, CommandResult, StopOnDrop, TestDirectory, command_path, run, wait_until,
 };
-use krita_tests::release;
+use krita_tests::release::{self, PREVIOUS};
 use kritaclient::blocking::{Client, Queue};
 use kritaclient::v1::QueueJobState;
 use kritaclient::{Error, Job, Nack, NewJob, ReceiveOptions};
 
 use crate::rolling_upgrade::{feature, roll};
 
-const RELEASE: &str = "59a6f54";
 const LIMIT: Duration = Duration::from_secs(120);
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -33,14 +32,17 @@ const NO_JOB: [Option<i32>; 2] = [Some(3), Some(5)];
 
 #[test]
 #[ignore = "long suite"]
-fn long_59a6f54_completes_each_job_once_through_an_upgrade_and_restores_its_backups() {
-    let (Some(server), Some(clients)) = (release::server(RELEASE), release::clients(RELEASE)) else { return };
+fn long_each_job_completes_once_through_an_upgrade_and_backups_restore() {
+    let (Some(server), Some(clients)) = (release::server(PREVIOUS), release::clients(PREVIOUS)) else {
+        return;
+    };
     let mut cluster = Cluster::start_release(&server, 3, &[("KRITA_CORES", "1")]);
     let backups = [(); 2].map(|()| TestDirectory::new("queue-upgrade"));
     let [early, late] = backups.each_ref().map(|it| it.path().to_str().unwrap());
     let (client, released) =
         (connect(&cluster), Released { folder: clients, profile: cluster.profile().into() });
-    wait_until("the feature version rises", LIMIT, || (feature(&client) == 22).then_some(())).unwrap();
+    wait_until("the feature version rises", LIMIT, || (feature(&client) == FEATURE_PREVIOUS).then_some(()))
+        .unwrap();
     let (busy, parked) = (Busy::new(&client, &released), client.queue(low_queue("parked")));
 
     let mut receipts = park_with_released_client(&released, parked.name());
@@ -53,9 +55,9 @@ fn long_59a6f54_completes_each_job_once_through_an_upgrade_and_restores_its_back
         wait_until("the feature version rises", LIMIT, || (feature(&client) == FEATURE_MAX).then_some(()))
             .unwrap();
         assert_eq!(listing(&parked), before);
-        let has_met_new_layout =
+        let has_met_local_jobs =
             || (busy.local_jobs.iter().all(|it| it.load(Ordering::Relaxed) >= 5)).then_some(());
-        wait_until("both workers complete jobs of local partitions", LIMIT, has_met_new_layout).unwrap();
+        wait_until("both workers complete jobs of local partitions", LIMIT, has_met_local_jobs).unwrap();
         receipts.extend(park_with_current_client(&client, &parked));
         cluster.control(1, &["backup", "create", late]).expect(0);
         listing(&parked)

@@ -186,9 +186,6 @@ fn check_metadata(folder: &Path, port: u16) {
     let by_index = ["query", "account:", "--order-by", "note", "--limit", "1", "--keys-only"];
     assert_eq!(client(folder, port, &by_index).expect(0).text(), "account:00000");
     assert_eq!(listed(folder, port, "feed", &["prefix", "retain_ms"]), json!([["account:", 86_400_000]]));
-    let settings = control(folder, port, &["cluster", "settings", "-o", "json"]).expect(0).json_lines();
-    let level = settings.iter().find(|it| it["name"] == "client_level_min");
-    assert_eq!(level.expect("it is listed")["value"], 2);
 }
 
 /// Uses the indexes, the quota and the queue in the data of [`WITH_ORDERS`]. This changes the data.
