@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Instant, SystemTime};
 
-use krita_proto::feature::Feature;
 use krita_proto::ordering::SortCold as _;
 use kritaclient::blocking::Client;
 use kritaclient::v1::cluster_change::Change;
@@ -17,13 +16,12 @@ use crate::change_log::ChangeLog;
 use crate::clock::ClusterClock;
 use crate::copying::{Copying, PageSource};
 use crate::draft::{self, Draft};
-use crate::feature::require_snapshots;
 use crate::inspect::{Summary, Verifier};
 use crate::listing::{DAMAGED, backups_in, has_backup_name, mark_damaged, require_location};
 use crate::live::{AllChanges, SuccessiveSnapshots};
 use crate::manifest::{Manifest, ShardCopy, has_all};
 use crate::merged::Merged;
-use crate::metadata::Metadata;
+use crate::metadata::{Metadata, NO_BACKUP_PERMISSION};
 use crate::steps::cluster_status;
 use crate::storage::{self, ErrorKind, Folder, Lock};
 use crate::versions::Versions;
@@ -31,11 +29,6 @@ use crate::{BackupError, Observer, Progress, Total, idempotency, steps};
 
 /// The most earlier backups that an incremental backup may depend on. If it would need more, a full backup is made.
 const CHAIN_MAX: usize = 60;
-
-/// The most consecutive snapshots that may expire without any progress. `SNAPSHOTS_MAX` limits the total number of
-/// snapshots per backup.
-const STALLED_SNAPSHOTS_MAX: u32 = 5;
-const SNAPSHOTS_MAX: u32 = 500;
 
 /// How many times the change log may be lost, for example because a disk is full, before the backup fails.
 const CHANGE_LOGS_MAX: u32 = 3;
@@ -57,10 +50,10 @@ pub fn create(folder: &Folder, options: CreateOptions, client: &Client) -> Resul
     folder.create()?;
     // The lock comes before the choice of a base, so that pruning cannot delete that base.
     let lock = folder.lock(LOCK, "backup")?;
-    let cluster = require_snapshots(client)?;
+    let cluster = client.read_cluster(true)?;
     crate::requirements::check_location(folder, &cluster)?;
     let state = steps::read_state(client)?;
-    if state.as_ref().is_some_and(crate::standby::is_standby) {
+    if crate::standby::is_standby(&state) {
         return Err(BackupError::Refused(
             "cannot create a backup of a standby: back up its primary".to_owned(),
         ));
@@ -78,16 +71,15 @@ pub fn create(folder: &Folder, options: CreateOptions, client: &Client) -> Resul
     let unfinished = resumed.map_or_else(|| draft::new_folder(folder, clock.now()), Ok)?;
     let draft = Draft::begin(unfinished, manifest, &lock, Instant::now())?;
     let backup = BackupRun { client, clock, draft, is_full };
-    let time = backup.copy(cluster.feature)?;
-    if let Some(state) = state {
-        backup.copy_idempotency_records(state.record_slices)?;
-    }
+    let time = backup.copy()?;
+    backup.copy_idempotency_records(state.record_slices)?;
     let metadata = Metadata::read(client)?;
-    if let Err(inaccessible) = &metadata {
-        let reason = inaccessible.backup_reason();
-        observer.note(&format!("the backup contains keys only, no roles, tokens or settings: {reason}"));
+    if metadata.is_none() {
+        observer.note(&format!(
+            "the backup contains keys only, no roles, tokens or settings: {NO_BACKUP_PERMISSION}"
+        ));
     }
-    let (manifest, complete) = backup.draft.complete(time, metadata.ok())?;
+    let (manifest, complete) = backup.draft.complete(time, metadata)?;
     record(client, observer);
     // The backup is complete, so a failed listing must not fail the command.
     let all = backups_in(folder).map(|backups| backups.complete).unwrap_or_default();
@@ -106,10 +98,8 @@ pub fn create(folder: &Folder, options: CreateOptions, client: &Client) -> Resul
 /// Reports the backup to the cluster, which exports the backup's time as a metric. A failed report does not fail the
 /// backup.
 fn record(client: &Client, observer: &dyn Observer) {
-    match client.change_cluster(Change::RecordBackup(true)) {
-        // Older releases do not support this request.
-        Ok(_) | Err(Error::InvalidRequest(_)) => {}
-        Err(error) => observer.note(&format!("cannot record the backup's time for monitoring: {error}")),
+    if let Err(error) = client.change_cluster(Change::RecordBackup(true)) {
+        observer.note(&format!("cannot record the backup's time for monitoring: {error}"));
     }
 }
 
@@ -246,20 +236,17 @@ struct BackupRun<'r> {
 
 impl BackupRun<'_> {
     /// Copies a consistent state of all shards, and returns its time. Each attempt continues from the previous
-    /// attempt's copy. The first attempt uses a single snapshot. If that expires, later attempts use a change log if
-    /// the cluster supports it.
-    fn copy(&self, feature_version: u32) -> Result<SystemTime, BackupError> {
+    /// attempt's copy. The first attempt uses a single snapshot. If that expires, later attempts use a change log.
+    fn copy(&self) -> Result<SystemTime, BackupError> {
         // Counting needs only read permission, unlike the nodes' statistics.
         let client = self.client.clone();
         let total = Total::PendingKeys(Box::new(move || client.count(ScanOptions::default()).ok()));
         let progress = self.draft.folder.observer().begin("copying", total);
-        let (mut stalled, mut attempts) = (0, 0);
+        let mut attempts = 0;
         loop {
-            let uses_change_log = attempts > 0 && feature_version >= Feature::Watch.version();
-            let steps = AtomicU64::new(0);
-            let copied = match uses_change_log {
-                true => self.copy_with_change_log(&progress, &steps),
-                false => self.copy_one_snapshot(&progress, &steps),
+            let copied = match attempts > 0 {
+                true => self.copy_with_change_log(&progress),
+                false => self.copy_one_snapshot(&progress),
             };
             let error = match copied {
                 Err(BackupError::Cluster(error)) => error,
@@ -275,11 +262,9 @@ impl BackupRun<'_> {
                 copied => return copied,
             };
             attempts += 1;
-            stalled = if steps.load(Ordering::Relaxed) > 0 { 0 } else { stalled + 1 };
             let may_retry =
                 matches!(error, Error::SnapshotEnded(_) | Error::Unavailable(_) | Error::HistoryGone(_));
-            let attempts_max = if uses_change_log { 1 + CHANGE_LOGS_MAX } else { SNAPSHOTS_MAX };
-            if !may_retry || stalled == STALLED_SNAPSHOTS_MAX || attempts == attempts_max {
+            if !may_retry || attempts > CHANGE_LOGS_MAX {
                 return Err(self.interrupted(error.into()));
             }
         }
@@ -304,18 +289,14 @@ impl BackupRun<'_> {
         failure.with_outcome(&format!("the partial backup is in {folder}; run the same command {advice}"))
     }
 
-    fn copy_one_snapshot(&self, progress: &Progress, steps: &AtomicU64) -> Result<SystemTime, BackupError> {
+    fn copy_one_snapshot(&self, progress: &Progress) -> Result<SystemTime, BackupError> {
         let taken_at = self.clock.now();
         let snapshot = self.client.complete_snapshot(Default::default())?;
-        self.copy_shards(&snapshot, &Versions::of(&snapshot), progress, steps)?;
+        self.copy_shards(&snapshot, &Versions::of(&snapshot), progress)?;
         Ok(taken_at)
     }
 
-    fn copy_with_change_log(
-        &self,
-        progress: &Progress,
-        steps: &AtomicU64,
-    ) -> Result<SystemTime, BackupError> {
+    fn copy_with_change_log(&self, progress: &Progress) -> Result<SystemTime, BackupError> {
         let status = cluster_status(self.client)?;
         let (slice_count, placement) =
             (status.shards.len(), kritaclient::KeyPlacement::from_wire(status.hash_tags));
@@ -324,7 +305,7 @@ impl BackupRun<'_> {
         let (snapshots, versions) = SuccessiveSnapshots::start(self.client)?;
         log.check_placement(&versions)?;
         thread::scope(|scope| {
-            let copying = scope.spawn(|| self.copy_shards(&snapshots, &versions, progress, steps));
+            let copying = scope.spawn(|| self.copy_shards(&snapshots, &versions, progress));
             // If the change log fails, the copy still completes, and the next attempt builds on that copy.
             while !copying.is_finished() {
                 log.advance()?;
@@ -348,13 +329,11 @@ impl BackupRun<'_> {
         snapshot: &(impl PageSource + Sync),
         versions: &Versions,
         progress: &Progress,
-        steps: &AtomicU64,
     ) -> Result<(), BackupError> {
         let (slice_count, streams) = (versions.slice_count() as usize, versions.streams());
         self.draft.manifest().shards.resize(slice_count, ShardCopy::default());
         let (keys, seen, rolled_back) = (AtomicU64::new(0), AtomicU64::new(0), AtomicUsize::new(0));
         let save = &|slice: u32, copy: &ShardCopy| {
-            steps.fetch_add(1, Ordering::Relaxed);
             Ok(self.draft.update(slice as usize - 1, copy, Instant::now())?)
         };
         let on_progress = &|more| progress(seen.fetch_add(more, Ordering::Relaxed) + more);

@@ -27,7 +27,6 @@ mod copying;
 mod create;
 mod draft;
 mod error;
-mod feature;
 mod idempotency;
 mod inspect;
 mod listing;

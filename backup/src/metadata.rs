@@ -8,11 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use krita_proto::feature::Feature;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1::{self, cluster_change::Change};
 use kritaclient::Error;
-use kritaclient::admin::{HASH_TAGS, SettingRow, all_settings, rights_names};
+use kritaclient::admin::{HASH_TAGS, SettingRow, all_settings};
 use kritaclient::blocking::Client;
 use serde::{Deserialize, Serialize};
 
@@ -23,10 +22,13 @@ mod mirror;
 
 pub(crate) use mirror::{Build, BuildState};
 
-pub(crate) const NO_HASH_TAGS: &str =
-    "it is unique per hash tag, which requires hash_tags and feature version 21";
-const NO_BACKUP_PERMISSION: &str = "it has the backup permission, which requires feature version 21";
-const NO_CREATE_PERMISSION: &str = "it has the create permission, which requires feature version 22";
+pub(crate) const NO_HASH_TAGS: &str = "it is unique per hash tag, which requires hash_tags";
+
+/// Why a restore or a standby cannot read the metadata.
+pub(crate) const NOT_ADMIN: &str = "the token lacks the admin permission on all keys";
+
+/// The same for a backup, which needs fewer permissions.
+pub(crate) const NO_BACKUP_PERMISSION: &str = "the token lacks the backup permission";
 
 /// The part of a cluster's state that applications depend on.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -50,9 +52,6 @@ pub(super) struct Metadata {
     /// The identity of each unique index, and in the archive also its state.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     builds: BTreeMap<String, Build>,
-    /// The source cluster's feature version; 0 if the metadata was read from a backup.
-    #[serde(skip)]
-    feature: u32,
     /// Whether the source cluster has hash tags; false if the metadata was read from a backup.
     #[serde(skip)]
     has_hash_tags: bool,
@@ -128,27 +127,6 @@ struct PreviousSecret {
 #[serde(try_from = "String", into = "String")]
 struct Base64(Bytes);
 
-/// Why a cluster's metadata cannot be backed up or restored.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Inaccessible {
-    NotAdmin,
-    OlderRelease,
-}
-
-impl Inaccessible {
-    /// The reason for a backup, which needs fewer permissions than a restore.
-    pub(super) fn backup_reason(self) -> &'static str {
-        if self == Self::NotAdmin { "the token lacks the backup permission" } else { self.reason() }
-    }
-
-    pub(super) fn reason(self) -> &'static str {
-        match self {
-            Self::NotAdmin => "the token lacks the admin permission on all keys",
-            Self::OlderRelease => "that requires feature version 10; finish upgrading the cluster",
-        }
-    }
-}
-
 /// What a restore will change, and what it leaves alone.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub(super) struct Plan {
@@ -179,31 +157,26 @@ impl Metadata {
     pub(super) fn has_constraints(&self) -> bool {
         self.indexes.values().any(|index| index.unique) || !self.quotas.is_empty()
     }
-    /// Reads the cluster's current metadata, if the client's token and the cluster's release allow it.
-    pub(super) fn read(client: &Client) -> Result<Result<Self, Inaccessible>, BackupError> {
+    /// Reads the cluster's current metadata; `None` if the client's token may not.
+    pub(super) fn read(client: &Client) -> Result<Option<Self>, BackupError> {
         match client.export_cluster() {
             Ok(state) => {
                 let promoted_from = crate::standby::promoted_from(client)?;
-                Ok(Self::of(state).map(|metadata| Self { promoted_from, ..metadata }))
+                Ok(Some(Self { promoted_from, ..Self::of(state) }))
             }
-            Err(Error::Denied(_)) => Ok(Err(Inaccessible::NotAdmin)),
+            Err(Error::Denied(_)) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }
 
-    fn of(state: v1::MetaSnapshot) -> Result<Self, Inaccessible> {
-        // An older node ignores the request for digests, and silently returns only the objects that the client's token
-        // may see.
-        if state.feature < Feature::MetadataBackups.version() {
-            return Err(Inaccessible::OlderRelease);
-        }
+    fn of(state: v1::MetaSnapshot) -> Self {
         // A value with version 0 was derived from the configuration when the cluster was formed.
         let explicit = state.settings.iter().filter(|set| set.version != 0 && set.setting != HASH_TAGS);
         let named = |set: &v1::MetaSettingValue| {
             let row = all_settings().iter().find(|row| row.number == set.setting)?;
             Some((row.name.to_owned(), set.value))
         };
-        Ok(Self {
+        Self {
             settings: explicit.filter_map(named).collect_tree(),
             feeds: state
                 .feeds
@@ -228,7 +201,6 @@ impl Metadata {
                 .into_iter()
                 .map(|quota| Quota { prefix: Base64(quota.prefix), limit_bytes: quota.limit_bytes })
                 .collect(),
-            feature: state.feature,
             has_hash_tags: state.settings.iter().any(|set| set.setting == HASH_TAGS && set.value == 1),
             continuous_backup: state.archive.is_some(),
             promoted_from: None,
@@ -242,14 +214,12 @@ impl Metadata {
                 .into_iter()
                 .map(|token| (token.name.clone(), Token::from_wire(token)))
                 .collect_tree(),
-        })
+        }
     }
 
     /// Whether these are the fields of an index per hash tag, which this cluster cannot have.
-    pub(crate) fn lacks_tags_for(&self, fields: &[String], is_unique: bool) -> bool {
-        let needed = if is_unique { Feature::UniquePerTag } else { Feature::TagIndexes };
-        fields.last().is_some_and(|last| last == kritaclient::json::TAG_FIELD)
-            && (!self.has_hash_tags || self.feature < needed.version())
+    pub(crate) fn lacks_tags_for(&self, fields: &[String]) -> bool {
+        fields.last().is_some_and(|last| last == kritaclient::json::TAG_FIELD) && !self.has_hash_tags
     }
 
     /// Plans the changes that add this metadata to a cluster whose current metadata is `present`.
@@ -260,31 +230,18 @@ impl Metadata {
             if present.roles.get(name).is_some_and(|other| other != grants) {
                 conflicting.insert(name);
                 plan.skipped.push(format!("role {name:?} is not restored: a different role has this name"));
-            } else if let Some(reason) = present.lacks_permission_of(grants) {
-                conflicting.insert(name);
-                plan.is_incomplete = true;
-                plan.skipped.push(format!("role {name:?} is not restored: {reason}"));
             } else {
                 let role = v1::ClusterRole { name: name.clone(), grants: grants_to_wire(grants) };
                 plan.changes.push(Change::CreateRole(role));
             }
         }
         for (name, token) in &self.tokens {
-            let lacking = present.lacks_permission_of(&token.grants);
             let reason = match token.roles.iter().find(|role| conflicting.contains(role)) {
                 // Skip the token. Otherwise it would use the cluster's role of the same name, and get permissions that
                 // it never had.
                 Some(role) => format!("its role {role:?} is not restored"),
                 None if present.tokens.get(name).is_some_and(|other| other != token) => {
                     "a different token has this name".to_owned()
-                }
-                None if lacking.is_some() => lacking.unwrap_or_default().to_owned(),
-                None if token.jwt.is_some() && present.feature < Feature::JwtBindings.version() => {
-                    "it is bound to JWTs, which requires feature version 22".to_owned()
-                }
-                // An older node would restore the token without its rate.
-                None if token.rate.is_some() && present.feature < Feature::TokenRates.version() => {
-                    "it has a rate, which requires feature version 19".to_owned()
                 }
                 None => {
                     plan.changes.push(Change::RestoreToken(token.to_wire(name)));
@@ -328,21 +285,10 @@ impl Metadata {
         plan
     }
 
-    /// The reason to skip the grants, if they have a permission that this cluster does not know.
-    fn lacks_permission_of(&self, grants: &[Grant]) -> Option<&'static str> {
-        grants.iter().flat_map(|grant| rights_names(grant.rights)).find_map(|name| match name {
-            "backup" if self.feature < Feature::BackupPermission.version() => Some(NO_BACKUP_PERMISSION),
-            "create" if self.feature < Feature::CreatePermission.version() => Some(NO_CREATE_PERMISSION),
-            _ => None,
-        })
-    }
-
     fn plan_quotas(&self, present: &Self, plan: &mut Plan) {
         for quota @ Quota { prefix: Base64(prefix), limit_bytes } in &self.quotas {
-            let reason = if present.feature < Feature::StorageQuotas.version() {
-                plan.is_incomplete = true;
-                "quotas require feature version 19; upgrade the cluster, then set it"
-            } else if present.quotas.iter().any(|other| other.prefix == quota.prefix && other != quota) {
+            let reason = if present.quotas.iter().any(|other| other.prefix == quota.prefix && other != quota)
+            {
                 "it has another limit in this cluster"
             } else {
                 let quota = v1::MetaSetQuota { prefix: prefix.clone(), limit_bytes: *limit_bytes };
@@ -356,13 +302,9 @@ impl Metadata {
 
     fn plan_indexes(&self, present: &Self, plan: &mut Plan) {
         for (name, index) in &self.indexes {
-            let reason = if present.feature < Feature::Queries.version() {
-                "indexes require feature version 14; upgrade the cluster, then create it"
-            } else if index.field.is_empty() && index.fields.is_empty() {
+            let reason = if index.field.is_empty() && index.fields.is_empty() {
                 "an older kritactl made the backup, and could not store its fields; create it again"
-            } else if index.field.is_empty() && present.feature < Feature::CompoundIndexes.version() {
-                "compound, element and unique indexes require feature version 18; upgrade the cluster, then create it"
-            } else if present.lacks_tags_for(&index.fields, index.unique) {
+            } else if present.lacks_tags_for(&index.fields) {
                 NO_HASH_TAGS
             } else if present.indexes.get(name).is_some_and(|other| other != index) {
                 "a different index has this name"
@@ -502,14 +444,7 @@ mod tests {
         let formed = v1::MetaSettingValue { setting: 1, value: 5, version: 0 };
         let set = moves_max.map(|value| v1::MetaSettingValue { setting: 5, value, version: 7 });
         let settings = std::iter::once(formed).chain(set).collect();
-        Metadata::of(v1::MetaSnapshot {
-            feature: Feature::MetadataBackups.version(),
-            roles,
-            tokens,
-            settings,
-            ..Default::default()
-        })
-        .unwrap()
+        Metadata::of(v1::MetaSnapshot { roles, tokens, settings, ..Default::default() })
     }
 
     fn backed_up() -> Metadata {
@@ -518,17 +453,16 @@ mod tests {
     }
 
     #[test]
-    fn jwt_binding_is_mirrored_and_restored_where_it_is_supported() {
+    fn jwt_binding_is_mirrored_and_restored() {
         let claims = vec![v1::JwtClaim { name: "sub".into(), value: "pay".into() }];
         let jwt = Some(v1::JwtBinding { issuer: "i".into(), claims, manage_tokens: true });
         let bound = v1::MetaToken { jwt, ..token(1) };
         let json = serde_json::to_string(&metadata(Vec::new(), vec![bound.clone()], None)).unwrap();
         let stored: Metadata = serde_json::from_str(&json).unwrap();
-        let empty = |feature| Metadata { feature, ..metadata(Vec::new(), Vec::new(), None) };
+        let empty = metadata(Vec::new(), Vec::new(), None);
         let expected = [Change::RestoreToken(bound)];
-        assert_eq!(stored.plan(&empty(22)).changes, expected);
-        assert_eq!(stored.mirror_access(&empty(22)), expected);
-        assert!(stored.plan(&empty(21)).is_incomplete);
+        assert_eq!(stored.plan(&empty).changes, expected);
+        assert_eq!(stored.mirror_access(&empty), expected);
     }
 
     #[test]
@@ -546,15 +480,11 @@ mod tests {
     }
 
     #[test]
-    fn token_is_restored_with_its_rate_or_not_at_all() {
+    fn token_is_restored_with_its_rate() {
         let limited = v1::MetaToken { rate: 50, ..token(1) };
         let json = serde_json::to_string(&metadata(vec![], vec![limited.clone()], None)).unwrap();
-        let changes = |feature| {
-            let present = Metadata { feature, ..metadata(vec![], vec![], None) };
-            serde_json::from_str::<Metadata>(&json).unwrap().plan(&present).changes
-        };
-        assert_eq!(changes(Feature::TokenRates.version()), [Change::RestoreToken(limited)]);
-        assert_eq!(changes(Feature::TokenRates.version() - 1), []);
+        let plan = serde_json::from_str::<Metadata>(&json).unwrap().plan(&metadata(vec![], vec![], None));
+        assert_eq!(plan.changes, [Change::RestoreToken(limited)]);
     }
 
     #[test]
@@ -599,19 +529,18 @@ mod tests {
     }
 
     #[test]
-    fn quota_is_restored_unless_the_cluster_has_another_limit_or_is_too_old() {
+    fn quota_is_restored_unless_the_cluster_has_another_limit() {
         let with_quota = |limit_bytes, used_bytes| {
             let quotas =
                 vec![v1::MetaQuota { prefix: "a/".into(), limit_bytes, used_bytes, ..Default::default() }];
-            let feature = Feature::StorageQuotas.version();
-            Metadata::of(v1::MetaSnapshot { feature, quotas, ..Default::default() }).unwrap()
+            Metadata::of(v1::MetaSnapshot { quotas, ..Default::default() })
         };
         let stored: Metadata = serde_json::from_value(serde_json::json!(with_quota(10, 3))).unwrap();
         let planned = [with_quota(10, 7), with_quota(20, 3), metadata(vec![], vec![], None)].map(|present| {
             let plan = stored.plan(&present);
             (plan.counts().quotas, plan.skipped.len())
         });
-        assert_eq!(planned, [(1, 0), (0, 1), (0, 1)]);
+        assert_eq!(planned, [(1, 0), (0, 1), (1, 0)]);
     }
 
     fn with_index(field: &str) -> Metadata {
@@ -622,45 +551,35 @@ mod tests {
             field: vec![field.to_owned()],
             ..Default::default()
         };
-        Metadata::of(v1::MetaSnapshot {
-            feature: Feature::Queries.version(),
-            indexes: vec![index],
-            ..Default::default()
-        })
-        .unwrap()
+        Metadata::of(v1::MetaSnapshot { indexes: vec![index], ..Default::default() })
     }
 
     #[test]
-    fn index_is_restored_unless_its_name_is_taken_or_the_cluster_is_too_old() {
+    fn index_is_restored_unless_its_name_is_taken() {
         let stored: Metadata =
             serde_json::from_str(&serde_json::to_string(&with_index("x")).unwrap()).unwrap();
         let planned = [with_index("x"), with_index("y"), metadata(vec![], vec![], None)].map(|present| {
             let plan = stored.plan(&present);
             (plan.counts().indexes, plan.skipped.len())
         });
-        assert_eq!(planned, [(1, 0), (0, 1), (0, 1)]);
+        assert_eq!(planned, [(1, 0), (0, 1), (1, 0)]);
     }
 
     #[test]
     fn compound_unique_index_is_restored_exactly_or_not_at_all() {
         let (name, fields) = ("i".to_owned(), vec!["x".to_owned(), "y[]".to_owned()]);
         let index = v1::MetaIndex { name, prefix: "a/".into(), fields, unique: true, ..Default::default() };
-        let cluster = |feature: Feature, indexes| {
-            Metadata::of(v1::MetaSnapshot { feature: feature.version(), indexes, ..Default::default() })
-                .unwrap()
+        let cluster = |indexes| Metadata::of(v1::MetaSnapshot { indexes, ..Default::default() });
+        let mut json = serde_json::to_value(cluster(vec![index.clone()])).unwrap();
+        let plan = |json: &serde_json::Value| {
+            serde_json::from_value::<Metadata>(json.clone()).unwrap().plan(&cluster(vec![]))
         };
-        let mut json = serde_json::to_value(cluster(Feature::CompoundIndexes, vec![index.clone()])).unwrap();
-        let plan = |json: &serde_json::Value, feature| {
-            serde_json::from_value::<Metadata>(json.clone()).unwrap().plan(&cluster(feature, vec![]))
-        };
-        assert_eq!(plan(&json, Feature::CompoundIndexes).changes, [Change::CreateIndex(index)]);
-        assert!(!plan(&json, Feature::CompoundIndexes).is_incomplete);
-        assert!(plan(&json, Feature::HashTags).is_incomplete);
-        assert_eq!(plan(&json, Feature::HashTags).skipped.len(), 1);
+        assert_eq!(plan(&json).changes, [Change::CreateIndex(index)]);
+        assert!(!plan(&json).is_incomplete);
         // This is all that an older kritactl reads or writes.
         json["indexes"]["i"].as_object_mut().unwrap().retain(|name, _| name == "prefix" || name == "field");
         assert_eq!(json["indexes"]["i"]["field"], serde_json::json!([]));
-        assert_eq!(plan(&json, Feature::CompoundIndexes).skipped.len(), 1);
+        assert_eq!(plan(&json).skipped.len(), 1);
     }
 
     #[test]
@@ -668,12 +587,5 @@ mod tests {
         let stored: Metadata =
             serde_json::from_str(r#"{"roles": {}, "tokens": {}, "settings": {}}"#).unwrap();
         assert_eq!(stored.plan(&with_index("x")), Plan::default());
-    }
-
-    #[test]
-    fn reading_metadata_fails_if_the_feature_version_is_too_low() {
-        let state =
-            v1::MetaSnapshot { feature: Feature::MetadataBackups.version() - 1, ..Default::default() };
-        assert_eq!(Metadata::of(state), Err(Inaccessible::OlderRelease));
     }
 }

@@ -44,9 +44,8 @@ use kritaclient::admin::all_settings;
 use kritaclient::blocking::Client;
 use kritaclient::{Error, ScanOptions, v1};
 
-use crate::feature::await_rise;
 use crate::idempotency::{self, Importer};
-use crate::metadata::{Counts, Inaccessible, Metadata, Plan};
+use crate::metadata::{Counts, Metadata, NOT_ADMIN, Plan};
 use crate::part::Record;
 use crate::{BackupError, Observer, Total};
 use queues::Pauses;
@@ -136,14 +135,11 @@ pub fn restore_all(
     check_cluster(client, mode)?;
     let source = &Source::open(choice, options).map_err(nothing_restored)?;
     let (mut state, observer) = (source.state(Bytes::new()).map_err(nothing_restored)?, source.observer());
-    await_rise(client)?;
     let present = Metadata::read(client)?;
-    let query = MetaRestore { keys_only: present.is_err(), ..source.query() };
+    let query = MetaRestore { keys_only: present.is_none(), ..source.query() };
     let (record, is_empty) = (RestoreRecord::read(client, query)?, check_cluster(client, mode)?);
     let remaining = match mode == Mode::Resume && !is_empty {
-        true => {
-            resume::check(record.as_ref(), source, &mut state, options, client).map_err(nothing_restored)?
-        }
+        true => resume::check(&record, source, &mut state, options, client).map_err(nothing_restored)?,
         false => Remaining::Everything,
     };
     if remaining == Remaining::Nothing {
@@ -200,7 +196,7 @@ impl Writer<'_> {
     /// Returns the number of restored keys.
     fn run(
         &self,
-        found: Option<RestoreRecord<'_>>,
+        found: RestoreRecord<'_>,
         state: &mut State<'_>,
         changes: &[Change],
     ) -> Result<u64, BackupError> {
@@ -298,13 +294,10 @@ impl Writer<'_> {
         if records.peek().is_none() {
             return Ok(());
         }
-        let reason = match crate::steps::read_state(client)? {
-            None => "that requires feature version 21".to_owned(),
-            Some(_) => match client.backup_step(Step::RecordSlices(source.record_slices()), 0) {
-                Ok(_) => return Importer::new(client, 0).import(records),
-                Err(error @ (Error::InvalidRequest(_) | Error::Denied(_))) => error.to_string(),
-                Err(error) => return Err(error.into()),
-            },
+        let reason = match client.backup_step(Step::RecordSlices(source.record_slices()), 0) {
+            Ok(_) => return Importer::new(client, 0).import(records),
+            Err(error @ (Error::InvalidRequest(_) | Error::Denied(_))) => error,
+            Err(error) => return Err(error.into()),
         };
         let risk = format!(
             "cannot restore the idempotency keys, so a retried write would be applied again: {reason}"
@@ -389,8 +382,8 @@ fn note_metadata(plan: &Plan, options: RestoreOptions, observer: &dyn Observer) 
 /// restore.
 fn record(client: &Client, observer: &dyn Observer, restore: v1::ClusterRestore) {
     match client.change_cluster(Change::RecordRestore(restore)) {
-        // Older releases do not support this request, and the token may be limited to the restored prefixes.
-        Ok(_) | Err(Error::InvalidRequest(_) | Error::Denied(_)) => {}
+        // The token may be limited to the restored prefixes.
+        Ok(_) | Err(Error::Denied(_)) => {}
         Err(error) => observer.note(&format!("cannot record the restore as an event: {error}")),
     }
 }
@@ -429,7 +422,7 @@ fn warn_about_settings(plan: &Plan, client: &Client, observer: &dyn Observer) ->
 /// out, and why. Fails if the cluster would lack some of the metadata.
 fn plan_metadata(
     source: &Source,
-    present: Result<Metadata, Inaccessible>,
+    present: Option<Metadata>,
     options: RestoreOptions,
     client: &Client,
 ) -> Result<Option<Plan>, BackupError> {
@@ -443,7 +436,7 @@ fn plan_metadata(
     let reason = match (&source.metadata, present) {
         _ if options.mode == Mode::Mix => "--mix never restores them",
         (None, _) => "the backup does not contain them",
-        (Some(metadata), Ok(present)) => {
+        (Some(metadata), Some(present)) => {
             let mut plan = metadata.plan(&present);
             crate::requirements::skip_unmet(&mut plan, client)?;
             plan.skipped.iter().for_each(|skipped| observer.warn(skipped));
@@ -453,12 +446,8 @@ fn plan_metadata(
             warn_about_settings(&plan, client, observer)?;
             return Ok(Some(plan));
         }
-        (Some(metadata), Err(cause @ Inaccessible::NotAdmin)) if !metadata.has_constraints() => {
-            cause.reason()
-        }
-        (Some(_), Err(cause @ (Inaccessible::NotAdmin | Inaccessible::OlderRelease))) => {
-            omit(cause.reason()).map(|()| cause.reason())?
-        }
+        (Some(metadata), None) if !metadata.has_constraints() => NOT_ADMIN,
+        (Some(_), None) => omit(NOT_ADMIN).map(|()| NOT_ADMIN)?,
     };
     observer.note(&format!("restoring keys only, no roles, tokens or settings: {reason}"));
     Ok(None)
@@ -484,9 +473,8 @@ fn advance_versions(client: &Client, floor: u64, observer: &dyn Observer) -> Res
         attempts += 1;
         match client.change_cluster(Change::AdvanceVersions(floor)) {
             Ok(_) => return Ok(()),
-            // The cluster runs an older release or has not raised its feature version, or the token may write only the
-            // restored prefixes. Only the clock then keeps new versions above the old ones.
-            Err(error @ (Error::InvalidRequest(_) | Error::Denied(_))) => {
+            // The token may write only the restored prefixes. Only the clock then keeps new versions above the old ones.
+            Err(error @ Error::Denied(_)) => {
                 observer.warn(&format!(
                     "restored keys may get versions that they had before, so clients must discard the \
                      versions that they hold ({error})"

@@ -1,7 +1,6 @@
 //! Sends the `BackupStep` requests: reads the records of shard 0, and walks the ring for a step of every shard.
 
 use bytes::Bytes;
-use krita_proto::feature::Feature;
 use krita_proto::restore::RECORD_KEY_BYTES;
 use krita_proto::ring::HashRange;
 use krita_proto::v1::{self, backup_step::Step};
@@ -21,23 +20,10 @@ pub(crate) fn cluster_status(client: &Client) -> Result<v1::ClusterStatusReply, 
     attempts.find(|status| !status.as_ref().is_err_and(is_late)).unwrap_or_else(|| client.cluster_status())
 }
 
-/// The records of restores and of the standby; `None` if the cluster's feature version is too low for any step.
-pub(crate) fn read_state(client: &Client) -> Result<Option<v1::MetaSnapshot>, Error> {
-    if cluster_status(client)?.feature_version < Feature::RestoreRecord.version() {
-        // A node that has just started reports an earlier version until it has replayed the log of shard 0.
-        match client.read_cluster(true) {
-            Ok(state) if state.feature >= Feature::RestoreRecord.version() => {}
-            Ok(_) | Err(Error::Denied(_) | Error::InvalidRequest(_)) => return Ok(None),
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(client.backup_step(Step::ReadState(true), 0)?.state)
-}
-
-/// Asks shard 0 unless the client already knows of the feature, so the answer is never outdated.
-pub(crate) fn has_feature(client: &Client, feature: Feature) -> Result<bool, Error> {
-    Ok(client.feature_version()? >= feature.version()
-        || client.read_cluster(true)?.feature >= feature.version())
+/// The records of restores and of the standby.
+pub(crate) fn read_state(client: &Client) -> Result<v1::MetaSnapshot, Error> {
+    let missing = || Error::new(ErrorCode::Internal, "the response lacks the records of shard 0");
+    client.backup_step(Step::ReadState(true), 0)?.state.ok_or_else(missing)
 }
 
 /// A part of the ring, which is walked by one thread.

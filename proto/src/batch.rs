@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::routing::{BATCH_OPERATIONS_MAX, BATCH_PARTS_MAX, ENTRY_BYTES_MAX, shard_of};
+use crate::ring::slice_of;
+use crate::routing::{BATCH_OPERATIONS_MAX, BATCH_PARTS_MAX, ENTRY_BYTES_MAX};
 use crate::v1;
 
 /// The value of `Batch.shard` if the keys may be in several slices.
@@ -54,7 +55,7 @@ pub fn split_by_shard<T>(
     shard_count: u32,
     key: impl Fn(&T) -> &[u8],
 ) -> BTreeMap<u32, Part<T>> {
-    split_by(operations, |operation| shard_of(key(operation), shard_count))
+    split_by(operations, |operation| slice_of(key(operation), shard_count))
 }
 
 /// Groups `operations` by the number that `group_of` returns for each.
@@ -203,7 +204,7 @@ mod tests {
             let mut positions = Vec::new();
             for (shard, part) in split_by_shard(&keys, shard_count, |key| key) {
                 prop_assert!(part.positions.is_sorted());
-                prop_assert!(part.operations.iter().all(|key| shard_of(key, shard_count) == shard));
+                prop_assert!(part.operations.iter().all(|key| slice_of(key, shard_count) == shard));
                 prop_assert!(part.positions.iter().map(|position| &keys[*position]).eq(part.operations));
                 positions.extend(part.positions);
             }

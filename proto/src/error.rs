@@ -5,10 +5,10 @@
 
 use crate::v1::{self, ErrorCause, ErrorOutcome};
 
-/// The message with which a standby rejects a write. It never changes: see [`says_read_only`].
+/// The message with which a standby rejects a write.
 pub const STANDBY_MESSAGE: &str = "cannot write: this cluster is a read-only standby; connect to the primary";
 
-/// The message with which a demoted cluster rejects a write. It never changes either.
+/// The message with which a demoted cluster rejects a write.
 pub const DEMOTED_MESSAGE: &str =
     "cannot write: this cluster was demoted, and is read-only; connect to the new primary";
 
@@ -19,23 +19,16 @@ pub const READ_ONLY_ADVICE: &str = "send writes to the primary cluster, or promo
 pub const KEY_REUSED_ADVICE: &str =
     "check whether the earlier request was applied; see \"Idempotent payment\" in docs/develop/recipes.md";
 
-/// The message with which a shard rejects a plain write to a held lock. It never changes, because the Rust client's
-/// released errors cannot hold [`v1::Error::lock_held`].
+/// The message with which a shard rejects a plain write to a held lock.
 pub const LOCK_HELD_MESSAGE: &str = "cannot write the key: it is a held lock; nothing was applied";
 
 /// The advice for a plain write to a held lock.
 pub const LOCK_HELD_ADVICE: &str = "use another key, or wait for the release; to break the lock, delete its key with a condition on its version";
 
-/// Recognizes the error of a read-only cluster where [`v1::Error::read_only`] is missing: nodes of 0ab8f97 neither set
-/// nor forward that field, and the Rust client's released errors cannot hold it.
-pub fn says_read_only(code: ErrorCode, message: &str) -> bool {
-    code == ErrorCode::PermissionDenied
-        && [STANDBY_MESSAGE, DEMOTED_MESSAGE].iter().any(|it| message.contains(it))
-}
-
 /// The stable error codes of Krita.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u32)]
+#[non_exhaustive]
 pub enum ErrorCode {
     /// The request is malformed or exceeds a limit.
     InvalidArgument = 1,
@@ -211,25 +204,13 @@ impl RetryRule {
 }
 
 impl ErrorCause {
-    /// The delay that a node suggests with this cause, in milliseconds. It must lead [`Self::implied_by`] back to the
-    /// cause, because earlier releases read only the delay.
+    /// The delay that a node suggests with this cause, in milliseconds.
     pub const fn delay_ms(self) -> u32 {
         match self {
             Self::Unspecified => 0,
             Self::Conflict => 10,
             Self::Capacity => 200,
             Self::Limit | Self::LostShard => 1_000,
-        }
-    }
-
-    /// The cause of an error that has no field for it: one from an earlier release, or one of the Rust client's types.
-    pub fn implied_by(code: ErrorCode, delay_ms: u32) -> Self {
-        match (code, delay_ms) {
-            (E::Overloaded, ..=10) => Self::Conflict,
-            (E::Overloaded, 11..1_000) => Self::Capacity,
-            (E::Overloaded, 1_000..) => Self::Limit,
-            (E::Unavailable, 1_000..) => Self::LostShard,
-            _ => Self::Unspecified,
         }
     }
 
@@ -251,15 +232,7 @@ impl ErrorCause {
 }
 
 impl v1::Error {
-    /// The error's cause. Use this instead of the field `cause`, which earlier releases neither set nor forward.
-    pub fn error_cause(&self) -> ErrorCause {
-        match self.cause() {
-            ErrorCause::Unspecified => ErrorCause::implied_by(self.error_code(), self.retry_after_ms),
-            declared => declared,
-        }
-    }
-
-    /// Derives the fields `retry` and `outcome` from the others, so it also works for an earlier release's error.
+    /// Derives the fields `retry` and `outcome` from the others.
     pub fn retry_rule(&self) -> RetryRule {
         let (retry, outcome) = match self.error_code() {
             // The shard records these, so a retry would get the same error even after its cause is gone.
@@ -298,9 +271,9 @@ impl v1::Error {
         RetryRule { retry, outcome }
     }
 
-    /// The error's code. Use this instead of the field `code`, which the native protocol sets to `INVALID_ARGUMENT`
-    /// for a violation of a unique index, to `RESOURCE_EXHAUSTED` for an exceeded quota, and to `OVERLOADED` for
-    /// an exceeded rate.
+    /// The error's code. Use this instead of the field `code`, which a node of release 0.4.0 sets to `INVALID_ARGUMENT`
+    /// for a violation of a unique index, to `RESOURCE_EXHAUSTED` for an exceeded quota, and to `OVERLOADED` for an
+    /// exceeded rate.
     pub fn error_code(&self) -> ErrorCode {
         if self.rate_limited {
             ErrorCode::RateLimited

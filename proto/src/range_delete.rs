@@ -29,34 +29,3 @@ pub fn add_to_report(report: &mut BTreeSet<String>, queues: impl IntoIterator<It
         }
     }
 }
-
-/// Adds the queues that a cursor reports to `queues`, and returns the rest. That is empty at the end of the range.
-/// A report is a prefix `qNAME-` for each queue, with the name in hexadecimal.
-pub fn read_report<'a>(mut cursor: &'a str, queues: &mut BTreeSet<String>) -> &'a str {
-    while let Some((queue, rest)) = split_name(cursor) {
-        add_to_report(queues, [queue]);
-        cursor = rest;
-    }
-    cursor
-}
-
-fn split_name(cursor: &str) -> Option<(String, &str)> {
-    let (digits, rest) = cursor.strip_prefix('q')?.split_once('-')?;
-    let bytes = (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok());
-    Some((String::from_utf8(bytes.collect::<Option<_>>()?).ok()?, rest))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn report_is_read_and_other_text_is_left_alone() {
-        let queues = BTreeSet::from(["a-b".to_owned(), "é/{x}".to_owned()]);
-        for cursor in ["", "d", "dq61-", KEEP_QUEUES, "q6-", "q6é-", "qff-"] {
-            let mut found = BTreeSet::new();
-            assert_eq!(read_report(&format!("q612d62-qc3a92f7b787d-{cursor}"), &mut found), cursor);
-            assert_eq!(found, queues);
-        }
-    }
-}

@@ -82,12 +82,6 @@ pub fn ring_position(key: &[u8]) -> u64 {
     XxHash3_64::oneshot(key)
 }
 
-/// An alias of [`crate::ring::slice_of`], kept because it was released under this name. The result is also the key's
-/// shard, but only while shard n owns exactly slice n.
-pub fn shard_of(key: &[u8], shard_count: u32) -> u32 {
-    crate::ring::slice_of(key, shard_count)
-}
-
 /// Returns the key whose shard should coordinate a transaction: the shard that gets the most bytes of values, or else
 /// the most writes. The coordinator neither locks its own keys nor sends their values to another shard.
 ///
@@ -230,7 +224,7 @@ mod tests {
     fn keys_spread_evenly_over_slices() {
         let mut keys_of_shard = [0u32; 65];
         for number in 0..1_000_000 {
-            keys_of_shard[shard_of(format!("user:{number}").as_bytes(), 64) as usize] += 1;
+            keys_of_shard[crate::ring::slice_of(format!("user:{number}").as_bytes(), 64) as usize] += 1;
         }
         assert_eq!(keys_of_shard[0], 0, "the meta group holds no keys");
         let fair = 1_000_000 / 64;
@@ -243,11 +237,11 @@ mod tests {
     fn slice_numbers_are_in_range() {
         for count in [1, 3, 64, SHARDS_MAX] {
             for number in 0..1_000u32 {
-                let shard = shard_of(&number.to_le_bytes(), count);
+                let shard = crate::ring::slice_of(&number.to_le_bytes(), count);
                 assert!((1..=count).contains(&shard));
             }
         }
-        assert_eq!(shard_of(b"anything", 1), 1);
+        assert_eq!(crate::ring::slice_of(b"anything", 1), 1);
     }
 
     #[test]

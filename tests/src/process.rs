@@ -638,7 +638,7 @@ fn try_set_up(directory: &Path, nodes: u16, base_port: u16, options: &[&str]) ->
     let before = read_text(&directory.join("demo.log")).lines().count();
     let log = directory.join("demo.log");
     let mut command = Command::new(command_path("kritad"));
-    command.args(["demo", "--nodes", &nodes.to_string(), "--base-port", &base_port.to_string()]);
+    command.args(["demo", "--nodes", &nodes.to_string(), "--port", &base_port.to_string()]);
     command.args(options).arg("--directory").arg(directory).current_dir(directory).stdin(Stdio::null());
     log_to(&mut command, &log);
     let mut demo = command.spawn().expect("kritad starts");

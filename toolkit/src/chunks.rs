@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
-use krita_proto::feature::Feature;
 use kritaclient::blocking::Client;
 use kritaclient::{Error, ErrorCode, Expiry, Operation, OperationOutcome, ReadOptions};
 
@@ -59,7 +58,7 @@ impl<'c> OutcomeResolver<'c> {
         let Error::UnknownOutcome(detail) = &error else { return Err(error) };
         let Self { client, known, has_failed } = self;
         let resolve = || {
-            let settled = if *has_failed { None } else { client.settle(&error).ok() };
+            let settled = if *has_failed { None } else { client.resolve(&error).ok() };
             *has_failed |= settled.is_none();
             settled
         };
@@ -84,7 +83,7 @@ pub fn put(client: &Client, pairs: Vec<(Bytes, Bytes, Expiry)>, on_timeout: OnTi
     let keys = pairs.iter().map(|(key, ..)| key.clone()).collect();
     let send =
         |pairs| client.put_many_expiring(pairs).into_iter().map(|result| result.map(|_| true)).collect();
-    write(pairs, on_timeout, send, |errors| settle(client, errors), || settles(client))
+    write(pairs, on_timeout, send, |errors| settle(client, errors))
         .left
         .map_or(Ok(()), |error| Err(with_locked_key(client, keys, with_duplicate_key(error))))
 }
@@ -100,8 +99,9 @@ fn with_locked_key(client: &Client, keys: Vec<Bytes>, error: Error) -> Error {
         .iter()
         .zip(reads)
         .find_map(|(key, read)| read.ok()?.record?.deadline?.is_lease.then(|| format!("{}: ", shown(key))));
-    let (key, message) = (locked.unwrap_or_default(), &error.detail().message);
-    Error::new(error.code(), format!("{key}{message}; a rerun also fails until the lock is released"))
+    let (key, mut detail) = (locked.unwrap_or_default(), error.detail().clone());
+    detail.message = format!("{key}{}; a rerun also fails until the lock is released", detail.message);
+    Error::from_detail(detail)
 }
 
 /// Adds the rejected key to the message of a unique violation, for a command that writes many keys.
@@ -120,18 +120,12 @@ pub fn delete(client: &Client, keys: Vec<Bytes>, on_timeout: OnTimeout) -> Chunk
         let results = client.batch(keys.into_iter().map(Operation::delete).collect());
         results.into_iter().map(|result| result.map(existed)).collect()
     };
-    write(keys, on_timeout, send, |errors| settle(client, errors), || settles(client))
+    write(keys, on_timeout, send, |errors| settle(client, errors))
 }
 
 fn settle(client: &Client, errors: Vec<Error>) -> Vec<Result<u64, Error>> {
     let mut settled = OutcomeResolver::new(client);
     errors.into_iter().map(|error| settled.outcome(error)).collect()
-}
-
-/// Whether the nodes can resolve the unknown outcome of a write. They cannot during an upgrade from an early release.
-/// Assumes that they can if the feature version cannot be read.
-fn settles(client: &Client) -> bool {
-    client.read_cluster(true).map_or(true, |state| state.feature >= Feature::Transactions.version())
 }
 
 /// The result of writing a chunk.
@@ -149,16 +143,11 @@ pub struct ChunkResult {
 /// A write with an unknown outcome may still be applied later, and overwrite something newer. So it is not resent under
 /// a new request ID until the first attempt is known to have failed. If the outcome cannot be determined now, the next
 /// attempt queries it again.
-///
-/// If `settles` is false, the outcome can never be determined, and the write is resent anyway. A duplicate is harmless
-/// unless it overwrites a write that another client made in between. Failing would not prevent that, because the user
-/// would rerun the command and send the same write.
 fn write<P: Clone>(
     mut parts: Vec<P>,
     on_timeout: OnTimeout,
     send: impl Fn(Vec<P>) -> Vec<Result<bool, Error>>,
     settle: impl Fn(Vec<Error>) -> Vec<Result<u64, Error>>,
-    settles: impl Fn() -> bool,
 ) -> ChunkResult {
     let (mut keys, mut attempt) = (0, 0);
     let mut unknown: Vec<(P, Error)> = Vec::new();
@@ -178,18 +167,12 @@ fn write<P: Clone>(
             let (_, error) = unknown.iter().find(|failed| is_open(failed)).unwrap_or(&unknown[0]);
             return ChunkResult { keys, left: Some(error.clone()) };
         }
-        let can_settle = !unknown.iter().any(is_open) || settles();
         let (failed, errors): (Vec<P>, Vec<Error>) = unknown.drain(..).unzip();
-        let settled = if can_settle { settle(errors) } else { errors.into_iter().map(Err).collect() };
-        let (mut refused, mut never_known) = (None, None);
-        for (part, result) in failed.into_iter().zip(settled) {
+        let mut refused = None;
+        for (part, result) in failed.into_iter().zip(settle(errors)) {
             match result {
                 Ok(_version) => keys += 1,
-                Err(error @ Error::UnknownOutcome(_)) if can_settle => unknown.push((part, error)),
-                Err(error @ Error::UnknownOutcome(_)) => {
-                    parts.push(part);
-                    never_known = Some(error);
-                }
+                Err(error @ Error::UnknownOutcome(_)) => unknown.push((part, error)),
                 Err(error) => {
                     parts.push(part);
                     // Prefer an error that a retry cannot fix.
@@ -204,7 +187,7 @@ fn write<P: Clone>(
             attempt -= 1;
         }
         // Only one error is returned. Prefer an unknown outcome, because that write may still be applied.
-        let left = unknown.first().map(|(_, error)| error.clone()).or(never_known).or(refused);
+        let left = unknown.first().map(|(_, error)| error.clone()).or(refused);
         if left.is_none() || attempt == ATTEMPTS || !may_help {
             return ChunkResult { keys, left };
         }
@@ -244,7 +227,7 @@ mod tests {
             };
             errors.into_iter().map(outcome).collect()
         };
-        let done = write(vec!["a", "b"], OnTimeout::Retry, send, settle, || true);
+        let done = write(vec!["a", "b"], OnTimeout::Retry, send, settle);
         (done, calls.into_inner())
     }
 
@@ -255,7 +238,7 @@ mod tests {
                 |position| if position < admitted { Ok(true) } else { Err(error(ErrorCode::Overloaded)) };
             let send = |parts: Vec<()>| (0..parts.len()).map(result).collect();
             let settle = |errors: Vec<Error>| errors.into_iter().map(Err).collect();
-            assert_eq!(write(vec![(); 20], OnTimeout::Retry, send, settle, || true).keys, keys);
+            assert_eq!(write(vec![(); 20], OnTimeout::Retry, send, settle).keys, keys);
         }
     }
 
@@ -275,34 +258,10 @@ mod tests {
     }
 
     #[test]
-    fn write_is_resent_if_the_cluster_cannot_resolve_unknown_outcomes() {
-        for (lost, complete) in [(1, true), (ATTEMPTS - 1, true), (ATTEMPTS, false)] {
-            let sent = Cell::new(0);
-            let send = |parts: Vec<&str>| {
-                sent.set(sent.get() + 1);
-                let is_lost = |part: &str| part == "b" && sent.get() <= lost;
-                let result =
-                    |part| if is_lost(part) { Err(error(ErrorCode::UnknownOutcome)) } else { Ok(true) };
-                parts.into_iter().map(result).collect()
-            };
-            let settle = |errors: Vec<Error>| {
-                assert_eq!(errors, [], "nothing is settled");
-                Vec::new()
-            };
-            let done = write(vec!["a", "b"], OnTimeout::Retry, send, settle, || false);
-            let expected = match complete {
-                true => ChunkResult { keys: 2, left: None },
-                false => ChunkResult { keys: 1, left: Some(error(ErrorCode::UnknownOutcome)) },
-            };
-            assert_eq!((done, sent.get()), (expected, (lost + 1).min(ATTEMPTS)));
-        }
-    }
-
-    #[test]
     fn failed_chunk_is_not_retried_if_the_user_set_a_timeout() {
         for code in [ErrorCode::UnknownOutcome, ErrorCode::Unavailable] {
             let send = |_| vec![Ok(true), Err(error(ErrorCode::Unavailable)), Err(error(code))];
-            let done = write(vec![1, 2, 3], OnTimeout::Fail, send, |_| panic!("settle"), || panic!("read"));
+            let done = write(vec![1, 2, 3], OnTimeout::Fail, send, |_| panic!("settle"));
             assert_eq!(done, ChunkResult { keys: 1, left: Some(error(code)) });
         }
     }
@@ -315,13 +274,8 @@ mod tests {
                 sent.set(sent.get() + 1);
                 parts.iter().map(|_| Err(error(code))).collect()
             };
-            let done = write(
-                vec!["a"],
-                OnTimeout::Retry,
-                send,
-                |errors| errors.into_iter().map(Err).collect(),
-                || true,
-            );
+            let done =
+                write(vec!["a"], OnTimeout::Retry, send, |errors| errors.into_iter().map(Err).collect());
             assert_eq!((done, sent.get()), (ChunkResult { keys: 0, left: Some(error(code)) }, attempts));
         }
     }

@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use krita_proto::feature::Feature;
 use krita_proto::restore::WITHDRAWN_POINT_MS;
 use kritaclient::blocking::Client;
 use kritaclient::{Error, v1};
@@ -288,9 +287,8 @@ impl<S: Source> Archiver<S> {
         self.gap = None;
         let last_base_ms = timeline.bases.last().map(|base| base.usable_from.time_ms);
         let manifest = timeline.bases.last().and_then(|base| Manifest::read(&timeline.backup_of(base)).ok());
-        let has_records = state.feature >= Feature::RecordBackups.version();
         Ok(Run {
-            base_has_records: manifest.map_or(has_records, |manifest| manifest.record_slices.is_some()),
+            base_has_records: manifest.is_none_or(|manifest| manifest.record_slices.is_some()),
             base: NextBase::Due {
                 at_ms: last_base_ms.map_or(0, |at| at.saturating_add(self.base_interval_ms)),
             },
@@ -595,9 +593,8 @@ impl Run {
             return Err(Problem::Gap("continuous backup was disabled for some time".to_owned()));
         }
         head.enabled_ms = archive.enabled_ms;
-        // The history has only the records from the upgrade on.
-        let is_upgraded = !self.base_has_records && state.feature >= Feature::RecordBackups.version();
-        if is_upgraded && matches!(self.base, NextBase::Due { .. }) {
+        // A base of an earlier release lacks the idempotency records, and the history has only the later ones.
+        if !self.base_has_records && matches!(self.base, NextBase::Due { .. }) {
             (self.base, self.base_has_records) = (NextBase::Due { at_ms: 0 }, true);
         }
         self.metadata_index = state.applied_index;

@@ -11,13 +11,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use krita_proto::expiry::{LEASE_MS_MIN, check_lease_ttl};
-use krita_proto::feature::Feature;
 use krita_proto::v1::{HeldLease, ReadLeases, backup_step::Step};
 use kritaclient::blocking::Client;
 
 use crate::BackupError;
 use crate::part::Record;
-use crate::steps::{has_feature, in_lanes, position_of};
+use crate::steps::{in_lanes, position_of};
 
 /// The leases that a timeline has, by key.
 #[derive(Default)]
@@ -61,23 +60,16 @@ pub(crate) fn is_lease(record: &Record) -> bool {
 
 /// The records of the primary's leases that a standby at `version` lacks, or has with a shorter TTL.
 pub(crate) fn missing(primary: &Client, standby: &Client, version: u64) -> Result<Vec<Record>, BackupError> {
-    let held = |client| match has_feature(client, Feature::StandbyLeases)? {
-        true => list(client, Feature::StandbyLeases.version()),
-        false => Ok(Vec::new()),
-    };
-    let copies = BTreeMap::from_iter(held(standby)?.into_iter().map(|it| (it.key.clone(), it)));
-    let mut wanted = held(primary)?;
+    let copies = BTreeMap::from_iter(list(standby)?.into_iter().map(|it| (it.key.clone(), it)));
+    let mut wanted = list(primary)?;
     wanted.retain(|it| {
         copies.get(&it.key).is_none_or(|copy| copy.value != it.value || copy.ttl_ms < it.ttl_ms)
     });
     Ok(Archived::default().update(wanted, version, 0))
 }
 
-/// Lists a cluster's leases, some of them twice. A cluster with an earlier feature version cannot list any.
-pub(super) fn list(client: &Client, feature: u32) -> Result<Vec<HeldLease>, BackupError> {
-    if feature < Feature::StandbyLeases.version() {
-        return Ok(Vec::new());
-    }
+/// Lists a cluster's leases, some of them twice.
+pub(super) fn list(client: &Client) -> Result<Vec<HeldLease>, BackupError> {
     let lanes = in_lanes(|lane| {
         let mut leases = Vec::new();
         let mut cursor = Bytes::new();

@@ -4,7 +4,6 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use krita_proto::feature::Feature;
 use krita_proto::v1::HeldLease;
 use kritaclient::blocking::{Client, Watch};
 use kritaclient::v1::cluster_change::Change as ClusterChange;
@@ -16,7 +15,7 @@ use crate::BackupError;
 use crate::change_log::Change;
 use crate::create::create;
 use crate::live;
-use crate::metadata::Metadata;
+use crate::metadata::{Metadata, NO_BACKUP_PERMISSION};
 use crate::steps::cluster_status;
 use crate::storage::{self, Folder};
 
@@ -92,8 +91,6 @@ pub(super) struct Cluster {
     patient: Client,
     client: Client,
     watch: Option<Watch>,
-    /// The feature version of the last state that was read.
-    feature: u32,
     /// The cluster's time at an instant.
     clock: (u64, Instant),
     backup: Option<JoinHandle<Result<String, BackupError>>>,
@@ -103,18 +100,9 @@ pub(super) struct Cluster {
 impl Cluster {
     /// Makes the cluster retain all changes, with their values, until they are archived or `outage_max` has passed.
     pub(super) fn enable(client: Client, outage_max: Duration) -> Result<Self, BackupError> {
-        let (before, needed) = (client.read_cluster(true)?, Feature::ContinuousBackup.version());
+        let before = client.read_cluster(true)?;
         let retain_ms = u64::try_from(outage_max.as_millis()).unwrap_or(u64::MAX).max(1);
-        match client.change_cluster(ClusterChange::SetArchive(retain_ms)) {
-            Err(Error::InvalidRequest(_)) if before.feature < needed => {
-                return Err(BackupError::Refused(format!(
-                    "cannot start continuous backup: it requires feature version {needed}, and the cluster is at {}; \
-                     upgrade every node and remove feature_version_max",
-                    before.feature
-                )));
-            }
-            changed => drop(changed?),
-        }
+        client.change_cluster(ClusterChange::SetArchive(retain_ms))?;
         if before.archive.is_none() {
             // Give the leaders time to start copying large values.
             thread::sleep(Duration::from_millis(500));
@@ -124,7 +112,6 @@ impl Cluster {
             client: client.with_timeout(TIMEOUT),
             patient: client,
             watch: None,
-            feature: before.feature,
             clock,
             backup: None,
             audit: None,
@@ -185,18 +172,13 @@ impl Source for Cluster {
     }
 
     fn state(&mut self) -> Result<v1::MetaSnapshot, Error> {
-        self.client.read_cluster(true).inspect(|state| self.feature = state.feature)
+        self.client.read_cluster(true)
     }
 
     fn metadata(&mut self) -> Result<Metadata, BackupError> {
-        Metadata::read(&self.client)?.map(|metadata| metadata.with_builds(&self.client)).map_err(
-            |inaccessible| {
-                BackupError::Denied(format!(
-                    "cannot archive roles, tokens and settings: {}",
-                    inaccessible.backup_reason()
-                ))
-            },
-        )
+        let denied = || format!("cannot archive roles, tokens and settings: {NO_BACKUP_PERMISSION}");
+        let metadata = Metadata::read(&self.client)?.ok_or_else(|| BackupError::Denied(denied()))?;
+        Ok(metadata.with_builds(&self.client))
     }
 
     fn promotion_version(&mut self) -> Result<Option<u64>, BackupError> {
@@ -204,7 +186,7 @@ impl Source for Cluster {
     }
 
     fn leases(&mut self) -> Result<Vec<HeldLease>, BackupError> {
-        super::leases::list(&self.client, self.feature)
+        super::leases::list(&self.client)
     }
 
     fn report(&mut self, progress: v1::MetaArchiveProgress) -> Result<(), Error> {

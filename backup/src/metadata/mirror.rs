@@ -1,6 +1,5 @@
 //! Plans the changes that give a standby the metadata of its primary. Unlike a restore, this also replaces and deletes.
 
-use krita_proto::feature::Feature;
 use krita_proto::restore::{MIRRORED_SETTINGS, is_site_local};
 use krita_proto::v1::{self, cluster_change::Change};
 use kritaclient::admin::SettingRow;
@@ -76,23 +75,15 @@ impl Metadata {
         changes
     }
 
-    /// Replaces roles and tokens in place, so that their clients keep working. An older standby cannot, and deletes
-    /// them first. In this order, a revoked secret never gains the new permissions of its role.
+    /// Replaces roles and tokens in place, so that their clients keep working. Secrets are revoked first, so that
+    /// none of them gains the new permissions of its role.
     pub(crate) fn mirror_access(&self, present: &Self) -> Vec<Change> {
-        let can_replace = present.feature >= Feature::StandbyGuard.version();
-        let keeps_role = |name: &String| {
-            let wanted = self.roles.get(name);
-            is_site_local(name, &[]) || wanted.is_some() && (can_replace || wanted == present.roles.get(name))
-        };
+        let keeps_role = |name: &String| is_site_local(name, &[]) || self.roles.contains_key(name);
         let keeps_token = |name: &String, token: &Token| match self.tokens.get(name) {
             // A local token would block the deletion of its role, and with it the follower.
-            _ if is_site_local(name, &token.roles) => {
-                token.roles.iter().all(|role| is_site_local(role, &[]) || self.roles.contains_key(role))
-            }
-            Some(wanted) if can_replace => {
-                wanted.created_ms == token.created_ms && wanted.roles == token.roles
-            }
-            wanted => wanted == Some(token) && token.roles.iter().all(keeps_role),
+            _ if is_site_local(name, &token.roles) => token.roles.iter().all(keeps_role),
+            Some(wanted) => wanted.created_ms == token.created_ms && wanted.roles == token.roles,
+            None => false,
         };
         let revoked = present.tokens.iter().filter(|(name, token)| !keeps_token(name, token));
         let mut changes: Vec<_> = revoked.map(|(name, _)| Change::RevokeToken(name.clone())).collect();
@@ -152,18 +143,13 @@ mod tests {
             "digest": "", "roles": [role], "grants": [], "created_ms": 1, "expires_ms": 0, "previous": []
         });
         let roles = json!({ role: [{ "key_prefix": "", "rights": rights }] });
-        let parsed =
-            serde_json::from_value(json!({ "roles": roles, "tokens": { token: terms }, "settings": {} }));
-        Metadata { feature: Feature::StandbyGuard.version(), ..parsed.unwrap() }
+        serde_json::from_value(json!({ "roles": roles, "tokens": { token: terms }, "settings": {} })).unwrap()
     }
 
     #[test]
-    fn role_is_replaced_in_one_step_if_the_standby_can() {
-        use Change::{CreateRole, DeleteRole, RestoreToken, RevokeToken};
+    fn role_is_replaced_in_one_step() {
         let [present, wanted] = [1, 3].map(|rights| metadata("clerk", rights, "ann"));
-        assert!(matches!(wanted.mirror(&present)[..], [CreateRole(_)]));
-        let older = wanted.mirror(&Metadata { feature: Feature::Standby.version(), ..present });
-        assert!(matches!(older[..], [RevokeToken(_), DeleteRole(_), CreateRole(_), RestoreToken(_)]));
+        assert!(matches!(wanted.mirror(&present)[..], [Change::CreateRole(_)]));
     }
 
     #[test]

@@ -12,13 +12,12 @@ use crate::steps::read_state;
 /// Describes the state whose restore is running or was interrupted, if the cluster has recorded one.
 pub fn unfinished_restore(client: &Client) -> Result<Option<String>, BackupError> {
     let record = RestoreRecord::read(client, MetaRestore::default())?;
-    Ok(record.filter(|it| it.progress == Progress::OtherUnfinished).map(|it| it.recorded))
+    Ok((record.progress == Progress::OtherUnfinished).then_some(record.recorded))
 }
 
 /// Ends an unfinished restore, so that the cluster serves the incomplete data. Requires admin permission.
 pub fn abandon_restore(client: &Client) -> Result<(), BackupError> {
-    Ok(RestoreRecord::read(client, MetaRestore::default())?
-        .map_or(Ok(()), |it| it.enter(Phase::Abandoned))?)
+    Ok(RestoreRecord::read(client, MetaRestore::default())?.enter(Phase::Abandoned)?)
 }
 
 /// The record, as the restore of one state has found it.
@@ -31,12 +30,11 @@ pub(super) struct RestoreRecord<'a> {
 }
 
 impl<'a> RestoreRecord<'a> {
-    /// Returns `None` if the cluster's feature version is too low for a record.
-    pub(super) fn read(client: &'a Client, request: MetaRestore) -> Result<Option<Self>, BackupError> {
-        let Some(state) = read_state(client)? else { return Ok(None) };
+    pub(super) fn read(client: &'a Client, request: MetaRestore) -> Result<Self, BackupError> {
+        let state = read_state(client)?;
         let (progress, recorded) =
             (Progress::of(state.restore, request), state.restore.map(state_of).unwrap_or_default());
-        Ok(Some(Self { client, request, progress, recorded }))
+        Ok(Self { client, request, progress, recorded })
     }
 
     /// Records the start. It replaces the restore that was found, but fails if another has begun since.

@@ -1,7 +1,7 @@
 //! Tracks a restore of all keys in its cluster, and decides whether `--resume` may continue it.
 //!
-//! Normally shard 0 has the [record](super::record). If the feature version or the token does not allow that, the
-//! restore writes a **marker** instead: an ordinary key, which it deletes last.
+//! Normally shard 0 has the [record](super::record). If the token does not allow that, the restore writes a
+//! **marker** instead: an ordinary key, which it deletes last.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -62,18 +62,16 @@ pub(super) enum Tracker<'a> {
 
 impl<'a> Tracker<'a> {
     pub(super) fn begin(
-        record: Option<RestoreRecord<'a>>,
+        record: RestoreRecord<'a>,
         remaining: Remaining,
         source: &Source,
         client: &Client,
         on_timeout: OnTimeout,
     ) -> Result<Self, Error> {
-        if let Some(record) = record {
-            let has_begun = record.progress == Progress::Indexes && remaining == Remaining::Metadata;
-            match if has_begun { Ok(()) } else { record.begin() } {
-                Err(Error::Denied(_)) => {}
-                begun => return begun.map(|()| Self::Record(record)),
-            }
+        let has_begun = record.progress == Progress::Indexes && remaining == Remaining::Metadata;
+        match if has_begun { Ok(()) } else { record.begin() } {
+            Err(Error::Denied(_)) => {}
+            begun => return begun.map(|()| Self::Record(record)),
         }
         let value = Bytes::from(serde_json::to_vec(&Marker::of(source)).expect("its keys are text"));
         match chunks::put(client, vec![(MARKER_KEY.into(), value, Expiry::Never)], on_timeout) {
@@ -109,7 +107,7 @@ impl<'a> Tracker<'a> {
 /// Fails unless the cluster, which has keys, holds a restore of this state, and completing it replaces no value. After
 /// the restore has ended, the cluster must have exactly the restored keys. Changes nothing.
 pub(super) fn check(
-    record: Option<&RestoreRecord<'_>>,
+    record: &RestoreRecord<'_>,
     source: &Source,
     state: &mut State<'_>,
     options: RestoreOptions,
@@ -121,7 +119,7 @@ pub(super) fn check(
     };
     let wanted = Marker::of(source);
     let marker = client.get(MARKER_KEY)?.and_then(|it| serde_json::from_slice::<Marker>(&it.value).ok());
-    let (progress, recorded) = record.map_or((Progress::Unrecorded, ""), |it| (it.progress, &it.recorded));
+    let (progress, recorded) = (record.progress, record.recorded.as_str());
     let remaining = match (progress, marker) {
         // The operator may have changed keys, to remove the duplicates of a unique index.
         (Progress::Indexes, _) if options.allow_incomplete => return Ok(Remaining::Metadata),

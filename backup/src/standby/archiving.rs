@@ -27,7 +27,7 @@ pub(crate) fn while_not_standby(
     mut archive: impl FnMut() -> Result<(), BackupError>,
 ) -> Result<(), BackupError> {
     let _guard = start_guard(client.clone(), location.clone());
-    let check = || Ok::<_, Error>(read_state(client)?.as_ref().is_some_and(is_standby));
+    let check = || Ok::<_, Error>(is_standby(&read_state(client)?));
     loop {
         if check()? {
             location.observer().note("this cluster is a standby, so archiving starts once it is promoted");

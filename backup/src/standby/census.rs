@@ -13,8 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use super::record::StandbyRecord;
 use crate::BackupError;
-use crate::feature::RETIRED;
 use crate::storage::{in_parallel, sha256_of};
+
+/// `MetaMember.state` of a node whose data directory is gone.
+const RETIRED: u32 = 5;
 
 /// The terms that `krita_raft::Raft::recover_alone` skips. Replicas recognize a recovery by the same number.
 const TERMS_PER_RECOVERY: u64 = 1 << 24;

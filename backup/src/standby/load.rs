@@ -48,7 +48,7 @@ pub(super) fn load(record: &mut StandbyRecord<'_>, recovery: &Recovery) -> Resul
         state.read(source.times(client)?, |chunk| Ok(write_in_parts(record, &chunk)?))?;
     } else {
         let mut differences = differences(client, sorted(state, source.times(client)?)?, &source)?;
-        let has_slices = read_state(client)?.is_some_and(|it| it.record_slices == source.record_slices());
+        let has_slices = read_state(client)?.record_slices == source.record_slices();
         let transaction = as_transaction(differences.read()?)?;
         match transaction.filter(|_| is_serving && has_slices) {
             Some(writes) => {
@@ -78,7 +78,7 @@ pub(super) fn load(record: &mut StandbyRecord<'_>, recovery: &Recovery) -> Resul
 }
 
 pub(super) fn is_empty(client: &Client) -> Result<bool, Error> {
-    let record = read_state(client)?.and_then(|state| state.standby);
+    let record = read_state(client)?.standby;
     // Such a standby has a part of a large transaction, and would reject the scan.
     if record.is_some_and(|it| it.mode() == ClusterMode::Loading && it.guarded && !it.admits_scans) {
         return Ok(false);

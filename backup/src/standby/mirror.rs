@@ -2,7 +2,6 @@
 
 use std::ops::Range;
 
-use krita_proto::feature::Feature;
 use krita_proto::v1::backup_step::Step;
 use krita_proto::v1::{self, cluster_change::Change};
 use kritaclient::blocking::Client;
@@ -10,9 +9,8 @@ use kritaclient::{Error, Index};
 
 use super::RESTORE;
 use super::record::StandbyRecord;
-use crate::metadata::{BuildState, Metadata, NO_HASH_TAGS};
+use crate::metadata::{BuildState, Metadata, NO_HASH_TAGS, NOT_ADMIN};
 use crate::restore::await_index;
-use crate::steps::has_feature;
 use crate::{BackupError, Observer, RestoreOptions};
 
 /// Bounds the standby record. Further indexes count as enforced.
@@ -75,7 +73,7 @@ impl<'a> Mirror<'a> {
         let mut has_indexes = true;
         for change in wanted.mirror(&present) {
             match &change {
-                Change::CreateIndex(index) if present.lacks_tags_for(&index.fields, index.unique) => {
+                Change::CreateIndex(index) if present.lacks_tags_for(&index.fields) => {
                     if !is_known {
                         self.observer
                             .warn(&format!("the standby lacks the index {:?}: {NO_HASH_TAGS}", index.name));
@@ -107,7 +105,7 @@ impl<'a> Mirror<'a> {
         Ok(changes.into_iter().try_for_each(|change| self.apply(record, change))?)
     }
 
-    fn apply(&self, record: &mut StandbyRecord<'_>, change: Change) -> Result<(), Error> {
+    fn apply(&self, record: &StandbyRecord<'_>, change: Change) -> Result<(), Error> {
         if let Change::RevokeToken(name) = &change {
             self.observer.note(&format!("revoking the token {name:?} to match the primary"));
         }
@@ -148,7 +146,7 @@ pub(super) fn await_unique_indexes(client: &Client, observer: &dyn Observer) -> 
 }
 
 pub(super) fn read(client: &Client) -> Result<Metadata, BackupError> {
-    Metadata::read(client)?.map_err(|cause| BackupError::Denied(cause.reason().to_owned()))
+    Metadata::read(client)?.ok_or_else(|| BackupError::Denied(NOT_ADMIN.to_owned()))
 }
 
 /// The indexes that are not known to be ready on the primary. The archiver of an earlier release stores no states.
@@ -157,15 +155,9 @@ fn unenforced(indexes: impl Iterator<Item = (Option<BuildState>, String)>) -> Ve
     unready.map(|(_, name)| name).take(UNENFORCED_INDEXES_MAX).collect()
 }
 
-fn send(record: &mut StandbyRecord<'_>, change: Change) -> Result<(), Error> {
-    let client = record.client();
-    if has_feature(client, Feature::StandbyGuard)? {
-        let change = v1::ClusterChange { change: Some(change), timeout_ms: 0, id: None };
-        return client.backup_step(Step::Mirror(change), record.epoch()).map(drop);
-    }
-    // The epoch does not protect this request, so check that the cluster has not been promoted.
-    record.save()?;
-    client.change_cluster(change).map(drop)
+fn send(record: &StandbyRecord<'_>, change: Change) -> Result<(), Error> {
+    let change = v1::ClusterChange { change: Some(change), timeout_ms: 0, id: None };
+    record.client().backup_step(Step::Mirror(change), record.epoch()).map(drop)
 }
 
 #[cfg(test)]

@@ -105,13 +105,13 @@ pub(crate) fn is_standby(state: &MetaSnapshot) -> bool {
 
 /// The state with which the cluster was last promoted.
 pub(crate) fn promoted_from(client: &Client) -> Result<Option<Lineage>, BackupError> {
-    let Some(state) = read_state(client)? else { return Ok(None) };
+    let state = read_state(client)?;
     Ok(StandbyRecord::decode(client, state)?.progress.promoted_from)
 }
 
 /// No version from before the cluster's last promotion is higher.
 pub(crate) fn promotion_version(client: &Client) -> Result<Option<u64>, BackupError> {
-    let Some(state) = read_state(client)? else { return Ok(None) };
+    let state = read_state(client)?;
     Ok(StandbyRecord::decode(client, state)?.role().promotion_version())
 }
 

@@ -95,10 +95,7 @@ pub(super) struct StandbyRecord<'a> {
 
 impl Revision {
     fn read(client: &Client) -> Result<Self, BackupError> {
-        match read_state(client)? {
-            Some(state) => Self::decode(state),
-            None => refused("standby clusters require feature version 21; upgrade every node"),
-        }
+        Self::decode(read_state(client)?)
     }
 
     fn decode(state: v1::MetaSnapshot) -> Result<Self, BackupError> {

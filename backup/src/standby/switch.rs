@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use krita_proto::feature::Feature;
 use kritaclient::blocking::Client;
 
 use super::driver::Setup;
@@ -12,8 +11,7 @@ use super::machine::following::Following;
 use super::machine::lineage::OnDivergence;
 use super::machine::promotion::{Kind, Promoting, UNFINISHED};
 use super::record::StandbyRecord;
-use crate::feature::await_rise;
-use crate::steps::{cluster_status, has_feature};
+use crate::steps::cluster_status;
 use crate::{BackupError, Folder, Observer};
 
 /// How long a planned switch waits for the archiver to store the primary's last writes.
@@ -60,7 +58,6 @@ pub fn force_undo_demotion(client: &Client) -> Result<(), BackupError> {
 /// Makes a new or demoted cluster a standby of the location's primary, and follows until the cluster is promoted.
 /// Returns at once if it has been promoted already.
 pub fn follow(location: &Folder, on_divergence: OnDivergence, client: &Client) -> Result<(), BackupError> {
-    await_rise(client)?;
     Setup::new(client, Some(location)).run(Following::new(on_divergence, Lifetime::OneRole))
 }
 
@@ -71,7 +68,6 @@ pub fn keep_following(
     on_divergence: OnDivergence,
     client: &Client,
 ) -> Result<(), BackupError> {
-    await_rise(client)?;
     Setup::new(client, Some(location)).run(Following::new(on_divergence, Lifetime::Service))
 }
 
@@ -88,13 +84,8 @@ pub fn promote(client: &Client, promotion: Promotion<'_>) -> Result<u64, BackupE
     let late =
         location.map(|it| format!("{it} lacks the primary's last writes; check its archiver; {UNFINISHED}"));
     let timeout = late.as_deref().map(|late| (ARCHIVE_TIMEOUT, late));
-    let as_of_ms = Setup { own: client, peer, location, observer, location_advice, timeout }
-        .run(Promoting::new(kind, allow_incomplete))?;
-    if peer.into_iter().chain([client]).any(|it| matches!(has_feature(it, Feature::StandbyLeases), Ok(false)))
-    {
-        observer.warn("the old primary's locks are free here, because a site is below feature version 22");
-    }
-    Ok(as_of_ms)
+    Setup { own: client, peer, location, observer, location_advice, timeout }
+        .run(Promoting::new(kind, allow_incomplete))
 }
 
 /// The commands that lead to one primary and one standby, one sentence for each state of the other site.

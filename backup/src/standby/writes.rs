@@ -1,6 +1,5 @@
 //! Writes archived records to a standby, so that no reader sees a part of a transaction.
 
-use krita_proto::feature::Feature;
 use krita_proto::routing::{ENTRY_BYTES_MAX, TRANSACTION_BYTES_MAX};
 use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::{self, ClusterMode, expiry::Expiry, operation::Operation};
@@ -12,7 +11,6 @@ use super::record::StandbyRecord;
 use crate::BackupError;
 use crate::archive::leases::is_lease;
 use crate::part::Record;
-use crate::steps::has_feature;
 
 /// Writes records with distinct keys, which readers see all at once. May leave the standby in the mode `Loading`.
 pub(super) fn write_whole(record: &mut StandbyRecord<'_>, records: &[Record]) -> Result<(), BackupError> {
@@ -67,16 +65,13 @@ fn commit(record: &StandbyRecord<'_>, records: &[Record]) -> Result<(), Error> {
     if records.is_empty() {
         return Ok(());
     }
-    let copies_leases = records.iter().any(is_lease) && has_feature(record.client(), Feature::StandbyLeases)?;
     let operation = |record: &Record| {
         let key = record.key.clone();
         let operation = match (record.value.clone(), record.deadline_ms) {
             (None, _) => Operation::Delete(v1::OperationDelete { key, condition: None }),
             (Some(value), 0) => Operation::Put(v1::OperationPut { key, value, condition: None }),
             (Some(value), ms) => {
-                // On an older standby, a lease is a key that has expired.
-                let expiry =
-                    if copies_leases && is_lease(record) { Expiry::TtlMs(ms) } else { Expiry::AtMs(ms) };
+                let expiry = if is_lease(record) { Expiry::TtlMs(ms) } else { Expiry::AtMs(ms) };
                 let expiry = Some(v1::Expiry { expiry: Some(expiry) });
                 Operation::PutExpiring(v1::OperationPutExpiring { key, value, condition: None, expiry })
             }

@@ -16,9 +16,6 @@ pub fn terminal_required(what: &str) -> Failure {
     ))
 }
 
-/// An alias of [`terminal_required`], kept because it was part of a release.
-pub use self::terminal_required as nobody_to_ask;
-
 /// Asks the user to confirm `what` by typing `name`. Used for the most dangerous actions.
 ///
 /// # Errors

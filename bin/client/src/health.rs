@@ -27,9 +27,6 @@ pub fn require_healthy(members: &[MemberHealth]) -> Result {
     if all_healthy { Ok(()) } else { Err(Failure::Unhealthy) }
 }
 
-/// An alias of [`require_healthy`], kept because it was part of a release.
-pub use self::require_healthy as judge;
-
 /// Fails if a member rejected the token or the client's configuration. Returns the first such error.
 pub(crate) fn check_access(members: &[MemberHealth]) -> Result {
     let mut errors = members.iter().filter_map(|member| member.status.as_ref().err());
@@ -98,17 +95,16 @@ mod tests {
 
     #[test]
     fn down_member_does_not_make_its_peers_unhealthy() {
-        let peer = |number: u32| kritaclient::v1::PeerStatus {
-            node_number: number,
-            node_id: format!("n{number}"),
-            address: format!("h:{number}"),
-            ..Default::default()
-        };
         let problems = ["cannot talk to n2 at h:2: refused", "cannot talk to n3 at h:3: refused"];
+        let about = |(node_number, text): (u32, &str)| kritaclient::v1::PeerProblem {
+            node_number,
+            problem: text.to_owned(),
+        };
+        let peer_problems = (2..).zip(problems).map(about).collect();
         let status = kritaclient::v1::NodeStatusReply {
             state: "serving".to_owned(),
             problems: problems.map(str::to_owned).to_vec(),
-            peers: vec![peer(2), peer(3)],
+            condition: Some(kritaclient::v1::NodeCondition { peer_problems, ..Default::default() }),
             ..Default::default()
         };
         let mut healthy = MemberHealth { node_number: 1, ..member("h:1", Ok(status)).unwrap() };

@@ -133,7 +133,7 @@ pub struct DemoArguments {
     pub nodes: Option<u16>,
     /// The first node's port; the others use the next ports. With --temporary, 0 picks free ports [default: 8080, or
     /// the port of the previous run; 0 with --temporary].
-    #[arg(long, alias = "base-port", value_parser = clap::value_parser!(u16).range(0..=65_000))]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(0..=65_000))]
     pub port: Option<u16>,
     /// The directory for the demo's configuration and data.
     #[arg(long, value_name = "FOLDER", default_value = ".krita-demo")]
@@ -166,7 +166,7 @@ pub struct InitArguments {
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=9))]
     pub nodes: u16,
     /// The first node's port; the others use the next ports.
-    #[arg(long, alias = "base-port", default_value_t = 8080, value_parser = clap::value_parser!(u16).range(1..=65_000))]
+    #[arg(long, default_value_t = 8080, value_parser = clap::value_parser!(u16).range(1..=65_000))]
     pub port: u16,
     /// The cluster's name.
     #[arg(long, value_name = "NAME", default_value = "mycluster")]
@@ -229,10 +229,8 @@ mod tests {
     fn subcommands_parse_but_cannot_be_combined_with_node_flags() {
         let demo = Arguments::parse_from(["kritad", "demo", "--nodes", "1"]);
         assert!(matches!(demo.command, Some(Command::Demo(DemoArguments { nodes: Some(1), .. }))));
-        for flag in ["--port", "--base-port"] {
-            let demo = Arguments::parse_from(["kritad", "demo", flag, "9000"]);
-            assert!(matches!(demo.command, Some(Command::Demo(DemoArguments { port: Some(9000), .. }))));
-        }
+        let demo = Arguments::parse_from(["kritad", "demo", "--port", "9000"]);
+        assert!(matches!(demo.command, Some(Command::Demo(DemoArguments { port: Some(9000), .. }))));
         assert!(Arguments::try_parse_from(["kritad", "--port", "1", "demo"]).is_err());
         assert!(Arguments::try_parse_from(["kritad", "demo", "--nodes", "0"]).is_err());
     }

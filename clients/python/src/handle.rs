@@ -289,15 +289,8 @@ impl Handle {
         })
     }
 
-    /// Resolves an unknown outcome, and returns whether the write was applied. `write_id` identifies the write. If the
-    /// caller has rebuilt the exception without that id, `message` identifies it instead.
-    fn resolve(
-        &self,
-        py: Python<'_>,
-        write_id: Option<(u64, u64)>,
-        message: String,
-        timeout: Option<f64>,
-    ) -> PyResult<Call> {
+    /// Resolves an unknown outcome, and returns whether the write was applied. `write_id` identifies the write.
+    fn resolve(&self, py: Python<'_>, write_id: Option<(u64, u64)>, timeout: Option<f64>) -> PyResult<Call> {
         let timeout = duration(timeout)?;
         self.call(py, move |client| async move {
             let client = with_timeout(client, timeout);
@@ -305,7 +298,7 @@ impl Handle {
                 Some((session, sequence)) => {
                     client.resolve_write(kritaclient::WriteId { session, sequence }).await
                 }
-                None => client.resolve(&Error::new(ErrorCode::UnknownOutcome, message)).await,
+                None => client.resolve(&Error::new(ErrorCode::UnknownOutcome, "the write has no id")).await,
             };
             resolved.map(Reply::Resolved)
         })

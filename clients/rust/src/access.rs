@@ -5,20 +5,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::admin::right_named;
-use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 
 use crate::cluster::unexpected;
 use crate::core::message::{Request, Response};
-use crate::{Client, Error, Result};
+use crate::{Client, Result};
 
 /// The permissions of a new token. The server rejects a token with no permissions.
-///
-/// [`TokenPermissions`] and `TokenRights` name the same type.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct TokenRights {
+pub struct TokenPermissions {
     /// Roles whose permissions the token inherits.
     pub roles: Vec<String>,
     /// Key prefixes that the token may read and list. An empty prefix matches all keys.
@@ -32,8 +28,6 @@ pub struct TokenRights {
     /// How long the token is valid. `None` means until it is revoked.
     pub lifetime: Option<Duration>,
 }
-
-pub use self::TokenRights as TokenPermissions;
 
 /// All attributes of a new token. Start from the default, or convert [`TokenPermissions`].
 #[derive(Clone, PartialEq, Debug, Default)]
@@ -118,7 +112,7 @@ impl Client {
     /// Like [`Client::create_token`], with more options. The secret is empty for a token that is bound to JWTs.
     ///
     /// # Errors
-    /// The name is taken, this client may not grant these permissions, or the cluster does not support an option.
+    /// The name is taken, or this client may not grant these permissions.
     pub async fn create_token_with(&self, name: &str, options: TokenOptions) -> Result<String> {
         Ok(self.create_token_with_warnings(name, options).await?.secret)
     }
@@ -131,13 +125,6 @@ impl Client {
         options: TokenOptions,
     ) -> Result<v1::ClusterChangeReply> {
         let TokenOptions { permissions, create, backup, rate, jwt } = options;
-        if jwt.is_some() {
-            self.require_token_feature(Feature::JwtBindings, "a token for JWTs").await?;
-        } else if !create.is_empty() {
-            self.require_token_feature(Feature::CreatePermission, "the create permission").await?;
-        } else if rate.is_some() {
-            self.require_token_feature(Feature::TokenRates, "a rate").await?;
-        }
         let more =
             create.into_iter().map(|it| ("create", it)).chain(backup.then(|| ("backup", Bytes::new())));
         let more = more.map(|(name, key_prefix)| v1::MetaGrant {
@@ -160,9 +147,8 @@ impl Client {
     /// secret does not outlast the old expiry. The new one is empty for a token that is bound to JWTs.
     ///
     /// # Errors
-    /// The token does not exist, this client may not manage it, or the feature version is below 22.
+    /// The token does not exist, or this client may not manage it.
     pub async fn renew_token(&self, name: &str, keep: Duration, lifetime: Duration) -> Result<String> {
-        self.require_token_feature(Feature::TokenRenewal, "renewing a token").await?;
         let rotation = v1::ClusterRotation {
             name: name.to_owned(),
             digest: Bytes::new(),
@@ -170,20 +156,6 @@ impl Client {
             lifetime_ms: milliseconds(lifetime).max(1),
         };
         Ok(self.change_cluster(Change::RotateToken(rotation)).await?.secret)
-    }
-
-    /// A leader of an older release would ignore the option, and report success.
-    async fn require_token_feature(&self, feature: Feature, what: &str) -> Result<()> {
-        let found = self.read_cluster(true).await?.feature;
-        if found >= feature.version() {
-            return Ok(());
-        }
-        let message = format!(
-            "{what} requires feature version {}, and the cluster has {found}; upgrade all nodes, or wait a few \
-             seconds if the cluster has just started",
-            feature.version()
-        );
-        Err(Error::new(ErrorCode::InvalidArgument, message))
     }
 
     /// Replaces a token's secret and returns the new one. The old secret stays valid for `keep`.

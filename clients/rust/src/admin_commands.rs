@@ -6,6 +6,7 @@ use bytes::Bytes;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
+use krita_proto::v1::cluster_trial::Change as Trial;
 use krita_proto::v1::node_order::Order;
 use tokio::time::Instant;
 
@@ -189,15 +190,9 @@ impl Cluster {
     ) -> Result<v1::ErasureStatus> {
         let (target, recipient) = self.resolve_address(address);
         let command = v1::NodeOrder { order: Some(Order::Erasure(step)) };
-        match self.send_once(&target, &recipient, Request::NodeOrder(command), limit).await {
-            Ok(Response::NodeOrder(v1::NodeOrderReply { erasure: Some(status), .. })) => Ok(status),
-            Ok(other) => Err(unexpected(&other)),
-            Err(error) if error.code() == ErrorCode::InvalidArgument => {
-                let message =
-                    format!("cannot erase on {address}: that needs feature version 22; upgrade all nodes");
-                Err(Error::new(ErrorCode::InvalidArgument, message))
-            }
-            Err(error) => Err(error),
+        match self.send_once(&target, &recipient, Request::NodeOrder(command), limit).await? {
+            Response::NodeOrder(v1::NodeOrderReply { erasure: Some(status), .. }) => Ok(status),
+            other => Err(unexpected(&other)),
         }
     }
 
@@ -210,17 +205,9 @@ impl Cluster {
     ) -> Result<v1::CompactionStatus> {
         let (target, recipient) = self.resolve_address(address);
         let command = v1::NodeOrder { order: Some(Order::Compact(request)) };
-        let too_old = || {
-            let message =
-                format!("cannot compact {address}: its version has no manual compaction; upgrade it");
-            Error::new(ErrorCode::InvalidArgument, message)
-        };
-        match self.send_once(&target, &recipient, Request::NodeOrder(command), limit).await {
-            Ok(Response::NodeOrder(reply)) => reply.compaction.ok_or_else(too_old),
-            Ok(other) => Err(unexpected(&other)),
-            // A node that supports this request never rejects it as invalid.
-            Err(error) if error.code() == ErrorCode::InvalidArgument => Err(too_old()),
-            Err(error) => Err(error),
+        match self.send_once(&target, &recipient, Request::NodeOrder(command), limit).await? {
+            Response::NodeOrder(v1::NodeOrderReply { compaction: Some(status), .. }) => Ok(status),
+            other => Err(unexpected(&other)),
         }
     }
 
@@ -257,7 +244,7 @@ impl Cluster {
                             best.filter(|best| last_id(&best.list) >= last_id(&events.list)).or(Some(events));
                     }
                     None => {
-                        let message = "the node has not joined a cluster yet, or its release has no events";
+                        let message = "the node has not joined a cluster yet";
                         error = Some(more_actionable(error, Error::new(ErrorCode::NotReady, message)));
                     }
                 },
@@ -306,8 +293,16 @@ impl Cluster {
             Change::RotateToken(rotation) => rotation.digest.is_empty(),
             _ => false,
         };
+        let is_retirement = matches!(
+            change,
+            Change::Retire(_) | Change::Trial(v1::ClusterTrial { change: Some(Trial::Retire(_)) })
+        );
         let unknown = |message| Error::new(ErrorCode::UnknownOutcome, message);
         let (mut round, mut attempts) = (Round::begin(timeout), self.begin_change(change));
+        // Retiring a lost member is how an old cluster reaches the version that this client requires.
+        if !is_retirement {
+            self.with_topology(&mut self.call(CallKind::Read, Some(timeout)), |_| ()).await?;
+        }
         // All attempts go to one cluster, because a successor would not recognize the change's id.
         let recipient = self.bound_recipient().await?;
         let failure = 'rounds: loop {

@@ -78,9 +78,8 @@ pub(crate) fn validate(query: &Query, aggregation: &Aggregation) -> Result<()> {
 
 /// Adds the partial result of a page to `groups`.
 pub(crate) fn merge_page(groups: &mut Groups, page: &v1::QueryReply) -> Result<()> {
-    // An older node ignores the aggregation, and only counts.
-    let partial = page.aggregates.as_ref();
-    let partial =
-        partial.ok_or_else(|| Error::invalid("aggregates require feature version 18: upgrade every node"))?;
+    let missing =
+        || Error::new(crate::ErrorCode::Internal, "the response to an aggregation has no aggregates");
+    let partial = page.aggregates.as_ref().ok_or_else(missing)?;
     groups.merge(partial).map_err(Error::invalid_json)
 }

@@ -140,11 +140,6 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// An alias of [`Snapshot::lifetime`].
-    pub fn life(&self) -> Duration {
-        self.lifetime()
-    }
-
     /// See [`crate::Snapshot::scan`].
     pub fn scan(&self, options: ScanOptions) -> Scan {
         Scan { scan: self.snapshot.scan(options), runtime: self.runtime.clone() }
@@ -225,11 +220,6 @@ impl Client {
         Self { client: self.client.with_timeout(timeout), runtime: self.runtime.clone() }
     }
 
-    /// An alias of [`Client::resolve_write`].
-    pub fn settle_write(&self, id: crate::WriteId) -> Result<Option<u64>> {
-        self.resolve_write(id)
-    }
-
     /// See [`crate::Client::transact`].
     pub fn transact<T>(&self, body: impl FnMut(&mut Transaction) -> Result<T>) -> Result<T> {
         self.run_transaction(crate::Transaction::begin(&self.client), body)
@@ -266,11 +256,6 @@ impl Client {
         }
     }
 
-    /// An alias of [`Client::resolve`].
-    pub fn settle(&self, error: &Error) -> Result<Option<u64>> {
-        self.resolve(error)
-    }
-
     /// See [`crate::Client::scan`].
     pub fn scan(&self, options: ScanOptions) -> Scan {
         // The scan fetches pages in tasks, so it must keep the runtime alive.
@@ -297,16 +282,6 @@ impl Client {
     /// See [`crate::Client::list_keys`].
     pub fn list_keys(&self, prefix: impl Into<Bytes>) -> Scan {
         self.scan(ScanOptions::prefix(prefix).keys_only())
-    }
-
-    /// An alias of [`Client::send_shard_command`].
-    pub fn order_shard(&self, command: v1::ShardOrder) -> Result<v1::ShardView> {
-        self.send_shard_command(command)
-    }
-
-    /// An alias of [`Client::send_node_command`].
-    pub fn order_node(&self, address: &str, command: v1::node_order::Order) -> Result<()> {
-        self.send_node_command(address, command)
     }
 }
 

@@ -28,7 +28,7 @@ use crate::core::batch::{Plannable, added, basic_outcome, batch_outcome, plan_at
 use crate::core::call::{Call, CallKind};
 use crate::core::message::{Request, Response, check_key, check_value, condition_to_wire};
 use crate::core::retry::milliseconds;
-use crate::error::{Error, Result};
+use crate::error::{Detail, Error, Result};
 use crate::expiry::{Record, RecordRead};
 use crate::options::Options;
 use crate::scan::Scan;
@@ -289,23 +289,16 @@ impl Client {
         self.resolve_id(error.write_id()).await
     }
 
-    /// An alias of [`Client::resolve`].
-    pub async fn settle(&self, error: &Error) -> Result<Option<u64>> {
-        self.resolve(error).await
-    }
-
     /// Like [`Client::resolve`], given the error's [`Error::write_id`].
     pub async fn resolve_write(&self, id: crate::WriteId) -> Result<Option<u64>> {
         self.resolve_id(Some(id)).await
     }
 
-    /// An alias of [`Client::resolve_write`].
-    pub async fn settle_write(&self, id: crate::WriteId) -> Result<Option<u64>> {
-        self.resolve_write(id).await
-    }
-
     async fn resolve_id(&self, id: Option<crate::WriteId>) -> Result<Option<u64>> {
-        let unknown = |message: String| Err(Error::new(ErrorCode::UnknownOutcome, message));
+        let unknown = |message: String| {
+            let detail = Detail::new(ErrorCode::UnknownOutcome, message);
+            Err(Error::UnknownOutcome(Detail { write_id: id.map(Box::new), ..detail }))
+        };
         let Some((write, request)) = id.and_then(|id| self.cluster.unresolved(id)) else {
             return unknown(
                 "cannot settle the write: this client has no record of it; use the client that sent it"
@@ -432,11 +425,6 @@ impl Client {
         self.cluster.send_shard_command(command).await
     }
 
-    /// An alias of [`Client::send_shard_command`].
-    pub async fn order_shard(&self, command: v1::ShardOrder) -> Result<v1::ShardView> {
-        self.send_shard_command(command).await
-    }
-
     /// Recovers a shard that has permanently lost a majority of its replicas, using the replica on the node at
     /// `address`. Writes that only the lost replicas had are lost. Prefer `kritactl shard recover`; see `ShardRecovery`
     /// in `docs/internals/wire_protocol.md`.
@@ -531,11 +519,6 @@ impl Client {
     /// Instructs the node at `address` to create a cluster, join one, or erase itself. See [`v1::NodeOrder`].
     pub async fn send_node_command(&self, address: &str, command: v1::node_order::Order) -> Result<()> {
         self.cluster.send_node_command(address, command, self.node_timeout(HEALTH_TIMEOUT)).await
-    }
-
-    /// An alias of [`Client::send_node_command`].
-    pub async fn order_node(&self, address: &str, command: v1::node_order::Order) -> Result<()> {
-        self.send_node_command(address, command).await
     }
 
     /// Returns the status of every member, sorted by node number. If a member does not respond, or a different node

@@ -54,7 +54,8 @@ use crate::trace::Tracing;
 pub(crate) use crate::transport::server_timeout_ms;
 use crate::transport::{AttemptTimeout, Connector};
 use crate::unresolved::{Clocks, UnresolvedWrite, UnresolvedWrites};
-use krita_proto::error::{ErrorCode, says_read_only};
+use krita_proto::error::ErrorCode;
+use krita_proto::feature::FEATURE_PREVIOUS;
 use krita_proto::ring::Ring;
 use krita_proto::routing::TIMEOUT_MS_MAX;
 use krita_proto::v1;
@@ -219,10 +220,25 @@ impl Cluster {
     }
 
     /// Calls `read` with the shard map. Fetches the map first if the client has none.
+    ///
+    /// It waits while the cluster is older than the previous release, whose nodes would ignore fields of a request. A
+    /// node that has just restarted reports such a version too, so each refresh may ask another.
     pub(crate) async fn with_topology<R>(&self, call: &mut Call, read: impl Fn(&Topology) -> R) -> Result<R> {
         loop {
-            if let Some(topology) = &self.state().topology {
-                return Ok(read(topology));
+            let feature = match &self.state().topology {
+                Some(topology) if topology.feature_version() >= FEATURE_PREVIOUS => {
+                    return Ok(read(topology));
+                }
+                topology => topology.as_ref().map(Topology::feature_version),
+            };
+            if let Some(feature) = feature {
+                let message = format!(
+                    "the cluster is at feature version {feature}, and this client requires {FEATURE_PREVIOUS}: \
+                     upgrade the cluster first"
+                );
+                let attempt = Attempt::NotSent(Error::new(ErrorCode::NotReady, message));
+                Box::pin(self.after_failure(call, attempt, Load::Unknown)).await?;
+                continue;
             }
             let now = self.now();
             if call.attempt_ms(now).is_none() {
@@ -499,7 +515,7 @@ impl Cluster {
 
     /// Learns the log time and the leader from a server's error.
     fn record_refusal(&self, error: &ServerError) {
-        if says_read_only(error.code, &error.message.message) {
+        if error.message.read_only {
             self.suspect_replacement();
         }
         let now = self.now();

@@ -7,10 +7,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::error::{ErrorCode, LOCK_HELD_ADVICE, LOCK_HELD_MESSAGE, READ_ONLY_ADVICE, says_read_only};
-
-/// Starts the message of a partly applied call. Programs construct [`Detail`], so it cannot gain a field for that.
-const PARTLY_APPLIED: &str = "the call may be partly applied; its last request failed: ";
+use krita_proto::error::{ErrorCode, LOCK_HELD_ADVICE, READ_ONLY_ADVICE};
+use krita_proto::v1::ErrorCause;
 
 /// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -142,13 +140,52 @@ pub enum Error {
 
 /// The details of an [`Error`].
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct Detail {
     /// The stable error code.
     pub code: ErrorCode,
-    /// A human-readable description.
+    /// A description for people. Its wording may change between releases.
     pub message: String,
     /// How long to wait before retrying, if the server specified it. Zero after a wait for a lock has timed out.
     pub retry_after: Option<Duration>,
+    /// Why the code is `OVERLOADED` or `UNAVAILABLE`, if the node has said so.
+    pub cause: ErrorCause,
+    /// The request failed while it waited for a lock.
+    pub contended: bool,
+    /// See [`Error::is_read_only`].
+    pub read_only: bool,
+    /// See [`Error::is_lock_held`].
+    pub lock_held: bool,
+    /// See [`Error::is_partly_applied`].
+    pub partly_applied: bool,
+    /// See [`Error::write_id`]. It is boxed to keep every result small.
+    pub(crate) write_id: Option<Box<WriteId>>,
+}
+
+/// Identifies a write among all writes of a client.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct WriteId {
+    /// The session that sent the write.
+    pub session: u64,
+    /// The write's number in that session.
+    pub sequence: u64,
+}
+
+impl Detail {
+    /// Creates the details of an error that has only a code and a message.
+    pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
+        Self {
+            code,
+            message: message.into(),
+            retry_after: None,
+            cause: ErrorCause::Unspecified,
+            contended: false,
+            read_only: false,
+            lock_held: false,
+            partly_applied: false,
+            write_id: None,
+        }
+    }
 }
 
 impl std::fmt::Display for Detail {
@@ -162,7 +199,7 @@ impl std::fmt::Display for Detail {
 impl Error {
     /// Creates an error from a code and a message.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
-        Self::from_detail(Detail { code, message: message.into(), retry_after: None })
+        Self::from_detail(Detail::new(code, message))
     }
 
     /// Creates the variant that matches the detail's code.
@@ -195,7 +232,8 @@ impl Error {
             ErrorCode::UnknownOutcome => Self::UnknownOutcome(detail),
             ErrorCode::SnapshotEnded => Self::SnapshotEnded(detail),
             ErrorCode::HistoryGone => Self::HistoryGone(detail),
-            ErrorCode::Corruption | ErrorCode::Internal => Self::Failed(detail),
+            // Corruption, or a bug.
+            _ => Self::Failed(detail),
         }
     }
 
@@ -210,7 +248,7 @@ impl Error {
     }
 
     pub(crate) fn codec(message: String) -> Self {
-        Self::Codec(Detail { code: ErrorCode::InvalidArgument, message, retry_after: None })
+        Self::Codec(Detail::new(ErrorCode::InvalidArgument, message))
     }
 
     pub(crate) fn undecodable(key: &[u8], reason: &dyn std::fmt::Display) -> Self {
@@ -219,7 +257,7 @@ impl Error {
 
     pub(crate) fn lock_lost(key: &Bytes, reason: &str) -> Self {
         let message = format!("the lock {:?} is no longer held: {reason}", String::from_utf8_lossy(key));
-        let detail = Detail { code: ErrorCode::ConditionFailed, message, retry_after: None };
+        let detail = Detail::new(ErrorCode::ConditionFailed, message);
         Self::LockLost { key: key.clone(), detail }
     }
 
@@ -236,14 +274,12 @@ impl Error {
 
     /// Whether a responsive leader reported that the request timed out in a lock queue.
     pub(crate) fn is_lock_timeout(&self) -> bool {
-        self.code() == ErrorCode::DeadlineExceeded && self.detail().retry_after == Some(Duration::ZERO)
+        self.code() == ErrorCode::DeadlineExceeded && self.detail().contended
     }
 
-    /// Whether a node has rejected the request for lack of capacity. [`Detail`] has no field for the cause.
+    /// Whether a node has rejected the request for lack of capacity.
     pub(crate) fn is_shed(&self) -> bool {
-        let delay_ms = self.detail().retry_after.unwrap_or_default().as_millis();
-        krita_proto::v1::ErrorCause::implied_by(self.code(), delay_ms.try_into().unwrap_or(u32::MAX))
-            .is_shed()
+        self.code() == ErrorCode::Overloaded && self.detail().cause.is_shed()
     }
 
     /// Whether a call that waits should repeat the request. An exhausted quota or disk needs an operator instead.
@@ -281,22 +317,27 @@ impl Error {
         self.detail().code
     }
 
+    /// The id of the write whose outcome is unknown, for `Client::resolve_write`.
+    pub fn write_id(&self) -> Option<WriteId> {
+        self.detail().write_id.as_deref().copied()
+    }
+
     /// Whether a write was [denied](Error::Denied) because the cluster is a standby or was demoted, and not because of
     /// the token. Send the write to the primary cluster.
     pub fn is_read_only(&self) -> bool {
-        says_read_only(self.code(), &self.detail().message)
+        self.detail().read_only
     }
 
     /// Whether a write was [rejected](Error::InvalidRequest) because its key is a held lock. Only a delete with a
     /// condition on the lock's version changes that key.
     pub fn is_lock_held(&self) -> bool {
-        self.code() == ErrorCode::InvalidArgument && self.detail().message.contains(LOCK_HELD_MESSAGE)
+        self.detail().lock_held
     }
 
     /// Whether a range delete, or a purge, redrive or configuration of a queue, may have done a part of its work. The
     /// variant then describes only the call's last request. Repeat the call to finish it.
     pub fn is_partly_applied(&self) -> bool {
-        self.detail().message.starts_with(PARTLY_APPLIED)
+        self.detail().partly_applied
     }
 
     /// Whether a request that is retried without a session may have had an attempt whose response was lost.
@@ -308,8 +349,11 @@ impl Error {
     /// Converts the error of one request into that of a call which has made this `progress`.
     #[cfg(feature = "tokio")]
     pub(crate) fn partly_applied(&self, progress: &str) -> Self {
-        let message = format!("{PARTLY_APPLIED}{}; {progress}", self.detail().message);
-        Self::from_detail(Detail { message, ..self.detail().clone() })
+        let message = format!(
+            "the call may be partly applied; its last request failed: {}; {progress}",
+            self.detail().message
+        );
+        Self::from_detail(Detail { message, partly_applied: true, ..self.detail().clone() })
     }
 
     /// One line of advice on how to handle the error.

@@ -1,8 +1,8 @@
 //! The Rust client for Krita. It routes each request to the leader of its shard, fails over automatically, and reports
 //! whether a write was applied, was not applied, or has an unknown outcome.
 //!
-//! [`Client`] is the async client for tokio, and [`blocking`] is the synchronous one. [`core`] implements the protocol
-//! without I/O, for other executors. [`profile`] loads connection settings.
+//! [`Client`] is the async client for tokio, and [`blocking`] is the synchronous one. [`profile`] loads connection
+//! settings.
 //!
 #![cfg_attr(feature = "tokio", doc = include_str!("../README.md"))]
 #![forbid(unsafe_code)]
@@ -11,6 +11,7 @@
 pub mod admin;
 mod aggregate;
 mod codec;
+#[doc(hidden)]
 pub mod core;
 mod error;
 mod expiry;
@@ -78,7 +79,7 @@ mod waiter;
 mod watch;
 
 #[cfg(feature = "tokio")]
-pub use access::{JwtBinding, TokenOptions, TokenPermissions, TokenRights};
+pub use access::{JwtBinding, TokenOptions, TokenPermissions};
 pub use aggregate::{Aggregates, Group, MeasureValue};
 /// The type of keys and values. Strings and byte vectors convert into it.
 pub use bytes::Bytes;
@@ -97,7 +98,7 @@ pub use core::query::RangeDelete;
 pub use core::queue::{Job, JobStatus, JobUpdate, Nack, NewJob, ReceiveOptions, Schedule};
 pub use core::retry::RetryPolicy;
 pub use core::topology::Shard;
-pub use error::{Detail, Error, Result};
+pub use error::{Detail, Error, Result, WriteId};
 pub use expiry::{Deadline, ExpiringPut, Expiry, Record, RecordRead, Touch};
 /// Filters, paths and merge patches, as the nodes evaluate them.
 pub use krita_json as json;
@@ -112,10 +113,9 @@ pub use krita_proto::keys;
 pub use krita_proto::placement::{KeyPlacement, hash_tag};
 pub use krita_proto::queue_keys::is_queue_key;
 pub use krita_proto::ring::{HashRange, slice_of};
-/// Kept for compatibility. It ignores hash tags: see [`KeyPlacement`].
-pub use krita_proto::routing::shard_of;
 /// The checksum of a key and its value, as a page of a [`Snapshot`] reports it for omitted values.
 pub use krita_proto::routing::value_checksum;
+pub use krita_proto::v1::ErrorCause;
 #[cfg(feature = "tokio")]
 pub use lock::{Fence, Lock};
 pub use options::{Options, Security};
@@ -142,7 +142,5 @@ pub use types::{
     MemberHealth, Operation, OperationOutcome, Patch, Read, ReadOptions, ScanItem, ScanOptions, ScannedRange,
     ShardVersion, WriteOptions, Written,
 };
-#[cfg(feature = "tokio")]
-pub use unresolved::WriteId;
 #[cfg(feature = "tokio")]
 pub use watch::{Change, ChangeKind, Pause, Watch, WatchFrom, WatchOptions, WatchPage};

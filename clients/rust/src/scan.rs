@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 
 use crate::cluster::fan_out::Part;
 use crate::cluster::outage::inherit_holder;
-use crate::cluster::{Cluster, in_parallel, unexpected};
+use crate::cluster::{Cluster, unexpected};
 use crate::core::call::CallKind;
 use crate::core::merge::{Fetch, Merge, Merged};
 use crate::core::message::{Request, Response};
@@ -40,9 +40,6 @@ const PAGE_VALUES: u32 = 64;
 /// The maximum number of concurrent page requests, without bundles.
 const FETCHES_IN_FLIGHT_MAX: usize = 64;
 
-/// The maximum number of concurrent requests that release a scan's views, without bundles.
-const RELEASES_IN_FLIGHT_MAX: usize = 32;
-
 /// A scan in progress. Dropping it releases its resources on the servers.
 pub struct Scan {
     cluster: Arc<Cluster>,
@@ -51,7 +48,7 @@ pub struct Scan {
     /// reads a snapshot.
     scan_id: u64,
     slice_count: u32,
-    /// Whether the cluster accepted bundles when the scan began.
+    /// Whether pages share bundles. A scan inside one hash tag reads only one shard.
     has_bundles: bool,
     /// How many parts of the scan may have returned stale items, counted when the scan ended.
     stale_parts: usize,
@@ -200,7 +197,7 @@ impl Scan {
         let placement = self.snapshot.as_ref().map_or(ring.placement(), |pinned| pinned.placement());
         let positions = placement.positions(&self.options.start, &self.options.end);
         let is_inside_tag = positions.width() == 1;
-        self.has_bundles = self.cluster.has_bundles() && !is_inside_tag;
+        self.has_bundles = !is_inside_tag;
         if is_inside_tag && self.options.page_items == 0 {
             // The default is small only because a page of every shard is in memory.
             self.options.page_items = SCAN_ITEMS_DEFAULT as u32;
@@ -353,32 +350,22 @@ pub(crate) async fn read_pages(
     if requests.len() == 1 {
         return send(cluster.clone(), requests.remove(0), timeout).await;
     }
-    let pages = send_all(cluster, requests, FETCHES_IN_FLIGHT_MAX, timeout).await;
+    let pages = send_all(cluster, requests, timeout).await;
     pages.into_iter().collect::<Result<Vec<_>>>().map(join_pages)
 }
 
 /// Releases pinned views. If a release request fails, its view expires later.
 pub(crate) async fn release(cluster: Arc<Cluster>, requests: Vec<v1::Scan>, timeout: Option<Duration>) {
-    send_all(&cluster, requests, RELEASES_IN_FLIGHT_MAX, timeout).await;
+    send_all(&cluster, requests, timeout).await;
 }
 
-/// Sends the requests in bundles, or else at most `in_flight_max` at a time.
+/// Sends the requests in bundles.
 async fn send_all(
     cluster: &Arc<Cluster>,
     requests: Vec<v1::Scan>,
-    in_flight_max: usize,
     timeout: Option<Duration>,
 ) -> Vec<Result<v1::ScanReply>> {
-    if cluster.has_bundles() {
-        return cluster
-            .run_parts(parts_of(cluster, requests, timeout))
-            .await
-            .into_iter()
-            .map(page_of)
-            .collect();
-    }
-    in_parallel(requests, in_flight_max, move |cluster, request| send(cluster, request, timeout), cluster)
-        .await
+    cluster.run_parts(parts_of(cluster, requests, timeout)).await.into_iter().map(page_of).collect()
 }
 
 async fn send(cluster: Arc<Cluster>, request: v1::Scan, timeout: Option<Duration>) -> Result<v1::ScanReply> {

@@ -178,11 +178,6 @@ impl Snapshot {
         Duration::from_millis(self.pinned.reply.life_ms.into())
     }
 
-    /// An alias of [`Snapshot::lifetime`].
-    pub fn life(&self) -> Duration {
-        self.lifetime()
-    }
-
     /// The snapshot's version: it includes a write if and only if the write's version is at most this. `None` if the
     /// cluster is below feature version 17; each of [`Snapshot::parts`] then has its own version.
     pub fn version(&self) -> Option<u64> {

@@ -27,9 +27,8 @@ pub(crate) fn handshake_error(address: &str, error: &std::io::Error) -> Error {
         None => {
             let message = format!("cannot connect to {address}: the TLS handshake was interrupted: {error}");
             return Error::from_detail(Detail {
-                code: ErrorCode::Unavailable,
-                message,
                 retry_after: Some(SHED_DELAY),
+                ..Detail::new(ErrorCode::Unavailable, message)
             });
         }
     };

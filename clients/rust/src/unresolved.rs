@@ -7,7 +7,7 @@ use krita_proto::v1;
 
 use crate::core::Timestamp;
 use crate::core::retry::milliseconds;
-use crate::error::{Detail, Error};
+use crate::error::{Detail, WriteId};
 
 /// The maximum number of recorded writes. The oldest are evicted first.
 const WRITES_MAX: usize = 4096;
@@ -42,38 +42,9 @@ pub(crate) struct UnresolvedWrite {
     pub(crate) sent_at: Clocks,
 }
 
-/// Identifies a write among all writes of a client.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct WriteId {
-    /// The session that sent the write.
-    pub session: u64,
-    /// The write's number in that session.
-    pub sequence: u64,
-}
-
-impl Error {
-    /// The id of the write whose outcome is unknown, for [`Client::resolve_write`](crate::Client::resolve_write).
-    pub fn write_id(&self) -> Option<WriteId> {
-        let Self::UnknownOutcome(detail) = self else { return None };
-        WriteId::attached_to(detail)
-    }
-}
-
 impl WriteId {
     fn of(write: &UnresolvedWrite) -> Self {
         Self { session: write.id.session, sequence: write.id.sequence }
-    }
-
-    fn attach_to(self, detail: &mut Detail) {
-        detail.message += &format!(" (write {} of session {:016x})", self.sequence, self.session);
-    }
-
-    /// Parses the id that [`WriteId::attach_to`] wrote into the error message, and ignores the rest of the message. The
-    /// id cannot be a field of [`Detail`], because existing programs construct and destructure that struct.
-    fn attached_to(detail: &Detail) -> Option<Self> {
-        let (_, id) = detail.message.rsplit_once(" (write ")?;
-        let (sequence, session) = id.split_once(')')?.0.split_once(" of session ")?;
-        Some(Self { session: u64::from_str_radix(session, 16).ok()?, sequence: sequence.parse().ok()? })
     }
 }
 
@@ -87,7 +58,9 @@ pub(crate) struct UnresolvedWrites {
 impl UnresolvedWrites {
     /// Records a write, and attaches its id to its error.
     pub(crate) fn add(&mut self, mut detail: Detail, write: UnresolvedWrite) -> Detail {
-        WriteId::of(&write).attach_to(&mut detail);
+        let id = WriteId::of(&write);
+        detail.message += &format!(" (write {} of session {:016x})", id.sequence, id.session);
+        detail.write_id = Some(Box::new(id));
         if self.writes.len() == WRITES_MAX {
             self.writes.pop_front();
         }
@@ -106,6 +79,7 @@ mod tests {
     use krita_proto::error::ErrorCode;
 
     use super::*;
+    use crate::error::Error;
 
     #[test]
     fn write_age_includes_the_time_that_the_machine_was_suspended() {
@@ -134,9 +108,6 @@ mod tests {
         let id = |sequence| WriteId { session: 0xfeed, sequence };
         assert_eq!(Error::UnknownOutcome(details[7].clone()).write_id(), Some(id(7)));
         assert_eq!(writes.find(id(7)).map(|(_, write)| write), Some(&write(7)));
-        let later =
-            Error::new(ErrorCode::UnknownOutcome, format!("cannot pay: {}; still", details[7].message));
-        assert_eq!(later.write_id(), Some(id(7)));
         assert_eq!(writes.find(id(0)), None, "forgotten");
         assert_eq!(error.write_id(), None);
     }

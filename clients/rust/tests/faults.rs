@@ -109,9 +109,9 @@ async fn write_has_an_unknown_outcome_if_its_session_is_rejected_after_a_lost_at
 async fn read_only_cluster_differs_from_a_missing_grant() {
     let cluster = Fake::start(1, 1).await;
     let client = cluster.client().await;
-    for (message, is_read_only) in [(krita_proto::error::STANDBY_MESSAGE, true), ("no grant", false)] {
+    for (message, is_read_only) in [("any wording", true), (krita_proto::error::STANDBY_MESSAGE, false)] {
         let mut denial = refusal(ErrorCode::PermissionDenied);
-        denial.message = message.to_owned();
+        (denial.message, denial.read_only) = (message.to_owned(), is_read_only);
         cluster.world().faults.push_back(Fault::Refuse(denial));
         let error = client.put("k", "v").await.unwrap_err();
         assert!(matches!(error, Error::Denied(_)), "{error}");

@@ -12,7 +12,6 @@ mod tests;
 
 use std::fmt;
 
-use krita_proto::feature::Feature;
 use krita_proto::v1;
 
 pub use groups::Groups;
@@ -119,11 +118,6 @@ impl Aggregation {
     /// The fields to group by, in the order of each group's key.
     pub fn group_fields(&self) -> &[Path] {
         &self.group_fields
-    }
-
-    /// The feature that the cluster needs for this aggregation.
-    pub fn required_feature(&self) -> Feature {
-        if self.fields().any(Path::is_whole_value) { Feature::WholeValues } else { Feature::Aggregates }
     }
 
     /// Checks the limits, and that the fields do not combine the elements of unrelated arrays.

@@ -3,7 +3,6 @@
 //! A measure knows how many fields have contributed, and a count of the same field knows how many were present. So the
 //! caller adds such counts to its request.
 
-use krita_proto::feature::Feature;
 use krita_proto::v1;
 
 use super::{Aggregation, Function, MEASURES_MAX};
@@ -17,14 +16,12 @@ pub struct SkipCounter {
 }
 
 impl SkipCounter {
-    /// Adds a count for each measured field that has none, if the cluster's `feature` version allows that. A node of an
-    /// earlier release would charge the counts to the limits, and reject an aggregation that is within them.
-    pub fn new(aggregation: &Aggregation, feature: u32) -> Self {
-        let may_add = feature >= Feature::SkipCounts.version();
+    /// Adds a count for each measured field that has none.
+    pub fn new(aggregation: &Aggregation) -> Self {
         let (mut extended, mut counts) = (aggregation.clone(), Vec::new());
         for (_, field) in &aggregation.measures {
             let count = (Function::Count, field.clone());
-            if may_add && !extended.measures.contains(&count) && extended.measures.len() < MEASURES_MAX {
+            if !extended.measures.contains(&count) && extended.measures.len() < MEASURES_MAX {
                 extended.measures.push(count.clone());
             }
             counts.push(extended.measures.iter().position(|measure| *measure == count));
@@ -80,8 +77,6 @@ impl Aggregation {
 
 #[cfg(test)]
 mod tests {
-    use krita_proto::feature::FEATURE_MAX;
-
     use super::*;
     use crate::{Aggregator, Groups, Path};
 
@@ -97,7 +92,7 @@ mod tests {
     fn counts_reveal_skipped_fields_and_change_neither_the_result_nor_its_size() {
         let field = |text| Path::parse(text).unwrap();
         let asked = Aggregation::default().sum(field("n")).max(field("n")).average(field("n[]"));
-        let counter = SkipCounter::new(&asked, FEATURE_MAX);
+        let counter = SkipCounter::new(&asked);
         assert_eq!(groups(counter.aggregation()).bytes(), groups(&asked).bytes());
         let mut result = groups(counter.aggregation()).finish();
         assert_eq!(counter.take(&mut result.groups[0]), [Some(2), Some(1), Some(1)]);
@@ -107,7 +102,7 @@ mod tests {
     #[test]
     fn an_aggregation_at_the_limit_stays_valid() {
         let fields = (1..MEASURES_MAX).map(|number| Path::parse(&format!("n{number}")).unwrap());
-        let counter = SkipCounter::new(&fields.fold(Aggregation::default(), Aggregation::sum), FEATURE_MAX);
+        let counter = SkipCounter::new(&fields.fold(Aggregation::default(), Aggregation::sum));
         counter.aggregation().validate().unwrap();
         let mut result = groups(counter.aggregation()).finish();
         assert_eq!(counter.take(&mut result.groups[0])[..2], [Some(0), None]);

@@ -1,15 +1,13 @@
 //! Filters: conditions on the fields of a JSON value, combined with `and`, `or` and `not`.
 //!
 //! This file defines filters, their limits and their evaluation. `field` builds filters in Rust, `wire` and `syntax`
-//! convert them to and from protobuf and text, `ranges` derives which index ranges to read, `relaxed` weakens a
-//! filter for older clusters, `ordered` evaluates one together with an order, and `mismatch` explains why a value does
-//! not match.
+//! convert them to and from protobuf and text, `ranges` derives which index ranges to read, `ordered` evaluates one
+//! together with an order, and `mismatch` explains why a value does not match.
 
 mod field;
 mod mismatch;
 mod ordered;
 mod ranges;
-mod relaxed;
 mod syntax;
 mod wire;
 
@@ -17,7 +15,6 @@ use std::cell::OnceCell;
 use std::cmp::Ordering;
 use std::ops::{BitAnd, BitOr, Not};
 
-use krita_proto::feature::Feature;
 use smallvec::SmallVec;
 
 pub use field::Field;
@@ -84,11 +81,6 @@ impl Filter {
         paths.sort();
         paths.dedup();
         paths
-    }
-
-    /// The feature that a cluster needs for this filter, if it has conditions on elements or times.
-    pub fn required_feature(&self) -> Option<Feature> {
-        self.root.is_rich().then_some(Feature::RichFilters)
     }
 
     /// The fields that the filter reads, sorted and distinct.
@@ -193,14 +185,6 @@ impl Node {
         }
     }
 
-    fn is_rich(&self) -> bool {
-        match self {
-            Self::Condition(path, predicate) => path.has_elements() || predicate.has_time(),
-            Self::List(_, nodes) => nodes.iter().any(Self::is_rich),
-            Self::Not(node) => node.is_rich(),
-        }
-    }
-
     fn collect_paths<'a>(&'a self, paths: &mut Vec<&'a Path>) {
         match self {
             Self::Condition(path, _) => paths.push(path),
@@ -243,14 +227,6 @@ impl Predicate {
     fn one_of(mut constants: Vec<Scalar>) -> Self {
         constants.sort_by(|a, b| (a.is_time(), a.value()).cmp(&(b.is_time(), b.value())));
         Self::OneOf(constants)
-    }
-
-    fn has_time(&self) -> bool {
-        match self {
-            Self::Compare(_, constant) => constant.is_time(),
-            Self::OneOf(constants) => constants.last().is_some_and(Scalar::is_time),
-            Self::StartsWith(_) | Self::Exists => false,
-        }
     }
 
     fn holds(&self, field: &FieldValue<'_>) -> bool {

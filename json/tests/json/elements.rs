@@ -3,7 +3,6 @@
 use krita_json::{
     Aggregation, Aggregator, Field, Filter, IndexFields, Path, Projection, TermKind, order_term,
 };
-use krita_proto::feature::Feature;
 use krita_proto::v1;
 
 use crate::{filter, path};
@@ -63,10 +62,6 @@ fn earlier_releases_cannot_misread_an_element_path() {
     let wire = path("lines[].sku").to_wire();
     assert!(Path::from_wire(&v1::JsonPath { text: String::new(), ..wire.clone() }).is_err());
     assert!(Path::from_wire(&v1::JsonPath { names: vec!["a".to_owned()], ..wire }).is_err());
-    assert_eq!(Field::new("a[]").equals(1).required_feature(), None);
-    for text in ["a = 1 or not b[] = 1", r#"a in (time "2026-01-01T00:00:00Z", "z")"#] {
-        assert_eq!(filter(text).required_feature(), Some(Feature::RichFilters));
-    }
 }
 
 #[test]

@@ -370,18 +370,6 @@ impl Responder {
         if let Some(range) = self.lost_range.as_ref().filter(|_| failure.code == ErrorCode::Corruption) {
             error.message.push_str(range);
         }
-        if error.unique_index.is_some() {
-            // A released client would take the real code for INTERNAL, and the outcome for unknown.
-            error.code = ErrorCode::InvalidArgument as u32;
-        }
-        if failure.code == ErrorCode::QuotaExceeded {
-            // The same holds for this code. With a delay, a released client would also retry until its deadline.
-            error.code = ErrorCode::ResourceExhausted as u32;
-            error.quota_retry_after_ms = std::mem::take(&mut error.retry_after_ms).max(1);
-        }
-        if error.rate_limited {
-            error.code = ErrorCode::Overloaded as u32;
-        }
         if let Some(hint) = error.hint.as_mut().filter(|_| self.slice != SliceNumber::NONE) {
             hint.shard = self.slice.0;
         }

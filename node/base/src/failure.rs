@@ -1,8 +1,6 @@
 //! The failure of a request: a code for programs and a message for users. It leaves the node as an `Error` frame.
 
-use krita_proto::error::{
-    ErrorCode, KEY_REUSED_ADVICE, LOCK_HELD_ADVICE, READ_ONLY_ADVICE, RetryRule, says_read_only,
-};
+use krita_proto::error::{ErrorCode, KEY_REUSED_ADVICE, LOCK_HELD_ADVICE, READ_ONLY_ADVICE, RetryRule};
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::{self, ErrorCause};
@@ -194,33 +192,7 @@ impl Failure {
 
     /// Whether nothing was applied, and a retry may succeed once a leader is elected or the node is ready.
     pub fn is_transient(&self) -> bool {
-        match self.code {
-            ErrorCode::NotLeader | ErrorCode::Unavailable | ErrorCode::NotReady => true,
-            ErrorCode::InvalidArgument
-            | ErrorCode::WrongCluster
-            | ErrorCode::Unauthenticated
-            | ErrorCode::PermissionDenied
-            | ErrorCode::ConditionFailed
-            | ErrorCode::Overloaded
-            | ErrorCode::RateLimited
-            | ErrorCode::ResourceExhausted
-            | ErrorCode::DeadlineExceeded
-            | ErrorCode::UnknownOutcome
-            | ErrorCode::Corruption
-            | ErrorCode::SnapshotEnded
-            | ErrorCode::OutOfBounds
-            | ErrorCode::NotANumber
-            | ErrorCode::IntegerOverflow
-            | ErrorCode::NotAnInteger
-            | ErrorCode::HistoryGone
-            | ErrorCode::NotJson
-            | ErrorCode::UniqueViolation
-            | ErrorCode::JobLost
-            | ErrorCode::QueueFull
-            | ErrorCode::QuotaExceeded
-            | ErrorCode::RangeMoved
-            | ErrorCode::Internal => false,
-        }
+        matches!(self.code, ErrorCode::NotLeader | ErrorCode::Unavailable | ErrorCode::NotReady)
     }
 
     /// Whether the failure says nothing about other attempts of the same write. A node can report it without reaching
@@ -244,9 +216,9 @@ impl Failure {
     pub fn from_wire(error: v1::Error) -> Self {
         Self {
             code: error.error_code(),
-            cause: error.error_cause(),
+            cause: error.cause(),
             retry_after_ms: error.retry_delay_ms(),
-            read_only: error.read_only || says_read_only(error.error_code(), &error.message),
+            read_only: error.read_only,
             settled: error.outcome() == v1::ErrorOutcome::NeverApplied,
             partly_applied: error.outcome() == v1::ErrorOutcome::Unknown
                 && error.retry_rule().outcome != v1::ErrorOutcome::Unknown,
@@ -301,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cause_survives_forwarding() {
+    fn cause_survives_forwarding_whatever_the_delay() {
         for (failure, cause) in [
             (Failure::conflict(""), ErrorCause::Conflict),
             (Failure::shed(""), ErrorCause::Capacity),
@@ -309,16 +281,9 @@ mod tests {
             (Failure::lost_shard(""), ErrorCause::LostShard),
             (Failure::unavailable(""), ErrorCause::Unspecified),
         ] {
-            let error = failure.to_wire();
-            assert_eq!(error.cause(), cause);
+            let error = v1::Error { retry_after_ms: 1, ..failure.to_wire() };
             assert_eq!(Failure::from_wire(error).cause, cause);
         }
-    }
-
-    #[test]
-    fn declared_cause_takes_precedence_over_the_delay() {
-        let error = v1::Error { retry_after_ms: 1, ..Failure::shed("").to_wire() };
-        assert_eq!(Failure::from_wire(error).cause, ErrorCause::Capacity);
     }
 
     #[test]

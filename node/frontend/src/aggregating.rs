@@ -64,7 +64,7 @@ async fn read_all(
     }
     query.set_output(v1::QueryOutput::Count);
     let aggregation = Aggregation::from_wire(query.aggregation.get_or_insert_default()).map_err(invalid)?;
-    let counter = SkipCounter::new(&aggregation, gateway.feature());
+    let counter = SkipCounter::new(&aggregation);
     query.aggregation = Some(counter.aggregation().to_wire());
     let deadline =
         gateway.deadline(if query.timeout_ms == 0 { TIMEOUT_MS_MAX } else { query.timeout_ms }, limit);

@@ -336,11 +336,6 @@ impl WriteCommand {
         self.format >= FORMAT_EVICTS_SESSIONS
     }
 
-    #[doc(hidden)]
-    pub fn makes_room(&self) -> bool {
-        self.may_evict_sessions()
-    }
-
     /// The leader's log time, in milliseconds since 1970.
     pub fn log_time_ms(&self) -> u64 {
         self.log_time_ms

@@ -73,8 +73,6 @@ mod transfer;
 pub(super) use remembered::{
     LARGEST_BYTES as OUTCOME_BYTES_MAX, decode_outcome, decode_version, encode_outcome,
 };
-#[doc(hidden)]
-pub use transfer::SessionLimitReached as NoRoomForSessions;
 pub use transfer::{SESSION_CHUNK_BYTES_MAX, SessionChunk, SessionCursor, SessionLimitReached};
 
 /// The slice number under which a shard that does not know its hash range stores its only table.

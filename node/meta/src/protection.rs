@@ -30,7 +30,7 @@ impl MetaState {
 mod tests {
     use krita_proto::protection::{Loss, Role, State};
     use krita_proto::v1::ClusterMode;
-    use krita_proto::{condition, waits};
+    use krita_proto::waits;
 
     use super::*;
     use crate::Command;
@@ -83,7 +83,7 @@ mod tests {
         let mut standby = primary();
         apply(&mut standby, &enter(ClusterMode::Following, 1)).unwrap();
         let report = |metadata_age_ms, waits| v1::NodeStatusReply {
-            state: condition::SERVING.to_owned(),
+            condition: Some(v1::NodeCondition { reports_all_replicas: true, ..Default::default() }),
             metadata_age_ms,
             waits,
             ..Default::default()

@@ -14,7 +14,7 @@ use krita_proto::ring::{HashRange, Ring};
 use krita_proto::v1;
 use krita_runtime::sim::Random;
 use krita_runtime::{Instant, Runtime};
-use kritaclient::core::Moment;
+use kritaclient::core::Timestamp;
 use kritaclient::core::call::{Attempt, Call, CallKind, Next, Retry};
 use kritaclient::core::connection::Greeting;
 use kritaclient::core::message::{Request, Response};
@@ -69,7 +69,7 @@ pub(crate) struct Lane {
     wants_map: bool,
     /// The request that settles the last write with an unknown outcome, and the time at which that write was first
     /// sent.
-    unsettled: Option<(v1::Settle, Moment)>,
+    unsettled: Option<(v1::Settle, Timestamp)>,
     /// The ID and the views of the last snapshot that the lane took.
     snapshot: Option<(u64, SnapshotViews)>,
 }
@@ -93,7 +93,7 @@ impl Shared {
         Rc::new(RefCell::new(Self {
             topology: None,
             sessions: Sessions::default(),
-            budget: RetryBudget::new(Moment(0)),
+            budget: RetryBudget::new(Timestamp(0)),
             origin: runtime.now(),
         }))
     }
@@ -166,9 +166,9 @@ impl Lane {
         self.ring().expect("the map has been fetched")
     }
 
-    pub(crate) fn now(&self) -> Moment {
+    pub(crate) fn now(&self) -> Timestamp {
         let elapsed = self.runtime.now().since(self.shared.borrow().origin);
-        Moment(u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX))
+        Timestamp(u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX))
     }
 
     async fn sleep_ms(&self, milliseconds: u64) {
@@ -324,7 +324,7 @@ impl Lane {
         let mut avoid = None;
         loop {
             let now = self.now();
-            let Some(attempt_ms) = call.attempt_ms(now) else { return Err(call.give_up(now)) };
+            let Some(attempt_ms) = call.attempt_ms(now) else { return Err(call.abort(now)) };
             if let (Request::Settle(settle), Some((_, sent_at))) = (&mut *request, &self.unsettled)
                 && ticket.is_none()
             {
@@ -390,7 +390,7 @@ impl Lane {
                 return Ok(ticket);
             }
             if now >= call.deadline() {
-                return Err(call.give_up(now));
+                return Err(call.abort(now));
             }
             self.sleep_ms(5).await;
         }
@@ -506,7 +506,7 @@ impl Lane {
         while self.shared.borrow().topology.is_none() {
             let now = self.now();
             if call.attempt_ms(now).is_none() {
-                return Err(call.give_up(now));
+                return Err(call.abort(now));
             }
             if let Err(error) = self.refresh().await {
                 self.sleep_ms(20).await;

@@ -6,7 +6,7 @@ use krita_proto::v1;
 use krita_runtime::Runtime;
 use krita_runtime::sim::{Latency, Random, Simulation};
 use kritaclient::RetryPolicy;
-use kritaclient::core::Moment;
+use kritaclient::core::Timestamp;
 use kritaclient::core::call::{Call, CallKind};
 use kritaclient::core::message::{Request, Response};
 
@@ -47,8 +47,8 @@ pub fn a_snapshot_succeeds(seed: u64) {
     let address = cluster.nodes[0].address.clone();
     simulation.block_on(client, async move |runtime: Runtime| {
         let mut node_client = NodeClient::reach(&runtime, &address).await.expect("the node serves");
-        let call = Call::new(CallKind::Read, RetryPolicy::default(), Moment(0), BACKUP_TIMEOUT_MS);
-        let attempt_ms = call.with_long_attempts().attempt_ms(Moment(0)).expect("it has just begun");
+        let call = Call::new(CallKind::Read, RetryPolicy::default(), Timestamp(0), BACKUP_TIMEOUT_MS);
+        let attempt_ms = call.with_long_attempts().attempt_ms(Timestamp(0)).expect("it has just begun");
         for shard in 1..=SHARDS {
             let request =
                 Request::Moment(v1::Moment { shard, timeout_ms: attempt_ms as u32, ..Default::default() });

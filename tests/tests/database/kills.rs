@@ -12,7 +12,7 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::routing::shard_of;
+use krita_proto::ring::slice_of;
 use krita_runtime::IoBackend;
 use krita_tests::history::{Action, Condition, History, OperationId, Outcome, Recorder};
 use krita_tests::linearizability::{Verdict, check};
@@ -427,7 +427,7 @@ impl Counter {
 
 /// Returns the node that leads this key's shard, and all shards that this node leads.
 fn leader_of(cluster: &Cluster, client: &Client, key: &str) -> (u16, BTreeSet<u32>) {
-    let wanted = shard_of(key.as_bytes(), SHARDS);
+    let wanted = slice_of(key.as_bytes(), SHARDS);
     let leader = wait_until("the key's shard has a leader", HEALTH_MAX, || {
         cluster.numbers().find_map(|node| {
             let shards = client.node_status(&cluster.address(node)).ok()?.shards;
@@ -476,7 +476,7 @@ fn recovery_of(workload: &Workload, shards: &BTreeSet<u32>, round: usize) -> Rec
 /// Returns a key on `shard`.
 fn key_on(shard: u32) -> String {
     let mut keys = (0..).map(|number| format!("probe-{number}"));
-    keys.find(|key| shard_of(key.as_bytes(), SHARDS) == shard).expect("keys spread over all shards")
+    keys.find(|key| slice_of(key.as_bytes(), SHARDS) == shard).expect("keys spread over all shards")
 }
 
 /// Kills a leader `kills` times during the workload, and returns the recovery times of each kill.

@@ -14,7 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use krita_proto::routing::shard_of;
+use krita_proto::ring::slice_of;
+use krita_tests::desk::{blocks, document};
 use krita_tests::process::{
     Cluster, StopOnDrop, Stopwatch, TestDirectory, command_path, end, free_ports, wait_until,
 };
@@ -22,8 +23,6 @@ use krita_tests::python::{run, with_cluster, with_package};
 use krita_tests::source::{root, target};
 use kritaclient::blocking::Client;
 use kritaclient::{Condition, Entry, Error, WriteOptions};
-
-use crate::desk::{blocks, document};
 
 /// How long the package's own tests may take.
 const TESTS_MAX: Duration = Duration::from_secs(450);
@@ -256,7 +255,7 @@ impl PythonCounters {
 
 /// The node that leads the shard of the key.
 fn leader(cluster: &Cluster, client: &Client) -> u16 {
-    let wanted = shard_of(KEY.as_bytes(), SHARDS);
+    let wanted = slice_of(KEY.as_bytes(), SHARDS);
     let leader = wait_until("the key's shard has a leader", HEALTH_MAX, || {
         cluster.numbers().find(|node| {
             let status = client.node_status(&cluster.address(*node));

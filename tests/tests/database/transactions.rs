@@ -285,7 +285,7 @@ fn settle_makes_an_unknown_outcome_final() {
     for number in 0..WRITES_MAX {
         let key = format!("impatient/{number}");
         if let Err(error @ Error::UnknownOutcome(_)) = impatient.put(key.clone(), "v") {
-            settled.push((key, client.settle(&error).unwrap_or_else(|error| panic!("{error}"))));
+            settled.push((key, client.resolve(&error).unwrap_or_else(|error| panic!("{error}"))));
         }
         if settled.len() == 40 {
             break;
@@ -300,7 +300,7 @@ fn settle_makes_an_unknown_outcome_final() {
     let known = client
         .put("k", "v")
         .map(|_| ())
-        .and_then(|()| client.settle(&Error::new(ErrorCode::Internal, "")).map(|_| ()));
+        .and_then(|()| client.resolve(&Error::new(ErrorCode::Internal, "")).map(|_| ()));
     assert!(matches!(known, Err(Error::InvalidRequest(_))), "{known:?}");
 }
 

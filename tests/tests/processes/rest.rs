@@ -277,7 +277,7 @@ fn request_transfer(rest: &Rest, shard: u32, node: usize) -> Result<(), String> 
 /// While a shard's leadership moves between nodes, writes in flight still get a definite outcome.
 fn handovers_leave_no_outcome_unknown(nodes: &[Rest]) {
     const ROUNDS: usize = 8;
-    let shard = krita_proto::routing::shard_of(b"moving", 64);
+    let shard = krita_proto::ring::slice_of(b"moving", 64);
     let (ended, unknown) = (AtomicBool::new(false), AtomicUsize::new(0));
     let done: usize = thread::scope(|scope| {
         let writers: Vec<_> = (0..6)
@@ -376,7 +376,7 @@ fn scans_page_in_order_under_writes(nodes: &[Rest]) {
 /// A node that becomes leader again still has the scan's first view pinned. It must not serve that view after another
 /// leader has served a later state.
 fn scan_never_returns_to_an_older_view(nodes: &[Rest]) {
-    let shard_of = |key: &String| krita_proto::routing::shard_of(key.as_bytes(), 64);
+    let shard_of = |key: &String| krita_proto::ring::slice_of(key.as_bytes(), 64);
     let shard = shard_of(&"again/0".to_owned());
     let all = (0..).map(|number| format!("again/{number}"));
     let keys: Vec<String> = all.filter(|key| shard_of(key) == shard).take(3).collect();

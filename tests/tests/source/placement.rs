@@ -1,14 +1,13 @@
-//! Product code derives a key's position only from a ring or a `KeyPlacement`. The released functions that ignore hash
-//! tags remain for users of the libraries. `clippy.toml` covers `HashRange::contains_key`, which text cannot identify.
+//! Product code derives a key's position only from a ring or a `KeyPlacement`. The functions that ignore hash tags
+//! serve tests and users of the libraries. `clippy.toml` covers `HashRange::contains_key`, which text cannot identify.
 
 use krita_tests::source::files;
 
 /// The names by which the functions are imported or called. Methods of the same name know the placement.
-const IGNORE_TAGS: [&str; 8] = [
+const IGNORE_TAGS: [&str; 7] = [
     "ring_position(",
     "HashRange::of_key(",
     "batch::split_by_shard",
-    "routing::shard_of",
     "ring::slice_of",
     " slice_of(",
     "= plan_atomic(",

@@ -19,7 +19,7 @@ use krita_proto::ring::Ring;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass};
 use kritaclient::RetryPolicy;
-use kritaclient::core::Moment;
+use kritaclient::core::Timestamp;
 use kritaclient::core::call::{CallKind, Retry};
 use kritaclient::core::connection::Greeting;
 use kritaclient::core::merge::{Merge, Merged};
@@ -127,7 +127,7 @@ impl Native {
         let status = status(&link).await.map_err(|problem| failed(problem.name))?;
         let topology = Topology::new(&status).map_err(|error| failed(error.to_string()))?;
         let native = Self::new(runtime, settings, tls, topology);
-        native.clock.borrow_mut().learn(hello.log_time_ms, Moment(0));
+        native.clock.borrow_mut().learn(hello.log_time_ms, Timestamp(0));
         native.connect_all(connections).await
     }
 
@@ -156,7 +156,7 @@ impl Native {
 
     async fn connect_all(mut self, connections: u32) -> Result<Self, Failure> {
         let ring = self.ring();
-        let destination = |(shard, _)| self.topology.borrow().shard_target(shard, None, 0, Moment(0));
+        let destination = |(shard, _)| self.topology.borrow().shard_target(shard, None, 0, Timestamp(0));
         let destinations: std::collections::BTreeSet<Destination> =
             ring.shards().filter_map(destination).collect();
         self.per_core = (connections as usize).div_ceil(destinations.len().max(1)).max(1);
@@ -175,8 +175,8 @@ impl Native {
         self.topology.borrow().ring().clone()
     }
 
-    fn now(&self) -> Moment {
-        Moment(u64::try_from(self.runtime.now().since(self.started).as_millis()).unwrap_or(u64::MAX))
+    fn now(&self) -> Timestamp {
+        Timestamp(u64::try_from(self.runtime.now().since(self.started).as_millis()).unwrap_or(u64::MAX))
     }
 
     fn group(&self, destination: Destination) -> Rc<Group> {
@@ -476,34 +476,7 @@ pub(super) fn problem(error: &ServerError) -> Problem {
     if error.session_refused() {
         return Problem::refused("SESSION_REFUSED");
     }
-    let is_unknown = match error.code {
-        ErrorCode::UnknownOutcome | ErrorCode::Internal => true,
-        ErrorCode::InvalidArgument
-        | ErrorCode::WrongCluster
-        | ErrorCode::Unauthenticated
-        | ErrorCode::PermissionDenied
-        | ErrorCode::ConditionFailed
-        | ErrorCode::NotLeader
-        | ErrorCode::Unavailable
-        | ErrorCode::Overloaded
-        | ErrorCode::RateLimited
-        | ErrorCode::ResourceExhausted
-        | ErrorCode::DeadlineExceeded
-        | ErrorCode::Corruption
-        | ErrorCode::SnapshotEnded
-        | ErrorCode::OutOfBounds
-        | ErrorCode::NotANumber
-        | ErrorCode::IntegerOverflow
-        | ErrorCode::NotAnInteger
-        | ErrorCode::HistoryGone
-        | ErrorCode::NotJson
-        | ErrorCode::UniqueViolation
-        | ErrorCode::JobLost
-        | ErrorCode::QueueFull
-        | ErrorCode::QuotaExceeded
-        | ErrorCode::RangeMoved
-        | ErrorCode::NotReady => false,
-    };
+    let is_unknown = matches!(error.code, ErrorCode::UnknownOutcome | ErrorCode::Internal);
     Problem::new(error.code.name(), if is_unknown { Fate::Unknown } else { Fate::Rejected })
 }
 

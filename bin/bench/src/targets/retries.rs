@@ -2,7 +2,7 @@
 //! benchmark behaves like an application: a leader handover adds latency, and only a request that finally fails counts
 //! as an error.
 
-use kritaclient::core::Moment;
+use kritaclient::core::Timestamp;
 use kritaclient::core::call::{Attempt, Call, CallKind, Next, Retry};
 use kritaclient::core::message::{Response, ServerError};
 use kritaclient::{Error, ErrorCode, RetryPolicy};
@@ -34,13 +34,13 @@ pub(super) struct Retries {
 
 impl Retries {
     /// Starts a request that has the caller's timeout for all of its attempts.
-    pub(super) fn new(kind: CallKind, caller: Caller, now: Moment) -> Self {
+    pub(super) fn new(kind: CallKind, caller: Caller, now: Timestamp) -> Self {
         let call = Call::new(kind, RetryPolicy::default(), now, timeout_ms(caller));
         Self { call, may_retry: caller.may_retry() }
     }
 
     /// The server-side timeout of the next attempt. It is never 0, because 0 selects the server's default.
-    pub(super) fn remaining_ms(&self, now: Moment) -> u32 {
+    pub(super) fn remaining_ms(&self, now: Timestamp) -> u32 {
         u32::try_from(self.call.deadline().since(now)).unwrap_or(u32::MAX).max(1)
     }
 
@@ -53,7 +53,7 @@ impl Retries {
     }
 
     /// Decides the next step after an attempt with this outcome. `random` supplies the jitter.
-    pub(super) fn after(&mut self, outcome: Outcome, now: Moment, random: impl FnOnce() -> u64) -> Step {
+    pub(super) fn after(&mut self, outcome: Outcome, now: Timestamp, random: impl FnOnce() -> u64) -> Step {
         let attempt = match &outcome {
             Ok(Ok(_)) => return Step::Done(outcome),
             Ok(Err(error)) if !self.may_retry && !is_redirect(error) => return Step::Done(outcome),
@@ -92,39 +92,40 @@ mod tests {
 
     #[test]
     fn request_is_retried_during_a_leader_handover_until_its_deadline() {
-        let mut retries = Retries::new(WRITE, Caller::patient(0), Moment(0));
+        let mut retries = Retries::new(WRITE, Caller::patient(0), Timestamp(0));
         for code in [ErrorCode::NotLeader, ErrorCode::Unavailable] {
-            assert!(matches!(retries.after(Ok(Err(refused(code))), Moment(1), || 0), Step::Retry(_)));
+            assert!(matches!(retries.after(Ok(Err(refused(code))), Timestamp(1), || 0), Step::Retry(_)));
         }
         let last = Ok(Err(refused(ErrorCode::NotLeader)));
-        assert_eq!(retries.after(last.clone(), Moment(60_000), || 0), Step::Done(last));
+        assert_eq!(retries.after(last.clone(), Timestamp(60_000), || 0), Step::Done(last));
     }
 
     #[test]
     fn caller_without_retries_follows_only_redirects() {
-        let mut retries = Retries { may_retry: false, ..Retries::new(WRITE, Caller::patient(0), Moment(0)) };
+        let mut retries =
+            Retries { may_retry: false, ..Retries::new(WRITE, Caller::patient(0), Timestamp(0)) };
         assert!(matches!(
-            retries.after(Ok(Err(refused(ErrorCode::NotLeader))), Moment(1), || 0),
+            retries.after(Ok(Err(refused(ErrorCode::NotLeader))), Timestamp(1), || 0),
             Step::Retry(_)
         ));
         let rejected = Ok(Err(refused(ErrorCode::Overloaded)));
-        assert_eq!(retries.after(rejected.clone(), Moment(1), || 0), Step::Done(rejected));
+        assert_eq!(retries.after(rejected.clone(), Timestamp(1), || 0), Step::Done(rejected));
     }
 
     #[test]
     fn failed_condition_is_not_retried() {
         let failed = Ok(Err(refused(ErrorCode::ConditionFailed)));
         assert_eq!(
-            Retries::new(WRITE, Caller::patient(0), Moment(0)).after(failed.clone(), Moment(1), || 0),
+            Retries::new(WRITE, Caller::patient(0), Timestamp(0)).after(failed.clone(), Timestamp(1), || 0),
             Step::Done(failed)
         );
     }
 
     #[test]
     fn write_outcome_stays_unknown_if_its_retry_is_refused() {
-        let mut retries = Retries::new(WRITE, Caller::patient(0), Moment(0));
-        assert!(matches!(retries.after(Err(Problem::unknown("LOST")), Moment(1), || 0), Step::Retry(_)));
-        let last = retries.after(Ok(Err(refused(ErrorCode::Unavailable))), Moment(60_000), || 0);
+        let mut retries = Retries::new(WRITE, Caller::patient(0), Timestamp(0));
+        assert!(matches!(retries.after(Err(Problem::unknown("LOST")), Timestamp(1), || 0), Step::Retry(_)));
+        let last = retries.after(Ok(Err(refused(ErrorCode::Unavailable))), Timestamp(60_000), || 0);
         assert_eq!(last, Step::Done(Err(Problem::unknown("UNKNOWN_OUTCOME"))));
     }
 }

@@ -295,9 +295,6 @@ pub(super) fn token(target: &Target, command: &Token, print: &mut Printer<'_>) -
     let client = target.client()?;
     match command {
         Token::Create(token) => {
-            if token.rate.is_some() {
-                rates::require_feature(client)?;
-            }
             let reply = client.create_token_with_warnings(&token.name, token.options())?;
             super::changes::show_warnings(&reply);
             secrets::show(&token.name, &reply.secret, print)

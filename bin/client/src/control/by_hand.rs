@@ -37,7 +37,7 @@ pub(super) fn create(target: &Target, founders: &[String], print: &mut Printer<'
         client.node_status(node)?;
     }
     for node in nodes {
-        client.order_node(node, Order::Create(addresses(founders)))?;
+        client.send_node_command(node, Order::Create(addresses(founders)))?;
     }
     await_service(&client, nodes)?;
     let cluster_of = |node: &String| Ok(client.node_status(node)?.node.map(|it| it.cluster_id));
@@ -59,7 +59,7 @@ pub(super) fn create(target: &Target, founders: &[String], print: &mut Printer<'
 /// Adds the node at `--host` to a cluster, and waits until it serves.
 pub(super) fn join(target: &Target, members: &[String], print: &mut Printer<'_>) -> Result {
     let (client, node) = (target.client()?, target.address());
-    client.order_node(&node, Order::Join(addresses(members)))?;
+    client.send_node_command(&node, Order::Join(addresses(members)))?;
     await_service(client, std::slice::from_ref(&node))?;
     Ok(print.result(
         |out| writeln!(out, "{node} is a member and takes its share"),
@@ -168,7 +168,8 @@ pub(super) fn destroy(target: &Target, name: Option<&str>, dry_run: bool, print:
     let mut failed = None;
     for member in &map.members {
         let address = &member.address;
-        let outcome = if dry_run { Ok(()) } else { client.order_node(address, Order::Erase(erase.clone())) };
+        let outcome =
+            if dry_run { Ok(()) } else { client.send_node_command(address, Order::Erase(erase.clone())) };
         let result_text = match &outcome {
             Ok(()) if dry_run => "would erase itself".to_owned(),
             Ok(()) => "erases itself".to_owned(),

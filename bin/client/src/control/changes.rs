@@ -43,20 +43,9 @@ impl Emptying {
     }
 }
 
-/// Validates a change without applying it. Always succeeds if the leader of shard 0 runs a release that does not
-/// support trial changes.
+/// Validates a change without applying it.
 fn dry_run_change(client: &Client, change: Trial) -> Result<(), Error> {
-    match client.change_cluster(Change::Trial(v1::ClusterTrial { change: Some(change) })) {
-        Err(error) if is_trial_unsupported(&error) => Ok(()),
-        tried => tried.map(drop),
-    }
-}
-
-/// Whether the error comes from an older release that does not support trial changes. Only the error's message
-/// identifies this case.
-fn is_trial_unsupported(error: &Error) -> bool {
-    let rejection = "the change is empty or not known to this node";
-    matches!(error, Error::InvalidRequest(detail) if detail.message == rejection)
+    client.change_cluster(Change::Trial(v1::ClusterTrial { change: Some(change) })).map(drop)
 }
 
 /// Resolves a node ID or number to the member's number.
@@ -373,16 +362,5 @@ mod tests {
         }
         let message = outcome("meta_voters", 4).map_err(|error| error.to_string());
         assert_eq!(message, Err("INVALID_ARGUMENT: meta_voters must be an odd number, not 4".to_owned()));
-    }
-
-    #[test]
-    fn missing_support_for_trial_changes_is_detected_from_the_error() {
-        for (code, message, is_excused) in [
-            (ErrorCode::InvalidArgument, "the change is empty or not known to this node", true),
-            (ErrorCode::InvalidArgument, "the others cannot hold 3 replicas of each shard", false),
-            (ErrorCode::Unavailable, "the change is empty or not known to this node", false),
-        ] {
-            assert_eq!(is_trial_unsupported(&Error::new(code, message)), is_excused, "{message}");
-        }
     }
 }

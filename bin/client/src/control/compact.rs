@@ -72,7 +72,7 @@ pub(super) fn run(target: &Target, arguments: &CompactArguments, print: &mut Pri
     let mut failed = None;
     for member in choose(&client.cluster_status()?, arguments)? {
         let outcome = match arguments.dry_run {
-            true => client.compaction_status(&member.address).map_err(failure_of),
+            true => client.compaction_status(&member.address).map_err(Failure::from),
             false => compact(client, &member.address, arguments.shard),
         };
         if let Err(denied @ Failure::Krita(Error::Denied(_))) = outcome {
@@ -116,7 +116,7 @@ pub(super) fn choose(
 
 /// Compacts one node, and waits until it has finished.
 fn compact(client: &Client, address: &str, shard: Option<u32>) -> Result<v1::CompactionStatus> {
-    let mut status = client.start_compaction(address, shard).map_err(failure_of)?;
+    let mut status = client.start_compaction(address, shard)?;
     let progress = Progress::of_shards("compacting", status.shards_total.into());
     let mut failures = 0;
     while status.running {
@@ -133,15 +133,6 @@ fn compact(client: &Client, address: &str, shard: Option<u32>) -> Result<v1::Com
         return Err(Failure::Refused(reason.to_owned()));
     }
     Ok(status)
-}
-
-/// Converts an error to a failure. An older node rejects the request as invalid, so the usual advice to correct the
-/// request is omitted.
-pub(super) fn failure_of(error: Error) -> Failure {
-    match error {
-        Error::InvalidRequest(detail) => Failure::Refused(detail.message),
-        other => other.into(),
-    }
 }
 
 /// The result for one node.
@@ -251,12 +242,6 @@ mod tests {
             [chosen(Some("n4"), None), chosen(None, Some(2)), chosen(Some("n3"), Some(1))],
             [None, None, None]
         );
-    }
-
-    #[test]
-    fn error_from_an_older_node_is_printed_without_generic_advice() {
-        let error = Error::new(kritaclient::ErrorCode::InvalidArgument, "upgrade it");
-        assert_eq!(failure_of(error).message().as_deref(), Some("upgrade it"));
     }
 
     #[test]

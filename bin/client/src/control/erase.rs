@@ -13,7 +13,7 @@ use kritaclient::blocking::Client;
 use kritaclient::{Error, ScanOptions, v1};
 use serde_json::json;
 
-use super::compact::{CompactArguments, POLL_INTERVAL, choose, failure_of};
+use super::compact::{CompactArguments, POLL_INTERVAL, choose};
 use crate::failure::{Failure, Result};
 use crate::output::Printer;
 use crate::progress::Progress;
@@ -212,7 +212,7 @@ fn send(client: &Client, member: &v1::Member, step: &ErasureStep) -> Result<Eras
         match client.erasure_step(&member.address, step.clone()) {
             // Repeating a step has no effect.
             Err(Error::Unavailable(_) | Error::UnknownOutcome(_)) if attempts < ATTEMPTS_MAX => attempts += 1,
-            outcome => return outcome.map_err(failure_of),
+            outcome => return Ok(outcome?),
         }
         std::thread::sleep(RETRY_INTERVAL);
     }

@@ -2,8 +2,6 @@
 
 use clap::Subcommand;
 use clap::builder::RangedI64ValueParser;
-use krita_proto::feature::Feature;
-use kritaclient::blocking::Client;
 use kritaclient::v1;
 use kritaclient::v1::cluster_change::Change;
 use serde_json::json;
@@ -11,7 +9,7 @@ use serde_json::json;
 use super::access::end_list;
 use super::changes::submit_change;
 use crate::connection::Target;
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 use crate::output::{Printer, shown};
 
 const SET_HELP: &str = "\
@@ -79,17 +77,4 @@ pub(super) fn run(target: &Target, command: &Rate, print: &mut Printer<'_>) -> R
 /// Parses a rate.
 pub(super) fn parser() -> RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=1_000_000_000)
-}
-
-/// Fails if a node of the cluster does not know rates. It would create a token without its rate.
-pub(super) fn require_feature(client: &Client) -> Result {
-    let (state, needed) = (client.read_cluster(true)?, Feature::TokenRates.version());
-    match state.feature >= needed {
-        true => Ok(()),
-        false => Err(Failure::Refused(format!(
-            "cannot set a rate: that requires feature version {needed}, and the cluster has {}; upgrade all nodes, or \
-             wait a few seconds if the cluster has just started",
-            state.feature
-        ))),
-    }
 }

@@ -1,19 +1,16 @@
 //! `delete --prefix`, `--start` and `--end`: deletes a range of keys across all shards.
 //!
-//! It is not atomic, and spares queues and held locks. After an interruption, the same command deletes the rest. The
-//! servers delete the keys; if the cluster's release cannot, the command lists the keys and deletes them in batches.
+//! It is not atomic, and spares queues and held locks. After an interruption, the same command deletes the rest.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use krita_proto::keys::prefix_end;
 use krita_proto::queue::{PARTITIONS, partition_prefix};
-use krita_proto::queue_keys::is_queue_key;
 use krita_proto::range_delete::covers_queue;
-use krita_toolkit::chunks::{self, OnTimeout};
-use krita_toolkit::scan::ResumingScan;
+use krita_toolkit::chunks::OnTimeout;
 use kritaclient::blocking::Client;
-use kritaclient::{Error, ErrorCode, Query, RangeDelete, ScanOptions};
+use kritaclient::{Error, Query, RangeDelete, ScanOptions};
 use serde_json::{Map, Value};
 
 use super::arguments::{DeleteArguments, key_bytes};
@@ -24,9 +21,6 @@ use crate::failure::{Failure, Result};
 use crate::note;
 use crate::output::{Printer, insert_bytes, shown};
 use crate::progress::Progress;
-
-/// The number of keys in one batch of deletes.
-const BATCH_KEYS: usize = 1_000;
 
 /// How many consecutive requests may find the cluster unavailable. Each gets the full timeout.
 const ATTEMPTS: u32 = 5;
@@ -134,13 +128,6 @@ impl Selection {
         note::say(format_args!("this {verb} the queue \"{queue}\"{reason}"));
     }
 
-    /// Lists the keys outside queues, each with whether it is a held lock.
-    fn keys(&self, client: &Client) -> impl Iterator<Item = Result<(Bytes, bool), Error>> {
-        let items = ResumingScan::new(client, self.range.clone());
-        let keys = items.filter(|item| !item.as_ref().is_ok_and(|(key, _)| is_queue_key(key)));
-        keys.map(|item| item.map(|(key, record)| (key, record.deadline.is_some_and(|it| it.is_lease))))
-    }
-
     fn description(&self) -> String {
         let limits = self.flags.iter().filter(|(_, bytes)| !bytes.is_empty());
         let limits: Vec<String> =
@@ -150,11 +137,6 @@ impl Selection {
             false => format!("all keys with {}", limits.join(" and ")),
         }
     }
-}
-
-/// Whether the error may mean that the cluster's release does not support queries.
-fn needs_upgrade(error: &Error) -> bool {
-    error.code() == ErrorCode::NotReady
 }
 
 fn note_locks(locks: u64) {
@@ -167,12 +149,7 @@ fn note_locks(locks: u64) {
 fn count(client: &Client, selection: &Selection) -> Result<u64> {
     let mut query = Query::from(selection.range.clone());
     query.includes_queues = false;
-    let keys = match client.count(query) {
-        Err(error) if needs_upgrade(&error) => {
-            selection.keys(client).try_fold(0_u64, |keys, item| item.map(|_| keys + 1))?
-        }
-        keys => keys?,
-    };
+    let keys = client.count(query)?;
     if keys > 0 {
         note::say(format_args!("this spares any held locks, although the count includes them"));
     }
@@ -199,9 +176,6 @@ fn remove(
     while !delete.is_done() {
         match client.delete_next(&mut delete) {
             Ok(()) => failures = 0,
-            Err(error) if needs_upgrade(&error) && !selection.deletes_queues => {
-                return remove_by_key(client, selection, delete.deleted(), on_timeout, progress);
-            }
             Err(error) if on_timeout.ends_command(&error) => {
                 return Err(interrupted(delete.deleted(), error));
             }
@@ -217,30 +191,6 @@ fn remove(
     }
     note_locks(delete.spared_locks());
     Ok(delete.deleted())
-}
-
-fn remove_by_key(
-    client: &Client,
-    selection: &Selection,
-    mut removed: u64,
-    on_timeout: OnTimeout,
-    progress: &Progress,
-) -> Result<u64> {
-    let mut items =
-        selection.keys(client).filter(|item| !matches!(item, Ok((_, true)))).map(|item| Ok(item?.0));
-    loop {
-        let batch: Result<Vec<Bytes>, Error> = items.by_ref().take(BATCH_KEYS).collect();
-        let batch = batch.map_err(|error| interrupted(removed, error))?;
-        if batch.is_empty() {
-            return Ok(removed);
-        }
-        let done = chunks::delete(client, batch, on_timeout);
-        removed += done.keys;
-        if let Some(error) = done.left {
-            return Err(interrupted(removed, error));
-        }
-        progress.at(removed);
-    }
 }
 
 fn interrupted(removed: u64, error: Error) -> Failure {

@@ -133,6 +133,6 @@ fn get(wanted: &GetArguments, target: &Target, print: &mut Printer<'_>) -> Resul
 
 /// The error for a failed condition that this command evaluated locally.
 fn condition_failed(message: String, current_version: u64) -> Failure {
-    let detail = Detail { code: ErrorCode::ConditionFailed, message, retry_after: None };
+    let detail = Detail::new(ErrorCode::ConditionFailed, message);
     Error::ConditionFailed { current_version, operation: 0, detail }.into()
 }

@@ -502,7 +502,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
 
         :raises kritaclient.OutcomeUnknown: the outcome still cannot be determined. Resolve the new error to try again.
         """
-        return await self._run(self._handle.resolve(error.write_id, error.message, timeout))
+        return await self._run(self._handle.resolve(error.write_id, timeout))
 
     async def was_applied(self, idempotency_key: str | IdempotencyKey, *, timeout: float | None = None) -> bool:
         """Whether a call with this key has committed within its TTL. After ``False``, one in flight still can."""

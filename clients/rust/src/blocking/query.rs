@@ -65,8 +65,6 @@ forward! { async Client.client:
     pub fn delete_to_end(&self, delete: &mut RangeDelete) -> Result<u64>;
     pub fn delete_prefix(&self, prefix: impl Into<Bytes>) -> Result<u64>;
     pub fn delete_range(&self, start: impl Into<Bytes>, end: impl Into<Bytes>) -> Result<u64>;
-    #[doc(hidden)]
-    pub fn feature_version(&self) -> Result<u32>;
     pub fn delete_next(&self, delete: &mut RangeDelete) -> Result<()>;
     pub fn create_index(&self, name: &str, prefix: impl Into<Bytes>, field: &Path) -> Result<()>;
     pub fn create_index_with(&self, name: &str, definition: IndexDefinition) -> Result<()>;

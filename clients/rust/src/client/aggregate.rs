@@ -6,7 +6,7 @@ use krita_json::{Aggregation, Groups, SkipCounter};
 use krita_proto::v1;
 
 use super::Client;
-use super::query::{feature_version, fetch};
+use super::query::fetch;
 use crate::aggregate::{Aggregates, merge_page, validate};
 use crate::cluster::Cluster;
 use crate::core::query::Pager;
@@ -58,7 +58,7 @@ async fn read_all(
     mut pager: Pager,
     aggregation: &Aggregation,
 ) -> Result<Aggregates> {
-    let counter = SkipCounter::new(aggregation, feature_version(cluster, timeout).await?);
+    let counter = SkipCounter::new(aggregation);
     let aggregation = counter.aggregation();
     let mut groups = Groups::new(aggregation);
     while let Some(request) = pager.request()? {

@@ -35,13 +35,13 @@ impl Client {
         options: ReadOptions,
     ) -> Vec<Result<Outcome>> {
         let mut call = self.call(CallKind::Read, options.timeout);
-        let read = |topology: &Topology| (topology.ring().clone(), topology.feature_version());
-        let (ring, feature) = match self.cluster.with_topology(&mut call, read).await {
+        let read = |topology: &Topology| topology.ring().clone();
+        let ring = match self.cluster.with_topology(&mut call, read).await {
             Ok(known) => known,
             Err(error) => return operations.iter().map(|_| Err(error.clone())).collect(),
         };
         let Plan { groups, refused } = plan(operations, &ring);
-        let mut bundles = bundles(groups, &ring, feature);
+        let mut bundles = bundles(groups, &ring);
         let client = options.timeout.map_or_else(|| self.clone(), |timeout| self.with_timeout(timeout));
         let consistency = options.consistency;
         let sent = if bundles.len() == 1 {
@@ -71,29 +71,7 @@ impl Client {
         let request =
             v1::Batch { shard: slice, operations: operations.to_vec(), consistency, ..v1::Batch::default() };
         let response = cluster.run(call, kind, slice, Request::Batch(request)).await;
-        self.outcomes(response, slice, operations).await
-    }
-
-    /// Converts the response to these operations.
-    async fn outcomes(
-        &self,
-        response: Result<Response>,
-        slice: u32,
-        operations: &[v1::Operation],
-    ) -> Result<Vec<Outcome>> {
-        let response = match response {
-            Err(error) if operations.iter().any(is_patch) => {
-                Err(self.cluster.explain_rejection(slice, error).await)
-            }
-            response => response,
-        };
-        match response.map_err(|error| error.with_failed_key(|position| operations.get(position)?.key()))? {
-            Response::Batch(reply) if reply.results.len() == operations.len() => {
-                let stale_at = reply.stale.then_some(reply.applied_index);
-                Ok(reply.results.into_iter().map(|result| (result, stale_at)).collect())
-            }
-            other => Err(unexpected(&other)),
-        }
+        outcomes(response, operations)
     }
 
     /// Sends a bundle, and returns one result per operation with its position in the caller's list.
@@ -149,7 +127,7 @@ impl Client {
             // Boxed, because a bundle has one of these futures for each group.
             None => Box::pin(self.cluster.run(self.call(kind, None), kind, group.shard, alone())).await,
         };
-        let error = match self.outcomes(response, group.shard, &group.operations).await {
+        let error = match outcomes(response, &group.operations) {
             Ok(outcomes) => return Sent::Done(Ok(outcomes)),
             Err(error) => error,
         };
@@ -194,8 +172,15 @@ fn outcomes_of_puts(group: &Group, version: u64) -> Option<Vec<Outcome>> {
     group.operations.iter().map(outcome).collect()
 }
 
-fn is_patch(operation: &v1::Operation) -> bool {
-    matches!(operation.operation, Some(v1::operation::Operation::Patch(_)))
+/// Converts the response to these operations.
+fn outcomes(response: Result<Response>, operations: &[v1::Operation]) -> Result<Vec<Outcome>> {
+    match response.map_err(|error| error.with_failed_key(|position| operations.get(position)?.key()))? {
+        Response::Batch(reply) if reply.results.len() == operations.len() => {
+            let stale_at = reply.stale.then_some(reply.applied_index);
+            Ok(reply.results.into_iter().map(|result| (result, stale_at)).collect())
+        }
+        other => Err(unexpected(&other)),
+    }
 }
 
 /// Converts the index of a failed operation from its position in the group to its position in the caller's batch.

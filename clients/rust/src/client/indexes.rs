@@ -6,7 +6,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_json::{IndexFields, IndexKind, Path, TermKind};
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 
@@ -119,9 +118,6 @@ pub struct Index {
 impl Index {
     fn from_wire(info: v1::IndexInfo) -> Result<Self> {
         let (kind, fields) = IndexKind::of_listed(&info);
-        // A node of an earlier release reports only `field`.
-        let first = [info.field.clone().unwrap_or_default()];
-        let fields = if fields.is_empty() { &first } else { fields };
         let fields = fields.iter().map(Path::from_wire).collect::<std::result::Result<Vec<_>, _>>().map_err(
             |error| {
                 Error::new(
@@ -161,7 +157,7 @@ impl Index {
             self.name,
             examples.collect::<String>().replacen(',', ":", 1)
         );
-        let detail = Detail { code: ErrorCode::UniqueViolation, message, retry_after: None };
+        let detail = Detail::new(ErrorCode::UniqueViolation, message);
         let (index, duplicates) = (self.name.clone(), self.duplicates.clone());
         self.has_failed.then_some(Error::IndexBuildFailed { index, duplicates, detail })
     }
@@ -196,38 +192,8 @@ impl Client {
         let fields = IndexFields::new(TermKind::Instant, fields).map_err(invalid)?;
         let kind = IndexKind { is_unique, is_per_tag };
         let index = v1::MetaIndex { name: name.to_owned(), prefix, ..kind.declare(fields.paths()) };
-        let needs_new_release = index.field.is_empty();
-        // The declaration ends with the tag too, because an earlier release would ignore the field.
-        let index = v1::MetaIndex { per_tag: is_per_tag, ..index };
-        let change = v1::cluster_change::Change::CreateIndex(index);
-        match self.cluster.change_cluster(change, self.default_timeout()).await {
-            Ok(_) => Ok(()),
-            Err(error @ Error::InvalidRequest(_)) if needs_new_release => match self.read_cluster(true).await
-            {
-                Ok(state) if is_per_tag && !is_unique && state.feature < Feature::TagIndexes.version() => {
-                    Err(Error::new(
-                        ErrorCode::NotReady,
-                        "an index per hash tag that is not unique requires feature version 23: upgrade every node",
-                    ))
-                }
-                Ok(state) if is_per_tag && state.feature < Feature::UniquePerTag.version() => {
-                    Err(Error::new(
-                        ErrorCode::NotReady,
-                        "an index that is unique per hash tag requires feature version 21: upgrade every node",
-                    ))
-                }
-                Ok(state) if state.feature < Feature::CompoundIndexes.version() => Err(Error::new(
-                    ErrorCode::NotReady,
-                    "compound, element and unique indexes require feature version 18: upgrade every node",
-                )),
-                Ok(_) | Err(_) => Err(error),
-            },
-            Err(error @ Error::InvalidRequest(_)) => {
-                self.cluster.with_topology(&mut self.call(CallKind::Read, None), |_| ()).await?;
-                Err(self.cluster.explain_rejection(1, error).await)
-            }
-            Err(error) => Err(error),
-        }
+        let change = Change::CreateIndex(v1::MetaIndex { per_tag: is_per_tag, ..index });
+        self.change_cluster(change).await.map(drop)
     }
 
     /// Lists the indexes whose prefixes the token may read, sorted by name.

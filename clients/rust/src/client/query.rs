@@ -15,10 +15,8 @@ use krita_proto::v1;
 
 use super::Client;
 use crate::cluster::{Cluster, unexpected};
-use crate::core::call::CallKind;
 use crate::core::message::{Request, Response};
 use crate::core::query::{Pager, RangeDelete};
-use crate::core::topology::Topology;
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 use crate::query::{Explanation, Query, QueryPage};
@@ -122,12 +120,6 @@ impl Client {
             report(&format!("the range delete spared held locks: {}", delete.spared_locks()));
         }
         Ok(delete.deleted())
-    }
-
-    /// The cluster's feature version, or a lower one if the client's map is old.
-    #[doc(hidden)]
-    pub async fn feature_version(&self) -> Result<u32> {
-        feature_version(&self.cluster, self.timeout).await
     }
 
     fn results(&self, query: Query, pager: fn(Query) -> Pager) -> QueryResults {
@@ -276,14 +268,6 @@ impl QueryResults {
         }
         let Some(pending) = &mut self.fetch else { return Poll::Ready(None) };
         let reply = ready!(pending.as_mut().poll(context));
-        // An older node finds conditions on times invalid, and a newer one waits for the upgrade to end.
-        if let Err(error) = &reply
-            && matches!(error.code(), ErrorCode::InvalidArgument | ErrorCode::NotReady)
-            && self.cluster.feature_version().is_some_and(|feature| self.pager.fall_back(feature))
-        {
-            self.fetch = None;
-            return self.poll_page(context);
-        }
         let page = reply.and_then(|reply| self.pager.received(reply));
         (self.fetch, self.has_failed) = (None, page.is_err());
         Poll::Ready(Some(page))
@@ -314,11 +298,6 @@ pub(crate) async fn fetch(
         Response::Query(reply) => Ok(reply),
         other => Err(unexpected(&other)),
     }
-}
-
-/// The cluster's feature version, or a lower one if the client's map is old.
-pub(crate) async fn feature_version(cluster: &Cluster, timeout: Option<Duration>) -> Result<u32> {
-    cluster.with_topology(&mut cluster.call(CallKind::Read, timeout), Topology::feature_version).await
 }
 
 fn limited(query: Query) -> Query {

@@ -9,7 +9,7 @@ use crate::core::message::{Request, Response};
 use crate::error::Result;
 
 impl Client {
-    /// Returns `leader_zones` and the round trips between nodes; `None` from an earlier release.
+    /// Returns `leader_zones` and the round trips between nodes.
     #[doc(hidden)]
     pub async fn zone_report(&self) -> Result<Option<v1::ZoneReport>> {
         let request = Request::ClusterRead(v1::ClusterRead { without_shards: true, ..Default::default() });

@@ -48,11 +48,7 @@ impl Cluster {
             )
             .await;
         let results = match ended {
-            Ok(Response::Batch(mut reply)) => {
-                let errors = reply.parts.iter_mut().filter_map(|part| part.error.as_mut());
-                errors.for_each(crate::core::message::ServerError::preserve_cause);
-                bundle.results(reply)
-            }
+            Ok(Response::Batch(reply)) => bundle.results(reply),
             // A response of another kind matches no part.
             Ok(_) => bundle.results(v1::BatchReply::default()),
             // The error may be the fault of one group, so each is tried alone, unless the call is exhausted.

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use krita_proto::bundle::{self, Outstanding};
-use krita_proto::feature::Feature;
 use krita_proto::frame::{Frame, FrameKind, HEADER_BYTES};
 use krita_proto::v1;
 use tokio::sync::{oneshot, watch};
@@ -80,16 +79,6 @@ struct Sending {
 }
 
 impl Cluster {
-    /// Whether all nodes accept bundles, as far as the client knows.
-    pub(crate) fn has_bundles(&self) -> bool {
-        self.feature_version().is_some_and(|feature| feature >= Feature::NodeFanOut.version())
-    }
-
-    /// The cluster's feature version, or a lower one if the map is old. `None` until the client has a map.
-    pub(crate) fn feature_version(&self) -> Option<u32> {
-        Some(self.state().topology.as_ref()?.feature_version())
-    }
-
     /// Runs the parts concurrently, and returns their results in order.
     pub(crate) async fn run_parts(self: &Arc<Self>, parts: Vec<Part>) -> Vec<Result<Response>> {
         let started = self.start_parts(parts, 0);
@@ -121,7 +110,7 @@ impl Cluster {
         keys_max: u32,
     ) -> Vec<impl Future<Output = Result<Response>> + Send + use<>> {
         let mut by_node: BTreeMap<Target, Vec<Encoded>> = BTreeMap::new();
-        if parts.len() > 1 && self.has_bundles() {
+        if parts.len() > 1 {
             self.reconnect_after_suspend(self.clocks());
             for (position, part) in parts.iter_mut().enumerate() {
                 if let Some((target, encoded)) = self.encode(position, part) {
@@ -293,7 +282,7 @@ impl Cluster {
 /// Decodes the response to a request of this kind.
 fn outcome_of(request: FrameKind, frame: &Frame) -> Result<Response, Attempt> {
     let decoded = match frame.kind {
-        FrameKind::Error => frame.decode().map(|error| Err(Attempt::Refused(ServerError::from_wire(error)))),
+        FrameKind::Error => frame.decode().map(|error| Err(Attempt::Refused(ServerError::new(error)))),
         _ => Response::decode(request.reply().expect("a client sends requests only"), frame).map(Ok),
     };
     decoded.unwrap_or_else(|error| Err(Attempt::Lost(error.to_string())))

@@ -22,7 +22,7 @@ impl Cluster {
         let began = Instant::now();
         let mut greeted = self.greet_once().await;
         while let Err(errors) = greeted {
-            let is_busy = errors.iter().any(is_shed);
+            let is_busy = errors.iter().any(advises_retry);
             let best = errors.into_iter().fold(None, |best, error| Some(more_actionable(best, error)));
             let best = best.expect("there is at least one node");
             let left = timeout.saturating_sub(began.elapsed());
@@ -48,7 +48,7 @@ impl Cluster {
     }
 }
 
-fn is_shed(error: &Error) -> bool {
+fn advises_retry(error: &Error) -> bool {
     matches!(error.code(), ErrorCode::Unavailable | ErrorCode::Overloaded)
         && error.detail().retry_after.is_some()
 }

@@ -47,8 +47,6 @@ impl GroupLimit {
     /// The chunk size when atomicity is not required: large enough to be efficient, small enough not to delay other
     /// requests.
     pub const CHUNK: Self = Self { operations: 512, bytes: 512 * 1024 };
-    /// An alias of [`GroupLimit::CHUNK`].
-    pub const PIECE: Self = Self::CHUNK;
 }
 
 /// Operations that succeed or fail together. They are on one slice, unless [`bundles`] has joined several chunks.
@@ -167,11 +165,6 @@ pub fn plan_atomic<O: Plannable>(operations: &[O], slice_count: u32) -> Plan {
 /// Like [`plan_chunks_in`], for a cluster without hash tags.
 pub fn plan_chunks<O: Plannable>(operations: &[O], slice_count: u32) -> Plan {
     plan_chunks_in(operations, &Ring::plain(slice_count))
-}
-
-/// An alias of [`plan_chunks`].
-pub fn plan_pieces<O: Plannable>(operations: &[O], slice_count: u32) -> Plan {
-    plan_chunks(operations, slice_count)
 }
 
 /// Returns how many chunks to have in flight. They share the bandwidth, and each must finish within the caller's

@@ -391,21 +391,12 @@ impl Call {
             None | Some(ErrorCode::UnknownOutcome) => ErrorCode::DeadlineExceeded,
             Some(code) => code,
         };
-        let retry_after = last.and_then(|error| error.detail().retry_after);
-        let message = match last {
-            Some(error) => format!(
-                "{} ({attempts} {} in {waited} ms)",
-                error.detail().message,
-                if attempts == 1 { "attempt" } else { "attempts" }
-            ),
-            None => "the deadline passed before the request was sent".to_owned(),
+        let Some(last) = last.map(Error::detail) else {
+            return Error::new(code, "the deadline passed before the request was sent");
         };
-        Error::from_detail(Detail { code, message, retry_after })
-    }
-
-    /// An alias of [`Call::abort`].
-    pub fn give_up(&self, now: Timestamp) -> Error {
-        self.abort(now)
+        let unit = if attempts == 1 { "attempt" } else { "attempts" };
+        let message = format!("{} ({attempts} {unit} in {waited} ms)", last.message);
+        Error::from_detail(Detail { code, message, ..last.clone() })
     }
 
     fn refused(&mut self, error: &ServerError, now: Timestamp, random: u64) -> Next {
@@ -420,7 +411,7 @@ impl Call {
                 detail.message = format!("{}; {advice}", detail.message);
             }
             if error.code == ErrorCode::DeadlineExceeded {
-                // The leader is healthy, so the caller may queue again at once. See `Error::is_lock_timeout`.
+                // The leader is healthy, so the caller may queue again at once.
                 detail.retry_after = Some(std::time::Duration::ZERO);
             }
         }
@@ -870,8 +861,12 @@ mod tests {
 
     #[test]
     fn backoff_honors_retry_after() {
-        let error =
-            v1::Error { code: ErrorCode::Overloaded as u32, retry_after_ms: 700, ..Default::default() };
+        let error = v1::Error {
+            code: ErrorCode::Overloaded as u32,
+            cause: v1::ErrorCause::Capacity.into(),
+            retry_after_ms: 700,
+            ..Default::default()
+        };
         let pause_ms = |now, random| {
             let mut call = Call::new(WRITE, RetryPolicy::default(), Timestamp(0), 10_000);
             match call.failed(Attempt::Refused(ServerError::new(error.clone())), Timestamp(now), random) {
@@ -888,34 +883,18 @@ mod tests {
     }
 
     #[test]
-    fn declared_cause_takes_precedence_over_the_delay() {
+    fn cause_does_not_depend_on_the_delay() {
         use krita_proto::v1::{Error, ErrorCause as C};
         for (cause, retry_after_ms, is_shed) in [
             (C::Capacity, 10, true),
             (C::Limit, 0, true),
             (C::Conflict, 200, false),
-            (C::Unspecified, 10, false),
-            (C::Unspecified, 11, true),
+            (C::Unspecified, 200, false),
         ] {
             let code = ErrorCode::Overloaded as u32;
             let error = Error { code, cause: cause.into(), retry_after_ms, ..Default::default() };
-            let error = ServerError::from_wire(error);
+            let error = ServerError::new(error);
             assert_eq!([error.is_shed(), error.to_error().is_shed()], [is_shed; 2], "{cause:?}");
-        }
-    }
-
-    #[test]
-    fn declared_read_only_takes_precedence_over_the_message() {
-        use krita_proto::error::DEMOTED_MESSAGE;
-        use krita_proto::v1::{Error, ErrorOutcome as O};
-        for (outcome, read_only, message, expected) in [
-            (O::AttemptNotApplied, true, "another wording", true),
-            (O::AttemptNotApplied, false, DEMOTED_MESSAGE, false),
-            (O::Unspecified, false, DEMOTED_MESSAGE, true),
-        ] {
-            let (code, outcome) = (ErrorCode::PermissionDenied as u32, outcome.into());
-            let error = Error { code, outcome, read_only, message: message.into(), ..Default::default() };
-            assert_eq!(ServerError::from_wire(error).to_error().is_read_only(), expected, "{message}");
         }
     }
 

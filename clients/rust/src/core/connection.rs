@@ -202,7 +202,7 @@ impl Connection {
 
     fn greeted(&mut self, frame: &Frame) -> Result<v1::HelloReply, ConnectionError> {
         if frame.kind == FrameKind::Error {
-            return Err(ConnectionError::Refused(ServerError::from_wire(frame.decode()?)));
+            return Err(ConnectionError::Refused(ServerError::new(frame.decode()?)));
         }
         let reply: v1::HelloReply = frame.decode()?;
         if reply.protocol_version != PROTOCOL_VERSION {
@@ -221,7 +221,7 @@ impl Connection {
     fn answer(&mut self, mut frame: Frame) -> Result<Event, ConnectionError> {
         let correlation = frame.correlation;
         if correlation == 0 && frame.kind == FrameKind::Error {
-            return Err(ConnectionError::Refused(ServerError::from_wire(frame.decode()?)));
+            return Err(ConnectionError::Refused(ServerError::new(frame.decode()?)));
         }
         let Some((expected, floor)) = self.in_flight.remove(&correlation) else {
             return Err(ConnectionError::Protocol(format!(
@@ -234,7 +234,7 @@ impl Connection {
             self.floor.observe(reported, if frame.kind == FrameKind::Error { 0 } else { floor });
         }
         let answer = if frame.kind == FrameKind::Error {
-            Err(ServerError::from_wire(frame.decode()?))
+            Err(ServerError::new(frame.decode()?))
         } else {
             Ok(Response::decode(expected, &frame)?)
         };

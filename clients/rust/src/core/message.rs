@@ -1,9 +1,8 @@
 //! Request and response types, and the limits that the client checks before sending.
 
-use krita_proto::error::{ErrorCode, STANDBY_MESSAGE, says_read_only};
+use krita_proto::error::ErrorCode;
 use krita_proto::routing::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use krita_proto::v1;
-use krita_proto::v1::{ErrorCause, ErrorOutcome};
 
 use crate::error::{Detail, Error, Result};
 use crate::types::Condition;
@@ -143,37 +142,14 @@ pub enum Response {
 pub struct ServerError {
     /// The stable error code.
     pub code: ErrorCode,
-    /// The full error message from the server.
-    pub message: v1::Error,
+    /// The full error message from the server. It is boxed to keep every result small.
+    pub message: Box<v1::Error>,
 }
 
 impl ServerError {
     /// Wraps a protocol error and decodes its code.
     pub fn new(message: v1::Error) -> Self {
-        Self { code: message.error_code(), message }
-    }
-
-    /// Converts an error to the released shape.
-    pub(crate) fn from_wire(mut error: v1::Error) -> Self {
-        Self::preserve_cause(&mut error);
-        Self::new(error)
-    }
-
-    /// Makes an error's declared cause survive the conversion to the released types, which have no fields for it. There
-    /// the delay stands for the cause, and a fixed sentence for `read_only`. A node that declares these fields may
-    /// therefore choose any delay and any wording.
-    pub(crate) fn preserve_cause(error: &mut v1::Error) {
-        let (code, cause) = (error.error_code(), error.error_cause());
-        if cause != ErrorCause::implied_by(code, error.retry_after_ms) {
-            error.retry_after_ms = cause.delay_ms();
-        }
-        // `outcome` and `read_only` came with the same release.
-        let declares = error.outcome() != ErrorOutcome::Unspecified;
-        match (error.read_only, says_read_only(code, &error.message)) {
-            (true, false) => error.message = format!("{STANDBY_MESSAGE} ({})", error.message),
-            (false, true) if declares => error.message = error.message.replace(';', ","),
-            (_, _) => {}
-        }
+        Self { code: message.error_code(), message: Box::new(message) }
     }
 
     /// Whether the shard rejected the session as unknown and too old to register. *This attempt* was not applied, but
@@ -184,20 +160,28 @@ impl ServerError {
         self.code == ErrorCode::UnknownOutcome && self.message.log_time_ms != 0
     }
 
+    /// A cause of a later release counts as a lack of capacity, so that the client backs off.
+    fn cause(&self) -> v1::ErrorCause {
+        v1::ErrorCause::try_from(self.message.cause).unwrap_or(v1::ErrorCause::Capacity)
+    }
+
     /// Whether the node has rejected the request for lack of capacity.
     pub(crate) fn is_shed(&self) -> bool {
-        ErrorCause::implied_by(self.code, self.message.retry_after_ms).is_shed()
+        self.code == ErrorCode::Overloaded && self.cause().is_shed()
     }
 
     /// Converts the server's error into a client error.
     pub fn to_error(&self) -> Error {
         let detail = Detail {
-            code: self.code,
-            message: self.message.message.clone(),
             retry_after: match self.message.retry_delay_ms() {
                 0 => None,
                 milliseconds => Some(std::time::Duration::from_millis(milliseconds.into())),
             },
+            cause: self.cause(),
+            contended: self.message.contended,
+            read_only: self.message.read_only,
+            lock_held: self.message.lock_held,
+            ..Detail::new(self.code, &self.message.message)
         };
         match Error::from_detail(detail) {
             Error::ConditionFailed { detail, .. } => Error::ConditionFailed {

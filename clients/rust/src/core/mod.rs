@@ -1,4 +1,4 @@
-//! The protocol without I/O, for use with any executor. It is available without the `tokio` feature.
+//! The protocol without I/O, which Krita's own tools and simulator drive. It is not part of the API.
 //!
 //! | module | provides |
 //! |---|---|
@@ -20,7 +20,6 @@
 //! Nothing here uses a clock, a socket or a random source. Time and randomness are arguments, so every decision can be
 //! tested and replayed.
 
-#[doc(hidden)]
 pub mod abandoned;
 mod accessors;
 pub mod batch;
@@ -41,12 +40,8 @@ pub mod transaction;
 pub(crate) mod wait_limit;
 
 /// A point in time, in milliseconds since an origin chosen by the caller.
-///
-/// [`Timestamp`] and `Moment` name the same type.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub struct Moment(pub u64);
-
-pub use self::Moment as Timestamp;
+pub struct Timestamp(pub u64);
 
 impl Timestamp {
     /// Returns the point `milliseconds` later.

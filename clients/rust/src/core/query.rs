@@ -7,9 +7,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use krita_json::{Filter, Path, Projection};
+use krita_json::{Filter, Path};
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::queue_keys::without_queues;
 use krita_proto::range_delete::{KEEP_QUEUES, WITH_QUEUES, add_to_report};
 use krita_proto::routing::SCAN_ITEMS_MAX;
@@ -38,8 +37,6 @@ pub struct Pager {
     position: Position,
     count: u64,
     explanation: Explanation,
-    /// Set if the cluster is too old for the filter.
-    local: Option<LocalEvaluation>,
 }
 
 impl Pager {
@@ -89,7 +86,6 @@ impl Pager {
             position,
             count: 0,
             explanation: Explanation::default(),
-            local: None,
         }
     }
 
@@ -114,38 +110,14 @@ impl Pager {
         Ok(self.position.cursor().filter(|_| items_max > 0).map(request))
     }
 
-    /// Call this after a request was rejected. If the filter needs more than the cluster's `feature` version, the pager
-    /// switches to a weaker filter and checks the values itself. Returns whether it did, so that a retry can succeed.
-    pub fn fall_back(&mut self, feature: u32) -> bool {
-        // Such a cluster has no queues, and some releases then reject the flag that skips them.
-        let lacks_queues = (Feature::Queries.version()..Feature::Queues.version()).contains(&feature);
-        if lacks_queues && self.template.except_keys.pop().is_some() {
-            return true;
-        }
-        let filter = self.template.filter.as_ref().and_then(|filter| Filter::from_wire(filter).ok());
-        let is_too_new = |filter: &Filter| filter.required_feature().is_some_and(|it| feature < it.version());
-        let Some(filter) = filter.filter(is_too_new) else { return false };
-        let select = Some(&self.template.select[..]).filter(|paths| !paths.is_empty());
-        let Ok(projection) = select.map(Projection::from_wire).transpose() else { return false };
-        let output = self.template.output();
-        self.template.filter = Some(filter.relaxed().to_wire());
-        self.template.select.clear();
-        self.template.set_output(v1::QueryOutput::Values);
-        self.local = Some(LocalEvaluation { filter, projection, output });
-        true
-    }
-
     /// Records the reply to [`Pager::request`]. The page may be empty although the range has more matches.
     ///
     /// # Errors
     /// The reply has more items than were requested, or the replies make no progress.
-    pub fn received(&mut self, mut reply: v1::QueryReply) -> Result<QueryPage> {
+    pub fn received(&mut self, reply: v1::QueryReply) -> Result<QueryPage> {
         // The cursor points after the reply's last item, so dropping the extra items would skip keys.
         if reply.items.len() > self.items_max() as usize {
             return Err(Error::new(ErrorCode::Internal, "the node returned more items than were requested"));
-        }
-        if let Some(local) = &self.local {
-            local.apply(&mut reply);
         }
         let explanation = Explanation::of_reply(&reply);
         self.position.advance(reply.cursor)?;
@@ -179,32 +151,6 @@ impl Pager {
     /// limit.
     fn items_max(&self) -> u32 {
         u32::try_from(self.remaining).map_or(self.page_items, |remaining| remaining.min(self.page_items))
-    }
-}
-
-/// The part of a query that the client evaluates; see [`Pager::fall_back`].
-#[derive(Clone, Debug)]
-struct LocalEvaluation {
-    filter: Filter,
-    projection: Option<Projection>,
-    output: v1::QueryOutput,
-}
-
-impl LocalEvaluation {
-    /// Turns a page of whole values into the reply to the original query.
-    fn apply(&self, reply: &mut v1::QueryReply) {
-        reply.items.retain(|item| self.filter.matches(&item.value));
-        reply.count = reply.items.len() as u64;
-        match (self.output, &self.projection) {
-            (v1::QueryOutput::Count, _) => reply.items.clear(),
-            (v1::QueryOutput::Keys, _) => reply.items.iter_mut().for_each(|item| item.value = Bytes::new()),
-            (v1::QueryOutput::Values, Some(projection)) => {
-                for item in &mut reply.items {
-                    item.value = projection.apply(&item.value).unwrap_or_default().into();
-                }
-            }
-            (v1::QueryOutput::Values, None) => {}
-        }
     }
 }
 
@@ -265,7 +211,7 @@ impl RangeDelete {
         self.starting_with(WITH_QUEUES)
     }
 
-    /// An earlier release may ignore the fields for queues, but it obeys or rejects their cursors.
+    /// A node of release 0.4.0 ignores `delete_queues`, but it rejects that cursor.
     fn starting_with(mut self, cursor: &str) -> Self {
         if !self.is_done() {
             self.position = Position::after(cursor.to_owned());
@@ -423,27 +369,6 @@ mod tests {
             pager.received(v1::QueryReply { count: 7, ..reply(0, cursor) }).unwrap();
         }
         assert_eq!((next(&pager), pager.count()), (None, 14));
-    }
-
-    #[test]
-    fn time_filter_is_evaluated_by_the_client_of_an_older_cluster() {
-        let filter = Filter::parse(r#"a >= time "2026-01-01T12:30:00+01:00""#).unwrap();
-        let needed = filter.required_feature().unwrap().version();
-        let values = [r#"{"a":"2026-01-01T12:00:00Z","b":1}"#, r#"{"a":"2026-01-01T13:00:00+02:00","b":2}"#];
-        let items = values.map(|value| v1::ScanItem { value: value.into(), ..Default::default() }).to_vec();
-        let page = v1::QueryReply { items, ..reply(2, "one") };
-        let mut query = Query::prefix("a").filter(filter).limit(2);
-        let mut counter = Pager::counting(query.clone());
-        query.select = vec![Path::parse("b").unwrap()];
-        let mut pager = Pager::new(query);
-        for pager in [&mut pager, &mut counter] {
-            assert!(!pager.fall_back(needed) && pager.fall_back(needed - 1) && !pager.fall_back(needed - 1));
-            let request = pager.request().unwrap().unwrap();
-            assert!(request.select.is_empty() && request.output() == v1::QueryOutput::Values);
-        }
-        assert_eq!(pager.received(page.clone()).unwrap().items[0].1.value, r#"{"b":1}"#);
-        assert_eq!(next(&pager), Some(("one".to_owned(), 1)));
-        assert_eq!((counter.received(page).unwrap().items.len(), counter.count()), (0, 1));
     }
 
     #[test]

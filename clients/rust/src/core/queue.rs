@@ -149,9 +149,9 @@ pub struct Job {
     pub sent_at: SystemTime,
     /// When the job became or becomes ready. For a dead letter, when it became one.
     pub ready_at: SystemTime,
-    /// Whether a worker should run the job alone, if the node has said so.
+    /// Whether a worker should run the job alone.
     #[doc(hidden)]
-    pub suspect: Option<bool>,
+    pub suspect: bool,
     pub(crate) lost: LostFlag,
 }
 
@@ -197,7 +197,7 @@ impl From<v1::QueueJob> for Job {
             last_error: optional(job.last_error),
             sent_at: time_of(job.sent_at_ms),
             ready_at: time_of(job.ready_at_ms),
-            suspect: job.suspect,
+            suspect: job.suspect == Some(true),
             lost: LostFlag::default(),
         }
     }

@@ -207,7 +207,7 @@ impl Topology {
         &self.cluster_id
     }
 
-    /// The cluster's feature version, or a lower one if the map is old. 0 if the nodes do not report it.
+    /// The cluster's feature version, or a lower one if the map is old.
     pub fn feature_version(&self) -> u32 {
         self.feature_version
     }
@@ -225,16 +225,6 @@ impl Topology {
     /// The slice that holds a key.
     pub fn slice_of(&self, key: &[u8]) -> u32 {
         self.ring.slice_of(key)
-    }
-
-    /// An alias of [`Topology::slice_count`], kept for compatibility.
-    pub fn shard_count(&self) -> u32 {
-        self.slice_count()
-    }
-
-    /// An alias of [`Topology::slice_of`], kept for compatibility.
-    pub fn shard_of(&self, key: &[u8]) -> u32 {
-        self.slice_of(key)
     }
 
     /// The members' numbers and addresses.

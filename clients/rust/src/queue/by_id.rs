@@ -1,6 +1,5 @@
 //! Reads, cancels and reschedules a job by its id, alone and in a transaction.
 
-use krita_proto::error::ErrorCode;
 use krita_proto::queue::check_id;
 use krita_proto::v1;
 
@@ -9,7 +8,7 @@ use crate::cluster::unexpected;
 use crate::core::message::{Request, Response};
 use crate::core::queue::{JobStatus, Schedule, checked_name, invalid};
 use crate::core::transaction::FunctionOutcome;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::transaction::{Transaction, TransactionAttempt};
 
 impl Queue {
@@ -17,14 +16,7 @@ impl Queue {
     pub async fn get(&self, id: &str) -> Result<Option<JobStatus>> {
         check_id(id).map_err(invalid)?;
         let request = v1::GetJob { queue: checked_name(&self.name)?, id: id.to_owned(), timeout_ms: 0 };
-        let response = self.run(Request::GetJob(request)).await.map_err(|error| match error {
-            // The request is valid, so an earlier release is the likely cause.
-            Error::InvalidRequest(detail) => Error::new(
-                ErrorCode::NotReady,
-                format!("cannot get a job by id, which every node must support: {}", detail.message),
-            ),
-            other => other,
-        })?;
+        let response = self.run(Request::GetJob(request)).await?;
         let Response::GetJob(reply) = response else { return Err(unexpected(&response)) };
         let (state, handle) = (reply.state(), Some(reply.handle).filter(|handle| !handle.is_empty()));
         Ok(reply.job.map(|job| JobStatus { job: job.into(), state, handle }))

@@ -228,10 +228,7 @@ impl Queue {
             if !reply.more {
                 return Ok(v1::ChangeQueueReply { jobs, ..reply });
             }
-            // A node of an earlier release returns no cursor, and the next request may reach another node.
-            if !reply.cursor.is_empty() {
-                request.cursor = reply.cursor;
-            }
+            request.cursor = reply.cursor;
         }
     }
 

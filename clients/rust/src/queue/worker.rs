@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use krita_proto::queue::{JOBS_MAX, TIMED_OUT};
+use krita_proto::queue::JOBS_MAX;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, watch};
 use tokio::time::Instant;
 
@@ -24,9 +24,6 @@ use super::{HandlerError, Queue};
 use crate::client::Client;
 use crate::core::queue::{Job, JobUpdate, LostFlag, Nack, ReceiveOptions};
 use crate::error::{Error, Result};
-
-/// The timeout for reading a queue's settings.
-const SETTINGS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The pause before a failed ack or nack is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
@@ -292,7 +289,6 @@ async fn claim<'a>(
             () = round.end.begun() => return Ok(()),
             jobs = next => jobs?,
         };
-        let delivered = jobs.len();
         for job in jobs {
             let subject = match &job.group {
                 Some(group) => Subject::Group(group.clone()),
@@ -300,7 +296,7 @@ async fn claim<'a>(
             };
             let delivery = activity.hold(queue.name(), subject);
             let task = Task { queue, job, delivery, slot: free.pop().expect("each job has a slot") };
-            if !is_suspect(queue, &task.job, delivered, options.receive.visibility).await {
+            if !task.job.suspect {
                 starter.start(task);
                 continue;
             }
@@ -311,23 +307,6 @@ async fn claim<'a>(
         }
     }
     Ok(())
-}
-
-/// Whether a job has timed out in its second or a later attempt, or with one attempt left. It came in a batch of
-/// `delivered` jobs.
-async fn is_suspect(queue: &Queue, job: &Job, delivered: usize, visibility: Duration) -> bool {
-    if let Some(is_suspect) = job.suspect {
-        return is_suspect;
-    }
-    // Earlier releases leave the decision to the worker.
-    let has_timed_out = job.last_error.as_deref() == Some(TIMED_OUT);
-    // The cluster delivers a suspect alone, so other jobs need no request.
-    if has_timed_out && job.attempts == 2 && delivered == 1 {
-        let info =
-            queue.client.with_timeout(SETTINGS_TIMEOUT.min(visibility / 3)).queue(queue.name()).info().await;
-        return info.ok().and_then(|info| info.settings).is_none_or(|settings| settings.max_attempts() == 2);
-    }
-    has_timed_out && job.attempts > 2
 }
 
 /// After a failure, the job returns after its visibility timeout.

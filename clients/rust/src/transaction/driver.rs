@@ -131,15 +131,9 @@ impl TransactionAttempt {
     }
 
     async fn read_query(&self, query: Query, kind: QueryKind) -> Result<QueryRead> {
-        let feature = match kind {
-            QueryKind::Aggregate(_) => {
-                query::feature_version(self.shared.client.cluster(), Some(self.shared.remaining()?)).await?
-            }
-            QueryKind::Items | QueryKind::Count => 0,
-        };
         let written = self.with_attempt(|attempt| attempt.written_in(&KeyRange::of_query(&query)))?;
         self.before_deadline(self.fetch(&written, Intent::Read)).await?;
-        let read = self.with_attempt(|attempt| attempt.begin_query_at(query, &kind, feature))??;
+        let read = self.with_attempt(|attempt| attempt.begin_query(query, &kind))??;
         let (read, source) = self.before_deadline(Box::pin(self.fetch_query(read))).await?;
         self.with_attempt(|attempt| attempt.end_query(&read, source))??;
         Ok(read)
@@ -256,7 +250,8 @@ impl TransactionAttempt {
                 Step::Snapshot { range: KeyRange { start, end }, timeout_ms } => {
                     let timeout = Some(Duration::from_millis(timeout_ms));
                     let range = ScanOptions { start, end, timeout, ..Default::default() };
-                    let taken = shared.client.take_snapshot(range, crate::v1::SnapshotCoverage::Available);
+                    let taken =
+                        shared.client.take_snapshot(range, krita_proto::v1::SnapshotCoverage::Available);
                     let result = Box::pin(taken).await.map(|taken| snapshot = Some(taken));
                     shared.decide(|transaction, context| transaction.snapshot_taken(result, context))
                 }

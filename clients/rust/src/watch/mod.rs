@@ -360,11 +360,6 @@ impl Poller {
             idempotency_records: options.idempotency_records,
         });
         match self.cluster.run(call, CallKind::Read, slice, request).await? {
-            Response::Watch(reply) if !reply.selected && (options.filter.is_some() || options.previous) => {
-                Err(Error::invalid(
-                    "the node's release has no watches with a filter or previous values: upgrade every node",
-                ))
-            }
             Response::Watch(reply) => WatchPage::from_wire(reply),
             other => Err(unexpected(&other)),
         }

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::feature::FEATURE_MAX;
 use krita_proto::ring::Ring;
 use kritaclient::{Client, Condition, Error, ErrorCode, Operation};
 
@@ -29,33 +28,30 @@ fn puts() -> Vec<Operation> {
 }
 
 /// Returns a cluster, and a client that has fetched its shard map.
-async fn start(shards: u32, feature_version: u32) -> (Fake, Client) {
+async fn start(shards: u32) -> (Fake, Client) {
     let cluster = Fake::start(1, SLICES).await;
     cluster.world().ring = ring(shards);
-    cluster.world().feature_version = feature_version;
     let client = cluster.client().await;
     client.cluster_status().await.unwrap();
     (cluster, client)
 }
 
 #[tokio::test]
-async fn batch_costs_one_request_per_shard_unless_the_cluster_is_older() {
-    for (feature_version, requests) in [(FEATURE_MAX, 4..=4), (0, 40..=64)] {
-        let (cluster, client) = start(4, feature_version).await;
-        let take_requests = || std::mem::take(&mut cluster.world().requests).len();
-        assert!(client.put_many(pairs()).await.iter().all(Result::is_ok));
-        assert!(requests.contains(&take_requests()));
-        let values = client.get_many(keys()).await.into_iter().map(|entry| entry.unwrap().unwrap().value);
-        assert_eq!(values.collect::<Vec<_>>(), keys());
-        assert!(requests.contains(&take_requests()));
-        assert!(client.batch(puts()).await.iter().all(Result::is_ok));
-        assert!(requests.contains(&take_requests()));
-    }
+async fn batch_costs_one_request_per_shard() {
+    let (cluster, client) = start(4).await;
+    let take_requests = || std::mem::take(&mut cluster.world().requests).len();
+    assert!(client.put_many(pairs()).await.iter().all(Result::is_ok));
+    assert_eq!(take_requests(), 4);
+    let values = client.get_many(keys()).await.into_iter().map(|entry| entry.unwrap().unwrap().value);
+    assert_eq!(values.collect::<Vec<_>>(), keys());
+    assert_eq!(take_requests(), 4);
+    assert!(client.batch(puts()).await.iter().all(Result::is_ok));
+    assert_eq!(take_requests(), 4);
 }
 
 #[tokio::test]
 async fn failed_condition_fails_only_the_operations_of_its_slice() {
-    let (cluster, client) = start(1, FEATURE_MAX).await;
+    let (cluster, client) = start(1).await;
     let (ring, keys, mut operations) = (ring(1).unwrap(), keys(), puts());
     operations[7] = Operation::Delete { key: keys[7].clone(), condition: Condition::IfVersion(1) };
     for (key, result) in keys.iter().zip(client.batch(operations).await) {
@@ -71,7 +67,7 @@ async fn failed_condition_fails_only_the_operations_of_its_slice() {
 async fn writes_are_applied_once_if_the_response_is_lost_and_the_shard_splits() {
     for fault in [Fault::Close, Fault::ApplyAndClose] {
         for is_chunk in [false, true] {
-            let (cluster, client) = start(1, FEATURE_MAX).await;
+            let (cluster, client) = start(1).await;
             cluster.world().faults.push_back(fault.clone());
             cluster.world().next_ring = ring(2);
             let succeeded = match is_chunk {
@@ -85,7 +81,7 @@ async fn writes_are_applied_once_if_the_response_is_lost_and_the_shard_splits() 
 
 #[tokio::test]
 async fn each_group_of_a_bundle_with_an_unknown_outcome_can_be_resolved() {
-    let (cluster, client) = start(1, FEATURE_MAX).await;
+    let (cluster, client) = start(1).await;
     cluster.world().faults.push_back(Fault::ApplyAndClose);
     cluster.world().always = Some(Fault::Close);
     let mut operations = puts();

@@ -1,7 +1,6 @@
-//! Scans of a cluster that accepts bundles. One node leads all shards.
+//! Scans whose pages share bundles. One node leads all shards.
 
 use bytes::Bytes;
-use krita_proto::feature::Feature;
 use kritaclient::{Client, ErrorCode, ScanOptions};
 
 use crate::fake::{Fake, Fault, refusal};
@@ -13,9 +12,8 @@ fn key(number: usize) -> Bytes {
     format!("k{number:03}").into()
 }
 
-async fn filled(feature_version: u32) -> (Fake, Client) {
+async fn filled() -> (Fake, Client) {
     let cluster = Fake::start(1, SHARDS as u32).await;
-    cluster.world().feature_version = feature_version;
     cluster.world().data = (0..KEYS).map(|number| (key(number), ("v".into(), 1))).collect();
     let client = cluster.client().await;
     (cluster, client)
@@ -36,23 +34,15 @@ fn first_ten() -> ScanOptions {
 
 #[tokio::test]
 async fn scan_sends_one_request_per_node() {
-    let (cluster, client) = filled(Feature::NodeFanOut.version()).await;
+    let (cluster, client) = filled().await;
     check_scan(&client, first_ten(), 10).await;
     let world = cluster.world();
     assert_eq!((&world.bundles[..], world.scan_ids.len()), (&[SHARDS][..], SHARDS));
 }
 
 #[tokio::test]
-async fn scan_sends_no_bundle_to_an_older_cluster() {
-    let (cluster, client) = filled(Feature::NodeFanOut.version() - 1).await;
-    check_scan(&client, first_ten(), 10).await;
-    let world = cluster.world();
-    assert_eq!((world.bundles.len(), world.scan_ids.len()), (0, SHARDS));
-}
-
-#[tokio::test]
 async fn later_pages_share_bundles_too() {
-    let (cluster, client) = filled(Feature::NodeFanOut.version()).await;
+    let (cluster, client) = filled().await;
     check_scan(&client, ScanOptions { page_items: 8, ..ScanOptions::prefix("k") }, KEYS).await;
     let world = cluster.world();
     let (pages, bundled) = (world.scan_ids.len(), world.bundles.iter().sum::<usize>());
@@ -62,7 +52,7 @@ async fn later_pages_share_bundles_too() {
 
 #[tokio::test]
 async fn only_the_failed_request_of_a_bundle_is_retried() {
-    let (cluster, client) = filled(Feature::NodeFanOut.version()).await;
+    let (cluster, client) = filled().await;
     cluster.world().responses_max = Some(5);
     cluster.world().faults.push_back(Fault::Refuse(refusal(ErrorCode::Overloaded)));
     check_scan(&client, first_ten(), 10).await;
@@ -72,7 +62,7 @@ async fn only_the_failed_request_of_a_bundle_is_retried() {
 
 #[tokio::test]
 async fn scan_continues_if_the_connection_of_its_bundle_is_lost() {
-    let (cluster, client) = filled(Feature::NodeFanOut.version()).await;
+    let (cluster, client) = filled().await;
     cluster.world().faults.push_back(Fault::Close);
     check_scan(&client, first_ten(), 10).await;
     assert_eq!(cluster.world().scan_ids.len(), SHARDS);

@@ -26,7 +26,11 @@ pub(crate) struct Capacity {
 
 /// The error with which a node sheds a request.
 pub(crate) fn shed() -> v1::Error {
-    v1::Error { retry_after_ms: 200, ..refusal(ErrorCode::Overloaded) }
+    v1::Error {
+        cause: v1::ErrorCause::Capacity.into(),
+        retry_after_ms: 200,
+        ..refusal(ErrorCode::Overloaded)
+    }
 }
 
 impl Capacity {

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use krita_proto::feature::FEATURE_PREVIOUS;
 use krita_proto::frame::{self, BODY_BYTES_MAX, Flags, Frame, FrameKind, FrameReader};
 use krita_proto::ring::{HashRange, Ring, slice_of};
 use krita_proto::v1;
@@ -113,7 +114,12 @@ impl Drop for Fake {
 
 impl Fake {
     pub(crate) async fn start(nodes: u32, shard_count: u32) -> Self {
-        let world = Arc::new(Mutex::new(World { shard_count, leader: 1, ..World::default() }));
+        let world = Arc::new(Mutex::new(World {
+            shard_count,
+            leader: 1,
+            feature_version: FEATURE_PREVIOUS,
+            ..World::default()
+        }));
         let (greets, greeting) = watch::channel(true);
         let mut tasks = Vec::new();
         for number in 1..=nodes {
@@ -457,7 +463,7 @@ impl World {
         }
         let distinct: BTreeSet<_> = keys.iter().map(|(key, _)| *key).collect();
         assert_eq!(distinct.len(), keys.len());
-        let spans_slices = batch.shard == 0 && self.feature_version != 0;
+        let spans_slices = batch.shard == 0;
         assert!(spans_slices || keys.iter().all(|(key, _)| slice_of(key, self.shard_count) == batch.shard));
         let owner = |key: &&Bytes| self.ring.as_ref().map(|ring| ring.shard_of(key));
         if distinct.iter().map(owner).collect::<BTreeSet<_>>().len() > 1 {

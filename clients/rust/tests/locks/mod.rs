@@ -1,11 +1,11 @@
-//! Tests the lock driver against fake nodes: lost responses, old nodes, and many waiters.
+//! Tests the lock driver against fake nodes: lost responses and many waiters.
 
 use std::time::Duration;
 
+use kritaclient::Error;
 use kritaclient::core::connection::IN_FLIGHT_MAX;
-use kritaclient::{Error, ErrorCode};
 
-use crate::fake::{Fake, Fault, refusal};
+use crate::fake::{Fake, Fault};
 
 const TTL: Duration = Duration::from_secs(600);
 
@@ -20,14 +20,6 @@ async fn grant_survives_a_lost_response() {
     assert_eq!(lock.release().await, Ok(true));
     assert!(matches!(fence.lost().await, Error::LockLost { .. }));
     assert!(cluster.world().data.is_empty());
-}
-
-#[tokio::test]
-async fn lock_request_to_an_old_node_fails_with_advice_to_upgrade() {
-    let cluster = Fake::start(1, 1).await;
-    cluster.world().always = Some(Fault::Refuse(refusal(ErrorCode::InvalidArgument)));
-    let error = cluster.client().await.lock("lock", TTL).await.unwrap_err();
-    assert!(error.to_string().contains("upgrade the cluster"), "{error}");
 }
 
 #[tokio::test]

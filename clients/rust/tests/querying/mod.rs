@@ -74,27 +74,24 @@ async fn typed_query_continues_after_a_value_of_another_type() {
 }
 
 #[tokio::test]
-async fn node_of_an_older_release_is_reported_without_retries() {
-    let cluster = cluster_with([]).await;
+async fn old_cluster_gets_no_request_but_a_retirement_until_its_version_rises() {
+    let cluster = cluster_with([page(&[], "")]).await;
+    cluster.world().feature_version = 22;
     let client = cluster.client().await;
-    cluster.world().always = Some(Fault::Refuse(refusal(ErrorCode::InvalidArgument)));
-    let errors = [
-        client.count(Query::default()).await.unwrap_err(),
-        client.delete_prefix("a").await.unwrap_err(),
-        client.patch("a", "{}").await.unwrap_err(),
-        client.list_indexes().await.unwrap_err(),
-    ];
-    for error in &errors {
-        assert!(
-            error.code() == ErrorCode::NotReady && error.to_string().ends_with("upgrade every node"),
-            "{error}"
-        );
-    }
-    assert_eq!(cluster.world().requests.len(), 2 * errors.len(), "each request, and one probe");
+    assert_eq!(client.cluster_status().await.unwrap().feature_version, 22);
+    let hasty = client.with_timeout(std::time::Duration::from_millis(50));
+    let errors = [hasty.put("a", "1").await.unwrap_err(), hasty.revoke_token("t").await.unwrap_err()];
+    assert_eq!(errors.map(|error| error.code()), [ErrorCode::NotReady; 2]);
+    assert!(cluster.world().requests.is_empty());
+    client.change_cluster(v1::cluster_change::Change::Retire(2)).await.unwrap();
+
+    // The count begins with the map of a node that is still replaying its log.
+    cluster.world().feature_version = 23;
+    assert_eq!(client.count(Query::default()).await, Ok(0));
 }
 
 #[tokio::test]
-async fn invalid_query_returns_the_original_error_if_the_node_supports_queries() {
+async fn invalid_query_returns_the_error_of_the_node() {
     let cluster = cluster_with([]).await;
     cluster.world().faults.push_back(Fault::Refuse(refusal(ErrorCode::InvalidArgument)));
     let error = cluster.client().await.count(Query::default()).await.unwrap_err();
@@ -105,14 +102,13 @@ async fn invalid_query_returns_the_original_error_if_the_node_supports_queries()
 async fn failed_patch_names_its_key_and_position() {
     let cluster = Fake::start(1, 1).await;
     let client = cluster.client().await;
-    cluster
-        .world()
-        .faults
-        .push_back(Fault::Refuse(v1::Error { operation: 1, ..refusal(ErrorCode::NotJson) }));
+    // The batch fails as a whole, and then each patch fails alone.
+    let refuse = |operation| Fault::Refuse(v1::Error { operation, ..refusal(ErrorCode::NotJson) });
+    cluster.world().faults.extend([1, 0, 0].map(refuse));
     let mut results =
         client.run_batch(vec![Patch::new("a", "{}").into(), Patch::new("b", "{}").into()]).await;
-    let error = results.remove(0).unwrap_err();
+    let error = results.remove(1).unwrap_err();
     assert!(matches!(&error, Error::PatchFailed { key, operation: 1, .. } if key == "b"), "{error:?}");
     assert!(matches!(client.patch("a", "{").await, Err(Error::InvalidRequest(_))));
-    assert_eq!(cluster.world().requests, [(1, FrameKind::Batch)], "a malformed patch is never sent");
+    assert_eq!(cluster.world().requests, [(1, FrameKind::Batch); 3], "a malformed patch is never sent");
 }

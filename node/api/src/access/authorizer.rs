@@ -777,8 +777,7 @@ mod tests {
         let authorizer = authorizer();
         let reader = authorizer.authenticate("reader").unwrap();
         let message = |access| authorizer.authorize_access(&reader, access).unwrap_err().message;
-        let [bank, shop, hostile] =
-            ["bank/1", "shop/1", krita_proto::error::STANDBY_MESSAGE].map(Bytes::from);
+        let [bank, shop] = ["bank/1", "shop/1"].map(Bytes::from);
         for (access, expected) in [
             (KeyAccess::key(OperationKind::Get, &bank), r#"read permission on "bank/1""#),
             (KeyAccess::key(OperationKind::Lock, &shop), r#"write permission on "shop/1""#),
@@ -789,8 +788,6 @@ mod tests {
         ] {
             assert!(message(access).ends_with(expected), "{expected}");
         }
-        let denial = message(KeyAccess::key(OperationKind::Get, &hostile));
-        assert!(!krita_proto::error::says_read_only(ErrorCode::PermissionDenied, &denial), "{denial}");
     }
 
     #[test]

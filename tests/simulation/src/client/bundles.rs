@@ -28,7 +28,7 @@ impl Lane {
         let topology = shared.topology.as_ref().expect("the map has been fetched");
         let Plan { groups, refused } = plan(topology.ring());
         assert!(refused.is_empty(), "{refused:?}");
-        Ok(bundles(groups, topology.ring(), topology.feature_version()))
+        Ok(bundles(groups, topology.ring()))
     }
 
     /// Returns the result of each group. A group whose keys now belong to several shards fails.

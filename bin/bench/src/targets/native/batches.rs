@@ -44,10 +44,10 @@ impl Native {
     }
 
     fn plan(&self, operations: &[Operation]) -> Result<Vec<Bundle>, Problem> {
-        let (ring, feature) = (self.ring(), self.topology.borrow().feature_version());
+        let ring = self.ring();
         let plan = plan_chunks_in(operations, &ring);
         match plan.refused.is_empty() {
-            true => Ok(bundles(plan.groups, &ring, feature)),
+            true => Ok(bundles(plan.groups, &ring)),
             false => Err(Problem::refused(ErrorCode::InvalidArgument.name())),
         }
     }

@@ -68,7 +68,7 @@ fn try_to_form(target: &Target) -> Result {
     }
     let states = statuses.into_iter().map(|status| Ok(status?.state)).collect::<Result<Vec<_>>>()?;
     for node in &nodes {
-        client.order_node(node, Order::Create(v1::NodeAddresses::default()))?;
+        client.send_node_command(node, Order::Create(v1::NodeAddresses::default()))?;
     }
     Err(Failure::Refused(format!("the cluster has not formed yet: {}", states.join("; "))))
 }

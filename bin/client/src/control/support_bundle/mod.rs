@@ -115,15 +115,9 @@ fn collect(target: &Target, members: &[MemberHealth], keys: Keys) -> Result<Bund
             events = events.take().into_iter().chain(reply.events).max_by_key(last_id);
             reply.diagnostics
         });
-        let metrics = match diagnostics {
-            Err(error) => {
-                bundle.missing.push(format!("the metrics and the log of {name}: {error}"));
-                continue;
-            }
-            Ok(None) => {
-                bundle.missing.push(format!("the log of {name}: its release keeps none in memory"));
-                metrics_over_http(target, &member.address)
-            }
+        match diagnostics {
+            Err(error) => bundle.missing.push(format!("the metrics and the log of {name}: {error}")),
+            Ok(None) => bundle.missing.push(format!("the metrics and the log of {name}: it returned none")),
             Ok(Some(diagnostics)) if keys == Keys::Included && !diagnostics.log_has_keys => {
                 let message = "cannot include keys: the token needs read permission on all keys";
                 return Err(Error::new(kritaclient::ErrorCode::PermissionDenied, message).into());
@@ -133,15 +127,11 @@ fn collect(target: &Target, members: &[MemberHealth], keys: Keys) -> Result<Bund
                 bundle
                     .add_json(format!("{folder}/config.json"), &contents::named_values(&diagnostics.config));
                 copies.extend(contents::metadata(&diagnostics));
-                Ok(diagnostics.metrics)
+                bundle.files.push((format!("{folder}/metrics.txt"), redactor.redact(&diagnostics.metrics)));
             }
-        };
-        match metrics {
-            Ok(metrics) => bundle.files.push((format!("{folder}/metrics.txt"), redactor.redact(&metrics))),
-            Err(error) => bundle.missing.push(format!("the metrics of {name}: {error}")),
         }
     }
-    // Nodes of earlier releases return no copy of the metadata, but their cluster can read it if it has a quorum.
+    // If no node has returned a copy of the metadata, the cluster may still have a quorum.
     match copies.into_iter().max_by_key(|it| it.applied_index).map_or_else(|| client.read_cluster(true), Ok) {
         Ok(state) => {
             bundle.add_json("settings.json".to_owned(), &contents::settings(&state));
@@ -173,19 +163,6 @@ pub(super) fn fetch_diagnostics(
         })
     };
     members.chunks(REQUESTS_IN_FLIGHT_MAX).flat_map(in_parallel).collect()
-}
-
-/// Fetches the metrics of a node of an earlier release.
-#[cfg(target_os = "linux")]
-fn metrics_over_http(target: &Target, address: &str) -> Result<String, String> {
-    let mut options = target.options().map_err(|_| "cannot read the connection options")?;
-    options.nodes = vec![address.to_owned()];
-    super::ui::get_text(&options, "/metrics")
-}
-
-#[cfg(not(target_os = "linux"))]
-fn metrics_over_http(_: &Target, _: &str) -> Result<String, String> {
-    Err("its release serves them only at /metrics".to_owned())
 }
 
 /// Makes a node's name safe to use as a file name.

@@ -22,8 +22,6 @@ use clap::Args;
 
 #[cfg(target_os = "linux")]
 pub(super) use self::launch::run;
-#[cfg(target_os = "linux")]
-pub(super) use self::upstream::get_text;
 
 /// The options of `kritactl ui`.
 #[derive(Args, Debug)]

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Either, Empty, Limited};
+use http_body_util::{Either, Empty};
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper::header::{self, HeaderMap, HeaderValue};
@@ -33,10 +33,6 @@ use crate::failure::{Failure, Result};
 /// is no reply within `PING_TIMEOUT`.
 const PING_INTERVAL: Duration = Duration::from_millis(500);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The limits of [`get_text`].
-const TEXT_BYTES_MAX: usize = 16 << 20;
-const TEXT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum number of nodes on which a read is attempted.
 const READ_ATTEMPTS_MAX: usize = 3;
@@ -207,27 +203,6 @@ impl Upstream {
             None => handshake(stream).await?,
             Some(tls) => handshake(tls.connect(ServerName::try_from(server_name())?, stream).await?).await?,
         })
-    }
-}
-
-/// Fetches a text from the first node in `options.nodes`, and blocks meanwhile.
-pub(in crate::control) fn get_text(options: &Options, path: &'static str) -> Result<String, String> {
-    let upstream = Upstream::new(options).map_err(|_| "the connection options are not valid for HTTP")?;
-    let (mut head, ()) = Request::new(()).into_parts();
-    head.uri = Uri::from_static(path);
-    let request = Request::from_parts(upstream.rewrite(head), Either::Right(Empty::new()));
-    let get = async {
-        let response = upstream.connect(&upstream.nodes[0]).await?.send_request(request).await?;
-        if !response.status().is_success() {
-            return Err(format!("{path} returned {}", response.status()).into());
-        }
-        let body = Limited::new(response.into_body(), TEXT_BYTES_MAX).collect().await?.to_bytes();
-        Ok::<_, Box<dyn Error + Send + Sync>>(String::from_utf8_lossy(&body).into_owned())
-    };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    match runtime.map_err(|error| error.to_string())?.block_on(async { timeout(TEXT_TIMEOUT, get).await }) {
-        Ok(text) => text.map_err(|error| error.to_string()),
-        Err(_) => Err(format!("{path} timed out")),
     }
 }
 

@@ -7,7 +7,6 @@
 
 use krita_proto::batch::{ANY_SLICE, Size, bundle};
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::ring::Ring;
 use krita_proto::v1;
 
@@ -25,12 +24,11 @@ pub struct Bundle {
 /// sent the group alone.
 pub type PartResult = Result<v1::BatchReply, ServerError>;
 
-/// Returns the requests for the groups of one plan. `feature` is the cluster's feature version: an older cluster gets
-/// one request per group.
-pub fn bundles(groups: Vec<Group>, ring: &Ring, feature: u32) -> Vec<Bundle> {
+/// Returns the requests for the groups of one plan.
+pub fn bundles(groups: Vec<Group>, ring: &Ring) -> Vec<Bundle> {
     let mut groups: Vec<Group> =
         groups.into_iter().flat_map(|group| group.divide(ring).unwrap_or_else(|| vec![group])).collect();
-    if feature < Feature::ShardBatches.version() || ring.is_plain() {
+    if ring.is_plain() {
         return groups.into_iter().map(|group| Bundle { groups: vec![group] }).collect();
     }
     let GroupLimit { operations, bytes } =
@@ -131,8 +129,6 @@ impl Bundle {
 
 #[cfg(test)]
 mod tests {
-    use krita_proto::feature::FEATURE_MAX;
-
     use super::*;
     use crate::core::batch::{plan_atomic, plan_chunks};
     use crate::types::Operation;
@@ -148,8 +144,8 @@ mod tests {
         (0..count).map(|number| Operation::put(format!("k{number}"), "v")).collect()
     }
 
-    fn chunks(operations: &[Operation], feature: u32) -> Vec<Bundle> {
-        bundles(plan_chunks(operations, SLICES).groups, &ring(), feature)
+    fn chunks(operations: &[Operation]) -> Vec<Bundle> {
+        bundles(plan_chunks(operations, SLICES).groups, &ring())
     }
 
     fn keys(group: &Group) -> impl Iterator<Item = &[u8]> {
@@ -177,11 +173,11 @@ mod tests {
     #[test]
     fn chunk_of_writes_is_one_group_per_shard_up_to_the_chunk_size() {
         let (few, many) = (puts(100), puts(5_000));
-        let bundles = chunks(&few, FEATURE_MAX);
+        let bundles = chunks(&few);
         check(&bundles, &few);
         assert_eq!(bundles.iter().map(|bundle| bundle.groups.len()).collect::<Vec<_>>(), [1, 1, 1]);
         assert!(bundles.iter().all(|bundle| bundle.groups[0].to_request(0).shard == ANY_SLICE));
-        let bundles = chunks(&many, FEATURE_MAX);
+        let bundles = chunks(&many);
         check(&bundles, &many);
         assert!(bundles.len() < 16 && bundles.iter().all(|bundle| bundle.groups[0].fits(GroupLimit::CHUNK)));
     }
@@ -189,7 +185,7 @@ mod tests {
     #[test]
     fn groups_of_a_batch_stay_separate_in_the_request_of_their_shard() {
         let operations = puts(1_000);
-        let bundles = bundles(plan_atomic(&operations, SLICES).groups, &ring(), FEATURE_MAX);
+        let bundles = bundles(plan_atomic(&operations, SLICES).groups, &ring());
         check(&bundles, &operations);
         let parts = bundles.iter().map(|bundle| bundle.to_request(std::iter::repeat(None), 0).parts.len());
         assert_eq!((bundles.len(), parts.sum::<usize>()), (3, SLICES as usize + 1));
@@ -197,19 +193,10 @@ mod tests {
     }
 
     #[test]
-    fn older_cluster_gets_one_request_per_slice() {
-        let operations = puts(1_000);
-        let bundles = chunks(&operations, Feature::ShardBatches.version() - 1);
-        check(&bundles, &operations);
-        assert_eq!(bundles.len(), SLICES as usize + 1);
-        assert!(bundles.iter().all(|bundle| bundle.groups[0].to_request(0).shard == bundle.slice()));
-    }
-
-    #[test]
     fn joined_chunk_is_divided_by_shard_after_a_split() {
         let operations = puts(100);
         let one_shard = Ring::new(SLICES, vec![(0, 1)]).unwrap();
-        let joined = bundles(plan_chunks(&operations, SLICES).groups, &one_shard, FEATURE_MAX).remove(0);
+        let joined = bundles(plan_chunks(&operations, SLICES).groups, &one_shard).remove(0);
         assert_eq!(joined.groups[0].divide(&one_shard), None);
         let groups = joined.groups[0].divide(&ring()).unwrap();
         assert!(groups.len() == 3 && groups.iter().all(|group| group.spans_slices));

@@ -158,11 +158,6 @@ impl Acquisition {
         };
     }
 
-    /// An alias of [`Acquisition::resolved`].
-    pub fn settled(&mut self, outcome: Result<Option<u64>>, now: Timestamp) {
-        self.resolved(outcome, now);
-    }
-
     /// The time by which the caller must have its result, shortly after [`LockOptions::wait`] has passed. Steps after
     /// this time only clean up.
     pub fn end(&self) -> Timestamp {
@@ -173,11 +168,6 @@ impl Acquisition {
     /// send [`Acquisition::release`] for each grant. Otherwise such a grant blocks the lock for its TTL.
     pub fn unresolved(&self) -> &[Error] {
         &self.unresolved
-    }
-
-    /// An alias of [`Acquisition::unresolved`].
-    pub fn unsettled(&self) -> &[Error] {
-        self.unresolved()
     }
 
     /// Returns the request that releases the grant with this version.
@@ -217,15 +207,6 @@ impl Acquisition {
             Ok(_) => self.failed(Error::new(ErrorCode::Internal, "unexpected response to an acquire"), now),
             Err(error @ Error::UnknownOutcome(_)) if self.limit.allows_request(now) => Phase::Unknown(error),
             Err(error @ Error::UnknownOutcome(_)) => self.left_unresolved(error, now),
-            // The client has already validated the request, so this error means that the node does not support
-            // acquires.
-            Err(Error::InvalidRequest(detail)) => self.failed(
-                Error::invalid(format!(
-                    "cannot acquire a lock: the node may be too old for locks, so upgrade the cluster ({})",
-                    detail.message
-                )),
-                now,
-            ),
             Err(error) => self.failed(error, now),
         }
     }

@@ -138,16 +138,6 @@ impl Attempt {
     /// # Errors
     /// The query is invalid, or [`Attempt::get`] fails for a written key.
     pub fn begin_query(&mut self, query: Query, kind: &QueryKind) -> Result<QueryRead> {
-        self.begin_query_at(query, kind, 0)
-    }
-
-    /// Like [`Self::begin_query`]. An aggregate also counts skipped values if the cluster's `feature` version allows.
-    pub(crate) fn begin_query_at(
-        &mut self,
-        query: Query,
-        kind: &QueryKind,
-        feature: u32,
-    ) -> Result<QueryRead> {
         let mut writes = Vec::new();
         for key in self.written_in(&KeyRange::of_query(&query)) {
             if self.is_missing(&key) {
@@ -156,7 +146,7 @@ impl Attempt {
             let value = self.get(&key)?.map(|record| record.value);
             writes.push((key, value));
         }
-        QueryRead::new(query, kind, writes, feature)
+        QueryRead::new(query, kind, writes)
     }
 
     /// Records a complete query.

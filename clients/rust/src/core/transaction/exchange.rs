@@ -152,7 +152,7 @@ pub fn entries_of(response: Response, count: usize) -> Result<Vec<Option<Record>
     match response {
         Response::Transact(reply) if reply.results.len() == count => Ok(entries(reply.results)),
         _other => {
-            let message = "the node does not support atomic multi-key reads: upgrade it";
+            let message = "the response does not match the atomic read";
             Err(Error::new(ErrorCode::Internal, message))
         }
     }

@@ -218,14 +218,7 @@ impl Locks {
                 self.handle_denial(plan, request);
                 return Ok(Default::default());
             }
-            // A node of an earlier release can lock only whole ranges.
-            Err(Error::InvalidRequest(_)) if plan.query.is_some() => {
-                plan.query = None;
-                plan.requests.push_front(request);
-                return Ok(Default::default());
-            }
-            // The request or its values are too large, an old node has rejected a batch without gets, or the shard has
-            // split. Fall back to reads without locks.
+            // The request or its values are too large, or the shard has split. Fall back to reads without locks.
             Err(error)
                 if matches!(error, Error::InvalidRequest(_)) || error.code() == ErrorCode::RangeMoved =>
             {

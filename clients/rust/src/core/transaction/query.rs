@@ -67,12 +67,7 @@ impl KeyRange {
 
 impl QueryRead {
     /// `writes` has the value of each written key of the range, or `None` if it is deleted.
-    pub(super) fn new(
-        query: Query,
-        kind: &QueryKind,
-        writes: Vec<(Bytes, Option<Bytes>)>,
-        feature: u32,
-    ) -> Result<Self> {
+    pub(super) fn new(query: Query, kind: &QueryKind, writes: Vec<(Bytes, Option<Bytes>)>) -> Result<Self> {
         query.filter.as_ref().map_or(Ok(()), Filter::validate).map_err(Error::invalid_json)?;
         let select = (!query.select.is_empty()).then(|| Projection::new(query.select.clone()));
         let projection = select.transpose().map_err(Error::invalid_json)?;
@@ -105,7 +100,7 @@ impl QueryRead {
             QueryKind::Count => (Pager::counting(stored), None, Groups::new(&Aggregation::default())),
             QueryKind::Aggregate(aggregation) => {
                 aggregate::validate(&query, aggregation)?;
-                counter = SkipCounter::new(aggregation, feature);
+                counter = SkipCounter::new(aggregation);
                 let aggregation = counter.aggregation();
                 let mut aggregator = Aggregator::new(aggregation, None);
                 for (_, record) in &own {
@@ -157,10 +152,10 @@ impl QueryRead {
     /// Records the reply to [`QueryRead::request`].
     ///
     /// # Errors
-    /// The node cannot check queries, or the result exceeds a limit.
+    /// The response has no check, or the result exceeds a limit.
     pub fn received(&mut self, mut reply: v1::QueryReply) -> Result<()> {
         let page = reply.check.take().ok_or_else(|| {
-            Error::invalid("queries in transactions require feature version 18: upgrade every node")
+            Error::new(crate::ErrorCode::Internal, "the response to a transaction's query has no check")
         })?;
         self.is_exhaustive = decode(&page.query)?.items_max == 0;
         match &mut self.check {

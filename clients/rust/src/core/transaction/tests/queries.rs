@@ -97,8 +97,7 @@ fn filtered_query_locks_its_matches_from_the_second_conflict() {
     let query =
         v1::Query { filter: open_orders().filter.as_ref().map(Filter::to_wire), ..Default::default() };
     reply.check.as_mut().unwrap().query = query.encode_to_vec().into();
-    // The second request is for a node that rejects the filter.
-    for expected in [&[][..], &["lock [o,p)#0 [o,p)", "lock [o,p)"][..]] {
+    for expected in [&[][..], &["lock [o,p)#0 [o,p)"][..]] {
         complete(&mut driver, open_orders(), &QueryKind::Count, vec![reply.clone()]);
         driver.put("x");
         driver.returns();
@@ -122,5 +121,7 @@ fn filtered_query_locks_its_matches_from_the_second_conflict() {
 #[test]
 fn node_that_returns_no_check_fails_the_query() {
     let mut read = Driver::new().attempt().begin_query(open_orders(), &QueryKind::Count).unwrap();
-    assert!(read.received(v1::QueryReply::default()).unwrap_err().to_string().contains("upgrade"));
+    assert!(
+        read.received(v1::QueryReply::default()).is_err_and(|it| it.code() == crate::ErrorCode::Internal)
+    );
 }
