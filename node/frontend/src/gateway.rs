@@ -382,11 +382,6 @@ impl Gateway {
         metrics::count(&self.metrics.reads_fallen_back);
     }
 
-    /// The cluster's feature version.
-    pub(super) fn feature(&self) -> u32 {
-        self.meta.feature()
-    }
-
     /// The value of a cluster setting.
     pub(super) fn setting(&self, setting: Setting) -> u64 {
         self.meta.setting(setting)

@@ -3,9 +3,8 @@
 #![allow(clippy::disallowed_methods, reason = "these tests run real processes on real files")]
 
 use std::path::Path;
-use std::time::Duration;
 
-use krita_tests::process::{Cluster, CommandResult, TestDirectory, run, wait_until};
+use krita_tests::process::{Cluster, CommandResult, TestDirectory, run};
 use serde_json::Value;
 
 const OK: i32 = 0;
@@ -171,20 +170,6 @@ fn restore_with_a_failed_unique_index_stays_unfinished_until_it_is_abandoned_or_
 }
 
 #[test]
-fn older_cluster_needs_consent_to_omit_metadata_or_to_revive_a_token() {
-    let source = SourceCluster::start();
-    source.cluster.control(1, &["quota", "set", "app/", "1GiB"]).expect(OK);
-    let source = source.into_backup();
-    let target = Cluster::start_empty_with(1, 1, 3, &[("KRITA_FEATURE_VERSION_MAX", "18")]);
-    let restore = |flags: &[&str]| target.control(1, &[&["backup", "restore", &source.path], flags].concat());
-    assert!(restore(&[]).expect(FAILED).stderr.contains("nothing was restored"));
-    restore(&["--allow-incomplete"]).expect(OK);
-    target.control(1, &["token", "revoke", "app", "--yes"]).expect(OK);
-    assert!(restore(&["--allow-incomplete", "--resume"]).expect(USAGE).stderr.contains("revoked"));
-    source.app_reads(&target).expect(DENIED);
-}
-
-#[test]
 fn resume_does_not_undo_writes_or_deletes_in_a_live_cluster() {
     let is_refused = |cluster: &Cluster, backup: &str, change: &[&str]| {
         cluster.client(1, change).expect(OK);
@@ -239,22 +224,6 @@ fn non_admin_backup_omits_metadata_but_updates_the_last_backup_time() {
 }
 
 #[test]
-fn backup_fails_with_an_explanation_if_the_feature_version_is_too_low() {
-    let cluster = Cluster::start_empty_with(1, 1, 3, &[("KRITA_FEATURE_VERSION_MAX", "2")]);
-    let directory = TestDirectory::new("restores-held-back");
-    wait_until("the node has reported its feature version", Duration::from_secs(60), || {
-        let refused =
-            cluster.control(1, &["backup", "create", directory.path().to_str().unwrap()]).expect(FAILED);
-        assert!(
-            refused.stderr.contains("feature version 6") && refused.stderr.contains("scan"),
-            "{refused:?}"
-        );
-        refused.stderr.contains("node1").then_some(())
-    })
-    .unwrap();
-}
-
-#[test]
 fn advancing_versions_far_into_the_future_requires_admin_permission() {
     let cluster = empty_cluster();
     let mut options = cluster.client_options();
@@ -284,15 +253,6 @@ fn backup_permission_allows_a_full_backup_and_no_change() {
         source.cluster.client_command(1, source.cluster.cluster_name(), &secret, &["put", "a", "1"]);
     run(&mut put, &[]).expect(DENIED);
     drop(source.cluster);
-
-    let held_back = Cluster::start_empty_with(1, 1, 3, &[("KRITA_FEATURE_VERSION_MAX", "20")]);
-    let refused = held_back.control(1, &["backup", "restore", &backup]).expect(FAILED);
-    assert!(refused.stderr.contains("backup permission"), "{refused:?}");
-    for kind in ["role", "token"] {
-        let refused = held_back.control(1, &[kind, "create", "early", "--backup"]);
-        assert!(refused.stderr.contains("feature version"), "{refused:?}");
-    }
-    drop(held_back);
 
     let target = empty_cluster();
     target.control(1, &["backup", "restore", &backup]).expect(OK);

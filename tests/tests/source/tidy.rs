@@ -16,7 +16,7 @@ const WIDTH_MAX: usize = 120;
 const TABLE_WIDTH_MAX: usize = 150;
 
 /// Files that may call `sleep`, each with its reason.
-const MAY_SLEEP: [(&str, &str); 33] = [
+const MAY_SLEEP: [(&str, &str); 32] = [
     (
         "tests/tests/processes/insights.rs",
         "workloads that pace their requests, and a transaction that holds its lock",
@@ -42,7 +42,6 @@ const MAY_SLEEP: [(&str, &str); 33] = [
     ),
     ("bin/client/src/control/may_stop.rs", "a command that waits up to a second for replicas to catch up"),
     ("backup/src/restore/quotas.rs", "waits for the cluster to measure freed space"),
-    ("backup/src/feature.rs", "it polls a new cluster's feature version, within a bound"),
     ("backup/src/standby/follower.rs", "it polls the location for new changes"),
     ("backup/src/standby/verify.rs", "it polls until the standby has caught up, within a bound"),
     ("backup/src/standby/driver.rs", "it polls the location and the roles of the sites"),

@@ -28,7 +28,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 const ATTEMPTS_MAX: usize = 300;
 
 /// One node with two cores and two shards, which was formed before hash tags existed and has been upgraded since.
-pub(crate) struct Upgraded {
+struct Upgraded {
     cluster: Cluster,
     clients: usize,
 }
@@ -212,7 +212,7 @@ impl Upgraded {
     }
 
     /// Runs a script on a new client, once the node serves.
-    pub(crate) fn run(&mut self, script: impl AsyncFnOnce(&mut NodeClient) + 'static) {
+    fn run(&mut self, script: impl AsyncFnOnce(&mut NodeClient) + 'static) {
         self.clients += 1;
         let (simulation, address) = (&self.cluster.simulation, self.cluster.addresses().remove(0));
         let client = simulation.add_host(&format!("client{}", self.clients));

@@ -5,14 +5,12 @@
 //! - `history`: checks each query against the writes.
 //! - `patchers`: concurrent patches of one document.
 //! - `indexes`: creates and drops indexes, and verifies them at the end.
-//! - [`upgrade`]: a test of its own, for the rebuild of older indexes.
 
 mod history;
 mod indexes;
 mod model;
 mod patchers;
 mod readers;
-pub mod upgrade;
 mod writers;
 
 use std::ops::ControlFlow;

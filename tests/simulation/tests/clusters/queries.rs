@@ -37,8 +37,3 @@ fn queries_return_correct_results_while_indexes_are_built_and_dropped() {
         }
     }
 }
-
-#[test]
-fn old_indexes_are_rebuilt_while_they_serve() {
-    queries::upgrade::old_indexes_are_rebuilt_while_they_serve();
-}
