@@ -473,7 +473,8 @@ fn advance_versions(client: &Client, floor: u64, observer: &dyn Observer) -> Res
         attempts += 1;
         match client.change_cluster(Change::AdvanceVersions(floor)) {
             Ok(_) => return Ok(()),
-            // The token may write only the restored prefixes. Only the clock then keeps new versions above the old ones.
+            // The token may write only the restored prefixes. Only the clock then keeps new versions above the old
+            // ones.
             Err(error @ Error::Denied(_)) => {
                 observer.warn(&format!(
                     "restored keys may get versions that they had before, so clients must discard the \

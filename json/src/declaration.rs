@@ -75,37 +75,10 @@ impl IndexKind {
     }
 }
 
-/// These methods are released. Those of [`IndexKind`] also cover an index per tag that is not unique.
 impl Uniqueness {
-    /// Combines the options `unique` and `per_tag` of a request.
-    pub fn from_options(is_unique: bool, is_per_tag: bool) -> Result<Self, Error> {
-        let uniqueness = (is_unique || !is_per_tag).then(|| IndexKind { is_unique, is_per_tag }.uniqueness());
-        uniqueness.ok_or_else(|| Error::new("an index per hash tag must be unique: set `unique` too"))
-    }
-
-    /// See [`IndexKind::of`].
-    pub fn of(index: &v1::MetaIndex) -> Self {
-        IndexKind::of(index).uniqueness()
-    }
-
     /// See [`IndexKind::declare`].
     pub fn declare(self, fields: &[Path]) -> v1::MetaIndex {
-        self.kind().declare(fields)
-    }
-
-    /// See [`IndexKind::list`].
-    pub fn list(self, fields: &[Path]) -> Vec<v1::JsonPath> {
-        self.kind().list(fields)
-    }
-
-    /// See [`IndexKind::of_listed`].
-    pub fn of_listed(index: &v1::IndexInfo) -> (Self, &[v1::JsonPath]) {
-        let (kind, fields) = IndexKind::of_listed(index);
-        (kind.uniqueness(), fields)
-    }
-
-    fn kind(self) -> IndexKind {
-        IndexKind { is_unique: self != Self::None, is_per_tag: self == Self::PerTag }
+        IndexKind { is_unique: self != Self::None, is_per_tag: self == Self::PerTag }.declare(fields)
     }
 }
 
@@ -152,7 +125,6 @@ mod tests {
             let info =
                 v1::IndexInfo { fields: kind.list(&fields), unique: index.unique, ..Default::default() };
             assert_eq!(IndexKind::of_listed(&info), (kind, &info.fields[..2]));
-            assert_eq!(Uniqueness::of_listed(&info).0, Uniqueness::of(&index));
             assert!(
                 info.fields.iter().all(|field| Path::from_wire(field).is_ok()),
                 "earlier clients parse them"

@@ -2010,15 +2010,15 @@ pub struct Error {
     /// INVALID_ARGUMENT: the key of `operation` is a held lock, which no plain write changes. Since release 0.5.0.
     #[prost(bool, tag = "14")]
     pub lock_held: bool,
-    /// Set if the error is RATE_LIMITED. In the native protocol, `code` is then OVERLOADED, which released clients retry.
+    /// Set if the error is RATE_LIMITED. Release 0.4.0 then sends the `code` OVERLOADED in the native protocol.
     #[prost(bool, tag = "48")]
     pub rate_limited: bool,
-    /// Set if the error is a UNIQUE_VIOLATION: the name of the index, or empty if that has just been dropped. In the
-    /// native protocol, `code` is then INVALID_ARGUMENT, which released clients also know to mean that nothing was applied.
+    /// Set if the error is a UNIQUE_VIOLATION: the name of the index, or empty if that has just been dropped. Release
+    /// 0.4.0 then sends the `code` INVALID_ARGUMENT in the native protocol.
     #[prost(string, optional, tag = "40")]
     pub unique_index: ::core::option::Option<::prost::alloc::string::String>,
-    /// Only in the native protocol. If nonzero, the error is QUOTA_EXCEEDED, and this replaces `retry_after_ms`. `code` is
-    /// then RESOURCE_EXHAUSTED without a delay, which released clients report at once as not applied.
+    /// Only release 0.4.0 sets this, in the native protocol, with the `code` RESOURCE_EXHAUSTED. If nonzero, the error is
+    /// QUOTA_EXCEEDED, and this replaces `retry_after_ms`.
     #[prost(uint32, tag = "44")]
     pub quota_retry_after_ms: u32,
     #[prost(message, repeated, tag = "15")]
@@ -3586,22 +3586,20 @@ impl SnapshotCoverage {
         }
     }
 }
-/// Refines an error's code by what the caller should do. Clients and nodes before release 0.4.0 infer the cause from
-/// `retry_after_ms`, so the delay always stays within the range that is given here.
+/// Refines an error's code by what the caller should do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum ErrorCause {
-    /// None of these, or a node of an earlier release has sent or forwarded the error.
+    /// None of these.
     Unspecified = 0,
-    /// OVERLOADED, with at most 10 ms: the request lost to another on the same keys. Retry after a short backoff.
+    /// OVERLOADED: the request lost to another on the same keys. Retry after a short backoff.
     Conflict = 1,
-    /// OVERLOADED, with 11 to 999 ms: a node lacks a resource, or a queue is full. Retry on the same node, within a retry
-    /// budget.
+    /// OVERLOADED: a node lacks a resource, or a queue is full. Retry on the same node, within a retry budget.
     Capacity = 2,
-    /// OVERLOADED, with at least 1 s: a node has reached its limit on something that clients hold open, such as
+    /// OVERLOADED: a node has reached its limit on something that clients hold open, such as
     /// connections, long polls or snapshots. End some, or retry within a retry budget; another node may be below it.
     Limit = 3,
-    /// UNAVAILABLE, with at least 1 s: too many of a shard's nodes are down. Only REST and gRPC report this.
+    /// UNAVAILABLE: too many of a shard's nodes are down. Only REST and gRPC report this.
     LostShard = 4,
 }
 impl ErrorCause {

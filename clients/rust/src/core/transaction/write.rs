@@ -52,7 +52,6 @@ impl Write {
             (Self::Put(_, expiry), _) => Some(*expiry),
             (Self::Delete, _) => Some(Expiry::Never),
             (Self::Add(add), Some(None)) => Some(add.expiry_of_new_key()),
-            // A plain put also works on a cluster that is too old for deadlines.
             (Self::Add(_), Some(Some(Record { deadline: None, .. }))) => Some(Expiry::Never),
             (Self::Add(_), Some(Some(_))) | (Self::Add(PendingAdd { ttl: None, .. }), None) => {
                 Some(Expiry::Keep)
