@@ -8,7 +8,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{Either, select};
 use krita_net::RequestError;
-use krita_node_api::context::MetaView;
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_base::failure::Failure;
 use krita_node_replica::context::bundler::{Links, Response};
@@ -30,7 +29,6 @@ const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct ShardCores {
     pub(crate) runtime: Runtime,
     pub(crate) replicas: Rc<ReplicaSet>,
-    pub(crate) meta: Rc<MetaView>,
     peers: Rc<Peers>,
     /// Weak, because the core owns the components that hold this.
     core: Weak<Core>,
@@ -40,14 +38,8 @@ impl ShardCores {
     /// Returns a function that builds this component once a reference to the core exists.
     pub(super) fn prepare(handles: &Handles<'_>) -> impl Fn(Weak<Core>) -> Self + use<> {
         let (runtime, replicas) = (handles.runtime.clone(), handles.replicas.clone());
-        let (meta, peers) = (handles.meta.clone(), handles.peers.clone());
-        move |core| Self {
-            runtime: runtime.clone(),
-            replicas: replicas.clone(),
-            meta: meta.clone(),
-            peers: peers.clone(),
-            core,
-        }
+        let peers = handles.peers.clone();
+        move |core| Self { runtime: runtime.clone(), replicas: replicas.clone(), peers: peers.clone(), core }
     }
 
     pub(crate) fn core(&self) -> Result<Rc<Core>, Failure> {

@@ -17,7 +17,8 @@ pub trait KeyOperationExt {
 
     fn has_value_condition(&self) -> bool;
 
-    /// Whether the operation is a conditional add, or its condition is a list of versions. Transactions support neither.
+    /// Whether the operation is a conditional add, or has a list of versions as its condition.
+    /// Transactions support neither.
     fn has_extended_condition(&self) -> bool;
 
     fn has_unresolved_condition(&self) -> bool;

@@ -34,7 +34,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 
 use krita_proto::feature::FEATURE_PREVIOUS;
-use krita_proto::{old_logs, v1};
+use krita_proto::v1;
 
 use crate::identity::{ClusterId, ClusterRecord, ClusterState, Identity, MEMBERS_MAX, Member, NodeUuid};
 use crate::placement::shards_for_cores;
@@ -473,7 +473,6 @@ impl Forming {
         }
         if (record.auto_shards.is_some() && options.auto_shard_cores.is_none())
             || (record.balances_cores() && !options.balances_cores)
-            || (record.needs_shard_per_core() && options.feature_max < old_logs::SHARD_PER_CORE)
         {
             return Err(
                 "cannot shard automatically: it sets shards, or a lower feature_version_max".to_owned()

@@ -1,5 +1,6 @@
 //! Tests of forming under faults: at most one cluster forms, and one forms once the faults stop.
 
+use krita_proto::old_logs;
 use proptest::prelude::*;
 
 use super::*;
