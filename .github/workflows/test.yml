@@ -20,7 +20,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # The tests build earlier releases.
+          # The tests build the last release.
           fetch-depth: 0
       - uses: actions/setup-node@v5
         with:
