@@ -39,7 +39,7 @@ export const filterHelp = () =>
 /** @param {Selection} selection */
 export const selectionBody = ({ prefix, where, index }) => ({
   prefix_base64: toBase64(prefix),
-  where: where || null,
+  where: where || undefined,
   index: index || null,
 });
 

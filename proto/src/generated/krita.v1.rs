@@ -1418,7 +1418,7 @@ pub struct DeleteRange {
     pub end: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "3")]
     pub prefix: ::prost::bytes::Bytes,
-    /// Confirms that the range is the whole key space.
+    /// Confirms that the range is the whole key space. gRPC also requires it to leave one side open without a prefix.
     #[prost(bool, tag = "4")]
     pub all: bool,
     /// From the previous reply; empty = the first request.

@@ -143,9 +143,9 @@ unset condition:
     'batch - < {"op": "delete", "key": "count", "if_version": null}': must be a number
   rest:
     'POST /v1/batch < {"atomic": true, "operations": [{"delete": {"key": "count", "if_version": null}}]}': not be null
-    'POST /v1/batch Prefer:handling=strict < {"operations": [{"delete": {"key": "count", "if_value": null}}]}': be null
-    'PUT /v1/kv/count Prefer:handling=strict < {"value": "0", "if_version": null}': if_version must not be null
-    'POST /v1/add/count Prefer:handling=strict < {"delta": -10, "at_least": null}': at_least must not be null
+    'POST /v1/batch < {"operations": [{"delete": {"key": "count", "if_value": null}}]}': be null
+    'PUT /v1/kv/count < {"value": "0", "if_version": null}': if_version must not be null
+    'POST /v1/add/count < {"delta": -10, "at_least": null}': at_least must not be null
 
 unset filter:
   python: &unfiltered
@@ -156,8 +156,8 @@ unset filter:
   cli:
     "query doc/ --where=": --where
   rest:
-    'POST /v1/query Prefer:handling=strict < {"where": null}': where must not be null
-    'POST /v1/aggregate Prefer:handling=strict < {"where": null}': where must not be null
+    'POST /v1/query < {"where": null}': where must not be null
+    'POST /v1/aggregate < {"where": null}': where must not be null
 
 unreadable typed value:
   python: &typed

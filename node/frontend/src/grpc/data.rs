@@ -162,6 +162,12 @@ pub(super) async fn query(call: &Call, body: IncomingBody) -> Result<Response<Ou
 pub(super) async fn delete_range(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let mut request = decode_request::<v1::DeleteRange>(call, body, BODY_BYTES_MAX).await?;
+    // Protobuf cannot tell an omitted bound from an empty variable.
+    if request.prefix.is_empty() && request.start.is_empty() != request.end.is_empty() && !request.all {
+        return Err(
+            Failure::invalid("start and end must not be empty: to leave a side open, set `all`").into()
+        );
+    }
     let reporting = Reporting::of_request(&mut request.cursor);
     let reply = call.gateway.execute_within(&caller, &request, call.left()).await?;
     if !request.cursor_first {

@@ -29,7 +29,7 @@ pub(crate) async fn batch(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut Req
     let mut body = parse_json::<BatchBody>(call, body, JSON_BODY_BYTES_MAX).await?;
     let anchor = body.take_anchor()?;
     let request_id = request_id.map(|id| id.check(anchor.is_some())).transpose()?;
-    let request = v1::KeyBatch { request_id, timeout_ms, consistency, ..body.into_wire(&call.nulls)? };
+    let request = v1::KeyBatch { request_id, timeout_ms, consistency, ..body.into_wire()? };
     let operations = Operations::validate(&request)?;
     let reply = match snapshots::named(gateway, call)? {
         Some(snapshot) => snapshots::batch(gateway, call, snapshot, request).await?,

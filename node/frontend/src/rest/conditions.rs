@@ -265,6 +265,12 @@ fn hexadecimal(text: &str) -> Option<u64> {
     digits.then(|| u64::from_str_radix(text, 16).ok()).flatten()
 }
 
+/// Whether a request states a preference (RFC 7240).
+pub(super) fn prefers(headers: &HeaderMap, wanted: &str) -> bool {
+    let lists = headers.get_all("prefer").into_iter().filter_map(|value| value.to_str().ok());
+    lists.flat_map(|list| list.split([',', ';'])).any(|it| it.trim().eq_ignore_ascii_case(wanted))
+}
+
 /// Chooses the offered media type that the client prefers (RFC 9110, section 12.5.1). The first one wins a tie.
 pub(crate) fn negotiate(headers: &HeaderMap, offered: &[&'static str]) -> Result<&'static str, RestError> {
     let lines = headers.get_all(header::ACCEPT).iter();

@@ -4,7 +4,6 @@ use super::bodies::counter::{AddBody, AddSpreadBody, Added, MoveTotalBody, Moved
 use super::bodies::locks::{LockBody, Locked, Locks, ReleaseBody, Released};
 use super::expiry_routes::TTL;
 use super::management_routes::SHARD_MAX;
-use super::nulls::PREFER;
 use super::routes::{
     Access, Content, Endpoint, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, IF_MATCH, IF_NONE_MATCH_PUT, KEY,
     KEY_ENCODING, Kind, Operation, Parameter, READ_ERRORS, REQUEST_ID, ResponseSpec, Route, TIMEOUT,
@@ -51,7 +50,6 @@ const ADD: Operation = Operation {
                           existing key keeps its deadline.",
             ..TTL
         },
-        PREFER,
     ],
     body: &[Content::json::<AddBody>()],
     responses: &[ResponseSpec::json::<Added>(200, "The add was applied.").with_etag()],

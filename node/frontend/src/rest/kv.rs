@@ -166,7 +166,7 @@ pub(crate) async fn put(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut Reque
     let advice = "; to store a JSON document as the value, put it to /v1/json/{key}, or send it with Content-Type: \
                   application/octet-stream";
     let parsed: PutBody = bodies::parse(&collect(body, JSON_BODY_BYTES_MAX).await?, advice)?;
-    let (value, condition) = parsed.into_parts(&call.nulls)?;
+    let (value, condition) = parsed.into_parts()?;
     if options.condition.is_some() && condition.is_some() {
         return Err(RestError::invalid("the condition must be in either the headers or the body, not both"));
     }
@@ -266,7 +266,7 @@ pub(crate) async fn add(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut Reque
     let key = call.key()?;
     let ttl_ms = call.query.ttl_ms()?;
     let condition = conditions::write_condition(call.headers)?;
-    let add = parse_json::<AddBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire(key, &call.nulls)?;
+    let add = parse_json::<AddBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire(key)?;
     let add = v1::OperationAdd { ttl_ms, condition, ..add };
     let reply = batching::add(gateway, &call.caller, add, request_id, timeout_ms, None).await;
     let (sum, version) = reply.map_err(|failure| call.key_error(failure))?;

@@ -5,7 +5,7 @@
 //! routing, conditions and deduplication are therefore the same for all protocols. The modules here only translate:
 //!
 //! - `query`, `durations`, `conditions`: parse the URL and the headers. `bodies`: the JSON types.
-//! - `unused`, `nulls`: reject requests that would be partly ignored.
+//! - `unused`: rejects requests that would be partly ignored.
 //! - `kv`, `counters`, `documents`, `batch`, `scan`, `ranges`, `snapshots`, `indexes`, `watch`, `locks`: data.
 //! - `access`: roles and tokens. `cors`: which web pages may call.
 //! - `management`, `changes`, `dry_run`, `health`, `metrics`, `monitoring`: the cluster.
@@ -30,7 +30,6 @@ use krita_proto::v1::cluster_change::Change;
 
 use self::dry_run::Action;
 use self::error::RestError;
-use self::nulls::Nulls;
 use self::query::{Plus, Query, percent_decode};
 use self::queue_routes::QueueEndpoint;
 use self::routes::{Access, Endpoint, Matched, Operation};
@@ -68,7 +67,6 @@ mod management_routes;
 mod metrics;
 mod monitoring;
 mod monitoring_routes;
-mod nulls;
 mod openapi;
 mod query;
 #[cfg(test)]
@@ -101,7 +99,6 @@ pub(crate) struct Call<'a> {
     pub caller: Caller,
     /// The caller has the monitor permission.
     pub(crate) may_monitor: bool,
-    nulls: Nulls,
     /// How long the client waited for the response when the request arrived, if it has stated a deadline.
     limit: Option<Duration>,
 }
@@ -339,8 +336,7 @@ async fn handle(
         true => idempotency::attach_key(gateway, caller, headers)?,
         false => caller,
     };
-    let call =
-        Call { headers, query, path_text, caller, may_monitor, nulls: Nulls::requested(headers), limit };
+    let call = Call { headers, query, path_text, caller, may_monitor, limit };
     let result = match operation.endpoint {
         Endpoint::GetKey => kv::get(gateway, &call).await,
         Endpoint::PutKey => kv::put(gateway, &call, body).await,
@@ -422,14 +418,12 @@ async fn handle(
         Endpoint::NodeHealth => health::node(gateway, &call).await,
         Endpoint::ClusterHealth => health::cluster(gateway, &call).await,
     };
-    let mut response = match result {
+    match result {
         Err(error) if operation.method == "DELETE" && operation.endpoint.changes_metadata() => {
-            Box::pin(changes::recall_removal(gateway, &call, error)).await?
+            Box::pin(changes::recall_removal(gateway, &call, error)).await
         }
-        result => result?,
-    };
-    call.nulls.warn(response.headers_mut());
-    Ok(response)
+        result => result,
+    }
 }
 
 /// Authenticates the client. An open route accepts a request without a token. An invalid token is an error on every

@@ -15,7 +15,7 @@ use krita_proto::v1;
 use percent_encoding::percent_decode_str;
 
 use super::error::RestError;
-use super::routes::{Location, Operation};
+use super::routes::{Kind, Location, Operation};
 
 /// Base64 for URLs (RFC 4648, section 5), written without padding and read with or without.
 pub(crate) const BASE64_URL: GeneralPurpose = GeneralPurpose::new(
@@ -73,6 +73,11 @@ impl Query {
                     false => "",
                 };
                 return Err(RestError::invalid(format!("unknown query parameter {name:?}; {known}{advice}")));
+            }
+            // `?all=$ALL` with an unset variable must not mean true.
+            let is_switch = || known.clone().any(|it| it.name == name && matches!(it.kind, Kind::Switch));
+            if value.is_empty() && pair.ends_with('=') && is_switch() {
+                return Err(RestError::invalid(format!("{name} must be true or false, not empty")));
             }
             if parameters.iter().any(|(given, _)| *given == name) {
                 return Err(RestError::invalid(format!("the query parameter {name} must not be repeated")));

@@ -6,10 +6,9 @@ use krita_proto::routing::SCAN_ITEMS_MAX;
 use super::bodies::aggregate::{AggregateBody, Aggregates};
 use super::bodies::query::{Count, QueryBody, QueryPage, RangeDeleted};
 use super::bodies::scan::Page;
-use super::nulls::PREFER;
 use super::response::NDJSON;
 use super::routes::{
-    Access, CONSISTENCY, Content, Endpoint, KEY_ENCODING, KEY_TEXT_MAX, Kind, Operation, Parameter,
+    Access, CONSISTENCY, Content, Endpoint, KEY_ENCODING, KEY_TEXT_MAX, Kind, Location, Operation, Parameter,
     ResponseSpec, Route, TIMEOUT,
 };
 use super::scan::{CURSOR_PATTERN, CURSOR_TEXT_MIN};
@@ -55,9 +54,13 @@ const SCAN: Operation = Operation {
         ),
         Parameter { kind: Kind::Pattern(CURSOR_PATTERN, CURSOR_TEXT_MIN), ..CURSOR },
         Parameter {
+            name: "Prefer",
+            location: Location::Header,
+            is_required: false,
+            // Any text is valid, because a server must ignore the preferences that it does not know.
+            kind: Kind::Pattern(".*", 0),
             description: "With last-page, the shards keep no view after a page that has limit items. Its cursor \
                           then continues from newer data.",
-            ..super::nulls::PREFER
         },
         KEY_ENCODING,
         CONSISTENCY,
@@ -92,7 +95,7 @@ const QUERY: Operation = Operation {
                   or of an indexed field. Repeat the request with the cursor until that is null. Requires read \
                   permission on the whole range.",
     access: Access::Token,
-    parameters: &[CONSISTENCY, TIMEOUT, SNAPSHOT, PREFER],
+    parameters: &[CONSISTENCY, TIMEOUT, SNAPSHOT],
     body: &[Content::json::<QueryBody>()],
     responses: &[ResponseSpec::json::<QueryPage<'_>>(200, "A page of matches.")],
     errors: &[400, 401, 403, 408, 410, 413, 415, 421, 429, 431, 500, 503, 504],
@@ -124,7 +127,6 @@ const AGGREGATE: Operation = Operation {
             ..TIMEOUT
         },
         SNAPSHOT,
-        PREFER,
     ],
     body: &[Content::json::<AggregateBody>()],
     responses: &[ResponseSpec::json::<Aggregates<'_>>(200, "The groups.")],

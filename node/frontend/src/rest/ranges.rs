@@ -32,8 +32,7 @@ pub(super) async fn query(
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
-    let (query, format) =
-        parse_json::<QueryBody>(call, body, QUERY_BYTES_MAX).await?.into_wire(&call.nulls)?;
+    let (query, format) = parse_json::<QueryBody>(call, body, QUERY_BYTES_MAX).await?.into_wire()?;
     let query = v1::Query {
         consistency: call.query.consistency()? as i32,
         timeout_ms: call.query.timeout_ms()?,
@@ -54,8 +53,7 @@ pub(super) async fn aggregate(
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
-    let (query, layout) =
-        parse_json::<AggregateBody>(call, body, QUERY_BYTES_MAX).await?.into_wire(&call.nulls)?;
+    let (query, layout) = parse_json::<AggregateBody>(call, body, QUERY_BYTES_MAX).await?.into_wire()?;
     let query = v1::Query {
         consistency: call.query.consistency()? as i32,
         timeout_ms: call.query.timeout_ms()?,

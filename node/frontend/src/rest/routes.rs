@@ -9,7 +9,6 @@ use super::bodies::health::Health;
 use super::bodies::kv::{Deleted, Item, PutBody, Settled, Written};
 use super::error::RestError;
 use super::expiry_routes::{self, KEEP_TTL, TTL};
-use super::nulls::PREFER;
 use super::openapi::Document;
 use super::response::{BYTES, JSON};
 use super::snapshots::{self, SNAPSHOT};
@@ -459,7 +458,6 @@ pub(super) const PUT_KEY: Operation = Operation {
         REQUEST_ID,
         TTL,
         KEEP_TTL,
-        PREFER,
     ],
     body: &[Content::raw(BYTES), Content::json::<PutBody>()],
     responses: &[ResponseSpec::json::<Written>(
@@ -500,7 +498,7 @@ const BATCH: Operation = Operation {
                   transaction across all shards. Otherwise it is not atomic: some operations can fail while \
                   others are applied.",
     access: Access::Token,
-    parameters: &[CONSISTENCY, SNAPSHOT, TIMEOUT, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, REQUEST_ID, PREFER],
+    parameters: &[CONSISTENCY, SNAPSHOT, TIMEOUT, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, REQUEST_ID],
     body: &[Content::json::<BatchBody>()],
     responses: &[
         ResponseSpec::json::<BatchResults<'_>>(200, "Every operation succeeded."),

@@ -20,7 +20,6 @@ use krita_runtime::{Runtime, TaskClass};
 use super::bodies::kv::Item;
 use super::bodies::scan::{CheckedRange, EndLine, ShardVersion, StreamEnd};
 use super::error::RestError;
-use super::nulls::prefers;
 use super::query::{BASE64_URL, Query};
 use super::response::{CHUNK_BYTES, JSON, NDJSON, write_line};
 use super::{Call, RestResult, bodies, conditions, response, snapshots};
@@ -190,8 +189,8 @@ pub(crate) async fn scan(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     if form == JSON {
         let response = page(gateway.runtime(), &options, &source, &first).await;
         // A page that its size has ended early is not the client's last.
-        let is_last =
-            first.items.len() == options.page_size(0).items_max && prefers(call.headers, "last-page");
+        let is_last = first.items.len() == options.page_size(0).items_max
+            && conditions::prefers(call.headers, "last-page");
         if let (PageSource::Shards(scanner), true) = (source, is_last || !first.more) {
             scanner.release();
         }

@@ -47,20 +47,8 @@ fn schemas_agree_with_the_node_on_edge_cases(checker: &Path, node: &Rest) {
     // A binary key of the same length.
     let longest_base64 = "/".repeat(5461) + "w==";
     for (method, target, schema, is_valid, body) in [
-        (
-            "PUT",
-            "/v1/kv/a",
-            "PutBody",
-            true,
-            json!({ "value": "a", "value_base64": null, "if_version": null }),
-        ),
-        (
-            "PUT",
-            "/v1/kv/a",
-            "PutBody",
-            true,
-            json!({ "value": null, "value_base64": "AP8=", "if_value": null }),
-        ),
+        ("PUT", "/v1/kv/a", "PutBody", true, json!({ "value": "a", "value_base64": null })),
+        ("PUT", "/v1/kv/a", "PutBody", true, json!({ "value": null, "value_base64": "AP8=" })),
         ("PUT", "/v1/kv/a", "PutBody", false, json!({ "value": "a", "if_absent": false })),
         ("PUT", "/v1/kv/a", "PutBody", false, json!({ "value": "a", "value_base64": "YQ==" })),
         ("PUT", "/v1/kv/a", "PutBody", false, json!({ "value": null })),
@@ -90,10 +78,10 @@ fn schemas_agree_with_the_node_on_edge_cases(checker: &Path, node: &Rest) {
             "POST",
             "/v1/batch",
             "BatchBody",
-            true,
+            false,
             operation(json!({ "op": "delete", "key": "a", "if_value": null })),
         ),
-        ("POST", "/v1/add/document", "AddBody", true, json!({ "delta": -1, "at_least": null })),
+        ("POST", "/v1/add/document", "AddBody", false, json!({ "delta": -1, "at_least": null })),
         ("POST", "/v1/add/document", "AddBody", false, json!({ "delta": "1" })),
         (
             "POST",

@@ -8,8 +8,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::condition::Field;
-use super::encoding::{self, Base64};
+use super::condition::{self, Field};
+use super::encoding::Base64;
 use super::filter::{FieldBody, Where};
 use super::query::{Explanation, is_embeddable};
 use super::rules;
@@ -17,21 +17,26 @@ use super::scan::CheckedRange;
 use super::verbatim::Verbatim;
 use crate::aggregating::Aggregated;
 use crate::rest::error::RestError;
-use crate::rest::nulls::Nulls;
 
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
 #[schemars(transform = rules::prefix, transform = rules::bounds)]
 pub(crate) struct AggregateBody {
     /// Include only keys with this prefix.
-    prefix: Option<String>,
-    prefix_base64: Option<Base64<String>>,
+    #[serde(default)]
+    prefix: Field<String>,
+    #[serde(default)]
+    prefix_base64: Field<Base64<String>>,
     /// First key of the range, inclusive.
-    start: Option<String>,
-    start_base64: Option<Base64<String>>,
+    #[serde(default)]
+    start: Field<String>,
+    #[serde(default)]
+    start_base64: Field<Base64<String>>,
     /// End of the range, exclusive.
-    end: Option<String>,
-    end_base64: Option<Base64<String>>,
+    #[serde(default)]
+    end: Field<String>,
+    #[serde(default)]
+    end_base64: Field<Base64<String>>,
     #[serde(default)]
     r#where: Field<Where>,
     /// Return one group for each combination of these fields. A missing field is in the group of null.
@@ -63,7 +68,7 @@ pub(crate) struct Layout {
 }
 
 impl AggregateBody {
-    pub(crate) fn into_wire(self, nulls: &Nulls) -> Result<(v1::Query, Layout), RestError> {
+    pub(crate) fn into_wire(self) -> Result<(v1::Query, Layout), RestError> {
         let mut aggregation = Aggregation::default();
         for field in self.group_by.into_iter().flatten() {
             aggregation = aggregation.group_by(field.into_path()?);
@@ -79,16 +84,12 @@ impl AggregateBody {
                 aggregation = aggregation.measure(function, field.into_path()?);
             }
         }
+        let filter = Where::into_wire(self.r#where, [&self.start_base64, &self.end_base64])?;
         let query = v1::Query {
-            prefix: encoding::decode_or_empty("prefix", self.prefix, self.prefix_base64)?,
-            start: encoding::decode_or_empty("start", self.start, self.start_base64)?,
-            end: encoding::decode_or_empty("end", self.end, self.end_base64)?,
-            filter: self
-                .r#where
-                .value("where", nulls)?
-                .map(Where::into_filter)
-                .transpose()?
-                .map(|filter| filter.to_wire()),
+            prefix: condition::bound("prefix", self.prefix, self.prefix_base64)?,
+            start: condition::bound("start", self.start, self.start_base64)?,
+            end: condition::bound("end", self.end, self.end_base64)?,
+            filter,
             aggregation: Some(aggregation.to_wire()),
             without_index: self.without_index.unwrap_or_default(),
             index: self.index.unwrap_or_default(),

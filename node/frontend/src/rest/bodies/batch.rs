@@ -31,7 +31,6 @@ use super::verbatim::Verbatim;
 use crate::anchors::Anchor;
 use crate::rest::durations;
 use crate::rest::error::RestError;
-use crate::rest::nulls::Nulls;
 
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
@@ -71,16 +70,15 @@ impl BatchBody {
         Ok(Some(Anchor::new(encoding::decode_or_empty("anchor_key", text, base64)?)?))
     }
 
-    pub(crate) fn into_wire(self, nulls: &Nulls) -> Result<v1::KeyBatch, RestError> {
+    pub(crate) fn into_wire(self) -> Result<v1::KeyBatch, RestError> {
         let count = self.operations.len();
         if count == 0 || count > BATCH_OPERATIONS_MAX {
             let message = format!("a batch must have 1 to {BATCH_OPERATIONS_MAX} operations, not {count}");
             return Err(RestError::invalid(message));
         }
-        let nulls = if self.atomic { &Nulls::strict() } else { nulls };
         let (mut operations, mut spread_adds) = (Vec::with_capacity(count), Vec::new());
         for (position, operation) in self.operations.into_iter().enumerate() {
-            let operation = operation.into_wire(nulls, &mut spread_adds);
+            let operation = operation.into_wire(&mut spread_adds);
             operations
                 .push(operation.map_err(|error| RestError::invalid_at(position, error.failure.message))?);
         }
@@ -139,7 +137,8 @@ struct BatchPut {
     #[schemars(with = "Option<Value>")]
     json: Field<Verbatim<'static>>,
     /// Expire the key after this time: seconds, or a duration such as 500ms or 1h30m.
-    ttl: Option<Ttl>,
+    #[serde(default)]
+    ttl: Field<Ttl>,
     /// Keep the key's deadline. Without this or ttl, a put removes the deadline.
     keep_ttl: Option<bool>,
     #[serde(default)]
@@ -180,31 +179,27 @@ struct BatchGet {
 
 impl OperationBody {
     /// A spread add goes to `spread_adds`, and leaves an empty operation in its place.
-    fn into_wire(
-        self,
-        nulls: &Nulls,
-        spread_adds: &mut Vec<v1::OperationAddSpread>,
-    ) -> Result<v1::Operation, RestError> {
+    fn into_wire(self, spread_adds: &mut Vec<v1::OperationAddSpread>) -> Result<v1::Operation, RestError> {
         let operation = match self {
-            Self::Put(put) => put.into_wire(nulls)?,
+            Self::Put(put) => put.into_wire()?,
             Self::Delete(delete) => {
-                let (key, condition) = delete.into_parts(nulls)?;
+                let (key, condition) = delete.into_parts()?;
                 Kind::Delete(v1::OperationDelete { key, condition })
             }
             Self::Check(check) => {
-                let (key, condition) = check.into_parts(nulls)?;
+                let (key, condition) = check.into_parts()?;
                 Kind::Check(v1::OperationCheck { key, condition })
             }
             Self::Get(BatchGet { key, key_base64 }) => {
                 Kind::Get(v1::OperationGet { key: encoding::decode("key", key, key_base64)?, shared: false })
             }
             Self::CheckRange(range) => Kind::CheckRange(range.into_wire()?),
-            Self::Add(add) => Kind::Add(add.into_wire(nulls)?),
+            Self::Add(add) => Kind::Add(add.into_wire()?),
             Self::AddSpread(add) => {
                 spread_adds.push(add.into_wire()?);
                 return Ok(v1::Operation::default());
             }
-            Self::Touch(touch) => Kind::Touch(touch.into_wire(nulls)?),
+            Self::Touch(touch) => Kind::Touch(touch.into_wire()?),
             Self::Send(send) => send.into_wire()?,
             Self::Ack(ack) => ack.into_wire(),
             Self::Nack(nack) => nack.into_wire()?,
@@ -212,7 +207,7 @@ impl OperationBody {
             Self::Cancel(job) => job.into_wire(JobEdit::Cancel)?,
             Self::Reschedule(reschedule) => reschedule.into_wire()?,
             Self::CheckJob(job) => job.into_wire(JobEdit::Check)?,
-            Self::Patch(patch) => patch.into_wire(nulls)?.into_operation(),
+            Self::Patch(patch) => patch.into_wire()?.into_operation(),
         };
         Ok(v1::Operation { operation: Some(operation) })
     }
@@ -242,12 +237,12 @@ impl OperationBody {
 }
 
 impl BatchPut {
-    fn into_wire(self, nulls: &Nulls) -> Result<Kind, RestError> {
+    fn into_wire(self) -> Result<Kind, RestError> {
         let Self { if_absent, if_version, if_value, if_value_base64, .. } = self;
         let key = encoding::decode("key", self.key, self.key_base64)?;
         let value = encoding::value_or_json(self.value, self.value_base64, json_text(self.json))?;
-        let condition = Conditions { if_absent, if_version, if_value, if_value_base64 }.into_wire(nulls)?;
-        Ok(match durations::expiry(self.ttl.map(Ttl::into_ms).transpose()?, self.keep_ttl)? {
+        let condition = Conditions { if_absent, if_version, if_value, if_value_base64 }.into_wire()?;
+        Ok(match durations::expiry(self.ttl.value("ttl")?.map(Ttl::into_ms).transpose()?, self.keep_ttl)? {
             None => Kind::Put(v1::OperationPut { key, value, condition }),
             expiry => Kind::PutExpiring(v1::OperationPutExpiring { key, value, condition, expiry }),
         })
@@ -255,10 +250,10 @@ impl BatchPut {
 }
 
 impl ConditionalKey {
-    fn into_parts(self, nulls: &Nulls) -> Result<(Bytes, Option<v1::Condition>), RestError> {
+    fn into_parts(self) -> Result<(Bytes, Option<v1::Condition>), RestError> {
         let Self { key, key_base64, if_absent, if_version, if_value, if_value_base64 } = self;
         let conditions = Conditions { if_absent, if_version, if_value, if_value_base64 };
-        Ok((encoding::decode("key", key, key_base64)?, conditions.into_wire(nulls)?))
+        Ok((encoding::decode("key", key, key_base64)?, conditions.into_wire()?))
     }
 }
 
@@ -474,7 +469,7 @@ mod tests {
     use crate::rest::bodies::parse;
 
     fn read(text: &str) -> Result<v1::KeyBatch, RestError> {
-        BatchBody { atomic: true, ..parse(text.as_bytes(), "")? }.into_wire(&Nulls::default())
+        BatchBody { atomic: true, ..parse(text.as_bytes(), "")? }.into_wire()
     }
 
     #[test]

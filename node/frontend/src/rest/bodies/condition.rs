@@ -2,17 +2,17 @@
 //!
 //! Each request type declares these fields itself, because serde cannot combine `flatten` with `deny_unknown_fields`.
 
+use bytes::Bytes;
 use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
 use super::encoding::{self, Base64};
 use crate::rest::error::RestError;
-use crate::rest::nulls::Nulls;
 
-// A condition or a bound, which distinguishes null from omitted.
+// An optional field that restricts a request. Null is an error, because it usually comes from an unset variable.
 #[derive(JsonSchema, Default, Debug)]
-#[schemars(inline, with = "Option<T>")]
+#[schemars(inline, with = "T")]
 pub(super) enum Field<T> {
     #[default]
     Omitted,
@@ -27,13 +27,24 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Field<T> {
 }
 
 impl<T> Field<T> {
-    pub(super) fn value(self, name: &'static str, nulls: &Nulls) -> Result<Option<T>, RestError> {
+    pub(super) fn value(self, name: &'static str) -> Result<Option<T>, RestError> {
         match self {
             Self::Set(value) => Ok(Some(value)),
-            Self::Null => nulls.check(name).map(|()| None),
+            Self::Null => {
+                Err(RestError::invalid(format!("{name} must not be null: pass a value or omit the field")))
+            }
             Self::Omitted => Ok(None),
         }
     }
+}
+
+/// Decodes a prefix or a bound of a range. It is empty if the request omits it.
+pub(super) fn bound(
+    name: &'static str,
+    text: Field<String>,
+    base64: Field<Base64<String>>,
+) -> Result<Bytes, RestError> {
+    encoding::decode_or_empty(name, text.value(name)?, base64.value(name)?)
 }
 
 /// The condition fields of one request.
@@ -46,11 +57,11 @@ pub(super) struct Conditions {
 
 impl Conditions {
     /// Returns the condition that is set, if any. More than one is an error.
-    pub(super) fn into_wire(self, nulls: &Nulls) -> Result<Option<v1::Condition>, RestError> {
+    pub(super) fn into_wire(self) -> Result<Option<v1::Condition>, RestError> {
         use v1::condition::Condition as Kind;
-        let version = self.if_version.value("if_version", nulls)?;
+        let version = self.if_version.value("if_version")?;
         let (value, value_base64) =
-            (self.if_value.value("if_value", nulls)?, self.if_value_base64.value("if_value_base64", nulls)?);
+            (self.if_value.value("if_value")?, self.if_value_base64.value("if_value_base64")?);
         let has_value = value.is_some() || value_base64.is_some();
         if self.if_absent && (has_value || version.is_some()) {
             return Err(RestError::invalid("if_absent cannot be combined with other conditions"));

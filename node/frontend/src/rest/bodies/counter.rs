@@ -12,7 +12,6 @@ use super::kv::Version;
 use super::rules;
 use super::scan::CheckedRange;
 use crate::rest::error::RestError;
-use crate::rest::nulls::Nulls;
 
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
@@ -30,12 +29,12 @@ pub(crate) struct AddBody {
 }
 
 impl AddBody {
-    pub(crate) fn into_wire(self, key: Bytes, nulls: &Nulls) -> Result<v1::OperationAdd, RestError> {
+    pub(crate) fn into_wire(self, key: Bytes) -> Result<v1::OperationAdd, RestError> {
         Ok(v1::OperationAdd {
             key,
             delta: self.delta,
-            at_least: self.at_least.value("at_least", nulls)?,
-            at_most: self.at_most.value("at_most", nulls)?,
+            at_least: self.at_least.value("at_least")?,
+            at_most: self.at_most.value("at_most")?,
             return_value: self.return_value.unwrap_or(true),
             ..Default::default()
         })
@@ -60,18 +59,19 @@ pub(crate) struct BatchAdd {
     #[serde(default)]
     return_value: bool,
     /// The TTL of the key if this add creates it: seconds, or a duration such as 500ms or 1h30m.
-    ttl: Option<Ttl>,
+    #[serde(default)]
+    ttl: Field<Ttl>,
 }
 
 impl BatchAdd {
-    pub(super) fn into_wire(self, nulls: &Nulls) -> Result<v1::OperationAdd, RestError> {
+    pub(super) fn into_wire(self) -> Result<v1::OperationAdd, RestError> {
         Ok(v1::OperationAdd {
             key: encoding::decode("key", self.key, self.key_base64)?,
             delta: self.delta,
-            at_least: self.at_least.value("at_least", nulls)?,
-            at_most: self.at_most.value("at_most", nulls)?,
+            at_least: self.at_least.value("at_least")?,
+            at_most: self.at_most.value("at_most")?,
             return_value: self.return_value,
-            ttl_ms: self.ttl.map(Ttl::into_ms).transpose()?,
+            ttl_ms: self.ttl.value("ttl")?.map(Ttl::into_ms).transpose()?,
             condition: None,
         })
     }
@@ -108,7 +108,8 @@ pub(crate) struct BatchAddSpread {
     /// The amount to add; a negative one subtracts.
     delta: i64,
     /// The TTL of the counter if this add creates it: seconds, or a duration such as 500ms or 1h30m.
-    ttl: Option<Ttl>,
+    #[serde(default)]
+    ttl: Field<Ttl>,
 }
 
 impl BatchAddSpread {
@@ -116,7 +117,7 @@ impl BatchAddSpread {
         Ok(v1::OperationAddSpread {
             key: encoding::decode("key", self.key, self.key_base64)?,
             delta: self.delta,
-            ttl_ms: self.ttl.map(Ttl::into_ms).transpose()?,
+            ttl_ms: self.ttl.value("ttl")?.map(Ttl::into_ms).transpose()?,
         })
     }
 }
@@ -169,7 +170,7 @@ mod tests {
     use crate::rest::bodies::parse;
 
     fn add(text: &str) -> Result<v1::OperationAdd, RestError> {
-        parse::<AddBody>(text.as_bytes(), "")?.into_wire("k".into(), &Nulls::default())
+        parse::<AddBody>(text.as_bytes(), "")?.into_wire("k".into())
     }
 
     #[test]

@@ -11,7 +11,6 @@ use super::rules;
 use crate::rest::durations;
 use crate::rest::durations::DURATION_PATTERN;
 use crate::rest::error::RestError;
-use crate::rest::nulls::Nulls;
 
 // Seconds, or text with units.
 #[derive(Deserialize, JsonSchema, Debug)]
@@ -75,14 +74,13 @@ pub(super) struct BatchTouch {
 }
 
 impl BatchTouch {
-    pub(super) fn into_wire(self, nulls: &Nulls) -> Result<v1::OperationTouch, RestError> {
+    pub(super) fn into_wire(self) -> Result<v1::OperationTouch, RestError> {
         let Self { key, key_base64, ttl, persist, if_version, if_value, if_value_base64 } = self;
         durations::check_touch(v1::OperationTouch {
             key: encoding::decode("key", key, key_base64)?,
             ttl_ms: ttl.map(Ttl::into_ms).transpose()?,
             persist,
-            condition: Conditions { if_absent: false, if_version, if_value, if_value_base64 }
-                .into_wire(nulls)?,
+            condition: Conditions { if_absent: false, if_version, if_value, if_value_base64 }.into_wire()?,
         })
     }
 }

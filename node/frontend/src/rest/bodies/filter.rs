@@ -4,12 +4,15 @@
 use std::fmt;
 
 use krita_json::{Error, Field, Filter, Path, Scalar};
+use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
+use super::condition;
+use super::encoding::Base64;
 use super::object::Object;
 use super::verbatim::Verbatim;
 use crate::rest::error::RestError;
@@ -44,6 +47,19 @@ pub(super) enum Where {
 }
 
 impl Where {
+    /// Converts the field `where` of a query that has these base64 bounds.
+    pub(super) fn into_wire(
+        field: condition::Field<Self>,
+        bounds: [&condition::Field<Base64<String>>; 2],
+    ) -> Result<Option<v1::Filter>, RestError> {
+        use condition::Field::{Null, Set};
+        // The Java client of 0.4.0 sends null for `Filter.ALL`, always with both bounds.
+        if matches!((&field, bounds), (Null, [Set(_), Set(_)])) {
+            return Ok(None);
+        }
+        field.value("where")?.map(|it| it.into_filter().map(|filter| filter.to_wire())).transpose()
+    }
+
     pub(super) fn into_filter(self) -> Result<Filter, RestError> {
         match self {
             Self::Text(text) => Filter::parse(&text).map_err(invalid),

@@ -35,6 +35,10 @@ impl IndexBody {
     pub(crate) fn into_wire(self) -> Result<v1::MetaIndex, RestError> {
         let prefix = encoding::decode("prefix", self.prefix, self.prefix_base64)?;
         let fields = match (self.field, self.fields) {
+            // The TypeScript client of 0.4.0 sends a nested path as a list, so only this harmful case is refused.
+            (Some(FieldBody::Names(names)), None) if names.len() > 1 && self.unique == Some(true) => {
+                return Err(RestError::invalid("field must be one path: for several fields, set fields"));
+            }
             (Some(field), None) => vec![field],
             (None, Some(fields)) => fields,
             _ => return Err(RestError::invalid("an index must have either field or fields")),

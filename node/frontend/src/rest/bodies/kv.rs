@@ -10,7 +10,6 @@ use super::encoding::{self, Base64, EncodedValue};
 use super::expiry::Deadline;
 use super::rules;
 use crate::rest::error::RestError;
-use crate::rest::nulls::Nulls;
 
 /// A number that grows with every write to the key and is never reused; 0 = the key does not exist.
 #[derive(Serialize, JsonSchema)]
@@ -67,10 +66,10 @@ pub(crate) struct PutBody {
 
 impl PutBody {
     /// Returns the value and the condition.
-    pub(crate) fn into_parts(self, nulls: &Nulls) -> Result<(Bytes, Option<v1::Condition>), RestError> {
+    pub(crate) fn into_parts(self) -> Result<(Bytes, Option<v1::Condition>), RestError> {
         let Self { value, value_base64, if_version, if_value, if_value_base64 } = self;
         let conditions = Conditions { if_absent: false, if_version, if_value, if_value_base64 };
-        Ok((encoding::decode("value", value, value_base64)?, conditions.into_wire(nulls)?))
+        Ok((encoding::decode("value", value, value_base64)?, conditions.into_wire()?))
     }
 }
 
@@ -103,7 +102,7 @@ mod tests {
     use crate::rest::bodies::parse;
 
     fn put(text: &str) -> Result<(Bytes, Option<v1::Condition>), RestError> {
-        parse::<PutBody>(text.as_bytes(), "").and_then(|body| body.into_parts(&Nulls::default()))
+        parse::<PutBody>(text.as_bytes(), "").and_then(PutBody::into_parts)
     }
 
     #[test]
@@ -124,7 +123,7 @@ mod tests {
     fn put_bodies_are_decoded() {
         assert_eq!(put(r#"{"value": "é"}"#).unwrap(), (Bytes::from("é"), None));
         assert_eq!(put(r#"{"value_base64": "AP8="}"#).unwrap().0, b"\0\xff"[..]);
-        assert_eq!(put(r#"{"value": "a", "if_version": null, "if_value": null}"#).unwrap().1, None);
+        assert!(put(r#"{"value": "a", "if_version": null}"#).is_err());
         let condition = put(r#"{"value": "a", "if_version": 0}"#).unwrap().1.unwrap().condition;
         assert_eq!(condition, Some(v1::condition::Condition::IfVersion(0)));
     }

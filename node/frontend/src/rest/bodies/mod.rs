@@ -6,6 +6,7 @@
 //!   marked `inline` has no public name.
 //! - `Option` means "may be null". A response field that is omitted instead has `skip_serializing_if`, and `with` to
 //!   keep null out of its schema. A group of such fields is a flattened `Option` of a struct.
+//! - A request field whose absence drops a restriction is a `Field`, which refuses null.
 
 use std::fmt;
 

@@ -13,7 +13,6 @@ use super::expiry::Ttl;
 use super::rules;
 use super::verbatim::Verbatim;
 use crate::rest::error::RestError;
-use crate::rest::nulls::Nulls;
 
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
@@ -30,7 +29,8 @@ pub(super) struct BatchPatch {
     #[schemars(with = "Option<Vec<IncrementBody>>", length(min = 1, max = INCREMENTS_MAX))]
     increment: Option<Verbatim<'static>>,
     /// The key's new TTL: seconds, or a duration such as 500ms or 1h30m. By default, the key keeps its deadline.
-    ttl: Option<Ttl>,
+    #[serde(default)]
+    ttl: Field<Ttl>,
     /// Fail instead of creating the key.
     #[serde(default)]
     if_exists: bool,
@@ -56,19 +56,19 @@ struct IncrementBody {
     delta: Verbatim<'static>,
     /// Fail if the sum is less than this.
     #[serde(default)]
-    #[schemars(with = "Option<Value>", extend("type" = ["number", "string", "null"]))]
+    #[schemars(with = "Value", extend("type" = ["number", "string"]))]
     at_least: Field<Verbatim<'static>>,
     /// Fail if the sum is greater than this.
     #[serde(default)]
-    #[schemars(with = "Option<Value>", extend("type" = ["number", "string", "null"]))]
+    #[schemars(with = "Value", extend("type" = ["number", "string"]))]
     at_most: Field<Verbatim<'static>>,
 }
 
 impl BatchPatch {
     /// Validates the patch before the batch is split, so that no shard applies its part of a malformed batch.
-    pub(super) fn into_wire(self, nulls: &Nulls) -> Result<v1::OperationPatchExtended, RestError> {
+    pub(super) fn into_wire(self) -> Result<v1::OperationPatchExtended, RestError> {
         let Self { if_exists, if_absent, if_version, if_value, if_value_base64, .. } = self;
-        let increments = self.increment.map(|text| increments(&text, nulls)).transpose()?;
+        let increments = self.increment.map(|text| increments(&text)).transpose()?;
         let patch = match (json_text(self.json), increments.is_some()) {
             // Generated clients send null for the fields that are not set.
             (json, true) => json.filter(|json| *json != "null").unwrap_or(Bytes::from_static(b"{}")),
@@ -76,7 +76,7 @@ impl BatchPatch {
             (None, false) => return Err(RestError::invalid("a patch must have json or increment")),
         };
         krita_json::validate_patch(&patch).map_err(invalid)?;
-        let condition = Conditions { if_absent, if_version, if_value, if_value_base64 }.into_wire(nulls)?;
+        let condition = Conditions { if_absent, if_version, if_value, if_value_base64 }.into_wire()?;
         if if_exists && condition.is_some() {
             return Err(RestError::invalid("if_exists cannot be combined with other conditions"));
         }
@@ -85,20 +85,20 @@ impl BatchPatch {
             patch,
             condition,
             if_exists,
-            ttl_ms: self.ttl.map(Ttl::into_ms).transpose()?,
+            ttl_ms: self.ttl.value("ttl")?.map(Ttl::into_ms).transpose()?,
             increments: increments.unwrap_or_default().to_wire(),
         })
     }
 }
 
 impl IncrementBody {
-    fn into_increment(self, nulls: &Nulls) -> Result<Increment, RestError> {
+    fn into_increment(self) -> Result<Increment, RestError> {
         let number = |text: &Verbatim<'_>| Number::parse(text.as_str().trim_matches('"')).map_err(invalid);
         let mut increment = Increment::new(Path::parse(&self.field).map_err(invalid)?, number(&self.delta)?);
-        if let Some(bound) = self.at_least.value("at_least", nulls)? {
+        if let Some(bound) = self.at_least.value("at_least")? {
             increment = increment.at_least(number(&bound)?);
         }
-        if let Some(bound) = self.at_most.value("at_most", nulls)? {
+        if let Some(bound) = self.at_most.value("at_most")? {
             increment = increment.at_most(number(&bound)?);
         }
         Ok(increment)
@@ -114,13 +114,13 @@ pub(super) fn json_text(json: Field<Verbatim<'static>>) -> Option<Bytes> {
     }
 }
 
-fn increments(text: &Verbatim<'_>, nulls: &Nulls) -> Result<Increments, RestError> {
+fn increments(text: &Verbatim<'_>) -> Result<Increments, RestError> {
     let bodies: Vec<IncrementBody> = krita_json::deserialize(text.as_str().as_bytes())
         .map_err(|error| RestError::invalid(format!("invalid increment: {error}")))?;
     if bodies.is_empty() {
         return Err(RestError::invalid("increment must not be empty"));
     }
-    let increments = bodies.into_iter().take(INCREMENTS_MAX + 1).map(|body| body.into_increment(nulls));
+    let increments = bodies.into_iter().take(INCREMENTS_MAX + 1).map(IncrementBody::into_increment);
     Increments::new(increments.collect::<Result<Vec<_>, _>>()?).map_err(invalid)
 }
 

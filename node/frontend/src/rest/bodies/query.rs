@@ -10,8 +10,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::condition::Field;
-use super::encoding::{self, Base64};
+use super::condition::{self, Field};
+use super::encoding::Base64;
 use super::error::ErrorDetail;
 use super::filter::{FieldBody, Where};
 use super::kv::Item;
@@ -19,7 +19,6 @@ use super::rules;
 use super::scan::CheckedRange;
 use super::verbatim::Verbatim;
 use crate::rest::error::RestError;
-use crate::rest::nulls::Nulls;
 
 /// The maximum nesting depth and number length of a value that a page embeds as JSON. Parsers limit both (RFC 8259,
 /// section 9), and would reject the whole page because of one value. These limits suit the parsers of Python and
@@ -32,14 +31,20 @@ const EMBEDDED_DIGITS_MAX: usize = 4_300;
 #[schemars(transform = rules::prefix, transform = rules::bounds)]
 pub(crate) struct QueryBody {
     /// Return only keys with this prefix.
-    prefix: Option<String>,
-    prefix_base64: Option<Base64<String>>,
+    #[serde(default)]
+    prefix: Field<String>,
+    #[serde(default)]
+    prefix_base64: Field<Base64<String>>,
     /// First key of the range, inclusive.
-    start: Option<String>,
-    start_base64: Option<Base64<String>>,
+    #[serde(default)]
+    start: Field<String>,
+    #[serde(default)]
+    start_base64: Field<Base64<String>>,
     /// End of the range, exclusive.
-    end: Option<String>,
-    end_base64: Option<Base64<String>>,
+    #[serde(default)]
+    end: Field<String>,
+    #[serde(default)]
+    end_base64: Field<Base64<String>>,
     #[serde(default)]
     r#where: Field<Where>,
     /// Return only these fields of each value.
@@ -83,7 +88,7 @@ pub(crate) enum ValueFormat {
 impl QueryBody {
     /// Returns the native query, and the format in which to return values. The format is `None` if the query returns no
     /// values.
-    pub(crate) fn into_wire(self, nulls: &Nulls) -> Result<(v1::Query, Option<ValueFormat>), RestError> {
+    pub(crate) fn into_wire(self) -> Result<(v1::Query, Option<ValueFormat>), RestError> {
         let output = self.output()?;
         if self.limit.is_some_and(|limit| !(1..=SCAN_ITEMS_MAX).contains(&(limit as usize))) {
             return Err(RestError::invalid(format!("limit must be from 1 to {SCAN_ITEMS_MAX}")));
@@ -94,16 +99,12 @@ impl QueryBody {
             ));
         }
         let path = |field: FieldBody| field.into_path().map(|path| path.to_wire());
+        let filter = Where::into_wire(self.r#where, [&self.start_base64, &self.end_base64])?;
         let query = v1::Query {
-            prefix: encoding::decode_or_empty("prefix", self.prefix, self.prefix_base64)?,
-            start: encoding::decode_or_empty("start", self.start, self.start_base64)?,
-            end: encoding::decode_or_empty("end", self.end, self.end_base64)?,
-            filter: self
-                .r#where
-                .value("where", nulls)?
-                .map(Where::into_filter)
-                .transpose()?
-                .map(|filter| filter.to_wire()),
+            prefix: condition::bound("prefix", self.prefix, self.prefix_base64)?,
+            start: condition::bound("start", self.start, self.start_base64)?,
+            end: condition::bound("end", self.end, self.end_base64)?,
+            filter,
             select: self.select.into_iter().flatten().map(path).collect::<Result<_, _>>()?,
             order_by: self.order_by.map(path).transpose()?,
             reverse: self.reverse.unwrap_or_default(),
@@ -331,12 +332,7 @@ mod tests {
             r#"{"prefix": "a", "prefix_base64": "YQ=="}"#,
             r#"{"filter": "a = 1"}"#,
         ] {
-            assert!(
-                parse(wrong.as_bytes(), "")
-                    .and_then(|body: QueryBody| body.into_wire(&Nulls::default()))
-                    .is_err(),
-                "{wrong}"
-            );
+            assert!(parse(wrong.as_bytes(), "").and_then(QueryBody::into_wire).is_err(), "{wrong}");
         }
     }
 

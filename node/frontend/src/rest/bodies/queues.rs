@@ -99,17 +99,21 @@ struct NewQueueJob {
     #[schemars(with = "Option<Value>")]
     json: Field<Verbatim<'static>>,
     /// Deliver the job this long after the commit: seconds, or a duration such as 500ms or 1h30m.
-    delay: Option<Period>,
+    #[serde(default)]
+    delay: Field<Period>,
     /// Instead of delay: schedule the job for this time, in milliseconds since the Unix epoch. It joins its group only
     /// when it is due.
     #[schemars(range(min = TIMES_MS.start, max = TIMES_MS.end - 1))]
-    at_ms: Option<u64>,
+    #[serde(default)]
+    at_ms: Field<u64>,
     /// The jobs of one group are delivered in order, one at a time.
-    #[schemars(length(max = LABEL_BYTES_MAX))]
-    group: Option<String>,
+    #[schemars(length(min = 1, max = LABEL_BYTES_MAX))]
+    #[serde(default)]
+    group: Field<String>,
     /// Drop the job if one of the same group had this id within the queue's deduplication window.
-    #[schemars(length(max = LABEL_BYTES_MAX))]
-    deduplication_id: Option<String>,
+    #[schemars(length(min = 1, max = LABEL_BYTES_MAX))]
+    #[serde(default)]
+    deduplication_id: Field<String>,
 }
 
 #[derive(Deserialize, JsonSchema, Debug)]
@@ -125,17 +129,21 @@ pub(super) struct BatchSend {
     #[schemars(with = "Option<Value>")]
     json: Field<Verbatim<'static>>,
     /// Deliver the job this long after the commit: seconds, or a duration such as 500ms or 1h30m.
-    delay: Option<Period>,
+    #[serde(default)]
+    delay: Field<Period>,
     /// Instead of delay: schedule the job for this time, in milliseconds since the Unix epoch. It joins its group only
     /// when it is due.
     #[schemars(range(min = TIMES_MS.start, max = TIMES_MS.end - 1))]
-    at_ms: Option<u64>,
+    #[serde(default)]
+    at_ms: Field<u64>,
     /// The jobs of one group are delivered in order, one at a time.
-    #[schemars(length(max = LABEL_BYTES_MAX))]
-    group: Option<String>,
+    #[schemars(length(min = 1, max = LABEL_BYTES_MAX))]
+    #[serde(default)]
+    group: Field<String>,
     /// Drop the job if one of the same group had this id within the queue's deduplication window.
-    #[schemars(length(max = LABEL_BYTES_MAX))]
-    deduplication_id: Option<String>,
+    #[schemars(length(min = 1, max = LABEL_BYTES_MAX))]
+    #[serde(default)]
+    deduplication_id: Field<String>,
 }
 
 impl QueueSendBody {
@@ -154,15 +162,23 @@ impl NewQueueJob {
             queue,
             body: encoding::value_or_json(self.value, self.value_base64, json_text(self.json))?,
             id: String::new(),
-            delay_ms: match (delay_ms(self.delay)?, self.at_ms) {
+            delay_ms: match (delay_ms(self.delay.value("delay")?)?, self.at_ms.value("at_ms")?) {
                 (Some(_), Some(_)) => {
                     return Err(RestError::invalid("a job must not have both delay and at_ms"));
                 }
                 (delay_ms, at_ms) => at_ms.map(delay_until).or(delay_ms).unwrap_or(0),
             },
-            group: self.group.unwrap_or_default(),
-            deduplication_id: self.deduplication_id.unwrap_or_default(),
+            group: label("group", self.group)?,
+            deduplication_id: label("deduplication_id", self.deduplication_id)?,
         })
+    }
+}
+
+/// Returns a job's group or deduplication ID. The native message cannot tell an empty one from none.
+fn label(name: &'static str, field: Field<String>) -> Result<String, RestError> {
+    match field.value(name)? {
+        Some(text) if text.is_empty() => Err(RestError::invalid(format!("{name} must not be empty"))),
+        text => Ok(text.unwrap_or_default()),
     }
 }
 
@@ -329,12 +345,13 @@ impl BatchExtend {
 pub(crate) struct QueueRedriveBody {
     /// The ids of the dead letters to redrive. Default: all.
     #[schemars(length(min = 1, max = JOBS_MAX), inner(pattern(ID_PATTERN)))]
-    ids: Option<Vec<String>>,
+    #[serde(default)]
+    ids: Field<Vec<String>>,
 }
 
 impl QueueRedriveBody {
     pub(crate) fn into_wire(self) -> Result<v1::QueueRedrive, RestError> {
-        match self.ids {
+        match self.ids.value("ids")? {
             Some(ids) if ids.is_empty() => {
                 Err(RestError::invalid("ids must not be empty: omit it to redrive all dead letters"))
             }
@@ -558,11 +575,7 @@ mod tests {
         let batch = format!(
             r#"{{"operations": [{{"send": {{"queue": "q", {fields}}}}}, {{"op": "send", "queue": "q", {fields}}}]}}"#
         );
-        let operations = parse::<BatchBody>(batch.as_bytes(), "")
-            .unwrap()
-            .into_wire(&Default::default())
-            .unwrap()
-            .operations;
+        let operations = parse::<BatchBody>(batch.as_bytes(), "").unwrap().into_wire().unwrap().operations;
         assert_eq!(operations, vec![v1::Operation { operation: Some(Kind::Send(expected)) }; 2]);
     }
 

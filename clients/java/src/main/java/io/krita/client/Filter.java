@@ -114,7 +114,7 @@ public final class Filter {
 
     /** Returns the fields of a query that select the matches in a range. */
     ObjectNode toJson(Range range) {
-        return range.toJson().set("where", json);
+        return this == ALL ? range.toJson() : range.toJson().set("where", json);
     }
 
     /** Keeps a chain flat, because the servers limit the depth of a filter. */
