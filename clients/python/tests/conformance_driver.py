@@ -309,8 +309,8 @@ class Session:
             return reads
 
         options = pick(command, "timeout", "idempotency_key")
-        fence = self.lock if command.get("fenced") else None
-        return await done(self.client.transact(callback(body), fence=fence, **options))
+        fence = {"fence": self.lock} if command.get("fenced") else {}
+        return await done(self.client.transact(callback(body), **fence, **options))
 
 
 sessions: defaultdict[str, Session] = defaultdict(Session)

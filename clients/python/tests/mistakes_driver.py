@@ -55,7 +55,7 @@ def forgetting(call: Callable[[AsyncTransaction], object]) -> Callable[[AsyncTra
 async def main(api: str, *calls: str) -> None:
     kind = KritaClient if api == "python" else AsyncKritaClient
     db = kind()
-    scope = {"db": db, "strict": kind(strict=True), "view": db.typed("doc/", Json(dict[str, int]))}
+    scope = {"db": db, "view": db.typed("doc/", Json(dict[str, int]))}
     errors = []
     for call in calls:
         try:

@@ -46,6 +46,9 @@ from ._typed import (
     TypedWatch,
 )
 from ._values import (
+    ALL_KEYS,
+    END_OF_KEYS,
+    FIRST_KEY,
     Add,
     AddSpread,
     Data,
@@ -103,6 +106,9 @@ from .errors import (
 )
 
 __all__ = [
+    "ALL_KEYS",
+    "END_OF_KEYS",
+    "FIRST_KEY",
     "AccessError",
     "Add",
     "AddFailed",

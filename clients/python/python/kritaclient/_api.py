@@ -17,7 +17,7 @@ from ._filters import Where, filter_of
 from ._idempotency import IdempotencyKey, Marker
 from ._increments import split_patch
 from ._jobs import QueueInfo, queue_info_of
-from ._options import check_argument, guarded
+from ._options import given, guarded
 from ._query import Pager
 from ._resources import Resources
 from ._values import (
@@ -62,9 +62,8 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         ca: _calls.CaCertificate | None = None,
         insecure: bool = False,
         timeout: float | None = None,
-        strict: bool = False,
+        strict: bool = True,
     ) -> None:
-        self._is_strict = strict
         auth = _tokens.for_native(token, self)
         self._handle = _calls.handle(host, port, cluster_name, profile, nodes, auth, token_file, ca, insecure, timeout)
         self._resources = Resources(self._handle)
@@ -119,7 +118,7 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         for grant in grants:
             grant.report_loss()
 
-    @guarded()
+    @guarded
     def scan(
         self,
         prefix: Bytes | None = None,
@@ -162,6 +161,7 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         )
         return self._wrap_scan(scan)
 
+    @guarded
     def snapshot(
         self,
         prefix: Bytes | None = None,
@@ -194,7 +194,7 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         self._resources.snapshots[snapshot] = threading.current_thread()
         return self._wrap_snapshot(snapshot)
 
-    @guarded()
+    @guarded
     def watch(
         self,
         prefix: Bytes | None = None,
@@ -255,6 +255,7 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         )
         return self._wrap_watch(watch, after)
 
+    @guarded
     def list_keys(self, prefix: Bytes = b"", *, limit: int | None = None) -> KeysT:
         """Iterates over the keys that start with ``prefix``, in order. Pages are fetched on demand.
 
@@ -266,7 +267,7 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
 class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], QueriesMethods[QueryT], RangeAndIndexMethods):
     """The client methods that wait for the cluster."""
 
-    @guarded()
+    @guarded
     async def put(
         self,
         key: Bytes,
@@ -283,8 +284,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         """Sets a key's value and returns its new version. On return, the write is durable on a majority of replicas.
 
         :param if_version: write only if the key has this version. 0 means that the key must not exist.
-        :param if_value: write only if the key has this value. ``None`` means no condition; to require that the key does
-            not exist, use ``if_version=0``.
+        :param if_value: write only if the key has this value.
         :param ttl: the key expires after this many seconds, or this ``timedelta``: more than 0, and at most 30 years.
             Without ``ttl``, ``keep_ttl`` or ``expires_at``, the put removes the key's deadline.
         :param keep_ttl: the key keeps its deadline.
@@ -300,7 +300,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
             return await marker.put(lambda attempt: attempt.put(key, value, if_version, if_value, expiry))
         return await self._run(self._handle.put(key, value, if_version, if_value, expiry, timeout))
 
-    @guarded()
+    @guarded
     async def put_json(
         self,
         key: Bytes,
@@ -326,7 +326,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
             return await marker.put(lambda attempt: attempt.put(key, _json.dumps(value), if_version, None, expiry))
         return await self._run(self._handle.put(key, _json.dumps(value), if_version, None, expiry, timeout))
 
-    @guarded()
+    @guarded
     async def patch(
         self,
         key: Bytes,
@@ -354,7 +354,8 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         """
         if idempotency_key is not None:
             marker = Marker(self, self._handle, idempotency_key, timeout)
-            await marker.commit([Patch(key, patch, if_version, if_value, if_exists=if_exists, ttl=ttl)])
+            options = given(if_version=if_version, if_value=if_value, ttl=ttl)
+            await marker.commit([Patch(key, patch, if_exists=if_exists, **options)])
             return await marker.version()
         arguments = (split_patch(patch), if_exists, ttl)
         return await self._run(self._handle.patch(key, arguments, if_version, if_value, timeout))
@@ -389,7 +390,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         self._before_waiting()
         return await self._run(self._handle.wait(key, after_version, _calls.seconds_of(timeout)))
 
-    @guarded()
+    @guarded
     async def delete(
         self,
         key: Bytes,
@@ -405,7 +406,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
             return await marker.delete(key, if_version, if_value)
         return await self._run(self._handle.delete(key, if_version, if_value, timeout))
 
-    @guarded()
+    @guarded
     async def add(
         self,
         key: Bytes,
@@ -437,7 +438,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
             return await marker.add(key, delta, at_least, at_most, ttl)
         return await self._run(self._handle.add(key, delta, at_least, at_most, ttl, timeout))
 
-    @guarded()
+    @guarded
     async def add_spread(
         self,
         key: Bytes,
@@ -458,12 +459,12 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         :raises kritaclient.AddFailed: the cell is not an integer or would overflow, and nothing was written.
         :raises kritaclient.OutcomeUnknown: the add may have been applied, or may still be. See :meth:`resolve`.
         """
-        add = AddSpread(key, delta, ttl=ttl)
+        add = AddSpread(key, delta, **given(ttl=ttl))
         if idempotency_key is not None:
             return await Marker(self, self._handle, idempotency_key, timeout).commit([add])
         return await self._run(self._handle.commit([add._native()], timeout))
 
-    @guarded()
+    @guarded
     async def get_total(self, key: Bytes, *, timeout: float | None = None) -> int:
         """Returns the exact total of a spread counter, strictly serializably, or 0 if it has no cells.
 
@@ -473,7 +474,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         """
         return await self._run(self._handle.get_total(key, timeout))
 
-    @guarded()
+    @guarded
     async def move_total(self, key: Bytes, to: Bytes, *, timeout: float | None = None) -> int:
         """Atomically adds the total of a spread counter to the key ``to``, resets the counter, and returns the amount.
 
@@ -484,6 +485,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         """
         return await self._run(self._handle.move_total(key, to, timeout))
 
+    @guarded
     async def touch(self, key: Bytes, ttl: Duration, *, timeout: float | None = None) -> bool:
         """Makes a key expire ``ttl`` from now, and keeps its value. Returns ``False`` if the key does not exist.
 
@@ -536,6 +538,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         distinct = _calls.Distinct(keys)
         return distinct.spread(await self._run(self._handle.get_together(distinct.keys, timeout)))
 
+    @guarded
     async def put_many(
         self,
         pairs: _calls.Pairs,
@@ -559,6 +562,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
             self._resolver,
         )
 
+    @guarded
     async def batch(
         self,
         operations: Iterable[Operation],
@@ -576,14 +580,14 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         :param atomic: apply all operations atomically across shards, and raise an error on failure. The batch must
             contain only writes, whose results then have no versions or sums, or only gets. For writes that depend
             on reads, use :meth:`transact`.
-        :param idempotency_key: see :meth:`transact`. It requires ``atomic``, and gets ignore it.
+        :param idempotency_key: see :meth:`transact`. It requires ``atomic``, and writes.
         :param timeout: the timeout for each shard. Shards are contacted in parallel, so it roughly bounds the whole
             call.
         """
         operations = _calls.operations_of(operations)
-        for operation in operations:
-            check_argument(self, operation)
         if keys := _calls.keys_read(operations, atomic):
+            if idempotency_key is not None:
+                raise TypeError("idempotency_key of batch() requires writes")
             return _calls.results_read(operations, await self._run(self._handle.get_together(keys, timeout)))
         if idempotency_key is not None:
             if not atomic:
@@ -596,6 +600,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         answers = await self._run(self._handle.batch([operation._native() for operation in operations], timeout))
         return _calls.results_of(operations, answers, self._resolver)
 
+    @guarded
     async def create_token(
         self,
         name: str | None = None,
@@ -616,13 +621,13 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
 
         :param name: the token's name, which is not secret. Default: a generated name; see :attr:`Secret.name`.
         :param roles: roles whose permissions the token inherits.
-        :param read: key prefixes that the token may read. An empty prefix matches all keys.
+        :param read: key prefixes that the token may read. For all keys, pass ``[kritaclient.ALL_KEYS]``.
         :param write: key prefixes that the token may write and delete.
         :param create: key prefixes in which the token may add keys, but not change, expire or delete them.
         :param admin: key prefixes that the token may read and write, and within which it may manage tokens.
         :param monitor: whether the token may read the cluster's status.
         :param backup: whether the token may create backups and run the archiver. It can then read all keys.
-        :param lifetime: how many seconds the token is valid. ``None`` means until it is revoked.
+        :param lifetime: how many seconds the token is valid. By default, until it is revoked.
         :param issuer: the token accepts JWTs of this issuer, and its secret is empty.
         :param claims: the claims that those JWTs must have, such as ``{"sub": "payments"}``.
         :param manage_tokens: whether their holders may create and rotate tokens, given the admin permission.
@@ -635,10 +640,11 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         options.update(issuer=issuer, claims=[*(claims or {}).items()], manage_tokens=manage_tokens)
         return Secret(await self._run(self._handle.create_token(name, options)), name)
 
+    @guarded
     async def rotate_token(self, name: str, *, keep: float = 0.0, lifetime: float | None = None) -> Secret:
         """Replaces a token's secret and returns the new one. The old secret stays valid for ``keep`` seconds.
 
-        :param lifetime: renews the token for this many seconds from now. ``None`` keeps its expiry.
+        :param lifetime: renews the token for this many seconds from now. By default, it keeps its expiry.
         """
         return Secret(await self._run(self._handle.rotate_token(name, keep, lifetime)), name)
 
@@ -693,7 +699,6 @@ class BaseSnapshot(BaseQueries[QueryT], Generic[ScanT, QueryT]):
 
     def __init__(self, client: BaseClient[ScanT, Any, Any, Any, QueryT], snapshot: _native.Snapshot) -> None:
         self._client = client
-        self._is_strict = client._is_strict
         self._snapshot = snapshot
 
     async def _run(self, call: _native.Call[T]) -> T:
@@ -717,7 +722,7 @@ class BaseSnapshot(BaseQueries[QueryT], Generic[ScanT, QueryT]):
     def _wrap_query(self, pager: Pager) -> QueryT:
         return self._client._wrap_query(pager)
 
-    @guarded()
+    @guarded
     def scan(
         self,
         prefix: Bytes | None = None,

@@ -139,7 +139,7 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
         """See :meth:`kritaclient.KritaClient.lock`. Use ``async with``. A blocked event loop does not stop renewals."""
         return AsyncDistributedLock(self, key, ttl, timeout, value)
 
-    @guarded()
+    @guarded
     async def transact(
         self,
         body: Callable[[AsyncTransaction], Awaitable[T]],

@@ -10,6 +10,7 @@ from typing import Any, SupportsIndex, TypeVar, Union
 
 from . import _native
 from ._values import (
+    ALL_KEYS,
     Add,
     AddSpread,
     Bytes,
@@ -130,7 +131,11 @@ class Distinct:
 
 def token_of(name: str | None, **lists: Iterable[Bytes]) -> tuple[str, dict[str, object]]:
     """Returns a new token's name, and its roles and prefixes in the native module's format."""
-    return name or f"token-{secrets.token_hex(4)}", {key: collection_of(it, key) for key, it in lists.items()}
+    listed = {key: collection_of(it, key) for key, it in lists.items()}
+    for key, prefixes in listed.items():
+        if key != "roles" and any(not prefix and prefix is not ALL_KEYS for prefix in prefixes):
+            raise RequestError(f"a prefix in {key} must not be empty: for all keys, pass kritaclient.ALL_KEYS")
+    return name or f"token-{secrets.token_hex(4)}", {**listed}
 
 
 def pairs_of(pairs: Pairs) -> list[tuple[Bytes, Bytes]]:

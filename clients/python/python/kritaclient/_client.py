@@ -57,7 +57,7 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
         ``KRITA_TLS_CERT_PATH``, or the profile's ``certs`` directory.
     :param insecure: disable TLS. Anyone on the network path can then read and modify the traffic, including the token.
     :param timeout: the default timeout of a call in seconds, including retries. Default: 10.
-    :param strict: raise :class:`TypeError` for a condition that is passed as ``None``, instead of warning once.
+    :param strict: has no effect. An unset or unknown argument is always an error.
     :raises kritaclient.ConfigurationError: no connection settings were found, or the cluster name or CA is wrong.
     :raises kritaclient.AccessError: the token is missing or invalid.
     :raises kritaclient.UnavailableError: no node is reachable, or the node's certificate has expired.
@@ -234,7 +234,7 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
         """
         return DistributedLock(self, key, ttl, timeout, value)
 
-    @guarded()
+    @guarded
     def transact(
         self,
         body: Callable[[Transaction], T],

@@ -12,11 +12,12 @@ from typing import Any, Generic, TypeVar
 
 from . import _calls, _native
 from ._aggregates import Fields, Groups, aggregation_of, groups_of
-from ._filters import Field, Where, filter_of, path_of
+from ._filters import Field, Where, filter_of, path_of, single_path_of
 from ._options import guarded
 from ._query import Pager, check_limit, selected
 from ._running import Runner
 from ._values import Bytes, Consistency, Data, Duration
+from .errors import RequestError
 
 QueryT = TypeVar("QueryT")
 
@@ -63,7 +64,7 @@ class BaseQueries(Runner, Generic[QueryT]):
     @abstractmethod
     def _wrap_query(self, pager: Pager) -> QueryT: ...
 
-    @guarded()
+    @guarded
     def query(
         self,
         prefix: Bytes | None = None,
@@ -107,7 +108,7 @@ class BaseQueries(Runner, Generic[QueryT]):
         fields = selected(select)
         query = _native.Query(prefix, start, end, filter_of(where), consistency, timeout).returning(
             select=fields,
-            order_by=None if order_by is None else path_of(order_by),
+            order_by=None if order_by is None else single_path_of(order_by, "order_by"),
             reverse=reverse,
             keys_only=keys_only,
             page_items=page_items,
@@ -122,7 +123,7 @@ class BaseQueries(Runner, Generic[QueryT]):
 class QueriesMethods(BaseQueries[QueryT]):
     """The query methods of a client or a snapshot that wait for the cluster."""
 
-    @guarded()
+    @guarded
     async def count(
         self,
         prefix: Bytes | None = None,
@@ -141,7 +142,7 @@ class QueriesMethods(BaseQueries[QueryT]):
         query = _native.Query(prefix, start, end, filter_of(where), consistency, timeout)
         return await self._run(self._source.count(query.using(index)))
 
-    @guarded()
+    @guarded
     async def aggregate(
         self,
         prefix: Bytes | None = None,
@@ -180,7 +181,7 @@ class RangeAndIndexMethods(Runner):
 
     _handle: _native.Handle
 
-    @guarded()
+    @guarded
     async def delete_prefix(
         self, prefix: Bytes, *, delete_queues: bool = False, keep_queues: bool = False, timeout: float | None = None
     ) -> int:
@@ -196,11 +197,11 @@ class RangeAndIndexMethods(Runner):
         """
         return await _delete(self, (_calls.data_of(prefix), None, None), delete_queues, keep_queues, timeout)
 
-    @guarded()
+    @guarded
     async def delete_range(
         self,
-        start: Bytes | None,
-        end: Bytes | None,
+        start: Bytes,
+        end: Bytes,
         *,
         delete_queues: bool = False,
         keep_queues: bool = False,
@@ -208,16 +209,13 @@ class RangeAndIndexMethods(Runner):
     ) -> int:
         """Like :meth:`delete_prefix`, for the keys from ``start`` (inclusive) to ``end`` (exclusive).
 
-        One of the bounds may be ``None``, which leaves that side open. So does an empty bound, with a warning.
+        Neither may be empty. To leave a side open, pass ``kritaclient.FIRST_KEY`` or ``kritaclient.END_OF_KEYS``.
         """
-        bounds = [_calls.data_of(bound) for bound in (start, end) if bound is not None]
-        if len(bounds) == 2 and bounds.count(b"") == 1:
-            message = "delete_range: an empty bound leaves that side of the range open; pass None if you mean it"
-            if self._is_strict:
-                raise TypeError(message)
-            _logger.warning(message)
+        if not (_calls.data_of(start) and _calls.data_of(end)):
+            raise RequestError("start and end must not be empty: to leave a side open, pass FIRST_KEY or END_OF_KEYS")
         return await _delete(self, (None, start, end), delete_queues, keep_queues, timeout)
 
+    @guarded
     async def create_index(
         self,
         name: str,
@@ -241,7 +239,7 @@ class RangeAndIndexMethods(Runner):
         :raises kritaclient.ConditionFailed: the name belongs to an index with another definition.
         """
         if field is not None and fields is None:
-            paths = [path_of(field)]
+            paths = [single_path_of(field, "field")]
         elif field is None and fields is not None and not isinstance(fields, str):
             paths = [path_of(each) for each in fields]
         else:

@@ -154,6 +154,16 @@ def path_of(field: Field) -> str | list[str]:
     return field if isinstance(field, str) else list(field)
 
 
+def single_path_of(field: Field, name: str) -> str | list[str]:
+    """Like :func:`path_of`, for the argument ``name``, in which a list would look like several fields."""
+    if isinstance(field, (list, tuple)):
+        raise TypeError(
+            f"{name} must be one field, not a list: write a nested field as 'a.b' or F(['a', 'b']), and pass the "
+            "fields of a compound index as fields"
+        )
+    return path_of(field)
+
+
 def filter_of(where: Where | None) -> str | tuple[Any, ...] | None:
     """Returns a filter in the native module's format."""
     if isinstance(where, Filter):

@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 from . import _calls, _json
 from ._codecs import Codec
+from ._options import Restricted
 from ._records import decodable
 from ._values import Bytes, Data, Duration, Timestamp
 
@@ -25,7 +26,7 @@ Update = tuple[str, Duration | None, str | None]
 
 
 @dataclass(frozen=True)
-class NewJob:
+class NewJob(Restricted):
     """A job with options of its own, for :meth:`Queue.send_many`. The fields are the parameters of ``send``."""
 
     body: object

@@ -1,4 +1,4 @@
-"""Checks the arguments that restrict a call; see docs/develop/mistakes.md.
+"""Refuses unset, empty and unknown arguments, so that no condition, bound or filter is silently dropped.
 
 Python rejects an unknown keyword, but does not name the right one. And only a wrapper can tell a ``None`` that the
 caller has passed from the default.
@@ -9,10 +9,8 @@ from __future__ import annotations
 import functools
 import inspect
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable
 from typing import Any, TypeVar, cast
-
-from ._running import Runner
 
 MethodT = TypeVar("MethodT", bound=Callable[..., Any])
 
@@ -21,82 +19,58 @@ RestrictedT = TypeVar("RestrictedT", bound="Restricted")
 #: A patch cannot have more levels of objects.
 PATCH_DEPTH_MAX = 16
 
-_CONDITIONS = frozenset({"if_version", "if_value", "at_least", "at_most", "where", "fence"})
+#: In these arguments, ``None`` drops no restriction.
+_MAY_BE_NONE = frozenset({"timeout", "cursor", "limit", "select", "order_by", "index", "value", "body", "name"})
+
+#: The cluster would take an empty string in these for none.
+_NOT_EMPTY = frozenset({"group", "deduplication_id"})
+
+
+def check_arguments(call: str, arguments: Iterable[tuple[str, object]]) -> None:
+    """Raises if one of the arguments that the caller has passed is unset."""
+    for name, value in arguments:
+        if (value is None and name not in _MAY_BE_NONE) or (name in _NOT_EMPTY and value == ""):
+            raise TypeError(f"{name} of {call}() must not be {value!r}: pass a value or omit it")
+
+
+def given(**options: object) -> dict[str, Any]:
+    """Returns the options that are set, for passing them on to a call that refuses ``None``."""
+    return {name: value for name, value in options.items() if value is not None}
 
 
 class Restricted:
-    """An argument that has conditions of its own. It records a ``None``, because only its client knows the mode."""
+    """An argument that has options of its own, such as an operation of a batch."""
 
-    __slots__ = ("_unset",)
+    __slots__ = ()
 
     def __new__(cls: type[RestrictedT], *args: object, **options: object) -> RestrictedT:
-        self = super().__new__(cls)
-        if not args and options.keys() == getattr(cls, "__dataclass_fields__", {}).keys():
-            # dataclasses.replace passes every field, including the defaults.
-            return self
-        if args and args[-1] is None:
-            # An earlier positional None is only a placeholder.
-            options.update(dict.fromkeys(getattr(cls, "__match_args__", ())[len(args) - 1 : len(args)]))
-        for name, value in options.items():
-            if value is None and name in _CONDITIONS:
-                object.__setattr__(self, "_unset", name)
-        return self
+        # dataclasses.replace passes every field by name, including the defaults.
+        if args or options.keys() != getattr(cls, "__dataclass_fields__", {}).keys():
+            positional = zip(getattr(cls, "__match_args__", ()), args, strict=False)
+            check_arguments(cls.__name__, (*positional, *options.items()))
+        return super().__new__(cls)
 
 
-def check_argument(runner: Runner, argument: object, depth: int = 0) -> None:
-    """Reports ``None`` in the conditions of a batch operation, or in the increments of a patch."""
-    if isinstance(argument, Restricted):
-        if name := getattr(argument, "_unset", None):
-            _report_none(runner, name, f"{type(argument).__name__}()")
-        argument = getattr(argument, "patch", None)
-    if argument is not None and isinstance(argument, Mapping) and depth <= PATCH_DEPTH_MAX:
-        for member in argument.values():
-            check_argument(runner, member, depth + 1)
+def guarded(method: MethodT) -> MethodT:
+    """Makes a method refuse unset arguments, and list its keywords if it gets an unknown one."""
+    _, *known = inspect.signature(method).parameters
+    call = method.__name__
 
+    def check(args: tuple[object, ...], options: dict[str, object]) -> None:
+        for name in options:
+            if name not in known:
+                raise TypeError(f"{call}() got an unexpected keyword argument {name!r}: it takes {', '.join(known)}")
+        check_arguments(call, (*zip(known, args, strict=False), *options.items()))
 
-def check_patch(runner: Runner, patch: object, options: Mapping[str, object]) -> None:
-    """Checks a patch that the client may apply itself, without calling a guarded method."""
-    check_argument(runner, patch)
-    for name, value in options.items():
-        if value is None and name in _CONDITIONS:
-            _report_none(runner, name, "patch()")
+    def plain(self: object, /, *args: object, **options: object) -> object:
+        check(args, options)
+        return method(self, *args, **options)
 
+    async def coroutine(self: object, /, *args: object, **options: object) -> object:
+        check(args, options)
+        return await method(self, *args, **options)
 
-def guarded(*bounds: str) -> Callable[[MethodT], MethodT]:
-    """Makes a method list its keywords if it gets an unknown one, and report ``None`` in a condition or ``bounds``."""
-    need_values = _CONDITIONS.union(bounds)
-
-    def decorate(method: MethodT) -> MethodT:
-        _, *known = inspect.signature(method).parameters
-        call = f"{method.__name__}()"
-
-        def check(runner: Runner, args: tuple[object, ...], options: dict[str, object]) -> None:
-            for name, value in (*zip(known, args, strict=False), *options.items()):
-                if name not in known:
-                    raise TypeError(f"{call} got an unexpected keyword argument {name!r}: it takes {', '.join(known)}")
-                if value is None and name in need_values:
-                    _report_none(runner, name, call)
-                elif name == "patch":
-                    check_argument(runner, value)
-
-        def plain(self: Runner, /, *args: object, **options: object) -> object:
-            check(self, args, options)
-            return method(self, *args, **options)
-
-        async def coroutine(self: Runner, /, *args: object, **options: object) -> object:
-            check(self, args, options)
-            return await method(self, *args, **options)
-
-        return cast(MethodT, functools.wraps(method)(coroutine if inspect.iscoroutinefunction(method) else plain))
-
-    return decorate
-
-
-def _report_none(runner: Runner, name: str, call: str) -> None:
-    message = f"{name} of {call} is None, so it has no effect: pass a value or omit it"
-    if runner._is_strict:
-        raise TypeError(message)
-    warn_once(message)
+    return cast(MethodT, functools.wraps(method)(coroutine if inspect.iscoroutinefunction(method) else plain))
 
 
 @functools.lru_cache(maxsize=1024)

@@ -12,6 +12,7 @@ from ._claim import Claim, ending
 from ._codecs import Codec
 from ._idempotency import IdempotencyKey, Marker
 from ._jobs import JobArguments, JobInfo, JobState, JobStatus, NewJob, QueueInfo, QueueSettings, Update
+from ._options import given, guarded
 from ._running import Runner, blocking
 from ._transaction import AsyncTransaction, BaseTransaction, TracksCalls, Transaction
 from ._values import Duration, Timestamp
@@ -169,6 +170,7 @@ class QueueTransaction:
         self._name = name
         self._transaction = transaction
 
+    @guarded
     def send(
         self,
         body: object,
@@ -179,7 +181,8 @@ class QueueTransaction:
         deduplication_id: str | None = None,
     ) -> str:
         """See :meth:`Queue.send`. The returned id is valid if this attempt is the one that commits."""
-        return self.send_many([NewJob(body, delay, group, deduplication_id, at=at)])[0]
+        job = NewJob(body, **given(delay=delay, at=at, group=group, deduplication_id=deduplication_id))
+        return self.send_many([job])[0]
 
     def send_many(self, jobs: Iterable[object]) -> list[str]:
         """See :meth:`Queue.send_many`."""
@@ -286,6 +289,7 @@ class BaseQueue(Runner, Generic[JobT]):
 class QueueMethods(BaseQueue[JobT]):
     """The queue methods that wait for the cluster."""
 
+    @guarded
     async def send(
         self,
         body: object,
@@ -309,9 +313,10 @@ class QueueMethods(BaseQueue[JobT]):
         :param idempotency_key: see :meth:`kritaclient.KritaClient.transact`.
         :raises kritaclient.QueueFull: the queue has reached its maximum depth.
         """
-        job = _jobs.arguments_of(NewJob(body, delay, group, deduplication_id, at=at), self._codec)
-        return (await self._send([job], idempotency_key, timeout))[0]
+        job = NewJob(body, **given(delay=delay, at=at, group=group, deduplication_id=deduplication_id))
+        return (await self._send([_jobs.arguments_of(job, self._codec)], idempotency_key, timeout))[0]
 
+    @guarded
     async def send_many(
         self,
         jobs: Iterable[object],
@@ -369,6 +374,7 @@ class QueueMethods(BaseQueue[JobT]):
         jobs = await self._run(self._queue.peek(state, limit, timeout))
         return [JobInfo(*_jobs.job_fields(job)[:-1], _codec=self._codec) for job in jobs]
 
+    @guarded
     async def configure(
         self,
         *,
@@ -390,10 +396,12 @@ class QueueMethods(BaseQueue[JobT]):
         settings = max_attempts, backoff, max_backoff, max_depth, deduplication_window
         return QueueSettings(*await self._run(self._queue.configure(settings, timeout)))
 
+    @guarded
     async def redrive(self, ids: Iterable[str] | None = None, *, timeout: float | None = None) -> int:
         """Makes the dead letters with these ids, or all of them, ready again. Returns their number."""
         return await self._run(self._queue.redrive(None if ids is None else _calls.collection_of(ids, "ids"), timeout))
 
+    @guarded
     async def purge(self, *, dead: bool = False, timeout: float | None = None) -> int:
         """Deletes all jobs except dead letters or, with ``dead``, only those. Returns their number. It is not
         atomic, but keeps the jobs that are sent after it has begun.

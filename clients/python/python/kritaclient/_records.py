@@ -79,7 +79,7 @@ class Namespace(Generic[T]):
         """Returns the arguments of a call on a range, with stored keys. An empty bound is no bound."""
         arguments = {**options, "prefix": self.key(prefix)}
         for name in ("start", "end"):
-            # None stays, so that a transaction can report it.
+            # None stays, so that the call refuses it.
             if options.get(name) is not None and (bound := arguments.pop(name)):
                 arguments[name] = self.key(bound)
         return arguments

@@ -50,9 +50,6 @@ def blocking(definition: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) 
 class Runner(ABC):
     """An object that runs native calls, either by blocking or on an event loop."""
 
-    #: Whether a probable mistake raises instead of logging a warning.
-    _is_strict = False
-
     @abstractmethod
     async def _run(self, call: _native.Call[T]) -> T:
         """Runs a call and returns its result."""

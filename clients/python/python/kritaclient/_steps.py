@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
+from ._options import Restricted
 from ._values import Bytes, Get, Patch
 
 
@@ -29,7 +30,7 @@ class GetUnvalidated:
 
 
 @dataclass(frozen=True)
-class ScanRange:
+class ScanRange(Restricted):
     """A step of :meth:`kritaclient.Transaction.batch`; see :meth:`kritaclient.Transaction.scan`."""
 
     prefix: Bytes = b""
@@ -42,10 +43,7 @@ class ScanRange:
     limit: int | None = None
 
     def _native(self) -> tuple[Any, ...]:
-        given: tuple[object, ...] = (self.prefix, self.start, self.end)
-        if None in given:
-            raise TypeError("prefix, start and end of ScanRange() must not be None: pass a value or omit it")
-        return ("scan", None, (*given, self.keys_only, self.reverse, self.limit))
+        return ("scan", None, (self.prefix, self.start, self.end, self.keys_only, self.reverse, self.limit))
 
 
 Step = Get | GetForUpdate | GetUnvalidated | ScanRange | Patch

@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from . import _calls, _json, _native
 from ._aggregates import Fields, Groups, aggregation_of, groups_of
 from ._claim import Claim, ending
-from ._filters import Field, Where, filter_of, path_of
+from ._filters import Field, Where, filter_of, single_path_of
 from ._guard import Guard
 from ._helper_tasks import current_helper, has_waiting_task, has_waiting_thread, running_function
 from ._increments import split_patch
-from ._options import check_argument, guarded
+from ._options import guarded
 from ._query import check_limit, selected
 from ._running import Runner, blocking
 from ._steps import GetUnvalidated, ScanRange, Step
@@ -36,7 +36,6 @@ class BaseTransaction(Runner):
 
     def __init__(self, client: Runner, attempt: _native.Attempt) -> None:
         self._client = client
-        self._is_strict = client._is_strict
         self._attempt = attempt
         self._guard = Guard()
         #: The claims that the commit ends.
@@ -97,7 +96,7 @@ class BaseTransaction(Runner):
         self._guard.check(is_read=is_read)
         return self._attempt
 
-    @guarded()
+    @guarded
     def put(
         self,
         key: Bytes,
@@ -118,7 +117,7 @@ class BaseTransaction(Runner):
         """
         self._use().put(key, value, if_version, if_value, (ttl, keep_ttl, expires_at))
 
-    @guarded()
+    @guarded
     def put_json(
         self,
         key: Bytes,
@@ -132,12 +131,12 @@ class BaseTransaction(Runner):
         """Like :meth:`put`, but stores the value as JSON; see :meth:`kritaclient.KritaClient.put_json`."""
         self._use().put(key, _json.dumps(value), if_version, None, (ttl, keep_ttl, expires_at))
 
-    @guarded()
+    @guarded
     def delete(self, key: Bytes, *, if_version: int | None = None, if_value: Bytes | None = None) -> None:
         """Deletes a key when the transaction commits. The conditions are the same as for :meth:`put`."""
         self._use().delete(key, if_version, if_value)
 
-    @guarded()
+    @guarded
     def add(
         self,
         key: Bytes,
@@ -154,7 +153,7 @@ class BaseTransaction(Runner):
         """
         self._use().add(key, delta, at_least, at_most, ttl)
 
-    @guarded()
+    @guarded
     def add_spread(self, key: Bytes, delta: int = 1, *, ttl: Duration | None = None) -> None:
         """Adds to a spread counter when the transaction commits; see :meth:`kritaclient.KritaClient.add_spread`.
 
@@ -204,7 +203,6 @@ class TransactionMethods(BaseTransaction):
                 raise TypeError(
                     f"a step must be a Get, GetForUpdate, GetUnvalidated, ScanRange or Patch, not {type(step).__name__}"
                 )
-            check_argument(self, step)
         native = [step._native() for step in listed]
         if any(isinstance(step, Patch) for step in listed):
             results = await self._run(self._use().batch(native))
@@ -215,7 +213,7 @@ class TransactionMethods(BaseTransaction):
             for step, (value, items) in zip(listed, results, strict=True)
         ]
 
-    @guarded()
+    @guarded
     async def get_total(self, key: Bytes) -> int:
         """Returns the total of a spread counter, including this transaction's own adds.
 
@@ -223,6 +221,7 @@ class TransactionMethods(BaseTransaction):
         """
         return await self._read(lambda attempt: attempt.get_total(key))
 
+    @guarded
     async def touch(self, key: Bytes, ttl: Duration) -> bool:
         """Reads a key and writes its value back with a new TTL. Returns ``False`` if the key does not exist."""
         return await self._run(self._use().touch(key, ttl))
@@ -231,7 +230,7 @@ class TransactionMethods(BaseTransaction):
         """Like :meth:`touch`, but removes the key's deadline."""
         return await self._run(self._use().persist(key))
 
-    @guarded()
+    @guarded
     async def patch(
         self, key: Bytes, patch: Mapping[str, object], *, if_exists: bool = False, ttl: Duration | None = None
     ) -> None:
@@ -242,7 +241,7 @@ class TransactionMethods(BaseTransaction):
         """
         await self._run(self._use().patch(key, (split_patch(patch), if_exists, ttl)))
 
-    @guarded("prefix", "start", "end")
+    @guarded
     async def scan(
         self,
         prefix: Bytes | None = None,
@@ -262,7 +261,7 @@ class TransactionMethods(BaseTransaction):
         items = await self._read(lambda attempt: attempt.scan(prefix, start, end, keys_only, reverse, limit))
         return [_calls.item_of(item) for item in items]
 
-    @guarded("prefix", "start", "end")
+    @guarded
     async def query(
         self,
         prefix: Bytes | None = None,
@@ -289,7 +288,7 @@ class TransactionMethods(BaseTransaction):
         check_limit(limit)
         query = _native.Query(prefix, start, end, filter_of(where), "linearizable", None).returning(
             select=selected(select),
-            order_by=None if order_by is None else path_of(order_by),
+            order_by=None if order_by is None else single_path_of(order_by, "order_by"),
             reverse=reverse,
             keys_only=keys_only,
             page_items=0,
@@ -297,7 +296,7 @@ class TransactionMethods(BaseTransaction):
         )
         return list(map(_calls.item_of, await self._read(lambda attempt: attempt.query(query.using(index), limit))))
 
-    @guarded("prefix", "start", "end")
+    @guarded
     async def count(
         self,
         prefix: Bytes | None = None,
@@ -311,7 +310,7 @@ class TransactionMethods(BaseTransaction):
         query = _native.Query(prefix, start, end, filter_of(where), "linearizable", None)
         return await self._read(lambda attempt: attempt.count(query.using(index)))
 
-    @guarded("prefix", "start", "end")
+    @guarded
     async def aggregate(
         self,
         prefix: Bytes | None = None,

@@ -14,7 +14,7 @@ from . import _patching
 from ._aggregates import Groups
 from ._idempotency import Marker
 from ._native import is_queue_key
-from ._options import check_patch
+from ._options import check_arguments, given
 from ._query import AsyncQuery, Query
 from ._records import (
     AggregateOptions,
@@ -118,10 +118,10 @@ class Typed(TypedReader[T]):
         :raises kritaclient.RequestError: the result does not fit the codec's type, and nothing was written.
         """
         stored = self._namespace.key(key)
-        check_patch(self._client, patch, options)
+        check_arguments("patch", options.items())
         attempts = _patching.Attempts(self._namespace, stored, patch, options)
         once = options.get("idempotency_key")
-        write: dict[str, Any] = {**_patching.expiry(options), "idempotency_key": once}
+        write = given(**_patching.expiry(options), idempotency_key=once)
         while attempts.must_read:
             current = self._client.get(stored, timeout=attempts.timeout())
             try:
@@ -212,7 +212,7 @@ class TypedTransaction(Generic[T]):
     def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[BufferedPatchOptions]) -> None:
         """See :meth:`kritaclient.Transaction.patch` and :meth:`kritaclient.Typed.patch`."""
         stored = self._namespace.key(key)
-        check_patch(self._transaction, patch, {})
+        check_arguments("patch", options.items())
         current = self._transaction.get(stored, for_update=_patching.has_increments(patch))
         _patching.check_buffered(stored, current, options)
         value = _patching.patched(self._namespace, stored, current, patch)
@@ -312,10 +312,10 @@ class AsyncTyped(AsyncTypedReader[T]):
     async def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[PatchOptions]) -> int:
         """See :meth:`kritaclient.Typed.patch`."""
         stored = self._namespace.key(key)
-        check_patch(self._client, patch, options)
+        check_arguments("patch", options.items())
         attempts = _patching.Attempts(self._namespace, stored, patch, options)
         once = options.get("idempotency_key")
-        write: dict[str, Any] = {**_patching.expiry(options), "idempotency_key": once}
+        write = given(**_patching.expiry(options), idempotency_key=once)
         while attempts.must_read:
             current = await self._client.get(stored, timeout=attempts.timeout())
             try:
@@ -407,7 +407,7 @@ class AsyncTypedTransaction(TracksCalls, Generic[T]):
     async def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[BufferedPatchOptions]) -> None:
         """See :meth:`kritaclient.Transaction.patch` and :meth:`kritaclient.Typed.patch`."""
         stored = self._namespace.key(key)
-        check_patch(self._transaction, patch, {})
+        check_arguments("patch", options.items())
         current = await self._transaction.get(stored, for_update=_patching.has_increments(patch))
         _patching.check_buffered(stored, current, options)
         value = _patching.patched(self._namespace, stored, current, patch)

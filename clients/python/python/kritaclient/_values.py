@@ -141,14 +141,22 @@ class Item(NamedTuple):
         return self.value.json()
 
 
-class _Write(Restricted):
-    def __getstate__(self) -> dict[str, object]:
-        # A frozen dataclass cannot restore a slot.
-        return vars(self)
+class _AllKeys(bytes):
+    """An empty prefix that does not come from an empty variable."""
+
+
+#: The prefix with which a token gets a permission on all keys.
+ALL_KEYS: bytes = _AllKeys()
+
+#: The start of a range delete that has no lower bound.
+FIRST_KEY = b"\0"
+
+#: The end of a range delete that has no upper bound. It follows the greatest key.
+END_OF_KEYS = b"\xff" * 4097
 
 
 @dataclass(frozen=True)
-class Put(_Write):
+class Put(Restricted):
     """A batch operation that sets a key's value."""
 
     key: Bytes
@@ -170,7 +178,7 @@ class Put(_Write):
 
 
 @dataclass(frozen=True)
-class Delete(_Write):
+class Delete(Restricted):
     """A batch operation that deletes a key."""
 
     key: Bytes
@@ -194,7 +202,7 @@ class Get:
 
 
 @dataclass(frozen=True)
-class Add(_Write):
+class Add(Restricted):
     """A batch operation that adds to a key's integer value; see :meth:`kritaclient.KritaClient.add`."""
 
     key: Bytes
@@ -213,7 +221,7 @@ class Add(_Write):
 
 
 @dataclass(frozen=True)
-class AddSpread(_Write):
+class AddSpread(Restricted):
     """An add to a spread counter, for an atomic batch; see :meth:`kritaclient.KritaClient.add_spread`."""
 
     key: Bytes
@@ -226,7 +234,7 @@ class AddSpread(_Write):
 
 
 @dataclass(frozen=True)
-class Touch(_Write):
+class Touch(Restricted):
     """A batch operation that sets a key's TTL; see :meth:`kritaclient.KritaClient.touch`."""
 
     key: Bytes
@@ -241,7 +249,7 @@ class Touch(_Write):
 
 
 @dataclass(frozen=True)
-class Persist(_Write):
+class Persist(Restricted):
     """A batch operation that removes a key's deadline; see :meth:`kritaclient.KritaClient.persist`."""
 
     key: Bytes
@@ -255,7 +263,7 @@ class Persist(_Write):
 
 
 @dataclass(frozen=True)
-class Patch(_Write):
+class Patch(Restricted):
     """A batch operation that changes fields of a JSON value; see :meth:`kritaclient.KritaClient.patch`."""
 
     key: Bytes

@@ -42,13 +42,15 @@ class TemporaryNode:
         """The node's ``host:port``."""
         return f"{self.environment['KRITA_HOST']}:{self.environment['KRITA_PORT']}"
 
-    def client(self, *, token: str | None = None, timeout: float | None = None) -> KritaClient:
+    def client(self, *, token: str | None = None, timeout: float | None = None, strict: bool = True) -> KritaClient:
         """Returns a new client, by default with the admin token."""
-        return KritaClient(**self._settings(token, timeout))
+        return KritaClient(**self._settings(token, timeout), strict=strict)
 
-    def async_client(self, *, token: str | None = None, timeout: float | None = None) -> AsyncKritaClient:
+    def async_client(
+        self, *, token: str | None = None, timeout: float | None = None, strict: bool = True
+    ) -> AsyncKritaClient:
         """Returns a new asyncio client, by default with the admin token."""
-        return AsyncKritaClient(**self._settings(token, timeout))
+        return AsyncKritaClient(**self._settings(token, timeout), strict=strict)
 
     def _settings(self, token: str | None, timeout: float | None) -> dict[str, Any]:
         return {
