@@ -26,7 +26,7 @@ const DISK_DELAY: Duration = Duration::from_millis(250);
 const LEADERS: usize = 20;
 const PAUSE_MS: (u64, u64) = (200, 800);
 
-async fn fill(mover: &mut Mover, shards: u32) {
+pub(crate) async fn fill(mover: &mut Mover, shards: u32) {
     let key = data::key_on("installed", 1, shards, 0);
     for round in 0..WRITES {
         let value = data::value(&key, &round.to_string(), VALUE_BYTES);

@@ -15,7 +15,7 @@ use kritaclient::core::message::Request;
 use super::moves::{Mover, PAUSE, swap};
 use super::single_node::NodeClient;
 use super::trace::{self, EventLog};
-use super::{Run, checks};
+use super::{Run, checks, installing};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -176,6 +176,44 @@ pub fn run_with_slow_write() {
         run.nemesis.settle(SLOW_WRITE);
         assert_eq!(run.scene.violations.take(), Vec::<String>::new());
         assert_eq!(event_log.counts().dropped, 1);
+    });
+}
+
+/// Deletes the runs of a voter whose initial snapshot predates its addition to the group. Only a Raft snapshot repairs
+/// that. It must keep the voter, although the leader's last checkpoint has a configuration without it.
+///
+/// # Panics
+/// If the replica is deleted, or is not repaired.
+pub fn run_with_old_snapshot() {
+    let event_log = EventLog::default();
+    trace::listen(&event_log, false, || {
+        let mut run = Run::new(3, event_log.clone(), crate::Variant::Moves);
+        (0..run.cluster.nodes.len()).for_each(|position| run.cluster.boot_on(position, 1));
+        let shards = run.cluster.plan.shards;
+        script(&mut run, move |mut mover| async move { installing::fill(&mut mover, shards).await });
+        // Let the pending checkpoints finish, so that no new one starts soon.
+        run.nemesis.settle(Duration::from_secs(10));
+        let position = script(&mut run, move |mut mover| async move {
+            let (enters, leaves) = successor(&mut mover).await;
+            retry_command(&mut mover, 1, swap(enters, leaves.replica_id)).await;
+            let view = retry_command(&mut mover, 1, Action::RemoveLearner(leaves.replica_id)).await;
+            let came = view.members.iter().find(|member| member.replica_id == enters);
+            came.expect("the new replica is a voter").node_number as usize - 1
+        });
+        run.nemesis.settle(Duration::from_secs(1));
+        run.cluster.kill(position);
+        let disk = run.simulation.disk(run.cluster.nodes[position].host);
+        let mut runs = disk.files();
+        runs.retain(|path| path.to_string_lossy().contains("/run-1-"));
+        assert!(!runs.is_empty(), "the snapshot has produced a run");
+        runs.iter().for_each(|path| disk.remove(path));
+        let before = event_log.counts();
+        run.cluster.boot_on(position, 1);
+        run.nemesis.settle(Duration::from_secs(20));
+        let counts = event_log.counts();
+        assert_eq!(counts.snapshots_installed, before.snapshots_installed + 1);
+        assert_eq!((counts.opened, counts.dropped), (before.opened, before.dropped));
+        assert_eq!(checks::difference(&run.wait_for_equality()), None);
     });
 }
 

@@ -55,6 +55,11 @@ fn new_replica_does_not_delete_itself_when_a_lagging_peer_does_not_know_it() {
 }
 
 #[test]
+fn voter_is_not_removed_by_a_snapshot_taken_before_it_was_added() {
+    krita_simulation::missed_removal::run_with_old_snapshot();
+}
+
+#[test]
 fn replica_installs_a_snapshot_while_its_group_keeps_changing_leaders() {
     seeds::all(&seeds::chosen(1..9), ("moves::replica_installs", "KRITA_SEED"), |seed| {
         krita_simulation::installing::run(*seed)
