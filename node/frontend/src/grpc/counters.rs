@@ -1,15 +1,18 @@
 //! The methods of `krita.v1.Krita` for spread counters.
 
-use krita_net::http::{Done, IncomingBody, OutgoingBody, Response};
+use krita_net::http::{Done, OutgoingBody, Response};
 use krita_proto::frame::BODY_BYTES_MAX;
 
-use super::Call;
 use super::framing::{decode_request, frame, unary};
 use super::status::Status;
+use super::{Call, RequestBody};
 use crate::counters;
 
 /// Adds to a spread counter.
-pub(super) async fn add_spread(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn add_spread(
+    call: &Call,
+    body: &mut RequestBody,
+) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = decode_request(call, body, BODY_BYTES_MAX).await?;
     let reply = counters::add_spread(&call.gateway, &caller, request, call.left()).await?;
@@ -17,7 +20,7 @@ pub(super) async fn add_spread(call: &Call, body: IncomingBody) -> Result<Respon
 }
 
 /// Reads a counter's total.
-pub(super) async fn get_total(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn get_total(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = decode_request(call, body, BODY_BYTES_MAX).await?;
     let reply = counters::get_total(&call.gateway, &caller, request, call.left()).await?;
@@ -25,7 +28,10 @@ pub(super) async fn get_total(call: &Call, body: IncomingBody) -> Result<Respons
 }
 
 /// Moves a counter's total to another key.
-pub(super) async fn move_total(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn move_total(
+    call: &Call,
+    body: &mut RequestBody,
+) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = decode_request(call, body, BODY_BYTES_MAX).await?;
     let reply = counters::move_total(&call.gateway, &caller, request, call.left()).await?;

@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use bytes::Bytes;
-use krita_net::http::{BodySender, Done, HeaderMap, HeaderValue, IncomingBody, OutgoingBody, Response};
+use krita_net::http::{BodySender, Done, HeaderMap, HeaderValue, OutgoingBody, Response};
 use krita_node_base::failure::Failure;
 use krita_proto::frame::{BODY_BYTES_MAX, FrameKind};
 use krita_proto::queue_keys::without_queues;
@@ -12,10 +12,10 @@ use krita_proto::v1::operation::Operation as Kind;
 use krita_runtime::{TaskClass, timeout};
 use prost::Message as _;
 
-use super::Call;
 use super::cursor::{RangeChecksum, range};
 use super::framing::{self, decode_request, frame, framed, read_request, unary};
 use super::status::Status;
+use super::{Call, RequestBody};
 use crate::scanning::{Page, PageSize, Scanner};
 use crate::snapshots::Snapshot;
 use crate::unfinished::Reporting;
@@ -32,7 +32,7 @@ const PAGE_BYTES_MAX: usize = 256 * 1024;
 pub(super) async fn native(
     call: &Call,
     kind: FrameKind,
-    body: IncomingBody,
+    body: &mut RequestBody,
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = read_request(call, body, BODY_BYTES_MAX).await?;
@@ -41,7 +41,7 @@ pub(super) async fn native(
 }
 
 /// Adds to a counter and returns the sum.
-pub(super) async fn add(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn add(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let v1::KeyAdd { key, delta, at_least, at_most, request_id, timeout_ms, ttl_ms } =
         decode_request(call, body, BODY_BYTES_MAX).await?;
@@ -55,7 +55,10 @@ pub(super) async fn add(call: &Call, body: IncomingBody) -> Result<Response<Outg
 }
 
 /// Writes a key that expires.
-pub(super) async fn put_expiring(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn put_expiring(
+    call: &Call,
+    body: &mut RequestBody,
+) -> Result<Response<OutgoingBody>, Status> {
     write(call, body, |v1::KeyPutExpiring { key, value, condition, expiry, request_id, timeout_ms }| {
         (
             Kind::PutExpiring(v1::OperationPutExpiring { key, value, condition, expiry }),
@@ -67,7 +70,7 @@ pub(super) async fn put_expiring(call: &Call, body: IncomingBody) -> Result<Resp
 }
 
 /// Changes the deadline of a key.
-pub(super) async fn touch(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn touch(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     write(call, body, |v1::KeyTouch { key, ttl_ms, persist, condition, request_id, timeout_ms }| {
         (Kind::Touch(v1::OperationTouch { key, ttl_ms, persist, condition }), request_id, timeout_ms)
     })
@@ -75,7 +78,7 @@ pub(super) async fn touch(call: &Call, body: IncomingBody) -> Result<Response<Ou
 }
 
 /// Applies a JSON merge patch.
-pub(super) async fn patch(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn patch(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     write(call, body, |v1::KeyPatch { key, patch, condition, request_id, timeout_ms }| {
         (Kind::Patch(v1::OperationPatch { key, patch, condition }), request_id, timeout_ms)
     })
@@ -85,7 +88,7 @@ pub(super) async fn patch(call: &Call, body: IncomingBody) -> Result<Response<Ou
 /// Applies a patch with a TTL or increments.
 pub(super) async fn patch_extended(
     call: &Call,
-    body: IncomingBody,
+    body: &mut RequestBody,
 ) -> Result<Response<OutgoingBody>, Status> {
     write(call, body, |request: v1::KeyPatchExtended| {
         let v1::KeyPatchExtended {
@@ -105,7 +108,7 @@ pub(super) async fn patch_extended(
 }
 
 /// Extends a lease.
-pub(super) async fn renew(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn renew(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     write(call, body, |v1::KeyRenew { key, version, ttl_ms, timeout_ms }| {
         (Kind::Renew(v1::OperationRenew { key, version, ttl_ms }), None, timeout_ms)
     })
@@ -116,7 +119,7 @@ pub(super) async fn renew(call: &Call, body: IncomingBody) -> Result<Response<Ou
 /// timeout.
 async fn write<M: prost::Message + Default>(
     call: &Call,
-    body: IncomingBody,
+    body: &mut RequestBody,
     into_parts: impl FnOnce(M) -> (Kind, Option<v1::RequestId>, u32),
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
@@ -127,7 +130,7 @@ async fn write<M: prost::Message + Default>(
 }
 
 /// Resolves the unknown outcome of a write.
-pub(super) async fn settle(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn settle(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = decode_request::<v1::Settle>(call, body, BODY_BYTES_MAX).await?;
     let reply = settling::settle(&call.gateway, &caller, request, None, call.left()).await?;
@@ -135,7 +138,7 @@ pub(super) async fn settle(call: &Call, body: IncomingBody) -> Result<Response<O
 }
 
 /// Executes a batch of operations on any keys.
-pub(super) async fn batch(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn batch(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = decode_request::<v1::KeyBatch>(call, body, BODY_BYTES_MAX).await?;
     let only_reads = request.operations.iter().all(|it| matches!(it.operation, Some(Kind::Get(_))));
@@ -149,7 +152,7 @@ pub(super) async fn batch(call: &Call, body: IncomingBody) -> Result<Response<Ou
 }
 
 /// Reads one page of a query.
-pub(super) async fn query(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn query(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let query: v1::Query = decode_request(call, body, BODY_BYTES_MAX).await?;
     // Without a filter, this is also gRPC's reverse scan, from which an export must get the jobs.
@@ -159,7 +162,10 @@ pub(super) async fn query(call: &Call, body: IncomingBody) -> Result<Response<Ou
 }
 
 /// Deletes one page of a range. The response's metadata also names the deleted queues.
-pub(super) async fn delete_range(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn delete_range(
+    call: &Call,
+    body: &mut RequestBody,
+) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let mut request = decode_request::<v1::DeleteRange>(call, body, BODY_BYTES_MAX).await?;
     // Protobuf cannot tell an omitted bound from an empty variable.
@@ -182,7 +188,10 @@ pub(super) async fn delete_range(call: &Call, body: IncomingBody) -> Result<Resp
 }
 
 /// Changes a queue.
-pub(super) async fn change_queue(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn change_queue(
+    call: &Call,
+    body: &mut RequestBody,
+) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let mut request = decode_request::<v1::ChangeQueue>(call, body, BODY_BYTES_MAX).await?;
     let reporting = Reporting::of_request(&mut request.cursor);
@@ -196,7 +205,7 @@ pub(super) async fn change_queue(call: &Call, body: IncomingBody) -> Result<Resp
 }
 
 /// Aggregates a whole range.
-pub(super) async fn aggregate(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn aggregate(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = decode_request::<v1::AggregateQuery>(call, body, BODY_BYTES_MAX).await?;
     let mut query = request.query.unwrap_or_default();
@@ -225,7 +234,7 @@ struct ScanStream {
 }
 
 /// Streams the keys of a range from all shards, in order.
-pub(super) async fn scan(call: Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn scan(call: Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = decode_request::<v1::KeyScan>(&call, body, BODY_BYTES_MAX).await?;
     let (range, checksum) = range(&request, call.gateway.runtime().random_u64())?;

@@ -18,7 +18,7 @@ use krita_runtime::Runtime;
 use prost::Message;
 
 use super::status::Status;
-use super::{CONTENT_TYPE, Call};
+use super::{CONTENT_TYPE, Call, RequestBody};
 
 /// The size of the flag and the length.
 const PREFIX_BYTES: usize = 5;
@@ -129,9 +129,10 @@ impl Messages {
 /// Reads a body that must contain exactly one message, and returns that message without decoding it.
 pub(super) async fn read_request(
     call: &Call,
-    mut body: IncomingBody,
+    body: &mut RequestBody,
     bytes_max: usize,
 ) -> Result<Bytes, Status> {
+    let mut body = body.take().expect("a call reads its body once");
     let rejection = Cell::new(None);
     let admit = |bytes| {
         call.admit_unread(bytes).map_err(|it| {
@@ -148,8 +149,7 @@ pub(super) async fn read_request(
         Err(error) => Err(error),
     };
     if matches!(collected, Err(BodyError::Overloaded)) {
-        // A reset would count toward the core's limit on resets. Discarding begins before a rejection's delay, so that
-        // the body does not occupy the connection's window meanwhile.
+        // Discard before a rejection's delay, so that the body does not occupy the connection's window meanwhile.
         body.discard();
     }
     if let Some(rejection) = rejection.take() {
@@ -166,7 +166,7 @@ pub(super) async fn read_request(
 /// Reads and decodes a body that must contain exactly one message.
 pub(super) async fn decode_request<M: Message + Default>(
     call: &Call,
-    body: IncomingBody,
+    body: &mut RequestBody,
     bytes_max: usize,
 ) -> Result<M, Status> {
     let message = read_request(call, body, bytes_max).await?;

@@ -1,20 +1,20 @@
 //! The methods of `krita.v1.Krita` that create and drop a secondary index. Each sends the command of `kritactl index`.
 
 use krita_json::{IndexKind, Path, TAG_FIELD};
-use krita_net::http::{Done, IncomingBody, OutgoingBody, Response};
+use krita_net::http::{Done, OutgoingBody, Response};
 use krita_node_api::access::Caller;
 use krita_node_base::failure::Failure;
 use krita_proto::frame::BODY_BYTES_MAX;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 
-use super::Call;
 use super::framing::{decode_request, frame, unary};
 use super::status::Status;
+use super::{Call, RequestBody};
 use crate::attempts;
 
 /// `CreateIndex`.
-pub(super) async fn create(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn create(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let v1::IndexCreate { name, prefix, field, timeout_ms, mut fields, unique, per_tag } =
         decode_request(call, body, BODY_BYTES_MAX).await?;
@@ -33,7 +33,7 @@ pub(super) async fn create(call: &Call, body: IncomingBody) -> Result<Response<O
 }
 
 /// `DropIndex`.
-pub(super) async fn remove(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn remove(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let v1::IndexDrop { name, timeout_ms } = decode_request(call, body, BODY_BYTES_MAX).await?;
     // Look up the index first: the drop command is authorized by the index's prefix, so it must include that prefix.

@@ -52,6 +52,10 @@ pub(crate) const CONTENT_TYPE: &str = "application/grpc";
 /// The maximum time that is subtracted from a call's deadline, so that the response reaches the client in time.
 const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(50);
 
+/// The body of a call, until its handler takes it. Dropping an unread body would reset its stream, which counts toward
+/// the core's limit on resets.
+type RequestBody = Option<IncomingBody>;
+
 /// The context of one call: everything except its messages.
 struct Call {
     gateway: Rc<Gateway>,
@@ -162,6 +166,7 @@ pub(crate) async fn serve(gateway: Rc<Gateway>, request: Request<IncomingBody>) 
         return response;
     }
     let (mut floor, wants_time) = (None, attempts::wants_time(&head.headers));
+    let (origin, memory_owner, mut body) = (origin(&body), body.memory_owner(), Some(body));
     let outcome = async {
         framing::require_protobuf(&head.headers)?;
         let encoding = Encoding::of(&head.headers)?;
@@ -174,21 +179,24 @@ pub(crate) async fn serve(gateway: Rc<Gateway>, request: Request<IncomingBody>) 
             gateway: gateway.clone(),
             headers: head.headers,
             uri: head.uri,
-            origin: origin(&body),
-            memory_owner: body.memory_owner(),
+            origin,
+            memory_owner,
             limited: OnceCell::new(),
             encoding,
             deadline,
             routing: routing.clone(),
             floor: floor.clone(),
         };
-        let mut response = dispatch(call, body).await?;
+        let mut response = dispatch(call, &mut body).await?;
         if let Some(routing) = routing {
             routing.add_hint(&gateway, response.headers_mut());
         }
         Ok(response)
     };
     let mut response = outcome.await.unwrap_or_else(|status: Status| status.trailers_only());
+    if let Some(unread) = body {
+        unread.discard();
+    }
     if floor.is_some_and(|floor| floor.get().is_none()) {
         gateway.floors().report(response.headers_mut());
     }
@@ -198,7 +206,7 @@ pub(crate) async fn serve(gateway: Rc<Gateway>, request: Request<IncomingBody>) 
     response
 }
 
-async fn dispatch(call: Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+async fn dispatch(call: Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     // The combined future is as large as the largest handler's, and every call copies it, so the large handlers are
     // boxed.
     match call.uri.path() {

@@ -1,15 +1,15 @@
 //! The methods of `krita.v1.Krita` for queues that have no native message of their own.
 
-use krita_net::http::{Done, IncomingBody, OutgoingBody, Response};
+use krita_net::http::{Done, OutgoingBody, Response};
 use krita_proto::frame::BODY_BYTES_MAX;
 
-use super::Call;
 use super::framing::{decode_request, frame, unary};
 use super::status::Status;
+use super::{Call, RequestBody};
 use crate::queues;
 
 /// `SendJobs`.
-pub(super) async fn send(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn send(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = decode_request(call, body, BODY_BYTES_MAX).await?;
     let mut response = unary(frame(&queues::send(&call.gateway, &caller, request, call.left()).await?));
@@ -18,7 +18,7 @@ pub(super) async fn send(call: &Call, body: IncomingBody) -> Result<Response<Out
 }
 
 /// `UpdateJobs`.
-pub(super) async fn update(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn update(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = decode_request(call, body, BODY_BYTES_MAX).await?;
     let mut response = unary(frame(&queues::update(&call.gateway, &caller, request, call.left()).await?));
@@ -27,7 +27,10 @@ pub(super) async fn update(call: &Call, body: IncomingBody) -> Result<Response<O
 }
 
 /// `ChangeJob`.
-pub(super) async fn change_job(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn change_job(
+    call: &Call,
+    body: &mut RequestBody,
+) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = decode_request(call, body, BODY_BYTES_MAX).await?;
     let mut response = unary(frame(&queues::change_job(&call.gateway, &caller, request, call.left()).await?));

@@ -2,7 +2,7 @@
 //! `.proto` files. It needs no token, because those files are public.
 
 use bytes::Bytes;
-use krita_net::http::{BodySender, IncomingBody, OutgoingBody, Response};
+use krita_net::http::{BodySender, OutgoingBody, Response};
 use krita_node_base::failure::Failure;
 use krita_proto::GRPC_DESCRIPTORS;
 use krita_proto::grpc_reflection::server_reflection_request::MessageRequest;
@@ -14,9 +14,9 @@ use krita_proto::grpc_reflection::{
 use krita_runtime::{Runtime, TaskClass};
 use prost::Message as _;
 
-use super::Call;
 use super::framing::{Messages, frame, with_body};
 use super::status::Status;
+use super::{Call, RequestBody};
 
 /// The maximum size of one request.
 const REQUEST_BYTES_MAX: usize = 4 * 1024;
@@ -25,10 +25,10 @@ const REQUEST_BYTES_MAX: usize = 4 * 1024;
 const REQUESTS_MAX: usize = 1_000;
 
 /// Responds to each request of the stream in turn.
-pub(super) fn serve(call: Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) fn serve(call: Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     let (sender, outgoing) = OutgoingBody::channel();
     let runtime = call.gateway.runtime().clone();
-    let messages = Messages::new(call.encoding, body);
+    let messages = Messages::new(call.encoding, body.take().expect("a call reads its body once"));
     call.gateway.runtime().spawn(TaskClass::Foreground, "grpc-reflection", async move {
         serve_stream(&runtime, messages, sender).await;
     });

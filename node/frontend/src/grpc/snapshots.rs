@@ -1,26 +1,26 @@
 //! The methods of `krita.v1.Krita` that open, read and close a snapshot.
 
-use krita_net::http::{IncomingBody, OutgoingBody, Response};
+use krita_net::http::{OutgoingBody, Response};
 use krita_node_base::failure::Failure;
 use krita_proto::frame::BODY_BYTES_MAX;
 use krita_proto::queue_keys::without_queues;
 use krita_proto::v1;
 
-use super::Call;
 use super::framing::{decode_request, frame, unary};
 use super::status::Status;
+use super::{Call, RequestBody};
 use crate::snapshots;
 use crate::snapshots::Snapshot;
 
 /// `OpenSnapshot`.
-pub(super) async fn open(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn open(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = decode_request::<v1::SnapshotOpen>(call, body, BODY_BYTES_MAX).await?;
     Ok(unary(frame(&snapshots::open(&call.gateway, &caller, request, call.left()).await?)))
 }
 
 /// `GetSnapshot`.
-pub(super) async fn get(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn get(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = decode_request::<v1::SnapshotGet>(call, body, BODY_BYTES_MAX).await?;
     let snapshot = Snapshot::from_token(&call.gateway, &request.snapshot)?;
@@ -30,7 +30,7 @@ pub(super) async fn get(call: &Call, body: IncomingBody) -> Result<Response<Outg
 }
 
 /// `QuerySnapshot`.
-pub(super) async fn query(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn query(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = decode_request::<v1::SnapshotQuery>(call, body, BODY_BYTES_MAX).await?;
     let query = request.query.unwrap_or_default();
@@ -44,7 +44,7 @@ pub(super) async fn query(call: &Call, body: IncomingBody) -> Result<Response<Ou
 }
 
 /// `CloseSnapshot`.
-pub(super) async fn close(call: &Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn close(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = decode_request::<v1::SnapshotClose>(call, body, BODY_BYTES_MAX).await?;
     let snapshot = Snapshot::from_token(&call.gateway, &request.snapshot)?;

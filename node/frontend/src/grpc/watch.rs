@@ -1,19 +1,19 @@
 //! The method `Watch` of `krita.v1.Krita`: a stream of the native protocol's replies.
 
-use krita_net::http::{BodySender, IncomingBody, OutgoingBody, Response};
+use krita_net::http::{BodySender, OutgoingBody, Response};
 use krita_node_base::failure::Failure;
 use krita_proto::v1;
 use krita_runtime::{TaskClass, timeout};
 
-use super::Call;
 use super::framing::{self, decode_request, framed};
 use super::status::Status;
+use super::{Call, RequestBody};
 use crate::watching::{End, WatchStream};
 
 /// The maximum size of a request. It is enough for the longest bounds, cursor and filter.
 const REQUEST_BYTES_MAX: usize = 160 << 10;
 
-pub(super) async fn watch(call: Call, body: IncomingBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn watch(call: Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = decode_request::<v1::Watch>(&call, body, REQUEST_BYTES_MAX).await?;
     // Only the native protocol delivers idempotency records.
