@@ -9,9 +9,21 @@ use prost::Message as _;
 use crate::queue_keys::split_area;
 use crate::v1;
 
+/// The item of the [`restored_key`].
+pub const RESTORED_ITEM: &str = "since";
+
 /// Returns the key that pauses the partition to which `key` belongs, if it belongs to one.
 pub fn pause_key(key: &[u8]) -> Option<Bytes> {
     split_area(key).map(|(prefix, _)| [prefix, &b"paused/.kq"[..]].concat().into())
+}
+
+/// Returns the key that records when a restore last began to write into the partition to which `key` belongs.
+///
+/// A restored job has the version at which it was first sent, so only this key's version tells a purge that the job
+/// has returned after the purge's bound.
+pub fn restored_key(key: &[u8]) -> Option<Bytes> {
+    split_area(key)
+        .map(|(prefix, _)| [prefix, &b"paused/"[..], RESTORED_ITEM.as_bytes(), &b".kq"[..]].concat().into())
 }
 
 /// If a backup's key holds a job that its leader had not moved yet, returns the value to restore instead.

@@ -230,7 +230,7 @@ impl<'a> PrefixRestore<'a> {
             for record in chunk {
                 let key = self.prefixes.rename(&record.key)?;
                 let value = record.value.as_deref().unwrap_or_default();
-                if !self.pauses.add(&key)
+                if !self.pauses.add_restored(&key)
                     && !counters.take(&key, value, record.deadline_ms).map_err(BackupError::Refused)?
                 {
                     sorter.push(Record { key, ..record })?;

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
-use krita_proto::queue_restore::{pause_key, with_commit_version};
+use krita_proto::queue_restore::{pause_key, restored_key, with_commit_version};
 use krita_toolkit::chunks::{self, CHUNK_KEYS, OnTimeout};
 use kritaclient::blocking::Client;
 use kritaclient::{Error, Expiry};
@@ -31,14 +31,25 @@ impl<'a> Pauses<'a> {
         Self { client, on_timeout, keys: Mutex::default() }
     }
 
-    /// Adds the partition to which a key belongs, if any. Returns whether it is the key that pauses that partition.
+    /// Adds the partition to which a key belongs, if any. Returns whether restores write the key themselves, so that
+    /// it must be neither copied nor compared.
     pub(crate) fn add(&self, key: &[u8]) -> bool {
-        let Some(pause) = pause_key(key) else { return false };
+        self.insert(key, false)
+    }
+
+    /// Like [`Self::add`], and also protects the partition from earlier purges. It must precede any `add`.
+    pub(super) fn add_restored(&self, key: &[u8]) -> bool {
+        self.insert(key, true)
+    }
+
+    fn insert(&self, key: &[u8], is_restored: bool) -> bool {
+        let Some((pause, restored)) = pause_key(key).zip(restored_key(key)) else { return false };
         let mut keys = self.keys.lock().unwrap_or_else(PoisonError::into_inner);
         if keys.all.insert(pause.clone()) {
             keys.unwritten.push(pause.clone());
+            keys.unwritten.extend(is_restored.then(|| restored.clone()));
         }
-        pause == key
+        pause == key || restored == key
     }
 
     /// Returns once all partitions that were added are paused.

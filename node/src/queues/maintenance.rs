@@ -5,7 +5,8 @@
 //!
 //! All requests of one call have the same *bound*, a version of the partition's shard. They compare it only with
 //! versions of commits, never with the name of a plain job, which is chosen earlier. Every job below the bound is
-//! stored before the first request runs, so a late one finds nothing to change.
+//! stored before the first request runs, so a late one finds nothing to change. Only a restore stores such jobs later,
+//! so a purge whose bound precedes a restore fails.
 
 use std::collections::BTreeSet;
 
@@ -13,6 +14,7 @@ use krita_node_api::queue::layout::{Area, PLACE_DIGITS, label, parse_name};
 use krita_node_api::request::Action;
 use krita_node_base::failure::Failure;
 use krita_proto::ordering::CollectTree as _;
+use krita_proto::queue_restore::RESTORED_ITEM;
 use krita_proto::v1;
 use krita_runtime::Instant;
 use prost::Message as _;
@@ -95,6 +97,12 @@ pub(super) async fn purge(
     Limits { before_version, until }: Limits,
 ) -> Result<Progress, Failure> {
     let (store, mut progress) = (partition.store, Progress::default());
+    let restored = store.get(store.layout.key(Area::Paused, RESTORED_ITEM)).await?;
+    if restored.is_some_and(|it| it.version >= before_version) {
+        return Err(Failure::invalid(
+            "cannot delete the jobs: the queue was restored after this call began; start again without a cursor",
+        ));
+    }
     let mut deduplication_ids = Cursor::new(store.layout.range(Area::Deduplication, ""), 1);
     let has_deduplication = deduplication_ids.peek(store).await?.is_some();
     let (mut has_kept, mut has_blocked, mut has_later_use, mut has_deleted) = (false, false, false, false);

@@ -185,6 +185,7 @@ fn repeated_restore_ends_the_pause_of_a_queue_even_if_no_key_differs() {
     client.put(pause.clone(), "").unwrap();
     assert_eq!(queue.purge(kritaclient::v1::PurgeScope::Jobs).unwrap(), 1);
     world.restore(&["--prefix", "mail/", "--yes"]).expect(OK);
+    assert!(world.contents().contains_key(&krita_proto::queue_restore::restored_key(&pause).unwrap()));
     let mut receiver = queue.receive(kritaclient::ReceiveOptions::default());
     assert_eq!(receiver.next_batch(10, Duration::from_secs(10)).unwrap().len(), 1);
 }

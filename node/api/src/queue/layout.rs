@@ -129,10 +129,10 @@ impl Area {
             Self::Claimed | Self::Timer | Self::Result => is_claim(item.as_bytes()),
             Self::Dead => is_hex(item.as_bytes(), PLACE_DIGITS + ID_DIGITS),
             Self::Group | Self::Order | Self::Deduplication => !item.is_empty(),
+            Self::Paused => item.is_empty() || item == krita_proto::queue_restore::RESTORED_ITEM,
             Self::Counts
             | Self::Settings
             | Self::Full
-            | Self::Paused
             | Self::Index
             | Self::Members
             | Self::Gate

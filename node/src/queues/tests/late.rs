@@ -58,6 +58,27 @@ fn purge_deletes_exactly_the_jobs_that_were_committed_before_its_bound() {
 }
 
 #[test]
+fn late_purge_spares_the_jobs_that_a_restore_has_brought_back() {
+    for scope in [v1::PurgeScope::Jobs, v1::PurgeScope::Queue] {
+        run(async move |test| {
+            let purge = Change::Purge(v1::QueuePurge { scope: scope as i32 });
+            let request =
+                async |cursor: &str| test.queues.admin.change(QUEUE, &purge, cursor, test.deadline()).await;
+            let layout = Layout::new(QUEUE, 0);
+            let job = v1::StoredJob { id: id(1), ..Default::default() }.encode_to_vec();
+            test.shard.write_all(vec![operation(layout.sent_key(1), Action::Put(job.into()))]).await.unwrap();
+            let cursor = request(START_CURSOR).await.unwrap().cursor;
+            // A restored job looks like this one, whose version is below the bound.
+            let restored = krita_proto::queue_restore::restored_key(&layout.key(Area::Paused, "")).unwrap();
+            test.shard.write_all(vec![operation(restored, Action::Put(Bytes::new()))]).await.unwrap();
+            assert!(request(&cursor).await.is_err(), "{scope:?}");
+            assert!(test.state(1).await.is_some(), "{scope:?}");
+            assert_eq!(test.change(Change::Purge(v1::QueuePurge { scope: scope as i32 })).await, 1);
+        });
+    }
+}
+
+#[test]
 fn purge_waits_for_a_send_that_was_prepared_below_its_bound() {
     run(async |test| {
         let job = v1::StoredJob { id: id(1), group: "g".to_owned(), ..Default::default() }.encode_to_vec();
