@@ -101,6 +101,11 @@ impl CoreCounts {
     pub fn watch_reads(self) -> usize {
         (self.long_polls / 256).clamp(2, 8)
     }
+
+    /// The bytes that the core's watches fetch ahead. At the minimum, a lone watch still gets the largest reply.
+    pub fn read_ahead_bytes(self) -> usize {
+        (self.long_polls * (4 << 10)).max(8 << 20)
+    }
 }
 
 impl CoreMemory {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_node_api::context::RunningConfig;
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_base::failure::Failure;
 use krita_node_replica::context::Handles;
@@ -32,6 +33,7 @@ pub(crate) struct HistoryComponents {
 pub(crate) struct HistoryHost {
     cores: Rc<ShardCores>,
     relay: Rc<RelayClient<Rc<ShardCores>>>,
+    running: Rc<RunningConfig>,
 }
 
 impl HistoryComponents {
@@ -45,7 +47,11 @@ impl HistoryComponents {
         move |core| {
             let cores = Rc::new(cores(core));
             let relay = RelayService::new(runtime.clone(), running.clone(), cores.clone(), memory.clone());
-            let host = HistoryHost { relay: RelayClient::new(runtime.clone(), cores.clone()), cores };
+            let host = HistoryHost {
+                relay: RelayClient::new(runtime.clone(), cores.clone()),
+                cores,
+                running: running.clone(),
+            };
             let reads_max = move || running.counts().watch_reads();
             Self {
                 hub: Hub::new(runtime, HistoryClient::new(host), metrics, &memory, reads_max),
@@ -92,6 +98,10 @@ impl Topology for HistoryHost {
 }
 
 impl Host for HistoryHost {
+    fn read_ahead_bytes_max(&self) -> usize {
+        self.running.counts().read_ahead_bytes()
+    }
+
     fn runtime(&self) -> &Runtime {
         &self.cores.runtime
     }

@@ -41,6 +41,7 @@ mod large_values;
 pub(crate) mod manual_transfer;
 mod merge;
 mod page;
+mod read_ahead;
 mod reader;
 pub(crate) mod relay;
 mod router;

@@ -29,6 +29,7 @@ use crate::changes::history::api::{
 };
 use crate::changes::history::merge::Merge;
 use crate::changes::history::page::{part_from_wire, position_from_wire, position_to_wire};
+use crate::changes::history::read_ahead::ReadAhead;
 use crate::changes::history::router::{Host, Router, ShardResult};
 use crate::changes::history::service::{REPLY_BYTES_MAX, WAIT_MAX};
 
@@ -60,6 +61,7 @@ pub(crate) struct Reader<H> {
     /// The shards that are read, in ring order like the parts of `merge`.
     shards: Vec<Shard>,
     merge: Merge,
+    read_ahead: ReadAhead,
     /// The change that follows the last page, if it was already popped from the merge.
     following: Option<Following>,
     /// The requests in flight: at most three for each shard, and one get.
@@ -158,6 +160,7 @@ impl<H: Host> Reader<H> {
             plan: 0,
             merge: Merge::new(shards.iter().map(|shard| shard.part), after),
             shards,
+            read_ahead: router.read_ahead.share(),
             following: None,
             requests: FuturesUnordered::new(),
             target: 0,
@@ -226,7 +229,8 @@ impl<H: Host> Reader<H> {
         if now >= self.progress_at && self.latest > self.target {
             (self.target, self.progress_at) = (self.latest, now + PROGRESS_INTERVAL);
         }
-        let bytes = limits.bytes_max.saturating_mul(PAGES_AHEAD).min(REPLY_BYTES_MAX);
+        let wanted = limits.bytes_max.saturating_mul(PAGES_AHEAD).min(REPLY_BYTES_MAX);
+        let bytes = self.read_ahead.grow(wanted, self.router.host().read_ahead_bytes_max());
         let page_bytes = (bytes / self.shards.len()).max(SHARD_PAGE_BYTES_MIN);
         let (mut fetch, mut wait, mut extend) = (Vec::new(), Vec::new(), Vec::new());
         for (index, shard) in self.shards.iter_mut().enumerate().filter(|(_, shard)| !shard.is_fetching) {
@@ -255,6 +259,11 @@ impl<H: Host> Reader<H> {
             };
             shard.sent_at = now;
             list.push(position_to_wire(shard.number, shard.part, next));
+        }
+        let is_idle =
+            |(index, shard): (usize, &Shard)| !shard.is_fetching && self.merge.buffered_bytes(index) == 0;
+        if self.shards.iter().enumerate().all(is_idle) {
+            self.read_ahead.release();
         }
         self.send(HistoryMode::Fetch, fetch, page_bytes);
         self.send(HistoryMode::Wait, wait, page_bytes);

@@ -12,6 +12,7 @@ use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
+use crate::changes::history::read_ahead::ReadAhead;
 use crate::changes::history::service::{CONFIRM_TIMEOUT, WAIT_MAX};
 
 /// The time allowed for a response, in addition to the request's wait time and the confirmation of leadership.
@@ -23,6 +24,9 @@ pub(crate) trait Host: Topology + 'static {
 
     /// Which shard owns which hash range, as far as the core knows. Only called once the core serves.
     fn ring(&self) -> Arc<ShardRing>;
+
+    /// The most bytes that all readers of the core fetch ahead.
+    fn read_ahead_bytes_max(&self) -> usize;
 
     /// Sends a request to the core that owns the request's first shard on the given node, which may be this node.
     async fn send(
@@ -39,6 +43,7 @@ pub(crate) trait Host: Topology + 'static {
 pub(super) struct Router<H> {
     host: H,
     leaders: LeaderCache,
+    pub(super) read_ahead: ReadAhead,
 }
 
 /// The requested position of a shard, and its part of the response.
@@ -46,7 +51,7 @@ pub(super) type ShardResult = (v1::HistoryPosition, Result<v1::ShardHistory, Fai
 
 impl<H: Host> Router<H> {
     pub(super) fn new(host: H) -> Self {
-        Self { host, leaders: LeaderCache::default() }
+        Self { host, leaders: LeaderCache::default(), read_ahead: ReadAhead::default() }
     }
 
     pub(super) fn host(&self) -> &H {

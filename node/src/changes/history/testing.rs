@@ -243,6 +243,10 @@ impl Topology for Node {
 }
 
 impl Host for Rc<Node> {
+    fn read_ahead_bytes_max(&self) -> usize {
+        usize::MAX
+    }
+
     fn runtime(&self) -> &Runtime {
         &self.context.runtime
     }
