@@ -69,6 +69,29 @@ await scenario(
 );
 
 await scenario(
+  "a rotation of the tab's own token shows the secret even if the response is lost",
+  async () => {
+    await click('Rotate chief');
+    await fill('Keep the old secret for', '');
+    await dialog.getByLabel('to confirm').fill('chief');
+    await page.route('**/rotate', async (route) => {
+      await route.fetch();
+      await route.abort();
+    });
+    await page.keyboard.press('Enter');
+    const shown = await secret.innerText();
+    await page.unroute('**/rotate');
+    await see('The outcome is unknown', dialog);
+    await page.waitForResponse((it) => it.url().endsWith('/v1/whoami') && it.status() === 401);
+    await click('Done');
+    await see('expired or was revoked');
+    await logIn(page, shown);
+    await buttonIn('Rotate chief').waitFor();
+  },
+  /401|ERR_FAILED/,
+);
+
+await scenario(
   "a new token's secret outlasts the session that has created it",
   async () => {
     await click('New token');

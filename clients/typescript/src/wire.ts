@@ -1174,6 +1174,7 @@ export interface components {
             }[];
         };
         RotationBody: {
+            digest?: string;
             keep_ms?: number;
             lifetime_ms?: number;
         };

@@ -5,9 +5,10 @@
 /** @import { PageContext, Session } from '../lib/session.js' */
 
 import { call, path, setToken } from '../lib/api.js';
+import { fromText, hexByte, toBase64Url } from '../lib/bytes.js';
 import { command } from '../lib/command.js';
 import { h } from '../lib/dom.js';
-import { InputError } from '../lib/errors.js';
+import { ConnectionError, hasCode, InputError } from '../lib/errors.js';
 import { count, date, duration, exactDuration, parseDuration, sentence } from '../lib/format.js';
 import { link } from '../lib/router.js';
 import { openAction } from '../widgets/action.js';
@@ -90,23 +91,46 @@ function lastUse({ last_used_ms: usedMs }, nowMs) {
   return nowMs - usedMs < LAST_USE_PRECISION_MS ? 'In the last hour' : `${duration(nowMs - usedMs)} ago`;
 }
 
+/** @typedef {{secret: string, warnings?: string[]}} Secret */
+
+/** @param {Secret} response @param {string} [note] */
+function reveal({ secret, warnings = [] }, note) {
+  const notices = warnings.map((text) => notice('warning', sentence(text)));
+  if (secret === '') {
+    return h('div', { class: 'stack' }, h('p', {}, 'The token accepts JWTs, and has no secret.'), notices);
+  }
+  const warning = notice('warning', 'Copy the secret now. It cannot be shown again.');
+  const noted = note !== undefined && h('p', {}, note);
+  return h('div', { class: 'stack' }, warning, copyable(secret, 'secret'), noted, notices);
+}
+
+/** The `perform` of an action that returns a secret. @param {string} target @param {object} json */
+const revealing = (target, json) => async () => reveal(await call('POST', target, { json }));
+
+/** Logs the tab in with the secret, and shows it. @param {Secret} response */
+function adopt(response) {
+  setToken(response.secret);
+  return reveal(response, 'This tab now uses the new secret. You need it for your next login.');
+}
+
 /**
- * The `perform` of an action that returns a secret.
- * @param {string} target @param {object} json @param {{isOwn?: boolean}} [options] `isOwn`: the tab uses this token.
+ * Rotates the tab's own token, which cannot be repeated once the old secret has ended. The tab therefore generates the
+ * secret and sends only its digest: a lost response loses no secret.
+ * @param {string} target @param {object} json
  */
-function revealing(target, json, { isOwn = false } = {}) {
-  return async () => {
-    /** @type {{secret: string, warnings?: string[]}} */
-    const { secret, warnings = [] } = await call('POST', target, { json });
-    const notices = warnings.map((text) => notice('warning', sentence(text)));
-    if (secret === '') {
-      return h('div', { class: 'stack' }, h('p', {}, 'The token accepts JWTs, and has no secret.'), notices);
-    }
-    if (isOwn) setToken(secret);
-    const warning = notice('warning', 'Copy the secret now. It cannot be shown again.');
-    const own = isOwn && h('p', {}, 'This tab now uses the new secret. You need it for your next login.');
-    return h('div', { class: 'stack' }, warning, copyable(secret, 'secret'), own, notices);
-  };
+async function rotateOwn(target, json) {
+  // Browsers compute no digests for a page on plain HTTP.
+  if (!isSecureContext) return adopt(await call('POST', target, { json }));
+  const secret = `krita_${toBase64Url(crypto.getRandomValues(new Uint8Array(32)))}`;
+  const digest = Array.from(new Uint8Array(await crypto.subtle.digest('SHA-256', fromText(secret))), hexByte).join('');
+  try {
+    /** @type {Secret} */
+    const response = await call('POST', target, { json: { ...json, digest } });
+    return adopt({ ...response, secret });
+  } catch (error) {
+    if (!(error instanceof ConnectionError || hasCode(error, 'UNKNOWN_OUTCOME'))) throw error;
+    return reveal({ secret }, 'The outcome is unknown. Keep the old secret too, until you know which one is valid.');
+  }
 }
 
 /** Returns 0 for an empty field. @param {HTMLInputElement} input @param {string} what */
@@ -177,6 +201,10 @@ function rotate({ identity }, { token: name, jwt }, done) {
     const keepMs = optionalDuration(keep.input, 'The time');
     const lifetimeMs = optionalDuration(lifetime.input, 'The lifetime');
     if (jwt && lifetimeMs === 0) throw new InputError('Enter a lifetime.');
+    if (isOwn && !jwt && keepMs === 0 && !isSecureContext) {
+      throw new InputError('Without HTTPS, keep your old secret for some time: a lost response would lock you out.');
+    }
+    const target = path`/v1/tokens/${name}/rotate`;
     const json = { keep_ms: keepMs, lifetime_ms: lifetimeMs || undefined };
     return {
       command: command(
@@ -184,7 +212,7 @@ function rotate({ identity }, { token: name, jwt }, done) {
         [name],
         [keepMs > 0 && ['keep', exactDuration(keepMs)], lifetimeMs > 0 && ['expires', exactDuration(lifetimeMs)]],
       ),
-      perform: revealing(path`/v1/tokens/${name}/rotate`, json, { isOwn }),
+      perform: isOwn && !jwt ? () => rotateOwn(target, json) : revealing(target, json),
     };
   }
   const description = `The token gets a new ${jwt ? 'expiry' : 'secret'}, and keeps its permissions.`;

@@ -102,9 +102,11 @@ pub(crate) async fn rotate_token(
     body: &mut RequestBody,
 ) -> RestResult {
     let name = call.named()?;
-    let RotationBody { keep_ms, lifetime_ms } = parse(call, body).await?;
+    let RotationBody { keep_ms, lifetime_ms, digest } = parse(call, body).await?;
+    let digest =
+        hex::decode(digest).map_err(|_| RestError::invalid("digest must be 64 hexadecimal digits"))?;
     find_token(gateway, call, &name).await?;
-    let rotation = v1::ClusterRotation { name, digest: Bytes::new(), keep_ms, lifetime_ms };
+    let rotation = v1::ClusterRotation { name, digest: Bytes::from(digest), keep_ms, lifetime_ms };
     respond_with_secret(gateway, call, Change::RotateToken(rotation)).await
 }
 

@@ -225,6 +225,11 @@ pub(crate) struct RotationBody {
     #[serde(default)]
     #[schemars(range(max = u64::MAX))]
     pub(crate) lifetime_ms: u64,
+    /// The SHA-256 hash, in hexadecimal, of a random secret that the client has generated, so that a lost response
+    /// cannot lose it. The response's secret is then empty. By default, the node generates one.
+    #[serde(default)]
+    #[schemars(pattern("^([0-9a-fA-F]{64})?$"))]
+    pub(crate) digest: String,
 }
 
 #[derive(Serialize, JsonSchema)]
