@@ -18,6 +18,8 @@ export default typescript.config(
     extends: [typescript.configs.recommendedTypeCheckedOnly],
     languageOptions: { parserOptions: { project: 'tsconfig.json', tsconfigRootDir: import.meta.dirname } },
     rules: {
+      // Only `arguments` tells an `undefined` that the caller has passed from an omitted argument.
+      'prefer-rest-params': 'off',
       // The reason of an AbortSignal can be any value, and is passed on as it is.
       '@typescript-eslint/prefer-promise-reject-errors': 'off',
       '@typescript-eslint/switch-exhaustiveness-check': ['error', { considerDefaultExhaustiveForUnions: true }],

@@ -3,13 +3,15 @@
 import type { CallOptions } from './call.js';
 import { sendChange } from './changes.js';
 import type { Cluster, Request } from './cluster.js';
-import { type Data, checked, inBody, milliseconds, natural, segment } from './data.js';
+import { ALL_KEYS, type Data, checked, inBody, milliseconds, natural, segment } from './data.js';
+import { RequestError } from './errors.js';
+import { checkOptions } from './options.js';
 import type { Wire } from './transport.js';
 
 export interface TokenOptions extends CallOptions {
   /** Roles whose permissions the token inherits. */
   roles?: readonly string[];
-  /** Key prefixes that the token may read. An empty prefix matches all keys. */
+  /** Key prefixes that the token may read. For all keys, pass `[ALL_KEYS]`. */
   read?: readonly Data[];
   /** Key prefixes that the token may write and delete. */
   write?: readonly Data[];
@@ -45,9 +47,9 @@ export class Admin {
 
   /** Creates a token with exactly these permissions, and returns its secret, which cannot be retrieved later. */
   async createToken(name: string, options: TokenOptions = {}): Promise<string> {
-    this.#cluster.options.check('createToken', options);
+    checkOptions('createToken', options);
     const grants: Wire['Grant'][] = (['read', 'write', 'create', 'admin'] as const).flatMap((right) =>
-      (options[right] ?? []).map((prefix) => ({ ...inBody('prefix', checked(prefix, 'a prefix')), rights: [right] })),
+      (options[right] ?? []).map((prefix) => ({ ...inBody('prefix', grantedPrefix(prefix)), rights: [right] })),
     );
     if (options.monitor) grants.push({ prefix: '', rights: ['monitor'] });
     if (options.backup) grants.push({ prefix: '', rights: ['backup'] });
@@ -68,7 +70,7 @@ export class Admin {
     name: string,
     options: CallOptions & { keep?: number | undefined; lifetime?: number | undefined } = {},
   ): Promise<string> {
-    this.#cluster.options.check('rotateToken', options);
+    checkOptions('rotateToken', options);
     const body: Wire['RotationBody'] = { keep_ms: milliseconds(options.keep ?? 0, 'keep') };
     if (options.lifetime !== undefined) body.lifetime_ms = Math.max(1, milliseconds(options.lifetime, 'lifetime'));
     return (await this.#change<Wire['Secret']>(options, `/v1/tokens/${segment(name)}/rotate`, body)).secret;
@@ -76,6 +78,7 @@ export class Admin {
 
   /** Limits a token to `rate` request units per second in the whole cluster. `null` removes the limit. */
   async setTokenRate(name: string, rate: number | null, options: CallOptions = {}): Promise<void> {
+    checkOptions('this call', options);
     const request: Request = { method: 'DELETE', path: `/v1/tokens/${segment(name)}/rate` };
     const json = rate === null ? undefined : JSON.stringify({ rate: natural(rate, 'rate') });
     await sendChange(this.#cluster, options, json ? { ...request, method: 'PUT', json } : request);
@@ -83,37 +86,40 @@ export class Admin {
 
   /** Revokes a token. All nodes reject it within seconds. */
   async revokeToken(name: string, options: CallOptions = {}): Promise<void> {
+    checkOptions('this call', options);
     await sendChange(this.#cluster, options, { method: 'DELETE', path: `/v1/tokens/${segment(name)}` });
   }
 
   /** Returns the health of every member, including those that do not respond. */
   async health(options: CallOptions = {}): Promise<Member[]> {
+    checkOptions('this call', options);
     return (await this.#cluster.fetch<Wire['Nodes']>(options, { method: 'GET', path: '/v1/nodes', untimed: true }))
       .nodes;
   }
 
   /** Returns the oldest locks of transactions. */
   async listLocks(options: CallOptions & { limit?: number | undefined } = {}): Promise<LockList> {
-    this.#cluster.options.check('listLocks', options);
+    checkOptions('listLocks', options);
     return this.#cluster.fetch(options, { method: 'GET', path: '/v1/locks', query: { limit: options.limit } });
   }
 
   /** Returns the shards that own keys. */
   async shards(options: CallOptions = {}): Promise<Shard[]> {
+    checkOptions('this call', options);
     return (await this.#cluster.fetch<Wire['Shards']>(options, { method: 'GET', path: '/v1/shards', untimed: true }))
       .shards;
   }
 
   /** Starts a job that splits a shard, and returns its number. `position` is the new shard's first ring position. */
   async splitShard(shard: number, options: CallOptions & { position?: bigint } = {}): Promise<number | undefined> {
-    this.#cluster.options.check('splitShard', options);
+    checkOptions('splitShard', options);
     const body: Wire['SplitBody'] = { at: options.position?.toString(16).padStart(16, '0') };
     return this.#startJob(options, `/v1/shards/${natural(shard, 'shard')}/split`, body);
   }
 
   /** Starts a job that merges a shard into an adjacent one, and returns its number. */
   async mergeShard(shard: number, options: CallOptions & { into?: number } = {}): Promise<number | undefined> {
-    this.#cluster.options.check('mergeShard', options);
+    checkOptions('mergeShard', options);
     const body: Wire['MergeBody'] = { into: options.into };
     return this.#startJob(options, `/v1/shards/${natural(shard, 'shard')}/merge`, body);
   }
@@ -128,4 +134,10 @@ export class Admin {
     const request: Request = { method: 'POST', path, json: JSON.stringify(body), attemptMs: Infinity };
     return sendChange(this.#cluster, options, request, true);
   }
+}
+
+function grantedPrefix(prefix: Data): Data {
+  const valid = checked(prefix, 'a prefix');
+  if (valid.length > 0 || prefix === ALL_KEYS) return valid;
+  throw new RequestError('a prefix must not be empty: for all keys, pass ALL_KEYS');
 }

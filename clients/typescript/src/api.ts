@@ -7,7 +7,7 @@ export type { FieldList, Group, Measures } from './aggregate.js';
 export type { TransactionScanOptions } from './attempt.js';
 export type { CallOptions } from './call.js';
 export type { ClientOptions, PutOptions } from './client.js';
-export type { Data, KeyRange } from './data.js';
+export { ALL_KEYS, END_OF_KEYS, FIRST_KEY, type Data, type KeyRange } from './data.js';
 export type { Entry } from './entry.js';
 export {
   AccessError,

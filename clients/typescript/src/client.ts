@@ -8,7 +8,17 @@ import { clock } from './clock.js';
 import { Cluster, type Settings } from './cluster.js';
 import { Coalescer, SHARED_VALUE_BYTES_MAX } from './coalescing.js';
 import { totalRequest } from './counters.js';
-import { type Data, type KeyRange, checked, checkedKey, checkedKeys, inUrl, natural, rangeInUrl } from './data.js';
+import {
+  type Data,
+  type KeyRange,
+  checked,
+  checkedKey,
+  checkedKeys,
+  checkedRange,
+  inUrl,
+  natural,
+  rangeInUrl,
+} from './data.js';
 import { type Entry, entryOfResult } from './entry.js';
 import { OutcomeUnknown, RequestError, throwPartial } from './errors.js';
 import { type IdempotencyKey, type Idempotent, Marker } from './idempotency.js';
@@ -33,7 +43,7 @@ import {
   resultOf,
   successOf,
 } from './operations.js';
-import { exactRange, warn } from './options.js';
+import { checkArgument, checkOptions, warn } from './options.js';
 import { fetchChange } from './paging.js';
 import { Changes, type PatchOptions, type Validate } from './patch.js';
 import { Patcher } from './patcher.js';
@@ -73,7 +83,7 @@ export interface ClientOptions {
   discover?: boolean | undefined;
   /** Send concurrent gets, and concurrent puts without conditions, in shared requests. Default: true. */
   coalesce?: boolean | undefined;
-  /** Throw a TypeError for an unknown option or an undefined condition, instead of warning once. Recommended. */
+  /** Has no effect. An unknown or undefined option is always an error. */
   strict?: boolean | undefined;
   /** Returns the W3C `traceparent` for a call. Default: that of the active OpenTelemetry span, if there is one. */
   traceparent?: (() => string | undefined) | undefined;
@@ -122,6 +132,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
 
   /** Waits until a node responds. It is optional, and reports a wrong configuration early. */
   async connect(options: CallOptions = {}): Promise<this> {
+    checkOptions('this call', options);
     await this.#cluster.run(options, (call) => this.#cluster.ready(call));
     return this;
   }
@@ -132,7 +143,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
 
   /** Like `get`, but also reports whether the absence of a key may be stale. */
   async read(key: Data, options: ReadOptions = {}): Promise<Read> {
-    this.#cluster.options.check('get', options);
+    checkOptions('get', options);
     const [valid, { consistency }] = [checkedKey(key), options];
     return this.#cluster.run(options, async (call) => {
       const shared = consistency === undefined ? await this.#shared?.gets.submit(call, encodeGet(valid)) : undefined;
@@ -143,7 +154,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
 
   /** Reads keys atomically, across shards. */
   async getTogether(keys: Iterable<Data>, options: CallOptions = {}): Promise<(Entry | undefined)[]> {
-    this.#cluster.options.check('getTogether', options);
+    checkOptions('getTogether', options);
     const valid = checkedKeys(keys);
     return this.#cluster.run(options, (call) => new Source(this.#cluster).getTogether(call, valid));
   }
@@ -155,7 +166,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
    * @throws OutcomeUnknown if the write may have been applied, or may still be; see `resolve`.
    */
   async put(key: Data, value: Data, options: PutOptions = {}): Promise<number> {
-    this.#cluster.options.check('put', options);
+    checkOptions('put', options);
     const marker = Marker.of(this.#cluster, options);
     const [validKey, validValue] = [checkedKey(key), checked(value, 'a value')];
     const [condition, expiry] = [conditionOf(options), expiryOf(options)];
@@ -183,7 +194,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
     pairs: Iterable<readonly [Data, Data]> | Readonly<Record<string, Data>>,
     options: Expiry & CallOptions = {},
   ): Promise<number[]> {
-    this.#cluster.options.check('putMany', options);
+    checkOptions('putMany', options);
     const expiry = expiryOf(options);
     return this.#putter.many(pairs, expiry, options);
   }
@@ -198,11 +209,11 @@ export abstract class Client extends Reader implements AsyncDisposable {
     patch: object,
     options: Condition & PatchOptions & Idempotent & CallOptions = {},
   ): Promise<number> {
-    this.#cluster.options.check('patch', options);
+    checkOptions('patch', options);
     const operation: Operation = { ...options, op: 'patch', key, patch };
     const marker = Marker.of(this.#cluster, options);
     if (!marker) return (await this.#one(operation, options)).version as number;
-    const encoded = encode(operation, this.#cluster.options);
+    const encoded = encode(operation);
     return this.#cluster.run(options, (call) => this.#writeOnce(call, encoded, marker));
   }
 
@@ -213,8 +224,8 @@ export abstract class Client extends Reader implements AsyncDisposable {
     validate: Validate,
     options: Condition & PatchOptions & Idempotent & CallOptions = {},
   ): Promise<number> {
-    this.#cluster.options.check('patch', options);
-    const request = { ...options, key: checkedKey(key), changes: new Changes(patch, this.#cluster.options), validate };
+    checkOptions('patch', options);
+    const request = { ...options, key: checkedKey(key), changes: new Changes(patch), validate };
     const marker = Marker.of(this.#cluster, options);
     return this.#cluster.run(options, (call) => {
       const write = marker && ((operation: Encoded) => this.#writeOnce(call, operation, marker));
@@ -225,7 +236,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
 
   /** Deletes a key and returns whether it existed. */
   async delete(key: Data, options: Condition & Idempotent & CallOptions = {}): Promise<boolean> {
-    this.#cluster.options.check('delete', options);
+    checkOptions('delete', options);
     if (options.idempotencyKey !== undefined) {
       const { idempotencyKey, timeout, signal, ...write } = options;
       const body = async (t: Transaction) => {
@@ -248,7 +259,8 @@ export abstract class Client extends Reader implements AsyncDisposable {
     delta: number | bigint = 1,
     options: AddOptions & Idempotent & CallOptions = {},
   ): Promise<bigint> {
-    this.#cluster.options.check('add', options);
+    checkOptions('add', options);
+    checkArgument(arguments, 1, 'delta');
     if (options.idempotencyKey !== undefined) {
       const { idempotencyKey, timeout, signal, ...write } = options;
       const body = async (t: Transaction) => {
@@ -271,7 +283,8 @@ export abstract class Client extends Reader implements AsyncDisposable {
     delta: number | bigint = 1,
     options: AddSpreadOptions & Idempotent & CallOptions = {},
   ): Promise<void> {
-    this.#cluster.options.check('addSpread', options);
+    checkOptions('addSpread', options);
+    checkArgument(arguments, 1, 'delta');
     const { ttl, idempotencyKey, timeout, signal } = options;
     await this.batch([{ op: 'addSpread', key, delta, ttl }], { atomic: true, idempotencyKey, timeout, signal });
   }
@@ -281,7 +294,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
    * @throws AddFailed if a cell is not an integer, or the total overflows.
    */
   async getTotal(key: Data, options: CallOptions = {}): Promise<bigint> {
-    this.#cluster.options.check('getTotal', options);
+    checkOptions('getTotal', options);
     const request = totalRequest(checkedKey(key));
     const reply = await this.#cluster.run(options, (call) => this.#cluster.send(call, request));
     const { total, total_text: text } = reply.json<Wire['Total']>();
@@ -293,7 +306,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
    * Concurrent adds wait briefly, and count either in this move or afterwards.
    */
   async moveTotal(key: Data, to: Data, options: CallOptions = {}): Promise<bigint> {
-    this.#cluster.options.check('moveTotal', options);
+    checkOptions('moveTotal', options);
     const request = totalRequest(checkedKey(key), checkedKey(to));
     const send = (call: Call) => this.#writer.send<Wire['Moved']>(call, request, to, key);
     const { moved, moved_text: text } = await this.#cluster.run(options, send);
@@ -302,19 +315,19 @@ export abstract class Client extends Reader implements AsyncDisposable {
 
   /** Makes a key expire `ttl` seconds from now. Returns `false` if it does not exist. */
   async touch(key: Data, ttl: number, options: CallOptions = {}): Promise<boolean> {
-    this.#cluster.options.check('touch', options);
+    checkOptions('touch', options);
     return (await this.#one({ op: 'touch', key, ttl }, options)).existed as boolean;
   }
 
   /** Removes a key's deadline. Returns `false` if it does not exist. */
   async persist(key: Data, options: CallOptions = {}): Promise<boolean> {
-    this.#cluster.options.check('persist', options);
+    checkOptions('persist', options);
     return (await this.#one({ op: 'persist', key }, options)).existed as boolean;
   }
 
   /**
    * Deletes the keys of a range, not atomically, and returns their number. It spares the keys that are written after it
-   * has returned. The range must have a bound. After an error, call it again. `timeout` applies to each of its
+   * has returned. It needs a prefix, or both bounds. After an error, call it again. `timeout` applies to each of its
    * requests. It spares queues and held locks, with a warning unless `keepQueues` is set. `deleteQueues` also deletes
    * each queue that lies wholly in the range, and counts its jobs.
    */
@@ -322,15 +335,15 @@ export abstract class Client extends Reader implements AsyncDisposable {
     range: KeyRange,
     options: CallOptions & { deleteQueues?: boolean; keepQueues?: boolean } = {},
   ): Promise<number> {
-    this.#cluster.options.check('deleteRange', options);
+    checkOptions('deleteRange', options);
     if (options.deleteQueues && options.keepQueues) throw new RequestError('pass either deleteQueues or keepQueues');
-    const bounds = exactRange(range);
-    if (Object.values(bounds).every((bound) => bound.length === 0)) {
-      throw new RequestError('deleteRange needs a prefix or a bound that is not empty');
-    }
-    for (const [name, bound] of Object.entries(bounds)) {
-      if (bound.length > 0) continue;
-      this.#cluster.options.warn(`${name} of deleteRange is empty, which widens the range: pass a value or omit it`);
+    const bounds = checkedRange(range);
+    const isClosed = bounds.prefix !== undefined || (bounds.start !== undefined && bounds.end !== undefined);
+    if (!isClosed || Object.values(bounds).some((bound) => bound.length === 0)) {
+      throw new RequestError(
+        'deleteRange needs a prefix, or a start and an end, and they must not be empty: to leave a side open, pass ' +
+          'FIRST_KEY or END_OF_KEYS',
+      );
     }
     const queues = new Set<string>();
     const report = options.keepQueues ? undefined : warn;
@@ -366,16 +379,16 @@ export abstract class Client extends Reader implements AsyncDisposable {
     operations: Iterable<Operation>,
     options: Idempotent & CallOptions & { atomic?: boolean } = {},
   ): Promise<Result[]> {
-    this.#cluster.options.check('batch', options);
+    checkOptions('batch', options);
     const encoded = Array.from(operations, (operation) => {
-      const valid = encode(operation, this.#cluster.options, options.atomic);
-      this.#cluster.options.check(`batch ${operation.op}`, operation);
+      const valid = encode(operation, options.atomic);
+      checkOptions(`batch ${operation.op}`, operation);
       return valid;
     });
     const canMark = options.atomic && (encoded.length === 0 || encoded.some(({ isWrite }) => isWrite));
     const marker = canMark ? Marker.of(this.#cluster, options) : undefined;
     if (!marker && options.idempotencyKey !== undefined) {
-      this.#cluster.options.warn('idempotencyKey of batch has no effect: it requires atomic, and a write');
+      throw new TypeError('idempotencyKey of batch requires atomic, and a write');
     }
     return this.#cluster.run(options, async (call) => {
       let outcomes;
@@ -392,7 +405,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
    * After a conflict `body` runs again, so it must have no other effects.
    */
   async transact<T>(body: (transaction: Transaction) => T | PromiseLike<T>, options: TransactOptions = {}): Promise<T> {
-    this.#cluster.options.check('transact', options);
+    checkOptions('transact', options);
     const marker = Marker.of(this.#cluster, options);
     return this.#cluster.run(options, (call) => {
       const result = this.#transactor.run(call, body, options.fence, marker);
@@ -402,7 +415,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
 
   /** Whether a call with this key has committed within its TTL. After `false`, one in flight still can. */
   async wasApplied(idempotencyKey: string | IdempotencyKey, options: CallOptions = {}): Promise<boolean> {
-    this.#cluster.options.check('wasApplied', options);
+    checkOptions('wasApplied', options);
     const marker = new Marker(this.#cluster, idempotencyKey);
     return (await this.#cluster.run(options, (call) => marker.read(call))) !== undefined;
   }
@@ -413,13 +426,15 @@ export abstract class Client extends Reader implements AsyncDisposable {
    * @throws OutcomeUnknown if the cluster still cannot tell. Resolve that error to try again.
    */
   async resolve(error: OutcomeUnknown, options: CallOptions = {}): Promise<boolean> {
+    checkOptions('this call', options);
     return (await this.#cluster.run(options, (call) => this.#writer.resolve(call, error))) !== undefined;
   }
 
   /** Takes a consistent, read-only snapshot of a range. Close it, or declare it with `await using`. */
   async snapshot(range: KeyRange = '', options: SnapshotOptions = {}): Promise<Snapshot> {
-    this.#cluster.options.check('snapshot', options);
-    const [cluster, bounds] = [this.#cluster, this.#cluster.options.range(range)];
+    checkOptions('snapshot', options);
+    checkArgument(arguments, 0, 'a range');
+    const [cluster, bounds] = [this.#cluster, checkedRange(range)];
     return cluster.run(
       options,
       async (call) => new Snapshot(cluster, await openSnapshot(cluster, call, bounds, options.complete)),
@@ -428,7 +443,8 @@ export abstract class Client extends Reader implements AsyncDisposable {
 
   /** Watches a prefix, a range, or one key as `{ key }`. `T` is the type that `json()` of its values returns. */
   watch<T = unknown>(range: KeyRange | { key: Data } = '', options: WatchOptions<T> = {}): Watch<T> {
-    this.#cluster.options.check('watch', options);
+    checkOptions('watch', options);
+    checkArgument(arguments, 0, 'a range');
     return new Watch(this.#cluster, range, options);
   }
 
@@ -437,7 +453,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
    * then, or after `timeout`. Without a `timeout`, it waits through any outage. It may skip versions.
    */
   async wait(key: Data, options: CallOptions & { afterVersion?: number | undefined } = {}): Promise<Entry | undefined> {
-    this.#cluster.options.check('wait', options);
+    checkOptions('wait', options);
     const [valid, version] = [checkedKey(key), natural(options.afterVersion ?? 0, 'afterVersion')];
     const [path, query] = [`/v1/wait/${inUrl(valid)}`, { key_encoding: 'base64url', after_version: version }];
     return this.#cluster.runWait(options, async (call, waitUntil) => {
@@ -502,8 +518,8 @@ export abstract class Client extends Reader implements AsyncDisposable {
 
   /** Returns a view of the JSON values under a prefix, with the type `T`. */
   typed<T>(prefix: string, options: TypedOptions<T> = {}): Typed<T> {
-    this.#cluster.options.check('typed', options);
-    return new Typed(this, prefix, options);
+    checkOptions('typed', options);
+    return new Typed(this, checked(prefix, 'a prefix') as string, options);
   }
 
   /**
@@ -524,7 +540,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
   }
 
   async #one(operation: Operation, options: CallOptions): Promise<Success> {
-    const encoded = encode(operation, this.#cluster.options);
+    const encoded = encode(operation);
     return successOf(encoded.key, await this.#cluster.run(options, (call) => this.#writer.one(call, encoded)));
   }
 }

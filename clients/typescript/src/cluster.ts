@@ -20,7 +20,6 @@ import {
 import { VersionFloor } from './floor.js';
 import { Nearest } from './nearest.js';
 import { Nodes } from './nodes.js';
-import { OptionChecker } from './options.js';
 import { type Hash, Routes } from './routes.js';
 import { type LaneName, type Load, Throttle, loadOf } from './throttle.js';
 import { type TokenSettings, Tokens } from './tokens.js';
@@ -38,7 +37,6 @@ export interface Settings extends TraceSource, TokenSettings {
   /** With `discover`, this enables routing by hints. */
   loadHash?: () => Promise<Hash>;
   coalesce?: boolean;
-  strict?: boolean;
 }
 
 /** @internal */
@@ -123,7 +121,6 @@ const QUEUED_MS_MIN = 100;
 export class Cluster {
   readonly timeoutMs: number;
   readonly transport: Transport;
-  readonly options: OptionChecker;
   readonly resources = new Set<Resource>();
   readonly floor = new VersionFloor();
   readonly throttle = new Throttle();
@@ -158,7 +155,6 @@ export class Cluster {
     const { nodes, transport, clusterName, timeout = DEFAULT_TIMEOUT, discover } = settings;
     this.timeoutMs = milliseconds(timeout, 'timeout');
     this.transport = transport;
-    this.options = new OptionChecker(settings);
     this.#nodes = new Nodes(nodes, (node) => this.#isReady(node));
     this.#seeds = nodes;
     this.#binding = new Binding(nodes, this.#nodes, this.#ask.bind(this), this.#use.bind(this));

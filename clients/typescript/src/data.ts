@@ -12,6 +12,14 @@ export type KeyRange = Data | { prefix?: Data; start?: Data; end?: Data };
 export type Bounds = Exclude<KeyRange, Data>;
 
 const KEY_BYTES_MAX = 4096;
+
+/** The prefix with which a token gets a permission on all keys. */
+export const ALL_KEYS: Uint8Array = new Uint8Array();
+/** The start of a range delete that has no lower bound. */
+export const FIRST_KEY = '\0';
+/** The end of a range delete that has no upper bound. It follows the greatest key. */
+export const END_OF_KEYS: Uint8Array = new Uint8Array(KEY_BYTES_MAX + 1).fill(0xff);
+
 const LONE_SURROGATE = /\p{Surrogate}/u;
 const encoder = new TextEncoder();
 const decoder = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
@@ -43,17 +51,18 @@ export function checkedKeys(keys: Iterable<Data>): Data[] {
   return Array.from(keys, checkedKey);
 }
 
-/** @internal `onUndefined` reports a bound that is present but `undefined`. */
-export function checkedRange(range: KeyRange, onUndefined: (message: string) => void): Bounds {
-  if (typeof range !== 'object' || ArrayBuffer.isView(range)) return { prefix: checked(range, 'a prefix') };
+/** @internal */
+export function checkedRange(range: KeyRange): Bounds {
+  if (typeof range !== 'object' || range === null || Array.isArray(range) || ArrayBuffer.isView(range)) {
+    return { prefix: checked(range as Data, 'a prefix') };
+  }
   const bounds: Bounds = {};
   for (const [name, bound] of Object.entries(range)) {
     // Ignoring a misplaced option would widen the range to all keys.
     if (name !== 'prefix' && name !== 'start' && name !== 'end') {
       throw new TypeError(`a range must have only prefix, start and end, not ${name}: pass options separately`);
     }
-    if (bound !== undefined) bounds[name] = checked(bound, name);
-    else onUndefined(`${name} is undefined, which widens the range: pass a value or omit it`);
+    bounds[name] = checked(bound, name);
   }
   return bounds;
 }

@@ -7,6 +7,7 @@ import type { Cluster } from './cluster.js';
 import type { Entry } from './entry.js';
 import { AlreadyApplied, OutcomeUnknown, RequestError, UnavailableError } from './errors.js';
 import { type Encoded, encode } from './operations.js';
+import { checkOptions } from './options.js';
 import { Source } from './source.js';
 import type { Transaction } from './transaction.js';
 
@@ -38,7 +39,7 @@ export class Marker {
 
   constructor(cluster: Cluster, given: string | IdempotencyKey) {
     const options: IdempotencyKey = typeof given === 'object' ? given : { key: given };
-    cluster.options.check('an idempotency key', options);
+    checkOptions('an idempotency key', options);
     const { key, prefix = '~idempotency/', ttl = 24 * 3600 } = options;
     if (typeof key !== 'string') throw new TypeError('an idempotency key must be a string');
     if (key === '' || new TextEncoder().encode(key).length > KEY_BYTES_MAX) {
@@ -66,7 +67,7 @@ export class Marker {
 
   /** The write that creates the marker in an atomic batch, and fails if it exists. */
   operation(): Encoded {
-    return encode({ op: 'put', key: this.#key, value: '1', ifVersion: 0, ttl: this.#ttl }, this.#cluster.options);
+    return encode({ op: 'put', key: this.#key, value: '1', ifVersion: 0, ttl: this.#ttl });
   }
 
   /** The version of the commit, which all its writes share, or 0 if it cannot be read. */

@@ -3,7 +3,7 @@
 import { Client, type ClientOptions } from './client.js';
 import { ConfigurationError } from './errors.js';
 import { baseUrl } from './nodes.js';
-import { OptionChecker } from './options.js';
+import { checkOptions } from './options.js';
 import { fetchTransport } from './transport.js';
 
 export * from './api.js';
@@ -11,7 +11,7 @@ export * from './api.js';
 /** A client of a Krita cluster. In a browser, the nodes must list the page's origin in `cors_origins`. */
 export class Krita extends Client {
   constructor(options: ClientOptions = {}) {
-    new OptionChecker(options).check('Krita', options);
+    checkOptions('Krita', options);
     if (options.ca !== undefined || options.profile !== undefined) {
       throw new ConfigurationError('ca and profile require Node.js: here, the platform must trust the certificates');
     }

@@ -6,7 +6,8 @@ import { clock } from './clock.js';
 import type { Cluster, Request } from './cluster.js';
 import { type Data, checked, fromBase64, inBody, segment } from './data.js';
 import { DeadlineExceeded, IndexBuildFailed } from './errors.js';
-import { type FieldName, fieldOf } from './paths.js';
+import { checkOptions } from './options.js';
+import { type FieldName, type Path, fieldOf, singleField } from './paths.js';
 import type { Wire } from './transport.js';
 
 /** One of the fields may refer to the elements of an array, as `lines[].sku` does. */
@@ -18,7 +19,7 @@ export type IndexDefinition<T = unknown> = {
   /** Speed up only queries inside one hash tag, which costs less. `unique` then holds within each tag. */
   perTag?: boolean;
 } & (
-  | { field: FieldName<T>; fields?: never }
+  | { field: Path<T>; fields?: never }
   | {
       /** Up to 8 fields, in the order in which the index sorts by them. */
       fields: readonly FieldName<T>[];
@@ -64,14 +65,14 @@ export class Indexes {
 
   /** Declares an index, which the cluster builds in the background. Repeating the call has no effect. */
   async create<T = unknown>(name: string, definition: IndexDefinition<T>, options: CallOptions = {}): Promise<void> {
-    this.#cluster.options.check('indexes.create', options);
-    this.#cluster.options.check('an index', definition);
+    checkOptions('indexes.create', options);
+    checkOptions('an index', definition);
     const prefix = inBody('prefix', checked(definition.prefix, 'a prefix'));
     const { field, fields, unique, perTag } = definition;
     const body: Wire['IndexBody'] = {
       name,
       ...prefix,
-      field: field === undefined ? undefined : fieldOf(field),
+      field: field === undefined ? undefined : singleField(field, 'field'),
       fields: fields?.map((name) => fieldOf(name)),
       unique: unique || undefined,
       per_tag: perTag || undefined,
@@ -83,7 +84,8 @@ export class Indexes {
    * Waits until every shard has built an index. Without a `timeout`, it waits through any outage.
    * @throws IndexBuildFailed if the index is unique, and existing keys have the same value.
    */
-  wait(name: string, options: CallOptions = {}): Promise<Index> {
+  async wait(name: string, options: CallOptions = {}): Promise<Index> {
+    checkOptions('this call', options);
     return this.#cluster.runWait(options, async (call, until) => {
       for (;;) {
         const reply = await this.#cluster.send(call, { method: 'GET', path: pathOf(name) });
@@ -103,11 +105,13 @@ export class Indexes {
 
   /** Returns the indexes whose prefixes the token may read. */
   async list(options: CallOptions = {}): Promise<Index[]> {
+    checkOptions('this call', options);
     return (await this.#cluster.fetch<Wire['Indexes']>(options, LIST)).indexes.map(indexOf);
   }
 
   /** Drops an index. The data is not affected. */
   async drop(name: string, options: CallOptions = {}): Promise<void> {
+    checkOptions('this call', options);
     await sendChange(this.#cluster, options, { method: 'DELETE', path: pathOf(name) });
   }
 }

@@ -8,7 +8,7 @@ import { Entry } from './entry.js';
 import { NotJson, RequestError } from './errors.js';
 import { type JsonOptions, stringifyJson } from './json.js';
 import type { Encoded } from './operations.js';
-import type { OptionChecker } from './options.js';
+import { checkOptions } from './options.js';
 import { Transaction } from './transaction.js';
 import type { Wire } from './transport.js';
 
@@ -108,19 +108,17 @@ export class Job<T = unknown> extends JobInfo<T> {
   readonly #queue: string;
   readonly #visibility: number;
   readonly #commit: Commit;
-  readonly #options: OptionChecker;
   #isSettled = false;
   readonly #claim = new Claim();
 
   /** @internal */
-  constructor(wire: Wire['QueueJob'], queue: string, visibility: number, commit: Commit, options: OptionChecker) {
+  constructor(wire: Wire['QueueJob'], queue: string, visibility: number, commit: Commit) {
     super(wire);
     this.receipt = wire.receipt ?? '';
     this.#suspect = wire.suspect === true;
     this.#queue = queue;
     this.#visibility = visibility;
     this.#commit = commit;
-    this.#options = options;
   }
 
   /** Aborts with `JobLost` when `work` finds that the claim is lost. Another worker may have the job, so stop early. */
@@ -145,7 +143,7 @@ export class Job<T = unknown> extends JobInfo<T> {
 
   /** Completes the job, which is then deleted. */
   async ack(options: CallOptions = {}): Promise<void> {
-    this.#options.check('ack', options);
+    checkOptions('ack', options);
     return this.#now(options, (job) => job.ack());
   }
 
@@ -161,13 +159,13 @@ export class Job<T = unknown> extends JobInfo<T> {
 
   /** Makes the job a dead letter now, because another attempt cannot succeed. */
   async deadLetter(error?: unknown, options: CallOptions = {}): Promise<void> {
-    this.#options.check('deadLetter', options);
+    checkOptions('deadLetter', options);
     return this.#now(options, (job) => job.deadLetter(error));
   }
 
   /** Restarts the visibility timeout, by default with the seconds that the job was received with. */
   async extend(visibility?: number, options: CallOptions = {}): Promise<void> {
-    this.#options.check('extend', options);
+    checkOptions('extend', options);
     return this.#now(options, (job) => job.extend(visibility));
   }
 
@@ -199,11 +197,11 @@ export class Job<T = unknown> extends JobInfo<T> {
     return {
       ack: () => update('ack'),
       nack: (error, options) => {
-        this.#options.check('nack', options);
+        checkOptions('nack', options);
         nack('retry', error, options?.delay);
       },
       release: (options) => {
-        this.#options.check('release', options);
+        checkOptions('release', options);
         nack('release', undefined, options?.delay);
       },
       deadLetter: (error) => nack('dead_letter', error),

@@ -10,6 +10,7 @@ import { type Timer, clock } from './clock.js';
 import type { Cluster, Request, Resource } from './cluster.js';
 import { type Data, checked, checkedKey, describe, inUrl, milliseconds, textOf } from './data.js';
 import { ConditionFailed, LockLost, LockTimeout, OutcomeUnknown, UnavailableError, errorOf } from './errors.js';
+import { checkOptions } from './options.js';
 import type { Wire } from './transport.js';
 import type { Writer } from './writer.js';
 
@@ -211,7 +212,7 @@ export class Lock implements AsyncDisposable {
 
 /** @internal Waits in the key's queue until the lock is granted. */
 export async function acquire(cluster: Cluster, writer: Writer, key: Data, options: LockOptions, isScoped: boolean) {
-  cluster.options.check('lock', options);
+  checkOptions('lock', options);
   const lease = new Lease(cluster, writer, checkedKey(key), milliseconds(options?.ttl, 'ttl'));
   const value = checked(options.value ?? '', 'a value');
   return cluster.runWait(options, async (call, until) => {

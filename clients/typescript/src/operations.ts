@@ -4,7 +4,6 @@ import { type Data, checked, checkedKey, inBody, milliseconds, natural } from '.
 import { type Entry, entryOfResult } from './entry.js';
 import { KritaError, RequestError } from './errors.js';
 import { stringifyJson } from './json.js';
-import type { OptionChecker } from './options.js';
 import { Changes, type PatchOptions } from './patch.js';
 import type { Wire } from './transport.js';
 
@@ -105,7 +104,7 @@ export interface Addition {
 }
 
 /** @internal */
-export function encode(operation: Operation, checker: OptionChecker, atomic = false): Encoded {
+export function encode(operation: Operation, atomic = false): Encoded {
   const key = checkedKey(operation.key);
   switch (operation.op) {
     case 'get':
@@ -115,7 +114,7 @@ export function encode(operation: Operation, checker: OptionChecker, atomic = fa
     case 'putJson':
       return encodePut(key, stringifyJson(operation.value), conditionOf(operation), expiryOf(operation));
     case 'patch':
-      return encodePatch(key, new Changes(operation.patch, checker), operation);
+      return encodePatch(key, new Changes(operation.patch), operation);
     case 'delete':
     case 'check':
       return encodeConditional(operation.op, key, conditionOf(operation));

@@ -4,7 +4,7 @@ import { type Data, describe, textOf } from './data.js';
 import { NotANumber, OutOfBounds, RequestError } from './errors.js';
 import { isObject, mergePatch, parseJson, stringifyJson } from './json.js';
 import { type Numeric, add, compareNumbers, isNumeric } from './numbers.js';
-import { OptionChecker } from './options.js';
+import { checkArgument, checkOptions } from './options.js';
 import { pathText } from './paths.js';
 
 export interface PatchOptions {
@@ -24,12 +24,11 @@ export class Increment {
   readonly delta: Numeric;
   readonly atLeast: Numeric | undefined;
   readonly atMost: Numeric | undefined;
-  readonly #bounds: object;
 
   /** The patch fails with `OutOfBounds` if the sum is less than `atLeast` or greater than `atMost`. */
   constructor(delta: Numeric = 1, bounds: { atLeast?: Numeric; atMost?: Numeric } = {}) {
-    this.#bounds = bounds;
-    this.check(new OptionChecker());
+    checkOptions('Increment', bounds);
+    checkArgument(arguments, 0, 'delta');
     const { atLeast, atMost } = bounds;
     for (const number of [delta, atLeast === undefined ? 0 : atLeast, atMost === undefined ? 0 : atMost]) {
       if (!isNumeric(number)) throw new TypeError('an Increment takes numbers, bigints and Decimals');
@@ -39,11 +38,6 @@ export class Increment {
       throw new RequestError('atLeast must not be greater than atMost');
     }
     [this.delta, this.atLeast, this.atMost] = [delta, atLeast, atMost];
-  }
-
-  /** @internal A patch repeats the constructor's check, because only its client knows about strict mode. */
-  check(checker: OptionChecker): void {
-    checker.check('Increment', this.#bounds);
   }
 
   /** Prevents it from being stored as an object. */
@@ -57,7 +51,7 @@ export class Changes {
   readonly #merge: unknown;
   readonly #increments: { names: string[]; increment: Increment }[] = [];
 
-  constructor(patch: object, checker: OptionChecker) {
+  constructor(patch: object) {
     const text = stringifyJson(this.#extract(patch, []) ?? (isObject(patch) ? {} : null));
     // A patch that is not an object would replace the whole value.
     if (!text.startsWith('{') || patch instanceof Increment) {
@@ -66,7 +60,6 @@ export class Changes {
     if (this.#increments.length > INCREMENTS_MAX) {
       throw new RequestError(`a patch must have at most ${INCREMENTS_MAX} increments`);
     }
-    for (const { increment } of this.#increments) increment.check(checker);
     this.#merge = parseJson(text, { decimals: true });
   }
 

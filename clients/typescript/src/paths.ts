@@ -57,6 +57,15 @@ export function fieldOf(name: string | readonly string[]): string | string[] {
   return name.map((part) => checked(part, 'a field') as string);
 }
 
+/** @internal Like `fieldOf`, for an option in which a list would look like several fields. */
+export function singleField(path: string, option: string): string {
+  if (!Array.isArray(path)) return checked(path, option) as string;
+  throw new TypeError(
+    `${option} must be one field, not a list: write a nested field as 'a.b', and pass the fields of a compound ` +
+      'index as fields',
+  );
+}
+
 /** @internal */
 export function stepsOf(name: string | readonly string[]): Step[] {
   if (typeof name !== 'string') return [...name];

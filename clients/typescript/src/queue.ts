@@ -7,6 +7,7 @@ import { JobLost, KritaError, RequestError, allOrThrow, throwPartial } from './e
 import { type Idempotent, Marker } from './idempotency.js';
 import { type Commit, type Job, JobInfo, type NewJob, type SendOptions, checkTransaction, encodeSend } from './job.js';
 import { type Encoded, JOBS_MAX, checkJobCount } from './operations.js';
+import { checkOptions } from './options.js';
 import { fetchChange } from './paging.js';
 import { Claims, type ReceiveOptions, Receiver, checkLimit } from './receiver.js';
 import { type JobStatus, JobsById, type Schedule } from './scheduling.js';
@@ -91,13 +92,13 @@ export class Queue<T = unknown> {
    * @throws QueueFull if the queue has reached its maximum depth.
    */
   async send(body: T, options: SendOptions & Idempotent & CallOptions = {}): Promise<string> {
-    this.#cluster.options.check('send', options);
+    checkOptions('send', options);
     return (await this.#send([encodeSend(this.name, { ...options, body })], options)).map(idOf)[0] as string;
   }
 
   /** Sends up to 1,000 jobs atomically, and returns their IDs. */
   async sendMany(jobs: Iterable<NewJob<T>>, options: Idempotent & CallOptions = {}): Promise<string[]> {
-    this.#cluster.options.check('sendMany', options);
+    checkOptions('sendMany', options);
     return (await this.#send(this.#sends(jobs), options)).map(idOf);
   }
 
@@ -121,13 +122,13 @@ export class Queue<T = unknown> {
 
   /** Returns a job and its state, or `undefined` if it was acknowledged, canceled or never sent. */
   async get(id: string, options: CallOptions = {}): Promise<JobStatus<T> | undefined> {
-    this.#cluster.options.check('queue.get', options);
+    checkOptions('queue.get', options);
     return this.#cluster.run(options, (call) => this.#byId.get(call, id));
   }
 
   /** Deletes a job or a dead letter. Returns false if it is in flight or does not exist. */
   async cancel(id: string, options: CallOptions = {}): Promise<boolean> {
-    this.#cluster.options.check('cancel', options);
+    checkOptions('cancel', options);
     return this.#cluster.run(options, (call) => this.#transactor.run(call, (t) => this.#byId.cancel(t, id)));
   }
 
@@ -145,13 +146,13 @@ export class Queue<T = unknown> {
    * visibility timeouts run while they wait for their turn. If one passes, that attempt does not count.
    */
   receive(options: ReceiveOptions & { prefetch?: number | undefined } = {}): Receiver<T> {
-    this.#cluster.options.check('receive', options);
+    checkOptions('receive', options);
     return new Receiver(this.claims(options), checkLimit(options.prefetch ?? 1), options.signal);
   }
 
   /** Returns up to `limit` jobs, at most 1,000, as soon as there is one. Returns none after `wait`. */
   async receiveBatch(limit: number, options: ReceiveOptions = {}): Promise<Job<T>[]> {
-    this.#cluster.options.check('receiveBatch', options);
+    checkOptions('receiveBatch', options);
     return this.claims(options).claim({ limit: checkLimit(limit) }, options.signal);
   }
 
@@ -160,7 +161,7 @@ export class Queue<T = unknown> {
    * @throws ManyFailed if some acknowledgements failed for another reason.
    */
   async ackMany(jobs: Iterable<Job<T>>, options: CallOptions = {}): Promise<Job<T>[]> {
-    this.#cluster.options.check('ackMany', options);
+    checkOptions('ackMany', options);
     const listed = [...jobs];
     const errors: (KritaError | undefined)[] = [];
     for (let at = 0; at < listed.length; at += JOBS_MAX) {
@@ -173,7 +174,7 @@ export class Queue<T = unknown> {
 
   /** Returns the queue's settings and counts. A queue that was never used is empty. */
   async info(options: CallOptions = {}): Promise<QueueInfo> {
-    this.#cluster.options.check('info', options);
+    checkOptions('info', options);
     return infoOf(await this.#cluster.fetch(options, { method: 'GET', path: this.#path }));
   }
 
@@ -182,7 +183,7 @@ export class Queue<T = unknown> {
     state: JobState = 'ready',
     options: CallOptions & { limit?: number | undefined } = {},
   ): Promise<JobInfo<T>[]> {
-    this.#cluster.options.check('peek', options);
+    checkOptions('peek', options);
     const [limit, jobs] = [natural(options.limit ?? 100, 'limit'), [] as JobInfo<T>[]];
     const name = state === 'inFlight' ? 'in_flight' : state;
     for (let cursor: string | null | undefined; cursor !== null && jobs.length < limit;) {
@@ -197,7 +198,7 @@ export class Queue<T = unknown> {
 
   /** Changes the settings that are given, and returns all of them. */
   async configure(settings: Partial<QueueSettings>, options: CallOptions = {}): Promise<QueueSettings> {
-    this.#cluster.options.check('configure', options);
+    checkOptions('configure', options);
     const { maxAttempts, backoff, maxBackoff, maxDepth, deduplicationWindow, ...unknown } = settings;
     for (const name of Object.keys(unknown)) throw new TypeError(`a queue has no setting ${name}`);
     // JSON would turn an infinite number into null, which keeps the setting.
@@ -226,7 +227,7 @@ export class Queue<T = unknown> {
   async redrive(options: CallOptions & { ids?: Iterable<string> } = {}): Promise<number> {
     const request: Request = { method: 'POST', path: `${this.#path}/redrive` };
     if (Array.isArray(options) || typeof options.ids === 'string') throw new TypeError('pass a list of IDs as { ids }');
-    this.#cluster.options.check('redrive', options);
+    checkOptions('redrive', options);
     if (options.ids === undefined) return this.#change({ ...request, json: '{}' }, options);
     let total: number | undefined;
     for (const ids = [...options.ids]; ids.length > 0;) {
@@ -238,13 +239,13 @@ export class Queue<T = unknown> {
 
   /** Deletes all jobs except dead letters or, with `dead`, only those. Returns their number. It is not atomic. */
   async purge(options: CallOptions & { dead?: boolean } = {}): Promise<number> {
-    this.#cluster.options.check('purge', options);
+    checkOptions('purge', options);
     return this.#change({ method: 'DELETE', path: `${this.#path}/jobs`, query: { dead: options.dead } }, options);
   }
 
   /** Deletes the jobs, the dead letters and the settings. Returns the number of jobs. It is not atomic. */
   async delete(options: CallOptions = {}): Promise<number> {
-    this.#cluster.options.check('queue.delete', options);
+    checkOptions('queue.delete', options);
     return this.#change({ method: 'DELETE', path: this.#path }, options);
   }
 
@@ -258,7 +259,7 @@ export class Queue<T = unknown> {
     const listed = [...jobs];
     checkJobCount(listed.length);
     const sends = listed.map((job) => encodeSend(this.name, job));
-    for (const job of listed) this.#cluster.options.check('a job', job);
+    for (const job of listed) checkOptions('a job', job);
     return sends;
   }
 
@@ -298,7 +299,7 @@ export class Queue<T = unknown> {
 
 /** @internal */
 export async function listQueues(cluster: Cluster, options: CallOptions): Promise<QueueInfo[]> {
-  cluster.options.check('listQueues', options);
+  checkOptions('listQueues', options);
   const queues: QueueInfo[] = [];
   for (let cursor: string | null | undefined; cursor !== null;) {
     const request: Request = { method: 'GET', path: '/v1/queues', query: { cursor } };

@@ -3,10 +3,11 @@
 import { Aggregation, type Group, type Measures } from './aggregate.js';
 import type { Call, CallOptions } from './call.js';
 import type { Cluster, Request } from './cluster.js';
-import { type Data, type KeyRange, checkedKey, checkedKeys, natural, rangeInUrl } from './data.js';
+import { type Data, type KeyRange, checkedKey, checkedKeys, checkedRange, natural, rangeInUrl } from './data.js';
 import { type Entry, entryOfItem } from './entry.js';
 import { allOrThrow } from './errors.js';
 import type { JsonOptions } from './json.js';
+import { checkArgument, checkOptions } from './options.js';
 import { type PagingOptions, Query, Results, type Scan } from './paging.js';
 import { type ItemOptions, type MatchOptions, selectionOf, shapeOf } from './selection.js';
 import { type Consistency, Source } from './source.js';
@@ -43,7 +44,7 @@ export abstract class Reader {
 
   /** Returns a key's entry, or `undefined` if the key does not exist. */
   async get(key: Data, options: ReadOptions = {}): Promise<Entry | undefined> {
-    this.#cluster.options.check('get', options);
+    checkOptions('get', options);
     const valid = checkedKey(key);
     return (await this.#run(options, (call, source) => source.get(call, valid))).entry;
   }
@@ -58,15 +59,16 @@ export abstract class Reader {
    * @throws ManyFailed if some of the reads failed.
    */
   async getMany(keys: Iterable<Data>, options: ReadOptions = {}): Promise<(Entry | undefined)[]> {
-    this.#cluster.options.check('get', options);
+    checkOptions('get', options);
     const valid = checkedKeys(keys);
     return allOrThrow(await this.#run(options, (call, source) => source.getMany(() => call.renewed(), valid)));
   }
 
   /** Iterates over a range in key order, in bounded memory. Only a snapshot reads all shards at one time. */
   scan<T = unknown>(range: KeyRange = '', options: ScanOptions = {}): Scan<T> {
-    this.#cluster.options.check('scan', options);
-    const bounds = this.#cluster.options.range(range);
+    checkOptions('scan', options);
+    checkArgument(arguments, 0, 'a range');
+    const bounds = checkedRange(range);
     const flags = { keys_only: options.keysOnly, reverse: options.reverse };
     const read = async (cursor: string | undefined, limit: number, isLast: boolean) => {
       const request = { ...flags, cursor, limit };
@@ -88,8 +90,9 @@ export abstract class Reader {
 
   /** Iterates over the keys of a range as text. For binary keys, use `scan` with `keysOnly`. */
   keys(range: KeyRange = '', options: Omit<ScanOptions, 'keysOnly'> = {}): Results<string> {
-    this.#cluster.options.check('keys', options);
-    const bounds = this.#cluster.options.range(range);
+    checkOptions('keys', options);
+    checkArgument(arguments, 0, 'a range');
+    const bounds = checkedRange(range);
     const read = async (cursor: string | undefined, limit: number, isLast: boolean) => {
       const request = { keys_only: true, reverse: options.reverse, cursor, limit };
       const page = await this.#run(options, (call, source) => source.scan(call, bounds, request, isLast));
@@ -100,8 +103,9 @@ export abstract class Reader {
 
   /** Filters the JSON values of a range on the servers. `T` types the fields of the filter and `json()`. */
   query<T = unknown>(range: KeyRange = '', options: QueryOptions<T> = {}): Query<T> {
-    this.#cluster.options.check('query', options);
-    const body = { ...selectionOf(this.#cluster.options.range(range), options), ...shapeOf(options) };
+    checkOptions('query', options);
+    checkArgument(arguments, 0, 'a range');
+    const body = { ...selectionOf(checkedRange(range), options), ...shapeOf(options) };
     const reader = (checkTypes: boolean) => async (cursor: string | undefined, limit: number) => {
       const page = await this.#queryPage(options, { ...body, cursor, limit, check_types: checkTypes || undefined });
       const { explain, stale } = page;
@@ -124,8 +128,9 @@ export abstract class Reader {
 
   /** Counts the keys of a range, or those that match `where`. `timeout` applies to each of its requests. */
   async count<T = unknown>(range: KeyRange = '', options: ReadOptions & MatchOptions<T> = {}): Promise<number> {
-    this.#cluster.options.check('count', options);
-    const bounds = this.#cluster.options.range(range);
+    checkOptions('count', options);
+    checkArgument(arguments, 0, 'a range');
+    const bounds = checkedRange(range);
     const selection = selectionOf(bounds, options);
     let [total, cursor]: [number, string | undefined] = [0, undefined];
     do {
@@ -141,9 +146,10 @@ export abstract class Reader {
 
   /** Computes exact counts, sums, minimums, maximums and averages. Without `groupBy`, there is exactly one group. */
   async aggregate<T = unknown>(range: KeyRange = '', options: AggregateOptions<T> = {}): Promise<Group[]> {
-    this.#cluster.options.check('aggregate', options);
+    checkOptions('aggregate', options);
+    checkArgument(arguments, 0, 'a range');
     const aggregation = new Aggregation(options);
-    const body = { ...selectionOf(this.#cluster.options.range(range), options), ...aggregation.toWire() };
+    const body = { ...selectionOf(checkedRange(range), options), ...aggregation.toWire() };
     const result = await this.#run(options, (call, source) =>
       source.query<Wire['Aggregates']>(call, 'aggregate', body),
     );

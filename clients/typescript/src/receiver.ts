@@ -62,7 +62,7 @@ export class Claims<T> {
     this.#path = `/v1/queues/${segment(queue)}`;
     this.#waitMs = milliseconds(wait, 'wait');
     this.#timeoutMs = timeout === undefined ? cluster.timeoutMs : milliseconds(timeout, 'timeout');
-    this.#jobOf = (wire) => new Job(wire, queue, visibility, commit, cluster.options);
+    this.#jobOf = (wire) => new Job(wire, queue, visibility, commit);
     this.#query = { visibility: durationOf(visibility, 'visibility') };
   }
 

@@ -6,6 +6,7 @@ import type { Cluster } from './cluster.js';
 import { segment } from './data.js';
 import { JobInfo, encode, scheduleFields } from './job.js';
 import type { Encoded } from './operations.js';
+import { checkOptions } from './options.js';
 import type { JobState } from './queue.js';
 import type { Transaction } from './transaction.js';
 import type { Wire } from './transport.js';
@@ -52,7 +53,7 @@ export class JobsById<T> {
   }
 
   reschedule(transaction: Transaction, id: string, schedule: Schedule): Promise<boolean> {
-    this.cluster.options.check('reschedule', schedule);
+    checkOptions('reschedule', schedule);
     if (schedule?.at === undefined && schedule?.delay === undefined) throw new TypeError('pass { at } or { delay }');
     const fields = scheduleFields(schedule);
     const dueMs = fields.at_ms ?? Date.now() + (schedule.delay ?? 0) * 1000;

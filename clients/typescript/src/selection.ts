@@ -2,7 +2,7 @@
 
 import { type Bounds, inBody } from './data.js';
 import { type Where, whereOf } from './filter.js';
-import { type FieldName, fieldOf } from './paths.js';
+import { type FieldName, type Path, fieldOf, singleField } from './paths.js';
 
 export interface MatchOptions<T = unknown> {
   where?: Where<T>;
@@ -16,7 +16,7 @@ export interface ItemOptions<T = unknown> {
   /** Return only these fields of each value. */
   select?: readonly FieldName<T>[] | undefined;
   /** Sort by this indexed field instead of by key. */
-  orderBy?: FieldName<T> | undefined;
+  orderBy?: Path<T> | undefined;
   /** Return the matches in descending order. */
   reverse?: boolean | undefined;
   /** Do not fetch the values. */
@@ -36,7 +36,7 @@ export function selectionOf<T>({ prefix, start, end }: Bounds, { where, index, u
 export function shapeOf<T>({ select, orderBy, reverse, keysOnly }: ItemOptions<T>) {
   return {
     select: select?.map((name) => fieldOf(name)),
-    order_by: orderBy === undefined ? undefined : fieldOf(orderBy),
+    order_by: orderBy === undefined ? undefined : singleField(orderBy, 'orderBy'),
     reverse,
     keys_only: keysOnly,
     // Embedded values would be parsed with the response, which rounds their numbers.

@@ -6,7 +6,16 @@ import type { Attempt, TransactionScanOptions } from './attempt.js';
 import { conditionFailed } from './buffer.js';
 import type { Call } from './call.js';
 import { cellPrefix, totalOf } from './counters.js';
-import { type Data, type KeyRange, checked, checkedKey, checkedKeys, natural, withoutPrefix } from './data.js';
+import {
+  type Data,
+  type KeyRange,
+  checked,
+  checkedKey,
+  checkedKeys,
+  checkedRange,
+  natural,
+  withoutPrefix,
+} from './data.js';
 import type { Entry } from './entry.js';
 import { type JsonOptions, stringifyJson } from './json.js';
 import {
@@ -22,7 +31,7 @@ import {
   expiryOf,
   ttlOf,
 } from './operations.js';
-import { type OptionChecker, exactRange, warn } from './options.js';
+import { checkArgument, checkOptions, warn } from './options.js';
 import { Changes, type PatchOptions, type Validate } from './patch.js';
 import { PendingCalls, missingAwait } from './pending.js';
 import { RangeQuery } from './queries.js';
@@ -48,7 +57,6 @@ type Phase = 'running' | 'draining' | 'ended' | 'accepted';
  */
 export class Transaction {
   readonly #attempt: Attempt;
-  readonly #options: OptionChecker;
   readonly #calls = new PendingCalls();
   readonly #validations: Promise<unknown>[] = [];
   #phase: Phase = 'running';
@@ -57,21 +65,20 @@ export class Transaction {
   readonly #lateReadErrors: unknown[] = [];
 
   /** @internal */
-  constructor(attempt: Attempt, options: OptionChecker) {
-    this.#options = options;
+  constructor(attempt: Attempt) {
     this.#attempt = attempt;
   }
 
   get(key: Data, options: GetForUpdate = {}): Promise<Entry | undefined> {
     return this.#track(async () => {
-      this.#options.check('t.get', options);
+      checkOptions('t.get', options);
       return (await this.#get([key], options))[0];
     });
   }
 
   getJson<T = unknown>(key: Data, options: GetForUpdate & JsonOptions = {}): Promise<T | undefined> {
     return this.#track(async () => {
-      this.#options.check('t.get', options);
+      checkOptions('t.get', options);
       return (await this.#get([key], options))[0]?.json<T>(options);
     });
   }
@@ -79,7 +86,7 @@ export class Transaction {
   /** Reads many keys in few round trips. */
   getMany(keys: Iterable<Data>, options: GetForUpdate = {}): Promise<(Entry | undefined)[]> {
     return this.#track(async () => {
-      this.#options.check('t.get', options);
+      checkOptions('t.get', options);
       return this.#get(keys, options);
     });
   }
@@ -102,16 +109,16 @@ export class Transaction {
   /** Returns a range, of at most 100,000 keys. The transaction runs again if the range changes before the commit. */
   scan<T = unknown>(range: KeyRange, options: TransactionScanOptions = {}): Promise<Entry<T>[]> {
     return this.#track(async () => {
-      this.#options.check('t.scan', options);
+      checkOptions('t.scan', options);
       if (options.limit !== undefined) natural(options.limit, 'limit');
-      return this.#read((attempt) => attempt.scan(withoutPrefix(exactRange(range)), options));
+      return this.#read((attempt) => attempt.scan(withoutPrefix(checkedRange(range)), options));
     });
   }
 
   /** Returns up to 100,000 matches. The transaction runs again if they change before the commit. */
   query<T = unknown>(range: KeyRange, options: TransactionQueryOptions<T> = {}): Promise<Entry<T>[]> {
     return this.#track(async () => {
-      this.#options.check('t.query', options);
+      checkOptions('t.query', options);
       const limit = options.limit === undefined ? Infinity : natural(options.limit, 'limit');
       return this.#query(range, options, (query) => query.items(shapeOf(options), limit));
     });
@@ -120,7 +127,7 @@ export class Transaction {
   /** Counts the matches. The transaction runs again if their number changes before the commit. */
   count<T = unknown>(range: KeyRange, options: MatchOptions<T> = {}): Promise<number> {
     return this.#track(async () => {
-      this.#options.check('t.count', options);
+      checkOptions('t.count', options);
       return this.#query(range, options, (query) => query.count());
     });
   }
@@ -128,13 +135,13 @@ export class Transaction {
   /** Aggregates the matches. The transaction runs again if the result changes before the commit. */
   aggregate<T = unknown>(range: KeyRange, options: MatchOptions<T> & Measures<T> = {}): Promise<Group[]> {
     return this.#track(async () => {
-      this.#options.check('t.aggregate', options);
+      checkOptions('t.aggregate', options);
       return this.#query(range, options, (query) => query.aggregate(new Aggregation(options)));
     });
   }
 
   put(key: Data, value: Data, options: Condition & Expiry = {}): void {
-    this.#options.check('t.put', options);
+    checkOptions('t.put', options);
     this.#replace(key, checked(value, 'a value'), expiryOf(options), conditionOf(options));
   }
 
@@ -143,20 +150,22 @@ export class Transaction {
   }
 
   delete(key: Data, options: Condition = {}): void {
-    this.#options.check('t.delete', options);
+    checkOptions('t.delete', options);
     this.#replace(key, undefined, {}, conditionOf(options));
   }
 
   /** Adds to a counter. Adds do not conflict with each other, unless the transaction also reads the key. */
   add(key: Data, delta: number | bigint = 1, options: AddOptions = {}): void {
-    this.#options.check('t.add', options);
+    checkOptions('t.add', options);
+    checkArgument(arguments, 1, 'delta');
     const addition = additionOf(delta, options);
     this.#use('write').bufferOf(checkedKey(key)).push(addition);
   }
 
   /** Adds to a spread counter. Adds do not conflict. Scans and queries see the amount in the cell `KEY{~own}`. */
   addSpread(key: Data, delta: number | bigint = 1, options: AddSpreadOptions = {}): void {
-    this.#options.check('t.addSpread', options);
+    checkOptions('t.addSpread', options);
+    checkArgument(arguments, 1, 'delta');
     const addition = additionOf(delta, options);
     this.#use('write').spreadAdds.push(checkedKey(key), addition);
   }
@@ -165,7 +174,7 @@ export class Transaction {
   getTotal(key: Data): Promise<bigint>;
   getTotal(key: Data, mistaken?: unknown): Promise<bigint> {
     return this.#track(async () => {
-      this.#options.check('t.getTotal', mistaken);
+      checkOptions('t.getTotal', mistaken);
       const name = checkedKey(key);
       const cells = withoutPrefix({ prefix: cellPrefix(name) });
       return this.#read(async (attempt) => totalOf(name, await attempt.scan(cells, {})));
@@ -180,9 +189,9 @@ export class Transaction {
   /** @internal Like `patch`, but validates the result before it is buffered. */
   patchValidated(key: Data, patch: object, validate?: Validate, options: PatchOptions = {}): Promise<void> {
     return this.#track(async () => {
-      this.#options.check('t.patch', options);
+      checkOptions('t.patch', options);
       const { ifExists, ttl } = options;
-      const changes = new Changes(patch, this.#options);
+      const changes = new Changes(patch);
       const expiry = ttl === undefined ? { keep_ttl: true } : { ttl: ttlOf(ttl) };
       await this.#update(key, changes.hasIncrements, (entry, valid) => {
         if (ifExists && !entry) throw conditionFailed(valid, 0);
@@ -197,7 +206,7 @@ export class Transaction {
   touch(key: Data, ttl: number): Promise<boolean>;
   touch(key: Data, ttl: number, mistaken?: unknown): Promise<boolean> {
     return this.#track(() => {
-      this.#options.check('t.touch', mistaken);
+      checkOptions('t.touch', mistaken);
       return this.#rewrite(key, { ttl: ttlOf(ttl) });
     });
   }
@@ -206,7 +215,7 @@ export class Transaction {
   persist(key: Data): Promise<boolean>;
   persist(key: Data, mistaken?: unknown): Promise<boolean> {
     return this.#track(() => {
-      this.#options.check('t.persist', mistaken);
+      checkOptions('t.persist', mistaken);
       return this.#rewrite(key, {});
     });
   }
@@ -280,7 +289,7 @@ export class Transaction {
   }
 
   #getUnvalidated(keys: Iterable<Data>, mistaken: unknown): Promise<(Entry | undefined)[]> {
-    this.#options.check('t.getUnvalidated', mistaken);
+    checkOptions('t.getUnvalidated', mistaken);
     return this.#read((attempt) => attempt.getUnvalidated(checkedKeys(keys)));
   }
 
@@ -303,7 +312,7 @@ export class Transaction {
   }
 
   #query<T, R>(range: KeyRange, options: MatchOptions<T>, read: (query: RangeQuery) => Promise<R>): Promise<R> {
-    const bounds = exactRange(range);
+    const bounds = checkedRange(range);
     return this.#read((attempt) => read(new RangeQuery(attempt, withoutPrefix(bounds), selectionOf(bounds, options))));
   }
 

@@ -156,8 +156,8 @@ export class Transactor {
       let writes: Encoded[];
       try {
         // The marker has its own handle, so that the checks for misuse see only the calls of `body`.
-        if (marker) await marker.mark(new Transaction(attempt, this.#cluster.options));
-        result = await call.race(new Transaction(attempt, this.#cluster.options).run(body));
+        if (marker) await marker.mark(new Transaction(attempt));
+        result = await call.race(new Transaction(attempt).run(body));
         if (fence && attempt.writes.has(identity(fence.key))) await attempt.fetch([fence.key]);
         writes = await attempt.writeOperations();
       } catch (error) {

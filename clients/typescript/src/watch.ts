@@ -12,6 +12,7 @@ import {
   type KeyRange,
   bytesOf,
   checkedKey,
+  checkedRange,
   describe,
   fromBase64,
   fromBody,
@@ -307,7 +308,7 @@ class Feed<T> {
     const isOneKey = typeof range === 'object' && range !== null && 'key' in range && Object.keys(range).length === 1;
     const keys = isOneKey
       ? { key: inUrl(checkedKey(range.key)), key_encoding: 'base64url' }
-      : rangeInUrl(cluster.options.range(range as KeyRange));
+      : rangeInUrl(checkedRange(range as KeyRange));
     this.#selection = { ...keys, where: whereOf(options.where)?.toString(), previous: options.previous || undefined };
     this.#cursor = after;
     this.#position = {

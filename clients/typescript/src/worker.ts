@@ -22,6 +22,7 @@ import {
 } from './errors.js';
 import type { Job } from './job.js';
 import { JOBS_MAX } from './operations.js';
+import { checkOptions } from './options.js';
 import type { Queue } from './queue.js';
 import type { Claims } from './receiver.js';
 
@@ -76,7 +77,7 @@ export async function work(
   handlers: Record<string, Handler>,
   options: WorkOptions,
 ): Promise<void> {
-  cluster.options.check('work', options);
+  checkOptions('work', options);
   cluster.closing.throwIfAborted();
   const { concurrency = 1, visibility, wait, signal, onError = warn } = options;
   const served = Object.entries(handlers);

@@ -102,6 +102,10 @@ function bound({ at_least }: Command): krita.AddOptions {
   return at_least === undefined ? {} : { atLeast: BigInt(at_least) };
 }
 
+function condition({ if_version }: Command): krita.Condition {
+  return if_version === undefined ? {} : { ifVersion: if_version };
+}
+
 /** Passes values between commands and handlers, in order. */
 function mailbox<T>() {
   const stream = new PassThrough({ objectMode: true });
@@ -153,7 +157,7 @@ class Session {
       case 'wait':
         return (await this.#db.wait(key, { timeout, signal }))?.text();
       case 'put':
-        await this.#db.put(data(command, 'key'), data(command, 'value'), { ifVersion: command.if_version, ...writing });
+        await this.#db.put(data(command, 'key'), data(command, 'value'), { ...condition(command), ...writing });
         return null;
       case 'add':
         return String(await this.#db.add(key, BigInt(command.delta), { ...bound(command), ...writing }));
@@ -176,8 +180,8 @@ class Session {
       case 'resolve':
         return this.#db.resolve(this.#unknown);
       case 'transact': {
-        const fence = command.fenced ? this.#lock : undefined;
-        return this.#db.transact((t) => this.#runSteps(t, command.steps), { fence, ...writing });
+        const fence = command.fenced && { fence: this.#lock };
+        return this.#db.transact((t) => this.#runSteps(t, command.steps), { ...fence, ...writing });
       }
       case 'await_pause':
         return aborted(this.#paused.signal);
@@ -198,7 +202,7 @@ class Session {
       case 'release':
         return this.#lock.release();
       case 'watch':
-        this.#watch = await this.#db.watch(command.prefix, { after: command.after }).start();
+        this.#watch = await this.#db.watch(command.prefix, 'after' in command ? { after: command.after } : {}).start();
         this.#changes = this.#watch[Symbol.asyncIterator]();
         return null;
       case 'next_change': {
@@ -250,6 +254,8 @@ class Session {
         const page = await this.#db.query(prefix, { where, orderBy: field, reverse, limit, cursor }).toPage();
         return { keys: page.items.map((entry) => entry.key), cursor: page.cursor ?? '' };
       }
+      case 'delete_range':
+        return this.#db.deleteRange({ start: command.key, end: command.to });
       case 'delete_prefix':
         return this.#db.deleteRange(prefix, { deleteQueues: command.queues ?? false });
       case 'aggregate': {
@@ -301,7 +307,7 @@ class Session {
           t.delete(data(step, 'key'));
           break;
         case 'put':
-          t.put(data(step, 'key'), data(step, 'value'), { ifVersion: step.if_version });
+          t.put(data(step, 'key'), data(step, 'value'), condition(step));
           break;
         case 'add':
           t.add(step.key, BigInt(step.delta), bound(step));

@@ -15,7 +15,7 @@ async function singleKeys(db: Krita): Promise<void> {
   assert.deepEqual([city?.text(), city?.version, city?.expiresAt instanceof Date], ['Zürich', version, true]);
   await assert.rejects(db.put('city', 'Rome', { ifValue: 'Lima' }), NotApplied);
   assert.equal(await db.persist('city'), true);
-  await db.put(Uint8Array.of(0, 255), Uint8Array.of(1, 254), { ifVersion: undefined });
+  await db.put(Uint8Array.of(0, 255), Uint8Array.of(1, 254));
   await db.delete('city');
   const [binary, deleted] = await db.getMany([Uint8Array.of(0, 255), 'city']);
   assert.deepEqual([binary?.bytes().join(), deleted], ['1,254', undefined]);

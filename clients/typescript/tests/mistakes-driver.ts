@@ -20,8 +20,7 @@ const forgetting = (call: (t: Transaction) => Promise<unknown>) => (t: Transacti
 };
 
 await using db = new Krita();
-await using strict = new Krita({ strict: true });
-const scope = { db, strict, view: db.typed('doc/', { parse }), Increment, helper, forgetting };
+const scope = { db, view: db.typed('doc/', { parse }), Increment, helper, forgetting };
 const errors = [];
 for (const call of process.argv.slice(2)) {
   try {

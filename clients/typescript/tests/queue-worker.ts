@@ -2,7 +2,7 @@
 
 import { type Job, Krita } from 'kritaclient';
 
-const [db, stop] = [new Krita({ strict: true }), new AbortController()];
+const [db, stop] = [new Krita(), new AbortController()];
 process.once('SIGTERM', () => stop.abort());
 const jobs = (job: Job) =>
   db.transact((t) => {

@@ -2,7 +2,7 @@
 
 import { type Job, Krita } from 'kritaclient';
 
-await using db = new Krita({ strict: true });
+await using db = new Krita();
 
 async function handle(job: Job): Promise<void> {
   const key = `running/${job.text()}`;

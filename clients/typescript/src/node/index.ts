@@ -1,7 +1,7 @@
 // The entry point for Node.js. It adds the environment, profiles and private CAs.
 
 import { Client, type ClientOptions } from '../client.js';
-import { OptionChecker } from '../options.js';
+import { checkOptions } from '../options.js';
 import type { Hash } from '../routes.js';
 import { fetchTransport } from '../transport.js';
 import { findSettings } from './profile.js';
@@ -12,7 +12,7 @@ export * from '../api.js';
 /** A client of a Krita cluster. In the directory of `kritad demo` or `kritad init`, it needs no options. */
 export class Krita extends Client {
   constructor(options: ClientOptions = {}) {
-    new OptionChecker(options).check('Krita', options);
+    checkOptions('Krita', options);
     const { ca, ...settings } = findSettings(options);
     super({
       ...settings,
@@ -22,7 +22,6 @@ export class Krita extends Client {
       discover: options.discover ?? true,
       loadHash,
       coalesce: options.coalesce,
-      strict: options.strict,
       traceparent: options.traceparent,
       tracestate: options.tracestate,
     });

@@ -46,12 +46,10 @@ test('bad input is rejected', async () => {
     () => db.get('é'.repeat(2049)),
     () => db.put('a', 'b', { ttl: 0 }),
     () => db.put('a', 'b', { ttl: 1, keepTtl: true }),
-    () => db.put('a', 'b', { ifVersion: null }),
     () => db.add('a', 2 ** 53),
     () => db.add('a', 0.5),
     () => db.get('a', { timeout: NaN }),
     () => db.deleteRange(''),
-    () => db.deleteRange({ prefix: undefined }),
     () =>
       db.putMany([
         ['a', ''],
@@ -62,6 +60,7 @@ test('bad input is rejected', async () => {
   for (const call of invalid) await rejection(call(), krita.RequestError);
   for (const call of [
     () => db.put('a', 1),
+    () => db.put('a', 'b', { ifVersion: null }),
     () => db.getMany('ab'),
     () => db.count({ where: 'a = 1' }),
     () => db.patch('a', []),

@@ -115,17 +115,6 @@ test('a failed call aborts its transaction unless the function handles it', asyn
   assert.equal(await db.count('unnoticed/'), 1);
 });
 
-test('a harmless option warns once, and fails in strict mode', async (t) => {
-  const warn = t.mock.method(console, 'warn', () => {});
-  const strict = node.client({ strict: true });
-  for (const options of [{ retries: 1 }, { ifValue: undefined }, { overwrite: true }]) {
-    warn.mock.resetCalls();
-    for (const value of 'ab') await db.put('warned', value, options);
-    assert.equal(warn.mock.callCount(), 1);
-    await rejection(strict.put('warned', 'c', options), TypeError);
-  }
-});
-
 test('validated patches all apply under contention, and keep their conditions', async () => {
   const views = [db, node.client()].map((client) => client.typed('validated/', { parse: (json) => json }));
   const patch = (index) => views[index % 2].patch('a', { n: new Increment() }, { timeout: 60 });

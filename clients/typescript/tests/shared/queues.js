@@ -290,8 +290,8 @@ test('a worker extends and finishes its jobs after its signal', async () => {
 });
 
 test('every call on a queue checks its options', async () => {
-  const [strict, typo] = [node.client({ strict: true }), { timeuot: 1 }];
-  const queue = strict.queue('checked');
+  const typo = { timeuot: 1 };
+  const queue = db.queue('checked');
   const [id, job] = [await queue.send(''), await one(queue)];
   for (const call of [
     () => job.ack(typo),
@@ -303,8 +303,8 @@ test('every call on a queue checks its options', async () => {
     () => queue.get(id, typo),
     () => queue.cancel(id, typo),
     () => queue.reschedule(id, { delay: 0, ...typo }),
-    () => strict.listQueues(typo),
-    () => strict.work({ checked: () => 0 }, typo),
+    () => db.listQueues(typo),
+    () => db.work({ checked: () => 0 }, typo),
   ]) {
     assert.match((await rejection(call(), TypeError)).message, /no option timeuot/);
   }

@@ -239,8 +239,8 @@ test('patches, atomic batches and sends with an idempotency key apply once', asy
     await assert.rejects(call(options), krita.AlreadyApplied);
   }
   const ignored = { idempotencyKey: 'ignored' };
-  await assert.rejects(node.client({ strict: true }).batch([{ op: 'delete', key: 'marked/n' }], ignored), TypeError);
-  assert.equal(await node.client({ strict: false }).persist('marked/n', ignored), true);
+  await assert.rejects(db.batch([{ op: 'delete', key: 'marked/n' }], ignored), TypeError);
+  await assert.rejects(db.persist('marked/n', ignored), TypeError);
   assert.deepEqual([...(await texts('marked/a', 'marked/n')), await queue.purge()], ['{"n":3}', '1', 1001]);
 });
 
