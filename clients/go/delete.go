@@ -5,7 +5,14 @@ import (
 	"fmt"
 	"net/http"
 	"slices"
+	"strings"
 )
+
+// FirstKey is the start of a range delete that has no lower bound.
+const FirstKey = "\x00"
+
+// EndOfKeys returns the end of a range delete that has no upper bound. It follows the greatest key.
+func EndOfKeys() string { return strings.Repeat("\xff", 4097) }
 
 // A RangeDeletion is the result of a range delete.
 type RangeDeletion struct {
@@ -14,7 +21,7 @@ type RangeDeletion struct {
 	SparedLocks  int64
 }
 
-// DeleteRange deletes the keys of a range, which must have a bound, and spares queues and held locks. It is not atomic:
+// DeleteRange deletes the keys of a range, which needs both bounds, and spares queues and held locks. It is not atomic:
 // it deletes every key that existed at its start and was not written meanwhile, and none that is written after it has
 // returned. [Config.Timeout] applies to each of its requests. After an error with [OutcomeUnknown], some keys may have
 // been deleted, so call it again.
@@ -31,8 +38,10 @@ func (c *Client) DeleteRangeAndQueues(ctx context.Context, r Range) (_ RangeDele
 }
 
 func (c *Client) deleteRange(ctx context.Context, r Range, option string) (total RangeDeletion, err error) {
-	if r == (Range{}) {
-		return total, errorf(ErrInvalidArgument, "a range delete must have a prefix or a bound")
+	// A prefix of only 0xff bytes has no end.
+	if r.Start == "" || (r.End == "" && Prefix(r.Start).End != "") {
+		return total, errorf(ErrInvalidArgument,
+			"a prefix or bound of a range delete must not be empty: to leave a side open, use FirstKey or EndOfKeys()")
 	}
 	// The first request deletes nothing, and its cursor spares all later keys. So every request is safe to repeat.
 	const first = "start"

@@ -85,10 +85,14 @@ func Reverse() ScanOption { return func(s *selection) { s.reverse = true } }
 func KeysOnly() ScanOption { return func(s *selection) { s.keysOnly = true } }
 
 // OrderBy sorts JSON values by an indexed field instead of by key.
-func OrderBy(field string) ScanOption { return func(s *selection) { s.orderBy = field } }
+func OrderBy(field string) ScanOption {
+	return func(s *selection) { s.orderBy, s.isUnset = field, s.isUnset || field == "" }
+}
 
 // Select returns only these fields of each JSON value.
-func Select(fields ...string) ScanOption { return func(s *selection) { s.fields = fields } }
+func Select(fields ...string) ScanOption {
+	return func(s *selection) { s.fields, s.isUnset = fields, s.isUnset || len(fields) == 0 }
+}
 
 // Scan iterates over a range in key order. It fetches pages on demand, and ends after an error. [Config.Timeout]
 // applies to each page. The scan is not atomic; [Snapshot.Scan] and [Tx.Scan] are.
@@ -212,6 +216,7 @@ type selection struct {
 	count    bool
 	pageSize int
 	inTx     bool
+	isUnset  bool // OrderBy or Select has an empty argument
 	checked  bool // each page needs a check for a commit
 
 	cursor      string       // where the first page starts
@@ -256,8 +261,9 @@ func (s selection) name() string {
 
 func (s selection) pages(ctx context.Context, do func(context.Context, request) error) iter.Seq2[page, error] {
 	return func(yield func(page, error) bool) {
-		if s.limit < 0 {
-			yield(page{}, errorf(ErrInvalidArgument, "a limit must not be negative"))
+		if s.limit < 0 || s.isUnset {
+			yield(page{}, errorf(ErrInvalidArgument, "Limit must not be negative, and OrderBy and Select need a field"))
+			return
 		}
 		for left, cursor := s.limit, s.cursor; left > 0 && s.contains(s.Start); {
 			var p page

@@ -110,6 +110,7 @@ final class ConformanceDriver {
             case "get_total" -> Long.toString(db.getTotal(c.bytes("key")));
             case "move_total" -> Long.toString(db.moveTotal(c.text("key"), c.text("to")));
             case "snapshot_get", "snapshot_sum", "page", "aggregate", "idle_cursor" -> report(db, c);
+            case "delete_range" -> db.deleteRange(Range.between(c.text("key"), c.text("to"))).deleted();
             case "delete_prefix" ->
                     (c.flag("queues") ? db.deleteRangeAndQueues(c.prefix()) : db.deleteRange(c.prefix())).deleted();
             case "transact" -> transact(db, c);

@@ -240,6 +240,8 @@ class Session:
                     prefix, order_by=field, **pick(command, "where", "reverse", "limit", "cursor")
                 )
                 return {"keys": [text(item.key) for item in await all_of(query)], "cursor": query.cursor or ""}
+            case "delete_range":
+                return await done(self.client.delete_range(command["key"], command["to"]))
             case "delete_prefix":
                 return await done(self.client.delete_prefix(prefix, delete_queues=command["queues"]))
             case "aggregate":

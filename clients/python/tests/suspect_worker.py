@@ -7,7 +7,7 @@ import sys
 
 from kritaclient import AsyncJob, AsyncKritaClient, Job, KritaClient
 
-db = KritaClient(strict=True)
+db = KritaClient()
 
 
 def handle(job: Job | AsyncJob) -> None:
@@ -19,4 +19,4 @@ if sys.argv[1] == "threads":
     db.work(dict.fromkeys("abc", handle), concurrency=2, visibility=3)
 else:
     handlers = dict.fromkeys("abc", lambda job: asyncio.to_thread(handle, job))
-    asyncio.run(AsyncKritaClient(strict=True).work(handlers, concurrency=2, visibility=3))
+    asyncio.run(AsyncKritaClient().work(handlers, concurrency=2, visibility=3))

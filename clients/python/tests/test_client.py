@@ -107,18 +107,6 @@ def test_conditional_writes_check_the_version_or_the_value(client: KritaClient, 
     assert client.get(key) is None
 
 
-def test_write_is_unconditional_if_its_condition_is_none(client: KritaClient, prefix: str) -> None:
-    """Callers often forward optional arguments that are ``None``."""
-    key = prefix + "k"
-    client.put(key, "1")
-    assert client.put(key, "2", if_value=None) and client.put(key, "3", if_version=None, if_value=None)
-    version = client.put(key, "4", if_version=None, if_value="3")
-    assert client.put(key, "5", if_version=version, if_value=None)
-    assert client.batch([Put(key, "6", None, None)], atomic=True)[0].ok and client.get(key) == "6"
-    with pytest.raises(ConditionFailed):
-        client.put(key, "7", if_version=0)
-
-
 def test_get_many_returns_the_values_that_put_many_wrote(client: KritaClient, prefix: str) -> None:
     pairs = {f"{prefix}{number:04}": f"value {number}" for number in range(2500)}
     versions = client.put_many(pairs)

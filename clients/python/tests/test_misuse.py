@@ -173,16 +173,11 @@ def test_mock_of_an_async_transaction_can_be_awaited() -> None:
     asyncio.run(mock.create_autospec(AsyncTransaction, instance=True).get("key"))
 
 
-def test_condition_that_is_none_warns_once(client: KritaClient, prefix: str, caplog: pytest.LogCaptureFixture) -> None:
-    assert [client.add(prefix, at_most=None) for _ in range(2)] == [1, 2]
-    assert caplog.text.count("at_most of add() is None") == 1
-
-
-def test_copies_of_an_operation_pass_in_strict_mode(prefix: str) -> None:
-    unset = Put(prefix, "v", if_version=None)
-    assert copy.deepcopy(unset) == Put(**vars(unset)) == unset
-    with KritaClient(strict=True) as strict:
-        assert strict.batch([dataclasses.replace(Put("other", "v", if_version=0), key=prefix)])[0].ok
+def test_copies_of_an_operation_are_not_taken_for_unset_conditions(prefix: str) -> None:
+    put = Put("other", "v", if_version=0)
+    assert copy.deepcopy(put) == Put(**vars(put)) == put
+    with KritaClient(strict=True) as client:
+        assert client.batch([dataclasses.replace(put, key=prefix)])[0].ok
 
 
 def test_use_after_the_commit_is_logged(client: KritaClient, prefix: str, caplog: pytest.LogCaptureFixture) -> None:

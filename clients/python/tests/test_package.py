@@ -46,7 +46,7 @@ def test_public_objects_can_be_copied_and_pickled() -> None:
         *(kritaclient.Queue, kritaclient.AsyncQueue, kritaclient.Receiver, kritaclient.AsyncReceiver),
         *(kritaclient.Job, kritaclient.AsyncJob, kritaclient.JobTransaction, kritaclient.QueueTransaction),
     }
-    value, put = kritaclient.Value("v", 7, 9), kritaclient.Put("k", "v", if_value=None)
+    value, put = kritaclient.Value("v", 7, 9), kritaclient.Put("k", "v")
     failed = errors.ConditionFailed("why", retry_after=1.5, current_version=7, operation=3)
     parts = errors.ManyFailed("1 of 2 failed", [value, failed])
     made: list[object] = [

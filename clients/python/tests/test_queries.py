@@ -115,7 +115,7 @@ def test_a_range_delete_needs_a_bound(client: KritaClient, payments: str) -> Non
     with pytest.raises(RequestError):
         client.delete_prefix("")
     with pytest.raises(RequestError):
-        client.delete_range(None, None)
+        client.delete_range(payments, "")
     assert client.count(payments) == 20
 
 

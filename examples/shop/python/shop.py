@@ -32,7 +32,7 @@ FEE = 30  # cents per order
 SESSION_TTL = 3600  # seconds
 BODY_BYTES_MAX = 4096
 
-db = KritaClient(strict=True)  # one client for all threads
+db = KritaClient()  # one client for all threads
 emails = db.queue("shop/emails")
 
 

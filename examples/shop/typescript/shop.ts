@@ -43,7 +43,7 @@ const FEE = 30; // cents per order
 const SESSION_TTL = 3600; // seconds
 const BODY_BYTES_MAX = 4096;
 
-const db = new Krita({ strict: true }); // one client for the whole program
+const db = new Krita(); // one client for the whole program
 const users = db.typed<User>('shop/user/');
 const sessions = db.typed<User>('shop/session/');
 const orders = db.typed<Order>('shop/order/');

@@ -33,11 +33,11 @@ misnamed condition:
     "view.delete('1', version=1)": if_version
   asyncio: *condition
   typescript:
-    "db.put('count', '0', { if_version: 0 })": use ifVersion
-    "db.putJson('count', 0, { overwrite: false })": "use ifVersion: 0"
-    "view.delete('1', { ifVerison: 1 })": use ifVersion
-    "db.batch([{ op: 'put', key: 'count', value: '0', NX: true }])": "use ifVersion: 0"
-    "db.transact((t) => t.delete('count', { expectedValue: '1' }))": use ifValue
+    "db.put('count', '0', { if_version: 0 })": ifVersion
+    "db.putJson('count', 0, { overwrite: false })": ifVersion
+    "view.delete('1', { ifVerison: 1 })": ifVersion
+    "db.batch([{ op: 'put', key: 'count', value: '0', NX: true }])": ifVersion
+    "db.transact((t) => t.delete('count', { expectedValue: '1' }))": ifValue
   cli:
     "put count 0 --nx": --if-absent
     'batch - < {"op": "delete", "key": "count", "ifVersion": 1}': if_version
@@ -52,9 +52,9 @@ misnamed bound:
     "db.transact(lambda t: t.add('count', 10, max=9))": at_most
   asyncio: *bound
   typescript:
-    "db.add('count', -10, { min: 0 })": use atLeast
-    "db.transact((t) => t.add('count', 10, { at_most: 9 }))": use atMost
-    "db.patch('doc/1', { n: new Increment(-10, { minimum: 0 }) })": use atLeast
+    "db.add('count', -10, { min: 0 })": atLeast
+    "db.transact((t) => t.add('count', 10, { at_most: 9 }))": atMost
+    "db.patch('doc/1', { n: new Increment(-10, { minimum: 0 }) })": atLeast
   cli:
     "add count -10 --min 0": --at-least
   rest:
@@ -65,9 +65,9 @@ misnamed filter:
     "db.count('doc/', filter='n = 2')": where
   asyncio: *filter
   typescript:
-    "db.count('doc/', { filter: 'n = 2' })": use where
+    "db.count('doc/', { filter: 'n = 2' })": where
     "db.query('doc/', 'n = 2')": where
-    "db.transact((t) => t.scan('doc/', { where: 'n = 2' }))": use query
+    "db.transact((t) => t.scan('doc/', { where: 'n = 2' }))": no option where
   cli:
     "query doc/ --filter n=2": --where
   rest:
@@ -109,36 +109,47 @@ unknown option of a bulk delete:
 
 unset bound:
   python: &range
-    "db.delete_prefix(None)": NoneType
-    "strict.delete_range('count', '')": empty bound
-    "strict.transact(lambda t: t.scan(None))": prefix of scan() is None
-    "strict.transact(lambda t: view.within(t).scan(end=None))": end of scan() is None
+    "db.delete_prefix(None)": must not be None
+    "db.delete_range('count', '')": END_OF_KEYS
+    "db.transact(lambda t: t.scan(None))": prefix of scan() must not be None
+    "db.transact(lambda t: view.within(t).scan(end=None))": end of scan() must not be None
+    "db.delete_range('count', None)": end of delete_range() must not be None
+    "db.scan(None)": must not be None
+    "db.create_token(read=[''])": ALL_KEYS
+    "db.queue('jobs').redrive(None)": must not be None
   asyncio: *range
   typescript:
-    "db.deleteRange({ start: 'count', end: undefined })": end is undefined
-    "strict.deleteRange({ start: 'count', end: '' })": is empty
-    "db.transact((t) => t.query({ prefix: undefined }))": prefix is undefined
+    "db.deleteRange({ start: 'count' })": END_OF_KEYS
+    "db.count(undefined)": must not be undefined
+    "db.count({ prefix: undefined })": prefix must be a string
+    "db.admin.createToken('t', { read: [''] })": ALL_KEYS
+    "db.deleteRange({ start: 'count', end: undefined })": end must be a string
+    "db.deleteRange({ start: 'count', end: '' })": END_OF_KEYS
+    "db.transact((t) => t.query({ prefix: undefined }))": prefix must be a string
   cli:
     "delete --start count --end= --yes": --end
   rest:
     "DELETE /v1/range?start=count&end=": end must not be empty
+    "DELETE /v1/range?all=": all must be true or false
+    'POST /v1/query < {"prefix": null}': prefix must not be null
+    'POST /v1/queues/jobs/redrive < {"ids": null}': ids must not be null
     "DELETE /v1/range?prefix=&end=e": prefix must not be empty
 
 unset condition:
   python: &unset
-    "strict.put('count', '0', if_version=None)": is None
-    "strict.transact(lambda t: t.add('count', -10, at_least=None))": is None
-    "strict.batch([Put('count', '0', if_version=None)])": if_version of Put() is None
-    "strict.batch([Delete('count', None)], atomic=True)": if_version of Delete() is None
-    "strict.batch([Patch('doc/1', {'n': Increment(-10, at_least=None)})])": at_least of Increment() is None
-    "strict.patch('doc/1', {'a': {'n': Increment(-10, at_least=None)}})": is None
-    "strict.typed('doc/', Json(dict[str, int])).patch('1', {'n': None}, if_version=None)": is None
-    "strict.transact(lambda t: t.patch('doc/1', {'n': Increment(10, at_most=None)}))": is None
-    "strict.transact(lambda t: view.within(t).patch('1', {'n': Increment(10, at_most=None)}))": is None
+    "db.put('count', '0', if_version=None)": must not be None
+    "db.transact(lambda t: t.add('count', -10, at_least=None))": must not be None
+    "db.batch([Put('count', '0', if_version=None)])": if_version of Put() must not be None
+    "db.batch([Delete('count', None)], atomic=True)": if_version of Delete() must not be None
+    "db.batch([Patch('doc/1', {'n': Increment(-10, at_least=None)})])": at_least of Increment() must not be None
+    "db.patch('doc/1', {'a': {'n': Increment(-10, at_least=None)}})": must not be None
+    "db.typed('doc/', Json(dict[str, int])).patch('1', {'n': None}, if_version=None)": must not be None
+    "db.transact(lambda t: t.patch('doc/1', {'n': Increment(10, at_most=None)}))": must not be None
+    "db.transact(lambda t: view.within(t).patch('1', {'n': Increment(10, at_most=None)}))": must not be None
   asyncio: *unset
   typescript:
-    "strict.put('count', '0', { ifVersion: undefined })": is undefined
-    "strict.patch('doc/1', { n: new Increment(-10, { atLeast: undefined }) })": is undefined
+    "db.put('count', '0', { ifVersion: undefined })": must not be undefined
+    "db.patch('doc/1', { n: new Increment(-10, { atLeast: undefined }) })": must not be undefined
   cli:
     'batch - < {"op": "delete", "key": "count", "if_version": null}': must be a number
   rest:
@@ -149,15 +160,44 @@ unset condition:
 
 unset filter:
   python: &unfiltered
-    "strict.count('doc/', where=None)": is None
+    "db.count('doc/', where=None)": must not be None
   asyncio: *unfiltered
   typescript:
-    "strict.count('doc/', { where: undefined })": is undefined
+    "db.count('doc/', { where: undefined })": must not be undefined
   cli:
     "query doc/ --where=": --where
   rest:
     'POST /v1/query < {"where": null}': where must not be null
     'POST /v1/aggregate < {"where": null}': where must not be null
+
+unset option:
+  python: &option
+    "db.put('count', '0', ttl=None)": ttl of put() must not be None
+    "db.add('count', idempotency_key=None)": must not be None
+    "db.batch([Put('count', '0')], atomic=None)": must not be None
+    "db.queue('jobs').send('x', deduplication_id='')": must not be ''
+  asyncio: *option
+  typescript:
+    "db.put('count', '0', { ttl: undefined })": ttl of put must not be undefined
+    "db.put('count', '0', { expiresIn: 60 })": no option expiresIn
+    "db.add('count', undefined)": delta must not be undefined
+    "db.add('count', 1, { idempotencyKey: null })": must not be null
+    "db.batch([{ op: 'delete', key: 'count' }], { idempotencyKey: 'k' })": requires atomic
+  cli: {}
+  rest:
+    'POST /v1/batch < {"operations": [{"put": {"key": "count", "value": "0", "ttl": null}}]}': ttl must not be null
+
+list as one field:
+  python: &list
+    "db.create_index('i', prefix='doc/', field=['a', 'b'])": must be one field
+    "db.query('doc/', order_by=['a', 'b'])": must be one field
+  asyncio: *list
+  typescript:
+    "db.indexes.create('i', { prefix: 'doc/', field: ['a', 'b'] })": must be one field
+    "db.query('doc/', { orderBy: ['a', 'b'] })": must be one field
+  cli: {}
+  rest:
+    'POST /v1/indexes < {"name": "i", "prefix": "doc/", "field": ["a", "b"], "unique": true}': set fields
 
 unreadable typed value:
   python: &typed

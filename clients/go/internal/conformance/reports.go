@@ -40,6 +40,9 @@ func (s *session) onReports(ctx context.Context, db *krita.Client, c command) (a
 			keys = append(keys, entry.Key)
 		}
 		return object{"keys": keys, "cursor": page.Cursor}, err
+	case "delete_range":
+		deletion, err := db.DeleteRange(ctx, krita.Range{Start: c.Key, End: c.To})
+		return deletion.Deleted, err
 	case "delete_prefix":
 		remove := db.DeleteRange
 		if c.Queues {

@@ -71,9 +71,15 @@ impl Client {
         self.delete_and_warn(RangeDelete::prefix(prefix)).await
     }
 
-    /// Like [`Client::delete_prefix`], for the keys from `start`, inclusive, to `end`, exclusive. One of the bounds may
-    /// be empty, which leaves that side unbounded.
+    /// Like [`Client::delete_prefix`], for the keys from `start`, inclusive, to `end`, exclusive. Neither may be
+    /// empty: to leave a side open, pass [`RangeDelete::FIRST_KEY`] or [`RangeDelete::END_OF_KEYS`].
     pub async fn delete_range(&self, start: impl Into<Bytes>, end: impl Into<Bytes>) -> Result<u64> {
+        let (start, end): (Bytes, Bytes) = (start.into(), end.into());
+        if start.is_empty() || end.is_empty() {
+            let message =
+                "start and end must not be empty: to leave a side open, pass FIRST_KEY or END_OF_KEYS";
+            return Err(Error::new(ErrorCode::InvalidArgument, message));
+        }
         self.delete_and_warn(RangeDelete::range(start, end)).await
     }
 

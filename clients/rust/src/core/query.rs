@@ -166,6 +166,12 @@ pub struct RangeDelete {
 }
 
 impl RangeDelete {
+    /// The start of a range that has no lower bound.
+    pub const FIRST_KEY: &'static [u8] = b"\0";
+
+    /// The end of a range that has no upper bound. It follows the greatest key.
+    pub const END_OF_KEYS: &'static [u8] = &[0xff; krita_proto::routing::KEY_BYTES_MAX + 1];
+
     /// Deletes the keys that start with `prefix`, which must not be empty.
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
         Self::new(v1::DeleteRange { prefix: prefix.into(), ..v1::DeleteRange::default() })

@@ -21,6 +21,7 @@
 //! | `page` | `prefix`, `where`, `field` (to order by), `reverse`, `limit`, `cursor?` | `keys`, and `cursor` or `""` |
 //! | `aggregate` | `prefix`, `where`, `name` (to group by), `field` | Each group's key, count, and sum as a string |
 //! | `delete_prefix` | `prefix`, `queues` (to delete them too) | The number of keys and jobs |
+//! | `delete_range` | `key` (the start), `to` | The number of keys |
 //! | `create_index` | `name`, `prefix`, `field`, `unique?` | Replies when the index is ready |
 //! | `snapshot`, `close_snapshot` | `prefix` to open it | |
 //! | `snapshot_get`, `snapshot_sum` | `key` or `prefix` | The value or null, or the sum of a scan as a string |

@@ -10,7 +10,23 @@ pub(super) const ALL: Scenarios = &[
     ("statement", statement),
     ("turnover", turnover),
     ("failed_index", failed_index),
+    ("empty_arguments", empty_arguments),
 ];
+
+/// An empty variable is an error, and never stands for all keys or for no filter.
+fn empty_arguments(s: &Session<'_>) {
+    let key = s.key("kept");
+    s.other.put(key.clone(), "1").unwrap();
+    for command in [
+        json!({"op": "delete_prefix", "prefix": "", "queues": false}),
+        json!({"op": "delete_range", "key": key, "to": ""}),
+        json!({"op": "delete_range", "key": "", "to": s.key("z")}),
+        json!({"op": "query", "prefix": s.key(""), "where": ""}),
+    ] {
+        assert!(s.start(command.clone()).outcome().is_err(), "{command}");
+    }
+    assert_eq!(s.call(json!({"op": "delete_range", "key": key, "to": s.key("z")})), 1);
+}
 
 /// A snapshot hides later writes on every page. In the long suite, it has more keys than a transaction may scan.
 fn trial_balance(s: &Session<'_>) {

@@ -251,6 +251,10 @@ impl Session {
                 }
                 return Ok(json!({"keys": keys, "cursor": results.cursor().unwrap_or_default()}));
             }
+            "delete_range" => {
+                let bound = |name: &str| command[name].as_str().unwrap().to_owned();
+                return Ok(json!(client.delete_range(bound("key"), bound("to")).await?));
+            }
             "delete_prefix" => {
                 let delete = RangeDelete::prefix(prefix);
                 let mut delete = if command["queues"] == true { delete.delete_queues() } else { delete };

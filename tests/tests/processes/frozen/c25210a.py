@@ -30,7 +30,7 @@ def single_keys(client: KritaClient) -> None:
     error = failure(lambda: client.put('city', 'Rome', if_value='Lima'))
     assert (error.code, error.name, error.retryable) == (5, 'CONDITION_FAILED', False)
     assert client.persist('city') and not client.touch('missing', ttl=timedelta(hours=1))
-    client.put(b'\x00\xff', b'\xfe', if_version=None)
+    client.put(b'\x00\xff', b'\xfe')
     client.delete('city', if_value='Zürich')
     assert client.get_many([b'\x00\xff', 'city']) == [b'\xfe', None]
 

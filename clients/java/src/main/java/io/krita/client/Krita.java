@@ -276,7 +276,7 @@ public final class Krita extends RangeReader implements AutoCloseable {
     }
 
     /**
-     * Deletes the keys of a range, which must have a bound, and spares queues and held locks. It is not atomic: it
+     * Deletes the keys of a range, which needs both bounds, and spares queues and held locks. It is not atomic: it
      * deletes every key that existed at its start and was not written meanwhile, and none that is written after it has
      * returned. The timeout applies to each of its requests.
      *

@@ -1,6 +1,7 @@
 package io.krita.client;
 
 import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.nio.charset.StandardCharsets;
 import java.util.Arrays;
 
 /**
@@ -12,6 +13,12 @@ import java.util.Arrays;
 public record Range(Bytes start, Bytes end) {
     /** All keys. */
     public static final Range ALL = new Range(Bytes.EMPTY, Bytes.EMPTY);
+
+    /** The start of a range delete that has no lower bound. */
+    public static final Bytes FIRST_KEY = Bytes.of("\0");
+
+    /** The end of a range delete that has no upper bound. It follows the greatest key. */
+    public static final Bytes END_OF_KEYS = new Bytes("\377".repeat(4097).getBytes(StandardCharsets.ISO_8859_1));
 
     /** Checks that the range does not end before its start. */
     public Range {

@@ -18,9 +18,10 @@ public record RangeDeletion(long deleted, List<String> sparedQueues, long spared
 
     /** The first request deletes nothing, and its cursor spares all later keys. So every request is safe to repeat. */
     static RangeDeletion run(Cluster cluster, Supplier<Call> calls, Range range, String option) {
-        if (range.equals(Range.ALL)) {
-            throw Failure.local(ErrorCode.INVALID_ARGUMENT, "a range delete must have a prefix or a bound")
-                    .toException();
+        // A prefix of only 0xff bytes has no end.
+        if (range.start().isEmpty() || range.end().isEmpty() && !range.equals(Range.prefix(range.start()))) {
+            throw Failure.local(ErrorCode.INVALID_ARGUMENT, "a prefix or bound of a range delete must not be empty: "
+                    + "to leave a side open, use Range.FIRST_KEY or Range.END_OF_KEYS").toException();
         }
         Request request = Request.ofRange("DELETE", "range", range).parameter(option, true);
         Set<String> queues = new TreeSet<>();
