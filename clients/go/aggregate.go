@@ -32,8 +32,7 @@ type Group struct {
 	Max     map[string]Value
 	CountOf map[string]int64
 
-	Rounded []string         // the fields whose average is rounded to 34 digits; every other number is exact
-	Skipped map[string]int64 // how many values were left out for their type, such as strings in a sum
+	Rounded []string // the fields whose average is rounded to 34 digits; every other number is exact
 }
 
 // Aggregate computes counts, sums, averages, minimums and maximums of the JSON values that match a filter. It returns
@@ -92,7 +91,6 @@ type wireGroup struct {
 	Count         int64
 	CountOf       map[string]int64 `json:"count_of"`
 	Rounded       []string
-	Skipped       map[string]int64
 }
 
 func (g wireGroup) decode() Group {
@@ -105,6 +103,6 @@ func (g wireGroup) decode() Group {
 	}
 	return Group{
 		Key: values(g.Key), Count: g.Count, Sum: g.Sum, Avg: g.Avg, Min: values(g.Min), Max: values(g.Max),
-		CountOf: g.CountOf, Rounded: g.Rounded, Skipped: g.Skipped,
+		CountOf: g.CountOf, Rounded: g.Rounded,
 	}
 }

@@ -38,13 +38,13 @@ func TestClusterAggregates(t *testing.T) {
 	ctx, db := connect()
 	defer db.Close()
 	r, n := krita.Prefix("sum/"), []string{"n"}
-	for key, value := range map[string]string{"a": `1`, "b": `0`, "c": `0`, "d": `"x"`} {
+	for key, value := range map[string]string{"a": `1`, "b": `0`, "c": `0`, "d": `null`} {
 		must(db.Put(ctx, "sum/"+key, []byte(`{"n":`+value+`}`)))
 	}
 	all := krita.Aggregation{Sum: n, Avg: n, Min: n, Max: n, CountOf: n}
-	prints(t, `[{map[] 4 map[n:1] map[n:0.3333333333333333333333333333333333] map[n:0] map[n:"x"] map[n:4] [n] `+
-		`map[n:1]}]`, must(db.Aggregate(ctx, r, krita.Filter{}, all)))
-	prints(t, "[{map[] 0 map[n:0] map[n:] map[n:null] map[n:null] map[n:0] [] map[]}]",
+	prints(t, `[{map[] 4 map[n:1] map[n:0.3333333333333333333333333333333333] map[n:0] map[n:1] map[n:3] [n]}]`,
+		must(db.Aggregate(ctx, r, krita.Filter{}, all)))
+	prints(t, "[{map[] 0 map[n:0] map[n:] map[n:null] map[n:null] map[n:0] []}]",
 		must(db.Aggregate(ctx, krita.Range{Start: "b", End: "a"}, krita.Filter{}, all)))
 	var seen []any
 	check(db.Transact(ctx, func(tx *krita.Tx) error {
@@ -70,7 +70,7 @@ func TestClusterIndexLifecycle(t *testing.T) {
 	must(db.Put(ctx, "twin/1", []byte(`{"a":1,"b":2}`)))
 	must(db.Put(ctx, "twin/2", []byte(`{"a":1,"b":2}`)))
 	definition := krita.IndexDefinition{Name: "a_twin", Prefix: "twin/", Fields: []string{"a", "b"}, Unique: true}
-	check(db.CreateIndex(ctx, definition))
+	fails(t, db.CreateIndex(ctx, definition), krita.ErrUniqueViolation)
 	fails(t, db.WaitForIndex(ctx, "a_twin"), krita.ErrUniqueViolation)
 	index := must(db.Indexes(ctx))[0]
 	prints(t, "{a_twin twin/ [a b] true false} true 1", index.IndexDefinition, index.Failed, len(index.Duplicates))

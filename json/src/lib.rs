@@ -36,7 +36,6 @@ mod time;
 
 pub use aggregate::{
     Aggregation, Aggregator, Function, GROUP_FIELDS_MAX, GROUPS_BYTES_MAX, GROUPS_MAX, Groups, MEASURES_MAX,
-    SkipCounter,
 };
 pub use arithmetic::{NUMBER_DIGITS_MAX, Number, QUOTIENT_DIGITS, Quotient};
 pub use declaration::{IndexKind, TAG_FIELD, Uniqueness, declare_index, declared_fields};

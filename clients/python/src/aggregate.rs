@@ -12,8 +12,8 @@ use crate::query::path;
 pub(crate) type AggregationArguments<'py> = (Vec<Bound<'py, PyAny>>, Vec<(String, Bound<'py, PyAny>)>);
 
 /// A group: the path and JSON text of each key field, its count, and for each measure the function, the path, the JSON
-/// text, whether that is rounded, and the number of skipped fields.
-pub(crate) type GroupFields = (Vec<(String, String)>, u64, Vec<(String, String, String, bool, u64)>);
+/// text, and whether that is rounded.
+pub(crate) type GroupFields = (Vec<(String, String)>, u64, Vec<(String, String, String, bool)>);
 
 pub(crate) fn aggregation((group_by, measures): &AggregationArguments<'_>) -> PyResult<Aggregation> {
     const FUNCTIONS: [Function; 5] =
@@ -35,13 +35,7 @@ pub(crate) fn groups(aggregation: &Aggregation, result: Aggregates) -> Reply {
     let groups = result.groups.into_iter().map(|group| {
         let key = aggregation.group_fields().iter().map(ToString::to_string).zip(group.key);
         let values = aggregation.measures().iter().zip(group.values).map(|((function, field), value)| {
-            (
-                function.to_string(),
-                field.to_string(),
-                value.json,
-                value.is_rounded,
-                value.skipped.unwrap_or(0),
-            )
+            (function.to_string(), field.to_string(), value.json, value.is_rounded)
         });
         (key.collect(), group.count, values.collect())
     });

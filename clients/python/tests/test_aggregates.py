@@ -89,15 +89,10 @@ def test_contended_transactions_finish_without_write_skew(client: KritaClient, p
         assert sum(pool.map(book, range(6))) == 3
 
 
-def test_skipped_values_are_reported(client: KritaClient, prefix: str, caplog: pytest.LogCaptureFixture) -> None:
-    for key, fee in enumerate([4, "12,50", None]):
-        client.put_json(f"{prefix}{key}", {"fee": fee})
-    [group] = client.aggregate(prefix, sum="fee", max="fee")
-    assert (group.sum, group.count_of, group.skipped) == ({"fee": 4}, {}, {"fee": 1})
-    assert "sum(fee) skipped" in caplog.text
-
-    def with_own_write(t: Transaction) -> dict[str, int]:
+def test_own_write_of_another_type_fails_the_aggregate(client: KritaClient, prefix: str) -> None:
+    def with_own_write(t: Transaction) -> None:
         t.put_json(f"{prefix}own", {"fee": True})
-        return t.aggregate(prefix, avg="fee")[0].skipped
+        t.aggregate(prefix, avg="fee")
 
-    assert client.transact(with_own_write) == {"fee": 2}
+    with pytest.raises(RequestError, match=f"{prefix}own"):
+        client.transact(with_own_write)

@@ -1,6 +1,6 @@
 //! The result of an aggregation, and how the pages of a query add up to it.
 
-use krita_json::{Aggregation, Groups, Number, SkipCounter};
+use krita_json::{Aggregation, Groups, Number};
 use krita_proto::v1;
 
 use crate::error::{Error, Result};
@@ -38,10 +38,6 @@ pub struct MeasureValue {
     pub count: u64,
     /// The average has no finite decimal form, and was rounded to 34 significant digits.
     pub is_rounded: bool,
-    /// The number of fields that were left out because of their type, such as strings in a sum. Null does not count.
-    /// Finding it takes one more measure per field, so it is `None` for the fields beyond the limit of 32 measures,
-    /// and below feature version 21.
-    pub skipped: Option<u64>,
 }
 
 impl MeasureValue {
@@ -52,16 +48,11 @@ impl MeasureValue {
 }
 
 impl Aggregates {
-    pub(crate) fn new(groups: Groups, counter: &SkipCounter, explanation: Explanation) -> Self {
-        let value = |(v1::MeasureValue { json, count, rounded }, skipped)| MeasureValue {
-            json,
-            count,
-            is_rounded: rounded,
-            skipped,
-        };
-        let group = |mut group: v1::AggregateGroup| {
-            let skipped = counter.take(&mut group);
-            let values = group.values.into_iter().zip(skipped).map(value).collect();
+    pub(crate) fn new(groups: Groups, explanation: Explanation) -> Self {
+        let value =
+            |v1::MeasureValue { json, count, rounded }| MeasureValue { json, count, is_rounded: rounded };
+        let group = |group: v1::AggregateGroup| {
+            let values = group.values.into_iter().map(value).collect();
             Group { key: group.key, count: group.count, values }
         };
         Self { groups: groups.finish().groups.into_iter().map(group).collect(), explanation }

@@ -1,10 +1,10 @@
 // Aggregations: their request and result, and their evaluation in the client for a transaction that has written to
 // their range. docs/develop/aggregates.md defines the rules.
 
+import { RequestError } from './errors.js';
 import { Decimal, type JsonOptions, parseJson, significand, stringifyJson } from './json.js';
 import { compareFields, isScalar } from './matching.js';
 import { type Numeric, add, divide, isNumeric } from './numbers.js';
-import { warnOnce } from './options.js';
 import { type FieldName, type Path, type Step, fieldOf, pathText, stepsOf, valuesAt } from './paths.js';
 import type { Wire } from './transport.js';
 
@@ -35,8 +35,6 @@ export interface Group {
   countOf: Record<string, number>;
   /** The fields whose average has no finite decimal form, and has 34 significant digits. */
   rounded: string[];
-  /** How many values of each field were left out because of their type, such as strings in a sum. Absent if none. */
-  skipped?: Record<string, number>;
 }
 
 interface Column {
@@ -84,15 +82,11 @@ export class Aggregation<T> {
     // The server may spell a path differently.
     const spellings = new Map<string, string>();
     const idOf = (path: string) => spellings.get(path) ?? spellings.set(path, pathText(columnOf(path).steps)).get(path);
-    return groups.map(({ key, count, sum, min, max, avg, count_of: countOf, rounded = [], skipped = {} }) => {
+    return groups.map(({ key, count, sum, min, max, avg, count_of: countOf, rounded = [] }) => {
       const texts = { groupBy: key, sum, min, max, avg, countOf };
       const textOf = (role: Role, { label }: Column) =>
         Object.entries(texts[role] ?? {}).find(([path]) => idOf(path) === idOf(label))?.[1] as string;
-      const group = this.#group(count, textOf, ({ label }) => rounded.some((path) => idOf(path) === idOf(label)));
-      return this.#withSkipped(
-        group,
-        ({ label }) => Object.entries(skipped).find(([path]) => idOf(path) === idOf(label))?.[1] ?? 0,
-      );
+      return this.#group(count, textOf, ({ label }) => rounded.some((path) => idOf(path) === idOf(label)));
     });
   }
 
@@ -121,24 +115,22 @@ export class Aggregation<T> {
       const all = (column: Column) => rows.flatMap((row) => fieldsOf(row, column));
       const textOf = (role: Role, column: Column) =>
         role === 'groupBy' ? keyText(key[groupBy.indexOf(column)]) : stringifyJson(MEASURES[role](all(column)));
-      const group = this.#group(rows.length, textOf, (column) => average(all(column))?.rounded ?? false);
-      return this.#withSkipped(
-        group,
-        (column, isUsed) => all(column).filter((it) => it !== null && !isUsed(it)).length,
-      );
+      return this.#group(rows.length, textOf, (column) => average(all(column))?.rounded ?? false);
     });
   }
 
-  #withSkipped(group: Group, countOf: (column: Column, isUsed: (field: unknown) => boolean) => number): Group {
-    const { sum, avg, min, max } = this.#columns;
-    // If a field has several measures, the last count wins. Sums and averages skip the most.
-    const counts = [
-      ...[...min, ...max].map((column) => [column.label, countOf(column, isScalar)] as const),
-      ...[...sum, ...avg].map((column) => [column.label, countOf(column, isNumeric)] as const),
-    ].filter(([, count]) => count > 0);
-    for (const [label] of counts)
-      warnOnce(`an aggregate of ${label} skipped values of another type: see Group.skipped`);
-    return counts.length === 0 ? group : { ...group, skipped: Object.fromEntries(counts) };
+  /** Returns a key's value, or throws if the aggregation cannot use it. `undefined` is a value that is not JSON. */
+  checked(key: string, json: unknown): unknown {
+    const { groupBy, sum, avg, min, max } = this.#columns;
+    const fails = (columns: Column[], isUsable: (field: unknown) => boolean) =>
+      columns.find(
+        ({ steps }) => json === undefined || valuesAt(json, steps).some((it) => it !== null && !isUsable(it)),
+      );
+    const column =
+      fails([...sum, ...avg], isNumeric) ?? fails([...min, ...max], isScalar) ?? fails(groupBy, () => true);
+    if (column === undefined) return json ?? null;
+    const reason = json === undefined ? 'its value is not JSON' : `the field ${column.label} has the wrong type`;
+    throw new RequestError(`cannot aggregate "${key}": ${reason}; correct the value, or exclude it with a filter`);
   }
 
   #group(count: number, textOf: (role: Role, column: Column) => string, isRounded: (of: Column) => boolean): Group {

@@ -63,26 +63,26 @@ export class RangeQuery {
       cursor = page.cursor ?? undefined;
     } while (cursor !== undefined);
     if (this.#written.length === 0) return total;
-    const { before, after } = await this.#changes(false);
+    const { before, after } = await this.#changes();
     return total - before.length + after.length;
   }
 
   async aggregate<T>(aggregation: Aggregation<T>): Promise<Group[]> {
     // The server validates the aggregation, even if its result is then of no use.
     const { groups } = await this.#send<Wire['Aggregates']>('aggregate', aggregation.toWire());
-    const { before, after } = await this.#changes(true);
+    const { before, after } = await this.#changes();
     if (before.length + after.length === 0) return aggregation.fromWire(groups);
     // A value cannot be subtracted from a minimum or a maximum, so the client needs all matches.
     const matches = await this.items(shapeOf({}), Infinity);
-    return aggregation.evaluate(matches.map(jsonOf).filter((json) => json !== undefined));
+    return aggregation.evaluate(matches.map((entry) => aggregation.checked(String(entry.keyData), jsonOf(entry))));
   }
 
   /** Returns the written keys that match as they are stored, and those that match after the writes. */
-  async #changes(needsJson: boolean): Promise<{ before: Entry[]; after: Entry[] }> {
+  async #changes(): Promise<{ before: Entry[]; after: Entry[] }> {
     await this.#attempt.fetch(this.#written);
     const stored = this.#written.map((key) => this.#attempt.reads.get(identity(key))?.entry);
     const current = this.#written.map((key) => this.#attempt.current(key));
-    return { before: this.#matches(stored, needsJson), after: this.#matches(current, needsJson) };
+    return { before: this.#matches(stored, false), after: this.#matches(current, false) };
   }
 
   #matches(entries: (Entry | undefined)[], needsJson: boolean): Entry[] {

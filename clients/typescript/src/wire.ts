@@ -142,9 +142,6 @@ export interface components {
                 [key: string]: unknown;
             };
             rounded?: string[];
-            skipped?: {
-                [key: string]: number;
-            };
             sum?: {
                 [key: string]: unknown;
             };

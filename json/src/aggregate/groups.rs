@@ -27,8 +27,6 @@ const PLAIN_EXPONENT_MAX: usize = 40;
 #[derive(Clone, Debug)]
 pub struct Groups {
     functions: Vec<Function>,
-    /// How many of the first functions count toward the limits.
-    pub(super) charged: usize,
     key_fields: usize,
     /// The position in `groups` of each key. A key consists of the terminated, canonical texts of its fields.
     positions: BTreeMap<String, usize>,
@@ -60,7 +58,6 @@ impl Groups {
     pub fn new(aggregation: &Aggregation) -> Self {
         Self {
             functions: aggregation.measures.iter().map(|(function, _)| *function).collect(),
-            charged: aggregation.charged_measures(),
             key_fields: aggregation.group_fields.len(),
             positions: BTreeMap::new(),
             groups: Vec::new(),
@@ -127,7 +124,7 @@ impl Groups {
                  fewer fields"
             )));
         }
-        self.resize(0, key.len() + OVERHEAD_BYTES * (1 + self.charged))?;
+        self.resize(0, key.len() + OVERHEAD_BYTES * (1 + self.functions.len()))?;
         self.positions.insert(key.to_owned(), self.groups.len());
         self.groups.push(Group { rows, states: vec![State::default(); self.functions.len()] });
         Ok(self.groups.len() - 1)
@@ -174,25 +171,30 @@ impl Groups {
 
 impl State {
     fn add(&mut self, function: Function, text: &str, count: u64) -> Result<(), Error> {
-        let contributes = match function {
-            Function::Count => text != "null",
+        // As in SQL, every function ignores null.
+        if text == "null" {
+            return Ok(());
+        }
+        match function {
+            Function::Count => {}
             Function::Sum | Function::Average if is_number(text) => {
                 self.sum = self.sum.checked_add(&Number::parse(text)?)?;
-                true
             }
-            Function::Sum | Function::Average => false,
-            Function::Min => self.offer(text, Ordering::Less),
-            Function::Max => self.offer(text, Ordering::Greater),
-        };
-        if contributes {
-            self.count = self.count.saturating_add(count);
+            Function::Sum | Function::Average => return Err(wrong_type(function, "a number")),
+            Function::Min | Function::Max => {
+                let wanted = if function == Function::Min { Ordering::Less } else { Ordering::Greater };
+                if !self.offer(text, wanted) {
+                    return Err(wrong_type(function, "a boolean, a number or a string"));
+                }
+            }
         }
+        self.count = self.count.saturating_add(count);
         Ok(())
     }
 
     /// Makes `text` the extreme if it compares as `wanted` with the current one. Returns whether it is comparable.
     fn offer(&mut self, text: &str, wanted: Ordering) -> bool {
-        let Some(value) = Value::of_field(text).filter(|value| *value != Value::Null) else { return false };
+        let Some(value) = Value::of_field(text) else { return false };
         let time = value.to_time();
         let replaces = Value::of_field(&self.extreme).is_none_or(|extreme| {
             let ordering =
@@ -279,6 +281,10 @@ fn push_number(key: &mut String, text: &str) -> Result<(), Error> {
         write!(key, "e{}", number.exponent()).expect("a string accepts any text");
     }
     Ok(())
+}
+
+fn wrong_type(function: Function, wanted: &str) -> Error {
+    Error::new(format!("{function} needs {wanted}; correct the value, or exclude it with a filter"))
 }
 
 fn is_number(text: &str) -> bool {

@@ -6,7 +6,6 @@
 
 mod groups;
 mod rows;
-mod skipped;
 #[cfg(test)]
 mod tests;
 
@@ -16,7 +15,6 @@ use krita_proto::v1;
 
 pub use groups::Groups;
 pub use rows::Aggregator;
-pub use skipped::SkipCounter;
 
 use crate::error::check_limit;
 use crate::{Error, Path};
@@ -52,9 +50,10 @@ pub struct Aggregation {
 pub enum Function {
     /// How often the field is present and not null.
     Count,
-    /// The exact sum of the numbers. Other types are ignored, and the sum of nothing is 0.
+    /// The exact sum of the numbers. Any other type but null is an error, and the sum of nothing is 0.
     Sum,
-    /// The first boolean, number or string in the order of `order_by`, in which times compare as instants.
+    /// The first boolean, number or string in the order of `order_by`, in which times compare as instants. An array or
+    /// an object is an error.
     Min,
     /// The last one.
     Max,

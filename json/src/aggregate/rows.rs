@@ -4,7 +4,7 @@
 use smallvec::SmallVec;
 
 use super::groups::{Groups, push_key};
-use super::{Aggregation, is_in_row, row_names};
+use super::{Aggregation, Function, is_in_row, row_names};
 use crate::document::{find_fields, visit_from};
 use crate::{Error, Filter, Path};
 
@@ -15,6 +15,7 @@ const WORK_BYTES_MAX: usize = 64 << 20;
 /// Adds the values that match a filter to [`Groups`].
 #[derive(Debug)]
 pub struct Aggregator<'a> {
+    aggregation: &'a Aggregation,
     filter: Option<&'a Filter>,
     /// The stems of all fields, sorted and distinct.
     stems: Vec<Path>,
@@ -24,8 +25,6 @@ pub struct Aggregator<'a> {
     rows: Option<Lookup<'a>>,
     group_fields: Vec<Lookup<'a>>,
     measures: Vec<Lookup<'a>>,
-    /// Whether a value that is not JSON counts as skipped. Otherwise a sum of counters would omit `12,50` silently.
-    counts_other_values: bool,
     groups: Groups,
     /// The key of the current row's group. It is stored here to reuse its allocation.
     key: String,
@@ -69,22 +68,25 @@ impl<'a> Aggregator<'a> {
         let measures = aggregation.measures.iter().map(|(_, field)| lookup(field)).collect();
         let filter_stems = of_filter.iter().map(|stem| stem.stem_position(&stems)).collect();
         let groups = Groups::new(aggregation);
-        let counts_other_values = filter.is_none()
-            && aggregation.group_fields.is_empty()
-            && aggregation.fields().any(Path::is_whole_value);
         let key = String::new();
-        Self { filter, stems, filter_stems, rows, group_fields, measures, counts_other_values, groups, key }
+        Self { aggregation, filter, stems, filter_stems, rows, group_fields, measures, groups, key }
     }
 
-    /// Adds `value` if it is JSON and matches the filter, or if whole values are measured. Returns whether it has.
+    /// Adds `value` if it matches the filter. Returns whether it has.
     ///
     /// # Errors
-    /// The groups or a number exceed a limit. The groups are then incomplete.
+    /// The aggregation cannot use the value, or the groups or a number exceed a limit. The groups are then incomplete.
     pub fn add(&mut self, value: &[u8]) -> Result<bool, Error> {
         let mut found: SmallVec<Option<&str>, 16> = std::iter::repeat_n(None, self.stems.len()).collect();
         if find_fields(value, &self.stems, &mut found).is_none() {
-            // Every function skips an empty object, and `count_of` counts it.
-            return if self.counts_other_values { self.add(b"{}") } else { Ok(false) };
+            // No filter matches a value that is not JSON. It has no fields, so it can only be counted.
+            let only_counts = self.group_fields.is_empty()
+                && self.aggregation.measures.iter().all(|(function, _)| *function == Function::Count);
+            return match self.filter {
+                Some(_) => Ok(false),
+                None if only_counts => self.add(b"{}"),
+                None => Err(Error::new("its value is not JSON; correct it, or exclude it with a filter")),
+            };
         }
         if self.filter.is_some_and(|filter| !filter.holds_for(self.filter_stems.iter().map(|at| found[*at])))
         {
@@ -96,6 +98,12 @@ impl<'a> Aggregator<'a> {
             None => self.add_row(&found, "", &mut work_bytes)?,
         }
         Ok(true)
+    }
+
+    /// Like [`Self::add`], but an error names the value's key.
+    pub fn add_of_key(&mut self, key: &[u8], value: &[u8]) -> Result<bool, Error> {
+        self.add(value)
+            .map_err(|error| Error::new(format!("cannot aggregate \"{}\": {error}", key.escape_ascii())))
     }
 
     /// The groups of the values so far.
@@ -122,8 +130,10 @@ impl<'a> Aggregator<'a> {
         let group = self.groups.add_rows(&self.key, 1)?;
         for (measure, field) in self.measures.iter().enumerate() {
             field.try_each(found, row, |text| {
-                let state_bytes = self.groups.add_field(group, measure, text)?;
-                charge(work_bytes, if measure < self.groups.charged { text.len() + state_bytes } else { 0 })
+                let state_bytes = self.groups.add_field(group, measure, text).map_err(|error| {
+                    Error::new(format!("in the field {}, {error}", self.aggregation.measures[measure].1))
+                })?;
+                charge(work_bytes, text.len() + state_bytes)
             })?;
         }
         Ok(())

@@ -30,9 +30,22 @@ fn every_function(field: &str) -> Aggregation {
 }
 
 #[test]
-fn measures_ignore_the_types_that_they_cannot_use() {
-    let values = [r#"{"a":1.10}"#, r#"{"a":2.20}"#, r#"{"a":null}"#, r#"{"a":[9]}"#, "7", "not JSON"];
-    assert_eq!(lines(&every_function("a"), &values), ["x5 3 3.30 1.10 2.20 1.65"]);
+fn measures_ignore_only_null_and_missing_fields() {
+    let values = [r#"{"a":1.10}"#, r#"{"a":2.20}"#, r#"{"a":null}"#, "7"];
+    assert_eq!(lines(&every_function("a"), &values), ["x4 2 3.30 1.10 2.20 1.65"]);
+    let none = Aggregation::default;
+    for (aggregation, value) in [
+        (none().sum(path("a")), r#"{"a":"990.00"}"#),
+        (none().average(path("a[]")), r#"{"a":[1,true]}"#),
+        (none().min(path("a")), r#"{"a":[9]}"#),
+        (none().max(path("a")), r#"{"a":{}}"#),
+        (none().sum(path(".")), "12,50"),
+        (none().group_by(path("a")), "not JSON"),
+    ] {
+        let error = Aggregator::new(&aggregation, None).add_of_key(b"pay/2", value.as_bytes()).unwrap_err();
+        assert!(error.to_string().contains("pay/2"), "{error}");
+    }
+    assert_eq!(lines(&none().count_of(path("a")), &[r#"{"a":[9]}"#, "not JSON"]), ["x2 1"]);
     assert_eq!(lines(&every_function("a"), &[]), ["x0 0 0 null null null"]);
     assert!(lines(&every_function("a").group_by(path("b")), &[]).is_empty());
 }
@@ -105,9 +118,11 @@ proptest! {
     #[test]
     fn result_does_not_depend_on_order_or_division(picks in prop::collection::vec((0..8usize, 0..8usize), 0..24)) {
         const FIELDS: [&str; 8] = ["1", "1.0", "-2.50", "1e40", "null", "true", r#""x""#, r#""\u0078""#];
-        let value = |(k, a): (usize, usize)| format!(r#"{{"k":{},"a":{}}}"#, FIELDS[k], FIELDS[a]);
+        let value = |(k, a): (usize, usize)| {
+            format!(r#"{{"k":{},"a":{},"b":{}}}"#, FIELDS[k], FIELDS[a % 5], FIELDS[a])
+        };
         let values: Vec<_> = picks.into_iter().map(value).collect();
-        let aggregation = every_function("a").group_by(path("k"));
+        let aggregation = every_function("a").min(path("b")).max(path("b")).group_by(path("k"));
         let mut merged = Groups::new(&aggregation);
         for chunk in values.chunks(5).rev() {
             merged.merge(&partial(&aggregation, chunk).unwrap().to_partial()).unwrap();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use krita_json::{Aggregation, Groups, SkipCounter};
+use krita_json::{Aggregation, Groups};
 use krita_node_api::access::Caller;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
@@ -13,14 +13,6 @@ use krita_proto::v1;
 use crate::executor::Scope;
 use crate::gateway::Gateway;
 
-/// The final result of an aggregation.
-pub(crate) struct Aggregated {
-    /// Its `type_mismatch` describes the skipped fields, if there are any.
-    pub(crate) reply: v1::QueryReply,
-    /// How many fields were skipped, by group and measure.
-    pub(crate) skipped: Vec<Vec<Option<u64>>>,
-}
-
 /// Runs a query's aggregation over its whole range. `limit` is the time limit of the transport.
 ///
 /// The query's timeout covers the whole call. Without one, each page has the default timeout, and the call the maximum.
@@ -29,7 +21,7 @@ pub(crate) async fn aggregate(
     caller: &Caller,
     query: v1::Query,
     limit: Option<Duration>,
-) -> Result<Aggregated, Failure> {
+) -> Result<v1::QueryReply, Failure> {
     let meter = gateway.meter(caller, FrameKind::Query, [(&query.start).max(&query.prefix)]);
     meter.observe(read_all(gateway, caller, query, limit).await)
 }
@@ -57,18 +49,16 @@ async fn read_all(
     caller: &Caller,
     mut query: v1::Query,
     limit: Option<Duration>,
-) -> Result<Aggregated, Failure> {
+) -> Result<v1::QueryReply, Failure> {
     let invalid = |error: krita_json::Error| Failure::invalid(error.to_string());
     if !query.cursor.is_empty() {
         return Err(Failure::invalid("an aggregation covers its whole range: remove the cursor"));
     }
     query.set_output(v1::QueryOutput::Count);
     let aggregation = Aggregation::from_wire(query.aggregation.get_or_insert_default()).map_err(invalid)?;
-    let counter = SkipCounter::new(&aggregation);
-    query.aggregation = Some(counter.aggregation().to_wire());
     let deadline =
         gateway.deadline(if query.timeout_ms == 0 { TIMEOUT_MS_MAX } else { query.timeout_ms }, limit);
-    let (mut groups, mut total) = (Groups::new(counter.aggregation()), None);
+    let (mut groups, mut total) = (Groups::new(&aggregation), None);
     loop {
         let left = deadline.left(gateway.runtime())?;
         let scope = if total.is_none() { Scope::MainPart } else { Scope::Part };
@@ -84,12 +74,7 @@ async fn read_all(
             None => page,
         };
         if query.cursor.is_empty() {
-            let mut result = groups.finish();
-            let skipped: Vec<_> = result.groups.iter_mut().map(|group| counter.take(group)).collect();
-            let notes = aggregation.describe_skipped(|at| skipped.iter().filter_map(|group| group[at]).sum());
-            let type_mismatch = if notes.is_empty() { sum.type_mismatch } else { notes.join("; ") };
-            let reply = v1::QueryReply { aggregates: Some(result), type_mismatch, ..sum };
-            return Ok(Aggregated { reply, skipped });
+            return Ok(v1::QueryReply { aggregates: Some(groups.finish()), ..sum });
         }
         total = Some(sum);
     }

@@ -37,7 +37,7 @@ impl PageGroups {
     }
 }
 
-/// The failure of a query whose aggregation has exceeded a limit.
+/// The failure of a query whose aggregation cannot use a value, or has exceeded a limit.
 pub(super) fn aggregation_failure(error: krita_json::Error) -> Failure {
     Failure::invalid(error.to_string())
 }

@@ -78,7 +78,9 @@ impl<'a> Matches<'a> {
         let query = self.query;
         // The aggregator and the order apply the filter, so that the value is parsed once.
         let is_match = match (&mut self.aggregator, &query.order_by) {
-            (Some(aggregator), _) => aggregator.add(value).map_err(aggregation_failure)?,
+            (Some(aggregator), _) => {
+                aggregator.add_of_key(sort_key.key(), value).map_err(aggregation_failure)?
+            }
             (None, _) if is_proven => true,
             // Ignore a stale entry. Otherwise the key would also appear at the position of an earlier value.
             (None, Some(field)) => {

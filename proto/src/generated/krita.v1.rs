@@ -1246,7 +1246,6 @@ pub struct QueryReply {
     #[prost(string, tag = "31")]
     pub suggested_index: ::prost::alloc::string::String,
     /// Set if the page has no match, and the filter compares a field with a constant of another type than its values.
-    /// The gRPC method Aggregate also describes the values that it has skipped here.
     #[prost(string, tag = "32")]
     pub type_mismatch: ::prost::alloc::string::String,
     /// Set if the query has an aggregation. A node below feature version 18 never sets it.

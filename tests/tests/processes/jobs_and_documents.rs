@@ -41,7 +41,6 @@ fn only_untyped_scans_and_exports_return_jobs() {
     }
     assert_eq!(Rest::of(&cluster, 1).get("/v1/count?prefix=orders/").expect(200).json()["count"], 3);
     assert_eq!(run(&cluster, "query orders/ --count").0.trim(), "3");
-    assert!(run(&cluster, "query orders/ --sum n").1.contains("sum(n) skipped 1 value"));
     assert!(run(&cluster, "query orders/ --sum N").1.contains("no match has a value"));
 
     let orders = client.typed("orders/", Json::<Value>::new());

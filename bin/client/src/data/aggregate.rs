@@ -69,14 +69,9 @@ pub(super) fn run(
         print.flush()?;
         note::say("note: averages without a finite decimal form are rounded to 34 significant digits");
     }
-    let skipped = |at: usize| result.groups.iter().filter_map(|group| group.values[at].skipped).sum();
-    for description in aggregation.describe_skipped(skipped) {
-        print.flush()?;
-        note::say(format_args!("warning: {description}"));
-    }
     let has_matches = result.groups.iter().any(|group| group.count > 0);
     for (at, (function, field)) in aggregation.measures().iter().enumerate() {
-        let is_absent = |group: &Group| (group.values[at].count, group.values[at].skipped) == (0, Some(0));
+        let is_absent = |group: &Group| group.values[at].count == 0;
         if has_matches && *function != Function::Count && result.groups.iter().all(is_absent) {
             print.flush()?;
             note::say(format_args!(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterable
 from dataclasses import dataclass
 from decimal import Decimal
@@ -10,7 +9,6 @@ from typing import Any, Union
 
 from . import _json, _native
 from ._filters import F, Field, path_of
-from ._options import warn_once
 from ._query import Explanation
 
 #: One field, or a list of fields.
@@ -40,8 +38,6 @@ class Group:
     avg: dict[str, int | Decimal | None]
     #: The fields whose average has no finite decimal form, and was rounded to 34 significant digits.
     rounded: list[str]
-    #: How many values were left out because of their type, such as strings in a sum, for the fields that had any.
-    skipped: dict[str, int] = dataclasses.field(default_factory=dict, compare=False)
 
 
 class Groups(list[Group]):
@@ -65,14 +61,9 @@ def groups_of(result: _native._Groups) -> Groups:
 
 def _group_of(fields: _native._Group) -> Group:
     key, count, values = fields
-    skipped: dict[str, int] = {}
-    for function, field, _, _, number in values:
-        if number:
-            skipped[field] = max(number, skipped.get(field, 0))
-            warn_once(f"{function}({field}) skipped values of another type: see Group.skipped")
 
     def results(function: str) -> dict[str, Any]:
-        return {field: _json.loads(text.encode()) for name, field, text, _, _ in values if name == function}
+        return {field: _json.loads(text.encode()) for name, field, text, _ in values if name == function}
 
     return Group(
         key={field: _json.loads(text.encode()) for field, text in key},
@@ -82,8 +73,7 @@ def _group_of(fields: _native._Group) -> Group:
         min=results("min"),
         max=results("max"),
         avg=results("avg"),
-        rounded=[field for _, field, _, is_rounded, _ in values if is_rounded],
-        skipped=skipped,
+        rounded=[field for _, field, _, is_rounded in values if is_rounded],
     )
 
 

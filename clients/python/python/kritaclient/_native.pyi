@@ -48,7 +48,7 @@ _Path: TypeAlias = str | Sequence[str]
 #: The fields to group by, and the function and field of each measure.
 _Aggregation: TypeAlias = tuple[list[_Path], list[tuple[str, _Path]]]
 #: The field and JSON text of each part of the key, the count, and each measure's function, field, text and rounding.
-_Group: TypeAlias = tuple[list[tuple[str, str]], int, list[tuple[str, str, str, bool, int]]]
+_Group: TypeAlias = tuple[list[tuple[str, str]], int, list[tuple[str, str, str, bool]]]
 _Groups: TypeAlias = tuple[list[_Group], _Explanation]
 
 def is_queue_key(key: bytes) -> bool: ...

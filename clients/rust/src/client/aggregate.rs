@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use krita_json::{Aggregation, Groups, SkipCounter};
+use krita_json::{Aggregation, Groups};
 use krita_proto::v1;
 
 use super::Client;
@@ -30,8 +30,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Error::InvalidRequest`](crate::Error::InvalidRequest) if the groups or a number exceed a limit, or if the
-    /// query has a limit, an order or a projection.
+    /// [`Error::InvalidRequest`](crate::Error::InvalidRequest) if a function cannot use a value, such as a string in a
+    /// sum, if the groups or a number exceed a limit, or if the query has a limit, an order or a projection.
     pub async fn aggregate(&self, query: impl Into<Query>, aggregation: &Aggregation) -> Result<Aggregates> {
         let query = query.into();
         validate(&query, aggregation)?;
@@ -58,8 +58,6 @@ async fn read_all(
     mut pager: Pager,
     aggregation: &Aggregation,
 ) -> Result<Aggregates> {
-    let counter = SkipCounter::new(aggregation);
-    let aggregation = counter.aggregation();
     let mut groups = Groups::new(aggregation);
     while let Some(request) = pager.request()? {
         let request = v1::Query { aggregation: Some(aggregation.to_wire()), ..request };
@@ -67,5 +65,5 @@ async fn read_all(
         merge_page(&mut groups, &page)?;
         pager.received(page)?;
     }
-    Ok(Aggregates::new(groups, &counter, pager.explanation().clone()))
+    Ok(Aggregates::new(groups, pager.explanation().clone()))
 }

@@ -166,14 +166,10 @@ test('jobs are not documents, and a range delete spares or names their queue', a
   assert.equal(await db.deleteRange('beside/', { deleteQueues: true }), 1);
 });
 
-test('an aggregate reports the values that it skips', async (t) => {
-  const warn = t.mock.method(console, 'warn', () => {});
-  await db.putMany({ 'fees/1': '{"fee":4}', 'fees/2': '{"fee":"12,50"}', 'fees/3': '{"fee":null}' });
-  const measures = { sum: 'fee', max: 'fee' };
-  assert.deepEqual((await db.aggregate('fees/', measures))[0].skipped, { fee: 1 });
-  const [group] = await db.transact((transaction) => {
+test('an own write of another type fails an aggregate', async () => {
+  const result = db.transact((transaction) => {
     transaction.putJson('fees/4', { fee: [] });
-    return transaction.aggregate('fees/', measures);
+    return transaction.aggregate('fees/', { max: 'fee' });
   });
-  assert.deepEqual([group.skipped, warn.mock.callCount()], [{ fee: 2 }, 1]);
+  await assert.rejects(result, /cannot aggregate "fees\/4"/);
 });

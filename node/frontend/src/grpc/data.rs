@@ -215,7 +215,7 @@ pub(super) async fn aggregate(call: &Call, body: &mut RequestBody) -> Result<Res
     if !request.snapshot.is_empty() {
         query = Snapshot::from_token(&call.gateway, &request.snapshot)?.bind(query);
     }
-    Ok(unary(frame(&aggregating::aggregate(&call.gateway, &caller, query, call.left()).await?.reply)))
+    Ok(unary(frame(&aggregating::aggregate(&call.gateway, &caller, query, call.left()).await?)))
 }
 
 /// The state of a scan whose pages are being streamed.

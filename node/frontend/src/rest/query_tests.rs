@@ -72,9 +72,8 @@ fn aggregate_merges_all_pages_into_exact_results() {
         server.load_newest_metadata();
         for (sum, count, cursor) in [("1.10", 1, "a5"), ("2.20", 2, "")] {
             let value = v1::MeasureValue { json: sum.to_owned(), count, rounded: false };
-            // The third measure is the count that reveals skipped values.
             let group =
-                v1::AggregateGroup { key: vec![r#""open""#.to_owned()], count, values: vec![value; 3] };
+                v1::AggregateGroup { key: vec![r#""open""#.to_owned()], count, values: vec![value; 2] };
             let aggregates = Some(v1::Aggregates { groups: vec![group] });
             server.backend.respond(&v1::QueryReply { count, aggregates, ..page(&[], cursor) });
         }

@@ -115,12 +115,14 @@ fn transaction_reads_its_locked_range_without_waiting_for_its_own_writes() {
 }
 
 #[test]
-fn whole_values_sum_counters_and_count_all_other_values() {
+fn whole_values_sum_counters_and_fail_for_other_values() {
     run(async |fixture| {
-        let values = ["9223372036854775807", "-250", "9223372036854775807", r#"{"n": 1}"#, "12,50"];
+        let values = ["9223372036854775807", "-250", "9223372036854775807"];
         fixture.fill(values.len(), |number| values[number].to_owned()).await;
         let total = Aggregation::default().sum(Path::parse(".").unwrap());
-        assert_eq!(fixture.sums(&total, all()).await.0, [(5, "18446744073709551364".to_owned())]);
+        assert_eq!(fixture.sums(&total, all()).await.0, [(3, "18446744073709551364".to_owned())]);
+        fixture.fill(1, |_| "12,50".to_owned()).await;
+        assert_eq!(code(fixture.page(&aggregated(&total, all())).await), Some(ErrorCode::InvalidArgument));
         assert_eq!(code(fixture.page(&ordered(".", all())).await), Some(ErrorCode::InvalidArgument));
     });
 }

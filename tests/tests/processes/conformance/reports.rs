@@ -80,10 +80,15 @@ fn turnover(s: &Session<'_>) {
             .put(s.key(&number.to_string()), json!({"currency": currency, "amount": amount}).to_string())
             .unwrap();
     }
-    let command = json!({
+    let mut command = json!({
         "op": "aggregate", "prefix": s.key(""), "where": "amount > 0", "name": "currency", "field": "amount",
     });
-    assert_eq!(s.call(command), json!([["EUR", 1, "9007199254740993"], ["USD", 2, "9223372036854775809"]]));
+    let sums = json!([["EUR", 1, "9007199254740993"], ["USD", 2, "9223372036854775809"]]);
+    assert_eq!(s.call(command.clone()), sums);
+    // An amount that cannot be added is never left out.
+    s.other.put(s.key("text"), r#"{"currency":"EUR","amount":"990.00"}"#).unwrap();
+    command["where"] = json!(r#"currency = "EUR""#);
+    s.start(command).fails(&["RequestError"]);
 }
 
 /// Waiting for an index that can never become ready ends.

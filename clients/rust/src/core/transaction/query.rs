@@ -4,7 +4,7 @@
 //! evaluates the query on their buffered values.
 
 use bytes::Bytes;
-use krita_json::{Aggregation, Aggregator, Filter, Groups, Projection, SkipCounter, Term, order_term};
+use krita_json::{Aggregation, Aggregator, Filter, Groups, Projection, Term, order_term};
 use krita_proto::keys::prefix_end;
 use krita_proto::routing::TRANSACTION_RANGE_KEYS_MAX;
 use krita_proto::v1;
@@ -49,7 +49,6 @@ pub struct QueryRead {
     /// The stored matches. If there is an own match, these too have their whole values.
     stored: Vec<(Bytes, Record)>,
     groups: Groups,
-    counter: SkipCounter,
     /// The check of all pages so far. Its query is that of the first.
     check: Option<v1::OperationCheckRange>,
     /// Whether the last page has reached the end of the range.
@@ -87,7 +86,6 @@ impl QueryRead {
         }
 
         let mut stored = Query { consistency: Consistency::Linearizable, ..query.clone() };
-        let mut counter = SkipCounter::default();
         let (pager, aggregation, groups) = match kind {
             QueryKind::Items => {
                 if !own.is_empty() {
@@ -100,11 +98,9 @@ impl QueryRead {
             QueryKind::Count => (Pager::counting(stored), None, Groups::new(&Aggregation::default())),
             QueryKind::Aggregate(aggregation) => {
                 aggregate::validate(&query, aggregation)?;
-                counter = SkipCounter::new(aggregation);
-                let aggregation = counter.aggregation();
                 let mut aggregator = Aggregator::new(aggregation, None);
-                for (_, record) in &own {
-                    aggregator.add(&record.value).map_err(Error::invalid_json)?;
+                for (key, record) in &own {
+                    aggregator.add_of_key(key, &record.value).map_err(Error::invalid_json)?;
                 }
                 (Pager::counting(stored), Some(aggregation.to_wire()), aggregator.groups().clone())
             }
@@ -119,7 +115,6 @@ impl QueryRead {
             own,
             stored: Vec::new(),
             groups,
-            counter,
             check: None,
             is_exhaustive: false,
         })
@@ -209,7 +204,7 @@ impl QueryRead {
 
     /// The result of a complete [`QueryKind::Aggregate`].
     pub fn into_aggregates(self) -> Aggregates {
-        Aggregates::new(self.groups, &self.counter, self.pager.explanation().clone())
+        Aggregates::new(self.groups, self.pager.explanation().clone())
     }
 
     /// The operation that checks all pages; `None` if there was no request.

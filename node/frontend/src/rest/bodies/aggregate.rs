@@ -15,7 +15,6 @@ use super::query::{Explanation, is_embeddable};
 use super::rules;
 use super::scan::CheckedRange;
 use super::verbatim::Verbatim;
-use crate::aggregating::Aggregated;
 use crate::rest::error::RestError;
 
 #[derive(Deserialize, JsonSchema, Debug)]
@@ -143,37 +142,26 @@ struct AggregateGroup {
     /// The fields whose average has no finite decimal form, and was rounded to 34 significant digits.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     rounded: Vec<String>,
-    /// How many values of each field were left out because of their type, such as strings in a sum.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    skipped: BTreeMap<String, u64>,
 }
 
 impl Layout {
     /// Presents a final result.
-    pub(crate) fn response<'a>(
-        &self,
-        Aggregated { reply, skipped }: &'a Aggregated,
-    ) -> Result<Aggregates<'a>, RestError> {
+    pub(crate) fn response<'a>(&self, reply: &'a v1::QueryReply) -> Result<Aggregates<'a>, RestError> {
         let groups = reply.aggregates.iter().flat_map(|aggregates| &aggregates.groups);
         Ok(Aggregates {
-            groups: groups
-                .zip(skipped)
-                .map(|(group, skipped)| self.group(group, skipped))
-                .collect::<Result<_, _>>()?,
+            groups: groups.map(|group| self.group(group)).collect::<Result<_, _>>()?,
             explain: Explanation::of_reply(reply),
             stale: reply.stale,
             check_range: reply.check.as_ref().map(CheckedRange::from_wire),
         })
     }
 
-    fn group(&self, wire: &v1::AggregateGroup, skipped: &[Option<u64>]) -> Result<AggregateGroup, RestError> {
+    fn group(&self, wire: &v1::AggregateGroup) -> Result<AggregateGroup, RestError> {
         let mut group = AggregateGroup { count: wire.count, ..Default::default() };
         for (field, text) in self.aggregation.group_fields().iter().zip(&wire.key) {
             group.key.insert(field.to_string(), self.embed(text)?);
         }
-        for (((function, field), value), skipped) in
-            self.aggregation.measures().iter().zip(&wire.values).zip(skipped)
-        {
+        for ((function, field), value) in self.aggregation.measures().iter().zip(&wire.values) {
             let results = match function {
                 Function::Count => &mut group.count_of,
                 Function::Sum => &mut group.sum,
@@ -182,10 +170,6 @@ impl Layout {
                 Function::Average => &mut group.avg,
             };
             results.insert(field.to_string(), self.embed(&value.json)?);
-            if let Some(count @ 1..) = *skipped {
-                let most = group.skipped.entry(field.to_string()).or_default();
-                *most = count.max(*most);
-            }
             group.rounded.extend(value.rounded.then(|| field.to_string()));
         }
         Ok(group)

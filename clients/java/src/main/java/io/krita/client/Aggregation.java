@@ -125,11 +125,6 @@ public final class Aggregation {
             return Json.elements(json, "rounded").anyMatch(name -> name.asText().equals(field));
         }
 
-        /** Returns how many values of a field were left out for their type, such as strings in a sum. */
-        public long skipped(String field) {
-            return json.path("skipped").path(field).asLong();
-        }
-
         @Override
         public String toString() {
             return json.toString();

@@ -57,12 +57,12 @@ class ReportTest {
 
     @Test
     void aggregatesAreExactAndValidated() {
-        Map.of("a", "1", "b", "0", "c", "0", "d", "\"x\"").forEach((at, n) -> db.put(key + at, "{\"n\":" + n + "}"));
+        Map.of("a", "1", "b", "0", "c", "0", "d", "null").forEach((at, n) -> db.put(key + at, "{\"n\":" + n + "}"));
         Aggregation all = Aggregation.COUNT.sum("n").avg("n").min("n").max("n").countOf("n");
         Aggregation.Group group = db.aggregate(range, Filter.ALL, all).get(0);
-        assertEquals("[4, 1, 0.3333333333333333333333333333333333, true, 0, \"x\", 4, 1]",
+        assertEquals("[4, 1, 0.3333333333333333333333333333333333, true, 0, 1, 3]",
                 List.of(group.count(), group.sum("n"), group.avg("n").get(), group.isRounded("n"), group.min("n").get(),
-                        group.max("n").get(), group.countOf("n"), group.skipped("n")).toString());
+                        group.max("n").get(), group.countOf("n")).toString());
         assertThrows(IllegalArgumentException.class, () -> group.sum("other"));
         assertEquals(Optional.empty(), db.aggregate(Range.between(key, key), Filter.ALL, all).get(0).avg("n"));
         List<BigDecimal> seen = new ArrayList<>();
@@ -81,7 +81,7 @@ class ReportTest {
         db.put(key + "1", "{\"a\":1,\"b\":2}");
         db.put(key + "2", "{\"a\":1,\"b\":2}");
         Indexes.Definition index = Indexes.Definition.of(name, key, "a", "b").unique();
-        db.indexes().create(index);
+        assertFails(ErrorCode.UNIQUE_VIOLATION, () -> db.indexes().create(index));
         assertFails(ErrorCode.UNIQUE_VIOLATION, () -> db.indexes().await(name));
         Indexes.Status status =
                 db.indexes().list().stream().filter(it -> it.definition().equals(index)).findAny().get();
