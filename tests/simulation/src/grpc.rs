@@ -1,7 +1,9 @@
 //! A minimal gRPC client for simulated streams: unary calls, one at a time, with messages that fit one HTTP/2 frame.
 
+use std::time::Duration;
+
 use futures_util::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use krita_runtime::Stream;
+use krita_runtime::{Runtime, Stream, timeout};
 use prost::Message;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -95,6 +97,16 @@ impl GrpcClient {
         stream.write_all(&frames.concat()).await.ok()?;
         receive(stream, id).await
     }
+}
+
+/// Starts a call on a new connection, and withholds its message. Returns whether a reset follows the call's failure.
+pub async fn is_reset_after_failure(runtime: &Runtime, stream: &mut Stream, method: &str) -> bool {
+    let length = [u8::try_from(method.len()).expect("a method's name is short")];
+    let headers = [BEFORE_PATH, &length[..], method.as_bytes(), FIELDS_LITERAL].concat();
+    let frames = [PREFACE.to_vec(), frame(SETTINGS, 0, 0, &[]), frame(HEADERS, END_HEADERS, 1, &headers)];
+    stream.write_all(&frames.concat()).await.expect("the connection is open");
+    assert_eq!(receive(stream, 1).await, None);
+    timeout(runtime, Duration::from_secs(1), receive(stream, 1)).await.is_ok()
 }
 
 async fn receive(stream: &mut Stream, id: u32) -> Option<Vec<u8>> {

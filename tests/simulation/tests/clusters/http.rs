@@ -7,7 +7,7 @@ use krita_proto::frame::FrameMessage;
 use krita_proto::v1;
 use krita_runtime::sim::{HostId, Simulation, SimulationOptions};
 use krita_runtime::{Runtime, Stream, timeout};
-use krita_simulation::grpc::GrpcClient;
+use krita_simulation::grpc::{GrpcClient, is_reset_after_failure};
 use krita_simulation::process;
 use prost::Message;
 
@@ -193,6 +193,16 @@ fn running_cluster(seed: u64) -> (Simulation, [HostId; NODES], HostId) {
     let client = simulation.add_host("client");
     simulation.run_for(Duration::from_secs(60));
     (simulation, hosts, client)
+}
+
+#[test]
+fn grpc_call_that_fails_before_its_message_is_not_reset() {
+    let (simulation, _, client) = running_cluster(1);
+    let is_reset = simulation.block_on(client, |runtime| async move {
+        let mut stream = connect(&runtime, 1).await;
+        is_reset_after_failure(&runtime, &mut stream, "/krita.v1.Krita/Unknown").await
+    });
+    assert!(!is_reset);
 }
 
 #[test]
