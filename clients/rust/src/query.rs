@@ -75,6 +75,8 @@ pub struct Query {
     /// Also return the [keys of queues](crate::is_queue_key), unless the query reads fields. A query that is made from
     /// [`ScanOptions`] has this set, so it covers the same keys as that scan.
     pub includes_queues: bool,
+    /// Ignore held locks, as a range delete does. Nodes before 0.5.0 include them.
+    pub except_locks: bool,
     /// The consistency level of each page.
     pub consistency: Consistency,
     /// The timeout for each request, including retries. `None` means the client's default.

@@ -416,7 +416,10 @@ impl<'a> ShardRead<'a> {
             self.skip_prefix(prefix);
             return Ok(None);
         }
-        if self.query.excepts(key) || !reader.is_visible(key, slot)? {
+        if self.query.excepts(key)
+            || (self.query.except_locks && slot.deadline.is_lease())
+            || !reader.is_visible(key, slot)?
+        {
             return Ok(None);
         }
         let is_added = self.matches.add_unread(sort_key, slot, || reader.deadline_to_wire(slot));

@@ -1214,6 +1214,9 @@ pub struct Query {
     /// Set by nodes only: the number of the transaction that has locked the range, and is checking this query.
     #[prost(fixed64, tag = "53")]
     pub transaction: u64,
+    /// Ignore held locks, as a range delete does. Nodes before 0.5.0 include them.
+    #[prost(bool, tag = "54")]
+    pub except_locks: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QueryReply {

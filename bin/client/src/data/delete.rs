@@ -145,15 +145,12 @@ fn note_locks(locks: u64) {
     }
 }
 
-/// Counts the keys outside queues on the servers, whose count cannot exclude held locks.
+/// Counts the keys outside queues and held locks, on the servers.
 fn count(client: &Client, selection: &Selection) -> Result<u64> {
     let mut query = Query::from(selection.range.clone());
     query.includes_queues = false;
-    let keys = client.count(query)?;
-    if keys > 0 {
-        note::say(format_args!("this spares any held locks, although the count includes them"));
-    }
-    Ok(keys)
+    query.except_locks = true;
+    Ok(client.count(query)?)
 }
 
 /// Deletes the selected keys, and returns how many were deleted.

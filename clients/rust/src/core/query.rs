@@ -65,6 +65,7 @@ impl Pager {
             without_index: query.without_index,
             index: query.index.unwrap_or_default(),
             check_types: query.check_types,
+            except_locks: query.except_locks,
             consistency: query.consistency.to_wire(),
             ..v1::Query::default()
         };

@@ -63,6 +63,8 @@ pub struct Query {
     pub aggregation: Option<Aggregation>,
     /// The keys that never match, sorted.
     except_keys: Vec<Bytes>,
+    /// Whether held locks never match.
+    pub except_locks: bool,
     /// The number of the transaction that has locked the range, and is checking the query; 0 = none.
     pub transaction: u64,
 }
@@ -156,6 +158,7 @@ impl ClientQuery {
                 check_types: wire.check_types,
                 aggregation: wire.aggregation,
                 except_keys: wire.except_keys,
+                except_locks: wire.except_locks,
                 transaction: wire.transaction,
                 ..identity
             },
@@ -211,6 +214,7 @@ impl Query {
             check_types: wire.check_types,
             aggregation: aggregation_of(wire)?,
             except_keys: except_keys_of(wire)?,
+            except_locks: wire.except_locks,
             transaction: wire.transaction,
         })
     }
