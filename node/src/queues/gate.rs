@@ -21,6 +21,7 @@ use krita_node_api::queue::layout::Area;
 use krita_node_api::request::Action;
 use krita_node_base::failure::Failure;
 use krita_proto::queue::PARTITIONS;
+use krita_proto::queue_restore::RESTORED_ITEM;
 use krita_proto::v1;
 use krita_runtime::Instant;
 use prost::Message as _;
@@ -199,8 +200,13 @@ async fn change<Q: Requests>(partition: &mut Partition<'_>, admin: &Administrato
         return Ok(());
     };
 
+    let restored = store.get(layout.key(Area::Paused, RESTORED_ITEM)).await?;
     let mut plan = partition.plan()?;
     if gate == Gate::Absent {
+        // No restored job is left, and the queue's deletion would not find the key of an unlisted partition.
+        if let Some(item) = restored {
+            plan.write(item.key, Action::Delete, Some(item.version));
+        }
         for key in [Area::Gate, Area::Settings, Area::Full, Area::Index]
             .map(key)
             .into_iter()
