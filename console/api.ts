@@ -316,7 +316,7 @@ export interface Index {
   unique: boolean;
   per_tag?: boolean;
   failed: boolean;
-  /** Examples from a failed build. Without another key, the key has too many values. */
+  /** Examples from a failed build. Without another key, the key has too many values or no hash tag. */
   duplicates: { key_base64: string; other_key_base64: string }[];
   ready: boolean;
   progress_per_mille: number;

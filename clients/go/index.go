@@ -29,8 +29,9 @@ type Index struct {
 	Duplicates [][2]string // examples of those keys, as far as the token may read them
 }
 
-// CreateIndex declares an index, which the cluster builds in the background; see [Client.WaitForIndex]. It needs the
-// admin permission on the prefix. Repeating the call has no effect, so do that after [ErrOutcomeUnknown].
+// CreateIndex declares an index, which the cluster builds in the background. For a unique index, it then calls
+// [Client.WaitForIndex], so the constraint holds when it returns. It needs the admin permission on the prefix.
+// Repeating the call changes nothing, so do that after [ErrOutcomeUnknown].
 func (c *Client) CreateIndex(ctx context.Context, index IndexDefinition) (err error) {
 	defer c.trace(&ctx, "CreateIndex")(&err)
 	body, err := encodeJSON(object{
@@ -40,7 +41,11 @@ func (c *Client) CreateIndex(ctx context.Context, index IndexDefinition) (err er
 	if err != nil {
 		return err
 	}
-	return c.change(ctx, Request{Method: http.MethodPost, Path: "/v1/indexes", Body: body})
+	err = c.change(ctx, Request{Method: http.MethodPost, Path: "/v1/indexes", Body: body})
+	if err != nil || !index.Unique {
+		return err
+	}
+	return c.WaitForIndex(ctx, index.Name)
 }
 
 // DropIndex drops an index, or fails with [ErrInvalidArgument] if there is none. The data is not affected.
@@ -76,7 +81,7 @@ func (c *Client) WaitForIndex(ctx context.Context, name string) (err error) {
 		}
 		switch index := reply.decode(); {
 		case index.Failed:
-			e := errorf(ErrUniqueViolation, "cannot build the index %s: keys have the same value: %q",
+			e := errorf(ErrUniqueViolation, "cannot build the index %s: keys have the same value, or no hash tag: %q",
 				name, index.Duplicates)
 			e.Index, e.Action = name, "drop it, correct the data, and create it again"
 			return e
@@ -91,7 +96,7 @@ func (c *Client) WaitForIndex(ctx context.Context, name string) (err error) {
 // change changes the cluster's metadata. All attempts have one ID, so that none can undo a later change.
 func (c *Client) change(ctx context.Context, req Request) error {
 	id := fmt.Sprintf("%d-%.16s", cmp.Or(c.clock.after(0), time.Now().UnixMilli()), randomID())
-	req.Header, req.Idempotent = http.Header{"Krita-Change-Id": {id}}, true
+	req.Header, req.Idempotent = http.Header{"Krita-Change-Id": {id}, "Prefer": {"respond-async"}}, true
 	_, err := c.Do(ctx, req)
 	return err
 }

@@ -167,7 +167,7 @@ def test_a_unique_index_rejects_a_duplicate():
         service_pb2.IndexCreate(name=name, prefix=prefix, fields=[email], unique=True), metadata=AUTHORIZED
     )
     try:
-        await_value(readiness, [True])
+        assert readiness() == [True]
         put(STUB, prefix + b"ann", b'{"email": 1}')
         code, info, krita = refused(lambda: put(STUB, prefix + b"bob", b'{"email": 1.0}'))
         assert (code, info.metadata["index"], krita.unique_index) == (grpc.StatusCode.ALREADY_EXISTS, name, name)

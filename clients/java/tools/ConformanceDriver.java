@@ -143,7 +143,9 @@ final class ConformanceDriver {
             case "create_index" -> {
                 Indexes.Definition index = Indexes.Definition.of(c.text("name"), c.text("prefix"), c.text("field"));
                 db.indexes().create(c.flag("unique") ? index.unique() : index);
-                db.indexes().await(index.name());
+                if (!c.flag("unique")) {
+                    db.indexes().await(index.name());
+                }
             }
             case "await_pause" -> paused.await();
             case "resume" -> resumed.countDown();

@@ -249,7 +249,8 @@ class Session:
                 return [[group.key[name], group.count, str(group.sum[field])] for group in groups]
             case "create_index":
                 await done(self.client.create_index(name, **pick(command, "prefix", "field", "unique")))
-                await done(self.client.wait_for_index(name))
+                if not command.get("unique"):
+                    await done(self.client.wait_for_index(name))
             case "idle_cursor":
                 pages = self.watch.pages()
                 while (cursor := (await next_of(pages)).cursor) == command["after"]:

@@ -113,7 +113,8 @@ def test_only_one_of_many_racing_writers_gets_a_value(client: KritaClient, prefi
 def test_build_on_duplicates_fails_and_lists_them(client: KritaClient, prefix: str) -> None:
     name = f"by_email_{secrets.token_hex(4)}"
     client.put_many({prefix + "ann": '{"email": 1}', prefix + "bob": '{"email": 1.0}', prefix + "cat": user(None)})
-    client.create_index(name, prefix=prefix, field="email", unique=True)
+    with pytest.raises(IndexBuildFailed):
+        client.create_index(name, prefix=prefix, field="email", unique=True)
     with pytest.raises(IndexBuildFailed) as raised:
         client.wait_for_index(name, timeout=60)
     assert {bytes(key) for key in raised.value.duplicates[0]} == {(prefix + key).encode() for key in ("ann", "bob")}

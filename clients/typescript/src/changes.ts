@@ -12,7 +12,7 @@ export function sendChange<T>(cluster: Cluster, options: CallOptions, request: R
     const [random = 0n] = crypto.getRandomValues(new BigUint64Array(1));
     let timeMs = cluster.logTimeMs;
     let isUncertain = false;
-    const stamp = () => ({ 'krita-change-id': `${timeMs}-${random.toString(16)}` });
+    const stamp = () => ({ 'krita-change-id': `${timeMs}-${random.toString(16)}`, prefer: 'respond-async' });
     for (;;) {
       try {
         return (await cluster.attempt(call, { ...request, untimed: true }, stamp)).json<T>();

@@ -63,7 +63,10 @@ export class Indexes {
     this.#cluster = cluster;
   }
 
-  /** Declares an index, which the cluster builds in the background. Repeating the call has no effect. */
+  /**
+   * Declares an index, which the cluster builds in the background. For a unique index, it then calls {@link wait}, so
+   * the constraint holds when it returns. Repeating the call changes nothing.
+   */
   async create<T = unknown>(name: string, definition: IndexDefinition<T>, options: CallOptions = {}): Promise<void> {
     checkOptions('indexes.create', options);
     checkOptions('an index', definition);
@@ -78,6 +81,7 @@ export class Indexes {
       per_tag: perTag || undefined,
     };
     await sendChange(this.#cluster, options, { method: 'POST', path: '/v1/indexes', json: JSON.stringify(body) });
+    if (unique) await this.wait(name, options);
   }
 
   /**

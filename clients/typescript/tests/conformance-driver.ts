@@ -264,7 +264,7 @@ class Session {
       }
       case 'create_index':
         await this.#db.indexes.create(name, { prefix, field, unique });
-        await this.#db.indexes.wait(name);
+        if (!unique) await this.#db.indexes.wait(name);
         return null;
       case 'idle_cursor':
         while (this.#watch.cursor === command.after) await this.#watch.poll({ timeout: 0.1 });

@@ -72,7 +72,7 @@ function queryLink({ prefix_base64: prefix, fields: [first = ''] }) {
 /** @param {Index['duplicates']} duplicates */
 function failure(duplicates) {
   const examples = duplicates.map(({ key_base64: key, other_key_base64: other }) =>
-    h('li', {}, keyLink(key), other ? [' and ', keyLink(other)] : ' has too many values'),
+    h('li', {}, keyLink(key), other ? [' and ', keyLink(other)] : ' has too many values or no hash tag'),
   );
   return [
     status('bad', 'Failed: the values are not unique'),
@@ -130,10 +130,10 @@ export function createIndex(session, done, draft) {
           perTag && ['per-tag'],
         ],
       ),
-      perform: performing(`Building the index ${name}.`, 'POST', '/v1/indexes', { json }),
+      perform: performing(`${unique ? 'Created' : 'Building'} the index ${name}.`, 'POST', '/v1/indexes', { json }),
     };
   }
-  const description = 'The index is built in the background, while reads and writes continue.';
+  const description = 'Reads and writes continue during the build. Creating a unique index waits for it.';
   const fields = [nameField.element, range.element, paths.element, uniqueness.element, scope.element];
   openAction({ title: 'New index', description, verb: 'Create', fields, prepare, done });
 }

@@ -10,14 +10,17 @@ use krita_json::{IndexKind, declared_fields};
 use krita_node_api::access::{Authorizer, Caller};
 use krita_node_base::failure::Failure;
 use krita_node_meta::Rights;
+use krita_proto::error::ErrorCode;
 use krita_proto::ordering::{CollectTree as _, SortCold as _};
 use krita_proto::ring::HashRange;
+use krita_proto::routing::TIMEOUT_MS_MAX;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use prost::Message as _;
 
 use crate::Handles;
 use crate::backend::Backend;
+use crate::gateway::Gateway;
 use crate::survey::Surveyor;
 
 /// The maximum number of listings in progress on one core.
@@ -25,6 +28,9 @@ const LISTINGS_MAX: usize = 16;
 
 /// The most examples of duplicates in the listing of one index.
 const DUPLICATES_MAX: usize = 10;
+
+/// The pause between two checks of a build.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Lists the secondary indexes of the cluster.
 pub(super) struct IndexLister {
@@ -82,6 +88,40 @@ impl IndexLister {
             indexes: indexes.into_iter().map(|index| summarize(index, &shards, is_readable)).collect(),
         })
     }
+}
+
+/// Waits until a unique index holds, for `timeout_ms` or else for the maximum timeout, but no longer than `limit`.
+pub(crate) async fn await_unique(
+    gateway: &Gateway,
+    caller: &Caller,
+    name: String,
+    timeout_ms: u32,
+    limit: Option<Duration>,
+) -> Result<(), Failure> {
+    let deadline = gateway.deadline(if timeout_ms == 0 { TIMEOUT_MS_MAX } else { timeout_ms }, limit);
+    let request = v1::ListIndexes { name, timeout_ms: 0 };
+    let name = &request.name;
+    while let Ok(left) = deadline.left(gateway.runtime()) {
+        let index = gateway.execute_within(caller, &request, Some(left)).await?.indexes.pop();
+        let index = index.ok_or_else(|| Failure::invalid(format!("the index {name} has been dropped")))?;
+        if index.failed {
+            let example =
+                index.duplicates.first().map(|it| format!(", such as \"{}\"", it.key.escape_ascii()));
+            let message = format!(
+                "cannot build the unique index {name}: existing keys violate it{}; its listing has examples; drop \
+                 it, correct the data, and create it again",
+                example.unwrap_or_default()
+            );
+            return Err(Failure::new(ErrorCode::UniqueViolation, message));
+        }
+        if index.ready {
+            return Ok(());
+        }
+        gateway.runtime().sleep(POLL_INTERVAL.min(left)).await;
+    }
+    let message =
+        format!("the unique index {name} does not hold yet; repeat the request to wait for its build");
+    Err(Failure::new(ErrorCode::DeadlineExceeded, message))
 }
 
 /// Marks a unique index as not ready if the shard has verified less than `range`. The rest has moved to another shard,

@@ -17,6 +17,7 @@ use krita_node_api::metrics::table::Id;
 use krita_node_api::metrics::{CoreMetrics, count, text};
 use krita_node_base::clock::median_ahead_ms;
 use krita_node_base::governor::Governor;
+use krita_node_machine::unique::Verification;
 use krita_node_replica::context::{Handles, LogClock, ReplicaSet, Serving};
 use krita_node_replica::peers::Peers;
 use krita_node_replica::replica::Replica;
@@ -233,6 +234,10 @@ impl Scraper {
         let led = serving.replicas.values().filter_map(Replica::led_machine);
         let building = led.flat_map(|machine| machine.indexes().live()).filter(|index| index.is_building());
         sample.add(Id::IndexesBuilding, &[], building.count() as u64);
+        let unique =
+            serving.replicas.values().filter_map(Replica::led_machine).flat_map(|it| it.unique().all());
+        let failed = unique.filter(|index| matches!(index.verification, Verification::Failed(_)));
+        sample.add(Id::UniqueIndexesFailed, &[], failed.count() as u64);
         sample.add(
             Id::IndexBytes,
             &[],

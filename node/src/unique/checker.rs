@@ -92,10 +92,12 @@ impl UniqueChecker {
     ) -> Result<Attempt, Setback> {
         let start = self.replicas.inspect(shard, |replica| {
             let enforced = led_machine(replica)?.enforced();
-            let demands = demands_of(Demands::serial(), &enforced, &attempt.operations).map_err(|index| {
-                let key = &attempt.operations[index].key;
-                too_many_values(write.operations.iter().position(|it| it.key == *key).unwrap_or(0))
-            })?;
+            let demands =
+                demands_of(Demands::serial(), &enforced, &attempt.operations).map_err(|failure| {
+                    let key = &attempt.operations[failure.operation as usize].key;
+                    let position = write.operations.iter().position(|it| it.key == *key).unwrap_or(0);
+                    Failure { operation: position as u32, ..failure }
+                })?;
             self.start(replica, demands, claiming)
         });
         let (clearance, demands) = start.ok_or_else(shard_left)??.read().await?;
@@ -130,7 +132,7 @@ impl UniqueChecker {
     ) -> Result<(Clearance, Demands), Failure> {
         let start = self.replicas.inspect(shard, |replica| {
             let enforced = led_machine(replica)?.enforced().only(Uniqueness::PerTag);
-            let demands = demands_of(Demands::default(), &enforced, operations).map_err(too_many_values)?;
+            let demands = demands_of(Demands::default(), &enforced, operations)?;
             self.start(replica, demands, claiming)
         });
         let start = start.ok_or_else(shard_left)??;
@@ -224,16 +226,25 @@ impl Start {
     }
 }
 
-/// Adds the puts and deletes to `demands`. The error is the index of an operation with too many values.
+/// Adds the puts and deletes to `demands`. The error has the position of a put that an index cannot constrain.
 fn demands_of(
     mut demands: Demands,
     enforced: &Enforced,
     operations: &[KeyOperation],
-) -> Result<Demands, usize> {
+) -> Result<Demands, Failure> {
     for (index, operation) in operations.iter().enumerate() {
         let json = operation.action.value().map(|value| &value[..]);
+        let key = &operation.key;
+        if json.is_some_and(|json| enforced.covering(key).any(|it| it.lacks_tag(key, json))) {
+            let message = format!(
+                "the key \"{}\" must have a hash tag, such as {{tenant}} with its braces, because an index on it is \
+                 unique per tag; nothing was applied",
+                key.escape_ascii()
+            );
+            return Err(Failure { operation: index as u32, ..Failure::invalid(message) });
+        }
         if json.is_some() || operation.action == Action::Delete {
-            demands.add(enforced, index, &operation.key, json).map_err(|_| index)?;
+            demands.add(enforced, index, key, json).map_err(|_| too_many_values(index))?;
         }
     }
     Ok(demands)

@@ -61,8 +61,8 @@ struct Batch {
     demands: Demands,
     /// The version of each live key.
     versions: BTreeMap<Bytes, u64>,
-    /// A key with too many values.
-    overflowing: Option<Bytes>,
+    /// The keys that the index cannot constrain: they have too many values, or lack a tag.
+    unconstrained: Vec<Bytes>,
     /// Where the next batch starts; empty at the end of the prefix.
     next: Bytes,
 }
@@ -173,12 +173,13 @@ impl Verifier {
             let reads = (first..).zip(live.clone()).map(|(position, (key, slot))| {
                 let demands = &demands;
                 view.with_value(key, slot, move |json| {
-                    demands.borrow_mut().want(position, key, [index], json)
+                    !index.lacks_tag(key, json)
+                        && demands.borrow_mut().want(position, key, [index], json).is_ok()
                 })
             });
-            for ((key, slot), wanted) in live.zip(join_all(reads).await) {
-                if wanted?.is_err() {
-                    batch.overflowing = Some(key.clone());
+            for ((key, slot), is_constrained) in live.zip(join_all(reads).await) {
+                if !is_constrained? {
+                    batch.unconstrained.push(key.clone());
                 }
                 bytes += slot.value_length();
                 batch.versions.insert(key.clone(), slot.version.0);
@@ -223,8 +224,13 @@ impl Verifier {
         leader: &LeaderTerm,
         batch: &Batch,
     ) -> Result<Vec<Duplicate>, Failure> {
-        if let Some(key) = &batch.overflowing {
-            return Ok(vec![Duplicate::new(key, b"")]);
+        if !batch.unconstrained.is_empty() {
+            return Ok(batch
+                .unconstrained
+                .iter()
+                .take(DUPLICATES_MAX)
+                .map(|key| Duplicate::new(key, b""))
+                .collect());
         }
         let deadline = self.runtime.now() + TIMEOUT;
         let Verdict::Taken(conflicts) = claim(host, &batch.demands, deadline).await? else {

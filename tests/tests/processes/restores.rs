@@ -133,8 +133,11 @@ fn restore_with_a_failed_unique_index_stays_unfinished_until_it_is_abandoned_or_
     let words = |line: &'static str| line.split(' ').collect::<Vec<_>>();
     source
         .cluster
-        .control(1, &words("index create email --prefix user/ --field email --unique --no-wait"))
-        .expect(OK);
+        .control(1, &words("index create email --prefix user/ --field email --unique"))
+        .expect(FAILED);
+    assert!(
+        source.cluster.control(1, &["status"]).expect(FAILED).text().contains("unique index email: failed")
+    );
     let (source, target) = (source.into_backup(), empty_cluster());
     let early = token(&target, &["early", "--read=", "--write="]);
     let early_reads = || {

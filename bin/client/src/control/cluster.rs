@@ -19,8 +19,8 @@ use crate::health::{fetch_health, require_healthy};
 use crate::output::{Printer, Style};
 use crate::print::{self, free_bytes};
 
-/// Prints each member's health and storage status. Fails if a member is unhealthy, shards lack replicas, or protection
-/// is lost.
+/// Prints each member's health and storage status. Fails if a member is unhealthy, shards lack replicas, a unique
+/// index has failed, or protection is lost.
 pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result {
     let members = fetch_health(target, true)?;
     let advisories = Advisories::of(&members);
@@ -29,6 +29,10 @@ pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result {
     // A node learns the setting a moment after the cluster has changed it, and it never changes back.
     let has_tags =
         members.iter().filter_map(|member| member.status.as_ref().ok()).map(|it| it.hash_tags).max();
+    // Listing asks every shard, so it would only delay the report on a cluster that is unhealthy anyway.
+    let client = target.client().ok().filter(|_| require_healthy(&members).is_ok());
+    let indexes = client.and_then(|client| client.list_indexes().ok()).unwrap_or_default();
+    let failed: Vec<&str> = indexes.iter().filter(|it| it.has_failed).map(|it| it.name.as_str()).collect();
     let style = print.style();
     print.result(
         |out| {
@@ -48,6 +52,12 @@ pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result {
             if let Some(site) = site {
                 protection::write_text(out, site, style)?;
             }
+            for name in &failed {
+                writeln!(
+                    out,
+                    "unique index {name}: failed, and enforces nothing; see `kritactl index show {name}`"
+                )?;
+            }
             advisories.write_text(out)
         },
         || {
@@ -59,12 +69,16 @@ pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result {
             if let Some(site) = site {
                 protection::add_to(&mut result, site);
             }
+            if !failed.is_empty() {
+                result["failed_indexes"] = json!(failed);
+            }
             advisories.add_to(&mut result);
             result
         },
     )?;
     require_healthy(&members)?;
-    let fails = advisories.lacks_replicas() || site.is_some_and(Protection::fails_checks);
+    let fails =
+        !failed.is_empty() || advisories.lacks_replicas() || site.is_some_and(Protection::fails_checks);
     if fails { Err(Failure::Unhealthy) } else { Ok(()) }
 }
 

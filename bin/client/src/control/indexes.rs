@@ -73,7 +73,7 @@ pub struct CreateArguments {
     #[arg(long)]
     per_tag: bool,
     /// Return at once, while the build continues.
-    #[arg(long)]
+    #[arg(long, conflicts_with = "unique")]
     no_wait: bool,
 }
 
@@ -121,7 +121,7 @@ fn create(target: &Target, arguments: &CreateArguments, print: &mut Printer<'_>)
     definition.is_unique = *unique;
     definition.is_per_tag = *per_tag;
     let client = target.client()?;
-    match client.create_index_with(name, definition) {
+    match client.declare_index(name, definition) {
         // The name is taken. The usual advice for this code, to read the key again, does not apply.
         Err(Error::ConditionFailed { detail, .. }) => return Err(Failure::Refused(detail.message)),
         created => created?,
@@ -207,7 +207,7 @@ fn write_details(out: &mut dyn Write, index: &Index) -> io::Result<()> {
     writeln!(out, "build: {} %, {} keys examined", index.progress_per_mille / 10, index.keys_built)?;
     for (key, other) in &index.duplicates {
         match other.is_empty() {
-            true => writeln!(out, "too many values: {}", label(key))?,
+            true => writeln!(out, "too many values or no hash tag: {}", label(key))?,
             false => writeln!(out, "same value: {} and {}", label(key), label(other))?,
         }
     }

@@ -62,7 +62,7 @@ func (s *session) onReports(ctx context.Context, db *krita.Client, c command) (a
 		return rows, err
 	case "create_index":
 		index := krita.IndexDefinition{Name: c.Name, Prefix: c.Prefix, Fields: []string{c.Field}, Unique: c.Unique}
-		if err := db.CreateIndex(ctx, index); err != nil {
+		if err := db.CreateIndex(ctx, index); err != nil || c.Unique {
 			return nil, err
 		}
 		return nil, db.WaitForIndex(ctx, c.Name)

@@ -229,7 +229,8 @@ class RangeAndIndexMethods(Runner):
         """Declares an index on fields of the JSON values under a prefix. It requires ``admin`` on the prefix.
 
         The cluster builds the index in the background; see :meth:`wait_for_index`. Queries then use it by themselves.
-        Repeating the call has no effect.
+        For a unique index, the call waits for the build, so the constraint holds when it returns. Repeating the call
+        changes nothing.
 
         :param field: the field of an index that has only one. Pass either this or ``fields``.
         :param fields: up to 8 fields. The index serves equality on its leading fields, with a range and an order on
@@ -237,6 +238,7 @@ class RangeAndIndexMethods(Runner):
         :param unique: reject a write that would give two keys the same values in the fields.
         :param per_tag: speed up only queries inside one hash tag, which costs less. ``unique`` then holds per tag.
         :raises kritaclient.ConditionFailed: the name belongs to an index with another definition.
+        :raises kritaclient.IndexBuildFailed: existing keys violate the unique index.
         """
         if field is not None and fields is None:
             paths = [single_path_of(field, "field")]

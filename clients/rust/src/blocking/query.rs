@@ -68,6 +68,8 @@ forward! { async Client.client:
     pub fn delete_next(&self, delete: &mut RangeDelete) -> Result<()>;
     pub fn create_index(&self, name: &str, prefix: impl Into<Bytes>, field: &Path) -> Result<()>;
     pub fn create_index_with(&self, name: &str, definition: IndexDefinition) -> Result<()>;
+    #[doc(hidden)]
+    pub fn declare_index(&self, name: &str, definition: IndexDefinition) -> Result<()>;
     pub fn list_indexes(&self) -> Result<Vec<Index>>;
     pub fn index(&self, name: &str) -> Result<Option<Index>>;
     pub fn drop_index(&self, name: &str) -> Result<()>;

@@ -66,8 +66,8 @@ impl IndexDefinition {
         Self { is_unique: true, ..self }
     }
 
-    /// Makes the index unique within each hash tag, which costs no second commit. A key without a tag conflicts with
-    /// no other.
+    /// Makes the index unique within each hash tag, which costs no second commit. A key that has the fields must
+    /// then have a tag.
     #[must_use]
     pub fn unique_per_tag(self) -> Self {
         self.unique().per_tag()
@@ -101,7 +101,7 @@ pub struct Index {
     /// True if the build of this unique index has found duplicates. The index never becomes ready.
     pub has_failed: bool,
     /// If the build has failed: up to 10 pairs of keys with the same value, of those that the token may read. The
-    /// second key is empty if the first has too many values.
+    /// second key is empty if the first has too many values, or lacks a hash tag.
     pub duplicates: Vec<(Bytes, Bytes)>,
     /// The number of shards.
     pub shards_total: u32,
@@ -147,7 +147,7 @@ impl Index {
     /// The error that describes a failed build; `None` unless it has failed.
     pub fn failure(&self) -> Option<Error> {
         let examples = self.duplicates.iter().map(|(key, other)| match other.is_empty() {
-            true => format!(", \"{}\" has too many values", key.escape_ascii()),
+            true => format!(", \"{}\" has too many values or no hash tag", key.escape_ascii()),
             false => {
                 format!(", \"{}\" and \"{}\" have the same value", key.escape_ascii(), other.escape_ascii())
             }
@@ -186,7 +186,22 @@ impl Client {
     }
 
     /// Like [`Client::create_index`], for an index that has several fields, lists array elements or is unique.
+    /// For a unique index, it waits as long as the build takes, so the constraint holds when it returns.
+    ///
+    /// # Errors
+    /// [`Error::IndexBuildFailed`] if existing keys violate a unique index, also when it is created again.
     pub async fn create_index_with(&self, name: &str, definition: IndexDefinition) -> Result<()> {
+        let is_unique = definition.is_unique;
+        self.declare_index(name, definition).await?;
+        if is_unique {
+            self.wait_for_index(name, Duration::MAX).await?;
+        }
+        Ok(())
+    }
+
+    /// The first half of [`Client::create_index_with`], for a tool that shows the progress of the build.
+    #[doc(hidden)]
+    pub async fn declare_index(&self, name: &str, definition: IndexDefinition) -> Result<()> {
         let IndexDefinition { prefix, fields, is_unique, is_per_tag } = definition;
         let invalid = |error| Error::invalid(format!("cannot create the index: {error}"));
         let fields = IndexFields::new(TermKind::Instant, fields).map_err(invalid)?;

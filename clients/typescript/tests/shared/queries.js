@@ -48,7 +48,7 @@ test('a unique index rejects every kind of write, and reports a failed build', a
     assert.deepEqual([index, key], ['email', 'user/late']);
   }
   await db.putMany({ 'twin/1': '{"n":1}', 'twin/2': '{"n":1.0}' });
-  await db.indexes.create('twins', { prefix: 'twin/', field: 'n', unique: true });
+  await rejection(db.indexes.create('twins', { prefix: 'twin/', field: 'n', unique: true }), krita.IndexBuildFailed);
   const { duplicates } = await rejection(db.indexes.wait('twins'), krita.IndexBuildFailed);
   assert.deepEqual(duplicates[0].sort(), ['twin/1', 'twin/2']);
 });
@@ -121,15 +121,17 @@ test("a transaction's queries see its writes as a server would", async () => {
     'NOT v not in (1,TRUE)or exists(v[])and v not contains "a"',
     'v>=TIME"2026-01-01T00:00:00Z"',
   ];
-  const measured = ['v', 'l[].n'];
-  const measures = { sum: measured, min: measured, max: measured, avg: measured, countOf: measured, decimals: true };
+  const measured = ['g', 'l[].n'];
+  const measures = { sum: measured, min: measured, max: measured, avg: measured, countOf: 'v', decimals: true };
   const shapes = [{ limit: 3 }, { orderBy: 'v', select: ['g', 'v.not'] }, { orderBy: 'v', reverse: true, limit: 12 }];
   const readAll = async (reader, query) => {
     const read = (options) => query('doc/', options).then((items) => items.map((item) => `${item.key} ${item}`));
     const matches = async (where) => [`${where}`, await read({ where }), await reader.count('doc/', { where })];
-    const groups = (groupBy) => reader.aggregate('doc/', { groupBy, ...measures });
+    const groups = (groupBy) => reader.aggregate('doc/', { where: 'true', groupBy, ...measures });
     return Promise.all([
-      ...[undefined, ...built, ...written].map(matches),
+      ...[...built, ...written].map(matches),
+      read({}),
+      reader.count('doc/'),
       ...shapes.map(read),
       ...[undefined, 'v', ['g', 'l[].s']].map(groups),
     ]);

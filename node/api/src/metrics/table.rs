@@ -121,6 +121,8 @@ metrics! {
         "Claims on values of unique indexes that were stored on the shards that this node leads.";
     UniqueClaimsRemoved, Counter, "krita_unique_claims_removed_total", [],
         "Obsolete claims on values of unique indexes that were removed from the shards that this node leads.";
+    UniqueIndexesFailed, Gauge, "krita_unique_indexes_failed", [],
+        "Unique indexes whose build has failed, summed over the shards that this node leads.";
     TransferKeys, Counter, "krita_transfer_sent_keys_total", [],
         "Keys that this node has sent to another shard in splits and merges.";
     TransferBytes, Counter, "krita_transfer_sent_bytes_total", [],

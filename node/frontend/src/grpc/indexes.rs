@@ -12,6 +12,7 @@ use super::framing::{decode_request, frame, unary};
 use super::status::Status;
 use super::{Call, RequestBody};
 use crate::attempts;
+use crate::index_listing::await_unique;
 
 /// `CreateIndex`.
 pub(super) async fn create(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
@@ -28,8 +29,12 @@ pub(super) async fn create(call: &Call, body: &mut RequestBody) -> Result<Respon
     let kind = IndexKind { is_unique: unique, is_per_tag: per_tag || has_tag_field };
     let fields: Result<Vec<Path>, _> = field.iter().chain(&fields).map(Path::from_wire).collect();
     let fields = fields.map_err(|error| Failure::invalid(format!("cannot index this field: {error}")))?;
-    let index = v1::MetaIndex { name, prefix, ..kind.declare(&fields) };
-    execute(call, &caller, Change::CreateIndex(index), timeout_ms).await
+    let index = v1::MetaIndex { name: name.clone(), prefix, ..kind.declare(&fields) };
+    let response = execute(call, &caller, Change::CreateIndex(index), timeout_ms).await?;
+    if unique {
+        await_unique(&call.gateway, &caller, name, timeout_ms, call.left()).await?;
+    }
+    Ok(response)
 }
 
 /// `DropIndex`.

@@ -12,6 +12,7 @@ use super::management_routes::{CLUSTER, DRAIN, FIND_ERRORS};
 use super::routes::{Content, Endpoint, Kind, Operation, Parameter, ResponseSpec, Route, TIMEOUT};
 use super::{Call, RequestBody, RestResult, response};
 use crate::gateway::Gateway;
+use crate::index_listing::await_unique;
 
 pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/indexes", operations: &[LIST, CREATE] },
@@ -46,8 +47,11 @@ const CREATE: Operation = Operation {
     id: "createIndex",
     summary: "Create a secondary index",
     description: "Declares an index on fields of the JSON values under a prefix, which the shards then build in the \
-                  background. Requires admin permission on the prefix.",
-    parameters: &[DRY_RUN],
+                  background. For a unique index, the response waits until the constraint holds, by default for up to \
+                  10 minutes, and is 409 if existing keys violate it. Repeat the request after a timeout. A client \
+                  that polls the index instead sends `Prefer: respond-async`. Requires admin permission on the prefix.",
+    parameters: &[DRY_RUN, TIMEOUT],
+    errors: &[400, 401, 403, 404, 408, 409, 412, 413, 415, 421, 429, 431, 500, 503, 504, 520],
     body: &[Content::json::<IndexBody>()],
     ..DRAIN
 };
@@ -76,7 +80,14 @@ pub(super) async fn show(gateway: &Gateway, call: &Call<'_>) -> RestResult {
 /// `POST /v1/indexes`.
 pub(super) async fn create(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     let index = parse::<IndexBody>(call, body).await?.into_wire()?;
-    dry_run::execute(gateway, call, Action::CreateIndex(index)).await
+    let is_async = call.headers.get("prefer").is_some_and(|it| it == "respond-async");
+    let waits = index.unique && !is_async && !call.query.switch(DRY_RUN.name)?;
+    let (name, timeout_ms) = (index.name.clone(), call.query.timeout_ms()?);
+    let response = dry_run::execute(gateway, call, Action::CreateIndex(index)).await?;
+    if waits {
+        await_unique(gateway, &call.caller, name, timeout_ms, call.limit).await?;
+    }
+    Ok(response)
 }
 
 /// `DELETE /v1/indexes/{index}`.

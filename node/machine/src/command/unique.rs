@@ -73,7 +73,7 @@ pub struct Clearance {
 pub struct Duplicate {
     /// A key of the shard.
     pub key: Bytes,
-    /// A key with the same value. Empty if the problem is that `key` has too many values.
+    /// A key with the same value. Empty if the problem is that `key` has too many values, or lacks a hash tag.
     pub other: Bytes,
 }
 

@@ -62,6 +62,15 @@ pub struct Claim {
     pub key: Bytes,
 }
 
+impl Definition {
+    /// Whether the index is unique per tag, and cannot constrain this value because its key has no tag.
+    ///
+    /// Only leaders ask, before they propose. Such keys may be stored already, and have no [`UniqueValue`].
+    pub fn lacks_tag(&self, key: &[u8], json: &[u8]) -> bool {
+        self.is_per_tag() && hash_tag(key).is_none() && !self.fields.identities(json).is_empty()
+    }
+}
+
 impl UniqueValue {
     /// The unique values that a key with this JSON value has in these indexes.
     pub fn all<'a>(
@@ -166,7 +175,11 @@ mod tests {
             }
             UniqueValue::of_digest(index.id, digest(&SHA256, &input).as_ref())
         });
-        let found = UniqueValue::all([&index], b"k", br#"{"a": "a", "b": ["y", "x"], "c": "c"}"#);
-        assert_eq!(found, Ok(BTreeSet::from(expected)));
+        let json = br#"{"a": "a", "b": ["y", "x"], "c": "c"}"#;
+        assert_eq!(UniqueValue::all([&index], b"k", json), Ok(BTreeSet::from(expected)));
+        assert!(!index.lacks_tag(b"k", json));
+        let per_tag = Definition { unique: Uniqueness::PerTag, ..index };
+        assert!(per_tag.lacks_tag(b"k", json) && per_tag.lacks_tag(b"{}k", json));
+        assert!(!per_tag.lacks_tag(b"{a}k", json) && !per_tag.lacks_tag(b"k", b"{}"));
     }
 }

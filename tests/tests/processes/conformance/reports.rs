@@ -91,7 +91,7 @@ fn turnover(s: &Session<'_>) {
     s.start(command).fails(&["RequestError"]);
 }
 
-/// Waiting for an index that can never become ready ends.
+/// A unique index holds once its creation has returned. One that cannot hold fails every creation.
 fn failed_index(s: &Session<'_>) {
     for name in ["ann", "bob"] {
         s.other.put(s.key(name), r#"{"iban":"same"}"#).unwrap();
@@ -99,7 +99,14 @@ fn failed_index(s: &Session<'_>) {
     let create = json!({
         "op": "create_index", "name": s.token_name(), "prefix": s.key(""), "field": "iban", "unique": true,
     });
-    s.start(create).fails(&["IndexBuildFailed"]);
+    for _ in 0..2 {
+        s.start(create.clone()).fails(&["IndexBuildFailed"]);
+    }
+    s.other.drop_index(&s.token_name()).unwrap();
+    s.other.delete(s.key("bob")).unwrap();
+    s.call(create);
+    let duplicate = s.other.put(s.key("bob"), r#"{"iban":"same"}"#);
+    assert!(matches!(duplicate, Err(kritaclient::Error::UniqueViolation { .. })), "{duplicate:?}");
 }
 
 /// The cursor of a quiet range advances, so it does not expire with the history, and it skips no change.

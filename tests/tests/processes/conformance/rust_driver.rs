@@ -272,7 +272,9 @@ impl Session {
                 client
                     .create_index_with(&name, if command["unique"] == true { index.unique() } else { index })
                     .await?;
-                client.wait_for_index(&name, Duration::MAX).await?;
+                if command["unique"] != true {
+                    client.wait_for_index(&name, Duration::MAX).await?;
+                }
             }
             "idle_cursor" => {
                 let mut watch = self.watch.take().expect("a watch is open");

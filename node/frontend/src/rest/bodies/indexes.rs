@@ -96,7 +96,7 @@ pub(crate) struct Duplicate<'a> {
     /// The key as text; null if it is not UTF-8.
     key: Option<&'a str>,
     key_base64: Base64<&'a [u8]>,
-    /// Empty if the problem is that `key` has more than 1,000 values in the index.
+    /// Empty if the problem is that `key` has more than 1,000 values in the index, or lacks a hash tag.
     other_key: Option<&'a str>,
     other_key_base64: Base64<&'a [u8]>,
 }

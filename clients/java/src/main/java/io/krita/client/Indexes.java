@@ -85,7 +85,8 @@ public final class Indexes {
     }
 
     /**
-     * Declares an index, which the cluster builds in the background. Repeating the call has no effect, so do that after
+     * Declares an index, which the cluster builds in the background. For a unique index, it then calls {@link
+     * #await(String)}, so the constraint holds when it returns. Repeating the call changes nothing, so do that after
      * an {@link OutcomeUnknownException}.
      */
     public void create(Definition index) {
@@ -93,7 +94,14 @@ public final class Indexes {
                 .put("unique", index.uniqueness() != Uniqueness.NONE)
                 .put("per_tag", index.isPerTag());
         index.fields().forEach(body.putArray("fields")::add);
-        change("createIndex", Request.post("indexes", body));
+        change("createIndex", Request.post("indexes", body).header("Prefer", "respond-async"));
+        if (index.uniqueness() != Uniqueness.NONE) {
+            try {
+                await(index.name());
+            } catch (InterruptedException e) {
+                throw Failure.interrupted().afterSending().toException(e);
+            }
+        }
     }
 
     /** Drops an index, or fails with {@link ErrorCode#INVALID_ARGUMENT} if there is none. The data is not affected. */
@@ -144,8 +152,8 @@ public final class Indexes {
     private static boolean isReady(Status index) {
         if (index.hasFailed()) {
             String name = index.definition().name();
-            String message = "cannot build the index " + name + ": keys have the same value: " + index.duplicates()
-                    + " (drop it, correct the data, and create it again)";
+            String message = "cannot build the index " + name + ": keys have the same value, or no hash tag: "
+                    + index.duplicates() + " (drop it, correct the data, and create it again)";
             throw Failure.local(ErrorCode.UNIQUE_VIOLATION, message, Json.object().put("index", name)).toException();
         }
         return index.isReady();
