@@ -235,8 +235,8 @@ impl IndexFields {
         Some(Term::split(rest)?.0)
     }
 
-    /// Returns how a query can read the index, or `None` if the index may lack some of its matches. A query with
-    /// `order_by` matches only values that have a term for that field.
+    /// Returns how a query can read the index, or `None` if the index may lack some of its matches. With `order_by`,
+    /// that covers only the values that have a term for that field; the caller finds the others separately.
     pub fn access(&self, filter: Option<&Filter>, order_by: Option<&Path>) -> Option<Access> {
         self.access_with_spelling(filter, order_by, Spelling::Any)
     }

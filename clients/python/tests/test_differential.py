@@ -164,5 +164,6 @@ def test_queries_with_and_without_an_index_return_the_same_keys_as_sqlite(
                 prefix, where=case.structured, order_by="n.c", reverse=reverse, page_items=page_items
             )
             expected = select(f"{case.sql} AND {rank} > 0", f"{rank}, {value}, key")[:: -1 if reverse else 1]
+            expected += select(f"({case.sql}) AND COALESCE({rank}, 0) = 0", "key")[:: -1 if reverse else 1]
             assert keys_of(ordered) == expected, case.text
     assert indexed_queries > 0

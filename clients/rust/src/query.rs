@@ -54,7 +54,7 @@ pub struct Query {
     /// Unless empty, each value is replaced by a JSON object with only these fields, nested as in the value.
     pub select: Vec<Path>,
     /// Order by this field, then by key. The field needs an index that is ready and covers the range. Values in which
-    /// the field is missing, an array or an object are left out.
+    /// the field is missing, an array or an object come last.
     pub order_by: Option<Path>,
     /// The direction of the order.
     pub direction: Direction,

@@ -45,10 +45,14 @@ export class RangeQuery {
     const own = this.#matches(await this.#attempt.get(this.#written, false), Boolean(select));
 
     const hidden = new Set(this.#written.map(identity));
+    // Values without a scalar in the field come last in either direction.
+    const compareTerms = (a: unknown, b: unknown) =>
+      isScalar(a) && isScalar(b)
+        ? compareFields(a, b)
+        : (Number(isScalar(b)) - Number(isScalar(a))) * (shape.reverse ? -1 : 1);
     const ranked = [...stored.filter((entry) => !hidden.has(identity(entry.keyData))), ...own]
       .map((entry) => ({ entry, term: orderBy ? valuesAt(jsonOf(entry), orderBy)[0] : null }))
-      .filter(({ term }) => isScalar(term))
-      .sort((a, b) => compareFields(a.term, b.term) || compare(a.entry.keyData, b.entry.keyData));
+      .sort((a, b) => compareTerms(a.term, b.term) || compare(a.entry.keyData, b.entry.keyData));
     return (shape.reverse ? ranked.reverse() : ranked).slice(0, limit).map(({ entry }) => {
       if (shape.keys_only) return entry.withValue(undefined);
       return select ? entry.withValue(projection(jsonOf(entry), select)) : entry;

@@ -5,7 +5,7 @@ use std::cell::OnceCell;
 
 use bytes::BytesMut;
 use krita_engine::SlotRef;
-use krita_json::{Aggregator, OrderedFilter, TermKind};
+use krita_json::{Aggregator, OrderedFilter, TermKind, term_of};
 use krita_node_api::range::query::Query;
 use krita_node_base::failure::Failure;
 use krita_proto::routing::PAGE_BYTES_MAX;
@@ -88,7 +88,10 @@ impl<'a> Matches<'a> {
                     self.ordered.get_or_init(|| OrderedFilter::new(query.filter.as_ref(), field, self.terms));
                 ordered.term_of_match(value).is_some_and(|term| term.as_bytes() == sort_key.term())
             }
-            (None, None) => query.filter.as_ref().is_none_or(|filter| filter.matches(value)),
+            (None, None) => {
+                query.without_term.as_ref().is_none_or(|field| term_of(value, field).is_none())
+                    && query.filter.as_ref().is_none_or(|filter| filter.matches(value))
+            }
         };
         if !is_match {
             self.check_types(value);

@@ -54,6 +54,7 @@ mod sort;
 mod stream;
 #[cfg(test)]
 mod tests;
+mod unsortable;
 mod view_reader;
 
 pub(crate) use coordinator::Coordinator;

@@ -1,5 +1,5 @@
 //! Answers `QueryShards` for the replicas of this core. One task pins a view of each shard of a request, decides
-//! which indexes that view has, and has [`ShardRead`] read it.
+//! which indexes that view has, and has [`WholeRead`] read it.
 
 use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
@@ -33,10 +33,11 @@ use crate::query::merge::{EXAMINED_MAX, Limits};
 use crate::query::progress::Progress;
 use crate::query::race::{ReadyIndex, Rules};
 use crate::query::rounds::PeerRequests;
-use crate::query::shard_read::{Bounds, ShardRead};
+use crate::query::shard_read::Bounds;
 use crate::query::slice::Slice;
 use crate::query::sort::Sortable;
 use crate::query::stream::FREE_SEEKS_MAX;
+use crate::query::unsortable::WholeRead;
 use crate::query::view_reader::ViewReader;
 
 /// The shards' byte limits in one request add up to at most this.
@@ -304,7 +305,15 @@ impl QueryService {
                 slice,
                 misses: Cell::new(0),
             };
-            let read = ShardRead::new(query, request.rules, &reader, &keys, progress.clone(), bounds);
+            let read = WholeRead {
+                query,
+                rules: request.rules,
+                reader: &reader,
+                keys: &keys,
+                after: &after,
+                until: &request.until,
+                bounds,
+            };
             match read.run(&indexes, position.budget.unwrap_or_default()).await {
                 Ok(page) => {
                     let used = |index: &&ReadyIndex<'_>| {

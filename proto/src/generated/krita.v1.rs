@@ -1167,7 +1167,7 @@ pub struct Query {
     #[prost(message, repeated, tag = "5")]
     pub select: ::prost::alloc::vec::Vec<JsonPath>,
     /// Order by this field, then by key; not set = by key. The field needs an index that is ready and covers the range.
-    /// Values in which the field is missing, an array or an object are left out.
+    /// Values in which the field is missing, an array or an object come last.
     #[prost(message, optional, tag = "6")]
     pub order_by: ::core::option::Option<JsonPath>,
     /// Descending order.

@@ -95,8 +95,8 @@ class BaseQueries(Runner, Generic[QueryT]):
         :param where: a filter built from :class:`kritaclient.F`, or its text form, as in ``'amount >= 100'``. Never
             format user input into the text form. A value that is not JSON matches nothing.
         :param select: return only these fields of each value.
-        :param order_by: order by this field instead of by key. It needs an index that is ready, and leaves out values
-            in which the field is missing, an array or an object.
+        :param order_by: order by this field instead of by key. It needs an index that is ready. Values in which the
+            field is missing, an array or an object come last.
         :param cursor: continue after an earlier call's :attr:`Query.cursor`. The range, the filter and the order must
             be the same.
         :param page_items: the most items in a page. 0 selects the default.

@@ -46,6 +46,7 @@ pub struct ClientQuery {
 }
 
 /// The parts of a query that are the same for every page.
+#[derive(Clone)]
 pub struct Query {
     /// The key range, which may be empty.
     pub range: KeyRange,
@@ -54,6 +55,8 @@ pub struct Query {
     pub filter_bytes: usize,
     pub projection: Option<Projection>,
     pub order_by: Option<Path>,
+    /// If set, only values without a term for this field match; see [`Self::of_unsortable`].
+    pub without_term: Option<Path>,
     pub direction: Direction,
     pub output: QueryOutput,
     pub consistency: v1::Consistency,
@@ -208,6 +211,7 @@ impl Query {
             filter_bytes: wire.filter.as_ref().map_or(0, v1::Filter::encoded_len),
             projection: select.map(Projection::from_wire).transpose().map_err(invalid)?,
             order_by,
+            without_term: None,
             direction: if wire.reverse { Direction::Backward } else { Direction::Forward },
             output,
             consistency: consistency(wire.consistency)?,
@@ -224,11 +228,24 @@ impl Query {
         self.order_by.is_some() && Term::may_be_time(&position.to_wire())
     }
 
+    /// The unordered query of those matches that have no term for `order_by`. `None` if there can be none.
+    pub fn of_unsortable(&self) -> Option<Self> {
+        let field = self.order_by.as_ref()?;
+        let may_lack_term = self.filter.as_ref().is_none_or(|filter| filter.term_ranges(field).is_none());
+        may_lack_term.then(|| Self {
+            order_by: None,
+            without_term: Some(field.clone()),
+            check_types: false,
+            ..self.clone()
+        })
+    }
+
     /// Whether matching a key requires its value.
     pub fn inspects_values(&self) -> bool {
         self.filter.is_some()
             || self.projection.is_some()
             || self.order_by.is_some()
+            || self.without_term.is_some()
             || self.aggregation.is_some()
     }
 

@@ -140,9 +140,8 @@ impl Case {
         };
         let matches = model.range(start.clone()..end.clone());
         let matches = matches.filter(|(_, order)| predicates.iter().all(|holds| holds(order)));
-        let mut matches: Vec<_> =
-            matches.filter_map(|(key, order)| Some((rank(order)?, key, order))).collect();
-        matches.sort_by_key(|(rank, key, _)| (*rank, *key));
+        let mut matches: Vec<_> = matches.map(|(key, order)| (rank(order), key, order)).collect();
+        matches.sort_by_key(|(rank, key, _)| (rank.is_none() != reverse, *rank, *key));
         if reverse {
             matches.reverse();
         }

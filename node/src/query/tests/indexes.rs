@@ -147,6 +147,23 @@ fn stale_index_entry_does_not_duplicate_a_key_in_an_ordered_query() {
 }
 
 #[test]
+fn matches_without_a_term_come_last_in_either_direction_and_across_pages() {
+    run(async |fixture| {
+        fixture.create_instant_index("d/", "a").await;
+        let values = ["{}", r#"{"a": 2}"#, r#"{"a": [1]}"#, r#"{"a": null}"#, "text"];
+        fixture.fill(values.len(), |number| values[number].to_owned()).await;
+        for items_max in [1, 3, 9] {
+            let query = v1::Query { items_max, ..ordered("a", all()) };
+            assert_eq!(fixture.keys(query.clone()).await, "00003 00001 00000 00002 00004");
+            assert_eq!(
+                fixture.keys(v1::Query { reverse: true, ..query }).await,
+                "00001 00003 00004 00002 00000"
+            );
+        }
+    });
+}
+
+#[test]
 fn query_uses_only_an_index_that_covers_its_range_and_all_matches() {
     run(async |fixture| {
         fixture.create_index("d/", "a").await;

@@ -234,7 +234,9 @@ fn token_with_a_part_of_the_prefix_learns_nothing_about_other_keys() {
             let next =
                 ClientQuery::authorize(&fixture.authorizer, &caller, &encode(&query), TIMEOUT).unwrap();
             let sort_key = next.start.to_wire();
-            assert!(krita_json::Term::split(&sort_key).unwrap().1.starts_with(b"d/1"), "{sort_key:?}");
+            // Among the matches without a term, a marker of one byte precedes the key.
+            let key = krita_json::Term::split(&sort_key).map_or(&sort_key[1..], |(_, key)| key);
+            assert!(key.starts_with(b"d/1"), "{sort_key:?}");
         }
         assert_eq!(count, 100);
     });

@@ -87,6 +87,11 @@ impl Field {
         Path::new([self.name()]).expect("the name is valid")
     }
 
+    /// A condition that all values of this field meet.
+    pub(super) fn any_value(self) -> String {
+        Condition::Within(0..VALUES).to_text(self.name(), self)
+    }
+
     /// Formats a value of this field as JSON.
     fn literal(self, value: u64) -> String {
         match self {
@@ -182,7 +187,9 @@ impl Selection {
             .iter()
             .all(|(field, condition)| document.get(*field).is_some_and(|value| condition.holds(value)))
             && self.label.as_ref().is_none_or(|condition| condition.holds_for_any(&document.labels()));
-        self.order_by.map_or(Some(0), |field| document.get(field)).filter(|_| matches)
+        // A document without the field comes last in either direction.
+        let last = if self.direction == Direction::Forward { u64::MAX } else { 0 };
+        matches.then(|| self.order_by.map_or(0, |field| document.get(field).map_or(last, |value| value + 1)))
     }
 
     /// Whether items with these terms and keys are in the query's order, without duplicates.

@@ -70,6 +70,14 @@ fn statement(s: &Session<'_>) {
         assert_eq!(command["cursor"], "");
         s.connect();
     }
+    // A match without the field comes last in either order.
+    s.other.put(s.key("0"), "{}").unwrap();
+    for (reverse, names) in [(false, "ef0"), (true, "fe0")] {
+        let page = s.call(json!({
+            "op": "page", "prefix": s.key(""), "where": "not day > 1", "field": "day", "reverse": reverse, "limit": 9,
+        }));
+        assert_eq!(page["keys"], json!(names.chars().map(|it| s.key(&it.to_string())).collect::<Vec<_>>()));
+    }
 }
 
 /// No sum passes through a floating-point number or a 64-bit integer.

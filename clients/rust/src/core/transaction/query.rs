@@ -72,7 +72,6 @@ impl QueryRead {
         let projection = select.transpose().map_err(Error::invalid_json)?;
         let is_match = |value: &Bytes| {
             query.filter.as_ref().is_none_or(|filter| filter.matches(value))
-                && query.order_by.as_ref().is_none_or(|field| order_term(value, field).is_some())
                 && (projection.is_none() || krita_json::is_json(value))
         };
         let own = writes
@@ -181,8 +180,13 @@ impl QueryRead {
         }
         items.append(&mut own);
         let term = |value: &Bytes| -> Option<Term> { order_term(value, query.order_by.as_ref()?) };
-        items.sort_by_cached_key(|(key, record)| (term(&record.value), key.clone()));
-        if query.direction == Direction::Reverse {
+        let is_reverse = query.direction == Direction::Reverse;
+        // Values without a term come last in either direction.
+        items.sort_by_cached_key(|(key, record)| {
+            let term = term(&record.value);
+            (term.is_none() != is_reverse, term, key.clone())
+        });
+        if is_reverse {
             items.reverse();
         }
         let shaped = items.into_iter().filter_map(|(key, record)| {

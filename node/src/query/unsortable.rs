@@ -1,0 +1,89 @@
+//! Completes a shard's part of an ordered query with the matches that have no term, and thus no entry in the order's
+//! index: their field is missing, an array or an object, or their value is not JSON. Runs on the shard's core.
+//!
+//! They follow all others in either direction, in key order, so a part that ends earlier never looks for them. A marker
+//! stands in for their term. Coordinators and cursors treat a sort key as opaque, and need not know it.
+
+use bytes::Bytes;
+use krita_engine::Direction;
+use krita_node_api::range::planning::IndexRead;
+use krita_node_api::range::position::Position;
+use krita_node_api::range::query::Query;
+use krita_node_machine::command::step::KeyRange;
+use krita_node_replica::replica::reads::Stopped;
+use krita_proto::v1;
+
+use crate::query::progress::Progress;
+use crate::query::race::{ReadyIndex, Rules};
+use crate::query::shard_read::{Bounds, ShardRead};
+use crate::query::view_reader::ViewReader;
+
+/// One attempt to read all matches between two positions.
+pub(super) struct WholeRead<'a> {
+    pub(super) query: &'a Query,
+    pub(super) rules: Rules,
+    pub(super) reader: &'a ViewReader<'a>,
+    pub(super) keys: &'a KeyRange,
+    pub(super) after: &'a Position,
+    pub(super) until: &'a Position,
+    pub(super) bounds: Bounds,
+}
+
+impl WholeRead<'_> {
+    /// Like [`ShardRead::run`], and then adds the matches without a term, if the part reaches them.
+    pub(super) async fn run(
+        self,
+        indexes: &[ReadyIndex<'_>],
+        mut budget: v1::SortBudget,
+    ) -> Result<v1::ShardPage, Stopped> {
+        let Self { query, rules, reader, keys, after, until, mut bounds } = self;
+        let direction = query.direction;
+        let marker: &'static [u8] = if direction == Direction::Forward { &[u8::MAX] } else { &[0] };
+        let unmarked = |position: &Position| {
+            let sort_key = position.to_wire();
+            let is_marked = query.order_by.is_some() && sort_key.starts_with(marker);
+            is_marked.then(|| Position::after(direction, sort_key.slice(marker.len()..)))
+        };
+        let (mut page, after_key) = (v1::ShardPage::default(), unmarked(after));
+        if after_key.is_none() {
+            let read =
+                ShardRead::new(query, rules, reader, keys, Progress::new(direction, after, until), bounds);
+            page = read.run(indexes, std::mem::take(&mut budget)).await?;
+        }
+        let until_key = if *until == Position::End { Some(Position::End) } else { unmarked(until) };
+        let Some(until_key) = until_key.filter(|_| page.examined_to.is_empty()) else { return Ok(page) };
+        let Some(rest) = query.of_unsortable() else { return Ok(page) };
+        let progress = Progress::new(direction, &after_key.unwrap_or(Position::Start), &until_key);
+        let Some(keys) = keys.intersection(&progress.rest()) else { return Ok(page) };
+
+        // The indexes of the filter still narrow the search.
+        let unordered = |index: &ReadyIndex<'_>| {
+            let access = index.read.fields.access(query.filter.as_ref(), None)?;
+            Some((IndexRead { access, is_exact: false, ..index.read.clone() }, index.prefix.clone()))
+        };
+        let reads: Vec<_> = indexes.iter().filter_map(unordered).collect();
+        let ready =
+            reads.iter().map(|(read, prefix)| ReadyIndex { read, prefix: prefix.clone(), is_named: false });
+        let ready: Vec<_> = ready.collect();
+        // A full part has an end, so there is space for at least one item.
+        bounds.limits.items_max -= page.items.len();
+        let bytes = page.items.iter().map(|item| item.key.len() + item.value.len()).sum();
+        bounds.limits.bytes_max = bounds.limits.bytes_max.saturating_sub(bytes);
+        let read = ShardRead::new(&rest, rules, reader, &keys, progress, bounds);
+        let last = Box::pin(read.run(&ready, budget)).await?;
+
+        page.terms.extend(last.items.iter().map(|_| Bytes::from_static(marker)));
+        page.items.extend(last.items);
+        page.count += last.count;
+        page.examined += last.examined;
+        if !last.examined_to.is_empty() {
+            page.examined_to = [marker, &last.examined_to[..]].concat().into();
+        }
+        page.report = match (page.report.take(), last.report) {
+            (Some(first), Some(last)) => Some(v1::ShardReport { budget: last.budget, ..first }),
+            (first, last) => first.or(last),
+        };
+        page.used_index = page.report.as_ref().is_some_and(|report| report.index_id != 0);
+        Ok(page)
+    }
+}
