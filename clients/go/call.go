@@ -89,7 +89,7 @@ type call struct {
 	previous       *Error
 	budgeted       bool       // the retry budget has paid for the next attempt
 	uncertainSince time.Time  // when the first attempt with an unknown outcome was sent
-	idempotencyKey string     // the application's, for Resolve
+	marker         *marker    // of the application's idempotency key, for Resolve
 	awaited        *queuedPut // for Resolve: the caller has left this put in its batch
 }
 
@@ -131,7 +131,8 @@ func (c *Client) do(ctx context.Context, req request) error {
 // final. Resolve sends the write again, so it completes one that had not arrived. Call it within five minutes of the
 // write, on the same client. If it fails with ErrOutcomeUnknown too, it can be repeated.
 //
-// If another call has committed with the write's [IdempotencyKey], Resolve returns true and [ErrAlreadyApplied].
+// If another call has committed with the write's [IdempotencyKey], Resolve returns true and [ErrAlreadyApplied],
+// or false and [ErrKeyReused].
 func (c *Client) Resolve(ctx context.Context, unknown error) (applied bool, err error) {
 	defer c.trace(&ctx, "Resolve")(&err)
 	unresolved := details(unknown).unresolved
@@ -148,13 +149,14 @@ func (c *Client) Resolve(ctx context.Context, unknown error) (applied bool, err 
 	if _, err = resumed.run(ctx); errors.Is(err, ErrOutcomeUnknown) {
 		return false, err
 	}
-	if err == nil || resumed.idempotencyKey == "" {
+	if err == nil || resumed.marker == nil {
 		return err == nil, nil
 	}
-	if applied, err = c.WasApplied(ctx, resumed.idempotencyKey); err != nil {
+	if found, err := c.readMarker(ctx, resumed.marker.key); err != nil {
 		return false, unknown
-	} else if applied {
-		return true, alreadyApplied(resumed.idempotencyKey)
+	} else if found.Exists {
+		err = resumed.marker.repeat(found)
+		return errors.Is(err, ErrAlreadyApplied), err
 	}
 	return false, nil
 }

@@ -31,7 +31,7 @@ func (c *Client) AddSpread(ctx context.Context, key string, delta int64, opts ..
 		return nil
 	}
 	others := slices.DeleteFunc(slices.Clone(opts), func(opt Option) bool { return opt.name == optTTL })
-	return c.Transact(ctx, add, others...)
+	return c.Transact(ctx, add, append(others, writing("add_spread", key, mutation{delta: delta, options: o}))...)
 }
 
 // GetTotal reads the exact total of a spread counter, strictly serializably. It needs every shard, unless key has a

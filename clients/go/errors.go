@@ -36,6 +36,7 @@ const (
 	ErrClosed           Code = "CLOSED"            // The client or the watch is closed.
 	ErrConflict         Code = "CONFLICT"          // The transaction conflicted until its deadline.
 	ErrAlreadyApplied   Code = "ALREADY_APPLIED"   // An earlier call has committed with this IdempotencyKey.
+	ErrKeyReused        Code = "KEY_REUSED"        // The IdempotencyKey was used for a different request.
 
 	// ErrUnavailable matches every error whose Retry is set, such as an outage, overload or a timeout.
 	ErrUnavailable Code = "UNAVAILABLE"

@@ -1,6 +1,7 @@
 package krita
 
 import (
+	"reflect"
 	"slices"
 	"time"
 	"unicode/utf8"
@@ -23,6 +24,7 @@ const (
 	optAtMost      optionName = "AtMost"
 	optIdempotency optionName = "IdempotencyKey"
 	optFence       optionName = "Fence"
+	optRequest     optionName = "ForRequest"
 )
 
 type options struct {
@@ -32,6 +34,9 @@ type options struct {
 	atLeast, atMost *int64
 	idempotencyKey  string
 	fence           *Lock
+	described       description // what the idempotency key stands for
+	result          any         // of ForRequest
+	invalid         error       // of ForRequest
 }
 
 // IfVersion makes a write fail with [ErrConditionFailed] unless the key has this version.
@@ -61,6 +66,19 @@ func IdempotencyKey(key string) Option {
 	return Option{optIdempotency, func(o *options) { o.idempotencyKey = key }}
 }
 
+// ForRequest names the request that a transaction with an [IdempotencyKey] carries out. The function sets what result
+// points to, and the commit stores that as JSON. A repeat sets it again and returns nil, without running the function.
+// A different request fails with [ErrKeyReused].
+func ForRequest(request, result any) Option {
+	return Option{optRequest, func(o *options) {
+		o.result = result
+		o.described.payload, o.invalid = encodeJSON(request)
+		if v := reflect.ValueOf(result); request == nil || v.Kind() != reflect.Pointer || v.IsNil() {
+			o.invalid = errorf(ErrInvalidArgument, "ForRequest needs a request, and a pointer to the result")
+		}
+	}}
+}
+
 // Fence makes a transaction fail with [ErrLockLost] unless the lock is still held at the commit.
 func Fence(lock *Lock) Option { return Option{optFence, func(o *options) { o.fence = lock }} }
 
@@ -87,7 +105,10 @@ func collect(opts []Option, accepted ...optionName) (options, error) {
 			}
 		}
 	}
-	return o, nil
+	if o.result != nil && o.idempotencyKey == "" {
+		return o, errorf(ErrInvalidArgument, "ForRequest needs an IdempotencyKey")
+	}
+	return o, o.invalid
 }
 
 func countTrue(conditions ...bool) (n int) {

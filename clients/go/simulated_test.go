@@ -387,7 +387,8 @@ func TestResolveFindsRecordedAnswers(t *testing.T) {
 	missing := refusal(ErrNotFound, false, OutcomeAttemptNotApplied)
 	unknown := refusal("INTERNAL", false, OutcomeUnknown)
 	conflict := refusal(ErrConditionFailed, false, OutcomeNeverApplied)
-	simulate(t, replay(missing, unknown, conflict, `{"results":[{"version":1}]}`), func(t *testing.T, c *Client) {
+	marker := `{"results":[{"version":1,"value_base64":"MQ=="}]}`
+	simulate(t, replay(missing, unknown, conflict, marker), func(t *testing.T, c *Client) {
 		_, err := c.Resolve(t.Context(), c.Delete(t.Context(), "k", IdempotencyKey("i")))
 		is(t, err, ErrAlreadyApplied)
 	})

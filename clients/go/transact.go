@@ -12,14 +12,14 @@ import (
 )
 
 // Transact runs fn in a strictly serializable transaction, and commits if fn returns nil. It accepts
-// [IdempotencyKey] and [Fence]. The context covers all attempts, including their reads.
+// [IdempotencyKey], [ForRequest] and [Fence]. The context covers all attempts, including their reads.
 //
 // After a conflict, fn runs again, so it must have no side effects. Such an attempt may have read a state that never
 // existed, so Transact returns an error of fn only after validating its reads. A panic passes through at once, and
 // commits nothing.
 func (c *Client) Transact(ctx context.Context, fn func(*Tx) error, opts ...Option) (err error) {
 	defer c.trace(&ctx, "Transact")(&err)
-	o, err := collect(opts, optIdempotency, optFence)
+	o, err := collect(opts, optIdempotency, optRequest, optFence)
 	if err != nil {
 		return err
 	}

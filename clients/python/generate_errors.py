@@ -48,6 +48,7 @@ the deadline whether the write was applied. The client retries internally, and r
     KritaError
      +-- NotApplied
 @TREE@
+     |    +-- KeyReused
      |    +-- LockLost
      |    +-- LockTimeout
      +-- OutcomeUnknown
@@ -115,6 +116,12 @@ CONDITION = '''
         self.current_version = current_version
         #: The zero-based index of the failed operation in a batch.
         self.operation = operation
+
+
+class Contention(ConditionFailed):
+    """A transaction conflicted with others until its timeout, and wrote nothing. The message names the key."""
+
+    advice = "retry later, or avoid the contended key"
 
 
 class WriteConditionFailed(ConditionFailed):
@@ -258,6 +265,13 @@ class ManyFailed(KritaError):
         return [result for result in self.results if isinstance(result, KritaError)]
 
 
+class KeyReused(NotApplied):
+    """The idempotency key was used for a different request. This one wrote nothing."""
+
+    name = "KEY_REUSED"
+    advice = "give each request a key of its own"
+
+
 class AlreadyApplied(KritaError):
     """Another call with the same idempotency key has committed, so this one wrote nothing."""
 
@@ -355,7 +369,8 @@ def generate() -> str:
     for row in rows:
         if row[4] == "Condition":
             classes += [row_class(row, "NotApplied"), CONDITION]
-            tree += [f"     |    +-- {class_name(row[1])}", "     |    |    +-- WriteConditionFailed"]
+            tree += [f"     |    +-- {class_name(row[1])}", "     |    |    +-- Contention"]
+            tree += ["     |    |    +-- WriteConditionFailed"]
         elif row[4] == "Unique":
             classes += [row_class(row, "NotApplied"), UNIQUE]
             tree += [f"     |    +-- {class_name(row[1])}", "     |    |    +-- IndexBuildFailed"]

@@ -71,7 +71,10 @@ pub fn with_tellers<T>(client: &Client, body: impl FnOnce(&AtomicU64) -> T) -> T
                     match moved {
                         Ok(()) => drop(transfers.fetch_add(1, Ordering::Relaxed)),
                         Err(
-                            Error::ConditionFailed { .. } | Error::UnknownOutcome(_) | Error::Unavailable(_),
+                            Error::ConditionFailed { .. }
+                            | Error::Contention(_)
+                            | Error::UnknownOutcome(_)
+                            | Error::Unavailable(_),
                         ) => {}
                         Err(error) => panic!("{error}"),
                     }

@@ -214,14 +214,17 @@ final class ConformanceDriver {
         return reader.scan(c.prefix()).map(entry -> List.of(c.show(entry.key()), c.show(entry.bytes()))).toList();
     }
 
-    private List<Object> transact(Krita db, Command c) throws InterruptedException {
-        return db.transactAndGet(t -> {
+    private Object transact(Krita db, Command c) throws InterruptedException {
+        Transaction.Computation<Object, InterruptedException> body = t -> {
             List<Object> results = new ArrayList<>();
             for (JsonNode step : c.json().get("steps")) {
                 step(t, new Command(step), results);
             }
             return results;
-        }, options(c, Options.ForCommit[]::new));
+        };
+        Options.ForCommit[] options = options(c, Options.ForCommit[]::new);
+        return c.json().has("request") ? db.transactRequest(c.json().get("request"), Object.class, body, options)
+                : db.transactAndGet(body, options);
     }
 
     private void step(Transaction t, Command c, List<Object> results) throws InterruptedException {

@@ -270,6 +270,10 @@ fn exception<'py>(py: Python<'py>, error: &Error) -> PyResult<Bound<'py, PyAny>>
         static LOCK_LOST: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
         return of_package(py, &LOCK_LOST, "kritaclient.errors", "LockLost")?.call1((&detail.message, key));
     }
+    if let Error::Contention(_) = error {
+        static CONTENTION: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
+        return of_package(py, &CONTENTION, "kritaclient.errors", "Contention")?.call1((&detail.message,));
+    }
     let write_id = error.write_id().map(|id| (id.session, id.sequence));
     let exception = make.call1((
         detail.code as u32,

@@ -29,6 +29,7 @@ mod command;
 mod convert;
 mod expiry;
 mod handle;
+mod idempotency;
 mod lock;
 mod patch;
 mod process;
@@ -57,6 +58,8 @@ mod native {
     use crate::convert::{error_table, is_limit};
     #[pymodule_export]
     use crate::handle::Handle;
+    #[pymodule_export]
+    use crate::idempotency::{digest_of_request, digest_of_writes};
     #[pymodule_export]
     use crate::lock::Lock;
     #[pymodule_export]

@@ -27,7 +27,7 @@ IS_ASYNC = sys.argv[1:] == ["asyncio"]
 #: The error classes that all clients have. An error is reported as the most specific of them.
 CLASSES = {
     *("AccessError", "ConditionFailed", "IntegerOverflow", "JobLost", "LockLost", "NotAnInteger", "OutOfBounds"),
-    "IndexBuildFailed",
+    *("IndexBuildFailed", "KeyReused"),
     *("OutcomeUnknown", "QueueFull", "RequestError", "UnavailableError", "UniqueViolation", "WriteConditionFailed"),
 }
 
@@ -311,7 +311,7 @@ class Session:
                         raise ValueError(f"unknown step: {step}")
             return reads
 
-        options = pick(command, "timeout", "idempotency_key")
+        options = pick(command, "timeout", "idempotency_key", "request")
         fence = {"fence": self.lock} if command.get("fenced") else {}
         return await done(self.client.transact(callback(body), **fence, **options))
 

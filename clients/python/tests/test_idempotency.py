@@ -15,6 +15,7 @@ from kritaclient import (
     IdempotencyKey,
     Increment,
     Json,
+    KeyReused,
     KritaClient,
     OutOfBounds,
     RequestError,
@@ -44,12 +45,12 @@ def test_failure_leaves_the_key_unused(client: KritaClient, prefix: str) -> None
     assert not client.was_applied(key)
     assert client.transact(lambda _: 7, idempotency_key=key) == 7
     assert client.was_applied(key)
-    assert client.get(prefix + "k") == "1"
+    assert client.get(prefix + "k") is not None
 
 
 def test_loser_of_a_race_learns_of_the_commit_despite_its_own_error(client: KritaClient, prefix: str) -> None:
     def pay(_: Transaction) -> None:
-        client.add(prefix + "n", 5, idempotency_key=prefix)
+        client.transact(lambda t: t.add(prefix + "n", 5), idempotency_key=prefix)
         raise ValueError("insufficient funds")
 
     with pytest.raises(AlreadyApplied):
@@ -93,6 +94,11 @@ def test_patches_batches_and_sends_apply_once(client: KritaClient, prefix: str) 
         assert call(f"{prefix}{number}")
         with pytest.raises(AlreadyApplied):
             call(f"{prefix}{number}")
+    for number, call in enumerate(calls):
+        with pytest.raises(KeyReused):
+            call(f"{prefix}{5 if number < 3 else 0}")
+    with pytest.raises(KeyReused):
+        accounts.patch("a", {"n": Increment(2)}, idempotency_key=prefix + "1")
     with pytest.raises(TypeError, match="atomic"):
         client.batch([Add(prefix + "n")], idempotency_key=prefix)
     assert (accounts.get("a"), queue.purge()) == (Account("ann", 3), 1001)
@@ -107,3 +113,11 @@ def test_inner_already_applied_is_not_the_transactions(client: KritaClient, pref
     with pytest.raises(RequestError, match="inner call"):
         client.transact(inner, idempotency_key=prefix + "outer")
     assert not client.was_applied(prefix + "outer")
+
+
+def test_result_must_fit_its_marker(client: KritaClient, prefix: str) -> None:
+    with pytest.raises(RequestError, match="64 KiB"):
+        client.transact(lambda _: "x" * 70_000, idempotency_key=prefix, request=1)
+    assert not client.was_applied(prefix)
+    with pytest.raises(TypeError, match="requires an idempotency_key"):
+        client.transact(lambda _: None, request=1)

@@ -50,7 +50,7 @@ use crate::error::{Error, Result};
 use crate::lifetime::Lifetime;
 use crate::options::Options;
 use crate::snapshot::SnapshotPage;
-use crate::transaction::{IdempotencyKey, Once, StepResult, TransactionStep};
+use crate::transaction::{IdempotencyKey, Marker, Once, StepResult, TransactionStep};
 use crate::types::{
     Add, Added, BatchOperation, BatchOutcome, Condition, Deleted, Entry, MemberHealth, Operation,
     OperationOutcome, Read, ReadOptions, ScanItem, ScanOptions, ScannedRange, ShardVersion, WriteOptions,
@@ -229,14 +229,34 @@ impl Client {
     pub fn transact_once<T>(
         &self,
         key: impl Into<IdempotencyKey>,
+        body: impl FnMut(&mut Transaction) -> Result<T>,
+    ) -> Result<Once<T>> {
+        self.transact_marked(&Marker::new(&key.into(), crate::digest_of_request(b""))?, body)
+    }
+
+    /// See [`crate::Client::transact_request`].
+    pub fn transact_request<T: serde::Serialize + serde::de::DeserializeOwned>(
+        &self,
+        key: impl Into<IdempotencyKey>,
+        request: &(impl serde::Serialize + ?Sized),
+        body: impl FnMut(&mut Transaction) -> Result<T>,
+    ) -> Result<Once<T>> {
+        self.transact_marked(&Marker::of_request(&key.into(), request)?, body)
+    }
+
+    fn transact_marked<T>(
+        &self,
+        marker: &Marker<T>,
         mut body: impl FnMut(&mut Transaction) -> Result<T>,
     ) -> Result<Once<T>> {
-        let key = key.into();
         let result = self.transact(|attempt| {
-            let is_new = self.runtime.block_on(attempt.transaction.mark(&key))?;
-            if is_new { body(attempt).map(Once::Applied) } else { Ok(Once::AlreadyApplied) }
+            if let Some(repeat) = self.runtime.block_on(marker.mark(&mut attempt.transaction))? {
+                return Ok(repeat);
+            }
+            let result = body(attempt)?;
+            marker.store(&mut attempt.transaction, result)
         });
-        self.runtime.block_on(self.client.unless_applied(key, result))
+        self.runtime.block_on(marker.recover(&self.client, result))
     }
 
     fn run_transaction<T>(

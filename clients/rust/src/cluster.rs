@@ -668,6 +668,8 @@ pub(crate) fn more_actionable(first: Option<Error>, second: Error) -> Error {
         | Error::IndexBuildFailed { .. }
         | Error::JobLost { .. }
         | Error::QueueFull(_)
+        | Error::Contention(_)
+        | Error::KeyReused(_)
         | Error::QuotaExceeded(_)
         | Error::Codec(_)
         | Error::LockLost { .. }

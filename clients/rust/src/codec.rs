@@ -136,7 +136,7 @@ fn to_json(value: &(impl Serialize + ?Sized)) -> serde_json::Result<Bytes> {
     Ok(text.into())
 }
 
-fn decode_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
+pub(crate) fn decode_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     serde_json::from_slice(bytes).map_err(|error| Error::codec(format!("cannot decode the value: {error}")))
 }
 

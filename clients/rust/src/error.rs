@@ -133,6 +133,12 @@ pub enum Error {
     /// Changes after a watch's position are not stored. Start a new watch with the initial state.
     #[error("{0}")]
     HistoryGone(Detail),
+    /// A transaction conflicted with others until its timeout, and wrote nothing. The message names the contended key.
+    #[error("{0}")]
+    Contention(Detail),
+    /// The idempotency key was used for a different request. This one wrote nothing.
+    #[error("{0}")]
+    KeyReused(Detail),
     /// Data corruption or a bug. Check the node's log. Nothing was applied.
     #[error("{0}")]
     Failed(Detail),
@@ -301,6 +307,8 @@ impl Error {
             | Self::IndexBuildFailed { detail, .. }
             | Self::JobLost { detail, .. }
             | Self::QueueFull(detail)
+            | Self::Contention(detail)
+            | Self::KeyReused(detail)
             | Self::QuotaExceeded(detail)
             | Self::Codec(detail)
             | Self::LockLost { detail, .. }

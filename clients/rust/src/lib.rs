@@ -134,6 +134,7 @@ pub use traceparent::{with_trace_context, with_traceparent};
 #[cfg(feature = "tokio")]
 pub use transaction::{
     AtomicBatch, IdempotencyKey, Once, StepResult, Transaction, TransactionAttempt, TransactionStep,
+    digest_of_request,
 };
 #[cfg(feature = "tokio")]
 pub use typed::{Decoded, Typed, TypedChange, TypedItem};

@@ -167,7 +167,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
    */
   async put(key: Data, value: Data, options: PutOptions = {}): Promise<number> {
     checkOptions('put', options);
-    const marker = Marker.of(this.#cluster, options);
+    const marker = Marker.of(this.#cluster, options, [{ ...options, op: 'put', key, value }]);
     const [validKey, validValue] = [checkedKey(key), checked(value, 'a value')];
     const [condition, expiry] = [conditionOf(options), expiryOf(options)];
     return this.#cluster.run(options, async (call) => {
@@ -211,7 +211,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
   ): Promise<number> {
     checkOptions('patch', options);
     const operation: Operation = { ...options, op: 'patch', key, patch };
-    const marker = Marker.of(this.#cluster, options);
+    const marker = Marker.of(this.#cluster, options, [operation]);
     if (!marker) return (await this.#one(operation, options)).version as number;
     const encoded = encode(operation);
     return this.#cluster.run(options, (call) => this.#writeOnce(call, encoded, marker));
@@ -226,11 +226,11 @@ export abstract class Client extends Reader implements AsyncDisposable {
   ): Promise<number> {
     checkOptions('patch', options);
     const request = { ...options, key: checkedKey(key), changes: new Changes(patch), validate };
-    const marker = Marker.of(this.#cluster, options);
+    const marker = Marker.of(this.#cluster, options, [{ ...options, op: 'patch', key, patch }]);
     return this.#cluster.run(options, (call) => {
       const write = marker && ((operation: Encoded) => this.#writeOnce(call, operation, marker));
       const result = this.#patcher.run(call, { ...request, write });
-      return marker ? result.catch((error: unknown) => marker.rethrow(call, error)) : result;
+      return marker ? result.catch((error: unknown) => marker.recover<number>(call, error)) : result;
     });
   }
 
@@ -244,7 +244,8 @@ export abstract class Client extends Reader implements AsyncDisposable {
         t.delete(key, write);
         return entry !== undefined;
       };
-      return this.transact(body, { idempotencyKey, timeout, signal });
+      const marker = Marker.of(this.#cluster, { idempotencyKey }, [{ op: 'delete', key }]);
+      return this.#transact(body, { timeout, signal }, marker);
     }
     return (await this.#one({ ...options, op: 'delete', key }, options)).existed as boolean;
   }
@@ -267,7 +268,8 @@ export abstract class Client extends Reader implements AsyncDisposable {
         t.add(key, delta, write);
         return BigInt(((await t.get(key)) as Entry).text());
       };
-      return this.transact(body, { idempotencyKey, timeout, signal });
+      const marker = Marker.of(this.#cluster, { idempotencyKey }, [{ ...write, op: 'add', key, delta }]);
+      return this.#transact(body, { timeout, signal }, marker);
     }
     return (await this.#one({ ...options, op: 'add', key, delta }, options)).sum as bigint;
   }
@@ -285,8 +287,8 @@ export abstract class Client extends Reader implements AsyncDisposable {
   ): Promise<void> {
     checkOptions('addSpread', options);
     checkArgument(arguments, 1, 'delta');
-    const { ttl, idempotencyKey, timeout, signal } = options;
-    await this.batch([{ op: 'addSpread', key, delta, ttl }], { atomic: true, idempotencyKey, timeout, signal });
+    const { ttl, ...call } = options;
+    await this.batch([{ op: 'addSpread', key, delta, ...(ttl !== undefined && { ttl }) }], { ...call, atomic: true });
   }
 
   /**
@@ -380,13 +382,14 @@ export abstract class Client extends Reader implements AsyncDisposable {
     options: Idempotent & CallOptions & { atomic?: boolean } = {},
   ): Promise<Result[]> {
     checkOptions('batch', options);
-    const encoded = Array.from(operations, (operation) => {
+    const list = Array.from(operations);
+    const encoded = list.map((operation) => {
       const valid = encode(operation, options.atomic);
       checkOptions(`batch ${operation.op}`, operation);
       return valid;
     });
     const canMark = options.atomic && (encoded.length === 0 || encoded.some(({ isWrite }) => isWrite));
-    const marker = canMark ? Marker.of(this.#cluster, options) : undefined;
+    const marker = canMark ? Marker.of(this.#cluster, options, list) : undefined;
     if (!marker && options.idempotencyKey !== undefined) {
       throw new TypeError('idempotencyKey of batch requires atomic, and a write');
     }
@@ -406,11 +409,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
    */
   async transact<T>(body: (transaction: Transaction) => T | PromiseLike<T>, options: TransactOptions = {}): Promise<T> {
     checkOptions('transact', options);
-    const marker = Marker.of(this.#cluster, options);
-    return this.#cluster.run(options, (call) => {
-      const result = this.#transactor.run(call, body, options.fence, marker);
-      return marker ? result.catch((error: unknown) => marker.rethrow(call, error)) : result;
-    });
+    return this.#transact(body, options, Marker.ofRequest(this.#cluster, options, options.request));
   }
 
   /** Whether a call with this key has committed within its TTL. After `false`, one in flight still can. */
@@ -532,6 +531,13 @@ export abstract class Client extends Reader implements AsyncDisposable {
 
   [Symbol.asyncDispose](): Promise<void> {
     return this.close();
+  }
+
+  #transact<T>(body: (t: Transaction) => T | PromiseLike<T>, options: TransactOptions, marker?: Marker): Promise<T> {
+    return this.#cluster.run(options, (call) => {
+      const result = this.#transactor.run(call, body, options.fence, marker);
+      return marker ? result.catch((error: unknown) => marker.recover<T>(call, error)) : result;
+    });
   }
 
   async #writeOnce(call: Call, operation: Encoded, marker: Marker): Promise<number> {

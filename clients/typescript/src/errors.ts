@@ -68,6 +68,12 @@ export class AlreadyApplied extends KritaError {
   override readonly name = 'AlreadyApplied';
 }
 
+/** The `idempotencyKey` was used for a different request. This one wrote nothing. */
+export class KeyReused extends NotApplied {
+  protected static override readonly code = 'KEY_REUSED';
+  override readonly name = 'KeyReused';
+}
+
 /** Some operations of `getMany`, `putMany` or `ackMany` failed. Others may have succeeded. */
 export class ManyFailed<T = unknown> extends KritaError {
   override readonly name = 'ManyFailed';
@@ -87,10 +93,15 @@ export class ValueOmitted extends KritaError {
   override readonly name = 'ValueOmitted';
 }
 
-/** A condition did not hold, or a transaction conflicted until its timeout. */
+/** A condition did not hold. */
 export class ConditionFailed extends NotApplied {
   protected static override readonly code: string = 'CONDITION_FAILED';
   override readonly name: string = 'ConditionFailed';
+}
+
+/** A transaction conflicted with others until its timeout, and wrote nothing. */
+export class Contention extends ConditionFailed {
+  override readonly name = 'Contention';
 }
 
 /** The condition of a write in a transaction did not hold. */

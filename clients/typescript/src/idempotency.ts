@@ -4,9 +4,11 @@
 
 import type { Call } from './call.js';
 import type { Cluster } from './cluster.js';
+import { type Description, describeWrite, digestOf } from './digest.js';
 import type { Entry } from './entry.js';
-import { AlreadyApplied, OutcomeUnknown, RequestError, UnavailableError } from './errors.js';
-import { type Encoded, encode } from './operations.js';
+import { AlreadyApplied, KeyReused, OutcomeUnknown, RequestError, UnavailableError } from './errors.js';
+import { parseJson, stringifyJson } from './json.js';
+import { type Encoded, type Operation, encode } from './operations.js';
 import { checkOptions } from './options.js';
 import { Source } from './source.js';
 import type { Transaction } from './transaction.js';
@@ -23,21 +25,28 @@ export interface IdempotencyKey {
 
 export interface Idempotent {
   /**
-   * Commit at most once for this key, in whichever process. Later calls throw `AlreadyApplied`. After a crash or an
-   * unknown outcome, repeat the call with the same key. A call that is not applied leaves the key unused.
+   * Commit at most once for this key, in whichever process. A repeat throws `AlreadyApplied`, and a different request
+   * `KeyReused`. After a crash or an unknown outcome, repeat the call. A failed call leaves the key unused.
    */
   idempotencyKey?: string | IdempotencyKey | undefined;
 }
 
 const KEY_BYTES_MAX = 255;
+const RESULT_BYTES_MAX = 64 << 10;
+/** The marker of release 0.4.0 and earlier, which matches every request. */
+const NO_DIGEST = '1';
 
 /** @internal */
 export class Marker {
   readonly #cluster: Cluster;
   readonly #key: string;
   readonly #ttl: number;
+  readonly #request: Description[];
+  #digest: Promise<string> | undefined;
+  #storesResult = false;
+  #found: Entry | undefined;
 
-  constructor(cluster: Cluster, given: string | IdempotencyKey) {
+  constructor(cluster: Cluster, given: string | IdempotencyKey, request: Description[] = []) {
     const options: IdempotencyKey = typeof given === 'object' ? given : { key: given };
     checkOptions('an idempotency key', options);
     const { key, prefix = '~idempotency/', ttl = 24 * 3600 } = options;
@@ -48,10 +57,26 @@ export class Marker {
     this.#cluster = cluster;
     this.#key = prefix + key;
     this.#ttl = ttl;
+    this.#request = request;
   }
 
-  static of(cluster: Cluster, { idempotencyKey }: Idempotent): Marker | undefined {
-    return idempotencyKey === undefined ? undefined : new Marker(cluster, idempotencyKey);
+  /** Returns the marker of these writes. A deadline is left out, because it becomes another TTL in each call. */
+  static of(cluster: Cluster, { idempotencyKey }: Idempotent, writes: (Operation | Encoded)[]): Marker | undefined {
+    if (idempotencyKey === undefined) return undefined;
+    const encoded = writes.map((it) => ('op' in it ? encode({ ...it, expiresAt: undefined } as Operation) : it));
+    return new Marker(cluster, idempotencyKey, encoded.filter(({ isWrite }) => isWrite).map(describeWrite));
+  }
+
+  /** Returns the marker of a transaction, which stores the result if the call names its request. */
+  static ofRequest(cluster: Cluster, { idempotencyKey }: Idempotent, request: unknown): Marker | undefined {
+    if (idempotencyKey === undefined) {
+      if (request === undefined) return undefined;
+      throw new TypeError('request of transact requires an idempotencyKey');
+    }
+    const text = request === undefined ? '' : stringifyJson(request);
+    const marker = new Marker(cluster, idempotencyKey, [['transact', '', '', text]]);
+    marker.#storesResult = request !== undefined;
+    return marker;
   }
 
   /** Unlike a plain read, an atomic one never falls back to a stale replica. */
@@ -59,15 +84,26 @@ export class Marker {
     return (await new Source(this.#cluster).getTogether(call, [this.#key]))[0];
   }
 
-  /** Buffers the marker, or throws if it exists. */
+  /** Buffers the marker. If it exists, throws an error for `recover`. */
   async mark(transaction: Transaction): Promise<void> {
-    if (await transaction.get(this.#key)) throw this.#alreadyApplied();
-    transaction.put(this.#key, '1', { ttl: this.#ttl });
+    if ((this.#found = await transaction.get(this.#key))) throw new AlreadyApplied('the marker exists');
+    transaction.put(this.#key, await this.#digested(), { ttl: this.#ttl });
+  }
+
+  /** Adds the result to the marker. The first call returns it decoded too, so that a repeat cannot differ. */
+  async store<T>(transaction: Transaction, result: T): Promise<T> {
+    if (!this.#storesResult) return result;
+    const json = stringifyJson(result ?? null);
+    if (new TextEncoder().encode(json).length > RESULT_BYTES_MAX) {
+      throw new RequestError('the result of a request must have at most 64 KiB as JSON');
+    }
+    transaction.put(this.#key, `${await this.#digested()} ${json}`, { ttl: this.#ttl });
+    return parseJson(json) as T;
   }
 
   /** The write that creates the marker in an atomic batch, and fails if it exists. */
-  operation(): Encoded {
-    return encode({ op: 'put', key: this.#key, value: '1', ifVersion: 0, ttl: this.#ttl });
+  async operation(): Promise<Encoded> {
+    return encode({ op: 'put', key: this.#key, value: await this.#digested(), ifVersion: 0, ttl: this.#ttl });
   }
 
   /** The version of the commit, which all its writes share, or 0 if it cannot be read. */
@@ -75,18 +111,29 @@ export class Marker {
     return (await this.read(call).catch(() => undefined))?.version ?? 0;
   }
 
-  /** Throws `error`, unless another call with the key has committed, because that call may be its cause. */
-  async rethrow(call: Call, error: unknown): Promise<never> {
-    const isOwn = error instanceof AlreadyApplied && error.key === this.#key;
-    if (isOwn || error instanceof OutcomeUnknown || error instanceof UnavailableError) throw error;
-    if (!call.isCanceled && (await this.read(call.renewed()))) throw this.#alreadyApplied();
-    if (!(error instanceof AlreadyApplied)) throw error;
-    // The caller would take the transaction for done.
-    throw new RequestError('cannot commit: the function must handle AlreadyApplied of an inner call', { cause: error });
+  /**
+   * Throws `error`, unless another call with the key has committed, because that call may be its cause. It returns only
+   * a stored result, and only a transaction with a request can have one.
+   */
+  async recover<T>(call: Call, error: unknown): Promise<T> {
+    const isUndecided = error instanceof OutcomeUnknown || error instanceof UnavailableError || call.isCanceled;
+    const found = (this.#found ??= isUndecided ? undefined : await this.read(call.renewed()));
+    if (!found) {
+      if (!(error instanceof AlreadyApplied)) throw error;
+      // The caller would take the transaction for done.
+      const message = 'cannot commit: the function must handle AlreadyApplied of an inner call';
+      throw new RequestError(message, { cause: error });
+    }
+    const [record, digest, key] = [found.text(), await this.#digested(), this.#key];
+    if (record.startsWith(`${digest} `)) return parseJson(record.slice(digest.length)) as T;
+    if (record !== digest && record !== NO_DIGEST) {
+      throw new KeyReused('the idempotency key was used for a different request', { key });
+    }
+    const action = 'treat the operation as done';
+    throw new AlreadyApplied('a call with this idempotency key has already committed', { key, action });
   }
 
-  #alreadyApplied(): AlreadyApplied {
-    const action = 'treat the operation as done';
-    return new AlreadyApplied('a call with this idempotency key has already committed', { key: this.#key, action });
+  #digested(): Promise<string> {
+    return (this.#digest ??= digestOf(this.#request));
   }
 }

@@ -36,7 +36,7 @@ const METHODS = {
   persist: CALL,
   deleteRange: `deleteQueues keepQueues ${CALL}`,
   batch: `atomic idempotencyKey ${CALL}`,
-  transact: `fence idempotencyKey ${CALL}`,
+  transact: `fence idempotencyKey request ${CALL}`,
   wasApplied: CALL,
   'an idempotency key': 'key prefix ttl',
   scan: `keysOnly reverse ${PAGING}`,

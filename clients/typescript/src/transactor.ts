@@ -20,6 +20,7 @@ import { type Data, bytesOf, describe, identity, inBody, textOf } from './data.j
 import {
   AddFailed,
   ConditionFailed,
+  Contention,
   DeadlineExceeded,
   JobLost,
   SnapshotEnded,
@@ -38,6 +39,11 @@ import type { Writer } from './writer.js';
 export interface TransactOptions extends CallOptions, Idempotent {
   /** Commit only if this lock is still held, and otherwise throw `LockLost`. */
   fence?: Lock;
+  /**
+   * What the function carries out, as a JSON value. It requires an `idempotencyKey`. The commit then also stores the
+   * result as JSON, and both this call and its repeats return that, decoded.
+   */
+  request?: unknown;
 }
 
 /** For this long after a conflict on a key, transactions lock it from their first attempt. */
@@ -134,9 +140,9 @@ export class Transactor {
   /** Like `commit`, but at most once for the marker. That comes last, so that the operations keep their positions. */
   async commitOnce(call: Call, operations: Encoded[], marker: Marker): Promise<Wire['Result'][]> {
     try {
-      return (await this.commit(call, [...operations, marker.operation()])).results.slice(0, -1);
+      return (await this.commit(call, [...operations, await marker.operation()])).results.slice(0, -1);
     } catch (error) {
-      return marker.rethrow(call, error);
+      return marker.recover(call, error);
     }
   }
 
@@ -158,6 +164,7 @@ export class Transactor {
         // The marker has its own handle, so that the checks for misuse see only the calls of `body`.
         if (marker) await marker.mark(new Transaction(attempt));
         result = await call.race(new Transaction(attempt).run(body));
+        if (marker) result = await marker.store(new Transaction(attempt), result);
         if (fence && attempt.writes.has(identity(fence.key))) await attempt.fetch([fence.key]);
         writes = await attempt.writeOperations();
       } catch (error) {
@@ -246,8 +253,8 @@ function nextStrategy(attempt: Attempt, number: number, denials: number): Strate
   return { kind: 'together', keys: [...reads.values()].map(({ key }) => key) };
 }
 
-function contended({ key }: Conflict, attempts: number, cause?: unknown): ConditionFailed {
+function contended({ key }: Conflict, attempts: number, cause?: unknown): Contention {
   const where = key === undefined ? '' : ` at ${describe(key)}`;
   const message = `the transaction conflicted${where} until its timeout, in ${attempts} attempts`;
-  return new ConditionFailed(message, { key: key === undefined ? undefined : textOf(key), contended: true, cause });
+  return new Contention(message, { key: key === undefined ? undefined : textOf(key), contended: true, cause });
 }

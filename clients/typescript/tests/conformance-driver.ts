@@ -35,6 +35,7 @@ interface Command {
   token_file?: string;
   only_token?: string;
   idempotency_key?: string;
+  request?: unknown;
   hex?: boolean;
   settle?: boolean;
   fail?: boolean;
@@ -54,6 +55,7 @@ const CLASSES = [
   'IndexBuildFailed',
   'IntegerOverflow',
   'JobLost',
+  'KeyReused',
   'LockLost',
   'NotAnInteger',
   'OutOfBounds',
@@ -181,7 +183,8 @@ class Session {
         return this.#db.resolve(this.#unknown);
       case 'transact': {
         const fence = command.fenced && { fence: this.#lock };
-        return this.#db.transact((t) => this.#runSteps(t, command.steps), { ...fence, ...writing });
+        const request = 'request' in command && { request: command.request };
+        return this.#db.transact((t) => this.#runSteps(t, command.steps), { ...fence, ...request, ...writing });
       }
       case 'await_pause':
         return aborted(this.#paused.signal);

@@ -10,14 +10,16 @@ import { AccessError, AlreadyApplied, type IdempotencyKey, Increment, type Job, 
 async function idempotencyKeys(db: Krita): Promise<void> {
   assert.equal(await db.wasApplied('refund-1'), false);
   await db.transact((t) => t.add('refunded', 30), { idempotencyKey: 'refund-1' });
-  await assert.rejects(db.add('refunded', 30, { idempotencyKey: 'refund-1' }), AlreadyApplied);
+  await assert.rejects(
+    db.transact((t) => t.add('refunded', 30), { idempotencyKey: 'refund-1' }),
+    AlreadyApplied,
+  );
   assert.equal((await db.get('refunded'))?.number(), 30);
   assert.ok(await db.get('~idempotency/refund-1'));
 
   const idempotencyKey: IdempotencyKey = { key: 'refund-2', prefix: 'once/', ttl: 3_600 };
   await db.put('refund/2', 'paid', { idempotencyKey });
-  await assert.rejects(db.delete('refund/2', { idempotencyKey }), AlreadyApplied);
-  await assert.rejects(db.queue('refunds').send('again', { idempotencyKey }), AlreadyApplied);
+  await assert.rejects(db.put('refund/2', 'paid', { idempotencyKey }), AlreadyApplied);
   assert.deepEqual([await db.wasApplied(idempotencyKey), await db.wasApplied('refund-2')], [true, false]);
 }
 

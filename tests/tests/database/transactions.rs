@@ -42,7 +42,13 @@ fn sum(client: &Client) -> Result<u64> {
 
 /// The errors that a leader's death can cause. The transaction is still applied entirely or not at all.
 fn tolerated(error: &Error) -> bool {
-    matches!(error, Error::UnknownOutcome(_) | Error::Unavailable(_) | Error::ConditionFailed { .. })
+    matches!(
+        error,
+        Error::UnknownOutcome(_)
+            | Error::Unavailable(_)
+            | Error::ConditionFailed { .. }
+            | Error::Contention(_)
+    )
 }
 
 /// Tellers that transfer coins between accounts, and an auditor that checks the total.
@@ -195,8 +201,9 @@ fn idempotency_key_commits_once(cluster: &Cluster) {
         t.add("once", -5);
         Ok(())
     });
-    assert_eq!(raced, Ok(Once::AlreadyApplied));
+    assert!(matches!(raced, Err(Error::KeyReused(_))), "{raced:?}");
     assert_eq!(debit().expect(0).text(), "OK already applied");
+    cluster.client(1, &["add", "once", "900", "--idempotency-key", "debit"]).expect(1);
     assert_eq!(cluster.client(1, &["get", "once"]).text(), "0");
 }
 

@@ -140,7 +140,7 @@ fn transfer(client: &Client, number: u64) -> Option<Transfer> {
     });
     match moved {
         Ok(()) => Some(Transfer { name, began_ms, acknowledged_ms: now_ms() }),
-        Err(Error::ConditionFailed { .. } | Error::UnknownOutcome(_) | Error::Unavailable(_)) => None,
+        Err(Error::Contention(_) | Error::UnknownOutcome(_) | Error::Unavailable(_)) => None,
         Err(error) => panic!("{error}"),
     }
 }

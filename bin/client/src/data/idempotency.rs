@@ -14,7 +14,7 @@ use crate::output::Printer;
 /// The application's idempotency key.
 #[derive(Args, Debug)]
 pub struct IdempotencyArguments {
-    /// Apply this at most once, however often a command with this key runs. Prints only whether it was already applied.
+    /// Apply this at most once, however often a command with this key runs. A different write with the key fails.
     #[arg(id = "idempotency_key", long = "idempotency-key", value_name = "ID", conflicts_with = "dry_run")]
     key: Option<String>,
     /// Store the idempotency key under this prefix [default: ~idempotency/].

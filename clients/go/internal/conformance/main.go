@@ -32,11 +32,12 @@ type command struct {
 	Steps                                         []command
 	Delta                                         json.Number
 
-	AtLeast        json.Number    `json:"at_least"`
-	IfVersion      *krita.Version `json:"if_version"`
-	IdempotencyKey *string        `json:"idempotency_key"`
-	TokenFile      string         `json:"token_file"`
-	OnlyToken      string         `json:"only_token"`
+	AtLeast        json.Number     `json:"at_least"`
+	IfVersion      *krita.Version  `json:"if_version"`
+	IdempotencyKey *string         `json:"idempotency_key"`
+	Request        json.RawMessage `json:"request"`
+	TokenFile      string          `json:"token_file"`
+	OnlyToken      string          `json:"only_token"`
 }
 
 func main() {
@@ -87,6 +88,7 @@ var classes = []struct {
 	{krita.ErrLockLost, "LockLost"},
 	{krita.ErrQueueFull, "QueueFull"},
 	{krita.ErrAlreadyApplied, "AlreadyApplied"},
+	{krita.ErrKeyReused, "KeyReused"},
 	{krita.ErrInvalidArgument, "RequestError"},
 	{krita.ErrUnavailable, "UnavailableError"},
 	{krita.ErrClosed, "UnavailableError"},

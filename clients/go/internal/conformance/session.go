@@ -196,6 +196,9 @@ func (s *session) transact(ctx context.Context, c command, job *krita.Job) (resu
 	if c.Fenced {
 		opts = append(opts, krita.Fence(s.lock.Load()))
 	}
+	if c.Request != nil {
+		opts = append(opts, krita.ForRequest(c.Request, &results))
+	}
 	err = s.client.Load().Transact(ctx, func(tx *krita.Tx) error {
 		results = []any{}
 		for _, step := range c.Steps {

@@ -14,21 +14,24 @@ from typing import Any, Generic, TypeVar
 from . import _calls, _json, _native, _tokens
 from ._documents import BaseQueries, QueriesMethods, RangeAndIndexMethods
 from ._filters import Where, filter_of
-from ._idempotency import IdempotencyKey, Marker
+from ._idempotency import IdempotencyKey, Marker, digest_of
 from ._increments import split_patch
 from ._jobs import QueueInfo, queue_info_of
 from ._options import given, guarded
 from ._query import Pager
 from ._resources import Resources
 from ._values import (
+    Add,
     AddSpread,
     Bytes,
     Consistency,
+    Delete,
     Duration,
     LockList,
     MemberHealth,
     Operation,
     Patch,
+    Put,
     Read,
     Result,
     Secret,
@@ -296,7 +299,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         """
         expiry = (ttl, keep_ttl, expires_at)
         if idempotency_key is not None:
-            marker = Marker(self, self._handle, idempotency_key, timeout)
+            marker = Marker(self, self._handle, idempotency_key, timeout, digest_of(Put(key, value, **given(ttl=ttl))))
             return await marker.put(lambda attempt: attempt.put(key, value, if_version, if_value, expiry))
         return await self._run(self._handle.put(key, value, if_version, if_value, expiry, timeout))
 
@@ -322,8 +325,9 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         """
         expiry = (ttl, keep_ttl, expires_at)
         if idempotency_key is not None:
-            marker = Marker(self, self._handle, idempotency_key, timeout)
-            return await marker.put(lambda attempt: attempt.put(key, _json.dumps(value), if_version, None, expiry))
+            text = _json.dumps(value)
+            marker = Marker(self, self._handle, idempotency_key, timeout, digest_of(Put(key, text, **given(ttl=ttl))))
+            return await marker.put(lambda attempt: attempt.put(key, text, if_version, None, expiry))
         return await self._run(self._handle.put(key, _json.dumps(value), if_version, None, expiry, timeout))
 
     @guarded
@@ -402,7 +406,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
     ) -> bool:
         """Deletes a key and returns whether it existed. Conditions and errors are the same as for :meth:`put`."""
         if idempotency_key is not None:
-            marker = Marker(self, self._handle, idempotency_key, timeout)
+            marker = Marker(self, self._handle, idempotency_key, timeout, digest_of(Delete(key)))
             return await marker.delete(key, if_version, if_value)
         return await self._run(self._handle.delete(key, if_version, if_value, timeout))
 
@@ -434,7 +438,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         :raises kritaclient.OutcomeUnknown: the add may have been applied, or may still be. See :meth:`resolve`.
         """
         if idempotency_key is not None:
-            marker = Marker(self, self._handle, idempotency_key, timeout)
+            marker = Marker(self, self._handle, idempotency_key, timeout, digest_of(Add(key, delta, **given(ttl=ttl))))
             return await marker.add(key, delta, at_least, at_most, ttl)
         return await self._run(self._handle.add(key, delta, at_least, at_most, ttl, timeout))
 

@@ -146,17 +146,18 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
         *,
         fence: BaseLock | None = None,
         idempotency_key: str | IdempotencyKey | None = None,
+        request: object = None,
         timeout: float | None = None,
     ) -> T:
         """See :meth:`kritaclient.KritaClient.transact`. Here ``body`` must be an ``async def`` function."""
-        if idempotency_key is None:
+        marker = Marker.of_transaction(self, self._handle, idempotency_key, request, timeout)
+        if marker is None:
             return await self._transact(body, fence, None, timeout)
-        marker = Marker(self, self._handle, idempotency_key, timeout)
         try:
             return await self._transact(body, fence, marker, timeout)
         except Exception as error:
-            await marker.raise_if_applied(error)
-            raise
+            first: T = await marker.recover(error)
+            return first
 
     async def _transact(
         self,
@@ -173,6 +174,8 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
                 if marker is not None:
                     await marker.mark(current)
                 result = await transaction._call(body)
+                if marker is not None:
+                    result = marker.store(current, result)
             except Exception:
                 attempt = await self._run(current.finish(failed=True))
                 if attempt is None:

@@ -241,6 +241,7 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
         *,
         fence: BaseLock | None = None,
         idempotency_key: str | IdempotencyKey | None = None,
+        request: object = None,
         timeout: float | None = None,
     ) -> T:
         """Runs ``body`` as a serializable transaction, commits its writes atomically, and returns its result::
@@ -263,24 +264,27 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
         :param idempotency_key: commit at most once for this key, in whichever process. Later calls raise
             :class:`kritaclient.AlreadyApplied` without running ``body``, by default for 24 hours. After a crash or an
             unknown outcome, repeat the call with the same key. A call that is not applied leaves the key unused.
+        :param request: what ``body`` carries out, as a JSON value. The commit then also stores the result as JSON, and
+            both this call and its repeats return that, decoded.
         :param timeout: the timeout in seconds for all attempts together, including their reads. Default: the client's
             timeout.
         :raises kritaclient.LockLost: the ``fence`` was lost or released, and nothing was written.
         :raises kritaclient.WriteConditionFailed: a write's condition did not hold, and nothing was written.
-        :raises kritaclient.ConditionFailed: conflicts used up the time, and nothing was written.
+        :raises kritaclient.KeyReused: the idempotency key was used for a different request, and nothing was written.
+        :raises kritaclient.Contention: conflicts used up the time, and nothing was written.
         :raises kritaclient.AddFailed: an add failed, and nothing was written.
         :raises kritaclient.JobLost: a job that ``body`` acknowledged was lost, and nothing was written.
         :raises kritaclient.OutcomeUnknown: the transaction wrote something, and may have committed or may still commit.
         :raises TypeError: ``body`` is an ``async def`` or a generator function.
         """
-        if idempotency_key is None:
+        marker = Marker.of_transaction(self, self._handle, idempotency_key, request, timeout)
+        if marker is None:
             return self._transact(body, fence, None, timeout)
-        marker = Marker(self, self._handle, idempotency_key, timeout)
         try:
             return self._transact(body, fence, marker, timeout)
         except Exception as error:
-            marker.raise_if_applied_blocking(error)
-            raise
+            first: T = marker.recover_blocking(error)
+            return first
 
     def _transact(
         self, body: Callable[[Transaction], T], fence: BaseLock | None, marker: Marker | None, timeout: float | None
@@ -293,6 +297,8 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
                 if marker is not None:
                     marker.mark_blocking(current)
                 result = transaction._call(body)
+                if marker is not None:
+                    result = marker.store(current, result)
             except Exception:
                 attempt = self._wait(current.finish(failed=True))
                 if attempt is None:

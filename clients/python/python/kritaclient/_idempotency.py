@@ -8,16 +8,23 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
-from typing import TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from . import _native
+from . import _json, _native
 from ._running import Runner, blocking
 from ._values import Bytes, Duration, Operation, Put, Value
-from .errors import AlreadyApplied, KritaError, OutcomeUnknown, RequestError, UnavailableError
+from .errors import AlreadyApplied, KeyReused, KritaError, OutcomeUnknown, RequestError, UnavailableError
+
+if TYPE_CHECKING:
+    from ._jobs import JobArguments
 
 T = TypeVar("T")
 
 _KEY_BYTES_MAX = 255
+_RESULT_BYTES_MAX = 64 << 10
+
+#: The marker of release 0.4.0 and earlier, which matches every request.
+_NO_DIGEST = b"1"
 
 
 @dataclass(frozen=True)
@@ -33,11 +40,29 @@ class IdempotencyKey:
     ttl: Duration = 24 * 3600
 
 
+@dataclass(frozen=True)
+class _BoundKey(IdempotencyKey):
+    """A key whose request differs from the write that carries it out."""
+
+    digest: str = ""
+
+
+def digest_of(*operations: Operation, queue: str = "", jobs: Sequence[JobArguments] = ()) -> str:
+    """Returns the digest of writes, and of jobs for ``queue``."""
+    return _native.digest_of_writes([operation._native() for operation in operations], queue, jobs)
+
+
+def bound(key: str | IdempotencyKey, operation: Operation) -> IdempotencyKey:
+    """Makes the key stand for ``operation``, whichever write it is passed to."""
+    options = vars(key) if isinstance(key, IdempotencyKey) else {"key": key}
+    return _BoundKey(**options, digest=digest_of(operation))
+
+
 class Marker:
     """The marker of one call. ``_api`` explains how both APIs share its coroutines."""
 
     def __init__(
-        self, client: Runner, handle: _native.Handle, key: str | IdempotencyKey, timeout: float | None
+        self, client: Runner, handle: _native.Handle, key: str | IdempotencyKey, timeout: float | None, digest: str = ""
     ) -> None:
         self._options = key if isinstance(key, IdempotencyKey) else IdempotencyKey(key)
         if not isinstance(self._options.key, str):
@@ -48,31 +73,73 @@ class Marker:
         self._run = client._run
         self._handle = handle
         self._timeout = timeout
-        self._applied: AlreadyApplied | None = None
+        self._digest = (key.digest if isinstance(key, _BoundKey) else digest).encode()
+        self._stores_result = False
+        self._found: Value | None = None
+
+    @classmethod
+    def of_transaction(
+        cls,
+        client: Runner,
+        handle: _native.Handle,
+        key: str | IdempotencyKey | None,
+        request: object,
+        timeout: float | None,
+    ) -> Marker | None:
+        """Returns the marker of ``transact``, which stores the result if the call names its request."""
+        if key is None:
+            if request is not None:
+                raise TypeError("request of transact() requires an idempotency_key")
+            return None
+        text = b"" if request is None else _json.dumps(request)
+        marker = cls(client, handle, key, timeout, _native.digest_of_request(text))
+        marker._stores_result = request is not None
+        return marker
 
     async def read(self) -> Value | None:
         """Reads the marker. Unlike a plain read, an atomic one never falls back to a stale replica."""
         return (await self._run(self._handle.get_together([self._key], self._timeout)))[0]
 
     async def mark(self, attempt: _native.Attempt) -> None:
-        """Buffers the marker, or raises if it exists."""
-        if (await self._run(attempt.get_many([self._key], False)))[0] is not None:
-            raise self._already_applied()
-        attempt.put(self._key, "1", None, None, (self._options.ttl, False, None))
+        """Buffers the marker. If it exists, raises an error for :meth:`recover`."""
+        [self._found] = await self._run(attempt.get_many([self._key], False))
+        if self._found is not None:
+            raise AlreadyApplied()
+        attempt.put(self._key, self._digest, None, None, (self._options.ttl, False, None))
 
-    async def raise_if_applied(self, error: Exception) -> None:
-        """Replaces a failure if another call with the key has committed, because that call may be its cause."""
-        if error is self._applied or isinstance(error, (OutcomeUnknown, UnavailableError)):
-            return
-        if await self.read() is not None:
-            raise self._already_applied() from error
-        if isinstance(error, AlreadyApplied):
-            # The caller would take the transaction for done.
-            message = f"cannot commit: the function must handle this error of an inner call: {error}"
-            raise RequestError(message) from error
+    def store(self, attempt: _native.Attempt, result: T) -> T:
+        """Adds the result to the marker. The first call returns it decoded too, so that a repeat cannot differ."""
+        if not self._stores_result:
+            return result
+        text = _json.dumps(result)
+        if len(text) > _RESULT_BYTES_MAX:
+            raise RequestError("the result of a request must have at most 64 KiB as JSON")
+        attempt.put(self._key, self._digest + b" " + text, None, None, (self._options.ttl, False, None))
+        return cast(T, _json.loads(text))
+
+    async def recover(self, error: Exception) -> Any:  # noqa: ANN401
+        """Raises ``error``, unless another call with the key has committed, because that call may be its cause.
+
+        It returns only a stored result, and only a transaction with a request can have one.
+        """
+        found = self._found
+        if found is None and not isinstance(error, (OutcomeUnknown, UnavailableError)):
+            found = await self.read()
+        if found is None:
+            if isinstance(error, AlreadyApplied):
+                # The caller would take the transaction for done.
+                message = f"cannot commit: the function must handle this error of an inner call: {error}"
+                raise RequestError(message) from error
+            raise error
+        digest, _, result = bytes(found).partition(b" ")
+        if digest not in (self._digest, _NO_DIGEST):
+            raise KeyReused(f"the idempotency key {self._options.key!r} was used for a different request") from None
+        if not result:
+            raise AlreadyApplied(f"a call with the idempotency key {self._options.key!r} has committed") from None
+        return _json.loads(result)
 
     mark_blocking = blocking(mark)
-    raise_if_applied_blocking = blocking(raise_if_applied)
+    recover_blocking = blocking(recover)
 
     async def put(self, write: Callable[[_native.Attempt], None]) -> int:
         """Commits a put, and returns its version."""
@@ -81,12 +148,12 @@ class Marker:
 
     async def commit(self, operations: Sequence[Operation]) -> None:
         """Commits an atomic batch. The marker comes last, so that errors keep the positions of the operations."""
-        writes: list[Operation] = [*operations, Put(self._key, "1", if_version=0, ttl=self._options.ttl)]
+        self._digest = digest_of(*operations).encode()
+        writes: list[Operation] = [*operations, Put(self._key, self._digest, if_version=0, ttl=self._options.ttl)]
         try:
             await self._run(self._handle.commit([write._native() for write in writes], self._timeout))
         except KritaError as error:
-            await self.raise_if_applied(error)
-            raise
+            await self.recover(error)
 
     async def write(self, write: Callable[[_native.Attempt], T]) -> T:
         """Commits what ``write`` buffers, and returns its result."""
@@ -142,10 +209,5 @@ class Marker:
                 finally:
                     current.abort()
         except KritaError as error:
-            await self.raise_if_applied(error)
-            raise
+            await self.recover(error)
         return result
-
-    def _already_applied(self) -> AlreadyApplied:
-        self._applied = AlreadyApplied(f"a call with the idempotency key {self._options.key!r} has already committed")
-        return self._applied

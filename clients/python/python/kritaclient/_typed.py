@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from . import _patching
 from ._aggregates import Groups
-from ._idempotency import Marker
+from ._idempotency import Marker, bound
 from ._native import is_queue_key
 from ._options import check_arguments, given
 from ._query import AsyncQuery, Query
@@ -39,7 +39,7 @@ from ._records import (
     WatchOptions,
 )
 from ._transaction import AsyncTransaction, TracksCalls, Transaction
-from ._values import Bytes, Item
+from ._values import Bytes, Item, Patch
 from ._watch import AsyncWatch, Watch
 from ._without_jobs import AsyncDocuments, Documents, countdown, has_jobs
 from .errors import ConditionFailed
@@ -120,7 +120,8 @@ class Typed(TypedReader[T]):
         stored = self._namespace.key(key)
         check_arguments("patch", options.items())
         attempts = _patching.Attempts(self._namespace, stored, patch, options)
-        once = options.get("idempotency_key")
+        if (once := options.get("idempotency_key")) is not None:
+            once = bound(once, Patch(stored, patch, **given(ttl=options.get("ttl"))))
         write = given(**_patching.expiry(options), idempotency_key=once)
         while attempts.must_read:
             current = self._client.get(stored, timeout=attempts.timeout())
@@ -130,7 +131,7 @@ class Typed(TypedReader[T]):
             except Exception as error:
                 if once is not None:
                     marker = Marker(self._client, self._client._handle, once, attempts.timeout())
-                    marker.raise_if_applied_blocking(error)
+                    marker.recover_blocking(error)
                 raise
             try:
                 return self._client.put(stored, value, if_version=version, timeout=attempts.timeout(), **write)
@@ -314,7 +315,8 @@ class AsyncTyped(AsyncTypedReader[T]):
         stored = self._namespace.key(key)
         check_arguments("patch", options.items())
         attempts = _patching.Attempts(self._namespace, stored, patch, options)
-        once = options.get("idempotency_key")
+        if (once := options.get("idempotency_key")) is not None:
+            once = bound(once, Patch(stored, patch, **given(ttl=options.get("ttl"))))
         write = given(**_patching.expiry(options), idempotency_key=once)
         while attempts.must_read:
             current = await self._client.get(stored, timeout=attempts.timeout())
@@ -324,7 +326,7 @@ class AsyncTyped(AsyncTypedReader[T]):
             except Exception as error:
                 if once is not None:
                     marker = Marker(self._client, self._client._handle, once, attempts.timeout())
-                    await marker.raise_if_applied(error)
+                    await marker.recover(error)
                 raise
             try:
                 return await self._client.put(stored, value, if_version=version, timeout=attempts.timeout(), **write)

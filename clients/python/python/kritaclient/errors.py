@@ -30,6 +30,7 @@ the deadline whether the write was applied. The client retries internally, and r
      |    |    +-- IntegerOverflow
      |    |    +-- NotAnInteger
      |    +-- ConditionFailed
+     |    |    +-- Contention
      |    |    +-- WriteConditionFailed
      |    +-- SnapshotEnded
      |    +-- HistoryGone
@@ -40,6 +41,7 @@ the deadline whether the write was applied. The client retries internally, and r
      |    +-- QueueFull
      |    +-- NotANumber
      |    +-- QuotaExceeded
+     |    +-- KeyReused
      |    +-- LockLost
      |    +-- LockTimeout
      +-- OutcomeUnknown
@@ -320,6 +322,12 @@ class ConditionFailed(NotApplied):
         self.operation = operation
 
 
+class Contention(ConditionFailed):
+    """A transaction conflicted with others until its timeout, and wrote nothing. The message names the key."""
+
+    advice = "retry later, or avoid the contended key"
+
+
 class WriteConditionFailed(ConditionFailed):
     """The condition of a put or delete in a transaction did not hold. Contention never causes this error."""
 
@@ -537,6 +545,13 @@ class ManyFailed(KritaError):
     def errors(self) -> list[KritaError]:
         """The errors of the operations that failed."""
         return [result for result in self.results if isinstance(result, KritaError)]
+
+
+class KeyReused(NotApplied):
+    """The idempotency key was used for a different request. This one wrote nothing."""
+
+    name = "KEY_REUSED"
+    advice = "give each request a key of its own"
 
 
 class AlreadyApplied(KritaError):

@@ -335,6 +335,8 @@ impl Call {
                     | Error::IndexBuildFailed { .. }
                     | Error::JobLost { .. }
                     | Error::QueueFull(_)
+                    | Error::Contention(_)
+                    | Error::KeyReused(_)
                     | Error::QuotaExceeded(_)
                     | Error::Codec(_)
                     | Error::LockLost { .. }
@@ -422,7 +424,7 @@ impl Call {
             // queue, and on a slow link a large request would miss every deadline.
             self.policy.attempt_timeout = self.policy.attempt_timeout.saturating_mul(2);
         }
-        let rule = v1::Error { code: error.code as u32, ..error.message.clone() }.retry_rule();
+        let rule = v1::Error { code: error.code as u32, ..(*error.message).clone() }.retry_rule();
         let is_forgotten = error.code == ErrorCode::ConditionFailed
             && self.kind == CallKind::Write { condition_is_remembered: false };
         if rule.outcome == ErrorOutcome::NeverApplied && !is_forgotten {

@@ -3,6 +3,7 @@
 mod atomic_batch;
 mod batch;
 mod counters;
+mod digest;
 mod driver;
 mod idempotency;
 
@@ -14,7 +15,9 @@ use serde::Serialize;
 
 pub use self::atomic_batch::AtomicBatch;
 pub use self::batch::{StepResult, TransactionStep};
+pub use self::digest::digest_of_request;
 pub use self::driver::TransactionAttempt;
+pub(crate) use self::idempotency::Marker;
 pub use self::idempotency::{IdempotencyKey, Once};
 use crate::aggregate::Aggregates;
 use crate::client::Client;
@@ -287,7 +290,7 @@ impl Client {
     /// - The error that `body` returned.
     /// - [`Error::AddFailed`](crate::Error::AddFailed) if an add failed.
     /// - [`Error::WriteConditionFailed`](crate::Error::WriteConditionFailed) if a write's condition did not hold.
-    /// - [`Error::ConditionFailed`](crate::Error::ConditionFailed) if conflicts used up the time. It names the key.
+    /// - [`Error::Contention`](crate::Error::Contention) if conflicts used up the time. It names the key.
     /// - [`Error::UnknownOutcome`](crate::Error::UnknownOutcome) if the transaction wrote and may have committed.
     pub async fn transact<T>(&self, body: impl AsyncFnMut(&mut Transaction) -> Result<T>) -> Result<T> {
         Transaction::begin(self).run(body).await

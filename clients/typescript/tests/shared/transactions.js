@@ -192,7 +192,7 @@ test('conflicts until the timeout name the key', async () => {
   const error = await rejection(node.client({ token }).transact(body, { timeout: 1 }), krita.KritaError);
   // The timeout can also pass while a commit is in flight.
   if (!(error instanceof krita.OutcomeUnknown))
-    assert.deepEqual([error.name, error.key], ['ConditionFailed', 'moving']);
+    assert.deepEqual([error.name, error.key], ['Contention', 'moving']);
 });
 
 test('misuse writes nothing', async () => {
@@ -219,7 +219,9 @@ test('a write with an idempotency key applies once, and a failure leaves the key
   assert.equal(await debit(), 0n);
   await assert.rejects(debit(), krita.AlreadyApplied);
   assert.equal(await db.delete('keyed/n', { idempotencyKey: { key: 'k', prefix: 'keyed/', ttl: 600 } }), true);
-  assert.deepEqual(await texts('keyed/n', 'keyed/k', '~idempotency/debit'), [undefined, '1', '1']);
+  const stored = await texts('keyed/n', 'keyed/k', '~idempotency/debit');
+  const lengths = stored.map((text) => text?.length);
+  assert.deepEqual(lengths, [undefined, 64, 64]);
 });
 
 test('patches, atomic batches and sends with an idempotency key apply once', async () => {
@@ -238,6 +240,9 @@ test('patches, atomic batches and sends with an idempotency key apply once', asy
     assert.ok(await call(options));
     await assert.rejects(call(options), krita.AlreadyApplied);
   }
+  const another = { n: new krita.Increment(2) };
+  await assert.rejects(typed.patch('a', another, { idempotencyKey: 'marked/1' }), krita.KeyReused);
+  await assert.rejects(queue.send('another', { idempotencyKey: 'marked/4' }), krita.KeyReused);
   const ignored = { idempotencyKey: 'ignored' };
   await assert.rejects(db.batch([{ op: 'delete', key: 'marked/n' }], ignored), TypeError);
   await assert.rejects(db.persist('marked/n', ignored), TypeError);
@@ -247,7 +252,7 @@ test('patches, atomic batches and sends with an idempotency key apply once', asy
 test('the loser of a race for an idempotency key learns of the commit despite its own error', async () => {
   const idempotencyKey = 'raced/refuses';
   const pay = async () => {
-    await db.add(idempotencyKey, 5, { idempotencyKey });
+    await db.transact((t) => t.add(idempotencyKey, 5), { idempotencyKey });
     throw new Error('insufficient funds');
   };
   await assert.rejects(db.transact(pay, { idempotencyKey }), krita.AlreadyApplied);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use krita_runtime::sim::Random;
 use krita_tests::process::wait_until;
 use krita_tests::seeds;
-use kritaclient::{NewJob, TokenPermissions};
+use kritaclient::{AtomicBatch, BatchOperation, Condition, NewJob, Once, Operation, TokenPermissions};
 use serde_json::{Value, json};
 
 use super::driver::{REPLY_MAX, hex};
@@ -21,6 +21,7 @@ pub(super) const ALL: Scenarios = &[
     ("range_delete", range_delete),
     ("random_transactions", random_transactions),
     ("idempotency_keys", idempotency_keys),
+    ("idempotency_keys_name_one_request", idempotency_keys_name_one_request),
     ("racing_idempotency_keys", racing_idempotency_keys),
     ("overload", overload),
     ("token_rotation", token_rotation),
@@ -165,9 +166,40 @@ fn idempotency_keys(s: &Session<'_>) {
         assert!(s.other.was_applied(key.as_str()).unwrap());
         s.start(command).fails(&["AlreadyApplied"]);
         s.start(json!({"op": "put", "key": balance, "value": "9", "idempotency_key": key}))
-            .fails(&["AlreadyApplied"]);
+            .fails(&["KeyReused"]);
         assert_eq!(s.stored(&balance).as_deref(), Some("0"));
     }
+}
+
+/// A key names one request, whichever client has sent it first, and however that client spells its JSON.
+fn idempotency_keys_name_one_request(s: &Session<'_>) {
+    let (balance, document) = (s.key("balance"), s.key("document"));
+    let request = json!({"to": "Zoë \"Z\"", "amount": -12.5, "legs": [100, 0, true, null]});
+    let pay = |key: &str, request: &Value| {
+        let steps = json!([{"op": "add", "key": balance, "delta": 1}, {"op": "get", "key": balance}]);
+        json!({"op": "transact", "idempotency_key": s.key(key), "request": request, "steps": steps})
+    };
+    for _ in 0..2 {
+        assert_eq!(s.call(pay("first", &request)), json!(["1"]));
+    }
+    let repeat = s.other.transact_request(s.key("first"), &request, |_| Ok(Value::Null));
+    assert_eq!(repeat, Ok(Once::Applied(json!(["1"]))));
+    s.other.transact_request(s.key("second"), &request, |_| Ok(json!(["other"]))).unwrap();
+    assert_eq!(s.call(pay("second", &request)), json!(["other"]));
+    s.start(pay("second", &json!({"amount": 900}))).fails(&["KeyReused"]);
+    // Release 0.4.0 stored no digest.
+    s.other.put(format!("~idempotency/{}", s.key("old")), "1").unwrap();
+    s.start(pay("old", &request)).fails(&["AlreadyApplied"]);
+    assert_eq!(s.stored(&balance).as_deref(), Some("1"));
+
+    let mut batch = AtomicBatch::default();
+    let (key, value) = (document.clone().into(), r#"{"b": 1.50, "a": 1e2}"#.into());
+    batch.operations.push(BatchOperation::Basic(Operation::Put { key, value, condition: Condition::None }));
+    s.other.commit_once(s.key("put"), batch).unwrap();
+    let put =
+        |value: &str| json!({"op": "put", "key": document, "value": value, "idempotency_key": s.key("put")});
+    s.start(put(r#"{"a":100,"b":1.5}"#)).fails(&["AlreadyApplied"]);
+    s.start(put(r#"{"a":100,"b":15}"#)).fails(&["KeyReused"]);
 }
 
 /// The loser of a race learns that the work is done, and not that the money is gone.

@@ -27,7 +27,7 @@
 //! | `snapshot_get`, `snapshot_sum` | `key` or `prefix` | The value or null, or the sum of a scan as a string |
 //! | `was_applied` | `idempotency_key` | Whether work with this key has committed |
 //! | `resolve` | | Whether the write with the unknown outcome was applied |
-//! | `transact` | `steps`, `fenced?`, `timeout?`, `idempotency_key?` | The results of its gets, scans and totals |
+//! | `transact` | `steps`, `fenced?`, `timeout?`, `idempotency_key?`, `request?` | What its steps have read |
 //! | `await_pause`, `resume` | | |
 //! | `lock` | `key`, `ttl`, `timeout?` | The fencing number, or null if the lock is taken |
 //! | `held`, `release` | | Whether the lock is, or was still, held |

@@ -7,9 +7,10 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use kritaclient::{
-    Add, Aggregation, Client, Condition, Error, ErrorCode, Fence, IndexDefinition, Job, Lock, LockOptions,
-    Once, Options, Profile, Query, Queue, RangeDelete, ReceiveOptions, Result, ScanOptions, Shutdown,
-    Snapshot, Transaction, Watch, WatchOptions, WorkOptions, parse_filter, parse_path,
+    Add, AddSpread, Aggregation, AtomicBatch, BatchOperation, Client, Condition, Error, ErrorCode, Fence,
+    IndexDefinition, Job, Lock, LockOptions, Once, Operation, Options, Profile, Query, Queue, RangeDelete,
+    ReceiveOptions, Result, ScanOptions, Shutdown, Snapshot, Transaction, Watch, WatchOptions, WorkOptions,
+    parse_filter, parse_path,
 };
 use serde_json::{Value, json};
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -126,10 +127,25 @@ impl Session {
         match op.as_str() {
             "was_applied" => return Ok(json!(client.was_applied(once.as_str()).await?)),
             _ if !once.is_empty() => {
-                let work = if op == "transact" { command.clone() } else { json!({"steps": [command]}) };
-                let done = limited
-                    .transact_once(once.as_str(), async |t| self.run_steps(&client, t, &work).await)
-                    .await?;
+                let body = async |t: &mut Transaction| self.run_steps(&client, t, command).await;
+                let done = match (op.as_str(), command.get("request")) {
+                    ("transact", Some(request)) => limited.transact_request(once, request, body).await?,
+                    ("transact", None) => limited.transact_once(once, body).await?,
+                    _ => {
+                        let mut batch = AtomicBatch::default();
+                        batch.operations.push(match op.as_str() {
+                            "add" => BatchOperation::Add(add(command)),
+                            "add_spread" => AddSpread::new(key, add(command).delta).into(),
+                            _ => BatchOperation::Basic(Operation::Put {
+                                key: key.into(),
+                                value: data(command, "value").into(),
+                                condition: condition(command),
+                            }),
+                        });
+                        let is_new = limited.commit_once(once, batch).await? == Once::Applied(());
+                        if is_new { Once::Applied(Value::Null) } else { Once::AlreadyApplied }
+                    }
+                };
                 return Ok(if let Once::Applied(reads) = done { reads } else { json!(ALREADY_APPLIED) });
             }
             "close" => client.close(),
@@ -396,6 +412,7 @@ async fn query(client: &Client, command: &Value) -> Result<Value> {
 fn describe(error: &Error) -> Value {
     let mut described = match error {
         Error::InvalidRequest(_) => json!({"class": "RequestError", "lock_held": error.is_lock_held()}),
+        Error::KeyReused(_) => json!({"class": "KeyReused"}),
         Error::Denied(_) => json!({"class": "AccessError"}),
         Error::Unavailable(_) => json!({"class": "UnavailableError"}),
         Error::UnknownOutcome(_) => json!({"class": "OutcomeUnknown"}),

@@ -33,13 +33,12 @@ def raised(kind: type[E], call: Callable[[], object]) -> E:
 def idempotency_keys(client: KritaClient) -> None:
     assert not client.was_applied('refund-1')
     client.transact(lambda t: t.add('refunded', 30), idempotency_key='refund-1')
-    raised(AlreadyApplied, lambda: client.add('refunded', 30, idempotency_key='refund-1'))
+    raised(AlreadyApplied, lambda: client.transact(lambda t: t.add('refunded', 30), idempotency_key='refund-1'))
     assert client.get('refunded') == '30' and client.get('~idempotency/refund-1') is not None
 
     key = IdempotencyKey('refund-2', prefix='once/', ttl=3600)
     client.put('refund/2', 'paid', idempotency_key=key)
-    raised(AlreadyApplied, lambda: client.delete('refund/2', idempotency_key=key))
-    raised(AlreadyApplied, lambda: client.queue('refunds').send('again', idempotency_key=key))
+    raised(AlreadyApplied, lambda: client.put('refund/2', 'paid', idempotency_key=key))
     assert client.was_applied(key) and not client.was_applied('refund-2')
 
 

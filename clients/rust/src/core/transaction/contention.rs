@@ -1,10 +1,12 @@
 //! The errors of a transaction that has run out of time because of conflicts.
 
+use krita_proto::error::ErrorCode;
+
 use super::Transaction;
 use super::commit::{Failure, Subject};
 use crate::core::Timestamp;
 use crate::core::call::ADD_ADVICE;
-use crate::error::Error;
+use crate::error::{Detail, Error};
 
 impl Transaction {
     /// Attributes a timeout in a lock queue to the conflicts that preceded it. Other timeouts are not contention.
@@ -16,8 +18,7 @@ impl Transaction {
     }
 
     pub(super) fn contention_error(&self, now: Timestamp, suffix: &str) -> Option<Error> {
-        let Failure { subject, error } = self.last_conflict.as_ref()?;
-        let mut error = error.clone();
+        let Failure { subject, .. } = self.last_conflict.as_ref()?;
         let advice = match subject {
             Subject::Read(_) | Subject::Write(_)
                 if self.footprint.read.is_disjoint(&self.footprint.written) =>
@@ -28,14 +29,12 @@ impl Transaction {
             Subject::Counter(_) => String::new(),
             Subject::Range(_) => "; scan a smaller range, or maintain a total with add".to_owned(),
         };
-        if let Error::ConditionFailed { detail, .. } = &mut error {
-            detail.message = format!(
-                "the transaction ran out of time in attempt {} after {} ms, and nothing was written: \
-                 {subject} is contended{advice}{suffix}",
-                self.conflicts + 1,
-                now.since(self.began),
-            );
-        }
-        Some(error)
+        let message = format!(
+            "the transaction ran out of time in attempt {} after {} ms, and nothing was written: \
+             {subject} is contended{advice}{suffix}",
+            self.conflicts + 1,
+            now.since(self.began),
+        );
+        Some(Error::Contention(Detail::new(ErrorCode::ConditionFailed, message)))
     }
 }

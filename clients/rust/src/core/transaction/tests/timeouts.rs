@@ -9,7 +9,7 @@ fn contention_timeout_is_not_reported_as_a_failed_write_condition() {
     driver.update_x();
     driver.now = Timestamp(TIMEOUT_MS);
     driver.conflict(1);
-    assert!(matches!(driver.error(), Error::ConditionFailed { .. }));
+    assert!(matches!(driver.error(), Error::Contention(_)));
 }
 
 #[test]

@@ -64,6 +64,8 @@ public enum ErrorCode {
     LOCK_LOST,
     /** See {@link AlreadyAppliedException}. */
     ALREADY_APPLIED,
+    /** See {@link KeyReusedException}. */
+    KEY_REUSED,
     /** The thread was interrupted. Its interrupt status remains set. */
     CANCELED,
     /** The client was closed. */

@@ -52,7 +52,8 @@ public final class JobQueue {
     /** Sends a job with a binary body. */
     public String send(Bytes body, Options.ForSend... options) {
         Options given = new Options(options);
-        return client.commit("send", given, transaction -> transaction.enqueue(this, body, given)).get();
+        Digest digest = Digest.ofWrite("send", Bytes.of(name()), body, given);
+        return client.commit("send", given, digest, transaction -> transaction.enqueue(this, body, given)).get();
     }
 
     /** Sends a job whose body is an object as JSON. */
@@ -62,7 +63,7 @@ public final class JobQueue {
 
     /** Deletes a job or a dead letter. Returns false if it is in flight or does not exist. */
     public boolean cancel(String id) {
-        return client.commit("cancel", new Options(), transaction -> transaction.cancel(this, id));
+        return client.commit("cancel", new Options(), Digest.ofRequest(Bytes.EMPTY), it -> it.cancel(this, id));
     }
 
     /**

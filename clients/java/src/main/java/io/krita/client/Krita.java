@@ -83,7 +83,7 @@ public final class Krita extends RangeReader implements AutoCloseable {
         Objects.requireNonNull(value, "value");
         Options given = new Options(options);
         if (given.needsTransaction()) {
-            return commit("put", given, transaction -> {
+            return commit("put", given, Digest.ofWrite("put", key, value, given), transaction -> {
                 transaction.writesTo(key).put(value, given);
                 return 0L;
             });
@@ -112,7 +112,7 @@ public final class Krita extends RangeReader implements AutoCloseable {
     public boolean delete(Bytes key, Options.ForWrite... options) {
         Options given = new Options(options);
         if (given.needsTransaction()) {
-            return commit("delete", given, transaction -> {
+            return commit("delete", given, Digest.ofWrite("delete", key, Bytes.EMPTY, given), transaction -> {
                 boolean existed = transaction.get(key).isPresent();
                 transaction.writesTo(key).delete(given);
                 return existed;
@@ -134,7 +134,7 @@ public final class Krita extends RangeReader implements AutoCloseable {
     public long add(Bytes key, long delta, Options.ForAdd... options) {
         Options given = new Options(options);
         if (given.needsTransaction()) {
-            return commit("add", given, transaction -> {
+            return commit("add", given, Digest.ofWrite("add", key, Bytes.of("" + delta), given), transaction -> {
                 transaction.writesTo(key).add(delta, given);
                 return transaction.get(key).orElseThrow().asLong();
             });
@@ -156,7 +156,7 @@ public final class Krita extends RangeReader implements AutoCloseable {
     /** Adds to a spread counter with a binary name. */
     public void addSpread(Bytes key, long delta, Options.ForAdd... options) {
         Options given = new Options(options);
-        commit("addSpread", given, transaction -> {
+        commit("addSpread", given, Digest.ofWrite("add_spread", key, Bytes.of("" + delta), given), transaction -> {
             transaction.spreadAdds().add(key, delta, given);
             return null;
         });
@@ -225,12 +225,29 @@ public final class Krita extends RangeReader implements AutoCloseable {
     /** Like {@link #transact}, and returns the result of the attempt that has committed. */
     public <T, X extends Exception> T transactAndGet(Transaction.Computation<T, X> body, Options.ForCommit... options)
             throws X {
-        return commit("transact", new Options(options), body);
+        return commit("transact", new Options(options), Digest.ofRequest(Bytes.EMPTY), body);
+    }
+
+    /**
+     * Like {@link #transactAndGet} with an {@linkplain Options#idempotencyKey idempotency key}, for the request that
+     * the body carries out. The commit stores the result as JSON, and a repeat returns it without running the body.
+     *
+     * @throws KeyReusedException if the key was used for a different request
+     */
+    public <T, X extends Exception> T transactRequest(Object request, Class<T> resultType,
+            Transaction.Computation<T, X> body, Options.ForCommit... options) throws X {
+        Options given = new Options(options);
+        if (given.applicationKey().isEmpty()) {
+            throw new IllegalArgumentException("a request must have an idempotency key");
+        }
+        Digest digest = Digest.ofRequest(Json.encode(source().mapper(), Objects.requireNonNull(request, "request")));
+        return trace("transact", () -> markers.transact(call(), body, given, digest, Optional.of(resultType)));
     }
 
     /** Returns whether a call with this idempotency key has committed. If not, one that is in flight still may. */
     public boolean wasApplied(String idempotencyKey) {
-        return trace("wasApplied", () -> markers.exists(call(), Options.requireIdempotencyKey(idempotencyKey)));
+        return trace("wasApplied", () -> markers.read(call(), Options.requireIdempotencyKey(idempotencyKey)))
+                .isPresent();
     }
 
     /**
@@ -337,8 +354,9 @@ public final class Krita extends RangeReader implements AutoCloseable {
         return timeout;
     }
 
-    <T, X extends Exception> T commit(String name, Options options, Transaction.Computation<T, X> body) throws X {
-        return trace(name, () -> markers.transact(call(), body, options));
+    <T, X extends Exception> T commit(String name, Options options, Digest request, Transaction.Computation<T, X> body)
+            throws X {
+        return trace(name, () -> markers.transact(call(), body, options, request, Optional.empty()));
     }
 
     @Override

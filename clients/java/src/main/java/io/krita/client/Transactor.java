@@ -53,6 +53,7 @@ final class Transactor {
             throws X {
         ReadLocks locks = new ReadLocks(source);
         Attempt previous = null;
+        Conflict blamed = null;
         boolean wasDenied = false;
         Call.Kind kind = call.kind();
         for (int conflicts = 0; ; conflicts++) {
@@ -69,9 +70,12 @@ final class Transactor {
                 conflict.key.filter(attempt.transaction::hasWritten).ifPresent(this::markHot);
                 // The next attempt of a reader that has waited fails with the plain timeout.
                 boolean hasWaited = attempt.transaction.isReadOnly() && conflicts + 1 < READER_CONFLICTS_MIN;
+                blamed = hasWaited ? null : conflict;
                 if (call.remainingMs() == 0 && !hasWaited) {
                     throw timedOut(conflict, conflicts + 1);
                 }
+            } catch (UnavailableException e) {
+                throw blamed != null && e.code() == ErrorCode.DEADLINE_EXCEEDED ? timedOut(blamed, conflicts) : e;
             } finally {
                 attempt.reads.end();
             }
@@ -88,7 +92,7 @@ final class Transactor {
         String where = conflict.key.map(key -> " at " + key).orElse("");
         Failure failure = Failure.local(ErrorCode.DEADLINE_EXCEEDED,
                 "the transaction conflicted" + where + " until its timeout, in " + attempts + " attempts");
-        return conflict.key.map(failure::about).orElse(failure).toException();
+        return new ContentionException(conflict.key.map(failure::about).orElse(failure));
     }
 
     private synchronized boolean isHot(Bytes key) {

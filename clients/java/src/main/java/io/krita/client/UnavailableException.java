@@ -1,7 +1,7 @@
 package io.krita.client;
 
 /** The cluster was unreachable, overloaded or full, a key stayed contended, or the client was closed. */
-public final class UnavailableException extends NotAppliedException {
+public class UnavailableException extends NotAppliedException {
     private static final long serialVersionUID = 1L;
 
     UnavailableException(Failure failure, Throwable cause) {
