@@ -174,7 +174,7 @@ fn leader_that_is_behind_finishes_only_what_it_has_prepared() {
         let known = prepare(&cluster, 1).await;
         let unknown = TransactionId { number: 2, ..known };
         cluster.shard(2).is_behind.set(true);
-        let finisher = Finisher::new(cluster.host(2), Rc::new(Outbox::new(cluster.host(2))), Rc::default());
+        let finisher = Finisher::new(cluster.host(2), Rc::new(Outbox::new(cluster.host(2))));
         let deadline = cluster.runtime.now() + STEP_TIMEOUT;
         assert!(finisher.finish(PARTICIPANT, unknown, COMMIT, deadline).await.is_err());
         assert!(finisher.finish(PARTICIPANT, known, COMMIT, deadline).await.is_ok());
