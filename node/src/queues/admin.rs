@@ -265,32 +265,38 @@ impl<Q: Requests> Administrator<Q> {
         PARTITIONS - 1 + self.requests.ring().map_or(1, |ring| ring.shard_count() as u32)
     }
 
+    /// Counts the jobs of all partitions, or fails.
     pub(super) async fn inspect(
         &self,
         queue: &str,
         report: v1::QueueReport,
         deadline: Instant,
     ) -> Result<v1::QueueInfo, Failure> {
-        let reports: Vec<_> =
-            self.reports(queue, report, deadline).await.into_iter().map(|(_, it)| it).collect();
-        let Some(first) = reports.iter().flatten().next() else {
-            return Err(reports
-                .iter()
-                .find_map(|report| report.clone().err())
-                .expect("a queue has partitions"));
+        let reports: Vec<_> = loop {
+            let reports = self.reports(queue, report, deadline).await.into_iter().map(|(_, it)| it);
+            match reports.collect::<Result<Vec<_>, Failure>>() {
+                Ok(reports) => break reports,
+                Err(failure) if !failure.code.row().retryable && failure.code != ErrorCode::UnknownOutcome => {
+                    return Err(failure);
+                }
+                Err(failure) if self.runtime.now() + 4 * RETRY_INTERVAL >= deadline => {
+                    return Err(Failure::unavailable(format!("cannot count all jobs: {}", failure.message)));
+                }
+                Err(_) => self.runtime.sleep(RETRY_INTERVAL).await,
+            }
         };
         let mut backlog = Backlog::default();
-        for report in reports.iter().flatten() {
+        for report in &reports {
             let (counts, oldest_ready_at_ms) = (report.counts.unwrap_or_default(), report.oldest_ready_at_ms);
             backlog.include(Backlog { counts, oldest_ready_at_ms });
         }
         Ok(v1::QueueInfo {
             name: queue.to_owned(),
-            settings: Some(first.settings.unwrap_or_default().or(v1::QueueSettings::DEFAULTS)),
+            settings: Some(reports[0].settings.unwrap_or_default().or(v1::QueueSettings::DEFAULTS)),
             counts: Some(backlog.counts),
             oldest_ready_age_ms: backlog.age_ms(self.clock.now_ms()),
-            full: reports.iter().flatten().any(|report| report.full),
-            unavailable_partitions: reports.iter().filter(|report| report.is_err()).count() as u32,
+            full: reports.iter().any(|report| report.full),
+            unavailable_partitions: 0,
         })
     }
 
@@ -595,7 +601,7 @@ impl<Q: Requests> Administrator<Q> {
         report: v1::QueueReport,
         deadline: Instant,
     ) -> Vec<(u32, PartitionResult)> {
-        // Leave time to report the partitions that have responded.
+        // Leave time to ask again, or to act on the partitions that have responded.
         let deadline = self.runtime.now() + deadline.since(self.runtime.now()) / 2;
         let sort_ms = to_milliseconds(deadline.since(self.runtime.now()) / 4).max(1);
         self.ask_all(
