@@ -118,7 +118,10 @@ final class ConformanceDriver {
             case "was_applied" -> db.wasApplied(c.text("idempotency_key"));
             case "lock" -> acquire(c.text("key"), c.seconds("ttl").orElseThrow(), timeout);
             case "held" -> lock.isHeld();
-            case "release" -> lock.release();
+            case "release" -> {
+                lock.close();
+                yield true;
+            }
             case "next_change" -> watch.next().map(ConformanceDriver::describe).orElse(null);
             case "next_job" -> describe(startedJobs.take());
             case "receive" -> {

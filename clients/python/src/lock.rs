@@ -91,7 +91,10 @@ impl Lock {
         let lock = self.take();
         Ok(Call::new(Process::current(py)?, async move {
             let Some((lock, _)) = lock else { return Ok(Reply::Flag(false)) };
-            lock.release().await.map(Reply::Flag)
+            match lock.release().await {
+                Err(Error::LockLost { .. }) => Ok(Reply::Flag(false)),
+                result => result.map(Reply::Flag),
+            }
         }))
     }
 }

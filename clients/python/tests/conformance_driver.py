@@ -186,7 +186,9 @@ class Session:
             case "await_loss":
                 await done(self.lock.wait_lost())
             case "release":
-                return await done(self.lock.release())
+                end = getattr(self.lock, "__exit__", None) or self.lock.__aexit__
+                await done(end(None, None, None))
+                return True
             case "watch":
                 self.watch = await done(self.client.watch(command["prefix"], **pick(command, "after")))
             case "next_change":

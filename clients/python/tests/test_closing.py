@@ -12,7 +12,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from kritaclient import AsyncKritaClient, KritaClient, SnapshotEnded, UnavailableError
+from kritaclient import AsyncKritaClient, KritaClient, LockLost, SnapshotEnded, UnavailableError
 
 #: Longer than any test waits, so that only a release can pass the lock on.
 LONG = 600
@@ -39,7 +39,7 @@ def test_close_does_not_release_a_lock_held_by_a_with_block(
     client: KritaClient, prefix: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     closing = KritaClient()
-    with closing.lock(prefix, ttl=LONG) as held:
+    with pytest.raises(LockLost), closing.lock(prefix, ttl=LONG) as held:  # noqa: PT012
         closing.close()
         assert not held and held.wait_lost(0) and client.get(prefix) is not None
     assert client.get(prefix) is None and "its client was closed" in warnings(caplog)
@@ -204,13 +204,13 @@ def test_with_block_logs_one_warning_if_its_lock_was_deleted(
     assert not lock.release() and warnings(caplog).count("deleted or overwritten") == 1
 
 
-def test_async_with_block_reports_that_its_lock_was_deleted(prefix: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_async_with_block_reports_that_its_lock_was_deleted(prefix: str) -> None:
     async def main() -> None:
         async with AsyncKritaClient() as client, client.lock(prefix, ttl=LONG) as held:
             await client.delete(prefix, if_version=held.fencing_number)
 
-    asyncio.run(main())
-    assert "deleted or overwritten" in warnings(caplog)
+    with pytest.raises(LockLost, match="deleted or overwritten"):
+        asyncio.run(main())
 
 
 def test_exit_reports_a_lost_lock(prefix: str) -> None:

@@ -45,7 +45,7 @@ def test_fence_rejects_a_former_holder(client: KritaClient, prefix: str) -> None
         runs.append(t.get(prefix + "n"))
         t.add(prefix + "n", 1)
 
-    with client.lock(prefix, ttl=LONG) as former:
+    with pytest.raises(LockLost, match="without it"), client.lock(prefix, ttl=LONG) as former:  # noqa: PT012
         client.transact(work, fence=former)
         client.delete(prefix, if_version=former.fencing_number)
         with client.lock(prefix, ttl=LONG, timeout=0) as current:
@@ -70,9 +70,10 @@ def test_transaction_that_scans_all_shards_releases_its_lock(client: KritaClient
 
 
 def test_holder_notices_a_deleted_key(client: KritaClient, prefix: str) -> None:
-    with client.lock(prefix, ttl=2) as held:
+    with pytest.raises(ZeroDivisionError), client.lock(prefix, ttl=2) as held:  # noqa: PT012
         client.delete(prefix, if_version=held.fencing_number)
         assert held.wait_lost(30) and not held
+        raise ZeroDivisionError("the loss must not hide the block's own error")
 
 
 def test_acquiring_twice_or_passing_an_invalid_fence_raises(client: KritaClient, prefix: str) -> None:

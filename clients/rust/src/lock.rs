@@ -33,7 +33,7 @@ const RESOLVE_PAUSE: Duration = Duration::from_secs(1);
 /// A lock that was granted; see [`Client::lock`]. A background task renews it, even if the [`Client`] is dropped.
 ///
 /// Dropping it releases the lock in the background. Call [`Lock::release`] before the runtime shuts down, or the lock
-/// stays held until its TTL has passed. Both log a warning if the lock had been lost.
+/// stays held until its TTL has passed. Only `release` can return an error if the lock had been lost.
 #[derive(Debug)]
 #[must_use = "dropping a lock releases it"]
 pub struct Lock {
@@ -137,13 +137,14 @@ impl Lock {
         self.fence.lost().await
     }
 
-    /// Releases the lock and wakes the next waiter. Returns `false` if the lock had been lost, so that some of the work
-    /// may have run without it; [`Fence::loss`] says why.
+    /// Releases the lock and wakes the next waiter. It returns `true` or an error.
     ///
     /// # Errors
-    /// The cluster is unavailable. The lock is no longer renewed, and expires after its TTL.
+    /// [`Error::LockLost`] if the lock had been lost, so that some of the work may have run without it. After any other
+    /// error the lock is no longer renewed, and expires after its TTL.
     pub async fn release(mut self) -> Result<bool> {
-        joined(self.begin_release().expect("only this method and `drop` release the lock").await)
+        joined(self.begin_release().expect("only this method and `drop` release the lock").await)?;
+        self.fence.loss().map_or(Ok(true), Err)
     }
 
     /// Stops renewing, and sends the release in the background. Returns `None` if that has already happened.

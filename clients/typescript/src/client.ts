@@ -482,14 +482,18 @@ export abstract class Client extends Reader implements AsyncDisposable {
     return acquire(this.#cluster, this.#writer, key, options, false);
   }
 
-  /** Runs `body` while it holds a lock, and then releases the lock. */
+  /** Runs `body` while it holds a lock, and then releases the lock. Throws `LockLost` if it was lost meanwhile. */
   async withLock<T>(key: Data, options: LockOptions, body: (lock: Lock) => T | PromiseLike<T>): Promise<T> {
     const lock = await acquire(this.#cluster, this.#writer, key, options, true);
+    let result: T;
     try {
-      return await body(lock);
-    } finally {
-      await lock[Symbol.asyncDispose]();
+      result = await body(lock);
+    } catch (error) {
+      await lock.release().catch(() => undefined);
+      throw error;
     }
+    await lock[Symbol.asyncDispose]();
+    return result;
   }
 
   /** Returns the queue with this name. `T` is the type of its jobs' bodies; it is not checked. */

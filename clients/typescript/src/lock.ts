@@ -143,8 +143,12 @@ export class Lock implements AsyncDisposable {
     return (this.#release ??= this.#sendRelease(options));
   }
 
+  /** Releases the lock, and throws `LockLost` if it had been lost. */
   async [Symbol.asyncDispose](): Promise<void> {
-    await this.release().catch(() => undefined);
+    // A failed release says nothing about the work that the lock protected.
+    if (await this.release().catch(() => true)) return;
+    const key = textOf(this.key);
+    throw new LockLost(`the lock ${describe(this.key)} was lost; some work may have run without it`, { key });
   }
 
   /** @internal Ends the lock, and returns the error for a transaction that it fences. */

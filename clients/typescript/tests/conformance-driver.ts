@@ -203,7 +203,7 @@ class Session {
       case 'await_loss':
         return aborted(this.#lock.signal);
       case 'release':
-        return this.#lock.release();
+        return this.#lock[Symbol.asyncDispose]().then(() => true);
       case 'watch':
         this.#watch = await this.#db.watch(command.prefix, 'after' in command ? { after: command.after } : {}).start();
         this.#changes = this.#watch[Symbol.asyncIterator]();

@@ -143,7 +143,7 @@ fn bill_once(client: &Client) -> Result<bool> {
     });
     match billed {
         Err(Error::LockLost { .. }) => Ok(false),
-        billed => billed.map(|()| true),
+        billed => billed.and_then(|()| lock.release()),
     }
 }
 

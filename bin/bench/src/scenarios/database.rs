@@ -87,10 +87,7 @@ impl Database for Krita {
     }
 
     async fn unlock(&self, _: &Duration, lock: Lock) -> Result<(), Failure> {
-        match lock.release().await? {
-            true => Ok(()),
-            false => Err(Failure::new("the lock was lost before its release")),
-        }
+        Ok(lock.release().await.map(drop)?)
     }
 
     async fn lock_and_die(&self, key: Bytes, ttl: Duration) -> Result<(), Failure> {

@@ -153,7 +153,7 @@ func (s *session) onResources(ctx context.Context, db *krita.Client, c command) 
 		return s.lock.Load().Held(), nil
 	case "release":
 		err := s.lock.Load().Release(ctx)
-		return err == nil, except(err, krita.ErrLockLost)
+		return true, err
 	case "watch":
 		opts := krita.WatchOptions{After: c.After, Progress: true}
 		watch, err := db.Watch(context.Background(), krita.Prefix(c.Prefix), opts)

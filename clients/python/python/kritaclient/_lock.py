@@ -1,4 +1,4 @@
-"""Distributed locks. The Rust client acquires, renews and releases them; this module adds ``with`` and warnings."""
+"""Distributed locks. The Rust client acquires, renews and releases them; this module adds ``with``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from . import _calls, _native
 from ._resources import Grant, unreleased
 from ._running import Runner, blocking
 from ._values import Bytes, Data, Duration
-from .errors import KritaError, LockTimeout, Unavailable
+from .errors import KritaError, LockLost, LockTimeout, Unavailable
 
 if TYPE_CHECKING:
     from ._api import BaseClient
@@ -105,9 +105,28 @@ class BaseLock(Runner):
         unreleased.add(grant)
         self._grant, self._unreleased = grant, [grant]
 
-    def _warn_unreleased(self, error: KritaError) -> None:
-        """Reports a failed release at the end of a block. An exception would hide the block's own outcome."""
-        _logger.warning("cannot release the lock %r, so it expires after its TTL: %s", str(self.key), error)
+    async def _release(self) -> bool:
+        grant = self._granted()
+        try:
+            call = grant.lock.release()
+            unreleased.discard(grant)
+            with contextlib.suppress(ValueError):
+                self._unreleased.remove(grant)
+                self._in_use.release()
+            return await self._run(call)
+        finally:
+            grant.report_loss()
+
+    async def _end_block(self, error: BaseException | None) -> None:
+        """Releases the lock. Raises ``LockLost`` if it was lost, unless the block has raised ``error``."""
+        grant = self._granted()
+        try:
+            await self._release()
+        except KritaError as failure:
+            # A failed release says nothing about the block's work.
+            _logger.warning("cannot release the lock %r, so it expires after its TTL: %s", str(self.key), failure)
+        if error is None and (loss := grant.lock.loss()) is not None:
+            raise LockLost(f"{loss}; some work may have run without it", self.key)
 
 
 def grant_of(fence: BaseLock | None) -> _native.Lock | None:
@@ -140,16 +159,7 @@ class LockMethods(BaseLock):
 
         :raises kritaclient.KritaError: the cluster is unavailable. The lock expires after its TTL.
         """
-        grant = self._granted()
-        try:
-            call = grant.lock.release()
-            unreleased.discard(grant)
-            with contextlib.suppress(ValueError):
-                self._unreleased.remove(grant)
-                self._in_use.release()
-            return await self._run(call)
-        finally:
-            grant.report_loss()
+        return await self._release()
 
     async def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Waits until the lock is lost or released. Returns ``False`` if it is still held after ``timeout`` seconds."""
@@ -162,6 +172,7 @@ class DistributedLock(BaseLock):
     acquire = blocking(LockMethods.acquire)
     release = blocking(LockMethods.release)
     wait_lost = blocking(LockMethods.wait_lost)
+    _exit = blocking(BaseLock._end_block)
 
     def __enter__(self) -> DistributedLock:
         if not self.acquire():
@@ -175,10 +186,7 @@ class DistributedLock(BaseLock):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        try:
-            self.release()
-        except KritaError as failure:
-            self._warn_unreleased(failure)
+        self._exit(error)
 
 
 class AsyncDistributedLock(LockMethods):
@@ -196,7 +204,4 @@ class AsyncDistributedLock(LockMethods):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        try:
-            await self.release()
-        except KritaError as failure:
-            self._warn_unreleased(failure)
+        await self._end_block(error)

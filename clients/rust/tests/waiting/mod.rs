@@ -95,7 +95,7 @@ async fn close_ends_locks_waits_and_watches() {
     assert!(cluster.world().data.contains_key(&b"lock"[..]), "its holder may still be working");
     cluster.world().always = None;
     let fence = lock.fence().clone();
-    assert_eq!(lock.release().await, Ok(false));
+    assert!(matches!(lock.release().await, Err(kritaclient::Error::LockLost { .. })));
     assert!(fence.loss().is_some() && cluster.world().data.is_empty());
 }
 

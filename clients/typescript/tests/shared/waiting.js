@@ -128,10 +128,11 @@ test('closing ends everything that the client holds', async () => {
     rejection(call, krita.ClientClosed),
   );
   const [polled, put] = [watch.poll(), client.put('in flight', '')];
-  await client.withLock('scoped', { ttl: 600 }, async (scoped) => {
+  const block = client.withLock('scoped', { ttl: 600 }, async (scoped) => {
     await client.close();
     assert.ok(!scoped.held && (await db.get('scoped')));
   });
+  await rejection(block, krita.LockLost);
   await Promise.all([...waits, put]);
   assert.deepEqual(
     [await polled, lock.held, await db.getMany(['held', 'scoped'])],

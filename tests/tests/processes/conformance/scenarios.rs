@@ -88,7 +88,7 @@ fn close(s: &Session<'_>) {
         assert_eq!(call.result(), Value::Null);
     }
     assert_eq!(s.call(json!({"op": "held"})), false);
-    assert_eq!(s.call(json!({"op": "release"})), false);
+    s.start(json!({"op": "release"})).fails(&["LockLost"]);
     drop(acquire(s, &mine));
 }
 
@@ -180,7 +180,7 @@ fn deleted_lock(s: &Session<'_>) {
     s.start(fenced).fails(&["LockLost"]);
     assert_eq!(s.stored(&counter).as_deref(), Some("1"));
     assert_eq!(s.call(json!({"op": "held"})), false);
-    assert_eq!(s.call(json!({"op": "release"})), false);
+    s.start(json!({"op": "release"})).fails(&["LockLost"]);
     // A single attempt can time out on a busy machine.
     let try_lock = || s.start(json!({"op": "lock", "key": key, "ttl": HOUR, "timeout": 0})).outcome().ok();
     assert_eq!(wait_until("an attempt ends", REPLY_MAX, try_lock).unwrap(), Value::Null);
@@ -202,7 +202,7 @@ fn lock_lost_in_an_outage(s: &Session<'_>) {
     s.start(json!({"op": "transact", "fenced": true, "steps": [add]})).fails(&["LockLost"]);
     assert_eq!(s.stored(&counter), None);
     assert_eq!(s.call(json!({"op": "held"})), false);
-    assert_eq!(s.call(json!({"op": "release"})), false);
+    s.start(json!({"op": "release"})).fails(&["LockLost"]);
     assert!(acquire(s, &key).fence().number() > number);
 }
 

@@ -19,6 +19,7 @@ public final class DistributedLock implements AutoCloseable {
     private final long fencingNumber;
     private final CompletableFuture<Void> ended = new CompletableFuture<>();
     private final Runnable onClientClose = this::abandon;
+    private volatile boolean wasHeldUntilRelease;
     // The remaining fields are guarded by this.
     private Deadline validUntil;
     private Future<?> renewal;
@@ -68,8 +69,13 @@ public final class DistributedLock implements AutoCloseable {
         // A task that was canceled must still release its lock.
         boolean wasInterrupted = Thread.interrupted();
         try {
-            return isHeld() && end("it was released")
-                    && lease.cluster().tracer().trace("unlock", () -> lease.release(fencingNumber));
+            if (!isHeld() || !end("it was released")) {
+                return false;
+            }
+            // This stays true if the request fails, which says nothing about the work that the lock protected.
+            wasHeldUntilRelease = true;
+            wasHeldUntilRelease = lease.cluster().tracer().trace("unlock", () -> lease.release(fencingNumber));
+            return wasHeldUntilRelease;
         } finally {
             if (wasInterrupted) {
                 Thread.currentThread().interrupt();
@@ -77,13 +83,17 @@ public final class DistributedLock implements AutoCloseable {
         }
     }
 
-    /** Like {@link #release}, but only logs a failure, which says nothing about the work that the lock protected. */
+    /** Releases the lock, and throws {@link LockLostException} if it had been lost. It only logs other failures. */
     @Override
     public void close() {
         try {
             release();
         } catch (KritaException e) {
             Background.LOG.log(Level.WARNING, "cannot release the lock " + key() + ", which will expire", e);
+        }
+        if (!wasHeldUntilRelease) {
+            String message = "the lock " + key() + " was lost; some work may have run without it";
+            throw Failure.local(ErrorCode.LOCK_LOST, message).about(key()).toException();
         }
     }
 
