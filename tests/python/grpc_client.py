@@ -95,8 +95,9 @@ def put(stub, key, value, **fields):
 
 def batch(stub, operations):
     """The outcomes of a batch, tried again as a whole while a shard has no leader."""
+    metadata = [*AUTHORIZED, ("krita-attempt-deadline", "0")]
     for _ in range(20):
-        reply = stub.Batch(service_pb2.KeyBatch(operations=operations), metadata=AUTHORIZED)
+        reply = stub.Batch(service_pb2.KeyBatch(operations=operations), metadata=metadata)
         assert len(reply.outcomes) == len(operations)
         if not any(outcome.error.code in (6, 7, 11, 13) for outcome in reply.outcomes):
             break

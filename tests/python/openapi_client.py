@@ -36,7 +36,7 @@ def use():
         """On a busy machine, leaders may change."""
         for _ in range(20):
             response = endpoint.sync_detailed(*arguments, client=client, **options)
-            if response.status_code not in (207, 503, 504):
+            if response.status_code not in (424, 503, 504):
                 break
             time.sleep(0.5)
         return response.parsed

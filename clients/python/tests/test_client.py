@@ -136,22 +136,20 @@ def test_a_batch_has_a_result_for_each_operation(client: KritaClient) -> None:
     # shards.
     prefix = "py/each/"
     client.put_many({prefix + "old": "1", prefix + "gone": "2"})
-    results = client.batch(
-        [
-            Put(prefix + "new", b"\xff"),
-            Get(prefix + "old"),
-            Delete(prefix + "gone"),
-            Get(prefix + "absent"),
-            Put(prefix + "other", "x", if_version=999),
-        ]
-    )
-    put, got, deleted, absent, failed = results
+    operations: list[Put | Get | Delete] = [
+        Put(prefix + "new", b"\xff"),
+        Get(prefix + "old"),
+        Delete(prefix + "gone"),
+        Get(prefix + "absent"),
+        Put(prefix + "other", "x", if_version=999),
+    ]
+    with pytest.raises(ManyFailed) as caught:
+        client.batch(operations + [Put(f"{prefix}row/{number}", "x") for number in range(200)])
+    put, got, deleted, absent, failed = caught.value.results[:5]
+    assert client.count(prefix + "row/") == 200
     assert put.ok and put.version and got.value == "1" and got.existed
     assert deleted.existed and absent.value is None and absent.existed is False
-    assert isinstance(failed.error, ConditionFailed) and failed.error.operation == 4
-    assert put.check() is put
-    with pytest.raises(ConditionFailed):
-        failed.check()
+    assert isinstance(failed, ConditionFailed) and failed.operation == 4
     assert client.get(prefix + "gone") is None and client.get(prefix + "new") == b"\xff"
 
 

@@ -50,7 +50,7 @@ def test_failed_add_names_its_key(client: KritaClient, prefix: str, stored: str,
 
     calls: list[Callable[[], object]] = [
         lambda: client.add(key, 1, at_most=5),
-        lambda: client.batch([Add(key, 1, at_most=5)])[0].check(),
+        lambda: client.batch([Add(key, 1, at_most=5)]),
         lambda: client.batch([Put(other, "v"), Add(key, 1, at_most=5)], atomic=True),
         lambda: client.transact(blind),
         lambda: client.transact(after_read),

@@ -53,7 +53,7 @@ def test_public_objects_can_be_copied_and_pickled() -> None:
         kritaclient.IdempotencyKey("k", ttl=60),
         *(value, put, failed, parts, kritaclient.Data(b"k"), kritaclient.Secret("s", "a name")),
         *(kritaclient.Read(value, 9), kritaclient.Item(kritaclient.Data(b"k"), value)),
-        *(kritaclient.Delete("k", if_version=7), kritaclient.Get("k"), kritaclient.Result(put, error=failed)),
+        *(kritaclient.Delete("k", if_version=7), kritaclient.Get("k"), kritaclient.Result(put, version=7)),
         *(kritaclient.MemberHealth("n1", "n1:8080", error=failed), kritaclient.ShardVersion(7, value, True, False)),
     ]
     lock = kritaclient.Lock(1, "write", 7, 2, 0.5, kritaclient.Data(b"k"), 1, 0)

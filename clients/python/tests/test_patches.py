@@ -48,7 +48,8 @@ def test_increments_are_exact_and_bounded(client: KritaClient, prefix: str) -> N
     with pytest.raises(OutOfBounds) as raised:
         client.patch(key, {"name": "ink", "price": Increment(-1, at_least=0)})
     assert raised.value.key == key
-    assert isinstance(client.batch([Patch(key, {"name": Increment()})])[0].error, NotANumber)
+    with pytest.raises(NotANumber):
+        client.batch([Patch(key, {"name": Increment()})])
     assert client.get(key) == '{"price":0.30,"name":"pen","sold":{"web":1}}'
 
 

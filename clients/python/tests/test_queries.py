@@ -141,8 +141,9 @@ def test_a_patch_needs_a_json_value(client: KritaClient, prefix: str) -> None:
     assert raised.value.key == prefix + "a"
     with pytest.raises(NotJson):
         client.transact(lambda t: t.patch(prefix + "a", {"b": 1}))
-    assert isinstance(client.batch([Patch(prefix + "a", {"b": 1})])[0].error, NotJson)
-    assert client.batch([Patch(prefix + "new", {"b": 1}, if_version=0)])[0].check().version
+    with pytest.raises(NotJson):
+        client.batch([Patch(prefix + "a", {"b": 1})])
+    assert client.batch([Patch(prefix + "new", {"b": 1}, if_version=0)])[0].version
 
 
 def test_index_is_used_for_filtering_and_sorting(client: KritaClient, payments: str, by_amount: str) -> None:

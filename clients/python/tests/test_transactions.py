@@ -314,7 +314,11 @@ def test_unknown_outcome_in_a_multi_key_write_is_resolved(client: KritaClient, p
         return None
 
     def batch(keys: list[str]) -> OutcomeUnknown | None:
-        return _unknown_of(result.error for result in client.batch([Put(key, "v") for key in keys], timeout=0.002))
+        try:
+            client.batch([Put(key, "v") for key in keys], timeout=0.002)
+        except KritaError as error:
+            return _unknown(error)
+        return None
 
     for write in (put_many, batch):
         attempts = (write([f"{prefix}{number}/{part}" for part in range(8)]) for number in range(5000))
@@ -342,7 +346,11 @@ def test_asyncio_resolves_unknown_outcomes(prefix: str) -> None:
 
             async def batch(number: int) -> OutcomeUnknown | None:
                 operations = [Put(f"{prefix}{number}/{part}", "v") for part in range(8)]
-                return _unknown_of(result.error for result in await client.batch(operations, timeout=0.002))
+                try:
+                    await client.batch(operations, timeout=0.002)
+                except KritaError as error:
+                    return _unknown(error)
+                return None
 
             for write in (put, put_many, batch):
                 attempts = (write(number) for number in range(5000))

@@ -316,10 +316,8 @@ impl Client {
         unknown(format!("{write}; cannot settle it yet: {reason}"))
     }
 
-    /// Runs several operations, with one request per shard. They are grouped by ring part and shard, so keys with the
-    /// same hash tag share a group. Each group is applied atomically, but the batch as a whole is not: use
-    /// [`Client::transact`] for that. Returns one result per operation, in order. If a group fails, each of its
-    /// operations gets the error. Keys must be unique.
+    /// Runs several operations, with one request per shard. Each succeeds or fails alone: use [`Client::transact`] for
+    /// atomicity. Returns one result per operation, in order. Keys must be unique.
     pub async fn batch(&self, operations: Vec<Operation>) -> Vec<Result<OperationOutcome>> {
         let results = self.grouped(&operations, plan_atomic_in, ReadOptions::default()).await;
         operations
@@ -329,8 +327,7 @@ impl Client {
             .collect()
     }
 
-    /// Like [`Client::batch`], and also accepts adds, patches and deadlines. A failed add or patch fails all operations
-    /// of its group.
+    /// Like [`Client::batch`], and also accepts adds, patches and deadlines.
     pub async fn run_batch(&self, operations: Vec<BatchOperation>) -> Vec<Result<BatchOutcome>> {
         let results = self.grouped(&operations, plan_atomic_in, ReadOptions::default()).await;
         operations

@@ -475,11 +475,7 @@ async fn oversized_get_many_is_split() {
     for (key, got) in keys.iter().zip(client.get_many(keys.clone()).await) {
         assert_eq!(got.unwrap().unwrap().value, *key);
     }
-    let together = client.batch(keys.into_iter().map(Operation::get).collect()).await;
-    assert!(
-        together.iter().all(|got| matches!(got, Err(Error::InvalidRequest(_)))),
-        "an atomic group is never split"
-    );
+    assert!(client.batch(keys.into_iter().map(Operation::get).collect()).await.iter().all(Result::is_ok));
 }
 
 #[tokio::test]
@@ -519,15 +515,17 @@ async fn connection_attempt_continues_after_its_caller_times_out() {
 async fn failed_add_names_its_key_and_position() {
     let cluster = Fake::start(1, 1).await;
     let client = cluster.client().await;
-    cluster.world().always =
-        Some(Fault::Refuse(v1::Error { operation: 1, ..refusal(ErrorCode::OutOfBounds) }));
-    let operations = vec![Operation::put("a", "v").into(), Add::new("n", -1).at_least(0).into()];
-    let batch = client.run_batch(operations.clone()).await.remove(0).unwrap_err();
+    // The batch fails as a whole, and then each add fails alone. The last refusal is for the commit.
+    let refuse = |operation| Fault::Refuse(v1::Error { operation, ..refusal(ErrorCode::OutOfBounds) });
+    cluster.world().faults.extend([1, 0, 0, 1].map(refuse));
+    let add = |key: &'static str| Add::new(key, -1).at_least(0);
+    let batch = client.run_batch(vec![add("m").into(), add("n").into()]).await.remove(1).unwrap_err();
+    let operations = vec![Operation::put("a", "v").into(), add("n").into()];
     let commit = client.commit_batch(vec![], vec![], operations).await.unwrap_err();
     for error in [batch, commit] {
         assert!(matches!(&error, Error::AddFailed { key, operation: 1, .. } if key == "n"), "{error:?}");
     }
-    assert_eq!(cluster.world().requests.len(), 2, "neither is retried");
+    assert_eq!(cluster.world().requests.len(), 4, "no request is repeated");
 }
 
 #[tokio::test]

@@ -51,7 +51,7 @@ export type { Job, JobInfo, JobTransaction, NewJob, RetryOptions, SendOptions } 
 export { Decimal, type JsonOptions, parseJson, stringifyJson } from './json.js';
 export type { Lock, LockOptions } from './lock.js';
 export type { Numeric } from './numbers.js';
-export type { AddOptions, AddSpreadOptions, Condition, Expiry, Operation, Result, Success } from './operations.js';
+export type { AddOptions, AddSpreadOptions, Condition, Expiry, Operation, Success } from './operations.js';
 export type { Explanation, Page, PagingOptions, Query, QueryPage, Results, Scan, ScanPage } from './paging.js';
 export { Increment, type PatchOptions } from './patch.js';
 export type { FieldName, Path } from './paths.js';

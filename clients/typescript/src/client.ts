@@ -20,7 +20,7 @@ import {
   rangeInUrl,
 } from './data.js';
 import { type Entry, entryOfResult } from './entry.js';
-import { OutcomeUnknown, RequestError, throwPartial } from './errors.js';
+import { OutcomeUnknown, RequestError, allOrThrow, throwPartial } from './errors.js';
 import { type IdempotencyKey, type Idempotent, Marker } from './idempotency.js';
 import { Indexes } from './indexes.js';
 import { stringifyJson } from './json.js';
@@ -32,7 +32,6 @@ import {
   type Encoded,
   type Expiry,
   type Operation,
-  type Result,
   type Success,
   conditionOf,
   encode,
@@ -371,16 +370,16 @@ export abstract class Client extends Reader implements AsyncDisposable {
   }
 
   /**
-   * Runs operations on different keys in one round trip, and returns one result for each. By default they are grouped
-   * by their keys' hashes, and each group succeeds or fails alone: check `ok`. With `atomic`, all are applied or the
-   * call throws; the batch then has either only gets, or only writes and checks.
+   * Runs operations on different keys in one round trip, and returns one result for each. By default each succeeds
+   * or fails alone, and `ManyFailed` reports a failure. With `atomic`, all are applied or the call throws; the batch
+   * then has either only gets, or only writes and checks.
    */
   batch(operations: Iterable<Operation>, options: Idempotent & CallOptions & { atomic: true }): Promise<Success[]>;
-  batch(operations: Iterable<Operation>, options?: CallOptions & { atomic?: boolean }): Promise<Result[]>;
+  batch(operations: Iterable<Operation>, options?: CallOptions & { atomic?: boolean }): Promise<Success[]>;
   async batch(
     operations: Iterable<Operation>,
     options: Idempotent & CallOptions & { atomic?: boolean } = {},
-  ): Promise<Result[]> {
+  ): Promise<Success[]> {
     checkOptions('batch', options);
     const list = Array.from(operations);
     const encoded = list.map((operation) => {
@@ -399,7 +398,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
       else if (encoded.length === 0) return [];
       else if (options.atomic) outcomes = (await this.#transactor.commit(call, encoded)).results;
       else outcomes = await this.#writer.batch(call, encoded);
-      return outcomes.map((outcome, index) => resultOf((encoded[index] as Encoded).key, outcome));
+      return allOrThrow(outcomes.map((outcome, index) => resultOf((encoded[index] as Encoded).key, outcome)));
     });
   }
 

@@ -65,8 +65,6 @@ export interface Success {
   sum?: bigint;
 }
 
-export type Result = Success | { ok: false; error: KritaError };
-
 /** @internal A validated operation. */
 export interface Encoded {
   key: Data;
@@ -193,8 +191,8 @@ export function successOf(key: Data, result: Wire['Result']): Success {
 }
 
 /** @internal */
-export function resultOf(key: Data, outcome: Wire['Result'] | KritaError): Result {
-  return outcome instanceof KritaError ? { ok: false, error: outcome } : successOf(key, outcome);
+export function resultOf(key: Data, outcome: Wire['Result'] | KritaError): Success | KritaError {
+  return outcome instanceof KritaError ? outcome : successOf(key, outcome);
 }
 
 /** @internal */

@@ -150,8 +150,8 @@ test('a partly applied batch is not repeated once the cluster may have forgotten
   });
   try {
     const adds = ['partly/a', 'partly/b'].map((key) => ({ op: 'add', key, delta: 1 }));
-    const results = await client.batch(adds);
-    assert.deepEqual([writes, results[0].sum, results[1].error instanceof krita.NotApplied], [1, 1n, true]);
+    const { results } = await rejection(client.batch(adds), krita.ManyFailed);
+    assert.deepEqual([writes, results[0].sum, results[1] instanceof krita.NotApplied], [1, 1n, true]);
   } finally {
     clock.wallMs = wallMs;
   }

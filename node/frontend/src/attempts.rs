@@ -18,7 +18,7 @@ use prost::Message as _;
 use crate::backend::Backend;
 
 /// The header (or gRPC metadata) with an attempt's deadline; 0 = none. The response then has [`TIME_HEADER`].
-const DEADLINE_HEADER: HeaderName = HeaderName::from_static("krita-attempt-deadline");
+pub(crate) const DEADLINE_HEADER: HeaderName = HeaderName::from_static("krita-attempt-deadline");
 const TIME_HEADER: HeaderName = HeaderName::from_static("krita-log-time");
 
 /// The header (or gRPC metadata) with the ID of a change of the cluster metadata.

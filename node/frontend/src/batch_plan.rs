@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 
 use krita_node_api::rejection::is_divided;
 use krita_node_base::failure::Failure;
+use krita_proto::error::ErrorCode;
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 
@@ -113,6 +114,44 @@ impl<'a> Plan<'a> {
         }
     }
 
+    /// Returns the parts to send after `part` has failed, so that one operation does not fail the others. The failure
+    /// stands for an operation that is in none of them.
+    ///
+    /// With an idempotency key, the shard has recorded the failure, so no copy of the part is ever applied, and every
+    /// retry continues here. A request id has only one outcome per slice, so its writes fail together.
+    pub(super) fn after_failure(&self, part: &Part, failure: &Failure, has_receipts: bool) -> Vec<Part> {
+        let is_recorded = failure.lock_held
+            || matches!(
+                failure.code,
+                ErrorCode::ConditionFailed
+                    | ErrorCode::OutOfBounds
+                    | ErrorCode::IntegerOverflow
+                    | ErrorCode::NotAnInteger
+                    | ErrorCode::NotANumber
+                    | ErrorCode::NotJson
+                    | ErrorCode::UniqueViolation
+            );
+        let is_refused = matches!(failure.code, ErrorCode::InvalidArgument | ErrorCode::QuotaExceeded);
+        let record = match (part.record, self.identity) {
+            (Record::None, _) if is_recorded || is_refused => Some(Record::None),
+            (Record::OfBatch, Identity::IdempotencyKey) if is_recorded && has_receipts => {
+                Some(Record::OfWrite)
+            }
+            (Record::OfBatch, _) if is_recorded => None,
+            (Record::None | Record::OfBatch | Record::OfWrite, _) => return Vec::new(),
+        };
+        let (gets, writes) = self.separate_gets(part);
+        // A retry may have other gets in this part, so only the number of writes may decide what happens to them.
+        let alone = match (record, writes.len()) {
+            (_, 0) => return Vec::new(),
+            (None, _) | (_, 1) => Vec::new(),
+            (Some(record), _) => {
+                writes.into_iter().map(|at| Part { slice: part.slice, positions: vec![at], record }).collect()
+            }
+        };
+        alone.into_iter().chain(gets).collect()
+    }
+
     /// Splits a part into a new part with its gets, and the positions of its writes.
     fn separate_gets(&self, part: &Part) -> (Option<Part>, Vec<usize>) {
         let (positions, writes): (Vec<usize>, Vec<usize>) =
@@ -204,6 +243,21 @@ mod tests {
             parts,
             [part(&[0], Record::OfWrite), part(&[2], Record::OfWrite), part(&[1], Record::None)]
         );
+    }
+
+    #[test]
+    fn writes_are_sent_separately_only_after_a_recorded_failure() {
+        let operations = operations();
+        let next = |positions: &[usize], code, has_receipts| {
+            let plan = Plan::new(&operations, Identity::IdempotencyKey);
+            plan.after_failure(&part(positions, Record::OfBatch), &Failure::new(code, ""), has_receipts)
+        };
+        let alone = [part(&[0], Record::OfWrite), part(&[2], Record::OfWrite), part(&[1], Record::None)];
+        assert_eq!(next(&[0, 1, 2], ErrorCode::ConditionFailed, true), alone);
+        assert_eq!(next(&[0, 1, 2], ErrorCode::ConditionFailed, false), alone[2..]);
+        assert_eq!(next(&[0, 1], ErrorCode::ConditionFailed, true), alone[2..]);
+        assert_eq!(next(&[0, 1, 2], ErrorCode::QuotaExceeded, true), []);
+        assert_eq!(next(&[0, 1, 2], ErrorCode::UnknownOutcome, true), []);
     }
 
     #[test]

@@ -16,6 +16,7 @@ use krita_node_base::failure::Failure;
 use krita_proto::batch::Part;
 use krita_proto::counter::{self, COUNTER_BYTES_MAX};
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::placement::{KeyPlacement, hash_tag};
 use krita_proto::queue::{for_coordinator, for_routing};
@@ -337,6 +338,7 @@ async fn execute_by_slice(
         },
     };
     let plan = Plan::new(operations, identity);
+    let has_receipts = gateway.meta().feature() >= Feature::SeparateFailures.version();
     let mut parts = match idempotency::restored_slices(gateway, caller) {
         Some(slices) => plan.parts_by(&ring, |key| slices.of_key(key)),
         None => plan.parts(&ring),
@@ -350,7 +352,11 @@ async fn execute_by_slice(
                 Next::Refit => moved.push((part, failure)),
                 Next::Divide => divided.push(part),
             },
-            Err(failure) => outcomes.fail_part(&part, failure),
+            Err(failure) => {
+                // The new parts overwrite the outcomes of their operations.
+                parts.extend(plan.after_failure(&part, &failure, has_receipts));
+                outcomes.fail_part(&part, failure);
+            }
         };
         sender.send_all(&ring, round, finish).await;
         for part in divided {

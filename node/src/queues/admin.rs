@@ -276,7 +276,9 @@ impl<Q: Requests> Administrator<Q> {
             let reports = self.reports(queue, report, deadline).await.into_iter().map(|(_, it)| it);
             match reports.collect::<Result<Vec<_>, Failure>>() {
                 Ok(reports) => break reports,
-                Err(failure) if !failure.code.row().retryable && failure.code != ErrorCode::UnknownOutcome => {
+                Err(failure)
+                    if !failure.code.row().retryable && failure.code != ErrorCode::UnknownOutcome =>
+                {
                     return Err(failure);
                 }
                 Err(failure) if self.runtime.now() + 4 * RETRY_INTERVAL >= deadline => {

@@ -268,7 +268,7 @@ impl Ledger {
             match timeout(&client.worker.lane.runtime, patience, attempt).await.ok().flatten() {
                 Some((200, body)) => return Response::Success(body),
                 Some((409, _)) if request.target.contains("/leases/") => {}
-                Some((207 | 429 | 500.., _)) | None => {}
+                Some((424 | 429 | 500.., _)) | None => {}
                 Some((status, _)) => return Response::Error(status),
             }
             client.count("retries");

@@ -416,14 +416,12 @@ fn batch_returns_a_result_per_operation(nodes: &[Rest]) {
     assert_eq!(results[3]["found"], false);
     assert_eq!(results[4]["existed"], false);
     assert_eq!(nodes[1].get("/v1/kv/batch/%FF").expect(200).body, b"\0\xff");
-    // When the batch is repeated, the second operation's condition fails. Only the operations on the same shard fail
-    // with it.
-    let again = post_batch(&nodes[1], &all).expect(207).json();
+    // When the batch is repeated, the second operation's condition fails.
+    let again = post_batch(&nodes[1], &all).expect(424).json();
     assert_eq!(again["complete"], false);
-    let shard = &again["results"][1]["shard"];
     for (position, result) in again["results"].as_array().expect("results").iter().enumerate() {
         let failed = &result["error"]["name"] == "CONDITION_FAILED";
-        assert_eq!(failed, &result["shard"] == shard, "{position}: {result}");
+        assert_eq!(failed, position == 1, "{position}: {result}");
         if failed {
             assert_eq!(result["error"]["operation"], 1);
         }
@@ -601,9 +599,12 @@ fn admin_routes_change_the_cluster(nodes: &[Rest]) {
     assert!(plan["steps"].is_array() && plan["dry_run"] == true, "{plan}");
     let plan = post(&nodes[1], "/v1/shards/9/merge?dry_run=true", "{}").expect(200).json();
     assert!(plan["steps"].as_array().is_some_and(|steps| !steps.is_empty()), "{plan}");
+    // Shard 9 consists of a single slice, which can be split too.
+    let plan = post(&nodes[1], "/v1/shards/9/split?dry_run=true", "{}").expect(200).json();
+    assert!(plan["steps"].as_array().is_some_and(|steps| !steps.is_empty()), "{plan}");
     for (path, body, status) in [
-        // Shard 9 consists of a single slice, so the split fails. Shard 20 is not its neighbor, so the merge fails.
-        ("/v1/shards/9/split", "{}", 400),
+        // The position is outside shard 9, and shard 20 is not its neighbor.
+        ("/v1/shards/9/split", r#"{"at": "0000000000000001"}"#, 400),
         ("/v1/shards/9/merge", r#"{"into": 20}"#, 400),
         ("/v1/nodes/missing/drain", "", 404),
         // Two nodes cannot hold three replicas of each shard.

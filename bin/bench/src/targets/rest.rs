@@ -468,8 +468,8 @@ fn bytes(value: Option<&Value>) -> Option<Bytes> {
 }
 
 fn problem(status: u16) -> Problem {
-    // 520 is UNKNOWN_OUTCOME, 500 is INTERNAL, and 207 is a partly applied batch.
-    let fate = if matches!(status, 520 | 500 | 207) { Fate::Unknown } else { Fate::Rejected };
+    // 520 is UNKNOWN_OUTCOME, 500 is INTERNAL, and 424 is a partly applied batch.
+    let fate = if matches!(status, 520 | 500 | 424) { Fate::Unknown } else { Fate::Rejected };
     Problem::new(format!("HTTP_{status}"), fate)
 }
 

@@ -577,10 +577,10 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
     ) -> list[Result]:
         """Runs several operations in one round trip. Returns one result per operation, in order.
 
-        By default the operations are grouped by their keys' hashes, and only each group is atomic. If one fails, all
-        operations of its group get the error. Nothing is raised: check :attr:`Result.error`, or call
-        :meth:`Result.check`. Keys must be unique.
+        By default each operation succeeds or fails alone. Keys must be unique.
 
+        :raises kritaclient.ManyFailed: some operations failed. Its ``results`` has a result or an error for each. A
+            batch of one operation raises that operation's error.
         :param atomic: apply all operations atomically across shards, and raise an error on failure. The batch must
             contain only writes, whose results then have no versions or sums, or only gets. For writes that depend
             on reads, use :meth:`transact`.

@@ -188,17 +188,12 @@ def results_of(
     answers: Sequence[tuple[int | None, bool | None, Value | None] | KritaError],
     client: object = None,
 ) -> list[Result]:
-    """Converts the native results of a batch."""
-    results = []
-    for operation, answer in zip(operations, answers, strict=True):
-        if isinstance(answer, OutcomeUnknown):
-            answer.client = client
-        if isinstance(answer, KritaError):
-            results.append(Result(operation, error=answer))
-        else:
-            version, existed, value = answer
-            results.append(Result(operation, value=value, version=version, existed=existed))
-    return results
+    """Converts the native results of a batch, or raises if one is an error."""
+    results: list[Result | KritaError] = [
+        it if isinstance(it, KritaError) else Result(operation, version=it[0], existed=it[1], value=it[2])
+        for operation, it in zip(operations, answers, strict=True)
+    ]
+    return all_or_raise(results, client)
 
 
 def keys_read(operations: Sequence[Operation], atomic: bool) -> list[Bytes]:

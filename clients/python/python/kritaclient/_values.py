@@ -297,19 +297,8 @@ class Result:
     version: int | None = None
     #: For a get, a delete, a touch or a persist, whether the key existed.
     existed: bool | None = None
-    #: The error, if the operation failed or its outcome is unknown.
-    error: KritaError | None = None
-
-    @property
-    def ok(self) -> bool:
-        """Whether the operation succeeded."""
-        return self.error is None
-
-    def check(self) -> Result:
-        """Raises the operation's error if it failed, and otherwise returns this result."""
-        if self.error is not None:
-            raise self.error
-        return self
+    #: Always true, because a batch raises its failures.
+    ok: bool = True
 
 
 @dataclass(frozen=True)

@@ -137,8 +137,19 @@ impl Client {
         {
             return Sent::Again(halves.into());
         }
-        // The other writes of a chunk must not fail because of one duplicate or one lock.
-        if (matches!(error, Error::UniqueViolation { .. }) || error.is_lock_held())
+        // Nothing was applied, and the other operations must not fail because of one.
+        let is_of_one = match error {
+            Error::ConditionFailed { .. }
+            | Error::AddFailed { .. }
+            | Error::PatchFailed { .. }
+            | Error::UniqueViolation { .. } => true,
+            // These usually concern every key of a bulk call, which would then take two requests per key.
+            Error::Denied(_) | Error::QuotaExceeded(_) => {
+                !group.is_chunk && error.code() != ErrorCode::Unauthenticated
+            }
+            _ => error.is_lock_held(),
+        };
+        if is_of_one
             && let Some(ring) = self.cluster.ring()
             && let Some([first, second]) = group.bisect(|key| ring.slice_of(key))
         {

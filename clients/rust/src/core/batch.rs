@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use krita_proto::batch::{ANY_SLICE, Part, split_by};
+use krita_proto::batch::{ANY_SLICE, split_by};
 use krita_proto::ring::{Ring, slice_at};
 use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX};
 use krita_proto::v1;
@@ -62,8 +62,8 @@ pub struct Group {
     pub has_writes: bool,
     /// Whether any operation has a condition on a value.
     pub has_value_conditions: bool,
-    /// The group is a chunk: the caller does not rely on its atomicity, so it may be split.
-    is_chunk: bool,
+    /// The group is a chunk: it is part of a bulk call, and may be joined with other chunks.
+    pub(crate) is_chunk: bool,
     /// The group is a chunk of writes whose keys may be in several slices.
     spans_slices: bool,
     bytes: usize,
@@ -78,52 +78,20 @@ pub struct Plan {
     pub refused: Vec<(usize, Error)>,
 }
 
-/// Groups operations into one atomic batch per slice. If a slice's operations exceed the batch limit or one is invalid,
-/// all of them are rejected.
+/// Groups operations into one request per slice, unless they exceed its limits. Keys must be unique.
 pub fn plan_atomic_in<O: Plannable>(operations: &[O], ring: &Ring) -> Plan {
-    let mut plan = Plan::default();
-    for (shard, part) in split_by(operations, |operation| ring.slice_of(operation.key())) {
-        match atomic_group(shard, &part) {
-            Ok(group) => plan.groups.push(group),
-            Err(error) => {
-                plan.refused.extend(part.positions.into_iter().map(|position| (position, error.clone())))
-            }
-        }
-    }
-    plan
-}
-
-fn atomic_group(shard: u32, part: &Part<&impl Plannable>) -> Result<Group> {
-    let mut group = Group::new(shard);
-    let mut keys = BTreeSet::new();
-    for (&position, operation) in part.positions.iter().zip(&part.operations) {
-        if !keys.insert(operation.key()) {
-            return Err(Error::invalid(format!(
-                "operation {position} repeats a key: keys in a batch must be unique"
-            )));
-        }
-        let wire = operation.to_wire().map_err(|error| {
-            Error::invalid(format!("operation {position} of the batch: {}", error.detail().message))
-        })?;
-        group.push(position, wire);
-    }
-    if !group.fits(GroupLimit::ATOMIC) {
-        return Err(Error::invalid(format!(
-            "the batch has {} operations and {} bytes in group {shard}; the limit is {} operations and {} bytes",
-            group.operations.len(),
-            group.bytes,
-            GroupLimit::ATOMIC.operations,
-            GroupLimit::ATOMIC.bytes,
-        )));
-    }
-    Ok(group)
+    plan_in(operations, ring, Group::new, GroupLimit::ATOMIC)
 }
 
 /// Groups operations into chunks that succeed or fail independently. Keys must be unique.
 pub fn plan_chunks_in<O: Plannable>(operations: &[O], ring: &Ring) -> Plan {
+    plan_in(operations, ring, Group::chunk, GroupLimit::CHUNK)
+}
+
+fn plan_in<O: Plannable>(operations: &[O], ring: &Ring, empty: fn(u32) -> Group, limit: GroupLimit) -> Plan {
     let mut plan = Plan::default();
     for (shard, part) in split_by(operations, |operation| ring.slice_of(operation.key())) {
-        let mut group = Group::chunk(shard);
+        let mut group = empty(shard);
         // A bulk load is often sorted, and then needs no set to rule out duplicates.
         let is_ascending = part.operations.is_sorted_by(|one, next| one.key() < next.key());
         let mut keys = BTreeSet::new();
@@ -139,10 +107,10 @@ pub fn plan_chunks_in<O: Plannable>(operations: &[O], ring: &Ring) -> Plan {
                     continue;
                 }
             };
-            let is_full = group.operations.len() >= GroupLimit::CHUNK.operations
-                || group.bytes + operation_bytes(&wire) > GroupLimit::CHUNK.bytes;
+            let is_full = group.operations.len() >= limit.operations
+                || group.bytes + operation_bytes(&wire) > limit.bytes;
             if is_full && !group.operations.is_empty() {
-                plan.groups.push(std::mem::replace(&mut group, Group::chunk(shard)));
+                plan.groups.push(std::mem::replace(&mut group, empty(shard)));
             }
             group.push(position, wire);
         }
@@ -246,17 +214,18 @@ impl Group {
         if self.has_writes { None } else { self.bisect(|_| self.shard) }
     }
 
-    /// Splits a chunk into two. The caller must know that none of its writes was applied, or ever will be. `slice`
+    /// Splits the group into two. The caller must know that none of its writes was applied, or ever will be. `slice`
     /// returns a key's slice: a chunk that spans slices uses the session of its first key.
     pub(crate) fn bisect(&self, slice: impl Fn(&[u8]) -> u32) -> Option<[Self; 2]> {
-        if !self.is_chunk || self.operations.len() < 2 {
+        if self.operations.len() < 2 {
             return None;
         }
         let (positions, operations) = (&self.positions, &self.operations);
         let middle = operations.len() / 2;
         let part = |range: std::ops::Range<usize>| {
             let shard = if self.spans_slices { slice(operations[range.start].key()?) } else { self.shard };
-            let mut half = Self { spans_slices: self.spans_slices, ..Self::chunk(shard) };
+            let mut half =
+                Self { is_chunk: self.is_chunk, spans_slices: self.spans_slices, ..Self::new(shard) };
             for (position, operation) in positions[range.clone()].iter().zip(&operations[range]) {
                 half.push(*position, operation.operation.clone()?);
             }
@@ -273,6 +242,7 @@ impl Group {
         self.operations.push(v1::Operation { operation: Some(wire) });
     }
 
+    #[cfg(test)]
     fn fits(&self, limit: GroupLimit) -> bool {
         self.operations.len() <= limit.operations && self.bytes <= limit.bytes
     }
@@ -507,23 +477,22 @@ mod tests {
     }
 
     #[test]
-    fn only_non_atomic_groups_of_gets_can_be_split_in_half() {
+    fn only_groups_of_gets_can_be_split_in_half() {
         let gets: Vec<_> = (0..5).map(|key| Operation::get(key.to_string())).collect();
         let [first, second] = plan_chunks(&gets, 1).groups[0].halves().expect("a chunk of gets can be split");
         assert_eq!((&first.positions[..], &second.positions[..]), (&[0, 1][..], &[2, 3, 4][..]));
         assert_eq!(second.operations[0].operation, gets[2].to_wire().ok());
         assert_eq!(plan_chunks(&gets[..1], 1).groups[0].halves(), None);
-        assert_eq!(plan_atomic(&gets, 1).groups[0].halves(), None);
         assert_eq!(plan_chunks(&puts(&[1, 2], 1), 1).groups[0].halves(), None);
     }
 
     #[test]
-    fn invalid_atomic_group_is_rejected_entirely() {
+    fn only_the_invalid_operation_is_rejected() {
         let too_large = puts(&(0..20).collect::<Vec<_>>(), 1024 * 1024);
         let plan = plan_atomic(&too_large, 1);
-        assert_eq!((plan.groups.len(), plan.refused.len()), (0, 20));
+        assert_eq!((plan.groups.len(), plan.refused.len()), (2, 0));
         let twice = puts(&[1, 2, 1], 1);
-        assert_eq!(plan_atomic(&twice, 1).refused.len(), 3);
+        assert_eq!(plan_atomic(&twice, 1).refused.len(), 1);
         let chunks = plan_chunks(&twice, 1);
         assert_eq!((chunks.refused[0].0, chunks.groups.len()), (2, 1));
         assert!(plan_chunks(&too_large, 1).groups.len() >= 20, "each large put is its own chunk");

@@ -50,17 +50,17 @@ async fn batch_costs_one_request_per_shard() {
 }
 
 #[tokio::test]
-async fn failed_condition_fails_only_the_operations_of_its_slice() {
+async fn failed_condition_fails_only_its_own_operation() {
     let (cluster, client) = start(1).await;
-    let (ring, keys, mut operations) = (ring(1).unwrap(), keys(), puts());
+    let (keys, mut operations) = (keys(), puts());
     operations[7] = Operation::Delete { key: keys[7].clone(), condition: Condition::IfVersion(1) };
     for (key, result) in keys.iter().zip(client.batch(operations).await) {
-        match ring.slice_of(key) == ring.slice_of(&keys[7]) {
+        match *key == keys[7] {
             true => assert!(matches!(result, Err(Error::ConditionFailed { operation: 7, .. })), "{result:?}"),
             false => assert!(result.is_ok(), "{result:?}"),
         }
     }
-    assert_eq!(cluster.world().requests.len(), 1);
+    assert!(cluster.world().requests.len() <= 15, "only the failed group is bisected");
 }
 
 #[tokio::test]

@@ -137,7 +137,9 @@ test('batches', async () => {
     [[true, true, true], 2n, undefined],
   );
   const refused = { op: 'delete', key: 'b/sum', ifVersion: 1 };
-  assert.ok((await db.batch([refused]))[0].error instanceof krita.ConditionFailed);
+  const rows = Array.from({ length: 200 }, (_, row) => ({ op: 'put', key: `b/row/${row}`, value: '' }));
+  const [failed, ...stored] = (await rejection(db.batch([refused, ...rows]), krita.ManyFailed)).results;
+  assert.ok(failed instanceof krita.ConditionFailed && stored.every(({ ok }) => ok));
   await rejection(db.batch([{ op: 'put', key: 'b/new', value: '' }, refused], { atomic: true }), krita.ConditionFailed);
   const read = await db.batch(
     [

@@ -143,8 +143,11 @@ pub(super) async fn batch(call: &Call, body: &mut RequestBody) -> Result<Respons
     let request = decode_request::<v1::KeyBatch>(call, body, BODY_BYTES_MAX).await?;
     let only_reads = request.operations.iter().all(|it| matches!(it.operation, Some(Kind::Get(_))));
     call.gateway.authorizer().begin_batch(&caller);
+    let reads_outcomes =
+        request.lock.is_some() || call.headers.contains_key(crate::attempts::DEADLINE_HEADER);
     let reply = batching::batch(&call.gateway, &caller, request, call.left()).await?;
-    let mut response = unary(frame(&reply));
+    let failed = if reads_outcomes { None } else { Status::response_to_failed_batch(&reply) };
+    let mut response = failed.unwrap_or_else(|| unary(frame(&reply)));
     if !only_reads {
         response.extensions_mut().insert(Done);
     }

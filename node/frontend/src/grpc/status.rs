@@ -10,6 +10,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use krita_net::http::{HeaderMap, HeaderName, HeaderValue, OutgoingBody, Response};
 use krita_node_base::failure::Failure;
+use krita_proto::error::ErrorCode;
+use krita_proto::v1;
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 use prost::Message as _;
 
@@ -20,6 +22,8 @@ const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 const DETAILS: HeaderName = HeaderName::from_static("grpc-status-details-bin");
 const CURSOR: HeaderName = HeaderName::from_static("krita-cursor");
+const OUTCOMES: HeaderName = HeaderName::from_static("krita-outcomes-bin");
+const FAILED: HeaderName = HeaderName::from_static("krita-failed-bin");
 const ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
 
 /// The gRPC status codes that no Krita error maps to.
@@ -32,6 +36,9 @@ const CODE_FAILED_PRECONDITION: u8 = 9;
 
 /// The maximum length of an error message. Longer ones are truncated, both in `grpc-message` and in the details.
 const MESSAGE_BYTES_MAX: usize = 1024;
+
+/// gRPC libraries accept 8 KiB of metadata by default, in base64.
+const OUTCOMES_BYTES_MAX: usize = 3 * 1024;
 
 /// The domain of the names in google.rpc.ErrorInfo.
 const DOMAIN: &str = "krita";
@@ -74,6 +81,33 @@ impl Status {
             cursor: Some(cursor.into()),
             ..Failure { message, ..failure }.into()
         })
+    }
+
+    /// The error for a batch in which an operation has failed, if there is one. Its metadata has the outcomes.
+    pub(super) fn response_to_failed_batch(reply: &v1::KeyBatchReply) -> Option<Response<OutgoingBody>> {
+        let (mut failed, mut errors) = (vec![0u8; reply.outcomes.len().div_ceil(8)], Vec::new());
+        for (position, outcome) in reply.outcomes.iter().enumerate() {
+            if let Some(v1::key_outcome::Outcome::Error(error)) = &outcome.outcome {
+                failed[position / 8] |= 1 << (position % 8);
+                errors.push(error);
+            }
+        }
+        let worst = errors.iter().find(|it| it.code == ErrorCode::UnknownOutcome as u32).or(errors.first())?;
+        let failure = Failure::from_wire((*worst).clone());
+        let message =
+            format!("{} of {} operations failed: {}", errors.len(), reply.outcomes.len(), worst.message);
+        // The status repeats the message up to three times, which leaves less room for the outcomes.
+        let fits = reply.encoded_len() + 3 * message.len() <= OUTCOMES_BYTES_MAX;
+        // gRPC libraries and proxies must not repeat the call, because other operations were applied.
+        let failure = Failure { message, partly_applied: true, ..failure };
+        let mut response = Self { code: CODE_FAILED_PRECONDITION, ..failure.into() }.trailers_only();
+        let outcomes = fits.then(|| (OUTCOMES, reply.encode_to_vec()));
+        for (name, bytes) in outcomes.into_iter().chain([(FAILED, failed)]) {
+            let value =
+                HeaderValue::from_str(&STANDARD_NO_PAD.encode(bytes)).expect("base64 is a valid header");
+            response.headers_mut().insert(name, value);
+        }
+        Some(response)
     }
 
     /// The gRPC status code.
@@ -234,8 +268,7 @@ struct Duration {
 
 #[cfg(test)]
 mod tests {
-    use krita_proto::error::{ERRORS, ErrorCode};
-    use krita_proto::v1;
+    use krita_proto::error::ERRORS;
 
     use super::*;
 
@@ -272,6 +305,25 @@ mod tests {
             assert_eq!(v1::Error::decode(&status.details[0].value[..]).unwrap().read_only, read_only);
             let info = ErrorInfo::decode(&status.details[1].value[..]).unwrap();
             assert_eq!(info.metadata.contains_key("read_only"), read_only);
+        }
+    }
+
+    #[test]
+    fn failed_batch_names_its_failures_in_metadata_that_libraries_accept() {
+        let outcome = |outcome| v1::KeyOutcome { outcome: Some(outcome), ..Default::default() };
+        let applied = outcome(v1::key_outcome::Outcome::Result(Default::default()));
+        let mut reply = v1::KeyBatchReply { outcomes: vec![applied; 10], lock_owner: None };
+        assert!(Status::response_to_failed_batch(&reply).is_none());
+        for (length, has_outcomes) in [(10, true), (2_900, false)] {
+            let failure = Failure::new(ErrorCode::ConditionFailed, "x".repeat(length));
+            reply.outcomes[9] = outcome(v1::key_outcome::Outcome::Error(failure.to_wire()));
+            let response = Status::response_to_failed_batch(&reply).unwrap();
+            let headers = response.headers();
+            let decoded = |name| Some(STANDARD_NO_PAD.decode(headers.get(name)?.as_bytes()).unwrap());
+            assert_eq!(headers[STATUS], "9");
+            assert_eq!(decoded(FAILED), Some(vec![0, 2]));
+            assert_eq!(decoded(OUTCOMES), has_outcomes.then(|| reply.encode_to_vec()));
+            assert!(headers.values().map(HeaderValue::len).sum::<usize>() < 7 * 1024);
         }
     }
 

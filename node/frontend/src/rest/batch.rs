@@ -40,7 +40,12 @@ pub(crate) async fn batch(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut Req
         }
     };
     let results = operations.results(&reply.outcomes);
-    let mut response = response::json(status(results.complete), &results);
+    // The clients send this header, and read the results only from a 2xx response.
+    let code = match results.complete || call.headers.contains_key(crate::attempts::DEADLINE_HEADER) {
+        true => status(results.complete),
+        false => StatusCode::FAILED_DEPENDENCY,
+    };
+    let mut response = response::json(code, &results);
     if operations.0.iter().any(|(kind, _)| *kind != ResultKind::Get) {
         response.extensions_mut().insert(Done);
     }
@@ -174,9 +179,7 @@ mod tests {
     use crate::rest::bodies;
 
     fn parse(text: &str) -> Result<Operations, RestError> {
-        Operations::validate(
-            &bodies::parse::<BatchBody>(text.as_bytes(), "")?.into_wire(&Default::default())?,
-        )
+        Operations::validate(&bodies::parse::<BatchBody>(text.as_bytes(), "")?.into_wire()?)
     }
 
     /// The response to two adds, to the keys `a` and `b`.

@@ -504,6 +504,10 @@ const BATCH: Operation = Operation {
         ResponseSpec::json::<BatchResults<'_>>(200, "Every operation succeeded."),
         ResponseSpec::json::<BatchResults<'_>>(
             207,
+            "Replaces 424 if the request has Krita-Attempt-Deadline.",
+        ),
+        ResponseSpec::json::<BatchResults<'_>>(
+            424,
             "Some operations failed or have an unknown outcome: check each result.",
         ),
     ],

@@ -119,7 +119,7 @@ pub fn batch_is_applied_once_however_its_slices_are_bundled() {
                     json_operation("put", 3, r#","value":"0","if_value":"x""#),
                     add(4)
                 ),
-                207,
+                424,
             ),
         ];
         let (mut sent, mut session) = (Vec::new(), 0);
@@ -148,10 +148,10 @@ pub fn batch_is_applied_once_however_its_slices_are_bundled() {
                 let add =
                     v1::OperationAdd { key: key_in(4), delta: 1, return_value: true, ..Default::default() };
                 let retry = batch(&[Operation::Add(add)], new_id(node, 4).await);
-                assert_eq!(call!(node, Batch -> Batch, retry).results[0].value, "5");
+                assert_eq!(call!(node, Batch -> Batch, retry).results[0].value, "6");
             }
         }
-        for (quarter, sum) in [(1, "18"), (4, "12")] {
+        for (quarter, sum) in [(1, "18"), (4, "15")] {
             assert_eq!(
                 call!(node, Get -> Get, v1::Get { key: key_in(quarter), ..Default::default() }).value,
                 sum
@@ -174,8 +174,8 @@ pub fn keyed_batch_is_applied_once_in_a_divided_slice() {
             (json_operation("delete", 4, ""), 200),
             (json_operation("patch", 4, r#","json":{"a":1}"#), 200),
             (json_operation("put", 4, r#","value":"0""#), 200),
-            // This batch fails as a whole, and the error names its second operation.
-            (json_operation("put", 4, r#","value":"0","if_version":1"#), 207),
+            // Only the second operation of this batch fails.
+            (json_operation("put", 4, r#","value":"0","if_version":1"#), 424),
         ]
         .map(|(other, status)| (format!("{add},{other}"), status));
         let mut sent = Vec::new();
@@ -196,7 +196,7 @@ pub fn keyed_batch_is_applied_once_in_a_divided_slice() {
             }
         }
         let counter = call!(node, Get -> Get, v1::Get { key: key_in(3), ..Default::default() });
-        assert_eq!(counter.value, (3 * (batches.len() - 1)).to_string());
+        assert_eq!(counter.value, (3 * batches.len()).to_string());
     });
 }
 

@@ -51,7 +51,7 @@ impl Shop {
             self.version_floor = response.header("krita-version-floor").unwrap_or(&floor).to_owned();
             last = String::from_utf8_lossy(&response.body).into_owned();
             let is_retryable = matches!(response.status, 429 | 500..)
-                || response.status == 207 && !last.contains("read-only");
+                || response.status == 424 && !last.contains("read-only");
             (!is_retryable).then_some(response)
         };
         wait_until(path, WAIT_MAX, send).unwrap_or_else(|error| panic!("{error}: {last}"))
