@@ -20,16 +20,19 @@ use serde_json::{Value, json};
 const START_MAX: Duration = Duration::from_secs(60);
 
 /// The releases whose data has a role, a token, a setting, a feed and an index.
-const WITH_METADATA: [&str; 4] = ["e307288", "c25210a", "0ab8f97", WITH_LEDGER];
+const WITH_METADATA: [&str; 5] = ["e307288", "c25210a", "0ab8f97", "59a6f54", WITH_CLAIMS];
 
 /// The releases whose data also has queued jobs, and orders with a unique index, a compound index and a quota.
-const WITH_ORDERS: [&str; 3] = ["c25210a", "0ab8f97", WITH_LEDGER];
+const WITH_ORDERS: [&str; 4] = ["c25210a", "0ab8f97", "59a6f54", WITH_CLAIMS];
 
 /// The releases whose data also has a scheduled job, and cards that are unique per hash tag.
-const WITH_CARDS: [&str; 2] = ["0ab8f97", WITH_LEDGER];
+const WITH_CARDS: [&str; 3] = ["0ab8f97", "59a6f54", WITH_CLAIMS];
 
-/// The release whose data also has a token with the `create` permission. It has an encrypted directory too.
-const WITH_LEDGER: &str = "59a6f54";
+/// The releases whose data also has a token with the `create` permission. They have an encrypted directory too.
+const WITH_LEDGER: [&str; 2] = ["59a6f54", WITH_CLAIMS];
+
+/// The release whose data also has a spread counter, an index per hash tag, and the queue `plain` with claimed jobs.
+const WITH_CLAIMS: &str = "5c571e2";
 
 /// A running node. Dropping it kills the process.
 struct Node(Child);
@@ -67,13 +70,24 @@ fn client(folder: &Path, port: u16, arguments: &[&str]) -> CommandResult {
     run(&mut command("kritaclient", folder, port, arguments), &[])
 }
 
-/// Exports all keys, in the line format that `tests/released/README.md` describes.
+/// Exports all [stable](is_stable) keys, in the line format that `tests/released/README.md` describes.
 fn exported(folder: &Path, port: u16) -> Vec<String> {
     let items = client(folder, port, &["export", "-"]).expect(0).json_lines();
-    items.iter().filter(|item| item.get("version").is_some()).map(line_of).collect()
+    items
+        .iter()
+        .filter(|item| item.get("version").is_some())
+        .map(line_of)
+        .filter(|it| is_stable(it))
+        .collect()
 }
 
-fn line_of(item: &Value) -> String {
+/// False for the keys of the queue `plain`, which change when its claims lapse. [`check_claims`] compares its jobs.
+fn is_stable(line: &str) -> bool {
+    // "plain/{" in hexadecimal.
+    !line.contains("706c61696e2f7b")
+}
+
+pub(crate) fn line_of(item: &Value) -> String {
     let bytes = |name: &str| match item[name].as_str() {
         Some(text) => text.as_bytes().to_vec(),
         None => {
@@ -95,7 +109,7 @@ fn data_directories_of_earlier_releases_open_without_data_loss() {
     let mut tried = 0;
     for release in releases.filter(|path| path.is_dir()) {
         let commit = release.file_name().unwrap().to_str().unwrap();
-        let encrypted = (commit == WITH_LEDGER).then_some("encrypted");
+        let encrypted = WITH_LEDGER.contains(&commit).then_some("encrypted");
         for state in ["clean", "killed"].into_iter().chain(encrypted) {
             let (directory, port) = (TestDirectory::new(&format!("released-{state}")), free_ports(1));
             unpack(&release.join(format!("{state}.tar.gz")), directory.path());
@@ -124,14 +138,14 @@ fn data_directories_of_earlier_releases_open_without_data_loss() {
             tried += 1;
         }
     }
-    assert!(tried >= 13, "there is data to open");
+    assert!(tried >= 16, "there is data to open");
 }
 
 #[test]
 fn master_key_of_an_earlier_release_rotates_without_a_restart() {
     let (directory, port) = (TestDirectory::new("released-key"), free_ports(1));
     let (folder, new_key) = (directory.path(), "5a".repeat(32));
-    unpack(&root().join(format!("tests/released/{WITH_LEDGER}/encrypted.tar.gz")), folder);
+    unpack(&root().join("tests/released/59a6f54/encrypted.tar.gz"), folder);
     let node = start(folder, port);
     let fingerprint = || {
         let status = control(folder, port, &["status", "-o", "json"]).json();
@@ -145,16 +159,18 @@ fn master_key_of_an_earlier_release_rotates_without_a_restart() {
     drop(node);
     fs::write(&file, new_key).unwrap();
     let _node = start(folder, port);
-    assert_eq!(exported(folder, port), Vec::from_iter(expected_keys(WITH_LEDGER, "encrypted").lines()));
+    assert_eq!(exported(folder, port), Vec::from_iter(expected_keys("59a6f54", "encrypted").lines()));
 }
 
 /// Reads a release's `STATE.txt`. gzip looks for `STATE.txt.gz` if that is missing, and copies plain text unchanged.
 fn expected_keys(commit: &str, state: &str) -> String {
     let path = root().join(format!("tests/released/{commit}/{state}.txt"));
-    run(Command::new("gzip").args(["--decompress", "--stdout", "--force"]).arg(path), &[]).expect(0).text()
+    let text =
+        run(Command::new("gzip").args(["--decompress", "--stdout", "--force"]).arg(path), &[]).expect(0);
+    Vec::from_iter(text.text().lines().filter(|it| is_stable(it))).join("\n")
 }
 
-fn unpack(archive: &Path, into: &Path) {
+pub(crate) fn unpack(archive: &Path, into: &Path) {
     run(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(into), &[]).expect(0);
 }
 
@@ -200,11 +216,15 @@ fn check_orders(commit: &str, folder: &Path, port: u16) {
     if WITH_CARDS.contains(&commit) {
         indexes.as_array_mut().unwrap().insert(0, json!([["name"], "ready"]));
     }
+    if commit == WITH_CLAIMS {
+        indexes.as_array_mut().unwrap().push(json!([["status"], "ready"]));
+        check_claims(folder, port);
+    }
     await_list("index", &["fields", "state"], indexes);
     if WITH_CARDS.contains(&commit) {
         check_cards(folder, port);
     }
-    if commit == WITH_LEDGER {
+    if WITH_LEDGER.contains(&commit) {
         check_ledger(folder, port);
     }
     let duplicate = client(folder, port, &["put", "order/new", r#"{"number":105}"#]).expect(1);
@@ -237,6 +257,24 @@ fn check_ledger(folder: &Path, port: u16) {
     client(folder, port, &put).expect(4);
 }
 
+/// Reads the counter and the jobs in the data of [`WITH_CLAIMS`].
+fn check_claims(folder: &Path, port: u16) {
+    assert_eq!(client(folder, port, &["get-total", "fees"]).expect(0).text(), "210");
+    let peek = |state: &str| {
+        client(folder, port, &["queue", "peek", "plain", "--state", state, "-o", "json"])
+            .expect(0)
+            .json_lines()
+    };
+    // A job whose claim lapses moves between these states.
+    let has_all_jobs = || {
+        let jobs = ["in-flight", "delayed", "ready"].into_iter().flat_map(peek);
+        let mut numbers: Vec<u32> = jobs.map(|job| job["value"].as_str().unwrap().parse().unwrap()).collect();
+        numbers.sort_unstable();
+        numbers.into_iter().eq(1..=30).then_some(())
+    };
+    wait_until("the queue has each job once", START_MAX, has_all_jobs).unwrap();
+}
+
 #[test]
 fn format_1_backups_can_be_extended_incrementally_and_restored() {
     continue_and_restore("68267a6", "backups/2026-12-25T21-43-16Z");
@@ -259,14 +297,20 @@ fn backups_with_a_scheduled_job_and_a_per_tag_index_can_be_extended_and_restored
 
 #[test]
 fn backups_with_the_create_permission_can_be_extended_and_restored() {
-    continue_and_restore(WITH_LEDGER, "backups/2027-01-04T17-29-46Z");
+    continue_and_restore("59a6f54", "backups/2027-01-04T17-29-46Z");
+}
+
+#[test]
+fn backups_with_claimed_jobs_and_a_spread_counter_can_be_extended_and_restored() {
+    continue_and_restore(WITH_CLAIMS, "backups/2027-01-09T20-22-49Z");
 }
 
 #[test]
 fn archives_restore_the_times_before_and_after_their_changes() {
     restore_archive("c25210a", "2026-12-28T18:22:55Z");
     restore_archive("0ab8f97", "2026-12-31T02:35:44Z");
-    restore_archive(WITH_LEDGER, "2027-01-04T17:29:41Z");
+    restore_archive("59a6f54", "2027-01-04T17:29:41Z");
+    restore_archive(WITH_CLAIMS, "2027-01-09T20:22:44Z");
 }
 
 fn restore_archive(commit: &str, before_changes: &str) {
@@ -314,9 +358,11 @@ fn continue_and_restore(commit: &str, last_backup: &str) {
     drop(node);
     for (location, created) in locations.iter().zip(created) {
         let created = created.expect(0).json();
-        // No key has changed. Each backup has its own copy of the idempotency records, until they expire.
+        // Each backup has its own copy of the idempotency records, until they expire.
         let record_bytes = if WITH_CARDS.contains(&commit) { 275 } else { 0 };
-        assert!(created["bytes"].as_u64().is_some_and(|bytes| bytes <= record_bytes), "{created}");
+        // No key has changed, except those of jobs whose claims have lapsed.
+        let bytes_max = record_bytes + if commit == WITH_CLAIMS { 4_096 } else { 0 };
+        assert!(created["bytes"].as_u64().is_some_and(|bytes| bytes <= bytes_max), "{created}");
         assert_eq!(created["needs"].as_array().map(Vec::len), Some(2), "{created}");
         control(&["backup", "verify", location]).expect(0);
     }
