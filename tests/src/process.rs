@@ -29,6 +29,8 @@ pub use crate::machine::{
 use crate::network::Network;
 use crate::proxy::Proxy;
 
+mod recorded;
+
 /// How long a cluster may take to start and form.
 const START_MAX: Duration = Duration::from_secs(60);
 
@@ -133,21 +135,6 @@ impl Cluster {
         let shards = shards.to_string();
         let settings = [settings, &[("KRITA_SHARDS", &*shards)]].concat();
         let cluster = Self::start_waiting(nodes, nodes_max, &settings);
-        cluster.await_health(START_MAX);
-        cluster
-    }
-
-    /// Starts one node with four empty shards, on old data whose hash tags are off.
-    ///
-    /// # Panics
-    /// If it does not become healthy in time.
-    pub fn start_without_hash_tags() -> Self {
-        let mut cluster = Self::prepare_empty(1, &[("KRITA_SHARDS", "4")]);
-        let archive = crate::source::root().join("tests/released/without_hash_tags.tar.gz");
-        let data = cluster.data_directory(1);
-        fs::create_dir_all(data).expect("the test's directory is writable");
-        run(Command::new("tar").arg("-xzpf").arg(archive).arg("-C").arg(data), &[]).expect(0);
-        cluster.start_node(1);
         cluster.await_health(START_MAX);
         cluster
     }
@@ -277,6 +264,16 @@ impl Cluster {
         set_up(directory.path(), nodes, base_port, demo_options);
         // The demo has used the grants, and a test may start its nodes with other data directories.
         (1..=nodes).for_each(|node| allow_forming(&directory.path().join(format!("node{node}"))));
+        Self::in_directory(exclusive, directory, nodes, base_port, settings)
+    }
+
+    fn in_directory(
+        exclusive: Option<MutexGuard<'static, ()>>,
+        directory: TestDirectory,
+        nodes: u16,
+        base_port: u16,
+        settings: &[(&str, &str)],
+    ) -> Self {
         let configuration = read_text(&directory.path().join("node1/krita.yaml"));
         let cluster_name = configuration
             .lines()

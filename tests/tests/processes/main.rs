@@ -55,6 +55,7 @@ mod queue_workers;
 mod rates;
 mod recovery;
 mod released;
+mod released_clusters;
 mod released_output;
 mod released_suites;
 mod reload;
