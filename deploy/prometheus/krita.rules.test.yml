@@ -464,7 +464,7 @@ tests:
           - exp_labels: { severity: page, job: krita, instance: b }
             exp_annotations:
               summary: b cannot write its audit log
-              action: "Run kritactl status for the cause. The node drops records, or with audit_strict rejects requests."
+              action: "Run kritactl status for the cause. The node rejects audited requests."
       - eval_time: 24m
         alertname: KritaSafeguardMissing
         exp_alerts:

@@ -251,7 +251,7 @@ groups:
           severity: page
         annotations:
           summary: "{{ $labels.instance }} cannot write its audit log"
-          action: "Run kritactl status for the cause. The node drops records, or with audit_strict rejects requests."
+          action: "Run kritactl status for the cause. The node rejects audited requests."
 
       - alert: KritaAuditIncomplete
         expr: increase(krita_audit_records_dropped_total[1h]) > 0

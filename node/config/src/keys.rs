@@ -278,9 +278,9 @@ key("checkpoint_after_bytes", Kind::Bytes { min: MIB, max: 1024 * GIB }, Some("2
     key("audit_reads", Kind::Prefixes, Some(""),
         "Also record every request that reads keys with one of these prefixes. \"*\": all keys. In a variable or flag, \
          separate the prefixes with commas."),
-    key("audit_strict", Kind::Boolean, Some("false"),
-        "Reject the requests that need an audit record while the audit log fails or is far behind, instead of \
-         dropping their records."),
+    key("audit_strict", Kind::Boolean, Some("true"),
+        "Always true: a node rejects the requests that need an audit record while the audit log fails or is far \
+         behind."),
     key("audit_file_bytes", Kind::Bytes { min: 64 * 1024, max: 1024 * GIB }, Some("64MiB"),
         "Size at which the audit log is rotated. The current file is renamed with the suffix .1, the previous .1 \
          becomes .2, and so on."),

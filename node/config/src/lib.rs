@@ -182,8 +182,6 @@ pub struct Audit {
     pub writes: bool,
     /// The prefixes of the keys whose reads it records.
     pub reads: Vec<String>,
-    /// Whether requests are rejected while their records cannot be written.
-    pub is_strict: bool,
     /// The size at which the file is rotated.
     pub file_bytes: u64,
     /// The number of files to retain, including the current one.
@@ -484,12 +482,14 @@ fn audit(values: &Values<'_>, errors: &mut Errors<'_>) -> Audit {
     if audit_file.is_some() && audit_file == file("log_file") {
         errors.report(&["audit_file", "log_file"], "audit_file and log_file must be different files");
     }
+    if !values.boolean("audit_strict") {
+        errors.report(&["audit_strict"], "audit_strict cannot be turned off: remove the setting");
+    }
     let reads = split_addresses(values.text("audit_reads"));
     Audit {
         file: audit_file,
         writes: values.boolean("audit_writes"),
         reads: reads.iter().map(|prefix| prefix.trim_end_matches('*').to_owned()).collect(),
-        is_strict: values.boolean("audit_strict"),
         file_bytes: values.bytes("audit_file_bytes"),
         files: values.number_u32("audit_files"),
     }

@@ -5,7 +5,7 @@ use krita_proto::safeguards::{Safeguard, Safeguards};
 use super::{Config, Encryption};
 
 /// The keys that take effect without a restart. `docs/reference/configuration.md` marks them.
-pub const RUNNING: [&str; 36] = [
+pub const RUNNING: [&str; 35] = [
     "encryption_key_file",
     "encryption_key_command",
     "tls_cert_path",
@@ -35,7 +35,6 @@ pub const RUNNING: [&str; 36] = [
     "audit_file",
     "audit_writes",
     "audit_reads",
-    "audit_strict",
     "audit_file_bytes",
     "audit_files",
     "trace_endpoint",
@@ -165,7 +164,6 @@ impl Config {
             ("audit_file", self.audit.file != audit.file),
             ("audit_writes", self.audit.writes != audit.writes),
             ("audit_reads", self.audit.reads != audit.reads),
-            ("audit_strict", self.audit.is_strict != audit.is_strict),
             ("audit_file_bytes", self.audit.file_bytes != audit.file_bytes),
             ("audit_files", self.audit.files != audit.files),
             ("trace_endpoint", self.traces.endpoint != traces.endpoint),

@@ -19,7 +19,7 @@ const NEW_TOKEN: &str = "krita_another_token_of_the_administrator";
 const CONNECTIONS_MAX: usize = 8;
 
 /// Each key, with a value that differs from both the file and the default.
-const CHANGED: [(&str, &str); 33] = [
+const CHANGED: [(&str, &str); 32] = [
     ("console", "false"),
     ("cors_origins", "https://shop.example"),
     ("tls_cert_path", "other-certs"),
@@ -49,7 +49,6 @@ const CHANGED: [(&str, &str); 33] = [
     ("audit_reads", "card/"),
     ("audit_file_bytes", "64KiB"),
     ("audit_files", "3"),
-    ("audit_strict", "true"),
     ("trace_endpoint", "http://COLLECTOR"),
     ("trace_headers", "a=b"),
     ("trace_requests_per_second_max", "5"),

@@ -225,8 +225,8 @@ fn required_audit_log_cannot_be_removed_until_the_requirement_is_lifted() {
 }
 
 #[test]
-fn strict_audit_log_rejects_requests_while_it_fails_and_drops_no_record() {
-    let settings = |file: &str| format!("audit_file: {file}\naudit_reads: [card/]\naudit_strict: true\n");
+fn audit_log_rejects_requests_while_it_fails_and_drops_no_record() {
+    let settings = |file: &str| format!("audit_file: {file}\naudit_reads: [card/]\n");
     let site = Site::start(&[&settings("/dev/null")]);
     let rest = Rest::of(&site.cluster, 1);
     site.configure(1, &settings("/dev/full"));

@@ -1,9 +1,9 @@
 //! Writes the audit log, one record per line. A dedicated thread receives the records of all cores, so that no core
 //! waits for the disk. Administrative records also go to a second file, from which no flood of requests rotates them.
 //!
-//! Records that do not fit the queue or cannot be written are dropped. The next line of the log reports their number.
+//! The thread keeps the records that it cannot write and tries again, while the cores reject new requests. Only denials
+//! that do not fit the queue are dropped, and the next line of the log reports their number.
 //! Records are numbered across rotations and restarts, so a loss leaves a gap, or a `start` without a `stop` before it.
-//! With `audit_strict`, the thread instead keeps such records and tries again, while the cores reject new requests.
 
 mod file;
 
@@ -28,9 +28,8 @@ use crate::Failure;
 const BEHIND_BYTES: usize = 16 << 20;
 const STALLED_MS: u64 = 5_000;
 
-/// Beyond these sizes, ordinary and administrative records are dropped. A strict log drops only denials.
+/// Beyond this size, denials are dropped.
 const BYTES_MAX: usize = 2 * BEHIND_BYTES;
-const ADMINISTRATIVE_BYTES_MAX: usize = 3 * BEHIND_BYTES;
 
 /// Follows the log's name in that of the file with the administrative records.
 const ADMINISTRATIVE_SUFFIX: &str = ".admin";
@@ -44,7 +43,7 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// The file in the data directory with the number of the last record.
 pub(crate) const SEQUENCE_FILE: &str = "audit-sequence";
 
-/// The file in the data directory with the records that a strict log could not write before the node stopped.
+/// The file in the data directory with the records that the log could not write before the node stopped.
 pub(crate) const UNWRITTEN_FILE: &str = "audit-unwritten";
 
 static WRITER: OnceLock<Sender<Message>> = OnceLock::new();
@@ -63,7 +62,6 @@ enum Message {
 struct Target {
     file: Option<RotatingFile>,
     administrative: Option<RotatingFile>,
-    is_strict: bool,
 }
 
 /// The state that the cores share with the writer thread.
@@ -73,7 +71,6 @@ struct Shared {
     waiting: AtomicUsize,
     /// The total number of dropped records.
     dropped: AtomicU64,
-    is_strict: AtomicBool,
     /// The first error since the last successful sync, and whether there is one.
     error: Mutex<Option<String>>,
     has_error: AtomicBool,
@@ -94,12 +91,9 @@ struct Sink {
 
 impl AuditSink for Sink {
     fn take(&self, record: AuditRecord) {
-        let Shared { waiting, dropped, is_strict, .. } = &*self.shared;
-        let bytes_max = match record.event.is_administrative {
-            _ if is_strict.load(Ordering::Relaxed) && record.reason.is_empty() => usize::MAX,
-            true => ADMINISTRATIVE_BYTES_MAX,
-            false => BYTES_MAX,
-        };
+        let Shared { waiting, dropped, .. } = &*self.shared;
+        // Only a denial has a reason. The other records are bounded, because the cores admit no more requests.
+        let bytes_max = if record.reason.is_empty() { usize::MAX } else { BYTES_MAX };
         let bytes = record.bytes();
         let fits = waiting.fetch_add(bytes, Ordering::Relaxed) + bytes <= bytes_max;
         if !fits || self.records.send(Message::Record(Box::new(record))).is_err() {
@@ -122,9 +116,7 @@ impl AuditSink for Sink {
     fn problem(&self) -> Option<String> {
         let error = self.shared.error.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let cause = error.or_else(|| self.is_failing().then(|| "it is stalled or far behind".to_owned()))?;
-        let is_strict = self.shared.is_strict.load(Ordering::Relaxed);
-        let effect = if is_strict { "audited requests are rejected" } else { "records are dropped" };
-        Some(format!("cannot write the audit log, so {effect}: {cause}"))
+        Some(format!("cannot write the audit log, so audited requests are rejected: {cause}"))
     }
 }
 
@@ -172,11 +164,10 @@ pub(crate) fn reload_event(changed: &[&str], settings: &Audit) -> AuditEvent {
 }
 
 fn describe(settings: &Audit) -> String {
-    let Audit { file, writes, reads, is_strict, file_bytes, files } = settings;
+    let Audit { file, writes, reads, file_bytes, files } = settings;
     let Some(file) = file else { return "audit log off".to_owned() };
     let file = file.display();
-    let strict = if *is_strict { ", strict" } else { "" };
-    format!("audit log {file}, {files} files of {file_bytes} bytes, writes {writes}, reads {reads:?}{strict}")
+    format!("audit log {file}, {files} files of {file_bytes} bytes, writes {writes}, reads {reads:?}")
 }
 
 /// Records that the node stops, and waits until all records are synced, for at most `FLUSH_TIMEOUT`.
@@ -199,11 +190,10 @@ fn open(settings: &Audit) -> Result<Target, Failure> {
         tracing::warn!(%error, "cannot open the second file for administrative audit records");
         None
     });
-    Ok(Target { file: Some(file), administrative, is_strict: settings.is_strict })
+    Ok(Target { file: Some(file), administrative })
 }
 
 fn write_records(messages: &Receiver<Message>, target: Target, shared: &Shared) {
-    shared.is_strict.store(target.is_strict, Ordering::Relaxed);
     let (sequence, unwritten) = (Sequence::default(), VecDeque::new());
     let mut writer =
         Writer { target, shared, sequence, unwritten, reported: 0, is_started: false, sync_at: None };
@@ -234,7 +224,7 @@ struct Writer<'a> {
     target: Target,
     shared: &'a Shared,
     sequence: Sequence,
-    /// The record that a strict log has failed to write, and those that followed it.
+    /// The record that the log has failed to write, and those that followed it.
     unwritten: VecDeque<Box<AuditRecord>>,
     /// How many of the dropped records the log has reported.
     reported: u64,
@@ -262,7 +252,6 @@ impl Writer<'_> {
                     self.write_event(event.clone());
                 }
                 self.sync();
-                self.shared.is_strict.store(next.is_strict, Ordering::Relaxed);
                 self.target = next;
                 self.resume();
                 event.into_iter().for_each(|event| self.write_event(event));
@@ -273,7 +262,7 @@ impl Writer<'_> {
                     self.write_event(AuditEvent::new("stop", ""));
                 }
                 self.sync();
-                // The process ends, so the records that a strict log still holds go to the data directory instead.
+                // The process ends, so the records that the log still holds go to the data directory instead.
                 if let Some(path) = self.sequence.path.as_ref().filter(|_| !self.unwritten.is_empty()) {
                     let file = RotatingFile::open(&path.with_file_name(UNWRITTEN_FILE), u64::MAX, 1);
                     self.target = Target { file: file.ok(), ..Target::default() };
@@ -321,13 +310,9 @@ impl Writer<'_> {
                     result = result.and(file.write(&line))
                 }
                 (Ok(_), _) => {}
-                (Err(error), _) if self.target.is_strict => {
+                (Err(error), _) => {
                     self.unwritten.push_front(record);
                     return Err(error);
-                }
-                (Err(error), _) => {
-                    self.shared.dropped.fetch_add(1, Ordering::Relaxed);
-                    result = Err(error);
                 }
             }
             self.shared.waiting.fetch_sub(record.bytes(), Ordering::Relaxed);
@@ -450,9 +435,9 @@ mod tests {
         folder
     }
 
-    fn target(path: &std::path::Path, is_strict: bool) -> Target {
+    fn target(path: &std::path::Path) -> Target {
         let file = Some(path.to_owned());
-        open(&Audit { file, writes: true, reads: Vec::new(), is_strict, file_bytes: 4096, files: 2 }).unwrap()
+        open(&Audit { file, writes: true, reads: Vec::new(), file_bytes: 4096, files: 2 }).unwrap()
     }
 
     fn record(what: &str, bytes: usize) -> AuditRecord {
@@ -485,11 +470,7 @@ mod tests {
                 assert!(sender.send(message).is_ok());
             }
             drop(sender);
-            write_records(
-                &receiver,
-                Target { administrative: None, ..target(&path, false) },
-                &Shared::default(),
-            );
+            write_records(&receiver, Target { administrative: None, ..target(&path) }, &Shared::default());
             fs::read_to_string(&path).expect("it is readable")
         };
         assert!(start_and_stop().ends_with("\"stop\",\"outcome\":\"OK\",\"sequence\":2}\n"));
@@ -504,19 +485,20 @@ mod tests {
     }
 
     #[test]
-    fn full_queue_drops_and_reports_ordinary_records_first() {
+    fn full_queue_drops_and_reports_only_denials() {
         let folder = folder("dropped");
         let (path, (sink, receiver)) = (folder.join("audit.log"), sink());
         sink.shared.waiting.store(BYTES_MAX, Ordering::Relaxed);
-        ["get", "get", "token create", "get"].into_iter().for_each(|what| sink.take(record(what, 0)));
+        (0..3).for_each(|_| sink.take(AuditRecord { reason: "denied".to_owned(), ..record("get", 0) }));
+        sink.take(record("get", 0));
         assert!(sink.dropped() == 3 && sink.problem().unwrap().contains("far behind"));
         sink.shared.waiting.fetch_sub(BYTES_MAX, Ordering::Relaxed);
-        let sink = drain(sink, &receiver, target(&path, false));
+        let sink = drain(sink, &receiver, target(&path));
         assert_eq!((sink.shared.waiting.load(Ordering::Relaxed), sink.problem()), (0, None));
         let text = fs::read_to_string(&path).unwrap();
         let lines: Vec<&str> = text.lines().collect();
         assert!(lines[0].ends_with(r#""what":"records dropped","count":3,"sequence":4}"#), "{text}");
-        assert!(lines[1].contains("token create") && lines.len() == 2, "{text}");
+        assert!(lines[1].contains("get") && lines.len() == 2, "{text}");
         fs::remove_dir_all(folder).unwrap();
     }
 
@@ -526,7 +508,7 @@ mod tests {
         let (path, (sink, receiver)) = (folder.join("audit.log"), sink());
         sink.take(record("token create", 0));
         (0..100).for_each(|_| sink.take(record("get", 1000)));
-        drain(sink, &receiver, target(&path, false));
+        drain(sink, &receiver, target(&path));
         let read = |name: &str| fs::read_to_string(folder.join(name)).unwrap();
         assert!(!(read("audit.log") + &read("audit.log.1")).contains("token create"));
         assert_eq!(read("audit.log.admin").matches("token create").count(), 1);
@@ -535,18 +517,18 @@ mod tests {
     }
 
     #[test]
-    fn strict_log_keeps_its_records_until_it_can_write_them() {
-        for (is_strict, is_repaired) in [(false, true), (true, false), (true, true)] {
+    fn log_keeps_its_records_until_it_can_write_them() {
+        for is_repaired in [false, true] {
             let folder = folder("strict");
             let (path, (sink, receiver)) = (folder.join("audit.log"), sink());
             (0..3).for_each(|_| sink.take(record("get", 0)));
             if is_repaired {
-                assert!(sink.records.send(Message::SwitchTo(target(&path, is_strict), None)).is_ok());
+                assert!(sink.records.send(Message::SwitchTo(target(&path), None)).is_ok());
             }
-            let sink = drain(sink, &receiver, target("/dev/full".as_ref(), is_strict));
-            assert_eq!((sink.is_failing(), sink.dropped()), (!is_repaired, if is_strict { 0 } else { 3 }));
+            let sink = drain(sink, &receiver, target("/dev/full".as_ref()));
+            assert_eq!((sink.is_failing(), sink.dropped()), (!is_repaired, 0));
             let written = fs::read_to_string(&path).unwrap_or_default().matches(r#""get""#).count();
-            assert_eq!(written, if is_strict && is_repaired { 3 } else { 0 });
+            assert_eq!(written, if is_repaired { 3 } else { 0 });
             fs::remove_dir_all(folder).unwrap();
         }
     }

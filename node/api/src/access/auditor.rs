@@ -1,7 +1,7 @@
 //! Decides what goes into the audit log: every denied request, every admin command and, if configured, every write and
 //! the reads of some prefixes. The core that has the client's connection records a request when it responds.
 //!
-//! With `audit_strict`, the front ends reject such requests while the log fails. The records of the requests in
+//! The front ends reject such requests while the log fails. The records of the requests in
 //! progress wait in memory, so their number is bounded.
 //!
 //! With the audit log disabled, a request costs one check of a flag.
@@ -34,7 +34,6 @@ const KEYS_BYTES_MAX: usize = 1 << 20;
 pub struct Auditor {
     log: AuditLog,
     level: Cell<Level>,
-    is_strict: Cell<bool>,
     reads: RefCell<AuditedPrefixes>,
     /// Provides the caller's name for a record.
     authorizer: Rc<Authorizer>,
@@ -64,7 +63,6 @@ impl Auditor {
         let auditor = Self {
             log,
             level: Cell::new(Level::Off),
-            is_strict: Cell::new(false),
             reads: RefCell::default(),
             authorizer,
             meta,
@@ -77,7 +75,6 @@ impl Auditor {
     /// Applies reloaded settings.
     pub fn configure(&self, settings: &config::Audit) {
         *self.reads.borrow_mut() = AuditedPrefixes::new(&settings.reads);
-        self.is_strict.set(settings.is_strict && settings.file.is_some());
         self.level.set(match (&settings.file, settings.writes) {
             (None, _) => Level::Off,
             (Some(_), false) => Level::Admin,
@@ -262,7 +259,7 @@ impl Auditor {
 
     #[inline]
     fn is_rejecting(&self) -> bool {
-        self.is_strict.get() && self.log.is_failing()
+        self.is_enabled() && self.log.is_failing()
     }
 
     /// Records a failure if it is a denial.
@@ -288,7 +285,6 @@ mod tests {
             file,
             writes: level != Level::Admin,
             reads: Vec::new(),
-            is_strict: false,
             file_bytes: 1 << 20,
             files: 1,
         }
