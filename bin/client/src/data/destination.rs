@@ -1,5 +1,5 @@
 //! The destination of an export. The export writes `FILE.part`, and renames it to `FILE` once it is complete. An
-//! existing `FILE` stays intact until then, and the new file inherits its permissions.
+//! existing `FILE` stays intact until then, and the new file inherits its permissions. Any other export is private.
 
 use std::fs::{self, File};
 use std::io;
@@ -52,8 +52,7 @@ impl Destination {
     /// # Errors
     /// The file cannot be written, or another export has started meanwhile.
     pub(super) fn emptied(&self, begun: Option<File>) -> Result<File> {
-        let readers = if self.is_taken() { part::Readers::Owner } else { part::Readers::Usual };
-        part::emptied(begun, &self.part, readers)
+        part::emptied(begun, &self.part)
     }
 
     /// Syncs the complete export in `out`, and renames it to `FILE`.

@@ -538,9 +538,7 @@ impl State {
             "digest": self.digest,
             "last_key": self.last_key.as_ref().map(|key| BASE64_STANDARD.encode(key)),
         });
-        let new = beside(path, ".new");
-        fs::write(&new, format!("{text}\n"))?;
-        fs::rename(&new, path)
+        crate::save::replace(path, &format!("{text}\n"), crate::save::Secrecy::Secret)
     }
 }
 

@@ -20,30 +20,20 @@ pub(super) fn open_existing(part: &Path) -> Result<Option<File>> {
     }
 }
 
-/// The permissions of an unfinished export.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Readers {
-    /// The default permissions for new files, according to the umask.
-    Usual,
-    /// Only the file's owner can read it.
-    Owner,
-}
-
-/// Truncates `begun`, the file that an earlier export left, or else creates and locks a new one.
+/// Truncates `begun`, the file that an earlier export left, or else creates and locks a new one. Only its
+/// owner can read it.
 ///
 /// # Errors
 /// The file cannot be written, or another export has started meanwhile.
-pub(super) fn emptied(begun: Option<File>, part: &Path, readers: Readers) -> Result<File> {
+pub(super) fn emptied(begun: Option<File>, part: &Path) -> Result<File> {
     if let Some(file) = begun {
-        let emptied = file.set_len(0).and_then(|()| (&file).rewind()).and_then(|()| restrict(&file, readers));
+        let emptied = file.set_len(0).and_then(|()| (&file).rewind()).and_then(|()| restrict(&file));
         return emptied.map(|()| file).map_err(|error| unwritable(part, &error));
     }
     let mut options = OpenOptions::new();
     options.read(true).write(true).create_new(true);
     #[cfg(unix)]
-    if readers == Readers::Owner {
-        std::os::unix::fs::OpenOptionsExt::mode(&mut options, OWNER_ONLY);
-    }
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, OWNER_ONLY);
     match options.open(part) {
         Ok(file) => lock(file, part),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(taken(part)),
@@ -55,22 +45,17 @@ pub(super) fn emptied(begun: Option<File>, part: &Path, readers: Readers) -> Res
 const OWNER_ONLY: u32 = 0o600;
 
 #[cfg(unix)]
-fn restrict(file: &File, readers: Readers) -> io::Result<()> {
+fn restrict(file: &File) -> io::Result<()> {
     use std::os::unix::fs::PermissionsExt;
-    match readers {
-        Readers::Usual => Ok(()),
-        // Some file systems reject mode changes. The file then keeps its permissions.
-        Readers::Owner => {
-            file.set_permissions(fs::Permissions::from_mode(OWNER_ONLY)).or_else(|error| match error.kind() {
-                io::ErrorKind::PermissionDenied => Ok(()),
-                _ => Err(error),
-            })
-        }
-    }
+    // Some file systems reject mode changes. The file then keeps its permissions.
+    file.set_permissions(fs::Permissions::from_mode(OWNER_ONLY)).or_else(|error| match error.kind() {
+        io::ErrorKind::PermissionDenied => Ok(()),
+        _ => Err(error),
+    })
 }
 
 #[cfg(not(unix))]
-fn restrict(_file: &File, _readers: Readers) -> io::Result<()> {
+fn restrict(_file: &File) -> io::Result<()> {
     Ok(())
 }
 
@@ -128,16 +113,18 @@ mod tests {
             reason.contains("another export is writing")
         };
         assert!(open_existing(&part).unwrap().is_none());
-        let mut first = emptied(None, &part, Readers::Usual).unwrap();
+        let mut first = emptied(None, &part).unwrap();
         first.write_all(b"half").unwrap();
+        #[cfg(unix)]
+        assert_eq!(std::os::unix::fs::MetadataExt::mode(&first.metadata().unwrap()) & 0o777, 0o600);
         assert!(is_taken(open_existing(&part).map(drop)));
-        assert!(is_taken(emptied(None, &part, Readers::Usual).map(drop)));
+        assert!(is_taken(emptied(None, &part).map(drop)));
         assert_eq!(fs::read(&part).unwrap(), b"half", "the others change nothing");
 
         drop(first);
         let left = open_existing(&part).unwrap();
         assert_eq!(fs::read(&part).unwrap(), b"half");
-        let again = emptied(left, &part, Readers::Usual).unwrap();
+        let again = emptied(left, &part).unwrap();
         assert_eq!(fs::read(&part).unwrap(), b"");
         // Another export completes the file between our open and our lock.
         let late = File::open(&part).unwrap();
