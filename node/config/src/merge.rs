@@ -14,7 +14,8 @@ use super::syntax::explained;
 const VARIABLE_PREFIX: &str = "KRITA_";
 
 /// Client variables, which a node ignores.
-const VARIABLES_OF_CLIENTS: [&str; 3] = ["KRITA_HOST", "KRITA_OUTPUT", "KRITA_TIMEOUT_MS"];
+const VARIABLES_OF_CLIENTS: [&str; 5] =
+    ["KRITA_HOST", "KRITA_OUTPUT", "KRITA_PROFILE", "KRITA_TIMEOUT_MS", "KRITA_TOKEN_FILE"];
 
 /// The variables that unset their key if they are empty. Any other empty variable is ignored: Compose files and systemd
 /// units pass undefined variables as empty, and that must not clear a node's peers or token.
@@ -128,14 +129,15 @@ impl Merger {
 
     fn merge_environment(&mut self, environment: &[(String, String)]) {
         let mut links = Vec::new();
+        let has_digest = self.values.get("token_sha256").is_some_and(|digest| !digest.text.is_empty());
         for (variable, text) in environment {
             let Some(name) = variable.strip_prefix(VARIABLE_PREFIX) else { continue };
             let is_idle = text.trim().is_empty() && !UNSET_BY_EMPTY_VARIABLES.contains(&variable.as_str());
             if VARIABLES_OF_CLIENTS.contains(&variable.as_str()) || is_idle {
                 continue;
             }
-            // Every program reads this one itself, before it has a configuration.
-            if name == "CORE_DUMPS" {
+            // Every program reads the first itself. Beside a digest in the file, a token is that of a client.
+            if name == "CORE_DUMPS" || (name == "TOKEN" && has_digest) {
                 continue;
             }
             if is_service_link(name, text) {

@@ -202,7 +202,11 @@ fn errors_give_a_location_and_a_remedy() {
     refused("leader_lease_ms: 900", &["election_timeout_ms (750) minus 10 % clock drift (675)"]);
     refused("token: \"a\"\ntoken_sha256: \"12\"", &["token_sha256 is malformed"]);
     let digest = TokenDigest::of("b").to_hex();
-    refused(&format!("token_sha256: \"{digest}\""), &["do not match"]);
+    refused(&format!("token: krita_x\ntoken_sha256: \"{digest}\""), &["do not match"]);
+    let of_a_client = [("KRITA_TOKEN", "app"), ("KRITA_TOKEN_FILE", "f"), ("KRITA_PROFILE", "p")];
+    let beside =
+        load_with(&format!("{EXAMPLE}token_sha256: \"{digest}\""), &of_a_client, &[]).expect("valid");
+    assert!(beside.warnings.is_empty() && beside.config.token_digest != Some(TokenDigest::of("app")));
     let digest = TokenDigest::of("").to_hex();
     refused(
         &format!("token_sha256: \"{digest}\""),
