@@ -14,6 +14,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"time"
 	"unicode/utf16"
@@ -76,6 +77,11 @@ func (c *Config) resolve() error {
 	c.IdempotencyPrefix = cmp.Or(c.IdempotencyPrefix, "~idempotency/")
 	c.IdempotencyTTL = cmp.Or(c.IdempotencyTTL, 24*time.Hour)
 
+	for _, name := range strings.Fields("HOST PORT CLUSTER_NAME TOKEN TOKEN_FILE TLS_CERT_PATH PROFILE") {
+		if text, isSet := os.LookupEnv("KRITA_" + name); isSet && strings.TrimSpace(text) == "" {
+			return fmt.Errorf("KRITA_%s is empty: give it a value, or unset it", name)
+		}
+	}
 	environment, port := environmentConfig()
 	c.inherit(environment)
 	// A caller with its own credentials may mean another cluster than the one in the working directory.
@@ -84,6 +90,9 @@ func (c *Config) resolve() error {
 		profile, profilePort, err := profileConfig(c.Profile)
 		if err != nil {
 			return err
+		}
+		if !c.reachesOnly(profile) {
+			profile.TokenFile = ""
 		}
 		c.inherit(profile)
 		port = cmp.Or(port, profilePort)
@@ -109,6 +118,22 @@ func (c *Config) tokenSettings() int {
 	return countTrue(c.Token != "", c.TokenFile != "", c.TokenFunc != nil)
 }
 func (c *Config) trustSettings() int { return countTrue(c.CAFile != "", c.TLS != nil, c.Insecure) }
+
+// reachesOnly reports whether c connects only to the profile's own nodes, or to those that its CA has certified.
+func (c *Config) reachesOnly(profile Config) bool {
+	isPlain := func(node string) bool { return strings.HasPrefix(strings.ToLower(node), "http:") }
+	switch {
+	case c.TLS != nil || slices.ContainsFunc(c.Nodes, isPlain):
+		return false
+	case c.Insecure:
+		return profile.Insecure && len(c.Nodes) == 0
+	case c.CAFile != "":
+		given, _ := readText(cmp.Or(findFile(c.CAFile, "ca.crt"), c.CAFile)) // loadCA reports the error.
+		own, err := readText(profile.CAFile)
+		return err == nil && own == given
+	}
+	return profile.CAFile != "" || len(c.Nodes) == 0
+}
 
 func (c *Config) inherit(from Config) {
 	c.ClusterName = cmp.Or(c.ClusterName, from.ClusterName)

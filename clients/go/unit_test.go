@@ -81,7 +81,8 @@ func TestBlindWriteEqualsItsSteps(t *testing.T) {
 func TestProfile(t *testing.T) {
 	for _, variable := range os.Environ() {
 		if name, _, _ := strings.Cut(variable, "="); strings.HasPrefix(name, "KRITA_") {
-			t.Setenv(name, "")
+			t.Setenv(name, "") // This restores the variable after the test.
+			is(t, os.Unsetenv(name), nil)
 		}
 	}
 	dir := t.TempDir()
@@ -111,6 +112,14 @@ func TestProfile(t *testing.T) {
 	other := Config{Nodes: []string{"other"}}
 	is(t, other.resolve(), nil)
 	equal(t, other.Nodes, []string{"https://other:9"})
+
+	is(t, os.WriteFile(filepath.Join(dir, "admin.token"), []byte("own"), 0o600), nil)
+	own, plain := Config{Insecure: true}, Config{Insecure: true, Nodes: []string{"other"}}
+	is(t, own.resolve(), nil)
+	is(t, plain.resolve(), nil)
+	equal(t, []int{own.tokenSettings(), plain.tokenSettings()}, []int{1, 0})
+	t.Setenv("KRITA_TOKEN", "")
+	equal(t, new(Config).resolve() != nil, true)
 }
 
 func TestCertificateNames(t *testing.T) {

@@ -158,7 +158,9 @@ impl ConnectionArguments {
     /// # Errors
     /// The named profile does not exist, or one of its files is unreadable.
     pub fn known(&self, here: &Path) -> Result<Profile> {
-        let (host, port) = self.host_and_port(|name| std::env::var(name).ok())?;
+        let variable = |name: &str| std::env::var(name).ok();
+        kritaclient::profile::check_variables(variable).map_err(|error| Failure::Usage(error.to_string()))?;
+        let (host, port) = self.host_and_port(variable)?;
         let token = match token_file_variable().filter(|_| self.token.is_none()) {
             Some(file) => Some(read_token(&file).map_err(Failure::Refused)?),
             None => self.token.clone(),
@@ -174,15 +176,13 @@ impl ConnectionArguments {
             timeout: self.timeout,
         };
         let names_a_node = typed.host.is_some() || typed.port.is_some();
-        let mut found = match profile::find(self.profile.as_deref(), here) {
+        let found = match profile::find(self.profile.as_deref(), here) {
             Ok(found) => found,
             // Ignore a broken default profile if the node and the token were given explicitly.
             Err(_) if self.profile.is_none() && typed.token.is_some() && names_a_node => Profile::default(),
             Err(failure) => return Err(failure),
         };
-        // The profile's `insecure` setting applies only to the profile's own nodes, not to a node that the user names.
-        found.insecure &= !names_a_node;
-        Ok(typed.or(found))
+        Ok(typed.or_folder(found))
     }
 
     /// The file from which [`Self::known`] takes the token, unless it is a pipe, which can be read only once.
@@ -238,9 +238,10 @@ impl ConnectionArguments {
         }
         // Other programs set this variable too, so an invalid value is ignored.
         let traceparent = self.traceparent.clone().or_else(|| std::env::var("TRACEPARENT").ok());
+        let known = self.known(Path::new(""))?;
         Ok(Target {
-            known: self.known(Path::new(""))?,
-            token_file: self.token_file(Path::new("")),
+            token_file: self.token_file(Path::new("")).filter(|_| known.token.is_some()),
+            known,
             is_traced: self.trace,
             traceparent,
             // The variable belongs to the trace in TRACEPARENT.

@@ -53,8 +53,8 @@ fn execute<A: Parser>(
     result.and(out.flush().map_err(Failure::from))
 }
 
-/// Parses a program's command line. `version` is the output of `--version`. Blank environment variables count as unset,
-/// except `KRITA_TOKEN`. It also disables core dumps.
+/// Parses a program's command line. `version` is the output of `--version`. Blank environment variables count as unset
+/// here; a command that connects rejects them later. It also disables core dumps.
 pub fn parse<A: Parser>(version: &'static str) -> A {
     parse_from(A::command().version(version), std::env::args_os())
 }
@@ -87,19 +87,13 @@ pub fn try_matches(
 fn without_unset_variables(command: Command) -> Command {
     let is_unset = |name: &OsStr| {
         let text = std::env::var_os(name);
-        text.is_some_and(|text| counts_as_unset(&name.to_string_lossy(), &text.to_string_lossy()))
+        text.is_some_and(|text| meant(&name.to_string_lossy(), &text.to_string_lossy()).is_none())
     };
     let command = command.mut_args(|argument| match argument.get_env().is_some_and(is_unset) {
         true => argument.env(Resettable::Reset),
         false => argument,
     });
     command.mut_subcommands(without_unset_variables)
-}
-
-/// Whether an environment variable counts as unset. An empty `KRITA_TOKEN` does not: it means "send no token". If it
-/// counted as unset, the profile's token would be sent, even in plain text if `--insecure` is given.
-fn counts_as_unset(name: &str, text: &str) -> bool {
-    name != "KRITA_TOKEN" && meant(name, text).is_none()
 }
 
 /// Logs to stderr as `RUST_LOG` specifies, in colour only on a terminal.
@@ -111,21 +105,4 @@ fn log_to_stderr() {
         // Do not log internal errors: a failed write to stderr would be reported on stderr, which panics.
         .log_internal_errors(false)
         .init();
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn blank_variable_counts_as_unset_except_the_token() {
-        for (name, text, expected) in [
-            ("KRITA_HOST", " ", true),
-            ("KRITA_HOST", "node1", false),
-            ("KRITA_PORT", "tcp://10.0.0.7:8080", true),
-            ("KRITA_TOKEN", "", false),
-        ] {
-            assert_eq!(counts_as_unset(name, text), expected, "{name}={text}");
-        }
-    }
 }

@@ -77,6 +77,7 @@ impl Profile {
     /// # Errors
     /// A variable has an invalid value.
     pub fn of_variables(variable: impl Fn(&str) -> Option<String>) -> Result<Self> {
+        check_variables(&variable)?;
         let variable =
             |name: &str| variable(name).as_deref().and_then(|text| meant(name, text)).map(str::to_owned);
         let port = match variable("KRITA_PORT") {
@@ -182,9 +183,11 @@ impl Profile {
             let folder = profile.as_deref().map(|name| folder_of(name, Path::new("")));
             file = token_file_in(&folder.transpose().map_err(configuration)?.unwrap_or_default());
         }
-        let options = self.completed_by(profile.as_deref())?.options()?;
-        // A pipe can be read only once.
-        match file.filter(|file| file.is_file()) {
+        let completed = self.completed_by(profile.as_deref())?;
+        // The directory's token may belong to another cluster, and a pipe can be read only once.
+        let file = file.filter(|file| completed.token.is_some() && file.is_file());
+        let options = completed.options()?;
+        match file {
             Some(file) => options.token_file(file),
             None => Ok(options),
         }
@@ -200,17 +203,29 @@ impl Profile {
     }
 
     fn filled_by(self, profile: Option<&str>, here: &Path) -> Result<Self> {
-        let names_a_node = !self.nodes.is_empty() || self.host.is_some() || self.port.is_some();
         let has_credentials = self.token.is_some() && (self.insecure || self.certificates.is_some());
-        let mut found = match profile {
+        let found = match profile {
             Some(name) => Self::named(name)?,
             // A caller with its own token and CA may mean a different cluster than the one in this directory.
             None if has_credentials => return Ok(self),
             None => Self::of_folder(here)?,
         };
-        // The directory's `insecure` setting applies only to the nodes that the directory itself names.
-        found.insecure &= !names_a_node;
-        Ok(self.or(found))
+        Ok(self.or_folder(found))
+    }
+
+    /// Like [`Profile::or`], for the settings of a directory. Its `insecure` applies only to its own nodes. Its token
+    /// goes only to those, or to a node that its own CA has certified.
+    #[must_use]
+    pub fn or_folder(self, mut found: Self) -> Self {
+        found.insecure &= self.nodes.is_empty() && self.host.is_none() && self.port.is_none();
+        let pem = |ca: &Path| std::fs::read(ca.join("ca.crt")).or_else(|_| std::fs::read(ca)).ok();
+        let is_own = match (self.insecure, &self.certificates) {
+            (true, _) => found.insecure,
+            (false, Some(ca)) => found.certificates.as_deref().is_some_and(|own| pem(own) == pem(ca)),
+            (false, None) => true,
+        };
+        found.token = found.token.filter(|_| is_own);
+        self.or(found)
     }
 
     /// Returns `host:port`, with brackets around an IPv6 address. A port that is part of `host` takes precedence.
@@ -280,6 +295,20 @@ pub fn token_file_in(folder: &Path) -> Option<PathBuf> {
         .find(|file| file.is_file())
 }
 
+/// Fails if a connection variable is empty. The profile would fill the gap, with its admin token or its cluster.
+///
+/// # Errors
+/// The error names the variable.
+pub fn check_variables(variable: impl Fn(&str) -> Option<String>) -> Result<()> {
+    let names = ["HOST", "PORT", "CLUSTER_NAME", "TOKEN", "TOKEN_FILE", "TLS_CERT_PATH", "PROFILE"];
+    for name in names.map(|name| format!("KRITA_{name}")) {
+        if variable(&name).is_some_and(|text| text.trim().is_empty()) {
+            return Err(configuration(format!("{name} is empty: give it a value, or unset it")));
+        }
+    }
+    Ok(())
+}
+
 fn environment_variable(name: &str) -> Option<String> {
     std::env::var(name).ok().and_then(|text| meant(name, &text).map(str::to_owned))
 }
@@ -330,11 +359,12 @@ mod tests {
     }
 
     #[test]
-    fn empty_variables_count_as_unset() {
-        let read = variables(&[("KRITA_HOST", "h"), ("KRITA_PORT", "9"), ("KRITA_TOKEN", "")]).unwrap();
+    fn empty_variable_is_an_error() {
+        let read = variables(&[("KRITA_HOST", "h"), ("KRITA_PORT", "9")]).unwrap();
         assert_eq!((read.address(), read.token), ("h:9".to_owned(), None));
         let read = variables(&[("KRITA_PORT", "tcp://10.0.0.7:8080"), ("KRITA_TOKEN", " t\r\n")]).unwrap();
         assert_eq!((read.port, read.token.as_deref()), (None, Some("t")));
+        assert!(variables(&[("KRITA_TOKEN", " ")]).unwrap_err().to_string().contains("KRITA_TOKEN is empty"));
         let error = variables(&[("KRITA_PORT", "many")]).unwrap_err();
         assert!(matches!(error, Error::InvalidRequest(_)), "{error}");
     }
@@ -440,6 +470,13 @@ mod tests {
         std::fs::write(here.join("certs/ca.crt"), ca).unwrap();
         let found = Profile::of_folder(&here).unwrap();
         assert_eq!((found.token.as_deref(), &found.certificates), (Some("own"), &Some(here.join("certs"))));
+        std::fs::write(here.join("other.crt"), "other").unwrap();
+        let token = |insecure, ca: Option<&str>| {
+            let certificates = ca.map(|ca| here.join(ca));
+            Profile { insecure, certificates, ..Profile::default() }.or_folder(found.clone()).token
+        };
+        assert_eq!(token(false, Some("certs/ca.crt")).as_deref(), Some("own"));
+        assert_eq!([token(false, Some("other.crt")), token(true, None)], [None, None]);
         for certificates in [here.join("certs"), here.join("certs/ca.crt")] {
             let profile = Profile { certificates: Some(certificates), ..Profile::default() };
             let options = profile.options().unwrap();

@@ -21,3 +21,18 @@ for (const { name, text, nodes, error } of forms) {
     assert.deepEqual([find().clusterName, find().nodes], ['shop', nodes.map((node) => `http://${node}`)]);
   });
 }
+
+test("a profile's token goes only to its own cluster", (t) => {
+  const folder = mkdtempDisposableSync(`${tmpdir()}/krita-profile-`);
+  t.after(folder.remove);
+  t.mock.property(process, 'env', { ...CLEAN_ENVIRONMENT });
+  const ca = '-----BEGIN CERTIFICATE-----';
+  writeFileSync(`${folder.path}/krita.yaml`, 'tls_cert_path: .');
+  writeFileSync(`${folder.path}/ca.crt`, ca);
+  writeFileSync(`${folder.path}/admin.token`, 'own');
+  const token = (options) => findSettings({ profile: folder.path, ...options }).token;
+  assert.deepEqual([{ host: 'b' }, { ca }].map(token), ['own', 'own']);
+  for (const other of [{ ca: `${ca}b` }, { insecure: true }, { nodes: 'http://b' }]) assert.ok(!token(other));
+  process.env.KRITA_TOKEN = '';
+  assert.throws(token, /KRITA_TOKEN is empty/);
+});

@@ -420,9 +420,9 @@ fn invalid_environment_variables_are_handled(world: &World) {
     let address = format!("localhost:{}", world.cluster.port(2));
     with_port("many", &["--host", &address]).expect(OK);
     with_port("many", &["--port", &world.cluster.port(2).to_string()]).expect(OK);
-    // An empty token means no token. It does not fall back to the profile's token.
+    // An empty variable does not fall back to the profile's token.
     let mut without_token = world.command("kritaclient", &["get", "fruit-1"]);
-    run(without_token.env("KRITA_TOKEN", ""), &[]).expect(DENIED);
+    run(without_token.env("KRITA_TOKEN", ""), &[]).expect(USAGE);
 }
 
 /// Repeats a health command until it succeeds, because a leader may be changing.

@@ -32,7 +32,9 @@ export function findSettings(options: ClientOptions) {
   const hasUrls = nodes?.every((node) => node.includes('://')) ?? false;
   if (name !== undefined || !(hasCredentials || (hasUrls && hasToken(settings)))) {
     const found = ofFolder(name === undefined ? '.' : folderOf(name));
-    settings = merge(settings, { ...found, insecure: found.insecure && !namesNodes(settings) });
+    found.insecure &&= !namesNodes(settings);
+    if (!hasToken(settings) && !reachesOnly(settings, found)) found.tokenFile = undefined;
+    settings = merge(settings, found);
   }
   const { host = 'localhost', port, insecure, ca, tokenFile, clusterName } = settings;
   // The program may change its directory later.
@@ -47,6 +49,14 @@ export function findSettings(options: ClientOptions) {
     );
   }
   return { nodes: urls, token, readToken, clusterName, ca: ca === undefined ? undefined : pemOf(ca) };
+}
+
+/** Whether a client connects only to the directory's own nodes, or to those that its CA has certified. */
+function reachesOnly(given: Profile, found: Profile): boolean {
+  const isPlain = (given.nodes ?? [given.host ?? '']).some((node) => /^http:/i.test(node));
+  if (given.insecure || isPlain) return found.insecure === true;
+  if (found.ca === undefined) return given.ca === undefined && !namesNodes(given);
+  return given.ca === undefined || pemOf(given.ca) === pemOf(found.ca);
 }
 
 function hasToken({ token, tokenFile }: Profile): boolean {
@@ -72,9 +82,11 @@ function merge(above: Profile, below: Profile): Profile {
   };
 }
 
-/** An empty variable is unset. */
+/** An empty variable is an error: the profile would fill the gap, with its admin token or its cluster. */
 function variable(name: string): string | undefined {
-  return process.env[name]?.trim() || undefined;
+  const text = process.env[name]?.trim();
+  if (text === '') throw new ConfigurationError(`${name} is empty: give it a value, or unset it`);
+  return text;
 }
 
 function environment(): Profile {
@@ -94,7 +106,7 @@ function environment(): Profile {
 }
 
 function folderOf(name: string): string {
-  const profiles = join(variable('XDG_CONFIG_HOME') ?? join(homedir(), '.config'), 'krita/profiles');
+  const profiles = join(process.env.XDG_CONFIG_HOME || join(homedir(), '.config'), 'krita/profiles');
   const places = [...(name === 'demo' ? [DEMO_FOLDER] : []), name, resolve(profiles, name)];
   const marks = ['admin.token', 'certs', DEMO_FOLDER, ...NODE_FILES];
   const found = places.find((place) => marks.some((mark) => existsSync(join(place, mark))));

@@ -29,12 +29,19 @@ record Profile(List<String> nodes, Integer port, String clusterName, Supplier<St
     Profile complete(String name, Map<String, String> environment, Path directory) {
         Function<String, Optional<String>> variables =
                 key -> Optional.ofNullable(environment.get(key)).map(String::strip).filter(value -> !value.isEmpty());
+        for (String key : "HOST PORT CLUSTER_NAME TOKEN TOKEN_FILE TLS_CERT_PATH PROFILE".split(" ")) {
+            if (environment.containsKey("KRITA_" + key) && variables.apply("KRITA_" + key).isEmpty()) {
+                throw new IllegalArgumentException("KRITA_" + key + " is empty: give it a value, or unset it");
+            }
+        }
         Profile settings = over(ofEnvironment(variables));
         Optional<String> selected = Optional.ofNullable(name).or(() -> variables.apply("KRITA_PROFILE"));
         // A caller with its own credentials may mean another cluster than the one in this directory.
         if (selected.isPresent() || settings.token == null || !settings.definesTrust()) {
-            Path found = selected.map(it -> locate(it, variables, directory)).orElse(directory);
-            settings = settings.over(ofDirectory(found));
+            Profile found = ofDirectory(selected.map(it -> locate(it, variables, directory)).orElse(directory));
+            Supplier<String> own = settings.token == null && settings.reachesOnly(found) ? found.token : null;
+            settings = settings.over(
+                    new Profile(found.nodes, found.port, found.clusterName, own, found.ca, found.insecure));
         }
         if (!settings.definesTrust()) {
             throw new IllegalArgumentException("cannot find a CA certificate in " + directory.toAbsolutePath()
@@ -55,6 +62,17 @@ record Profile(List<String> nodes, Integer port, String clusterName, Supplier<St
 
     private boolean definesTrust() {
         return ca != null || insecure || (nodes != null && nodes.stream().allMatch(node -> node.contains("://")));
+    }
+
+    /** Whether a client connects only to the directory's own nodes, or to those that its CA has certified. */
+    private boolean reachesOnly(Profile found) {
+        if (insecure || (nodes != null && nodes.stream().anyMatch(node -> node.matches("(?i)http:.*")))) {
+            return found.insecure && nodes == null && port == null;
+        }
+        if (found.ca == null) {
+            return ca == null && nodes == null;
+        }
+        return ca == null || read(find(ca, List.of("ca.crt")).orElse(ca)).equals(read(found.ca));
     }
 
     /** A directory never turns off TLS for an address or a CA that was given elsewhere. */

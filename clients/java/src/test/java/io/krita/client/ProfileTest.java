@@ -24,11 +24,15 @@ class ProfileTest {
         write(".krita-demo/node1/krita.yaml", "cluster_name: 'demo' # name\npeers:\n  - address: \"a:1\"\nport: 1\n");
         write(".krita-demo/certs/ca.crt", "");
         write(".krita-demo/admin.token", "old\n");
-        Profile found = find(Map.of("KRITA_TOKEN", "", "KRITA_PORT", "tcp://krita:80"));
+        Profile found = find(Map.of("KRITA_PORT", "tcp://krita:80"));
         write(".krita-demo/admin.token", "\ufeffnew\r\n");
         assertEquals(List.of("https://a:1"), found.urls());
         assertEquals("demo", found.clusterName());
         assertEquals("new", found.token().get());
+        write("other/ca.crt", "other");
+        assertNull(find(Map.of("KRITA_TLS_CERT_PATH", directory.resolve("other").toString())).token());
+        assertNull(find(Map.of("KRITA_HOST", "http://other")).token());
+        assertThrows(IllegalArgumentException.class, () -> find(Map.of("KRITA_TOKEN", "")));
     }
 
     @Test
