@@ -222,6 +222,34 @@ impl Metadata {
         fields.last().is_some_and(|last| last == kritaclient::json::TAG_FIELD) && !self.has_hash_tags
     }
 
+    pub(super) fn has_tokens(&self) -> bool {
+        !self.tokens.is_empty()
+    }
+
+    pub(super) fn drop_tokens(&mut self) {
+        self.tokens.clear();
+    }
+
+    /// Drops the secrets that the same cluster no longer had at a later time, and returns the names of the tokens that
+    /// are dropped whole. A rotated token gets its later secrets, unless its permissions differ.
+    pub(super) fn revoke_as(&mut self, later: &Self, later_ms: u64) -> Vec<String> {
+        let is_revoked = |name: &String, token: &mut Token| match later.tokens.get(name) {
+            // A backup reads its metadata some time after its snapshot.
+            None => token.created_ms <= later_ms,
+            Some(next)
+                if (&next.roles, &next.grants, &next.jwt) == (&token.roles, &token.grants, &token.jwt) =>
+            {
+                token.clone_from(next);
+                false
+            }
+            Some(next) => {
+                token.previous.retain(|secret| next.previous.contains(secret));
+                next.digest != token.digest
+            }
+        };
+        self.tokens.extract_if(.., is_revoked).map(|(name, _)| name).collect()
+    }
+
     /// Plans the changes that add this metadata to a cluster whose current metadata is `present`.
     pub(super) fn plan(&self, present: &Self) -> Plan {
         let mut plan = Plan::default();
@@ -485,6 +513,22 @@ mod tests {
         let json = serde_json::to_string(&metadata(vec![], vec![limited.clone()], None)).unwrap();
         let plan = serde_json::from_str::<Metadata>(&json).unwrap().plan(&metadata(vec![], vec![], None));
         assert_eq!(plan.changes, [Change::RestoreToken(limited)]);
+    }
+
+    #[test]
+    fn secret_that_was_revoked_or_rotated_later_is_not_restored() {
+        let restored = |later: Vec<v1::MetaToken>, later_ms| {
+            let mut stored = metadata(vec![], vec![token(1)], None);
+            let revoked = stored.revoke_as(&metadata(vec![], later, None), later_ms);
+            (stored.plan(&metadata(vec![], vec![], None)).changes, revoked)
+        };
+        let (kept, dropped) =
+            (|digest| (vec![Change::RestoreToken(token(digest))], vec![]), (vec![], vec!["app".to_owned()]));
+        assert_eq!(restored(vec![token(1)], 9), kept(1));
+        assert_eq!(restored(vec![token(2)], 9), kept(2));
+        assert_eq!(restored(vec![], 4), kept(1), "the token is newer than that metadata");
+        assert_eq!(restored(vec![], 9), dropped);
+        assert_eq!(restored(vec![v1::MetaToken { roles: vec![], ..token(2) }], 9), dropped);
     }
 
     #[test]

@@ -437,6 +437,20 @@ fn plan_metadata(
         _ if options.mode == Mode::Mix => "--mix never restores them",
         (None, _) => "the backup does not contain them",
         (Some(metadata), Some(present)) => {
+            let mut metadata = metadata.clone();
+            match if metadata.has_tokens() { source.later_metadata() } else { Ok(None) } {
+                Ok(None) => {}
+                Ok(Some((later_ms, later))) => {
+                    for name in metadata.revoke_as(&later, later_ms) {
+                        observer.note(&format!("token {name:?} is not restored: it was revoked later"));
+                    }
+                }
+                Err(error) => {
+                    omit(&format!("cannot tell which tokens were revoked later: {error}; correct that"))?;
+                    observer.warn("the tokens are not restored, because they may have been revoked");
+                    metadata.drop_tokens();
+                }
+            }
             let mut plan = metadata.plan(&present);
             crate::requirements::skip_unmet(&mut plan, client)?;
             plan.skipped.iter().for_each(|skipped| observer.warn(skipped));

@@ -55,6 +55,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use krita_proto::ordering::CollectTree as _;
 use serde::{Deserialize, Serialize};
 
+use crate::metadata::Metadata;
 use crate::storage::{Error, ErrorKind, Folder};
 use doubt::OnDoubt;
 pub(super) use recovery::Recovery;
@@ -196,6 +197,14 @@ impl Archive {
             return Err(Error::new(error.kind(), format!("{error}; {advice}")));
         }
         Ok(last.map(|(timeline, window)| Recovery::new(timeline, window.to)))
+    }
+
+    /// The last copy of the metadata in the newest window's timeline, with its time, if that is after `time_ms`.
+    pub(super) fn metadata_after(&self, time_ms: u64) -> Result<Option<(u64, Metadata)>, Error> {
+        let last =
+            self.timelines.iter().rev().find_map(|it| Some((it, it.window()?.to, it.metadata.last()?.0)));
+        let Some((timeline, end, from_ms)) = last.filter(|it| it.2 > time_ms) else { return Ok(None) };
+        Ok(Recovery::new(timeline, Point { time_ms: from_ms, ..end }).metadata()?.map(|it| (from_ms, it)))
     }
 
     /// The timelines after the last window that have lost theirs, each with its end.

@@ -62,6 +62,26 @@ impl Source {
         Ok(Self { backup, manifest, recovery, metadata })
     }
 
+    /// The newest metadata of the same cluster in the backup's location, with its time, if it is newer than this state.
+    pub(super) fn later_metadata(&self) -> Result<Option<(u64, Metadata)>, Error> {
+        let (location, cluster_id, own_ms) =
+            (self.backup.parent(), &self.manifest.cluster_id, self.report().as_of_ms);
+        // The parent of a bare name is the empty path.
+        let is_bare = location.local_path().is_some_and(|path| path.as_os_str().is_empty());
+        let location = if is_bare { location.at_path(".".into()) } else { location };
+        let archived = Archive::open(&location)?.of_cluster(cluster_id).metadata_after(own_ms)?;
+        let known_ms = archived.as_ref().map_or(own_ms, |(time_ms, _)| *time_ms);
+        let is_later = |it: &DatedBackup| it.cluster_id == *cluster_id && it.time_ms > known_ms;
+        for DatedBackup { time_ms, backup, .. } in
+            dated_backups(&location)?.into_iter().rev().filter(is_later)
+        {
+            if let Some(metadata) = Manifest::read(&backup)?.unredacted(&backup)?.metadata {
+                return Ok(Some((time_ms, metadata)));
+            }
+        }
+        Ok(archived)
+    }
+
     pub(crate) fn observer(&self) -> &dyn Observer {
         self.backup.observer()
     }
