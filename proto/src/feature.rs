@@ -42,6 +42,8 @@ features! {
     ProtectedLeases = 24,
     /// All cells of a spread counter expire and are overwritten together.
     WholeCounters = 24,
+    /// Cursors are encrypted with a key in the metadata, and encryption at rest is required once all members have it.
+    DefaultProtections = 24,
 }
 
 /// The lowest feature version whose logs this release replays: members, the shard map, settings and jobs.

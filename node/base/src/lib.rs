@@ -6,6 +6,7 @@ pub mod auth;
 pub mod budget;
 pub mod by_shard;
 pub mod clock;
+pub mod cursor_key;
 pub mod descriptors;
 pub mod encryption;
 pub mod events;

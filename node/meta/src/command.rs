@@ -5,6 +5,7 @@
 //! applies them.
 
 use bytes::Bytes;
+use krita_node_base::cursor_key::CursorKey;
 use krita_node_machine::indexes::IndexId;
 use krita_proto::old_logs;
 use krita_proto::v1;
@@ -212,6 +213,8 @@ pub enum Command {
     Standby(v1::MetaStandby),
     /// Sets the number of slices by which idempotency records are anchored.
     SetRecordSlices(u32),
+    /// Sets the key for cursors, unless the cluster has one.
+    SetCursorKey(CursorKey),
     /// Records the processes in which members run, so that the leader notices the next restart.
     RecordProcesses(Vec<v1::MetaProcess>),
     /// Enables or disables continuous backup.
@@ -363,6 +366,7 @@ impl Command {
             Self::RecordRestore(_) | Self::RecordProcesses(_) => old_logs::EVENTS,
             Self::Restore(_) => old_logs::RESTORE_RECORD,
             Self::Standby(_) => old_logs::STANDBY,
+            Self::SetCursorKey(_) => krita_proto::feature::Feature::DefaultProtections.version(),
             Self::SetRecordSlices(_) => old_logs::RECORD_BACKUPS,
             Self::ResetArchive(_) => old_logs::RECOVERY_POINT_RESETS,
             Self::RangeDeleted(deletion) if deletion.erase_prefixes => old_logs::ERASURE,

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use krita_node_base::cursor_key::CursorKey;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::v1;
@@ -66,6 +67,7 @@ impl MetaState {
         let message = v1::MetaSnapshot {
             events: self.events.to_wire(),
             changes: self.change_ids.to_wire(),
+            cursor_key: self.cursor_key.map(|key| Bytes::copy_from_slice(&key.0)).unwrap_or_default(),
             ..to_wire(self)
         };
         let bytes = self.with_backup_records(message).encode_to_vec();
@@ -73,7 +75,8 @@ impl MetaState {
         bytes.into()
     }
 
-    /// The state as a message, without the events, the ids of changes, and the records of restores and of the standby.
+    /// The state as a message, without the events, the ids of changes, the key for cursors, and the records of restores
+    /// and of the standby.
     pub fn to_message(&self) -> v1::MetaSnapshot {
         to_wire(self)
     }
@@ -179,6 +182,7 @@ fn to_wire(state: &MetaState) -> v1::MetaSnapshot {
         restore: None,
         standby: None,
         record_slices: 0,
+        cursor_key: Bytes::new(),
         changes: Vec::new(),
     }
 }
@@ -248,6 +252,7 @@ fn from_wire(m: v1::MetaSnapshot) -> Result<MetaState, SnapshotError> {
         standby: StandbyRecord::from_wire(m.standby.unwrap_or_default())
             .ok_or(SnapshotError("its standby record is invalid"))?,
         record_slices: m.record_slices,
+        cursor_key: m.cursor_key[..].try_into().ok().map(CursorKey),
         change_ids: ChangeIds::from_wire(m.changes)
             .ok_or(SnapshotError("its change ids are too many or out of order"))?,
         feeds,

@@ -240,9 +240,8 @@ mod tests {
         for mode in [ClusterMode::Demoted, ClusterMode::Loading, ClusterMode::Following] {
             let error = |epoch| StandbyRecord(record(mode, 1, 7)).admit(epoch, 7).unwrap_err().to_wire();
             assert!(error(0).read_only && !error(6).read_only, "{mode:?}");
-            let of_earlier_release =
-                |epoch| Failure::from_wire(v1::Error { read_only: false, ..error(epoch) });
-            assert!(of_earlier_release(0).read_only && !of_earlier_release(6).read_only, "{mode:?}");
+            let forwarded = |epoch| Failure::from_wire(error(epoch));
+            assert!(forwarded(0).read_only && !forwarded(6).read_only, "{mode:?}");
         }
     }
 
@@ -279,6 +278,11 @@ mod tests {
             assert_eq!(Command::decode(&command.encode()).as_ref(), Ok(&command));
             assert_eq!(apply(&mut state, &command), Ok(Effect::Changed));
         }
+        let keys = [1, 2].map(|byte| krita_node_base::cursor_key::CursorKey([byte; 64]));
+        for command in keys.map(Command::SetCursorKey) {
+            apply(&mut state, &Command::decode(&command.encode()).unwrap()).unwrap();
+        }
+        assert_eq!((state.cursor_key, state.to_message().cursor_key.len()), (Some(keys[0]), 0));
         assert_eq!((state.record_slices(), MetaState::decode(&state.encode())), (9, Ok(state)));
     }
 }

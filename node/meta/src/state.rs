@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use krita_node_base::cursor_key::CursorKey;
 use krita_proto::old_logs;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::sharding::SliceNumber;
@@ -79,6 +80,8 @@ pub struct MetaState {
     pub standby: StandbyRecord,
     /// See [`Self::record_slices`]; 0 = the ring's.
     pub(crate) record_slices: u32,
+    /// The key for cursors. It never changes, and no client can read it.
+    pub cursor_key: Option<CursorKey>,
     /// The declarations of the secondary indexes.
     pub indexes: IndexCatalog,
     /// The last transfers that changed the ring, oldest first; at most RECENT_TRANSFERS_MAX.
@@ -163,6 +166,7 @@ impl MetaState {
             restore: RestoreRecord::default(),
             standby: StandbyRecord::default(),
             record_slices: 0,
+            cursor_key: None,
             indexes: IndexCatalog::default(),
             recent_transfers: Vec::new(),
             tag_switch: TagSwitch::default(),
@@ -249,6 +253,10 @@ impl MetaState {
                 Ok(if self.restore.stop_awaiting_archiver() { Effect::Changed } else { effect })
             }
             Command::Standby(next) => self.set_standby(next),
+            Command::SetCursorKey(key) => {
+                self.cursor_key = self.cursor_key.or(Some(*key));
+                Ok(Effect::Changed)
+            }
             Command::SetRecordSlices(count) => self.set_record_slices(*count),
             Command::Restore(_) if self.standby.admit(0, 0).is_err() => {
                 Err(Refusal::Invalid("the cluster is read-only; see `kritactl standby status`"))

@@ -5,6 +5,7 @@
 //! number, or a non-canonical encoding, stops the replica.
 
 use bytes::Bytes;
+use krita_node_base::cursor_key::CursorKey;
 use krita_node_machine::indexes::IndexId;
 use krita_proto::v1;
 use krita_proto::v1::meta_command::Command as Wire;
@@ -82,6 +83,7 @@ fn to_wire(command: &Command) -> Wire {
         Command::Restore(restore) => Wire::Restore(restore),
         Command::Standby(record) => Wire::Standby(record),
         Command::SetLeaderZones(zones) => Wire::LeaderZones(v1::LeaderZones { zones }),
+        Command::SetCursorKey(key) => Wire::CursorKey(Bytes::copy_from_slice(&key.0)),
         Command::SetRecordSlices(count) => Wire::RecordSlices(count),
         Command::RangeDeleted(deletion) => Wire::RangeDeleted(deletion),
         Command::ResetArchive(progress) => Wire::ResetArchive(progress),
@@ -228,6 +230,9 @@ fn from_wire(wire: Wire) -> Result<Command, CommandError> {
         Wire::Restore(restore) => Command::Restore(restore),
         Wire::Standby(record) => Command::Standby(record),
         Wire::LeaderZones(m) => Command::SetLeaderZones(m.zones),
+        Wire::CursorKey(key) => Command::SetCursorKey(CursorKey(
+            key[..].try_into().map_err(|_| Unknown("a key for cursors must have 64 bytes"))?,
+        )),
         Wire::RecordSlices(count) => Command::SetRecordSlices(count),
         Wire::RangeDeleted(deletion) => Command::RangeDeleted(deletion),
         Wire::ResetArchive(progress) => Command::ResetArchive(progress),

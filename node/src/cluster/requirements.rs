@@ -93,6 +93,12 @@ impl SafeguardSurvey {
         decide(state, safeguard, &self.survey(state, safeguard).await)
     }
 
+    /// Whether every member reports the safeguard. It asks none while one is down, because that would only time out.
+    pub(super) async fn all_have(&self, state: &MetaState, safeguard: Safeguard) -> bool {
+        state.members().all(|it| it.state == MemberState::Retired || !it.is_down())
+            && self.survey(state, safeguard).await.iter().all(|(_, report)| *report == Some(true))
+    }
+
     /// Waits until no member that lacks the safeguard responds. The client retries after the error.
     pub(super) async fn await_exits(&self, state: &MetaState, safeguard: Safeguard) -> Result<(), Failure> {
         let deadline = self.runtime.now() + EXIT_TIMEOUT;

@@ -3913,7 +3913,7 @@ pub struct MetaCommand {
     pub feature: u32,
     #[prost(
         oneof = "meta_command::Command",
-        tags = "2, 3, 4, 5, 6, 7, 90, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 52, 53, 21, 22, 44, 45, 46, 23, 24, 25, 26, 27, 28, 29, 30, 40, 41, 70, 71, 72, 73, 74"
+        tags = "2, 3, 4, 5, 6, 7, 90, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 52, 53, 21, 22, 44, 45, 46, 23, 24, 25, 26, 27, 28, 29, 30, 40, 41, 70, 71, 72, 73, 74, 75"
     )]
     pub command: ::core::option::Option<meta_command::Command>,
 }
@@ -4010,6 +4010,9 @@ pub mod meta_command {
         Standby(super::MetaStandby),
         #[prost(uint32, tag = "74")]
         RecordSlices(u32),
+        /// 64 random bytes. Requires feature version 24.
+        #[prost(bytes, tag = "75")]
+        CursorKey(::prost::bytes::Bytes),
     }
 }
 /// The first page of a range delete, which is recorded as an event.
@@ -4751,6 +4754,9 @@ pub struct MetaSnapshot {
     /// cluster keeps that of its source, so that a retry finds its record.
     #[prost(uint32, tag = "72")]
     pub record_slices: u32,
+    /// The secret that encrypts cursors. Never in a reply. From feature version 24.
+    #[prost(bytes = "bytes", tag = "73")]
+    pub cursor_key: ::prost::bytes::Bytes,
     /// Sorted by id. Not in the reply to a read. From feature version 23.
     #[prost(message, repeated, tag = "100")]
     pub changes: ::prost::alloc::vec::Vec<MetaChangeRecord>,

@@ -121,6 +121,10 @@ fn non_admin_or_mix_restore_skips_metadata_until_an_admin_resumes_it() {
     target.control(1, &["token", "revoke", "app", "--yes"]).expect(OK);
     let repeated = target.control(1, &["backup", "restore", &backup, "--resume", "--yes"]).expect(OK);
     assert!(repeated.stderr.contains("already finished"), "{repeated:?}");
+    // An empty cluster is restored again, which needs consent because the backup does not know of the revocation.
+    target.client(1, &["delete", "app/balance"]).expect(OK);
+    let asked = target.control(1, &["backup", "restore", &backup, "--resume"]).expect(USAGE);
+    assert!(asked.stderr.contains("may have been revoked"), "{asked:?}");
     source.app_reads(&target).expect(DENIED);
 }
 

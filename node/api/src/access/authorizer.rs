@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use krita_node_base::auth::{TOKEN_BYTES_MAX, TokenDigest};
+use krita_node_base::cursor_key::CursorKey;
 use krita_node_base::failure::Failure;
 use krita_node_base::jwt::{JwtError, JwtVerifier, has_form};
 use krita_node_base::tenant::Tenant;
@@ -118,6 +119,11 @@ impl Authorizer {
         if let Caller::Remote(remote) = caller {
             remote.batch_began_ms.set(Some((self.now_ms)()));
         }
+    }
+
+    /// The key that encrypts cursors, once the cluster has one.
+    pub fn cursor_key(&self) -> Option<CursorKey> {
+        self.state.borrow().as_ref()?.cursor_key
     }
 
     /// Whether a client without a token is rejected.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::Direction;
+use krita_node_base::cursor_key::CursorKey;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
@@ -48,6 +49,8 @@ pub struct RangeDelete {
     pub range: KeyRange,
     /// The cursor of the query that lists the keys to delete.
     pub position: String,
+    /// The key that seals such cursors.
+    pub cursor_key: Option<CursorKey>,
     pub bound: VersionBound,
     pub queues: Queues,
     pub tenant: Tenant,
@@ -99,6 +102,7 @@ impl RangeDelete {
         Ok(Self {
             range,
             position: position.to_owned(),
+            cursor_key: authorizer.cursor_key(),
             bound,
             queues,
             tenant: caller.tenant(),

@@ -135,7 +135,8 @@ impl ClientQuery {
             reverse: wire.reverse,
             ..Default::default()
         };
-        let cursor = CursorCodec::new(query.direction, &identity.encode_to_vec());
+        let cursor =
+            CursorCodec::new(query.direction, &identity.encode_to_vec()).sealed(authorizer.cursor_key());
         let (start, cursor_terms) = match cursor.decode(&wire.cursor) {
             Ok(start) => {
                 let terms = query.depends_on_terms(&start).then_some(TermKind::Text);

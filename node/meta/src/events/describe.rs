@@ -154,6 +154,7 @@ pub fn describe(state: &MetaState, command: &Command, now_ms: u64) -> Option<v1:
         | Command::ReportArchive { .. }
         | Command::Restore(_)
         | Command::SetRecordSlices(_)
+        | Command::SetCursorKey(_)
         | Command::ResetArchive(_)
         | Command::Quota(QuotaCommand::RecordUsage(_))
         | Command::RebuildIndex(_) => return None,

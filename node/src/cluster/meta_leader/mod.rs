@@ -2,7 +2,7 @@
 //!
 //! Each round records which nodes are down ([`health`]), raises the feature version, measures the shards
 //! ([`observer`]), advances the running jobs ([`jobs`]) and starts new ones ([`planning`]). It also rebuilds the
-//! indexes of earlier releases ([`index_rebuilds`]).
+//! indexes of earlier releases ([`index_rebuilds`]), and turns on the [`protections`] that need no operator.
 //!
 //! The loop has no durable state. Every proposal names the versions that it is based on, so a new leader can safely
 //! repeat it.
@@ -31,6 +31,7 @@ use self::index_rebuilds::IndexRebuilds;
 use self::jobs::{JobCursor, JobDriver};
 use self::observer::{Observer, PollSchedule};
 use self::planning::{PlanSchedule, Rebalancer};
+use self::protections::Protections;
 use crate::cluster::events::process_commands;
 use crate::cluster::host::{AuditTrail, MetaGroup, ShardRequests, Splits};
 
@@ -40,6 +41,7 @@ mod index_rebuilds;
 mod jobs;
 mod observer;
 pub(super) mod planning;
+mod protections;
 
 /// The pause after a round that changed nothing, and after one that did.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -54,6 +56,7 @@ pub(crate) struct MetaLeader<H> {
     jobs: JobDriver,
     observer: Observer,
     rebalancer: Rebalancer,
+    protections: Protections,
     host: H,
 }
 
@@ -80,6 +83,7 @@ impl<H: MetaGroup + ShardRequests + Splits + AuditTrail> MetaLeader<H> {
             jobs: JobDriver::new(handles),
             observer: Observer::new(handles),
             rebalancer: Rebalancer::new(handles),
+            protections: Protections::new(handles),
             host,
         }
     }
@@ -88,8 +92,9 @@ impl<H: MetaGroup + ShardRequests + Splits + AuditTrail> MetaLeader<H> {
     pub(crate) async fn run(self) {
         let (mut memory, mut is_busy, mut outages) = (Memory::default(), false, Outages::default());
         while !self.lifecycle.is_ending() && !self.lifecycle.is_stopping() {
-            // All clients wait for the round that raises the feature version.
-            is_busy |= self.meta.is_held();
+            // All clients wait for the round that raises the feature version, and a new cluster needs its protections.
+            is_busy |=
+                self.meta.is_held() || self.meta.state().as_deref().is_some_and(protections::lacks_key);
             self.runtime.sleep(if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL }).await;
             self.observer.track_members(&mut outages);
             match self.host.leader_state() {
@@ -119,6 +124,7 @@ impl<H: MetaGroup + ShardRequests + Splits + AuditTrail> MetaLeader<H> {
         for command in &commands {
             is_busy |= self.host.try_command(command).await;
         }
+        self.protections.turn_on(&self.host).await;
         for command in process_commands(state, &view) {
             if !self.host.try_command(&command).await {
                 break;

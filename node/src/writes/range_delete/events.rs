@@ -76,6 +76,7 @@ mod tests {
                 range,
                 bound: VersionBound::AtMost(1),
                 position: position.into(),
+                cursor_key: None,
                 tenant: Tenant::ADMIN,
                 caller: caller.into(),
                 timeout,

@@ -25,7 +25,9 @@ impl Page {
     pub(super) fn new(request: &RangeDelete, listing: v1::QueryReply) -> Self {
         let mut page = Self { cursor: listing.cursor, ..Self::default() };
         let cursor_after = |key: Bytes| match request.range.contains(&key) {
-            true => listing_cursors(&request.range).encode(&Position::Ascending(key)),
+            true => {
+                listing_cursors(&request.range).sealed(request.cursor_key).encode(&Position::Ascending(key))
+            }
             false => String::new(),
         };
         // Skip the rest of a partition, so that the work does not grow with the depth of a queue. No key of a queue has

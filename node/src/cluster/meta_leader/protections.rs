@@ -1,0 +1,55 @@
+//! Turns on the protections that need no operator: the key for cursors, and `require_encryption` once all members
+//! encrypt. Runs on the leader of shard 0.
+
+use std::rc::Rc;
+
+use krita_node_api::context::RunningConfig;
+use krita_node_base::cursor_key::CursorKey;
+use krita_node_meta::{Command, MetaState, Setting, Version};
+use krita_node_replica::context::Handles;
+use krita_proto::feature::Feature;
+use krita_proto::safeguards::Safeguard;
+use krita_runtime::Runtime;
+
+use crate::cluster::host::MetaGroup;
+use crate::cluster::requirements::SafeguardSurvey;
+
+pub(super) struct Protections {
+    runtime: Runtime,
+    running: Rc<RunningConfig>,
+    survey: SafeguardSurvey,
+}
+
+impl Protections {
+    pub(super) fn new(handles: &Handles<'_>) -> Self {
+        Self {
+            runtime: handles.runtime.clone(),
+            running: handles.running.clone(),
+            survey: SafeguardSurvey::new(handles),
+        }
+    }
+
+    /// Reads the state anew, because this round may have raised the feature version. The next round repeats a failure.
+    pub(super) async fn turn_on(&self, host: &impl MetaGroup) {
+        let Some((_, state)) = host.leader_state() else { return };
+        if state.feature < Feature::DefaultProtections.version() {
+            return;
+        }
+        if lacks_key(&state) {
+            let key = CursorKey(std::array::from_fn(|_| self.runtime.random_u64() as u8));
+            host.try_command(&Command::SetCursorKey(key)).await;
+        }
+        // The expected version leaves an operator's choice alone, even one that is made during the survey.
+        let (setting, expected) = (Setting::RequireEncryption, Version(0));
+        let is_due =
+            state.settings().version(setting) == expected && self.running.config().encryption.is_on();
+        if is_due && self.survey.all_have(&state, Safeguard::Encryption).await {
+            host.try_command(&Command::SetSetting { setting, value: 1, expected }).await;
+        }
+    }
+}
+
+/// Whether the cluster can have a key for cursors, but has none yet.
+pub(super) fn lacks_key(state: &MetaState) -> bool {
+    state.feature >= Feature::DefaultProtections.version() && state.cursor_key.is_none()
+}
