@@ -118,7 +118,8 @@ func TestBatchTakesOneRoundTrip(t *testing.T) {
 		// The script cannot answer the validation.
 		_ = c.Transact(t.Context(), func(tx *Tx) error {
 			began := time.Now()
-			_, err := tx.Batch(GetStep("a"), PatchStep("b", object{}), GetForUpdateStep("c"), GetForUpdateStep("d"),
+			_, err := tx.Batch(GetStep("a"), PatchStep("b", object{}).OrCreate(),
+				GetForUpdateStep("c"), GetForUpdateStep("d"),
 				GetUnvalidatedStep("e"), GetUnvalidatedStep("f"), ScanStep(Prefix("g")), ScanStep(Prefix("h")))
 			is(t, err, nil)
 			equal(t, time.Since(began), roundTrip)
@@ -496,7 +497,7 @@ type versions struct {
 func (v *versions) RoundTrip(*http.Request) (*http.Response, error) {
 	version := v.reported[min(int(v.asked.Add(1)), len(v.reported))-1]
 	body := fmt.Sprintf(`{"cluster_name":"c","feature_version":%d}`, version)
-	return &http.Response{StatusCode: 200, Body: io.NopCloser(strings.NewReader(body))}, nil
+	return &http.Response{StatusCode: http.StatusOK, Body: io.NopCloser(strings.NewReader(body))}, nil
 }
 
 func TestOldClusterIsRefusedButARestartIsAwaited(t *testing.T) {

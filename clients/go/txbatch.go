@@ -18,6 +18,7 @@ type Step struct {
 	key       string
 	selection selection
 	patch     []byte
+	creates   bool
 	invalid   error
 }
 
@@ -46,13 +47,20 @@ func ScanStep(r Range, opts ...ScanOption) Step {
 }
 
 // PatchStep reads a key, and writes it back with a JSON merge patch (RFC 7396) applied: objects are merged, and null
-// removes a member. The patch must encode as an object. The key keeps its deadline, or is created.
+// removes a member. The patch must encode as an object. The key keeps its deadline. If it does not exist, the step
+// fails with [ErrConditionFailed].
 func PatchStep(key string, patch any) Step {
 	data, err := encodeJSON(patch)
 	if err == nil && members(data) == nil {
 		err = keyError(ErrInvalidArgument, key, "a patch must be a JSON object")
 	}
 	return Step{kind: patchStep, key: key, patch: data, invalid: err}
+}
+
+// OrCreate makes a [PatchStep] create its key if that does not exist.
+func (s Step) OrCreate() Step {
+	s.creates = true
+	return s
 }
 
 // GetUnvalidated is like [Tx.Get], but the commit neither checks nor locks the key, so the transaction commits even if
@@ -144,7 +152,7 @@ func (tx *Tx) step(step Step, scanned []Entry, unvalidated *readSet) ([]Entry, e
 	case scanStep:
 		return tx.withWrites(step.selection, scanned)
 	case patchStep:
-		return nil, tx.patch(step.key, step.patch)
+		return nil, tx.patch(step.key, step.patch, step.creates)
 	case unvalidatedStep:
 		if !tx.reads.has(step.key) {
 			return tx.currentIn(unvalidated, []string{step.key})
@@ -154,10 +162,13 @@ func (tx *Tx) step(step Step, scanned []Entry, unvalidated *readSet) ([]Entry, e
 	return tx.current([]string{step.key})
 }
 
-func (tx *Tx) patch(key string, patch []byte) error {
+func (tx *Tx) patch(key string, patch []byte, creates bool) error {
 	entries, err := tx.current([]string{key})
 	if err != nil {
 		return err
+	}
+	if !entries[0].Exists && !creates {
+		return keyError(ErrConditionFailed, key, "cannot patch the key: it does not exist")
 	}
 	if entries[0].Exists && !json.Valid(entries[0].Value) {
 		return keyError(ErrNotJSON, key, "cannot patch the value: it is not JSON")

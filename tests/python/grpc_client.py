@@ -467,9 +467,12 @@ def test_scans_are_ordered_and_resumable():
 
 
 def test_documents_are_patched_queried_and_deleted() -> None:
+    missing = service_pb2.KeyPatch(key=b"grpc/json/0", patch=b"{}")
+    assert refused(lambda: STUB.Patch(missing, metadata=AUTHORIZED))[1].reason == "CONDITION_FAILED"
     for number in range(3):
-        patch = service_pb2.KeyPatch(key=b"grpc/json/%d" % number, patch=b'{"n":%d.50}' % number)
-        assert STUBS[number].Patch(patch, metadata=AUTHORIZED).version
+        patch = service_pb2.KeyPatchExtended(key=b"grpc/json/%d" % number, patch=b'{"n":%d.50}' % number)
+        patch.create = True
+        assert STUBS[number].PatchExtended(patch, metadata=AUTHORIZED).version
     path, one = data_pb2.JsonPath(names=["n"]), data_pb2.JsonScalar(number="1")
     above = data_pb2.FilterCompare(path=path, comparison=data_pb2.COMPARISON_GREATER, value=one)
     query = data_pb2.Query(prefix=b"grpc/json/", filter=data_pb2.Filter(compare=above), reverse=True)
@@ -491,7 +494,7 @@ def test_documents_are_patched_queried_and_deleted() -> None:
     assert [reply.deleted for reply in replies] == [0, 3]
 
 
-def test_jobs_and_skipped_values_are_told_from_documents() -> None:
+def test_jobs_and_unusable_values_are_told_from_documents() -> None:
     prefix = b"grpc/beside/"
     send = operation(send=data_pb2.OperationSend(queue=prefix[:-1], id="a" * 32, body=b"{}"))
     put = operation(put=data_pb2.OperationPut(key=prefix + b"1", value=b'{"n":"1"}'))
@@ -501,8 +504,8 @@ def test_jobs_and_skipped_values_are_told_from_documents() -> None:
     assert sum(reply.count for reply in all_replies(STUB.Query, data_pb2.Query(prefix=prefix))) > 1
     total = data_pb2.Measure(function=data_pb2.AGGREGATE_FUNCTION_SUM, field=data_pb2.JsonPath(names=["n"]))
     query = data_pb2.Query(prefix=prefix, aggregation=data_pb2.Aggregation(measures=[total]))
-    reply = STUB.Aggregate(service_pb2.AggregateQuery(query=query), metadata=AUTHORIZED)
-    assert "sum(n) skipped 1 value" in reply.type_mismatch
+    code, _, error = refused(lambda: STUB.Aggregate(service_pb2.AggregateQuery(query=query), metadata=AUTHORIZED))
+    assert code == grpc.StatusCode.INVALID_ARGUMENT and '"grpc/beside/1"' in error.message, error
     reply, _ = finished(data_pb2.DeleteRange(prefix=prefix))
     assert (reply.deleted, list(reply.spared_queues)) == (1, [prefix[:-1].decode()])
     reply, call = finished(data_pb2.DeleteRange(prefix=prefix, delete_queues=True))

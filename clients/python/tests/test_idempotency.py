@@ -83,7 +83,7 @@ def test_patches_batches_and_sends_apply_once(client: KritaClient, prefix: str) 
     accounts = client.typed(prefix, Json(Account))
     accounts.put("a", Account("ann", 0))
     calls: list[Callable[[str], object]] = [
-        lambda key: client.patch(prefix + "a", {"n": Increment(1)}, idempotency_key=key),
+        lambda key: client.patch(prefix + "a", {"n": Increment(1)}, create=True, idempotency_key=key),
         lambda key: accounts.patch("a", {"n": Increment(1)}, idempotency_key=key),
         lambda key: accounts.patch("a", {"n": Increment(1, at_most=3)}, idempotency_key=key),
         lambda key: client.batch([Add(prefix + "n", at_most=1)], atomic=True, idempotency_key=key),

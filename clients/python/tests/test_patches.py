@@ -32,7 +32,7 @@ def test_if_exists_and_ttl(client: KritaClient, prefix: str) -> None:
     with pytest.raises(ConditionFailed):
         client.patch(key, {"seen": 1}, if_exists=True, ttl=60)
     with pytest.raises(WriteConditionFailed):
-        client.transact(lambda t: t.patch(key, {"seen": 1}, if_exists=True))
+        client.transact(lambda t: t.patch(key, {"seen": 1}))
     assert client.get(key) is None
     client.put(key, "{}")
     client.patch(key, {"seen": 1}, if_exists=True, ttl=60)
@@ -56,7 +56,7 @@ def test_increments_are_exact_and_bounded(client: KritaClient, prefix: str) -> N
 def test_transactions_that_patch_one_key_all_commit(client: KritaClient, prefix: str) -> None:
     def order(number: int) -> None:
         def body(t: Transaction) -> None:
-            t.patch(prefix + "hot", {"n": Increment()})
+            t.patch(prefix + "hot", {"n": Increment()}, create=True)
             t.put(f"{prefix}order/{number}", "{}")
 
         client.transact(body)
@@ -69,10 +69,10 @@ def test_transactions_that_patch_one_key_all_commit(client: KritaClient, prefix:
 def test_typed_patch_increments(client: KritaClient, prefix: str) -> None:
     items = client.typed(prefix, Json(Item))
     items.put("a", Item(2))
-    items.patch("a", {"stock": Increment(-1, at_least=0)}, if_exists=True)
+    items.patch("a", {"stock": Increment(-1, at_least=0)})
     assert items.get("a") == Item(1)
     with pytest.raises(ConditionFailed):
-        items.patch("b", {"stock": Increment()}, if_exists=True)
+        items.patch("b", {"stock": Increment()})
 
 
 @pytest.mark.parametrize(("delta", "must_read"), [(1, False), (0.5, True)])

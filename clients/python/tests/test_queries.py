@@ -130,7 +130,7 @@ def test_a_patch_keeps_other_fields_and_the_ttl(client: KritaClient, prefix: str
 
 def test_concurrent_patches_all_apply(client: KritaClient, prefix: str) -> None:
     with ThreadPoolExecutor(16) as threads:
-        list(threads.map(lambda number: client.patch(prefix, {str(number): number}), range(32)))
+        list(threads.map(lambda number: client.patch(prefix, {str(number): number}, create=True), range(32)))
     assert client.typed(prefix, Json()).get("") == {str(number): number for number in range(32)}
 
 

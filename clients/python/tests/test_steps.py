@@ -36,7 +36,7 @@ def test_batch_validates_all_but_unvalidated_reads(
                 GetUnvalidated(prefix + "price"),
                 Get(prefix + "plain"),
                 GetForUpdate(prefix + "next"),
-                Patch(prefix + "row/1", {"n": 1}),
+                Patch(prefix + "row/1", {"n": 1}, create=True),
                 Patch(prefix + "row/1", {"n": Increment(2)}),
                 ScanRange(prefix + "row/", reverse=True),
             ]
@@ -55,7 +55,8 @@ def test_batch_validates_all_but_unvalidated_reads(
 
 def test_async_batch_sees_its_own_patches(prefix: str) -> None:
     async def body(t: AsyncTransaction) -> None:
-        assert await t.batch([Get(prefix), Patch(prefix, {"n": 1}), Get(prefix)]) == [None, None, b'{"n":1}']
+        patch = Patch(prefix, {"n": 1}, create=True)
+        assert await t.batch([Get(prefix), patch, Get(prefix)]) == [None, None, b'{"n":1}']
         assert await t.get_many_unvalidated([prefix, prefix + "x"]) == [b'{"n":1}', None]
 
     async def main() -> None:

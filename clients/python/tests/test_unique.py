@@ -42,7 +42,7 @@ def test_every_kind_of_write_is_rejected_with_the_name_of_the_index(
     writes: list[Callable[[], object]] = [
         lambda: client.put(bob, user("a")),
         lambda: client.put(bob, user("a"), ttl=60),
-        lambda: client.patch(bob, {"email": "a"}),
+        lambda: client.patch(bob, {"email": "a"}, create=True),
         lambda: client.batch([Put(prefix + "cat", user("c")), Put(bob, user("a"))], atomic=True),
         lambda: client.transact(lambda t: t.put(bob, user("a"))),
     ]

@@ -298,8 +298,8 @@ pub struct Added {
 }
 
 /// A JSON merge patch (RFC 7396) of a key's value: objects are merged, `null` removes a member, and anything else
-/// replaces it. Untouched fields keep their exact text, and by default the key keeps its deadline and a missing key
-/// is created. A patch can also [increment](Patch::increment) numeric fields.
+/// replaces it. Untouched fields keep their exact text, and by default the key must exist and keeps its
+/// deadline. A patch can also [increment](Patch::increment) numeric fields.
 ///
 /// A patch requires read and write permission on the key.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -311,7 +311,7 @@ pub struct Patch {
     pub patch: Bytes,
     /// The precondition.
     pub condition: Condition,
-    /// Whether the patch fails instead of creating the key. It cannot be combined with `condition`.
+    /// Whether the patch fails instead of creating the key. `Condition::IfVersion(0)` overrides it.
     pub if_exists: bool,
     /// The key's new TTL, or `None` to keep its deadline.
     pub ttl: Option<Duration>,
@@ -320,13 +320,24 @@ pub struct Patch {
 }
 
 impl Patch {
-    /// An unconditional patch.
+    /// A patch that fails with `CONDITION_FAILED` if the key is absent or has expired.
     pub fn new(key: impl Into<Bytes>, patch: impl Into<Bytes>) -> Self {
         let (key, patch) = (key.into(), patch.into());
-        Self { key, patch, condition: Condition::None, if_exists: false, ttl: None, increments: Vec::new() }
+        Self { key, patch, condition: Condition::None, if_exists: true, ttl: None, increments: Vec::new() }
     }
 
-    /// Makes the patch fail with `CONDITION_FAILED` if the key is absent or has expired, instead of creating it.
+    /// Makes the patch create the key if it is absent.
+    #[must_use]
+    pub fn create(self) -> Self {
+        Self { if_exists: false, ..self }
+    }
+
+    /// Whether the patch fails if the key is absent.
+    pub fn requires_key(&self) -> bool {
+        self.if_exists && self.condition != Condition::IfVersion(0)
+    }
+
+    /// States the default: the key must exist.
     #[must_use]
     pub fn if_exists(self) -> Self {
         Self { if_exists: true, ..self }
@@ -347,9 +358,6 @@ impl Patch {
 
     /// Validates everything but the patch's text, and returns the increments.
     pub(crate) fn check(&self) -> crate::Result<Increments> {
-        if self.if_exists && self.condition != Condition::None {
-            return Err(crate::Error::invalid("if_exists cannot be combined with other conditions"));
-        }
         self.ttl.map(ttl_ms).transpose()?;
         Increments::new(self.increments.iter().cloned()).map_err(crate::Error::invalid_json)
     }

@@ -200,8 +200,8 @@ export abstract class Client extends Reader implements AsyncDisposable {
 
   /**
    * Changes some fields of a JSON value atomically, and returns its new version. `patch` is a merge patch (RFC 7396):
-   * nested objects are merged, `null` removes a field, and any other value replaces it. A missing key is created.
-   * An `Increment` adds to a number.
+   * nested objects are merged, `null` removes a field, and any other value replaces it. An `Increment` adds to
+   * a number. A missing key fails with `ConditionFailed`, unless `create` is set.
    */
   async patch(
     key: Data,

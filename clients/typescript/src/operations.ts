@@ -4,7 +4,7 @@ import { type Data, checked, checkedKey, inBody, milliseconds, natural } from '.
 import { type Entry, entryOfResult } from './entry.js';
 import { KritaError, RequestError } from './errors.js';
 import { stringifyJson } from './json.js';
-import { Changes, type PatchOptions } from './patch.js';
+import { Changes, type PatchOptions, requiresKey } from './patch.js';
 import type { Wire } from './transport.js';
 
 /** The condition of a write. Pass at most one. */
@@ -142,9 +142,11 @@ export function encodePut(key: Data, value: Data, condition: Condition, expiry: 
 
 /** @internal */
 export function encodePatch(key: Data, changes: Changes, options: Condition & PatchOptions): Encoded {
-  const { ifExists, ttl } = options;
+  const { ttl } = options;
   const fields = { ...inBody('key', key), ...conditionFields(conditionOf(options)) };
-  const others = { if_exists: ifExists || undefined, ttl: ttl === undefined ? undefined : ttlOf(ttl) };
+  // A node of release 0.4.0 creates the key unless it is told not to.
+  const existence = isConditional(options) ? {} : requiresKey(options) ? { if_exists: true } : { create: true };
+  const others = { ...existence, ttl: ttl === undefined ? undefined : ttlOf(ttl) };
   return { key, isWrite: true, json: stringifyJson({ patch: { ...fields, ...others, ...changes.toWire() } }) };
 }
 

@@ -8,7 +8,9 @@ import { checkArgument, checkOptions } from './options.js';
 import { pathText } from './paths.js';
 
 export interface PatchOptions {
-  /** Fail with `ConditionFailed` instead of creating the key. It cannot be combined with another condition. */
+  /** Create a missing or expired key, instead of failing with `ConditionFailed`. */
+  create?: boolean;
+  /** States the default, that the key must exist. */
   ifExists?: boolean;
   /** The key's new TTL in seconds. Default: the key keeps its deadline. */
   ttl?: number | undefined;
@@ -16,6 +18,11 @@ export interface PatchOptions {
 
 /** @internal Throws if this JSON text must not be stored. It returns a promise if the check is asynchronous. */
 export type Validate = (text: string) => Promise<unknown> | undefined;
+
+/** @internal */
+export function requiresKey({ create, ifExists }: PatchOptions): boolean {
+  return Boolean(ifExists) || !create;
+}
 
 const INCREMENTS_MAX = 64;
 

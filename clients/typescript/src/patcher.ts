@@ -4,9 +4,9 @@
 import type { Call } from './call.js';
 import type { Cluster } from './cluster.js';
 import { type Data, compare, describe, identity, textOf } from './data.js';
-import { ConditionFailed, DeadlineExceeded, RequestError } from './errors.js';
-import { type Condition, type Encoded, conditionOf, encodePatch, isConditional, successOf } from './operations.js';
-import type { Changes, PatchOptions, Validate } from './patch.js';
+import { ConditionFailed, DeadlineExceeded } from './errors.js';
+import { type Condition, type Encoded, conditionOf, encodePatch, successOf } from './operations.js';
+import { type Changes, type PatchOptions, type Validate, requiresKey } from './patch.js';
 import { Source } from './source.js';
 import type { Writer } from './writer.js';
 
@@ -47,15 +47,13 @@ export class Patcher {
   }
 
   async #apply(call: Call, request: ValidatedPatch): Promise<number> {
-    const { key, changes, validate, ifExists, ttl } = request;
+    const { key, changes, validate, ttl } = request;
     const { ifVersion, ifValue } = conditionOf(request);
-    if (ifExists && isConditional(request))
-      throw new RequestError('ifExists cannot be combined with another condition');
     for (let conflicts = 1; call.remainingMs > 0; conflicts++) {
       const { entry } = await new Source(this.#cluster).get(call, key);
       const version = entry?.version ?? 0;
       const hasValue = ifValue === undefined || (entry && compare(entry.bytes(), ifValue) === 0);
-      if (!hasValue || (ifExists && !entry) || (ifVersion ?? version) !== version) {
+      if (!hasValue || (!entry && ifVersion !== 0 && requiresKey(request)) || (ifVersion ?? version) !== version) {
         const message = `the condition on ${describe(key)} does not hold: its version is ${version}`;
         throw new ConditionFailed(message, { key: textOf(key), currentVersion: version });
       }

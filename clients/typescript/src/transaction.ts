@@ -32,7 +32,7 @@ import {
   ttlOf,
 } from './operations.js';
 import { checkArgument, checkOptions, warn } from './options.js';
-import { Changes, type PatchOptions, type Validate } from './patch.js';
+import { Changes, type PatchOptions, type Validate, requiresKey } from './patch.js';
 import { PendingCalls, missingAwait } from './pending.js';
 import { RangeQuery } from './queries.js';
 import { type ItemOptions, type MatchOptions, selectionOf, shapeOf } from './selection.js';
@@ -190,11 +190,11 @@ export class Transaction {
   patchValidated(key: Data, patch: object, validate?: Validate, options: PatchOptions = {}): Promise<void> {
     return this.#track(async () => {
       checkOptions('t.patch', options);
-      const { ifExists, ttl } = options;
+      const { ttl } = options;
       const changes = new Changes(patch);
       const expiry = ttl === undefined ? { keep_ttl: true } : { ttl: ttlOf(ttl) };
       await this.#update(key, changes.hasIncrements, (entry, valid) => {
-        if (ifExists && !entry) throw conditionFailed(valid, 0);
+        if (!entry && requiresKey(options)) throw conditionFailed(valid, 0);
         const text = changes.apply(valid, entry?.json({ decimals: true }));
         this.require(validate?.(text));
         this.#replace(valid, text, expiry);

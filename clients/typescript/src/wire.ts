@@ -829,6 +829,7 @@ export interface components {
             versions: components["schemas"]["ShardVersion"][];
         };
         PatchFields: {
+            create?: boolean;
             if_absent?: boolean;
             if_exists?: boolean;
             if_value?: string | null;
@@ -841,6 +842,7 @@ export interface components {
             ttl?: (number | string) | null;
         };
         PatchOperation: {
+            create?: boolean;
             if_absent?: boolean;
             if_exists?: boolean;
             if_value?: string | null;

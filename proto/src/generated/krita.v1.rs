@@ -646,8 +646,10 @@ pub struct OperationRenew {
     pub ttl_ms: u64,
 }
 /// Applies a JSON merge patch (RFC 7396) to the key's value, atomically. Untouched fields keep their exact text, and the
-/// key keeps its deadline. An absent key is created. Fails with NOT_JSON if the stored value is not JSON. Requires read
-/// and write permission. In a transaction, it requires feature version 18, and may have any condition.
+/// key keeps its deadline. Fails with NOT_JSON if the stored value is not JSON. Requires read and write permission.
+///
+/// Over gRPC, it fails with CONDITION_FAILED if the key is absent, unless its condition names version 0 or it is an
+/// OperationPatchExtended with `create`. Over the native protocol, the client adds that condition itself.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OperationPatch {
     #[prost(bytes = "bytes", tag = "1")]
@@ -669,7 +671,7 @@ pub struct OperationPatchExtended {
     pub patch: ::prost::bytes::Bytes,
     #[prost(message, optional, tag = "3")]
     pub condition: ::core::option::Option<Condition>,
-    /// Fail with CONDITION_FAILED instead of creating the key. It cannot be combined with `condition`.
+    /// States the default, that the key must exist. It cannot be combined with `condition`.
     #[prost(bool, tag = "4")]
     pub if_exists: bool,
     /// The key's new TTL, with the limits of `Expiry.ttl_ms`; not set = the key keeps its deadline.
@@ -678,6 +680,9 @@ pub struct OperationPatchExtended {
     /// At most 64. They are applied after `patch`.
     #[prost(message, repeated, tag = "6")]
     pub increments: ::prost::alloc::vec::Vec<FieldIncrement>,
+    /// Create the key if it is absent.
+    #[prost(bool, tag = "7")]
+    pub create: bool,
 }
 /// Adds to a numeric field, exactly. A missing field counts as 0. Fails with NOT_A_NUMBER if the field holds something
 /// else, and with OUT_OF_BOUNDS if the sum violates a bound. The numbers are in JSON syntax.
@@ -7820,6 +7825,8 @@ pub struct KeyPatchExtended {
     pub request_id: ::core::option::Option<RequestId>,
     #[prost(uint32, tag = "8")]
     pub timeout_ms: u32,
+    #[prost(bool, tag = "9")]
+    pub create: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyAddReply {

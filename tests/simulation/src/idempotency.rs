@@ -222,7 +222,11 @@ impl Ledger {
                 request(&format!("PUT /v1/kv/{own}"), body, vec![(own, 1)])
             }
             _ if random.chance(0.5) => {
-                let patch = request("PATCH /v1/json/document", format!(r#"{{"by":"{key}"}}"#), Vec::new());
+                let patch = request(
+                    "PATCH /v1/json/document?create=true",
+                    format!(r#"{{"by":"{key}"}}"#),
+                    Vec::new(),
+                );
                 Request { content_type: "application/merge-patch+json", ..patch }
             }
             _ => {

@@ -182,7 +182,7 @@ pub fn waiting_put_outlasts_the_rejection_of_another_write() {
 /// Two copies of a write with an idempotency key wait for its key, with another lock between them. The first is
 /// applied, and the quota becomes exceeded while the second still waits. Both get the same response.
 pub fn waiting_retry_returns_the_outcome_of_its_idempotency_key() {
-    for (kind, fields) in [("put", r#","value":"1""#), ("patch", r#","json":{"a":1}"#)] {
+    for (kind, fields) in [("put", r#","value":"1""#), ("patch", r#","json":{"a":1},"create":true"#)] {
         run(async move |node| {
             set_quota(node, "k".into(), u64::MAX).await;
             let (runtime, operation) = (node.runtime.clone(), json_operation(kind, 1, fields));

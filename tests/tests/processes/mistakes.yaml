@@ -209,7 +209,7 @@ unreadable typed value:
   typescript:
     "view.put('1', { n: 'x' })": could not be read back
     "view.patch('1', { n: new Increment(0.5) })": could not be read back
-    "view.patch('2', { other: 1 })": could not be read back
+    "view.patch('2', { other: 1 }, { create: true })": could not be read back
     "db.transact((t) => view.within(t).put('1', {}))": could not be read back
     "db.transact((t) => view.within(t).patch('1', { n: null }))": could not be read back
   cli: {}

@@ -159,7 +159,7 @@ A put, a patch or an add may have a TTL, in seconds or with units. A touch chang
   {\"op\":\"touch\",\"key\":\"h\",\"ttl\":60}
   {\"op\":\"touch\",\"key\":\"i\",\"persist\":true}
   {\"op\":\"patch\",\"key\":\"j\",\"value\":\"{\\\"paid\\\":true}\"}
-  {\"op\":\"patch\",\"key\":\"k\",\"increment\":\"stock=-1,at_least=0\",\"if_exists\":true}
+  {\"op\":\"patch\",\"key\":\"k\",\"increment\":\"stock=-1,at_least=0\",\"create\":true}
 
 With --atomic, the batch is one transaction. It cannot contain gets, but it can check that a key is unchanged, or a \
 range that a REST scan or query returned, and it can send, ack, nack, extend, cancel and reschedule jobs:

@@ -447,7 +447,7 @@ fn add_spread(object: &Map<String, Value>) -> Result<AddSpread, String> {
 
 fn patch(object: &Map<String, Value>) -> Result<Patch, String> {
     let shared = FIELDS.into_iter().filter(|field| !matches!(*field, "keep_ttl" | "persist"));
-    check_fields(object, &shared.chain(["if_exists", "increment"]).collect::<Vec<_>>())?;
+    check_fields(object, &shared.chain(["create", "if_exists", "increment"]).collect::<Vec<_>>())?;
     let increments = match object.get("increment").map(Value::as_str) {
         Some(Some(text)) => {
             Increments::parse(text).map_err(|error| format!("invalid increment: {error}"))?.into_vec()
@@ -459,10 +459,8 @@ fn patch(object: &Map<String, Value>) -> Result<Patch, String> {
     let text = text.ok_or("a patch needs \"value\", \"value_base64\" or \"increment\"")?;
     validate_patch(&text).map_err(|error| format!("invalid patch: {error}"))?;
     let mut patch = Patch::new(key(object)?, text).condition(condition(object)?);
-    (patch.if_exists, patch.ttl, patch.increments) = (flag(object, "if_exists")?, ttl(object)?, increments);
-    if patch.if_exists && patch.condition != Condition::None {
-        return Err("an operation cannot have more than one condition".to_owned());
-    }
+    patch.if_exists = !flag(object, "create")? | flag(object, "if_exists")?;
+    (patch.ttl, patch.increments) = (ttl(object)?, increments);
     Ok(patch)
 }
 
@@ -633,10 +631,9 @@ mod tests {
     fn patch_is_parsed() {
         let line = parse(br#"{"op":"patch","key":"a","value":"{}"}"#);
         assert_eq!(line, Ok(Line::Operation(BatchOperation::Patch(Patch::new("a", "{}")))));
-        let line =
-            parse(br#"{"op":"patch","key":"a","increment":"n=-1,at_least=0","if_exists":true,"ttl":5}"#);
+        let line = parse(br#"{"op":"patch","key":"a","increment":"n=-1,at_least=0","create":true,"ttl":5}"#);
         let increment = kritaclient::Increment::new("n".parse().unwrap(), -1).at_least(0);
-        let patch = Patch::new("a", "{}").increment(increment).if_exists().ttl(Duration::from_secs(5));
+        let patch = Patch::new("a", "{}").increment(increment).create().ttl(Duration::from_secs(5));
         assert_eq!(line, Ok(Line::Operation(patch.into())));
     }
 

@@ -18,13 +18,13 @@ use crate::print;
 
 pub(super) const PATCH_HELP: &str = "\
 The patch is a JSON merge patch (RFC 7396): objects are merged, null removes a field, and anything else replaces it. \
-Other fields keep their exact text, and by default the key keeps its TTL and a missing key is created. If the stored \
+Other fields keep their exact text, and by default the key keeps its TTL. If the key is missing, the stored \
 value is not JSON or an increment fails, nothing changes and the exit code is 1. \
 A patch that is not an object replaces the whole value, with a warning.
 
 Examples:
   kritaclient patch pay/17 '{\"status\": \"paid\", \"reminder\": null}'
-  kritaclient patch session/4 '{\"seen\": true}' --if-exists --ttl 30m
+  kritaclient patch session/4 '{\"seen\": true}' --create --ttl 30m
   kritaclient patch item/7 --increment stock=-1,at_least=0 --increment sold=1
   kritaclient patch acct/ann --file change.json --if-version 41";
 
@@ -49,8 +49,11 @@ pub struct PatchArguments {
     /// Expire the key after this time, such as 30s or 1h.
     #[arg(long, value_name = "DURATION", value_parser = parse_ttl)]
     ttl: Option<Duration>,
-    /// Fail instead of creating the key.
-    #[arg(long, conflicts_with_all = ["if_version", "if_value"])]
+    /// Create the key if it is missing.
+    #[arg(long)]
+    create: bool,
+    /// Fail if the key is missing, which is the default.
+    #[arg(long, conflicts_with = "create")]
     if_exists: bool,
     /// Decode the key from base64 (RFC 4648).
     #[arg(long)]
@@ -76,7 +79,7 @@ pub(super) fn run(arguments: &PatchArguments, target: &Target, print: &mut Print
     validate_patch(&patch)
         .map_err(|error| Failure::syntax("patch", &String::from_utf8_lossy(&patch), &error))?;
     let mut patch = Patch::new(key, patch).condition(arguments.condition.condition(false));
-    (patch.if_exists, patch.ttl) = (arguments.if_exists, arguments.ttl);
+    (patch.if_exists, patch.ttl) = (arguments.if_exists || !arguments.create, arguments.ttl);
     for text in &arguments.increment {
         let increments =
             Increments::parse(text).map_err(|error| Failure::syntax("increment", text, &error))?;
@@ -88,7 +91,7 @@ pub(super) fn run(arguments: &PatchArguments, target: &Target, print: &mut Print
     let client = target.client()?;
     if arguments.dry_run {
         let current = client.get(patch.key.clone())?;
-        if patch.if_exists && current.is_none() {
+        if patch.requires_key() && current.is_none() {
             let message = format!("would not patch {}: the key does not exist", arguments.key);
             return Err(Error::new(ErrorCode::ConditionFailed, message).into());
         }

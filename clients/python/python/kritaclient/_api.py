@@ -336,6 +336,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         key: Bytes,
         patch: Mapping[str, object],
         *,
+        create: bool = False,
         if_exists: bool = False,
         ttl: Duration | None = None,
         if_version: int | None = None,
@@ -349,7 +350,8 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         value replaces it. A :class:`kritaclient.Increment` adds to a number. Other fields stay as they are. It requires
         both read and write permission. Conditions and errors are the same as for :meth:`put`.
 
-        :param if_exists: raise :class:`kritaclient.ConditionFailed` instead of creating a missing or expired key.
+        :param create: create a missing or expired key, instead of raising :class:`kritaclient.ConditionFailed`.
+        :param if_exists: states the default, that the key must exist.
         :param ttl: the key's new TTL. By default, the key keeps its deadline.
         :param idempotency_key: see :meth:`put`.
         :raises kritaclient.NotJson: the key holds something else, and nothing was written.
@@ -359,9 +361,9 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         if idempotency_key is not None:
             marker = Marker(self, self._handle, idempotency_key, timeout)
             options = given(if_version=if_version, if_value=if_value, ttl=ttl)
-            await marker.commit([Patch(key, patch, if_exists=if_exists, **options)])
+            await marker.commit([Patch(key, patch, create=create, if_exists=if_exists, **options)])
             return await marker.version()
-        arguments = (split_patch(patch), if_exists, ttl)
+        arguments = (split_patch(patch), if_exists or not create, ttl)
         return await self._run(self._handle.patch(key, arguments, if_version, if_value, timeout))
 
     async def get(

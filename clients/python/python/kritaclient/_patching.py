@@ -4,12 +4,11 @@ A patch is *independent* if the type checks each patched member on its own, the 
 it increments only top-level members that can hold any sum.
 
 - An independent patch that is a valid value by itself keeps every valid value valid. The client just sends it. It
-  also sends one that has only increments and ``if_exists``.
+  also sends one that has only increments, unless it may create the key.
 - For any other patch, the client reads the key, applies the patch, decodes the result, and writes it on the condition
   that the key is unchanged.
 - On a contended key that could starve. So after a few conflicts, the client sends an independent patch as it is. Only a
-  concurrent removal of the key, or of an object that the patch merges into, can then leave an incomplete value;
-  ``if_exists`` rules out the first.
+  concurrent removal of an object that the patch merges into can then leave an incomplete value.
 """
 
 from __future__ import annotations
@@ -63,10 +62,14 @@ def expiry(options: BufferedPatchOptions) -> dict[str, Any]:
 
 def check_buffered(key: bytes, current: Value | None, options: BufferedPatchOptions) -> None:
     """Raises if a patch in a transaction has an unknown option, or must find its key and does not."""
-    if unknown := options.keys() - {"if_exists", "ttl"}:
+    if unknown := options.keys() - {"create", "if_exists", "ttl"}:
         raise TypeError(f"patch() got an unexpected keyword argument {min(unknown)!r}")
-    if options.get("if_exists") and current is None:
+    if current is None and _requires_key(options):
         raise WriteConditionFailed(f"cannot patch {Data(key)}: the key does not exist", key=Data(key))
+
+
+def _requires_key(options: Mapping[str, Any]) -> bool:
+    return bool(options.get("if_exists") or not options.get("create")) and options.get("if_version") != 0
 
 
 def _is_independent(namespace: Namespace[Any], patch: Mapping[str, object]) -> bool:
@@ -96,7 +99,7 @@ class Attempts:
     def __init__(
         self, namespace: Namespace[Any], key: bytes, patch: Mapping[str, object], options: PatchOptions
     ) -> None:
-        if unknown := options.keys() - {"if_version", "if_value", "if_exists", "ttl", "idempotency_key", "timeout"}:
+        if unknown := options.keys() - {"if_value", *PatchOptions.__annotations__}:
             raise TypeError(f"patch() got an unexpected keyword argument {min(unknown)!r}")
         self._key = Data(key)
         self._options: Mapping[str, Any] = options
@@ -105,13 +108,14 @@ class Attempts:
         self._conflicts = 0
         self._is_independent = _is_independent(namespace, patch)
         only_increments = has_increments(patch) and all(isinstance(member, Increment) for member in patch.values())
-        stays_valid = only_increments and options.get("if_exists", False)
+        stays_valid = only_increments and _requires_key(options)
         #: Whether the next attempt reads and writes conditionally. If not, it sends the patch.
         self.must_read = not (self._is_independent and (stays_valid or _is_complete(namespace, key, patch)))
 
     def options(self) -> dict[str, Any]:
         """Returns the options for sending the patch."""
-        return {**self._options, "timeout": self.timeout()} if self._conflicts else dict(self._options)
+        # After a conflict, the patch alone may be an incomplete value.
+        return {**self._options, "timeout": self.timeout(), "create": False} if self._conflicts else dict(self._options)
 
     def timeout(self) -> float | None:
         """Returns the timeout of the next request."""
@@ -128,7 +132,7 @@ class Attempts:
         """Returns the version that the write must find. Raises if the caller's own condition does not hold."""
         version = 0 if current is None else current.version
         if_version, if_value = self._options.get("if_version"), self._options.get("if_value")
-        is_missing = current is None and self._options.get("if_exists")
+        is_missing = current is None and _requires_key(self._options)
         if is_missing or if_version not in (None, version) or (if_value is not None and current != if_value):
             message = f"the condition does not hold: {self._key} has version {version}"
             raise ConditionFailed(message, current_version=version)

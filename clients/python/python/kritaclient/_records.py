@@ -167,6 +167,7 @@ class ChangeOptions(Condition, Timeout, total=False):
 
 
 class BufferedPatchOptions(TypedDict, total=False):
+    create: bool
     if_exists: bool
     ttl: Duration | None
 

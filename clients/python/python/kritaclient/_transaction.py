@@ -232,14 +232,20 @@ class TransactionMethods(BaseTransaction):
 
     @guarded
     async def patch(
-        self, key: Bytes, patch: Mapping[str, object], *, if_exists: bool = False, ttl: Duration | None = None
+        self,
+        key: Bytes,
+        patch: Mapping[str, object],
+        *,
+        create: bool = False,
+        if_exists: bool = False,
+        ttl: Duration | None = None,
     ) -> None:
         """Reads a key and writes it back with a patch applied; see :meth:`kritaclient.KritaClient.patch`.
 
-        It sees this transaction's own writes, and raises its errors at once. With ``if_exists``, the error for a
+        It sees this transaction's own writes, and raises its errors at once. Without ``create``, the error for a
         missing key is :class:`kritaclient.WriteConditionFailed`. A patch with increments reads its key for update.
         """
-        await self._run(self._use().patch(key, (split_patch(patch), if_exists, ttl)))
+        await self._run(self._use().patch(key, (split_patch(patch), if_exists or not create, ttl)))
 
     @guarded
     async def scan(

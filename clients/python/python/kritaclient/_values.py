@@ -272,13 +272,15 @@ class Patch(Restricted):
     if_version: int | None = None
     #: Apply the operation only if the key has this value.
     if_value: Bytes | None = None
-    #: Fail instead of creating the key.
+    #: Create the key if it is missing.
+    create: bool = field(default=False, kw_only=True)
+    #: States the default, that the key must exist.
     if_exists: bool = field(default=False, kw_only=True)
     #: The key's new TTL. By default, the key keeps its deadline.
     ttl: Duration | None = field(default=None, kw_only=True)
 
     def _native(self) -> tuple[Any, ...]:
-        arguments = (split_patch(self.patch), self.if_exists, self.ttl)
+        arguments = (split_patch(self.patch), self.if_exists or not self.create, self.ttl)
         return ("patch", self.key, (arguments, (self.if_version, self.if_value)))
 
 

@@ -27,7 +27,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Error::PatchFailed`](crate::Error::PatchFailed) if the stored value is not JSON.
+    /// [`Error::PatchFailed`](crate::Error::PatchFailed) if the stored value is not JSON, and
+    /// [`Error::ConditionFailed`](crate::Error::ConditionFailed) if the key is absent; see [`Patch::create`].
     pub async fn patch(&self, key: impl Into<Bytes>, patch: impl Into<Bytes>) -> Result<Written> {
         self.patch_with(key, patch, WriteOptions::default()).await
     }
@@ -50,7 +51,7 @@ impl Client {
     /// # use kritaclient::{Increment, Patch, parse_path};
     /// # async fn sell(client: &kritaclient::Client) -> kritaclient::Result<()> {
     /// let take_one = Increment::new(parse_path("stock")?, -1).at_least(0);
-    /// client.apply_patch(Patch::new("item/7", "{}").increment(take_one).if_exists()).await?;
+    /// client.apply_patch(Patch::new("item/7", "{}").increment(take_one)).await?;
     /// # Ok(()) }
     /// ```
     ///

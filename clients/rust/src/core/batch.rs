@@ -360,8 +360,16 @@ impl Plannable for BatchOperation {
                 check_value(&patch)?;
                 krita_json::validate_patch(&patch).map_err(Error::invalid_json)?;
                 let (condition, ttl_ms) = (condition_to_wire(&condition)?, ttl.map(ttl_ms).transpose()?);
-                v1::OperationPatchExtended { key, patch, condition, if_exists, ttl_ms, increments }
-                    .into_operation()
+                v1::OperationPatchExtended {
+                    key,
+                    patch,
+                    condition,
+                    if_exists: false,
+                    ttl_ms,
+                    increments,
+                    create: !if_exists,
+                }
+                .into_operation()
             }
             Self::Touch(Touch { key, ttl, condition }) => Wire::Touch(v1::OperationTouch {
                 key,

@@ -154,7 +154,7 @@ impl Transaction {
     }
 
     /// Like [`Transaction::patch`], with a TTL, increments, or a condition as for [`Transaction::put_if`]. A patch with
-    /// increments reads its key for update. If an increment or `if_exists` fails, this call returns the error.
+    /// increments reads its key for update. If an increment fails or the key is absent, this call returns the error.
     pub async fn patch_with(&mut self, patch: Patch) -> Result<()> {
         self.attempt.patch(patch).await
     }

@@ -17,7 +17,7 @@ fn steps() -> Vec<TransactionStep> {
         TransactionStep::GetUnvalidated("price".into()),
     ];
     steps.extend(vec![TransactionStep::Scan(ScanOptions::prefix("row/")); 10]);
-    steps.insert(8, TransactionStep::Patch(Patch::new("row/1", "{}")));
+    steps.insert(8, TransactionStep::Patch(Patch::new("row/1", "{}").create()));
     steps
 }
 

@@ -41,7 +41,7 @@ test('a unique index rejects every kind of write, and reports a failed build', a
   const flaky = intercepted(node, (_, init, send) => (isWrite(init) && ++writes % 2 ? loseResponse(send) : send()));
   for (const write of [
     () => flaky.putJson('user/late', taken),
-    () => flaky.patch('user/late', taken),
+    () => flaky.patch('user/late', taken, { create: true }),
     () => flaky.transact((t) => (t.put('other', ''), t.putJson('user/late', taken))),
   ]) {
     const { index, key } = await rejection(write(), krita.UniqueViolation);
@@ -186,7 +186,7 @@ test('a patch has the same result alone, in an atomic batch and in a transaction
   ];
   for (const [n, patch] of ways.entries()) {
     const key = `patched/${n}`;
-    await rejection(patch(key, { a: 1 }, { ifExists: true }), krita.ConditionFailed);
+    await rejection(patch(key, { a: 1 }), krita.ConditionFailed);
     await db.put(key, '{"stock":1,"cash":0.10,"word":"x","id":9007199254740993}');
     const sale = {
       stock: new Increment(-1, { atLeast: 0 }),
@@ -194,7 +194,7 @@ test('a patch has the same result alone, in an atomic batch and in a transaction
       id: new Increment(),
       a: { 'b.c': new Increment(2n) },
     };
-    await patch(key, { ...sale, note: {} }, { ifExists: true, ttl: 600 });
+    await patch(key, { ...sale, note: {} }, { ttl: 600 });
     await rejection(patch(key, sale), krita.OutOfBounds);
     await rejection(
       patch(key, { cash: new Increment(new Decimal('9e999')), stock: new Increment(1, { atMost: 0 }) }),
@@ -207,7 +207,7 @@ test('a patch has the same result alone, in an atomic batch and in a transaction
     assert.equal(entry.text(), '{"stock":0,"cash":0.30,"word":"x","id":9007199254740994,"note":{},"a":{"b.c":2}}');
     assert.ok(entry.expiresIn > 500);
   }
-  await Promise.all(range(9).map((n) => ways[n % 3]('patched/hot', { n: new Increment() })));
+  await Promise.all(range(9).map((n) => ways[n % 3]('patched/hot', { n: new Increment() }, { create: true })));
   assert.deepEqual(await db.getJson('patched/hot'), { n: 9 });
 });
 

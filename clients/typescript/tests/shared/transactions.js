@@ -74,7 +74,7 @@ test('concurrent gets, scans and patches take one round trip', async () => {
   await client.transact(async (t) => {
     isCounting = true;
     const results = await Promise.all([
-      ...range(4).map((index) => t.patch(`trip/stock/${index % 2}`, { n: new krita.Increment(1) })),
+      ...range(4).map((index) => t.patch(`trip/stock/${index % 2}`, { n: new krita.Increment(1) }, { create: true })),
       t.get('trip/locked', { forUpdate: true }),
       t.get('trip/plain'),
       t.getUnvalidated('trip/price'),
@@ -112,7 +112,7 @@ test("reads and scans see the transaction's own writes", async () => {
     const scan = async (options) => (await t.scan('own/', options)).map((entry) => entry.text());
     assert.deepEqual(await scan({ limit: 2 }), ['12', '3']);
     assert.deepEqual(await scan({ limit: 2, reverse: true }), ['8', '6']);
-    await Promise.all([t.patch('doc', { a: { c: 2 } }), t.patch('doc', { a: { b: null } })]);
+    await Promise.all([t.patch('doc', { a: { c: 2 } }, { create: true }), t.patch('doc', { a: { b: null } })]);
     assert.deepEqual([await t.touch('own/c', 600), await t.persist('own/none')], [true, false]);
   });
   assert.deepEqual(await texts('own/a', 'own/b', 'own/g'), [undefined, '12', '8']);
@@ -191,8 +191,7 @@ test('conflicts until the timeout name the key', async () => {
   const body = async (t) => (await t.get('moving'), await db.add('moving'), t.put('result', ''));
   const error = await rejection(node.client({ token }).transact(body, { timeout: 1 }), krita.KritaError);
   // The timeout can also pass while a commit is in flight.
-  if (!(error instanceof krita.OutcomeUnknown))
-    assert.deepEqual([error.name, error.key], ['Contention', 'moving']);
+  if (!(error instanceof krita.OutcomeUnknown)) assert.deepEqual([error.name, error.key], ['Contention', 'moving']);
 });
 
 test('misuse writes nothing', async () => {
@@ -228,7 +227,7 @@ test('patches, atomic batches and sends with an idempotency key apply once', asy
   const queue = db.queue('marked/q');
   const typed = db.typed('marked/', { parse: (value) => value });
   const calls = [
-    (options) => db.patch('marked/a', { n: new krita.Increment(1) }, options),
+    (options) => db.patch('marked/a', { n: new krita.Increment(1) }, { ...options, create: true }),
     (options) => typed.patch('a', { n: new krita.Increment(1) }, options),
     (options) => typed.patch('a', { n: new krita.Increment(1, { atMost: 3 }) }, options),
     (options) => db.batch([{ op: 'add', key: 'marked/n', delta: 1, atMost: 1 }], { atomic: true, ...options }),

@@ -96,12 +96,14 @@ pub(super) async fn patch_extended(
             patch,
             condition,
             if_exists,
+            create,
             ttl_ms,
             increments,
             request_id,
             timeout_ms,
         } = request;
-        let patch = v1::OperationPatchExtended { key, patch, condition, if_exists, ttl_ms, increments };
+        let patch =
+            v1::OperationPatchExtended { key, patch, condition, if_exists, ttl_ms, increments, create };
         (Kind::PatchExtended(patch), request_id, timeout_ms)
     })
     .await
@@ -123,7 +125,9 @@ async fn write<M: prost::Message + Default>(
     into_parts: impl FnOnce(M) -> (Kind, Option<v1::RequestId>, u32),
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let (operation, request_id, timeout_ms) = into_parts(decode_request(call, body, BODY_BYTES_MAX).await?);
+    let (mut operation, request_id, timeout_ms) =
+        into_parts(decode_request(call, body, BODY_BYTES_MAX).await?);
+    operation.require_patched_key();
     let reply =
         batching::write(&call.gateway, &caller, operation, request_id, timeout_ms, call.left()).await?;
     Ok(unary(frame(&reply)))
@@ -140,7 +144,8 @@ pub(super) async fn settle(call: &Call, body: &mut RequestBody) -> Result<Respon
 /// Executes a batch of operations on any keys.
 pub(super) async fn batch(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let request = decode_request::<v1::KeyBatch>(call, body, BODY_BYTES_MAX).await?;
+    let mut request = decode_request::<v1::KeyBatch>(call, body, BODY_BYTES_MAX).await?;
+    request.operations.iter_mut().filter_map(|it| it.operation.as_mut()).for_each(Kind::require_patched_key);
     let only_reads = request.operations.iter().all(|it| matches!(it.operation, Some(Kind::Get(_))));
     call.gateway.authorizer().begin_batch(&caller);
     let reads_outcomes =

@@ -68,7 +68,9 @@ const PATCH_TTL: Parameter = Parameter {
 };
 
 const IF_EXISTS: Parameter =
-    Parameter::query("if_exists", Kind::Flag, "Fail with 412 instead of creating the key, like If-Match: *.");
+    Parameter::query("if_exists", Kind::Flag, "States the default: a missing key fails with 412.");
+
+const CREATE: Parameter = Parameter::query("create", Kind::Flag, "Create the key if it is missing.");
 
 const INCREMENT: Parameter = Parameter::query(
     "increment",
@@ -83,7 +85,7 @@ pub(super) const PATCH: Operation = Operation {
     id: "patchKey",
     summary: "Change fields of a JSON value",
     description: "Applies a JSON merge patch (RFC 7396) atomically: objects are merged, and null removes a member. \
-                  Other members stay as they are. A missing key is created, unless if_exists is set. Requires read \
+                  Other members stay as they are. A missing key fails with 412, unless create is set. Requires read \
                   and write permission.",
     parameters: &[
         KEY,
@@ -96,6 +98,7 @@ pub(super) const PATCH: Operation = Operation {
         REQUEST_ID,
         PATCH_TTL,
         IF_EXISTS,
+        CREATE,
         INCREMENT,
     ],
     body: &[
@@ -148,6 +151,7 @@ pub(super) async fn patch(gateway: &Gateway, call: &Call<'_>, body: &mut Request
         key: call.key()?,
         condition: conditions::write_condition(call.headers)?,
         if_exists: call.query.switch("if_exists")?,
+        create: call.query.switch("create")?,
         ttl_ms: call.query.ttl_ms()?,
         increments: increments.unwrap_or_default().to_wire(),
         patch: kv::collect(body, PATCH_BYTES_MAX).await?,

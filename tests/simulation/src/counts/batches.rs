@@ -111,7 +111,7 @@ fn mixed_operation(number: usize, key: Bytes) -> BatchOperation {
         1 => Operation::get(key).into(),
         2 => Operation::delete(key).into(),
         3 => Add::new(key, 1).into(),
-        4 => Patch::new(key, r#"{"a":1}"#).into(),
+        4 => Patch::new(key, r#"{"a":1}"#).create().into(),
         _ => ExpiringPut::new(key, "1", Duration::from_secs(3_600)).into(),
     }
 }

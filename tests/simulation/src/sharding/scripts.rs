@@ -111,7 +111,15 @@ pub fn batch_is_applied_once_however_its_slices_are_bundled() {
         let add = |quarter| json_operation("add", quarter, r#","delta":1,"return_value":true"#);
         let batches = [
             (format!("{},{}", add(1), add(4)), 200),
-            (format!("{},{},{}", add(1), json_operation("patch", 3, r#","json":{"a":1}"#), add(4)), 200),
+            (
+                format!(
+                    "{},{},{}",
+                    add(1),
+                    json_operation("patch", 3, r#","json":{"a":1},"create":true"#),
+                    add(4)
+                ),
+                200,
+            ),
             (
                 format!(
                     "{},{},{}",
@@ -172,7 +180,7 @@ pub fn keyed_batch_is_applied_once_in_a_divided_slice() {
             (json_operation("add", 4, r#","delta":1,"return_value":true"#), 200),
             (json_operation("touch", 4, r#","ttl":"15m""#), 200),
             (json_operation("delete", 4, ""), 200),
-            (json_operation("patch", 4, r#","json":{"a":1}"#), 200),
+            (json_operation("patch", 4, r#","json":{"a":1},"create":true"#), 200),
             (json_operation("put", 4, r#","value":"0""#), 200),
             // Only the second operation of this batch fails.
             (json_operation("put", 4, r#","value":"0","if_version":1"#), 424),

@@ -72,7 +72,7 @@ pub(super) fn every_client_command_has_every_format(world: &World) {
         ("delete", vec!["delete", "format-gone"], b"", OK),
         ("list-keys", vec!["list-keys", "fruit-"], b"", OK),
         ("scan", vec!["scan", "fruit-"], b"", OK),
-        ("patch", vec!["patch", "format-json", r#"{"a": {"b": 1.10}}"#], b"", OK),
+        ("patch", vec!["patch", "format-json", r#"{"a": {"b": 1.10}}"#, "--create"], b"", OK),
         ("query", vec!["query", "format-json", "--where", "a.b > 1", "--select", "a.b"], b"", OK),
         ("batch", vec!["batch"], batch, OK),
         ("export", vec!["export", &export, "--prefix", "fruit-", "--restart"], b"", OK),

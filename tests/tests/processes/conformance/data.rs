@@ -18,6 +18,7 @@ pub(super) const ALL: Scenarios = &[
     ("spread_limits", counters::spread_limits),
     ("binary_keys", binary_keys),
     ("pages", pages),
+    ("patch_creates_on_request", patch_creates_on_request),
     ("range_delete", range_delete),
     ("random_transactions", random_transactions),
     ("idempotency_keys", idempotency_keys),
@@ -46,6 +47,17 @@ fn range_delete(s: &Session<'_>) {
     assert_eq!(s.counts(&queue).depth(), 0);
     assert!(s.stored(&s.key("outside")).is_some());
     assert_eq!(s.call(json!({"op": "release"})), true);
+}
+
+/// A patch does not bring a deleted key back as a fragment.
+fn patch_creates_on_request(s: &Session<'_>) {
+    let key = s.key("document");
+    let patch = |op: &str| json!({"op": "transact", "steps": [{"op": op, "key": key}]});
+    s.start(patch("patch")).fails(&["WriteConditionFailed", "ConditionFailed"]);
+    assert_eq!(s.stored(&key), None);
+    s.call(patch("patch_or_create"));
+    s.call(patch("patch"));
+    assert_eq!(s.stored(&key).as_deref(), Some(r#"{"n":1}"#));
 }
 
 /// No delta, bound or sum passes through a floating-point number.

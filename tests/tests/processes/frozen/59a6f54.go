@@ -109,7 +109,7 @@ func transactions(db *krita.Client) {
 	prints("[95 5]", krita.Must(db.GetTogether(ctx, "acct/ann", "acct/bob")))
 	check(db.Transact(ctx, func(tx *krita.Tx) error {
 		results := krita.Must(tx.Batch(krita.GetStep("acct/ann"), krita.GetForUpdateStep("acct/bob"),
-			krita.GetUnvalidatedStep("stock"), krita.PatchStep("tea", map[string]int{"left": 9}),
+			krita.GetUnvalidatedStep("stock"), krita.PatchStep("tea", map[string]int{"left": 9}).OrCreate(),
 			krita.ScanStep(krita.Prefix("acct/"))))
 		prints("[95] [5] [5] [95 5]", results[0], results[1], results[2], results[4])
 		return nil

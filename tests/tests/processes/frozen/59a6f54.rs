@@ -68,7 +68,7 @@ fn batch(client: &Client) -> Result<()> {
             TransactionStep::Get("{cafe}/none".into()),
             TransactionStep::GetForUpdate("{cafe}/next".into()),
             TransactionStep::GetUnvalidated("{cafe}/next".into()),
-            TransactionStep::Patch(Patch::new("{cafe}/tea", r#"{"left":9}"#)),
+            TransactionStep::Patch(Patch::new("{cafe}/tea", r#"{"left":9}"#).create()),
             TransactionStep::Scan(ScanOptions::prefix("{cafe}/").limit(1)),
             TransactionStep::ScanReverse(ScanOptions::prefix("{cafe}/").limit(1)),
         ])

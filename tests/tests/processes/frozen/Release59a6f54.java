@@ -89,7 +89,8 @@ final class Release59a6f54 {
         var balances = db.getMany("acct/ann", "acct/bob").stream().map(entry -> entry.orElseThrow().asLong());
         prints("100, [95, 5]", before, balances.toList());
         List<List<Entry>> results = db.transactAndGet(t -> t.batch(Step.get("acct/ann"), Step.getForUpdate("acct/bob"),
-                Step.getUnvalidated("stock"), Step.patch("tea", Map.of("left", 9)), Step.scan(Range.prefix("acct/"))));
+                Step.getUnvalidated("stock"), Step.patch("tea", Map.of("left", 9)).orCreate(),
+                Step.scan(Range.prefix("acct/"))));
         prints("[95, 5, 5, 95, 5]", results.stream().flatMap(List::stream).map(Entry::text).toList());
         prints("{\"left\":9}", db.get("tea").orElseThrow().text());
     }

@@ -14,6 +14,7 @@ pub(crate) fn documents_are_patched_queried_and_deleted(nodes: &[Rest]) {
     nodes[0].put("/v1/json/doc/1", &JSON, br#"{"n":1.10,"m":1}"#).expect(200);
     nodes[0].put("/v1/kv/doc/2", &[], b"text").expect(200);
     nodes[1].call("PATCH", "/v1/kv/doc/1", &MERGE_PATCH, br#"{"m":null}"#).expect(200);
+    nodes[1].call("PATCH", "/v1/kv/doc/3", &MERGE_PATCH, b"{}").expect(412);
     let not_json = nodes[1].call("PATCH", "/v1/kv/doc/2", &MERGE_PATCH, b"{}");
     assert_eq!(assert_error(&not_json, 409, "NOT_JSON")["key"], "doc/2");
     assert_eq!(nodes[2].get("/v1/json/doc/1").expect(200).body, br#"{"n":1.10}"#);
@@ -75,7 +76,7 @@ pub(crate) fn unique_index_rejects_a_duplicate_without_revealing_its_holder(node
     });
     ready.unwrap_or_else(|error| panic!("{error}"));
     let put = nodes[1].put("/v1/json/member/bob", &JSON, ann);
-    for response in [put, nodes[2].call("PATCH", "/v1/kv/member/bob", &MERGE_PATCH, ann)] {
+    for response in [put, nodes[2].call("PATCH", "/v1/kv/member/bob?create=true", &MERGE_PATCH, ann)] {
         let error = assert_error(&response, 409, "UNIQUE_VIOLATION");
         assert_eq!(error["index"], "by_email");
         assert!(!error.to_string().contains("member/ann"), "{error}");

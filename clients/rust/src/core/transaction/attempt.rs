@@ -193,7 +193,7 @@ impl Attempt {
     pub fn patch(&mut self, patch: Patch) -> Result<()> {
         patch.warn_if_it_replaces_value();
         let current = self.get(&patch.key)?;
-        if patch.if_exists && current.is_none() {
+        if patch.requires_key() && current.is_none() {
             patch.check()?;
             return Err(condition_failed(&patch.key, 0));
         }

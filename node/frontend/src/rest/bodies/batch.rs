@@ -485,8 +485,8 @@ mod tests {
     fn patch_numbers_stay_exact_in_nested_and_flat_json_form() {
         let patch = v1::OperationPatch { key: "a".into(), patch: r#"{"n": 0.10}"#.into(), condition: None };
         let expected = v1::Operation { operation: Some(Kind::Patch(patch)) };
-        let body = r#"{"operations": [{"patch": {"key": "a", "json": {"n": 0.10}}},
-                       {"json": {"n": 0.10}, "op": "patch", "key": "a"}]}"#;
+        let body = r#"{"operations": [{"patch": {"key": "a", "json": {"n": 0.10}, "create": true}},
+                       {"json": {"n": 0.10}, "op": "patch", "key": "a", "create": true}]}"#;
         assert_eq!(read(body).unwrap().operations, [expected.clone(), expected]);
     }
 
@@ -511,12 +511,13 @@ mod tests {
             key: "a".into(),
             patch: "{}".into(),
             condition: None,
-            if_exists: true,
+            if_exists: false,
+            create: true,
             ttl_ms: Some(5_000),
             increments: krita_json::Increments::parse("b.c=-0.10,at_least=0").unwrap().to_wire(),
         };
         let expected = v1::Operation { operation: Some(Kind::PatchExtended(patch)) };
-        let fields = r#""key": "a", "if_exists": true, "ttl": 5,
+        let fields = r#""key": "a", "create": true, "ttl": 5,
                         "increment": [{"field": "b.c", "delta": -0.10, "at_least": "0"}]"#;
         let body = format!(r#"{{"operations": [{{"patch": {{{fields}}}}}, {{"op": "patch", {fields}}}]}}"#);
         assert_eq!(read(&body).unwrap().operations, [expected.clone(), expected]);

@@ -31,7 +31,10 @@ pub(super) struct BatchPatch {
     /// The key's new TTL: seconds, or a duration such as 500ms or 1h30m. By default, the key keeps its deadline.
     #[serde(default)]
     ttl: Field<Ttl>,
-    /// Fail instead of creating the key.
+    /// Create the key if it is missing.
+    #[serde(default)]
+    create: bool,
+    /// States the default: a missing key fails the patch.
     #[serde(default)]
     if_exists: bool,
     #[serde(default)]
@@ -85,6 +88,7 @@ impl BatchPatch {
             patch,
             condition,
             if_exists,
+            create: self.create,
             ttl_ms: self.ttl.value("ttl")?.map(Ttl::into_ms).transpose()?,
             increments: increments.unwrap_or_default().to_wire(),
         })

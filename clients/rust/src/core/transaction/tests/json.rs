@@ -61,11 +61,11 @@ fn increments_build_on_the_writes_of_the_attempt_and_fail_at_once() {
         || Patch::new("k", "{}").increment(crate::Increment::new("n".parse().unwrap(), -1).at_least(0));
     let mut driver = Driver::new();
     driver.attempt().put("k".into(), r#"{"n":1.5}"#.into(), Condition::None);
-    driver.attempt().patch(take().if_exists()).unwrap();
+    driver.attempt().patch(take()).unwrap();
     assert_eq!(driver.attempt().get(&bytes("k")).unwrap().unwrap().value, r#"{"n":0.5}"#);
     let error = driver.attempt().patch(take()).unwrap_err();
     assert!(matches!(&error, Error::AddFailed { key, .. } if key == "k"), "{error:?}");
     driver.attempt().delete("k".into(), Condition::None);
-    let error = driver.attempt().patch(take().if_exists()).unwrap_err();
+    let error = driver.attempt().patch(take()).unwrap_err();
     assert!(matches!(error, Error::WriteConditionFailed { current_version: 0, .. }), "{error:?}");
 }

@@ -4,7 +4,7 @@ import java.util.Objects;
 
 /** One part of {@link Transaction#batch(Step...)}. */
 public final class Step {
-    enum Kind { GET, GET_FOR_UPDATE, GET_UNVALIDATED, SCAN, PATCH }
+    enum Kind { GET, GET_FOR_UPDATE, GET_UNVALIDATED, SCAN, PATCH, PATCH_OR_CREATE }
 
     private final Kind kind;
     /** Null for a scan, which alone has a range and options. */
@@ -51,7 +51,7 @@ public final class Step {
         return new Step(Kind.GET_UNVALIDATED, key.requireKey(), null, null, null);
     }
 
-    /** Applies an object to a key as a JSON merge patch (RFC 7396). The key keeps its deadline, or is created. */
+    /** Applies an object to a key as a JSON merge patch (RFC 7396). The key must exist, and keeps its deadline. */
     public static Step patch(String key, Object patch) {
         return patch(Bytes.of(key), patch);
     }
@@ -59,6 +59,11 @@ public final class Step {
     /** Like {@link #patch(String, Object)}, for a binary key. */
     public static Step patch(Bytes key, Object patch) {
         return new Step(Kind.PATCH, key.requireKey(), Objects.requireNonNull(patch), null, null);
+    }
+
+    /** Returns this patch, except that it creates a missing key instead of failing its condition. */
+    public Step orCreate() {
+        return changes == null ? this : new Step(Kind.PATCH_OR_CREATE, key, changes, null, null);
     }
 
     /** See {@link Transaction#scan}. */

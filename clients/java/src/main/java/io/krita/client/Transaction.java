@@ -118,8 +118,8 @@ public final class Transaction extends KeyReader {
                 case GET, GET_FOR_UPDATE -> get(step.key()).stream().toList();
                 case GET_UNVALIDATED -> readUnvalidated(unvalidated, step.key()).stream().toList();
                 case SCAN -> withWrites(step.range(), step.options(), scanned.get(step)).toList();
-                case PATCH -> {
-                    patch(step.key(), step.changes());
+                case PATCH, PATCH_OR_CREATE -> {
+                    patch(step.key(), step.changes(), step.kind());
                     yield List.of();
                 }
             });
@@ -347,7 +347,8 @@ public final class Transaction extends KeyReader {
             forks.add(fork);
             tasks.add(() -> scanned.put(step, scanner.get()));
         }
-        List<Bytes> keys = keysOf(steps, Step.Kind.GET, Step.Kind.PATCH).filter(this::isUnread).toList();
+        List<Bytes> keys = keysOf(steps, Step.Kind.GET, Step.Kind.PATCH, Step.Kind.PATCH_OR_CREATE)
+                .filter(this::isUnread).toList();
         reads.prefetch(keys, keysOf(steps, Step.Kind.GET_FOR_UPDATE).toList(), tasks);
         forks.forEach(reads::join);
         return scanned;
@@ -382,10 +383,14 @@ public final class Transaction extends KeyReader {
         return writes.keySet().stream().filter(range::contains).toList();
     }
 
-    private void patch(Bytes key, Object patch) {
+    private void patch(Bytes key, Object patch, Step.Kind kind) {
         JsonNode changes = Json.parse(Json.encode(mapper, patch).array());
         if (!changes.isObject()) {
             throw new IllegalArgumentException("a patch must be a JSON object; to replace the value, use putJson");
+        }
+        if (kind == Step.Kind.PATCH && get(key).isEmpty()) {
+            String message = "cannot patch " + key + ": it does not exist";
+            throw Failure.local(ErrorCode.CONDITION_FAILED, message).about(key).toException();
         }
         JsonNode value = get(key).map(entry -> Json.parse(entry.bytes().array())).orElseGet(Json::object);
         if (value.isMissingNode()) {

@@ -57,8 +57,8 @@ class TransactionTest {
             return reply(200, "{'results':[{'found':false},{'found':false}],'items':[]}").send(message);
         };
         FakeCluster cluster = new FakeCluster(held, held, held, held, held, WRITTEN);
-        cluster.connect().transact(t -> t.batch(Step.get("a"), Step.patch("b", Json.object()), Step.getForUpdate("c"),
-                Step.getForUpdate("d"), Step.getUnvalidated("e"), Step.getUnvalidated("f"),
+        cluster.connect().transact(t -> t.batch(Step.get("a"), Step.patch("b", Json.object()).orCreate(),
+                Step.getForUpdate("c"), Step.getForUpdate("d"), Step.getUnvalidated("e"), Step.getUnvalidated("f"),
                 Step.scan(Range.prefix("g")), Step.scan(Range.prefix("h"))));
         assertEquals(1, cluster.sent().stream().filter(message -> message.target().startsWith("/v1/locks")).count());
         assertEquals(4, Json.parse(cluster.sent().get(5).body().array()).path("operations").size());
