@@ -150,9 +150,7 @@ pub fn restore_all(
     let keys = if dry_run {
         count_keys(source, &mut state, client)?
     } else {
-        let has_ended = record
-            .as_ref()
-            .is_some_and(|it| matches!(it.progress, Progress::Finished | Progress::OtherEnded));
+        let has_ended = matches!(record.progress, Progress::Finished | Progress::OtherEnded);
         let may_repeat = remaining == Remaining::PerhapsMetadata || mode == Mode::Resume && has_ended;
         if mode == Mode::Mix && !is_empty {
             confirm(Risk::OverwritesKeys)?;
@@ -203,7 +201,7 @@ impl Writer<'_> {
         let Self { source, client, options: RestoreOptions { mode, on_timeout, .. }, remaining } = *self;
         let (observer, event) = (source.observer(), source.report());
         // The comparison and the confirmation may have taken long.
-        found.iter().try_for_each(|record| record.expect(record.progress)).map_err(nothing_restored)?;
+        found.expect(found.progress).map_err(nothing_restored)?;
         let tracker = match mode {
             Mode::Mix => Tracker::Nowhere,
             Mode::IntoEmpty | Mode::Resume => Tracker::begin(found, remaining, source, client, on_timeout)?,
@@ -394,7 +392,7 @@ fn warn_about_other_keys(client: &Client, restored: u64, observer: &dyn Observer
     if let Ok(others @ 1..) = client.count(ScanOptions::default()).map(|keys| keys.saturating_sub(restored)) {
         observer.warn(&format!(
             "the cluster also has {others} keys that are not part of the restored state; to remove them, \
-             use --prefix '' in place of --resume"
+             use --prefix :all: in place of --resume"
         ));
     }
 }

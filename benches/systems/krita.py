@@ -133,7 +133,7 @@ class Krita(Cluster):
         super()._form()
         if self.options.jwt:
             binding = [f"--issuer={jwts.ISSUER}", f"--subject={jwts.SUBJECT}", "--manage-tokens"]
-            self.control("token", "create", "bench", "--admin=", *binding)
+            self.control("token", "create", "bench", "--admin=:all:", *binding)
             # Only the clients read this file, because the nodes have the admin token in their configuration.
             (self.directory / "admin.token").write_text(jwts.issue(self.directory))
 

@@ -368,11 +368,11 @@ await scenario('a job is sent, redriven and purged, and its text stays text', as
 await scenario('a setting is validated and changed', async () => {
   await open(page, '/settings');
   await click('Edit replace_after_ms');
-  await fill('Value', '5');
+  await fill('Value', '5ms');
   await see('must be a duration from 1s to 30d');
   assert.ok(await buttonIn('Save', dialog).isDisabled());
   await fill('Value', '2h');
-  assert.equal(await shownCommand(), 'kritactl cluster set replace_after_ms 7200000');
+  assert.equal(await shownCommand(), 'kritactl cluster set replace_after_ms 2h');
   await confirm('Save');
   await see('2h', main.getByRole('row', { name: /^replace_after_ms/ }));
   await click('Edit replication_factor');

@@ -32,7 +32,7 @@ async function heartbeat() {
 await scenario(
   "a rotation of the tab's own token keeps its secret on display, and the tab logged in",
   async () => {
-    await rest('POST', '/v1/roles/chiefs', { grants: [{ prefix: '', rights: ['admin'] }] });
+    await rest('POST', '/v1/roles/chiefs', { grants: [{ all_keys: true, rights: ['admin'] }] });
     await switchTo(JSON.parse(await rest('POST', '/v1/tokens/chief', { roles: ['chiefs'] })).secret);
     await open(page, '/roles');
     await open(page, '/tokens');

@@ -104,7 +104,7 @@ test('a list of fields is split at commas outside quotes', () => {
 
 test('a suggested index is read as a shell would read it', () => {
   const suggest = (/** @type {string} */ rest) => parseSuggestion(`kritactl index create by_a ${rest}`);
-  assert.deepEqual(suggest("--prefix '' --field a"), { name: 'by_a', prefix: fromText(''), fields: 'a' });
+  assert.deepEqual(suggest('--prefix :all: --field a'), { name: 'by_a', prefix: fromText(''), fields: 'a' });
   assert.deepEqual(suggest(String.raw`--prefix 'it'\''s $1 \x41' --fields 'tags[],"a b"'`), {
     name: 'by_a',
     prefix: fromText("it's $1 \\x41"),

@@ -55,10 +55,9 @@ impl SettingRow {
         let text = text.trim();
         let (value, forms) = match self.unit() {
             Unit::Switch => (parse_switch(text), "on, off, 1 or 0"),
-            Unit::Milliseconds => (
-                parse_milliseconds(text),
-                "a whole number of milliseconds, or a duration such as 30s, 5m or 2h",
-            ),
+            Unit::Milliseconds => {
+                (parse_milliseconds(text), "whole milliseconds with a unit, such as 500ms, 30s or 2h")
+            }
             Unit::Bytes => (parse_bytes(text), "a size in bytes, or with the unit KiB, MiB, GiB or TiB"),
             Unit::BytesPerSecond => (
                 parse_bytes(text.strip_suffix("/s").unwrap_or(text)),
@@ -70,7 +69,12 @@ impl SettingRow {
             ),
             Unit::Count => (None, "a whole number without a unit"),
         };
-        text.parse().ok().or(value).ok_or_else(|| format!("{} must be {forms}, not {text:?}", self.name))
+        // A bare 3600 is easily meant as seconds.
+        let bare = text
+            .parse::<u64>()
+            .ok()
+            .filter(|number| *number == 0 || !matches!(self.unit(), Unit::Milliseconds));
+        bare.or(value).ok_or_else(|| format!("{} must be {forms}, not {text:?}", self.name))
     }
 
     /// Formats a value in a form that [`Self::parse`] accepts.
@@ -254,7 +258,7 @@ mod tests {
             ("move_bytes_per_second_max", "8MiB/s", 8 << 20),
             ("replace_after_ms", "5m", 300_000),
             ("history_retain_ms", "1h 30m", 5_400_000),
-            ("idempotency_retain_ms", "1500", 1500),
+            ("idempotency_retain_ms", "1500ms", 1500),
             ("history_disk_percent", "20%", 20),
             ("auto_shard", "on", 1),
             ("balance", "False", 0),
@@ -277,7 +281,7 @@ mod tests {
     fn unit_that_does_not_match_the_setting_is_rejected() {
         for (name, texts, forms) in [
             ("shard_bytes_max", &["5m", "on", "1GB", "1.5GiB", "8MiB/s", "99999999TiB", ""][..], "in bytes"),
-            ("replace_after_ms", &["16MiB", "off", "1500us", "-5m", "1.5"], "milliseconds"),
+            ("replace_after_ms", &["16MiB", "off", "1500us", "-5m", "1.5", "3600"], "milliseconds"),
             ("balance", &["5m", "1B"], "on, off"),
             ("replication_factor", &["on", "3B", "3ms", "3%"], "without a unit"),
         ] {

@@ -141,7 +141,7 @@ fn replace_one(
 }
 
 /// Whether a spread add could have written this key and value.
-fn is_cell(key: &[u8], value: &[u8]) -> bool {
+pub fn is_cell(key: &[u8], value: &[u8]) -> bool {
     Cells::of_cell(key).is_some() && counter::parse(value).is_some()
 }
 

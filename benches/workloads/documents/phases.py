@@ -44,7 +44,7 @@ class Phases:
         if isinstance(cluster, Krita):
             # Balancing belongs to no phase. A cluster that was formed with one shard needs balance_cores to split it.
             for name, value in {"balance": 0, "balance_cores": 1, "move_bytes_per_second_max": 0}.items():
-                cluster.control("cluster", "set", name, value)
+                cluster.control("cluster", "set", name, value, "--yes")
         open_client = partial(client, cluster.directory, cluster.hosts[0])
         self._client = open_client()
         self._client.create_schema()

@@ -205,7 +205,7 @@ def _quiet_loads(options: Namespace, cluster: Krita | Etcd, warm_up: int, second
     """Creates a token without a rate, and returns the arguments of its gets and of its puts."""
     if not isinstance(cluster, Krita) or not options.quiet_rate:
         return {}
-    token = cluster.control("token", "create", "quiet", "--read=", "--write=", "--monitor")[0]["secret"]
+    token = cluster.control("token", "create", "quiet", "--read=:all:", "--write=:all:", "--monitor")[0]["secret"]
     load = (
         f"--token {token} --keys 20 --clients 1 --quiet --rate {options.quiet_rate} "
         f"--deadline-ms {options.deadline_ms} --warm-up {warm_up} --seconds {seconds}"

@@ -61,7 +61,7 @@ class Site(Krita):
         self._archive = location
         # The history must reach its full size well before the calm stage.
         minutes = max(1, self.options.minutes // 10)
-        self.control("cluster", "set", "history_retain_ms", minutes * 60_000)
+        self.control("cluster", "set", "history_retain_ms", f"{minutes}m", "--yes")
         words = ["backup", "continuous", location, f"--max-outage={minutes}m"]
         self.archiver = self.spawn("archiver", self.server.with_name("kritactl"), *self.connection(), *words)
         self.wait_for_archiver(self.archiver, location)

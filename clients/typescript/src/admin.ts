@@ -49,7 +49,7 @@ export class Admin {
   async createToken(name: string, options: TokenOptions = {}): Promise<string> {
     checkOptions('createToken', options);
     const grants: Wire['Grant'][] = (['read', 'write', 'create', 'admin'] as const).flatMap((right) =>
-      (options[right] ?? []).map((prefix) => ({ ...inBody('prefix', grantedPrefix(prefix)), rights: [right] })),
+      (options[right] ?? []).map((prefix) => ({ ...grantedKeys(prefix), rights: [right] })),
     );
     if (options.monitor) grants.push({ prefix: '', rights: ['monitor'] });
     if (options.backup) grants.push({ prefix: '', rights: ['backup'] });
@@ -136,8 +136,9 @@ export class Admin {
   }
 }
 
-function grantedPrefix(prefix: Data): Data {
+function grantedKeys(prefix: Data): Omit<Wire['Grant'], 'rights'> {
+  if (prefix === ALL_KEYS) return { all_keys: true };
   const valid = checked(prefix, 'a prefix');
-  if (valid.length > 0 || prefix === ALL_KEYS) return valid;
+  if (valid.length > 0) return inBody('prefix', valid);
   throw new RequestError('a prefix must not be empty: for all keys, pass ALL_KEYS');
 }

@@ -60,29 +60,29 @@ export interface components {
             }[];
         };
         AddBody: {
-            at_least?: number | null;
-            at_most?: number | null;
+            at_least?: number;
+            at_most?: number;
             delta: number;
             return_value?: boolean | null;
         };
         AddFields: {
-            at_least?: number | null;
-            at_most?: number | null;
+            at_least?: number;
+            at_most?: number;
             delta: number;
             key?: string | null;
             key_base64?: string | null;
             return_value?: boolean;
-            ttl?: (number | string) | null;
+            ttl?: number | string;
         };
         AddOperation: {
-            at_least?: number | null;
-            at_most?: number | null;
+            at_least?: number;
+            at_most?: number;
             delta: number;
             key?: string | null;
             key_base64?: string | null;
             op: "add";
             return_value?: boolean;
-            ttl?: (number | string) | null;
+            ttl?: number | string;
         };
         AddSpreadBody: {
             delta: number;
@@ -91,14 +91,14 @@ export interface components {
             delta: number;
             key?: string | null;
             key_base64?: string | null;
-            ttl?: (number | string) | null;
+            ttl?: number | string;
         };
         AddSpreadOperation: {
             delta: number;
             key?: string | null;
             key_base64?: string | null;
             op: "add_spread";
-            ttl?: (number | string) | null;
+            ttl?: number | string;
         };
         Added: {
             sum?: number;
@@ -109,19 +109,19 @@ export interface components {
             as_text?: boolean | null;
             avg?: components["schemas"]["Field"][] | null;
             count_of?: components["schemas"]["Field"][] | null;
-            end?: string | null;
-            end_base64?: string | null;
+            end?: string;
+            end_base64?: string;
             for_check?: boolean | null;
             group_by?: components["schemas"]["Field"][] | null;
             index?: string | null;
             max?: components["schemas"]["Field"][] | null;
             min?: components["schemas"]["Field"][] | null;
-            prefix?: string | null;
-            prefix_base64?: string | null;
-            start?: string | null;
-            start_base64?: string | null;
+            prefix?: string;
+            prefix_base64?: string;
+            start?: string;
+            start_base64?: string;
             sum?: components["schemas"]["Field"][] | null;
-            where?: (string | components["schemas"]["Filter"]) | null;
+            where?: string | components["schemas"]["Filter"];
             without_index?: boolean | null;
         };
         AggregateGroup: {
@@ -204,9 +204,9 @@ export interface components {
         ChangeKind: "put" | "delete" | "expire" | "leave";
         CheckFields: {
             if_absent?: boolean;
-            if_value?: string | null;
-            if_value_base64?: string | null;
-            if_version?: number | null;
+            if_value?: string;
+            if_value_base64?: string;
+            if_version?: number;
             key?: string | null;
             key_base64?: string | null;
         };
@@ -221,9 +221,9 @@ export interface components {
         };
         CheckOperation: {
             if_absent?: boolean;
-            if_value?: string | null;
-            if_value_base64?: string | null;
-            if_version?: number | null;
+            if_value?: string;
+            if_value_base64?: string;
+            if_version?: number;
             key?: string | null;
             key_base64?: string | null;
             op: "check";
@@ -399,17 +399,17 @@ export interface components {
         };
         DeleteFields: {
             if_absent?: boolean;
-            if_value?: string | null;
-            if_value_base64?: string | null;
-            if_version?: number | null;
+            if_value?: string;
+            if_value_base64?: string;
+            if_version?: number;
             key?: string | null;
             key_base64?: string | null;
         };
         DeleteOperation: {
             if_absent?: boolean;
-            if_value?: string | null;
-            if_value_base64?: string | null;
-            if_version?: number | null;
+            if_value?: string;
+            if_value_base64?: string;
+            if_version?: number;
             key?: string | null;
             key_base64?: string | null;
             op: "delete";
@@ -527,6 +527,7 @@ export interface components {
             op: "get";
         };
         Grant: {
+            all_keys?: boolean;
             prefix?: string | null;
             prefix_base64?: string | null;
             rights: ("read" | "write" | "admin" | "monitor" | "backup" | "create")[];
@@ -568,8 +569,8 @@ export interface components {
             site_role: string | null;
         };
         Increment: {
-            at_least?: number | string | null;
-            at_most?: number | string | null;
+            at_least?: number | string;
+            at_most?: number | string;
             delta: number | string;
             field: string;
         };
@@ -771,10 +772,10 @@ export interface components {
             receipt: string;
         };
         NewQueueJob: {
-            at_ms?: number | null;
-            deduplication_id?: string | null;
-            delay?: (number | string) | null;
-            group?: string | null;
+            at_ms?: number;
+            deduplication_id?: string;
+            delay?: number | string;
+            group?: string;
             json?: unknown;
             value?: string | null;
             value_base64?: string | null;
@@ -832,28 +833,28 @@ export interface components {
             create?: boolean;
             if_absent?: boolean;
             if_exists?: boolean;
-            if_value?: string | null;
-            if_value_base64?: string | null;
-            if_version?: number | null;
+            if_value?: string;
+            if_value_base64?: string;
+            if_version?: number;
             increment?: components["schemas"]["Increment"][] | null;
             json?: unknown;
             key?: string | null;
             key_base64?: string | null;
-            ttl?: (number | string) | null;
+            ttl?: number | string;
         };
         PatchOperation: {
             create?: boolean;
             if_absent?: boolean;
             if_exists?: boolean;
-            if_value?: string | null;
-            if_value_base64?: string | null;
-            if_version?: number | null;
+            if_value?: string;
+            if_value_base64?: string;
+            if_version?: number;
             increment?: components["schemas"]["Increment"][] | null;
             json?: unknown;
             key?: string | null;
             key_base64?: string | null;
             op: "patch";
-            ttl?: (number | string) | null;
+            ttl?: number | string;
         };
         Plan: {
             dry_run: boolean;
@@ -867,36 +868,36 @@ export interface components {
             value_base64?: string;
         };
         PutBody: {
-            if_value?: string | null;
-            if_value_base64?: string | null;
-            if_version?: number | null;
+            if_value?: string;
+            if_value_base64?: string;
+            if_version?: number;
             value?: string | null;
             value_base64?: string | null;
         };
         PutFields: {
             if_absent?: boolean;
-            if_value?: string | null;
-            if_value_base64?: string | null;
-            if_version?: number | null;
+            if_value?: string;
+            if_value_base64?: string;
+            if_version?: number;
             json?: unknown;
             keep_ttl?: boolean | null;
             key?: string | null;
             key_base64?: string | null;
-            ttl?: (number | string) | null;
+            ttl?: number | string;
             value?: string | null;
             value_base64?: string | null;
         };
         PutOperation: {
             if_absent?: boolean;
-            if_value?: string | null;
-            if_value_base64?: string | null;
-            if_version?: number | null;
+            if_value?: string;
+            if_value_base64?: string;
+            if_version?: number;
             json?: unknown;
             keep_ttl?: boolean | null;
             key?: string | null;
             key_base64?: string | null;
             op: "put";
-            ttl?: (number | string) | null;
+            ttl?: number | string;
             value?: string | null;
             value_base64?: string | null;
         };
@@ -904,21 +905,21 @@ export interface components {
             check_types?: boolean | null;
             count?: boolean | null;
             cursor?: string | null;
-            end?: string | null;
-            end_base64?: string | null;
+            end?: string;
+            end_base64?: string;
             for_check?: boolean | null;
             index?: string | null;
             keys_only?: boolean | null;
             limit?: number | null;
             order_by?: components["schemas"]["Field"] | null;
-            prefix?: string | null;
-            prefix_base64?: string | null;
+            prefix?: string;
+            prefix_base64?: string;
             reverse?: boolean | null;
             select?: components["schemas"]["Field"][] | null;
-            start?: string | null;
-            start_base64?: string | null;
+            start?: string;
+            start_base64?: string;
             value_format?: "json" | "bytes" | null;
-            where?: (string | components["schemas"]["Filter"]) | null;
+            where?: string | components["schemas"]["Filter"];
             without_index?: boolean | null;
         };
         QueryItem: {
@@ -1012,7 +1013,7 @@ export interface components {
             queues: components["schemas"]["Queue"][];
         };
         QueueRedriveBody: {
-            ids?: string[] | null;
+            ids?: string[];
         };
         QueueRescheduleBody: {
             at_ms?: number | null;
@@ -1182,20 +1183,20 @@ export interface components {
             warnings?: string[];
         };
         SendFields: {
-            at_ms?: number | null;
-            deduplication_id?: string | null;
-            delay?: (number | string) | null;
-            group?: string | null;
+            at_ms?: number;
+            deduplication_id?: string;
+            delay?: number | string;
+            group?: string;
             json?: unknown;
             queue: string;
             value?: string | null;
             value_base64?: string | null;
         };
         SendOperation: {
-            at_ms?: number | null;
-            deduplication_id?: string | null;
-            delay?: (number | string) | null;
-            group?: string | null;
+            at_ms?: number;
+            deduplication_id?: string;
+            delay?: number | string;
+            group?: string;
             json?: unknown;
             op: "send";
             queue: string;
@@ -1296,18 +1297,18 @@ export interface components {
             total_text?: string;
         };
         TouchFields: {
-            if_value?: string | null;
-            if_value_base64?: string | null;
-            if_version?: number | null;
+            if_value?: string;
+            if_value_base64?: string;
+            if_version?: number;
             key?: string | null;
             key_base64?: string | null;
             persist?: boolean;
             ttl?: (number | string) | null;
         };
         TouchOperation: {
-            if_value?: string | null;
-            if_value_base64?: string | null;
-            if_version?: number | null;
+            if_value?: string;
+            if_value_base64?: string;
+            if_version?: number;
             key?: string | null;
             key_base64?: string | null;
             op: "touch";

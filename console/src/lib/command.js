@@ -35,13 +35,19 @@ export function command(program, operands, options = []) {
   return [program, ...(operands.some(looksLikeOption) ? [...flags, '--', ...words] : [...words, ...flags])].join(' ');
 }
 
+/** How a command line or a grant's form spells the empty prefix. */
+export const ALL_KEYS = ':all:';
+
+/** @param {Bytes} prefix @returns {Word} */
+export const prefixWord = (prefix) => (prefix.length === 0 ? ALL_KEYS : prefix);
+
 /**
  * A `kritaclient` command whose first operand is a key or a prefix.
  * @param {string} verb @param {Bytes} key @param {Option[]} [options] @param {Word[]} [operands]
  */
 export function keyCommand(verb, key, options = [], operands = []) {
   const program = `kritaclient ${verb}`;
-  if (visibleText(key) !== null) return command(program, [key, ...operands], options);
+  if (visibleText(key) !== null) return command(program, [prefixWord(key), ...operands], options);
   return command(program, [toBase64(key), ...operands], [['base64'], ...options]);
 }
 

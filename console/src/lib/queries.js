@@ -4,6 +4,7 @@
 /** @import { Bytes } from './bytes.js' */
 
 import { fromText } from './bytes.js';
+import { ALL_KEYS } from './command.js';
 
 /** @typedef {{name: string, prefix: Bytes, fields: string}} IndexDraft */
 /** @typedef {keyof typeof AGGREGATE_PARTS} AggregatePart */
@@ -38,7 +39,7 @@ export function parseSuggestion(line) {
   const [name = '', prefixFlag, prefix = '', fieldsFlag = '', fields = ''] = words.slice(3);
   const isKnown =
     line.startsWith('kritactl index create ') && prefixFlag === '--prefix' && /^--fields?$/.test(fieldsFlag);
-  return isKnown && words.length === 8 ? { name, prefix: fromText(prefix), fields } : null;
+  return isKnown && words.length === 8 ? { name, prefix: fromText(prefix === ALL_KEYS ? '' : prefix), fields } : null;
 }
 
 /**

@@ -5,7 +5,7 @@
 /** @import { PageContext, Session } from '../lib/session.js' */
 
 import { fromBase64, parseKey, showKey, toBase64, toBase64Url } from '../lib/bytes.js';
-import { command } from '../lib/command.js';
+import { command, prefixWord } from '../lib/command.js';
 import { h } from '../lib/dom.js';
 import { InputError } from '../lib/errors.js';
 import { exactDuration, parseDuration } from '../lib/format.js';
@@ -68,7 +68,7 @@ const retentionField = (value) =>
 function save(verb, prefix, retention) {
   const json = { retain_ms: parseDuration(retention, 'The retention') };
   return {
-    command: command(`kritactl feed ${verb}`, [prefix], [['retain', exactDuration(json.retain_ms)]]),
+    command: command(`kritactl feed ${verb}`, [prefixWord(prefix)], [['retain', exactDuration(json.retain_ms)]]),
     perform: performing('Saved the feed.', 'PUT', '/v1/feeds', { query: queryOf(prefix), json }),
   };
 }
@@ -99,7 +99,7 @@ function editFeed(feed, done) {
 function deleteButton(prefix, done) {
   const description = 'Its history then has the default retention, so a watch that is behind may miss changes.';
   const perform = performing('Deleted the feed.', 'DELETE', '/v1/feeds', { query: queryOf(prefix) });
-  const line = command('kritactl feed delete', [prefix]);
+  const line = command('kritactl feed delete', [prefixWord(prefix)]);
   return removeButton(
     { verb: 'Delete', kind: 'feed', name: nameOf(prefix), description, done },
     { command: line, perform },

@@ -4,7 +4,9 @@
 /** @import { Session } from '../lib/session.js' */
 
 import { fromBase64, parseKey, showKey, toBase64 } from '../lib/bytes.js';
+import { ALL_KEYS, prefixWord } from '../lib/command.js';
 import { h } from '../lib/dom.js';
+import { InputError } from '../lib/errors.js';
 import { button, iconButton, muted } from '../widgets/basics.js';
 import { selectField, textField } from '../widgets/forms.js';
 import { prefixText, widestPrefix } from './data_parts.js';
@@ -41,9 +43,20 @@ export const grantOptions = (grants) =>
   grants.flatMap(({ rights, prefix_base64: prefix }) =>
     rights.map(
       (right) =>
-        /** @type {import('../lib/command.js').Option} */ (hasPrefix(right) ? [right, fromBase64(prefix)] : [right]),
+        /** @type {import('../lib/command.js').Option} */ (
+          hasPrefix(right) ? [right, prefixWord(fromBase64(prefix))] : [right]
+        ),
     ),
   );
+
+/** The grants as a request has them. @param {Grant[]} grants */
+export const grantsToSend = (grants) => grants.map((grant) => ({ ...grant, all_keys: grant.prefix_base64 === '' }));
+
+/** A field that was left empty must not grant all keys. @param {string} text */
+function grantedPrefix(text) {
+  if (text === '') throw new InputError(`Enter a key prefix, or ${ALL_KEYS} for all keys.`);
+  return text === ALL_KEYS ? '' : toBase64(parseKey(text));
+}
 
 /**
  * A list of permissions with their prefixes. It starts empty, so that nothing is granted by default.
@@ -58,12 +71,15 @@ export function grantsEditor(session) {
   function addRow() {
     const choices = session.identity.may_administer ? CHOICES.concat(CLUSTER_CHOICES) : CHOICES;
     const permission = selectField('Permission', choices);
-    const prefix = textField('Key prefix', { value: showKey(widestPrefix(session, 'admin')), placeholder: 'All keys' });
+    const prefix = textField('Key prefix', {
+      value: showKey(widestPrefix(session, 'admin')),
+      placeholder: `A prefix, or ${ALL_KEYS}`,
+    });
     const isClusterWide = () => !hasPrefix(permission.input.value);
     permission.input.addEventListener('input', () => (prefix.input.disabled = isClusterWide()));
     const read = () => ({
       rights: /** @type {Permission[]} */ (permission.input.value.split(' ')),
-      prefix_base64: isClusterWide() ? '' : toBase64(parseKey(prefix.input.value)),
+      prefix_base64: isClusterWide() ? '' : grantedPrefix(prefix.input.value),
     });
     const remove = iconButton('close', 'Remove this permission', () => {
       rows.delete(read);

@@ -5,7 +5,7 @@
 
 import { path } from '../lib/api.js';
 import { fromBase64, parseKey, showKeyBase64, toBase64 } from '../lib/bytes.js';
-import { command } from '../lib/command.js';
+import { command, prefixWord } from '../lib/command.js';
 import { h } from '../lib/dom.js';
 import { InputError } from '../lib/errors.js';
 import { count, plural } from '../lib/format.js';
@@ -124,7 +124,7 @@ export function createIndex(session, done, draft) {
         'kritactl index create',
         [name],
         [
-          ['prefix', prefix],
+          ['prefix', prefixWord(prefix)],
           [list.length > 1 ? 'fields' : 'field', list.join(',')],
           unique && ['unique'],
           perTag && ['per-tag'],

@@ -8,7 +8,7 @@
 
 import { path } from '../lib/api.js';
 import { fromBase64, parseKey, showKey, toBase64, toBase64Url } from '../lib/bytes.js';
-import { command } from '../lib/command.js';
+import { command, prefixWord } from '../lib/command.js';
 import { h } from '../lib/dom.js';
 import { InputError } from '../lib/errors.js';
 import { bytes, count, exactBytes, parseBytes, rate } from '../lib/format.js';
@@ -92,7 +92,7 @@ function saveQuota(prefix, input) {
   const json = { limit_bytes: parseBytes(required(input, 'a size')) };
   if (!Number.isSafeInteger(json.limit_bytes)) throw new InputError('The quota must be a size, such as 500MiB.');
   return {
-    command: command('kritactl quota set', [prefix, exactBytes(json.limit_bytes)]),
+    command: command('kritactl quota set', [prefixWord(prefix), exactBytes(json.limit_bytes)]),
     perform: performing('Saved the quota.', 'PUT', '/v1/quotas', { query: queryOf(prefix), json }),
   };
 }
@@ -128,7 +128,7 @@ function editQuota(quota, done) {
 function deleteQuotaButton(prefix, done) {
   const description = 'This quota no longer limits the prefix. No key is deleted.';
   const perform = performing('Deleted the quota.', 'DELETE', '/v1/quotas', { query: queryOf(prefix) });
-  const line = command('kritactl quota delete', [prefix]);
+  const line = command('kritactl quota delete', [prefixWord(prefix)]);
   const removal = { verb: 'Delete', kind: 'quota', name: nameOf(prefix), description, done };
   return removeButton(removal, { command: line, perform });
 }

@@ -12,7 +12,7 @@ import { changeButton, empty, pageHeader } from '../widgets/basics.js';
 import { checkbox, required, textField } from '../widgets/forms.js';
 import { live } from '../widgets/live.js';
 import { table } from '../widgets/table.js';
-import { grantList, grantOptions, grantsEditor } from './grants.js';
+import { grantList, grantOptions, grantsEditor, grantsToSend } from './grants.js';
 import { performing, pollList, removeButton } from './lists.js';
 
 /** @param {PageContext} context */
@@ -54,7 +54,7 @@ function change(verb, name, grants) {
   const message = `${verb === 'create' ? 'Created' : 'Changed'} the role ${name}.`;
   return {
     command: command(`kritactl role ${verb}`, [name], grantOptions(grants)),
-    perform: performing(message, 'POST', target, { json: { grants } }),
+    perform: performing(message, 'POST', target, { json: { grants: grantsToSend(grants) } }),
   };
 }
 

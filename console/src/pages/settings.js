@@ -98,8 +98,8 @@ function currentValue(setting) {
 
 /** Returns NaN if the text has the wrong unit. @param {Setting} setting @param {string} text */
 function toNumber(setting, text) {
+  if (isDuration(setting) && text !== '0') return parseDuration(text, 'The value');
   if (/^\d+$/.test(text)) return Number(text);
-  if (isDuration(setting)) return parseDuration(text, 'The value');
   if (isSize(setting)) return parseBytes(setting.name.includes('per_second') ? text.replace(/\/s$/, '') : text);
   return setting.name.endsWith('_percent') && /^\d+%$/.test(text) ? parseInt(text, 10) : NaN;
 }
@@ -128,8 +128,7 @@ function editSetting(setting, done) {
   const { name } = setting;
   const value = exact(setting, setting.value);
   const hint = `The initial value was ${show(setting, setting.initial)}.`;
-  const base = isDuration(setting) ? 'milliseconds' : isSize(setting) && 'bytes';
-  const unit = base ? ` A number without a unit is ${base}.` : '';
+  const unit = isSize(setting) ? ' A number without a unit is bytes.' : '';
   const field = isSwitch(setting)
     ? selectField(
         'Value',
@@ -144,7 +143,7 @@ function editSetting(setting, done) {
     const json = { value: parse(setting, field.input.value.trim()) };
     const message = `Set ${name} to ${show(setting, json.value)}.`;
     return {
-      command: command('kritactl cluster set', [name, json.value]),
+      command: command('kritactl cluster set', [name, exact(setting, json.value)]),
       ...withDryRun('PUT', path`/v1/cluster/settings/${name}`, message, { json }),
     };
   }

@@ -16,7 +16,7 @@ import { changeButton, copyable, detail, empty, muted, notice, pageHeader, statu
 import { checkbox, required, textField } from '../widgets/forms.js';
 import { live } from '../widgets/live.js';
 import { table } from '../widgets/table.js';
-import { grantList, grantOptions, grantsEditor } from './grants.js';
+import { grantList, grantOptions, grantsEditor, grantsToSend } from './grants.js';
 import { performing, pollList, removeButton } from './lists.js';
 
 const EXPIRY_WARNING_MS = 7 * 86_400_000;
@@ -177,7 +177,12 @@ function createToken(session, offered, done) {
           bound !== undefined && ['claim', bound.text],
         ],
       ),
-      perform: revealing(path`/v1/tokens/${name}`, { roles, grants, lifetime_ms: lifetimeMs, jwt: bound?.jwt }),
+      perform: revealing(path`/v1/tokens/${name}`, {
+        roles,
+        grants: grantsToSend(grants),
+        lifetime_ms: lifetimeMs,
+        jwt: bound?.jwt,
+      }),
     };
   }
   const boxes = h(

@@ -15,7 +15,7 @@ fn client_with_a_map_from_before_hash_tags_recovers() {
     let status = || cluster.control(1, &["status"]).expect(0).text();
     assert!(status().contains("hash tags: off"));
 
-    cluster.control(1, &["cluster", "set", "hash_tags", "on"]).expect(0);
+    cluster.control(1, &["cluster", "set", "hash_tags", "on", "--yes"]).expect(0);
     assert!(status().contains("hash tags: on"));
     let keys: Vec<Bytes> =
         (0..20).map(|number| format!("order/{{user{}}}/{number}", number % 5).into()).collect();

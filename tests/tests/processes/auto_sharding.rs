@@ -29,7 +29,7 @@ fn long_shard_count_adapts_when_nodes_join_and_leave() {
         decommission(cluster, [5, 4]);
         await_size(client, 3, 3);
         for setting in ["replication_factor", "meta_voters"] {
-            cluster.control(1, &["cluster", "set", setting, "1"]).expect(0);
+            cluster.control(1, &["cluster", "set", setting, "1", "--yes"]).expect(0);
         }
         decommission(cluster, [3, 2]);
         await_size(client, 1, 1);

@@ -112,9 +112,9 @@ fn backups_taken_under_load_restore_consistently() {
     fs::write(&part, bytes).expect("it is writable");
     let damaged = other.control(1, &["backup", "verify", path(&folder)]).expect(CORRUPT).text();
     assert!(damaged.contains(path(&part)), "{damaged}");
-    let refused = restore(&third, &["--mix"]).expect(FAILED);
+    let refused = restore(&third, &["--mix", "--yes"]).expect(FAILED);
     assert!(refused.stderr.contains("damaged"), "{refused:?}");
-    restore(&whole, &["--mix"]).expect(OK);
+    restore(&whole, &["--mix", "--yes"]).expect(OK);
 }
 
 /// Starts a split or merge as soon as the cluster accepts it, and waits for its job.
@@ -192,13 +192,13 @@ fn backup_commands_follow_symlinks_and_detect_missing_files() {
     let linked = directory.path().join("latest");
     symlink(&second, &linked).expect("a link can be made");
     client.put("key", "third").expect("the cluster is available");
-    control(&["backup", "restore", path(&linked), "--mix"]).expect(OK);
+    control(&["backup", "restore", path(&linked), "--mix", "--yes"]).expect(OK);
     assert_eq!(client.get("key").expect("the cluster is available").expect("it exists").value, "second");
     // If a backup was moved and replaced by a symlink, its base backups are looked up next to the symlink.
     let moved = directory.path().join("moved");
     fs::rename(&second, &moved).expect("it can be moved");
     symlink(&moved, &second).expect("a link can be made");
-    control(&["backup", "restore", path(&second), "--mix"]).expect(OK);
+    control(&["backup", "restore", path(&second), "--mix", "--yes"]).expect(OK);
     control(&["backup", "verify", path(&second)]).expect(OK);
     control(&["backup", "verify", path(&folder)]).expect(OK);
 
@@ -302,7 +302,7 @@ fn backups_restore_between_clusters_with_and_without_hash_tags() {
         let client = Client::connect(cluster.client_options()).expect("it is available");
         assert_eq!(client.cluster_status().unwrap().hash_tags, has_tags);
         if let Some((made, prefix)) = previous {
-            cluster.control(1, &["backup", "restore", path(&made), "--mix"]).expect(OK);
+            cluster.control(1, &["backup", "restore", path(&made), "--mix", "--yes"]).expect(OK);
             // A scan of all keys would also find a key on the wrong shard, but these reads would not.
             for (key, value) in &expected {
                 assert_eq!(client.get(key.clone()).unwrap().map(|entry| entry.value).as_ref(), Some(value));

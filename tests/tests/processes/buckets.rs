@@ -155,7 +155,7 @@ fn archive_is_pruned_and_restored(world: &World, prefix: &str) {
     });
     end(&mut archiver);
     archived.into_iter().for_each(Result::unwrap);
-    world.backup(&["prune", &location, "--keep", "0s"]).expect(OK);
+    world.backup(&["prune", &location, "--keep", "0s", "--yes"]).expect(OK);
     assert_eq!(world.states(&location), ["complete", "complete", "window"]);
     world.backup(&["verify", &location]).expect(OK);
     world.assert_restores(&[&location]);
@@ -240,7 +240,10 @@ fn failures_are_explained_and_leave_earlier_backups_intact(world: &World) {
     world.server.put(part, b"");
     assert!(world.backup(&["verify", &location]).expect(CORRUPT).text().contains(part));
     world.server.delete(part);
-    assert_says(&world.backup(&["restore", &location, "--mix"]).expect(FAILED), "nothing was restored");
+    assert_says(
+        &world.backup(&["restore", &location, "--mix", "--yes"]).expect(FAILED),
+        "nothing was restored",
+    );
     assert_eq!(needs(&world.create(&location, &[])), 0);
 }
 
@@ -267,7 +270,10 @@ fn running_backup_excludes_another_and_is_resumed_after_a_kill(world: &World) {
 
     world.proxy.set_rule(|_| Fault::None);
     assert_eq!(world.states(&location), ["unfinished"]);
-    assert_says(&world.backup(&["restore", &location, "--mix"]).expect(FAILED), "no complete backup");
+    assert_says(
+        &world.backup(&["restore", &location, "--mix", "--yes"]).expect(FAILED),
+        "no complete backup",
+    );
     assert!(!world.server.has_open_uploads());
     world.change_a_key();
     world.proxy.take_requests();

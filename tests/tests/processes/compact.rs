@@ -92,7 +92,8 @@ fn unknown_targets_are_errors(cluster: &Cluster) {
 }
 
 fn the_admin_permission_is_required(cluster: &Cluster) {
-    let secret = cluster.control(1, &["token", "create", "app", "--write=", "--monitor"]).expect(0).text();
+    let secret =
+        cluster.control(1, &["token", "create", "app", "--write=:all:", "--monitor"]).expect(0).text();
     await_token(cluster, secret.trim());
     run(&mut cluster.control_command(1, secret.trim(), &["compact"]), &[]).expect(4);
     Rest::of(cluster, 1)

@@ -67,7 +67,7 @@ fn archiver_survives_a_kill_and_starts_a_new_window_after_a_restore() {
     wait_until("the status reports the gap", LIMIT, || status()["continuous_backup"]["last_gap_ms"].as_u64())
         .unwrap();
     assert!(status()["continuous_backup"]["recovery_point_ms"].is_u64());
-    cluster.control(1, &["backup", "prune", location, "--keep", "0s"]).expect(OK);
+    cluster.control(1, &["backup", "prune", location, "--keep", "0s", "--yes"]).expect(OK);
     assert_eq!(windows_through(0), 1);
     cluster.control(1, &["backup", "verify", location]).expect(OK);
 

@@ -199,7 +199,7 @@ impl Marked {
         marked.cluster.client_with_input(1, &["batch", "--atomic"], batch.join("\n").as_bytes()).expect(0);
         marked.control("compact");
         // One slice cannot be split otherwise.
-        marked.control("cluster set balance_cores on");
+        marked.control("cluster set balance_cores on --yes");
         marked.control("shard split 1");
         marked
     }

@@ -75,8 +75,11 @@ fn range_delete_spares_queues_and_locks_and_says_so() {
         assert!(notes.contains("spares the queue \"orders\"") && notes.contains(locks), "{notes}");
     }
     assert_eq!(run(&cluster, "delete --prefix orders/a --dry-run").1, "");
-    let import =
-        cluster.client_with_input(1, &["import", "-"], b"{\"key\":\"orders/import\",\"value\":\"1\"}\n");
+    let import = cluster.client_with_input(
+        1,
+        &["import", "-", "--overwrite"],
+        b"{\"key\":\"orders/import\",\"value\":\"1\"}\n",
+    );
     assert!(import.stderr.contains("orders/import: cannot write the key"), "{}", import.stderr);
     let target = "/v1/range?prefix=orders/&keep_queues=true";
     let first = rest.call("DELETE", target, &[], b"").expect(428).json();

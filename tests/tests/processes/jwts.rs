@@ -366,8 +366,9 @@ fn audit_log_names_a_rejected_holder_and_the_keys_that_a_query_returns() {
 fn token_for_a_misspelled_issuer_gets_a_warning_with_both_spellings() {
     let Some((mut provider, cluster)) = Provider::start_with_cluster() else { return };
     let (right, wrong) = (provider.issuer.clone(), format!("{}/", provider.issuer));
-    let created =
-        cluster.control(1, &["token", "create", "t", "--issuer", &wrong, "--subject=s", "--read="]).expect(0);
+    let created = cluster
+        .control(1, &["token", "create", "t", "--issuer", &wrong, "--subject=s", "--read=:all:"])
+        .expect(0);
     let jwt = provider.ask(&format!("mint {}", json!({ "iss": wrong })));
     let denial = Rest::of(&cluster, 1).with_token(&jwt).get("/v1/whoami").expect(401).json();
     for message in [&*created.stderr, denial["error"]["message"].as_str().unwrap()] {

@@ -21,13 +21,12 @@ fn import_names_ignored_columns(cluster: &Cluster) {
     fs::write(&file, table).expect("the directory is writable");
     for source in [&[file.as_str()][..], &[&file, "--dry-run"], &["-"], &["-", "--dry-run"]] {
         let import = [&["import", "--key-column", "id"], source].concat();
-        let answer = cluster.client_with_input(1, &import, table.as_bytes()).expect(0);
-        assert_eq!(answer.stderr.matches("not imported: payer;").count(), 1, "{source:?}: {answer:?}");
+        let answer = cluster.client_with_input(1, &import, table.as_bytes()).expect(1);
+        assert_eq!(answer.stderr.matches("would be dropped: payer;").count(), 1, "{source:?}: {answer:?}");
     }
     let import = ["import", &file, "--key-column", "id", "--whole-row", "--key-prefix", "payment/"];
     let note = cluster.client(1, &import).expect(0).stderr;
     assert!(note.contains("booleans: value; to change that, use --infer-types"), "{note}");
-    assert!(!note.contains("not imported"), "{note}");
     let stored = cluster.client(1, &["get", "payment/p1"]).expect(0).text();
     assert_eq!(stored, r#"{"id":"p1","payer":"ann","value":"12.50"}"#);
     for (source, prefix) in [(file.as_str(), "file/"), ("-", "stdin/")] {

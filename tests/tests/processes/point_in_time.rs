@@ -290,7 +290,7 @@ fn bank_is_consistent_at_random_times_despite_kills_splits_and_merges() {
     assert_eq!(counted, bank.len());
     check(&bank, time_ms, &transfers);
 
-    cluster.client(1, &["delete", "--prefix", "", "--yes"]).expect(OK);
+    cluster.client(1, &["delete", "--prefix", ":all:", "--yes"]).expect(OK);
     run(&mut site.command(&cluster, "restore", &["-i", "key.txt", "--at", "latest"]), &[]).expect(OK);
     assert!(read_bank(&client, "bank/") == last, "the latest state is the final one");
     assert!(client.read_cluster(true).unwrap().roles.iter().any(|role| role.name == "teller"));

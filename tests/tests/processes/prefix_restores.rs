@@ -153,7 +153,7 @@ fn copies_replace_all_cells_of_a_spread_counter(world: &World) {
     cluster.control(1, &["backup", "create", backups]).expect(OK);
     cluster.client(1, &["export", export, "--prefix", "copy/fees"]).expect(OK);
     let copies: [&dyn Fn() -> CommandResult; 4] = [
-        &|| cluster.client(1, &["import", export]),
+        &|| cluster.client(1, &["import", export, "--overwrite"]),
         &|| cluster.control(1, &["backup", "restore", backups, "--mix", "--yes"]),
         &|| world.restore(&["--prefix", "copy/", "--mix", "--yes"]),
         &|| world.restore(&["--prefix", "copy/", "--yes"]),

@@ -24,7 +24,7 @@ fn every_front_end_enforces_the_rate_of_a_token() {
         await_token(&cluster, &secret);
         secret
     };
-    secret_of(&["token", "create", "shop", "--read=", "--write=", "--rate", "2"]);
+    secret_of(&["token", "create", "shop", "--read=:all:", "--write=:all:", "--rate", "2"]);
     let secret = secret_of(&["token", "rotate", "shop"]);
     let client = Client::connect(cluster.client_options().token(&secret)).unwrap();
     let lock = client.lock("leader", Duration::from_secs(20)).unwrap();

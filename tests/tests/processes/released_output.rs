@@ -28,7 +28,12 @@ const RESULTS: [(&str, &str, i32, &str); 32] = [
     ("kritaclient import all --dry-run", "", 0, "would import 3 keys from all"),
     ("kritaclient import all", "", 0, "imported 3 keys from all"),
     ("kritaclient import all -o raw", "", 0, "all\tfalse\t3"),
-    ("kritaclient import - --key-column id", "id,value,unit\nd,4,kg", 0, "imported 1 keys from -"),
+    (
+        "kritaclient import - --key-column id --value-column value",
+        "id,value,unit\nd,4,kg",
+        0,
+        "imported 1 keys from -",
+    ),
     ("kritaclient get d", "", 0, "4"),
     ("kritaclient delete d", "", 0, "OK version #"),
     ("kritaclient delete d", "", 0, "OK the key was absent"),

@@ -178,7 +178,7 @@ fn tokens_are_replaced(world: &World) {
     all_use(control(&["token", "create", "till", "--write", "steady"]));
     all_use(control(&["token", "rotate", "till", "--keep", "1h"]));
     all_use(control(&["token", "rotate", "till", "--keep", "1h"]));
-    let operator = all_use(control(&["token", "create", "operator", "--admin="]));
+    let operator = all_use(control(&["token", "create", "operator", "--admin=:all:"]));
     control(&["token", "revoke", "till", "--yes"]).expect(0);
     for node in world.cluster.numbers() {
         let text = fs::read_to_string(world.file(node)).expect("it is readable");

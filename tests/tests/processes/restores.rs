@@ -11,6 +11,7 @@ const OK: i32 = 0;
 const FAILED: i32 = 1;
 const USAGE: i32 = 2;
 const DENIED: i32 = 4;
+const UNHEALTHY: i32 = 10;
 
 /// A cluster with an application: a role, a token, a setting, an index and a key that was written twice.
 struct SourceCluster {
@@ -26,7 +27,7 @@ impl SourceCluster {
         let cluster = empty_cluster();
         cluster.control(1, &["role", "create", "shop", "--read", "app/", "--write", "app/"]).expect(OK);
         let app_token = token(&cluster, &["app", "--role", "shop"]);
-        cluster.control(1, &["cluster", "set", "replace_after_ms", "7200000"]).expect(OK);
+        cluster.control(1, &["cluster", "set", "replace_after_ms", "2h"]).expect(OK);
         cluster
             .control(1, &["index", "create", "by_x", "--prefix", "app/", "--field", "x", "--no-wait"])
             .expect(OK);
@@ -106,8 +107,8 @@ fn admin_restore_includes_metadata_and_assigns_new_versions() {
 fn non_admin_or_mix_restore_skips_metadata_until_an_admin_resumes_it() {
     let source = SourceCluster::start().into_backup();
     let (backup, target) = (source.path.clone(), empty_cluster());
-    let writer = token(&target, &["writer", "--read=", "--write="]);
-    for (token, flags) in [(&*writer, &[][..]), (target.token(), &["--mix"])] {
+    let writer = token(&target, &["writer", "--read=:all:", "--write=:all:"]);
+    for (token, flags) in [(&*writer, &[][..]), (target.token(), &["--mix", "--yes"])] {
         let restored = control(&target, token, &[&["backup", "restore", &backup], flags].concat()).expect(OK);
         assert!(
             restored.stderr.contains("keys only") && !restored.stderr.contains("warning"),
@@ -139,11 +140,10 @@ fn restore_with_a_failed_unique_index_stays_unfinished_until_it_is_abandoned_or_
         .cluster
         .control(1, &words("index create email --prefix user/ --field email --unique"))
         .expect(FAILED);
-    assert!(
-        source.cluster.control(1, &["status"]).expect(FAILED).text().contains("unique index email: failed")
-    );
+    let status = source.cluster.control(1, &["status"]).expect(UNHEALTHY);
+    assert!(status.text().contains("unique index email: failed"), "{status:?}");
     let (source, target) = (source.into_backup(), empty_cluster());
-    let early = token(&target, &["early", "--read=", "--write="]);
+    let early = token(&target, &["early", "--read=:all:", "--write=:all:"]);
     let early_reads = || {
         run(
             &mut target.client_command(1, target.cluster_name(), &early, &words("get user/1 --timeout 1s")),
@@ -165,7 +165,7 @@ fn restore_with_a_failed_unique_index_stays_unfinished_until_it_is_abandoned_or_
     early_reads().expect(OK);
     assert!(restore(&["--resume"]).expect(FAILED).stderr.contains("no interrupted restore"));
 
-    target.client(1, &["delete", "--prefix", "", "--yes"]).expect(OK);
+    target.client(1, &["delete", "--prefix", ":all:", "--yes"]).expect(OK);
     target.control(1, &words("index drop email --yes")).expect(OK);
     restore(&[]).expect(FAILED);
     target.client(1, &words("delete user/2")).expect(OK);
@@ -201,7 +201,7 @@ fn resume_completes_only_the_interrupted_state_and_replaces_no_value() {
     source.cluster.client(1, &["put", "app/balance", "5"]).expect(OK);
     let (source, target) = (source.into_backup(), empty_cluster());
     // This token fails at the first restored key.
-    let limited = token(&target, &["limited", "--read=", "--write=~restore/"]);
+    let limited = token(&target, &["limited", "--read=:all:", "--write=~restore/"]);
     control(&target, &limited, &["backup", "restore", &source.path]).expect(DENIED);
     let resume = |backup: &str| target.control(1, &["backup", "restore", backup, "--resume"]);
     assert!(resume(&older).expect(FAILED).stderr.contains("another state"));
@@ -219,7 +219,7 @@ fn non_admin_backup_omits_metadata_but_updates_the_last_backup_time() {
     let source = SourceCluster::start();
     let client = kritaclient::blocking::Client::connect(source.cluster.client_options()).unwrap();
     assert_eq!(client.read_cluster(true).unwrap().last_backup_ms, 0);
-    let (backup, notes) = source.back_up(&token(&source.cluster, &["nightly", "--read=", "--monitor"]));
+    let (backup, notes) = source.back_up(&token(&source.cluster, &["nightly", "--read=:all:", "--monitor"]));
     assert!(notes.contains("no roles, tokens or settings"), "{notes}");
     let manifest = std::fs::read_to_string(Path::new(&backup).join("manifest.json")).unwrap();
     assert!(!manifest.contains("digest"), "{manifest}");
@@ -234,7 +234,7 @@ fn non_admin_backup_omits_metadata_but_updates_the_last_backup_time() {
 fn advancing_versions_far_into_the_future_requires_admin_permission() {
     let cluster = empty_cluster();
     let mut options = cluster.client_options();
-    options.token = token(&cluster, &["writer", "--read=", "--write="]);
+    options.token = token(&cluster, &["writer", "--read=:all:", "--write=:all:"]);
     let writer = kritaclient::blocking::Client::connect(options).unwrap();
     let advance =
         |floor| writer.change_cluster(kritaclient::v1::cluster_change::Change::AdvanceVersions(floor));
@@ -252,7 +252,7 @@ fn backup_permission_allows_a_full_backup_and_no_change() {
         "backup continuous --disable",
         "token create other --backup",
         "token rotate app",
-        "cluster set replace_after_ms 3600000",
+        "cluster set replace_after_ms 1h",
     ] {
         control(&source.cluster, &secret, &command.split(' ').collect::<Vec<_>>()).expect(DENIED);
     }

@@ -63,7 +63,7 @@ const HOLDERS: [Holder; 5] = [
     },
     Holder {
         name: "chief",
-        arguments: &["--admin="],
+        arguments: &["--admin=:all:"],
         permitted: &["read shop/", "write shop/", "read till/", "write till/", "read", "monitor", "state"],
     },
 ];
@@ -95,6 +95,7 @@ impl World {
             Operation::Get(key) => &["get", key],
             Operation::Put(key) => &["put", key, "v"],
             Operation::Delete(key) => &["delete", key],
+            Operation::List("") => &["list-keys", ":all:"],
             Operation::List(prefix) => &["list-keys", prefix],
             Operation::Nodes | Operation::Roles => return self.native_control(token, operation),
         };
@@ -192,8 +193,8 @@ fn every_front_end_enforces_permissions() {
             if permitted.contains(&needed) { (DONE, 200, 0) } else { (DENIED, 403, 7) }
         });
     }
-    let revoked = world.make_token("former", &["--admin="]);
-    let expired = world.make_token("brief", &["--admin=", "--expires", "1s"]);
+    let revoked = world.make_token("former", &["--admin=:all:"]);
+    let expired = world.make_token("brief", &["--admin=:all:", "--expires", "1s"]);
     world.control(&["token", "revoke", "former", "--yes"]).expect(DONE);
     let are_gone = wait_until("both tokens are rejected", PROPAGATION_MAX, || {
         let status =
@@ -274,7 +275,7 @@ fn prefix_admin_cannot_exceed_its_own_permissions(world: &World) {
     control(&["token", "create", "apprentice", "--read", "shop/fruit/"]).expect(DONE);
     for beyond in [
         &["token", "create", "thief", "--read", "till/"][..],
-        &["token", "create", "thief", "--read="],
+        &["token", "create", "thief", "--read=:all:"],
         &["token", "create", "thief", "--monitor"],
         &["role", "grant", "shop-writer", "--write", "till/"],
         &["token", "rotate", "chief"],

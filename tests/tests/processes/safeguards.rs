@@ -161,11 +161,11 @@ fn source_of_the_master_key_changes_without_a_restart() {
 fn node_without_a_required_master_key_gets_no_data() {
     let mut site = Site::start(&[ENCRYPTED, ENCRYPTED, ""]);
     assert!(site.control("status").text().contains("warning: node3 lacks encryption at rest"));
-    let refused = site.control("cluster set require_audit on");
+    let refused = site.control("cluster set require_audit on --yes");
     assert!(refused.code != Some(0) && refused.stderr.contains("would lose its quorum"), "{refused:?}");
 
     // Whichever node leads shard 0, the command returns only after node3 has exited.
-    site.control("cluster set require_encryption on").expect(0);
+    site.control("cluster set require_encryption on --yes").expect(0);
     assert!(
         Rest::of(&site.cluster, 3)
             .connect()
@@ -204,7 +204,7 @@ fn required_audit_log_cannot_be_removed_until_the_requirement_is_lifted() {
         site.control(line).expect(0);
         wait_until("the node saves the requirement", WAIT_MAX, || (read() != before).then_some(())).unwrap();
     };
-    await_saved(&site, "cluster set require_audit on");
+    await_saved(&site, "cluster set require_audit on --yes");
     site.configure(1, "");
     signal("HUP", &site.cluster.process_id(1).to_string());
     site.await_status(1, "it rejects the reload", |it| it["problems"].to_string().contains("set audit_file"));
@@ -216,7 +216,7 @@ fn required_audit_log_cannot_be_removed_until_the_requirement_is_lifted() {
     site.configure(1, AUDITED);
     site.cluster.start_node(1);
     site.cluster.await_health(WAIT_MAX);
-    await_saved(&site, "cluster set require_audit off");
+    await_saved(&site, "cluster set require_audit off --yes");
     // The node now replays the entry that has turned the requirement on.
     site.cluster.kill(1);
     site.configure(1, "");

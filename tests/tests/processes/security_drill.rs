@@ -181,8 +181,8 @@ fn drill(seed: u64) {
     let issuer = &operator.provider.issuer;
     for line in [
         &*format!("token create shop --issuer {issuer} --subject pay --read shop/ --write shop/"),
-        "cluster set require_encryption on",
-        "cluster set require_audit on",
+        "cluster set require_encryption on --yes",
+        "cluster set require_audit on --yes",
     ] {
         operator.site.control(line).expect(0);
     }

@@ -13,15 +13,15 @@ use kritaclient::v1::cluster_change::Change;
 use kritaclient::{JwtBinding, TokenOptions, TokenPermissions, v1};
 use serde_json::{Map, Value, json};
 
-use super::changes::submit_change;
+use super::changes::{submit_change, submit_removal};
 use super::{rates, secrets};
-use crate::confirm;
+use crate::confirm::{Consent, parse_prefix};
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
 use crate::output::{Output, Printer, insert_bytes, shown};
 
 const GRANT_HELP: &str = "\
-A permission applies to the keys with a given prefix; an empty prefix (--read=) means all keys. admin includes read and
+A permission applies to the keys with a given prefix; the prefix :all: means all keys. admin includes read and
 write, and allows managing roles and tokens within that prefix. admin on all keys also allows changing the cluster.";
 
 /// Manage roles.
@@ -50,9 +50,9 @@ pub enum Role {
     Delete {
         /// The role's name.
         name: String,
-        /// Do not ask for confirmation.
-        #[arg(long)]
-        yes: bool,
+        /// The confirmation flags.
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -71,21 +71,21 @@ pub struct RoleArguments {
 #[group(id = "rights", required = true, multiple = true)]
 pub struct PermissionArguments {
     /// Permission to read and list keys with this prefix.
-    #[arg(long, value_name = "PREFIX")]
+    #[arg(long, value_name = "PREFIX", value_parser = parse_prefix)]
     pub read: Vec<String>,
     /// Permission to write and delete keys with this prefix.
-    #[arg(long, value_name = "PREFIX")]
+    #[arg(long, value_name = "PREFIX", value_parser = parse_prefix)]
     pub write: Vec<String>,
     /// Permission to add keys with this prefix, but not to change, expire or delete them.
-    #[arg(long, value_name = "PREFIX")]
+    #[arg(long, value_name = "PREFIX", value_parser = parse_prefix)]
     pub create: Vec<String>,
     /// Permission to read and write keys with this prefix, and to manage roles and tokens for them.
-    #[arg(long, value_name = "PREFIX")]
+    #[arg(long, value_name = "PREFIX", value_parser = parse_prefix)]
     pub admin: Vec<String>,
     /// Permission to view cluster status, health and metrics.
     #[arg(long)]
     pub monitor: bool,
-    /// Permission to create backups and run the archiver. Includes --read= and --monitor.
+    /// Permission to create backups and run the archiver. Includes --read :all: and --monitor.
     #[arg(long)]
     pub backup: bool,
 }
@@ -117,9 +117,9 @@ pub enum Token {
     Revoke {
         /// The token's name.
         name: String,
-        /// Do not ask for confirmation.
-        #[arg(long)]
-        yes: bool,
+        /// The confirmation flags.
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -134,21 +134,21 @@ pub struct TokenArguments {
     #[arg(long = "role", value_name = "ROLE", group = "allowed")]
     pub roles: Vec<String>,
     /// Permission to read and list keys with this prefix.
-    #[arg(long, value_name = "PREFIX", group = "allowed")]
+    #[arg(long, value_name = "PREFIX", group = "allowed", value_parser = parse_prefix)]
     pub read: Vec<String>,
     /// Permission to write and delete keys with this prefix.
-    #[arg(long, value_name = "PREFIX", group = "allowed")]
+    #[arg(long, value_name = "PREFIX", group = "allowed", value_parser = parse_prefix)]
     pub write: Vec<String>,
     /// Permission to add keys with this prefix, but not to change, expire or delete them.
-    #[arg(long, value_name = "PREFIX", group = "allowed")]
+    #[arg(long, value_name = "PREFIX", group = "allowed", value_parser = parse_prefix)]
     pub create: Vec<String>,
     /// Permission to read and write keys with this prefix, and to manage roles and tokens for them.
-    #[arg(long, value_name = "PREFIX", group = "allowed")]
+    #[arg(long, value_name = "PREFIX", group = "allowed", value_parser = parse_prefix)]
     pub admin: Vec<String>,
     /// Permission to view cluster status, health and metrics.
     #[arg(long, group = "allowed")]
     pub monitor: bool,
-    /// Permission to create backups and run the archiver. Includes --read= and --monitor.
+    /// Permission to create backups and run the archiver. Includes --read :all: and --monitor.
     #[arg(long, group = "allowed")]
     pub backup: bool,
     /// The token's lifetime, such as 12h or 90d [default: no expiry].
@@ -281,12 +281,13 @@ pub(super) fn role(target: &Target, command: &Role, print: &mut Printer<'_>) -> 
                 || json!({ "role": role.name, "grants": grants_value(&role.grants), "tokens": tokens }),
             )?)
         }
-        Role::Delete { name, yes } => {
-            if !yes {
-                confirm::confirm(&format!("delete role {name}"))?;
-            }
-            submit_change(client, Change::DeleteRole(name.clone()), &format!("delete role {name}"), print)
-        }
+        Role::Delete { name, consent } => submit_removal(
+            client,
+            Change::DeleteRole(name.clone()),
+            &format!("delete role {name}"),
+            *consent,
+            print,
+        ),
     }
 }
 
@@ -311,12 +312,13 @@ pub(super) fn token(target: &Target, command: &Token, print: &mut Printer<'_>) -
                 print,
             )
         }
-        Token::Revoke { name, yes } => {
-            if !yes {
-                confirm::confirm(&format!("revoke token {name}"))?;
-            }
-            submit_change(client, Change::RevokeToken(name.clone()), &format!("revoke token {name}"), print)
-        }
+        Token::Revoke { name, consent } => submit_removal(
+            client,
+            Change::RevokeToken(name.clone()),
+            &format!("revoke token {name}"),
+            *consent,
+            print,
+        ),
     }
 }
 

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::survey::{Survey, listed};
 use super::{NodeArguments, RetireArguments};
-use crate::confirm;
+use crate::confirm::Consent;
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
 use crate::note;
@@ -74,16 +74,14 @@ pub(super) fn empty(
     let state = client.read_cluster(false)?;
     let number = number_of(&state, &arguments.node)?;
     let (name, replicas, verb) = (member_name(&state, number), replicas_on(&state, number), how.name());
-    if arguments.dry_run {
+    if arguments.consent.dry_run {
         dry_run_change(client, how.trial(number))?;
         return Ok(print.result(
             |out| writeln!(out, "would {verb} {name} (number {number}), which holds {replicas} replicas"),
             || json!({ "dry_run": true, "would": verb, "node_number": number, "replicas": replicas }),
         )?);
     }
-    if !arguments.yes {
-        confirm::confirm(&format!("{verb} {name} (number {number}), which holds {replicas} replicas"))?;
-    }
+    arguments.consent.ask(&format!("{verb} {name} (number {number}), which holds {replicas} replicas"))?;
     let change = match how {
         Emptying::Drain => Change::Drain(number),
         Emptying::Decommission => Change::Decommission(number),
@@ -115,17 +113,15 @@ pub(super) fn retire(
             listed(&lost)
         )));
     }
-    if arguments.dry_run {
+    if arguments.consent.dry_run {
         dry_run_change(client, Trial::Retire(number))?;
         return Ok(print.result(
             |out| writeln!(out, "would retire {name} (number {number}), which held {replicas} replicas"),
             || json!({ "dry_run": true, "would": "retire", "node_number": number, "replicas": replicas }),
         )?);
     }
-    if !arguments.yes {
-        let what = format!("permanently remove {name} (number {number}), which held {replicas} replicas");
-        confirm::confirm(&what)?;
-    }
+    let what = format!("permanently remove {name} (number {number}), which held {replicas} replicas");
+    arguments.consent.ask(&what)?;
     submit_change(client, Change::Retire(number), &format!("retire {name}"), print)
 }
 
@@ -184,6 +180,34 @@ pub(super) fn submit_change(client: &Client, change: Change, what: &str, print: 
         },
         || json!({ "changed": reply.changed, "job": (reply.job != 0).then_some(reply.job) }),
     )?)
+}
+
+/// Submits a change that removes something, once the user has confirmed it. A dry run checks that it exists.
+pub(super) fn submit_removal(
+    client: &Client,
+    change: Change,
+    what: &str,
+    consent: Consent,
+    print: &mut Printer<'_>,
+) -> Result {
+    consent.ask(what)?;
+    if !consent.dry_run {
+        return submit_change(client, change, what, print);
+    }
+    let state = client.read_cluster(true)?;
+    let exists = match &change {
+        Change::DeleteRole(name) => state.roles.iter().any(|it| it.name == *name),
+        Change::RevokeToken(name) => state.tokens.iter().any(|it| it.name == *name),
+        Change::DeleteQuota(prefix) => client.storage_quotas()?.iter().any(|it| it.prefix == *prefix),
+        Change::DeleteFeed(prefix) | Change::UpdateFeed(v1::MetaFeed { prefix, .. }) => {
+            state.feeds.iter().any(|it| it.prefix == *prefix)
+        }
+        _ => unreachable!("no other change is a removal"),
+    };
+    if !exists {
+        return Err(Failure::Refused(format!("cannot {what}: it does not exist")));
+    }
+    Ok(print.result(|out| writeln!(out, "would {what}"), || json!({ "dry_run": true, "would": what }))?)
 }
 
 /// Prints the warnings that the cluster has returned.
@@ -260,9 +284,11 @@ fn check_value(row: &SettingRow, value: u64) -> Result<(), Error> {
     Err(Error::new(ErrorCode::InvalidArgument, message))
 }
 
-/// Prints a warning about what would be deleted or put at risk if the setting changed to `value`.
-fn warn(row: &SettingRow, value: u64, state: &v1::MetaSnapshot) {
-    row.warnings(value, state).iter().for_each(|warning| note::say(format_args!("warning: {warning}")));
+/// Prints what would be deleted or put at risk if the setting changed to `value`, and returns whether anything would.
+fn warn(row: &SettingRow, value: u64, state: &v1::MetaSnapshot) -> bool {
+    let warnings = row.warnings(value, state);
+    warnings.iter().for_each(|warning| note::say(format_args!("warning: {warning}")));
+    !warnings.is_empty()
 }
 
 /// Changes a cluster setting.
@@ -270,11 +296,11 @@ pub(super) fn set(
     target: &Target,
     name: &str,
     value: &str,
-    dry_run: bool,
+    consent: Consent,
     print: &mut Printer<'_>,
 ) -> Result {
     if name == LEADER_ZONES {
-        return super::zones::set(target.client()?, value, dry_run, print);
+        return super::zones::set(target.client()?, value, consent.dry_run, print);
     }
     let Some(row) = SettingRow::named(name) else {
         let names: Vec<&str> = all_settings().iter().map(|row| row.name).chain([LEADER_ZONES]).collect();
@@ -285,19 +311,26 @@ pub(super) fn set(
     };
     let value = row.parse(value).map_err(Failure::Usage)?;
     let client = target.client()?;
-    if dry_run {
+    let (setting, what) =
+        (v1::ClusterSetting { setting: row.number, value }, format!("set {name} to {value}"));
+    // Only the cluster knows which of its nodes meet a requirement.
+    let warn_of_nodes = || -> Result<bool> {
+        if !matches!(row.number, REQUIRE_ENCRYPTION | REQUIRE_AUDIT) {
+            return Ok(false);
+        }
+        let change = Some(Trial::Setting(v1::ClusterSetting { setting: row.number, value }));
+        let reply = client.change_cluster(Change::Trial(v1::ClusterTrial { change }))?;
+        show_warnings(&reply);
+        Ok(!reply.findings.is_empty())
+    };
+    if consent.dry_run {
         let state = client.read_cluster(true)?;
         let present = row.value_in(&state);
         check_value(row, value)?;
         warn(row, value, &state);
-        // Only the cluster knows which of its nodes meet a requirement.
-        if matches!(row.number, REQUIRE_ENCRYPTION | REQUIRE_AUDIT) {
-            let change =
-                Some(v1::cluster_trial::Change::Setting(v1::ClusterSetting { setting: row.number, value }));
-            show_warnings(&client.change_cluster(Change::Trial(v1::ClusterTrial { change }))?);
-        }
+        warn_of_nodes()?;
         return Ok(print.result(
-            |out| writeln!(out, "would set {name} to {value}; it is {present}"),
+            |out| writeln!(out, "would {what}; it is {present}"),
             || json!({ "dry_run": true, "name": name, "value": present, "would_be": value }),
         )?);
     }
@@ -306,13 +339,14 @@ pub(super) fn set(
         Err(Error::Denied(_)) => {}
         state => {
             let state = state?;
-            if check_value(row, value).is_ok() {
-                warn(row, value, &state);
+            if check_value(row, value).is_ok()
+                && (warn(row, value, &state) || (!consent.yes && warn_of_nodes()?))
+            {
+                consent.ask(&what)?;
             }
         }
     }
-    let change = Change::Setting(v1::ClusterSetting { setting: row.number, value });
-    submit_change(client, change, &format!("set {name} to {value}"), print)
+    submit_change(client, Change::Setting(setting), &what, print)
 }
 
 #[cfg(test)]

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use krita_proto::settings::shorter_history_warning;
-use kritaclient::v1;
 use kritaclient::v1::cluster_change::Change;
+use kritaclient::{Error, v1};
 use serde_json::{Map, Value};
 
 use super::access::end_list;
-use super::changes::submit_change;
-use crate::confirm;
+use super::changes::{submit_change, submit_removal};
+use crate::confirm::{Consent, parse_prefix};
 use crate::connection::Target;
 use crate::failure::Result;
 use crate::note;
@@ -22,24 +22,33 @@ pub enum Feed {
     /// Create a feed. Recording starts within seconds. Requires admin permission on the prefix.
     #[command(after_help = "Examples:\n  kritactl feed create pay/ --retain 24h")]
     Create(FeedArguments),
-    /// Change the retention of a feed.
-    Update(FeedArguments),
+    /// Change the retention of a feed. A shorter one needs confirmation.
+    Update {
+        /// The feed.
+        #[command(flatten)]
+        feed: FeedArguments,
+        /// The confirmation flags.
+        #[command(flatten)]
+        consent: Consent,
+    },
     /// List the feeds.
     List,
     /// Delete a feed. Its history then has the default retention, and is recorded only while it is watched.
     Delete {
         /// The feed's prefix.
+        #[arg(value_parser = parse_prefix)]
         prefix: String,
-        /// Do not ask for confirmation.
-        #[arg(long)]
-        yes: bool,
+        /// The confirmation flags.
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
 /// A prefix and its retention.
 #[derive(Args, Debug)]
 pub struct FeedArguments {
-    /// The key prefix; '' means all keys.
+    /// The key prefix; :all: means all keys.
+    #[arg(value_parser = parse_prefix)]
     pub prefix: String,
     /// How long changes are retained if disk space allows, such as 24h or 7d.
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
@@ -61,16 +70,21 @@ pub(super) fn run(target: &Target, command: &Feed, print: &mut Printer<'_>) -> R
         Feed::Create(feed) => {
             submit_change(client, Change::CreateFeed(feed.to_wire()), &action("create", &feed.prefix), print)
         }
-        Feed::Update(feed) => {
+        Feed::Update { feed, consent } => {
             let wanted = feed.to_wire();
-            // If the feeds cannot be read, continue: the change will fail too, and report the reason.
-            let feeds = client.read_cluster(true).map(|state| state.feeds).unwrap_or_default();
+            let feeds = match client.read_cluster(true) {
+                // The change is denied too, and the audit log must record that.
+                Err(Error::Denied(_)) => Vec::new(),
+                state => state?.feeds,
+            };
             let is_shorter =
                 feeds.iter().any(|it| it.prefix == wanted.prefix && it.retain_ms > wanted.retain_ms);
+            let what = action("update", &feed.prefix);
             if is_shorter {
                 note::say(format_args!("warning: {}", shorter_history_warning(wanted.retain_ms)));
             }
-            submit_change(client, Change::UpdateFeed(wanted), &action("update", &feed.prefix), print)
+            let consent = Consent { yes: consent.yes || !is_shorter, ..*consent };
+            submit_removal(client, Change::UpdateFeed(wanted), &what, consent, print)
         }
         Feed::List => {
             let feeds = client.read_cluster(true)?.feeds;
@@ -80,11 +94,9 @@ pub(super) fn run(target: &Target, command: &Feed, print: &mut Printer<'_>) -> R
             }
             end_list(feeds.is_empty(), "no feeds", print)
         }
-        Feed::Delete { prefix, yes } => {
-            if !yes {
-                confirm::confirm(&action("delete", prefix))?;
-            }
-            submit_change(client, Change::DeleteFeed(prefix.clone().into()), &action("delete", prefix), print)
+        Feed::Delete { prefix, consent } => {
+            let change = Change::DeleteFeed(prefix.clone().into());
+            submit_removal(client, change, &action("delete", prefix), *consent, print)
         }
     }
 }

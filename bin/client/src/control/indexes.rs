@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 
 use super::access::end_list;
 use super::feeds::label;
-use crate::confirm;
+use crate::confirm::{Consent, parse_prefix};
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
 use crate::hangup::until_hangup;
@@ -43,12 +43,9 @@ Examples:
     Drop {
         /// The name of the index.
         name: String,
-        /// Skip the confirmation prompt.
-        #[arg(long)]
-        yes: bool,
-        /// Show what would be done; change nothing.
-        #[arg(long)]
-        dry_run: bool,
+        /// The confirmation flags.
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -57,8 +54,8 @@ Examples:
 pub struct CreateArguments {
     /// The name of the index: letters, digits, '_', '-' and '.'.
     name: String,
-    /// Index the keys with this prefix; '' means all keys.
-    #[arg(long)]
+    /// Index the keys with this prefix; :all: means all keys.
+    #[arg(long, value_parser = parse_prefix)]
     prefix: String,
     /// Index this field of the JSON values, such as email, address.city or `tags[]`.
     #[arg(long, required_unless_present = "fields", conflicts_with = "fields")]
@@ -92,18 +89,17 @@ pub(super) fn run(target: &Target, command: &IndexCommand, print: &mut Printer<'
             let index = existing(target.client()?, name)?;
             Ok(print.result(|out| write_details(out, &index), || to_json(&index))?)
         }
-        IndexCommand::Drop { name, yes, dry_run } => {
+        IndexCommand::Drop { name, consent } => {
+            let dry_run = consent.dry_run;
             let client = target.client()?;
             let index = existing(client, name)?;
             let what =
                 format!("drop index {name} on {} of {}", fields(&index).join(","), label(&index.prefix));
+            consent.ask(&what)?;
             if !dry_run {
-                if !yes {
-                    confirm::confirm(&what)?;
-                }
                 client.drop_index(name)?;
             }
-            let line = if *dry_run { format!("would {what}") } else { format!("{what}: done") };
+            let line = if dry_run { format!("would {what}") } else { format!("{what}: done") };
             Ok(print.result(|out| writeln!(out, "{line}"), || json!({ "name": name, "dry_run": dry_run }))?)
         }
     }

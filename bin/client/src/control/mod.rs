@@ -46,6 +46,7 @@ use std::path::PathBuf;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 
+use crate::confirm::Consent;
 use crate::connection::{ConnectionArguments, PROFILE_HELP};
 use crate::documents;
 use crate::failure::{EXIT_CODES, Result};
@@ -358,12 +359,9 @@ pub struct RecoverArguments {
 pub struct NodeArguments {
     /// The node's name (node_id) or number.
     pub node: String,
-    /// Skip the confirmation prompt.
-    #[arg(long)]
-    pub yes: bool,
-    /// Show what would be done; change nothing.
-    #[arg(long)]
-    pub dry_run: bool,
+    /// The confirmation flags.
+    #[command(flatten)]
+    pub consent: Consent,
 }
 
 /// The subcommands of `kritactl job`.
@@ -429,8 +427,7 @@ Examples:
     Settings,
     /// Change a cluster setting. It takes effect immediately on every node.
     #[command(after_help = "\
-A change that deletes data, lowers fault tolerance or rejects clients prints a warning, but does not ask for \
-confirmation. Use --dry-run to read the warning first.
+A change that deletes data, lowers fault tolerance or rejects clients prints a warning, and needs confirmation.
 
 Examples:
   kritactl cluster set replace_after_ms 10m
@@ -443,9 +440,9 @@ Examples:
         name: String,
         /// The new value: a whole number, a size, duration or switch such as 16MiB, 5m or on, or a list of zones.
         value: String,
-        /// Show the current and the new value; change nothing.
-        #[arg(long)]
-        dry_run: bool,
+        /// The confirmation flags.
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -595,8 +592,8 @@ pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result {
             by_hand::destroy(&target()?, name.as_deref(), *dry_run, print)
         }
         Command::Cluster(ClusterCommand::Settings) => changes::settings(&target()?, print),
-        Command::Cluster(ClusterCommand::Set { name, value, dry_run }) => {
-            changes::set(&target()?, name, value, *dry_run, print)
+        Command::Cluster(ClusterCommand::Set { name, value, consent }) => {
+            changes::set(&target()?, name, value, *consent, print)
         }
         Command::Backup(command) => backup::run(command, target, print),
         Command::Standby(command) => backup::standby::run(command, &target()?, print),
@@ -727,9 +724,9 @@ mod tests {
             "quota set acme/ 10GiB",
             "role delete shop --yes",
             "token create till --role shop --expires 90d",
-            "token create ops --admin=",
+            "token create ops --admin :all:",
             "token list",
-            "token create till --read= --rate 100",
+            "token create till --read :all: --rate 100",
             "rate set till 100",
             "token rotate till --keep 1h",
             "token revoke till --yes",

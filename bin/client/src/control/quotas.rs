@@ -7,9 +7,9 @@ use kritaclient::v1::cluster_change::Change;
 use serde_json::{Map, Value};
 
 use super::access::end_list;
-use super::changes::submit_change;
+use super::changes::{submit_change, submit_removal};
 use super::feeds::label;
-use crate::confirm;
+use crate::confirm::{Consent, parse_prefix};
 use crate::connection::Target;
 use crate::failure::Result;
 use crate::output::{Printer, insert_bytes};
@@ -20,7 +20,8 @@ pub enum Quota {
     /// Create a quota, or change its limit. Requires admin permission on all keys.
     #[command(after_help = "Examples:\n  kritactl quota set acme/ 10GiB")]
     Set {
-        /// The key prefix; '' means all keys.
+        /// The key prefix; :all: means all keys.
+        #[arg(value_parser = parse_prefix)]
         prefix: String,
         /// The most bytes of keys and values, such as 500MiB or 10GiB. 0 rejects every put.
         #[arg(value_name = "SIZE", value_parser = parse_limit)]
@@ -31,10 +32,11 @@ pub enum Quota {
     /// Delete a quota. No key is deleted.
     Delete {
         /// The quota's prefix.
+        #[arg(value_parser = parse_prefix)]
         prefix: String,
-        /// Do not ask for confirmation.
-        #[arg(long)]
-        yes: bool,
+        /// The confirmation flags.
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -56,16 +58,9 @@ pub(super) fn run(target: &Target, command: &Quota, print: &mut Printer<'_>) -> 
             }
             end_list(quotas.is_empty(), "no quotas", print)
         }
-        Quota::Delete { prefix, yes } => {
-            if !yes {
-                confirm::confirm(&action("delete", prefix))?;
-            }
-            submit_change(
-                client,
-                Change::DeleteQuota(prefix.clone().into()),
-                &action("delete", prefix),
-                print,
-            )
+        Quota::Delete { prefix, consent } => {
+            let change = Change::DeleteQuota(prefix.clone().into());
+            submit_removal(client, change, &action("delete", prefix), *consent, print)
         }
     }
 }

@@ -15,10 +15,11 @@ use kritaclient::{Error, v1};
 use serde_json::json;
 
 use super::waits::Waits;
+use crate::confirm::Consent;
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
+use crate::note;
 use crate::output::Printer;
-use crate::{confirm, note};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -33,18 +34,15 @@ pub struct ShrinkArguments {
     /// The names (node_id) of the nodes that stay, separated by commas. A name need not be a member yet.
     #[arg(long, required = true, value_name = "NAMES", value_delimiter = ',')]
     pub keep: Vec<String>,
-    /// Skip the confirmation prompt.
-    #[arg(long)]
-    pub yes: bool,
-    /// List the nodes that would be removed; change nothing.
-    #[arg(long)]
-    pub dry_run: bool,
+    /// The confirmation flags.
+    #[command(flatten)]
+    pub consent: Consent,
 }
 
 /// Removes the members that are not to be kept, and prints their names.
 pub(super) fn shrink(
     target: &Target,
-    ShrinkArguments { keep, yes, dry_run }: &ShrinkArguments,
+    ShrinkArguments { keep, consent }: &ShrinkArguments,
     print: &mut Printer<'_>,
 ) -> Result {
     let client = target.client()?;
@@ -58,20 +56,18 @@ pub(super) fn shrink(
     if !names.is_empty() {
         check_names(&state, keep)?;
         check_remaining(&state, keep)?;
-        if !dry_run {
-            if !yes {
-                confirm::confirm(&format!("decommission {}", names.join(", ")))?;
-            }
+        if !consent.dry_run {
+            consent.ask(&format!("decommission {}", names.join(", ")))?;
             names = remove_surplus(client, keep)?;
         }
     }
     Ok(print.result(
-        |out| match (names.is_empty(), *dry_run) {
+        |out| match (names.is_empty(), consent.dry_run) {
             (true, _) => writeln!(out, "the cluster has no other nodes"),
             (false, true) => writeln!(out, "would remove {}", names.join(", ")),
             (false, false) => writeln!(out, "removed {}", names.join(", ")),
         },
-        || json!({ "dry_run": dry_run, "nodes": names }),
+        || json!({ "dry_run": consent.dry_run, "nodes": names }),
     )?)
 }
 

@@ -18,6 +18,7 @@ use super::patch::{PATCH_HELP, PatchArguments};
 use super::query::{QUERY_HELP, QueryArguments};
 use super::queue::{QUEUE_HELP, QueueCommand};
 use super::watch::{WAIT_HELP, WATCH_HELP, WaitArguments, WatchArguments};
+use crate::confirm::{ALL_KEYS, Consent, parse_prefix};
 use crate::connection::{ConnectionArguments, PROFILE_HELP};
 use crate::failure::{EXIT_CODES, Failure, Result};
 use crate::output::{Output, base64_decoded};
@@ -207,7 +208,7 @@ Examples:
         /// The output file, or `-` for stdout.
         file: PathBuf,
         /// Export only keys with this prefix.
-        #[arg(long, default_value = "", hide_default_value = true)]
+        #[arg(long, default_value = ALL_KEYS, value_parser = parse_prefix)]
         prefix: String,
         /// Write CSV with one row per key. Keys and values must be UTF-8. Text that looks like a formula is escaped
         /// with an apostrophe. In a spreadsheet, import all columns as text, or 00042 becomes 42 and 1/2 a date.
@@ -223,22 +224,24 @@ Examples:
     },
     /// Import keys and values from an export, JSON Lines, a JSON array, or a CSV or TSV table.
     #[command(after_help = "\
-A file is validated completely before any key is written; stdin is written as it is read. Existing keys are \
-overwritten. Progress is saved in FILE.import-state, so that --resume can continue an interrupted import.
+A file is validated completely before any key is written; stdin is written as it is read. A key that exists with \
+another value needs --overwrite. Progress is saved in FILE.import-state, so that --resume can continue an interrupted \
+import.
 
-The first row of a table must hold the column names. If there is a column \"value\" or \"value_base64\", only that \
-column is stored, and a warning lists the other columns. Otherwise, or with --whole-row, each row is stored as a JSON \
+The first row of a table must hold the column names. If there is a column \"value\" or \"value_base64\", it is the \
+value, and other columns need --value-column or --whole-row. Otherwise, each row is stored as a JSON \
 object. Its cells are strings, unless you pass --type or --infer-types. Inference keeps postal codes and long IDs as \
 text, and numbers keep their digits. An empty cell is null in a column of any type but string.
 
-A table with duplicate keys is rejected unless you pass --last-wins. In JSON input, the last value of a key always \
-wins. The file may be UTF-8, or UTF-16 with a byte-order mark.
+Duplicate keys are rejected unless you pass --last-wins. If no column is unique, use --key-template. \
+The file may be UTF-8, or UTF-16 with a byte-order mark.
 
 Examples:
   kritaclient import backup.jsonl --dry-run
   kritaclient import backup.jsonl
   kritaclient import customers.csv --key-column id --whole-row --key-prefix customer/
   kritaclient import items.csv --key-column sku --infer-types --type size=string
+  kritaclient import orders.csv --key-template 'order/{<Name>}/<#>' --infer-types
   zcat users.jsonl.gz | kritaclient import -")]
     Import {
         /// The input file, or `-` for stdin.
@@ -246,6 +249,9 @@ Examples:
         /// Validate the input and count its keys; change nothing.
         #[arg(long)]
         dry_run: bool,
+        /// Replace the keys that exist with another value, instead of rejecting the input.
+        #[arg(long)]
+        overwrite: bool,
         /// The columns that hold the keys and values.
         #[command(flatten)]
         columns: Columns,
@@ -462,8 +468,9 @@ pub struct DeleteArguments {
     /// The key.
     #[arg(required_unless_present_any = ["prefix", "start", "end"])]
     pub key: Option<String>,
-    /// Delete all keys with this prefix, after confirmation; "" matches every key.
+    /// Delete all keys with this prefix, after confirmation; :all: matches every key.
     #[arg(long, conflicts_with_all = ["key", "if_version", "if_value", "idempotency_key"])]
+    #[arg(value_parser = parse_prefix)]
     pub prefix: Option<String>,
     /// Delete the keys from this one on (inclusive), after confirmation.
     #[arg(long, value_name = "KEY", conflicts_with_all = ["key", "if_version", "if_value", "idempotency_key"])]
@@ -485,22 +492,19 @@ pub struct DeleteArguments {
     /// The condition of the delete.
     #[command(flatten)]
     pub condition: ConditionArguments,
-    /// Skip the confirmation prompt.
-    #[arg(long, short)]
-    pub yes: bool,
+    /// The confirmation flags.
+    #[command(flatten)]
+    pub consent: Consent,
     /// The idempotency key.
     #[command(flatten)]
     pub idempotency: IdempotencyArguments,
-    /// Show what would be done; change nothing.
-    #[arg(long)]
-    pub dry_run: bool,
 }
 
 /// The range of `list-keys` and `scan`.
 #[derive(Args, Debug)]
 pub struct RangeArguments {
-    /// The key prefix [default: all keys].
-    #[arg(default_value = "", hide_default_value = true)]
+    /// The key prefix.
+    #[arg(default_value = ALL_KEYS, value_parser = parse_prefix)]
     pub prefix: String,
     /// Start at this key (inclusive).
     #[arg(long, value_name = "KEY", conflicts_with = "start_after")]
@@ -655,6 +659,8 @@ mod tests {
             "get A B",
             "delete",
             "delete K --prefix P",
+            "delete --prefix= --yes",
+            "export F --prefix=",
             "delete K --end B",
             "scan --count --limit 3",
             "query --count --select a",

@@ -136,7 +136,7 @@ impl ColumnTypes {
             ColumnType::Boolean => (boolean(text), "true, false, t, f, yes, no, 1 or 0"),
             ColumnType::Time => (
                 time(text),
-                "a time with seconds and an offset, such as 2026-01-31T12:00:00Z; for UTC without an offset, use \
+                "a time with an offset, such as 2026-01-31T12:00:00Z; for UTC without an offset, use \
                  the type time-utc",
             ),
             ColumnType::TimeUtc => {
@@ -223,8 +223,29 @@ pub(super) fn amount(text: &str, point: char) -> Option<String> {
 }
 
 fn time(text: &str) -> Option<String> {
-    let time = postgres::time(text).or_else(|| Scalar::time(text).ok().map(|_| text.to_owned()))?;
+    let time = converted_time(text).or_else(|| Scalar::time(text).ok().map(|_| text.to_owned()))?;
     Some(Value::from(time).to_string())
+}
+
+/// Converts a time that is not in RFC 3339 form, but has an offset such as `+01`, `-0400`, `UTC`, `GMT+1` or
+/// `-0400 EDT`. Other names of zones are ambiguous.
+pub(super) fn converted_time(text: &str) -> Option<String> {
+    const UP_TO_MINUTES: usize = "2026-01-31 12:00".len();
+    let rest = text.get(UP_TO_MINUTES..).filter(|_| Scalar::time(text).is_err())?;
+    let length = rest.find(|c: char| !c.is_ascii_digit() && c != ':' && c != '.')?;
+    let (seconds, zone) = (if length == 0 { ":00" } else { &rest[..length] }, rest[length..].trim_start());
+    let offset = ["UTC", "GMT", "Z"].into_iter().find_map(|name| zone.strip_prefix(name)).unwrap_or(zone);
+    let offset = if offset.is_empty() { "+00" } else { offset.trim_start() };
+    let is_name = |name: &str| name.chars().all(|c| c.is_ascii_alphabetic() || "() ".contains(c));
+    let offset =
+        offset.split_once(' ').filter(|(_, name)| is_name(name)).map_or(offset, |(offset, _)| offset);
+    let (sign, digits) = offset.split_at_checked(1)?;
+    let (hours, minutes) = match digits.len() {
+        1 | 2 => (digits, "00"),
+        _ => digits.split_once(':').or_else(|| digits.split_at_checked(2))?,
+    };
+    let time = format!("{}{seconds}{sign}{hours:0>2}:{minutes}", text[..UP_TO_MINUTES].replacen(' ', "T", 1));
+    (["+", "-"].contains(&sign) && !hours.is_empty() && Scalar::time(&time).is_ok()).then_some(time)
 }
 
 fn boolean(text: &str) -> Option<String> {
@@ -261,6 +282,11 @@ mod tests {
             ("boolean", "TRUE", "true"),
             ("boolean", "0", "false"),
             ("time", "2026-01-31 12:00:00+01:00", "\"2026-01-31 12:00:00+01:00\""),
+            ("time", "2026-11-01 01:30:00 -0400", "\"2026-11-01T01:30:00-04:00\""),
+            ("time", "2026-11-01 01:30:00.5+0530", "\"2026-11-01T01:30:00.5+05:30\""),
+            ("time", "2026-11-01 01:30:00 UTC", "\"2026-11-01T01:30:00+00:00\""),
+            ("time", "2026-11-01 01:30 GMT+1", "\"2026-11-01T01:30:00+01:00\""),
+            ("time", "2026-11-01 01:30:00 -04:00 EDT", "\"2026-11-01T01:30:00-04:00\""),
             ("json", "[\"gift\", 1.0]", "[\"gift\", 1.0]"),
             ("string", " 00501", "\" 00501\""),
             ("string", "", "\"\""),
@@ -276,7 +302,10 @@ mod tests {
             ("number", &["9,5", "1,234.5", "1 000", "$5", "5%", "NaN", "-", ".", "1e", "--1", "1.2.3"][..]),
             ("number-comma", &["1.234", "1.234,5"]),
             ("boolean", &["2"]),
-            ("time", &["2026-01-31", "2026-01-31T12:00:00"]),
+            (
+                "time",
+                &["2026-01-31", "2026-01-31T12:00:00", "2026-01-31 12:00:00 CST", "2026-01-31 12:00:00+130"],
+            ),
             ("json", &["gift"]),
         ] {
             let types = declared(&[&format!("b={column_type}")]).unwrap();

@@ -15,7 +15,6 @@ use serde_json::{Map, Value};
 
 use super::arguments::{DeleteArguments, key_bytes};
 use super::keys::{narrowed, note_if_empty};
-use crate::confirm::{can_ask, confirm, terminal_required};
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
 use crate::note;
@@ -29,17 +28,11 @@ const ATTEMPTS: u32 = 5;
 pub(super) fn range(delete: &DeleteArguments, target: &Target, print: &mut Printer<'_>) -> Result {
     let selection = Selection::new(delete)?;
     let which = selection.description();
-    if !delete.dry_run && !delete.yes && !can_ask() {
-        return Err(terminal_required(&format!("this deletes {which}")));
-    }
+    delete.consent.check_terminal(&format!("this deletes {which}"))?;
     note_if_empty(&selection.range);
-    // Warn, because there is no prompt: an unset variable in a script would otherwise widen the delete unnoticed.
-    if (delete.yes || delete.dry_run) && delete.prefix.as_deref() == Some("") {
-        note::say(format_args!("warning: the prefix is empty, so it matches {which}"));
-    }
     let client = target.client()?;
     let (mut jobs, mut noted) = (0, BTreeSet::new());
-    if delete.dry_run || !delete.yes {
+    if delete.consent.dry_run || !delete.consent.yes {
         // A cluster that cannot list queues can still delete keys.
         for queue in
             client.list_queues().unwrap_or_default().into_iter().filter(|it| selection.overlaps(&it.name))
@@ -50,12 +43,12 @@ pub(super) fn range(delete: &DeleteArguments, target: &Target, print: &mut Print
             noted.insert(queue.name);
         }
     }
-    let (verb, keys) = if delete.dry_run {
+    let (verb, keys) = if delete.consent.dry_run {
         ("would delete", jobs + count(client, &selection)?)
     } else {
-        let progress = match (!delete.yes).then(|| count(client, &selection)).transpose()? {
+        let progress = match (!delete.consent.yes).then(|| count(client, &selection)).transpose()? {
             Some(keys) => {
-                confirm(&format!("delete {which} (currently {})", keys + jobs))?;
+                delete.consent.ask(&format!("delete {which} (currently {})", keys + jobs))?;
                 Progress::of_keys("deleting", keys + jobs)
             }
             None => Progress::of_unknown("deleting"),
@@ -68,7 +61,7 @@ pub(super) fn range(delete: &DeleteArguments, target: &Target, print: &mut Print
             let mut object = Map::new();
             selection.flags.iter().for_each(|(name, bytes)| insert_bytes(&mut object, name, bytes));
             object.insert("keys".to_owned(), keys.into());
-            object.insert("dry_run".to_owned(), delete.dry_run.into());
+            object.insert("dry_run".to_owned(), delete.consent.dry_run.into());
             Value::Object(object)
         },
     )?)
@@ -85,12 +78,6 @@ struct Selection {
 
 impl Selection {
     fn new(delete: &DeleteArguments) -> Result<Self> {
-        // An unset variable would turn a range within a prefix into one across the whole cluster.
-        if delete.prefix.as_deref() == Some("") && (delete.start.is_some() || delete.end.is_some()) {
-            let reason =
-                "--prefix must not be empty with --start or --end; omit it to delete across all prefixes";
-            return Err(Failure::Usage(reason.to_owned()));
-        }
         let decode = |text: &str| key_bytes(text, delete.base64);
         let prefix = delete.prefix.as_deref().unwrap_or_default();
         let given = [("prefix", &delete.prefix), ("start", &delete.start), ("end", &delete.end)];
@@ -214,7 +201,7 @@ mod tests {
         assert_eq!((&selected.range.start[..], &selected.range.end[..]), (&b"log/"[..], &b"log/2026"[..]));
         assert_eq!(selected.description(), r#"all keys with prefix "log/" and end "log/2026""#);
         assert_eq!(
-            selection(&["--prefix", ""]).unwrap().description(),
+            selection(&["--prefix", ":all:"]).unwrap().description(),
             "EVERY key in the cluster outside queues and held locks"
         );
     }

@@ -17,22 +17,26 @@ use super::decode::{NOT_UTF8, Text};
 use super::dialect::Dialect;
 use super::elements::{Elements, fields};
 use super::extended_json::ExtendedJson;
+use super::key_template;
 use super::lines::{
     DEADLINE, Element, Lines, batch_only_error, checked_deadline, is_batch_only, line_with_deadline,
     pair_line,
 };
 use super::rows::{Row, Separator, Table};
 use super::spaces::Spaces;
-use super::warnings::{Warnings, listed};
+use super::warnings::{NAMES_MAX, Warnings, listed};
 use crate::output::base64_decoded;
 
 /// How the rows of a file become keys and values.
 #[derive(clap::Args, Clone, Default, PartialEq, Eq, Debug)]
 pub struct Columns {
     /// Take the key from this column or JSON field [default: key or key_base64].
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", group = "key_source")]
     pub key_column: Option<String>,
-    /// Take the value from this column or JSON field [default: value or value_base64, else the whole row].
+    /// Build the key from text, columns and the row number, such as `order/<Name>/<#>`. Braces make a hash tag.
+    #[arg(long, value_name = "TEMPLATE", group = "key_source", value_parser = key_template::parse)]
+    pub key_template: Option<String>,
+    /// Store only this column or JSON field [default: value or value_base64, else the whole row].
     #[arg(long, value_name = "NAME")]
     pub value_column: Option<String>,
     /// Store each row as a JSON object with all its columns, even if one of them is named "value".
@@ -41,9 +45,12 @@ pub struct Columns {
     /// Prepend this text to every key.
     #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
     pub key_prefix: String,
-    /// Keep the last row when rows of a table have the same key, instead of rejecting the table.
+    /// Keep the last row when rows have the same key, instead of rejecting the input.
     #[arg(long)]
     pub last_wins: bool,
+    /// Import a row that is labelled "Total" or similar, instead of rejecting the table.
+    #[arg(long)]
+    pub keep_totals: bool,
     /// Choose how to read the quotes, escapes and nulls of a table.
     #[arg(long, value_enum, default_value_t = Dialect::Auto)]
     pub dialect: Dialect,
@@ -54,7 +61,7 @@ pub struct Columns {
     #[arg(long, value_enum, default_value_t = Spaces::Auto)]
     pub spaces: Spaces,
     /// Choose what to do with MongoDB's Extended JSON, such as $oid and $date.
-    #[arg(long, value_enum, value_name = "MODE", default_value_t = ExtendedJson::Auto, requires = "key_column")]
+    #[arg(long, value_enum, value_name = "MODE", default_value_t = ExtendedJson::Auto, requires = "key_source")]
     pub extended_json: ExtendedJson,
     #[command(flatten)]
     pub types: ColumnTypes,
@@ -81,24 +88,38 @@ impl Shape {
     }
 }
 
+/// The labels that spreadsheets give to a row of totals.
+const TOTAL_LABELS: [&str; 7] = ["total", "totals", "grand total", "subtotal", "sum", "summe", "gesamt"];
+
 const HEADER_FIRST: &str = "the first row must hold the column names, with no title or comment above it";
 
 impl Columns {
     fn are_named(&self) -> bool {
-        self.key_column.is_some() || self.value_column.is_some() || self.whole_row
+        self.key_column.is_some()
+            || self.key_template.is_some()
+            || self.value_column.is_some()
+            || self.whole_row
     }
 
+    /// The key's column, or the first column of its template.
     fn key_name(&self) -> &str {
-        self.key_column.as_deref().unwrap_or("key")
+        match &self.key_template {
+            Some(template) => key_template::columns(template).next().unwrap_or("#"),
+            None => self.key_column.as_deref().unwrap_or("key"),
+        }
     }
 
-    /// Converts a row to a JSON line. `whole` returns the entire row as JSON. Columns that are not imported are added
-    /// to `warnings`.
+    fn is_in_template(&self, name: &str) -> bool {
+        let mut columns = self.key_template.iter().flat_map(|template| key_template::columns(template));
+        columns.any(|column| column.eq_ignore_ascii_case(name))
+    }
+
+    /// Converts the row `number` to a JSON line; the header row is number 0. `whole` returns the entire row as JSON.
     fn line(
         &self,
         row: &Row,
         shape: Shape,
-        warnings: &Warnings,
+        number: u64,
         whole: impl FnOnce() -> Result<String, String>,
     ) -> Result<String, String> {
         let taken = |name: &str| match name {
@@ -106,8 +127,16 @@ impl Columns {
             _ => Ok(find(row, name).map(|text| text.as_bytes().to_vec())),
         };
         let (key_name, value_name) = (self.key_name(), self.value_column.as_deref().unwrap_or("value"));
-        let key = taken(key_name)?
-            .ok_or_else(|| shape.missing(row, key_name, "select the key with --key-column"))?;
+        let cell = |name: &str| match find(row, name) {
+            Some("") if number > 0 => Err(format!("\"{name}\" is empty, but --key-template needs it")),
+            cell => cell.ok_or_else(|| shape.missing(row, name, "correct --key-template")),
+        };
+        let key = match &self.key_template {
+            Some(template) => key_template::key(template, number, cell)?.into_bytes(),
+            None => taken(key_name)?.ok_or_else(|| {
+                shape.missing(row, key_name, "select the key with --key-column or --key-template")
+            })?,
+        };
         let value = if self.whole_row { None } else { taken(value_name)? };
         match value {
             Some(_) if self.types.are_given() => {
@@ -115,7 +144,10 @@ impl Columns {
                     .to_owned())
             }
             Some(value) => {
-                ignored_columns(row, [key_name, value_name]).for_each(|name| warnings.ignore_column(name));
+                if self.value_column.is_none() {
+                    let others = ignored_columns(row, [key_name, value_name]);
+                    reject_dropped(others.filter(|name| !self.is_in_template(name)))?;
+                }
                 let deadline = find(row, DEADLINE).filter(|text| !["", "null"].contains(text));
                 let deadline_ms = deadline.map(|text| checked_deadline(text.parse().ok())).transpose()?;
                 Ok(line_with_deadline(&key, &value, 0, deadline_ms))
@@ -150,6 +182,7 @@ impl Columns {
         header: &[String],
         row: &Row,
         line: u64,
+        number: u64,
         warnings: &Warnings,
     ) -> Result<String, String> {
         if self.dialect.is_postgres() {
@@ -162,11 +195,20 @@ impl Columns {
         {
             return Err(batch_only_error(name));
         }
-        self.line(row, Shape::Table, warnings, || {
+        self.line(row, Shape::Table, number, || {
             if !self.types.are_given() {
                 warnings.store_as_text(row, line, self.key_name());
             }
-            warnings.check_total(find(row, self.key_name()).unwrap_or_default(), line);
+            // A template's row number makes a key for any row, so the label can also be in the first cell.
+            let first = row.first().filter(|_| self.key_template.is_some()).map(|(_, text)| text.as_str());
+            let is_total = |text: &str| {
+                TOTAL_LABELS.iter().any(|it| text.trim_matches([' ', ':']).eq_ignore_ascii_case(it))
+            };
+            if !self.keep_totals && find(row, self.key_name()).into_iter().chain(first).any(is_total) {
+                return Err(
+                    "this looks like a row of totals: remove it, or import it with --keep-totals".to_owned()
+                );
+            }
             for (column, cell) in row {
                 if let Some(currency) = self.types.currency_of(column, cell) {
                     warnings.drop_currency(column, currency)?;
@@ -177,7 +219,7 @@ impl Columns {
     }
 
     /// Converts an object to a line. Strings are unquoted; other values keep their JSON text.
-    fn line_of_object(&self, object: &str, warnings: &Warnings) -> Result<String, String> {
+    fn line_of_object(&self, object: &str, number: u64, warnings: &Warnings) -> Result<String, String> {
         let decoded = |value: &str| kritaclient::json::deserialize::<String>(value.as_bytes()).ok();
         let text = |value: &str| decoded(value).unwrap_or_else(|| value.to_owned());
         let named = |name: &str| {
@@ -191,6 +233,7 @@ impl Columns {
         let is_unquoted = |name: &str| {
             let value_name = self.value_column.as_deref().unwrap_or("value");
             name.eq_ignore_ascii_case(self.key_name())
+                || self.is_in_template(name)
                 || (!self.whole_row && name.eq_ignore_ascii_case(value_name))
         };
         let is_malformed = |value: &str| value.starts_with('"') && decoded(value).is_none();
@@ -202,7 +245,7 @@ impl Columns {
             fields.iter().any(|(name, value)| name.eq_ignore_ascii_case(wanted) && value.starts_with('"'))
         };
         // Treat a null key as missing, so that it does not become the key "null".
-        let is_key = |name: &str| name.eq_ignore_ascii_case(self.key_name());
+        let is_key = |name: &str| name.eq_ignore_ascii_case(self.key_name()) || self.is_in_template(name);
         // A base64 field counts only if it is a string. A null `key` or `value` is ignored if its base64 field is set.
         let is_present = |(name, value): &&(String, &str)| match name.to_ascii_lowercase().as_str() {
             "key_base64" | "value_base64" => named(name) || value.starts_with('"'),
@@ -216,7 +259,18 @@ impl Columns {
         if is_null && positions(&row, self.key_name()).next().is_none() {
             return Err(format!("the key field \"{}\" is null", self.key_name()));
         }
-        self.line(&row, Shape::Object, warnings, || Ok(object.trim().to_owned()))
+        self.line(&row, Shape::Object, number, || Ok(object.trim().to_owned()))
+    }
+}
+
+/// Fails if a row has these columns beside its key and its value.
+pub(super) fn reject_dropped<'n>(names: impl Iterator<Item = &'n str>) -> Result<(), String> {
+    match listed(names.take(NAMES_MAX)).as_str() {
+        "" => Ok(()),
+        names => Err(format!(
+            "these columns would be dropped: {names}; store all columns as a JSON object with --whole-row, or only \
+             one with --value-column"
+        )),
     }
 }
 
@@ -324,11 +378,11 @@ impl InputKind {
         }
     }
 
-    fn line_of_object(&self, object: Vec<u8>, warnings: &Warnings) -> io::Result<String> {
+    fn line_of_object(&self, object: Vec<u8>, number: u64, warnings: &Warnings) -> io::Result<String> {
         let object = String::from_utf8(object).map_err(|_| io::Error::other(NOT_UTF8))?;
         match self {
             Self::Pairs(columns) if columns.are_named() => {
-                columns.line_of_object(&object, warnings).map_err(io::Error::other)
+                columns.line_of_object(&object, number, warnings).map_err(io::Error::other)
             }
             Self::Pairs(_) | Self::Operations => Ok(object),
         }
@@ -340,7 +394,7 @@ impl InputKind {
         let is_there = |wanted: &str| row.iter().any(|(name, _)| name == wanted);
         match self {
             Self::Pairs(columns) => {
-                columns.line_of_row(names, &row, 0, &Warnings::default()).map_err(io::Error::other)?;
+                columns.line_of_row(names, &row, 0, 0, &Warnings::default()).map_err(io::Error::other)?;
                 columns.types.resolve(names).map_err(io::Error::other)
             }
             Self::Operations if is_there("op") => Ok(()),
@@ -356,11 +410,12 @@ impl InputKind {
         header: &[String],
         row: &Row,
         line: u64,
+        number: u64,
         warnings: &Warnings,
     ) -> io::Result<String> {
         match self {
             Self::Pairs(columns) => {
-                columns.line_of_row(header, row, line, warnings).map_err(io::Error::other)
+                columns.line_of_row(header, row, line, number, warnings).map_err(io::Error::other)
             }
             Self::Operations => Ok(operation(row)),
         }
@@ -407,6 +462,8 @@ pub(super) fn as_lines<'r>(from: impl BufRead + 'r, wanted: InputKind) -> io::Re
     let text = Text::of_file(from)?;
     let (warnings, is_table) = (Warnings::default(), text.is_table());
     let lines = match text.first_byte() {
+        // Even an export of no keys has a header, so the program that wrote this has probably failed.
+        None if matches!(wanted, InputKind::Pairs(_)) => return Err(io::Error::other("the input is empty")),
         None => Lines::new(text.all, 0),
         Some(_)
             if wanted.dialect().is_postgres()
@@ -437,7 +494,10 @@ fn of_elements<'r>(text: Text<'r>, wanted: InputKind, warnings: Warnings) -> Lin
     // `as_text` converts one element per read, so `current` is never ahead of the line that is being parsed.
     let made = (1..).zip(Elements::new(text.all)).map(move |(number, (line, element))| {
         current.set(Some((line, number)));
-        ConvertedLine { line, text: element.and_then(|element| wanted.line_of_object(element, &warnings)) }
+        ConvertedLine {
+            line,
+            text: element.and_then(|element| wanted.line_of_object(element, number, &warnings)),
+        }
     });
     Lines::of_elements(as_text(made), last)
 }
@@ -453,9 +513,10 @@ fn of_objects<'r>(
     let lines = (1..).zip(text.split(b'\n'));
     let is_blank =
         |line: &io::Result<Vec<u8>>| line.as_ref().is_ok_and(|line| line.iter().all(u8::is_ascii_whitespace));
-    as_text(lines.filter(move |(_, line)| !is_blank(line)).map(move |(line, object)| ConvertedLine {
+    let objects = (1..).zip(lines.filter(move |(_, line)| !is_blank(line)));
+    as_text(objects.map(move |(number, (line, object))| ConvertedLine {
         line,
-        text: object.and_then(|object| wanted.line_of_object(object, &warnings)),
+        text: object.and_then(|object| wanted.line_of_object(object, number, &warnings)),
     }))
 }
 
@@ -476,9 +537,9 @@ fn of_rows<'r>(text: Text<'r>, mut wanted: InputKind, warnings: Warnings) -> Box
         }
         false => error,
     };
-    as_text(rows.map(move |(line, row)| ConvertedLine {
+    as_text((1..).zip(rows).map(move |(number, (line, row))| ConvertedLine {
         line,
-        text: row.map_err(advise).and_then(|row| wanted.line_of_row(&names, &row, line, &warnings)),
+        text: row.map_err(advise).and_then(|row| wanted.line_of_row(&names, &row, line, number, &warnings)),
     }))
 }
 
@@ -541,9 +602,8 @@ mod tests {
                 }
             }
         }
-        for nothing in [&b""[..], b"key,value\n"] {
-            assert_eq!(pairs(nothing, "", ""), expected(&[]));
-        }
+        assert_eq!(pairs(b"key,value\n", "", ""), expected(&[]));
+        assert_eq!(pairs(b"", "", ""), Err("the input is empty".to_owned()));
     }
 
     #[test]
@@ -559,7 +619,7 @@ mod tests {
 
     #[test]
     fn row_with_a_key_is_not_an_operation_on_a_job() {
-        assert_eq!(pairs(b"key,value,op\na,1,send\n", "", ""), expected(&[("a", "1")]));
+        assert_eq!(pairs(b"key,value,op\na,1,send\n", "", "value"), expected(&[("a", "1")]));
         assert!(pairs(b"key,value,op\na,1,delete\n", "", "").is_err());
         assert!(pairs(br#"{"op":"send","queue":"q","value":"1"}"#, "", "").is_err());
     }

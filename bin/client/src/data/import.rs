@@ -6,10 +6,10 @@
 //!
 //! Spread counters are written [last](krita_toolkit::counters), so a resumed import collects the cells that it skips.
 //!
-//! If a key appears more than once, its last value wins. In a table, a duplicate usually means the wrong key column, so
-//! it is rejected unless `--last-wins` is given.
+//! Nothing is lost without a flag: a duplicate key needs `--last-wins`, and replacing a value needs
+//! `--overwrite`. A file is compared with the cluster before its first write, and stdin before each chunk.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, BufRead, BufReader, Cursor, Read as _};
 use std::path::Path;
@@ -33,6 +33,7 @@ use super::extended_json::ExtendedJson;
 use super::forms::Columns;
 use super::inference::infer;
 use super::lines::Line;
+use super::overwrites::{self, Pairs};
 use super::rows::Separator;
 use super::sequence::SequenceCheck;
 use super::source::ImportReader;
@@ -66,6 +67,7 @@ pub(super) fn run(
     file: &Path,
     columns: &Columns,
     again: AgainArguments,
+    overwrite: bool,
     target: &Target,
     print: &mut Printer<'_>,
 ) -> Result {
@@ -73,7 +75,8 @@ pub(super) fn run(
         if again.resume {
             return Err(Failure::Usage("--resume needs a file: stdin cannot be read twice".to_owned()));
         }
-        let mut import = Import::new(target.client()?, target.on_timeout());
+        let mut import =
+            Import { checks_chunks: !overwrite, ..Import::new(target.client()?, target.on_timeout()) };
         let mut source = open_stdin(columns)?;
         let mut order = source.order();
         let put = import.put_all(&mut source, &mut order, "stdin", |_| Ok(()));
@@ -114,6 +117,9 @@ pub(super) fn run(
     let columns = with_inferred_types(BufReader::new(open(file)?), columns, &name);
     let source = || ImportReader::open(BufReader::new(open(file)?), &columns, &name);
     let found = check_and_warn(source()?, Some(Progress::of_bytes("checking", bytes)))?;
+    if !overwrite && !again.resume {
+        overwrites::check_file(client, source()?, columns.last_wins)?;
+    }
     let (mut import, mut source) = (Import::new(client, target.on_timeout()), source()?);
     import.skip_imported(&state, &mut source, &name)?;
     import.put_file(&mut source, state, &state_file, &name)?;
@@ -255,8 +261,9 @@ fn check_and_warn(mut source: ImportReader<'_>, progress: Option<Progress>) -> R
 /// Pairs that are written in one batch.
 #[derive(Default)]
 struct Chunk {
-    /// Each key's last value and deadline.
-    pairs: BTreeMap<Bytes, (Bytes, u64)>,
+    pairs: Pairs,
+    /// The keys that an earlier chunk has written.
+    repeated: BTreeSet<Bytes>,
     /// The number of input lines, including duplicate keys.
     lines: u64,
     bytes: usize,
@@ -282,6 +289,8 @@ struct ImportProgress {
 struct Import<'c> {
     client: &'c Client,
     on_timeout: OnTimeout,
+    /// Whether each chunk is checked for values that it would replace.
+    checks_chunks: bool,
     /// The number of acknowledged pairs, including duplicates and those of earlier attempts.
     keys: u64,
     chunk: Chunk,
@@ -295,6 +304,7 @@ impl<'c> Import<'c> {
         Self {
             client,
             on_timeout,
+            checks_chunks: false,
             keys: 0,
             chunk: Chunk::default(),
             counters: Counters::default(),
@@ -381,6 +391,7 @@ impl<'c> Import<'c> {
             }
             let Some(line) = line else { break };
             self.digest.update(source.last());
+            let known_keys = order.keys();
             // Only exports have a header and an end marker. The skipped part of a resumed file has already been
             // validated.
             source.check_order(order, &line, self.keys)?;
@@ -388,6 +399,9 @@ impl<'c> Import<'c> {
             if !source.hold_back(&mut self.counters, &line, self.keys)?
                 && let Line::Pair(key, value, deadline_ms) = line
             {
+                if order.keys() == known_keys && !self.chunk.pairs.contains_key(&key) {
+                    self.chunk.repeated.insert(key.clone());
+                }
                 self.chunk.bytes += key.len() + value.len();
                 self.chunk.pairs.insert(key, (value, deadline_ms));
             }
@@ -402,6 +416,9 @@ impl<'c> Import<'c> {
             )));
         }
         self.counters.check_selected_by(source.exported_prefix()).map_err(Failure::Refused)?;
+        if self.checks_chunks {
+            overwrites::check_counters(self.client, &self.counters, self.keys)?;
+        }
         counters::replace(self.client, self.counters.iter(), self.on_timeout).map_err(|error| {
             let done = "all keys were imported except for some spread counters, which also need read permission; \
                         rerun with --resume to continue (from stdin, start over)";
@@ -411,6 +428,10 @@ impl<'c> Import<'c> {
 
     fn put_chunk(&mut self) -> Result {
         let chunk = std::mem::take(&mut self.chunk);
+        if self.checks_chunks {
+            let replaced = overwrites::replaced_keys(self.client, &chunk.pairs)?;
+            overwrites::refuse(replaced.iter().find(|key| !chunk.repeated.contains(*key)), self.keys)?;
+        }
         let puts = chunk
             .pairs
             .into_iter()
@@ -490,6 +511,7 @@ impl State {
             cluster_id: text("cluster_id"),
             columns: Columns {
                 key_column: text("key_column"),
+                key_template: text("key_template"),
                 value_column: text("value_column"),
                 // Earlier releases did not write these fields.
                 whole_row: value["whole_row"].as_bool().unwrap_or_default(),
@@ -505,6 +527,7 @@ impl State {
                     .and_then(|name| ExtendedJson::from_str(&name, false).ok())
                     .unwrap_or(ExtendedJson::Keep),
                 last_wins: value["last_wins"].as_bool().unwrap_or_default(),
+                keep_totals: value["keep_totals"].as_bool().unwrap_or_default(),
                 types,
             },
             bytes: number("bytes")?,
@@ -521,6 +544,8 @@ impl State {
             "cluster_name": self.cluster_name,
             "cluster_id": self.cluster_id,
             "key_column": self.columns.key_column,
+            "key_template": self.columns.key_template,
+            "keep_totals": self.columns.keep_totals,
             "value_column": self.columns.value_column,
             "whole_row": self.columns.whole_row,
             "key_prefix": self.columns.key_prefix,
@@ -597,7 +622,7 @@ mod tests {
     }
 
     #[test]
-    fn duplicate_keys_in_a_table_require_the_last_wins_flag() {
+    fn duplicate_keys_require_the_last_wins_flag() {
         let column = Columns { key_column: Some("country".to_owned()), ..Columns::default() };
         let table = "id,country\n1,DE\n2,FR\n3,DE\n4,DE\n5,FR\n6,IT\n";
         let error = check_text(table, &column).expect_err("two rows would be lost");
@@ -607,7 +632,7 @@ mod tests {
         for text in
             ["[{\"country\":\"DE\"},{\"country\":\"DE\"}]", "{\"country\":\"DE\"}\n{\"country\":\"DE\"}"]
         {
-            assert_eq!(check_text(text, &column), Ok((1, 1)), "{text}");
+            assert!(check_text(text, &column).unwrap_err().contains("--key-template"), "{text}");
         }
     }
 
@@ -630,6 +655,8 @@ mod tests {
         let columns = Columns {
             extended_json: ExtendedJson::Convert,
             key_column: Some("id".to_owned()),
+            key_template: Some("<#>".to_owned()),
+            keep_totals: true,
             value_column: None,
             whole_row: true,
             key_prefix: "p/".to_owned(),

@@ -9,11 +9,12 @@ use std::io::BufRead;
 use kritaclient::Scalar;
 
 use super::amount::Amount;
-use super::column_types::{AMOUNT_TYPES, ColumnType, Declaration, amount, excerpt, header_name};
+use super::column_types::{
+    AMOUNT_TYPES, ColumnType, Declaration, amount, converted_time, excerpt, header_name,
+};
 use super::decode::Text;
 use super::dialect::Dialect;
 use super::forms::Columns;
-use super::postgres;
 use super::rows::{Row, Table};
 use super::warnings::{Warnings, listed};
 use crate::output::shown;
@@ -43,6 +44,9 @@ const CODE_WORDS: [&str; 18] = [
     "ssn",
 ];
 
+/// Texts that stand for "no value". They do not decide a column's type, so among numbers they need `--null`.
+const PLACEHOLDERS: [&str; 6] = ["n/a", "na", "#n/a", "null", "none", "-"];
+
 /// What the rows so far say about each named column.
 #[derive(Default, Debug)]
 pub(super) struct Survey(BTreeMap<String, Evidence>);
@@ -60,13 +64,15 @@ struct Evidence {
     /// How many of the other cells are `t` and `f`, which may also be codes.
     letters: u64,
     /// How many of the other cells are times that filters cannot read unless converted, and times that they can.
-    postgres_times: u64,
+    converted_times: u64,
     standard_times: u64,
     /// The line and the text of the first other cell.
     first_other: Option<(u64, String)>,
     /// Whether a number has a point that may separate thousands, and whether one has a point that cannot.
     has_grouping_point: bool,
     has_decimal_point: bool,
+    /// Whether a cell is a number only if its comma is a decimal one.
+    has_decimal_comma: bool,
 }
 
 /// Reads a table, and returns `columns` with a declaration for each inferred type, and the notes for the user.
@@ -82,12 +88,14 @@ pub(super) fn infer(from: impl BufRead, columns: &Columns) -> (Columns, Vec<Stri
         row.retain(|(_, cell)| !columns.types.is_null(cell));
         survey.add(&row, line);
     }
+    // Where the comma is the decimal separator, a spreadsheet usually separates fields with another character.
+    let points_may_group = separator != b',' || survey.0.values().any(|it| it.has_decimal_comma);
     for name in columns.types.declared.iter().filter_map(|known| header_name(&names, &known.column)) {
         survey.0.remove(name);
     }
     let (mut inferred, mut notes) = (Vec::new(), Vec::new());
     for (column, evidence) in survey.0 {
-        match evidence.column_type(&column, separator, columns.dialect) {
+        match evidence.column_type(&column, points_may_group, columns.dialect) {
             Ok(ColumnType::String) => {}
             Ok(column_type) => inferred.push(Declaration { column, column_type }),
             Err(reason) => notes.push(format!(
@@ -110,7 +118,9 @@ pub(super) fn infer(from: impl BufRead, columns: &Columns) -> (Columns, Vec<Stri
 impl Survey {
     /// Adds the row that starts at `line`.
     pub(super) fn add(&mut self, row: &Row, line: u64) {
-        for (name, cell) in row.iter().filter(|(name, cell)| !name.is_empty() && !cell.trim().is_empty()) {
+        let is_value =
+            |cell: &str| !cell.is_empty() && !PLACEHOLDERS.iter().any(|it| cell.eq_ignore_ascii_case(it));
+        for (name, cell) in row.iter().filter(|(name, cell)| !name.is_empty() && is_value(cell.trim())) {
             match self.0.get_mut(name) {
                 Some(evidence) => evidence.add(cell.trim(), line),
                 None => self.0.entry(name.clone()).or_default().add(cell.trim(), line),
@@ -141,9 +151,11 @@ impl Evidence {
             self.booleans += 1;
         } else {
             self.others += 1;
+            self.has_decimal_comma |=
+                cell.contains(',') && amount(cell, ',').is_some() && amount(cell, '.').is_none();
             self.letters += u64::from(cell == "t" || cell == "f");
             if cell.starts_with(|c: char| c.is_ascii_digit()) && cell.contains(':') {
-                self.postgres_times += u64::from(postgres::time(cell).is_some());
+                self.converted_times += u64::from(converted_time(cell).is_some());
                 self.standard_times += u64::from(Scalar::time(cell).is_ok());
             }
             let mut readings = AMOUNT_TYPES.iter().filter_map(|(_, point)| Amount::parse(cell, *point));
@@ -181,7 +193,7 @@ impl Evidence {
                 flag("amount-comma")
             ),
             _ if self.has_only_letters() => flag("boolean"),
-            _ if self.postgres_times + self.standard_times == self.cells() => flag("time"),
+            _ if self.converted_times + self.standard_times == self.cells() => flag("time"),
             _ => "--type or --null".to_owned(),
         }
     }
@@ -199,14 +211,19 @@ impl Evidence {
     }
 
     /// Returns the column's type, or the reason why it stays text although the user may expect another type.
-    fn column_type(&self, name: &str, separator: u8, dialect: Dialect) -> Result<ColumnType, String> {
+    fn column_type(
+        &self,
+        name: &str,
+        points_may_group: bool,
+        dialect: Dialect,
+    ) -> Result<ColumnType, String> {
         match &self.first_other {
             Some(_) if self.has_only_letters() => match dialect.is_postgres() {
                 true => Ok(ColumnType::Boolean),
                 false => Err("t and f may be codes".to_owned()),
             },
-            Some(_) if self.postgres_times > 0 && !self.is_mostly_numbers() => {
-                match self.postgres_times + self.standard_times == self.cells() {
+            Some(_) if self.converted_times > 0 && !self.is_mostly_numbers() => {
+                match self.converted_times + self.standard_times == self.cells() {
                     true if dialect.is_postgres() => Ok(ColumnType::Time),
                     true => Err("its times are not in RFC 3339 form".to_owned()),
                     false => Err("only some of its cells are times".to_owned()),
@@ -219,8 +236,7 @@ impl Evidence {
             None if self.numbers == 0 => Ok(ColumnType::Boolean),
             None if self.booleans > 0 => Err("it has both numbers and booleans".to_owned()),
             None if names_codes(name) => Err("its name suggests codes".to_owned()),
-            // Where the comma is the decimal separator, a spreadsheet separates fields with any other character.
-            None if separator != b','
+            None if points_may_group
                 && !dialect.is_postgres()
                 && self.has_grouping_point
                 && !self.has_decimal_point =>
@@ -344,6 +360,18 @@ mod tests {
             let error = import(format!("{table}c;£1\n").as_bytes(), types).unwrap_err();
             assert!(error.contains("line 4") && error.contains("and in £"), "{error}");
         }
+    }
+
+    #[test]
+    fn point_beside_decimal_commas_is_not_read_as_a_fraction() {
+        let (values, _) = import(b"k,price,stock\na,\"9,50\",1.500\n", inferring()).unwrap();
+        assert_eq!(values, [r#"{"k":"a","price":"9,50","stock":"1.500"}"#]);
+    }
+
+    #[test]
+    fn placeholder_among_numbers_needs_a_flag() {
+        let error = import(b"k,n\na,1\nb,n/a\n", inferring()).unwrap_err();
+        assert!(error.contains("line 3") && error.contains("--null"), "{error}");
     }
 
     #[test]

@@ -21,9 +21,11 @@ mod formula;
 mod idempotency;
 mod import;
 mod inference;
+mod key_template;
 pub(crate) mod keys;
 mod lines;
 mod lock;
+mod overwrites;
 mod part;
 mod patch;
 mod postgres;
@@ -100,8 +102,8 @@ fn execute(command: &Command, target: &Target, print: &mut Printer<'_>) -> Resul
             }
         }
         Command::Import { file, columns, dry_run: true, .. } => import::check(file, columns, print),
-        Command::Import { file, columns, again, dry_run: false } => {
-            import::run(file, columns, *again, target, print)
+        Command::Import { file, columns, again, overwrite, dry_run: false } => {
+            import::run(file, columns, *again, *overwrite, target, print)
         }
         Command::HealthCheck { all } => health::check(target, *all, print),
         Command::Shell

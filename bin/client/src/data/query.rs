@@ -11,6 +11,7 @@ use serde_json::{Map, Value, json};
 use super::aggregate::{self, AggregateArguments};
 use super::arguments::{Freshness, key_bytes};
 use super::keys::{Listing, narrowed, note_if_empty};
+use crate::confirm::{ALL_KEYS, parse_prefix};
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
 use crate::note;
@@ -37,8 +38,8 @@ Examples:
 /// The arguments of `query`.
 #[derive(Args, Debug)]
 pub struct QueryArguments {
-    /// The key prefix [default: all keys].
-    #[arg(default_value = "", hide_default_value = true)]
+    /// The key prefix.
+    #[arg(default_value = ALL_KEYS, value_parser = parse_prefix)]
     prefix: String,
     /// Return only the JSON values that match this filter.
     #[arg(long = "where", value_name = "FILTER")]

@@ -59,8 +59,9 @@ impl SequenceCheck {
                 let before = self.seen.as_mut().and_then(|seen| seen.add(key, number));
                 if let Some(before) = before.filter(|_| self.rejects_duplicates) {
                     return Err(format!(
-                        "duplicate key \"{}\" (first on line {before}): select a unique column with --key-column, or \
-                         keep the last row of each key with --last-wins",
+                        "duplicate key \"{}\" (first on line {before}): keep every row with a key such as \
+                         --key-template '<COLUMN>/<#>', select a unique column with --key-column, or drop all but the \
+                         last row of each key with --last-wins",
                         shown(key)
                     ));
                 }

@@ -5,7 +5,7 @@ use std::io::BufRead;
 use bytes::Bytes;
 use krita_toolkit::counters::Counters;
 
-use super::forms::{Columns, InputKind, JsonLines, as_lines};
+use super::forms::{Columns, InputKind, JsonLines, as_lines, reject_dropped};
 use super::lines::{Line, ignored_fields, object, parse_object, prefixed};
 use super::sequence::SequenceCheck;
 use super::spaces::Spaces;
@@ -66,7 +66,7 @@ impl<'r> ImportReader<'r> {
 
     /// Returns a new check for the order of the lines in this file.
     pub(super) fn order(&self) -> SequenceCheck {
-        SequenceCheck::of_unknown(self.formed.is_table && !self.columns.last_wins)
+        SequenceCheck::of_unknown(!self.columns.last_wins)
     }
 
     /// Returns the next line, or `None` at the end. `imported` is the number of keys already written, for error
@@ -108,7 +108,7 @@ impl<'r> ImportReader<'r> {
             }
             line @ Line::End(_) => return Ok(Some(line)),
         };
-        ignored_fields(&object).for_each(|name| warnings.ignore_column(name));
+        reject_dropped(ignored_fields(&object))?;
         if *is_table && self.columns.spaces == Spaces::Auto {
             warnings.check_key(&key, lines.number);
         }
@@ -155,28 +155,36 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn extra_columns_beside_the_value_column_are_reported_as_ignored() {
+    fn columns_are_dropped_only_if_the_value_column_is_named() {
         for file in PAYMENTS {
-            let (pairs, warnings) = import(file, "--key-column id").unwrap();
-            assert_eq!(pairs, ["p1=12.50"]);
-            assert!(warnings.contains(": payer, payee, currency;"), "{file}: {warnings}");
-            assert!(warnings.contains("--whole-row"), "{warnings}");
+            let error = import(file, "--key-column id").unwrap_err();
+            assert!(error.contains(": payer, payee, currency;") && error.contains("--whole-row"), "{error}");
+            assert_eq!(import(file, "--key-column id --value-column value").unwrap().0, ["p1=12.50"]);
         }
     }
 
     #[test]
-    fn every_ignored_column_is_reported() {
+    fn row_of_totals_needs_a_flag() {
+        let table = "id,n\ntotally,1\nGrand Total:,1\n";
+        for key in ["--key-column id", "--key-template <#>"] {
+            assert!(import(table, key).unwrap_err().contains("line 3: this looks like"));
+            assert_eq!(import(table, &format!("{key} --keep-totals")).unwrap().0.len(), 2);
+        }
+    }
+
+    #[test]
+    fn refusal_names_every_column_that_would_be_dropped() {
         for (file, flags, ignored) in [
             ("key,value,ttl\na,1,\nb,2,60\n", "", "ttl"),
             ("key,value,\na,1,x\n", "", "(unnamed)"),
             ("key,Value,value\na,1,2\n", "", "Value"),
             ("id,value,version\na,1,2\n", "--key-column id", "version"),
-            ("key,name,age\na,Ann,30\n", "--value-column name", "age"),
+            ("id,key,value\na,b,1\n", "--key-template <id>", "key"),
             (r#"{"key":"a","value":"1","ttl":60}"#, "", "ttl"),
             (r#"[{"key":"a","value":"1"},{"key":"b","value":"1","version":"2.1"}]"#, "", "version"),
         ] {
-            let (_, warnings) = import(file, flags).unwrap();
-            assert!(warnings.contains(&format!("not imported: {ignored};")), "{file}: {warnings}");
+            let error = import(file, flags).unwrap_err();
+            assert!(error.contains(&format!("would be dropped: {ignored};")), "{file}: {error}");
         }
     }
 
@@ -224,7 +232,7 @@ pub(super) mod tests {
 
     #[test]
     fn flags_settle_an_ambiguous_header() {
-        let (pairs, _) = import("key,value,a;b\nk,1;2,3\n", "--separator ,").unwrap();
+        let (pairs, _) = import("key,value,a;b\nk,1;2,3\n", "--separator , --value-column value").unwrap();
         assert_eq!(pairs, ["k=1;2"]);
         let (pairs, _) = import("value, key\n1, a\n2, \" b, c\"\n", "--spaces trim").unwrap();
         assert_eq!(pairs, ["a=1", " b, c=2"]);

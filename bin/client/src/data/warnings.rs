@@ -1,4 +1,4 @@
-//! Collects what `import` and `batch` must report about a file that they accept: ignored columns, spaces that were left
+//! Collects what `import` and `batch` must report about a file that they accept: spaces that were left
 //! in keys, numbers that are stored as text, and patches that replace a whole value.
 
 use std::cell::{RefCell, RefMut};
@@ -13,11 +13,8 @@ use super::rows::Row;
 use crate::note;
 use crate::output::shown;
 
-/// The most ignored columns that are listed by name. JSON objects can have any number of different fields.
-const NAMES_MAX: usize = 20;
-
-/// The keys that spreadsheets give to a row of totals.
-const TOTAL_LABELS: [&str; 7] = ["total", "totals", "grand total", "subtotal", "sum", "summe", "gesamt"];
+/// The most columns that a message names. JSON objects can have any number of different fields.
+pub(super) const NAMES_MAX: usize = 20;
 
 /// The warnings for one file. Clones share them, so that each stage of the reader can add its own.
 #[derive(Clone, Default, Debug)]
@@ -25,9 +22,6 @@ pub(super) struct Warnings(Rc<RefCell<Collected>>);
 
 #[derive(Default, Debug)]
 struct Collected {
-    /// The ignored columns, in order of first appearance.
-    ignored: Vec<String>,
-    has_more_ignored: bool,
     /// The rows whose cells are all stored as strings, and the name of their key column.
     untyped: Survey,
     key_column: Option<String>,
@@ -35,8 +29,6 @@ struct Collected {
     dialect_signs: Signs,
     /// The currency of each column of amounts.
     currencies: BTreeMap<String, String>,
-    /// The line of the first row that seems to hold totals.
-    total_row: Option<u64>,
     padded_keys: u64,
     /// The line and the text of the first key that starts or ends with whitespace.
     first_padded: Option<(u64, String)>,
@@ -46,19 +38,6 @@ struct Collected {
 }
 
 impl Warnings {
-    /// Records that a column has data that is not stored.
-    pub(super) fn ignore_column(&self, name: &str) {
-        let mut collected = self.0.borrow_mut();
-        if collected.ignored.iter().any(|known| known == name) {
-            return;
-        }
-        if collected.ignored.len() < NAMES_MAX {
-            collected.ignored.push(name.to_owned());
-        } else {
-            collected.has_more_ignored = true;
-        }
-    }
-
     /// Records a row that is stored as an object of strings, because the user gave no column types.
     pub(super) fn store_as_text(&self, row: &Row, line: u64, key_column: &str) {
         let mut collected = self.0.borrow_mut();
@@ -84,13 +63,6 @@ impl Warnings {
             ));
         }
         Ok(())
-    }
-
-    /// Records a row that is stored as an object, if its key suggests totals. A sum would count those twice.
-    pub(super) fn check_total(&self, key: &str, line: u64) {
-        if TOTAL_LABELS.iter().any(|label| key.trim_matches([' ', ':']).eq_ignore_ascii_case(label)) {
-            self.0.borrow_mut().total_row.get_or_insert(line);
-        }
     }
 
     /// Records a key from a table if it starts or ends with whitespace.
@@ -119,14 +91,6 @@ impl Warnings {
         let collected = self.0.borrow();
         let mut messages: Vec<String> = collected.extended_json.messages(file).collect();
         messages.extend(collected.dialect_signs.warning().map(|text| format!("warning: {file}: {text}")));
-        if !collected.ignored.is_empty() {
-            let more = if collected.has_more_ignored { " and more" } else { "" };
-            messages.push(format!(
-                "warning: {file}: these columns are not imported: {}{more}; to store each row as a JSON object \
-                 with all columns, use --whole-row",
-                listed(collected.ignored.iter().map(String::as_str))
-            ));
-        }
         let is_key =
             |name: &str| collected.key_column.as_ref().is_some_and(|key| key.eq_ignore_ascii_case(name));
         let untyped: Vec<&str> =
@@ -137,11 +101,6 @@ impl Warnings {
                 "note: {file}: these columns are stored as text, so filters cannot compare them as numbers or \
                  booleans: {}{more}; to change that, use --infer-types or --type NAME=TYPE",
                 listed(untyped.into_iter().take(NAMES_MAX))
-            ));
-        }
-        if let Some(line) = collected.total_row {
-            messages.push(format!(
-                "warning: {file}, line {line}: this looks like a row of totals; if it is not data, remove it"
             ));
         }
         if let Some((line, key)) = &collected.first_padded {
@@ -170,22 +129,6 @@ pub(super) fn listed<'n>(names: impl Iterator<Item = &'n str>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_row_of_totals_is_reported() {
-        let warnings = Warnings::default();
-        warnings.check_total("totally", 2);
-        warnings.check_total("Grand Total:", 3);
-        assert!(warnings.messages("f", "")[0].contains("line 3: this looks like"));
-    }
-
-    #[test]
-    fn the_list_of_ignored_columns_is_bounded() {
-        let warnings = Warnings::default();
-        (0..1_000).for_each(|number| warnings.ignore_column(&format!("c{}", number / 2)));
-        let message = &warnings.messages("f", "trim")[0];
-        assert!(message.contains(": c0, c1, c2,") && message.contains("c19 and more;"), "{message}");
-    }
 
     #[test]
     fn warning_counts_keys_with_surrounding_spaces_and_shows_the_first() {

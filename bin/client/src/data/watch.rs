@@ -11,6 +11,7 @@ use serde_json::{Map, Value, json};
 use super::arguments::key_bytes;
 use super::expiry::parse_duration;
 use super::keys;
+use crate::confirm::{ALL_KEYS, parse_prefix};
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
 use crate::hangup::until_hangup;
@@ -47,8 +48,8 @@ Examples:
 /// What to watch.
 #[derive(Args, Debug)]
 pub struct WatchArguments {
-    /// The key prefix [default: all keys].
-    #[arg(default_value = "", hide_default_value = true)]
+    /// The key prefix.
+    #[arg(default_value = ALL_KEYS, value_parser = parse_prefix)]
     prefix: String,
     /// Watch only this key.
     #[arg(long, conflicts_with_all = ["prefix", "start", "end"])]

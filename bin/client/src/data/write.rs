@@ -92,7 +92,7 @@ pub(super) fn delete(delete: &DeleteArguments, target: &Target, print: &mut Prin
     let name = delete.key.as_deref().unwrap_or_default();
     let key = key_bytes(name, delete.base64)?;
     let options = WriteOptions { condition: delete.condition.condition(false), timeout: None };
-    if delete.dry_run {
+    if delete.consent.dry_run {
         return would(&format!("delete {name}"), key, &options.condition, target, print);
     }
     if let Some(once) = delete.idempotency.key() {

@@ -98,6 +98,6 @@ spec:
   jobTemplate:
     spec:
       template:
-        {{- include "krita.backupTemplate" (list . "prune" (list "prune" $backup.location "--keep" $backup.keep)) | nindent 8 }}
+        {{- include "krita.backupTemplate" (list . "prune" (list "prune" $backup.location "--keep" $backup.keep "--yes")) | nindent 8 }}
 {{- end }}
 {{- end }}

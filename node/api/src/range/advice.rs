@@ -69,7 +69,7 @@ impl UsefulIndex {
         let flag = if fields.len() == 1 { "--field" } else { "--fields" };
         format!(
             "kritactl index create {name} --prefix {} {flag} {}",
-            quoted(&self.prefix),
+            quoted(if self.prefix.is_empty() { ":all:" } else { &self.prefix }),
             quoted(&fields.join(","))
         )
     }
@@ -130,7 +130,7 @@ mod tests {
             command("o/{ann}/", "amount > 1 and tags[] = 2 and z[] = 3", None).unwrap(),
             "o_by_tags_amount --prefix o/ --fields 'tags[],amount'"
         );
-        assert_eq!(command("", "a = 1", None).unwrap(), "by_a --prefix '' --field a");
+        assert_eq!(command("", "a = 1", None).unwrap(), "by_a --prefix :all: --field a");
         assert_eq!(command("it's", "a = 1", None).unwrap(), r"it_s_by_a --prefix 'it'\''s' --field a");
         assert_eq!(command("order/", "a = 1 or b = 1", None), None);
     }

@@ -75,7 +75,10 @@ pub(super) fn hides_everything_and_needs_no_private_key_to_back_up(world: &World
     world.backup(&["verify", &location]).expect(OK);
     world.backup(&["verify", &location, "--identity", "ann.key"]).expect(OK);
     world.assert_restores(&[&location, "--identity", "bob.key"]);
-    assert_says(&world.backup(&["restore", &location, "--mix", "-i", "job.key"]).expect(FAILED), "wrong key");
+    assert_says(
+        &world.backup(&["restore", &location, "--mix", "--yes", "-i", "job.key"]).expect(FAILED),
+        "wrong key",
+    );
 
     let copy = folder.join("copy");
     world.server.download("encrypted", &copy);
@@ -112,7 +115,7 @@ pub(super) fn wrong_key_or_changed_byte_restores_nothing(world: &World) {
     world.client.put("private/2", "newer").expect("the cluster is available");
     let before = world.contents();
 
-    let restore = |flags: &[&str]| world.backup(&[&["restore", backup, "--mix"], flags].concat());
+    let restore = |flags: &[&str]| world.backup(&[&["restore", backup, "--mix", "--yes"], flags].concat());
     assert_says(&restore(&[]).expect(FAILED), "pass a private key with --identity");
     assert_says(&restore(&["-i", "other.key"]).expect(FAILED), "wrong key");
     assert_says(&world.backup(&["verify", backup, "-i", "other.key"]).expect(FAILED), "wrong key");

@@ -27,17 +27,24 @@ pub(super) fn import_reports_duplicate_keys(world: &World) {
     assert_eq!((json_of(&last)["keys"].as_u64(), world.count("twice/")), (Some(2), 2));
     let lines =
         "{\"key\":\"twice/FR\",\"value\":\"1\"}\n".to_owned() + "{\"key\":\"twice/FR\",\"value\":\"2\"}\n";
-    let noted = world.client_with_input(&["import", "-", "-o", "json"], lines.as_bytes()).expect(OK);
+    let piped = ["import", "-", "--last-wins", "-o", "json"];
+    let refused = world.client_with_input(&piped, lines.as_bytes()).expect(FAILED);
+    assert!(refused.stderr.contains("--overwrite"), "{refused:?}");
+    world.client(&[&import[..], &["--last-wins"]].concat()).expect(OK);
+    let noted =
+        world.client_with_input(&[&piped[..], &["--overwrite"]].concat(), lines.as_bytes()).expect(OK);
     assert_eq!(json_of(&noted)["keys"], 1);
     assert!(noted.stderr.contains("one key appears more than once"), "{noted:?}");
     assert_eq!(world.client(&["get", "twice/FR"]).expect(OK).text(), "2");
+    let refused = world.client(&[&import[..], &["--last-wins"]].concat()).expect(FAILED);
+    assert!(refused.stderr.contains("\"twice/FR\" exists"), "{refused:?}");
 }
 
 pub(super) fn import_succeeds_when_stderr_is_full(world: &World) {
     let file = world.file("noted.jsonl");
     fs::write(&file, "{\"key\":\"noted\",\"value\":\"1\"}\n{\"key\":\"noted\",\"value\":\"2\"}\n")
         .expect("it is writable");
-    let mut import = world.command("kritaclient", &["import", &file, "--trace"]);
+    let mut import = world.command("kritaclient", &["import", &file, "--last-wins", "--trace"]);
     let full = OpenOptions::new().write(true).open("/dev/full").expect("Linux has it");
     let ended = import.stdin(Stdio::null()).stdout(Stdio::null()).stderr(full).status();
     assert_eq!(ended.expect("the command starts").code(), Some(OK));
@@ -62,7 +69,7 @@ pub(super) fn import_does_not_start_without_a_writable_state_file(world: &World)
 
 /// Clusters with the same name are distinguished by ID, even with a token that cannot read the cluster's state.
 pub(super) fn resume_is_rejected_on_another_cluster(world: &World) {
-    let token = world.ctl(&["token", "create", "mover", "--read=", "--write="]).expect(OK).text();
+    let token = world.ctl(&["token", "create", "mover", "--read=:all:", "--write=:all:"]).expect(OK).text();
     let (file, part) = (world.file("moved.jsonl"), world.file("moved.jsonl.part"));
     let header = world.client(&["export", "-", "--prefix", "moved/"]).expect(OK).text();
     let mut header: Value = serde_json::from_str(header.lines().next().expect("a first line")).expect("JSON");

@@ -215,7 +215,7 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
         ("backup-verify", vec!["backup", "verify", &backups], b"", OK),
         ("backup-restore", vec!["backup", "restore", &backup, "--mix", "--dry-run"], b"", OK),
         ("backup-abandon-restore", vec!["backup", "abandon-restore"], b"", OK),
-        ("backup-prune", vec!["backup", "prune", &backups, "--keep", "30d"], b"", OK),
+        ("backup-prune", vec!["backup", "prune", &backups, "--keep", "30d", "--yes"], b"", OK),
         // Only this form ends by itself; see `continuous_backup.rs`.
         ("backup-continuous", vec!["backup", "continuous", "--disable"], b"", OK),
         ("standby-status", vec!["standby", "status"], b"", OK),

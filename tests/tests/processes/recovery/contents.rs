@@ -11,6 +11,7 @@ use serde_json::json;
 use super::{OK, Site, WAIT_MAX, poll};
 
 const DENIED: i32 = 4;
+const UNHEALTHY: i32 = 10;
 const DIFFERS: i32 = 11;
 
 fn run(site: &Site, line: &str, code: i32) {
@@ -30,9 +31,12 @@ fn forced_promotion_keeps_locks_and_accepts_the_indexes_of_the_primary() {
         primary.client.put(key, r#"{"n":1}"#).unwrap();
     }
     primary.control(&["index", "create", "failed", "--prefix", "tenant/", "--field", "n", "--unique"]);
+    for command in ["status", "doctor"] {
+        assert!(primary.control(&[command]).expect(UNHEALTHY).text().contains("kritactl index show failed"));
+    }
     let create = "index create codes --prefix lot/ --field codes[] --unique";
     run(&primary, create, OK);
-    run(&primary, "token create shop --read=", OK);
+    run(&primary, "token create shop --read=:all:", OK);
     // These take two pages to list, and a transaction across shards to copy.
     let early = Vec::from_iter((0..260).map(|it| primary.client.lock(format!("early/{it}"), LONG).unwrap()));
     let released = primary.client.lock("released", LONG).unwrap();
@@ -138,7 +142,7 @@ fn lock_survives_an_upgrade_a_split_and_an_archive_that_lacks_it() {
     poll("the follower copies the lock", || standby.client.get("lock").unwrap());
 
     // A lease with a shorter TTL would count as a difference.
-    run(&standby, "cluster set balance_cores on", OK);
+    run(&standby, "cluster set balance_cores on --yes", OK);
     run(&standby, "shard split 1", OK);
     lose_lock();
     let profile = primary.cluster.profile().to_str().unwrap();

@@ -177,7 +177,7 @@ fn restore_with_any_damaged_file_is_right_or_fails() {
         assert_eq!(*expected.get_or_insert_with(|| state.clone()), state, "{what}");
         Shop::at(&target).retry_all(&target.client, orders.len() as u64);
         target.cluster.client(1, &["queue", "delete", "ship", "--yes"]).expect(OK);
-        target.cluster.client(1, &["delete", "--prefix", "", "--yes"]).expect(OK);
+        target.cluster.client(1, &["delete", "--prefix", ":all:", "--yes"]).expect(OK);
     };
     attempt("intact");
     for file in files_in(Path::new(&site.location)) {

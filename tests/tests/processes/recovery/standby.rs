@@ -155,7 +155,7 @@ fn commands_refuse_to_destroy_the_only_copy_of_a_write() {
     refuses(&standby, &["backup", "create", &standby.location], FAILED, "standby");
 
     // The primary's history forks, so the standby must load a new timeline.
-    primary.control(&["backup", "restore", &primary.location, "--mix"]).expect(OK);
+    primary.control(&["backup", "restore", &primary.location, "--mix", "--yes"]).expect(OK);
     primary.client.delete("a").unwrap();
     primary.client.put("b", "2").unwrap();
     standby.await_catch_up();

@@ -14,6 +14,7 @@ use krita_backup::{CreateOptions, Folder, Keys, Location, PruneOptions, Schedule
 use krita_toolkit::unix_time;
 use kritaclient::blocking::Client;
 
+use crate::confirm::Consent;
 use crate::connection::Target;
 use crate::failure::Result;
 use crate::output::Printer;
@@ -79,11 +80,11 @@ Examples:
     /// Delete the backups and archived changes that are not needed to restore a recent time.
     #[command(after_help = "\
 Keeps each cluster's newest intact backup and window, and all that a retained backup or window depends on. It is safe to
-interrupt, and to run beside `backup continuous`. It needs no key.
+interrupt, and to run beside `backup continuous`. It needs no key. A scheduled job must pass --yes.
 
 Examples:
   kritactl backup prune /var/backups/krita --keep 30d --dry-run
-  kritactl backup prune s3://bucket/krita --keep 30d")]
+  kritactl backup prune s3://bucket/krita --keep 30d --yes")]
     Prune {
         /// Where the backups are kept: a directory or s3://BUCKET/PATH.
         #[arg(value_parser = location_parser())]
@@ -91,9 +92,8 @@ Examples:
         /// How far back every backup and time stays restorable, such as 30d.
         #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
         keep: Duration,
-        /// Show what would be deleted; change nothing.
-        #[arg(long)]
-        dry_run: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// List the backups in a directory or a bucket, oldest first, and the windows of time that can be restored.
     #[command(after_help = "\
@@ -150,7 +150,7 @@ The keys that were written stay. Other keys, indexes and tokens may be missing. 
 Examples:
   kritactl backup abandon-restore --dry-run
   kritactl backup abandon-restore")]
-    AbandonRestore(restore::AbandonArguments),
+    AbandonRestore(Consent),
 }
 
 /// The flags of a command that writes backups.
@@ -219,10 +219,14 @@ pub(super) fn run(command: &Backup, target: impl Fn() -> Result<Target>, print: 
                 if *keep_running { krita_backup::keep_archiving } else { krita_backup::archive_continuously };
             Ok(archive(&folder, schedule, client(&target)?)?)
         }
-        Backup::Prune { location, keep, dry_run } => {
+        Backup::Prune { location, keep, consent } => {
+            let age = humantime::format_duration(*keep);
+            consent.ask(&format!(
+                "delete the backups and changes that are not needed to restore the last {age}"
+            ))?;
             let folder = open(location, Keys::default())?;
             let since_ms = krita_backup::retention_start_ms(&folder, *keep, unix_time().as_millis() as u64)?;
-            let options = PruneOptions { since_ms, dry_run: *dry_run };
+            let options = PruneOptions { since_ms, dry_run: consent.dry_run };
             let pruned = krita_backup::prune(&folder, options)?;
             Ok(report::pruned(&pruned, options, print)?)
         }
@@ -230,7 +234,7 @@ pub(super) fn run(command: &Backup, target: impl Fn() -> Result<Target>, print: 
         Backup::Verify { location, decryption } => {
             report::verify(&open(location, decryption.keys()?)?, print)
         }
-        Backup::AbandonRestore(arguments) => restore::abandon(arguments, &target()?, print),
+        Backup::AbandonRestore(consent) => restore::abandon(*consent, &target()?, print),
         Backup::Restore(arguments) => restore::run(arguments, &target()?, print),
     }
 }

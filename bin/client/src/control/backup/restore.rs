@@ -8,7 +8,7 @@ use krita_backup::{
 use serde_json::{Value, json};
 
 use super::{DecryptionOptions, Terminal, client, location_parser};
-use crate::confirm::{can_ask, confirm};
+use crate::confirm::{Consent, parse_prefix};
 use crate::connection::Target;
 use crate::data::arguments::key_bytes;
 use crate::failure::{Failure, Result};
@@ -28,11 +28,11 @@ pub struct RestoreArguments {
     #[arg(long)]
     trust_clock: bool,
     /// Restore only the keys with this prefix, into a cluster that is in use. Without --into or --mix, also delete the
-    /// prefix's newer keys.
-    #[arg(long)]
+    /// prefix's newer keys. :all: means all keys.
+    #[arg(long, value_parser = parse_prefix)]
     prefix: Option<String>,
     /// Restore the keys of --prefix under this prefix instead, which must have no keys.
-    #[arg(long, value_name = "PREFIX", requires = "prefix")]
+    #[arg(long, value_name = "PREFIX", requires = "prefix", value_parser = parse_prefix)]
     into: Option<String>,
     /// Decode --prefix and --into as base64.
     #[arg(long, requires = "prefix")]
@@ -47,18 +47,16 @@ pub struct RestoreArguments {
     /// Finish although some metadata cannot be restored, or a unique index has duplicates.
     #[arg(long, conflicts_with_all = ["mix", "prefix"])]
     allow_incomplete: bool,
-    /// Verify the backup and show what would be restored; change nothing.
-    #[arg(long)]
-    dry_run: bool,
-    /// Change existing data without asking for confirmation.
-    #[arg(short, long)]
-    yes: bool,
+    /// The confirmation flags.
+    #[command(flatten)]
+    consent: Consent,
     #[command(flatten)]
     decryption: DecryptionOptions,
 }
 
 pub(super) fn run(given: &RestoreArguments, target: &Target, print: &mut Printer<'_>) -> Result {
-    let RestoreArguments { at, base64, mix, resume, dry_run, yes, allow_incomplete, .. } = *given;
+    let RestoreArguments { at, base64, mix, resume, consent, allow_incomplete, .. } = *given;
+    let dry_run = consent.dry_run;
     if resume && matches!(at, At::Ago(_)) {
         let reason = "--resume needs the exact time in --at; the interrupted restore has printed it";
         return Err(Failure::Usage(reason.to_owned()));
@@ -83,13 +81,7 @@ pub(super) fn run(given: &RestoreArguments, target: &Target, print: &mut Printer
     let verb = if dry_run { "would restore" } else { "restored" };
 
     let Some((prefixes, from)) = prefixes.zip(from) else {
-        let done =
-            krita_backup::restore_all(
-                choice,
-                options,
-                &client,
-                |risk| if yes { Ok(()) } else { accept(risk) },
-            )?;
+        let done = krita_backup::restore_all(choice, options, &client, |risk| accept(risk, consent))?;
         return Ok(print.result(
             |out| writeln!(out, "{verb} {} keys as of {}", done.keys, done.taken_at),
             || to_json(&done, options, "metadata", json!(done.counts)),
@@ -98,9 +90,9 @@ pub(super) fn run(given: &RestoreArguments, target: &Target, print: &mut Printer
     let keys = if from.is_empty() { "EVERY key".to_owned() } else { format!("prefix \"{}\"", shown(&from)) };
     let place = into.as_ref().map_or("in place".to_owned(), |into| format!("into \"{}\"", shown(into)));
     let plan = PrefixPlan::new(choice, prefixes, options, &client)?;
-    if plan.is_destructive() && !dry_run && !yes {
+    if plan.is_destructive() && consent.is_missing() {
         note::say(format_args!("would restore {keys} {place} {}", changes(plan.report())));
-        confirm(&format!("restore {keys} {place}"))?;
+        consent.ask(&format!("restore {keys} {place}"))?;
     }
     let done = plan.apply()?;
     let mut object = to_json(&done, options, "changes", json!(done.counts));
@@ -110,45 +102,27 @@ pub(super) fn run(given: &RestoreArguments, target: &Target, print: &mut Printer
     Ok(print.result(|out| writeln!(out, "{verb} {keys} {place} {}", changes(&done)), || object)?)
 }
 
-fn accept(risk: Risk<'_>) -> Result<(), BackupError> {
+fn accept(risk: Risk<'_>, consent: Consent) -> Result<(), BackupError> {
     let what = match risk {
-        // Scripts for released versions pass no --yes.
-        Risk::OverwritesKeys if !can_ask() => {
-            note::say("note: --mix overwrites every key of this cluster that the backup also has");
-            return Ok(());
-        }
         Risk::OverwritesKeys => "overwrite EVERY key of this cluster that the backup also has".to_owned(),
         Risk::RevivesTokens(names) => {
             format!("add tokens that may have been revoked since an earlier restore ({})", names.join(", "))
         }
     };
-    confirm(&what).map_err(|failure| match failure {
+    consent.ask(&what).map_err(|failure| match failure {
         Failure::Usage(reason) => BackupError::Invalid(reason),
         _declined => BackupError::Refused("cancelled; nothing was changed".to_owned()),
     })
 }
 
-/// The arguments of `backup abandon-restore`.
-#[derive(Args, Debug)]
-pub struct AbandonArguments {
-    /// Show the unfinished restore; change nothing.
-    #[arg(long)]
-    dry_run: bool,
-    /// Do not ask for confirmation.
-    #[arg(short, long)]
-    yes: bool,
-}
-
-pub(super) fn abandon(given: &AbandonArguments, target: &Target, print: &mut Printer<'_>) -> Result {
+pub(super) fn abandon(given: Consent, target: &Target, print: &mut Printer<'_>) -> Result {
     let client = target.client()?;
     let state = krita_backup::unfinished_restore(client)?;
     let text = match &state {
         None => "no restore is unfinished".to_owned(),
         Some(state) if given.dry_run => format!("would abandon the restore of {state}"),
         Some(state) => {
-            if !given.yes {
-                confirm(&format!("abandon the restore of {state}, and serve incomplete data"))?;
-            }
+            given.ask(&format!("abandon the restore of {state}, and serve incomplete data"))?;
             krita_backup::abandon_restore(client)?;
             format!("abandoned the restore of {state}")
         }

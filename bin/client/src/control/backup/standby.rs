@@ -8,7 +8,7 @@ use krita_backup::{Folder, Location, Observer, format_time};
 use serde_json::json;
 
 use super::{DecryptionOptions, Terminal, client, location_parser, standby_verify};
-use crate::confirm::confirm;
+use crate::confirm::Consent;
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
 use crate::note;
@@ -63,9 +63,9 @@ Examples:
         /// Undo the demotion even after a promotion, because the new primary is lost.
         #[arg(long, requires = "undo")]
         accept_data_loss: bool,
-        /// Do not ask for confirmation.
-        #[arg(short, long)]
-        yes: bool,
+        /// The confirmation flags.
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Check that this standby equals its primary at one version, while both serve.
     #[command(after_help = "\
@@ -129,12 +129,15 @@ pub(crate) fn run(command: &Standby, target: &Target, print: &mut Printer<'_>) -
         Standby::Verify(arguments) => return standby_verify::verify(arguments, &client, print),
         Standby::Repair => return standby_verify::repair(&client, print),
         Standby::Promote(arguments) => return promote(arguments, target, print),
-        &Standby::Demote { undo, accept_data_loss, yes } => {
-            if !yes {
-                confirm(match undo {
-                    true => "admit writes again, which gives two primaries if a standby was promoted",
-                    false => "reject EVERY write to this cluster",
-                })?;
+        &Standby::Demote { undo, accept_data_loss, consent } => {
+            let what = match undo {
+                true => "admit writes again, which gives two primaries if a standby was promoted",
+                false => "reject EVERY write to this cluster",
+            };
+            consent.ask(what)?;
+            if consent.dry_run {
+                note::say(format_args!("would {what}"));
+                return print_status(&standby::status(&client)?, &standby::advice(&client)?, print);
             }
             while_waiting(&Terminal, "every shard of this cluster; see `kritactl status`", || {
                 match (undo, accept_data_loss) {

@@ -12,8 +12,9 @@ use super::folder::{
     AUTHORITY_KEY_FILE, Signer, authorities, certificate_pairs, read, validity, with_copies,
 };
 use super::steps::Steps;
-use super::{AuthorityArguments, Confirmation, day};
+use super::{AuthorityArguments, day};
 use crate::certificates::Certificate;
+use crate::confirm::Consent;
 use crate::failure::{Failure, Result};
 use crate::note;
 use crate::output::{Output, Printer};
@@ -86,7 +87,7 @@ pub(super) fn add(folder: &Path, arguments: &AuthorityArguments, print: &mut Pri
 }
 
 /// Removes all CAs except the signing one from `ca.crt`.
-pub(super) fn drop_old(folder: &Path, confirmation: Confirmation, print: &mut Printer<'_>) -> Result {
+pub(super) fn drop_old(folder: &Path, confirmation: Consent, print: &mut Printer<'_>) -> Result {
     let Signer { authorities, own, .. } = Signer::of(folder)?;
     let old_key = folder.join(OLD_KEY_FILE);
     let copies = with_copies(folder, &authorities);

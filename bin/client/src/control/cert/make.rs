@@ -8,8 +8,9 @@ use krita_net::tls::{CA_CERTIFICATE_FILE, Holder, NODE_CERTIFICATE_FILE, NODE_KE
 
 use super::folder::{ANY_NODE, Signer, authorities};
 use super::steps::Steps;
-use super::{ClientArguments, Confirmation, NodeArguments, SigningArguments, day};
+use super::{ClientArguments, NodeArguments, SigningArguments, day};
 use crate::certificates::{Certificate, check_hosts};
+use crate::confirm::Consent;
 use crate::failure::{Failure, Result};
 use crate::output::Printer;
 use crate::save::Secrecy;
@@ -88,5 +89,5 @@ fn put(
     }
     steps.make(&folder.join(key), &made.key, Secrecy::Secret, "");
     steps.make(&folder.join(certificate), &made.certificate, Secrecy::Public, about);
-    steps.apply(Confirmation { yes: true, dry_run: signed.dry_run }, print).map(drop)
+    steps.apply(Consent { yes: true, dry_run: signed.dry_run }, print).map(drop)
 }

@@ -16,6 +16,7 @@ use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand};
 
+use crate::confirm::Consent;
 use crate::connection::ConnectionArguments;
 use crate::failure::Result;
 use crate::output::Printer;
@@ -102,7 +103,7 @@ pub struct AuthorityArguments {
     pub expires: Option<Duration>,
     /// The confirmation flags.
     #[command(flatten)]
-    pub asked: Confirmation,
+    pub asked: Consent,
 }
 
 /// The arguments of `cert node`.
@@ -161,18 +162,7 @@ pub struct RenewArguments {
     pub expires: Option<Duration>,
     /// The confirmation flags.
     #[command(flatten)]
-    pub asked: Confirmation,
-}
-
-/// The confirmation flags of commands that replace files.
-#[derive(Args, Clone, Copy, Debug)]
-pub struct Confirmation {
-    /// Do not ask for confirmation.
-    #[arg(long)]
-    pub yes: bool,
-    /// List the files that would change; change nothing.
-    #[arg(long)]
-    pub dry_run: bool,
+    pub asked: Consent,
 }
 
 /// Runs a `kritactl cert` command.

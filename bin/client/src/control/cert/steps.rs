@@ -5,8 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
-use super::Confirmation;
-use crate::confirm;
+use crate::confirm::Consent;
 use crate::failure::{Failure, Result};
 use crate::output::Printer;
 use crate::save::{self, Secrecy};
@@ -54,7 +53,7 @@ impl Steps {
 
     /// Applies and prints each change. Asks for confirmation first if a file is replaced or removed. Returns false in a
     /// dry run.
-    pub(super) fn apply(self, confirmation: Confirmation, print: &mut Printer<'_>) -> Result<bool> {
+    pub(super) fn apply(self, confirmation: Consent, print: &mut Printer<'_>) -> Result<bool> {
         let is_made = |step: &&Step| matches!(step.change, Change::Make(..));
         if let Some(step) = self.0.iter().filter(is_made).find(|step| step.path.exists()) {
             return Err(Failure::Refused(format!(
@@ -63,7 +62,7 @@ impl Steps {
             )));
         }
         let changed = self.0.iter().filter(|step| !is_made(step)).count();
-        if changed > 0 && !confirmation.yes && !confirmation.dry_run {
+        if changed > 0 {
             let files = if changed == 1 { "file" } else { "files" };
             let names: Vec<String> = self
                 .0
@@ -71,7 +70,7 @@ impl Steps {
                 .filter(|step| !is_made(step))
                 .map(|step| step.path.display().to_string())
                 .collect();
-            confirm::confirm(&format!("change {changed} {files}: {}", names.join(", ")))?;
+            confirmation.ask(&format!("change {changed} {files}: {}", names.join(", ")))?;
         }
         for step in &self.0 {
             if !confirmation.dry_run {

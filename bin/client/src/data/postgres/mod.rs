@@ -1,12 +1,10 @@
 //! Reads what PostgreSQL's `COPY ... TO` writes with a header row and otherwise default options, and its spellings of
-//! times and arrays. The source is PostgreSQL's manual: "COPY, File Formats" and "Array Input and Output Syntax".
+//! arrays. The source is PostgreSQL's manual: "COPY, File Formats" and "Array Input and Output Syntax".
 //!
 //! The `csv` crate cannot read these files, because it does not report whether an empty field had quotes.
 
 use std::io::{self, BufRead};
 use std::iter;
-
-use kritaclient::Scalar;
 
 use super::decode::{NOT_UTF8, Text};
 use super::rows::{Row, Table, check_names};
@@ -51,14 +49,6 @@ pub(super) fn unescaped(letter: char) -> Option<char> {
         '\\' => '\\',
         _ => return None,
     })
-}
-
-/// Converts a time whose offset has only hours, such as `2026-01-31 12:00:00+01`, to RFC 3339.
-pub(super) fn time(text: &str) -> Option<String> {
-    if !matches!(text.as_bytes(), [.., b'+' | b'-', _, _]) {
-        return None;
-    }
-    Some(format!("{}:00", text.replacen(' ', "T", 1))).filter(|time| Scalar::time(time).is_ok())
 }
 
 /// Converts an array such as `{a,"b c",NULL}` to JSON. `convert` returns the JSON of an element.

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use clap::{Args, Subcommand, ValueEnum};
 use kritaclient::v1;
 
+use crate::confirm::Consent;
 use crate::data::expiry::parse_duration;
 
 pub(in crate::data) const QUEUE_HELP: &str = "\
@@ -147,7 +148,7 @@ pub enum QueueCommand {
         dead: bool,
         /// Whether to ask first.
         #[command(flatten)]
-        confirmation: Confirmation,
+        confirmation: Consent,
     },
     /// Delete a queue's jobs, dead letters and settings.
     Delete {
@@ -155,7 +156,7 @@ pub enum QueueCommand {
         name: String,
         /// Whether to ask first.
         #[command(flatten)]
-        confirmation: Confirmation,
+        confirmation: Consent,
     },
 }
 
@@ -279,17 +280,6 @@ impl Settings {
             deduplication_window_ms: self.deduplication_window.map(milliseconds),
         }
     }
-}
-
-/// How the deletion of jobs is confirmed.
-#[derive(Args, Debug)]
-pub struct Confirmation {
-    /// Do not ask for confirmation.
-    #[arg(short, long)]
-    pub(super) yes: bool,
-    /// Count the jobs that would be deleted; change nothing.
-    #[arg(long)]
-    pub(super) dry_run: bool,
 }
 
 /// The state of a job.

@@ -16,9 +16,9 @@ use kritaclient::blocking::{Client, Queue};
 use kritaclient::{Error, Nack, NewJob, ReceiveOptions, Schedule, v1};
 use serde_json::json;
 
-use self::arguments::{Confirmation, JobName, ReceiveArguments, SendArguments};
+use self::arguments::{JobName, ReceiveArguments, SendArguments};
 pub(super) use self::arguments::{QUEUE_HELP, QueueCommand};
-use crate::confirm::confirm;
+use crate::confirm::Consent;
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
 use crate::hangup::until_hangup;
@@ -194,12 +194,7 @@ fn receive(arguments: &ReceiveArguments, client: &Client, print: &mut Printer<'_
     if received == 0 { Err(no_job("no job is ready")) } else { Ok(print.end_list()?) }
 }
 
-fn purge(
-    queue: &Queue,
-    scope: v1::PurgeScope,
-    confirmation: &Confirmation,
-    print: &mut Printer<'_>,
-) -> Result {
+fn purge(queue: &Queue, scope: v1::PurgeScope, confirmation: &Consent, print: &mut Printer<'_>) -> Result {
     if confirmation.dry_run || !confirmation.yes {
         let counts = queue.info()?.counts.unwrap_or_default();
         let (jobs, what) = match scope {
@@ -211,7 +206,7 @@ fn purge(
             let text = |out: &mut dyn io::Write| writeln!(out, "would delete {jobs} {what}");
             return Ok(print.result(text, || json!({ "jobs": jobs, "dry_run": true }))?);
         }
-        confirm(&format!("delete {jobs} {what} of the queue {:?}", queue.name()))?;
+        confirmation.ask(&format!("delete {jobs} {what} of the queue {:?}", queue.name()))?;
     }
     Ok(report::count(print, "deleted", queue.purge(scope)?)?)
 }

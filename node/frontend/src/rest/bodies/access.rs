@@ -17,12 +17,15 @@ use super::encoding::Base64;
 use super::object::Object;
 use crate::rest::error::RestError;
 
-/// Permissions on the keys that start with prefix, or on all keys if there is no prefix.
+/// Permissions on the keys that start with prefix, or on all keys. monitor and backup need neither.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Grant {
     prefix: Option<String>,
     prefix_base64: Option<Base64<String>>,
+    /// Grants the permissions on all keys, in place of a prefix.
+    #[serde(default)]
+    all_keys: bool,
     #[schemars(length(min = 1))]
     rights: Vec<Permission<String>>,
 }
@@ -52,6 +55,12 @@ impl Grant {
                 let known = admin::RIGHTS.map(|(name, _)| name).join(", ");
                 RestError::invalid(format!("unknown permission {name:?}: expected one of {known}"))
             })?;
+        }
+        let needs_keys = self.rights.iter().any(|it| !["monitor", "backup"].contains(&it.0.as_str()));
+        if needs_keys && key_prefix.is_empty() != self.all_keys {
+            return Err(RestError::invalid(
+                "a grant must have either a prefix that is not empty, or all_keys: true",
+            ));
         }
         Ok(v1::MetaGrant { key_prefix, rights })
     }
