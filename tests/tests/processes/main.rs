@@ -25,7 +25,6 @@ mod external_ca;
 mod foreign_directories;
 mod formats;
 mod front_page;
-mod frozen;
 mod go_and_java;
 mod gossip;
 mod growth;
