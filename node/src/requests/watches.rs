@@ -26,6 +26,7 @@ pub(super) fn serve(core: &Rc<Core>, request: v1::Watch, receipts: Receipts, res
         id: cluster.record.cluster_id,
         log_time_ms: core.clock.now_ms(),
         tags_since_ms: cluster.state.tag_switch.since_ms,
+        cursor_key: cluster.state.cursor_key,
     };
     let owned = core.clone();
     core.runtime.spawn(TaskClass::Foreground, "watch", async move {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_json::FILTER_BYTES_MAX;
+use krita_node_base::cursor_key::CursorKey;
 use krita_node_base::failure::Failure;
 use krita_node_base::quota::{QuotaExceeded, QuotaLimits};
 use krita_node_machine::command::Expiry;
@@ -34,8 +35,9 @@ pub const LONG_POLL_LIMITS: QuotaLimits = QuotaLimits { per_token: 16 * 1024, to
 /// may exceed it by the size of a filter.
 const BODY_BYTES_MAX: usize = 32 << 10;
 
-/// The length of the longest cursor of a watch, which holds a key and a zero byte.
-pub const WATCH_CURSOR_TEXT_MAX: usize = (1 + 4 + 8 + KEY_BYTES_MAX + 1 + 4).div_ceil(3) * 4;
+/// The length of the longest cursor of a watch, which holds a key and a zero byte, sealed.
+pub const WATCH_CURSOR_TEXT_MAX: usize =
+    (1 + 4 + 8 + KEY_BYTES_MAX + 1 + CursorKey::OVERHEAD_BYTES + 4).div_ceil(3) * 4;
 
 /// A valid long poll. Its `wait_ms` is at most [`WAIT_MS_MAX`], and its `timeout_ms` is not 0.
 #[derive(Clone, Debug)]

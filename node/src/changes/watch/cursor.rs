@@ -4,7 +4,7 @@
 //!
 //! | Bytes | Field |
 //! |---|---|
-//! | 1 | The phase: 1 following, 2 completing, 3 scanning |
+//! | 1 | The phase: 1 following, 2 completing, 3 scanning, 4 scanning with a sealed key |
 //! | 4 | The start of the cluster ID; inverted if the watch reads only the shard of its hash tag |
 //! | 8 | A version |
 //! | varies | Following: `skip` (4). Completing: `skip` (4) and `until` (8). Scanning: the next key |
@@ -14,6 +14,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use krita_node_api::request::long_poll::WATCH_CURSOR_TEXT_MAX;
+use krita_node_base::cursor_key::CursorKey;
 use krita_node_base::failure::Failure;
 use krita_node_machine::versions::VERSION_MAX;
 use krita_node_meta::identity::ClusterId;
@@ -24,6 +25,7 @@ use super::range::WatchRange;
 const FOLLOWING: u8 = 1;
 const COMPLETING: u8 = 2;
 const SCANNING: u8 = 3;
+const SCANNING_SEALED: u8 = 4;
 
 /// A place in the ordered changes of one range.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -53,6 +55,7 @@ pub(super) struct CursorCodec {
     cluster: u32,
     /// A checksum state that already includes the range.
     range: crc32fast::Hasher,
+    key: Option<CursorKey>,
 }
 
 impl Position {
@@ -79,7 +82,12 @@ impl CursorCodec {
         checksum.update(&range.start);
         checksum.update(&(range.end.len() as u64).to_be_bytes());
         checksum.update(&range.end);
-        Self { cluster: (&cluster.0[..]).get_u32(), range: checksum }
+        Self { cluster: (&cluster.0[..]).get_u32(), range: checksum, key: None }
+    }
+
+    /// Seals the next key of a scan, which the receiver has not seen, with the cluster's key if it has one.
+    pub(super) fn sealed(self, key: Option<CursorKey>) -> Self {
+        Self { key, ..self }
     }
 
     /// The codec of a watch that reads only the shard of its hash tag. Neither codec accepts the other's cursors.
@@ -92,6 +100,7 @@ impl CursorCodec {
         bytes.put_u8(match phase {
             Phase::Following(_) => FOLLOWING,
             Phase::Completing { .. } => COMPLETING,
+            Phase::Scanning { .. } if self.key.is_some() => SCANNING_SEALED,
             Phase::Scanning { .. } => SCANNING,
         });
         bytes.put_u32(self.cluster);
@@ -102,7 +111,10 @@ impl CursorCodec {
                 bytes.put_u32(position.skip);
                 bytes.put_u64(*until);
             }
-            Phase::Scanning { next_key, .. } => bytes.put_slice(next_key),
+            Phase::Scanning { next_key, .. } => match &self.key {
+                Some(key) => bytes.put_slice(&key.seal(next_key.to_vec())),
+                None => bytes.put_slice(next_key),
+            },
         }
         bytes.put_u32(self.checksum(&bytes));
         URL_SAFE_NO_PAD.encode(bytes)
@@ -112,17 +124,23 @@ impl CursorCodec {
     /// `InvalidArgument` if the text is not a cursor for this range, and `HistoryGone` if it comes from another
     /// cluster.
     pub(super) fn decode(&self, text: &str) -> Result<Phase, Failure> {
-        let (cluster, phase) = self.parse(text).ok_or_else(invalid_cursor)?;
+        let (cluster, tag, mut phase) = self.parse(text).ok_or_else(invalid_cursor)?;
         if cluster != self.cluster {
             return Err(Failure::new(
                 ErrorCode::HistoryGone,
                 "cannot resume the watch: the cursor is from another cluster, or from before a restore",
             ));
         }
+        if let (SCANNING_SEALED, Phase::Scanning { next_key, .. }) = (tag, &mut phase) {
+            let key = self
+                .key
+                .ok_or_else(|| Failure::unavailable("this node does not have the key for cursors yet"))?;
+            *next_key = key.open(next_key).ok_or_else(invalid_cursor)?.into();
+        }
         Ok(phase)
     }
 
-    fn parse(&self, text: &str) -> Option<(u32, Phase)> {
+    fn parse(&self, text: &str) -> Option<(u32, u8, Phase)> {
         let bytes = URL_SAFE_NO_PAD.decode((text.len() <= WATCH_CURSOR_TEXT_MAX).then_some(text)?).ok()?;
         let (mut rest, checksum) = bytes.split_last_chunk::<4>()?;
         if u32::from_be_bytes(*checksum) != self.checksum(rest) {
@@ -136,10 +154,12 @@ impl CursorCodec {
                 position: Position { after: version, skip: rest.try_get_u32().ok()? },
                 until: rest.try_get_u64().ok().filter(|until| *until >= version)?,
             },
-            SCANNING => Phase::Scanning { version, next_key: rest.copy_to_bytes(rest.len()) },
+            SCANNING | SCANNING_SEALED => {
+                Phase::Scanning { version, next_key: rest.copy_to_bytes(rest.len()) }
+            }
             _ => return None,
         };
-        (rest.is_empty() && version <= VERSION_MAX).then_some((cluster, phase))
+        (rest.is_empty() && version <= VERSION_MAX).then_some((cluster, tag, phase))
     }
 
     fn checksum(&self, bytes: &[u8]) -> u32 {
@@ -185,10 +205,14 @@ mod tests {
     }
 
     #[test]
-    fn longest_cursor_is_accepted() {
+    fn longest_cursor_is_accepted_and_hides_its_key_if_sealed() {
         let phase = Phase::Scanning { version: 7, next_key: vec![b'a'; KEY_BYTES_MAX + 1].into() };
-        let codec = codec(1, "a");
-        assert_eq!(codec.decode(&codec.encode(&phase)).unwrap(), phase);
+        let (plain, sealed) = (codec(1, "a"), codec(1, "a").sealed(Some(CursorKey([1; 64]))));
+        for (issuer, shows_key) in [(&plain, true), (&sealed, false)] {
+            let text = issuer.encode(&phase);
+            assert_eq!(sealed.decode(&text).unwrap(), phase);
+            assert_eq!(text.contains("YWFhYWFh"), shows_key);
+        }
     }
 
     proptest! {

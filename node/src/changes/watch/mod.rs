@@ -32,6 +32,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_net::{Lane, MemoryBudget, Reservation};
+use krita_node_base::cursor_key::CursorKey;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
@@ -79,6 +80,7 @@ pub(crate) struct Hub<H: History> {
 /// What a request needs to know about the cluster.
 #[derive(Clone, Copy)]
 pub(crate) struct ClusterInfo {
+    pub(crate) cursor_key: Option<CursorKey>,
     pub(crate) id: ClusterId,
     pub(crate) log_time_ms: u64,
     /// The log time at which hash tags were turned on; 0 if they are off, or have always been on.

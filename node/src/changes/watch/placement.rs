@@ -34,7 +34,7 @@ impl WatchPlacement {
         cluster: ClusterInfo,
         current: KeyPlacement,
     ) -> Result<Self, Failure> {
-        let codec = CursorCodec::new(cluster.id, range);
+        let codec = CursorCodec::new(cluster.id, range).sealed(cluster.cursor_key);
         if !range.is_inside_tag() {
             return Ok(Self { placement: current, codec, precedes_tags: false });
         }

@@ -348,9 +348,11 @@ impl<H: History + 'static, S: ShardScanner> Poll<'_, H, S> {
                 self.rest_of_initial_state(tail, Position::after(version), until).await?
             }
         };
+        // The cursor of an item holds only that item's own key.
+        let plain = self.codec.clone().sealed(None);
         let changes = items.into_iter().map(|item| v1::Change {
             kind: v1::ChangeKind::Put as i32,
-            cursor: self.codec.encode(&Phase::Scanning { version, next_key: successor(&item.key) }),
+            cursor: plain.encode(&Phase::Scanning { version, next_key: successor(&item.key) }),
             deadline: item.deadline.map(|deadline| v1::Deadline { remaining_ms: 0, ..deadline }),
             key: item.key,
             value: item.value,

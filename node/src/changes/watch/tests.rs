@@ -35,7 +35,8 @@ mod filters;
 mod tags;
 
 const SHARD_COUNT: u32 = 4;
-const CLUSTER: ClusterInfo = ClusterInfo { id: ClusterId([1; 16]), log_time_ms: 10, tags_since_ms: 0 };
+const CLUSTER: ClusterInfo =
+    ClusterInfo { id: ClusterId([1; 16]), log_time_ms: 10, tags_since_ms: 0, cursor_key: None };
 const LATENCY: Duration = Duration::from_millis(5);
 
 /// Pages are short, so that they often end inside a version.
