@@ -58,7 +58,8 @@ export function feedsPage({ session, signal }) {
 const nameOf = (prefix) => showKey(prefix) || 'all keys';
 
 /** @param {Bytes} prefix */
-const queryOf = (prefix) => ({ prefix: toBase64Url(prefix), key_encoding: 'base64url' });
+const queryOf = (prefix) =>
+  prefix.length === 0 ? { all: true } : { prefix: toBase64Url(prefix), key_encoding: 'base64url' };
 
 /** @param {string} value */
 const retentionField = (value) =>

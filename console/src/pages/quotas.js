@@ -81,7 +81,8 @@ function quotaState({ exceeded, measured, used_bytes: used, limit_bytes: limit }
 const nameOf = (prefix) => showKey(prefix) || 'all keys';
 
 /** @param {Bytes} prefix */
-const queryOf = (prefix) => ({ prefix: toBase64Url(prefix), key_encoding: 'base64url' });
+const queryOf = (prefix) =>
+  prefix.length === 0 ? { all: true } : { prefix: toBase64Url(prefix), key_encoding: 'base64url' };
 
 /** @param {string} value */
 const sizeField = (value) =>

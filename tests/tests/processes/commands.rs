@@ -325,6 +325,11 @@ fn confirmation_requires_a_terminal_or_yes(world: &World) {
     assert!(refused.stderr.contains("--yes"), "{}", refused.stderr);
     let yes = world.client_with_input(&["delete", "--prefix", "fruit-"], b"y\n").expect(USAGE);
     assert!(yes.stdout.is_empty(), "a pipe cannot confirm: {yes:?}");
+    for line in
+        [&["cluster", "set", "read_fallback", "on"][..], &["backup", "prune", "backups", "--keep", "1d"]]
+    {
+        assert!(world.ctl(line).expect(USAGE).stderr.contains("--yes"), "{line:?}");
+    }
     assert_eq!(world.count("fruit-"), 3);
 }
 

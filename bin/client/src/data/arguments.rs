@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use kritaclient::{Condition, Consistency};
@@ -474,11 +473,9 @@ pub struct DeleteArguments {
     pub prefix: Option<String>,
     /// Delete the keys from this one on (inclusive), after confirmation.
     #[arg(long, value_name = "KEY", conflicts_with_all = ["key", "if_version", "if_value", "idempotency_key"])]
-    #[arg(value_parser = NonEmptyStringValueParser::new())]
     pub start: Option<String>,
     /// Delete the keys before this one (exclusive), after confirmation.
     #[arg(long, value_name = "KEY", conflicts_with_all = ["key", "if_version", "if_value", "idempotency_key"])]
-    #[arg(value_parser = NonEmptyStringValueParser::new())]
     pub end: Option<String>,
     /// Also delete each queue that lies wholly in the range, with its jobs and settings.
     #[arg(long, conflicts_with = "key")]

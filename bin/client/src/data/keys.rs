@@ -10,7 +10,7 @@ use kritaclient::{Error, ScanOptions};
 use super::arguments::{RangeArguments, key_bytes};
 use super::query;
 use crate::connection::Target;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::note;
 use crate::output::Printer;
 use crate::print::{self, ValueForm};
@@ -81,6 +81,10 @@ pub(super) fn narrowed(
     [start, end]: [&Option<String>; 2],
     decode: impl Fn(&str) -> Result<Bytes>,
 ) -> Result<ScanOptions> {
+    if let Some(side) = [start, end].iter().position(|bound| bound.as_deref() == Some("")) {
+        let flag = ["--start", "--end"][side];
+        return Err(Failure::Usage(format!("{flag} must not be empty; omit it to leave that side open")));
+    }
     let mut options = ScanOptions::prefix(decode(prefix)?);
     options.start = options.start.max(decode(start.as_deref().unwrap_or_default())?);
     let end = decode(end.as_deref().unwrap_or_default())?;
@@ -194,6 +198,6 @@ mod tests {
         }
         let words = ["kritaclient", "scan", "b", "--end", ""];
         let Command::Scan(range) = Arguments::parse_from(words).command else { panic!("{words:?}") };
-        assert_eq!(options(&range).unwrap().end, "c", "an empty end does not lead out of the prefix");
+        assert!(matches!(options(&range), Err(Failure::Usage(_))), "an empty end is an unset variable");
     }
 }

@@ -21,10 +21,13 @@ pub(super) const ROUTES: &[Route] = &[Route { path: "/v1/feeds", operations: &[L
 pub(super) const PREFIX: Parameter = Parameter {
     name: "prefix",
     location: Location::Query,
-    is_required: true,
-    kind: Kind::Text { min: 0, max: KEY_TEXT_MAX },
-    description: "The feed's key prefix. An empty prefix means all keys.",
+    is_required: false,
+    kind: Kind::Text { min: 1, max: KEY_TEXT_MAX },
+    description: "The feed's key prefix.",
 };
+
+pub(super) const ALL: Parameter =
+    Parameter::query("all", Kind::Switch, "Select all keys, in place of a prefix.");
 
 const LIST: Operation = Operation {
     endpoint: Endpoint::GetFeeds,
@@ -42,7 +45,7 @@ const PUT: Operation = Operation {
     summary: "Create a feed, or change its retention",
     description: "Changes to keys with the prefix are recorded whether or not they are watched. Requires admin \
                   permission on the prefix.",
-    parameters: &[PREFIX, KEY_ENCODING],
+    parameters: &[PREFIX, ALL, KEY_ENCODING],
     body: &[Content::json::<FeedBody>()],
     responses: CHANGED,
     ..DRAIN
@@ -83,8 +86,11 @@ pub(super) async fn delete(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult
 }
 
 pub(super) fn prefix(call: &Call<'_>) -> Result<Bytes, RestError> {
-    let missing = || RestError::invalid("the parameter prefix is required; pass prefix= for all keys");
-    call.query.key(PREFIX.name)?.ok_or_else(missing)
+    let prefix = call.query.key(PREFIX.name)?.unwrap_or_default();
+    if prefix.is_empty() != call.query.switch(ALL.name)? {
+        return Err(RestError::invalid("pass either a prefix that is not empty, or all=true"));
+    }
+    Ok(prefix)
 }
 
 async fn exists(gateway: &Rc<Gateway>, call: &Call<'_>, prefix: &Bytes) -> Result<bool, RestError> {

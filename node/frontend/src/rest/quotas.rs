@@ -16,10 +16,8 @@ use crate::gateway::Gateway;
 
 pub(super) const ROUTES: &[Route] = &[Route { path: "/v1/quotas", operations: &[LIST, PUT, DELETE] }];
 
-const PREFIX: Parameter = Parameter {
-    description: "The quota's key prefix, of at most 256 bytes. An empty prefix means all keys.",
-    ..feeds::PREFIX
-};
+const PREFIX: Parameter =
+    Parameter { description: "The quota's key prefix, of at most 256 bytes.", ..feeds::PREFIX };
 
 const LIST: Operation = Operation {
     endpoint: Endpoint::GetQuotas,
@@ -37,7 +35,7 @@ const PUT: Operation = Operation {
     summary: "Create a storage quota, or change its limit",
     description: "While the keys with the prefix and their values use at least the limit, writes that store a value \
                   under it fail with QUOTA_EXCEEDED. Requires admin permission on all keys.",
-    parameters: &[PREFIX, KEY_ENCODING],
+    parameters: &[PREFIX, feeds::ALL, KEY_ENCODING],
     body: &[Content::json::<QuotaBody>()],
     responses: CHANGED,
     ..DRAIN
