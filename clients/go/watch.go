@@ -19,16 +19,19 @@ import (
 // progressInterval is how often an idle stream has an event. After three intervals without one, its node is dead.
 const progressInterval = 2 * time.Second
 
+// catchUpInterval replaces progressInterval while a watch catches up.
+const catchUpInterval = 100 * time.Millisecond
+
+// initialPageChanges is the most changes of the initial state in one [WatchPage].
+const initialPageChanges = 1000
+
 // WatchOptions configure a watch. Set at most one of Initial, After and AfterVersion. With none, it starts now.
 type WatchOptions struct {
 	Initial      bool     // start with the current state of the range, followed by a ChangeReady
 	After        string   // resume after this cursor, which a watch of the same range and filter has returned
 	AfterVersion *Version // start with the first change that has a greater version
 	Where        string   // a filter in text form, which a value must match before or after its change
-
-	// Progress delivers a ChangeProgress about every two seconds while nothing changes. Set it if you save cursors:
-	// that of the last change expires with the history, however quiet the range is.
-	Progress bool
+	Progress     bool     // has no effect: every watch delivers ChangeProgress
 }
 
 // A ChangeKind is what has happened to a key.
@@ -42,7 +45,7 @@ const (
 	ChangeLeave  ChangeKind = "leave" // a put whose value no longer matches Where
 	ChangeReady  ChangeKind = "ready" // the end of the initial state; it has no key
 
-	ChangeProgress ChangeKind = "progress" // has only a Cursor; see WatchOptions.Progress
+	ChangeProgress ChangeKind = "progress" // a newer Cursor after two idle seconds; it has no key
 )
 
 // A Change is one write to a key.
@@ -55,6 +58,14 @@ type Change struct {
 	Initial         bool   // part of the initial state
 	EndsTransaction bool   // the last change of its transaction in the range
 	Cursor          string // the position after this change
+}
+
+// A WatchPage is a whole transaction or a part of the initial state. An idle watch has an empty page every two seconds.
+type WatchPage struct {
+	Changes         []Change // only writes
+	Cursor          string   // the position after this page
+	Consistent      bool     // the changes up to here add up to a state that the range had
+	ResolvedVersion Version  // every change up to this version has been delivered
 }
 
 // A Watch delivers the changes to a range, each once and in order, through any failover or outage. A slow consumer
@@ -71,6 +82,8 @@ type Watch struct {
 	lines     *bufio.Scanner
 	received  string                 // the cursor of the last event, where a new stream starts
 	delivered atomic.Pointer[string] // behind received only while a change is pending
+	resolved  Version                // every change up to this version has been received
+	wanted    Version                // the version up to which the watch is catching up, or 0
 	pending   *Change
 	err       error
 }
@@ -92,7 +105,7 @@ func (c *Client) Watch(ctx context.Context, r Range, opts WatchOptions) (_ *Watc
 	return w, nil
 }
 
-// Next waits for the next change. An error, such as [ErrClosed] or [ErrHistoryGone], is final.
+// Next waits for the next change, which may be a [ChangeProgress]. An error, such as [ErrHistoryGone], is final.
 func (w *Watch) Next() (Change, error) {
 	if w.err == nil && w.ctx.Err() != nil {
 		w.err = interrupted(w.ctx)
@@ -107,6 +120,42 @@ func (w *Watch) Next() (Change, error) {
 	w.pending = nil
 	w.delivered.Store(&change.Cursor)
 	return change, nil
+}
+
+// NextPage waits for the next page. An error is final.
+func (w *Watch) NextPage() (WatchPage, error) {
+	var changes []Change
+	before := w.Cursor()
+	for {
+		change, err := w.Next()
+		if err != nil {
+			w.delivered.Store(&before)
+			return WatchPage{}, err
+		}
+		isBoundary := change.EndsTransaction || change.Initial && len(changes)+1 >= initialPageChanges
+		if change.Kind != ChangeProgress && change.Kind != ChangeReady {
+			changes = append(changes, change)
+		} else {
+			isBoundary = len(changes) == 0 || changes[0].Initial || changes[0].Version <= w.resolved
+		}
+		if isBoundary {
+			return WatchPage{changes, change.Cursor, change.EndsTransaction || w.resolved != 0, w.resolved}, nil
+		}
+	}
+}
+
+// CurrentVersion returns a version that covers every write to the range that was acknowledged before the call. To catch
+// up, read pages until their ResolvedVersion reaches it. They arrive at once, even if no key changes.
+func (w *Watch) CurrentVersion() (Version, error) {
+	now, err := w.client.Watch(w.ctx, w.keys, WatchOptions{})
+	if err != nil {
+		return 0, err
+	}
+	now.Close()
+	now.disconnect()
+	w.wanted = now.resolved
+	w.disconnect()
+	return w.wanted, nil
 }
 
 // Changes iterates over the results of [Watch.Next]. It ends after an error, or without one if the watch or the client
@@ -124,7 +173,7 @@ func (w *Watch) Changes() iter.Seq2[Change, error] {
 // Cursor returns the position after the last change that was delivered. It also advances while Next waits.
 //
 // Do not save it from another goroutine: it may be past a change that is still being processed, which a crash would
-// then skip. Set [WatchOptions.Progress] instead, and save each change's Cursor after processing it.
+// then skip. Save the Cursor of each change or page after processing it instead.
 func (w *Watch) Cursor() string { return *w.delivered.Load() }
 
 // Close ends the watch.
@@ -138,14 +187,18 @@ func (w *Watch) advance() error {
 			w.call.failures, w.call.timeouts, w.call.previous = 0, 0, nil
 			return nil
 		}
-		if w.stream != nil {
-			w.stream.close()
-			w.stream = nil
-		}
+		w.disconnect()
 		if err := w.call.backOff(w.ctx, e); err != nil {
 			w.cancel()
 			return err
 		}
+	}
+}
+
+func (w *Watch) disconnect() {
+	if w.stream != nil {
+		w.stream.close()
+		w.stream = nil
 	}
 }
 
@@ -186,6 +239,7 @@ func (w *Watch) handle(name string, data []byte) *Error {
 		result
 		Kind            ChangeKind `json:"kind"`
 		Cursor          string     `json:"cursor"`
+		ResolvedVersion Version    `json:"resolved_version"`
 		Initial         bool       `json:"initial"`
 		ValueOmitted    bool       `json:"value_omitted"`
 		EndsTransaction bool       `json:"ends_transaction"`
@@ -197,6 +251,10 @@ func (w *Watch) handle(name string, data []byte) *Error {
 		return event.Error.decode(0)
 	}
 	w.received = event.Cursor
+	if name == "change" && !event.Initial {
+		event.ResolvedVersion = event.Version - 1 // Another transaction can have the same version.
+	}
+	w.resolved = max(w.resolved, event.ResolvedVersion)
 	switch {
 	case name == "change":
 		w.client.floor.observe(uint64(event.Version))
@@ -215,16 +273,27 @@ func (w *Watch) handle(name string, data []byte) *Error {
 		w.pending = &Change{Kind: ChangeReady, Cursor: event.Cursor}
 	default:
 		w.delivered.Store(&event.Cursor)
-		if w.opts.Progress {
+		if name == "progress" || w.wanted != 0 {
 			w.pending = &Change{Kind: ChangeProgress, Cursor: event.Cursor}
 		}
+	}
+	// A node resolves the present only for a new stream that has no changes to deliver.
+	if w.wanted != 0 && (w.resolved >= w.wanted || name == "progress" && w.resolved != 0) {
+		w.disconnect()
+	}
+	if w.resolved >= w.wanted {
+		w.wanted = 0
 	}
 	return nil
 }
 
 func (w *Watch) query() url.Values {
 	query := w.keys.inURL()
-	query.Set("progress_ms", strconv.FormatInt(progressInterval.Milliseconds(), 10))
+	interval := progressInterval
+	if w.wanted != 0 {
+		interval = catchUpInterval
+	}
+	query.Set("progress_ms", strconv.FormatInt(interval.Milliseconds(), 10))
 	if w.opts.Where != "" {
 		query.Set("where", w.opts.Where)
 	}

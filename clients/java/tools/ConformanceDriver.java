@@ -21,9 +21,11 @@ import io.krita.client.Options;
 import io.krita.client.OutcomeUnknownException;
 import io.krita.client.Range;
 import io.krita.client.Snapshot;
+import io.krita.client.Step;
 import io.krita.client.Transaction;
 import io.krita.client.UnavailableException;
 import io.krita.client.Watch;
+import io.krita.client.WatchPage;
 import io.krita.client.Worker;
 import java.io.BufferedReader;
 import java.io.IOException;
@@ -109,7 +111,7 @@ final class ConformanceDriver {
             }
             case "get_total" -> Long.toString(db.getTotal(c.bytes("key")));
             case "move_total" -> Long.toString(db.moveTotal(c.text("key"), c.text("to")));
-            case "snapshot_get", "snapshot_sum", "page", "aggregate", "idle_cursor" -> report(db, c);
+            case "snapshot_get", "snapshot_sum", "page", "aggregate", "catch_up", "idle_cursor" -> report(db, c);
             case "delete_range" -> db.deleteRange(Range.between(c.text("key"), c.text("to"))).deleted();
             case "delete_prefix" ->
                     (c.flag("queues") ? db.deleteRangeAndQueues(c.prefix()) : db.deleteRange(c.prefix())).deleted();
@@ -153,7 +155,10 @@ final class ConformanceDriver {
             case "await_pause" -> paused.await();
             case "resume" -> resumed.countDown();
             case "await_loss" -> lock.onEnd().toCompletableFuture().join();
-            case "watch" -> watch = db.watch(c.prefix(), options(c, Options.ForWatch[]::new));
+            case "watch" -> {
+                watch = db.watch(c.prefix(), options(c, Options.ForWatch[]::new));
+                c.optional("put").ifPresent(key -> db.put(key, ""));
+            }
             case "send" -> db.queue(c.text("queue")).send(c.text("body"));
             case "ack" -> job.ack();
             case "work" -> work(db, c);
@@ -166,6 +171,14 @@ final class ConformanceDriver {
 
     private Object report(Krita db, Command c) throws InterruptedException {
         switch (c.text("op")) {
+            case "catch_up":
+                List<Integer> sizes = new ArrayList<>();
+                for (long now = watch.currentVersion(), resolved = 0; resolved < now;) {
+                    WatchPage whole = watch.nextPage().orElseThrow();
+                    sizes.add(whole.isConsistent() ? whole.changes().size() : 0);
+                    resolved = whole.resolvedVersion();
+                }
+                return sizes;
             case "snapshot_get":
                 return snapshot.get(c.text("key")).map(Entry::text).orElse(null);
             case "snapshot_sum":
@@ -240,6 +253,8 @@ final class ConformanceDriver {
             case "get_total" -> results.add(Long.toString(t.getTotal(c.bytes("key"))));
             case "send" -> t.send(client.queue(c.text("queue")), c.text("body"));
             case "ack" -> t.ack(job);
+            case "patch" -> t.batch(Step.patch(c.bytes("key"), Map.of("n", 1)));
+            case "patch_or_create" -> t.batch(Step.patch(c.bytes("key"), Map.of("n", 1)).orCreate());
             case "increment" -> {
                 long sum = t.get(c.bytes("key")).map(Entry::asLong).orElse(0L) + c.delta();
                 t.put(c.bytes("key"), Bytes.of(Long.toString(sum)));

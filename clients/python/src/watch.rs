@@ -8,14 +8,14 @@ use kritaclient::{Change, Client, Error, Pause, WatchOptions, WatchPage};
 use pyo3::exceptions::{PyRuntimeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyTuple};
-use tokio::sync::watch::Sender;
+use tokio::sync::watch::{Receiver, Sender, channel};
 use tokio::task::JoinSet;
 
 use crate::call::Call;
 use crate::convert::{Reply, failure};
 use crate::process::{Owned, Process};
 
-/// A watch. The first call of `step` establishes it on the cluster.
+/// A watch. A task establishes it on the cluster, from its creation on.
 #[pyclass(frozen, module = "kritaclient._native")]
 pub(crate) struct Watch {
     shared: Owned<Arc<Shared>>,
@@ -26,13 +26,15 @@ struct Shared {
     /// The page that Python has not taken yet.
     page: Mutex<Option<WatchPage>>,
     is_closed: Sender<bool>,
+    /// Its sender is dropped once the watch is established, has failed, or is closed.
+    starting: Receiver<()>,
     client: Client,
     options: WatchOptions,
 }
 
 enum State {
-    /// The watch is not established yet. The first step spawns a task in this set to establish it, so that the work
-    /// continues if the step times out.
+    /// The watch is not established yet. The task in this set establishes it. After a step has returned that task's
+    /// error, the next step tries again.
     New(JoinSet<Result<kritaclient::Watch, Error>>),
     Established(Box<kritaclient::Watch>),
     Closed,
@@ -40,8 +42,17 @@ enum State {
 
 impl Watch {
     pub(crate) fn new(process: &'static Process, client: Client, options: WatchOptions) -> Self {
-        let state = tokio::sync::Mutex::new(State::New(JoinSet::new()));
-        let shared = Shared { state, page: Mutex::default(), is_closed: Sender::default(), client, options };
+        let (sender, starting) = channel(());
+        let (starter, start_options) = (client.clone(), options.clone());
+        let start = async move {
+            let _sender = sender;
+            starter.watch(start_options).await
+        };
+        let mut task = JoinSet::new();
+        task.spawn_on(start, process.runtime.handle());
+        let state = tokio::sync::Mutex::new(State::New(task));
+        let shared =
+            Shared { state, page: Mutex::default(), is_closed: Sender::default(), starting, client, options };
         Self { shared: Owned::new(process, Arc::new(shared)) }
     }
 
@@ -73,6 +84,28 @@ impl Watch {
                 () = tokio::time::sleep(timeout) => {}
             }
             Ok(Reply::Nothing)
+        }))
+    }
+
+    /// Returns a call that waits until the watch has started or failed, or `None` if it already has.
+    fn starting(&self) -> Option<Call> {
+        let mut starting = self.shared().ok()?.starting.clone();
+        starting.has_changed().ok()?;
+        Some(Call::new(self.shared.process(), async move {
+            let _closed = starting.changed().await;
+            Ok(Reply::Nothing)
+        }))
+    }
+
+    /// See `kritaclient::Watch::current_version`. Returns 0 unless the watch is established.
+    fn current_version(&self) -> PyResult<Call> {
+        let shared = self.shared()?.clone();
+        Ok(Call::new(self.shared.process(), async move {
+            let mut state = shared.state.lock().await;
+            Ok(Reply::Count(match &mut *state {
+                State::Established(watch) => watch.current_version(shared.options.timeout).await?,
+                State::New(_) | State::Closed => 0,
+            }))
         }))
     }
 

@@ -190,7 +190,8 @@ class Session:
                 await done(end(None, None, None))
                 return True
             case "watch":
-                self.watch = await done(self.client.watch(command["prefix"], **pick(command, "after")))
+                self.watch = self.client.watch(command["prefix"], **pick(command, "after"))
+                await done(self.client.put(command["put"], "") if "put" in command else self.watch)
             case "next_change":
                 if (change := await next_of(self.watch)) is not None:
                     key, value = text(change.key), text(change.value)
@@ -253,6 +254,13 @@ class Session:
                 await done(self.client.create_index(name, **pick(command, "prefix", "field", "unique")))
                 if not command.get("unique"):
                     await done(self.client.wait_for_index(name))
+            case "catch_up":
+                now, pages, sizes = await done(self.watch.current_version()), self.watch.pages(), []
+                while True:
+                    page = await next_of(pages)
+                    sizes += [len(page.changes)] if page.consistent else []
+                    if page.resolved_version >= now:
+                        return sizes
             case "idle_cursor":
                 pages = self.watch.pages()
                 while (cursor := (await next_of(pages)).cursor) == command["after"]:
@@ -300,6 +308,10 @@ class Session:
                         t.add_spread(step["key"], step["delta"])
                     case "get_total":
                         reads.append(str(await done(t.get_total(step["key"]))))
+                    case "patch":
+                        await done(t.patch(step["key"], {"n": 1}))
+                    case "patch_or_create":
+                        await done(t.patch(step["key"], {"n": 1}, create=True))
                     case "increment":
                         t.put(step["key"], str(int(await done(t.get(step["key"])) or 0) + step["delta"]))
                     case "send":

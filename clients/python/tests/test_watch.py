@@ -128,7 +128,7 @@ def test_closing_the_client_ends_a_wait(prefix: str) -> None:
 def test_cancelling_an_async_watch_read_loses_no_changes(prefix: str) -> None:
     async def main() -> None:
         async with AsyncKritaClient() as client:
-            watch = await client.watch(prefix)
+            watch = client.watch(prefix)
             waiting = asyncio.ensure_future(client.wait(prefix + "a"))
             await client.put(prefix + "a", "0")
             assert await waiting == "0"

@@ -279,6 +279,7 @@ export class Cluster {
   /** Makes one attempt. Only a write has a `stamp`, which runs just before it leaves and returns further headers. */
   async attempt(call: Call, request: Request, stamp?: () => Record<string, string>): Promise<Reply> {
     if (!this.#isGreeted()) await this.#greet(call);
+    if (this.floor.startingWatches.size > 0) await this.floor.awaitWatches(call, request);
     const lane = request.lane ?? (call.isUrgent ? 'urgent' : 'ordinary');
     const leader = request.routingKey === undefined ? undefined : this.leaderOf(request.routingKey);
     const destination = `${stamp ? 'write' : 'read'} ${leader ?? ''}`;
@@ -544,8 +545,7 @@ export class Cluster {
       this.#nodes.markDown(node);
       if (cause instanceof ConfigurationError && this.#greetedAt === undefined) throw cause;
       const reason = cause instanceof Error ? cause.message || (cause as { code?: string }).code : cause;
-      const message = `cannot reach ${node}: ${String(reason)}`;
-      throw new (mayBeSent ? Inconclusive : UnavailableError)(message, { cause });
+      throw new (mayBeSent ? Inconclusive : UnavailableError)(`cannot reach ${node}: ${String(reason)}`, { cause });
     }
   }
 

@@ -6,6 +6,7 @@
 import './dispose.js';
 
 import { Call, onAbort } from './call.js';
+import { clock } from './clock.js';
 import type { Cluster, Request } from './cluster.js';
 import {
   type Data,
@@ -40,17 +41,19 @@ export interface WatchOptions<T = unknown> {
   afterVersion?: number | undefined;
   /** Start with the changes of this many seconds before now. */
   since?: number | undefined;
-  /** The seconds within which the watch must be established. Default: it waits through any outage. */
+  /** The seconds within which the watch must be established. Default: a reader waits through any outage. */
   timeout?: number | undefined;
   /** Ends the watch. The iteration throws the signal's reason. */
   signal?: AbortSignal | undefined;
 }
 
-/** The changes that have arrived together. An idle watch has an empty page every few seconds. */
+/** Whole transactions, or a part of the initial state. An idle watch has an empty page every few seconds. */
 export interface WatchPage<T = unknown> {
   changes: Change<T>[];
   /** The position after this page. */
   cursor: string | undefined;
+  /** The changes up to here add up to a state that the range had. Only the initial state has other pages. */
+  consistent: boolean;
   /** Every change up to this version has been delivered. 0 until the initial state is complete. */
   resolvedVersion: number;
   /** The watch is paused until these shards return. */
@@ -59,8 +62,13 @@ export interface WatchPage<T = unknown> {
 
 const PROGRESS_MS = 2000;
 
+/** The interval of progress events while the watch catches up. */
+const CATCH_UP_MS = 100;
+
 /** A node that sends nothing for this long is considered dead. */
 const SILENCE_MS = 3 * PROGRESS_MS;
+
+const RESTART = Symbol();
 
 /** One write to a key. */
 export class Change<T = unknown> {
@@ -129,8 +137,8 @@ export class Change<T = unknown> {
 }
 
 /**
- * The changes to a range, each once and in order. It connects when it is first read or started, and continues after any
- * outage without a gap. Leaving a `for await` loop closes it.
+ * The changes to a range, each once and in order. It starts when it is created, and its client's later writes wait for
+ * that. It continues after any outage without a gap. Leaving a `for await` loop closes it.
  */
 export class Watch<T = unknown> implements AsyncIterable<Change<T>>, AsyncDisposable {
   readonly #closed = new AbortController();
@@ -152,6 +160,15 @@ export class Watch<T = unknown> implements AsyncIterable<Change<T>>, AsyncDispos
     this.#signal = options.signal;
     this.#cursor = options.after;
     this.#feed = new Feed(cluster, range, options, [...this.#endings, ...(options.signal ? [options.signal] : [])]);
+    const starting: Promise<void> = this.#establish()
+      // The first read reports the failure.
+      .catch(() => undefined)
+      .then(() => {
+        cluster.floor.startingWatches.delete(starting);
+        // The cursor holds the position, so a watch that nobody reads needs no connection.
+        if (!this.#feed.hasReader) this.#feed.disconnect();
+      });
+    cluster.floor.startingWatches.add(starting);
   }
 
   /** The position after the last change that was delivered. It also advances while the watch is idle. */
@@ -159,13 +176,20 @@ export class Watch<T = unknown> implements AsyncIterable<Change<T>>, AsyncDispos
     return this.#cursor;
   }
 
-  /** Establishes the watch. Every write that starts after this returns is delivered. */
+  /** Waits until the watch has started. It then also delivers every later write of other clients. */
   async start(): Promise<this> {
-    while (!this.#isStarted && (await this.#current())) {
-      // Only a paused watch has a page before it is established.
-      if (!this.#isStarted) this.#page = undefined;
-    }
+    this.#feed.hasReader = true;
+    await this.#establish();
     return this;
+  }
+
+  /**
+   * Returns a version that covers every write to the range that was acknowledged before the call. To catch up, read
+   * pages until their `resolvedVersion` reaches it. They arrive at once, even if no key changes.
+   */
+  async currentVersion(): Promise<number> {
+    await this.start();
+    return this.#feed.currentVersion();
   }
 
   /** Returns the next change, or `undefined` if the watch is closed or `timeout` has passed. Nothing is lost. */
@@ -246,8 +270,20 @@ export class Watch<T = unknown> implements AsyncIterable<Change<T>>, AsyncDispos
     return Promise.resolve(this.close());
   }
 
+  async #establish(): Promise<void> {
+    while (!this.#isStarted && (await this.#peek())) {
+      // Only a paused watch has a page before it is established.
+      if (!this.#isStarted) this.#page = undefined;
+    }
+  }
+
+  #current(): Promise<WatchPage<T> | undefined> {
+    this.#feed.hasReader = true;
+    return this.#peek();
+  }
+
   /** Returns the page that has not been consumed, or `undefined` if the watch is closed. */
-  async #current(): Promise<WatchPage<T> | undefined> {
+  async #peek(): Promise<WatchPage<T> | undefined> {
     while (!this.#endings.some((ending) => ending.aborted)) {
       this.#signal?.throwIfAborted();
       if (this.#page) return this.#page;
@@ -262,9 +298,11 @@ export class Watch<T = unknown> implements AsyncIterable<Change<T>>, AsyncDispos
 
   /** A failure stays in `#fetching`, so every later read repeats it. */
   async #fetch(): Promise<void> {
-    const page = await this.#feed.next();
-    [this.#page, this.#delivered, this.#fetching] = [page, 0, undefined];
-    if (!this.#isStarted && page.changes.length === 0) this.#cursor = page.cursor;
+    const page = await this.#feed.next().catch((error: unknown) => {
+      if (error !== RESTART) throw error;
+    });
+    [this.#page, this.#delivered, this.#fetching] = [page ?? undefined, 0, undefined];
+    if (!this.#isStarted && page?.changes.length === 0) this.#cursor = page.cursor;
     this.#isStarted ||= this.#feed.isEstablished;
   }
 
@@ -295,7 +333,15 @@ class Feed<T> {
   #resolvedVersion = 0;
   #connection: Connection | undefined;
   #establishing: Call | undefined;
+  /** The start of a transaction whose end has not arrived. `#cursor` is before it. */
+  readonly #incomplete: Change<T>[] = [];
+  /** The version up to which the watch is catching up, or 0. */
+  #wanted = 0;
+  /** Aborts the read in progress without blaming its node. */
+  #restart = new AbortController();
+  readonly #createdAt = clock.now();
   isEstablished = false;
+  hasReader = false;
 
   constructor(cluster: Cluster, range: KeyRange | { key: Data }, options: WatchOptions<T>, signals: AbortSignal[]) {
     const { initial, after, afterVersion, since, timeout = Infinity } = options;
@@ -321,13 +367,20 @@ class Feed<T> {
 
   async next(): Promise<WatchPage<T>> {
     const call = this.isEstablished
-      ? new Call(Infinity, this.#signals)
+      ? new Call(Infinity, [...this.#signals, this.#restart.signal])
       : (this.#establishing ??= new Call(this.#timeoutMs, this.#signals));
     for (;;) {
+      // Retries would keep the process alive, and a later start would miss writes.
+      if (!this.hasReader && clock.now() - this.#createdAt > this.#cluster.timeoutMs) {
+        throw new DeadlineExceeded("the watch was not read, and did not start within the client's timeout");
+      }
       try {
         if (call.remainingMs === 0) throw new DeadlineExceeded('the watch was not established within its timeout');
-        const connection = (this.#connection ??= await this.#connect(call));
-        return this.#pageOf(await connection.events(call), connection);
+        const connection = (this.#connection ??= await this.#connect(call, this.#position));
+        const wasEstablished = this.isEstablished;
+        const page = this.#pageOf(await connection.events(call), connection);
+        const hasNews = page.changes.length + page.unavailableShards.length > 0 || this.#incomplete.length === 0;
+        if (hasNews || !wasEstablished) return page;
       } catch (error) {
         if (this.#connection) this.#cluster.blame(this.#connection.node, error);
         this.disconnect();
@@ -337,13 +390,32 @@ class Feed<T> {
     }
   }
 
+  async currentVersion(): Promise<number> {
+    const call = new Call(this.#cluster.timeoutMs, this.#signals);
+    for (;;) {
+      try {
+        const connection = await this.#connect(call, {});
+        const [ready] = await connection.events(call).finally(() => connection.close());
+        if (ready?.name !== 'ready') throw new Inconclusive(`${connection.node} has not started the watch`);
+        this.#wanted = (JSON.parse(ready.data) as Wire['WatchProgress']).resolved_version;
+        break;
+      } catch (error) {
+        await call.backOff(error);
+      }
+    }
+    this.#restart.abort(RESTART);
+    this.#restart = new AbortController();
+    this.disconnect();
+    return this.#wanted;
+  }
+
   disconnect(): void {
     this.#connection?.close();
     this.#connection = undefined;
   }
 
-  async #connect(call: Call): Promise<Connection> {
-    const query = { ...this.#selection, ...this.#position, progress_ms: PROGRESS_MS };
+  async #connect(call: Call, position: Request['query']): Promise<Connection> {
+    const query = { ...this.#selection, ...position, progress_ms: this.#wanted ? CATCH_UP_MS : PROGRESS_MS };
     return new Connection(
       await this.#cluster.stream(call, { method: 'GET', path: '/v1/watch', query }, SILENCE_MS),
       this.#signals,
@@ -352,23 +424,45 @@ class Feed<T> {
 
   /** Consumes events up to the first that is not a change, so that a page has at most one position of its own. */
   #pageOf(events: ServerEvent[], connection: Connection): WatchPage<T> {
-    const changes: Change<T>[] = [];
+    const [changes, incomplete]: [Change<T>[], Change<T>[]] = [[], this.#incomplete];
     let unavailableShards: number[] = [];
+    const isIdle = events[0]?.name === 'progress';
     const count = events[0]?.name === 'change' ? events.findIndex(({ name }) => name !== 'change') : 1;
     for (const { name, data } of connection.consume(count < 0 ? events.length : count)) {
       if (name === 'error') throw connection.errorOf(data);
       if (name === 'paused') unavailableShards = (JSON.parse(data) as Wire['WatchProgress']).unavailable_shards;
       else if (name === 'change' || name === 'ready' || name === 'progress') {
         const event = JSON.parse(data) as Wire['Change'] | Wire['WatchProgress'];
-        if ('kind' in event) changes.push(new Change(event));
-        else this.#resolvedVersion = Math.max(this.#resolvedVersion, event.resolved_version);
-        this.#cursor = event.cursor;
+        let isBoundary;
+        if ('kind' in event) {
+          incomplete.push(new Change(event));
+          // The initial state can be of any size, so it is not held back.
+          isBoundary = event.ends_transaction || event.initial;
+          // Another transaction can have the same version.
+          if (!event.initial) this.#resolve(event.version - 1);
+        } else {
+          isBoundary = incomplete.every(({ version }) => version <= event.resolved_version);
+          this.#resolve(event.resolved_version);
+        }
+        if (isBoundary) {
+          for (const change of incomplete.splice(0)) changes.push(change);
+          this.#cursor = event.cursor;
+        }
         this.#position = { cursor: event.cursor };
         this.isEstablished = true;
       }
     }
     for (const { version } of changes) this.#cluster.floor.observe(version);
-    return { changes, cursor: this.#cursor, resolvedVersion: this.#resolvedVersion, unavailableShards };
+    const resolvedVersion = this.#resolvedVersion;
+    const consistent = resolvedVersion > 0 || changes.at(-1)?.endsTransaction === true;
+    // A node resolves the present only for a new stream that has no changes to deliver.
+    if (this.#wanted && (resolvedVersion >= this.#wanted || (isIdle && consistent))) this.disconnect();
+    if (resolvedVersion >= this.#wanted) this.#wanted = 0;
+    return { changes, cursor: this.#cursor, consistent, resolvedVersion, unavailableShards };
+  }
+
+  #resolve(version: number): void {
+    this.#resolvedVersion = Math.max(this.#resolvedVersion, version);
   }
 }
 

@@ -42,6 +42,7 @@ interface Command {
   if_version?: number;
   at_least?: number | string;
   after?: string;
+  put?: string;
   fenced?: boolean;
   cancelable?: boolean;
 }
@@ -205,7 +206,8 @@ class Session {
       case 'release':
         return this.#lock[Symbol.asyncDispose]().then(() => true);
       case 'watch':
-        this.#watch = await this.#db.watch(command.prefix, 'after' in command ? { after: command.after } : {}).start();
+        this.#watch = this.#db.watch(command.prefix, 'after' in command ? { after: command.after } : {});
+        await (command.put ? this.#db.put(command.put, '') : this.#watch.start());
         this.#changes = this.#watch[Symbol.asyncIterator]();
         return null;
       case 'next_change': {
@@ -269,6 +271,14 @@ class Session {
         await this.#db.indexes.create(name, { prefix, field, unique });
         if (!unique) await this.#db.indexes.wait(name);
         return null;
+      case 'catch_up': {
+        const [now, sizes] = [await this.#watch.currentVersion(), [] as number[]];
+        for await (const page of this.#watch.pages()) {
+          if (page.consistent) sizes.push(page.changes.length);
+          if (page.resolvedVersion >= now) break;
+        }
+        return sizes;
+      }
       case 'idle_cursor':
         while (this.#watch.cursor === command.after) await this.#watch.poll({ timeout: 0.1 });
         return this.#watch.cursor;
@@ -320,6 +330,10 @@ class Session {
           break;
         case 'get_total':
           reads.push(String(await t.getTotal(step.key)));
+          break;
+        case 'patch':
+        case 'patch_or_create':
+          await t.patch(step.key, { n: 1 }, step.op === 'patch' ? {} : { create: true });
           break;
         case 'increment':
           t.put(step.key, String(((await t.get(step.key))?.number() ?? 0) + Number(step.delta)));

@@ -22,7 +22,7 @@ use crate::print;
 pub(super) const WATCH_HELP: &str = "\
 Each change is printed once, in version order, until Ctrl-C. Text output has the kind (put, delete or expire), the key \
 and the value. A value above 64 KiB that has since been overwritten has the kind \"omitted\". JSON output also has the \
-version, the transaction, and a cursor for --after.
+version, the transaction, and a cursor for --after, which an idle watch renews in lines of the kind \"progress\".
 
 With --where, only the changes of values that match before or after the change are printed, and a value that stops \
 matching has the kind \"leave\". --previous adds the previous value as a fourth field.
@@ -145,6 +145,7 @@ fn print_changes(mut watch: Watch, arguments: &WatchArguments, print: &mut Print
     }
     let mut remaining = arguments.limit.unwrap_or(u64::MAX);
     let mut reported = None;
+    let mut is_first = true;
     loop {
         let page = watch.next_page().map_err(with_advice)?;
         for change in &page.changes {
@@ -154,7 +155,9 @@ fn print_changes(mut watch: Watch, arguments: &WatchArguments, print: &mut Print
                 return Ok(print.end_list()?);
             }
         }
-        if arguments.progress {
+        // A reader of JSON may save cursors, and that of the last change expires with the history.
+        let is_idle = !std::mem::take(&mut is_first) && page.changes.is_empty() && page.pause.is_none();
+        if arguments.progress || (is_idle && print.output() == Output::Json) {
             print_progress(print, &page, arguments)?;
         }
         print.flush()?;

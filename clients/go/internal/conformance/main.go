@@ -19,18 +19,18 @@ type object = map[string]any
 
 // A command is also a step of a transaction.
 type command struct {
-	ID                                            int64
-	Session, Op, Token, To                        string
-	Key, Value, Prefix, Where, After, Queue, Body string
-	Hex, Fenced, Cancelable, Settle, Fail         bool
-	TTL, Visibility                               float64
-	Timeout                                       *float64
-	Concurrency                                   int
-	Profile, Name, Field, Cursor                  string
-	Reverse, Unique, Queues                       bool
-	Limit                                         int
-	Steps                                         []command
-	Delta                                         json.Number
+	ID                                                 int64
+	Session, Op, Token, To                             string
+	Key, Value, Prefix, Where, After, Put, Queue, Body string
+	Hex, Fenced, Cancelable, Settle, Fail              bool
+	TTL, Visibility                                    float64
+	Timeout                                            *float64
+	Concurrency                                        int
+	Profile, Name, Field, Cursor                       string
+	Reverse, Unique, Queues                            bool
+	Limit                                              int
+	Steps                                              []command
+	Delta                                              json.Number
 
 	AtLeast        json.Number     `json:"at_least"`
 	IfVersion      *krita.Version  `json:"if_version"`

@@ -66,6 +66,15 @@ func (s *session) onReports(ctx context.Context, db *krita.Client, c command) (a
 			return nil, err
 		}
 		return nil, db.WaitForIndex(ctx, c.Name)
+	case "catch_up":
+		var sizes []int
+		now, err := s.watch.Load().CurrentVersion()
+		for page := (krita.WatchPage{}); err == nil && page.ResolvedVersion < now; {
+			if page, err = s.watch.Load().NextPage(); page.Consistent {
+				sizes = append(sizes, len(page.Changes))
+			}
+		}
+		return sizes, err
 	case "idle_cursor":
 		for {
 			if change, err := s.watch.Load().Next(); err != nil || change.Cursor != c.After {

@@ -155,10 +155,13 @@ func (s *session) onResources(ctx context.Context, db *krita.Client, c command) 
 		err := s.lock.Load().Release(ctx)
 		return true, err
 	case "watch":
-		opts := krita.WatchOptions{After: c.After, Progress: true}
+		opts := krita.WatchOptions{After: c.After}
 		watch, err := db.Watch(context.Background(), krita.Prefix(c.Prefix), opts)
 		if old := s.watch.Swap(watch); old != nil {
 			old.Close()
+		}
+		if err == nil && c.Put != "" {
+			_, err = db.Put(ctx, c.Put, nil)
 		}
 		return nil, err
 	case "next_change":
@@ -226,6 +229,13 @@ func (s *session) step(tx *krita.Tx, c command, job *krita.Job) (any, error) {
 			pairs = append(pairs, c.pair(entry))
 		}
 		return pairs, err
+	case "patch", "patch_or_create":
+		patch := krita.PatchStep(c.Key, map[string]int{"n": 1})
+		if c.Op == "patch_or_create" {
+			patch = patch.OrCreate()
+		}
+		_, err := tx.Batch(patch)
+		return nil, err
 	case "increment":
 		entries, err := tx.GetMany(c.Key)
 		if err != nil {

@@ -218,8 +218,8 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
             for change in client.watch('flag/', initial=True):
                 flags[change.key] = change.value
 
-        Every write that starts after this call returns is delivered. With asyncio, that holds once the result has been
-        awaited or entered with ``async with``. The watch outlasts any outage, and then continues without a gap.
+        Every write that starts after this call returns is delivered. With asyncio, that holds for this client's writes,
+        and for those of others once the result has been awaited. The watch outlasts any outage, without a gap.
 
         Pass at most one of ``initial``, ``after``, ``after_version`` and ``since``.
 

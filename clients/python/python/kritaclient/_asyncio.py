@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from functools import partial
 from types import TracebackType
 from typing import Any, TypeVar
+from weakref import WeakSet
 
 from . import _calls, _native
 from ._api import ClientMethods, SnapshotMethods
@@ -26,7 +27,7 @@ from ._values import Bytes, Data, Duration, Item, ShardVersion, Value
 from ._waiting import discard, is_exiting
 from ._watch import AsyncWatch
 from ._worker import TaskLane, run_tasks
-from .errors import UnavailableError
+from .errors import DeadlineExceeded, UnavailableError
 
 T = TypeVar("T")
 
@@ -35,6 +36,9 @@ _logger = logging.getLogger("kritaclient")
 #: Seconds between polls for a result while the interpreter exits. Long enough that a daemon thread is rarely inside the
 #: native module when the interpreter stops it.
 _EXIT_POLL_INTERVAL = 0.05
+
+#: Seconds that a call waits for the start of an earlier watch.
+_WATCH_START_TIMEOUT = 10.0
 
 
 class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSnapshot", AsyncWatch, AsyncQuery[Item]]):
@@ -47,6 +51,7 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
         #: The loop and process that receive results, and their queue. One tuple, so threads replace it atomically.
         self._delivery: tuple[asyncio.AbstractEventLoop, int, _native.Completions] | None = None
         self._is_address_checked = False
+        self._starting: WeakSet[AsyncWatch] = WeakSet()
 
     async def __aenter__(self) -> AsyncKritaClient:
         await self._run(self._handle.connect())
@@ -81,7 +86,9 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
         return AsyncSnapshot(self, snapshot)
 
     def _wrap_watch(self, watch: _native.Watch, cursor: str | None) -> AsyncWatch:
-        return AsyncWatch(self, watch, cursor)
+        created = AsyncWatch(self, watch, cursor)
+        self._starting.add(created)
+        return created
 
     def _wrap_query(self, pager: Pager) -> AsyncQuery[Item]:
         return AsyncQuery(self, pager, lambda item: item)
@@ -98,6 +105,17 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
         return future, call.start(delivery[2], future)
 
     async def _run(self, call: _native.Call[T]) -> T:
+        # A write must not overtake the start of an earlier watch, which would then miss it.
+        for watch in list(self._starting) if self._starting else ():
+            if (start := watch._watch.starting()) is not None:
+                try:
+                    await asyncio.wait_for(self._run_at_once(start), _WATCH_START_TIMEOUT)
+                except asyncio.TimeoutError:
+                    raise DeadlineExceeded("cannot send the request: an earlier watch has not started") from None
+            self._starting.discard(watch)
+        return await self._run_at_once(call)
+
+    async def _run_at_once(self, call: _native.Call[T]) -> T:
         future, task = self._begin(call)
         try:
             return await future

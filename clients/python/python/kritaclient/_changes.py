@@ -87,7 +87,7 @@ class Pause:
 
 @dataclass(frozen=True)
 class WatchPage:
-    """Consecutive changes of a watch, and its progress after them. A transaction can span pages."""
+    """Whole transactions or a part of the initial state, and the progress of the watch after them."""
 
     #: The changes, in order. Empty in a progress report.
     changes: list[Change]
@@ -97,3 +97,8 @@ class WatchPage:
     resolved_version: int
     #: Set while the watch is paused.
     pause: Pause | None
+
+    @property
+    def consistent(self) -> bool:
+        """Whether the changes up to here add up to a state that the range had. Only the initial state has others."""
+        return self.resolved_version != 0

@@ -54,6 +54,10 @@ class Runner(ABC):
     async def _run(self, call: _native.Call[T]) -> T:
         """Runs a call and returns its result."""
 
+    async def _run_at_once(self, call: _native.Call[T]) -> T:
+        """Like :meth:`_run`, but does not wait for watches that are starting."""
+        return await self._run(call)
+
     def _before_waiting(self) -> None:  # noqa: B027
         """Runs before a call that may wait through an outage."""
 

@@ -421,7 +421,7 @@ class AsyncTypedTransaction(TracksCalls, Generic[T]):
 
 
 class AsyncTypedWatch(AsyncIterator[TypedChange[T]]):
-    """The asyncio version of :class:`kritaclient.TypedWatch`. ``await`` or ``async with`` establishes it."""
+    """The asyncio version of :class:`kritaclient.TypedWatch`."""
 
     def __init__(self, watch: AsyncWatch, namespace: Namespace[T]) -> None:
         #: The untyped watch, which has the ``cursor``, the ``pause`` and ``close``.

@@ -136,7 +136,7 @@ class BaseWatch(Runner):
         self._is_established = False
 
     async def _run(self, call: _native.Call[T]) -> T:
-        return await self._client._run(call)
+        return await self._client._run_at_once(call)
 
     @property
     def cursor(self) -> str | None:
@@ -206,6 +206,14 @@ class WatchMethods(BaseWatch):
         """Returns the next change, or ``None`` if there is none within ``timeout`` seconds or the watch is closed."""
         return await self._wait_for(self._events.pop_change, timeout)
 
+    async def current_version(self) -> int:
+        """Returns a version that covers every write to the range that was acknowledged before the call.
+
+        To catch up, read pages until their ``resolved_version`` reaches it. They arrive at once, even without changes.
+        """
+        await self._establish()
+        return await self._run(self._watch.current_version())
+
 
 class Watch(BaseWatch, Iterator[Change]):
     """An iterator over changes; see :meth:`KritaClient.watch`. A ``with`` block closes it.
@@ -214,6 +222,7 @@ class Watch(BaseWatch, Iterator[Change]):
     """
 
     poll = blocking(WatchMethods.poll)
+    current_version = blocking(WatchMethods.current_version)
     _blocking_establish = blocking(BaseWatch._establish)
     _blocking_page = blocking(BaseWatch._next_page)
     _blocking_transaction = blocking(BaseWatch._next_transaction)
@@ -238,14 +247,14 @@ class Watch(BaseWatch, Iterator[Change]):
         return iter(self._blocking_transaction, None)
 
     def pages(self) -> Iterator[WatchPage]:
-        """Iterates over the changes in batches, and over the progress reports of an idle or paused watch."""
+        """Iterates over batches of whole transactions, and over the progress reports of an idle or paused watch."""
         return iter(self._blocking_page, None)
 
 
 class AsyncWatch(WatchMethods, AsyncIterator[Change]):
     """The asyncio version of :class:`kritaclient.Watch`. Cancelling a wait loses no changes.
 
-    It is established by ``await``, by ``async with``, or else by the first wait for a change.
+    It starts when it is created, and its client's later calls wait for that. So do ``await`` and ``async with``.
     """
 
     def __await__(self) -> Generator[Any, None, AsyncWatch]:

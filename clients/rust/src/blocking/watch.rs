@@ -20,8 +20,7 @@ pub struct Watch {
 forward! { async Watch.watch:
     /// An idle watch returns a page every [`WatchOptions::progress_interval`].
     pub fn next_page(&mut self) -> Result<WatchPage>;
-    #[doc(hidden)]
-    pub fn current_version(&mut self, timeout: Duration) -> Result<u64>;
+    pub fn current_version(&mut self, timeout: impl Into<Option<Duration>>) -> Result<u64>;
 }
 
 forward! { sync Watch.watch:

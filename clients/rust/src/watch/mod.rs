@@ -1,8 +1,8 @@
 //! Watching a range of keys, and waiting for one key to change.
 //!
 //! The nodes order the changes and issue the cursors. A [`Watch`] only long-polls one node with its latest cursor, and
-//! moves to another node if that one fails or reports a pause. It holds at most one page and one request, so a slow
-//! reader needs no queue.
+//! moves to another node if that one fails or reports a pause. It holds at most one page, one transaction and one
+//! request, so a slow reader needs no queue.
 
 mod types;
 
@@ -73,11 +73,13 @@ impl Client {
         };
         let first = self.cluster().lifetime.until_closed(poller.fetch_first(self)).await?;
         let position = if first.changes.is_empty() { Some(first.cursor.clone()) } else { start_cursor };
+        let latest = Progress { cursor: position.clone().unwrap_or_default(), ..Progress::default() };
         let mut watch = Watch {
             poller,
             position,
-            latest: Progress::default(),
+            latest,
             unread: None,
+            incomplete: Vec::new(),
             fetch: None,
             failure: None,
             wanted: 0,
@@ -144,11 +146,13 @@ pub struct Watch {
     latest: Progress,
     /// The changes of the latest page that the caller has not received; `None` once it has received the whole page.
     unread: Option<VecDeque<Change>>,
+    /// The changes after the latest page: the start of a transaction whose end has not arrived.
+    incomplete: Vec<Change>,
     /// The request for the next page. It is kept here so that a cancelled wait loses nothing.
     fetch: Option<Fetch>,
     /// The error that ended the watch.
     failure: Option<Error>,
-    /// Until the watch has resolved this version, its requests ask the node to catch up, and do not wait for changes.
+    /// Until a reply resolves this version, the requests do not wait for changes. Then it is 0.
     wanted: u64,
 }
 
@@ -158,6 +162,7 @@ type Fetch = Pin<Box<dyn Future<Output = Result<WatchPage>> + Send>>;
 #[derive(Default)]
 struct Progress {
     had_changes: bool,
+    /// Empty before the first page of a watch that starts in the past without a cursor.
     cursor: String,
     resolved_version: u64,
     pause: Option<Pause>,
@@ -169,8 +174,8 @@ impl Watch {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
 
-    /// Returns the next changes, or an empty page that reports progress or a pause. The first page is available at
-    /// once. This method is cancel safe, and can be mixed with [`Watch::next`].
+    /// Returns the next whole transactions, a part of the initial state, or an empty page that reports progress or a
+    /// pause. This method is cancel safe, and can be mixed with [`Watch::next`].
     ///
     /// # Errors
     /// The error that ended the watch, on every later call too. An outage is not an error; see [`WatchPage::pause`].
@@ -197,14 +202,17 @@ impl Watch {
         self.latest.pause.as_ref()
     }
 
-    /// Returns a version that is at least that of every write acknowledged before the call, and makes the resolved
-    /// version of later pages reach it, even if no key changes. A continuous backup derives its recovery point from it.
-    #[doc(hidden)]
-    pub async fn current_version(&mut self, timeout: Duration) -> Result<u64> {
+    /// Returns a version that covers every write to the range that was acknowledged before the call. To catch up, read
+    /// pages until their [`WatchPage::resolved_version`] reaches it. They arrive at once, even if no key changes.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if a shard is unavailable for `timeout`. `None` selects the client's timeout.
+    pub async fn current_version(&mut self, timeout: impl Into<Option<Duration>>) -> Result<u64> {
         let mut poller = self.poller.clone();
-        poller.options.timeout = Some(timeout);
+        poller.options.timeout = timeout.into();
         let page = poller.cluster.lifetime.until_closed(poller.fetch(WatchFrom::Now, 0)).await?;
-        self.wanted = page.resolved_version;
+        // A long poll that is in flight would wait for a change.
+        (self.wanted, self.fetch) = (page.resolved_version, None);
         Ok(page.resolved_version)
     }
 
@@ -220,7 +228,9 @@ impl Watch {
         if self.unread.is_some() {
             return Poll::Ready(Ok(()));
         }
-        let fetch = self.fetch.get_or_insert_with(|| self.poller.fetch_after(&self.latest, self.wanted));
+        let cursor = self.incomplete.last().map_or(&self.latest.cursor, |change| &change.cursor);
+        let fetch =
+            self.fetch.get_or_insert_with(|| self.poller.fetch_after(cursor, &self.latest, self.wanted));
         let fetched = ready!(fetch.as_mut().poll(context));
         self.fetch = None;
         match fetched {
@@ -235,11 +245,25 @@ impl Watch {
             }
             Err(error) => return Poll::Ready(Err(self.failure.insert(error).clone())),
         }
-        Poll::Ready(Ok(()))
+        // This starts the next request if only a part of a transaction has arrived.
+        self.poll_unread(context)
     }
 
     fn accept(&mut self, page: WatchPage) {
-        let WatchPage { changes, cursor, resolved_version, pause } = page;
+        let WatchPage { changes: arrived, mut cursor, resolved_version, pause } = page;
+        let (had_changes, mut changes) = (!arrived.is_empty(), std::mem::take(&mut self.incomplete));
+        changes.extend(arrived);
+        // The initial state can be of any size, so it is not held back.
+        let is_boundary = |change: &Change| {
+            resolved_version == 0 || change.ends_transaction || change.version <= resolved_version
+        };
+        self.incomplete = changes.split_off(changes.iter().rposition(is_boundary).map_or(0, |last| last + 1));
+        if !self.incomplete.is_empty() {
+            cursor = changes.last().map_or(&self.latest.cursor, |change| &change.cursor).clone();
+        }
+        if resolved_version >= self.wanted {
+            self.wanted = 0;
+        }
         match (&self.latest.pause, &pause) {
             (None, Some(pause)) => tracing::warn!(%pause, "the watch is paused"),
             (Some(_), None) => tracing::info!("the watch has resumed"),
@@ -249,8 +273,9 @@ impl Watch {
             // Switch to another node, because this one may be cut off from the cluster.
             self.poller.move_on();
         }
-        self.latest = Progress { had_changes: !changes.is_empty(), cursor, resolved_version, pause };
-        self.unread = Some(changes.into());
+        let has_news = !changes.is_empty() || self.incomplete.is_empty() || pause.is_some();
+        self.unread = (has_news && !cursor.is_empty()).then(|| changes.into());
+        self.latest = Progress { had_changes, cursor, resolved_version, pause };
     }
 }
 
@@ -310,8 +335,8 @@ impl Poller {
         }
     }
 
-    fn fetch_after(&self, latest: &Progress, wanted: u64) -> Fetch {
-        let (poller, from) = (self.clone(), WatchFrom::Cursor(latest.cursor.clone()));
+    fn fetch_after(&self, cursor: &str, latest: &Progress, wanted: u64) -> Fetch {
+        let (poller, from) = (self.clone(), WatchFrom::Cursor(cursor.to_owned()));
         let is_paused = latest.pause.is_some();
         let backoff = match &latest.pause {
             Some(Pause::Nodes(error)) => advised_pause(error, PAUSE_BACKOFF),
@@ -319,8 +344,7 @@ impl Poller {
         };
         let interval = self.options.progress_interval;
         let wait = if is_paused || latest.had_changes { interval.min(ACTIVE_WAIT_MAX) } else { interval };
-        let wait_ms =
-            if latest.resolved_version < wanted && !is_paused { 0 } else { long_poll_ms(wait).max(1) };
+        let wait_ms = if wanted != 0 && !is_paused { 0 } else { long_poll_ms(wait).max(1) };
         // A request that the caller stops polling could block the client's other calls, for example in the middle of
         // a refresh of the shard map. So it runs in a task, which is aborted when the set is dropped.
         let mut task = JoinSet::new();

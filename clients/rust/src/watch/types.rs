@@ -57,7 +57,7 @@ pub struct WatchOptions {
     pub end: Bytes,
     /// Where the watch starts.
     pub from: WatchFrom,
-    /// The maximum number of changes per page, up to 10,000. 0 selects the server's default.
+    /// The maximum number of changes per request, up to 10,000. 0 selects the server's default.
     pub page_changes: u32,
     /// How often an idle watch reports its progress, from 1 ms to 60 s; 10 s by default. An idle watch needs this
     /// long to detect a node that stops responding without closing the connection.
@@ -327,7 +327,7 @@ impl fmt::Display for Pause {
     }
 }
 
-/// Consecutive changes of a watch, and its progress after them. A transaction can span pages.
+/// Whole transactions or a part of the initial state, and the progress of the watch after them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct WatchPage {
@@ -342,6 +342,11 @@ pub struct WatchPage {
 }
 
 impl WatchPage {
+    /// Whether the changes up to here add up to a state that the range had. Only the initial state has other pages.
+    pub fn is_consistent(&self) -> bool {
+        self.resolved_version != 0
+    }
+
     pub(super) fn from_wire(reply: v1::WatchReply) -> Result<Self> {
         if reply.cursor.is_empty() {
             return Err(Error::new(ErrorCode::Internal, "the node's reply to a watch has no cursor"));

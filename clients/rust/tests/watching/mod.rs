@@ -63,6 +63,25 @@ async fn watch_cursor_never_skips_an_unreturned_change() {
 }
 
 #[tokio::test]
+async fn page_and_its_cursor_end_at_a_transaction_boundary() {
+    let mut pages = [page(&["a"], "1"), page(&["b", "c"], "2"), page(&[], "c"), page(&["d"], "3")];
+    for page in &mut pages {
+        page.resolved_version = 1;
+        for change in &mut page.changes {
+            (change.version, change.ends_transaction) = (2, change.key == "b" || change.key == "d");
+        }
+    }
+    pages[2].unavailable_shards = vec![2];
+    let cluster = cluster_with(pages).await;
+    let mut watch = cluster.client().await.watch(WatchOptions::prefix("").after_version(1)).await.unwrap();
+    for expected in [(2, "b"), (0, "b"), (2, "3")] {
+        let page = watch.next_page().await.unwrap();
+        assert_eq!((page.changes.len(), page.cursor.as_str()), expected);
+    }
+    assert_eq!(cursors(&cluster), ["", "a", "c", "c"]);
+}
+
+#[tokio::test]
 async fn cancelled_wait_loses_no_change() {
     let cluster = cluster_with([page(&[], "start"), page(&["a"], "one")]).await;
     let mut watch = cluster.client().await.watch(WatchOptions::prefix("")).await.unwrap();

@@ -32,8 +32,9 @@
 //! | `lock` | `key`, `ttl`, `timeout?` | The fencing number, or null if the lock is taken |
 //! | `held`, `release` | | Whether the lock is, or was still, held |
 //! | `await_loss` | | |
-//! | `watch` | `prefix`, `after?` | |
+//! | `watch` | `prefix`, `after?`, `put?` (a key to write at once) | |
 //! | `next_change` | | `kind`, `key`, `value` and `cursor`, or null at the end |
+//! | `catch_up` | | The number of changes in each consistent page up to now |
 //! | `idle_cursor` | `after` | The next other cursor of a watch that has no changes |
 //! | `send` | `queue`, `body` | |
 //! | `receive` | `queue`, `visibility` | `body` and `attempts`, or null at the end |
@@ -45,6 +46,7 @@
 //! | `cancel` | | Cancels the running command that has `cancelable`, which then fails with the class `Canceled` |
 //!
 //! The steps of a transaction are `get`, `scan`, `put`, `delete`, `add`, `add_spread`, `get_total`, `ack`, `send`,
+//! `patch` and `patch_or_create` (`key`: they set `n` to 1),
 //! `increment` (`key`, `delta`: a read and a put) and `pause`, which completes `await_pause` and waits for `resume`.
 //!
 //! With `only_token`, the client's token source returns that token once, and from then on hangs.

@@ -120,8 +120,8 @@ fn failed_index(s: &Session<'_>) {
 /// The cursor of a quiet range advances, so it does not expire with the history, and it skips no change.
 pub(super) fn quiet_watch(s: &Session<'_>) {
     let prefix = s.key("quiet/");
-    s.call(json!({"op": "watch", "prefix": prefix}));
-    s.other.put(s.key("quiet/1"), "").unwrap();
+    // The driver does not wait for the start of the watch before this put.
+    s.call(json!({"op": "watch", "prefix": prefix, "put": s.key("quiet/1")}));
     let last = s.call(json!({"op": "next_change"}))["cursor"].clone();
     s.other.put(s.key("busy"), "").unwrap();
     let idle = s.start(json!({"op": "idle_cursor", "after": last}));
@@ -131,4 +131,14 @@ pub(super) fn quiet_watch(s: &Session<'_>) {
     s.other.put(s.key("quiet/2"), "").unwrap();
     s.call(json!({"op": "watch", "prefix": prefix, "after": cursor}));
     assert_eq!(s.call(json!({"op": "next_change"}))["key"], s.key("quiet/2"));
+}
+
+/// A page has all of a transaction that needs two replies, and catching up ends after a write outside the range.
+pub(super) fn watch_pages(s: &Session<'_>) {
+    s.call(json!({"op": "watch", "prefix": s.key("legs/")}));
+    let put = |leg: u32| json!({"op": "put", "key": s.key(&format!("legs/{leg}")), "value": ""});
+    s.call(json!({"op": "transact", "steps": Vec::from_iter((0..1_001).map(put))}));
+    s.other.put(s.key("outside"), "").unwrap();
+    let sizes = s.call(json!({"op": "catch_up"}));
+    assert_eq!(Vec::from_iter(sizes.as_array().unwrap().iter().filter(|size| **size != 0)), [&json!(1_001)]);
 }

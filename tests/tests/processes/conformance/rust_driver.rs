@@ -207,6 +207,9 @@ impl Session {
                 }
                 let watch = client.watch(options).await?;
                 self.watch.replace(Some(watch));
+                if let Some(key) = command["put"].as_str() {
+                    client.put(key.to_owned(), "").await?;
+                }
             }
             "next_change" => return self.next_change(&client).await,
             "receive" => {
@@ -292,6 +295,17 @@ impl Session {
                     client.wait_for_index(&name, Duration::MAX).await?;
                 }
             }
+            "catch_up" => {
+                let mut watch = self.watch.take().expect("a watch is open");
+                let (now, mut sizes) = (watch.current_version(None).await?, Vec::new());
+                loop {
+                    let page = watch.next_page().await?;
+                    sizes.extend(page.is_consistent().then_some(page.changes.len()));
+                    if page.resolved_version >= now {
+                        return Ok(json!(sizes));
+                    }
+                }
+            }
             "idle_cursor" => {
                 let mut watch = self.watch.take().expect("a watch is open");
                 while watch.next_page().await?.cursor == text(command, "after") {}
@@ -353,6 +367,10 @@ impl Session {
                 "add" => t.add_with(add(step)),
                 "add_spread" => t.add_spread(key, add(step).delta),
                 "get_total" => reads.push(json!(t.get_total(key).await?.to_string())),
+                "patch" => t.patch(key, r#"{"n":1}"#).await?,
+                "patch_or_create" => {
+                    t.patch_with(kritaclient::Patch::new(key, r#"{"n":1}"#).create()).await?
+                }
                 "increment" => {
                     let before: i64 =
                         t.get(key.clone()).await?.map_or(0, |value| lossy(&value).parse().unwrap());

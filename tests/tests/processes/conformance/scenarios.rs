@@ -23,6 +23,7 @@ pub(super) const ALL: Scenarios = &[
     ("lock_lost_in_an_outage", lock_lost_in_an_outage),
     ("resumed_watch", resumed_watch),
     ("quiet_watch", reports::quiet_watch),
+    ("watch_pages", reports::watch_pages),
     ("error_classes", error_classes),
     ("unique_violation", unique_violation),
     ("lost_job", lost_job),

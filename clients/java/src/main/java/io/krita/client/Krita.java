@@ -274,7 +274,7 @@ public final class Krita extends RangeReader implements AutoCloseable {
 
     /** Opens a watch. Every write to the range that starts after this returns is delivered. */
     public Watch watch(Range range, Options.ForWatch... options) {
-        return trace("watch", () -> new Watch(source, range, new Options(options)).establish(Deadline.after(timeout)));
+        return trace("watch", () -> new Watch(source, range, new Options(options), timeout).establish());
     }
 
     /**

@@ -23,7 +23,7 @@ final class StreamedBody extends InputStream implements BodySubscriber<InputStre
 
     private final long silenceMs;
     private final CompletableFuture<Flow.Subscription> subscription = new CompletableFuture<>();
-    private final Runnable cancel = () -> subscription.thenAccept(Flow.Subscription::cancel);
+    private final Runnable cancel = () -> subscription.thenAccept(Flow.Subscription::cancel).thenRun(this::onComplete);
     /** It holds at most one chunk and the end, because the reader requests the chunks one by one. */
     private final BlockingQueue<List<ByteBuffer>> chunks = new LinkedBlockingQueue<>();
     private final Deque<ByteBuffer> unread = new ArrayDeque<>();
@@ -55,7 +55,7 @@ final class StreamedBody extends InputStream implements BodySubscriber<InputStre
         return count;
     }
 
-    /** Closes the connection, also if the response arrives later. */
+    /** Closes the connection, also if the response arrives later. A read that is waiting ends. */
     @Override
     public void close() {
         Background.outlastFullHeap(cancel);

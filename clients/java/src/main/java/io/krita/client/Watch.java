@@ -11,11 +11,14 @@ import java.io.InputStream;
 import java.io.InputStreamReader;
 import java.time.Duration;
 import java.util.ArrayDeque;
+import java.util.ArrayList;
 import java.util.Deque;
+import java.util.List;
 import java.util.Objects;
 import java.util.Optional;
 import java.util.concurrent.FutureTask;
 import java.util.function.BooleanSupplier;
+import java.util.function.Supplier;
 
 /**
  * The changes to a range, each once and in order. A watch continues after any outage without a gap, or fails with
@@ -25,11 +28,15 @@ public final class Watch implements AutoCloseable {
     private static final long PROGRESS_MS = 2000;
     private static final long SILENCE_MS_MAX = 3 * PROGRESS_MS;
     private static final long RECONNECT_MS = 50;
+    private static final long CATCH_UP_MS = 100;
     private static final int BUFFERED_MAX = 64;
+    private static final int INITIAL_PAGE_CHANGES = 1000;
 
     private final Cluster cluster;
     private final ObjectMapper mapper;
     private final Request request;
+    private final Duration timeout;
+    private final Supplier<Watch> fromNow;
     private final FutureTask<Void> reader = new FutureTask<>(this::follow, null);
     private final Runnable onClientClose = this::close;
     // The remaining fields are guarded by this.
@@ -38,17 +45,26 @@ public final class Watch implements AutoCloseable {
     private String received;
     /** The position before the first buffered change, if it is known. */
     private String delivered;
+    /** Every change up to this version has been received. */
+    private long resolved;
+    /** The version up to which the watch is catching up, or 0. */
+    private long wanted;
+    /** The last event was not a change, and no page has reported it. */
+    private boolean hasProgress;
+    /** The stream that is being read. Null once {@link #catchUpTo} has closed it. */
+    private InputStream connection;
     private Throwable failure;
     private boolean isInInitialState;
     private boolean isClosed;
 
-    Watch(Source source, Range range, Options options) {
+    Watch(Source source, Range range, Options options, Duration timeout) {
+        this.timeout = timeout;
+        fromNow = () -> new Watch(source, range, new Options(), timeout);
         cluster = source.cluster();
         mapper = source.mapper();
         isInInitialState = options.hasInitialState();
         delivered = options.text("cursor").orElse(null);
-        request = Request.ofRange("GET", "watch", range).options(options).parameter("progress_ms", PROGRESS_MS)
-                .streamed(SILENCE_MS_MAX);
+        request = Request.ofRange("GET", "watch", range).options(options).streamed(SILENCE_MS_MAX);
     }
 
     /** Waits for the next change. Returns nothing once the watch or its client is closed. */
@@ -65,6 +81,54 @@ public final class Watch implements AutoCloseable {
         delivered = buffer.isEmpty() ? received : change.cursor();
         notifyAll();
         return Optional.of(change);
+    }
+
+    /** Waits for the next page. Returns nothing once the watch or its client is closed. */
+    public synchronized Optional<WatchPage> nextPage() throws InterruptedException {
+        List<Change> changes = new ArrayList<>();
+        String before = delivered;
+        try {
+            while (await(() -> !buffer.isEmpty() || hasProgress, Deadline.after(Deadline.FOREVER))) {
+                Change last = buffer.poll();
+                notifyAll();
+                boolean isWrite = last != null && last.kind() != Change.Kind.READY;
+                if (isWrite) {
+                    changes.add(last);
+                }
+                hasProgress &= isWrite || !buffer.isEmpty();
+                // Another transaction can have the same version as a write.
+                long version = last == null ? resolved : !isWrite ? last.version()
+                        : last.isInitial() ? 0 : last.version() - 1;
+                boolean isWhole = last != null && last.endsTransaction();
+                if (isWhole || (isWrite ? last.isInitial() && changes.size() >= INITIAL_PAGE_CHANGES
+                        : changes.stream().allMatch(change -> change.isInitial() || change.version() <= version))) {
+                    delivered = last == null ? received : last.cursor();
+                    WatchPage page = new WatchPage(List.copyOf(changes), delivered, isWhole || version > 0, version);
+                    changes.clear();
+                    return Optional.of(page);
+                }
+            }
+            return Optional.empty();
+        } finally {
+            // The cursor must not pass changes that the caller never received.
+            for (int index = changes.size() - 1; index >= 0; index--) {
+                buffer.addFirst(changes.get(index));
+                delivered = before;
+            }
+        }
+    }
+
+    /**
+     * Returns a version that covers every write to the range that was acknowledged before the call. To catch up, read
+     * pages until their {@code resolvedVersion} reaches it. They arrive at once, even if no key changes.
+     */
+    public long currentVersion() {
+        try (Watch now = fromNow.get().establish()) {
+            synchronized (now) {
+                catchUpTo(now.resolved);
+                return now.resolved;
+            }
+        }
     }
 
     /**
@@ -90,11 +154,11 @@ public final class Watch implements AutoCloseable {
     }
 
     /** Waits for the first event, which fixes the watch's position. */
-    synchronized Watch establish(Deadline deadline) {
+    synchronized Watch establish() {
         cluster.lifetime().onClose(onClientClose);
         Background.POOL.execute(reader);
         try {
-            if (await(() -> received != null, deadline)) {
+            if (await(() -> received != null, Deadline.after(timeout))) {
                 return this;
             }
             cluster.lifetime().requireOpen();
@@ -146,7 +210,24 @@ public final class Watch implements AutoCloseable {
         }
     }
 
+    /** Makes the reader reconnect, with the interval of progress events that this needs. */
+    private synchronized void catchUpTo(long version) {
+        wanted = version;
+        try {
+            Objects.requireNonNullElseGet(swapConnection(null), InputStream::nullInputStream).close();
+        } catch (IOException e) {
+            Background.LOG.log(System.Logger.Level.DEBUG, "cannot close the stream of a watch", e);
+        }
+    }
+
+    private synchronized InputStream swapConnection(InputStream stream) {
+        InputStream previous = connection;
+        connection = stream;
+        return previous;
+    }
+
     private synchronized void skipReceived() {
+        request.parameter("progress_ms", wanted == 0 ? PROGRESS_MS : CATCH_UP_MS);
         if (received != null) {
             request.parameter("initial", null).parameter("cursor", received);
         }
@@ -162,6 +243,7 @@ public final class Watch implements AutoCloseable {
         Failure end = Failure.inconclusive(reply.node() + " has ended the stream");
         String position = null;
         try (InputStream stream = Objects.requireNonNullElseGet(reply.stream(), InputStream::nullInputStream)) {
+            swapConnection(stream);
             BufferedReader lines = new BufferedReader(new InputStreamReader(stream, UTF_8));
             for (Event event = Event.read(lines); event != null; event = Event.read(lines)) {
                 if (!clusterId.equals(cluster.id())) {
@@ -180,6 +262,9 @@ public final class Watch implements AutoCloseable {
         } catch (InterruptedException e) {
             end = Failure.interrupted();
         }
+        if (swapConnection(null) == null) {
+            return "";
+        }
         end = reader.isCancelled() ? Failure.closed() : cluster.blame(reply.node(), end);
         if (position == null || !(end.retry() || end.code() == ErrorCode.UNAUTHENTICATED)) {
             throw end.toException();
@@ -193,8 +278,10 @@ public final class Watch implements AutoCloseable {
         }
         // Nothing is allocated between buffering a change and recording its position, so a full heap repeats none.
         String position = Json.text(event.data(), "cursor").orElseThrow();
+        long version = event.data().path("resolved_version").asLong();
         if (event.name().equals("change")) {
             Change change = Change.parse(event.data(), mapper);
+            version = change.isInitial() ? 0 : change.version() - 1;
             cluster.observe(change.version());
             // A cursor can point into the initial state.
             isInInitialState |= change.isInitial();
@@ -204,8 +291,14 @@ public final class Watch implements AutoCloseable {
             isInInitialState = false;
         }
         received = position;
+        hasProgress = !event.name().equals("change");
+        resolved = Math.max(resolved, version);
         if (buffer.isEmpty()) {
             delivered = received;
+        }
+        // A node resolves the present only for a new stream that has no changes to deliver.
+        if (wanted != 0 && (resolved >= wanted || (event.name().equals("progress") && resolved != 0))) {
+            catchUpTo(resolved >= wanted ? 0 : wanted);
         }
         notifyAll();
         return received;
