@@ -4,10 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
-	"fmt"
-	"io"
 	"net/http"
 	"net/url"
 	"strconv"
@@ -29,19 +26,6 @@ type Version uint64
 type Value []byte
 
 func (v Value) String() string { return string(v) }
-
-// JSON is like [json.Unmarshal], but rounds no number: an interface receives a [json.Number].
-func (v Value) JSON(target any) error {
-	decoder := json.NewDecoder(bytes.NewReader(v))
-	decoder.UseNumber()
-	if err := decoder.Decode(target); err != nil {
-		return fmt.Errorf("krita: cannot decode the value: %w", err)
-	}
-	if _, err := decoder.Token(); !errors.Is(err, io.EOF) {
-		return errors.New("krita: cannot decode the value: data follows the JSON text")
-	}
-	return nil
-}
 
 // An Entry is the state of a key.
 type Entry struct {
@@ -136,11 +120,21 @@ func (c *Client) Put(ctx context.Context, key string, value []byte, opts ...Opti
 	return c.puts.put(ctx, key, value, alone)
 }
 
-// PutJSON is like [Client.Put] with the JSON encoding of value.
+// PutJSON is like [Client.Put] with the JSON encoding of value. It fails with [ErrInvalidArgument] if it would drop a
+// stored member that [Value.JSON] has ignored.
 func (c *Client) PutJSON(ctx context.Context, key string, value any, opts ...Option) (Version, error) {
 	data, err := encodeJSON(value)
 	if err != nil {
 		return 0, err
+	}
+	if isOutdated(value) {
+		stored, err := c.Get(ctx, key)
+		if errors.Is(err, ErrNotFound) {
+			err = nil
+		}
+		if err = cmp.Or(err, checkReplaceable(stored, value, data)); err != nil {
+			return 0, err
+		}
 	}
 	return c.Put(ctx, key, data, opts...)
 }

@@ -112,9 +112,15 @@ func (tx *Tx) Put(key string, value []byte, opts ...Option) {
 	tx.mutate(key, mutation{kind: putKind, value: bytes.Clone(value), options: o}, err)
 }
 
-// PutJSON is like [Tx.Put] with the JSON encoding of value.
+// PutJSON is like [Tx.Put] with the JSON encoding of value; see [Client.PutJSON].
 func (tx *Tx) PutJSON(key string, value any, opts ...Option) {
 	data, encodeErr := encodeJSON(value)
+	if encodeErr == nil && isOutdated(value) {
+		var stored []Entry
+		if stored, encodeErr = tx.GetMany(key); encodeErr == nil {
+			encodeErr = checkReplaceable(stored[0], value, data)
+		}
+	}
 	o, err := collect(opts, optCondition, optTTL, optKeepTTL)
 	tx.mutate(key, mutation{kind: putKind, value: data, options: o}, cmp.Or(encodeErr, err))
 }

@@ -197,7 +197,7 @@ func mergePatch(target, patch []byte) (merged []byte, err error) {
 			return nil, err
 		}
 	}
-	return encodeJSON(result)
+	return json.Marshal(result)
 }
 
 // members returns nil unless data is a JSON object.

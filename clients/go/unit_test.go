@@ -150,3 +150,19 @@ func TestTokenLoadWithoutDeadlineTimesOut(t *testing.T) {
 	})
 	is(t, err, context.DeadlineExceeded)
 }
+
+func TestJSONWritesLoseNothing(t *testing.T) {
+	type book struct{ Stock int }
+	var read book
+	stored := Entry{Key: "k", Value: Value(`{"stock":1,"price":5}`)}
+	is(t, stored.Value.JSON(&read), nil)
+	equal(t, read.Stock == 1 && isOutdated(read), true)
+	is(t, checkReplaceable(stored, &read, Value(`{"Stock":2}`)), ErrInvalidArgument)
+	for _, replaceable := range []string{"", "text", `{"stock":1}`} {
+		is(t, checkReplaceable(Entry{Value: Value(replaceable)}, read, Value(`{"Stock":2}`)), nil)
+	}
+	_, err := encodeJSON("\xff")
+	is(t, err, ErrInvalidArgument)
+	_, err = encodeJSON("\ufffd" + `\ufffd`)
+	is(t, err, nil)
+}

@@ -156,11 +156,3 @@ func timeOf(unixMs int64) time.Time {
 	}
 	return time.UnixMilli(unixMs)
 }
-
-func encodeJSON(v any) ([]byte, error) {
-	data, err := json.Marshal(v)
-	if err != nil {
-		return nil, errorf(ErrInvalidArgument, "cannot encode JSON: %w", err)
-	}
-	return data, nil
-}

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any, TypedDict
+from uuid import UUID
 
 import kritaclient
 import pytest
@@ -96,7 +97,7 @@ def test_a_write_that_cannot_be_read_back_is_rejected(client: KritaClient, accou
         lambda: accounts.put_many({"cy": BOB, "ann": wrong}),
         lambda: accounts.patch("ann", {"email": None}),
         lambda: accounts.patch("ann", {"balance": "1"}),
-        lambda: accounts.patch("cy", {"balance": 1}),
+        lambda: accounts.patch("cy", {"balance": 1}, create=True),
         lambda: client.transact(lambda t: accounts.within(t).put("ann", wrong)),
         lambda: client.transact(lambda t: accounts.within(t).patch("ann", {"email": 1})),
     ]
@@ -127,7 +128,7 @@ def test_model_field_cleared_by_a_patch_reads_as_none(client: KritaClient, prefi
 def test_concurrent_patches_all_apply(client: KritaClient, prefix: str) -> None:
     counts = client.typed(prefix, Json(dict[str, int]))
     with ThreadPoolExecutor(4) as pool:
-        list(pool.map(lambda number: counts.patch("k", {str(number): number}), range(12)))
+        list(pool.map(lambda number: counts.patch("k", {str(number): number}, create=True), range(12)))
     assert counts.get("k") == {str(number): number for number in range(12)}
 
 
@@ -177,7 +178,7 @@ def test_typed_patch_succeeds_despite_constant_concurrent_writes(
 def test_a_patch_does_not_recreate_a_deleted_key(accounts: Typed[Account], monkeypatch: pytest.MonkeyPatch) -> None:
     after_each_read(monkeypatch, lambda: accounts.delete("ann"))
     with pytest.raises(RequestError, match="email is missing"):
-        accounts.patch("ann", {"balance": 1})
+        accounts.patch("ann", {"balance": 1}, create=True)
     assert accounts.get_many(["ann"]) == [None]
 
 
@@ -280,3 +281,61 @@ def test_blocking_and_async_apis_have_the_same_methods(name: str) -> None:
         return {name: list(inspect.signature(member).parameters) for name, member in members if name[0] != "_"}
 
     assert methods(getattr(kritaclient, name)) == methods(getattr(kritaclient, "Async" + name))
+
+
+@dataclass
+class Void:
+    id: str
+
+
+@dataclass
+class Refund:
+    id: str
+
+
+@dataclass
+class Capture(Void):
+    amount: int
+
+
+def test_a_value_is_read_back_as_it_was_written_or_refused(client: KritaClient, prefix: str) -> None:
+    def view(kind: Any) -> Any:  # noqa: ANN401
+        return client.typed(prefix, codec=Json(kind))
+
+    for value in (Void("a"), Capture("a", 5)):
+        view(Void | Capture).put("k", value)
+        assert view(Void | Capture).get("k") == value
+    refused: list[Any] = [(Void | Refund, Void("a")), (Void, Capture("a", 5)), (list[Void], [Capture("a", 5)])]
+    refused += [(float, Decimal("0.12345678901234567890")), (str | UUID, UUID(int=1))]
+    for kind, lossy in refused:
+        with pytest.raises(RequestError, match="could not be read back"):
+            view(kind).put("new", lossy)
+        with pytest.raises(RequestError, match="could not be read back"):
+            client.queue(prefix + "jobs", Json(kind)).send(lossy)
+
+
+def test_a_model_keeps_its_secrets_and_hides_no_field(client: KritaClient, prefix: str) -> None:
+    pydantic = pytest.importorskip("pydantic")
+    base = pydantic.create_model("Base", key=(pydantic.SecretStr, ...), note=(str, pydantic.Field("", exclude=True)))
+    derived = pydantic.create_model("Derived", __base__=base, amount=(int, ...))
+    client.put_json(prefix, base(key="live"))
+    assert client.get(prefix) == b'{"key":"live"}'
+    outer = pydantic.create_model("Outer", inner=(base, ...))
+    for lossy in (base(key="k", note="n"), outer(inner=derived(key="k", amount=1))):
+        with pytest.raises(RequestError, match="leaves it out"):
+            client.put_json(prefix, lossy)
+
+
+def test_an_update_loses_no_member_that_the_type_lacks(client: KritaClient, prefix: str) -> None:
+    client.put(prefix + "k", stored := '[{"id":"a","added":1}]')
+    view = client.typed(prefix, codec=Json(list[Void]))
+    updates: list[Callable[[], object]] = [
+        lambda: view.put("k", view.get("k") or []),
+        lambda: view.put_many({"k": view.get("k") or []}),
+        lambda: client.transact(lambda t: view.within(t).put("k", view.within(t).scan()[0].value)),
+    ]
+    for update in updates:
+        with pytest.raises(RequestError, match=r"value\[0\].added"):
+            update()
+    assert client.get(prefix + "k") == stored
+    assert view.put("other", [Void("b")])

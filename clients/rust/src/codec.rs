@@ -6,6 +6,7 @@ use std::marker::PhantomData;
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use crate::error::{Error, Result};
 use crate::expiry::Record;
@@ -24,6 +25,11 @@ pub trait Codec {
 
     /// Parses stored bytes, which any client may have written.
     fn decode(&self, bytes: &[u8]) -> Result<Self::Value, CodecError>;
+
+    /// Names a part of `bytes` that `decoded`, which was parsed from them, lacks. A put that would lose it fails.
+    fn ignored(&self, _bytes: &[u8], _decoded: &Self::Value) -> Option<String> {
+        None
+    }
 }
 
 /// Stores `T` as JSON with serde, so that queries, indexes and patches work on it.
@@ -60,6 +66,38 @@ impl<T: Serialize + DeserializeOwned> Codec for Json<T> {
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
         Ok(serde_json::from_slice(bytes)?)
     }
+
+    fn ignored(&self, bytes: &[u8], decoded: &T) -> Option<String> {
+        let known = serde_json::to_vec(decoded).ok().filter(|known| known != bytes)?;
+        let stored: Value = serde_json::from_slice(bytes).ok()?;
+        let missing = missing_members(&stored, &serde_json::from_slice(&known).ok()?, "");
+        // The type also omits an alias or a skipped default. But it parses those, and so rejects nonsense in them.
+        missing.into_iter().find(|pointer| {
+            let mut probe = stored.clone();
+            *probe.pointer_mut(pointer).expect("the member is stored") = serde_json::json!([[[0]], {}, ""]);
+            serde_json::from_value::<T>(probe).is_ok()
+        })
+    }
+}
+
+/// Returns the JSON pointers of the members of `stored` that `known` lacks.
+fn missing_members(stored: &Value, known: &Value, pointer: &str) -> Vec<String> {
+    let mut missing = Vec::new();
+    if let (Value::Object(stored), Value::Object(known)) = (stored, known) {
+        for (name, member) in stored {
+            let pointer = format!("{pointer}/{}", name.replace('~', "~0").replace('/', "~1"));
+            match known.get(name) {
+                Some(known) => missing.extend(missing_members(member, known, &pointer)),
+                None if member.is_null() => {}
+                None => missing.push(pointer),
+            }
+        }
+    } else if let (Value::Array(stored), Value::Array(known)) = (stored, known) {
+        for (index, (element, known)) in stored.iter().zip(known).enumerate() {
+            missing.extend(missing_members(element, known, &format!("{pointer}/{index}")));
+        }
+    }
+    missing
 }
 
 /// Stores `M` as a protobuf message with prost.
@@ -93,6 +131,10 @@ impl<M: prost::Message + Default> Codec for Protobuf<M> {
 
     fn decode(&self, bytes: &[u8]) -> Result<M, CodecError> {
         Ok(M::decode(bytes)?)
+    }
+
+    fn ignored(&self, bytes: &[u8], decoded: &M) -> Option<String> {
+        (decoded.encoded_len() < bytes.len()).then(|| "an unknown field".to_owned())
     }
 }
 
@@ -147,7 +189,7 @@ mod tests {
 
     #[test]
     fn large_integers_and_all_member_names_round_trip() {
-        let codec = Json::<(u128, [serde_json::Value; 2])>::new();
+        let codec = Json::<(u128, [Value; 2])>::new();
         let text = concat!(
             "[340282366920938463463374607431768211455,",
             r#"[{"$serde_json::private::RawValue":"{}"},{"$serde_json::private::Number":"1"}]]"#

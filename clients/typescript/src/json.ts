@@ -13,7 +13,7 @@ const MARKED = new RegExp(`"${MARK}([^"]*)"`, 'g');
 const MAY_BE_INEXACT = /[\d.]{16}|\d[eE][+-]?\d{3}|\d[eE]\+?\d/;
 
 /** The objects whose contents JSON.stringify drops. */
-const OPAQUE = /^\[object (\w*(Map|Set|ArrayBuffer|Generator| Iterator)|Promise|Blob|File|RegExp)]$/;
+const OPAQUE = /^\[object (\w*(Map|Set|ArrayBuffer|Generator| Iterator)|Promise|Blob|File|RegExp|Error)]$/;
 
 /** A JSON number as exact text, such as `new Decimal('19.90')`. It has no arithmetic. */
 export class Decimal {
@@ -84,6 +84,9 @@ export function stringifyJson(value: unknown): string {
       throw new RequestError(`cannot store ${converted} as JSON`);
     }
     if (original instanceof Date && converted === null) throw new RequestError('cannot store an invalid Date as JSON');
+    if (Array.isArray(this) && ['undefined', 'function', 'symbol'].includes(typeof converted)) {
+      throw new RequestError(`cannot store an array element of type ${typeof converted} as JSON: use null`);
+    }
     const isOpaque = typeof converted === 'object' && OPAQUE.test(Object.prototype.toString.call(converted));
     if (isOpaque || ArrayBuffer.isView(original)) {
       throw new RequestError(`cannot store this ${(original as object).constructor.name} as JSON: convert it first`);

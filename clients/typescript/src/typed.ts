@@ -7,7 +7,7 @@ import { describe } from './data.js';
 import type { Entry } from './entry.js';
 import { RequestError } from './errors.js';
 import type { Idempotent } from './idempotency.js';
-import { type Decimal, type JsonOptions, parseJson, stringifyJson } from './json.js';
+import { type Decimal, type JsonOptions, isObject, parseJson, stringifyJson } from './json.js';
 import type { Condition, Expiry } from './operations.js';
 import type { Increment, PatchOptions, Validate } from './patch.js';
 import type { AggregateOptions, QueryOptions, ReadOptions, ScanOptions } from './reader.js';
@@ -16,6 +16,12 @@ import type { GetForUpdate, Transaction, TransactionQueryOptions } from './trans
 
 /** Every key of a queue ends with this. */
 const QUEUE_SUFFIX = '.kq';
+
+/** The `parse` functions that have dropped a stored member. Only their puts read the stored value first. */
+const outdated = new WeakSet<object>();
+
+/** For each key that a transaction has read: a member that `parse` has dropped. */
+const droppedIn = new WeakMap<Transaction, Map<string, string>>();
 
 export interface TypedOptions<T> extends JsonOptions {
   /**
@@ -78,6 +84,15 @@ export class Typed<T> {
     const text = stringifyJson(value);
     const validation = this.#validator(id)?.(text);
     if (validation) await validation;
+    if (this.#options.parse && outdated.has(this.#options.parse)) {
+      const dropped = new Map<string, string>();
+      const entry = await this.#client.get(this.#key(id), { timeout: options?.timeout, signal: options?.signal });
+      // A put may replace a value that cannot be read.
+      await Promise.resolve()
+        .then(() => entry && this.#convert(entry, dropped).value)
+        .catch(() => undefined);
+      this.#checkReplaceable(id, dropped);
+    }
     return this.#client.put(this.#key(id), text, options);
   }
 
@@ -128,30 +143,36 @@ export class Typed<T> {
 
   /** Returns the same view inside a transaction. */
   within(transaction: Transaction): TypedTransaction<T> & { getUnvalidated(id: string): Promise<T | undefined> } {
+    const dropped = droppedIn.get(transaction) ?? new Map<string, string>();
+    droppedIn.set(transaction, dropped);
     return {
       get: (id, options) =>
         transaction.wrapRead(async () => {
           const entry = await transaction.get(this.#key(id), options);
-          return entry && this.#convert(entry).value;
+          return entry && this.#convert(entry, dropped).value;
         }),
       getUnvalidated: (id) =>
         transaction.wrapRead(async () => {
           const entry = await transaction.getUnvalidated(this.#key(id));
-          return entry && this.#convert(entry).value;
+          return entry && this.#convert(entry, dropped).value;
         }),
       put: (id, value, options) => {
+        this.#checkReplaceable(id, dropped);
         const text = stringifyJson(value);
         transaction.require(this.#validator(id)?.(text));
         transaction.put(this.#key(id), text, options);
       },
       query: (options) =>
         transaction.wrapRead(async () =>
-          (await transaction.query(this.prefix, options)).map((entry) => this.#convert(entry)),
+          (await transaction.query(this.prefix, options)).map((entry) => this.#convert(entry, dropped)),
         ),
       count: (options) => transaction.count(this.prefix, options),
       aggregate: (options) => transaction.aggregate(this.prefix, options),
       patch: (id, patch, options) => transaction.patchValidated(this.#key(id), patch, this.#validator(id), options),
-      delete: (id, options) => transaction.delete(this.#key(id), options),
+      delete: (id, options) => {
+        transaction.delete(this.#key(id), options);
+        dropped.delete(this.#key(id));
+      },
     };
   }
 
@@ -177,11 +198,39 @@ export class Typed<T> {
     };
   }
 
-  #convert(entry: Entry): TypedEntry<T> {
+  #checkReplaceable(id: string, dropped: Map<string, string>): void {
+    const member = dropped.get(this.#key(id));
+    if (member === undefined) return;
+    const loss = `it would lose the stored value${member}, which parse drops`;
+    throw new RequestError(`cannot write ${describe(this.#key(id))}: ${loss}; declare that field, or use patch`);
+  }
+
+  #convert(entry: Entry, dropped?: Map<string, string>): TypedEntry<T> {
+    const { parse } = this.#options;
     const json = entry.json(this.#options);
-    const value = this.#options.parse ? this.#options.parse(json) : (json as T);
+    const record = (parsed: unknown) => {
+      const member = droppedMember(json, parsed);
+      if (!parse || member === undefined) return;
+      outdated.add(parse);
+      dropped?.set(entry.key, member);
+    };
+    const value = parse ? parse(json) : (json as T);
+    // The caller awaits the promise too, and gets its error.
+    if (value instanceof Promise) value.then(record, () => undefined);
+    else record(value);
     return { id: entry.key.slice(this.prefix.length), value, version: entry.version, expiresAt: entry.expiresAt };
   }
+}
+
+/** Returns the path of a member of parsed JSON that the value which was made of it lacks. */
+function droppedMember(json: unknown, value: unknown): string | undefined {
+  const areAlike = Array.isArray(json) ? Array.isArray(value) : isObject(json) && isObject(value);
+  if (json === value || !areAlike || value instanceof Map) return undefined;
+  for (const [name, member] of Object.entries(json as object)) {
+    const rest = name in (value as object) ? droppedMember(member, Reflect.get(value as object, name)) : '';
+    if (rest !== undefined) return `.${name}${rest}`;
+  }
+  return undefined;
 }
 
 /** A typed view inside a transaction. */

@@ -45,8 +45,12 @@ class Json(Generic[T]):
 
     def decode(self, data: bytes, /) -> T:
         """Returns the object. Raises :class:`kritaclient.DecodeError` if the data is not JSON of this type."""
-        value: T = _hints.build(self._kind, _json.loads(data))
-        return value
+        return self._decode(data)[0]
+
+    def _decode(self, data: bytes) -> tuple[T, object]:
+        """Returns the object and the parsed JSON."""
+        stored = _json.loads(data)
+        return _hints.build(self._kind, stored), stored
 
 
 class _Message(Protocol):

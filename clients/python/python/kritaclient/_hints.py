@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import types
 import typing
@@ -14,6 +13,7 @@ from functools import lru_cache
 from typing import Annotated, Any, Literal, Union
 from uuid import UUID
 
+from ._fidelity import members_of, unknown_members
 from ._json import is_pydantic_model
 from .errors import DecodeError
 
@@ -38,10 +38,10 @@ _JSON_TYPES = {type(None): "null", bool: "a boolean", int: "an integer", Decimal
 _JSON_TYPES |= {list: "an array", dict: "an object"}
 
 
-def build(hint: Any, value: Any, path: str = "value", *, exact: bool = False) -> Any:  # noqa: ANN401
+def build(hint: Any, value: Any, path: str = "value") -> Any:  # noqa: ANN401
     """Converts ``value``, whose fractions are ``Decimal``, to the type ``hint``. ``path`` names it in errors.
 
-    A patch clears a field by removing it, so a missing optional member is ``None``, unless ``exact`` is set.
+    A patch clears a field by removing it, so a missing optional member is ``None``.
 
     :raises kritaclient.DecodeError: the value does not fit the type.
     :raises TypeError: the type is not supported.
@@ -50,11 +50,11 @@ def build(hint: Any, value: Any, path: str = "value", *, exact: bool = False) ->
     if hint is Any or hint is object:
         return value
     if isinstance(hint, typing.NewType):
-        return build(hint.__supertype__, value, path, exact=exact)
+        return build(hint.__supertype__, value, path)
     if _qualifier_of(hint):
-        return build(arguments[0], value, path, exact=exact)
+        return build(arguments[0], value, path)
     if origin in (Union, types.UnionType):
-        return _first_that_fits(arguments, value, path, exact)
+        return _best_fit(arguments, value, path)
     if origin is Literal:
         return _one_of(arguments, value, path)
     if origin in _SCALARS:
@@ -62,17 +62,17 @@ def build(hint: Any, value: Any, path: str = "value", *, exact: bool = False) ->
         _require(type(value) in accepted, origin.__name__, value, path)
         return _checked(lambda: convert(value), path)
     if origin in _ARRAYS:
-        return _array(_ARRAYS[origin], arguments, value, path, exact)
+        return _array(_ARRAYS[origin], arguments, value, path)
     if origin in (dict, Mapping) and arguments[:1] in [(), (str,)]:
         _require(isinstance(value, dict), "an object", value, path)
         member_hint = arguments[1] if arguments else Any
-        return {name: build(member_hint, member, f"{path}.{name}", exact=exact) for name, member in value.items()}
+        return {name: build(member_hint, member, f"{path}.{name}") for name, member in value.items()}
     if isinstance(origin, type) and issubclass(origin, Enum):
         return _one_of(list(origin), value, path)
     if is_pydantic_model(origin):
         return _checked(lambda: hint.model_validate(value, strict=False), path)
     if dataclasses.is_dataclass(origin) or hasattr(origin, "__required_keys__"):
-        return _record(origin, value, path, exact)
+        return _record(origin, value, path)
     raise TypeError(f"cannot decode {path} from JSON: the type {hint} is not supported; write a codec for it")
 
 
@@ -165,22 +165,29 @@ def _allows_none(hint: object) -> bool:
     )
 
 
-def _first_that_fits(hints: Sequence[object], value: object, path: str, exact: bool) -> object:
+def _best_fit(hints: Sequence[object], value: object, path: str) -> object:
+    """Builds the member of a union that ignores the fewest stored members, and then has the fewest fields."""
     if value is None and type(None) in hints:
         return None
     # The value's own type comes first, so that ``float | int`` does not round an integer.
     kinds = sorted((hint for hint in hints if hint is not type(None)), key=lambda hint: hint is not type(value))
-    if len(kinds) > 1 and not exact:
-        # Otherwise a class whose fields may all be None would match the values of every other class.
-        with contextlib.suppress(DecodeError):
-            return _first_that_fits(kinds, value, path, exact=True)
-    problems = []
+    problems, fits = [], []
     for kind in kinds:
         try:
-            return build(kind, value, path, exact=exact)
+            built = build(kind, value, path)
         except DecodeError as error:
             problems.append(error.message)
-    raise DecodeError("; or ".join(problems))
+            continue
+        if len(kinds) == 1 or not isinstance(value, (dict, list)):
+            return built
+        fits.append(((len(list(unknown_members(value, built))), len(members_of(built) or value)), built))
+    if not fits:
+        raise DecodeError("; or ".join(problems))
+    best_rank, best = min(fits, key=lambda fit: fit[0])
+    tied = [type(built).__name__ for rank, built in fits if rank == best_rank and members_of(built) is not None]
+    if len(tied) > 1:
+        raise DecodeError(f"{path} fits {' and '.join(tied)} equally: give each a field with its own Literal")
+    return best
 
 
 def _one_of(choices: Sequence[object], value: object, path: str) -> object:
@@ -193,26 +200,26 @@ def _one_of(choices: Sequence[object], value: object, path: str) -> object:
     raise DecodeError(f"{path} must be one of {stored}")
 
 
-def _array(kind: type, hints: Sequence[object], value: Any, path: str, exact: bool) -> object:  # noqa: ANN401
+def _array(kind: type, hints: Sequence[object], value: Any, path: str) -> object:  # noqa: ANN401
     _require(isinstance(value, list), "an array", value, path)
     if kind is not tuple or not hints or hints[-1] is ...:
         hints = [hints[0] if hints else Any] * len(value)
     if len(hints) != len(value):
         raise DecodeError(f"{path} must have {len(hints)} elements, not {len(value)}")
-    return kind(build(hints[index], element, f"{path}[{index}]", exact=exact) for index, element in enumerate(value))
+    return kind(build(hints[index], element, f"{path}[{index}]") for index, element in enumerate(value))
 
 
-def _record(kind: Any, value: Any, path: str, exact: bool) -> object:  # noqa: ANN401
+def _record(kind: Any, value: Any, path: str) -> object:  # noqa: ANN401
     """Builds a dataclass or a TypedDict. Members that it does not declare are ignored."""
     _require(isinstance(value, dict), "an object", value, path)
     hints, required = _members_of(kind)
-    cleared = [] if exact else [name for name in required - value.keys() if _allows_none(hints[name])]
+    cleared = [name for name in required - value.keys() if _allows_none(hints[name])]
     members: dict[str, object] = dict.fromkeys(cleared)
     if missing := sorted(required - value.keys() - members.keys()):
         raise DecodeError(f"{path}.{missing[0]} is missing")
     for name, hint in hints.items():
         if name in value:
-            members[name] = build(hint, value[name], f"{path}.{name}", exact=exact)
+            members[name] = build(hint, value[name], f"{path}.{name}")
     return _checked(lambda: kind(**members), path)
 
 

@@ -128,7 +128,7 @@ def arguments_of(job: NewJob, codec: Codec[Any] | None) -> JobArguments:
         body = codec.encode(body)
     data = body if isinstance(body, (str, bytes, bytearray, memoryview)) else _json.dumps(body)
     if codec is not None:
-        decodable(codec, _calls.data_of(data), "the job")
+        decodable(codec, _calls.data_of(data), "the job", job.body)
     return data, (job.delay, job.at), job.group, job.deduplication_id
 
 

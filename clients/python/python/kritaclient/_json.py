@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
+from functools import lru_cache
 from typing import Any, NoReturn
 from uuid import UUID
 
@@ -85,6 +86,31 @@ def is_pydantic_model(kind: object) -> bool:
     return pydantic is not None and isinstance(kind, type) and issubclass(kind, pydantic.BaseModel)
 
 
+@lru_cache(maxsize=1024)
+def stored_fields(kind: Any) -> dict[str, str]:  # noqa: ANN401
+    """Returns the name of each field of a pydantic model, by the name under which it is stored."""
+    return {field.serialization_alias or field.alias or name: name for name, field in kind.model_fields.items()}
+
+
+def _check_dump(value: Any, dumped: object) -> None:  # noqa: ANN401
+    """Raises if pydantic has left out a field that is excluded, or that only a subclass of the declared type has."""
+    pairs: Iterable[tuple[object, object]] = ()
+    if isinstance(value, (list, tuple)) and isinstance(dumped, (list, tuple)):
+        pairs = zip(value, dumped, strict=False)
+    elif isinstance(value, dict) and isinstance(dumped, dict):
+        pairs = zip(value.values(), dumped.values(), strict=False)
+    elif isinstance(dumped, dict) and is_pydantic_model(kind := type(value)):
+        if value.__pydantic_root_model__ or value.__pydantic_decorators__.model_serializers:
+            return
+        fields = stored_fields(value.__class__)
+        for name in (fields[stored] for stored in fields.keys() - dumped.keys()):
+            if getattr(value, name) != kind.model_fields[name].get_default(call_default_factory=True):
+                raise RequestError(f"cannot encode {kind.__name__}.{name} as JSON: its model leaves it out")
+        pairs = ((getattr(value, name, None), dumped.get(stored)) for stored, name in fields.items())
+    for member, text in pairs:
+        _check_dump(member, text)
+
+
 def _text_of(root: object) -> tuple[str, int]:
     """Returns the text and its depth. It does not recurse, so that it can write whatever :func:`loads` has read."""
     parts: list[str] = []
@@ -144,9 +170,13 @@ def _plain(value: Any, convert: _Convert) -> tuple[str | Iterable[Any], _Convert
     if is_pydantic_model(type(value)):
         # Its own JSON mode writes a Decimal as a string, which a filter cannot compare with a number.
         members = value.model_dump(by_alias=True, round_trip=True)
+        _check_dump(value, members)
         return _plain(members, sys.modules["pydantic_core"].to_jsonable_python)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}, convert
+    if hasattr(value, "get_secret_value"):
+        # pydantic would write asterisks.
+        return _plain(value.get_secret_value(), convert)
     return _plain(convert(value), _unsupported)
 
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Generic, Literal, TypedDict, TypeVar
+from typing import Any, Generic, Literal, TypedDict, TypeVar, cast
+from weakref import WeakSet
 
 from . import _calls
 from ._aggregates import Fields
 from ._changes import Change
-from ._codecs import Codec
+from ._codecs import Codec, Json
+from ._fidelity import differences, unknown_members
 from ._filters import Field, Where
 from ._idempotency import IdempotencyKey
 from ._values import Bytes, Data, Duration, Item, Timestamp, Value
@@ -31,27 +34,59 @@ class Record(Generic[T]):
     expires_in: float | None = None
 
 
-def decodable(codec: Codec[Any], data: bytes, subject: object) -> bytes:
-    """Returns ``data``, or raises an error that names ``subject`` if the codec cannot decode it."""
+#: The types that have been read from a value with members that they lack. Only their puts read the stored value first.
+_OUTDATED: WeakSet[type] = WeakSet()
+
+
+def decodable(codec: Codec[Any], data: bytes, subject: object, *written: object) -> bytes:
+    """Returns ``data``, or raises an error that names ``subject`` unless the codec decodes it to ``written``."""
     try:
-        codec.decode(Value(data))
+        read = codec.decode(Value(data))
     except NotImplementedError:
         # The codec only writes.
-        pass
+        return data
     except Exception as error:
         reason = error.message if isinstance(error, DecodeError) else repr(error)
         raise RequestError(f"cannot write {subject}, because it could not be read back: {reason}") from error
+    for value in written:
+        for reason in differences(value, read, codec._kind if isinstance(codec, Json) else Any):
+            raise RequestError(f"cannot write {subject}, because it could not be read back: {reason}")
     return data
 
 
 class Namespace(Generic[T]):
     """A prefix and the codec of its values."""
 
-    def __init__(self, prefix: Bytes, codec: Codec[T]) -> None:
+    def __init__(self, prefix: Bytes, codec: Codec[T], unknown: dict[Bytes, str] | None = None) -> None:
         if isinstance(codec, type) or not (hasattr(codec, "encode") and hasattr(codec, "decode")):
             raise TypeError(f"codec must be an object with encode and decode, such as Json(Account), not {codec!r}")
         self.prefix = _calls.data_of(prefix)
         self.codec = codec
+        #: For each stored key that was read: a member that its type lacks. Outside a transaction, none are kept.
+        self._unknown = unknown
+
+    def recording(self, unknown: dict[Bytes, str]) -> Namespace[T]:
+        """Returns a copy that refuses to encode the value of a key whose read has ignored a member."""
+        return Namespace(self.prefix, self.codec, unknown)
+
+    def to_check(self, pairs: Iterable[tuple[Bytes, T]]) -> list[Bytes]:
+        """Returns the stored keys that :meth:`check_replaceable` must see before these puts."""
+        return [self.key(key) for key, value in pairs if type(value) in _OUTDATED]
+
+    def check_replaceable(self, keys: list[Bytes], values: Iterable[Value | None]) -> None:
+        """Raises if one of the current values has a member that the type lacks."""
+        recording = self.recording({})
+        for key, value in zip(keys, values, strict=True):
+            with contextlib.suppress(DecodeError):
+                recording.value(key, value)
+            recording._check_known(key)
+
+    def _check_known(self, key: Bytes) -> None:
+        if self._unknown and key in self._unknown:
+            raise RequestError(
+                f"cannot write {Data(_calls.data_of(key))}: it would lose the stored {self._unknown[key]}, which its "
+                "type lacks; declare that field, or use patch"
+            )
 
     def key(self, key: Bytes) -> bytes:
         """Returns the stored key."""
@@ -61,15 +96,11 @@ class Namespace(Generic[T]):
         """Returns the stored keys."""
         return [self.key(key) for key in _calls.collection_of(keys, "keys")]
 
-    def pairs(self, pairs: Mapping[Any, T] | Iterable[tuple[Bytes, T]]) -> list[tuple[Bytes, Bytes]]:
-        """Returns the stored keys and values."""
-        listed = pairs.items() if isinstance(pairs, Mapping) else pairs
-        return [self.pair(key, value) for key, value in listed]
-
     def pair(self, key: Bytes, value: T) -> tuple[bytes, bytes]:
         """Returns the stored key and value."""
         stored = self.key(key)
-        return stored, self.checked(stored, _calls.data_of(self.codec.encode(value)))
+        self._check_known(stored)
+        return stored, decodable(self.codec, _calls.data_of(self.codec.encode(value)), Data(stored), value)
 
     def checked(self, key: bytes, data: bytes) -> bytes:
         """Returns the data for a stored key. Raises if the codec cannot decode it, as every later read would."""
@@ -107,9 +138,16 @@ class Namespace(Generic[T]):
 
     def _decode(self, key: Bytes, value: Value) -> T:
         try:
-            return self.codec.decode(value)
+            if type(self.codec) is not Json:
+                return self.codec.decode(value)
+            decoded, stored = cast("Json[T]", self.codec)._decode(value)
         except DecodeError as error:
             raise DecodeError(f"cannot decode {Data(_calls.data_of(key))}: {error.message}") from error
+        if member := next(unknown_members(stored, decoded), None):
+            _OUTDATED.add(type(decoded))
+            if self._unknown is not None:
+                self._unknown[bytes(_calls.data_of(key))] = member
+        return decoded
 
 
 class TypedChange(Generic[T]):

@@ -40,6 +40,8 @@ class BaseTransaction(Runner):
         self._guard = Guard()
         #: The claims that the commit ends.
         self._claims: list[Claim] = []
+        #: For each key that a typed view has read: a member that the type lacks.
+        self._unknown: dict[Bytes, str] = {}
 
     async def _run(self, call: _native.Call[T]) -> T:
         with self._guard.in_flight(self._caller, is_read=False):

@@ -102,13 +102,20 @@ class Typed(TypedReader[T]):
 
     def put(self, key: Bytes, value: T, **options: Unpack[PutOptions]) -> int:
         """See :meth:`kritaclient.KritaClient.put`."""
+        self._check_replaceable([(key, value)], options.get("timeout"))
         return self._client.put(*self._namespace.pair(key, value), **options)
 
     def put_many(
         self, pairs: Mapping[Any, T] | Iterable[tuple[Bytes, T]], **options: Unpack[PutManyOptions]
     ) -> list[int]:
         """See :meth:`kritaclient.KritaClient.put_many`."""
-        return self._client.put_many(self._namespace.pairs(pairs), **options)
+        listed = list(pairs.items() if isinstance(pairs, Mapping) else pairs)
+        self._check_replaceable(listed, options.get("timeout"))
+        return self._client.put_many([self._namespace.pair(*pair) for pair in listed], **options)
+
+    def _check_replaceable(self, pairs: list[tuple[Bytes, T]], timeout: float | None) -> None:
+        if keys := self._namespace.to_check(pairs):
+            self._namespace.check_replaceable(keys, self._client.get_many(keys, timeout=timeout))
 
     def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[PatchOptions]) -> int:
         """See :meth:`kritaclient.KritaClient.patch`. An optional field that is set to ``None`` is read as ``None``.
@@ -165,7 +172,7 @@ class TypedTransaction(Generic[T]):
 
     def __init__(self, transaction: Transaction, namespace: Namespace[T]) -> None:
         self._transaction = transaction
-        self._namespace = namespace
+        self._namespace = namespace.recording(transaction._unknown)
 
     def get(self, key: Bytes, *, for_update: bool = False) -> T | None:
         """See :meth:`kritaclient.Transaction.get`."""
@@ -221,7 +228,8 @@ class TypedTransaction(Generic[T]):
 
     def delete(self, key: Bytes, **options: Unpack[Condition]) -> None:
         """See :meth:`kritaclient.Transaction.delete`."""
-        self._transaction.delete(self._namespace.key(key), **options)
+        self._transaction.delete(stored := self._namespace.key(key), **options)
+        self._transaction._unknown.pop(stored, None)
 
 
 class TypedWatch(Iterator[TypedChange[T]]):
@@ -302,13 +310,20 @@ class AsyncTyped(AsyncTypedReader[T]):
 
     async def put(self, key: Bytes, value: T, **options: Unpack[PutOptions]) -> int:
         """See :meth:`kritaclient.KritaClient.put`."""
+        await self._check_replaceable([(key, value)], options.get("timeout"))
         return await self._client.put(*self._namespace.pair(key, value), **options)
 
     async def put_many(
         self, pairs: Mapping[Any, T] | Iterable[tuple[Bytes, T]], **options: Unpack[PutManyOptions]
     ) -> list[int]:
         """See :meth:`kritaclient.KritaClient.put_many`."""
-        return await self._client.put_many(self._namespace.pairs(pairs), **options)
+        listed = list(pairs.items() if isinstance(pairs, Mapping) else pairs)
+        await self._check_replaceable(listed, options.get("timeout"))
+        return await self._client.put_many([self._namespace.pair(*pair) for pair in listed], **options)
+
+    async def _check_replaceable(self, pairs: list[tuple[Bytes, T]], timeout: float | None) -> None:
+        if keys := self._namespace.to_check(pairs):
+            self._namespace.check_replaceable(keys, await self._client.get_many(keys, timeout=timeout))
 
     async def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[PatchOptions]) -> int:
         """See :meth:`kritaclient.Typed.patch`."""
@@ -361,7 +376,7 @@ class AsyncTypedTransaction(TracksCalls, Generic[T]):
     def __init__(self, transaction: AsyncTransaction, namespace: Namespace[T]) -> None:
         self._transaction = transaction
         self._coroutines = transaction._coroutines
-        self._namespace = namespace
+        self._namespace = namespace.recording(transaction._unknown)
 
     async def get(self, key: Bytes, *, for_update: bool = False) -> T | None:
         """See :meth:`kritaclient.Transaction.get`."""
@@ -417,7 +432,8 @@ class AsyncTypedTransaction(TracksCalls, Generic[T]):
 
     def delete(self, key: Bytes, **options: Unpack[Condition]) -> None:
         """See :meth:`kritaclient.Transaction.delete`."""
-        self._transaction.delete(self._namespace.key(key), **options)
+        self._transaction.delete(stored := self._namespace.key(key), **options)
+        self._transaction._unknown.pop(stored, None)
 
 
 class AsyncTypedWatch(AsyncIterator[TypedChange[T]]):

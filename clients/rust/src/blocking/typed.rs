@@ -41,6 +41,10 @@ impl<C: Codec> Typed<Client, C> {
         options: WriteOptions,
     ) -> Result<Written> {
         let (key, value) = self.keys.encode(key.as_ref(), value)?;
+        if !matches!(options.condition, Condition::None | Condition::IfVersion(0)) {
+            let current = self.store.get_record(key.clone())?;
+            self.keys.check_replaceable(&key, current)?;
+        }
         self.store.put_expiring_with(key, value, expiry, options)
     }
 
@@ -154,12 +158,12 @@ impl<C: Codec> Typed<&mut Transaction, C> {
         self.store.aggregate(self.keys.query(query.into()), aggregation)
     }
 
-    /// See [`crate::Transaction::put`]. It fails only if the value cannot be encoded.
+    /// See [`crate::Transaction::put`]. It fails only with a codec error.
     pub fn put(&mut self, key: impl AsRef<[u8]>, value: &C::Value) -> Result<()> {
         self.put_with(key, value, Expiry::Never, Condition::None)
     }
 
-    /// See [`crate::Transaction::put_expiring_if`]. It fails only if the value cannot be encoded.
+    /// See [`crate::Transaction::put_expiring_if`]. It fails only with a codec error.
     pub fn put_with(
         &mut self,
         key: impl AsRef<[u8]>,
@@ -167,9 +171,8 @@ impl<C: Codec> Typed<&mut Transaction, C> {
         expiry: impl Into<Expiry>,
         condition: Condition,
     ) -> Result<()> {
-        let (key, value) = self.keys.encode(key.as_ref(), value)?;
-        self.store.put_expiring_if(key, value, expiry, condition);
-        Ok(())
+        let transaction = &mut self.store.transaction;
+        Typed { store: transaction, keys: self.keys.clone() }.put_with(key, value, expiry, condition)
     }
 
     /// See [`crate::Transaction::delete`].

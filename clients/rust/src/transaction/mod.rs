@@ -44,6 +44,11 @@ impl Transaction {
         Ok(self.values(vec![key.into()], Intent::Read).await?.remove(0))
     }
 
+    /// Returns a key's record if this attempt has read or written it.
+    pub(crate) fn seen(&self, key: &Bytes) -> Option<Record> {
+        self.attempt.with_attempt(|attempt| attempt.peek(key, None)).ok()?.ok()?
+    }
+
     /// Like [`Transaction::get`], with the key's version and deadline. This transaction's own writes have neither yet.
     pub async fn get_record(&mut self, key: impl Into<Bytes>) -> Result<Option<Record>> {
         Ok(self.attempt.get_many(vec![key.into()], Intent::Read).await?.remove(0))

@@ -51,6 +51,10 @@ impl<C: Codec> Typed<Client, C> {
         options: WriteOptions,
     ) -> Result<Written> {
         let (key, value) = self.keys.encode(key.as_ref(), value)?;
+        if !matches!(options.condition, Condition::None | Condition::IfVersion(0)) {
+            let current = self.store.get_record(key.clone()).await?;
+            self.keys.check_replaceable(&key, current)?;
+        }
         self.store.put_expiring_with(key, value, expiry, options).await
     }
 
@@ -181,12 +185,12 @@ impl<C: Codec> Typed<&mut Transaction, C> {
         self.store.aggregate(self.keys.query(query.into()), aggregation).await
     }
 
-    /// See [`Transaction::put`]. It fails only if the value cannot be encoded.
+    /// See [`Transaction::put`]. It fails only with a codec error.
     pub fn put(&mut self, key: impl AsRef<[u8]>, value: &C::Value) -> Result<()> {
         self.put_with(key, value, Expiry::Never, Condition::None)
     }
 
-    /// See [`Transaction::put_expiring_if`]. It fails only if the value cannot be encoded.
+    /// See [`Transaction::put_expiring_if`]. It fails only with a codec error.
     pub fn put_with(
         &mut self,
         key: impl AsRef<[u8]>,
@@ -195,6 +199,7 @@ impl<C: Codec> Typed<&mut Transaction, C> {
         condition: Condition,
     ) -> Result<()> {
         let (key, value) = self.keys.encode(key.as_ref(), value)?;
+        self.keys.check_replaceable(&key, self.store.seen(&key))?;
         self.store.put_expiring_if(key, value, expiry, condition);
         Ok(())
     }

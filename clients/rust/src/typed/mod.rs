@@ -21,7 +21,8 @@ use crate::watch::{Change, WatchOptions};
 ///
 /// Every key that its methods take or return is relative to the prefix, and so are the bounds of scans, queries and
 /// watches. A value that cannot be encoded or decoded gives [`Error::Codec`]. A put decodes its value first, so it
-/// never stores one that a read would fail on. The keys of queues are skipped.
+/// never stores one that a read would fail on. A put with a condition on the stored value, or of a key that its
+/// transaction has read, fails if the stored value has a field that the type lacks. The keys of queues are skipped.
 ///
 /// ```no_run
 /// # use kritaclient::{Json, ScanOptions};
@@ -180,8 +181,25 @@ impl<C: Codec> Keyspace<C> {
             Error::codec(format!("cannot encode the value of \"{}\": {reason}", key.escape_ascii()))
         };
         let value = self.codec.encode(value).map_err(|error| failed(error.to_string()))?;
-        self.codec.decode(&value).map_err(|error| failed(format!("it could not be read back: {error}")))?;
-        Ok((key, value))
+        let read = self
+            .codec
+            .decode(&value)
+            .map_err(|error| failed(format!("it could not be read back: {error}")))?;
+        match self.codec.ignored(&value, &read) {
+            Some(part) => Err(failed(format!("it could not be read back: a read ignores {part}"))),
+            None => Ok((key, value)),
+        }
+    }
+
+    /// Fails if a put that replaces `current` would lose a part that the codec ignores.
+    pub(crate) fn check_replaceable(&self, key: &[u8], current: Option<Record>) -> Result<()> {
+        let ignored =
+            |record: Record| self.codec.ignored(&record.value, &self.codec.decode(&record.value).ok()?);
+        let Some(part) = current.and_then(ignored) else { return Ok(()) };
+        let key = key.escape_ascii();
+        Err(Error::codec(format!(
+            "cannot write \"{key}\": its type lacks {part}; declare that field, or use a patch"
+        )))
     }
 
     /// Decodes the record of a full key.
@@ -249,6 +267,31 @@ mod tests {
             panic!("serde_json reads 128 levels")
         };
         assert!(detail.message.contains("could not be read back"), "{detail}");
+    }
+
+    #[test]
+    fn put_that_would_lose_a_member_is_rejected() {
+        #[derive(serde::Serialize, serde::Deserialize)]
+        #[serde(untagged)]
+        enum Event {
+            Void {
+                #[serde(alias = "number")]
+                id: u32,
+            },
+            Capture {
+                id: u32,
+                amount: u32,
+            },
+        }
+        let keys = Typed::new((), Bytes::new(), Json::<Event>::new()).keys;
+        assert!(keys.encode(b"k", &Event::Void { id: 1 }).is_ok());
+        assert!(keys.encode(b"k", &Event::Capture { id: 1, amount: 5 }).is_err());
+        for (stored, is_replaceable) in
+            [(r#"{"number":1}"#, true), ("text", true), (r#"{"id":1,"a/b":2}"#, false)]
+        {
+            let checked = keys.check_replaceable(b"k", Some(Record::new(stored.into(), 1)));
+            assert_eq!(checked.is_ok(), is_replaceable, "{stored}");
+        }
     }
 
     #[test]

@@ -117,19 +117,33 @@ test('a failed call aborts its transaction unless the function handles it', asyn
 
 test('validated patches all apply under contention, and keep their conditions', async () => {
   const views = [db, node.client()].map((client) => client.typed('validated/', { parse: (json) => json }));
-  const patch = (index) => views[index % 2].patch('a', { n: new Increment() }, { timeout: 60 });
+  const patch = (index) => views[index % 2].patch('a', { n: new Increment() }, { create: true, timeout: 60 });
   const version = Math.max(...(await Promise.all(range(40).map(patch))));
   for (const condition of [{ ifVersion: 0 }, { ifValue: '{}' }]) {
     assert.equal((await rejection(views[0].patch('a', {}, condition), ConditionFailed)).currentVersion, version);
   }
-  await rejection(views[0].patch('b', {}, { ifExists: true }), ConditionFailed);
+  await rejection(views[0].patch('b', {}), ConditionFailed);
   await views[0].patch('a', {}, { ifValue: '{"n":40}', ttl: 60 });
   assert.ok((await views[0].getEntry('a')).expiresAt);
 });
 
+test('an update loses no member that parse drops', async () => {
+  const view = db.typed('outdated/', { parse: async ({ n }) => ({ n }) });
+  await db.putJson('outdated/a', { n: 1, added: 2 });
+  const update = async (it) => it.put('a', await it.get('a'));
+  await assert.rejects(update(view), /value.added/);
+  await assert.rejects(
+    db.transact((t) => update(view.within(t))),
+    /value.added/,
+  );
+  await assert.rejects(db.putJson('outdated/a', [undefined]), RequestError);
+  assert.deepEqual(await db.getJson('outdated/a'), { n: 1, added: 2 });
+  assert.ok(await view.put('b', { n: 1 }));
+});
+
 test('an asynchronous parse function also rejects writes', async () => {
   const view = db.typed('unreadable/', { parse: () => Promise.reject(new Error('invalid')) });
-  for (const write of [(it) => it.put('a', {}), (it) => it.patch('a', {})]) {
+  for (const write of [(it) => it.put('a', {}), (it) => it.patch('a', {}, { create: true })]) {
     await rejection(write(view), RequestError);
     await rejection(
       db.transact((t) => write(view.within(t))),

@@ -100,7 +100,7 @@ public final class Krita extends RangeReader implements AutoCloseable {
 
     /** Stores an object as JSON. Returns the key's new version, or 0 with an idempotency key or a fence. */
     public long putJson(String key, Object value, Options.ForPut... options) {
-        return put(Bytes.of(key), Json.encode(source.mapper(), value), options);
+        return put(Bytes.of(key), Value.replacing(() -> get(key), source.mapper(), value), options);
     }
 
     /** Deletes a key, and returns whether it existed. */
@@ -476,8 +476,7 @@ public final class Krita extends RangeReader implements AutoCloseable {
 
         /**
          * Sets the mapper for values and job bodies. The default ignores unknown members, reads untyped fractions as
-         * {@code BigDecimal}, and maps {@code Instant}, {@code OffsetDateTime} and {@code ZonedDateTime} to RFC 3339
-         * strings.
+         * {@code BigDecimal}, and writes dates and times as RFC 3339 strings.
          */
         public Builder objectMapper(ObjectMapper objectMapper) {
             mapper = Objects.requireNonNull(objectMapper, "objectMapper");

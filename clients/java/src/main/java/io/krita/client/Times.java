@@ -11,8 +11,10 @@ import com.fasterxml.jackson.databind.JsonSerializer;
 import com.fasterxml.jackson.databind.SerializerProvider;
 import com.fasterxml.jackson.databind.module.SimpleModule;
 import java.io.IOException;
+import java.sql.Timestamp;
 import java.time.DateTimeException;
 import java.time.Instant;
+import java.time.LocalDate;
 import java.time.OffsetDateTime;
 import java.time.ZonedDateTime;
 import java.time.temporal.ChronoField;
@@ -52,21 +54,25 @@ final class Times {
         return text;
     }
 
-    /** Maps the times that Jackson rejects without a further library. */
+    /** Maps the times that Jackson rejects without a further library, or rounds. */
     static SimpleModule module() {
         SimpleModule module = new SimpleModule();
-        add(module, Instant.class, OffsetDateTime::toInstant);
-        add(module, OffsetDateTime.class, time -> time);
-        add(module, ZonedDateTime.class, OffsetDateTime::toZonedDateTime);
+        add(module, Instant.class, Times::format, text -> OffsetDateTime.parse(text).toInstant());
+        add(module, OffsetDateTime.class, Times::format, OffsetDateTime::parse);
+        add(module, ZonedDateTime.class, Times::format, text -> OffsetDateTime.parse(text).toZonedDateTime());
+        add(module, LocalDate.class, LocalDate::toString, LocalDate::parse);
+        // Jackson's own format for a Timestamp is a number of milliseconds.
+        add(module, Timestamp.class, time -> format(time.toInstant()), text -> text.matches("-?\\d{1,18}")
+                ? new Timestamp(Long.parseLong(text)) : Timestamp.from(OffsetDateTime.parse(text).toInstant()));
         return module;
     }
 
-    private static <T extends TemporalAccessor> void add(
-            SimpleModule module, Class<T> type, Function<OffsetDateTime, T> convert) {
+    private static <T> void add(
+            SimpleModule module, Class<T> type, Function<T, String> format, Function<String, T> parse) {
         module.addSerializer(type, new JsonSerializer<>() {
             @Override
             public void serialize(T time, JsonGenerator out, SerializerProvider unused) throws IOException {
-                out.writeString(format(time));
+                out.writeString(format.apply(time));
             }
         });
         module.addDeserializer(type, new JsonDeserializer<>() {
@@ -74,7 +80,7 @@ final class Times {
             public T deserialize(JsonParser in, DeserializationContext context) throws IOException {
                 try {
                     // RFC 3339 also allows a space before the time of day.
-                    return convert.apply(OffsetDateTime.parse(in.getText().replace(' ', 'T')));
+                    return parse.apply(in.getText().replace(' ', 'T'));
                 } catch (DateTimeException e) {
                     throw context.weirdStringException(in.getText(), type, "a time must be in RFC 3339 form");
                 }

@@ -174,7 +174,7 @@ public final class Transaction extends KeyReader {
 
     /** Stores an object as JSON. */
     public void putJson(String key, Object value, Options.ForPut... options) {
-        put(Bytes.of(key), Json.encode(mapper, value), options);
+        put(Bytes.of(key), Value.replacing(() -> get(key), mapper, value), options);
     }
 
     /** Deletes a key, if it exists. */

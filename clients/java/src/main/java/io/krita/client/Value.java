@@ -1,12 +1,29 @@
 package io.krita.client;
 
 import com.fasterxml.jackson.core.type.TypeReference;
+import com.fasterxml.jackson.databind.DeserializationFeature;
+import com.fasterxml.jackson.databind.JavaType;
 import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.ObjectReader;
+import com.fasterxml.jackson.databind.exc.PropertyBindingException;
 import java.io.IOException;
+import java.util.Collection;
+import java.util.HashMap;
+import java.util.Map;
+import java.util.Optional;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.function.Supplier;
 
 /** The value of a key or the body of a job. Its conversions throw rather than lose data. */
 public abstract class Value {
+    /** By class: strict readers of the types that have ignored a stored member. Only their puts read the key first. */
+    private static final ClassValue<Map<JavaType, ObjectReader>> OUTDATED = new ClassValue<>() {
+        @Override
+        protected Map<JavaType, ObjectReader> computeValue(Class<?> type) {
+            return new ConcurrentHashMap<>();
+        }
+    };
+
     private final Bytes bytes;
     private final ObjectMapper mapper;
 
@@ -61,9 +78,47 @@ public abstract class Value {
         return read(mapper.readerFor(type));
     }
 
-    private <T> T read(ObjectReader reader) {
+    /** Encodes an object for a put, unless that would drop a member of the current value which a read has ignored. */
+    static Bytes replacing(Supplier<Optional<Entry>> current, ObjectMapper mapper, Object value) {
+        Bytes json = Json.encode(mapper, value);
+        for (ObjectReader strict : outdatedReaders(value).values()) {
+            // A class can also write members that it does not read, such as a computed one.
+            current.get().filter(stored -> unknownMember(strict, json).isEmpty()).ifPresent(stored ->
+                    unknownMember(strict, stored.bytes()).ifPresent(member -> {
+                        String message = "cannot write " + stored.key() + ": it would lose the stored member " + member
+                                + ", which its class lacks; declare that field, or use a patch";
+                        throw Failure.local(ErrorCode.INVALID_ARGUMENT, message).about(stored.key()).toException();
+                    }));
+        }
+        return json;
+    }
+
+    /** A container has no type at run time, so its first element stands for it. */
+    private static Map<JavaType, ObjectReader> outdatedReaders(Object value) {
+        Object elements = value instanceof Map<?, ?> map ? map.values() : value;
+        return elements instanceof Collection<?> all && !all.isEmpty() ? outdatedReaders(all.iterator().next())
+                : value == null ? new HashMap<>() : OUTDATED.get(value.getClass());
+    }
+
+    private static Optional<String> unknownMember(ObjectReader strict, Bytes json) {
         try {
-            return reader.readValue(bytes().array());
+            strict.readValue(json.array());
+            return Optional.empty();
+        } catch (IOException e) {
+            return e instanceof PropertyBindingException it ? Optional.of(it.getPropertyName()) : Optional.empty();
+        }
+    }
+
+    private <T> T read(ObjectReader reader) {
+        ObjectReader strict = reader.with(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES);
+        try {
+            try {
+                return strict.readValue(bytes().array());
+            } catch (PropertyBindingException e) {
+                T value = reader.readValue(bytes().array());
+                outdatedReaders(value).put(strict.getValueType(), strict);
+                return value;
+            }
         } catch (IOException e) {
             throw new IllegalStateException("cannot read " + this + " as " + reader.getValueType().toCanonical(), e);
         }
