@@ -1,6 +1,7 @@
 package krita_test
 
 import (
+	"flag"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -10,10 +11,12 @@ import (
 	"testing"
 )
 
+var manual = flag.String("manual", "../..", "the source tree whose ledger guide is tested")
+
 // TestClusterLedgerGuide builds the guide's program as a reader does, and runs it and testdata/ledger_test.go with the
 // guide's token on a new node.
 func TestClusterLedgerGuide(t *testing.T) {
-	guide := string(must(os.ReadFile("../../docs/develop/ledger.md")))
+	guide := string(must(os.ReadFile(*manual + "/docs/develop/ledger.md")))
 	blocks := func(mark string) (code string) {
 		for _, match := range regexp.MustCompile("(?s)```"+mark+"\n(.*?)```").FindAllStringSubmatch(guide, -1) {
 			code += match[1]

@@ -14,6 +14,7 @@ pub mod expiry;
 pub mod history;
 pub mod linearizability;
 pub mod machine;
+pub mod manual;
 pub mod markers;
 pub mod native;
 pub mod network;

@@ -1,6 +1,6 @@
-//! `cargo xtask test --slice`: about two minutes of the long suite, so that every change runs some of it.
+//! `cargo xtask test --slice`: a few minutes of the long suite, so that every change runs some of it.
 //!
-//! A slice is one check of safety, and a group of planted bugs that share one incremental build. The commit chooses the
+//! A slice is one check of safety, and a group of planted bugs that share one build. The commit chooses the
 //! slice and its seeds, so each commit has fresh seeds, and a second run of a commit repeats the first. The times
 //! assume that the ordinary suite has been built.
 
@@ -16,13 +16,14 @@ use crate::{planted, table};
 const SEEDS_DIVISOR: u64 = 20;
 
 /// The tests of the long suite that have no seeds, in their short forms: a test program, and the start of a name.
-const TESTS: [(&str, &str); 7] = [
+const TESTS: [(&str, &str); 8] = [
     ("database", "storage_faults::deletes_free_space"),
     ("database", "storage_faults::one_full_disk"),
     ("database", "storage_faults::flipped_bits"),
     ("database", "storage_faults::deleted_data_files"),
     ("database", "storage_faults::read_only_directory"),
     ("database", "python::increments"),
+    ("processes", "manual::long_operator_commands"),
     ("processes", "storage_soak::contents"),
 ];
 

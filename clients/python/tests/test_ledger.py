@@ -19,7 +19,7 @@ import pytest
 from kritaclient import Transaction
 from kritaclient.testing import TemporaryNode, temporary_node
 
-GUIDE = Path(__file__).parents[3] / "docs/develop/ledger.md"
+GUIDE = Path(os.environ.get("KRITA_MANUAL", Path(__file__).parents[3])) / "docs/develop/ledger.md"
 
 
 def blocks(mark: str) -> str:

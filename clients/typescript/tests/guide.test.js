@@ -4,15 +4,15 @@ import assert from 'node:assert/strict';
 import { mkdirSync, readFileSync, readdirSync, rmSync, writeFileSync } from 'node:fs';
 import { test } from 'node:test';
 
-import { CLEAN_ENVIRONMENT, PACKAGE, announced, blocks, run, startNode } from './support.js';
+import { CLEAN_ENVIRONMENT, MANUAL, PACKAGE, announced, blocks, run, startNode } from './support.js';
 
 test("the guide's examples print the documented output", async () => {
-  const pages = readdirSync(`${PACKAGE}/../../docs/develop`)
+  const pages = readdirSync(`${MANUAL}/docs/develop`)
     .sort()
-    .map((name) => `../../docs/develop/${name}`)
-    .filter((path) => readFileSync(`${PACKAGE}/${path}`, 'utf8').includes('```ts\n'));
+    .map((name) => `${MANUAL}/docs/develop/${name}`)
+    .filter((path) => readFileSync(path, 'utf8').includes('```ts\n'));
   assert.ok(pages.length > 0, 'the manual has no TypeScript example');
-  const examples = [...pages, '../../tests/examples.md'].flatMap((path) => blocks(path, 'ts'));
+  const examples = [...pages, `${MANUAL}/tests/examples.md`].flatMap((path) => blocks(path, 'ts'));
   const folder = `${PACKAGE}/build/guide`;
   rmSync(folder, { recursive: true, force: true });
   mkdirSync(folder, { recursive: true });

@@ -7,6 +7,8 @@ import { test } from 'node:test';
 
 import { CLEAN_ENVIRONMENT, LONG, PACKAGE, announced, blocks, run, startNode } from './support.js';
 
+const README = `${PACKAGE}/README.md`;
+
 /** Runs a script in a new project, and then the README's example. */
 async function installAndTransfer(t, script) {
   const root = mkdtempSync(`${tmpdir()}/krita-typescript-`);
@@ -17,7 +19,7 @@ async function installAndTransfer(t, script) {
   const env = { ...CLEAN_ENVIRONMENT, npm_config_audit: 'false', npm_config_prefer_offline: 'true' };
   await run('bash', ['-ec', script(root)], { cwd, env });
   const node = await startNode();
-  const [example] = blocks('README.md', 'js');
+  const [example] = blocks(README, 'js');
   writeFileSync(`${cwd}/transfer.mjs`, example);
   const { stdout } = await run(process.execPath, ['transfer.mjs'], { cwd, env: { ...env, ...node.environment } });
   assert.equal(stdout, announced(example));
@@ -42,6 +44,6 @@ test("from a git URL, by the README's instructions", LONG, (t) =>
     cpSync(PACKAGE, `${root}/origin/clients/typescript`, { recursive: true, filter });
     cpSync(`${PACKAGE}/../../package.json`, `${root}/origin/package.json`);
     const commit = 'git init -q && git add . && git -c user.name=test -c user.email=test@localhost commit -qm test';
-    return `(cd ../origin && ${commit})\n${blocks('README.md', 'sh')[0].replace('URL', `file://${root}/origin`)}`;
+    return `(cd ../origin && ${commit})\n${blocks(README, 'sh')[0].replace('URL', `file://${root}/origin`)}`;
   }),
 );

@@ -5,9 +5,9 @@ import { mkdirSync, rmSync, writeFileSync } from 'node:fs';
 import { dirname } from 'node:path';
 import { test } from 'node:test';
 
-import { CLEAN_ENVIRONMENT, PACKAGE, blocks, fetchOf, run, startNode } from './support.js';
+import { CLEAN_ENVIRONMENT, MANUAL, PACKAGE, blocks, fetchOf, run, startNode } from './support.js';
 
-const guide = (mark) => blocks('../../docs/develop/ledger.md', mark).join('');
+const guide = (mark) => blocks(`${MANUAL}/docs/develop/ledger.md`, mark).join('');
 
 /** Follows the guide's main program, which has paid 700 of Ann's 1,000. */
 const REPEATS = `

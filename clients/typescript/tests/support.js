@@ -17,6 +17,9 @@ export const PACKAGE = fileURLToPath(new URL('..', import.meta.url));
 /** The options of a test that runs only with KRITA_LONG=1. */
 export const LONG = { skip: !process.env.KRITA_LONG && 'set KRITA_LONG=1' };
 
+/** The source tree whose manual is tested. */
+export const MANUAL = process.env.KRITA_MANUAL ?? `${PACKAGE}/../..`;
+
 export const run = promisify(execFile);
 
 /** This process's variables, without those that name a cluster or make a child act as a test. */
@@ -105,9 +108,9 @@ export async function until(condition) {
 
 export const range = (count) => Array.from({ length: count }, (_, index) => index);
 
-/** Returns the code blocks with this info string in a document, whose path is relative to the package. */
+/** Returns the code blocks with this info string in a document. */
 export function blocks(path, mark) {
-  const text = readFileSync(`${PACKAGE}/${path}`, 'utf8');
+  const text = readFileSync(path, 'utf8');
   const found = [...text.matchAll(/^```(.*)\n([^]*?)^```$/gm)].flatMap(([, info, code]) => (info === mark ? code : []));
   assert.ok(found.length > 0, `${path} has no ${mark} block`);
   return found;

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use krita_proto::ring::slice_of;
 use krita_tests::desk::{blocks, document};
+use krita_tests::manual::{self, Manual};
 use krita_tests::process::{
     Cluster, StopOnDrop, Stopwatch, TestDirectory, command_path, end, free_ports, wait_until,
 };
@@ -55,15 +56,20 @@ fn kills() -> usize {
 fn python_package_tests_pass() {
     let Some(python) = with_package() else { return };
     let cluster = Cluster::start_automatic(3);
-    let tests = root().join("clients/python/tests");
-    let mut command = Command::new(python);
-    command.args(["-m", "pytest", "-p", "no:cacheprovider", "--durations=5"]).arg(&tests);
-    command.env("PYTHONDONTWRITEBYTECODE", "1").current_dir(root().join("clients/python"));
-    with_cluster(&mut command, &cluster).env("KRITAD", command_path("kritad"));
-    let log = target().join("python/pytest.log");
-    match run(&mut command, &log, TESTS_MAX) {
-        Ok(printed) => println!("{printed}"),
-        Err(error) => panic!("{error}"),
+    let pytest = |arguments: &[&str], manual: &Manual| {
+        let mut command = Command::new(&python);
+        command.args(["-m", "pytest", "-p", "no:cacheprovider", "--durations=5"]).args(arguments);
+        command.env("PYTHONDONTWRITEBYTECODE", "1").current_dir(root().join("clients/python"));
+        command.env("KRITAD", command_path("kritad")).env(manual::VARIABLE, manual.root());
+        match run(with_cluster(&mut command, &cluster), &target().join("python/pytest.log"), TESTS_MAX) {
+            Ok(printed) => println!("{printed}"),
+            Err(error) => panic!("{error}"),
+        }
+    };
+    pytest(&["tests"], &Manual::CURRENT);
+    if let Some(previous) = Manual::previous_if_changed(&["docs/develop/ledger.md"], &["sh", "python ledger"])
+    {
+        pytest(&["tests/test_ledger.py", "-k", "documented_output"], &previous);
     }
 }
 

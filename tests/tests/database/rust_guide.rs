@@ -2,6 +2,8 @@
 
 #![allow(clippy::disallowed_methods, reason = "this test runs real processes")]
 
+mod previous;
+
 use std::time::Duration;
 
 use krita_tests::desk::{blocks, document, fences};
@@ -178,6 +180,8 @@ fn the_rust_examples_run() {
     assert_eq!(deposit(&client, "a81f", "acct/cy", 25), Ok("paid"));
     assert_eq!(deposit(&client, "a81f", "acct/cy", 25), Ok("repeated"));
     assert_eq!(client.get("acct/cy").unwrap().unwrap().value, "25");
+
+    previous::run(&client);
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (node, ca) = (format!("127.0.0.1:{}", cluster.port(1)), cluster.certificates().display().to_string());

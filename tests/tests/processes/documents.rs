@@ -16,12 +16,20 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use krita_tests::desk::{Workstation, document, fences};
+use krita_tests::desk::{Workstation, fences};
+use krita_tests::manual::Manual;
 use krita_tests::process::{await_closed_beside, end, wait_until};
 use krita_tests::python::with_package;
-use krita_tests::source::files;
+use krita_tests::seeds::is_long;
 
 use crate::grpc::python_packages;
+
+const README: &str = "README.md";
+const QUICK_START: &str = "docs/start/quick_start.md";
+const BACKUP: &str = "docs/operate/backup_and_restore.md";
+
+/// The pages that continue the tutorial.
+const GUIDE: [&str; 2] = ["docs/develop/", "tests/examples.md"];
 
 /// How long one command may take on a busy machine.
 const COMMAND_MAX: Duration = Duration::from_secs(120);
@@ -278,8 +286,8 @@ impl Reader {
     }
 
     /// Runs every `console` and `python` block of a page.
-    fn follow(&mut self, path: &str) {
-        for (mark, block) in fences(&document(path)) {
+    fn follow(&mut self, manual: &Manual, path: &str) {
+        for (mark, block) in fences(&manual.page(path)) {
             match mark {
                 "console" => self.run_commands(path, block),
                 "python" => self.run_python(path, block),
@@ -318,44 +326,60 @@ impl Reader {
     }
 }
 
-#[test]
-fn readme_examples_print_the_documented_output() {
-    let Some(mut reader) = Reader::with_python(None) else { return };
-    reader.follow("README.md");
+/// Follows a page that starts its own server.
+fn follow_alone(reader: Option<Reader>, manual: &Manual, path: &str) {
+    let Some(mut reader) = reader else { return };
+    reader.follow(manual, path);
     reader.finish();
 }
 
-#[test]
-fn quick_start_examples_print_the_documented_output() {
-    let Some(mut reader) = Reader::new() else { return };
-    reader.follow("docs/start/quick_start.md");
-    reader.finish();
-}
-
-/// The ordinary suite runs only the tutorial.
-#[test]
-fn developer_guide_examples_print_the_documented_output() {
+/// Follows the tutorial, and then these pages or folders, on one demo.
+fn follow_tutorial(manual: &Manual, paths: &[&str]) {
     let Ok(grpc) = python_packages().inspect_err(|reason| println!("SKIP: {reason}")) else { return };
     let Some(mut reader) = Reader::with_python(Some(grpc)) else { return };
     reader.run_commands("the demo", "$ kritad demo\n...\nready\n...\n");
-    let pages: Vec<_> =
-        files(&[".md"]).into_iter().filter(|file| file.path.starts_with("docs/develop/")).collect();
-    assert!(pages.len() >= 11, "the Develop pages were not found");
-    reader.follow("docs/start/tutorial.md");
-    if krita_tests::seeds::is_long() {
-        for page in pages {
-            reader.follow(&page.path);
-        }
-        reader.follow("tests/examples.md");
+    reader.follow(manual, "docs/start/tutorial.md");
+    for page in paths.iter().flat_map(|path| manual.pages(path)) {
+        reader.follow(manual, &page);
     }
     reader.finish();
 }
 
 #[test]
+fn readme_examples_print_the_documented_output() {
+    follow_alone(Reader::with_python(None), &Manual::CURRENT, README);
+}
+
+#[test]
+fn quick_start_examples_print_the_documented_output() {
+    follow_alone(Reader::new(), &Manual::CURRENT, QUICK_START);
+}
+
+#[test]
 fn backup_and_restore_run_as_shown() {
-    let Some(mut reader) = Reader::new() else { return };
-    reader.follow("docs/operate/backup_and_restore.md");
-    reader.finish();
+    follow_alone(Reader::new(), &Manual::CURRENT, BACKUP);
+}
+
+/// The ordinary suite runs only the tutorial.
+#[test]
+fn developer_guide_examples_print_the_documented_output() {
+    follow_tutorial(&Manual::CURRENT, if is_long() { &GUIDE[..] } else { &[] });
+}
+
+#[test]
+fn first_steps_of_the_previous_release_still_work() {
+    for path in [README, QUICK_START, BACKUP] {
+        if let Some(manual) = Manual::previous_if_changed(&[path], &["console", "python"]) {
+            follow_alone(Reader::with_python(None), &manual, path);
+        }
+    }
+}
+
+/// It skips no unchanged page, because later pages use the keys of earlier ones.
+#[test]
+fn developer_guide_of_the_previous_release_still_works() {
+    let Some(manual) = Manual::previous() else { return };
+    follow_tutorial(&manual, if is_long() { &GUIDE[..] } else { &GUIDE[..1] });
 }
 
 #[test]

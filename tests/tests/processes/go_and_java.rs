@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use krita_tests::clients::{go_program, java_program, succeed, tool};
+use krita_tests::manual::{self, Manual};
 use krita_tests::process::{Cluster, TestDirectory, command_path};
 use krita_tests::python::with_cluster;
 
@@ -26,6 +27,16 @@ fn go_client_passes_its_tests_without_races() {
     succeed(with_cluster(&mut go, &cluster));
     let mut transfer = go_program("./examples/transfer", output.path()).expect("Go is installed");
     succeed(with_cluster(&mut transfer, &cluster));
+}
+
+#[test]
+fn go_ledger_of_the_previous_release_still_works() {
+    let manual = Manual::previous_if_changed(&["docs/develop/ledger.md"], &["sh", "go ledger"]);
+    let (Some(manual), Some(mut go)) = (manual, tool("go", "go")) else { return };
+    go.args(["test", "-count=1", "-run", "TestClusterLedgerGuide", "."])
+        .env("KRITAD", command_path("kritad"));
+    // `TestMain` passes on no variable of Krita's, so this test takes the manual as an argument.
+    succeed(go.arg("-manual").arg(manual.root()));
 }
 
 #[test]
@@ -52,4 +63,11 @@ fn java_client_passes_its_tests() {
     succeed(with_cluster(&mut maven, &cluster).env("KRITAD", command_path("kritad")));
     let Some(mut transfer) = java_program("examples", "Transfer", output.path()) else { return };
     succeed(with_cluster(&mut transfer, &cluster));
+
+    // This is no test of its own, because two builds cannot share Maven's output directory.
+    let Some(manual) = Manual::previous_if_changed(&["docs/develop/"], &["java", "java ledger"]) else {
+        return;
+    };
+    let cluster = Cluster::start_automatic(1);
+    succeed(with_cluster(&mut maven, &cluster).arg("-Dtest=*GuideTest").env(manual::VARIABLE, manual.root()));
 }

@@ -10,6 +10,7 @@ use std::fs;
 use std::process::Command;
 
 use krita_tests::desk::{self, Workstation};
+use krita_tests::manual::Manual;
 use krita_tests::process::free_ports;
 
 /// The pages whose blocks are run, in the order of a cluster's life cycle.
@@ -93,17 +94,28 @@ impl Drop for Site {
 }
 
 /// Returns the manual's code blocks whose info string is `mark`.
-fn blocks(mark: &str) -> Vec<String> {
-    let pages = PAGES.map(|page| desk::document(&format!("docs/operate/{page}.md")));
+fn blocks(manual: &Manual, mark: &str) -> Vec<String> {
+    let pages = PAGES.map(|page| manual.page(&format!("docs/operate/{page}.md")));
     desk::blocks(&pages.concat(), &[mark])
 }
 
 #[test]
 fn operator_manual_commands_run_as_written() {
+    run_commands(&Manual::CURRENT);
+}
+
+#[test]
+#[ignore = "long suite"]
+fn long_operator_commands_of_the_previous_release_still_work() {
+    let Some(manual) = Manual::previous() else { return };
+    run_commands(&manual);
+}
+
+fn run_commands(manual: &Manual) {
     let site = Site::new("commands");
     // Blocks that only run `kritactl` come last, because some of them need a fourth node.
     let (setup_blocks, admin_blocks): (Vec<_>, Vec<_>) =
-        blocks("sh").into_iter().partition(|block| !block.starts_with("kritactl"));
+        blocks(manual, "sh").into_iter().partition(|block| !block.starts_with("kritactl"));
     assert!(setup_blocks.len() >= 4 && admin_blocks.len() >= 2, "{setup_blocks:?} {admin_blocks:?}");
     for block in &setup_blocks {
         // Retry, because a leader may be changing.
@@ -139,7 +151,7 @@ fn certificates_and_ca_are_rotated_while_the_cluster_serves() {
          until kritactl status; do sleep 0.2; done\n\
          kritaclient put hello world; cp certs/ca.crt old.crt",
     );
-    for block in blocks("sh certificates") {
+    for block in blocks(&Manual::CURRENT, "sh certificates") {
         site.type_in(&block);
     }
     // The new certificates also work after a restart, and the old CA no longer verifies a node.
@@ -158,7 +170,7 @@ fn a_second_node_on_the_same_machine_joins() {
     let site = Site::new("one-machine");
     site.desk.tool("kritad", KRITAD);
     site.type_in("kritad init --port 8080; kritad; until kritactl status; do sleep 0.2; done");
-    for block in blocks("sh one-machine") {
+    for block in blocks(&Manual::CURRENT, "sh one-machine") {
         site.type_in(&block);
     }
     site.type_in("until kritactl cluster status | grep '2 active'; do sleep 0.2; done");
@@ -174,7 +186,7 @@ fn a_second_node_on_the_same_machine_joins() {
     );
 
     // The administrator's token is lost.
-    let block = &blocks("sh lost-token")[0];
+    let block = &blocks(&Manual::CURRENT, "sh lost-token")[0];
     let printed = site.type_in(&format!("mv admin.token lost; {block}"));
     let digest = printed.split_whitespace().next().expect("it prints the digest");
     site.type_in(&format!(
@@ -204,7 +216,8 @@ fn runbook_for_a_deleted_prefix_runs_as_written() {
     let before = printed.lines().last().expect("it prints the time");
     let words = [("s3://bucket/bank", "backups"), ("2026-12-26 14:03:00+01:00", before)];
     site.desk.words.extend(words.map(|(written, meant)| (written.to_owned(), meant.to_owned())));
-    let printed: String = blocks("sh wrong-prefix").iter().map(|block| site.type_in(block)).collect();
+    let printed: String =
+        blocks(&Manual::CURRENT, "sh wrong-prefix").iter().map(|block| site.type_in(block)).collect();
     assert_eq!(printed.matches("2 created, 0 overwritten, 1 deleted").count(), 2, "{printed}");
     assert_eq!(site.type_in("kritaclient list-keys"), "acct/ann\nacct/bob\nother");
     assert_eq!(site.type_in("kritaclient get acct/ann").trim_end(), "70");
@@ -236,7 +249,7 @@ fn runbook_for_a_standby_runs_as_written() {
          kritactl --profile west standby follow s3://bucket/east &\n",
     );
     replicate("east", "west", "first");
-    let switch = blocks("sh switch").concat() + "\njobs -p >services.pid";
+    let switch = blocks(&Manual::CURRENT, "sh switch").concat() + "\njobs -p >services.pid";
     assert!(site.type_in(&switch).contains("no write is lost"));
     replicate("west", "east", "second");
     // The demoted site's archiver holds its location until it exits. A service manager would restart a successor that
@@ -244,8 +257,10 @@ fn runbook_for_a_standby_runs_as_written() {
     site.type_in("while grep -qs kritactl /proc/$(cat archiver.pid)/cmdline; do sleep 0.2; done");
     // A lost site has no archiver, which would store the next write, or demote the site before it.
     site.type_in("kill -9 $(head -n 1 services.pid); kritaclient --profile west put lost 1");
-    assert!(site.type_in(&blocks("sh site-lost").concat()).contains("later writes are lost"));
-    site.type_in(&blocks("sh site-returns").concat());
+    assert!(
+        site.type_in(&blocks(&Manual::CURRENT, "sh site-lost").concat()).contains("later writes are lost")
+    );
+    site.type_in(&blocks(&Manual::CURRENT, "sh site-returns").concat());
     replicate("east", "west", "third");
     assert_eq!(site.type_in("kritaclient --profile west list-keys"), "first\nsecond\nthird");
 }
@@ -262,7 +277,7 @@ fn manual_bootstrap_and_majority_loss_recovery_run_as_written() {
              until (: >/dev/tcp/node$number.example/8080) 2>/dev/null; do sleep 0.1; done\n\
          done",
     );
-    for block in blocks("sh by-hand") {
+    for block in blocks(&Manual::CURRENT, "sh by-hand") {
         site.type_in(&block);
     }
     // Wait until all replicas have the key, so that the survivor has it.
@@ -270,7 +285,7 @@ fn manual_bootstrap_and_majority_loss_recovery_run_as_written() {
     site.type_in("for machine in 2 3; do kill -9 $(cat $MACHINES/127.0.0.$machine/pid); done");
     // An operator would start the recovery only after the last leader has stepped down.
     site.type_in("while kritactl --timeout 2s cluster settings; do sleep 0.2; done");
-    for block in blocks("sh majority-lost") {
+    for block in blocks(&Manual::CURRENT, "sh majority-lost") {
         site.type_in(&block);
     }
     let printed = site.type_in("until kritaclient get hello; do sleep 0.2; done");

@@ -11,6 +11,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use krita_tests::clients::{java_program, tool};
+use krita_tests::manual::Manual;
 use krita_tests::npm::with_tools;
 use krita_tests::process::{Cluster, TestDirectory, command_path};
 use krita_tests::python::{run, with_cluster, with_package};
@@ -22,7 +23,7 @@ use crate::go_and_java::maven_verify;
 const SUITE_MAX: Duration = Duration::from_secs(900);
 
 /// Parts of the names of Python tests that expect behavior which the server no longer has.
-const PYTHON_OUTDATED: [&str; 10] = [
+const PYTHON_OUTDATED: [&str; 12] = [
     // A plain write no longer changes a held lock.
     "with_block_logs_one_warning_if_its_lock_was_deleted",
     "async_with_block_reports_that_its_lock_was_overwritten",
@@ -35,10 +36,16 @@ const PYTHON_OUTDATED: [&str; 10] = [
     // A range delete no longer deletes queues by default.
     "a_delete_spares_a_queue_or_names_it",
     "an_interrupted_delete_names_its_queue",
+    // An aggregate now fails at a value that it cannot use.
+    "skipped_values_are_reported",
+    // An ordered query now also searches for the matches that lack its field.
+    "ordered_query_examines_only_its_tag",
 ];
 
 /// The same for TypeScript, as regular expressions.
-const TYPESCRIPT_OUTDATED: [&str; 7] = [
+const TYPESCRIPT_OUTDATED: [&str; 13] = [
+    // A change of a setting that has warnings now needs consent.
+    "a shared write is resolved on a slice that a shard boundary divides",
     // A plain write no longer changes a held lock.
     "a lost lock is signalled and fences its transactions",
     // The first request of a range delete or a purge now fails with a cursor, unless it has the cursor `start`.
@@ -48,16 +55,30 @@ const TYPESCRIPT_OUTDATED: [&str; 7] = [
     "a range delete spares or names their queue",
     "a range delete or a purge that fails on a later page",
     "purges work on a node that rejects the new parameters",
+    // An aggregate now fails at a value that it cannot use.
+    "an aggregate reports the values that it skips",
+    "queries see its writes as a server would",
+    // A patch over REST no longer creates a missing key by default.
+    "a patch has the same result alone, in an atomic batch and in a transaction",
+    "patches, atomic batches and sends with an idempotency key apply once",
+    // This one also expects the creation of a unique index to succeed despite duplicates.
+    "a unique index rejects every kind of write, and reports a failed build",
 ];
 
-// These tests of the Go and Java clients delete a range without the cursor that the server now requires.
-const GO_OUTDATED: &str = "TestClusterRawRequests";
-const JAVA_OUTDATED: &str = "ReportTest#rawRequestsReachOtherRoutes";
+/// The same for Go and Java: pairs of a Go test and its counterpart in Java's `ReportTest`.
+const GO_AND_JAVA_OUTDATED: [(&str, &str); 3] = [
+    // A range delete now requires a cursor.
+    ("TestClusterRawRequests", "rawRequestsReachOtherRoutes"),
+    // An aggregate now fails at a value that it cannot use.
+    ("TestClusterAggregates", "aggregatesAreExactAndValidated"),
+    // The creation of a unique index now fails if existing keys violate it.
+    ("TestClusterIndexLifecycle", "failedIndexNamesItsDuplicates"),
+];
 
 #[test]
-fn go_programs_of_the_previous_release_compile() {
-    let (Some(source), Some(mut go)) = (release::source(PREVIOUS), tool("go", "go")) else { return };
-    let (released, module) = (source.join("clients/go"), TestDirectory::new("released-go"));
+fn go_programs_of_the_previous_release_compile_and_its_examples_run() {
+    let (Some(manual), Some(mut go)) = (Manual::previous(), tool("go", "go")) else { return };
+    let (released, module) = (manual.root().join("clients/go"), TestDirectory::new("released-go"));
     let programs = ["internal", "examples", "example_test.go", "cluster_test.go"].map(|it| released.join(it));
     succeed(Command::new("cp").arg("-r").args(programs).arg(module.path()));
     let client = root().join("clients/go");
@@ -65,6 +86,28 @@ fn go_programs_of_the_previous_release_compile() {
         "module programs\ngo 1.23\nrequire krita.internal/krita v0.0.0\nreplace krita.internal/krita =>";
     fs::write(module.path().join("go.mod"), format!("{manifest} {client:?}\n")).unwrap();
     succeed(go.args(["vet", "./..."]).current_dir(module.path()));
+    // The guide quotes these examples.
+    let examples = "clients/go/example_test.go";
+    if manual.page(examples) != Manual::CURRENT.page(examples) {
+        let mut go = tool("go", "go").expect("Go is installed");
+        succeed(go.args(["test", "-count=1", "-run", "^Example", "."]).current_dir(module.path()));
+    }
+}
+
+/// A test cannot compile Rust quickly, so the target `database` has a copy of each example, and runs it.
+#[test]
+fn rust_examples_of_the_previous_release_are_tested() {
+    let Some(manual) = Manual::previous() else { return };
+    let tested = [
+        include_str!("../../../clients/rust/README.md"),
+        include_str!("../database/rust_guide.rs"),
+        include_str!("../database/rust_guide/previous.rs"),
+        include_str!("../database/queue_clients.rs"),
+    ];
+    for example in manual.examples(&["docs/develop/"], &["rust"]) {
+        let is_tested = tested.iter().any(|code| code.contains(&example));
+        assert!(is_tested, "add this example to rust_guide/previous.rs:\n{example}");
+    }
 }
 
 #[test]
@@ -119,19 +162,19 @@ fn long_typescript_tests_of_the_previous_release_pass() {
 #[test]
 fn go_tests_of_the_previous_release_pass() {
     let (Some(source), Some(mut go)) = (release::source(PREVIOUS), tool("go", "go")) else { return };
+    let skipped = GO_AND_JAVA_OUTDATED.map(|(name, _)| name).join("|");
     // These tests start their own cluster.
     println!(
         "{}",
-        succeed(
-            go.args(["test", "-count=1", "-skip", GO_OUTDATED, "."]).current_dir(source.join("clients/go"))
-        )
+        succeed(go.args(["test", "-count=1", "-skip", &skipped, "."]).current_dir(source.join("clients/go")))
     );
 }
 
 #[test]
 fn java_tests_of_the_previous_release_pass() {
     let (Some(source), Some(mut maven)) = (release::source(PREVIOUS), maven_verify()) else { return };
-    maven.arg(format!("-Dtest=*Test,!{JAVA_OUTDATED}"));
+    let skipped = GO_AND_JAVA_OUTDATED.map(|(_, name)| format!("!ReportTest#{name}")).join(",");
+    maven.arg(format!("-Dtest=*Test,{skipped}"));
     let cluster = Cluster::start_automatic(1);
     println!("{}", succeed(with_cluster(maven.current_dir(source.join("clients/java")), &cluster)));
 }

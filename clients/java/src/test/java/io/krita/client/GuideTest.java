@@ -23,6 +23,9 @@ import org.junit.jupiter.api.io.TempDir;
 /** Compiles the examples of the manual. With a cluster, it also runs those that state their output. */
 @Timeout(180)
 class GuideTest {
+    /** The source tree whose manual is tested. */
+    static final Path MANUAL = Path.of(System.getenv().getOrDefault("KRITA_MANUAL", "../.."));
+
     private static final String PROGRAM = """
             import static io.krita.client.Options.*;
             import io.krita.client.*;
@@ -38,9 +41,9 @@ class GuideTest {
 
     @Test
     void examplesWork(@TempDir Path directory) throws Exception {
-        String guide = Files.readString(Path.of("../../docs/develop/java.md"));
+        String guide = Files.readString(MANUAL.resolve("docs/develop/java.md"));
         List<String> examples = matches("(?s)```java\n(.*?)```", guide);
-        assertEquals(Files.readString(Path.of("examples/Transfer.java")), examples.get(0));
+        assertEquals(Files.readString(MANUAL.resolve("clients/java/examples/Transfer.java")), examples.get(0));
         String blocks = examples.stream().skip(1)
                 .map(it -> "if (" + it.contains("// prints") + ") {\n" + it.replace("System.out", "out") + "}\n")
                 .collect(Collectors.joining());

@@ -67,7 +67,7 @@ class LedgerGuideTest {
 
     @Test
     void ledgerWorks(@TempDir Path directory) throws Exception {
-        String guide = Files.readString(Path.of("../../docs/develop/ledger.md"));
+        String guide = Files.readString(GuideTest.MANUAL.resolve("docs/develop/ledger.md"));
         Path source = Files.writeString(directory.resolve("Ledger.java"), blocks(guide, "java ledger") + CHECKS);
         assertEquals(0, ToolProvider.getSystemJavaCompiler().run(null, null, null, source.toString()));
 
