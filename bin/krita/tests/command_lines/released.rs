@@ -1,6 +1,6 @@
-//! Every command, flag, flag value and environment variable of a release is still accepted.
+//! Every command, flag, flag value and environment variable of the previous release is still accepted.
 //!
-//! `released.txt` only grows. To rename something, keep the old name as an alias.
+//! Removing one from `released.txt` or `released_options.txt` needs an upgrade step in the changelog.
 
 use clap::{Command, CommandFactory};
 
@@ -14,11 +14,33 @@ pub(crate) fn program(name: &str) -> Command {
     }
 }
 
+fn lines(file: &str) -> impl Iterator<Item = &str> {
+    file.lines().filter(|line| !line.is_empty() && !line.starts_with('#'))
+}
+
 #[test]
-fn command_lines_of_earlier_releases_still_parse() {
-    let lines =
-        include_str!("released.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
-    for line in lines {
+fn commands_of_the_previous_release_keep_their_options() {
+    for line in lines(include_str!("released_options.txt")) {
+        let (options, path): (Vec<&str>, Vec<&str>) = line.split(' ').partition(|word| word.starts_with('-'));
+        let root = program(path[0]);
+        let command =
+            path[1..].iter().fold(&root, |command, name| command.find_subcommand(name).expect(line));
+        let mut names = Vec::new();
+        for argument in command.get_arguments() {
+            let long =
+                argument.get_long().into_iter().chain(argument.get_all_aliases().into_iter().flatten());
+            names.extend(long.map(|name| format!("--{name}")));
+            names.extend(argument.get_short().map(|short| format!("-{short}")));
+        }
+        for option in options {
+            assert!(names.iter().any(|name| name == option), "{} lacks {option}", path.join(" "));
+        }
+    }
+}
+
+#[test]
+fn command_lines_of_the_previous_release_still_parse() {
+    for line in lines(include_str!("released.txt")) {
         let words: Vec<&str> = line.split(' ').collect();
         if let Err(error) = program(words[0]).try_get_matches_from(words) {
             panic!("{line}: {error}");
@@ -27,7 +49,7 @@ fn command_lines_of_earlier_releases_still_parse() {
 }
 
 #[test]
-fn environment_variables_of_earlier_releases_are_still_read() {
+fn environment_variables_of_the_previous_release_are_still_read() {
     for name in ["kritaclient", "kritactl"] {
         let program = program(name);
         for flag in ["profile", "host", "port", "cluster-name", "token", "tls-cert-path"] {

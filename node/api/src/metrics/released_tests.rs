@@ -1,6 +1,6 @@
-//! Pins the metric names, types and labels that releases have exported, since dashboards and alerts select by them.
+//! Pins the metric names, types and labels of the previous release, since dashboards and alerts select by them.
 //!
-//! `released.txt` has one line per metric: name, type, labels. Add lines at each release; never change or remove one.
+//! `released.txt` has one line per metric: name, type, labels. Removing a line needs an upgrade step in the changelog.
 
 use krita_proto::stages;
 
