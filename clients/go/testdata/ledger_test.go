@@ -19,6 +19,9 @@ var ctx = context.Background()
 
 func expect(t *testing.T, want string, r Transfer) {
 	t.Helper()
+	if _, err := db.Get(ctx, "ledger/account/"+r.Target); err != nil {
+		krita.Must(db.PutJSON(ctx, "ledger/account/"+r.Target, true))
+	}
 	if got, err := transfer(ctx, r); got != want || err != nil {
 		t.Errorf("%v: got %q and %v, want %q", r, got, err, want)
 	}

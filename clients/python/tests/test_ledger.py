@@ -57,6 +57,10 @@ def ledger(environment: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> Iter
 
 
 def pay(ledger: ModuleType, *request: object) -> str:
+    """Opens the target account if it is new, and transfers."""
+    account = f"ledger/account/{request[2]}"
+    if ledger.db.get(account) is None:
+        ledger.db.put_json(account, True)
     return str(ledger.transfer(ledger.Transfer(*request)))
 
 

@@ -11,6 +11,7 @@ const guide = (mark) => blocks(`${MANUAL}/docs/develop/ledger.md`, mark).join(''
 
 /** Follows the guide's main program, which has paid 700 of Ann's 1,000. */
 const REPEATS = `
+for (const account of ['{cy}/cash', '{ann}/jar']) await db.putJson('ledger/account/' + account, true);
 const pay = (id: string, amount: number) => transfer({ id, source: '{ann}/cash', target: '{cy}/cash', amount });
 console.log(...new Set(await Promise.all([1, 2, 3, 4, 5, 6].map(() => pay('a', 200)))));
 await transfer({ id: 'more', source: '{ann}/external', target: '{ann}/cash', amount: 100_000 });

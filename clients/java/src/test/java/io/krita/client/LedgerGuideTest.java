@@ -32,6 +32,9 @@ class LedgerGuideTest {
                 }
 
                 public static void main(String[] args) throws Exception {
+                    for (String account : java.util.List.of("{cy}/cash", "{cy}/savings", "{di}/cash")) {
+                        Ledger.db.putJson("ledger/account/" + account, true);
+                    }
                     expect("paid", "in", "{cy}/external", "{cy}/cash", 1000);
                     java.util.stream.IntStream.range(0, 8).parallel()
                             .forEach(it -> expect("paid", "a", "{cy}/cash", "{di}/cash", 700));
