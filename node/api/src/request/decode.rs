@@ -227,6 +227,12 @@ fn decode_batch(body: &Bytes, ring: &ShardRing) -> Decoded {
 }
 
 pub fn batch_operation(wire: v1::Operation) -> Result<KeyOperation, Failure> {
+    let operation = key_operation(wire)?;
+    super::counters::check_cell_write(&operation).map(|()| operation)
+}
+
+/// Like [`batch_operation`], but allows a TTL on a cell, which a coordinator prepares for a spread add.
+pub(super) fn key_operation(wire: v1::Operation) -> Result<KeyOperation, Failure> {
     use v1::operation::Operation as Kind;
     let operation = match wire.operation {
         Some(Kind::Put(put)) => {

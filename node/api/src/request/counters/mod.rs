@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use krita_node_base::failure::Failure;
-use krita_node_machine::command::CounterNote;
+use krita_node_machine::command::{CounterNote, Expiry};
 use krita_proto::cells::Cells;
 use krita_proto::counter::AddError;
 use krita_proto::placement::KeyPlacement;
@@ -198,6 +198,24 @@ impl Transaction {
             };
         Failure { operation, message, ..failure }
     }
+}
+
+/// Refuses a write that would give one cell a TTL of its own, so that a part of the total expires. Imports and restores
+/// write cells with puts that have a fixed deadline or none, so those stay allowed.
+pub(super) fn check_cell_write(KeyOperation { key, action, .. }: &KeyOperation) -> Result<(), Failure> {
+    let sets_ttl = match action {
+        Action::Touch { .. } | Action::PutExpiring(_, Expiry::After { .. }) => true,
+        Action::Patch(_, Some(options)) => options.ttl_ms.is_some(),
+        // A spread add still has the prefix of the cells as its key.
+        Action::Add { ttl_ms, .. } => ttl_ms.is_some() && key.ends_with(b"}"),
+        _ => false,
+    };
+    if sets_ttl && Cells::of_cell(key).is_some() {
+        return Err(Failure::invalid(
+            "cannot change the TTL of one cell of a spread counter: set it in the add that creates the counter",
+        ));
+    }
+    Ok(())
 }
 
 fn cells_of(name: &[u8]) -> Result<Cells, Failure> {

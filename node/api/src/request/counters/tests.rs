@@ -66,6 +66,28 @@ fn split_changes_the_cell_but_not_the_digest() {
 }
 
 #[test]
+fn single_cell_gets_no_ttl_of_its_own() {
+    use v1::expiry::Expiry::{AtMs, TtlMs};
+    let accepted = |key: &'static str| {
+        let put = |expiry| {
+            let expiry = Some(v1::Expiry { expiry: Some(expiry) });
+            Kind::PutExpiring(v1::OperationPutExpiring { key: key.into(), expiry, ..Default::default() })
+        };
+        let ttl_ms = Some(60_000);
+        [
+            put(AtMs(1)),
+            put(TtlMs(60_000)),
+            Kind::Touch(v1::OperationTouch { key: key.into(), ttl_ms, ..Default::default() }),
+            Kind::Add(v1::OperationAdd { key: key.into(), ttl_ms, ..Default::default() }),
+        ]
+        .map(|kind| crate::request::batch_operation(v1::Operation { operation: Some(kind) }).is_ok())
+    };
+    assert_eq!(accepted("fees{~7}"), [true, false, false, false]);
+    assert_eq!(accepted("fees{~"), [true, false, false, true]);
+    assert_eq!(accepted("mail/{~7}"), [true; 4]);
+}
+
+#[test]
 fn invalid_requests_are_rejected() {
     let with = |operation: Option<Kind>| {
         let mut message = add("fees");
