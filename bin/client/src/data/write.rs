@@ -5,7 +5,8 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use bytes::Bytes;
-use krita_proto::counter::Addition;
+use krita_proto::cells::Cells;
+use krita_proto::counter::{self, Addition};
 use krita_proto::routing::VALUE_BYTES_MAX;
 use krita_toolkit::chunks::OutcomeResolver;
 use kritaclient::blocking::Client;
@@ -26,6 +27,7 @@ use crate::print;
 pub(super) fn put(put: &PutArguments, target: &Target, print: &mut Printer<'_>) -> Result {
     let key = key_bytes(&put.key, put.base64)?;
     let value = input_bytes(put.input())?;
+    check_cell(&key, &value)?;
     let options = WriteOptions { condition: put.condition.condition(put.if_absent), timeout: None };
     if put.dry_run {
         let what = format!("put {} bytes under {}", value.len(), put.key);
@@ -44,6 +46,15 @@ pub(super) fn put(put: &PutArguments, target: &Target, print: &mut Printer<'_>) 
         ended => ended?,
     };
     Ok(print::written(print, written)?)
+}
+
+/// Refuses a value that would make the total of a spread counter unreadable. Nodes accept it, because a backup can
+/// have such a key, and must stay restorable.
+fn check_cell(key: &[u8], value: &[u8]) -> Result {
+    if Cells::of_cell(key).is_some() && counter::parse(value).is_none() {
+        return Err(Failure::Usage("the cell of a spread counter must be a 64-bit integer".to_owned()));
+    }
+    Ok(())
 }
 
 /// Whether a value looks like a misspelled flag. It is still stored, because any text is a valid value.
@@ -165,6 +176,12 @@ pub(super) fn open(path: &Path) -> Result<File> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cell_takes_only_a_counter() {
+        assert!(check_cell(b"fees{~1}", b"1.0").is_err());
+        assert!(check_cell(b"fees{~1}", b"-7").is_ok() && check_cell(b"fees", b"1.0").is_ok());
+    }
 
     #[test]
     fn dry_run_evaluates_conditions_like_a_node() {
