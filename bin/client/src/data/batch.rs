@@ -224,7 +224,7 @@ pub(crate) fn read(from: impl BufRead, name: &str) -> Result<ParsedBatch> {
         if let Line::Operation(BatchOperation::Patch(patch)) = &line
             && patch.replaces_value()
         {
-            warnings.replace_value(&patch.key, lines.position());
+            return Err(refused(lines.position(), super::patch::NOT_AN_OBJECT));
         }
         match line {
             Line::Operation(operation) => batch.operations.push(operation),
@@ -594,14 +594,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patch_that_is_not_a_json_object_causes_a_warning() {
-        let file = "op,key,value\npatch,a,{}\npatch,b,null\npatch,c,[]\nput,d,1\n";
-        let warnings = read(file.as_bytes(), "f").unwrap().warnings;
-        let [warning] = &warnings[..] else { panic!("{warnings:?}") };
-        assert!(
-            warning.contains("line 3: the patch of \"b\" is not") && warning.ends_with("(2 in total)"),
-            "{warning}"
-        );
+    fn patch_that_is_not_a_json_object_is_refused() {
+        let failure = read("op,key,value\npatch,a,{}\npatch,b,null\n".as_bytes(), "f").unwrap_err();
+        let Failure::Refused(reason) = failure else { panic!("{failure:?}") };
+        assert!(reason.contains("line 3: a patch must be a JSON object"), "{reason}");
     }
 
     #[test]

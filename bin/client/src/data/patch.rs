@@ -12,7 +12,6 @@ use super::expiry::parse_ttl;
 use super::write::{input_bytes, settled, would};
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
-use crate::note;
 use crate::output::Printer;
 use crate::print;
 
@@ -20,7 +19,7 @@ pub(super) const PATCH_HELP: &str = "\
 The patch is a JSON merge patch (RFC 7396): objects are merged, null removes a field, and anything else replaces it. \
 Other fields keep their exact text, and by default the key keeps its TTL. If the key is missing, the stored \
 value is not JSON or an increment fails, nothing changes and the exit code is 1. \
-A patch that is not an object replaces the whole value, with a warning.
+The patch must be an object.
 
 Examples:
   kritaclient patch pay/17 '{\"status\": \"paid\", \"reminder\": null}'
@@ -28,9 +27,8 @@ Examples:
   kritaclient patch item/7 --increment stock=-1,at_least=0 --increment sold=1
   kritaclient patch acct/ann --file change.json --if-version 41";
 
-/// The second half of the warning that is printed if a patch is not a JSON object.
-pub(super) const REPLACES_VALUE: &str = "is not a JSON object, so it replaces the whole value; to change fields, write \
-                                         an object such as {\"status\": \"paid\"}";
+/// The error for a patch that would replace the whole value.
+pub(super) const NOT_AN_OBJECT: &str = "a patch must be a JSON object: to replace the whole value, use put";
 
 /// The arguments of `patch`.
 #[derive(Args, Debug)]
@@ -86,7 +84,7 @@ pub(super) fn run(arguments: &PatchArguments, target: &Target, print: &mut Print
         patch.increments.extend(increments.into_vec());
     }
     if patch.replaces_value() {
-        note::say(format_args!("warning: the patch {REPLACES_VALUE}"));
+        return Err(Failure::Usage(NOT_AN_OBJECT.to_owned()));
     }
     let client = target.client()?;
     if arguments.dry_run {

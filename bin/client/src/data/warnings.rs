@@ -8,7 +8,6 @@ use std::rc::Rc;
 use super::dialect::Signs;
 use super::extended_json::Findings;
 use super::inference::Survey;
-use super::patch::REPLACES_VALUE;
 use super::rows::Row;
 use crate::note;
 use crate::output::shown;
@@ -32,9 +31,6 @@ struct Collected {
     padded_keys: u64,
     /// The line and the text of the first key that starts or ends with whitespace.
     first_padded: Option<(u64, String)>,
-    replacing_patches: u64,
-    /// The position and the key of the first patch that is not an object.
-    first_replacing: Option<(String, String)>,
 }
 
 impl Warnings {
@@ -74,13 +70,6 @@ impl Warnings {
         }
     }
 
-    /// Records a patch that is not a JSON object.
-    pub(super) fn replace_value(&self, key: &[u8], position: String) {
-        let mut collected = self.0.borrow_mut();
-        collected.replacing_patches += 1;
-        collected.first_replacing.get_or_insert_with(|| (position, shown(key).into_owned()));
-    }
-
     /// Prints the warnings to stderr.
     pub(super) fn print(&self, file: &str, advice: &str) {
         self.messages(file, advice).iter().for_each(note::say);
@@ -108,12 +97,6 @@ impl Warnings {
                 "warning: {file}, line {line}: the key \"{key}\" starts or ends with whitespace ({} in total); if \
                  that is not intended, {advice}",
                 collected.padded_keys
-            ));
-        }
-        if let Some((position, key)) = &collected.first_replacing {
-            messages.push(format!(
-                "warning: {file}, {position}: the patch of \"{key}\" {REPLACES_VALUE} ({} in total)",
-                collected.replacing_patches
             ));
         }
         messages
