@@ -384,7 +384,7 @@ fn problem(status: &Status) -> Problem {
 }
 
 fn problem_of_node(error: v1::Error) -> Problem {
-    let error = ServerError::new(error.into());
+    let error = ServerError::new(error);
     let advised = Duration::from_millis(error.message.retry_after_ms.into());
     Problem { retry_after: error.code.row().retryable.then_some(advised), ..super::native::problem(&error) }
 }
