@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { execFileSync } from 'node:child_process';
 import { test } from 'node:test';
 
-import { fromHex, fromText, parseKey, showKey, toEditableText, toHex } from '../src/lib/bytes.js';
+import { breaksCounter, fromHex, fromText, parseKey, showKey, toEditableText, toHex } from '../src/lib/bytes.js';
 import { command, keyCommand, putCommand, quote, sendCommand } from '../src/lib/command.js';
 import { InputError } from '../src/lib/errors.js';
 import * as format from '../src/lib/format.js';
@@ -159,4 +159,10 @@ test('a purge is repeated until it is done, and reports if it is not', async () 
 test('a payload that cannot be an argument is read from a file', () => {
   assert.equal(sendCommand('q', fromText('{"a":1}'), []), `kritaclient queue send q '{"a":1}'`);
   assert.equal(sendCommand('q', Uint8Array.of(0), []), 'kritaclient queue send q --file PAYLOAD_FILE');
+});
+
+test('the cell of a spread counter takes only an integer', () => {
+  assert.ok(breaksCounter(fromText('fees{~1}'), fromText('1.0')));
+  assert.ok(!breaksCounter(fromText('fees{~1}'), fromText('-7')));
+  assert.ok(!breaksCounter(fromText('fees'), fromText('1.0')));
 });

@@ -80,3 +80,7 @@ export function toEditableText(bytes) {
   const text = toText(bytes);
   return text === null || /(?![\t\n])\p{Cc}/u.test(text) ? null : text;
 }
+
+/** Whether the key is a spread counter's cell, and the value no integer. @param {Bytes} key @param {Bytes} value */
+export const breaksCounter = (key, value) =>
+  /[^/]\{~(\d+\})?$/.test(toText(key) ?? '') && !/^(0|-?[1-9]\d*)$/.test(toText(value) ?? '');

@@ -3,8 +3,8 @@
 /** @import { Bytes } from '../lib/bytes.js' */
 
 import { call, send, transfer } from '../lib/api.js';
-import { toBase64Url } from '../lib/bytes.js';
-import { ApiError } from '../lib/errors.js';
+import { breaksCounter, toBase64Url } from '../lib/bytes.js';
+import { ApiError, InputError } from '../lib/errors.js';
 import { READ_OPTIONS } from './data_parts.js';
 
 /**
@@ -63,6 +63,7 @@ async function holdsLock(key, options) {
 
 /** @param {Bytes} key @param {Bytes} value @param {{version: number, ttl: Ttl}} options */
 export async function writeKey(key, value, { version, ttl }) {
+  if (breaksCounter(key, value)) throw new InputError('The cell of a spread counter must be an integer.');
   await call('PUT', target(key), {
     query: { ...ENCODING, keep_ttl: ttl === 'keep' || null, ttl: typeof ttl === 'number' ? `${ttl}ms` : null },
     headers: { ...condition(version), 'Content-Type': 'application/octet-stream' },
