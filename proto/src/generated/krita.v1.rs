@@ -27,7 +27,7 @@ pub struct Header {
     /// At the end of the reply to a slow transaction, read for update or query.
     #[prost(message, optional, tag = "1005")]
     pub explanation: ::core::option::Option<Explanation>,
-    /// Set by nodes only, as the first field: the core that must serve the request. Since feature version 17.
+    /// Set by nodes only, as the first field: the core that must serve the request.
     #[prost(fixed32, optional, tag = "1010")]
     pub core: ::core::option::Option<u32>,
 }
@@ -123,7 +123,7 @@ pub struct HelloReply {
     /// (n - 1) % logs % cores.
     #[prost(uint32, tag = "9")]
     pub logs: u32,
-    /// Only between nodes: the highest feature version that the node supports; 0 = less than 17.
+    /// Only between nodes: the highest feature version that the node supports.
     #[prost(uint32, tag = "10")]
     pub feature_version_max: u32,
     /// Only between nodes: as in `Hello`.
@@ -214,7 +214,7 @@ pub mod condition {
         IfVersionNotIn(super::VersionList),
     }
 }
-/// At most 1,024 versions of a key; 0 stands for a key that does not exist. Requires feature version 16.
+/// At most 1,024 versions of a key; 0 stands for a key that does not exist.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VersionList {
     #[prost(uint64, repeated, tag = "1")]
@@ -357,8 +357,8 @@ pub struct Deadline {
 /// batch is not atomic, even on one shard. For atomic writes to any keys, use Transact.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Batch {
-    /// The number of the slice that contains all of the keys. It is not a shard number. From feature version 17, 0 = the
-    /// keys may be in several slices.
+    /// The number of the slice that contains all of the keys. It is not a shard number. 0 = the keys may be in several
+    /// slices.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
     #[prost(message, repeated, tag = "2")]
@@ -383,7 +383,6 @@ pub struct Batch {
     pub hash_range: ::core::option::Option<HashRange>,
     /// Divides `operations` into at most 1,024 consecutive parts, each of which is executed like a batch of its own. Their
     /// writes share one log entry. `shard` must be 0, and `request_id`, `lock` and `transaction` must not be set.
-    /// Requires feature version 17.
     #[prost(message, repeated, tag = "9")]
     pub parts: ::prost::alloc::vec::Vec<BatchPart>,
     /// With `parts`: about the most bytes of values in the reply; 0 = as many as fit. If the values exceed the limit,
@@ -492,7 +491,7 @@ pub mod operation {
         Patch(super::OperationPatch),
         #[prost(message, tag = "60")]
         PatchExtended(super::OperationPatchExtended),
-        /// The operations on jobs are allowed only in a transaction or an atomic batch. They require feature version 18.
+        /// The operations on jobs are allowed only in a transaction or an atomic batch.
         #[prost(message, tag = "70")]
         Send(super::OperationSend),
         #[prost(message, tag = "71")]
@@ -548,14 +547,14 @@ pub struct OperationAdd {
     /// The TTL of the key if this add creates it, in milliseconds. An existing key keeps its deadline.
     #[prost(uint64, optional, tag = "6")]
     pub ttl_ms: ::core::option::Option<u64>,
-    /// Not allowed in a transaction. Requires feature version 16; a node of an earlier release ignores it.
+    /// Not allowed in a transaction.
     #[prost(message, optional, tag = "7")]
     pub condition: ::core::option::Option<Condition>,
 }
 /// Adds to a spread counter, whose total is the sum of its cells. A cell is an ordinary counter under the key
 /// `NAME{~NUMBER}`. The node chooses a cell on the transaction's coordinator shard, so only an add that creates a cell
-/// involves a further shard. A name with a hash tag has only one cell. Requires write permission on the name, hash tags
-/// and feature version 23.
+/// involves a further shard. A name with a hash tag has only one cell. Requires write permission on the name, and hash
+/// tags.
 ///
 /// The message is not a kind of Operation, which cannot grow. Instead, the request has one empty Operation in the place
 /// of each spread add. A node of an earlier release rejects that, and so never ignores the add.
@@ -660,8 +659,7 @@ pub struct OperationPatch {
     #[prost(message, optional, tag = "3")]
     pub condition: ::core::option::Option<Condition>,
 }
-/// A patch with a TTL or increments. It is a separate operation so that a node of an older release rejects it, instead
-/// of ignoring them. Otherwise it is like OperationPatch. Requires feature version 18.
+/// A patch with a TTL or increments. Otherwise it is like OperationPatch.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OperationPatchExtended {
     #[prost(bytes = "bytes", tag = "1")]
@@ -782,10 +780,10 @@ pub struct Watch {
     #[prost(uint32, tag = "9")]
     pub timeout_ms: u32,
     /// Deliver only the changes of values that match this filter before or after the change. A change is also delivered if
-    /// one of those values is unknown. Requires feature version 18; see `WatchReply.selected`.
+    /// one of those values is unknown. See `WatchReply.selected`.
     #[prost(message, optional, tag = "60")]
     pub filter: ::core::option::Option<Filter>,
-    /// Set `Change.previous`. Requires feature version 18; see `WatchReply.selected`.
+    /// Set `Change.previous`. See `WatchReply.selected`.
     #[prost(bool, tag = "61")]
     pub previous: bool,
     /// For the archiver, over the native protocol: also deliver each new idempotency record, as a put of the empty key.
@@ -940,7 +938,7 @@ pub struct Transact {
     /// Only for the follower of a standby cluster: the epoch under which it may write. Requires admin permission.
     #[prost(uint64, tag = "70")]
     pub standby_epoch: u64,
-    /// With `standby_epoch`: each put with `ttl_ms` creates a lease. From feature version 22.
+    /// With `standby_epoch`: each put with `ttl_ms` creates a lease.
     #[prost(bool, tag = "71")]
     pub copies_leases: bool,
     /// One for each empty element of `operations`, in order. Each counter may appear only once, and none of its cells.
@@ -985,7 +983,7 @@ pub struct Settle {
     /// divides the slice and `key` is not the write's first key.
     #[prost(fixed64, optional, tag = "6")]
     pub position: ::core::option::Option<u64>,
-    /// Set by nodes, from feature version 17: unless the write has an outcome, record that it is divided into parts.
+    /// Set by nodes: unless the write has an outcome, record that it is divided into parts.
     #[prost(bool, tag = "7")]
     pub divide: bool,
 }
@@ -1106,7 +1104,7 @@ pub struct Scan {
     #[prost(message, optional, tag = "16")]
     pub hash_range: ::core::option::Option<HashRange>,
     /// The page ends before its keys and values exceed this many bytes, even if it is then empty. 0 = it ends before they
-    /// exceed 1 MiB, but not before its first item. A node below feature version 17 ignores this.
+    /// exceed 1 MiB, but not before its first item.
     #[prost(uint32, tag = "20")]
     pub bytes_max: u32,
 }
@@ -1198,7 +1196,7 @@ pub struct Query {
     #[prost(uint32, tag = "14")]
     pub timeout_ms: u32,
     /// Use the index with this name, whatever it costs; empty = each shard chooses. It changes only the work, never the
-    /// results. Requires feature version 18.
+    /// results.
     #[prost(string, tag = "30")]
     pub index: ::prost::alloc::string::String,
     /// If an index finds nothing, check up to 8 values per shard for `QueryReply.type_mismatch`. `examined` excludes them.
@@ -1256,7 +1254,7 @@ pub struct QueryReply {
     /// Set if the page has no match, and the filter compares a field with a constant of another type than its values.
     #[prost(string, tag = "32")]
     pub type_mismatch: ::prost::alloc::string::String,
-    /// Set if the query has an aggregation. A node below feature version 18 never sets it.
+    /// Set if the query has an aggregation.
     #[prost(message, optional, tag = "50")]
     pub aggregates: ::core::option::Option<Aggregates>,
     /// Set with `for_check`. A transaction that includes it commits only if this page would still be the same.
@@ -1317,7 +1315,6 @@ pub struct JsonPath {
     #[prost(string, repeated, tag = "1")]
     pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Instead of `names`: the path in text form, in which `\[\]` stands for any element of an array, as in `lines\[\].sku`.
-    /// Requires feature version 18. Earlier releases reject it, because `names` is empty.
     #[prost(string, tag = "20")]
     pub text: ::prost::alloc::string::String,
 }
@@ -1405,7 +1402,6 @@ pub mod json_scalar {
         #[prost(string, tag = "5")]
         Quoted(::prost::alloc::string::String),
         /// A time in RFC 3339 form, such as 2026-01-01T12:00:00+01:00. It compares by instant with strings in that form.
-        /// Requires feature version 18.
         #[prost(string, tag = "20")]
         Time(::prost::alloc::string::String),
     }
@@ -1584,7 +1580,7 @@ pub struct OperationSend {
     /// The job is not delivered until this many milliseconds after the commit; at most 366 days.
     ///
     /// To schedule the job for a time instead, add 2^52 to that time in milliseconds since the Unix epoch. A scheduled job
-    /// joins its group when it is due, whereas a delayed one blocks it. Scheduling requires feature version 21.
+    /// joins its group when it is due, whereas a delayed one blocks it.
     #[prost(uint64, tag = "4")]
     pub delay_ms: u64,
     /// The jobs of one group are delivered one at a time, in the order of their commits. At most 128 bytes; empty = none.
@@ -1865,11 +1861,11 @@ pub struct ChangeQueueReply {
     /// After `configure`: the new settings, or with `more` the current ones. Every field is set.
     #[prost(message, optional, tag = "3")]
     pub settings: ::core::option::Option<QueueSettings>,
-    /// With `more`: the cursor of the next request. Empty below feature version 21.
+    /// With `more`: the cursor of the next request.
     #[prost(string, tag = "4")]
     pub cursor: ::prost::alloc::string::String,
 }
-/// Reads a job by its id. Any node serves it. Requires read permission on the queue, and feature version 21.
+/// Reads a job by its id. Any node serves it. Requires read permission on the queue.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetJob {
     #[prost(bytes = "bytes", tag = "1")]
@@ -1898,7 +1894,7 @@ pub struct GetJobReply {
 /// and `of_moment`. To close it early, send Scan with `release` to each shard.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Moment {
-    /// Any slice. Below feature version 17, its owner coordinates the snapshot.
+    /// Any slice.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
     /// The key range that can be read, as in Scan.
@@ -1908,7 +1904,7 @@ pub struct Moment {
     pub end: ::prost::bytes::Bytes,
     #[prost(uint32, tag = "4")]
     pub timeout_ms: u32,
-    /// Below feature version 17, every snapshot covers the ring.
+    /// The part of the ring that the snapshot covers.
     #[prost(enumeration = "SnapshotCoverage", tag = "5")]
     pub coverage: i32,
 }
@@ -1931,8 +1927,7 @@ pub struct MomentReply {
     /// The pinned view of each shard, in ring order. Empty if shard n has a view of exactly slice n, for every n.
     #[prost(message, repeated, tag = "6")]
     pub parts: ::prost::alloc::vec::Vec<SnapshotPart>,
-    /// A write is in the snapshot if and only if its version is at most this. 0 below feature version 17: only the views
-    /// then have such a version, each its own.
+    /// A write is in the snapshot if and only if its version is at most this.
     #[prost(uint64, tag = "7")]
     pub version: u64,
     /// The snapshot's keys are placed by their hash tags. It can differ from the cluster's current state.
@@ -2286,7 +2281,7 @@ pub struct ShardOrder {
     #[prost(uint32, tag = "8")]
     pub timeout_ms: u32,
     /// Replaces `action`: drops the shard's unreadable keys if this equals `ShardView.lost_digest`. 0 only lists their
-    /// ranges. Since feature version 22.
+    /// ranges.
     #[prost(fixed64, optional, tag = "10")]
     pub drop_lost: ::core::option::Option<u64>,
     /// As in ReceiveJobs.
@@ -2443,7 +2438,7 @@ pub struct ShardMember {
     pub suspect: bool,
 }
 /// Several requests in one frame, for different shards of the receiving node. The node executes each as if it had
-/// arrived in a frame of its own, and as forwarded if a node has sent it. Requires feature version 17.
+/// arrived in a frame of its own, and as forwarded if a node has sent it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Bundle {
     /// 1 to 256 requests. A client may bundle Scan and Batch.
@@ -3240,9 +3235,9 @@ pub struct TransferProgress {
 pub enum IdempotencyClaim {
     /// The sender has claimed the idempotency key.
     Claimed = 0,
-    /// The shard's leader must claim the key. Since feature version 20.
+    /// The shard's leader must claim the key.
     Unclaimed = 1,
-    /// The key is never claimed. Since feature version 21.
+    /// The key is never claimed.
     Waived = 2,
 }
 impl IdempotencyClaim {
@@ -3682,7 +3677,7 @@ pub enum LockKind {
     Read = 2,
     /// A prepared transaction that checks ranges.
     Range = 3,
-    /// Below feature version 17: a snapshot is being opened, and blocks all writes to the shard.
+    /// A snapshot that an earlier release left unfinished. It blocks all writes to the shard until the node resolves it.
     Snapshot = 4,
     /// Advisory locks of a read for update.
     ForUpdate = 5,
@@ -4003,7 +3998,7 @@ pub mod meta_command {
         SetArchive(super::MetaSetArchive),
         #[prost(message, tag = "41")]
         ReportArchive(super::MetaArchiveProgress),
-        /// Begins, advances or ends a restore. This command and the following ones require feature version 21.
+        /// Begins, advances or ends a restore.
         #[prost(message, tag = "70")]
         Restore(super::MetaRestore),
         /// Replaces both times, even with earlier ones or 0.
@@ -4039,7 +4034,7 @@ pub struct MetaRangeDeletion {
     /// A log time at which the keys still existed.
     #[prost(uint64, tag = "6")]
     pub before_ms: u64,
-    /// Record nothing, and remove the prefixes from the events of earlier range deletes. From feature version 22.
+    /// Record nothing, and remove the prefixes from the events of earlier range deletes.
     #[prost(bool, tag = "7")]
     pub erase_prefixes: bool,
 }
@@ -4060,8 +4055,8 @@ pub struct MetaStandby {
     /// The follower's own state, as JSON. The nodes read only `promoted_from`.
     #[prost(string, tag = "5")]
     pub progress: ::prost::alloc::string::String,
-    /// Unless the cluster is a primary, only the follower may change the mirrored metadata. A loading standby rejects
-    /// the reads of admins too. An earlier follower needs both, and so leaves this unset. From feature version 22.
+    /// Unless the cluster is a primary, only the follower may change the mirrored metadata. A loading standby rejects the
+    /// reads of admins too. An earlier follower needs both, and so leaves this unset.
     #[prost(bool, tag = "6")]
     pub guarded: bool,
     /// With `guarded`: admins may still scan, because the follower compares the keys with the archive.
@@ -4099,7 +4094,7 @@ pub struct MetaFeed {
     #[prost(uint64, tag = "2")]
     pub retain_ms: u64,
 }
-/// A limit on the bytes of the keys with a prefix and of their values. Since feature version 19.
+/// A limit on the bytes of the keys with a prefix and of their values.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaQuota {
     /// Assigned by the cluster. Ids increase, and are never reused.
@@ -4154,7 +4149,7 @@ pub struct MetaIndex {
     /// `fields` thus rejects any other index, instead of mistaking it for such an index.
     #[prost(string, repeated, tag = "4")]
     pub field: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Otherwise the fields, in their text form, such as `status` or `lines\[\].sku`. From feature version 18.
+    /// Otherwise the fields, in their text form, such as `status` or `lines\[\].sku`.
     #[prost(string, repeated, tag = "25")]
     pub fields: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// No two keys may have the same values in the fields. Requires `fields`.
@@ -4275,7 +4270,7 @@ pub struct MetaSetSetting {
     #[prost(uint64, tag = "3")]
     pub expected: u64,
 }
-/// The value of the setting `leader_zones`. Requires feature version 22.
+/// The value of the setting `leader_zones`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaderZones {
     /// The most preferred first; empty for no preference.
@@ -4401,7 +4396,7 @@ pub struct MetaRemoveShard {
     #[prost(uint64, tag = "2")]
     pub expected: u64,
 }
-/// Starts, advances or ends an attempt to turn on hash tags. Since feature version 17.
+/// Starts, advances or ends an attempt to turn on hash tags.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaSetTagPhase {
     /// 0 = off, 1 = checking, 2 = fencing, 3 = on.
@@ -4456,7 +4451,7 @@ pub struct MetaCancelJob {
     pub job: u64,
     #[prost(uint64, tag = "2")]
     pub expected: u64,
-    /// If set, the job is a split or merge that has failed for this reason. Feature version 16.
+    /// If set, the job is a split or merge that has failed for this reason.
     #[prost(string, tag = "3")]
     pub failure: ::prost::alloc::string::String,
 }
@@ -4561,9 +4556,8 @@ pub struct MetaRecordBackup {
     #[prost(uint64, tag = "1")]
     pub at_ms: u64,
 }
-/// Reports that a restore has started or finished. Since feature version 19.
-/// From feature version 21, it is a request about the restore record if the highest byte of `as_of_ms` is not 0; see
-/// proto/src/restore.rs.
+/// Reports that a restore has started or finished. It is a request about the restore record if the highest byte of
+/// `as_of_ms` is not 0; see proto/src/restore.rs.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterRestore {
     /// The time of the restored state, in milliseconds since 1970.
@@ -4576,7 +4570,7 @@ pub struct ClusterRestore {
     #[prost(uint64, optional, tag = "3")]
     pub keys: ::core::option::Option<u64>,
 }
-/// One run of a member's server, as gossip reports it. Since feature version 19.
+/// One run of a member's server, as gossip reports it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaProcess {
     #[prost(uint32, tag = "1")]
@@ -4593,7 +4587,7 @@ pub struct MetaProcesses {
     #[prost(message, repeated, tag = "1")]
     pub processes: ::prost::alloc::vec::Vec<MetaProcess>,
 }
-/// What the leader attaches to a command in its log entry. Since feature version 19.
+/// What the leader attaches to a command in its log entry.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaAnnotation {
     /// The leader's log time, in milliseconds since 1970.
@@ -4602,7 +4596,7 @@ pub struct MetaAnnotation {
     /// The event to store if the command takes effect.
     #[prost(message, optional, tag = "2")]
     pub event: ::core::option::Option<ClusterEvent>,
-    /// The command is refused unless this id is new, and otherwise adds its effect to the record. From feature version 23.
+    /// The command is refused unless this id is new, and otherwise adds its effect to the record.
     #[prost(message, optional, tag = "3")]
     pub change: ::core::option::Option<MetaChangeRecord>,
 }
@@ -4639,7 +4633,7 @@ pub struct MetaEvents {
     #[prost(message, repeated, tag = "3")]
     pub processes: ::prost::alloc::vec::Vec<MetaProcess>,
 }
-/// The state of continuous backup. Since feature version 17. Times are log time, in milliseconds since 1970.
+/// The state of continuous backup. Times are log time, in milliseconds since 1970.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaArchive {
     /// The longest time for which changes are retained until they are archived, disk space permitting.
@@ -4663,8 +4657,8 @@ pub struct MetaSetArchive {
     #[prost(uint64, tag = "2")]
     pub at_ms: u64,
 }
-/// An archiver's report. The fields are those of MetaArchive; 0 leaves a field unchanged.
-/// From feature version 21, a recovery point of 1 withdraws the stored one.
+/// An archiver's report. The fields are those of MetaArchive; 0 leaves a field unchanged. A recovery point of 1
+/// withdraws the stored one.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MetaArchiveProgress {
     #[prost(uint64, tag = "1")]
@@ -4750,7 +4744,7 @@ pub struct MetaSnapshot {
     /// Set while continuous backup is enabled.
     #[prost(message, optional, tag = "40")]
     pub archive: ::core::option::Option<MetaArchive>,
-    /// The next three fields require feature version 21. BackupStep returns them, and ClusterRead does not.
+    /// BackupStep returns the next three fields, and ClusterRead does not.
     #[prost(message, optional, tag = "70")]
     pub restore: ::core::option::Option<MetaRestore>,
     #[prost(message, optional, tag = "71")]
@@ -4762,7 +4756,7 @@ pub struct MetaSnapshot {
     /// The secret that encrypts cursors. Never in a reply. From feature version 24.
     #[prost(bytes = "bytes", tag = "73")]
     pub cursor_key: ::prost::bytes::Bytes,
-    /// Sorted by id. Not in the reply to a read. From feature version 23.
+    /// Sorted by id. Not in the reply to a read.
     #[prost(message, repeated, tag = "100")]
     pub changes: ::prost::alloc::vec::Vec<MetaChangeRecord>,
 }
@@ -5096,7 +5090,6 @@ pub struct ClusterChange {
     #[prost(uint32, tag = "15")]
     pub timeout_ms: u32,
     /// At most one request with this id is applied, and the others get its `changed` and `job`, even if they are dry runs.
-    /// It has no effect below feature version 23.
     #[prost(message, optional, tag = "100")]
     pub id: ::core::option::Option<ChangeId>,
     #[prost(
@@ -5164,7 +5157,7 @@ pub mod cluster_change {
         /// Only between nodes: records that a token was used.
         #[prost(string, tag = "21")]
         TokenUsed(::prost::alloc::string::String),
-        /// Requires admin permission on all keys, and feature version 19.
+        /// Requires admin permission on all keys.
         #[prost(message, tag = "48")]
         SetTokenRate(super::ClusterTokenRate),
         /// Only between nodes. It changes only the leader's memory.
@@ -5216,7 +5209,7 @@ pub mod cluster_change {
         /// Records the progress of continuous backup. Requires admin permission on all keys.
         #[prost(message, tag = "41")]
         ReportArchive(super::MetaArchiveProgress),
-        /// Only between nodes. Since feature version 21.
+        /// Only between nodes.
         #[prost(message, tag = "70")]
         RangeDeleted(super::MetaRangeDeletion),
     }
@@ -5254,10 +5247,10 @@ pub struct ClusterToken {
     /// How long the token is valid, in milliseconds; 0 = until it is revoked.
     #[prost(uint64, tag = "5")]
     pub lifetime_ms: u64,
-    /// As in ClusterTokenRate. A node of an older release ignores it, so check that the feature version is at least 19.
+    /// As in ClusterTokenRate.
     #[prost(uint32, tag = "48")]
     pub rate: u32,
-    /// If set, the token has no secret, and `digest` must be empty. Check that the feature version is at least 22.
+    /// If set, the token has no secret, and `digest` must be empty.
     #[prost(message, optional, tag = "60")]
     pub jwt: ::core::option::Option<JwtBinding>,
 }
@@ -5327,8 +5320,7 @@ pub struct ClusterRotation {
     /// How long the previous secret stays valid, in milliseconds.
     #[prost(uint64, tag = "3")]
     pub keep_ms: u64,
-    /// The token's new lifetime from now, in milliseconds; 0 = it keeps its expiry. Check that the feature version is at
-    /// least 22.
+    /// The token's new lifetime from now, in milliseconds; 0 = it keeps its expiry.
     #[prost(uint64, tag = "60")]
     pub lifetime_ms: u64,
 }
@@ -5495,8 +5487,7 @@ pub mod backup_step {
         /// Sets `MetaSnapshot.record_slices`, while the cluster is being restored.
         #[prost(uint32, tag = "8")]
         RecordSlices(u32),
-        /// Changes the metadata of a standby as its follower. A role or a token replaces the one with its name. This step
-        /// and the next require feature version 22.
+        /// Changes the metadata of a standby as its follower. A role or a token replaces the one with its name.
         #[prost(message, tag = "9")]
         Mirror(super::ClusterChange),
         /// Reads one page of leases, and not the records of shard 0.
@@ -5768,7 +5759,7 @@ pub struct GossipDoubtReply {
     #[prost(bool, tag = "4")]
     pub concurs: bool,
 }
-/// A request to one partition of a queue, which the leader of its shard serves. Requires feature version 18.
+/// A request to one partition of a queue, which the leader of its shard serves.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QueuePartition {
     #[prost(string, tag = "1")]
@@ -5807,16 +5798,16 @@ pub mod queue_partition {
         Redrive(super::QueueRedrive),
         #[prost(message, tag = "7")]
         Purge(super::QueuePurge),
-        /// The id of a job to look up. Requires feature version 21.
+        /// The id of a job to look up.
         #[prost(string, tag = "9")]
         Find(::prost::alloc::string::String),
-        /// As in ChangeQueue. Requires feature version 21.
+        /// As in ChangeQueue.
         #[prost(uint64, tag = "10")]
         Withdraw(u64),
-        /// From a local partition to its fixed one: changes its entry among the members. Requires feature version 23.
+        /// From a local partition to its fixed one: changes its entry among the members.
         #[prost(message, tag = "13")]
         Enlist(super::QueueMember),
-        /// Lists the jobs that are stored where they were sent. Requires feature version 23.
+        /// Lists the jobs that are stored where they were sent.
         #[prost(message, tag = "14")]
         Peek(super::QueuePeek),
     }
@@ -5966,7 +5957,7 @@ pub struct StoredJob {
     /// The version at which the job was sent or redriven; 0 = an earlier release has stored it.
     #[prost(uint64, tag = "100")]
     pub arrival_version: u64,
-    /// The job is delayed, and joins its group only when it is due. Requires feature version 21.
+    /// The job is delayed, and joins its group only when it is due.
     #[prost(bool, tag = "101")]
     pub scheduled: bool,
     /// The job is claimed, and its client may not have started it.
@@ -6250,8 +6241,7 @@ pub struct SnapshotChunk {
     /// The next part of the state machine's metadata. Items are sent only after it is complete.
     #[prost(bytes = "bytes", tag = "6")]
     pub machine: ::prost::bytes::Bytes,
-    /// The next blocks of a run that is copied as a file, and its key space. All files precede the items. Only a node with
-    /// disk format 6 has such runs, so every receiver supports feature version 21.
+    /// The next blocks of a run that is copied as a file, and its key space. All files precede the items.
     #[prost(bytes = "bytes", tag = "7")]
     pub run_blocks: ::prost::bytes::Bytes,
     #[prost(uint32, tag = "8")]
@@ -6296,7 +6286,7 @@ pub struct FetchValue {
     pub key: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "3")]
     pub version: u64,
-    /// Replaces `key` and `version`. Since feature version 22.
+    /// Replaces `key` and `version`.
     #[prost(message, optional, tag = "4")]
     pub repair: ::core::option::Option<RepairRequest>,
 }
@@ -6552,7 +6542,7 @@ pub struct TransactionId {
     /// A random number that distinguishes this attempt.
     #[prost(fixed64, tag = "2")]
     pub number: u64,
-    /// The coordinator shard. Since feature version 21, bits 27 to 29 say how often the lanes of escrow are doubled.
+    /// The coordinator shard. Bits 27 to 29 say how often the lanes of escrow are doubled.
     #[prost(uint32, tag = "3")]
     pub home: u32,
     /// When the client's request started. Of two transactions that conflict on a key, the older one has priority.
@@ -6561,7 +6551,7 @@ pub struct TransactionId {
     /// The transaction writes nothing on any shard, so its locks expire without the coordinator's decision.
     #[prost(bool, tag = "5")]
     pub read_only: bool,
-    /// The transaction's adds share their keys with those of other such transactions. Since feature version 20.
+    /// The transaction's adds share their keys with those of other such transactions.
     #[prost(bool, tag = "70")]
     pub escrow: bool,
 }
@@ -6581,8 +6571,8 @@ pub struct TransactionStep {
     /// The id of the owner of the for-update locks that the transaction uses and releases; 0 = none.
     #[prost(fixed64, tag = "11")]
     pub lock_owner: u64,
-    /// For `freeze`, or a `prepare` that has ranges: the part of the ring that the shard must own. Unset = the slice with
-    /// the shard's number.
+    /// For a `prepare` that has ranges: the part of the ring that the shard must own. Unset = the slice with the shard's
+    /// number.
     #[prost(message, optional, tag = "12")]
     pub hash_range: ::core::option::Option<HashRange>,
     /// With `commit`: the decisions of further transactions, at most 255. Only releases up to feature version 22 send
@@ -6605,7 +6595,7 @@ pub mod transaction_step {
         /// decided yet.
         #[prost(bool, tag = "5")]
         Settle(bool),
-        /// Block writes to the shard until the transaction ends.
+        /// No node sends this any more. It blocked writes to the shard until the transaction ended.
         #[prost(bool, tag = "7")]
         Freeze(bool),
         /// Starts a restore: makes every later version of the shard greater than this one, and ends its watches. The
@@ -6615,13 +6605,12 @@ pub mod transaction_step {
         /// Return at most this many of the shard's locks, oldest first. This step does not belong to a transaction.
         #[prost(uint32, tag = "10")]
         ListLocks(u32),
-        /// Like `advance_clock`, but watches continue. From feature version 23.
+        /// Like `advance_clock`, but watches continue.
         #[prost(uint64, tag = "90")]
         PassVersion(u64),
     }
 }
 /// The steps and the responses that one core has for another at the end of a round. It gets no reply, and may be lost.
-/// From feature version 23.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StepBatch {
     #[prost(uint32, tag = "1")]
@@ -6682,10 +6671,10 @@ pub struct TransactionPart {
     /// As in `Transact`.
     #[prost(bool, tag = "71")]
     pub copies_leases: bool,
-    /// Read the part instead of locking it: the values for gets, and the versions for checks. From feature version 22.
+    /// Read the part instead of locking it: the values for gets, and the versions for checks.
     #[prost(message, optional, tag = "80")]
     pub read: ::core::option::Option<TransactionRead>,
-    /// A query may lock only the writes that could change its result. From feature version 22.
+    /// A query may lock only the writes that could change its result.
     #[prost(bool, tag = "81")]
     pub narrows_queries: bool,
 }
@@ -6766,13 +6755,12 @@ pub struct ReadHistory {
     /// A shard's page ends with the change that reaches this many bytes.
     #[prost(uint32, tag = "6")]
     pub page_bytes_max: u32,
-    /// With START: record the previous values of the ranges' changes, instead of the changes. Since feature version 18.
+    /// With START: record the previous values of the ranges' changes, instead of the changes.
     #[prost(bool, tag = "60")]
     pub previous: bool,
 }
 /// A long poll that carries ReadHistory requests to any cores of one node, and returns the results that are ready. A
-/// read keeps running when its poll ends, and a later poll of the same session returns its result. Since feature
-/// version 17.
+/// read keeps running when its poll ends, and a later poll of the same session returns its result.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RelayHistory {
     /// Chosen at random by the sender. All polls of a session go to the same core.
@@ -6890,7 +6878,6 @@ pub struct QueryShards {
     /// Read only up to this sort key; empty = to the end.
     #[prost(bytes = "bytes", tag = "7")]
     pub until: ::prost::bytes::Bytes,
-    /// Requires feature version 18.
     #[prost(message, optional, tag = "30")]
     pub plan: ::core::option::Option<QueryPlan>,
 }
@@ -7041,7 +7028,7 @@ pub struct FailedPart {
     #[prost(message, optional, tag = "2")]
     pub error: ::core::option::Option<Error>,
 }
-/// One round of a snapshot's cut, for shards that the destination leads. Requires feature version 17.
+/// One round of a snapshot's cut, for shards that the destination leads.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CutShards {
     #[prost(enumeration = "CutRound", tag = "1")]
@@ -7216,11 +7203,11 @@ pub mod transfer {
         /// or half of the timeout has passed.
         #[prost(uint64, tag = "4")]
         AwaitTakeOver(u64),
-        /// Sent to the target of the transfer with this id: briefly reject new range locks and freezes, and reply once the
-        /// existing ones have ended.
+        /// Sent to the target of the transfer with this id: briefly reject new range locks, and reply once the existing ones
+        /// have ended.
         #[prost(uint64, tag = "5")]
         Drain(u64),
-        /// Sent to the new shard of a split, while it has one replica. Since feature version 21.
+        /// Sent to the new shard of a split, while it has one replica.
         #[prost(message, tag = "6")]
         Seed(super::SeedChunk),
     }
@@ -7773,7 +7760,7 @@ pub struct UpdateJobsReply {
     #[prost(uint32, repeated, tag = "1")]
     pub lost: ::prost::alloc::vec::Vec<u32>,
 }
-/// Changes a job that is not in flight. Requires read and write permission on the queue, and feature version 21.
+/// Changes a job that is not in flight. Requires read and write permission on the queue.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangeJob {
     #[prost(bytes = "bytes", tag = "1")]
@@ -7991,9 +7978,7 @@ pub struct IndexCreate {
     /// the request.
     #[prost(bool, tag = "26")]
     pub unique: bool,
-    /// The index speeds up only queries inside one hash tag, and `unique` holds within each tag. Requires feature version
-    /// 23, or 21 with `unique`. Releases before 0.3.0 ignore this field: if the node may run one, also append a field
-    /// whose `text` is `{tag}`, which it obeys or rejects.
+    /// The index speeds up only queries inside one hash tag, and `unique` holds within each tag.
     #[prost(bool, tag = "27")]
     pub per_tag: bool,
 }
@@ -8029,7 +8014,7 @@ pub struct SnapshotOpenReply {
     /// The snapshot expires after this many milliseconds at the latest. Reads then fail with SNAPSHOT_ENDED.
     #[prost(uint32, tag = "2")]
     pub ttl_ms: u32,
-    /// A write is in the snapshot if and only if its version is at most this; 0 below feature version 17.
+    /// A write is in the snapshot if and only if its version is at most this.
     #[prost(uint64, tag = "3")]
     pub version: u64,
     /// The shards that were unavailable. A read that needs one of them fails with SNAPSHOT_ENDED.
