@@ -1,11 +1,12 @@
-//! Completes a shard's part of an ordered query with the matches that have no term, and thus no entry in the order's
-//! index: their field is missing, an array or an object, or their value is not JSON. Runs on the shard's core.
+//! Completes a shard's part of an ordered query with the matches that have no term for the order:
+//! their field is missing, an array or an object, or their value is not JSON. Runs on the shard's core.
 //!
 //! They follow all others in either direction, in key order, so a part that ends earlier never looks for them. A marker
 //! stands in for their term. Coordinators and cursors treat a sort key as opaque, and need not know it.
 
 use bytes::Bytes;
 use krita_engine::Direction;
+use krita_json::{RangeOrder, TermRange};
 use krita_node_api::range::planning::IndexRead;
 use krita_node_api::range::position::Position;
 use krita_node_api::range::query::Query;
@@ -57,10 +58,8 @@ impl WholeRead<'_> {
         let Some(keys) = keys.intersection(&progress.rest()) else { return Ok(page) };
 
         // The indexes of the filter still narrow the search.
-        let unordered = |index: &ReadyIndex<'_>| {
-            let access = index.read.fields.access(query.filter.as_ref(), None)?;
-            Some((IndexRead { access, is_exact: false, ..index.read.clone() }, index.prefix.clone()))
-        };
+        let unordered =
+            |index: &ReadyIndex<'_>| Some((without_term(index.read, query)?, index.prefix.clone()));
         let reads: Vec<_> = indexes.iter().filter_map(unordered).collect();
         let ready =
             reads.iter().map(|(read, prefix)| ReadyIndex { read, prefix: prefix.clone(), is_named: false });
@@ -86,4 +85,23 @@ impl WholeRead<'_> {
         page.used_index = page.report.as_ref().is_some_and(|report| report.index_id != 0);
         Ok(page)
     }
+}
+
+/// How an index leads to the matches of an ordered query that have no term. `None` if it may lack some.
+///
+/// If the order's field follows fields that the filter fixes, the index lists them apart, with a zero byte for the
+/// term. Finding that there are none then takes one seek, whatever the number of other matches.
+fn without_term(read: &IndexRead, query: &Query) -> Option<IndexRead> {
+    let (mut access, paths) = (read.fields.access(query.filter.as_ref(), None)?, read.fields.paths());
+    if access.restricted == access.fixed && paths.get(access.fixed) == query.order_by.as_ref() {
+        for range in &mut access.ranges {
+            let [start, end] = [0, 1].map(|byte| [&range.start[..], &[byte]].concat());
+            *range = TermRange { start, end };
+        }
+        (access.fixed, access.restricted) = (access.fixed + 1, access.fixed + 1);
+        if access.fixed == paths.len() {
+            (access.order, access.sequential) = (RangeOrder::Key, access.ranges.len() <= 1);
+        }
+    }
+    Some(IndexRead { access, is_exact: false, ..read.clone() })
 }

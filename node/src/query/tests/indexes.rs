@@ -86,9 +86,10 @@ fn random_queries_agree_with_a_model_with_and_without_the_index() {
                 .map(|(key, value)| {
                     (term_of(value.as_bytes(), &field).filter(|_| is_ordered), &key[..], value.as_bytes())
                 })
-                .filter(|(term, ..)| term.is_some() == is_ordered)
                 .collect();
             expected.sort_by(|a, b| if reverse { b.cmp(a) } else { a.cmp(b) });
+            // Matches without a term come last in either direction. The sort is stable, so the keys keep their order.
+            expected.sort_by_key(|(term, ..)| term.is_none());
             let query = v1::Query {
                 start: start.into(),
                 end: end.into(),
@@ -160,6 +161,21 @@ fn matches_without_a_term_come_last_in_either_direction_and_across_pages() {
                 "00001 00003 00004 00002 00000"
             );
         }
+    });
+}
+
+#[test]
+fn short_listing_finds_the_matches_without_a_term_in_its_compound_index() {
+    run(async |fixture| {
+        fixture.create_instant_index("d/", "user, created").await;
+        let order = |number: usize| match number {
+            100 => r#"{"user": 0}"#.to_owned(),
+            _ => format!(r#"{{"user": {}, "created": {number}}}"#, number % 50),
+        };
+        fixture.fill(200, order).await;
+        let query = ordered("created", filtered("user = 0"));
+        assert_eq!(fixture.keys(query.clone()).await, "00000 00050 00150 00100");
+        assert_eq!(fixture.page(&query).await.unwrap().examined, 4);
     });
 }
 
