@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use krita_json::Uniqueness;
 use krita_net::{Lane, Pool, Reservation};
+use krita_node_api::context::MetaView;
 use krita_node_api::rejection::too_many_values;
 use krita_node_api::request::{Action, KeyOperation, Write};
 use krita_node_base::failure::Failure;
@@ -45,6 +46,7 @@ pub(crate) fn needs_check(replica: &Replica, write: &Write) -> bool {
 }
 
 pub(crate) struct UniqueChecker {
+    meta: Rc<MetaView>,
     replicas: Rc<ReplicaSet>,
     pub(super) reading: Pool,
     claiming: Pool,
@@ -76,7 +78,12 @@ struct Start {
 impl UniqueChecker {
     pub(crate) fn new(handles: &Handles<'_>) -> Self {
         let reading = handles.memory.pool(Lane::UniqueReads);
-        Self { replicas: handles.replicas.clone(), reading, claiming: handles.memory.pool(Lane::Claims) }
+        Self {
+            meta: handles.meta.clone(),
+            replicas: handles.replicas.clone(),
+            reading,
+            claiming: handles.memory.pool(Lane::Claims),
+        }
     }
 
     /// Claims the values of an attempt. Returns the attempt with its clearance, or the one that records the violation.
@@ -92,12 +99,13 @@ impl UniqueChecker {
     ) -> Result<Attempt, Setback> {
         let start = self.replicas.inspect(shard, |replica| {
             let enforced = led_machine(replica)?.enforced();
-            let demands =
-                demands_of(Demands::serial(), &enforced, &attempt.operations).map_err(|failure| {
+            let demands = demands_of(&self.meta, Demands::serial(), &enforced, &attempt.operations).map_err(
+                |failure| {
                     let key = &attempt.operations[failure.operation as usize].key;
                     let position = write.operations.iter().position(|it| it.key == *key).unwrap_or(0);
                     Failure { operation: position as u32, ..failure }
-                })?;
+                },
+            )?;
             self.start(replica, demands, claiming)
         });
         let (clearance, demands) = start.ok_or_else(shard_left)??.read().await?;
@@ -132,7 +140,7 @@ impl UniqueChecker {
     ) -> Result<(Clearance, Demands), Failure> {
         let start = self.replicas.inspect(shard, |replica| {
             let enforced = led_machine(replica)?.enforced().only(Uniqueness::PerTag);
-            let demands = demands_of(Demands::default(), &enforced, operations)?;
+            let demands = demands_of(&self.meta, Demands::default(), &enforced, operations)?;
             self.start(replica, demands, claiming)
         });
         let start = start.ok_or_else(shard_left)??;
@@ -228,6 +236,7 @@ impl Start {
 
 /// Adds the puts and deletes to `demands`. The error has the position of a put that an index cannot constrain.
 fn demands_of(
+    meta: &MetaView,
     mut demands: Demands,
     enforced: &Enforced,
     operations: &[KeyOperation],
@@ -235,7 +244,9 @@ fn demands_of(
     for (index, operation) in operations.iter().enumerate() {
         let json = operation.action.value().map(|value| &value[..]);
         let key = &operation.key;
-        if json.is_some_and(|json| enforced.covering(key).any(|it| it.lacks_tag(key, json))) {
+        if json.is_some_and(|json| enforced.covering(key).any(|it| it.lacks_tag(key, json)))
+            && !super::admits_untagged(meta)
+        {
             let message = format!(
                 "the key \"{}\" must have a hash tag, such as {{tenant}} with its braces, because an index on it is \
                  unique per tag; nothing was applied",

@@ -60,3 +60,11 @@ impl Unique {
         self.sweeper.tick(host);
     }
 }
+
+/// Whether an index that is unique per tag tolerates keys without a tag. A standby and a restore must copy all keys of
+/// their source, which may have stored such keys before they were rejected.
+fn admits_untagged(meta: &krita_node_api::context::MetaView) -> bool {
+    meta.state()
+        .as_ref()
+        .is_some_and(|it| it.standby.primary_epoch().is_none() || it.restore.required_rights().is_some())
+}

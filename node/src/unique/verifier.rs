@@ -160,7 +160,7 @@ impl Verifier {
         let mut page = view.page(&KeyRange { start: start.max(from), end }, BATCH_KEYS_MAX).await?;
         let next = page.examined_to.as_deref().map(successor).unwrap_or_default();
         let mut batch = Batch { next, ..Batch::default() };
-        let mut bytes = 0;
+        let (mut bytes, admits_untagged) = (0, super::admits_untagged(&self.meta));
         page.items.retain(|(key, _)| ownership.owns_key(key));
         for items in page.items.chunks(READS_AT_ONCE) {
             if bytes >= BATCH_BYTES_MAX || batch.demands.wanted().len() >= BATCH_VALUES_MAX {
@@ -173,7 +173,7 @@ impl Verifier {
             let reads = (first..).zip(live.clone()).map(|(position, (key, slot))| {
                 let demands = &demands;
                 view.with_value(key, slot, move |json| {
-                    !index.lacks_tag(key, json)
+                    (admits_untagged || !index.lacks_tag(key, json))
                         && demands.borrow_mut().want(position, key, [index], json).is_ok()
                 })
             });
