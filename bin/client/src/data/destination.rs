@@ -1,5 +1,5 @@
 //! The destination of an export. The export writes `FILE.part`, and renames it to `FILE` once it is complete. An
-//! existing `FILE` stays intact until then, and the new file inherits its permissions. Any other export is private.
+//! existing `FILE` stays intact until then. Only its owner can read an export.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,8 +15,7 @@ pub(super) struct Destination {
     /// The final path, with symbolic links resolved.
     file: PathBuf,
     pub(super) part: PathBuf,
-    /// The metadata of the existing file, if there is one.
-    replaced: Option<fs::Metadata>,
+    is_taken: bool,
 }
 
 impl Destination {
@@ -27,24 +26,24 @@ impl Destination {
     pub(super) fn of(typed: &Path) -> Result<Self> {
         let refused = |reason: &str| Err(Failure::Refused(format!("{} {reason}", typed.display())));
         let named = |error| Failure::Refused(format!("cannot write {}: {error}", typed.display()));
-        let (file, replaced) = match fs::metadata(typed) {
+        let (file, is_taken) = match fs::metadata(typed) {
             Ok(found) if found.is_dir() => return refused("is a directory: specify a file"),
             Ok(found) if !found.is_file() => {
                 return refused("is not a regular file: write to a pipe or device with `export - > FILE`");
             }
-            Ok(found) => (typed.canonicalize().map_err(named)?, Some(found)),
+            Ok(_) => (typed.canonicalize().map_err(named)?, true),
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(named(error)),
             Err(_) if typed.is_symlink() => {
                 return refused("is a broken symbolic link: remove it, or choose another name");
             }
-            Err(_) => (typed.to_owned(), None),
+            Err(_) => (typed.to_owned(), false),
         };
-        Ok(Self { part: beside(&file, ".part"), file, replaced })
+        Ok(Self { part: beside(&file, ".part"), file, is_taken })
     }
 
     /// Whether the export would replace an existing file.
     pub(super) fn is_taken(&self) -> bool {
-        self.replaced.is_some()
+        self.is_taken
     }
 
     /// Returns an empty `FILE.part`. `begun` is the file that an earlier export left, if any. See [`part::emptied`].
@@ -58,11 +57,8 @@ impl Destination {
     /// Syncs the complete export in `out`, and renames it to `FILE`.
     ///
     /// # Errors
-    /// Setting permissions, syncing or renaming failed. The export is then still in `FILE.part`.
+    /// Syncing or renaming failed. The export is then still in `FILE.part`.
     pub(super) fn complete(&self, out: &File) -> io::Result<()> {
-        if let Some(replaced) = &self.replaced {
-            copy_permissions(out, replaced)?;
-        }
         out.sync_all()?;
         fs::rename(&self.part, &self.file)?;
         // Sync the directory, or a power failure could undo the rename. Errors are ignored: not every directory can be
@@ -70,28 +66,6 @@ impl Destination {
         let _flushed = flush_folder(&self.file);
         Ok(())
     }
-}
-
-/// Copies the owner, group and mode of the replaced file, as far as this user's privileges allow.
-#[cfg(unix)]
-fn copy_permissions(out: &File, replaced: &fs::Metadata) -> io::Result<()> {
-    use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
-    let readers = |file: &fs::Metadata| (file.uid(), file.gid(), file.mode() & 0o777);
-    let (owner, group, mode) = readers(replaced);
-    // Some file systems give all files the same owner and mode, and reject changes.
-    if readers(&out.metadata()?) == (owner, group, mode) {
-        return Ok(());
-    }
-    // Changing the owner requires privileges. If the group cannot be set either, the file's group gets only the
-    // permissions of other users.
-    let has_group = fchown(out, Some(owner), Some(group)).or_else(|_| fchown(out, None, Some(group))).is_ok();
-    let mode = if has_group { mode } else { (mode & 0o707) | ((mode & 0o007) << 3) };
-    out.set_permissions(fs::Permissions::from_mode(mode))
-}
-
-#[cfg(not(unix))]
-fn copy_permissions(_out: &File, _replaced: &fs::Metadata) -> io::Result<()> {
-    Ok(())
 }
 
 #[cfg(all(test, unix))]
@@ -102,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replacing_a_file_preserves_symlink_and_permissions() {
+    fn replacing_a_file_preserves_its_symlink_and_makes_it_private() {
         let folder = std::env::temp_dir().join(format!("krita-export-place-{}", std::process::id()));
         fs::create_dir_all(folder.join("real")).unwrap();
         let (real, link) = (folder.join("real/all"), folder.join("all"));
@@ -128,7 +102,7 @@ mod tests {
             out.write_all(b"new").unwrap();
             destination.complete(&out).unwrap();
             assert!(link.is_symlink() && !destination.part.exists());
-            assert_eq!((fs::read(&real).unwrap(), mode(&real)), (b"new".to_vec(), 0o640));
+            assert_eq!((fs::read(&real).unwrap(), mode(&real)), (b"new".to_vec(), 0o600));
         }
         assert!(destination.is_taken() && !Destination::of(&folder.join("fresh")).unwrap().is_taken());
         fs::remove_dir_all(folder).unwrap();
