@@ -473,6 +473,20 @@ tests:
               summary: b lacks encryption, unlike other nodes
               action: "Configure the node like the others. The settings require_encryption and require_audit prevent this."
 
+  - name: failed unique index
+    interval: 1m
+    input_series:
+      - series: 'krita_unique_indexes_failed{job="krita", instance="a"}'
+        values: "1x10"
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: KritaUniqueIndexFailed
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: krita, instance: a }
+            exp_annotations:
+              summary: a has a unique index that enforces nothing
+              action: "Run kritactl index list. Drop the failed index, correct the data, and create it again."
+
   - name: audit
     interval: 10m
     input_series:

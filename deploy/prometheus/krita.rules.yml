@@ -244,6 +244,15 @@ groups:
           summary: "{{ $labels.instance }} lacks {{ $labels.safeguard }}, unlike other nodes"
           action: "Configure the node like the others. The settings require_encryption and require_audit prevent this."
 
+      - alert: KritaUniqueIndexFailed
+        expr: krita_unique_indexes_failed > 0
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.instance }} has a unique index that enforces nothing"
+          action: "Run kritactl index list. Drop the failed index, correct the data, and create it again."
+
       - alert: KritaAuditFailing
         expr: krita_audit_failing == 1
         for: 1m
