@@ -71,6 +71,12 @@ impl Source {
         let location = if is_bare { location.at_path(".".into()) } else { location };
         let archived = Archive::open(&location)?.of_cluster(cluster_id).metadata_after(own_ms)?;
         let known_ms = archived.as_ref().map_or(own_ms, |(time_ms, _)| *time_ms);
+        // The search below skips a corrupt manifest, but only the newest backup may know of a revocation.
+        let complete = backups_in(&location)?.complete;
+        let newest = complete.iter().rfind(|it| has_backup_name(&it.name()));
+        if let Some(backup) = newest.filter(|it| it.name() > format_time(known_ms).replace(':', "-")) {
+            Manifest::read(backup)?;
+        }
         let is_later = |it: &DatedBackup| it.cluster_id == *cluster_id && it.time_ms > known_ms;
         for DatedBackup { time_ms, backup, .. } in
             dated_backups(&location)?.into_iter().rev().filter(is_later)
