@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{join, join4};
-use krita_node::meta::Setting;
 use krita_proto::admin::is_active;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
@@ -55,11 +54,6 @@ pub fn usage_survives_failures_and_transfers(seed: u64) {
         // The second interval lets the nodes store the commit index.
         node.runtime.sleep(3 * MEASURED_WITHIN).await;
         assert_eq!(call(node, put(key(0), None)).await.err(), Some(ErrorCode::QuotaExceeded));
-        change(
-            node,
-            Change::Setting(v1::ClusterSetting { setting: Setting::ClientLevelMin.number(), value: 2 }),
-        )
-        .await;
     });
     for failed in 0..3 {
         world.cluster.kill(failed);

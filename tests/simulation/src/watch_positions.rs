@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use krita_node::meta::Setting;
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::successor;
-use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, HashRange};
+use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::watch::From;
@@ -73,8 +72,6 @@ pub fn cursors_survive_repeated_splits_and_merges(seed: u64) {
     let cursors = scene.on_node(0, async move |node| {
         let (random, mut cursors) = (Random::new(seed), Vec::new());
         start_watch(node).await;
-        let (setting, value) = (Setting::ClientLevelMin.number(), CLIENT_LEVEL_HASH_RANGES.into());
-        change(node, Change::Setting(v1::ClusterSetting { setting, value })).await;
         change(node, Change::CreateFeed(v1::MetaFeed { prefix: "k".into(), retain_ms: 86_400_000 })).await;
         for (cycle, new_shard) in (0..CYCLES).zip(SHARDS + 1..) {
             cursors.push(start_watch(node).await);
@@ -108,8 +105,6 @@ pub fn archived_history_keeps_large_values(seed: u64) {
             (Change::Merge(v1::ClusterMerge { shard: 3, neighbour: 2 }), 0),
         ]
         .into_iter();
-        let (setting, value) = (Setting::ClientLevelMin.number(), CLIENT_LEVEL_HASH_RANGES.into());
-        change(node, Change::Setting(v1::ClusterSetting { setting, value })).await;
         for value in written {
             let put = v1::Put { key: key(2, 0), value, ..Default::default() };
             call(node, Request::Put(put)).await.expect("the put succeeds");

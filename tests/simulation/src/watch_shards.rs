@@ -4,10 +4,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node::meta::Setting;
 use krita_proto::keys::prefix_end;
 use krita_proto::placement::KeyPlacement;
-use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, HashRange};
+use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::watch::From;
@@ -72,8 +71,6 @@ pub fn tagged_watch_follows_a_split_and_a_merge(seed: u64) {
     scene.boot();
     let moved = HashRange::of_slice(4, 4);
     let (mut lagging, written) = scene.on_node(0, async move |node| {
-        let (setting, value) = (Setting::ClientLevelMin.number(), CLIENT_LEVEL_HASH_RANGES.into());
-        change(node, Change::Setting(v1::ClusterSetting { setting, value })).await;
         let mut watcher = Watcher::start(node, &tag_in(moved)).await;
         let (lagging, mut written) = (watcher.clone(), Vec::new());
         let split = Change::Split(v1::ClusterSplit { shard: 2, position: Some(moved.first()) });

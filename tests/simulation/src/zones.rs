@@ -49,8 +49,6 @@ pub fn leader_zones_hold(seed: u64) {
     sites.cluster.simulation.run_for(Duration::from_secs(1));
     (0..3).for_each(|node| sites.cluster.boot(node));
     assert_eq!(sites.led_after(40), [0, 0, 6]);
-    let setting = krita_node::meta::Setting::ClientLevelMin.number();
-    sites.change(Change::Setting(v1::ClusterSetting { setting, value: 2 }));
     sites.change(Change::Split(v1::ClusterSplit { shard: 1, ..Default::default() }));
     assert_eq!(sites.led_after(60), [0, 0, 7]);
 }

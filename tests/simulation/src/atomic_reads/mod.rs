@@ -6,8 +6,6 @@ mod hot_keys;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node::meta::Setting;
-use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::sim::{HostId, Latency};
@@ -18,7 +16,7 @@ use crate::Counts;
 use crate::plan::Plan;
 use crate::scenario::client::Client;
 use crate::scenario::{Harness, Phase, Running};
-use crate::sharding::{owning_shards, read_state, send, set};
+use crate::sharding::{owning_shards, read_state, send};
 use crate::trace::{self, EventLog};
 
 const LOAD: Duration = Duration::from_millis(1_200);
@@ -137,7 +135,6 @@ async fn delay_links(client: Client, mut hosts: [HostId; 3]) {
 /// Starts a split, and waits until the new shard has its second replica.
 async fn begin_split(mut client: Client) {
     let lane = &mut client.worker.lane;
-    set(lane, Setting::ClientLevelMin, CLIENT_LEVEL_HASH_RANGES.into()).await;
     while !send(lane, Change::Split(v1::ClusterSplit { shard: 1, position: None })).await {
         lane.runtime.sleep(POLL_INTERVAL).await;
     }

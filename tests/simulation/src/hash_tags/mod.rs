@@ -53,7 +53,6 @@ pub fn stored_tagged_key_is_listed_and_can_be_moved() {
             put(node, key, "new").await;
         }
         let slice = KeyPlacement::HashTag.slice_of(&tagged_keys()[0], SLICES);
-        change(node, setting(Setting::ClientLevelMin, 2)).await;
         let position = Some(KeyPlacement::HashTag.position(&tagged_keys()[0]));
         change(node, Change::Split(v1::ClusterSplit { shard: slice, position })).await;
         await_shards(node, 3).await;
@@ -167,9 +166,7 @@ pub fn attempt_waits_for_continuous_backup() {
 pub fn oversized_tag_is_reported_and_not_split() {
     with_planned_node(7, &plan(), |mut node| async move {
         let node = &mut node;
-        for (name, value) in
-            [(Setting::ShardBytesMax, 16 << 10), (Setting::ClientLevelMin, 2), (Setting::AutoShard, 1)]
-        {
+        for (name, value) in [(Setting::ShardBytesMax, 16 << 10), (Setting::AutoShard, 1)] {
             change(node, setting(name, value)).await;
         }
         for number in 0..64 {

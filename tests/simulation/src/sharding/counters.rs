@@ -6,11 +6,9 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node::meta::Setting;
 use krita_proto::cells::Cells;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::queue::{JobIds, PARTITIONS, partition_of, partition_prefix};
-use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
 use krita_proto::ring::Ring;
 use krita_proto::sharding::SliceNumber;
 use krita_proto::spread::SpreadTag;
@@ -23,7 +21,6 @@ use kritaclient::{Add, AddSpread, BatchOperation, Condition, Error, NewJob, Oper
 use prost::Message as _;
 
 use super::scripted::{self, SLICES, Scripted};
-use super::set;
 use crate::client::Lane;
 use crate::contention::driver::{Driver, Session, send_on};
 use crate::cost_counts::entries_and_messages;
@@ -71,7 +68,6 @@ pub fn entries_of_payments() -> [u64; 2] {
 /// If that is not so.
 pub fn retries_return_the_first_outcome() {
     scripted::run(3, |cluster| {
-        cluster.call(async |lane| set(lane, Setting::ClientLevelMin, CLIENT_LEVEL_HASH_RANGES.into()).await);
         let keys = keys_around_the_cell();
         let delete = |key: &Bytes, version| {
             Operation::Delete { key: key.clone(), condition: Condition::IfVersion(version) }.into()
@@ -104,7 +100,6 @@ pub fn retries_return_the_first_outcome() {
 /// Unless every copy names the operation that has failed.
 pub fn failures_beside_jobs_name_their_operation() {
     scripted::run(3, |cluster| {
-        cluster.call(async |lane| set(lane, Setting::ClientLevelMin, CLIENT_LEVEL_HASH_RANGES.into()).await);
         let shard = SliceNumber(1).range(SLICES);
         let broken = Cells::of(b"broken").expect("the name is valid");
         let cell = broken.key(SpreadTag::within(shard).expect("the shard is wide"));
@@ -190,7 +185,6 @@ pub fn cells_of_adds_with_sends() -> u64 {
 /// Unless the first add alone sets the deadline of all cells.
 pub fn first_add_sets_the_deadline() {
     scripted::run(3, |cluster| {
-        cluster.call(async |lane| set(lane, Setting::ClientLevelMin, CLIENT_LEVEL_HASH_RANGES.into()).await);
         let shards = (1..=SLICES).map(|slice| SliceNumber(slice).range(SLICES));
         let anchors: Vec<u64> = shards.flat_map(|shard| [shard.first(), shard.last()]).collect();
         cluster.call(async |lane| {

@@ -7,7 +7,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node::meta::Setting;
-use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::meta_job::Kind;
@@ -70,9 +69,6 @@ impl Resharder {
     pub(crate) async fn work(self: Rc<Self>, Worker { mut lane, scene, .. }: Worker) {
         // The run does not wait for this client to finish, so remove it from the count.
         scene.lanes.update(|lanes| lanes - 1);
-        if self.divides_slices {
-            set(&mut lane, Setting::ClientLevelMin, CLIENT_LEVEL_HASH_RANGES.into()).await;
-        }
         if self.is_automatic {
             set(&mut lane, Setting::AutoShard, 1).await;
         }

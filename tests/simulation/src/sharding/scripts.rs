@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join;
-use krita_node::meta::Setting;
 use krita_proto::error::ErrorCode;
 use krita_proto::placement::KeyPlacement;
-use krita_proto::ring::{CLIENT_LEVEL_HASH_RANGES, HashRange};
+use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::operation::Operation;
@@ -289,9 +288,6 @@ pub(crate) async fn change(node: &mut NodeClient, change: Change) {
 
 /// Splits shard 2 between the third and the fourth quarter of the ring.
 pub(crate) async fn divide_second_slice(node: &mut NodeClient) {
-    let setting = Setting::ClientLevelMin.number();
-    change(node, Change::Setting(v1::ClusterSetting { setting, value: CLIENT_LEVEL_HASH_RANGES.into() }))
-        .await;
     let position = Some(HashRange::of_slice(4, 4).first());
     change(node, Change::Split(v1::ClusterSplit { shard: 2, position })).await;
     await_shards(node, 3).await;
