@@ -117,9 +117,9 @@ impl Watch {
         let mut tuples =
             page.changes.iter().map(|change| change_tuple(py, change)).collect::<PyResult<Vec<_>>>()?;
         let (shards, error) = match &page.pause {
-            None => (Vec::new(), None),
             Some(Pause::Shards(shards)) => (shards.clone(), None),
             Some(Pause::Nodes(error)) => (Vec::new(), Some(failure(py, error).into_value(py))),
+            _ => (Vec::new(), None),
         };
         let pause = page.pause.as_ref().map(|pause| (pause.to_string(), shards, error));
         tuples.push(("progress", page.cursor, page.resolved_version, pause).into_pyobject(py)?);

@@ -50,6 +50,7 @@ impl Consistency {
 
 /// The result of a read, and whether it may be stale.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct Read {
     /// `None` if the key does not exist.
     pub entry: Option<Entry>,
@@ -60,6 +61,7 @@ pub struct Read {
 
 /// The log position at which a scan reads one shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct ShardVersion {
     /// The index of the shard's last log entry that the items reflect.
     pub applied_index: u64,
@@ -180,6 +182,7 @@ impl Operation {
 
 /// The result of one operation of a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum OperationOutcome {
     /// The put was applied.
     Put(Written),
@@ -544,6 +547,7 @@ impl ScanOptions {
 
 /// One item of a scan.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct ScanItem {
     /// The key.
     pub key: Bytes,

@@ -149,6 +149,7 @@ impl WatchOptions {
 
 /// How a key changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum ChangeKind {
     /// A put, an add, a touch, or the grant of a lock.
     Put,
@@ -171,6 +172,7 @@ impl ChangeKind {
 
 /// One committed change to one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub struct Change {
     /// How the key changed.
     pub kind: ChangeKind,
@@ -300,6 +302,7 @@ impl Change {
 
 /// Why a watch cannot deliver further changes for now. It continues without a gap once the cause is gone.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
 pub enum Pause {
     /// These shards are unavailable.
     Shards(Vec<u32>),
