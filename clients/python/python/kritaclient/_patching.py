@@ -25,7 +25,7 @@ from ._codecs import Json
 from ._increments import Increment, split_patch
 from ._records import BufferedPatchOptions, Namespace, PatchOptions
 from ._values import Data, Value
-from .errors import ConditionFailed, DeadlineExceeded, OutOfBounds, RequestError, WriteConditionFailed
+from .errors import ConditionFailed, Contention, DeadlineExceeded, OutOfBounds, RequestError, WriteConditionFailed
 
 _ATTEMPTS_MAX = 1000
 
@@ -140,6 +140,9 @@ class Attempts:
 
     def record_conflict(self, conflict: ConditionFailed) -> float:
         """Records that another client has changed the key. Returns the seconds to wait before the next attempt."""
+        if isinstance(conflict, Contention):
+            # The write has used up its timeout. Callers take a ConditionFailed of a patch for a missing key.
+            raise DeadlineExceeded(f"cannot patch {self._key}: {conflict}") from conflict
         self._conflicts += 1
         if self._is_independent:
             self.must_read = self._conflicts < _INDEPENDENT_CONFLICTS_MAX or not conflict.current_version
