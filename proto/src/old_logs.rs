@@ -1,9 +1,8 @@
-//! The feature versions below 24, which only the replay of old logs and the conversion of old disks need.
+//! The feature versions below 24, which only the replay of old logs needs.
 //!
 //! A replica that replays an entry must reach the same state as one that applied it under an earlier release. So these
 //! numbers never change, and neither do the rules that read them: the initial state of shard 0, the version that each
-//! of its commands requires and stores, and a few apply rules. A log also keeps its disk format until the cluster has
-//! the version of the next one, which allows a rollback.
+//! of its commands requires and stores, and a few apply rules.
 //!
 //! No other code compares a version with these: a node does no data work below
 //! [`FEATURE_PREVIOUS`](crate::feature::FEATURE_PREVIOUS).
@@ -14,8 +13,6 @@ pub const ACCESS_CONTROL: u32 = 2;
 pub const TOKEN_TERMS: u32 = 4;
 /// A job ends if the node for its new replica has been lost, so that the replica can never be added.
 pub const ORPHANED_JOBS: u32 = 5;
-/// Runs store small values inline, with their keys.
-pub const INLINE_VALUES: u32 = 7;
 /// Several previous secrets of a token can be valid.
 pub const SEVERAL_PREVIOUS_SECRETS: u32 = 9;
 /// The cluster records the time of its last backup.
@@ -44,8 +41,6 @@ pub const EVENTS: u32 = 19;
 pub const STORAGE_QUOTAS: u32 = 19;
 /// Request rates of tokens.
 pub const TOKEN_RATES: u32 = 19;
-/// Logs have disk format 6: documents are stored in compressed runs.
-pub const COMPRESSED_RUNS: u32 = 21;
 /// Roles and tokens can have the backup permission.
 pub const BACKUP_PERMISSION: u32 = 21;
 /// Shard 0 records a restore of all keys, and nodes reject applications until it has ended.
@@ -66,12 +61,8 @@ pub const LEADER_ZONES: u32 = 22;
 pub const JWT_BINDINGS: u32 = 22;
 /// Roles and tokens can have the create permission.
 pub const CREATE_PERMISSION: u32 = 22;
-/// Logs have disk format 7: runs are cut into files, and Raft snapshots carry the placements of those.
-pub const SLICED_RUNS: u32 = 22;
 /// An erasure removes the deadline items of deleted keys, and the prefixes from the events of range deletes.
 pub const ERASURE: u32 = 22;
-/// A log can hold copies of the entries that a shard has not applied, so that their segments can be reused.
-pub const COPIED_ENTRIES: u32 = 23;
 /// With `balance_cores`, a node with one core adds one shard to the cluster, and not two.
 pub const SHARD_PER_CORE: u32 = 23;
 /// Shard 0 records the ids of changes, and applies each at most once.

@@ -11,7 +11,7 @@ use futures_util::stream::{self, StreamExt};
 use krita_engine::{LogError, LogMark, ShardId, Store};
 use krita_node_api::context::{Lifecycle, MetaView};
 use krita_node_meta::node_of;
-use krita_proto::old_logs;
+use krita_proto::feature::FEATURE_PREVIOUS;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::{Index, Suspicion};
 use krita_runtime::{Backoff, OwnedFuture, Runtime, join_all};
@@ -145,7 +145,9 @@ impl Checkpointer {
         let Some(store) = store else { return Vec::new() };
         self.retain_entries(&store);
         // After a failure, the next round retries. If the log is poisoned, the node shuts down.
-        if let Some(upgraded) = self.upgrade_format(&store).await {
+        // A held node keeps its format, for a rollback, and because the newest one proves that the hold has ended.
+        if self.meta.feature() >= FEATURE_PREVIOUS && !store.copies_entries() {
+            let upgraded = store.enable_entry_copies().await;
             self.replicas.task_failures().record(
                 self.runtime.now(),
                 "upgrade the format of a log",
@@ -166,22 +168,6 @@ impl Checkpointer {
         }
         let taken = due.into_iter().map(|shard| self.checkpoint_shard(&store, shard));
         join_all(taken).await.iter().map(Result::is_ok).collect()
-    }
-
-    /// Converts the log to the newest format that all members can read; `None` if it has that format.
-    async fn upgrade_format(&self, store: &Store) -> Option<Result<(), LogError>> {
-        let has = |version: u32| self.meta.feature() >= version;
-        if has(old_logs::COPIED_ENTRIES) && !store.copies_entries() {
-            Some(store.enable_entry_copies().await)
-        } else if has(old_logs::SLICED_RUNS) && !store.has_slices() {
-            Some(store.enable_slices().await)
-        } else if has(old_logs::COMPRESSED_RUNS) && !store.compresses() {
-            Some(store.enable_compression().await)
-        } else if has(old_logs::INLINE_VALUES) && !store.inlines_values() {
-            Some(store.enable_inline_values().await)
-        } else {
-            None
-        }
     }
 
     /// Reports to the log which entries the other members of its shards may need. A report that has become outdated
