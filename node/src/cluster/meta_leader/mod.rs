@@ -93,8 +93,7 @@ impl<H: MetaGroup + ShardRequests + Splits + AuditTrail> MetaLeader<H> {
         let (mut memory, mut is_busy, mut outages) = (Memory::default(), false, Outages::default());
         while !self.lifecycle.is_ending() && !self.lifecycle.is_stopping() {
             // All clients wait for the round that raises the feature version, and a new cluster needs its protections.
-            is_busy |=
-                self.meta.is_held() || self.meta.state().as_deref().is_some_and(protections::lacks_key);
+            is_busy |= self.meta.is_held() || self.meta.state().as_deref().is_none_or(protections::lacks_key);
             self.runtime.sleep(if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL }).await;
             self.observer.track_members(&mut outages);
             match self.host.leader_state() {
