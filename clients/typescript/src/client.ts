@@ -352,6 +352,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
     const query = { ...rangeInUrl(bounds), [options.deleteQueues ? 'delete_queues' : 'keep_queues']: 'true' };
     const request = { method: 'DELETE', path: '/v1/range', query } as const;
     const send = (cursor?: string) => fetchChange<Wire['RangeDeleted']>(this.#cluster, options, request, cursor);
+    await this.#cluster.run(options, (call) => this.#cluster.floor.awaitWatches(call, [bounds]));
     let total = 0;
     let cursor: string | undefined;
     do {

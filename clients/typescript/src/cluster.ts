@@ -279,7 +279,6 @@ export class Cluster {
   /** Makes one attempt. Only a write has a `stamp`, which runs just before it leaves and returns further headers. */
   async attempt(call: Call, request: Request, stamp?: () => Record<string, string>): Promise<Reply> {
     if (!this.#isGreeted()) await this.#greet(call);
-    if (this.floor.startingWatches.size > 0) await this.floor.awaitWatches(call, request);
     const lane = request.lane ?? (call.isUrgent ? 'urgent' : 'ordinary');
     const leader = request.routingKey === undefined ? undefined : this.leaderOf(request.routingKey);
     const destination = `${stamp ? 'write' : 'read'} ${leader ?? ''}`;

@@ -125,8 +125,9 @@ export class Coalescer {
       if (members.size === OPERATIONS_MAX || characters > BATCH_CHARACTERS_MAX) break;
       this.#queue.delete(member);
       const key = identity(member.operation.key);
-      // A batch cannot contain a key twice.
-      if (members.has(key)) member.finish(undefined);
+      // A batch cannot contain a key twice, and a write that waits for a watch must not delay the others.
+      if (members.has(key) || this.#cluster.floor.watchesOf([member.operation.key]).length > 0)
+        member.finish(undefined);
       else members.set(key, member);
       characters += member.operation.json.length;
     }

@@ -2,6 +2,7 @@
 // order them after everything that the client has seen. They also wait for the start of the client's earlier watches.
 
 import type { Call } from './call.js';
+import { type Bounds, type Data, bytesOf, compare } from './data.js';
 import { DeadlineExceeded } from './errors.js';
 import type { HttpResponse } from './transport.js';
 
@@ -9,16 +10,21 @@ const HEADER = 'krita-version-floor';
 
 /** @internal */
 export class VersionFloor {
-  /** None of these rejects. */
-  readonly startingWatches = new Set<Promise<unknown>>();
+  /** The range of each watch that is starting. None of the promises rejects. */
+  readonly startingWatches = new Map<Promise<unknown>, Bounds>();
   #version = 0;
 
+  /** Returns the starts of the watches that would miss a write to any of these keys or ranges. */
+  watchesOf(written: (Data | Bounds)[]): Promise<unknown>[] {
+    const watches = [...this.startingWatches].filter(([, range]) => written.some((it) => overlaps(range, it)));
+    return watches.map(([start]) => start);
+  }
+
   /** Delays a write until no earlier watch would miss it. */
-  async awaitWatches(call: Call, { method, path }: { method: string; path: string }): Promise<void> {
-    // A lock that is held must not expire while a watch waits for another shard.
-    if (method === 'GET' || (method === 'PUT' && path.startsWith('/v1/leases/'))) return;
-    const expired = () => new DeadlineExceeded('cannot send the request: an earlier watch has not started');
-    await call.race(Promise.all(this.startingWatches), { ms: call.remainingMs, expired });
+  async awaitWatches(call: Call, written: (Data | Bounds)[]): Promise<void> {
+    const expired = () => new DeadlineExceeded('cannot send the write: an earlier watch of its key has not started');
+    const starts = this.watchesOf(written);
+    if (starts.length > 0) await call.race(Promise.all(starts), { ms: call.remainingMs, expired });
   }
 
   observe(version: number): void {
@@ -40,4 +46,15 @@ export class VersionFloor {
     if (sent === this.#version) this.#version = reported;
     else this.observe(reported);
   }
+}
+
+function overlaps(range: Bounds, other: Data | Bounds): boolean {
+  if (typeof other === 'string' || other instanceof Uint8Array) {
+    const { prefix = '', start = '', end = '' } = range;
+    const hasPrefix = compare(bytesOf(other).subarray(0, bytesOf(prefix).length), prefix) === 0;
+    return hasPrefix && compare(other, start) >= 0 && (end.length === 0 || compare(other, end) < 0);
+  }
+  // The first key that two ranges share is one of their lower bounds.
+  const bounds = [range.prefix, range.start, other.prefix, other.start];
+  return bounds.some((key = '') => overlaps(range, key) && overlaps(other, key));
 }

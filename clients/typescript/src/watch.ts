@@ -9,6 +9,7 @@ import { Call, onAbort } from './call.js';
 import { clock } from './clock.js';
 import type { Cluster, Request } from './cluster.js';
 import {
+  type Bounds,
   type Data,
   type KeyRange,
   bytesOf,
@@ -137,8 +138,8 @@ export class Change<T = unknown> {
 }
 
 /**
- * The changes to a range, each once and in order. It starts when it is created, and its client's later writes wait for
- * that. It continues after any outage without a gap. Leaving a `for await` loop closes it.
+ * The changes to a range, each once and in order. It starts when it is created, and its client's later writes to the
+ * range wait for that. It continues after any outage without a gap. Leaving a `for await` loop closes it.
  */
 export class Watch<T = unknown> implements AsyncIterable<Change<T>>, AsyncDisposable {
   readonly #closed = new AbortController();
@@ -168,7 +169,7 @@ export class Watch<T = unknown> implements AsyncIterable<Change<T>>, AsyncDispos
         // The cursor holds the position, so a watch that nobody reads needs no connection.
         if (!this.#feed.hasReader) this.#feed.disconnect();
       });
-    cluster.floor.startingWatches.add(starting);
+    cluster.floor.startingWatches.set(starting, this.#feed.range);
   }
 
   /** The position after the last change that was delivered. It also advances while the watch is idle. */
@@ -340,6 +341,8 @@ class Feed<T> {
   /** Aborts the read in progress without blaming its node. */
   #restart = new AbortController();
   readonly #createdAt = clock.now();
+  /** Contains the watched keys. */
+  readonly range: Bounds;
   isEstablished = false;
   hasReader = false;
 
@@ -352,9 +355,8 @@ class Feed<T> {
     this.#signals = signals;
     this.#timeoutMs = Math.max(1000, milliseconds(timeout, 'timeout'));
     const isOneKey = typeof range === 'object' && range !== null && 'key' in range && Object.keys(range).length === 1;
-    const keys = isOneKey
-      ? { key: inUrl(checkedKey(range.key)), key_encoding: 'base64url' }
-      : rangeInUrl(checkedRange(range as KeyRange));
+    this.range = isOneKey ? { prefix: checkedKey(range.key) } : checkedRange(range as KeyRange);
+    const keys = isOneKey ? { key: inUrl(checkedKey(range.key)), key_encoding: 'base64url' } : rangeInUrl(this.range);
     this.#selection = { ...keys, where: whereOf(options.where)?.toString(), previous: options.previous || undefined };
     this.#cursor = after;
     this.#position = {

@@ -252,6 +252,8 @@ export class Writer {
     };
     let outcomes: (R | KritaError)[];
     try {
+      const { floor } = this.#cluster;
+      if (floor.startingWatches.size > 0) await floor.awaitWatches(call, sent.route.keys);
       if (this.#cluster.needsIdentity) await this.#cluster.identify(call);
       outcomes = sent.route.outcomes(
         await this.#cluster.attempt(call, { ...sent.route.request(), expires: true }, stamp),

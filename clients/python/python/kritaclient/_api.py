@@ -20,6 +20,7 @@ from ._jobs import QueueInfo, queue_info_of
 from ._options import given, guarded
 from ._query import Pager
 from ._resources import Resources
+from ._running import Bounds
 from ._values import (
     Add,
     AddSpread,
@@ -27,6 +28,7 @@ from ._values import (
     Consistency,
     Delete,
     Duration,
+    Get,
     LockList,
     MemberHealth,
     Operation,
@@ -70,6 +72,7 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         auth = _tokens.for_native(token, self)
         self._handle = _calls.handle(host, port, cluster_name, profile, nodes, auth, token_file, ca, insecure, timeout)
         self._resources = Resources(self._handle)
+        self._timeout = timeout
         self._start()
 
     @abstractmethod
@@ -86,7 +89,7 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
     def _wrap_snapshot(self, snapshot: _native.Snapshot) -> SnapshotT: ...
 
     @abstractmethod
-    def _wrap_watch(self, watch: _native.Watch, cursor: str | None) -> WatchT: ...
+    def _wrap_watch(self, watch: _native.Watch, cursor: str | None, keys: Bounds) -> WatchT: ...
 
     @property
     def _source(self) -> _native.Handle:
@@ -256,7 +259,7 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
             selection=(filter_of(where), previous),
             timeout=timeout,
         )
-        return self._wrap_watch(watch, after)
+        return self._wrap_watch(watch, after, (prefix if key is None else key, start, end))
 
     @guarded
     def list_keys(self, prefix: Bytes = b"", *, limit: int | None = None) -> KeysT:
@@ -297,6 +300,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         :raises kritaclient.ConditionFailed: the condition did not hold, and nothing was written.
         :raises kritaclient.OutcomeUnknown: the write may have been applied, or may still be. See :meth:`resolve`.
         """
+        await self._await_watches([key], timeout)
         expiry = (ttl, keep_ttl, expires_at)
         if idempotency_key is not None:
             marker = Marker(self, self._handle, idempotency_key, timeout, digest_of(Put(key, value, **given(ttl=ttl))))
@@ -323,6 +327,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
 
         :raises kritaclient.RequestError: the value contains NaN or an infinity.
         """
+        await self._await_watches([key], timeout)
         expiry = (ttl, keep_ttl, expires_at)
         if idempotency_key is not None:
             text = _json.dumps(value)
@@ -358,6 +363,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         :raises kritaclient.NotANumber: an incremented field holds something else, and nothing was written.
         :raises kritaclient.OutOfBounds: an increment would violate a bound, and nothing was written.
         """
+        await self._await_watches([key], timeout)
         if idempotency_key is not None:
             marker = Marker(self, self._handle, idempotency_key, timeout)
             options = given(if_version=if_version, if_value=if_value, ttl=ttl)
@@ -407,6 +413,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         timeout: float | None = None,
     ) -> bool:
         """Deletes a key and returns whether it existed. Conditions and errors are the same as for :meth:`put`."""
+        await self._await_watches([key], timeout)
         if idempotency_key is not None:
             marker = Marker(self, self._handle, idempotency_key, timeout, digest_of(Delete(key)))
             return await marker.delete(key, if_version, if_value)
@@ -439,6 +446,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         :raises kritaclient.NotAnInteger: the key holds something else, and nothing was written.
         :raises kritaclient.OutcomeUnknown: the add may have been applied, or may still be. See :meth:`resolve`.
         """
+        await self._await_watches([key], timeout)
         if idempotency_key is not None:
             marker = Marker(self, self._handle, idempotency_key, timeout, digest_of(Add(key, delta, **given(ttl=ttl))))
             return await marker.add(key, delta, at_least, at_most, ttl)
@@ -465,6 +473,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         :raises kritaclient.AddFailed: the cell is not an integer or would overflow, and nothing was written.
         :raises kritaclient.OutcomeUnknown: the add may have been applied, or may still be. See :meth:`resolve`.
         """
+        await self._await_watches([key], timeout)
         add = AddSpread(key, delta, **given(ttl=ttl))
         if idempotency_key is not None:
             return await Marker(self, self._handle, idempotency_key, timeout).commit([add])
@@ -489,6 +498,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         :raises kritaclient.AddFailed: a cell or ``to`` is not an integer, or a sum overflows. Nothing was written.
         :raises kritaclient.OutcomeUnknown: the total may have been moved. It is safe to move again.
         """
+        await self._await_watches([key, to], timeout)
         return await self._run(self._handle.move_total(key, to, timeout))
 
     @guarded
@@ -497,10 +507,12 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
 
         The key gets a new version. To remove its deadline, use :meth:`persist`.
         """
+        await self._await_watches([key], timeout)
         return await self._run(self._handle.touch(key, ttl, timeout))
 
     async def persist(self, key: Bytes, *, timeout: float | None = None) -> bool:
         """Removes a key's deadline, and keeps its value. Returns ``False`` if the key does not exist."""
+        await self._await_watches([key], timeout)
         return await self._run(self._handle.persist(key, timeout))
 
     async def resolve(self, error: OutcomeUnknown, *, timeout: float | None = None) -> bool:
@@ -563,8 +575,10 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         :param timeout: the timeout for each chunk. A large call is split into many chunks.
         :raises kritaclient.ManyFailed: some writes failed. Its ``results`` has a version or an error for each pair.
         """
+        listed = _calls.pairs_of(pairs)
+        await self._await_watches((pair[0] for pair in listed), timeout)
         return _calls.all_or_raise(
-            await self._run(self._handle.put_many(_calls.pairs_of(pairs), (ttl, keep_ttl, expires_at), timeout)),
+            await self._run(self._handle.put_many(listed, (ttl, keep_ttl, expires_at), timeout)),
             self._resolver,
         )
 
@@ -595,6 +609,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
             if idempotency_key is not None:
                 raise TypeError("idempotency_key of batch() requires writes")
             return _calls.results_read(operations, await self._run(self._handle.get_together(keys, timeout)))
+        await self._await_watches((it.key for it in operations if not isinstance(it, Get)), timeout)
         if idempotency_key is not None:
             if not atomic:
                 raise TypeError("idempotency_key of batch() requires atomic=True")

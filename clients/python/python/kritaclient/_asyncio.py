@@ -6,11 +6,11 @@ import asyncio
 import logging
 import os
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from types import TracebackType
 from typing import Any, TypeVar
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 from . import _calls, _native
 from ._api import ClientMethods, SnapshotMethods
@@ -21,11 +21,13 @@ from ._options import guarded
 from ._query import AsyncQuery, Pager
 from ._queue import AsyncJob, AsyncQueue
 from ._records import Namespace
+from ._running import Bounds
 from ._transaction import AsyncTransaction
 from ._typed import AsyncTyped
 from ._values import Bytes, Data, Duration, Item, ShardVersion, Value
 from ._waiting import discard, is_exiting
 from ._watch import AsyncWatch
+from ._without_jobs import countdown
 from ._worker import TaskLane, run_tasks
 from .errors import DeadlineExceeded, UnavailableError
 
@@ -37,8 +39,8 @@ _logger = logging.getLogger("kritaclient")
 #: native module when the interpreter stops it.
 _EXIT_POLL_INTERVAL = 0.05
 
-#: Seconds that a call waits for the start of an earlier watch.
-_WATCH_START_TIMEOUT = 10.0
+#: The seconds after which the native client ends a call that has no timeout.
+_DEFAULT_TIMEOUT = 10.0
 
 
 class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSnapshot", AsyncWatch, AsyncQuery[Item]]):
@@ -51,7 +53,7 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
         #: The loop and process that receive results, and their queue. One tuple, so threads replace it atomically.
         self._delivery: tuple[asyncio.AbstractEventLoop, int, _native.Completions] | None = None
         self._is_address_checked = False
-        self._starting: WeakSet[AsyncWatch] = WeakSet()
+        self._starting: WeakKeyDictionary[AsyncWatch, Bounds] = WeakKeyDictionary()
 
     async def __aenter__(self) -> AsyncKritaClient:
         await self._run(self._handle.connect())
@@ -85,9 +87,9 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
     def _wrap_snapshot(self, snapshot: _native.Snapshot) -> AsyncSnapshot:
         return AsyncSnapshot(self, snapshot)
 
-    def _wrap_watch(self, watch: _native.Watch, cursor: str | None) -> AsyncWatch:
+    def _wrap_watch(self, watch: _native.Watch, cursor: str | None, keys: Bounds) -> AsyncWatch:
         created = AsyncWatch(self, watch, cursor)
-        self._starting.add(created)
+        self._starting[created] = keys
         return created
 
     def _wrap_query(self, pager: Pager) -> AsyncQuery[Item]:
@@ -104,18 +106,21 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
             loop.call_later(_EXIT_POLL_INTERVAL, _poll, delivery[2], future)
         return future, call.start(delivery[2], future)
 
-    async def _run(self, call: _native.Call[T]) -> T:
-        # A write must not overtake the start of an earlier watch, which would then miss it.
-        for watch in list(self._starting) if self._starting else ():
-            if (start := watch._watch.starting()) is not None:
+    async def _await_watches(self, written: Iterable[Bytes | Bounds], timeout: Duration | None) -> None:
+        if not self._starting:
+            return
+        written, left = list(written), countdown(_calls.seconds_of(timeout or self._timeout or _DEFAULT_TIMEOUT))
+        for watch, keys in list(self._starting.items()):
+            if (start := watch._watch.starting()) is None:
+                self._starting.pop(watch, None)
+            elif any(_overlaps(keys, it) for it in written):
                 try:
-                    await asyncio.wait_for(self._run_at_once(start), _WATCH_START_TIMEOUT)
+                    await asyncio.wait_for(self._run(start), left())
                 except asyncio.TimeoutError:
-                    raise DeadlineExceeded("cannot send the request: an earlier watch has not started") from None
-            self._starting.discard(watch)
-        return await self._run_at_once(call)
+                    message = "cannot send the write: an earlier watch of its key has not started"
+                    raise DeadlineExceeded(message) from None
 
-    async def _run_at_once(self, call: _native.Call[T]) -> T:
+    async def _run(self, call: _native.Call[T]) -> T:
         future, task = self._begin(call)
         try:
             return await future
@@ -199,11 +204,20 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
                 if attempt is None:
                     raise
             else:
+                await self._await_watches(transaction._written, timeout)
                 attempt = await transaction._commit()
             finally:
                 # After an interrupt or a cancellation, this releases the attempt's locks.
                 current.abort()
         return result
+
+
+def _overlaps(bounds: Bounds, other: Bytes | Bounds) -> bool:
+    if isinstance(other, tuple):
+        # The first key that two ranges share is one of their lower bounds.
+        return any(_overlaps(bounds, key or b"") and _overlaps(other, key or b"") for key in (*bounds[:2], *other[:2]))
+    key, prefix, start, end = (_calls.data_of(it or b"") for it in (other, *bounds))
+    return key.startswith(prefix) and start <= key and (not end or key < end)
 
 
 def _warn_if_unreachable(connected: asyncio.Future[None]) -> None:

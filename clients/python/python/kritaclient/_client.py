@@ -17,7 +17,7 @@ from ._options import guarded
 from ._query import Pager, Query
 from ._queue import Job, Queue
 from ._records import Namespace
-from ._running import blocking
+from ._running import Bounds, blocking
 from ._transaction import Transaction
 from ._typed import Typed
 from ._values import Bytes, Data, Duration, Item, ShardVersion, Value
@@ -107,7 +107,7 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
             raise
         return Snapshot(self, snapshot)
 
-    def _wrap_watch(self, watch: _native.Watch, cursor: str | None) -> Watch:
+    def _wrap_watch(self, watch: _native.Watch, cursor: str | None, keys: Bounds) -> Watch:
         established = Watch(self, watch, cursor)
         try:
             established._blocking_establish()

@@ -15,7 +15,7 @@ from ._aggregates import Fields, Groups, aggregation_of, groups_of
 from ._filters import Field, Where, filter_of, path_of, single_path_of
 from ._options import guarded
 from ._query import Pager, check_limit, selected
-from ._running import Runner
+from ._running import Bounds, Runner
 from ._values import Bytes, Consistency, Data, Duration
 from .errors import RequestError
 
@@ -275,7 +275,7 @@ class RangeAndIndexMethods(Runner):
 
 async def _delete(
     client: RangeAndIndexMethods,
-    keys: tuple[Bytes | None, Bytes | None, Bytes | None],
+    keys: Bounds,
     delete_queues: bool,
     keep_queues: bool,
     timeout: float | None,
@@ -283,6 +283,7 @@ async def _delete(
     """Deletes by prefix, start and end, and warns about what was spared even if that fails or is interrupted."""
     if delete_queues and keep_queues:
         raise TypeError("pass either delete_queues or keep_queues")
+    await client._await_watches([keys], timeout)
     call, report = client._handle.delete_range(*keys, delete_queues, timeout)
     try:
         return await client._run(call)

@@ -86,6 +86,7 @@ class BaseLock(Runner):
         handle, lock = self._client._handle, None
         try:
             self._client._before_waiting()
+            await self._client._await_watches([self.key], self._timeout)
             lock = await self._run(handle.lock(self.key, self._ttl, self._timeout, self._value))
             if lock is not None:
                 self._hold(Grant(lock, handle))

@@ -186,7 +186,8 @@ class QueueTransaction:
 
     def send_many(self, jobs: Iterable[object]) -> list[str]:
         """See :meth:`Queue.send_many`."""
-        return self._transaction._use().send_jobs(self._name, _jobs.arguments_of_many(jobs, self._codec))
+        attempt = self._transaction._writing((self._name, None, None))
+        return attempt.send_jobs(self._name, _jobs.arguments_of_many(jobs, self._codec))
 
 
 class QueueTransactionMethods(QueueTransaction):
@@ -250,6 +251,7 @@ class BaseQueue(Runner, Generic[JobT]):
     async def _send(
         self, jobs: list[JobArguments], key: str | IdempotencyKey | None, timeout: float | None
     ) -> list[str]:
+        await self._client._await_watches([(self.name, None, None)], timeout)
         if key is None:
             return await self._run(self._queue.send(jobs, timeout))
         marker = Marker(self, self._handle, key, timeout, digest_of(queue=self.name, jobs=jobs))

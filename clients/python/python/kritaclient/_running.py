@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import inspect
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
 from . import _native
+from ._values import Bytes, Duration
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+#: The prefix, the start and the end of a range.
+Bounds = tuple[Bytes | None, Bytes | None, Bytes | None]
 
 #: Maps the method names of Redis clients to their equivalents here.
 _EQUIVALENTS = {
@@ -54,9 +58,8 @@ class Runner(ABC):
     async def _run(self, call: _native.Call[T]) -> T:
         """Runs a call and returns its result."""
 
-    async def _run_at_once(self, call: _native.Call[T]) -> T:
-        """Like :meth:`_run`, but does not wait for watches that are starting."""
-        return await self._run(call)
+    async def _await_watches(self, written: Iterable[Bytes | Bounds], timeout: Duration | None) -> None:  # noqa: B027
+        """Delays a write to these keys or ranges until no earlier watch would miss it. Only asyncio needs that."""
 
     def _before_waiting(self) -> None:  # noqa: B027
         """Runs before a call that may wait through an outage."""

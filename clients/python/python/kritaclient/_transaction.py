@@ -23,7 +23,7 @@ from ._helper_tasks import current_helper, has_waiting_task, has_waiting_thread,
 from ._increments import split_patch
 from ._options import guarded
 from ._query import check_limit, selected
-from ._running import Runner, blocking
+from ._running import Bounds, Runner, blocking
 from ._steps import GetUnvalidated, ScanRange, Step
 from ._values import Bytes, Duration, Item, Patch, Timestamp, Value
 from ._waiting import sleep
@@ -42,6 +42,11 @@ class BaseTransaction(Runner):
         self._claims: list[Claim] = []
         #: For each key that a typed view has read: a member that the type lacks.
         self._unknown: dict[Bytes, str] = {}
+        self._written: list[Bytes | Bounds] = []
+
+    def _writing(self, *written: Bytes | Bounds) -> _native.Attempt:
+        self._written += written
+        return self._use()
 
     async def _run(self, call: _native.Call[T]) -> T:
         with self._guard.in_flight(self._caller, is_read=False):
@@ -117,7 +122,7 @@ class BaseTransaction(Runner):
 
         ``ttl``, ``keep_ttl`` and ``expires_at`` are also those of that method. A TTL counts from the commit.
         """
-        self._use().put(key, value, if_version, if_value, (ttl, keep_ttl, expires_at))
+        self._writing(key).put(key, value, if_version, if_value, (ttl, keep_ttl, expires_at))
 
     @guarded
     def put_json(
@@ -131,12 +136,12 @@ class BaseTransaction(Runner):
         expires_at: Timestamp | None = None,
     ) -> None:
         """Like :meth:`put`, but stores the value as JSON; see :meth:`kritaclient.KritaClient.put_json`."""
-        self._use().put(key, _json.dumps(value), if_version, None, (ttl, keep_ttl, expires_at))
+        self._writing(key).put(key, _json.dumps(value), if_version, None, (ttl, keep_ttl, expires_at))
 
     @guarded
     def delete(self, key: Bytes, *, if_version: int | None = None, if_value: Bytes | None = None) -> None:
         """Deletes a key when the transaction commits. The conditions are the same as for :meth:`put`."""
-        self._use().delete(key, if_version, if_value)
+        self._writing(key).delete(key, if_version, if_value)
 
     @guarded
     def add(
@@ -153,7 +158,7 @@ class BaseTransaction(Runner):
         Adds do not conflict with each other, unless the transaction also reads the key. If the add fails, ``transact``
         raises :class:`kritaclient.AddFailed` without retrying, and nothing is written.
         """
-        self._use().add(key, delta, at_least, at_most, ttl)
+        self._writing(key).add(key, delta, at_least, at_most, ttl)
 
     @guarded
     def add_spread(self, key: Bytes, delta: int = 1, *, ttl: Duration | None = None) -> None:
@@ -161,7 +166,7 @@ class BaseTransaction(Runner):
 
         It does not conflict with other adds. Scans and queries see the amount in the cell ``KEY{~own}``.
         """
-        self._use().add_spread(key, delta, ttl)
+        self._writing(key).add_spread(key, delta, ttl)
 
 
 class TransactionMethods(BaseTransaction):
@@ -207,7 +212,8 @@ class TransactionMethods(BaseTransaction):
                 )
         native = [step._native() for step in listed]
         if any(isinstance(step, Patch) for step in listed):
-            results = await self._run(self._use().batch(native))
+            keys = (step.key for step in listed if isinstance(step, Patch))
+            results = await self._run(self._writing(*keys).batch(native))
         else:
             results = await self._read(lambda attempt: attempt.batch(native))
         return [
@@ -226,11 +232,11 @@ class TransactionMethods(BaseTransaction):
     @guarded
     async def touch(self, key: Bytes, ttl: Duration) -> bool:
         """Reads a key and writes its value back with a new TTL. Returns ``False`` if the key does not exist."""
-        return await self._run(self._use().touch(key, ttl))
+        return await self._run(self._writing(key).touch(key, ttl))
 
     async def persist(self, key: Bytes) -> bool:
         """Like :meth:`touch`, but removes the key's deadline."""
-        return await self._run(self._use().persist(key))
+        return await self._run(self._writing(key).persist(key))
 
     @guarded
     async def patch(
@@ -247,7 +253,7 @@ class TransactionMethods(BaseTransaction):
         It sees this transaction's own writes, and raises its errors at once. Without ``create``, the error for a
         missing key is :class:`kritaclient.WriteConditionFailed`. A patch with increments reads its key for update.
         """
-        await self._run(self._use().patch(key, (split_patch(patch), if_exists or not create, ttl)))
+        await self._run(self._writing(key).patch(key, (split_patch(patch), if_exists or not create, ttl)))
 
     @guarded
     async def scan(

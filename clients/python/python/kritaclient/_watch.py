@@ -136,7 +136,7 @@ class BaseWatch(Runner):
         self._is_established = False
 
     async def _run(self, call: _native.Call[T]) -> T:
-        return await self._client._run_at_once(call)
+        return await self._client._run(call)
 
     @property
     def cursor(self) -> str | None:
@@ -254,7 +254,7 @@ class Watch(BaseWatch, Iterator[Change]):
 class AsyncWatch(WatchMethods, AsyncIterator[Change]):
     """The asyncio version of :class:`kritaclient.Watch`. Cancelling a wait loses no changes.
 
-    It starts when it is created, and its client's later calls wait for that. So do ``await`` and ``async with``.
+    It starts when it is created. ``await``, ``async with`` and its client's later writes to the range wait for that.
     """
 
     def __await__(self) -> Generator[Any, None, AsyncWatch]:
