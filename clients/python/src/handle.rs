@@ -528,7 +528,10 @@ impl Handle {
         timeout: Option<f64>,
     ) -> PyResult<(Call, DeleteReport)> {
         let (range, timeout) = (scan_options(prefix, start, end)?, duration(timeout)?);
-        let delete = kritaclient::RangeDelete::range(range.start, range.end);
+        let delete = match prefix {
+            Some(_) => kritaclient::RangeDelete::prefix(range.start),
+            None => kritaclient::RangeDelete::range(range.start, range.end),
+        };
         let mut delete = if delete_queues { delete.delete_queues() } else { delete };
         let (spared, report) = DeleteReport::new();
         let call = self.call(py, move |client| async move {
@@ -651,7 +654,7 @@ impl Handle {
     fn create_token(&self, py: Python<'_>, name: String, options: &Bound<'_, PyAny>) -> PyResult<Call> {
         let options = crate::access::token_options(options)?;
         self.call(py, move |client| async move {
-            client.create_token_with(&name, options).await.map(Reply::Secret)
+            client.create_token_with_warnings(&name, options).await.map(|reply| Reply::Secret(reply.secret))
         })
     }
 

@@ -17,7 +17,7 @@ use crate::{Client, Result};
 pub struct TokenPermissions {
     /// Roles whose permissions the token inherits.
     pub roles: Vec<String>,
-    /// Key prefixes that the token may read and list. An empty prefix matches all keys.
+    /// Key prefixes that the token may read and list. None may be empty; see [`Self::ALL_KEYS`].
     pub read: Vec<Bytes>,
     /// Key prefixes that the token may write and delete.
     pub write: Vec<Bytes>,
@@ -73,6 +73,9 @@ impl JwtBinding {
 }
 
 impl TokenPermissions {
+    /// Stands for all keys in a list of prefixes. It is longer than any key, so no real prefix equals it.
+    pub const ALL_KEYS: &'static [u8] = crate::RangeDelete::END_OF_KEYS;
+
     /// Converts the permissions, except the roles, into protocol messages.
     fn grants(&self) -> Vec<v1::MetaGrant> {
         let everything = [Bytes::new()];
@@ -113,11 +116,20 @@ impl Client {
     ///
     /// # Errors
     /// The name is taken, or this client may not grant these permissions.
-    pub async fn create_token_with(&self, name: &str, options: TokenOptions) -> Result<String> {
+    pub async fn create_token_with(&self, name: &str, mut options: TokenOptions) -> Result<String> {
+        let TokenPermissions { read, write, admin, .. } = &mut options.permissions;
+        for prefix in [read, write, admin, &mut options.create].into_iter().flatten() {
+            if prefix.is_empty() {
+                let message = "a prefix must not be empty: for all keys, pass TokenPermissions::ALL_KEYS";
+                return Err(crate::Error::invalid(message));
+            } else if &prefix[..] == TokenPermissions::ALL_KEYS {
+                prefix.clear();
+            }
+        }
         Ok(self.create_token_with_warnings(name, options).await?.secret)
     }
 
-    /// Like [`Client::create_token_with`], but returns the whole response.
+    /// Like [`Client::create_token_with`], but returns the whole response, and an empty prefix means all keys.
     #[doc(hidden)]
     pub async fn create_token_with_warnings(
         &self,

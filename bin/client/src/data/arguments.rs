@@ -507,7 +507,7 @@ pub struct RangeArguments {
     #[arg(long, value_name = "KEY", conflicts_with = "start_after")]
     pub start: Option<String>,
     /// Start after this key. To get the next page, pass the last key of the previous one.
-    #[arg(long, value_name = "KEY")]
+    #[arg(long, value_name = "KEY", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub start_after: Option<String>,
     /// Stop before this key (exclusive).
     #[arg(long, value_name = "KEY")]

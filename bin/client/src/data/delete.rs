@@ -149,9 +149,11 @@ fn remove(
     mut noted: BTreeSet<String>,
 ) -> Result<u64> {
     let range = &selection.range;
-    let mut delete = match range.start.is_empty() && range.end.is_empty() {
-        true => RangeDelete::all(),
-        false => RangeDelete::range(range.start.clone(), range.end.clone()),
+    let mut delete = match (range.start.is_empty(), range.end.is_empty()) {
+        (true, true) => RangeDelete::all(),
+        (true, false) => RangeDelete::range(RangeDelete::FIRST_KEY, range.end.clone()),
+        (false, true) => RangeDelete::range(range.start.clone(), RangeDelete::END_OF_KEYS),
+        (false, false) => RangeDelete::range(range.start.clone(), range.end.clone()),
     };
     if selection.deletes_queues {
         delete = delete.delete_queues();

@@ -43,8 +43,8 @@ pub struct Columns {
     #[arg(long, conflicts_with = "value_column")]
     pub whole_row: bool,
     /// Prepend this text to every key.
-    #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
-    pub key_prefix: String,
+    #[arg(long, value_name = "PREFIX", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub key_prefix: Option<String>,
     /// Keep the last row when rows have the same key, instead of rejecting the input.
     #[arg(long)]
     pub last_wins: bool,

@@ -515,7 +515,7 @@ impl State {
                 value_column: text("value_column"),
                 // Earlier releases did not write these fields.
                 whole_row: value["whole_row"].as_bool().unwrap_or_default(),
-                key_prefix: text("key_prefix").unwrap_or_default(),
+                key_prefix: text("key_prefix").filter(|prefix| !prefix.is_empty()),
                 separator: text("separator").and_then(|name| Separator::from_str(&name, false).ok()),
                 spaces: text("spaces")
                     .and_then(|name| Spaces::from_str(&name, false).ok())
@@ -588,7 +588,7 @@ mod tests {
             format!("{header}\n{cell}\n{}\n", end_line(1))
         };
         for key_prefix in ["", "copy/"] {
-            let columns = Columns { key_prefix: key_prefix.to_owned(), ..Columns::default() };
+            let columns = Columns { key_prefix: Some(key_prefix.to_owned()), ..Columns::default() };
             assert_eq!(check_text(&export("fees"), &columns), Ok((1, 0)));
             let refusal = check_text(&export("fees{~1"), &columns).unwrap_err();
             assert!(
@@ -659,7 +659,7 @@ mod tests {
             keep_totals: true,
             value_column: None,
             whole_row: true,
-            key_prefix: "p/".to_owned(),
+            key_prefix: Some("p/".to_owned()),
             last_wins: true,
             separator: Some(Separator::Tab),
             spaces: Spaces::Keep,

@@ -99,11 +99,11 @@ impl<'r> ImportReader<'r> {
         let JsonLines { lines, is_table, warnings } = &mut self.formed;
         let Some(text) = lines.next().map_err(|error| error.to_string())? else { return Ok(None) };
         let object = object(text)?;
+        let key_prefix = self.columns.key_prefix.as_deref().unwrap_or_default();
         let (key, value, deadline_ms) = match parse_object(&object)? {
             Line::Pair(key, value, deadline_ms) => (key, value, deadline_ms),
             Line::Header(header) => {
-                self.exported_prefix =
-                    [self.columns.key_prefix.as_bytes(), &header.prefix[..]].concat().into();
+                self.exported_prefix = [key_prefix.as_bytes(), &header.prefix[..]].concat().into();
                 return Ok(Some(Line::Header(header)));
             }
             line @ Line::End(_) => return Ok(Some(line)),
@@ -112,7 +112,7 @@ impl<'r> ImportReader<'r> {
         if *is_table && self.columns.spaces == Spaces::Auto {
             warnings.check_key(&key, lines.number);
         }
-        Ok(Some(Line::Pair(prefixed(&self.columns.key_prefix, key)?, value, deadline_ms)))
+        Ok(Some(Line::Pair(prefixed(key_prefix, key)?, value, deadline_ms)))
     }
 
     fn invalid(&self, reason: &str, imported: u64) -> Failure {

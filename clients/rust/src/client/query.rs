@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_core::Stream;
-use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 
 use super::Client;
@@ -74,12 +73,6 @@ impl Client {
     /// Like [`Client::delete_prefix`], for the keys from `start`, inclusive, to `end`, exclusive. Neither may be
     /// empty: to leave a side open, pass [`RangeDelete::FIRST_KEY`] or [`RangeDelete::END_OF_KEYS`].
     pub async fn delete_range(&self, start: impl Into<Bytes>, end: impl Into<Bytes>) -> Result<u64> {
-        let (start, end): (Bytes, Bytes) = (start.into(), end.into());
-        if start.is_empty() || end.is_empty() {
-            let message =
-                "start and end must not be empty: to leave a side open, pass FIRST_KEY or END_OF_KEYS";
-            return Err(Error::new(ErrorCode::InvalidArgument, message));
-        }
         self.delete_and_warn(RangeDelete::range(start, end)).await
     }
 
@@ -320,6 +313,8 @@ fn partly_deleted(error: Error, deleted: u64) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use krita_proto::error::ErrorCode;
+
     use super::*;
 
     #[test]

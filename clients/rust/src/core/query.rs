@@ -178,8 +178,8 @@ impl RangeDelete {
         Self::new(v1::DeleteRange { prefix: prefix.into(), ..v1::DeleteRange::default() })
     }
 
-    /// Deletes the keys from `start`, inclusive, to `end`, exclusive. One of the bounds may be empty, which leaves that
-    /// side unbounded.
+    /// Deletes the keys from `start`, inclusive, to `end`, exclusive. Neither may be empty: to leave a side open, pass
+    /// [`Self::FIRST_KEY`] or [`Self::END_OF_KEYS`].
     pub fn range(start: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
         Self::new(v1::DeleteRange { start: start.into(), end: end.into(), ..v1::DeleteRange::default() })
     }
@@ -232,8 +232,10 @@ impl RangeDelete {
     /// The range has no bounds, and was not created by [`RangeDelete::all`].
     pub fn request(&self) -> Result<Option<v1::DeleteRange>> {
         let v1::DeleteRange { start, end, prefix, all, .. } = &self.template;
-        if start.is_empty() && end.is_empty() && prefix.is_empty() && !all {
-            return Err(Error::invalid("a range delete must have a prefix or a bound; nothing was deleted"));
+        if (start.is_empty() || end.is_empty()) && prefix.is_empty() && !all {
+            let message = "the prefix, or the start and the end, must not be empty: to leave a side open, pass \
+                           FIRST_KEY or END_OF_KEYS; nothing was deleted";
+            return Err(Error::invalid(message));
         }
         let request = |cursor: &str| v1::DeleteRange {
             cursor: cursor.to_owned(),
@@ -402,7 +404,7 @@ mod tests {
 
     #[test]
     fn deleting_all_keys_must_be_explicit() {
-        for unbounded in [RangeDelete::prefix(""), RangeDelete::range("", "")] {
+        for unbounded in [RangeDelete::prefix(""), RangeDelete::range("", "b"), RangeDelete::range("b", "")] {
             assert_eq!(unbounded.request().unwrap_err().code(), ErrorCode::InvalidArgument);
         }
         assert!(RangeDelete::all().request().unwrap().unwrap().all);
