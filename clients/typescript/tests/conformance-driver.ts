@@ -150,7 +150,8 @@ class Session {
         const { token, token_file: tokenFile, only_token: onlyToken, profile } = command;
         const tokens = [onlyToken];
         const tokenCallback = onlyToken ? () => tokens.pop() ?? new Promise<string>(() => undefined) : undefined;
-        this.#db = await new krita.Krita({ timeout, token, tokenFile, tokenCallback, profile }).connect();
+        const given = token === undefined ? {} : { token };
+        this.#db = await new krita.Krita({ timeout, ...given, tokenFile, tokenCallback, profile }).connect();
         return null;
       }
       case 'close':

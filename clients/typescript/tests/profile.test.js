@@ -33,6 +33,7 @@ test("a profile's token goes only to its own cluster", (t) => {
   const token = (options) => findSettings({ profile: folder.path, ...options }).token;
   assert.deepEqual([{ host: 'b' }, { ca }].map(token), ['own', 'own']);
   for (const other of [{ ca: `${ca}b` }, { insecure: true }, { nodes: 'http://b' }]) assert.ok(!token(other));
+  assert.throws(() => token({ token: undefined }), /token must not be undefined/);
   process.env.KRITA_TOKEN = '';
   assert.throws(token, /KRITA_TOKEN is empty/);
 });

@@ -23,6 +23,10 @@ export function findSettings(options: ClientOptions) {
   if (options.token !== undefined && options.tokenFile !== undefined) {
     throw new ConfigurationError('pass either token or tokenFile, not both');
   }
+  // An unset variable must not fall back to the admin token of a profile.
+  if ('token' in options && (options.token ?? options.tokenFile ?? options.tokenCallback) === undefined) {
+    throw new ConfigurationError('token must not be undefined: pass a value or omit it');
+  }
   // With a callback, the empty token ends the search for one.
   const given = options.token ?? (options.tokenCallback && options.tokenFile === undefined ? '' : undefined);
   let settings = merge({ ...options, nodes, token: given }, environment());

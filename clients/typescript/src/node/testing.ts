@@ -75,7 +75,7 @@ export async function temporaryNode({ kritad, nodes = 1 }: TemporaryNodeOptions 
       const client = new Krita({
         nodes: address,
         clusterName,
-        token: (options?.tokenFile ?? options?.tokenCallback) === undefined ? token : undefined,
+        ...((options?.tokenFile ?? options?.tokenCallback) === undefined && token !== undefined && { token }),
         ca,
         profile: environment.KRITA_PROFILE,
         ...options,
