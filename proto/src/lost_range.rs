@@ -2,16 +2,28 @@
 
 use crate::v1;
 
-const PROBLEM_PREFIX: &str = "lost range: ";
+/// Stands for the problems of a node that does not report which of them name keys.
+const WITHHELD: &str = "a node of 0.4.0 has a problem that may name keys: run `kritactl status` to see it";
 
-/// The range as a problem in a node's status. No other problem names keys.
+/// The range as a problem in a node's status. Release 0.4.0 withholds it by this prefix.
 pub fn problem(range: &v1::SpaceRange) -> String {
-    format!("{PROBLEM_PREFIX}{}", describe(range))
+    format!("lost range: {}", describe(range))
 }
 
 /// Removes those problems, for a reader that must not see keys.
-pub fn withhold(problems: &mut Vec<String>) {
-    problems.retain(|problem| !problem.starts_with(PROBLEM_PREFIX));
+pub fn withhold(status: &mut v1::NodeStatusReply) {
+    let condition = status.condition.get_or_insert_default();
+    let lost = std::mem::take(&mut condition.lost_range_problems);
+    status.problems.retain(|problem| !lost.contains(problem));
+    if condition.public_state.is_empty() {
+        // The replacement keeps the node unhealthy.
+        for problem in &mut status.problems {
+            if condition.peer_problems.iter().all(|it| it.problem != *problem) {
+                WITHHELD.clone_into(problem);
+            }
+        }
+        status.problems.dedup();
+    }
 }
 
 /// The name of a key space.
@@ -54,11 +66,30 @@ pub fn describe(range: &v1::SpaceRange) -> String {
 mod tests {
     use super::*;
 
+    fn withheld(condition: v1::NodeCondition) -> v1::NodeStatusReply {
+        let problems = ["peer", "disk", "secret"].map(String::from).into();
+        let mut status = v1::NodeStatusReply { problems, condition: Some(condition), ..Default::default() };
+        withhold(&mut status);
+        status
+    }
+
     #[test]
     fn only_the_problems_that_name_keys_are_withheld() {
-        let mut problems = vec![problem(&v1::SpaceRange::default()), "shard 1 has lost keys".to_owned()];
-        withhold(&mut problems);
-        assert_eq!(problems, ["shard 1 has lost keys"]);
+        let condition = v1::NodeCondition {
+            public_state: "serving".into(),
+            lost_range_problems: vec!["secret".into()],
+            ..Default::default()
+        };
+        let status = withheld(condition);
+        assert_eq!(status.problems, ["peer", "disk"]);
+        assert!(!format!("{status:?}").contains("secret"));
+    }
+
+    #[test]
+    fn untyped_problems_are_replaced() {
+        let peer_problems = vec![v1::PeerProblem { node_number: 2, problem: "peer".into() }];
+        let status = withheld(v1::NodeCondition { peer_problems, ..Default::default() });
+        assert_eq!(status.problems, ["peer", WITHHELD]);
     }
 
     #[test]

@@ -171,9 +171,8 @@ impl StatusReporter {
             status.problems.push("the TLS certificate or one of its CAs has expired: renew it".to_owned());
         }
         let input = self.node.input();
-        status
-            .problems
-            .extend(input.encryption.keys().problem.map(|it| format!("it might not start again: {it}")));
+        let of_key = input.encryption.keys().problem.map(|it| format!("it might not start again: {it}"));
+        status.problems.extend(of_key.clone());
         status.problems.extend(input.audit.problem());
         status.config = Some(config);
         status.certificate_expires_ms = self.running.certificate_expiry().unwrap_or(0).saturating_mul(1_000);
@@ -182,7 +181,10 @@ impl StatusReporter {
         // Several cores can report the same problem.
         status.problems.sort();
         status.problems.dedup();
-        status.state = self.state_text(&status, has_opened_all);
+        let (public_state, detailed) = self.state(&status, has_opened_all);
+        status.state = detailed.unwrap_or_else(|| public_state.clone());
+        let condition = status.condition.get_or_insert_default();
+        (condition.public_state, condition.master_key_problem) = (public_state, of_key);
         status
     }
 
@@ -206,7 +208,7 @@ impl StatusReporter {
                 reports_all_replicas: self.replicas.status().state == condition::SERVING
                     && !self.lifecycle.is_stopping(),
                 removed: self.replicas.status().is_removed,
-                peer_problems: Vec::new(),
+                ..Default::default()
             }),
             ..Default::default()
         };
@@ -281,9 +283,10 @@ impl StatusReporter {
             reply.problems.extend(replica.stall_problem());
             reply.problems.extend(replica.suspect_problem());
             reply.problems.extend(replica.damage_problem());
-            reply
-                .problems
-                .extend(replica.lost_ranges().map(|range| krita_proto::lost_range::problem(&range)));
+            for problem in replica.lost_ranges().map(|range| krita_proto::lost_range::problem(&range)) {
+                reply.condition.get_or_insert_default().lost_range_problems.push(problem.clone());
+                reply.problems.push(problem);
+            }
             reply.problems.extend(replica.transfer().ownership_problem());
             reply.oversized_tags.extend(replica.oversized_tags(serving.cluster.state.settings()));
             if shards {
@@ -323,18 +326,20 @@ impl StatusReporter {
         })?
     }
 
-    fn state_text(&self, status: &v1::NodeStatusReply, has_opened_all: bool) -> String {
-        let own = self.replicas.status().state.clone();
-        if own != condition::SERVING {
-            own
+    /// The state that anyone may see, and the full text if that may name nodes or addresses.
+    fn state(&self, status: &v1::NodeStatusReply, has_opened_all: bool) -> (String, Option<String>) {
+        let own = self.replicas.status();
+        if own.state != condition::SERVING {
+            let name = if own.is_removed { "removed" } else { "starting" };
+            (name.to_owned(), Some(own.state.clone()))
         } else if self.lifecycle.is_stopping() {
-            "stopping".to_owned()
+            ("stopping".to_owned(), None)
         } else if self.meta.is_held() {
-            self.meta.hold_reason()
+            ("waiting for an upgrade".to_owned(), Some(self.meta.hold_reason()))
         } else if !has_opened_all {
-            format!("{}, not all cores have opened their logs", condition::ELECTING)
+            (format!("{}, not all cores have opened their logs", condition::ELECTING), None)
         } else {
-            election_state(status)
+            (election_state(status), None)
         }
     }
 
@@ -484,6 +489,7 @@ fn merge(status: &mut v1::NodeStatusReply, part: v1::NodeStatusReply) {
     let (condition, other) = (status.condition.get_or_insert_default(), part.condition.unwrap_or_default());
     condition.reports_all_replicas &= other.reports_all_replicas;
     condition.removed |= other.removed;
+    condition.lost_range_problems.extend(other.lost_range_problems);
     for problem in other.peer_problems {
         if !condition.peer_problems.contains(&problem) {
             condition.peer_problems.push(problem);

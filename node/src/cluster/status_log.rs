@@ -51,7 +51,7 @@ impl<H: CoreRequests> StatusLogger<H> {
         while !self.lifecycle.is_ending() {
             self.runtime.sleep(SAMPLE_INTERVAL).await;
             let mut status = self.status.node_status(&self.host, false).await;
-            krita_proto::lost_range::withhold(&mut status.problems);
+            krita_proto::lost_range::withhold(&mut status);
             self.gossip.update_vitals(&status);
             repeats = if status.state == last_state { repeats + 1 } else { 0 };
             if status.state == condition::SERVING {

@@ -126,7 +126,7 @@ fn serve(core: &Rc<Core>, request: NodeRequest, responder: Responder) {
                         .for_each(|event| event.prefix = None);
                     status.hot_keys.clear();
                     v1::Insights::withhold_keys(&mut status);
-                    krita_proto::lost_range::withhold(&mut status.problems);
+                    krita_proto::lost_range::withhold(&mut status);
                     status.oversized_tags.iter_mut().for_each(|tag| tag.key_prefix.clear());
                     status.slow_requests.iter_mut().for_each(|slow| slow.key.clear());
                 }

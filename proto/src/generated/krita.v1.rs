@@ -2939,6 +2939,15 @@ pub struct NodeCondition {
     /// The entries of `problems` that report an unreachable peer.
     #[prost(message, repeated, tag = "3")]
     pub peer_problems: ::prost::alloc::vec::Vec<PeerProblem>,
+    /// `state` without names, addresses or reasons. Empty if the node is of 0.4.0, which sets no later field either.
+    #[prost(string, tag = "4")]
+    pub public_state: ::prost::alloc::string::String,
+    /// The entries of `problems` that report a lost range. No other problem names keys.
+    #[prost(string, repeated, tag = "5")]
+    pub lost_range_problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The entry of `problems` that reports an unusable master key.
+    #[prost(string, optional, tag = "6")]
+    pub master_key_problem: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PeerProblem {

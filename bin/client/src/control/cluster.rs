@@ -7,6 +7,7 @@ use krita_proto::io_status::IoStatus;
 use krita_proto::lease_status::LeaseStatus;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::protection::Protection;
+use kritaclient::blocking::Client;
 use kritaclient::{Error, MemberHealth, v1};
 use serde_json::{Value, json};
 
@@ -30,9 +31,7 @@ pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result {
     let has_tags =
         members.iter().filter_map(|member| member.status.as_ref().ok()).map(|it| it.hash_tags).max();
     // Listing asks every shard, so it would only delay the report on a cluster that is unhealthy anyway.
-    let client = target.client().ok().filter(|_| require_healthy(&members).is_ok());
-    let indexes = client.and_then(|client| client.list_indexes().ok()).unwrap_or_default();
-    let failed: Vec<&str> = indexes.iter().filter(|it| it.has_failed).map(|it| it.name.as_str()).collect();
+    let failed = failed_indexes(target.client().ok().filter(|_| require_healthy(&members).is_ok()));
     let style = print.style();
     print.result(
         |out| {
@@ -80,6 +79,12 @@ pub(super) fn status(target: &Target, print: &mut Printer<'_>) -> Result {
     let fails =
         !failed.is_empty() || advisories.lacks_replicas() || site.is_some_and(Protection::fails_checks);
     if fails { Err(Failure::Unhealthy) } else { Ok(()) }
+}
+
+/// The names of the unique indexes that have failed.
+pub(super) fn failed_indexes(client: Option<&Client>) -> Vec<String> {
+    let indexes = client.and_then(|client| client.list_indexes().ok());
+    indexes.into_iter().flatten().filter(|it| it.has_failed).map(|it| it.name).collect()
 }
 
 /// Writes what the nodes have chosen for `subject`: one line for each choice and reason, with the nodes that report it.

@@ -109,7 +109,7 @@ pub(super) async fn own_status(
 
 /// A status is requested with the node's own permissions, but is shown to callers that may not read keys.
 fn without_keys(mut status: v1::NodeStatusReply) -> v1::NodeStatusReply {
-    krita_proto::lost_range::withhold(&mut status.problems);
+    krita_proto::lost_range::withhold(&mut status);
     status
 }
 

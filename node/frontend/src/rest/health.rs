@@ -111,12 +111,13 @@ fn respond(body: &Health<'_>) -> Response<OutgoingBody> {
     response::json(if body.healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, body)
 }
 
-/// Returns the member's state without its details. A node that is forming a cluster appends the names and addresses of
-/// the nodes that it awaits, and those must not be public.
+/// Returns the member's state without its details, such as the addresses of the nodes that it awaits.
 fn public_state(member: &MemberReport) -> &str {
-    let state = member.state();
-    let end = state.find(':').unwrap_or(state.len());
-    &state[..end]
+    match member.status.as_ref().map(|status| &status.condition) {
+        Ok(Some(condition)) if !condition.public_state.is_empty() => &condition.public_state,
+        Ok(_) if !member.is_serving() => "not serving",
+        Ok(_) | Err(_) => member.state(),
+    }
 }
 
 /// The individual checks of a verbose response.
@@ -163,6 +164,15 @@ mod tests {
             status: Ok(v1::NodeStatusReply { state: state.to_owned(), problems, ..Default::default() }),
             sighting: None,
         }
+    }
+
+    #[test]
+    fn public_state_has_no_text_of_the_detailed_state() {
+        assert_eq!(public_state(&member(condition::SERVING, &[])), condition::SERVING);
+        let mut forming = member("cannot talk to 10.0.0.3:8080", &[]);
+        assert_eq!(public_state(&forming), "not serving");
+        forming.status.as_mut().unwrap().condition.get_or_insert_default().public_state = "starting".into();
+        assert_eq!(public_state(&forming), "starting");
     }
 
     #[test]

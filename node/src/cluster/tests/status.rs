@@ -34,6 +34,7 @@ fn a_bootstrapping_node_reports_its_problems() {
         fixture.replicas.set_status("forming".to_owned(), vec!["node2 is down".to_owned()]);
         let status = reporter(&fixture).node_status(&fixture.host, false).await;
         assert_eq!(status.state, "forming");
+        assert_eq!(condition::of(&status).public_state, "starting");
         assert!(status.problems.contains(&"node2 is down".to_owned()));
         assert_eq!(
             reporter(&fixture).cluster_status(&fixture.host).await.unwrap_err().code,

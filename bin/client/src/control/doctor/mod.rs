@@ -17,7 +17,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use krita_engine::reserve_bytes_for;
-use krita_proto::condition::own_problems;
+use krita_proto::condition;
 use krita_proto::paths::check_local;
 use krita_proto::pinning::Pinning;
 use krita_proto::protection::{Description, Protection, State};
@@ -256,6 +256,11 @@ pub(super) fn run(
     if let Some(missing) = MissingReplicas::of_cluster(members.iter().flat_map(|member| &member.status)) {
         show(Check::bad("replication", clause(&missing.to_string()), clause(&missing.advice())), print)?;
     }
+    for name in super::cluster::failed_indexes(client.as_ref()) {
+        let (found, advice) =
+            (format!("{name} has failed, and enforces nothing"), format!("see `kritactl index show {name}`"));
+        show(Check::bad("unique index", found, advice), print)?;
+    }
     for check in members.iter().flat_map(problems) {
         show(check, print)?;
     }
@@ -280,15 +285,18 @@ fn configuration(found: Option<&Path>) -> Check {
 
 /// What a member reports of itself, such as a stalled replica. [`pairs`] covers the peers that it cannot reach.
 fn problems(member: &MemberHealth) -> impl Iterator<Item = Check> {
-    let problems = member.status.iter().flat_map(|status| own_problems(status, |_| true));
-    let of_key = crate::print::keys(member).problem;
-    problems.map(move |problem| {
-        let found = format!("{}: {problem}", member.node_id);
-        match of_key.as_ref().is_some_and(|it| problem.ends_with(it)) {
-            true => Check::bad("master key", found, "do not stop the node until this is fixed"),
-            false => Check::warning("problem", found, "see the node's log"),
-        }
-    })
+    let node = &member.node_id;
+    let of_key = crate::print::keys(member).problem.map(|problem| {
+        let found = format!("{node}: it might not start again: {problem}");
+        Check::bad("master key", found, "do not stop the node until this is fixed")
+    });
+    let others = member.status.iter().flat_map(|status| {
+        let reported = condition::of(status).master_key_problem;
+        condition::own_problems(status, |_| true).into_iter().filter(move |it| Some(it) != reported.as_ref())
+    });
+    let warn =
+        move |problem: String| Check::warning("problem", format!("{node}: {problem}"), "see the node's log");
+    of_key.into_iter().chain(others.map(warn))
 }
 
 /// Converts a sentence to the style of a check.

@@ -64,7 +64,7 @@ pub(super) fn redacted(member: &MemberHealth, keys: Keys) -> MemberHealth {
             status.problems.iter_mut().for_each(|problem| *problem = problem.replace(&reason, CONFIG_ERROR));
         }
         if keys == Keys::Withheld {
-            krita_proto::lost_range::withhold(&mut status.problems);
+            krita_proto::lost_range::withhold(&mut status);
             status.slow_requests.iter_mut().for_each(|request| request.key.clear());
             status.hot_keys.iter_mut().for_each(|hot| hot.key.clear());
             status.oversized_tags.iter_mut().for_each(|tag| tag.key_prefix.clear());
