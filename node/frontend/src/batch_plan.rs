@@ -30,6 +30,15 @@ pub(super) enum Identity {
     IdempotencyKey,
 }
 
+/// What follows a recorded failure of a slice's writes. The receipt stores this, so that every retry does the same.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Failures {
+    /// All of them have failed. Below feature version 24, a node reports that none will ever be applied.
+    Together,
+    /// Each is sent again alone.
+    Separate,
+}
+
 /// Operations that one shard executes atomically.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Part {
@@ -119,7 +128,7 @@ impl<'a> Plan<'a> {
     ///
     /// With an idempotency key, the shard has recorded the failure, so no copy of the part is ever applied, and every
     /// retry continues here. A request id has only one outcome per slice, so its writes fail together.
-    pub(super) fn after_failure(&self, part: &Part, failure: &Failure, has_receipts: bool) -> Vec<Part> {
+    pub(super) fn after_failure(&self, part: &Part, failure: &Failure, failures: Failures) -> Vec<Part> {
         let is_recorded = failure.lock_held
             || matches!(
                 failure.code,
@@ -134,7 +143,7 @@ impl<'a> Plan<'a> {
         let is_refused = matches!(failure.code, ErrorCode::InvalidArgument | ErrorCode::QuotaExceeded);
         let record = match (part.record, self.identity) {
             (Record::None, _) if is_recorded || is_refused => Some(Record::None),
-            (Record::OfBatch, Identity::IdempotencyKey) if is_recorded && has_receipts => {
+            (Record::OfBatch, Identity::IdempotencyKey) if is_recorded && failures == Failures::Separate => {
                 Some(Record::OfWrite)
             }
             (Record::OfBatch, _) if is_recorded => None,
@@ -248,16 +257,16 @@ mod tests {
     #[test]
     fn writes_are_sent_separately_only_after_a_recorded_failure() {
         let operations = operations();
-        let next = |positions: &[usize], code, has_receipts| {
+        let next = |positions: &[usize], code, failures| {
             let plan = Plan::new(&operations, Identity::IdempotencyKey);
-            plan.after_failure(&part(positions, Record::OfBatch), &Failure::new(code, ""), has_receipts)
+            plan.after_failure(&part(positions, Record::OfBatch), &Failure::new(code, ""), failures)
         };
         let alone = [part(&[0], Record::OfWrite), part(&[2], Record::OfWrite), part(&[1], Record::None)];
-        assert_eq!(next(&[0, 1, 2], ErrorCode::ConditionFailed, true), alone);
-        assert_eq!(next(&[0, 1, 2], ErrorCode::ConditionFailed, false), alone[2..]);
-        assert_eq!(next(&[0, 1], ErrorCode::ConditionFailed, true), alone[2..]);
-        assert_eq!(next(&[0, 1, 2], ErrorCode::QuotaExceeded, true), []);
-        assert_eq!(next(&[0, 1, 2], ErrorCode::UnknownOutcome, true), []);
+        assert_eq!(next(&[0, 1, 2], ErrorCode::ConditionFailed, Failures::Separate), alone);
+        assert_eq!(next(&[0, 1, 2], ErrorCode::ConditionFailed, Failures::Together), alone[2..]);
+        assert_eq!(next(&[0, 1], ErrorCode::ConditionFailed, Failures::Separate), alone[2..]);
+        assert_eq!(next(&[0, 1, 2], ErrorCode::QuotaExceeded, Failures::Separate), []);
+        assert_eq!(next(&[0, 1, 2], ErrorCode::UnknownOutcome, Failures::Separate), []);
     }
 
     #[test]

@@ -30,7 +30,7 @@ use prost::Message as _;
 
 use crate::anchors::Anchor;
 use crate::batch_audit::AuditedBatch;
-use crate::batch_plan::{Identity, Next, Plan};
+use crate::batch_plan::{Failures, Identity, Next, Plan, Record};
 use crate::batch_sender::{PartReply, Sender};
 use crate::deadline::Deadline;
 use crate::executor::Scope;
@@ -324,56 +324,70 @@ async fn execute_by_slice(
         None if request_id.is_some_and(|id| id.session != 0) => Identity::RequestId,
         None => Identity::None,
     };
-    let sender = Sender {
-        clock: gateway.runtime(),
-        deadline,
-        batch: &request,
-        caller,
-        falls_back: gateway.backend().reads_fall_back(),
-        send: |caller: Caller, batch: v1::Batch, left: Duration| async move {
-            if batch.consistency != consistency {
-                gateway.count_fallback_read();
-            }
-            gateway.execute_part(&caller, &batch, Some(left), Scope::Part).await
-        },
-    };
     let plan = Plan::new(operations, identity);
-    let has_receipts = gateway.meta().feature() >= Feature::SeparateFailures.version();
     let mut parts = match idempotency::restored_slices(gateway, caller) {
         Some(slices) => plan.parts_by(&ring, |key| slices.of_key(key)),
         None => plan.parts(&ring),
     };
-    while !parts.is_empty() {
-        let (round, mut moved, mut divided) = (std::mem::take(&mut parts), Vec::new(), Vec::new());
-        let finish = |part: batch_plan::Part, result: Result<PartReply, Failure>| match result {
-            Ok(reply) => outcomes.insert_part(&part, reply),
-            Err(failure) if failure.code == ErrorCode::RangeMoved => match plan.after_move(&part, &failure) {
-                Next::Send(replacements) => parts.extend(replacements),
-                Next::Refit => moved.push((part, failure)),
-                Next::Divide => divided.push(part),
+    // A slice's record decides how its writes fail, because this node may know another feature version than the node of
+    // the first attempt. A shard rejects a receipt of the other mode as a reused key, and applies nothing.
+    let modes = match gateway.meta().feature() >= Feature::SeparateFailures.version() {
+        true => [Failures::Separate, Failures::Together],
+        false => [Failures::Together, Failures::Separate],
+    };
+    for failures in modes {
+        let (caller, mut of_other_mode) = (&idempotency::for_parts(caller, failures), Vec::new());
+        let sender = Sender {
+            clock: gateway.runtime(),
+            deadline,
+            batch: &request,
+            caller,
+            falls_back: gateway.backend().reads_fall_back(),
+            send: |caller: Caller, batch: v1::Batch, left: Duration| async move {
+                if batch.consistency != consistency {
+                    gateway.count_fallback_read();
+                }
+                gateway.execute_part(&caller, &batch, Some(left), Scope::Part).await
             },
-            Err(failure) => {
-                // The new parts overwrite the outcomes of their operations.
-                parts.extend(plan.after_failure(&part, &failure, has_receipts));
-                outcomes.fail_part(&part, failure);
-            }
         };
-        sender.send_all(&ring, round, finish).await;
-        for part in divided {
-            match Box::pin(apply_divided(gateway, caller, &request, &part, deadline)).await {
-                Ok(reply) => outcomes.insert_reply(part.slice, &part.positions, reply),
-                Err(failure) => outcomes.fail_part(&part, failure),
+        while !parts.is_empty() {
+            let (round, mut moved, mut divided) = (std::mem::take(&mut parts), Vec::new(), Vec::new());
+            let finish = |part: batch_plan::Part, result: Result<PartReply, Failure>| match result {
+                Ok(reply) => outcomes.insert_part(&part, reply),
+                Err(failure) if failure.code == ErrorCode::RangeMoved => {
+                    match plan.after_move(&part, &failure) {
+                        Next::Send(replacements) => parts.extend(replacements),
+                        Next::Refit => moved.push((part, failure)),
+                        Next::Divide => divided.push(part),
+                    }
+                }
+                Err(failure) => {
+                    // The new parts overwrite the outcomes of their operations.
+                    parts.extend(plan.after_failure(&part, &failure, failures));
+                    let may_have_other_mode =
+                        failure.idempotency_key_reused && part.record == Record::OfBatch;
+                    outcomes.fail_part(&part, failure);
+                    of_other_mode.extend(may_have_other_mode.then_some(part));
+                }
+            };
+            sender.send_all(&ring, round, finish).await;
+            for part in divided {
+                match Box::pin(apply_divided(gateway, caller, &request, &part, deadline)).await {
+                    Ok(reply) => outcomes.insert_reply(part.slice, &part.positions, reply),
+                    Err(failure) => outcomes.fail_part(&part, failure),
+                }
             }
-        }
-        let Some((_, failure)) = moved.first() else { continue };
-        let newer = gateway.ring_after(failure.clone(), deadline).await;
-        for (part, _) in moved {
-            match &newer {
-                Ok(newer) => parts.extend(plan.fit(newer, part)),
-                Err(failure) => outcomes.fail_part(&part, failure.clone()),
+            let Some((_, failure)) = moved.first() else { continue };
+            let newer = gateway.ring_after(failure.clone(), deadline).await;
+            for (part, _) in moved {
+                match &newer {
+                    Ok(newer) => parts.extend(plan.fit(newer, part)),
+                    Err(failure) => outcomes.fail_part(&part, failure.clone()),
+                }
             }
+            ring = newer.unwrap_or(ring);
         }
-        ring = newer.unwrap_or(ring);
+        parts = of_other_mode;
     }
     Ok(audited.into_reply())
 }

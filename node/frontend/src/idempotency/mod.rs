@@ -24,6 +24,7 @@ use prost::Message;
 use ring::digest::{SHA256, digest};
 use twox_hash::XxHash3_64;
 
+use crate::batch_plan::Failures;
 use crate::deadline::Deadline;
 use crate::gateway::Gateway;
 
@@ -232,6 +233,17 @@ pub(super) async fn claim_batch(
         claim(gateway, &receipt, deadline).await?;
     }
     Ok(caller.with_idempotency(Idempotency::Claimed(receipt)))
+}
+
+/// Returns the caller for the parts of a claimed batch. The digest of their receipt includes the mode, and that of the
+/// claim does not. Digests are stored, so the derivation must never change.
+pub(super) fn for_parts(caller: &Caller, failures: Failures) -> Caller {
+    match (caller.idempotency(), failures) {
+        (Some(Idempotency::Claimed(receipt)), Failures::Separate) => {
+            caller.with_idempotency(Idempotency::Claimed(Receipt { digest: receipt.digest ^ 1, ..*receipt }))
+        }
+        (_, Failures::Separate | Failures::Together) => caller.clone(),
+    }
 }
 
 /// Returns the caller for one write of a claimed batch whose writes are applied separately.

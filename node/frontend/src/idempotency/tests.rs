@@ -2,9 +2,10 @@
 
 use krita_net::http::HeaderValue;
 use krita_node_api::access::testing::encode;
-use krita_node_api::rejection::refusal_of;
+use krita_node_api::rejection::{condition_failed, refusal_of};
 use krita_node_machine::Outcome;
 use krita_proto::error::ErrorCode;
+use krita_proto::sharding::ShardRing;
 
 use super::*;
 use crate::batching::batch;
@@ -168,8 +169,51 @@ fn batch_claims_its_idempotency_key_once_for_all_parts() {
         let request = v1::KeyBatch { operations: vec![put_on(1), put_on(2)], ..Default::default() };
         batch(&server.gateway(), &caller, request, None).await.unwrap();
         let receipts = server.backend.receipts();
-        assert!(receipts[0].is_some() && receipts == [receipts[0]; 3], "{receipts:?}");
+        let claim = receipts[0].unwrap();
+        assert_eq!(receipts[1..], [Some(Receipt { digest: claim.digest ^ 1, ..claim }); 2]);
     });
+}
+
+#[test]
+fn replay_of_a_failed_batch_returns_its_first_outcome_at_any_feature_version() {
+    for (was_separate, is_upgraded) in [(false, false), (false, true), (true, false), (true, true)] {
+        run("", async move |server| {
+            if is_upgraded {
+                server.load_newest_metadata();
+            }
+            server.backend.set_ring(Some(ShardRing::plain(1)));
+            let key = Idempotency::Key(id_of("admin", "k"), TokenTag(1), IdempotencyScope::Unique, None);
+            let (gateway, caller) = (server.gateway(), server.admin().with_idempotency(key));
+            let operations = vec![put_on(1), put_on(2)];
+
+            // The shard has a record of the slice, and after a separate failure also one of each write.
+            let failed = condition_failed(0, 7).to_wire();
+            if was_separate != is_upgraded {
+                server.backend.respond(&refusal_of(&Outcome::KeyReused, 0).to_wire());
+            }
+            server.backend.respond(&failed);
+            let parts = vec![
+                v1::BatchPartReply { error: Some(failed), ..Default::default() },
+                v1::BatchPartReply { results: vec![Default::default()], ..Default::default() },
+            ];
+            server.backend.respond(&v1::BatchReply { parts, ..Default::default() });
+            let request = v1::KeyBatch { operations: operations.clone(), ..Default::default() };
+            let outcomes = batch(&gateway, &caller, request, None).await.unwrap().outcomes;
+            let codes = outcomes.into_iter().map(|it| match it.outcome.unwrap() {
+                v1::key_outcome::Outcome::Error(error) => Some(ErrorCode::from_number(error.code)),
+                v1::key_outcome::Outcome::Result(_) => None,
+            });
+            let code = Some(ErrorCode::ConditionFailed);
+            assert_eq!(codes.collect::<Vec<_>>(), [code, code.filter(|_| !was_separate)]);
+
+            let stored = digest_of(FrameKind::Batch, &v1::Batch { operations, ..Default::default() });
+            let mut modes = vec![is_upgraded];
+            modes.extend((was_separate != is_upgraded).then_some(was_separate));
+            modes.extend(was_separate.then_some(true));
+            let sent: Vec<u64> = server.backend.receipts().iter().map(|it| it.unwrap().digest).collect();
+            assert_eq!(sent, Vec::from_iter(modes.into_iter().map(|mode| stored ^ u64::from(mode))));
+        });
+    }
 }
 
 #[test]
@@ -323,7 +367,10 @@ fn plain_batch_needs_no_claim_only_in_the_scope_unique() {
             batch(&server.gateway(), &server.admin().with_idempotency(key), request, None).await.unwrap();
             assert_eq!(server.backend.executed().len(), requests, "{scope:?}");
         }
-        assert!(server.backend.receipts().windows(2).all(|pair| pair[0].is_some() && pair[0] == pair[1]));
+        let receipts = server.backend.receipts();
+        let (part, claim) = (receipts[0], receipts[1]);
+        assert_eq!(receipts, [part, claim, part, claim, part]);
+        assert_eq!(part.unwrap().id, claim.unwrap().id);
     });
 }
 
