@@ -4116,7 +4116,7 @@ pub struct MetaQuota {
     /// The last measured usage. While it is at least the limit, writes that store a value are rejected.
     #[prost(uint64, tag = "4")]
     pub used_bytes: u64,
-    /// False until the keys that are older than the quota have been counted.
+    /// False while `used_bytes` is an estimate, because a shard is unavailable or is still counting its keys.
     #[prost(bool, tag = "5")]
     pub measured: bool,
 }
