@@ -245,7 +245,7 @@ mod tests {
     use krita_proto::sharding::ShardRing;
 
     use super::*;
-    use crate::testing::{SHARD_COUNT, TestServer, key_on, run};
+    use crate::testing::{ADMIN_TOKEN, SHARD_COUNT, TestServer, key_on, run};
 
     fn use_hash_tags(server: &TestServer) {
         server.backend.set_ring(Some(ShardRing::plain(SHARD_COUNT).with_placement(KeyPlacement::HashTag)));
@@ -327,6 +327,25 @@ mod tests {
             let forwarded = Failure::from_wire(failure.to_wire());
             assert_eq!(forwarded.code, ErrorCode::QuotaExceeded);
             assert_eq!(forwarded.retry_rule().outcome, v1::ErrorOutcome::Unknown);
+        });
+    }
+
+    #[test]
+    fn bulk_ack_with_a_lost_job_has_an_error_status() {
+        run("", async |server| {
+            use_hash_tags(&server);
+            let body = format!(r#"{{"receipts":["2-{:018x}-7","2-{:018x}-7"]}}"#, 1, 2);
+            for (header, status) in [("", "HTTP/1.1 424"), ("krita-attempt-deadline: 0\r\n", "HTTP/1.1 200")]
+            {
+                server.backend.respond(&Failure::new(ErrorCode::JobLost, "").to_wire());
+                server.backend.respond(&v1::TransactReply::default());
+                let headers = format!(
+                    "token: {ADMIN_TOKEN}\r\ncontent-type: application/json\r\ncontent-length: {}\r\n{header}",
+                    body.len()
+                );
+                let response = server.http_with_body("POST /v1/queues/q/ack", &headers, &body).await;
+                assert!(response.starts_with(status) && response.contains(r#""lost":[0]"#), "{response}");
+            }
         });
     }
 

@@ -247,7 +247,13 @@ const ACK: Operation = Operation {
                   409 JOB_LOST. To acknowledge a job together with its effects, use an atomic batch. Requires write \
                   permission.",
     body: &[Content::json::<QueueAckBody>()],
-    responses: &[ResponseSpec::json::<QueueJobsUpdated>(200, "All jobs were updated, except those in lost.")],
+    responses: &[
+        ResponseSpec::json::<QueueJobsUpdated>(
+            200,
+            "No job was lost, or the request has Krita-Attempt-Deadline.",
+        ),
+        ResponseSpec::json::<QueueJobsUpdated>(424, "All jobs were updated, except those in lost."),
+    ],
     errors: UPDATE_ERRORS,
     ..SEND
 };

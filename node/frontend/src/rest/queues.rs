@@ -1,7 +1,7 @@
 //! `/v1/queues`: sends, receives and updates jobs, and inspects and changes queues.
 
 use bytes::Bytes;
-use krita_net::http::{Done, OutgoingBody, Response};
+use krita_net::http::{Done, OutgoingBody, Response, StatusCode};
 use krita_node_api::queue::operations::job_lost;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
@@ -160,7 +160,13 @@ async fn update(gateway: &Gateway, call: &Call<'_>, updates: Vec<Kind>) -> RestR
     let request = v1::UpdateJobs { operations, timeout_ms: call.query.timeout_ms()? };
     let lost = queues::update(gateway, &call.caller, request, None).await?.lost;
     // Respond with an error status, so that a script that checks only the status does not proceed.
-    if is_single && !lost.is_empty() { Err(job_lost().into()) } else { Ok(done(&QueueJobsUpdated { lost })) }
+    if is_single && !lost.is_empty() {
+        return Err(job_lost().into());
+    }
+    let is_error = !lost.is_empty() && !call.headers.contains_key(crate::attempts::DEADLINE_HEADER);
+    let mut response = done(&QueueJobsUpdated { lost });
+    *response.status_mut() = if is_error { StatusCode::FAILED_DEPENDENCY } else { StatusCode::OK };
+    Ok(response)
 }
 
 async fn withdraw(gateway: &Gateway, call: &Call<'_>, queue: Bytes) -> RestResult {

@@ -38,7 +38,7 @@ fn schemas_agree_with_the_node_on_edge_cases(checker: &Path, node: &Rest) {
     let document = node.get("/v1/openapi.json").expect(200).json();
     let mut examples = Vec::new();
     let mut check_example = |schema: Value, value: Value, is_valid: bool, status: u16| {
-        assert_eq!(status < 400, is_valid, "the node answers {status} to {value}");
+        assert_eq!(status < 400 || status == 424, is_valid, "the node answers {status} to {value}");
         examples.push(json!([schema, value, is_valid]));
     };
 
@@ -112,7 +112,7 @@ fn schemas_agree_with_the_node_on_edge_cases(checker: &Path, node: &Rest) {
         check_example(json!({ "$ref": format!("#/components/schemas/{schema}") }), body, is_valid, status);
     }
 
-    // With two receipts, the response is 200 even though both jobs are lost.
+    // With two receipts, lost jobs cause the status 424, which only a valid request gets.
     let receipts = ["0-00000000000000000a-1", "7-ffffffffffffffffffg-fffffffffff"];
     let job = |field: &str, value: Value| json!({ "jobs": [{ "value": "a", field: value }] });
     let update = |field: &str, value: Value| json!({ "receipts": receipts, field: value });
