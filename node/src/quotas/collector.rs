@@ -92,7 +92,7 @@ fn changed_usages(quotas: &Quotas, reports: &[Report]) -> Vec<v1::MetaQuotaUsage
         let sum = sums.remove(&quota.id).unwrap_or_default();
         let is_exact = quota.id <= known_through && !sum.scanning;
         let carried = if is_exact { 0 } else { quota.used_bytes.saturating_add_signed(sum.growth_bytes) };
-        let (used_bytes, measured) = (sum.bytes.max(carried), quota.measured || is_exact);
+        let (used_bytes, measured) = (sum.bytes.max(carried), is_exact);
         let usage = v1::MetaQuotaUsage { id: quota.id, used_bytes, measured };
         ((used_bytes, measured) != (quota.used_bytes, quota.measured)).then_some(usage)
     });
@@ -117,7 +117,7 @@ mod tests {
     fn usage(second: Option<v1::QuotaUsageReply>) -> (u64, bool) {
         let mut quotas = Quotas::default();
         quotas.apply(ID, &QuotaCommand::Set { prefix: "a/".into(), limit_bytes: 1 }).unwrap();
-        let before = v1::MetaQuotaUsage { id: ID, used_bytes: 1_000, measured: false };
+        let before = v1::MetaQuotaUsage { id: ID, used_bytes: 1_000, measured: true };
         quotas.apply(ID + 1, &QuotaCommand::RecordUsage(vec![before])).unwrap();
         let reports =
             [(HashRange::of_slice(1, 2), Some(report(1, 400, -100))), (HashRange::of_slice(2, 2), second)];

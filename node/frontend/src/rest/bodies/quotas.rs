@@ -28,7 +28,7 @@ struct Quota<'a> {
     used_bytes: u64,
     /// Writes that store a value fail with QUOTA_EXCEEDED.
     exceeded: bool,
-    /// False until the keys that are older than the quota have been counted; `used_bytes` may then be too low.
+    /// False while `used_bytes` is an estimate, because a shard is unavailable or is still counting its keys.
     measured: bool,
 }
 
