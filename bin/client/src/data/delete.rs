@@ -33,10 +33,10 @@ pub(super) fn range(delete: &DeleteArguments, target: &Target, print: &mut Print
     let client = target.client()?;
     let (mut jobs, mut noted) = (0, BTreeSet::new());
     if delete.consent.dry_run || !delete.consent.yes {
-        // A cluster that cannot list queues can still delete keys.
-        for queue in
-            client.list_queues().unwrap_or_default().into_iter().filter(|it| selection.overlaps(&it.name))
-        {
+        let queues = client.list_queues();
+        // The count must include the jobs that are deleted. Otherwise the queues are needed only for notes.
+        let queues = if selection.deletes_queues { queues? } else { queues.unwrap_or_default() };
+        for queue in queues.into_iter().filter(|it| selection.overlaps(&it.name)) {
             selection.note_queue(&queue.name);
             let counts = queue.counts.filter(|_| selection.deletes(&queue.name)).unwrap_or_default();
             jobs += counts.depth() + counts.dead;
