@@ -8,6 +8,7 @@ and is canceled as by Ctrl-C.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 import json
 import queue
@@ -18,7 +19,17 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from kritaclient import AlreadyApplied, AsyncKritaClient, KritaClient, KritaError, NotApplied, OutcomeUnknown
+from kritaclient import (
+    AlreadyApplied,
+    AsyncKritaClient,
+    KritaClient,
+    KritaError,
+    LockTimeout,
+    ManyFailed,
+    NotApplied,
+    OutcomeUnknown,
+    Put,
+)
 
 Command = dict[str, Any]
 
@@ -153,6 +164,8 @@ class Session:
                 await done(self.client.put(key, command["value"], **writing))
             case "add":
                 return str(await done(self.client.add(key, command["delta"], **writing)))
+            case "batch":
+                return await self.batch([Put(**step) for step in command["steps"]])
             case "add_spread":
                 await done(self.client.add_spread(key, command["delta"], **writing))
             case "get_total":
@@ -178,8 +191,8 @@ class Session:
                 self.resumed.set()
             case "lock":
                 lock = self.client.lock(key, command["ttl"], **timeout)
-                if await done(lock.acquire()):
-                    self.lock = lock
+                with contextlib.suppress(LockTimeout):
+                    self.lock = await lock.__aenter__() if IS_ASYNC else lock.__enter__()
                     return lock.fencing_number
             case "held":
                 return bool(self.lock)
@@ -225,6 +238,12 @@ class Session:
             case _:
                 return await self.report(command)
         return None
+
+    async def batch(self, puts: list[Put]) -> object:
+        try:
+            return [None for _ in await done(self.client.batch(puts))]
+        except ManyFailed as failure:
+            return [describe(it)["class"] if isinstance(it, KritaError) else None for it in failure.results]
 
     async def report(self, command: Command) -> object:
         prefix, name, field = command.get("prefix"), command.get("name"), command.get("field")

@@ -109,6 +109,16 @@ function condition({ if_version }: Command): krita.Condition {
   return if_version === undefined ? {} : { ifVersion: if_version };
 }
 
+async function batch(db: krita.Krita, steps: Command[] = []): Promise<unknown> {
+  try {
+    const puts = steps.map((step) => ({ op: 'put' as const, key: step.key, value: step.value, ...condition(step) }));
+    return (await db.batch(puts)).map(() => null);
+  } catch (error) {
+    if (!(error instanceof krita.ManyFailed)) throw error;
+    return error.results.map((result) => CLASSES.find((name) => result instanceof krita[name]) ?? null);
+  }
+}
+
 /** Passes values between commands and handlers, in order. */
 function mailbox<T>() {
   const stream = new PassThrough({ objectMode: true });
@@ -165,6 +175,8 @@ class Session {
         return null;
       case 'add':
         return String(await this.#db.add(key, BigInt(command.delta), { ...bound(command), ...writing }));
+      case 'batch':
+        return batch(this.#db, command.steps);
       case 'add_spread':
         await this.#db.addSpread(key, BigInt(command.delta), writing);
         return null;

@@ -95,6 +95,29 @@ fn queue_is_not_empty_while_one_partition_is_silent() {
 }
 
 #[test]
+fn counts_wait_for_a_silent_partition_or_fail() {
+    run(async |test| {
+        test.send([job("a", "g")]).await.unwrap();
+        let claimed = test.receive(1, 0).await.remove(0);
+        test.send([job("b", "g")]).await.unwrap();
+        test.frozen.set(Some(Receipt::parse(&claimed.receipt).unwrap().partition));
+        let inspect = async || {
+            let deadline = test.shard.context.runtime.now() + std::time::Duration::from_secs(2);
+            test.queues.admin.inspect(QUEUE, v1::QueueReport::Exact, deadline).await
+        };
+        assert_eq!(inspect().await.unwrap_err().code, ErrorCode::Unavailable);
+
+        // The first request is already lost, so only a second one can count the jobs.
+        let thaw = async {
+            test.shard.pass(100).await;
+            test.frozen.set(None);
+        };
+        let counts = join(inspect(), thaw).await.0.unwrap().counts.unwrap();
+        assert_eq!((counts.in_flight, counts.blocked), (1, 1));
+    });
+}
+
+#[test]
 fn repeated_purge_keeps_later_jobs_and_their_groups() {
     for scope in [v1::PurgeScope::Jobs, v1::PurgeScope::Queue] {
         run(async move |test| {

@@ -19,6 +19,7 @@ pub(super) const ALL: Scenarios = &[
     ("binary_keys", binary_keys),
     ("pages", pages),
     ("patch_creates_on_request", patch_creates_on_request),
+    ("plain_batch", plain_batch),
     ("range_delete", range_delete),
     ("random_transactions", random_transactions),
     ("idempotency_keys", idempotency_keys),
@@ -28,6 +29,24 @@ pub(super) const ALL: Scenarios = &[
     ("token_rotation", token_rotation),
     ("hanging_token_source", hanging_token_source),
 ];
+
+/// A failed condition fails only its own operation, although the hash tag puts all keys in one slice.
+fn plain_batch(s: &Session<'_>) {
+    if ["go", "java"].contains(&s.driver.name) {
+        return;
+    }
+    let keys = ["a", "b", "c", "d"].map(|name| s.key(&format!("{{batch}}{name}")));
+    s.other.put(keys[1].clone(), "old").unwrap();
+    let steps = json!([
+        {"key": keys[0], "value": "new"},
+        {"key": keys[1], "value": "new", "if_version": 0},
+        {"key": keys[2], "value": "new", "if_version": 0},
+        {"key": keys[3], "value": "new", "if_version": 1},
+    ]);
+    let errors = s.call(json!({"op": "batch", "steps": steps}));
+    assert_eq!(errors, json!([null, "ConditionFailed", null, "ConditionFailed"]));
+    assert_eq!(json!(keys.map(|key| s.stored(&key))), json!(["new", "old", "new", null]));
+}
 
 /// A range delete spares held locks, and deletes queues only on request.
 fn range_delete(s: &Session<'_>) {

@@ -13,6 +13,7 @@
 //! | `put` | `key`, `value`, `if_version?`, `timeout?`, `idempotency_key?` | |
 //! | `delete` | `key` | |
 //! | `add` | `key`, `delta`, `at_least?`, `timeout?`, `idempotency_key?` | The sum, as a string |
+//! | `batch` | `steps`, which are puts | Each one's error class, or null. Go and Java have no plain batches. |
 //! | `add_spread` | `key`, `delta`, `idempotency_key?` | |
 //! | `get_total` | `key` | The total, as a string |
 //! | `move_total` | `key`, `to` | The amount, as a string |

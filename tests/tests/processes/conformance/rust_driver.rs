@@ -168,6 +168,16 @@ impl Session {
             "move_total" => {
                 return Ok(json!(limited.move_total(key, data(command, "to")).await?.to_string()));
             }
+            "batch" => {
+                let puts = command["steps"].as_array().unwrap().iter().map(|step| Operation::Put {
+                    key: data(step, "key").into(),
+                    value: data(step, "value").into(),
+                    condition: condition(step),
+                });
+                let results = Box::pin(client.batch(puts.collect())).await;
+                let errors = results.into_iter().map(|it| it.err().map(|it| describe(&it)["class"].take()));
+                return Ok(json!(errors.collect::<Vec<_>>()));
+            }
             "scan" => return scan(&client, command).await,
             "query" => return query(&client, command).await,
             "resolve" => {
