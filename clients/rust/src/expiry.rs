@@ -30,6 +30,7 @@ pub enum Expiry {
     /// The key keeps its deadline, or has none if it had none.
     Keep,
     /// The key expires at this time by the cluster's clocks. If that time has passed, the key is absent after the put.
+    /// It must be after September 2001.
     At(SystemTime),
 }
 
@@ -56,15 +57,12 @@ impl Expiry {
             Self::After(ttl) => Wire::TtlMs(ttl_ms(ttl)?),
             Self::Keep => Wire::KeepTtl(true),
             Self::At(time) => match time.duration_since(UNIX_EPOCH) {
-                Ok(since_epoch) if !since_epoch.is_zero() => {
-                    if since_epoch < PLAUSIBLE_DEADLINE_MIN {
-                        tracing::warn!(
-                            "the deadline is before 2002, so the put removes the key; for a TTL, use Expiry::After"
-                        );
-                    }
-                    Wire::AtMs(rounded_up_ms(since_epoch))
+                Ok(at) if at >= PLAUSIBLE_DEADLINE_MIN => Wire::AtMs(rounded_up_ms(at)),
+                Ok(_) | Err(_) => {
+                    return Err(Error::invalid(
+                        "a deadline must be after September 2001; for a TTL, use Expiry::After",
+                    ));
                 }
-                Ok(_) | Err(_) => return Err(Error::invalid("a deadline must be after 1970")),
             },
         };
         Ok(Some(v1::Expiry { expiry: Some(wire) }))
@@ -256,9 +254,12 @@ mod tests {
 
     #[test]
     fn deadline_from_a_read_converts_to_the_same_expiry_time_for_a_put() {
-        let deadline = Deadline::from(v1::Deadline { at_ms: 1_234_567, remaining_ms: 5, lease: false });
+        let at_ms = 1_234_567_890_123;
+        let deadline = Deadline::from(v1::Deadline { at_ms, remaining_ms: 5, lease: false });
         let wire = Expiry::At(deadline.expires_at).to_wire().unwrap().unwrap();
-        assert_eq!((wire.expiry, deadline.at_ms()), (Some(v1::expiry::Expiry::AtMs(1_234_567)), 1_234_567));
-        assert!(Expiry::At(UNIX_EPOCH).check().is_err());
+        assert_eq!((wire.expiry, deadline.at_ms()), (Some(v1::expiry::Expiry::AtMs(at_ms)), at_ms));
+        for seconds in [0, 3_600] {
+            assert!(Expiry::At(UNIX_EPOCH + Duration::from_secs(seconds)).check().is_err());
+        }
     }
 }
