@@ -128,14 +128,12 @@ fn overwritten_master_key_is_reported_everywhere_and_a_rotation_needs_no_restart
     assert_eq!(site.cluster.client(1, &["get", "card/1"]).expect(0).text(), "4711");
     assert!(fs::read_to_string(site.file(1, "audit.log.admin")).unwrap().contains(r#""what":"master key""#));
 
-    site.configure(
-        1,
-        "encryption_key_command: od -An -N32 -tx1 /dev/urandom | tr -d ' \\n'; echo; cat master.key\n",
-    );
+    let random = "od -An -N32 -tx1 /dev/urandom | tr -d ' \\n'; echo; cat master.key";
+    site.configure(1, &format!("encryption_key_command: {random}\n{AUDITED}"));
     let has_problem =
         |it: &Value| it["encryption"]["key_problem"].as_str().is_some_and(|it| it.contains("each time"));
     site.await_status(1, "it rejects a key that it cannot read twice", has_problem);
-    site.configure(1, ENCRYPTED);
+    site.configure(1, &format!("{ENCRYPTED}{AUDITED}"));
     site.check(1).expect(0);
 }
 
@@ -201,13 +199,13 @@ fn node_without_a_required_master_key_gets_no_data() {
 #[test]
 fn required_audit_log_cannot_be_removed_until_the_requirement_is_lifted() {
     let mut site = Site::start(&[AUDITED]);
-    let await_saved = |site: &Site, line: &str| {
-        let read = || fs::read(site.cluster.data_directory(1).join("required")).ok();
-        let before = read();
-        site.control(line).expect(0);
-        wait_until("the node saves the requirement", WAIT_MAX, || (read() != before).then_some(())).unwrap();
+    let await_saved = |site: &Site, is_required: bool| {
+        let read = || fs::read_to_string(site.cluster.data_directory(1).join("required")).ok();
+        // The second bit stands for the audit log.
+        let is_saved = || ((read()?.trim().parse::<u64>().ok()? & 2 != 0) == is_required).then_some(());
+        wait_until("the node saves the requirement", WAIT_MAX, is_saved).unwrap();
     };
-    await_saved(&site, "cluster set require_audit on --yes");
+    await_saved(&site, true);
     site.configure(1, "");
     signal("HUP", &site.cluster.process_id(1).to_string());
     site.await_status(1, "it rejects the reload", |it| it["problems"].to_string().contains("set audit_file"));
@@ -219,7 +217,8 @@ fn required_audit_log_cannot_be_removed_until_the_requirement_is_lifted() {
     site.configure(1, AUDITED);
     site.cluster.start_node(1);
     site.cluster.await_health(WAIT_MAX);
-    await_saved(&site, "cluster set require_audit off --yes");
+    site.control("cluster set require_audit off --yes").expect(0);
+    await_saved(&site, false);
     // The node now replays the entry that has turned the requirement on.
     site.cluster.kill(1);
     site.configure(1, "");

@@ -1,5 +1,5 @@
-//! Turns on the protections that need no operator: the key for cursors, and `require_encryption` once all members
-//! encrypt. Runs on the leader of shard 0.
+//! Turns on the protections that need no operator: the key for cursors, and `require_encryption` and `require_audit`
+//! once all members meet them. Runs on the leader of shard 0.
 
 use std::rc::Rc;
 
@@ -8,7 +8,6 @@ use krita_node_base::cursor_key::CursorKey;
 use krita_node_meta::{Command, MetaState, Setting, Version};
 use krita_node_replica::context::Handles;
 use krita_proto::feature::Feature;
-use krita_proto::safeguards::Safeguard;
 use krita_runtime::Runtime;
 
 use crate::cluster::host::MetaGroup;
@@ -40,11 +39,13 @@ impl Protections {
             host.try_command(&Command::SetCursorKey(key)).await;
         }
         // The expected version leaves an operator's choice alone, even one that is made during the survey.
-        let (setting, expected) = (Setting::RequireEncryption, Version(0));
-        let is_due =
-            state.settings().version(setting) == expected && self.running.config().encryption.is_on();
-        if is_due && self.survey.all_have(&state, Safeguard::Encryption).await {
-            host.try_command(&Command::SetSetting { setting, value: 1, expected }).await;
+        let expected = Version(0);
+        for (setting, safeguard) in Setting::REQUIREMENTS {
+            let is_due = state.settings().version(setting) == expected
+                && !self.running.config().missing_safeguards().contains(safeguard);
+            if is_due && self.survey.all_have(&state, safeguard).await {
+                host.try_command(&Command::SetSetting { setting, value: 1, expected }).await;
+            }
         }
     }
 }
