@@ -115,7 +115,7 @@ await open(page, `/query?prefix=order/&where=${encodeURIComponent('status = "ope
 await save('query');
 
 await page.emulateMedia({ colorScheme: 'light' });
-await rest('PUT', '/v1/cluster/settings/history_retain_ms', { value: '6h' });
+await rest('PUT', '/v1/cluster/settings/history_retain_ms?yes=true', { value: '6h' });
 await rest('POST', '/v1/shards/2/split', {});
 await open(page, '/jobs');
 await page.getByRole('row', { name: /Split shard 2.*Done/ }).waitFor();

@@ -256,7 +256,7 @@ test('a shared write is resolved on a slice that a shard boundary divides', asyn
   const candidates = range(200).map((index) => `divided/${index}`);
   const { results } = await rest('POST', '/v1/batch', { operations: candidates.map((key) => ({ get: { key } })) });
   const keys = candidates.filter((_, index) => results[index].shard === 1);
-  await rest('PUT', '/v1/cluster/settings/balance_cores', { value: 1 });
+  await rest('PUT', '/v1/cluster/settings/balance_cores?yes=true', { value: 1 });
   const { slices } = await rest('GET', '/v1/cluster');
   const job = await db.admin.splitShard(1, { position: 2n ** 63n / BigInt(slices) });
   await until(async () => (await rest('GET', `/v1/jobs/${job}`)).state === 'done');

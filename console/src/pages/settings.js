@@ -144,7 +144,7 @@ function editSetting(setting, done) {
     const message = `Set ${name} to ${show(setting, json.value)}.`;
     return {
       command: command('kritactl cluster set', [name, exact(setting, json.value)]),
-      ...withDryRun('PUT', path`/v1/cluster/settings/${name}`, message, { json }),
+      ...withDryRun('PUT', path`/v1/cluster/settings/${name}`, message, { json, query: { yes: true } }),
     };
   }
   openAction({

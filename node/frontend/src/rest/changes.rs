@@ -147,6 +147,11 @@ pub(crate) async fn set(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut Reque
         Err(error) if error.failure.code == ErrorCode::PermissionDenied => Vec::new(),
         state => row.warnings(value, &state?),
     };
+    let is_accepted = call.query.switch("yes")? || call.query.switch("dry_run")?;
+    if !is_accepted && !warnings.is_empty() {
+        let message = format!("cannot change {name} without the parameter yes=true: {}", warnings.join("; "));
+        return Err(Failure::invalid(message).into());
+    }
     let action = Action::Setting(v1::ClusterSetting { setting: row.number, value });
     let changed = dry_run::outcome(gateway, call, action).await?.with_warnings(warnings);
     Ok(response::json(

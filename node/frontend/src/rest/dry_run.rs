@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn changing_a_setting_accepts_a_unit_and_returns_warnings() {
+    fn changing_a_setting_accepts_a_unit_and_needs_consent_to_warnings() {
         run("", async |server| {
             server.form_cluster(3);
             let put = async |target: &str, body: &str| {
@@ -197,7 +197,7 @@ mod tests {
                 );
                 server.http_with_body(&format!("PUT /v1/cluster/settings/{target}"), &headers, body).await
             };
-            for target in ["replication_factor", "replication_factor?dry_run=true"] {
+            for target in ["replication_factor?yes=true", "replication_factor?dry_run=true"] {
                 let response = put(target, r#"{"value": 1}"#).await;
                 assert!(
                     response.contains(r#""warnings":["lowering replication_factor from 3 to 1"#),
@@ -207,6 +207,8 @@ mod tests {
             let response = put("shard_bytes_max?dry_run=true", r#"{"value": "16MiB"}"#).await;
             assert!(response.contains("to 16777216.") && !response.contains("warnings"), "{response}");
             assert!(put("shard_bytes_max", r#"{"value": "5m"}"#).await.starts_with("HTTP/1.1 400"));
+            let response = put("replication_factor", r#"{"value": 1}"#).await;
+            assert!(response.starts_with("HTTP/1.1 400") && response.contains("yes=true"), "{response}");
         });
     }
 

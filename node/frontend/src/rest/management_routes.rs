@@ -228,10 +228,14 @@ const PUT_SETTING: Operation = Operation {
     method: "PUT",
     id: "putSetting",
     summary: "Change a cluster setting",
-    description: "Takes effect immediately on every node. The response has warnings if the change deletes data, \
-                  lowers fault tolerance or rejects clients; a dry run returns them first. Turning on hash_tags \
+    description: "Takes effect immediately on every node. A change that deletes data, lowers fault tolerance or \
+                  rejects clients has warnings, and needs yes; a dry run returns them. Turning on hash_tags \
                   checks the stored keys first, which can take minutes.",
-    parameters: &[Parameter::path("setting", Kind::OneOf(&SETTING_NAMES), "Name of the setting."), DRY_RUN],
+    parameters: &[
+        Parameter::path("setting", Kind::OneOf(&SETTING_NAMES), "Name of the setting."),
+        Parameter::query("yes", Kind::Switch, "Make the change although it has warnings."),
+        DRY_RUN,
+    ],
     body: &[Content::json::<SettingBody>()],
     responses: &[
         ResponseSpec::json::<Changed>(200, "The setting has the value."),

@@ -54,7 +54,7 @@ pub fn narrow_scope_takes_one_entry(seed: u64) {
     assert_eq!(send(("POST /v1/add/%7Ba%7D", r#"{"delta":2}"#), 0, "key").0, 422);
     assert_eq!(send(("PUT /v1/json/b", "1"), 0, "key").0, 200);
 
-    cluster.rest("{a}", "PUT /v1/cluster/settings/idempotency_records_max", r#"{"value":5}"#);
+    cluster.rest("{a}", "PUT /v1/cluster/settings/idempotency_records_max?yes=true", r#"{"value":5}"#);
     cluster.simulation.run_for(std::time::Duration::from_secs(1));
     let statuses =
         [(add, 100), (batch, 101), (add, 0), (batch, 1)].map(|(request, key)| send(request, key, "key").0);
