@@ -40,9 +40,10 @@ use krita_proto::v1::backup_step::Step;
 use krita_proto::v1::cluster_change::Change;
 use krita_toolkit::chunks::{self, OnTimeout};
 use krita_toolkit::counters::{Counters, replace};
+use krita_toolkit::queues::is_skipped;
 use kritaclient::admin::all_settings;
 use kritaclient::blocking::Client;
-use kritaclient::{Error, ScanOptions, v1};
+use kritaclient::{Error, ScanOptions, is_queue_key, v1};
 
 use crate::idempotency::{self, Importer};
 use crate::metadata::{Counts, Metadata, NOT_ADMIN, Plan};
@@ -71,6 +72,8 @@ pub struct RestoreOptions {
     pub on_timeout: OnTimeout,
     /// Finish a restore of all keys although some metadata cannot be restored, or a unique index has duplicates.
     pub allow_incomplete: bool,
+    /// Leave out the keys of queues if keys are merged or renamed, instead of failing.
+    pub skip_queues: bool,
 }
 
 /// What the operator must accept before a restore of all keys changes the cluster.
@@ -147,8 +150,12 @@ pub fn restore_all(
         return Ok(source.restored(count_keys(source, &mut state, client)?, None));
     }
     let plan = plan_metadata(source, present, options, client).map_err(nothing_restored)?;
+    let skipped = match mode {
+        Mode::Mix => count_skipped(source, &mut state, options, client).map_err(nothing_restored)?,
+        Mode::IntoEmpty | Mode::Resume => 0,
+    };
     let keys = if dry_run {
-        count_keys(source, &mut state, client)?
+        count_keys(source, &mut state, client)?.saturating_sub(skipped)
     } else {
         let has_ended = matches!(record.progress, Progress::Finished | Progress::OtherEnded);
         let may_repeat = remaining == Remaining::PerhapsMetadata || mode == Mode::Resume && has_ended;
@@ -180,6 +187,25 @@ fn count_keys(source: &Source, state: &mut State<'_>, client: &Client) -> Result
         true => Ok(state.read(source.times(client)?, |_| Ok(()))?.keys),
         false => Ok(source.manifest.keys),
     }
+}
+
+/// Counts the keys of queues. Fails at the first, unless the options leave them out.
+fn count_skipped(
+    source: &Source,
+    state: &mut State<'_>,
+    options: RestoreOptions,
+    client: &Client,
+) -> Result<u64, BackupError> {
+    let skipped = AtomicU64::new(0);
+    state.read(source.times(client)?, |chunk| {
+        for record in chunk {
+            let is_left_out =
+                is_skipped(&[&record.key[..]], options.skip_queues).map_err(BackupError::Refused)?;
+            skipped.fetch_add(u64::from(is_left_out), Ordering::Relaxed);
+        }
+        Ok(())
+    })?;
+    Ok(skipped.into_inner())
 }
 
 /// The steps of a restore of all keys that change the cluster.
@@ -245,6 +271,7 @@ impl Writer<'_> {
         let progress = source.observer().begin("restoring", total);
         let counters = Mutex::new(Counters::default());
         let totals = state.read(source.times(client)?, |mut chunk| {
+            chunk.retain(|record| options.mode != Mode::Mix || !is_queue_key(&record.key));
             // A backup has a marker if it was taken during a restore.
             chunk.retain(|record| record.key != resume::MARKER_KEY && !pauses.add(&record.key));
             let count = chunk.len() as u64;

@@ -1,11 +1,15 @@
 //! Writes many keys in chunks, and retries each chunk if a node fails.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use kritaclient::blocking::Client;
-use kritaclient::{Error, ErrorCode, Expiry, Operation, OperationOutcome, ReadOptions};
+use kritaclient::{
+    BatchOperation, Condition, Error, ErrorCode, ExpiringPut, Expiry, Operation, OperationOutcome,
+    ReadOptions,
+};
 
 use crate::shown;
 
@@ -16,7 +20,7 @@ pub const CHUNK_BYTES: usize = 8 * 1024 * 1024;
 
 /// How many times a chunk is tried. Each attempt gets the full timeout. An attempt of which an overloaded cluster has
 /// applied a part does not count.
-pub(crate) const ATTEMPTS: usize = 5;
+pub const ATTEMPTS: usize = 5;
 
 const NOT_APPLIED: &str = "the write timed out; it was not applied and never will be";
 
@@ -86,6 +90,34 @@ pub fn put(client: &Client, pairs: Vec<(Bytes, Bytes, Expiry)>, on_timeout: OnTi
     write(pairs, on_timeout, send, |errors| settle(client, errors))
         .left
         .map_or(Ok(()), |error| Err(with_locked_key(client, keys, with_duplicate_key(error))))
+}
+
+/// Like [`put`], but leaves existing keys alone. Returns false if some pair may not have been written for that reason.
+pub fn create(
+    client: &Client,
+    pairs: Vec<(Bytes, Bytes, Expiry)>,
+    on_timeout: OnTimeout,
+) -> Result<bool, Error> {
+    let is_complete = Cell::new(true);
+    let operation = |(key, value, expiry): (Bytes, Bytes, Expiry)| {
+        BatchOperation::Put(ExpiringPut::new(key, value, expiry).condition(Condition::IfVersion(0)))
+    };
+    let send = |operations: Vec<BatchOperation>| {
+        let results = client.run_batch(operations).into_iter().map(|result| {
+            // The resolved outcome of a shared write does not tell whether each of its conditions has held.
+            if matches!(result, Err(Error::ConditionFailed { .. } | Error::UnknownOutcome(_))) {
+                is_complete.set(false);
+            }
+            match result {
+                Err(Error::ConditionFailed { .. }) => Ok(false),
+                other => other.map(|_| true),
+            }
+        });
+        results.collect()
+    };
+    let operations = pairs.into_iter().map(operation).collect();
+    let left = write(operations, on_timeout, send, |errors| settle(client, errors)).left;
+    left.map_or(Ok(is_complete.get()), |error| Err(with_duplicate_key(error)))
 }
 
 /// If a held lock has rejected a write of `keys`, adds its key to the message. The error does not name that key, so
@@ -198,7 +230,7 @@ fn write<P: Clone>(
 
 #[cfg(test)]
 mod tests {
-    use std::cell::{Cell, RefCell};
+    use std::cell::RefCell;
 
     use super::*;
 

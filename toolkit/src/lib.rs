@@ -13,6 +13,7 @@ pub mod documents;
 pub mod key_source;
 pub mod memory;
 pub mod pinning;
+pub mod queues;
 pub mod save;
 pub mod scan;
 

@@ -12,6 +12,7 @@ use std::sync::{Mutex, PoisonError};
 use bytes::Bytes;
 use krita_proto::routing::KEY_BYTES_MAX;
 use krita_toolkit::counters::{Counters, replace};
+use krita_toolkit::queues::is_skipped;
 use krita_toolkit::scan::ResumingScan;
 use krita_toolkit::shown;
 use kritaclient::blocking::Client;
@@ -229,6 +230,13 @@ impl<'a> PrefixRestore<'a> {
             progress(*count);
             for record in chunk {
                 let key = self.prefixes.rename(&record.key)?;
+                if self.policy() != Policy::Replace
+                    && is_skipped(&[&record.key[..], &key[..]], self.options.skip_queues)
+                        .map_err(BackupError::Refused)?
+                {
+                    *count -= 1;
+                    continue;
+                }
                 let value = record.value.as_deref().unwrap_or_default();
                 if !self.pauses.add_restored(&key)
                     && !counters.take(&key, value, record.deadline_ms).map_err(BackupError::Refused)?
@@ -239,11 +247,11 @@ impl<'a> PrefixRestore<'a> {
             Ok(())
         })?;
         drop(state);
-        let (sorter, counters, _) = read.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let (sorter, counters, keys) = read.into_inner().unwrap_or_else(PoisonError::into_inner);
         let wanted = Wanted { keys: sorter.finish()?, counters };
         drop(progress);
         note_expired(totals.expired, self.source.observer());
-        Ok((wanted, totals.keys))
+        Ok((wanted, keys))
     }
 
     fn write(&self, wanted: &mut Wanted, budgets: &Budgets, total: u64) -> Result<Counts, BackupError> {
@@ -316,7 +324,7 @@ impl<'a> PrefixRestore<'a> {
         ResumingScan::new(self.client, ScanOptions { page_items: PAGE_KEYS, ..range }).filter_map(
             move |item| {
                 let Ok((key, found)) = &item else { return Some(item) };
-                if self.pauses.add(key) {
+                if self.policy() == Policy::Replace && self.pauses.add(key) {
                     return None;
                 }
                 let deadline_ms = found.deadline.map_or(0, |deadline| deadline.at_ms());

@@ -59,6 +59,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A standby needs everything that a restore of all keys needs.
 const RESTORE: RestoreOptions = RestoreOptions {
+    skip_queues: false,
     mode: Mode::IntoEmpty,
     dry_run: false,
     on_timeout: OnTimeout::Retry,

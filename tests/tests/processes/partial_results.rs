@@ -50,7 +50,7 @@ fn csv_export_guards_inner_formulas_and_imports_unchanged(cluster: &Cluster) {
 fn client_reports_empty_and_invalid_requests(cluster: &Cluster) {
     for (arguments, input, code, message) in [
         (&["batch"][..], "", 0, "no operations"),
-        (&["batch"], "op,key\nget, a\n", 0, "starts or ends with whitespace"),
+        (&["batch"], "op,key\nget, a\n", 1, "starts or ends with whitespace"),
         (&["batch", "--dry-run"], "op,key,if_version\ncheck,a,1\n", 1, "requires --atomic"),
         (&["scan", "user/", "--start", "x"], "", 0, "the range is empty"),
     ] {

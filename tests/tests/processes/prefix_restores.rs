@@ -177,6 +177,13 @@ fn repeated_restore_ends_the_pause_of_a_queue_even_if_no_key_differs() {
     queue.send_json("hello").unwrap();
     assert_eq!(queue.info().unwrap().counts.unwrap().ready, 1);
     world.cluster.control(1, &["backup", "create", world.directory.path().to_str().unwrap()]).expect(OK);
+    let restore = ["backup", "restore", world.directory.path().to_str().unwrap()];
+    let copy = |flags: &[&str]| world.cluster.control(1, &[&restore[..], flags].concat());
+    for flags in [&["--mix"][..], &["--prefix", "mail/", "--mix"], &["--prefix", "mail/", "--into", "copy/"]]
+    {
+        assert!(copy(flags).expect(FAILED).stderr.contains("--skip-queues"), "{flags:?}");
+    }
+    assert!(copy(&["--mix", "--skip-queues", "--yes"]).expect(OK).text().contains("restored 5 keys"));
     let pause = world.contents().keys().find_map(|key| krita_proto::queue_restore::pause_key(key)).unwrap();
     client.put(pause.clone(), "").unwrap();
     world.restore(&["--prefix", "mail/", "--yes"]).expect(OK);

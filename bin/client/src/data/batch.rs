@@ -33,9 +33,6 @@ use crate::print::insert_deadline;
 const OPERATIONS_MAX: usize = 100_000;
 const BYTES_MAX: u64 = 256 * 1024 * 1024;
 
-/// How to remove the spaces around a key.
-const ADVICE: &str = "remove it from the file";
-
 /// The atomicity of a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Atomicity {
@@ -43,14 +40,6 @@ pub(super) enum Atomicity {
     PerSlice,
     /// One transaction.
     Transaction,
-}
-
-/// A parsed batch file.
-#[derive(Debug, Default)]
-pub(crate) struct ParsedBatch {
-    contents: AtomicBatch,
-    /// Messages for stderr.
-    warnings: Vec<String>,
 }
 
 /// Runs the operations in a file.
@@ -65,12 +54,11 @@ pub(super) fn run(
     if once.is_some() && atomicity == Atomicity::PerSlice {
         return Err(Failure::Usage("--idempotency-key requires --atomic".to_owned()));
     }
-    let ParsedBatch { contents, warnings } = if file == Path::new("-") {
+    let contents = if file == Path::new("-") {
         read(io::stdin().lock(), "stdin")?
     } else {
         read(BufReader::new(open(file)?), &file.display().to_string())?
     };
-    warnings.iter().for_each(note::say);
     let AtomicBatch { operations, checks, ranges, queries, sends, updates, .. } = &contents;
     let (checked, jobs) = (checks.len() + ranges.len() + queries.len(), sends.len() + updates.len());
     let mut keys = BTreeSet::new();
@@ -190,10 +178,10 @@ fn with_failed_key(error: Error, operations: &[BatchOperation], checks: &[(Bytes
 const NO_GETS: &str =
     "--atomic does not allow gets: read the keys first, then check their versions; nothing was applied";
 
-pub(crate) fn read(from: impl BufRead, name: &str) -> Result<ParsedBatch> {
+pub(crate) fn read(from: impl BufRead, name: &str) -> Result<AtomicBatch> {
     let from = as_lines(from, InputKind::Operations);
     let from = from.map_err(|error| Failure::Refused(format!("{name}: {error}; nothing was applied")))?;
-    let JsonLines { mut lines, is_table, warnings } = from;
+    let JsonLines { mut lines, is_table, .. } = from;
     let (mut batch, mut count) = (AtomicBatch::default(), 0);
     let refused = |position: String, reason: &str| {
         Failure::Refused(format!("{name}, {position}: {reason}; nothing was applied"))
@@ -201,9 +189,7 @@ pub(crate) fn read(from: impl BufRead, name: &str) -> Result<ParsedBatch> {
     loop {
         let line = match lines.next() {
             Ok(Some(line)) => line.to_vec(),
-            Ok(None) => {
-                return Ok(ParsedBatch { warnings: warnings.messages(name, ADVICE), contents: batch });
-            }
+            Ok(None) => return Ok(batch),
             Err(error) => return Err(refused(lines.position(), &error.to_string())),
         };
         // Every cell of a table is a string, which would be stored with its quotes.
@@ -211,16 +197,6 @@ pub(crate) fn read(from: impl BufRead, name: &str) -> Result<ParsedBatch> {
             return Err(refused(lines.position(), "a table has no column \"json\": name it \"value\""));
         }
         let line = parse(&line).map_err(|reason| refused(lines.position(), &reason))?;
-        match &line {
-            Line::Operation(operation) if is_table => warnings.check_key(operation.key(), lines.number),
-            Line::Check(key, _) if is_table => warnings.check_key(key, lines.number),
-            Line::Operation(_)
-            | Line::Check(..)
-            | Line::CheckRange(_)
-            | Line::CheckQuery(_)
-            | Line::Send(_)
-            | Line::Update(_) => {}
-        }
         if let Line::Operation(BatchOperation::Patch(patch)) = &line
             && patch.replaces_value()
         {
@@ -685,7 +661,7 @@ mod tests {
 {"op":"send","queue":"q","json":[1.10],"delay":"1s","group":"g"}
 {"nack":{"queue":"q","receipt":"r","action":"release"}}
 "#;
-        let batch = read(file.as_bytes(), "f").unwrap().contents;
+        let batch = read(file.as_bytes(), "f").unwrap();
         assert_eq!((batch.ranges.len(), &batch.queries[0].query[..]), (0, &b"q"[..]));
         assert_eq!(batch.operations, [BatchOperation::from(Operation::put("a", r#"{"n":1.10}"#))]);
         let job = NewJob::new("[1.10]").delay(Duration::from_secs(1)).group("g");

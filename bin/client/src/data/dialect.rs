@@ -1,6 +1,6 @@
 //! The conventions by which a table is read. The same bytes can be valid in two dialects and mean different rows, so
 //! `import` never guesses: it reads a spreadsheet's table, and warns if the file may be PostgreSQL's. It fails if
-//! the two readings would not even have the same rows.
+//! the file has PostgreSQL's NULLs, or if the two readings would not even have the same rows.
 
 use std::io::{self, BufReader, Read};
 
@@ -16,7 +16,7 @@ const AMBIGUOUS: &str = "a quote would merge several lines into one row, althoug
 /// The program that wrote a table.
 #[derive(clap::ValueEnum, Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub enum Dialect {
-    /// Like spreadsheet, with a warning if the table looks like PostgreSQL's.
+    /// Like spreadsheet, but reject a table with PostgreSQL's NULLs.
     #[default]
     Auto,
     /// CSV or TSV with quoted fields.
@@ -81,26 +81,33 @@ pub(super) struct Signs {
     recent: [u8; 3],
     is_in_escape: bool,
     is_ruled_out: bool,
+    is_in_quotes: bool,
     has_quote_or_escape: bool,
+    has_null_escape: bool,
     has_bare_empty: bool,
     has_quoted_empty: bool,
 }
 
 impl Signs {
     pub(super) fn warning(&self) -> Option<&'static str> {
-        if self.is_ruled_out {
-            None
-        } else if self.has_quote_or_escape {
-            Some(
-                "quotes and backslashes are read as a spreadsheet writes them, which alters or merges the rows of \
-                 PostgreSQL's text format; choose --dialect postgres-text or --dialect spreadsheet",
-            )
+        (self.has_quote_or_escape && !self.is_ruled_out).then_some(
+            "quotes and backslashes are read as a spreadsheet writes them, which alters or merges the rows of \
+             PostgreSQL's text format; choose --dialect postgres-text or --dialect spreadsheet",
+        )
+    }
+
+    /// Fails if NULL would become a string. `null_texts` are the cells that the user has declared to be null.
+    pub(super) fn check_nulls(&self, null_texts: &[String]) -> Result<(), String> {
+        let (sign, dialect) = if self.has_null_escape && !null_texts.iter().any(|text| text == "\\N") {
+            ("the cell \\N", "postgres-text")
+        } else if self.has_bare_empty && self.has_quoted_empty && !self.is_ruled_out {
+            ("empty cells both with and without quotes", "postgres-csv")
         } else {
-            (self.has_bare_empty && self.has_quoted_empty).then_some(
-                "empty fields with and without quotes are read alike, but PostgreSQL writes the latter for NULL; \
-                 choose --dialect postgres-csv or --dialect spreadsheet",
-            )
-        }
+            return Ok(());
+        };
+        Err(format!(
+            "the table has {sign}, as PostgreSQL writes NULL: use --dialect {dialect} or --dialect spreadsheet"
+        ))
     }
 
     fn take(&mut self, byte: u8) {
@@ -108,6 +115,7 @@ impl Signs {
         self.recent = [second, last, byte];
         match self.header_tabs {
             None => self.is_ruled_out |= byte == b'"',
+            Some(0) if self.is_in_quotes || byte == b'"' => self.is_in_quotes ^= byte == b'"',
             Some(0) => {
                 let ends_field = matches!(byte, b',' | b'\r' | b'\n');
                 self.has_bare_empty |= (ends_field && last == b',') || (last == b'\n' && byte == b',');
@@ -117,7 +125,11 @@ impl Signs {
             Some(tabs) => {
                 self.is_ruled_out |= byte == b'\n' && self.tabs != 0 && self.tabs != tabs;
                 self.has_quote_or_escape |= (byte == b'"' && matches!(last, b'\t' | b'\n'))
-                    || (self.is_in_escape && (byte == b'N' || unescaped(char::from(byte)).is_some()));
+                    || (self.is_in_escape && unescaped(char::from(byte)).is_some());
+                self.has_null_escape |= matches!(
+                    [third, second, last, byte],
+                    [b'\t' | b'\n', b'\\', b'N', b'\t' | b'\r' | b'\n']
+                );
                 self.is_in_escape = byte == b'\\' && !self.is_in_escape;
             }
         }

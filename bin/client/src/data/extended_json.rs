@@ -37,7 +37,7 @@ const WRAPPERS: [&str; 17] = [
 /// What `import` does with the wrappers.
 #[derive(ValueEnum, Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub enum ExtendedJson {
-    /// Convert an object whose key field is wrapped, and warn about others.
+    /// Convert an object whose key field is wrapped, and reject the wrappers of others.
     #[default]
     Auto,
     /// Convert every object.
@@ -52,28 +52,39 @@ pub(super) struct Findings {
     converted: Option<&'static str>,
     /// It has no plain form.
     unsupported: Option<&'static str>,
-    /// Its conversion was not requested.
-    kept: Option<&'static str>,
 }
 
 impl Findings {
-    /// Returns the text to import instead of `object`, if that differs. `key_name` is the field with its key.
-    pub(super) fn apply(&mut self, mode: ExtendedJson, object: &str, key_name: &str) -> Option<String> {
+    /// Returns the text to import instead of `object`, if that differs. `key_name` is the field with its key, and
+    /// `value_name` the only one that is stored.
+    pub(super) fn apply(
+        &mut self,
+        mode: ExtendedJson,
+        object: &str,
+        key_name: &str,
+        value_name: Option<&str>,
+    ) -> Result<Option<String>, String> {
         if mode == ExtendedJson::Keep || !object.contains("\"$") {
-            return None;
+            return Ok(None);
         }
-        let is_wrapped_key = |(name, value): &(String, &str)| {
-            name.eq_ignore_ascii_case(key_name) && Self::default().convert(value, 0).is_some()
-        };
-        if mode == ExtendedJson::Convert || fields(object).ok()?.iter().any(is_wrapped_key) {
-            return self.convert(object.trim(), 0);
-        }
-        if self.kept.is_none() {
+        let members = fields(object)?;
+        let wrapper_in = |wanted: Option<&str>| {
             let mut trial = Self::default();
-            trial.convert(object.trim(), 0);
-            self.kept = trial.converted;
+            for (_, value) in
+                members.iter().filter(|it| wanted.is_none_or(|name| name.eq_ignore_ascii_case(&it.0)))
+            {
+                trial.convert(value, 0);
+            }
+            trial.converted
+        };
+        if mode == ExtendedJson::Convert || wrapper_in(Some(key_name)).is_some() {
+            return Ok(self.convert(object.trim(), 0));
         }
-        None
+        let Some(name) = wrapper_in(value_name) else { return Ok(None) };
+        Err(format!(
+            "the object has MongoDB Extended JSON, such as {name}, which filters and sums cannot use: import with \
+             --extended-json convert or --extended-json keep"
+        ))
     }
 
     pub(super) fn messages(&self, file: &str) -> impl Iterator<Item = String> {
@@ -86,13 +97,7 @@ impl Findings {
         let unsupported = self.unsupported.map(|name| {
             format!("warning: {file}: some Extended JSON has no plain form and is stored unchanged, such as a {name}")
         });
-        let kept = self.kept.map(|name| {
-            format!(
-                "warning: {file}: MongoDB Extended JSON, such as {name}, is stored as objects, which filters and sums \
-                 cannot use; to change that, use --extended-json convert"
-            )
-        });
-        [converted, unsupported, kept].into_iter().flatten()
+        [converted, unsupported].into_iter().flatten()
     }
 
     /// Returns `None` if nothing changes.
@@ -163,7 +168,7 @@ mod tests {
 
     fn import(mode: ExtendedJson, object: &str) -> (Option<String>, String) {
         let mut findings = Findings::default();
-        (findings.apply(mode, object, "_id"), findings.messages("f").collect())
+        (findings.apply(mode, object, "_id", None).unwrap(), findings.messages("f").collect())
     }
 
     #[test]
@@ -202,8 +207,11 @@ mod tests {
     #[test]
     fn an_object_with_a_plain_key_is_converted_only_on_request() {
         let object = r#"{"_id":1,"n":{"$numberInt":"2"}}"#;
-        let (text, messages) = import(ExtendedJson::Auto, object);
-        assert!(text.is_none() && messages.contains("--extended-json convert"));
+        let auto = |value_name| Findings::default().apply(ExtendedJson::Auto, object, "_id", value_name);
+        for value_name in [None, Some("n")] {
+            assert!(auto(value_name).unwrap_err().contains("--extended-json convert"));
+        }
+        assert_eq!(auto(Some("_id")), Ok(None));
         assert_eq!(import(ExtendedJson::Keep, object), (None, String::new()));
         assert_eq!(import(ExtendedJson::Convert, object).0.unwrap(), r#"{"_id":1,"n":2}"#);
     }

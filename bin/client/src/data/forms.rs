@@ -22,7 +22,7 @@ use super::lines::{
     DEADLINE, Element, Lines, batch_only_error, checked_deadline, is_batch_only, line_with_deadline,
     pair_line,
 };
-use super::rows::{Row, Separator, Table};
+use super::rows::{EXPORT_COLUMNS, Row, Separator, Table};
 use super::spaces::Spaces;
 use super::warnings::{NAMES_MAX, Warnings, listed};
 use crate::output::base64_decoded;
@@ -51,6 +51,9 @@ pub struct Columns {
     /// Import a row that is labelled "Total" or similar, instead of rejecting the table.
     #[arg(long)]
     pub keep_totals: bool,
+    /// Leave out the keys of queues, which only a restore can copy, instead of rejecting the input.
+    #[arg(long)]
+    pub skip_queues: bool,
     /// Choose how to read the quotes, escapes and nulls of a table.
     #[arg(long, value_enum, default_value_t = Dialect::Auto)]
     pub dialect: Dialect,
@@ -187,6 +190,13 @@ impl Columns {
     ) -> Result<String, String> {
         if self.dialect.is_postgres() {
             self.check_nulls(header, row)?;
+        } else if self.spaces == Spaces::Auto && !header.iter().take(3).eq(EXPORT_COLUMNS) {
+            // The keys of an export are exact, as are PostgreSQL's.
+            let mut keys = key_template::columns(self.key_template.as_deref().unwrap_or_default())
+                .chain([self.key_name()]);
+            keys.try_for_each(|name| {
+                reject_padded(find(row, name), "import with --spaces trim or --spaces keep")
+            })?;
         }
         let mut present =
             row.iter().filter(|(_, text)| !text.is_empty() && !text.eq_ignore_ascii_case("false"));
@@ -225,7 +235,12 @@ impl Columns {
         let named = |name: &str| {
             [&self.key_column, &self.value_column].into_iter().flatten().any(|known| known == name)
         };
-        let plain = warnings.extended_json().apply(self.extended_json, object, self.key_name());
+        let plain = warnings.extended_json().apply(
+            self.extended_json,
+            object,
+            self.key_name(),
+            self.value_column.as_deref(),
+        )?;
         let object = plain.as_deref().unwrap_or(object);
         let fields = fields(object)?;
         // Only the key and the value are decoded. Other fields are stored as JSON or dropped, so their escapes are not
@@ -271,6 +286,14 @@ pub(super) fn reject_dropped<'n>(names: impl Iterator<Item = &'n str>) -> Result
             "these columns would be dropped: {names}; store all columns as a JSON object with --whole-row, or only \
              one with --value-column"
         )),
+    }
+}
+
+/// Fails if a cell that makes a key starts or ends with whitespace, which is easily overlooked.
+fn reject_padded(cell: Option<&str>, advice: &str) -> Result<(), String> {
+    match cell.filter(|cell| cell.trim() != *cell) {
+        Some(cell) => Err(format!("the key {cell:?} starts or ends with whitespace: {advice}")),
+        None => Ok(()),
     }
 }
 
@@ -417,7 +440,9 @@ impl InputKind {
             Self::Pairs(columns) => {
                 columns.line_of_row(header, row, line, number, warnings).map_err(io::Error::other)
             }
-            Self::Operations => Ok(operation(row)),
+            Self::Operations => reject_padded(find(row, "key"), "remove it, or use key_base64")
+                .map(|()| operation(row))
+                .map_err(io::Error::other),
         }
     }
 }

@@ -7,7 +7,8 @@
 //! Spread counters are written [last](krita_toolkit::counters), so a resumed import collects the cells that it skips.
 //!
 //! Nothing is lost without a flag: a duplicate key needs `--last-wins`, and replacing a value needs
-//! `--overwrite`. A file is compared with the cluster before its first write, and stdin before each chunk.
+//! `--overwrite`. A file is compared with the cluster before its first write, and stdin before each chunk. The puts are
+//! conditional too, except with `--last-wins`, which replaces the import's own keys.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -71,12 +72,15 @@ pub(super) fn run(
     target: &Target,
     print: &mut Printer<'_>,
 ) -> Result {
+    let only_creates = !overwrite && !columns.last_wins;
     if file == Path::new("-") {
         if again.resume {
             return Err(Failure::Usage("--resume needs a file: stdin cannot be read twice".to_owned()));
         }
-        let mut import =
-            Import { checks_chunks: !overwrite, ..Import::new(target.client()?, target.on_timeout()) };
+        let mut import = Import {
+            checks_chunks: !overwrite,
+            ..Import::new(target.client()?, target.on_timeout(), only_creates)
+        };
         let mut source = open_stdin(columns)?;
         let mut order = source.order();
         let put = import.put_all(&mut source, &mut order, "stdin", |_| Ok(()));
@@ -120,7 +124,7 @@ pub(super) fn run(
     if !overwrite && !again.resume {
         overwrites::check_file(client, source()?, columns.last_wins)?;
     }
-    let (mut import, mut source) = (Import::new(client, target.on_timeout()), source()?);
+    let (mut import, mut source) = (Import::new(client, target.on_timeout(), only_creates), source()?);
     import.skip_imported(&state, &mut source, &name)?;
     import.put_file(&mut source, state, &state_file, &name)?;
     if import.keys != found.pairs {
@@ -183,7 +187,7 @@ fn changed(name: &str) -> Failure {
 }
 
 fn report(print: &mut Printer<'_>, file: &Path, found: &SequenceCheck, dry_run: bool) -> Result {
-    let (name, keys) = (file.display().to_string(), found.keys());
+    let (name, keys) = (file.display().to_string(), found.keys().saturating_sub(found.skipped));
     match found.duplicate_keys() {
         0 => {}
         1 => note::say(format_args!("note: one key appears more than once in {name}; its last value wins")),
@@ -291,6 +295,8 @@ struct Import<'c> {
     on_timeout: OnTimeout,
     /// Whether each chunk is checked for values that it would replace.
     checks_chunks: bool,
+    /// Whether each put requires that its key does not exist.
+    only_creates: bool,
     /// The number of acknowledged pairs, including duplicates and those of earlier attempts.
     keys: u64,
     chunk: Chunk,
@@ -300,11 +306,12 @@ struct Import<'c> {
 }
 
 impl<'c> Import<'c> {
-    fn new(client: &'c Client, on_timeout: OnTimeout) -> Self {
+    fn new(client: &'c Client, on_timeout: OnTimeout, only_creates: bool) -> Self {
         Self {
             client,
             on_timeout,
             checks_chunks: false,
+            only_creates,
             keys: 0,
             chunk: Chunk::default(),
             counters: Counters::default(),
@@ -416,7 +423,7 @@ impl<'c> Import<'c> {
             )));
         }
         self.counters.check_selected_by(source.exported_prefix()).map_err(Failure::Refused)?;
-        if self.checks_chunks {
+        if self.checks_chunks || self.only_creates {
             overwrites::check_counters(self.client, &self.counters, self.keys)?;
         }
         counters::replace(self.client, self.counters.iter(), self.on_timeout).map_err(|error| {
@@ -428,25 +435,41 @@ impl<'c> Import<'c> {
 
     fn put_chunk(&mut self) -> Result {
         let chunk = std::mem::take(&mut self.chunk);
-        if self.checks_chunks {
-            let replaced = overwrites::replaced_keys(self.client, &chunk.pairs)?;
-            overwrites::refuse(replaced.iter().find(|key| !chunk.repeated.contains(*key)), self.keys)?;
+        let (mut pairs, mut compares) = (chunk.pairs, self.checks_chunks);
+        for _ in 0..chunks::ATTEMPTS {
+            if compares {
+                let replaced = overwrites::remove_stored(self.client, &mut pairs)?;
+                overwrites::refuse(replaced.iter().find(|key| !chunk.repeated.contains(*key)), self.keys)?;
+            }
+            if self.write(&pairs)? {
+                self.keys += chunk.lines;
+                return Ok(());
+            }
+            // A key exists. That is harmless only if it has the imported value.
+            compares = true;
         }
-        let puts = chunk
-            .pairs
-            .into_iter()
-            .map(|(key, (value, deadline_ms))| (key, value, chunks::expiry_at(deadline_ms)));
-        if let Err(error) = chunks::put(self.client, puts.collect(), self.on_timeout) {
+        Err(Failure::Refused(
+            "cannot continue: another client keeps writing the imported keys; stop it".to_owned(),
+        ))
+    }
+
+    /// Returns false if a condition may have failed.
+    fn write(&self, pairs: &Pairs) -> Result<bool> {
+        let puts =
+            pairs.iter().map(|(key, (value, at_ms))| (key.clone(), value.clone(), chunks::expiry_at(*at_ms)));
+        let written = match self.only_creates {
+            true => chunks::create(self.client, puts.collect(), self.on_timeout),
+            false => chunks::put(self.client, puts.collect(), self.on_timeout).map(|()| true),
+        };
+        written.map_err(|error| {
             let done = match self.keys {
                 0 => "some keys may have been written; run the import again".to_owned(),
                 keys => format!(
                     "{keys} keys were imported; rerun with --resume to continue (from stdin, start over)"
                 ),
             };
-            return Err(Failure::Interrupted { error, done });
-        }
-        self.keys += chunk.lines;
-        Ok(())
+            Failure::Interrupted { error, done }
+        })
     }
 }
 
@@ -527,6 +550,7 @@ impl State {
                     .and_then(|name| ExtendedJson::from_str(&name, false).ok())
                     .unwrap_or(ExtendedJson::Keep),
                 last_wins: value["last_wins"].as_bool().unwrap_or_default(),
+                skip_queues: value["skip_queues"].as_bool().unwrap_or_default(),
                 keep_totals: value["keep_totals"].as_bool().unwrap_or_default(),
                 types,
             },
@@ -545,6 +569,7 @@ impl State {
             "cluster_id": self.cluster_id,
             "key_column": self.columns.key_column,
             "key_template": self.columns.key_template,
+            "skip_queues": self.columns.skip_queues,
             "keep_totals": self.columns.keep_totals,
             "value_column": self.columns.value_column,
             "whole_row": self.columns.whole_row,
@@ -595,6 +620,19 @@ mod tests {
                 refusal.contains("only some cells") && refusal.ends_with("nothing was imported"),
                 "{refusal}"
             );
+        }
+    }
+
+    #[test]
+    fn keys_of_a_queue_are_refused_or_skipped() {
+        let job = [&krita_proto::queue::partition_prefix("mail", 0)[..], b"ready/1.kq"].concat();
+        let file = format!("{}\n{}\n", pair_line(b"a", b"v", 1), pair_line(&job, b"v", 1));
+        for key_prefix in [None, Some("copy/".to_owned())] {
+            let columns = Columns { key_prefix, ..Columns::default() };
+            assert!(check_text(&file, &columns).unwrap_err().contains("--skip-queues"));
+            let mut source =
+                ImportReader::open(file.as_bytes(), &Columns { skip_queues: true, ..columns }, "f").unwrap();
+            assert_eq!(source.check(|_| ()).unwrap().skipped, 1);
         }
     }
 
@@ -657,6 +695,7 @@ mod tests {
             key_column: Some("id".to_owned()),
             key_template: Some("<#>".to_owned()),
             keep_totals: true,
+            skip_queues: true,
             value_column: None,
             whole_row: true,
             key_prefix: Some("p/".to_owned()),

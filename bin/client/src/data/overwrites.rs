@@ -33,11 +33,11 @@ pub(super) fn check_file(client: &Client, mut source: ImportReader<'_>, last_win
             pairs.insert(key, (value, deadline_ms));
         }
         if pairs.len() >= CHUNK_KEYS || bytes >= CHUNK_BYTES {
-            replaced.extend(replaced_keys(client, &std::mem::take(&mut pairs))?);
+            replaced.extend(remove_stored(client, &mut std::mem::take(&mut pairs))?);
             bytes = 0;
         }
     }
-    replaced.extend(replaced_keys(client, &pairs)?);
+    replaced.extend(remove_stored(client, &mut pairs)?);
     refuse(replaced.first(), 0)?;
     check_counters(client, &counters, 0)
 }
@@ -61,15 +61,17 @@ pub(super) fn check_counters(client: &Client, counters: &Counters, imported: u64
     Ok(())
 }
 
-/// The keys that exist with another value or deadline.
-pub(super) fn replaced_keys(client: &Client, pairs: &Pairs) -> Result<Vec<Bytes>> {
-    let reads = client.read_records_with(pairs.keys().cloned().collect::<Vec<_>>(), ReadOptions::default());
+/// Removes the pairs that are already stored, and returns the keys that exist with another value or deadline.
+pub(super) fn remove_stored(client: &Client, pairs: &mut Pairs) -> Result<Vec<Bytes>> {
+    let keys: Vec<Bytes> = pairs.keys().cloned().collect();
+    let reads = client.read_records_with(keys.clone(), ReadOptions::default());
     let mut replaced = Vec::new();
-    for ((key, (value, deadline_ms)), read) in pairs.iter().zip(reads) {
-        if let Some(record) = read.map_err(unreadable)?.record
-            && (record.value != *value || record.deadline.map_or(0, |it| it.at_ms()) != *deadline_ms)
-        {
-            replaced.push(key.clone());
+    for (key, read) in keys.into_iter().zip(reads) {
+        let Some(record) = read.map_err(unreadable)?.record else { continue };
+        if pairs[&key] == (record.value, record.deadline.map_or(0, |it| it.at_ms())) {
+            pairs.remove(&key);
+        } else {
+            replaced.push(key);
         }
     }
     Ok(replaced)

@@ -19,6 +19,8 @@ const TRACKED_KEYS_MAX: usize = 3_000_000;
 pub(crate) struct SequenceCheck {
     /// The number of lines with a key and a value.
     pub(super) pairs: u64,
+    /// The number of those lines that `--skip-queues` leaves out.
+    pub(super) skipped: u64,
     has_header: bool,
     has_end: bool,
     /// The keys seen so far. `None` for an export, for a file that is already validated, or if there are too many keys.

@@ -4,15 +4,12 @@ use std::io::BufRead;
 
 use bytes::Bytes;
 use krita_toolkit::counters::Counters;
+use krita_toolkit::queues;
 
 use super::forms::{Columns, InputKind, JsonLines, as_lines, reject_dropped};
 use super::lines::{Line, ignored_fields, object, parse_object, prefixed};
 use super::sequence::SequenceCheck;
-use super::spaces::Spaces;
 use crate::failure::{Failure, Result};
-
-/// How to remove the spaces around a key.
-const ADVICE: &str = "import with --spaces trim";
 
 /// A file that is being read.
 pub(crate) struct ImportReader<'r> {
@@ -53,10 +50,19 @@ impl<'r> ImportReader<'r> {
         Ok(order)
     }
 
-    /// Adds the line that was read last to `counters` if it is a cell, and returns whether it is.
+    /// Adds the line that was read last to `counters` if it is a cell. Returns true if it is a cell, or is skipped.
     pub(super) fn hold_back(&self, counters: &mut Counters, line: &Line, imported: u64) -> Result<bool> {
         let Line::Pair(key, value, deadline_ms) = line else { return Ok(false) };
-        counters.take(key, value, *deadline_ms).map_err(|reason| self.invalid(&reason, imported))
+        let is_held = self
+            .is_skipped(line)
+            .and_then(|is_skipped| Ok(is_skipped || counters.take(key, value, *deadline_ms)?));
+        is_held.map_err(|reason| self.invalid(&reason, imported))
+    }
+
+    fn is_skipped(&self, line: &Line) -> Result<bool, String> {
+        let Line::Pair(key, ..) = line else { return Ok(false) };
+        let original = &key[self.columns.key_prefix.as_ref().map_or(0, String::len)..];
+        queues::is_skipped(&[original, &key[..]], self.columns.skip_queues)
     }
 
     /// The prefix of all keys of an export, as they are imported. Empty for other input.
@@ -77,6 +83,7 @@ impl<'r> ImportReader<'r> {
 
     /// Checks that the line that was read last may appear here.
     pub(super) fn check_order(&self, order: &mut SequenceCheck, line: &Line, imported: u64) -> Result {
+        order.skipped += u64::from(self.is_skipped(line) == Ok(true));
         order.take(line, self.formed.lines.number).map_err(|reason| self.invalid(&reason, imported))
     }
 
@@ -92,12 +99,13 @@ impl<'r> ImportReader<'r> {
 
     /// Prints the warnings for the lines read so far.
     pub(super) fn print_warnings(&self) {
-        self.formed.warnings.print(&self.name, ADVICE);
+        self.formed.warnings.print(&self.name);
     }
 
     fn parse_next(&mut self) -> Result<Option<Line>, String> {
-        let JsonLines { lines, is_table, warnings } = &mut self.formed;
+        let JsonLines { lines, warnings, .. } = &mut self.formed;
         let Some(text) = lines.next().map_err(|error| error.to_string())? else { return Ok(None) };
+        warnings.dialect_signs().check_nulls(&self.columns.types.null_texts)?;
         let object = object(text)?;
         let key_prefix = self.columns.key_prefix.as_deref().unwrap_or_default();
         let (key, value, deadline_ms) = match parse_object(&object)? {
@@ -109,9 +117,6 @@ impl<'r> ImportReader<'r> {
             line @ Line::End(_) => return Ok(Some(line)),
         };
         reject_dropped(ignored_fields(&object))?;
-        if *is_table && self.columns.spaces == Spaces::Auto {
-            warnings.check_key(&key, lines.number);
-        }
         Ok(Some(Line::Pair(prefixed(key_prefix, key)?, value, deadline_ms)))
     }
 
@@ -151,7 +156,7 @@ pub(super) mod tests {
                 pairs.push(String::from_utf8([&key[..], b"=", &value].concat()).unwrap());
             }
         }
-        Ok((pairs, source.formed.warnings.messages("f", ADVICE).join("\n")))
+        Ok((pairs, source.formed.warnings.messages("f").join("\n")))
     }
 
     #[test]
@@ -241,14 +246,14 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn spaces_around_keys_are_reported_if_the_header_has_no_spaces() {
+    fn spaces_around_keys_need_a_flag_except_in_an_export() {
         let table = "value,key\n1,a\n2, b\n";
-        let (pairs, warnings) = import(table, "--key-prefix p/").unwrap();
-        assert_eq!(pairs, ["p/a=1", "p/ b=2"]);
-        assert!(
-            warnings.contains("line 3: the key \" b\"") && warnings.contains("--spaces trim"),
-            "{warnings}"
-        );
+        for flags in ["", "--key-template <#>/<key>"] {
+            let error = import(table, flags).unwrap_err();
+            assert!(error.contains("line 3: the key \" b\"") && error.contains("--spaces trim"), "{error}");
+        }
+        assert_eq!(import(table, "--spaces keep").unwrap().0, ["a=1", " b=2"]);
+        assert_eq!(import("key,value,version\n b,2,7\n", "").unwrap().0, [" b=2"]);
         assert_eq!(
             import(table, "--spaces trim"),
             Ok((vec!["a=1".to_owned(), "b=2".to_owned()], String::new()))

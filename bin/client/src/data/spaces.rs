@@ -8,7 +8,7 @@ use std::io::{self, BufRead, Cursor, Read};
 /// What to do with unquoted spaces around the fields of a table.
 #[derive(clap::ValueEnum, Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub enum Spaces {
-    /// Store them, but reject a table whose header row has a space after a separator.
+    /// Store them, but reject them around a key, or after a separator in the header row.
     #[default]
     Auto,
     /// Remove them.

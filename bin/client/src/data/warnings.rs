@@ -1,5 +1,4 @@
-//! Collects what `import` and `batch` must report about a file that they accept: spaces that were left
-//! in keys, numbers that are stored as text, and patches that replace a whole value.
+//! Collects what `import` must report about a file that it accepts, such as numbers that are stored as text.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
@@ -28,9 +27,6 @@ struct Collected {
     dialect_signs: Signs,
     /// The currency of each column of amounts.
     currencies: BTreeMap<String, String>,
-    padded_keys: u64,
-    /// The line and the text of the first key that starts or ends with whitespace.
-    first_padded: Option<(u64, String)>,
 }
 
 impl Warnings {
@@ -61,22 +57,13 @@ impl Warnings {
         Ok(())
     }
 
-    /// Records a key from a table if it starts or ends with whitespace.
-    pub(super) fn check_key(&self, key: &[u8], line: u64) {
-        if std::str::from_utf8(key).is_ok_and(|key| key.trim() != key) {
-            let mut collected = self.0.borrow_mut();
-            collected.padded_keys += 1;
-            collected.first_padded.get_or_insert_with(|| (line, shown(key).into_owned()));
-        }
-    }
-
     /// Prints the warnings to stderr.
-    pub(super) fn print(&self, file: &str, advice: &str) {
-        self.messages(file, advice).iter().for_each(note::say);
+    pub(super) fn print(&self, file: &str) {
+        self.messages(file).iter().for_each(note::say);
     }
 
-    /// Returns the warnings. `advice` says how to remove the spaces around a key.
-    pub(super) fn messages(&self, file: &str, advice: &str) -> Vec<String> {
+    /// Returns the warnings.
+    pub(super) fn messages(&self, file: &str) -> Vec<String> {
         let collected = self.0.borrow();
         let mut messages: Vec<String> = collected.extended_json.messages(file).collect();
         messages.extend(collected.dialect_signs.warning().map(|text| format!("warning: {file}: {text}")));
@@ -92,13 +79,6 @@ impl Warnings {
                 listed(untyped.into_iter().take(NAMES_MAX))
             ));
         }
-        if let Some((line, key)) = &collected.first_padded {
-            messages.push(format!(
-                "warning: {file}, line {line}: the key \"{key}\" starts or ends with whitespace ({} in total); if \
-                 that is not intended, {advice}",
-                collected.padded_keys
-            ));
-        }
         messages
     }
 }
@@ -107,19 +87,4 @@ impl Warnings {
 pub(super) fn listed<'n>(names: impl Iterator<Item = &'n str>) -> String {
     let names = names.map(|name| if name.is_empty() { "(unnamed)".into() } else { shown(name.as_bytes()) });
     names.collect::<Vec<_>>().join(", ")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn warning_counts_keys_with_surrounding_spaces_and_shows_the_first() {
-        let warnings = Warnings::default();
-        for (line, key) in (2..).zip(["a b", " b", "c\t", "\u{a0}d"]) {
-            warnings.check_key(key.as_bytes(), line);
-        }
-        let message = &warnings.messages("f", "trim")[0];
-        assert!(message.contains("line 3: the key \" b\"") && message.contains("(3 in total)"), "{message}");
-    }
 }

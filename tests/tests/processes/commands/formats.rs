@@ -213,7 +213,12 @@ pub(super) fn every_control_command_has_every_format(world: &World) {
         ("backup-create", vec!["backup", "create", &backups], b"", OK),
         ("backup-list", vec!["backup", "list", &backups], b"", OK),
         ("backup-verify", vec!["backup", "verify", &backups], b"", OK),
-        ("backup-restore", vec!["backup", "restore", &backup, "--mix", "--dry-run"], b"", OK),
+        (
+            "backup-restore",
+            vec!["backup", "restore", &backup, "--mix", "--skip-queues", "--dry-run"],
+            b"",
+            OK,
+        ),
         ("backup-abandon-restore", vec!["backup", "abandon-restore"], b"", OK),
         ("backup-prune", vec!["backup", "prune", &backups, "--keep", "30d", "--yes"], b"", OK),
         // Only this form ends by itself; see `continuous_backup.rs`.

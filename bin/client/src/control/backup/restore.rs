@@ -47,6 +47,9 @@ pub struct RestoreArguments {
     /// Finish although some metadata cannot be restored, or a unique index has duplicates.
     #[arg(long, conflicts_with_all = ["mix", "prefix"])]
     allow_incomplete: bool,
+    /// With --mix or --into, leave out the keys of queues, instead of failing.
+    #[arg(long)]
+    skip_queues: bool,
     /// The confirmation flags.
     #[command(flatten)]
     consent: Consent,
@@ -55,11 +58,14 @@ pub struct RestoreArguments {
 }
 
 pub(super) fn run(given: &RestoreArguments, target: &Target, print: &mut Printer<'_>) -> Result {
-    let RestoreArguments { at, base64, mix, resume, consent, allow_incomplete, .. } = *given;
+    let RestoreArguments { at, base64, mix, resume, consent, allow_incomplete, skip_queues, .. } = *given;
     let dry_run = consent.dry_run;
     if resume && matches!(at, At::Ago(_)) {
         let reason = "--resume needs the exact time in --at; the interrupted restore has printed it";
         return Err(Failure::Usage(reason.to_owned()));
+    }
+    if skip_queues && !mix && given.into.is_none() {
+        return Err(Failure::Usage("--skip-queues needs --mix or --into".to_owned()));
     }
     let time_ms = match at {
         At::Latest => None,
@@ -72,7 +78,8 @@ pub(super) fn run(given: &RestoreArguments, target: &Target, print: &mut Printer
         (false, true) => Mode::Resume,
         (false, false) => Mode::IntoEmpty,
     };
-    let options = RestoreOptions { mode, dry_run, allow_incomplete, on_timeout: target.on_timeout() };
+    let options =
+        RestoreOptions { mode, dry_run, allow_incomplete, skip_queues, on_timeout: target.on_timeout() };
     let decode = |text: &Option<String>| text.as_ref().map(|text| key_bytes(text, base64)).transpose();
     let (from, into) = (decode(&given.prefix)?, decode(&given.into)?);
     let prefixes = from.clone().map(|from| Prefixes::new(from, into.clone())).transpose()?;

@@ -38,14 +38,27 @@ fn file_that_reads_differently_as_a_spreadsheet_names_its_dialect() {
         (CSV, "postgres-csv"),
         ("id\tmemo\n1\t\"Acme\"\n", "postgres-text"),
         ("id\tmemo\n1\t\"Acme\" Ltd\n", "postgres-text"),
-        ("id\tmemo\n1\t\\N\n", "postgres-text"),
     ] {
         let message = import(file, "--key-column id").map_or_else(|error| error, |(_, warnings)| warnings);
         assert!(message.contains(dialect), "{file}: {message}");
     }
-    for file in ["id\ta\tb\n1\t\"x\ny\"\tz\n", "id\ta\n1\tC:\\Users\n", "id,a\n1,\n"] {
+    for file in
+        ["id\ta\tb\n1\t\"x\ny\"\tz\n", "id\ta\n1\tC:\\Users\n", "id,a\n1,\n", "id,a\n1,\n2,\"x,\"\",y\"\n"]
+    {
         assert_eq!(import(file, "--key-column id").unwrap().1, "", "{file}");
     }
+}
+
+#[test]
+fn nulls_become_strings_only_in_a_named_dialect() {
+    let text = "id\tmemo\n1\t\\N\n";
+    for (file, dialect) in
+        [(text, "--dialect postgres-text"), ("id,memo\n1,\n2,\"\"\n", "--dialect postgres-csv")]
+    {
+        assert!(import(file, "--key-column id").unwrap_err().contains(dialect), "{file}");
+        assert!(import(file, "--key-column id --dialect spreadsheet").is_ok(), "{file}");
+    }
+    assert_eq!(import(text, "--key-column id --null \\N").unwrap().0, [r#"1={"id":"1","memo":null}"#]);
 }
 
 #[test]
