@@ -131,14 +131,19 @@ pub fn apply(state: &mut MetaState, command: &Command) -> Outcome {
 
 /// Upgrades all members, and raises the cluster to the newest feature version.
 pub fn raise_feature(state: &mut MetaState) {
+    support_all_features(state);
+    let (_, expected) = state.feature();
+    apply(state, &Command::RaiseFeature { to: FEATURE_MAX, expected }).expect("accepted");
+}
+
+/// Upgrades every member, but leaves the cluster's feature version.
+pub fn support_all_features(state: &mut MetaState) {
     let members: Vec<_> =
         state.members().map(|member| (member.number, member.version, member.node.clone())).collect();
     for (number, expected, mut node) in members {
         node.feature_max = FEATURE_MAX;
         apply(state, &Command::UpdateMember { number, expected, node }).expect("accepted");
     }
-    let (_, expected) = state.feature();
-    apply(state, &Command::RaiseFeature { to: FEATURE_MAX, expected }).expect("accepted");
 }
 
 pub fn version_of(state: &MetaState, node: u32) -> Version {

@@ -293,3 +293,59 @@ fn refusal(Attempt { operations, step, .. }: Attempt, demand: &Demand) -> Attemp
         clearance: None,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use krita_json::{IndexFields, Path, TermKind};
+    use krita_node_machine::command::index::IndexStep;
+    use krita_node_machine::indexes::{IndexId, Scope};
+    use krita_node_meta::Command;
+    use krita_node_meta::testing::{apply, formed, raise_feature};
+    use krita_proto::restore::Phase;
+    use krita_proto::v1;
+
+    use super::*;
+    use crate::expiry::tests::operation;
+    use crate::writes::testing::run;
+
+    #[test]
+    fn only_standbys_and_restores_accept_a_key_without_a_tag() {
+        run(async |leader| {
+            let fields = IndexFields::new(TermKind::Instant, Path::parse_list("n").unwrap()).unwrap();
+            let (id, unique, name) = (IndexId(5), Uniqueness::PerTag, "n".to_owned());
+            let index = Definition { id, prefix: "k".into(), fields, unique, scope: Scope::All };
+            leader.shard.step(Vec::new(), Step::Index(IndexStep::Add(index))).await;
+            leader.shard.step(Vec::new(), Step::Unique(UniqueStep::Enforce { id, name })).await;
+            let enforced = leader.shard.replica(|replica| replica.machine().data().unwrap().enforced());
+
+            let standby = |mode: v1::ClusterMode, revision| {
+                Command::Standby(v1::MetaStandby { mode: mode.into(), revision, ..Default::default() })
+            };
+            let restore = |phase: Phase| {
+                Command::Restore(v1::MetaRestore { phase: phase as u32, ..Default::default() })
+            };
+            let (meta, mut state) = (MetaView::default(), formed(1, 1, 1));
+            raise_feature(&mut state);
+            for (command, is_accepted) in [
+                (restore(Phase::Keys), true),
+                (restore(Phase::Indexes), true),
+                (restore(Phase::Finished), false),
+                (standby(v1::ClusterMode::Loading, 1), true),
+                (standby(v1::ClusterMode::Following, 2), true),
+                (standby(v1::ClusterMode::Primary, 3), false),
+            ] {
+                apply(&mut state, &command).unwrap();
+                meta.set(Arc::new(state.clone()));
+                let claims = |key: &'static str| {
+                    let put = [operation(key, Action::Put(r#"{"n":1}"#.into()))];
+                    let demands = demands_of(&meta, Demands::serial(), &enforced, &put);
+                    demands.map(|it| it.wanted().len()).map_err(|failure| failure.code)
+                };
+                let expected = if is_accepted { Ok(0) } else { Err(ErrorCode::InvalidArgument) };
+                assert_eq!((claims("k1"), claims("k{a}1")), (expected, Ok(1)), "{command:?}");
+            }
+        });
+    }
+}

@@ -244,3 +244,38 @@ impl Checkpointer {
         are_connected == Some(true)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use krita_node_meta::testing::{apply, support_all_features};
+    use krita_node_meta::{Command, MetaState};
+
+    use super::*;
+    use crate::context::testing;
+    use crate::replication::Replication;
+
+    #[test]
+    fn log_keeps_its_format_until_the_hold_ends() {
+        testing::run(async |context| {
+            context.serve(3).await;
+            let checkpointer = Replication::new(&context.handles(), context.opener.clone()).checkpointer;
+            let store = context.store();
+            let format =
+                || [store.inlines_values(), store.compresses(), store.has_slices(), store.copies_entries()];
+            let before = format();
+            assert!(!store.copies_entries());
+
+            let mut state = MetaState::clone(&context.cluster(3).state);
+            support_all_features(&mut state);
+            for (to, kept) in [(FEATURE_PREVIOUS - 1, before), (FEATURE_PREVIOUS, [true; 4])] {
+                let (_, expected) = state.feature();
+                apply(&mut state, &Command::RaiseFeature { to, expected }).unwrap();
+                context.meta.set(Arc::new(state.clone()));
+                checkpointer.checkpoint_log(0).await;
+                assert_eq!(format(), kept, "feature version {to}");
+            }
+        });
+    }
+}
