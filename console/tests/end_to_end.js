@@ -69,13 +69,15 @@ await scenario('the first load is small', async () => {
   assert.ok(bytes > 10_000 && bytes < TRANSFER_BYTES_MAX);
 });
 
-await scenario('a new cluster has no backup, and no changed setting', async () => {
+await scenario('a new cluster has no backup, and has changed only require_audit', async () => {
   await open(page, '/overview');
   await see('No backup recorded', main.getByRole('link', { name: 'Last backup' }));
   assert.doesNotMatch(await main.getByRole('link', { name: 'Running jobs' }).innerText(), /backup/);
   await open(page, '/settings');
   await see('On (1)', main.getByRole('row', { name: /^hash_tags/ }));
-  assert.equal(await main.locator('.tag').count(), 0);
+  // Every node has an audit log, so the cluster turns this setting on.
+  await see('changed', main.getByRole('row', { name: /^require_audit/ }));
+  assert.equal(await main.locator('.tag').count(), 1);
 });
 
 await scenario('the console asks before it discards an edit', async () => {
@@ -290,12 +292,15 @@ await scenario(
       await fill('Fields', 'email');
       await dialog.getByLabel('Unique').check();
       assert.equal(await shownCommand(), 'kritactl index create by_email --prefix user/ --field email --unique');
-      await confirm('Create');
+      await click('Create', dialog);
     }
     const row = main.getByRole('row', { name: 'by_email' });
     for (const name of ['ann', 'bob']) await rest('PUT', `/v1/kv/user/${name}`, '{"email":"a@example.com"}');
     await open(page, '/indexes');
     await create();
+    await see('existing keys violate it', dialog.getByRole('alert'));
+    await page.keyboard.press('Escape');
+    await answer('Discard');
     await see('not unique', row);
     await see('user/bob', row);
     await checkAccessibility();
@@ -304,6 +309,7 @@ await scenario(
     await row.waitFor({ state: 'detached' });
     await rest('DELETE', '/v1/kv/user/bob');
     await create();
+    await dialog.waitFor({ state: 'detached' });
     await see(/^Ready$/, row);
     await open(page, '/new');
     await fill('Key', 'user/bob');
@@ -380,12 +386,15 @@ await scenario('a setting is validated and changed', async () => {
   await see('one failed disk then loses data');
   await page.keyboard.press('Escape');
   await answer('Discard');
-  assert.equal(await main.locator('.tag').count(), 1);
+  assert.equal(await main.locator('.tag').count(), 2);
 });
 
 await scenario('a feed is created and deleted', async () => {
   await open(page, '/feeds');
   await click('New feed');
+  await see('Enter a key prefix');
+  await fill('Prefix', ':all:');
+  assert.match(await shownCommand(), /^kritactl feed create :all: /);
   await fill('Prefix', 'shop/');
   await confirm('Create');
   await click('Delete shop/');

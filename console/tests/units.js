@@ -5,7 +5,7 @@ import { execFileSync } from 'node:child_process';
 import { test } from 'node:test';
 
 import { breaksCounter, fromHex, fromText, parseKey, showKey, toEditableText, toHex } from '../src/lib/bytes.js';
-import { command, keyCommand, putCommand, quote, sendCommand } from '../src/lib/command.js';
+import { command, keyCommand, parsePrefix, putCommand, quote, sendCommand } from '../src/lib/command.js';
 import { InputError } from '../src/lib/errors.js';
 import * as format from '../src/lib/format.js';
 import { compactJson, indentJson } from '../src/lib/json.js';
@@ -17,6 +17,11 @@ const AWKWARD = [
   ...['', 'plain', 'two words', ' edges ', "it's", '"quoted"', '$(echo x)', '`echo x`', '$HOME', '~', '*', '!!', '=x'],
   ...['a;b', 'a|b', '#', '{a,b}', '\\', '\\x41', '\\\\x41', 'line\nbreak\r', '\u202eright', '\ufeffmark', 'größe 😀'],
 ];
+
+test('a blank prefix does not mean all keys', () => {
+  assert.throws(() => parsePrefix(''), InputError);
+  assert.deepEqual([':all:', 'a/'].map(parsePrefix), ['', 'a/'].map(fromText));
+});
 
 test('a shown key parses back to the same bytes', () => {
   const pairs = Array.from({ length: 65_536 }, (_, number) => Uint8Array.of(number >> 8, number & 0xff));

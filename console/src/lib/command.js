@@ -1,6 +1,7 @@
 // Writes the command line that is equivalent to an action, quoted so that it is safe to paste into a shell.
 
-import { fromText, hexByte, toBase64, toText } from './bytes.js';
+import { fromText, hexByte, parseKey, toBase64, toText } from './bytes.js';
+import { InputError } from './errors.js';
 
 /** @typedef {import('./bytes.js').Bytes} Bytes */
 /** @typedef {string | number | Bytes} Word */
@@ -35,11 +36,17 @@ export function command(program, operands, options = []) {
   return [program, ...(operands.some(looksLikeOption) ? [...flags, '--', ...words] : [...words, ...flags])].join(' ');
 }
 
-/** How a command line or a grant's form spells the empty prefix. */
+/** How a command line or a form spells the empty prefix. */
 export const ALL_KEYS = ':all:';
 
 /** @param {Bytes} prefix @returns {Word} */
 export const prefixWord = (prefix) => (prefix.length === 0 ? ALL_KEYS : prefix);
+
+/** Parses the prefix of a form that changes something. A blank field must not mean all keys. @param {string} text */
+export function parsePrefix(text) {
+  if (text === '') throw new InputError(`Enter a key prefix, or ${ALL_KEYS} for all keys.`);
+  return parseKey(text === ALL_KEYS ? '' : text);
+}
 
 /**
  * A `kritaclient` command whose first operand is a key or a prefix.

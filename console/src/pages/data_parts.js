@@ -5,6 +5,7 @@
 /** @import { PageContext, Session } from '../lib/session.js' */
 
 import { fromBase64, parseKey, showKey, showKeyBase64, toHex, toText } from '../lib/bytes.js';
+import { ALL_KEYS } from '../lib/command.js';
 import { h } from '../lib/dom.js';
 import { UNKNOWN, bytes, clock, duration } from '../lib/format.js';
 import { linkWith, link, navigate } from '../lib/router.js';
@@ -44,9 +45,12 @@ export function chosenPrefix({ session, parameters }) {
 export const widestPrefix = (session, permission) =>
   session.prefixes(permission).sort((a, b) => a.length - b.length)[0] ?? new Uint8Array();
 
-/** @param {Bytes} prefix @param {string} [id] */
-export const prefixField = (prefix, id = 'prefix') =>
-  textField('Prefix', { id, value: showKey(prefix), placeholder: 'All keys' });
+/** @param {Bytes} prefix */
+export const prefixField = (prefix) =>
+  textField('Prefix', { id: 'prefix', value: showKey(prefix), placeholder: 'All keys' });
+
+/** The field for `parsePrefix`. @param {string} value */
+export const requiredPrefixField = (value) => textField('Prefix', { value, placeholder: `A prefix, or ${ALL_KEYS}` });
 
 /** Links to the prefixes of a token that may not read all keys. @param {Session} session @param {string} path */
 export function readablePrefixes(session, path) {

@@ -4,8 +4,8 @@
 /** @import { Bytes } from '../lib/bytes.js' */
 /** @import { PageContext, Session } from '../lib/session.js' */
 
-import { fromBase64, parseKey, showKey, toBase64, toBase64Url } from '../lib/bytes.js';
-import { command, prefixWord } from '../lib/command.js';
+import { fromBase64, showKey, toBase64, toBase64Url } from '../lib/bytes.js';
+import { command, parsePrefix, prefixWord } from '../lib/command.js';
 import { h } from '../lib/dom.js';
 import { InputError } from '../lib/errors.js';
 import { exactDuration, parseDuration } from '../lib/format.js';
@@ -15,7 +15,7 @@ import { changeButton, empty, pageHeader } from '../widgets/basics.js';
 import { textField } from '../widgets/forms.js';
 import { live } from '../widgets/live.js';
 import { table } from '../widgets/table.js';
-import { prefixField, prefixText, widestPrefix } from './data_parts.js';
+import { prefixText, requiredPrefixField, widestPrefix } from './data_parts.js';
 import { performing, pollList, removeButton } from './lists.js';
 
 /** @param {PageContext} context */
@@ -76,9 +76,9 @@ function save(verb, prefix, retention) {
 
 /** @param {Session} session @param {Feed[]} existing @param {() => unknown} done */
 function createFeed(session, existing, done) {
-  const [range, retention] = [prefixField(widestPrefix(session, 'admin')), retentionField('7d')];
+  const [range, retention] = [requiredPrefixField(showKey(widestPrefix(session, 'admin'))), retentionField('7d')];
   function prepare() {
-    const prefix = parseKey(range.input.value);
+    const prefix = parsePrefix(range.input.value);
     // The request would change that feed's retention.
     if (existing.some((feed) => feed.prefix_base64 === toBase64(prefix))) {
       throw new InputError('This prefix already has a feed.');

@@ -3,10 +3,9 @@
 /** @import { Grant, Permission } from '../../api.js' */
 /** @import { Session } from '../lib/session.js' */
 
-import { fromBase64, parseKey, showKey, toBase64 } from '../lib/bytes.js';
-import { ALL_KEYS, prefixWord } from '../lib/command.js';
+import { fromBase64, showKey, toBase64 } from '../lib/bytes.js';
+import { ALL_KEYS, parsePrefix, prefixWord } from '../lib/command.js';
 import { h } from '../lib/dom.js';
-import { InputError } from '../lib/errors.js';
 import { button, iconButton, muted } from '../widgets/basics.js';
 import { selectField, textField } from '../widgets/forms.js';
 import { prefixText, widestPrefix } from './data_parts.js';
@@ -52,12 +51,6 @@ export const grantOptions = (grants) =>
 /** The grants as a request has them. @param {Grant[]} grants */
 export const grantsToSend = (grants) => grants.map((grant) => ({ ...grant, all_keys: grant.prefix_base64 === '' }));
 
-/** A field that was left empty must not grant all keys. @param {string} text */
-function grantedPrefix(text) {
-  if (text === '') throw new InputError(`Enter a key prefix, or ${ALL_KEYS} for all keys.`);
-  return text === ALL_KEYS ? '' : toBase64(parseKey(text));
-}
-
 /**
  * A list of permissions with their prefixes. It starts empty, so that nothing is granted by default.
  * @param {Session} session
@@ -79,7 +72,7 @@ export function grantsEditor(session) {
     permission.input.addEventListener('input', () => (prefix.input.disabled = isClusterWide()));
     const read = () => ({
       rights: /** @type {Permission[]} */ (permission.input.value.split(' ')),
-      prefix_base64: isClusterWide() ? '' : grantedPrefix(prefix.input.value),
+      prefix_base64: isClusterWide() ? '' : toBase64(parsePrefix(prefix.input.value)),
     });
     const remove = iconButton('close', 'Remove this permission', () => {
       rows.delete(read);

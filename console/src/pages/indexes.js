@@ -4,8 +4,8 @@
 /** @import { PageContext, Session } from '../lib/session.js' */
 
 import { path } from '../lib/api.js';
-import { fromBase64, parseKey, showKeyBase64, toBase64 } from '../lib/bytes.js';
-import { command, prefixWord } from '../lib/command.js';
+import { fromBase64, showKey, showKeyBase64, toBase64 } from '../lib/bytes.js';
+import { ALL_KEYS, command, parsePrefix, prefixWord } from '../lib/command.js';
 import { h } from '../lib/dom.js';
 import { InputError } from '../lib/errors.js';
 import { count, plural } from '../lib/format.js';
@@ -16,7 +16,7 @@ import { changeButton, code, detail, empty, pageHeader, progress, status } from 
 import { checkbox, required, textField } from '../widgets/forms.js';
 import { live } from '../widgets/live.js';
 import { table } from '../widgets/table.js';
-import { keyLink, prefixField, prefixText, widestPrefix } from './data_parts.js';
+import { keyLink, prefixText, requiredPrefixField, widestPrefix } from './data_parts.js';
 import { performing, pollList, removeButton } from './lists.js';
 
 /** @param {PageContext} context */
@@ -102,7 +102,9 @@ function state({
 /** @param {Session} session @param {() => unknown} done @param {import('../lib/queries.js').IndexDraft} [draft] */
 export function createIndex(session, done, draft) {
   const nameField = textField('Name', { value: draft?.name });
-  const range = prefixField(draft?.prefix ?? widestPrefix(session, 'admin'), 'index-prefix');
+  const range = requiredPrefixField(
+    draft ? showKey(draft.prefix) || ALL_KEYS : showKey(widestPrefix(session, 'admin')),
+  );
   const paths = textField('Fields', {
     value: draft?.fields,
     hint:
@@ -113,12 +115,14 @@ export function createIndex(session, done, draft) {
   const scope = checkbox('Per tag: serve queries, and compare keys, only inside each hash tag');
   function prepare() {
     const name = required(nameField.input, 'a name');
-    const prefix = parseKey(range.input.value);
+    const prefix = parsePrefix(range.input.value);
     const list = splitFields(paths.input.value);
     if (list.length === 0) throw new InputError('Enter a field.');
     const unique = uniqueness.input.checked;
     const perTag = scope.input.checked;
     const json = { name, prefix_base64: toBase64(prefix), fields: list, unique, per_tag: perTag || undefined };
+    // The build of a unique index can take minutes, so only the node's limit applies.
+    const request = { json, timeoutMs: unique ? null : undefined };
     return {
       command: command(
         'kritactl index create',
@@ -130,7 +134,7 @@ export function createIndex(session, done, draft) {
           perTag && ['per-tag'],
         ],
       ),
-      perform: performing(`${unique ? 'Created' : 'Building'} the index ${name}.`, 'POST', '/v1/indexes', { json }),
+      perform: performing(`${unique ? 'Created' : 'Building'} the index ${name}.`, 'POST', '/v1/indexes', request),
     };
   }
   const description = 'Reads and writes continue during the build. Creating a unique index waits for it.';

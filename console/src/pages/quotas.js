@@ -7,8 +7,8 @@
 /** @import { Column } from '../widgets/table.js' */
 
 import { path } from '../lib/api.js';
-import { fromBase64, parseKey, showKey, toBase64, toBase64Url } from '../lib/bytes.js';
-import { command, prefixWord } from '../lib/command.js';
+import { fromBase64, showKey, toBase64, toBase64Url } from '../lib/bytes.js';
+import { command, parsePrefix, prefixWord } from '../lib/command.js';
 import { h } from '../lib/dom.js';
 import { InputError } from '../lib/errors.js';
 import { bytes, count, exactBytes, parseBytes, rate } from '../lib/format.js';
@@ -17,7 +17,7 @@ import { changeButton, empty, muted, pageHeader, progress, section, status } fro
 import { required, textField } from '../widgets/forms.js';
 import { live } from '../widgets/live.js';
 import { table } from '../widgets/table.js';
-import { prefixField, prefixText } from './data_parts.js';
+import { prefixText, requiredPrefixField } from './data_parts.js';
 import { performing, pollList, removeButton } from './lists.js';
 
 const NEARLY_FULL = 0.9;
@@ -100,9 +100,9 @@ function saveQuota(prefix, input) {
 
 /** @param {Quota[]} existing @param {() => unknown} done */
 function createQuota(existing, done) {
-  const [range, size] = [prefixField(new Uint8Array()), sizeField('')];
+  const [range, size] = [requiredPrefixField(''), sizeField('')];
   function prepare() {
-    const prefix = parseKey(range.input.value);
+    const prefix = parsePrefix(range.input.value);
     // The request would change that quota.
     if (existing.some((quota) => quota.prefix_base64 === toBase64(prefix))) {
       throw new InputError('This prefix already has a quota.');
