@@ -25,6 +25,7 @@ from kritaclient import (
     RequestError,
     Transaction,
     Typed,
+    TypedWatchPage,
 )
 from typing_extensions import assert_type
 
@@ -243,6 +244,20 @@ def test_a_watch_decodes_changes(accounts: Typed[Account]) -> None:
         delete = watch.poll(30)
     assert (put.kind, put.key.text, assert_type(put.value, Account | None)) == ("put", "cy", BOB)
     assert delete is not None and (delete.kind, delete.value, delete.cursor) == ("delete", None, watch.raw.cursor)
+
+
+def test_pages_of_a_watch_decode_changes(accounts: Typed[Account], prefix: str) -> None:
+    async def first_page() -> TypedWatchPage[Account]:
+        async with AsyncKritaClient() as client:
+            typed = client.typed(prefix, codec=Json(Account))
+            async with typed.watch("cy", initial=True) as watch:
+                return await anext(page async for page in watch.pages() if page.changes)
+
+    accounts.put("cy", BOB)
+    with accounts.watch("cy", initial=True) as watch:
+        for page in (next(page for page in watch.pages() if page.changes), asyncio.run(first_page())):
+            assert [(change.key.text, change.value) for change in page.changes] == [("cy", BOB)]
+            assert page.cursor
 
 
 def test_async_client_supports_typed_access(prefix: str) -> None:

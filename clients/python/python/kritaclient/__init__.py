@@ -32,7 +32,7 @@ from ._lock import AsyncDistributedLock, DistributedLock
 from ._native import VERSION as __version__  # noqa: N811
 from ._query import AsyncQuery, Explanation, Query, QueryPage
 from ._queue import AsyncJob, AsyncQueue, AsyncReceiver, Job, JobTransaction, Queue, QueueTransaction, Receiver
-from ._records import Record, TypedChange
+from ._records import Record, TypedChange, TypedWatchPage
 from ._steps import GetForUpdate, GetUnvalidated, ScanRange
 from ._transaction import AsyncTransaction, Transaction
 from ._typed import (
@@ -213,6 +213,7 @@ __all__ = [
     "TypedReader",
     "TypedTransaction",
     "TypedWatch",
+    "TypedWatchPage",
     "UnavailableError",
     "UniqueViolation",
     "Value",

@@ -10,11 +10,12 @@ from weakref import WeakSet
 
 from . import _calls
 from ._aggregates import Fields
-from ._changes import Change
+from ._changes import Change, WatchPage
 from ._codecs import Codec, Json
 from ._fidelity import differences, unknown_members
 from ._filters import Field, Where
 from ._idempotency import IdempotencyKey
+from ._native import is_queue_key
 from ._values import Bytes, Data, Duration, Item, Timestamp, Value
 from .errors import DecodeError, RequestError
 
@@ -176,6 +177,17 @@ class TypedChange(Generic[T]):
 
     def __repr__(self) -> str:
         return f"TypedChange({self.raw!r})"
+
+
+class TypedWatchPage(Generic[T]):
+    """A :class:`kritaclient.WatchPage` with typed changes."""
+
+    def __init__(self, namespace: Namespace[T], page: WatchPage) -> None:
+        self.changes = [TypedChange(namespace, change) for change in page.changes if not is_queue_key(change.key)]
+        self.cursor = page.cursor
+        self.resolved_version = page.resolved_version
+        self.pause = page.pause
+        self.consistent = page.consistent
 
 
 # The keyword arguments that typed methods pass on. The methods of the client document them.

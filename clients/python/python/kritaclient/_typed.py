@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Generator, Iterable, Iterator, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from . import _patching
@@ -36,8 +37,10 @@ from ._records import (
     Timeout,
     TransactionQueryOptions,
     TypedChange,
+    TypedWatchPage,
     WatchOptions,
 )
+from ._running import UntilNone
 from ._transaction import AsyncTransaction, TracksCalls, Transaction
 from ._values import Bytes, Item, Patch
 from ._watch import AsyncWatch, Watch
@@ -236,7 +239,7 @@ class TypedWatch(Iterator[TypedChange[T]]):
     """An iterator over the changes to a prefix; see :meth:`Typed.watch`. A ``with`` block closes it."""
 
     def __init__(self, watch: Watch, namespace: Namespace[T]) -> None:
-        #: The untyped watch, which has the ``cursor``, the ``pause`` and ``close``.
+        #: The untyped watch, which has the ``cursor``, the ``pause``, ``current_version`` and ``close``.
         self.raw = watch
         self._namespace = namespace
 
@@ -259,6 +262,10 @@ class TypedWatch(Iterator[TypedChange[T]]):
         while change is not None and is_queue_key(change.key):
             change = self.raw.poll(left())
         return None if change is None else TypedChange(self._namespace, change)
+
+    def pages(self) -> Iterator[TypedWatchPage[T]]:
+        """See :meth:`kritaclient.Watch.pages`."""
+        return map(partial(TypedWatchPage, self._namespace), self.raw.pages())
 
 
 class AsyncTypedReader(Generic[T]):
@@ -440,7 +447,7 @@ class AsyncTypedWatch(AsyncIterator[TypedChange[T]]):
     """The asyncio version of :class:`kritaclient.TypedWatch`."""
 
     def __init__(self, watch: AsyncWatch, namespace: Namespace[T]) -> None:
-        #: The untyped watch, which has the ``cursor``, the ``pause`` and ``close``.
+        #: The untyped watch, which has the ``cursor``, the ``pause``, ``current_version`` and ``close``.
         self.raw = watch
         self._namespace = namespace
 
@@ -467,6 +474,14 @@ class AsyncTypedWatch(AsyncIterator[TypedChange[T]]):
         while change is not None and is_queue_key(change.key):
             change = await self.raw.poll(left())
         return None if change is None else TypedChange(self._namespace, change)
+
+    def pages(self) -> AsyncIterator[TypedWatchPage[T]]:
+        """See :meth:`kritaclient.Watch.pages`."""
+        return UntilNone(self._next_page)
+
+    async def _next_page(self) -> TypedWatchPage[T] | None:
+        page = await self.raw._next_page()
+        return None if page is None else TypedWatchPage(self._namespace, page)
 
 
 class _Records(AsyncIterator[Record[T]]):
