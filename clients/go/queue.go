@@ -32,8 +32,8 @@ type NewJob struct {
 	JSON            any           // is encoded as the body
 	Delay           time.Duration // from the commit to the delivery; the job blocks its group meanwhile
 	At              time.Time     // by the cluster's clock; the job joins its group only then
-	Group           string        // the jobs of a group are delivered one at a time, in order
-	DeduplicationID string        // drops the job if a recent one of its group had this ID
+	Group           string        // the jobs of a group are delivered one at a time, in order; "" is no group
+	DeduplicationID string        // drops the job if a recent one of its group had this ID; "" drops none
 }
 
 // A SentJob is a job that a transaction sends.

@@ -676,11 +676,15 @@ impl Handle {
         self.call(py, move |client| async move {
             let valid = |rate: i64| {
                 u32::try_from(rate).ok().and_then(std::num::NonZeroU32::new).ok_or_else(|| {
-                    let message = "a rate must be 1 to 1,000,000,000 request units per second, or None";
+                    let message = "a rate must be 1 to 1,000,000,000 request units per second";
                     Error::new(ErrorCode::InvalidArgument, message)
                 })
             };
-            client.set_token_rate(&name, rate.map(valid).transpose()?).await.map(|()| Reply::Nothing)
+            match rate {
+                Some(rate) => client.set_token_rate(&name, valid(rate)?).await?,
+                None => client.remove_token_rate(&name).await?,
+            }
+            Ok(Reply::Nothing)
         })
     }
 

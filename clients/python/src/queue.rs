@@ -386,7 +386,8 @@ pub(crate) fn new_job((body, schedule, group, deduplication_id): JobArguments<'_
         (job, Some(Schedule::After(delay))) => job.delay(delay),
         (job, _) => job,
     };
-    Ok(job.group(group.unwrap_or_default()).deduplication_id(deduplication_id.unwrap_or_default()))
+    let job = group.into_iter().fold(job, NewJob::group);
+    Ok(deduplication_id.into_iter().fold(job, NewJob::deduplication_id))
 }
 
 pub(crate) fn job_update(py: Python<'_>, (kind, time, error): UpdateArguments<'_>) -> PyResult<JobUpdate> {

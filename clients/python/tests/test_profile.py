@@ -89,6 +89,10 @@ def test_each_connection_mistake_has_its_own_error() -> None:
         KritaClient(cluster_name="another")
     with pytest.raises(AccessError, match=r"no token given .*admin\.token"):
         KritaClient(token="")
+    with pytest.raises(TypeError, match="must not be None"):
+        KritaClient(token=None)
+    with pytest.raises(TypeError, match="must not be None"):
+        KritaClient(token_file=None)
     with pytest.raises(ConfigurationError, match="contains no certificate"):
         KritaClient(ca=__file__)
     with socket.socket() as unlistening:

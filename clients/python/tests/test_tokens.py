@@ -78,7 +78,9 @@ def test_token_over_its_rate_is_told_when_to_retry(client: KritaClient, prefix: 
     assert (raised.value.retry_after or 0) > 10
     with pytest.raises(RequestError):
         client.set_token_rate(secret.name, 0)
-    client.set_token_rate(secret.name, None)
+    with pytest.raises(TypeError, match="must not be None"):
+        client.set_token_rate(secret.name, None)  # type: ignore[arg-type]
+    client.remove_token_rate(secret.name)
     client.revoke_token(secret.name)
 
 

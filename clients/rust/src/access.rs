@@ -180,13 +180,22 @@ impl Client {
         Ok(self.change_cluster(Change::RotateToken(rotation)).await?.secret)
     }
 
-    /// Limits a token to `rate` request units per second in the whole cluster, or removes its limit with `None`. Calls
-    /// beyond the rate wait, and fail with `RATE_LIMITED` if that would exceed their timeout.
+    /// Limits a token to `rate` request units per second in the whole cluster. Calls beyond the rate wait,
+    /// and fail with `RATE_LIMITED` if that would exceed their timeout.
     ///
     /// # Errors
     /// The token does not exist, or this client lacks the admin permission on all keys.
-    pub async fn set_token_rate(&self, name: &str, rate: Option<NonZeroU32>) -> Result<()> {
-        let rate = v1::ClusterTokenRate { name: name.to_owned(), rate: rate.map_or(0, NonZeroU32::get) };
+    pub async fn set_token_rate(&self, name: &str, rate: NonZeroU32) -> Result<()> {
+        let rate = v1::ClusterTokenRate { name: name.to_owned(), rate: rate.get() };
+        self.change_cluster(Change::SetTokenRate(rate)).await.map(drop)
+    }
+
+    /// Removes a token's rate limit.
+    ///
+    /// # Errors
+    /// The same as for [`Client::set_token_rate`].
+    pub async fn remove_token_rate(&self, name: &str) -> Result<()> {
+        let rate = v1::ClusterTokenRate { name: name.to_owned(), rate: 0 };
         self.change_cluster(Change::SetTokenRate(rate)).await.map(drop)
     }
 

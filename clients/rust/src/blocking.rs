@@ -369,7 +369,8 @@ forward! { async Client.client:
     pub fn create_token_with_warnings(&self, name: &str, options: crate::TokenOptions)
         -> Result<v1::ClusterChangeReply>;
     pub fn renew_token(&self, name: &str, keep: Duration, lifetime: Duration) -> Result<String>;
-    pub fn set_token_rate(&self, name: &str, rate: Option<std::num::NonZeroU32>) -> Result<()>;
+    pub fn set_token_rate(&self, name: &str, rate: std::num::NonZeroU32) -> Result<()>;
+    pub fn remove_token_rate(&self, name: &str) -> Result<()>;
     pub fn token_rates(&self) -> Result<Vec<v1::RateUsage>>;
     pub fn revoke_token(&self, name: &str) -> Result<()>;
     pub fn scrub(&self, address: &str) -> Result<()>;

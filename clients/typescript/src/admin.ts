@@ -76,12 +76,17 @@ export class Admin {
     return (await this.#change<Wire['Secret']>(options, `/v1/tokens/${segment(name)}/rotate`, body)).secret;
   }
 
-  /** Limits a token to `rate` request units per second in the whole cluster. `null` removes the limit. */
-  async setTokenRate(name: string, rate: number | null, options: CallOptions = {}): Promise<void> {
+  /** Limits a token to `rate` request units per second in the whole cluster. */
+  async setTokenRate(name: string, rate: number, options: CallOptions = {}): Promise<void> {
     checkOptions('this call', options);
-    const request: Request = { method: 'DELETE', path: `/v1/tokens/${segment(name)}/rate` };
-    const json = rate === null ? undefined : JSON.stringify({ rate: natural(rate, 'rate') });
-    await sendChange(this.#cluster, options, json ? { ...request, method: 'PUT', json } : request);
+    const json = JSON.stringify({ rate: natural(rate, 'rate') });
+    await sendChange(this.#cluster, options, { method: 'PUT', path: `/v1/tokens/${segment(name)}/rate`, json });
+  }
+
+  /** Removes a token's rate limit. */
+  async removeTokenRate(name: string, options: CallOptions = {}): Promise<void> {
+    checkOptions('this call', options);
+    await sendChange(this.#cluster, options, { method: 'DELETE', path: `/v1/tokens/${segment(name)}/rate` });
   }
 
   /** Revokes a token. All nodes reject it within seconds. */

@@ -81,12 +81,11 @@ fn each_effect_commits_once_through_stops_kills_and_a_failover() {
     for (round, numbers) in numbers.chunks(jobs / rounds).enumerate() {
         let mut worker = start(round);
         for numbers in numbers.chunks(numbers.len() / 5) {
-            let group = |number: usize| {
-                if number.is_multiple_of(10) { (number % 997).to_string() } else { String::new() }
+            let job = |number: &usize| {
+                let job = NewJob::new(number.to_string());
+                if number.is_multiple_of(10) { job.group((number % 997).to_string()) } else { job }
             };
-            queue
-                .send_many(numbers.iter().map(|it| NewJob::new(it.to_string()).group(group(*it))).collect())
-                .unwrap();
+            queue.send_many(numbers.iter().map(job).collect()).unwrap();
         }
         if round == rounds / 2 {
             // The workers start from node 1, and the leaders are spread over all nodes.

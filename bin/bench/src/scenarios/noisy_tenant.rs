@@ -154,7 +154,9 @@ impl Tenants<'_> {
             ..Default::default()
         };
         let secret = self.admin.create_token(&name, permissions).await?;
-        self.admin.set_token_rate(&name, rate).await?;
+        if let Some(rate) = rate {
+            self.admin.set_token_rate(&name, rate).await?;
+        }
         Ok((name, self.connection.clone().token(secret)))
     }
 

@@ -313,7 +313,9 @@ fn operation_of(effect: Effect, spread_adds: &mut Vec<v1::OperationAddSpread>) -
             spread_adds.push(v1::OperationAddSpread { key, delta, ttl_ms: None });
             v1::Operation::default()
         }
-        Effect::Send { queue, body } => NewJob::new(body).into_operation(&queue, String::new()),
+        Effect::Send { queue, body } => {
+            NewJob::new(body).into_operation(&queue, String::new()).expect("the job has no group or id")
+        }
         Effect::Ack { queue, receipt } => JobUpdate::Ack.to_operation(&queue, &receipt),
     }
 }

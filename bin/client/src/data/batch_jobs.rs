@@ -17,10 +17,9 @@ pub(super) fn send(object: &Map<String, Value>) -> Result<(String, NewJob), Stri
         &["op", "queue", "value", "value_base64", "delay", "at_ms", "group", "deduplication_id"],
     )?;
     let body = bytes_of(object, "value")?.ok_or("a send needs \"value\", \"value_base64\" or \"json\"")?;
-    let job = NewJob::new(body)
-        .delay(duration(object, "delay")?.unwrap_or_default())
-        .group(text(object, "group")?.unwrap_or_default())
-        .deduplication_id(text(object, "deduplication_id")?.unwrap_or_default());
+    let job = NewJob::new(body).delay(duration(object, "delay")?.unwrap_or_default());
+    let job = text(object, "group")?.into_iter().fold(job, NewJob::group);
+    let job = text(object, "deduplication_id")?.into_iter().fold(job, NewJob::deduplication_id);
     let job = if let Some(time) = time(object)? { job.at(time) } else { job };
     Ok((required(object, "queue")?, job))
 }

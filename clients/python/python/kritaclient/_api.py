@@ -9,6 +9,7 @@ import os
 import threading
 from abc import abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
+from types import EllipsisType
 from typing import Any, Generic, TypeVar
 
 from . import _calls, _json, _native, _tokens
@@ -62,15 +63,19 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         *,
         profile: str | os.PathLike[str] | None = None,
         nodes: str | Iterable[str] = (),
-        token: _tokens.Token | None = None,
-        token_file: str | os.PathLike[str] | None = None,
+        token: _tokens.Token | EllipsisType | None = ...,
+        token_file: str | os.PathLike[str] | EllipsisType | None = ...,
         ca: _calls.CaCertificate | None = None,
         insecure: bool = False,
         timeout: float | None = None,
         strict: bool = True,
     ) -> None:
-        auth = _tokens.for_native(token, self)
-        self._handle = _calls.handle(host, port, cluster_name, profile, nodes, auth, token_file, ca, insecure, timeout)
+        auth = None if isinstance(token, EllipsisType) else _tokens.for_native(token, self)
+        file = None if isinstance(token_file, EllipsisType) else token_file
+        # An unset variable must not fall back to the admin token of a profile.
+        if auth is None and file is None and None in (token, token_file):
+            raise TypeError("token and token_file must not be None: pass a value or omit them")
+        self._handle = _calls.handle(host, port, cluster_name, profile, nodes, auth, file, ca, insecure, timeout)
         self._resources = Resources(self._handle)
         self._timeout = timeout
         self._start()
@@ -669,12 +674,17 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         """
         return Secret(await self._run(self._handle.rotate_token(name, keep, lifetime)), name)
 
-    async def set_token_rate(self, name: str, rate: int | None) -> None:
-        """Limits a token to ``rate`` request units per second in the whole cluster. ``None`` removes the limit.
+    @guarded
+    async def set_token_rate(self, name: str, rate: int) -> None:
+        """Limits a token to ``rate`` request units per second in the whole cluster.
 
         :raises kritaclient.AccessError: this client lacks the admin permission on all keys.
         """
         await self._run(self._handle.set_token_rate(name, rate))
+
+    async def remove_token_rate(self, name: str) -> None:
+        """Removes the limit that :meth:`set_token_rate` has set."""
+        await self._run(self._handle.set_token_rate(name, None))
 
     async def revoke_token(self, name: str) -> None:
         """Revokes a token. All nodes reject it within seconds."""

@@ -150,6 +150,7 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
     create_token = blocking(ClientMethods.create_token)
     rotate_token = blocking(ClientMethods.rotate_token)
     set_token_rate = blocking(ClientMethods.set_token_rate)
+    remove_token_rate = blocking(ClientMethods.remove_token_rate)
     revoke_token = blocking(ClientMethods.revoke_token)
     health = blocking(ClientMethods.health)
     list_queues = blocking(ClientMethods.list_queues)

@@ -16,6 +16,7 @@ import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from types import EllipsisType
 from typing import Any
 
 from ._asyncio import AsyncKritaClient
@@ -42,21 +43,23 @@ class TemporaryNode:
         """The node's ``host:port``."""
         return f"{self.environment['KRITA_HOST']}:{self.environment['KRITA_PORT']}"
 
-    def client(self, *, token: str | None = None, timeout: float | None = None, strict: bool = True) -> KritaClient:
+    def client(
+        self, *, token: str | EllipsisType = ..., timeout: float | None = None, strict: bool = True
+    ) -> KritaClient:
         """Returns a new client, by default with the admin token."""
         return KritaClient(**self._settings(token, timeout), strict=strict)
 
     def async_client(
-        self, *, token: str | None = None, timeout: float | None = None, strict: bool = True
+        self, *, token: str | EllipsisType = ..., timeout: float | None = None, strict: bool = True
     ) -> AsyncKritaClient:
         """Returns a new asyncio client, by default with the admin token."""
         return AsyncKritaClient(**self._settings(token, timeout), strict=strict)
 
-    def _settings(self, token: str | None, timeout: float | None) -> dict[str, Any]:
+    def _settings(self, token: str | EllipsisType, timeout: float | None) -> dict[str, Any]:
         return {
             "nodes": self.address,
             "cluster_name": self.environment["KRITA_CLUSTER_NAME"],
-            "token": self.environment["KRITA_TOKEN"] if token is None else token,
+            "token": self.environment["KRITA_TOKEN"] if token is ... else token,
             "ca": self.environment["KRITA_TLS_CERT_PATH"],
             "profile": self.environment["KRITA_PROFILE"],
             "timeout": timeout,

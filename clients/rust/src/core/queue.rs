@@ -67,15 +67,15 @@ impl From<Duration> for Schedule {
 pub struct NewJob {
     body: Bytes,
     schedule: Schedule,
-    group: String,
-    deduplication_id: String,
+    group: Option<String>,
+    deduplication_id: Option<String>,
 }
 
 impl NewJob {
     /// Creates a job with this body, of at most 256 KiB.
     pub fn new(body: impl Into<Bytes>) -> Self {
-        let (group, deduplication_id) = (String::new(), String::new());
-        Self { body: body.into(), schedule: Schedule::After(Duration::ZERO), group, deduplication_id }
+        let schedule = Schedule::After(Duration::ZERO);
+        Self { body: body.into(), schedule, group: None, deduplication_id: None }
     }
 
     /// Creates a job whose body is the JSON encoding of `value`.
@@ -99,25 +99,32 @@ impl NewJob {
         Self { schedule: Schedule::At(time), ..self }
     }
 
-    /// Delivers the jobs of this group one at a time, in the order of their commits. Empty means no group.
+    /// Delivers the jobs of this group one at a time, in the order of their commits. It must not be empty.
     #[must_use]
     pub fn group(self, group: impl Into<String>) -> Self {
-        Self { group: group.into(), ..self }
+        Self { group: Some(group.into()), ..self }
     }
 
     /// Drops the job if one of the same group had this id within the queue's deduplication window. The send still
-    /// succeeds, and the id that it returns stands for that earlier job. Empty means no deduplication.
+    /// succeeds, and the id that it returns stands for that earlier job. `id` must not be empty.
     #[must_use]
     pub fn deduplication_id(self, id: impl Into<String>) -> Self {
-        Self { deduplication_id: id.into(), ..self }
+        Self { deduplication_id: Some(id.into()), ..self }
     }
 
     /// Returns the operation that sends the job under this id.
-    pub fn into_operation(self, queue: &str, id: String) -> v1::Operation {
+    ///
+    /// # Errors
+    /// The group or the deduplication id is empty, which the cluster would take for none.
+    pub fn into_operation(self, queue: &str, id: String) -> Result<v1::Operation> {
         let Self { body, schedule, group, deduplication_id } = self;
+        if [&group, &deduplication_id].into_iter().flatten().any(String::is_empty) {
+            return Err(Error::invalid("a job's group or deduplication id must not be empty: omit it"));
+        }
+        let (group, deduplication_id) = (group.unwrap_or_default(), deduplication_id.unwrap_or_default());
         let (queue, delay_ms) = (wire_name(queue), schedule.delay_ms());
         let send = v1::OperationSend { queue, body, id, delay_ms, group, deduplication_id };
-        v1::Operation { operation: Some(Wire::Send(send)) }
+        Ok(v1::Operation { operation: Some(Wire::Send(send)) })
     }
 }
 
@@ -515,6 +522,18 @@ mod tests {
             steps.push(transaction.received(refusal(code, 2 * number), context));
         }
         assert!(matches!(steps[..], [Step::Run(1), Step::Done(Err(Error::JobLost { .. }))]), "{steps:?}");
+    }
+
+    #[test]
+    fn empty_group_or_deduplication_id_fails_the_transaction() {
+        for job in [NewJob::new("body").group(""), NewJob::new("body").deduplication_id("")] {
+            let mut hot_keys = HotKeys::default();
+            let context = &mut Context { now: Timestamp(0), random: 1, ring: None, hot_keys: &mut hot_keys };
+            let mut transaction = Transaction::new(Timestamp(0), 10_000);
+            transaction.attempt(0).unwrap().send_job("q", job, JobIds::new(1, 1));
+            let step = transaction.function_ended(FunctionOutcome::Returned, context);
+            assert!(matches!(step, Step::Done(Err(error)) if error.code() == ErrorCode::InvalidArgument));
+        }
     }
 
     #[test]

@@ -105,7 +105,7 @@ impl Queue {
         if !jobs.is_empty() {
             let sends =
                 jobs.into_iter().zip(&ids).map(|(job, id)| job.into_operation(&self.name, id.clone()));
-            let operations = sends.collect();
+            let operations = sends.collect::<Result<_>>()?;
             self.apply(operations).await?;
         }
         Ok(ids)

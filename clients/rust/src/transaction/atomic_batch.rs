@@ -36,8 +36,10 @@ impl Client {
     pub async fn commit_atomic(&self, batch: AtomicBatch) -> Result<()> {
         let AtomicBatch { operations, checks, ranges, queries, sends, updates } = batch;
         let (cluster, mut ids) = (self.cluster(), self.job_ids());
-        let mut jobs: Vec<v1::Operation> =
-            sends.into_iter().map(|(queue, job)| job.into_operation(&queue, ids.next_id())).collect();
+        let mut jobs: Vec<v1::Operation> = sends
+            .into_iter()
+            .map(|(queue, job)| job.into_operation(&queue, ids.next_id()))
+            .collect::<Result<_>>()?;
         jobs.extend(updates.iter().map(|(queue, receipt, update)| update.to_operation(queue, receipt)));
         let mut commit = Commit::with_queries(checks, ranges, queries, operations, jobs)?;
         let exchange = cluster.with_context(|context| commit.request(context.hot_keys));

@@ -58,7 +58,7 @@ impl AtomicBatch {
             entries.extend(entry(kind, operation.key(), &payload, &ttl));
         }
         for (queue, job) in &self.sends {
-            if let Some(Wire::Send(send)) = job.clone().into_operation(queue, String::new()).operation {
+            if let Some(Wire::Send(send)) = job.clone().into_operation(queue, String::new())?.operation {
                 entries.extend(entry("send", queue.as_bytes(), &send.body, &send.group));
             }
         }

@@ -201,7 +201,8 @@ test('tokens and the status', async () => {
     for (let count = 0; count < 100; count++) await reader.get('open/large');
   };
   assert.ok((await rejection(reads(), krita.RateLimited)).retryAfter > 10);
-  await db.admin.setTokenRate('reader', null);
+  await assert.rejects(db.admin.setTokenRate('reader', null), /rate must/);
+  await db.admin.removeTokenRate('reader');
   assert.notEqual(await db.admin.rotateToken('reader'), token);
   await db.admin.revokeToken('reader');
   assert.deepEqual(

@@ -251,7 +251,7 @@ fn racing_idempotency_keys(s: &Session<'_>) {
 fn overload(s: &Session<'_>) {
     let counter = s.key("counter");
     s.connect_with_token_file();
-    s.other.set_token_rate(&s.token_name(), NonZeroU32::new(10)).unwrap();
+    s.other.set_token_rate(&s.token_name(), NonZeroU32::new(10).unwrap()).unwrap();
     let rejected = wait_until("the rate applies", REPLY_MAX, || {
         // This costs three seconds of the rate.
         s.call(json!({"op": "put", "key": s.key("large"), "value": "x".repeat(120_000)}));

@@ -108,10 +108,9 @@ fn no_job(message: &str) -> Failure {
 
 fn send(arguments: &SendArguments, queue: &Queue, print: &mut Printer<'_>) -> Result {
     let new_job = |body: Vec<u8>| {
-        let job = NewJob::new(body)
-            .delay(arguments.delay.unwrap_or_default())
-            .group(arguments.group.clone().unwrap_or_default())
-            .deduplication_id(arguments.deduplication_id.clone().unwrap_or_default());
+        let job = NewJob::new(body).delay(arguments.delay.unwrap_or_default());
+        let job = arguments.group.iter().fold(job, NewJob::group);
+        let job = arguments.deduplication_id.iter().fold(job, NewJob::deduplication_id);
         if let Some(time) = arguments.at { job.at(time) } else { job }
     };
     let source: Box<dyn Read + '_> = match (&arguments.file, arguments.body.as_deref()) {

@@ -232,7 +232,8 @@ impl Attempt {
     /// Buffers the send of a job, and returns its id. `ids` must be new, and only the attempt's first send uses it.
     pub fn send_job(&mut self, queue: &str, job: NewJob, ids: JobIds) -> String {
         let id = self.job_ids.get_or_insert(ids).next_id();
-        self.jobs.operations.push(job.into_operation(queue, id.clone()));
+        let result = job.into_operation(queue, id.clone()).map(|send| self.jobs.operations.push(send));
+        self.record_error(result);
         id
     }
 

@@ -130,7 +130,7 @@ mod tests {
     #[test]
     fn attempt_sees_its_own_changes_and_commits_one_operation_per_job() {
         let (mut jobs, [sent, stored]) = (JobBuffer::default(), ["1", "2"].map(|digit| digit.repeat(32)));
-        jobs.operations.push(NewJob::new("a").into_operation("q", sent.clone()));
+        jobs.operations.push(NewJob::new("a").into_operation("q", sent.clone()).unwrap());
         assert_eq!(jobs.get("q", &stored, 0), None);
         let (job, handle) = (v1::QueueJob::default().into(), format!("0-{stored}-7"));
         jobs.fetched(
