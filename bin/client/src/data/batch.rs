@@ -22,7 +22,7 @@ use super::expiry::parse_ttl;
 use super::forms::{InputKind, JsonLines, as_lines};
 use super::idempotency;
 use super::lines::{bytes_of, object};
-use super::write::{open, settled};
+use super::write::{check_cell, open, settled};
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
 use crate::note;
@@ -201,6 +201,14 @@ pub(crate) fn read(from: impl BufRead, name: &str) -> Result<AtomicBatch> {
             && patch.replaces_value()
         {
             return Err(refused(lines.position(), super::patch::NOT_AN_OBJECT));
+        }
+        if let Line::Operation(
+            BatchOperation::Basic(Operation::Put { key, value, .. })
+            | BatchOperation::Put(ExpiringPut { key, value, .. }),
+        ) = &line
+        {
+            check_cell(key, value)
+                .map_err(|it| refused(lines.position(), &it.message().unwrap_or_default()))?;
         }
         match line {
             Line::Operation(operation) => batch.operations.push(operation),
@@ -597,6 +605,12 @@ mod tests {
         }
         let get = BatchOperation::GetRecord(Bytes::from_static(&[0xff]));
         assert_eq!(parse(br#"{"op":"get","key_base64":"/w=="}"#), Ok(Line::Operation(get)));
+    }
+
+    #[test]
+    fn cell_takes_only_a_counter() {
+        let put = |value: &str| read(format!("op,key,value\nput,fees{{~1}},{value}\n").as_bytes(), "f");
+        assert!(put("1.0").is_err() && put("1").is_ok());
     }
 
     #[test]

@@ -50,7 +50,7 @@ pub(super) fn put(put: &PutArguments, target: &Target, print: &mut Printer<'_>) 
 
 /// Refuses a value that would make the total of a spread counter unreadable. Nodes accept it, because a backup can
 /// have such a key, and must stay restorable.
-fn check_cell(key: &[u8], value: &[u8]) -> Result {
+pub(super) fn check_cell(key: &[u8], value: &[u8]) -> Result {
     if Cells::of_cell(key).is_some() && counter::parse(value).is_none() {
         return Err(Failure::Usage("the cell of a spread counter must be a 64-bit integer".to_owned()));
     }
