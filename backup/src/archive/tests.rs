@@ -171,6 +171,7 @@ fn back_up(location: &Folder, time_ms: u64, builds_on: Option<&str>) -> String {
     let backup = location.child(&free_name(location, time, &[""]).unwrap());
     let mut manifest = Manifest::new("c".to_owned(), String::new(), 1);
     manifest.taken_at = humantime::format_rfc3339_seconds(time).to_string();
+    manifest.record_slices = Some(1);
     let file = builds_on.map_or(PART.to_owned(), |name| format!("{name}/{PART}"));
     let part = serde_json::json!({ "file": file, "first_key": "", "bytes": 4, "sha256": sha256_of(b"data") });
     manifest.shards[0].parts.push(serde_json::from_value(part).unwrap());

@@ -75,13 +75,15 @@ fn redirected_request_is_retried_until_its_deadline() {
 fn batch_keeps_one_part_per_slice_after_a_merge() {
     run("", async |server| {
         server.backend.set_ring(one_shard());
-        (0..2).for_each(|_| server.backend.respond(&written(1)));
+        let done = v1::BatchPartReply { results: written(1).results, ..Default::default() };
+        server.backend.respond(&v1::BatchReply { parts: vec![done; 2], ..Default::default() });
         let operations = vec![put(key_on(1)), put(key_on(2))];
         let request = v1::KeyBatch { operations, request_id: Some(ID), ..Default::default() };
         batch(&server.gateway(), &server.admin(), request, None).await.unwrap();
-        let sent =
-            server.backend.messages::<v1::Batch>().into_iter().map(|part| (part.shard, part.request_id));
-        assert_eq!(sent.collect::<Vec<_>>(), [(1, Some(ID)), (2, Some(ID))]);
+        assert_eq!(server.backend.shards(), [9]);
+        let sent = server.backend.messages::<v1::Batch>().remove(0);
+        let parts: Vec<_> = sent.parts.iter().map(|part| (part.operations, part.request_id)).collect();
+        assert_eq!((sent.request_id, parts), (None, vec![(1, Some(ID)); 2]));
     });
 }
 
@@ -131,8 +133,10 @@ fn batch_without_a_request_id_is_split_when_its_slice_is_divided() {
 #[test]
 fn request_id_is_never_used_for_two_parts_of_a_slice() {
     run("", async |server| {
-        assert_eq!(batch_in_divided_slice(&server, Some(ID)).await, [false, false]);
-        assert_eq!(server.backend.shards(), [1]);
+        assert_eq!(batch_in_divided_slice(&server, Some(ID)).await, [true, true]);
+        let sent = server.backend.messages::<v1::Batch>();
+        let sent: Vec<_> = sent.iter().map(|it| (it.operations.len(), it.request_id)).collect();
+        assert_eq!(sent, [(2, Some(ID)); 2], "the writes stay together, as one transaction");
     });
 }
 

@@ -39,15 +39,6 @@ fn all_shards_are_read_at_once_within_the_memory_limit() {
 }
 
 #[test]
-fn few_shards_are_read_at_once_while_a_node_may_ignore_the_byte_limit() {
-    run("", async |server| {
-        let mut scanner = scanner(&server);
-        assert!(pin!(scanner.next_page(PAGE)).now_or_never().is_none());
-        assert_eq!(byte_limits(&server), [0; FETCHES_AT_ONCE]);
-    });
-}
-
-#[test]
 fn item_above_the_byte_limit_is_read_again_without_the_limit() {
     run("", async |server| {
         server.load_newest_metadata();

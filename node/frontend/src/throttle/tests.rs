@@ -51,7 +51,7 @@ fn requests_are_priced_by_keys_bytes_and_shards() {
 }
 
 #[test]
-fn native_rejection_has_a_released_code_and_spares_the_connection() {
+fn native_rejection_has_its_own_code_and_spares_the_connection() {
     run("", async |server| {
         limit(&server, 10);
         let hello = v1::Hello { cluster_name: "test".into(), token: TOKEN.into(), ..Default::default() };
@@ -63,10 +63,7 @@ fn native_rejection_has_a_released_code_and_spares_the_connection() {
             let put = v1::Put { key: "a".into(), value: vec![0; bytes].into(), ..Default::default() };
             connection.sender().send(Flags::NONE, 2, &put).unwrap();
             let error: v1::Error = connection.receive().await.unwrap().decode().unwrap();
-            assert_eq!(
-                (error.code, error.error_code()),
-                (ErrorCode::Overloaded as u32, ErrorCode::RateLimited)
-            );
+            assert_eq!((error.code, error.rate_limited), (ErrorCode::RateLimited as u32, true));
             assert!((9_000..9_500).contains(&error.retry_after_ms), "{error:?}");
         }
         server.backend.respond(&v1::BatchReply::default());
