@@ -77,6 +77,8 @@ struct Absence {
     /// The value of `back_for` at which the limit ends.
     limited_until: Duration,
     last_lag: Option<u64>,
+    /// Whether the last report showed too little gain.
+    was_slow: bool,
     /// The fewest entries that it has lacked since it came back, and the value of `back_for` then.
     best: Option<(u64, Duration)>,
     current_reports: u32,
@@ -91,6 +93,7 @@ impl Absence {
             back_for: Duration::ZERO,
             limited_until: Duration::ZERO,
             last_lag: None,
+            was_slow: false,
             best: None,
             current_reports: 0,
             limiter: RateLimiter::with_debt_max(HOLD_MAX),
@@ -111,7 +114,9 @@ impl Absence {
         self.back_for += elapsed;
         let reports_left = self.missed_for.saturating_sub(self.back_for).div_duration_f64(elapsed);
         let gain = self.last_lag.replace(lag).map(|last| last.saturating_sub(lag));
-        if gain.is_some_and(|gain| gain as f64 * reports_left < lag as f64) {
+        let is_slow = gain.is_some_and(|gain| gain as f64 * reports_left < lag as f64);
+        // A node gains in steps, so one report without a gain proves nothing.
+        if std::mem::replace(&mut self.was_slow, is_slow) && is_slow {
             self.limited_until = self.back_for + LIMIT_LASTS;
         }
         let best = self.best.filter(|(least, _)| *least <= lag).unwrap_or((lag, self.back_for));
@@ -290,8 +295,9 @@ mod tests {
             (1..100).map_while(&mut record).filter(|is_limiting| *is_limiting).count()
         };
         assert_eq!(limited_seconds(|second| 10_u64.saturating_sub(second)), 0);
-        assert_eq!(limited_seconds(|second| 20_u64.saturating_sub(second)), 19);
-        assert_eq!(limited_seconds(|_| u64::MAX), 14);
+        assert_eq!(limited_seconds(|second| 20_u64.saturating_sub(second)), 18);
+        assert_eq!(limited_seconds(|second| 10_u64.saturating_sub(second / 2 * 2)), 0, "it gains in steps");
+        assert_eq!(limited_seconds(|_| u64::MAX), 13);
     }
 
     #[test]
