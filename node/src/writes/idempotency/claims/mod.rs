@@ -13,6 +13,7 @@ use krita_node_machine::command::receipt::{CLAIMS_MAX, Receipt, ReceiptStep};
 use krita_node_machine::command::step::Step;
 use krita_node_meta::Setting;
 use krita_node_replica::replica::Replica;
+use krita_node_replica::replica::receipts::record_in_memory;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -59,7 +60,8 @@ impl IdempotencyRecords {
         Ok(v1::BatchReply { results: receipts.iter().map(result).collect(), ..Default::default() })
     }
 
-    /// Claims the new keys with one entry, and returns their receipts. The state machine looks the keys up.
+    /// Claims the new keys with one entry, and returns their receipts. The state machine looks the keys up; this
+    /// function only omits those with a record in memory, so that used keys alone cause no entry.
     async fn commit_claims(
         &self,
         shard: ShardNumber,
@@ -68,7 +70,10 @@ impl IdempotencyRecords {
     ) -> Result<Vec<Receipt>, Failure> {
         let admitted = self.replicas.inspect(shard, |replica| {
             let is_admitted = |receipt: &Receipt| {
-                stores_claim(replica, receipt) && self.admit_claim(replica, receipt.token).is_ok()
+                let record = record_in_memory(replica.store(), replica.engine_shard(), receipt.claim_key());
+                record.flatten().is_none()
+                    && stores_claim(replica, receipt)
+                    && self.admit_claim(replica, receipt.token).is_ok()
             };
             receipts.iter().copied().filter(is_admitted).collect::<Vec<_>>()
         });

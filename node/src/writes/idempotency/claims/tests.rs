@@ -90,6 +90,7 @@ fn key_that_a_shared_entry_does_not_claim_is_claimed_alone() {
         assert!(results[0] == REUSED && results[1].is_ok(), "{results:?}");
         assert!(results[2..].contains(&REUSED) && results[2..].iter().any(Result::is_ok), "{results:?}");
         assert_eq!(leader.claims_sent.take(), [1, 4, 1, 1]);
+        assert_eq!(leader.claim(&[(1, 2), (2, 2)]).await, (vec![REUSED, REUSED], 0));
     });
 }
 
