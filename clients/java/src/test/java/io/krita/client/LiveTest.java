@@ -15,6 +15,7 @@ import java.security.KeyStore;
 import java.security.cert.X509Certificate;
 import java.time.Duration;
 import java.time.Instant;
+import java.util.Base64;
 import java.util.Collections;
 import java.util.List;
 import java.util.Map;
@@ -197,7 +198,9 @@ class LiveTest {
         TrustManagerFactory system = TrustManagerFactory.getInstance("PKIX");
         system.init((KeyStore) null);
         X509Certificate foreign = ((X509ExtendedTrustManager) system.getTrustManagers()[0]).getAcceptedIssuers()[0];
-        Krita.Builder builder = Krita.builder().ca(Files.write(directory.resolve("ca.crt"), foreign.getEncoded()));
+        String pem = "-----BEGIN CERTIFICATE-----\n" + Base64.getMimeEncoder().encodeToString(foreign.getEncoded())
+                + "\n-----END CERTIFICATE-----\n";
+        Krita.Builder builder = Krita.builder().ca(Files.writeString(directory.resolve("ca.crt"), pem));
         assertEquals(ErrorCode.WRONG_CLUSTER, assertThrows(NotAppliedException.class, builder::connect).code());
     }
 
