@@ -68,6 +68,8 @@ fn java_client_passes_its_tests() {
     let Some(manual) = Manual::previous_if_changed(&["docs/develop/"], &["java", "java ledger"]) else {
         return;
     };
+    // A test may have only one cluster at a time.
+    drop(cluster);
     let cluster = Cluster::start_automatic(1);
     succeed(with_cluster(&mut maven, &cluster).arg("-Dtest=*GuideTest").env(manual::VARIABLE, manual.root()));
 }
