@@ -25,6 +25,9 @@ const RISE_MAX: f64 = 0.1;
 /// The share by which a count may differ from the current file.
 const DRIFT_MAX: f64 = 0.03;
 
+/// The share of the recorded instructions that a build may save by inlining.
+const INLINED_MAX: f64 = 0.25;
+
 /// Counts by name.
 pub type Costs = BTreeMap<String, f64>;
 
@@ -63,11 +66,12 @@ pub fn check_with_noise(group: &str, counts: Costs, noise: f64) {
 
 fn findings(counts: &Costs, current: &Costs, released: &Costs, noise: f64) -> Vec<String> {
     let finding = |(name, &count): (&String, &f64)| {
-        // Incremental compilation inlines differently, so the file can hold instructions no closer than the release's.
-        let drift = if name.ends_with(": instructions") { RISE_MAX } else { DRIFT_MAX };
+        // The files hold the instructions of an incremental build. CI's build inlines more, and runs 5% to 12% fewer.
+        let is_instructions = name.ends_with(": instructions");
+        let (rise, fall) = if is_instructions { (RISE_MAX, INLINED_MAX) } else { (DRIFT_MAX, DRIFT_MAX) };
         // A busy machine batches more, so a noisy count can fall without a change of the code.
         let is_near = |recorded: &f64| {
-            count <= (1.0 + drift) * recorded + noise && (noise > 0.0 || count >= (1.0 - drift) * recorded)
+            count <= (1.0 + rise) * recorded + noise && (noise > 0.0 || count >= (1.0 - fall) * recorded)
         };
         if let Some(before) = released.get(name).filter(|before| count > (1.0 + RISE_MAX) * **before + noise)
         {
@@ -125,6 +129,15 @@ mod tests {
     fn noisy_count_may_fall_but_not_rise() {
         assert_eq!(judge(1.0, "put = 3", "", 0.7), "");
         assert!(judge(4.0, "put = 3", "", 0.7).contains("xtask bless"));
+    }
+
+    #[test]
+    fn instructions_of_both_kinds_of_build_match_one_record() {
+        let name = "get: instructions".to_owned();
+        let recorded: Costs = [(name.clone(), 18370.0)].into();
+        let is_accepted =
+            |count| findings(&[(name.clone(), count)].into(), &recorded, &recorded, 0.0).is_empty();
+        assert_eq!([13000.0, 16160.0, 18370.0, 20300.0].map(is_accepted), [false, true, true, false]);
     }
 
     #[test]
