@@ -44,6 +44,8 @@ features! {
     WholeCounters = 24,
     /// Cursors are encrypted with a key in the metadata, and encryption at rest is required once all members have it.
     DefaultProtections = 24,
+    /// Leaders prove their reads, cuts write no marker, and the cursor of a count contains its snapshot.
+    ConsistentReads = 24,
 }
 
 /// The lowest feature version whose logs this release replays: members, the shard map, settings and jobs.

@@ -26,6 +26,7 @@ pub mod io_status;
 pub mod keys;
 pub mod lease_status;
 pub mod lost_range;
+pub mod marks;
 pub mod merge;
 pub mod old_logs;
 pub mod ordering;

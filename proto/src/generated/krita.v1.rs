@@ -302,6 +302,25 @@ pub struct Stages {
     #[prost(uint32, tag = "6")]
     pub confirm_us: u32,
 }
+/// What a leader knows about its answer to a read with `prove`. From the proofs of all answers, the reader decides
+/// whether they show one point in time; proto/src/marks.rs has the rule.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadProof {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    /// The leader's term, and the last entry that the answer reflects. Together, they are the shard's mark.
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    #[prost(uint64, tag = "3")]
+    pub applied_index: u64,
+    /// No later entry has changed anything that the read has touched. 2^64 - 1 = the answer depends on more than the
+    /// applied entries, such as the expiry of a key that is still stored.
+    #[prost(uint64, tag = "4")]
+    pub changed_at: u64,
+    /// A prepared write could affect the answer, so the reader must discard it.
+    #[prost(bool, tag = "5")]
+    pub unsettled: bool,
+}
 /// Reads one key. `timeout_ms` and `trace` are as in Put.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Get {
@@ -389,6 +408,9 @@ pub struct Batch {
     /// the reply omits some of them, or a batch of gets fails with INVALID_ARGUMENT.
     #[prost(uint32, tag = "10")]
     pub value_bytes_max: u32,
+    /// Return `BatchReply.proof`, and stop no writer. The batch must be linearizable, and have only gets and no `parts`.
+    #[prost(bool, tag = "11")]
+    pub prove: bool,
     #[prost(bool, tag = "15")]
     pub trace: bool,
 }
@@ -1025,6 +1047,9 @@ pub struct BatchReply {
     /// `results` has their results.
     #[prost(message, repeated, tag = "7")]
     pub parts: ::prost::alloc::vec::Vec<BatchPartReply>,
+    /// With `Batch.prove`, if one leader has read all keys.
+    #[prost(message, optional, tag = "8")]
+    pub proof: ::core::option::Option<ReadProof>,
     #[prost(message, repeated, tag = "15")]
     pub trace: ::prost::alloc::vec::Vec<TraceStep>,
 }
@@ -1107,6 +1132,9 @@ pub struct Scan {
     /// exceed 1 MiB, but not before its first item.
     #[prost(uint32, tag = "20")]
     pub bytes_max: u32,
+    /// Return `ScanReply.proof`, and stop no writer. The scan must be linearizable, and not `of_moment`.
+    #[prost(bool, tag = "21")]
+    pub prove: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScanReply {
@@ -1129,6 +1157,9 @@ pub struct ScanReply {
     /// No quorum confirmed the read, as in GetReply.
     #[prost(bool, tag = "6")]
     pub stale: bool,
+    /// With `Scan.prove`.
+    #[prost(message, optional, tag = "7")]
+    pub proof: ::core::option::Option<ReadProof>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScanItem {
@@ -1220,6 +1251,18 @@ pub struct Query {
     /// Ignore held locks, as a range delete does. Nodes before 0.5.0 include them.
     #[prost(bool, tag = "54")]
     pub except_locks: bool,
+    /// Set by nodes only: the shards return proofs, and stop no writer.
+    #[prost(bool, tag = "55")]
+    pub prove: bool,
+    /// The caller reads the following pages too, and all must show one point in time. Unless the page is the last, the
+    /// node reads it from a new snapshot, and returns that in `QueryReply.snapshot`. Pass it in `snapshot`, and keep this
+    /// field set: each page then extends the snapshot's life, and the last one closes it. It has no effect on a read that
+    /// is PER_KEY or ANY.
+    #[prost(bool, tag = "56")]
+    pub auto_snapshot: bool,
+    /// With `auto_snapshot`: this page is the last if it has `items_max` items.
+    #[prost(bool, tag = "57")]
+    pub last_page: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QueryReply {
@@ -1260,6 +1303,9 @@ pub struct QueryReply {
     /// Set with `for_check`. A transaction that includes it commits only if this page would still be the same.
     #[prost(message, optional, tag = "51")]
     pub check: ::core::option::Option<OperationCheckRange>,
+    /// With `Query.auto_snapshot`: the snapshot that this page has opened. A caller that stops early should close it.
+    #[prost(message, optional, tag = "52")]
+    pub snapshot: ::core::option::Option<MomentReply>,
 }
 /// What to compute from the matches of a query. Only values that are JSON can match.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3275,7 +3321,7 @@ impl IdempotencyClaim {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Consistency {
-    /// The read sees every write that completed before the read started.
+    /// The read sees every write that completed before the read started, and all its keys at one point in time.
     Linearizable = 0,
     /// The read returns what one replica has applied, without contacting the others. It may be stale; the reply
     /// reports the log index that it reflects.
@@ -3283,6 +3329,8 @@ pub enum Consistency {
     /// Linearizable, but falls back to ANY if the shard's leader is unreachable or no quorum confirms the read in
     /// time.
     Available = 2,
+    /// Each key is linearizable, but different keys may be read at different times. The read needs no snapshot.
+    PerKey = 3,
 }
 impl Consistency {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3294,6 +3342,7 @@ impl Consistency {
             Self::Linearizable => "CONSISTENCY_LINEARIZABLE",
             Self::Any => "CONSISTENCY_ANY",
             Self::Available => "CONSISTENCY_AVAILABLE",
+            Self::PerKey => "CONSISTENCY_PER_KEY",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3302,6 +3351,7 @@ impl Consistency {
             "CONSISTENCY_LINEARIZABLE" => Some(Self::Linearizable),
             "CONSISTENCY_ANY" => Some(Self::Any),
             "CONSISTENCY_AVAILABLE" => Some(Self::Available),
+            "CONSISTENCY_PER_KEY" => Some(Self::PerKey),
             _ => None,
         }
     }
@@ -6979,6 +7029,9 @@ pub struct ShardPage {
     /// If set, all other fields but `shard` are empty.
     #[prost(message, optional, tag = "9")]
     pub error: ::core::option::Option<Error>,
+    /// With `Query.prove`.
+    #[prost(message, optional, tag = "10")]
+    pub proof: ::core::option::Option<ReadProof>,
     #[prost(message, optional, tag = "30")]
     pub report: ::core::option::Option<ShardReport>,
     /// The partial aggregates of the matches that `count` covers, if the query has an aggregation.
@@ -7026,6 +7079,9 @@ pub struct QueryNodeReply {
     /// The parts that were scanned although the request names an index.
     #[prost(uint32, repeated, tag = "3")]
     pub scanned: ::prost::alloc::vec::Vec<u32>,
+    /// With `Query.prove`: the proof of each shard's answer in each round. A node of 0.4.0 sends none.
+    #[prost(message, repeated, tag = "4")]
+    pub proofs: ::prost::alloc::vec::Vec<ReadProof>,
     /// One for each part of the request.
     #[prost(message, repeated, tag = "30")]
     pub reports: ::prost::alloc::vec::Vec<ShardReport>,
