@@ -14,6 +14,7 @@ pub(crate) mod map;
 mod nearest;
 pub(crate) mod outage;
 mod parallel;
+pub(crate) mod proofs;
 pub(crate) mod routing;
 mod tickets;
 mod timeout;
@@ -56,6 +57,7 @@ use crate::transport::{AttemptTimeout, Connector};
 use crate::unresolved::{Clocks, UnresolvedWrite, UnresolvedWrites};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::FEATURE_PREVIOUS;
+use krita_proto::marks::Marks;
 use krita_proto::ring::Ring;
 use krita_proto::routing::TIMEOUT_MS_MAX;
 use krita_proto::v1;
@@ -116,6 +118,7 @@ struct State {
     urgent_budget: RetryBudget,
     random: SplitMix,
     hot_keys: HotKeys,
+    marks: Marks,
     /// When the most recent call began.
     called_at: Option<Clocks>,
 }
@@ -140,6 +143,7 @@ impl Cluster {
             urgent_budget: RetryBudget::new(Timestamp(0)),
             random: SplitMix(unpredictable()?),
             hot_keys: HotKeys::default(),
+            marks: Marks::default(),
             called_at: None,
         };
         Ok(Self {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use krita_proto::error::ErrorCode;
+use krita_proto::marks::Marks;
 use krita_proto::v1;
 use krita_proto::v1::Lineage;
 use tokio::time::Instant;
@@ -113,7 +114,7 @@ impl Cluster {
             // The successor knows neither the sessions nor the outcomes of the writes that were sent before.
             let mut state = self.state();
             (state.topology, state.sessions) = (Some(topology), Sessions::default());
-            state.unresolved = UnresolvedWrites::default();
+            (state.unresolved, state.marks) = (UnresolvedWrites::default(), Marks::default());
             state.binding.cluster_id = Some(status.cluster_id.clone());
             drop(state);
             self.learn(&status).expect("the map was built from this status");
