@@ -63,6 +63,7 @@ mod watches;
 
 pub use noteworthy::KEY_BYTES_KEPT;
 pub(crate) use noteworthy::{SLOW, truncated};
+pub use queries::ReadBy;
 pub use request_meter::RequestMeter;
 pub use text::CONTENT_TYPE;
 

@@ -79,6 +79,9 @@ metrics! {
     QueryKeysExamined, Counter, "krita_query_keys_examined_total", ["access"],
         "Keys and index entries that this node's replicas examined for queries. access is index or scan.";
     QueryMatches, Counter, "krita_query_matches_total", [], "Keys among those examined that matched their query.";
+    ConsistentReads, Counter, "krita_consistent_reads_total", ["by"],
+        "Reads of several keys at one point in time that this node coordinated. by is first_attempt, later_attempt \
+         or snapshot.";
     SnapshotsPartial, Counter, "krita_snapshots_partial_total", [],
         "Snapshots that this node took without the keys of some shard, because the shard was unavailable.";
     SnapshotRetries, Counter, "krita_snapshot_retries_total", [],
