@@ -167,8 +167,9 @@ impl Query {
             None | Some("linearizable") => Ok(v1::Consistency::Linearizable),
             Some("available") => Ok(v1::Consistency::Available),
             Some("any") => Ok(v1::Consistency::Any),
+            Some("per_key") => Ok(v1::Consistency::PerKey),
             Some(other) => Err(RestError::invalid(format!(
-                "consistency must be linearizable, available or any, not {other:?}"
+                "consistency must be linearizable, per_key, available or any, not {other:?}"
             ))),
         }
     }
@@ -236,6 +237,7 @@ mod tests {
         assert!(parse("keys_only=1").unwrap().switch("keys_only").is_err());
         assert!(parse("consistency=bounded").unwrap().consistency().is_err());
         assert_eq!(parse("consistency=any").unwrap().consistency().unwrap(), v1::Consistency::Any);
+        assert_eq!(parse("consistency=per_key").unwrap().consistency().unwrap(), v1::Consistency::PerKey);
     }
 
     #[test]

@@ -277,11 +277,11 @@ pub(super) const KEY_ENCODING: Parameter = Parameter::query(
 );
 pub(super) const CONSISTENCY: Parameter = Parameter::query(
     "consistency",
-    Kind::OneOf(&["linearizable", "available", "any"]),
-    "Read consistency. linearizable (default): sees every acknowledged write. available: linearizable, \
-                  but falls back to any if no leader confirms the read in time. any: reads one replica and may be \
-                  stale. An unconfirmed read is marked with the krita-stale and krita-applied-index headers, or with \
-                  stale and applied_index in the body.",
+    Kind::OneOf(&["linearizable", "per_key", "available", "any"]),
+    "Read consistency. linearizable (default): sees every acknowledged write, and all keys at one point in time. \
+     per_key: each key is linearizable, but different keys may be read at different times. available: linearizable, \
+     but falls back to any if no leader confirms the read in time. any: reads one replica and may be stale. An \
+     unconfirmed read is marked with the krita-stale and krita-applied-index headers, or with stale in the body.",
 );
 pub(super) const TIMEOUT: Parameter = Parameter::query(
     "timeout_ms",
