@@ -141,6 +141,7 @@ impl Inner {
     #[inline]
     pub(crate) fn apply_change(&self, shard: &mut Shard, payload: &Extents, version: Index, change: Change) {
         self.statistics.borrow_mut().keys_written += 1;
+        let applied = shard.applied;
         match change {
             Change::Put { key, payload_offset, payload_length, checksum, value, should_cache, deadline } => {
                 assert!(key.len() <= KEY_BYTES_MAX && payload_length >= VALUE_CHECKSUM_BYTES);
@@ -157,7 +158,7 @@ impl Inner {
                 };
                 self.need_format_for(deadline);
                 shard.bulk_delete.count_put();
-                shard.index.put(&key, Slot { version, checksum, content, deadline });
+                shard.index.put(&key, Slot { version, checksum, content, deadline }, applied);
             }
             Change::Computed { key, checksum, value, deadline } => {
                 assert!(key.len() <= KEY_BYTES_MAX && value.len() <= INLINE_DATA_BYTES_MAX);
@@ -171,25 +172,28 @@ impl Inner {
                 shard.index.put(
                     &key,
                     Slot { version, checksum, content: SlotContent::Inline(value[..].into()), deadline },
+                    applied,
                 );
             }
-            Change::Delete { key } => shard.index.delete(&key, version),
+            Change::Delete { key } => shard.index.delete(&key, version, applied),
             Change::Touch { key, deadline } => {
                 self.need_format_for(deadline);
-                shard.index.set_deadline(&key, deadline, Some(version));
+                shard.index.set_deadline(&key, deadline, Some(version), applied);
             }
             Change::Renew { key, deadline } => {
                 self.need_format_for(deadline);
-                shard.index.set_deadline(&key, deadline, None);
+                shard.index.set_deadline(&key, deadline, None, applied);
             }
             Change::Insert { space, key, value } => {
-                self.use_space(shard, space).insert(&key, &value);
+                self.use_space(shard, space).insert(&key, &value, applied);
                 if !space.is_queue() && !space.is_table() {
                     shard.index.record_derived_insert();
                 }
             }
-            Change::Remove { space, key } => self.use_space(shard, space).remove(&key),
-            Change::Trim { space, below } => self.use_space(shard, space).trim(&below, self.runtime.now()),
+            Change::Remove { space, key } => self.use_space(shard, space).remove(&key, applied),
+            Change::Trim { space, below } => {
+                self.use_space(shard, space).trim(&below, self.runtime.now(), applied)
+            }
             Change::DeleteWhere { space, predicate } => self.delete_where(shard, space, predicate),
             Change::DeleteRange { space, keys } => self.delete_range(shard, space, &keys),
         }
@@ -199,6 +203,7 @@ impl Inner {
     fn delete_where(&self, shard: &mut Shard, space: Space, predicate: Bytes) {
         assert!(!space.is_queue(), "the runs of a queue are never merged into one");
         let predicates = Predicates::decode([predicate], self.options.decode_predicate);
+        shard.raise_floor();
         if let Some(index) = shard.index_mut(space) {
             self.need_format(COMPRESSED_VERSION);
             index.delete_where(predicates.expect("the state machine's predicates are valid"));
@@ -207,6 +212,7 @@ impl Inner {
 
     #[cold]
     fn delete_range(&self, shard: &mut Shard, space: Space, keys: &KeyRange) {
+        shard.raise_floor();
         if let Some(index) = shard.index_mut(space).filter(|_| !keys.forward().is_empty()) {
             self.need_format(SLICES_VERSION);
             // Copy the bounds, because they may be slices of a large entry.

@@ -119,14 +119,15 @@ impl Inner {
         derivation: Option<&dyn Derivation>,
     ) -> usize {
         let mut work = 0;
-        shard.index.delete_cached(key, |slot| {
+        let applied = shard.applied;
+        shard.index.delete_cached(key, applied, |slot| {
             if let Some(derivation) = derivation.filter(|it| it.covers(key))
                 && let Some(value) = slot.as_ref().and_then(|slot| slot.inline_value(key))
                 && let Some(space) = shard.spaces.index_mut(derivation.space())
             {
                 // One checkpoint publishes all memtables of a shard, so these tombstones are durable with the key's.
                 let entries = derivation.entries_of(key, value);
-                entries.iter().for_each(|entry| space.delete(entry, Index(0)));
+                entries.iter().for_each(|entry| space.delete(entry, Index(0), applied));
                 self.statistics.borrow_mut().stale_entries_removed += entries.len() as u64;
                 work = value.len() + entries.len() * ENTRY_WORK;
                 return CLEANED;

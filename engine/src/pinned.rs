@@ -39,9 +39,27 @@ impl Store {
     /// A fixed view of the shard as it is now.
     pub fn pinned(&self, shard: ShardId) -> Result<PinnedView, ReadError> {
         let view = self.view(shard)?;
-        let pinned = self.with(shard, |state| (state.applied, state.spaces.views()));
+        let pinned = self.with(shard, |state| {
+            view.note(state.change_floor());
+            (state.applied, state.spaces.views())
+        });
         let (applied, spaces) = pinned.ok_or(ReadError::UnknownShard(shard))?;
         Ok(PinnedView { inner: self.inner.clone(), shard, applied, view, spaces })
+    }
+
+    /// Like [`PinnedView::changed_at`], for one key of the current state. It needs no I/O. The result is the highest
+    /// index if the store lacks the shard.
+    pub fn changed_at(&self, shard: ShardId, key: &[u8]) -> Index {
+        self.with(shard, |state| state.index.changed_at(key).max(state.change_floor()))
+            .unwrap_or(Index(u64::MAX))
+    }
+
+    /// Counts every key of the shard as changed by the last applied entry, in all later views. This is for changes
+    /// that the store cannot see, such as those of ownership.
+    pub fn raise_floor(&self, shard: ShardId) {
+        if let Some(state) = self.inner.shards.borrow_mut().get_mut(&shard) {
+            state.raise_floor();
+        }
     }
 
     /// How urgently views should be dropped; 0 if none delays the reuse of a segment. Above 1, the log is close to its
@@ -73,6 +91,16 @@ impl PinnedView {
         self.applied
     }
 
+    /// The last entry that may have changed anything that was read from this view so far. Those reads would have had
+    /// the same results after every entry from this one through [`Self::applied`]. An overlay is not covered.
+    ///
+    /// A read counts the entries of the memtables that it passes, also tombstones, and the trims and dead ranges that
+    /// it skips. All other changes raise the *floor*, below which the result never is: checkpoints, Raft snapshots,
+    /// range and predicate tombstones, repairs of runs, and [`Store::raise_floor`].
+    pub fn changed_at(&self) -> Index {
+        self.spaces.iter().map(|space| space.index().changed_at()).fold(self.view.changed_at(), Index::max)
+    }
+
     /// Up to `items_max` keys in order, from `start` up to but not including `end`, or to the last key without an
     /// `end`.
     pub async fn scan(
@@ -97,7 +125,7 @@ impl PinnedView {
 
     /// Lends the keys of a range. The first reads of the runs are sized for about `expected` keys.
     pub fn scan_keys(&self, range: ScanRange<'_>, expected: usize) -> Scan<'_> {
-        let cursor = (!range.is_empty()).then(|| self.view.page_cursor(range, expected));
+        let cursor = (!range.is_empty()).then(|| (self.view.page_cursor(range, expected), &self.view));
         Scan::new(&self.inner, (self.shard, Space::DATA), range, cursor)
     }
 
@@ -105,7 +133,8 @@ impl PinnedView {
     pub fn scan_entries(&self, space: Space, range: ScanRange<'_>, expected: usize) -> Scan<'_> {
         let view = self.space(space);
         let range = view.map_or(range, |view| view.live_part(range));
-        let cursor = view.filter(|_| !range.is_empty()).map(|view| view.index().page_cursor(range, expected));
+        let index = view.filter(|_| !range.is_empty()).map(SpaceView::index);
+        let cursor = index.map(|index| (index.page_cursor(range, expected), index));
         Scan::new(&self.inner, (self.shard, space), range, cursor)
     }
 
@@ -118,8 +147,9 @@ impl PinnedView {
             return Scan::new(&self.inner, (self.shard, space), range, None);
         };
         let range = view.live_part(range);
+        let index = view.index();
         let cursor =
-            if range.is_empty() { None } else { Some(view.index().prefix_cursor(prefix, range).await) };
+            if range.is_empty() { None } else { Some((index.prefix_cursor(prefix, range).await, index)) };
         Scan::new(&self.inner, (self.shard, space), range, cursor)
     }
 

@@ -463,6 +463,7 @@ impl Patch {
             let mut shards = inner.shards.borrow_mut();
             let (Some(state), Some((old, new))) = (shards.get_mut(shard), replaced.take()) else { return };
             state.index_mut(old.space()).expect("the run is in it").repaired(&old, &new);
+            state.raise_floor();
             state.update_segment_pins(&inner.run_pins);
             inner.maintenance_wake.notify();
         };

@@ -18,8 +18,8 @@ pub struct Scan<'a> {
     inner: &'a Inner,
     shard: ShardId,
     space: Space,
-    /// `None` if the range is empty.
-    cursor: Option<MergeCursor>,
+    /// A cursor and its view; `None` if the range is empty.
+    cursor: Option<(MergeCursor, &'a IndexView)>,
     range: KeyRange,
     direction: Direction,
     skipped: Skipped,
@@ -30,7 +30,7 @@ impl<'a> Scan<'a> {
         inner: &'a Inner,
         (shard, space): (ShardId, Space),
         range: ScanRange<'_>,
-        cursor: Option<MergeCursor>,
+        cursor: Option<(MergeCursor, &'a IndexView)>,
     ) -> Self {
         let (direction, skipped) = (range.direction, Skipped::default());
         Self { inner, shard, space, cursor, range: range.into(), direction, skipped }
@@ -48,7 +48,7 @@ impl<'a> Scan<'a> {
         &mut self,
         mut visit: impl FnMut(&[u8], Option<SlotRef<'_>>) -> ControlFlow<T>,
     ) -> Result<Option<T>, ReadError> {
-        let Some(cursor) = &mut self.cursor else { return Ok(None) };
+        let Some((cursor, view)) = &mut self.cursor else { return Ok(None) };
         let range = ScanRange { direction: self.direction, ..self.range.forward() };
         loop {
             let has_item = match cursor.advance_now() {
@@ -60,7 +60,7 @@ impl<'a> Scan<'a> {
             if !has_item || range.is_passed_at(cursor.key()) {
                 return Ok(None);
             }
-            let slot = cursor.entry().slot();
+            let slot = view.entry_at(cursor).slot();
             if slot.is_none() {
                 self.skipped.count(cursor);
                 if !self.skipped.total().is_multiple_of(PAGE_TOMBSTONES_MAX) {
@@ -78,7 +78,7 @@ impl<'a> Scan<'a> {
     /// # Panics
     /// May panic if that call has not returned an item.
     pub fn current(&self) -> (&[u8], Option<SlotRef<'_>>) {
-        let cursor = self.cursor.as_ref().expect("the scan is at an item");
+        let (cursor, _) = self.cursor.as_ref().expect("the scan is at an item");
         (cursor.key(), cursor.entry().slot())
     }
 

@@ -74,6 +74,8 @@ pub(crate) struct Shard {
     /// Payload bytes after the checkpoint.
     pub(crate) bytes_since_checkpoint: u64,
     pub(crate) applied: Index,
+    /// The applied index at the last [`Shard::raise_floor`].
+    raised_floor: Index,
     /// The index of the last entry, including entries that are still in the write queue.
     pub(crate) last_queued: Index,
     /// The index of the shard's data. Its runs belong to the durable checkpoint, and its memtables hold the newer
@@ -140,6 +142,7 @@ impl Shard {
             replayed: Replayed::default(),
             bytes_since_checkpoint: 0,
             applied,
+            raised_floor: applied,
             last_queued: applied,
             index,
             spaces,
@@ -226,6 +229,16 @@ impl Shard {
     pub(crate) fn apply(&mut self, index: Index) {
         self.applied = index;
         self.replayed.applied(index);
+    }
+
+    /// The index that covers every change for which no memtable has an entry; see [`crate::PinnedView::changed_at`].
+    pub(crate) fn change_floor(&self) -> Index {
+        self.raised_floor.max(self.checkpoint.applied)
+    }
+
+    /// Counts every key as changed by the last applied entry.
+    pub(crate) fn raise_floor(&mut self) {
+        self.raised_floor = self.applied;
     }
 
     /// The retained entries of this kind.

@@ -14,6 +14,7 @@ use crate::borrowed::EntryRef;
 use crate::error::ReadError;
 use crate::range::{Direction, ScanRange};
 use crate::run::{Entry, Run, RunCursor, Use};
+use crate::types::Index;
 
 /// How many keys a cursor returns between two pauses, and the most that it copies from a memtable at once.
 const STEPS: usize = 128;
@@ -37,7 +38,7 @@ pub(super) struct MemtableWalk {
     /// The maximum number of keys in the next slice that is read from the memtable.
     steps_max: usize,
     /// The rest of the last slice, which starts with the current item.
-    items: std::vec::IntoIter<(Bytes, Entry)>,
+    items: std::vec::IntoIter<(Bytes, Entry, Index)>,
     exhausted: bool,
 }
 
@@ -126,7 +127,7 @@ impl LayerCursor {
     /// Looks up a key in this layer. A run's cursor moves past all lower keys.
     async fn find(&mut self, key: &[u8]) -> Result<Option<Entry>, ReadError> {
         let cursor = match self {
-            Self::View(view, _) => return Ok(view.get(key)),
+            Self::View(view, _) => return Ok(view.get(key).map(|(entry, _)| entry)),
             Self::Memtable(memtable, _) => return Ok(memtable.get(key)),
             Self::Run(cursor) => cursor,
         };
@@ -272,10 +273,18 @@ impl MergeCursor {
     /// The current key's entry.
     #[inline]
     pub(crate) fn entry(&self) -> EntryRef<'_> {
+        self.entry_noting(|_| {})
+    }
+
+    /// Like [`Self::entry`]. If the entry is from a memtable, `note` gets the index that has applied it.
+    #[inline]
+    pub(crate) fn entry_noting(&self, note: impl FnOnce(Index)) -> EntryRef<'_> {
         match (&self.hidden, &self.sources[self.order[0]]) {
             (Some(tombstone), _) => tombstone.borrowed(),
             (None, LayerCursor::View(_, walk) | LayerCursor::Memtable(_, walk)) => {
-                walk.items.as_slice()[0].1.borrowed()
+                let (_, entry, applied) = &walk.items.as_slice()[0];
+                note(*applied);
+                entry.borrowed()
             }
             (None, LayerCursor::Run(cursor)) => cursor.entry(),
         }
@@ -285,7 +294,8 @@ impl MergeCursor {
     pub(crate) fn to_item(&self) -> (Bytes, Entry) {
         match (&self.hidden, &self.sources[self.order[0]]) {
             (None, LayerCursor::View(_, walk) | LayerCursor::Memtable(_, walk)) => {
-                walk.items.as_slice()[0].clone()
+                let (key, entry, _) = &walk.items.as_slice()[0];
+                (key.clone(), entry.clone())
             }
             (Some(_), _) | (None, LayerCursor::Run(_)) => {
                 (Bytes::copy_from_slice(self.key()), self.entry().to_entry())

@@ -30,7 +30,7 @@ use super::tombstones::Counts;
 use crate::predicate::Predicates;
 use crate::range::Direction;
 use crate::run::{DeletedItems, Entry};
-use crate::types::{Extent, Extents, SegmentId, SlotContent};
+use crate::types::{Extent, Extents, Index, SegmentId, SlotContent};
 
 /// How many of a view's old versions are freed or passed to an older view immediately when the view is dropped.
 const RELEASED_AT_ONCE: usize = 256;
@@ -47,13 +47,18 @@ const OLD_VERSION_COST: usize =
 /// The size of an `Rc`'s reference counts.
 const COUNTS_BYTES: usize = 2 * size_of::<usize>();
 
-/// A point in the order of a memtable's writes.
+/// A point in the order of a memtable's writes. Checkpoints replace a memtable long before these run out.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct Sequence(u64);
+pub(super) struct Sequence(u32);
+
+/// The low bits of the index of the log entry that has applied a version. All bits would enlarge every key.
+#[derive(Clone, Copy)]
+struct Stamp(u32);
 
 /// A key's current entry, and when it was written.
 struct Newest {
     since: Sequence,
+    stamp: Stamp,
     entry: Stored,
 }
 
@@ -61,6 +66,7 @@ struct Newest {
 struct OldVersion {
     since: Sequence,
     until: Sequence,
+    stamp: Stamp,
     entry: Stored,
 }
 
@@ -94,6 +100,8 @@ struct State {
     now: Sequence,
     /// Whether any write has used the sequence number `now`.
     written: bool,
+    /// The highest index that has applied a version.
+    applied: Index,
     view_groups: BTreeMap<Sequence, ViewGroup>,
     /// Old versions whose owning view was dropped, each with that view's sequence number.
     released: VecDeque<(Sequence, KeyId)>,
@@ -123,6 +131,7 @@ impl Memtable {
                 old_versions: BTreeMap::new(),
                 now: Sequence(1),
                 written: false,
+                applied: Index(0),
                 view_groups: BTreeMap::new(),
                 released: VecDeque::new(),
                 bytes: 0,
@@ -166,16 +175,23 @@ impl Memtable {
         self.hides_corruption_since.set(Some(self.hides_corruption_since.get().unwrap_or(now)));
     }
 
-    /// Maps the key to `entry`. The key is copied, because the given bytes may be part of a network frame.
+    /// Maps the key to `entry`, as a change of the log entry `applied`. The key is copied, because the given bytes may
+    /// be part of a network frame.
+    pub(super) fn apply(&self, key: &[u8], entry: Entry, applied: Index) {
+        self.state.borrow_mut().set(key, Stored::new(entry), applied);
+    }
+
+    /// Like [`Self::apply`], for a memtable that is no layer of a shard.
     pub(crate) fn set(&self, key: &[u8], entry: Entry) {
-        self.state.borrow_mut().set(key, Stored::new(entry));
+        self.apply(key, entry, Index(0));
     }
 
     /// Copies the current entry of every key into `other`, unless one of the `newer` memtables hides it.
     pub(super) fn copy_into(&self, other: &Self, newer: &[Rc<Self>]) {
-        for (key, newest) in self.state.borrow().newest.range(&[], None) {
+        let own = self.state.borrow();
+        for (key, newest) in own.newest.range(&[], None) {
             if !newer.iter().any(|memtable| memtable.contains(key)) {
-                other.set(key, newest.entry.to_entry());
+                other.apply(key, newest.entry.to_entry(), own.index_of(newest.stamp));
                 // The older memtables may have the key too.
                 let mut state = other.state.borrow_mut();
                 state.newest.find(key).into_iter().for_each(|id| state.mark_rewritten(id));
@@ -189,7 +205,18 @@ impl Memtable {
 
     /// What this memtable holds for a key now.
     pub(super) fn get(&self, key: &[u8]) -> Option<Entry> {
-        self.state.borrow().get(key, None).or_else(|| self.predicates.tombstone(key))
+        self.get_at(key, None).map(|(entry, _)| entry)
+    }
+
+    /// A key's entry as of `sequence`, or now, and the index that has applied it. That is 0 for a predicate's
+    /// tombstone, which the shard's floor covers.
+    #[inline]
+    pub(super) fn get_at(&self, key: &[u8], sequence: Option<Sequence>) -> Option<(Entry, Index)> {
+        let state = self.state.borrow();
+        match state.newest.find(key).and_then(|id| state.seen(id, sequence)) {
+            Some((entry, stamp)) => Some((entry.to_entry(), state.index_of(stamp))),
+            None => Some((self.predicates.tombstone(key)?, Index(0))),
+        }
     }
 
     /// Speeds up the next lookups of these keys.
@@ -237,7 +264,8 @@ impl Memtable {
         };
         let mut items = Vec::with_capacity(ids.len());
         for (id, key) in ids.into_iter().zip(keys) {
-            items.extend(state.seen(id, sequence).map(|entry| (key, entry.to_entry())));
+            let seen = state.seen(id, sequence);
+            items.extend(seen.map(|(entry, stamp)| (key, entry.to_entry(), state.index_of(stamp))));
         }
         Slice { items, last }
     }
@@ -342,17 +370,18 @@ impl Memtable {
 }
 
 impl State {
-    fn set(&mut self, key: &[u8], entry: Stored) {
+    fn set(&mut self, key: &[u8], entry: Stored, applied: Index) {
         self.handle_released(RELEASED_PER_WRITE);
         let now = self.now;
         self.written = true;
+        self.applied = self.applied.max(applied);
         self.count(key, &entry);
         self.tombstones += usize::from(is_tombstone(&entry));
         self.data_bytes += data_bytes(key, &entry);
         let is_large = is_large(&entry);
         self.lists_log_values &= is_large || entry.extents().is_empty();
         self.bytes += heap_bytes(&entry);
-        let (id, old) = self.newest.insert(key, Newest { since: now, entry });
+        let (id, old) = self.newest.insert(key, Newest { since: now, stamp: Stamp(applied.0 as u32), entry });
         if is_large {
             self.large.insert(id);
         } else {
@@ -372,7 +401,7 @@ impl State {
             return;
         };
         owner.get_mut().owned.push(id);
-        let version = OldVersion { since: old.since, until: now, entry: old.entry };
+        let version = OldVersion { since: old.since, until: now, stamp: old.stamp, entry: old.entry };
         // By default the first push reserves four versions, of which only one is counted.
         self.old_versions.entry(id).or_insert_with(|| Vec::with_capacity(1)).push(version);
         self.bytes += OLD_VERSION_COST;
@@ -383,19 +412,21 @@ impl State {
         self.rewritten[id.number() / 64] |= 1 << (id.number() % 64);
     }
 
-    fn get(&self, key: &[u8], sequence: Option<Sequence>) -> Option<Entry> {
-        self.seen(self.newest.find(key)?, sequence).map(Stored::to_entry)
+    /// The latest index with these low bits. It is never below the index that was stamped.
+    fn index_of(&self, stamp: Stamp) -> Index {
+        Index(self.applied.0 - u64::from((self.applied.0 as u32).wrapping_sub(stamp.0)))
     }
 
     /// A key's entry as of `sequence`, or its current entry if that is `None`.
-    fn seen(&self, id: KeyId, sequence: Option<Sequence>) -> Option<&Stored> {
+    fn seen(&self, id: KeyId, sequence: Option<Sequence>) -> Option<(&Stored, Stamp)> {
         let (_, newest) = self.newest.at(id);
         let Some(sequence) = sequence.filter(|sequence| newest.since > *sequence) else {
-            return Some(&newest.entry);
+            return Some((&newest.entry, newest.stamp));
         };
         let old_versions = self.old_versions.get(&id)?;
         let position = old_versions.partition_point(|version| version.until <= sequence);
-        old_versions.get(position).filter(|version| version.since <= sequence).map(|version| &version.entry)
+        let version = old_versions.get(position).filter(|version| version.since <= sequence)?;
+        Some((&version.entry, version.stamp))
     }
 
     /// Handles up to `versions` released versions: each passes to an older view or is freed.
@@ -449,7 +480,8 @@ pub(super) struct Walk<'a> {
 
 /// Part of a walk over a memtable.
 pub(super) struct Slice {
-    pub(super) items: Vec<(Bytes, Entry)>,
+    /// Each key with its entry, and the index that has applied it.
+    pub(super) items: Vec<(Bytes, Entry, Index)>,
     /// The last key that was examined; `None` at the end.
     pub(super) last: Option<Bytes>,
 }
@@ -465,7 +497,7 @@ impl MemtableView {
         let mut state = memtable.state.borrow_mut();
         if state.written {
             state.written = false;
-            state.now = Sequence(state.now.0 + 1);
+            state.now = Sequence(state.now.0.checked_add(1).expect("a memtable has fewer than 2^32 states"));
         }
         let sequence = Sequence(state.now.0 - 1);
         state.view_groups.entry(sequence).or_default().views += 1;
@@ -476,9 +508,9 @@ impl MemtableView {
         &self.memtable
     }
 
-    pub(super) fn get(&self, key: &[u8]) -> Option<Entry> {
-        let seen = self.memtable.state.borrow().get(key, Some(self.sequence));
-        seen.or_else(|| self.memtable.predicates.tombstone(key))
+    /// See [`Memtable::get_at`].
+    pub(super) fn get(&self, key: &[u8]) -> Option<(Entry, Index)> {
+        self.memtable.get_at(key, Some(self.sequence))
     }
 
     pub(super) fn slice(&self, walk: Walk<'_>) -> Slice {
@@ -537,7 +569,6 @@ pub(super) fn contributions<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Index;
 
     fn delete(memtable: &Memtable, keys: &[&str]) {
         for key in keys {
@@ -554,9 +585,22 @@ mod tests {
         for (steps_max, last) in [(3, "c"), (4, "d")] {
             let slice = view.slice(Walk { from: Bound::Unbounded, direction: Direction::Forward, steps_max });
             assert_eq!(slice.last.unwrap(), last);
-            let keys: Vec<_> = slice.items.into_iter().map(|(key, _)| key).collect();
+            let keys: Vec<_> = slice.items.into_iter().map(|(key, ..)| key).collect();
             assert_eq!(keys, ["a", "c"]);
             assert_eq!(keys[0].as_ptr_range().end, keys[1].as_ptr(), "the buffer has no other key");
+        }
+    }
+
+    #[test]
+    fn applying_index_survives_a_copy_and_the_wrap_of_its_low_bits() {
+        let (memtable, copy) = (Memtable::new(), Memtable::new());
+        let writes = [(b"b", Index((1 << 32) - 1)), (b"a", Index((1 << 32) + 1))];
+        for (key, applied) in writes {
+            memtable.apply(key, Entry::Tombstone(Index(1)), applied);
+        }
+        memtable.copy_into(&copy, &[]);
+        for (key, applied) in writes {
+            assert_eq!(copy.get_at(key, None).unwrap().1, applied);
         }
     }
 

@@ -123,20 +123,25 @@ impl ShardIndex {
         }
     }
 
-    /// Maps the key to this value.
-    pub(crate) fn put(&mut self, key: &[u8], slot: Slot) {
-        self.active.set(key, Entry::Put(slot));
+    /// Maps the key to this value. In all changes, `applied` is the index of the log entry that makes them.
+    pub(crate) fn put(&mut self, key: &[u8], slot: Slot, applied: Index) {
+        self.active.apply(key, Entry::Put(slot), applied);
     }
 
     /// Writes a tombstone for the key.
-    pub(crate) fn delete(&mut self, key: &[u8], version: Index) {
+    pub(crate) fn delete(&mut self, key: &[u8], version: Index, applied: Index) {
         self.deleting_since.get_or_insert_with(|| self.runtime.now());
-        self.active.set(key, Entry::Tombstone(version));
+        self.active.apply(key, Entry::Tombstone(version), applied);
     }
 
     /// Like [`Self::delete`], for a key whose blocks are probably cached. `version_for` gets the key's slot, if that is
     /// cached and has not changed since the last checkpoint.
-    pub(crate) fn delete_cached(&mut self, key: &[u8], version_for: impl FnOnce(Option<Slot>) -> Index) {
+    pub(crate) fn delete_cached(
+        &mut self,
+        key: &[u8],
+        applied: Index,
+        version_for: impl FnOnce(Option<Slot>) -> Index,
+    ) {
         let mut newest = Now::Absent;
         if !self.memtables().any(|memtable| memtable.contains(key)) {
             // Older runs are visited too, because their items for the key count as deleted.
@@ -145,7 +150,8 @@ impl ShardIndex {
                 newest = if newest == Now::Absent { found } else { newest };
             }
         }
-        self.delete(key, version_for(if let Now::Found(entry) = newest { entry.into_slot() } else { None }));
+        let slot = if let Now::Found(entry) = newest { entry.into_slot() } else { None };
+        self.delete(key, version_for(slot), applied);
     }
 
     /// Hides the matching keys of all present layers.
@@ -168,10 +174,16 @@ impl ShardIndex {
 
     /// Sets a key's deadline, and its version if one is given. The key's slot must be available from
     /// [`ShardIndex::slot_now`].
-    pub(crate) fn set_deadline(&mut self, key: &[u8], deadline: Deadline, version: Option<Index>) {
+    pub(crate) fn set_deadline(
+        &mut self,
+        key: &[u8],
+        deadline: Deadline,
+        version: Option<Index>,
+        applied: Index,
+    ) {
         let slot = self.slot_now(key).expect("a key is in memory before it is touched or renewed");
         self.known.release_slot(key);
-        self.put(key, Slot { version: version.unwrap_or(slot.version), deadline, ..slot });
+        self.put(key, Slot { version: version.unwrap_or(slot.version), deadline, ..slot }, applied);
     }
 
     /// Points a key to `to`, if it still points to the same copy as `from`. The key keeps its current version and
@@ -196,7 +208,7 @@ impl ShardIndex {
         let Some(present) = present.filter(|slot| slot.has_same_copy(from)) else {
             return Relocated::Superseded;
         };
-        self.put(key, Slot { content: to, ..present });
+        self.put(key, Slot { content: to, ..present }, self.changed_at(key));
         Relocated::Done
     }
 
@@ -227,6 +239,13 @@ impl ShardIndex {
             Now::Absent => None,
             Now::Unknown => self.known.slot(key),
         }
+    }
+
+    /// The index that has applied the key's entry, if a memtable has one; otherwise 0.
+    pub(crate) fn changed_at(&self, key: &[u8]) -> Index {
+        self.memtables()
+            .find_map(|memtable| memtable.get_at(key, None))
+            .map_or(Index(0), |(_, applied)| applied)
     }
 
     fn in_memtables(&self, key: &[u8]) -> Option<Entry> {

@@ -137,13 +137,13 @@ impl Bench {
     fn put(&mut self, key: &[u8]) {
         let number = self.take_number();
         let slot = slot(number, number);
-        self.index.put(key, slot.clone());
+        self.index.put(key, slot.clone(), slot.version);
         self.model.insert(Bytes::copy_from_slice(key), slot);
     }
 
     fn delete(&mut self, key: &[u8]) {
         let version = Index(self.take_number());
-        self.index.delete(key, version);
+        self.index.delete(key, version, version);
         self.model.remove(key);
     }
 
@@ -205,7 +205,7 @@ impl Bench {
         let number = self.take_number();
         if let Some(slot) = self.model.get_mut(&key) {
             (slot.version, slot.deadline) = (Index(number), Deadline { at_ms: number, lease_ms: 0 });
-            self.index.set_deadline(&key, slot.deadline, Some(slot.version));
+            self.index.set_deadline(&key, slot.deadline, Some(slot.version), slot.version);
         }
     }
 
@@ -459,11 +459,14 @@ proptest! {
             memtable.check();
             for (view, model) in &views {
                 for number in 0..8 {
-                    assert_eq!(view.get(&key(number)).as_ref(), model.get(&key(number)));
+                    assert_eq!(view.get(&key(number)).map(|(entry, _)| entry).as_ref(), model.get(&key(number)));
                 }
-                let seen = |direction| view.slice(Walk { from: Bound::Unbounded, direction, steps_max: 99 }).items;
-                assert!(seen(Direction::Forward).into_iter().eq(model.clone()));
-                assert!(seen(Direction::Backward).into_iter().eq(model.clone().into_iter().rev()));
+                let seen = |direction| {
+                    let slice = view.slice(Walk { from: Bound::Unbounded, direction, steps_max: 99 });
+                    slice.items.into_iter().map(|(key, entry, _)| (key, entry))
+                };
+                assert!(seen(Direction::Forward).eq(model.clone()));
+                assert!(seen(Direction::Backward).eq(model.clone().into_iter().rev()));
             }
         }
         views.clear();

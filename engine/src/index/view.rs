@@ -1,5 +1,6 @@
 //! A read-only, point-in-time view of a shard's index.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::rc::Rc;
@@ -13,11 +14,12 @@ use super::cursor::{LayerCursor, MergeCursor};
 use super::memtable::{Memtable, MemtableView};
 use super::tombstones::Skipped;
 use super::{Generation, Now};
+use crate::borrowed::EntryRef;
 use crate::epochs::Epoch;
 use crate::error::ReadError;
 use crate::range::{Direction, ScanPage, ScanRange, successor};
 use crate::run::{Entry, HeldEntry, Run, RunCursor, Use};
-use crate::types::{INLINE_DATA_BYTES_MAX, SegmentId, Slot};
+use crate::types::{INLINE_DATA_BYTES_MAX, Index, SegmentId, Slot};
 
 /// How many lookups of one call may read at the same time.
 const READS_AT_ONCE: usize = 16;
@@ -57,6 +59,7 @@ pub(crate) struct Prefetched<T> {
 }
 
 /// A point-in-time view of the index; see the module. Its async methods may be cancelled.
+#[derive(Clone)]
 pub(crate) struct IndexView {
     runtime: Runtime,
     /// Writes that only this view has, above all its other layers.
@@ -67,20 +70,8 @@ pub(crate) struct IndexView {
     generation: Generation,
     /// Delays the reuse of the segments that this view's slots point to.
     _epoch: Rc<Epoch>,
-}
-
-impl Clone for IndexView {
-    fn clone(&self) -> Self {
-        Self {
-            runtime: self.runtime.clone(),
-            overlay: self.overlay.clone(),
-            active: self.active.clone(),
-            frozen: self.frozen.clone(),
-            runs: self.runs.clone(),
-            generation: self.generation,
-            _epoch: self._epoch.clone(),
-        }
-    }
+    /// The highest index that has been [noted](Self::note).
+    changed_at: Cell<Index>,
 }
 
 impl IndexView {
@@ -101,7 +92,25 @@ impl IndexView {
             runs,
             generation,
             _epoch: Rc::new(epoch),
+            changed_at: Cell::new(Index(0)),
         }
+    }
+
+    /// Records that a read depends on a change of the log entry `applied`.
+    #[inline]
+    pub(crate) fn note(&self, applied: Index) {
+        self.changed_at.set(self.changed_at.get().max(applied));
+    }
+
+    /// The highest index that lookups, pages and [`Self::entry_at`] have noted.
+    pub(crate) fn changed_at(&self) -> Index {
+        self.changed_at.get()
+    }
+
+    /// Returns and notes the entry at which a cursor is. A key beyond the range of a read must not be noted.
+    #[inline]
+    pub(crate) fn entry_at<'a>(&self, cursor: &'a MergeCursor) -> EntryRef<'a> {
+        cursor.entry_noting(|applied| self.note(applied))
     }
 
     /// Writes a key in this view only.
@@ -182,10 +191,12 @@ impl IndexView {
     }
 
     pub(crate) fn in_memtables(&self, key: &[u8]) -> Option<Entry> {
-        let overlaid = self.overlay.as_ref().and_then(|overlay| overlay.get(key));
-        overlaid
+        let overlaid = self.overlay.as_ref().and_then(|overlay| overlay.get_at(key, None));
+        let (entry, applied) = overlaid
             .or_else(|| self.active.get(key))
-            .or_else(|| self.frozen.iter().find_map(|memtable| memtable.get(key)))
+            .or_else(|| self.frozen.iter().find_map(|memtable| memtable.get_at(key, None)))?;
+        self.note(applied);
+        Some(entry)
     }
 
     /// Speeds up the next lookups of these keys in the active memtable.
@@ -286,7 +297,7 @@ impl IndexView {
         let mut cursor = self.page_cursor(range, limits.items_max.min(limits.value_bytes_max / item_bytes));
         let mut value_bytes = 0;
         while cursor.advance().await? && !range.is_passed_at(cursor.key()) {
-            if cursor.entry().slot().is_none() {
+            if self.entry_at(&cursor).slot().is_none() {
                 skipped.count(&cursor);
                 if skipped.total() >= limits.tombstones_max {
                     page.examined_to = Some(Bytes::copy_from_slice(cursor.key()));

@@ -16,7 +16,7 @@ use crate::error::ReadError;
 use crate::pinned::PinnedView;
 use crate::range::{Direction, KeyRange, ScanRange, successor};
 use crate::store::Store;
-use crate::types::ShardId;
+use crate::types::{Index, ShardId};
 
 /// The most ranges of a space. Each hash tag that has a poller needs one. A change copies them while a view is open.
 const RANGES_MAX: usize = 1024;
@@ -40,6 +40,8 @@ pub(super) struct DeadRanges {
 pub(super) struct DeadRange {
     keys: KeyRange,
     direction: Direction,
+    /// The range's entries have all been dead since this log entry.
+    since: Index,
 }
 
 impl DeadRange {
@@ -77,7 +79,8 @@ impl DeadRanges {
         }
         let first = known.partition_point(|dead| dead.keys.ends_by(&new.keys.start));
         let end = known.partition_point(|dead| !new.keys.ends_by(&dead.keys.start));
-        for DeadRange { keys, .. } in known.drain(first..end) {
+        for DeadRange { keys, since, .. } in known.drain(first..end) {
+            new.since = new.since.max(since);
             new.keys.start = new.keys.start.min(keys.start);
             new.keys.end = new.keys.end.zip(keys.end).map(|(own, other)| own.max(other));
         }
@@ -91,25 +94,28 @@ fn position_of(known: &[DeadRange], key: &[u8]) -> Option<usize> {
     known.get(position)?.keys.contains(key).then_some(position)
 }
 
-/// Moves the origin of a scan past the dead range in which it lies.
-pub(super) fn skip_dead<'a>(known: &'a [DeadRange], scan: ScanRange<'a>) -> ScanRange<'a> {
+/// Moves the origin of a scan past the dead range in which it lies. Also returns since when that has been dead, or 0.
+pub(super) fn skip_dead<'a>(known: &'a [DeadRange], scan: ScanRange<'a>) -> (ScanRange<'a>, Index) {
     let skipped = match scan.direction {
-        Direction::Forward => position_of(known, scan.start)
-            .and_then(|position| Some(ScanRange { start: known[position].keys.end.as_deref()?, ..scan })),
+        Direction::Forward => position_of(known, scan.start).and_then(|position| {
+            let DeadRange { keys, since, .. } = &known[position];
+            Some((ScanRange { start: keys.end.as_deref()?, ..scan }, *since))
+        }),
         Direction::Backward => scan.end.and_then(|origin| {
-            let DeadRange { keys, .. } =
+            let DeadRange { keys, since, .. } =
                 known[..known.partition_point(|dead| *dead.keys.start < *origin)].last()?;
-            (origin <= keys.end.as_deref()?).then_some(ScanRange { end: Some(&keys.start), ..scan })
+            (origin <= keys.end.as_deref()?).then_some((ScanRange { end: Some(&keys.start), ..scan }, *since))
         }),
     };
-    skipped.unwrap_or(scan)
+    skipped.unwrap_or((scan, Index(0)))
 }
 
 impl Store {
     /// Finds the stale and deleted entries with which a range of a derived space starts, so that later calls of
     /// [`PinnedView::scan_entries`] skip them. Does nothing while another search of the space is in progress.
     pub async fn find_dead_entries(&self, shard: ShardId, range: ScanRange<'_>, derivation: &dyn Derivation) {
-        let searched = Rc::new(RefCell::new(DeadRange { keys: range.into(), direction: range.direction }));
+        let searched = DeadRange { keys: range.into(), direction: range.direction, since: Index(0) };
+        let searched = Rc::new(RefCell::new(searched));
         let with_ranges = |change: &mut dyn FnMut(&mut DeadRanges)| {
             let mut shards = self.inner.shards.borrow_mut();
             let space =
@@ -125,6 +131,7 @@ impl Store {
         let Some(view) = self.pinned(shard).ok().filter(|_| Rc::weak_count(&searched) > 0) else { return };
         // A range without dead entries would only displace a useful one.
         let Ok((first_live, 1..)) = first_live_entry(&view, range, derivation).await else { return };
+        searched.borrow_mut().since = view.changed_at();
         // The view shares the list, which `add` would otherwise have to copy.
         drop(view);
         first_live.into_iter().for_each(|entry| searched.borrow_mut().exclude(&entry));
@@ -171,7 +178,7 @@ mod tests {
 
     fn dead(start: u16, end: u16, direction: Direction) -> DeadRange {
         let key = |number: u16| Bytes::copy_from_slice(&number.to_be_bytes());
-        DeadRange { keys: KeyRange { start: key(start), end: Some(key(end)) }, direction }
+        DeadRange { keys: KeyRange { start: key(start), end: Some(key(end)) }, direction, since: Index(0) }
     }
 
     #[test]
@@ -201,12 +208,13 @@ mod tests {
                     ranges.add(new.clone());
                     is_live[usize::from(start)..usize::from(start + length)].fill(false);
                     let scan = ScanRange { direction: new.direction, ..new.keys.forward() };
-                    prop_assert!(skip_dead(&ranges.known, scan).is_empty());
+                    prop_assert!(skip_dead(&ranges.known, scan).0.is_empty());
                 }
                 for (origin, direction) in (0..48).flat_map(|origin| directions.map(|it| (origin, it))) {
                     let (from, to) = if direction == Direction::Forward { (origin, 48) } else { (0, origin) };
                     let keys = dead(from, to, direction).keys;
-                    let rest = KeyRange::from(skip_dead(&ranges.known, ScanRange { direction, ..keys.forward() }));
+                    let (rest, _) = skip_dead(&ranges.known, ScanRange { direction, ..keys.forward() });
+                    let rest = KeyRange::from(rest);
                     for key in (from..to).filter(|key| is_live[usize::from(*key)]) {
                         prop_assert!(rest.contains(&key.to_be_bytes()), "{key} from {origin}");
                     }

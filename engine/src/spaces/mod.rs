@@ -46,6 +46,8 @@ pub(crate) struct KeySpace {
     index: ShardIndex,
     /// Keys below this one do not exist. The floor never decreases.
     floor: Bytes,
+    /// The log entry that last raised the floor; 0 if the shard's checkpoint had it when it was opened.
+    trimmed_at: Index,
     /// The floor of the last checkpoint: `durable_floor <= floor`.
     durable_floor: Bytes,
     /// When the floor rose above the current durable floor; `None` if they are equal.
@@ -165,6 +167,7 @@ impl KeySpace {
             index,
             durable_floor: floor.clone(),
             floor,
+            trimmed_at: Index(0),
             trimmed_since: None,
             trimmed_memtable_bytes: 0,
             empty_value: Rc::new([]),
@@ -172,29 +175,31 @@ impl KeySpace {
         }
     }
 
-    pub(crate) fn insert(&mut self, key: &[u8], value: &[u8]) {
+    pub(crate) fn insert(&mut self, key: &[u8], value: &[u8], applied: Index) {
         assert!(key.len() <= SPACE_KEY_BYTES_MAX && value.len() <= INLINE_VALUE_BYTES_MAX);
         if *key >= *self.floor {
             self.dead.record_insert(key);
             let checksum = value_checksum(key, value);
             let content =
                 SlotContent::Inline(if value.is_empty() { self.empty_value.clone() } else { value.into() });
-            self.index.put(key, Slot { version: Index(0), checksum, content, deadline: Deadline::NONE });
+            let slot = Slot { version: Index(0), checksum, content, deadline: Deadline::NONE };
+            self.index.put(key, slot, applied);
         }
     }
 
-    pub(crate) fn remove(&mut self, key: &[u8]) {
+    pub(crate) fn remove(&mut self, key: &[u8], applied: Index) {
         assert!(key.len() <= SPACE_KEY_BYTES_MAX);
         if *key >= *self.floor {
-            self.index.delete(key, Index(0));
+            self.index.delete(key, Index(0), applied);
         }
     }
 
-    pub(crate) fn trim(&mut self, below: &[u8], now: Instant) {
+    pub(crate) fn trim(&mut self, below: &[u8], now: Instant, applied: Index) {
         assert!(below.len() <= SPACE_KEY_BYTES_MAX);
         if *below > *self.floor {
             self.trimmed_memtable_bytes += self.memtable_bytes_between(&self.floor, below);
             self.floor = Bytes::copy_from_slice(below);
+            self.trimmed_at = applied;
             self.trimmed_since.get_or_insert(now);
         }
     }

@@ -13,7 +13,7 @@ use crate::inner::Inner;
 use crate::range::{ScanPage, ScanRange};
 use crate::run::{Entry, Now, random_key};
 use crate::store::Store;
-use crate::types::{ShardId, Space};
+use crate::types::{Index, ShardId, Space};
 
 impl Store {
     /// Returns the keys and values of a secondary space in order, as of the future's first poll. The scan covers
@@ -110,13 +110,20 @@ impl Store {
 pub(crate) struct SpaceView {
     space: Space,
     floor: Bytes,
+    trimmed_at: Index,
     index: IndexView,
     dead: Rc<Vec<DeadRange>>,
 }
 
 impl SpaceView {
     pub(super) fn new(space: Space, keys: &KeySpace) -> Self {
-        Self { space, floor: keys.floor.clone(), index: keys.index.view(), dead: keys.dead.known() }
+        Self {
+            space,
+            floor: keys.floor.clone(),
+            trimmed_at: keys.trimmed_at,
+            index: keys.index.view(),
+            dead: keys.dead.known(),
+        }
     }
 
     /// A view of a space that is not in use.
@@ -132,7 +139,18 @@ impl SpaceView {
 
     /// The part of a range that is neither trimmed nor known to start with dead entries.
     pub(crate) fn live_part<'a>(&'a self, range: ScanRange<'a>) -> ScanRange<'a> {
-        skip_dead(&self.dead, ScanRange { start: range.start.max(&self.floor), ..range })
+        let (live, dead_since) = skip_dead(&self.dead, ScanRange { start: self.clamp(range.start), ..range });
+        self.index.note(dead_since);
+        live
+    }
+
+    /// The first key from `start` on that is not trimmed. A read that starts below the floor depends on the last trim.
+    fn clamp<'a>(&'a self, start: &'a [u8]) -> &'a [u8] {
+        if *start >= *self.floor {
+            return start;
+        }
+        self.index.note(self.trimmed_at);
+        &self.floor
     }
 
     pub(crate) fn space(&self) -> Space {
@@ -151,8 +169,9 @@ impl SpaceView {
         key: &[u8],
     ) -> Result<Option<Bytes>, ReadError> {
         let report = |error: &ReadError| inner.report_index(shard, error);
+        let is_kept = self.clamp(key) == key;
         let slot = self.index.get(key).await.inspect_err(report)?;
-        let Some(slot) = slot.filter(|_| *key >= *self.floor) else { return Ok(None) };
+        let Some(slot) = slot.filter(|_| is_kept) else { return Ok(None) };
         Ok(Some(inner.read_value(shard, TaskClass::Foreground, key, &slot).await.inspect_err(report)?.1))
     }
 
@@ -164,7 +183,7 @@ impl SpaceView {
         range: ScanRange<'_>,
         items_max: usize,
     ) -> Result<ScanPage<Bytes>, ReadError> {
-        let range = ScanRange { start: range.start.max(&self.floor), ..range };
+        let range = ScanRange { start: self.clamp(range.start), ..range };
         let page = inner.page(shard, self.space, &self.index, range, PageLimits::bounded(items_max)).await?;
         let items = page.items.into_iter().map(|(key, _)| key).collect();
         Ok(ScanPage { items, examined_to: page.examined_to })
@@ -182,7 +201,8 @@ impl SpaceView {
         let (mut items, mut bytes, mut skipped) = (Vec::new(), 0, Skipped::default());
         let report = |error: &ReadError| inner.report_index(shard, error);
         let is_before = |key: &[u8], end: Option<&[u8]>| end.is_none_or(|end| key < end);
-        let mut next = Some(start.max(&self.floor)).filter(|start| is_before(start, end));
+        let start = self.clamp(start);
+        let mut next = Some(start).filter(|start| is_before(start, end));
         while let Some(start) = next {
             let mut cursor;
             (cursor, next) = self.index.scan_stage(start, end);
@@ -192,8 +212,10 @@ impl SpaceView {
                     break;
                 }
                 let found = cursor.next().await.inspect_err(report)?;
-                match found.filter(|(key, _)| is_before(key, next.or(end))) {
-                    Some((key, Entry::Put(slot))) => {
+                let Some((key, entry)) = found.filter(|(key, _)| is_before(key, next.or(end))) else { break };
+                cursor.entry_noting(|applied| self.index.note(applied));
+                match entry {
+                    Entry::Put(slot) => {
                         let (_, value) = inner
                             .read_value(shard, TaskClass::Foreground, &key, &slot)
                             .await
@@ -201,12 +223,11 @@ impl SpaceView {
                         bytes += key.len() + value.len();
                         items.push((key, value));
                     }
-                    Some((_, Entry::Tombstone(_))) => skipped.count(&cursor),
-                    None => break,
+                    Entry::Tombstone(_) => skipped.count(&cursor),
                 }
             }
         }
-        inner.record_skips(shard, self.space, ScanRange::forward(start.max(&self.floor), end), &skipped);
+        inner.record_skips(shard, self.space, ScanRange::forward(start, end), &skipped);
         Ok(items)
     }
 }
