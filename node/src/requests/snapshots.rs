@@ -39,11 +39,7 @@ pub(super) fn serve_here(core: &Rc<Core>, request: ShardRequest, responder: Resp
 pub(super) fn serve(core: &Rc<Core>, job: Job, responder: Responder) {
     let owned = core.clone();
     core.runtime.spawn(TaskClass::Foreground, "snapshot", async move {
-        let coordinator = &owned.snapshot_coordinator;
-        if let Some(position) = coordinator.only_position(&job.request) {
-            return responder.result(coordinator.pin(&job, position).await);
-        }
-        responder.result(coordinator.cut(&job).await);
+        responder.result(owned.snapshot_coordinator.open(&job).await);
     });
 }
 

@@ -107,17 +107,19 @@ impl<H: Host> SnapshotCoordinator<H> {
         move |host| Rc::new(Self { runtime, host, running, meta, metrics, leaders: LeaderCache::default() })
     }
 
-    /// The position of all keys in the request's range, if they have one and the client accepts a view of only that.
-    pub(crate) fn only_position(
-        &self,
-        SnapshotRequest { range, coverage }: &SnapshotRequest,
-    ) -> Option<HashRange> {
+    /// Takes a snapshot: of one position, if all keys of the range have it and the client accepts a view of only that,
+    /// and otherwise of all shards.
+    pub(crate) async fn open(self: &Rc<Self>, job: &Job) -> Result<v1::MomentReply, Failure> {
+        let SnapshotRequest { range, coverage } = &job.request;
         let positions = self.host.ring().placement().positions(&range.start, &range.end);
-        (*coverage != SnapshotCoverage::Ring && positions.width() == 1).then_some(positions)
+        match *coverage != SnapshotCoverage::Ring && positions.width() == 1 {
+            true => self.pin(job, positions).await,
+            false => self.cut(job).await,
+        }
     }
 
     /// Takes a snapshot of one position. That is a linearizable scan whose view stays pinned, so it needs no cut.
-    pub(crate) async fn pin(&self, job: &Job, position: HashRange) -> Result<v1::MomentReply, Failure> {
+    async fn pin(&self, job: &Job, position: HashRange) -> Result<v1::MomentReply, Failure> {
         let (ring, scan_id) = (self.host.ring(), self.runtime.random_u64().max(1));
         let first_page = v1::Scan {
             shard: SliceNumber::at(position.first(), ring.slice_count()).0,
@@ -153,7 +155,7 @@ impl<H: Host> SnapshotCoordinator<H> {
     }
 
     /// Takes a snapshot of all shards. Retries until the job's deadline.
-    pub(crate) async fn cut(self: &Rc<Self>, job: &Job) -> Result<v1::MomentReply, Failure> {
+    async fn cut(self: &Rc<Self>, job: &Job) -> Result<v1::MomentReply, Failure> {
         let is_archived = self.meta.state().as_ref().is_some_and(|state| state.archive.state().is_some());
         let margins = if is_archived { Margins::archived() } else { Margins::new() };
         let began = self.runtime.now();
@@ -296,13 +298,16 @@ impl<H: Host> Attempts<'_, H> {
         ring: &ShardRing,
         mut failed: Vec<(Member, Failure)>,
     ) -> Result<(), Failure> {
-        let may_lack = self.job.request.coverage == SnapshotCoverage::Available;
-        let until =
-            if may_lack { self.now() + PATIENCE_MAX.min(self.time_left() / 2) } else { self.job.deadline };
+        let patient_until = self.now() + PATIENCE_MAX.min(self.time_left() / 2);
+        let (may_lack, until, retries_max) = match self.job.request.coverage {
+            SnapshotCoverage::Ring | SnapshotCoverage::Range => (false, self.job.deadline, usize::MAX),
+            SnapshotCoverage::Available | SnapshotCoverage::Keys => (true, patient_until, usize::MAX),
+            SnapshotCoverage::Immediate => (true, patient_until, 1),
+        };
         let part = |((to, range), _): &(Member, Failure)| (to.shard, *range);
         // The first failure usually names the leader, so its retry does not wait.
         let pauses = std::iter::once(Duration::ZERO).chain((1..).map(|rounds| RETRY_BACKOFF.delay(rounds)));
-        for pause in pauses {
+        for pause in pauses.take(retries_max) {
             if failed.is_empty() || *self.coordinator.host.ring() != *ring {
                 return Ok(());
             }

@@ -253,7 +253,7 @@ impl Fixture {
     async fn take(&self, coverage: SnapshotCoverage) -> Result<v1::MomentReply, Failure> {
         let request = SnapshotRequest { coverage, ..SnapshotRequest::default() };
         let deadline = self.context.runtime.now() + 4 * SECOND;
-        self.coordinator.cut(&Job { request, tenant: Tenant::ADMIN, deadline }).await
+        self.coordinator.open(&Job { request, tenant: Tenant::ADMIN, deadline }).await
     }
 
     fn rounds_after_probes(&self) -> Vec<CutRound> {
@@ -517,6 +517,11 @@ fn unavailable_shard_is_missing_only_if_the_client_accepts_that() {
         assert_eq!(holders, [(1, 1), (2, 0)]);
         assert!(fixture.network.rounds.borrow().iter().any(|request| request.members == [1]));
         assert_eq!(fixture.context.metrics.snapshots.partial.get(), 1);
+
+        let (began, immediate) =
+            (fixture.context.runtime.now(), fixture.take(SnapshotCoverage::Immediate).await);
+        assert_eq!(immediate.unwrap().held_by, [1, 0]);
+        assert!(fixture.context.runtime.now().since(began) < SECOND, "it has not waited for an election");
     });
 }
 

@@ -1,15 +1,15 @@
-//! The snapshots of this core's read-only transactions that have lost a race, and of its reads of hot counters. A
-//! snapshot locks nothing, so a hot key keeps its throughput.
+//! The snapshots that this core's short reads share: those that have lost their races with writers, and those of hot
+//! counters. A snapshot locks nothing, so a hot key keeps its throughput.
 //!
-//! The counter's shard cannot serve such a read alone. Its adds are decided on other shards, and not in version order,
+//! A counter's shard cannot serve a read alone. Its adds are decided on other shards, and not in version order,
 //! so a stored sum may include one add and lack another that had completed before. Nor can it add up the
 //! reservations that it had when the read arrived: one of them may yet come to depend on a later add, on another shard.
 //!
 //! A core takes one snapshot at a time. The requests that wait share the next one, which begins after they have arrived
 //! and therefore takes effect during each of them.
 //!
-//! A snapshot needs every shard. After a failure, reads do without until one has succeeded in the background. A read
-//! of a counter does not await that failure: it returns to its own shard once a snapshot takes unusually long.
+//! A snapshot leaves out an unavailable shard at once, so that only the reads that need the shard wait for it. A read
+//! of a counter does not even wait for a silent node: it returns to its own shard once a snapshot takes unusually long.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -19,22 +19,24 @@ use futures_channel::oneshot;
 use futures_util::stream::{self, StreamExt as _};
 use krita_node_api::request::{Condition, KeyOperation};
 use krita_node_base::events;
+use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_replica::context::ReplicaSet;
+use krita_node_replica::context::fan_out::RETRY_BACKOFF;
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::source::ShardView;
 use krita_proto::keys::successor;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_runtime::{Instant, TaskClass, timeout};
+use krita_runtime::{Instant, TaskClass, jitter, timeout};
 
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
-use crate::transaction::wire::{STEP_TIMEOUT, release_scan, send};
+use crate::transaction::wire::{close_snapshot, send};
 
-/// The least time between a failed snapshot and the next one.
-const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
+/// The time limit of one snapshot. Its probe may take a quarter of that, which suffices between any two regions.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A counter is hot while it has this many adds in escrow. Waiting for fewer costs less than a snapshot.
 const HOT_ADDS_MIN: usize = 3;
@@ -57,23 +59,23 @@ const READS_MAX: usize = 32;
 pub(crate) struct SnapshotReads<H: Host> {
     host: H,
     /// The requests for the next snapshot. They are in flight, or have timed out during the current snapshot.
-    waiters: RefCell<Vec<oneshot::Sender<Rc<Snapshot<H>>>>>,
+    waiters: RefCell<Vec<oneshot::Sender<Taken<H>>>>,
     /// Whether a task is taking snapshots. True while there are waiters.
     is_running: Cell<bool>,
-    /// Set if the last snapshot has failed.
-    failed_at: Cell<Option<Instant>>,
     /// When the snapshot in progress began.
     began: Cell<Option<Instant>>,
-    /// How long the last snapshot took.
+    /// How long the last complete snapshot took.
     duration: Cell<Duration>,
 }
 
 /// A snapshot of all keys. Dropping it releases its views.
-pub(super) struct Snapshot<H: Host> {
+pub(crate) struct Snapshot<H: Host> {
     host: H,
     reply: v1::MomentReply,
     _release: oneshot::Sender<()>,
 }
+
+type Taken<H> = Result<Rc<Snapshot<H>>, Failure>;
 
 impl<H: Host> SnapshotReads<H> {
     pub(super) fn new(host: H) -> Self {
@@ -81,9 +83,26 @@ impl<H: Host> SnapshotReads<H> {
             host,
             waiters: RefCell::default(),
             is_running: Cell::new(false),
-            failed_at: Cell::new(None),
             began: Cell::new(None),
             duration: Cell::default(),
+        }
+    }
+
+    /// Returns a snapshot that takes effect during this call, and has views of the `needed` positions. It may lack
+    /// other parts of the ring. Retries until the deadline.
+    pub(crate) async fn share(self: &Rc<Self>, needed: &[HashRange], deadline: Instant) -> Taken<H> {
+        let mut failures = 0;
+        loop {
+            let failure = match self.next(needed, deadline.since(self.host.now())).await {
+                Ok(snapshot) => return Ok(snapshot),
+                Err(failure) => failure,
+            };
+            failures += 1;
+            let pause = jitter(RETRY_BACKOFF.delay(failures), self.host.runtime().random_u64());
+            if self.host.now() + pause >= deadline {
+                return Err(failure);
+            }
+            self.host.runtime().sleep(pause).await;
         }
     }
 
@@ -133,35 +152,44 @@ impl<H: Host> SnapshotReads<H> {
         let v1::MomentReply { scan_id, version, .. } = snapshot.reply;
         tracing::trace!(name: events::VIEW_BESIDE_ADDS, "reading counters from a snapshot");
         let now = self.host.now();
-        replicas.inspect(shard, |it| it.unconfirmed_reads().snapshot_view(now, scan_id, version, part))?.ok()
+        let view = replicas
+            .inspect(shard, |it| it.unconfirmed_reads().snapshot_view(now, scan_id, version, part))?;
+        view.ok().filter(|view| view.check_readable(range).is_ok())
     }
 
-    /// Like [`Self::take`], for a read that one shard can serve, and that must not wait for an outage of another.
+    /// Like [`Self::next`], for a read that one shard can serve, and that must not wait for an outage of another.
     async fn take_unless_overdue(self: &Rc<Self>, deadline: Instant) -> Option<Rc<Snapshot<H>>> {
         let now = self.host.now();
         let patience = PATIENCE_MIN.max(self.duration.get() * PATIENCE_FACTOR);
         let left = patience.checked_sub(now.since(self.began.get().unwrap_or(now)))?;
-        timeout(self.host.runtime(), left, self.take(deadline)).await.ok()?
+        self.next(&[], left.min(deadline.since(now) / 2)).await.ok()
     }
 
-    /// Returns a snapshot that takes effect during this call, if that is possible in half of the remaining time.
+    /// Like [`Self::next`], for a snapshot of the whole ring, within half of the remaining time.
     pub(super) async fn take(self: &Rc<Self>, deadline: Instant) -> Option<Rc<Snapshot<H>>> {
-        let now = self.host.now();
-        if let Some(failed_at) = self.failed_at.get() {
-            if now.since(failed_at) >= PAUSE_AFTER_FAILURE {
-                self.start();
-            }
-            return None;
-        }
-        let (sender, snapshot) = oneshot::channel();
-        self.waiters.borrow_mut().push(sender);
-        self.start();
-        timeout(self.host.runtime(), deadline.since(now) / 2, snapshot).await.ok()?.ok()
+        self.next(&[HashRange::ALL], deadline.since(self.host.now()) / 2).await.ok()
     }
 
-    fn start(self: &Rc<Self>) {
+    /// Waits for the next snapshot that begins. Fails if it lacks one of the `needed` positions.
+    async fn next(self: &Rc<Self>, needed: &[HashRange], limit: Duration) -> Taken<H> {
+        let (sender, taken) = oneshot::channel();
+        self.waiters.borrow_mut().push(sender);
         if !self.is_running.replace(true) {
             self.host.runtime().spawn(TaskClass::Foreground, "read-snapshots", self.clone().run());
+        }
+        let Ok(Ok(taken)) = timeout(self.host.runtime(), limit, taken).await else {
+            return Err(Failure::unavailable(
+                "cannot take a snapshot in time: a shard is slow or unavailable",
+            ));
+        };
+        let snapshot = taken?;
+        let lacking =
+            snapshot.missing().find(|(_, range)| needed.iter().any(|it| it.intersection(*range).is_some()));
+        match lacking {
+            Some((shard, _)) => Err(Failure::unavailable(format!(
+                "cannot take a snapshot of shard {shard}: it is unavailable"
+            ))),
+            None => Ok(snapshot),
         }
     }
 
@@ -172,21 +200,19 @@ impl<H: Host> SnapshotReads<H> {
             self.began.set(Some(began));
             let waiters = self.waiters.take();
             let snapshot = Snapshot::open(&self.host).await;
-            self.failed_at.set(snapshot.is_none().then(|| self.host.now()));
-            match snapshot {
-                // A request may have timed out.
-                Some(snapshot) => waiters.into_iter().for_each(|it| drop(it.send(snapshot.clone()))),
-                None => self.waiters.borrow_mut().clear(),
+            if snapshot.as_ref().is_ok_and(|snapshot| snapshot.missing().next().is_none()) {
+                self.duration.set(self.host.now().since(began));
             }
+            // A request may have timed out.
+            waiters.into_iter().for_each(|waiter| drop(waiter.send(snapshot.clone())));
             self.began.set(None);
-            self.duration.set(self.host.now().since(began));
             self.is_running.set(!self.waiters.borrow().is_empty());
         }
     }
 }
 
 impl<H: Host> Snapshot<H> {
-    pub(super) fn reply(&self) -> &v1::MomentReply {
+    pub(crate) fn reply(&self) -> &v1::MomentReply {
         &self.reply
     }
 
@@ -210,19 +236,27 @@ impl<H: Host> Snapshot<H> {
         Some(results)
     }
 
-    async fn open(host: &H) -> Option<Rc<Self>> {
-        let request = v1::Moment { shard: 1, timeout_ms: timeout_ms(STEP_TIMEOUT), ..Default::default() };
-        let reply = send(host, request, Tenant::default()).await.ok()?;
+    /// The shards that the snapshot has left out, with their parts of the ring.
+    fn missing(&self) -> impl Iterator<Item = (u32, HashRange)> {
+        let parts = self.reply.parts.iter().filter(|part| part.held_by == 0);
+        parts.filter_map(|part| Some((part.shard_number, HashRange::from_wire(part.hash_range.as_ref()?)?)))
+    }
+
+    async fn open(host: &H) -> Taken<H> {
+        let request = v1::Moment {
+            shard: 1,
+            timeout_ms: timeout_ms(SNAPSHOT_TIMEOUT),
+            coverage: v1::SnapshotCoverage::Immediate.into(),
+            ..Default::default()
+        };
+        let reply = send(host, request, Tenant::default()).await?;
         let (release, dropped) = oneshot::channel::<()>();
-        let scan_id = reply.scan_id;
-        let releaser = host.clone();
+        let (releaser, views) = (host.clone(), reply.clone());
         host.runtime().spawn(TaskClass::Foreground, "release-snapshot", async move {
             assert!(dropped.await.is_err(), "the sender is only dropped");
-            if let Ok(ring) = releaser.ring() {
-                release_scan(&releaser, scan_id, &ring, HashRange::ALL);
-            }
+            close_snapshot(&releaser, &views);
         });
-        Some(Rc::new(Self { host: host.clone(), reply, _release: release }))
+        Ok(Rc::new(Self { host: host.clone(), reply, _release: release }))
     }
 
     async fn read_key(&self, operation: &KeyOperation, deadline: Instant) -> Option<v1::OperationResult> {

@@ -196,3 +196,27 @@ pub(crate) fn release_scan<H: Host>(host: &H, scan_id: u64, ring: &ShardRing, po
         join_all(requests.into_iter().map(|request| fan_out(&sender, request, Tenant::default()))).await;
     });
 }
+
+/// Releases a snapshot's views on the nodes that hold them, in a new task. A view that is missed expires by itself.
+pub(crate) fn close_snapshot<H: Host>(host: &H, snapshot: &v1::MomentReply) {
+    let Ok(slice_count) = host.ring().map(|ring| ring.slice_count()) else { return };
+    let plain = snapshot.held_by.iter().zip(1..=slice_count).filter(|_| snapshot.parts.is_empty());
+    let plain = plain.map(|(holder, slice)| (HashRange::of_slice(slice, slice_count), *holder));
+    let parts = snapshot.parts.iter();
+    let parts =
+        parts.filter_map(|part| Some((HashRange::from_wire(part.hash_range.as_ref()?)?, part.held_by)));
+    let release = |(part, held_by): (HashRange, u32)| v1::Scan {
+        shard: SliceNumber::at(part.first(), slice_count).0,
+        hash_range: Some(part.to_wire()),
+        scan_id: snapshot.scan_id,
+        of_moment: true,
+        held_by,
+        release: true,
+        ..v1::Scan::default()
+    };
+    let requests: Vec<_> = plain.chain(parts).filter(|(_, holder)| *holder != 0).map(release).collect();
+    let sender = host.clone();
+    host.runtime().spawn(TaskClass::Foreground, "scan-release", async move {
+        join_all(requests.into_iter().map(|request| fan_out(&sender, request, Tenant::default()))).await;
+    });
+}

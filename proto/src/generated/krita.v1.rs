@@ -3624,6 +3624,8 @@ pub enum SnapshotCoverage {
     Range = 1,
     /// Like RANGE, but the parts of unavailable shards may be missing; see `SnapshotPart.held_by`.
     Available = 2,
+    /// Like AVAILABLE, but the node does not wait for an unavailable shard to elect a leader.
+    Immediate = 3,
 }
 impl SnapshotCoverage {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3635,6 +3637,7 @@ impl SnapshotCoverage {
             Self::Ring => "SNAPSHOT_COVERAGE_RING",
             Self::Range => "SNAPSHOT_COVERAGE_RANGE",
             Self::Available => "SNAPSHOT_COVERAGE_AVAILABLE",
+            Self::Immediate => "SNAPSHOT_COVERAGE_IMMEDIATE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3643,6 +3646,7 @@ impl SnapshotCoverage {
             "SNAPSHOT_COVERAGE_RING" => Some(Self::Ring),
             "SNAPSHOT_COVERAGE_RANGE" => Some(Self::Range),
             "SNAPSHOT_COVERAGE_AVAILABLE" => Some(Self::Available),
+            "SNAPSHOT_COVERAGE_IMMEDIATE" => Some(Self::Immediate),
             _ => None,
         }
     }
@@ -7106,8 +7110,8 @@ pub struct CutShards {
     /// For BEGIN: the longest that a shard holds back later entries. Otherwise the longest that it waits.
     #[prost(uint32, tag = "4")]
     pub timeout_ms: u32,
-    /// For BEGIN: the version of the cut, and the snapshot's key range. For CONFIRM, `version` is the log time of the
-    /// latest marker, as a version.
+    /// For BEGIN: the version of the cut, and the snapshot's key range. For CONFIRM, `version` is the latest log time
+    /// in the replies to BEGIN, as a version.
     #[prost(uint64, tag = "5")]
     pub version: u64,
     #[prost(bytes = "bytes", tag = "6")]
@@ -7143,7 +7147,7 @@ pub struct ShardCut {
     #[prost(uint32, tag = "1")]
     pub shard: u32,
     /// For PROBE: an estimate of the version of the last proposed entry, and the log time of the next one. For BEGIN:
-    /// the log time of the marker.
+    /// at least the log time at which the view evaluates expiry.
     #[prost(uint64, tag = "2")]
     pub version: u64,
     #[prost(uint64, tag = "3")]
@@ -7570,7 +7574,7 @@ impl HistoryMode {
 pub enum CutRound {
     /// Confirm the leadership, and report the shard's clocks.
     Probe = 0,
-    /// Propose the cut's marker, and apply no entry after it.
+    /// Choose the cut's position in the log, and apply no entry after it.
     Begin = 1,
     /// Continue to apply entries, confirm the leadership, and reply once the view is complete.
     Confirm = 2,
