@@ -25,6 +25,7 @@ pub mod insights;
 pub mod io_status;
 pub mod keys;
 pub mod lease_status;
+pub mod lookups;
 pub mod lost_range;
 pub mod marks;
 pub mod merge;

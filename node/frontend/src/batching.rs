@@ -256,6 +256,7 @@ async fn transact(
         copies_leases: false,
         spread_adds,
         total: None,
+        from_snapshot: false,
     };
     let results = gateway.execute_part(caller, &request, limit, scope).await?.results;
     // Only a transaction of gets has results.

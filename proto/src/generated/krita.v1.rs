@@ -393,8 +393,8 @@ pub struct Batch {
     /// The batch must be linearizable and contain only gets; it may be empty if `lock` has ranges or is a release.
     #[prost(message, optional, tag = "6")]
     pub lock: ::core::option::Option<LockRequest>,
-    /// Set by nodes, in a batch of gets: the number of the atomic read that has locked these keys. Keys count as expired
-    /// only if they had expired when the locks were taken.
+    /// Set by nodes of 0.4.0, in a batch of gets: the number of the atomic read that has locked these keys. Keys count as
+    /// expired only if they had expired when the locks were taken.
     #[prost(fixed64, tag = "7")]
     pub transaction: u64,
     /// With `lock`: the part of the ring to lock or release, instead of the slice `shard`. One shard must own all of it.
@@ -969,6 +969,9 @@ pub struct Transact {
     /// If this is set, `operations` must be empty.
     #[prost(message, optional, tag = "81")]
     pub total: ::core::option::Option<CounterTotal>,
+    /// For gets: the client could not prove its own reads of the leaders, so read the keys from a snapshot at once.
+    #[prost(bool, tag = "82")]
+    pub from_snapshot: bool,
 }
 /// The transaction committed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1135,6 +1138,10 @@ pub struct Scan {
     /// Return `ScanReply.proof`, and stop no writer. The scan must be linearizable, and not `of_moment`.
     #[prost(bool, tag = "21")]
     pub prove: bool,
+    /// For a page of a snapshot: return only these keys of the range, which must be in ascending order. The token then
+    /// needs permission only for them. A node of 0.4.0 returns the other keys too.
+    #[prost(bytes = "bytes", repeated, tag = "22")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScanReply {
@@ -1306,6 +1313,9 @@ pub struct QueryReply {
     /// With `Query.auto_snapshot`: the snapshot that this page has opened. A caller that stops early should close it.
     #[prost(message, optional, tag = "52")]
     pub snapshot: ::core::option::Option<MomentReply>,
+    /// With `Query.prove`: the proofs of all answers that the page depends on. Empty if one of them had none.
+    #[prost(message, repeated, tag = "53")]
+    pub proofs: ::prost::alloc::vec::Vec<ReadProof>,
 }
 /// What to compute from the matches of a query. Only values that are JSON can match.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3626,6 +3636,8 @@ pub enum SnapshotCoverage {
     Available = 2,
     /// Like AVAILABLE, but the node does not wait for an unavailable shard to elect a leader.
     Immediate = 3,
+    /// Like AVAILABLE, for reads with `Scan.keys`. The token needs no permission for the range: each read is authorized.
+    Keys = 4,
 }
 impl SnapshotCoverage {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3638,6 +3650,7 @@ impl SnapshotCoverage {
             Self::Range => "SNAPSHOT_COVERAGE_RANGE",
             Self::Available => "SNAPSHOT_COVERAGE_AVAILABLE",
             Self::Immediate => "SNAPSHOT_COVERAGE_IMMEDIATE",
+            Self::Keys => "SNAPSHOT_COVERAGE_KEYS",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3647,6 +3660,7 @@ impl SnapshotCoverage {
             "SNAPSHOT_COVERAGE_RANGE" => Some(Self::Range),
             "SNAPSHOT_COVERAGE_AVAILABLE" => Some(Self::Available),
             "SNAPSHOT_COVERAGE_IMMEDIATE" => Some(Self::Immediate),
+            "SNAPSHOT_COVERAGE_KEYS" => Some(Self::Keys),
             _ => None,
         }
     }
@@ -7905,7 +7919,8 @@ pub struct KeyBatch {
     /// Timeout in milliseconds; 0 = the server's default. The gRPC deadline also applies.
     #[prost(uint32, tag = "3")]
     pub timeout_ms: u32,
-    /// Applies only if every operation is a get.
+    /// Applies only if every operation is a get. The keys are then read at one point in time, unless this is PER_KEY or
+    /// ANY, or the read falls back. In a batch with writes, each get is linearizable on its own.
     #[prost(enumeration = "Consistency", tag = "4")]
     pub consistency: i32,
     /// Run the batch as one transaction across all shards: either every operation is applied, or none is and the call
