@@ -18,9 +18,9 @@ use crate::types::{Index, ShardId, Slot, Space};
 /// A shard's keys as of one applied entry; see [`Store::pinned`]. While it is held, [`Store::value`] can read the
 /// slots that it returns.
 ///
-/// A view costs space: it retains overwritten versions and flushed memtables ([`PinnedView::retained_bytes`]), and
-/// delays the reuse of segments that slots have pointed to. So hold it briefly, and drop it when
-/// [`Store::space_pressure`] is high.
+/// A view costs space: it retains overwritten versions and flushed memtables ([`PinnedView::retained_bytes`]), replaced
+/// runs, and segments that slots have pointed to. It never throttles writers. So [complete](PinnedView::complete) a
+/// view that may live long, and drop it once it [retains scarce space](PinnedView::retains_scarce_space).
 pub struct PinnedView {
     inner: Rc<Inner>,
     shard: ShardId,
@@ -62,16 +62,6 @@ impl Store {
         }
     }
 
-    /// How urgently views should be dropped; 0 if none delays the reuse of a segment. Above 1, the log is close to its
-    /// allowed size, and at 2 it has reached it. Views never throttle writers, so the log grows until they are dropped.
-    pub fn space_pressure(&self) -> f64 {
-        let inner = &self.inner;
-        if inner.reclaiming.borrow().waiting_for_views(&inner.epochs).next().is_none() {
-            return 0.0;
-        }
-        inner.compaction.borrow().pressure_with_views(inner.used_bytes()).unwrap_or_default()
-    }
-
     /// Until when large writes should leave the log to small ones. It may be in the past, and is `None` if large
     /// entries have the log to themselves.
     pub fn rests_until(&self) -> Option<krita_runtime::Instant> {
@@ -98,7 +88,7 @@ impl PinnedView {
     /// it skips. All other changes raise the *floor*, below which the result never is: checkpoints, Raft snapshots,
     /// range and predicate tombstones, repairs of runs, and [`Store::raise_floor`].
     pub fn changed_at(&self) -> Index {
-        self.spaces.iter().map(|space| space.index().changed_at()).fold(self.view.changed_at(), Index::max)
+        self.indexes().map(IndexView::changed_at).fold(Index(0), Index::max)
     }
 
     /// Up to `items_max` keys in order, from `start` up to but not including `end`, or to the last key without an
@@ -165,7 +155,7 @@ impl PinnedView {
     }
 
     /// Writes a key in this view only; `None` deletes it. The slot may point into a segment that is newer than the
-    /// view, because the view delays the reuse of every segment that becomes dead while it exists.
+    /// view: until it is [completed](Self::complete), the view retains every segment that becomes dead.
     pub fn overlay(&mut self, space: Space, key: &[u8], slot: Option<Slot>) {
         let entry = slot.map_or(Entry::Tombstone(Index(0)), Entry::Put);
         if space == Space::DATA {
@@ -181,9 +171,30 @@ impl PinnedView {
             .overlay(key, entry);
     }
 
+    /// Ends the calls of [`Self::overlay`]. The view then retains no segment that begins later, so it never takes more
+    /// disk space than the store has now.
+    pub fn complete(&self) {
+        self.view.epoch().limit_to(self.inner.log.borrow().head.segment);
+    }
+
+    /// Whether the disk is low, and the view retains a segment or a run that the store no longer needs.
+    pub fn retains_scarce_space(&self) -> bool {
+        let (epoch, reclaiming) = (self.view.epoch(), self.inner.reclaiming.borrow());
+        let mut files = self.indexes().flat_map(IndexView::runs).flat_map(|run| run.files());
+        self.inner.is_disk_low.get()
+            && (reclaiming.unreachable().any(|(segment, since)| epoch.retains(segment, since))
+                || files.any(|file| file.is_retired()))
+    }
+
+    /// Makes a checkpoint due if the view's memtables still receive writes. The view retains those writes too, so
+    /// this bounds the memory of a long-lived view.
+    pub fn request_flush(&self) {
+        self.view.request_flush();
+    }
+
     /// The memory that [`Self::overlay`] has taken, in bytes.
     pub fn overlay_bytes(&self) -> usize {
-        self.view.overlay_bytes() + self.spaces.iter().map(|view| view.index().overlay_bytes()).sum::<usize>()
+        self.indexes().map(IndexView::overlay_bytes).sum()
     }
 
     /// The slot of each key, in the order of `keys`.
@@ -228,6 +239,10 @@ impl PinnedView {
         }
     }
 
+    fn indexes(&self) -> impl Iterator<Item = &IndexView> {
+        std::iter::once(&self.view).chain(self.spaces.iter().map(SpaceView::index))
+    }
+
     fn space(&self, space: Space) -> Option<&SpaceView> {
         self.spaces.iter().find(|view| view.space() == space)
     }
@@ -246,7 +261,6 @@ impl PinnedView {
             let mut indexes = shards.get(&self.shard).into_iter().flat_map(Shard::indexes);
             indexes.any(|(_, index)| index.generation() == view.generation())
         };
-        let views = std::iter::once(&self.view).chain(self.spaces.iter().map(SpaceView::index));
-        views.filter(|view| !is_current(view)).map(IndexView::memtable_bytes).sum()
+        self.indexes().filter(|view| !is_current(view)).map(IndexView::memtable_bytes).sum()
     }
 }

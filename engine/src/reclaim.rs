@@ -6,15 +6,16 @@
 //!    installation with entries on disk, for the receiver of an outgoing snapshot, or for a lagging replica.
 //! 2. No slot in any index layer points to it, or it is *garbage-collected*: compaction has moved its live values, and
 //!    every slot that still points to it is hidden by a newer, durable slot.
-//! 3. All views that were created before condition 2 held have been dropped. This does not apply if no slot ever
-//!    pointed to the segment, so with only inline values, a view retains no part of the log.
+//! 3. All views that were created before condition 2 held have been dropped, or were completed before the segment
+//!    began. This does not apply if no slot ever pointed to the segment, so with only inline values, a view retains no
+//!    part of the log.
 //! 4. No in-flight read, outgoing snapshot, installation or unfinished payload pins it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use krita_runtime::CollectTree as _;
 
-use crate::epochs::{EpochNumber, Epochs};
+use crate::epochs::EpochNumber;
 use crate::error::LogError;
 use crate::inner::Inner;
 use crate::manifest::ManifestChange;
@@ -53,11 +54,10 @@ impl Reclaiming {
         }
     }
 
-    /// The segments whose reuse an open view delays.
-    pub(crate) fn waiting_for_views(&self, epochs: &Epochs) -> impl Iterator<Item = SegmentId> {
-        let evacuated = self.evacuated.iter().filter_map(|(segment, it)| Some((segment, it.since.as_ref()?)));
-        let waiting = self.dead.iter().chain(evacuated).filter(|(_, since)| !epochs.has_passed(**since));
-        waiting.map(|(segment, _)| *segment)
+    /// The segments that only earlier views can point to, each with the last epoch of such views.
+    pub(crate) fn unreachable(&self) -> impl Iterator<Item = (SegmentId, EpochNumber)> {
+        let evacuated = self.evacuated.iter().filter_map(|(segment, it)| Some((*segment, it.since?)));
+        self.dead.iter().map(|(segment, since)| (*segment, *since)).chain(evacuated)
     }
 
     /// Garbage-collected segments that wait for a checkpoint of this shard.
@@ -284,7 +284,7 @@ impl Inner {
                     Some(*dead.entry(segment).or_insert_with(found))
                 }
             };
-            if unused && since.is_some_and(|since| self.epochs.has_passed(since)) {
+            if unused && since.is_some_and(|since| !self.epochs.retains(segment, since)) {
                 free.push(segment);
             }
         }

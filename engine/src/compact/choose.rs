@@ -63,8 +63,6 @@ pub(crate) struct Sizes {
     /// The part of `used` and `leaving` that neither relocation nor checkpoints can free. It is retained for views,
     /// for Raft snapshots in transit, for replicas that wait for one, and for the migration.
     pub(crate) kept: u64,
-    /// The part of `kept` that only views retain.
-    pub(crate) viewed: u64,
     /// Live bytes that were copied out of the garbage-collected segments. Copies from pinned segments count only on a
     /// full disk.
     pub(crate) copies: u64,
@@ -436,7 +434,6 @@ mod tests {
             leaving: 0,
             read: 0,
             kept: 0,
-            viewed: 0,
             copies: 0,
             spare: 2 * SEGMENT,
             live,

@@ -56,8 +56,6 @@ pub(crate) struct Compaction {
     seen: Option<Sizes>,
     ceiling: choose::Ceiling,
     is_freeing: bool,
-    /// False once the log is idle: neither garbage collection nor a checkpoint has anything left to free.
-    has_backlog: bool,
     /// Set by a manual compaction: garbage-collect the segments before this one, however small the log is.
     requested: Option<SegmentId>,
     /// Set by an erasure: garbage-collect the segments before this one, however much of them is live.
@@ -120,13 +118,6 @@ impl Compaction {
     pub(crate) fn pressure(&self, used: u64) -> Option<f64> {
         let seen = self.seen_with(used).filter(|_| self.is_freeing)?;
         Some(seen.pressure())
-    }
-
-    /// Like [`Self::pressure`], but the segments that views retain count against the log's allowed size. `None` if
-    /// the log is idle, because it then does not grow.
-    pub(crate) fn pressure_with_views(&self, used: u64) -> Option<f64> {
-        let seen = self.seen_with(used).filter(|_| self.has_backlog)?;
-        Some(Sizes { kept: seen.kept - seen.viewed, ..seen }.pressure())
     }
 
     /// The sequence number of the batch that follows a segment, if known.
@@ -221,7 +212,6 @@ pub(crate) async fn evaluate(inner: &Rc<Inner>) -> (Option<Candidate>, Sizes) {
     // Throttle writers only while a pass or a checkpoint is going to free space.
     let is_held = inner.log.borrow().head.segment > inner.oldest_required() || sizes.leaving > 0;
     compaction.is_freeing = victim.is_some() || (compaction.wants_checkpoint && is_held);
-    compaction.has_backlog = worth.is_some() || is_held;
     compaction.observe(sizes, inner.statistics.borrow().segments_recycled);
     let to_erase = candidates
         .first()
@@ -263,9 +253,11 @@ async fn live(inner: &Inner) -> (BTreeMap<SegmentId, u64>, u64, u64) {
 fn sizes(inner: &Inner, (live, uncertainty): (u64, u64)) -> Sizes {
     let segment = u64::from(inner.segment_bytes());
     // Throttling cannot end a view, and the view's owner may itself be waiting for a write.
-    let mut viewed: BTreeSet<SegmentId> =
-        inner.reclaiming.borrow().waiting_for_views(&inner.epochs).collect_tree();
-    viewed.retain(|segment| !inner.pins.is_pinned(*segment));
+    let is_viewed = |(segment, since)| {
+        (inner.epochs.retains(segment, since) && !inner.pins.is_pinned(segment)).then_some(segment)
+    };
+    let viewed: BTreeSet<SegmentId> =
+        inner.reclaiming.borrow().unreachable().filter_map(is_viewed).collect_tree();
     let is_read = |segment| inner.pins.is_pinned(segment) || viewed.contains(&segment);
     let migrating = if inner.is_disk_low.get() { 0 } else { inner.compaction.borrow().migrating_dead_bytes };
     let kept = (inner.kept_segments() + viewed.len() as u64) * segment + migrating;
@@ -283,7 +275,6 @@ fn sizes(inner: &Inner, (live, uncertainty): (u64, u64)) -> Sizes {
         leaving: leaving * segment,
         read: read * segment,
         kept,
-        viewed: viewed.len() as u64 * segment,
         copies: inner.reclaiming.borrow().copied_bytes(counts),
         spare: segments.spare.len() as u64 * segment,
         live,

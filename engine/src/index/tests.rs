@@ -426,7 +426,7 @@ proptest! {
                 bench.check_segments();
             }
             assert!(bench.index.memtables().all(|memtable| memtable.old_version_count() == 0));
-            assert!(bench.epochs.has_passed(bench.epochs.close()), "all views are dropped");
+            assert!(!bench.epochs.retains(SegmentId(0), bench.epochs.close()), "all views are dropped");
         });
     }
 }

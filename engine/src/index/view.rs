@@ -69,7 +69,7 @@ pub(crate) struct IndexView {
     runs: Rc<[Rc<Run>]>,
     generation: Generation,
     /// Delays the reuse of the segments that this view's slots point to.
-    _epoch: Rc<Epoch>,
+    epoch: Rc<Epoch>,
     /// The highest index that has been [noted](Self::note).
     changed_at: Cell<Index>,
 }
@@ -91,7 +91,7 @@ impl IndexView {
             frozen,
             runs,
             generation,
-            _epoch: Rc::new(epoch),
+            epoch: Rc::new(epoch),
             changed_at: Cell::new(Index(0)),
         }
     }
@@ -111,6 +111,15 @@ impl IndexView {
     #[inline]
     pub(crate) fn entry_at<'a>(&self, cursor: &'a MergeCursor) -> EntryRef<'a> {
         cursor.entry_noting(|applied| self.note(applied))
+    }
+
+    pub(crate) fn epoch(&self) -> &Epoch {
+        &self.epoch
+    }
+
+    /// Makes a checkpoint due, unless the view's memtables are empty or flushed already.
+    pub(crate) fn request_flush(&self) {
+        self.active.memtable().flush_by(self.runtime.now());
     }
 
     /// Writes a key in this view only.

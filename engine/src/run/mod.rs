@@ -575,6 +575,10 @@ impl RunFile {
         self.damaged.get() || self.has_bad_blocks()
     }
 
+    pub(crate) fn is_retired(&self) -> bool {
+        self.retired.get()
+    }
+
     /// Marks the run as replaced in the manifest. Its file is deleted with its last reference.
     pub(crate) fn retire(&self) {
         if !self.retired.replace(true) {

@@ -2,7 +2,7 @@
 
 use crate::common::*;
 use bytes::Bytes;
-use krita_engine::{Index, Options, ReadError, Slot, SlotContent, Store};
+use krita_engine::{Index, Options, ReadError, Slot, SlotContent, Space, Store};
 
 #[test]
 fn inline_value_is_verified_on_every_read() {
@@ -40,7 +40,6 @@ fn view_of_inline_values_retains_no_segment() {
                 }
             }
             view.get_or_insert_with(|| store.pinned(SHARD).unwrap());
-            assert!(store.space_pressure() < 1.0, "the view need not be dropped");
         }
         let statistics = store.statistics();
         assert!(statistics.segments_recycled > 20, "{statistics:?}");
@@ -83,7 +82,7 @@ fn view_does_not_throttle_writers() {
             let (began, mut view) = (runtime.now(), holds_view.then(|| store.pinned(SHARD).unwrap()));
             for round in 2..40 {
                 if round == 30 {
-                    assert_eq!(store.space_pressure() > 2.0, view.take().is_some(), "it should be dropped");
+                    drop(view.take());
                 }
                 index = overwrite(&store, index, round).await;
                 // These values stay live, so that segments must be garbage-collected.
@@ -95,6 +94,36 @@ fn view_does_not_throttle_writers() {
     };
     let (without, with) = (simulated_time(false), simulated_time(true));
     assert!(with < 2 * without, "{with:?} with a view, {without:?} without");
+}
+
+#[test]
+fn completed_view_retains_the_segments_of_its_overlay_but_no_later_ones() {
+    let world = World::new(6);
+    let store = create(&world, options());
+    world.run(async move {
+        let mut index = overwrite(&store, 0, 1).await;
+        let mut view = store.pinned(SHARD).unwrap();
+        for round in 2..5 {
+            index = overwrite(&store, index, round).await;
+        }
+        view.overlay(Space::DATA, key(0).as_bytes(), store.get(SHARD, key(0).as_bytes()).await.unwrap());
+        view.complete();
+        for round in 5..60 {
+            index = overwrite(&store, index, round).await;
+        }
+        let statistics = store.statistics();
+        assert!(statistics.segments_recycled > 20, "{statistics:?}");
+        let items = view.scan(b"", None, usize::MAX).await.unwrap();
+        assert_eq!(items.len() as u64, KEYS);
+        for (number, (key, slot)) in items.iter().enumerate() {
+            let filling = if number == 0 { 4 } else { 1 };
+            assert_eq!(store.value(SHARD, key, slot).await.unwrap(), vec![filling; VALUE_BYTES]);
+        }
+        assert!(!view.retains_scarce_space());
+        store.set_disk_low(true);
+        assert!(view.retains_scarce_space());
+        assert!(!store.pinned(SHARD).unwrap().retains_scarce_space());
+    });
 }
 
 #[test]
