@@ -13,7 +13,7 @@ use crate::cluster::host::Checkpoints;
 use crate::cluster::member_cache;
 use crate::erasure::Eraser;
 
-/// How long the views of scans may hold up an erasure. A scan that is being read usually ends sooner.
+/// How long snapshots may hold up an erasure. A scan that is being read usually ends sooner.
 const SCAN_GRACE: Duration = Duration::from_secs(2);
 
 pub(super) async fn run(eraser: &Eraser, host: &impl Checkpoints, purged: &[v1::PurgedShard]) {
@@ -89,9 +89,9 @@ async fn rewrite_log(eraser: &Eraser, host: &impl Checkpoints, store: &Store) ->
         if files != before || remainder.obstacle.is_none() {
             progress_at = eraser.runtime.now();
         }
-        // A scan may wait a minute for its next page. It continues from a later state, and reports that.
+        // A snapshot lasts as long as it is read, so waiting for it might never end.
         if remainder.obstacle.is_some() && eraser.runtime.now() > rewritten_at + SCAN_GRACE {
-            eraser.views.release_scans_before(eraser.runtime.now() - SCAN_GRACE);
+            eraser.views.release_before(eraser.runtime.now() - SCAN_GRACE);
         }
         eraser.pause(progress_at, &remainder.obstacle.unwrap_or_default()).await?;
         for shard in erasure.checkpoints_due() {

@@ -14,7 +14,6 @@ use krita_node_replica::context::fan_out::Destination;
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::pages::page_of_cut;
 use krita_node_replica::replica::reads::{PendingRead, Read};
-use krita_node_replica::replica::views::ViewKind;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_runtime::{Instant, TaskClass};
@@ -78,7 +77,7 @@ pub(super) fn meets_adds(replica: &Replica, scan: &Scan) -> bool {
     replica.machine().has_locks()
         && (!scan.of_moment || scan.applied_index == 0)
         && replica.has_adds_within(&scan.range())
-        && !replica.source().views.has(replica.shard(), scan, ViewKind::Confirmed)
+        && !replica.source().views.has(replica.shard(), scan)
 }
 
 /// Like [`serve_hot_get`], for a page that [`meets_adds`].

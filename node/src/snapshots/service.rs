@@ -178,7 +178,7 @@ impl CutService {
         leadership.map_err(|_| deposed())??;
         let mut view = cut.map_err(|_| deposed())??.into_view().await?;
         view.latest_marker_ms = latest_marker_ms;
-        self.with_replica(shard, |replica, _| self.views.hold(replica.source(), &scan, Rc::new(view), true))?;
+        self.with_replica(shard, |replica, _| self.views.hold(replica.source(), &scan, Rc::new(view)))?;
         Ok(v1::ShardCut::default())
     }
 

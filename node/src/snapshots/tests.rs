@@ -27,7 +27,6 @@ use krita_node_replica::context::fan_out::{Destination, Topology};
 use krita_node_replica::context::testing::{self, TestContext};
 use krita_node_replica::replica::proposer::PendingOutcome;
 use krita_node_replica::replica::source::ShardView;
-use krita_node_replica::replica::views::ViewKind;
 use krita_node_replica::replication::Replication;
 use krita_proto::counter::Addition;
 use krita_proto::error::ErrorCode;
@@ -234,7 +233,7 @@ impl Fixture {
         let scan =
             Scan { part: HashRange::of_slice(1, 2), scan_id, applied_index: version, ..Scan::default() };
         let now = self.context.runtime.now();
-        self.context.views.find(ShardNumber(1), &scan, ViewKind::Confirmed, now).expect("the view is pinned")
+        self.context.views.find(ShardNumber(1), &scan, now).expect("the view is pinned")
     }
 
     /// The live keys and values of a view of shard 1.

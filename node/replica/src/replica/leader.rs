@@ -107,7 +107,6 @@ impl Replica {
         self.group.set_leader(Some(self.id()), now);
         self.state.log_time.leads(now);
         self.role = Some(LeaderRole::new());
-        self.state.source.views.supersede(self.shard());
     }
 
     /// Ends this replica's leadership of `term`.

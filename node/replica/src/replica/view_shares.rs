@@ -1,23 +1,16 @@
 //! Decides which pinned view to drop when a core has too many, or they pin too much memory. The token that holds the
-//! most loses its views first, so one token cannot end the scans and snapshots of another. Pure functions for `views`.
+//! most loses its views first, so one token cannot end the snapshots of another. Pure functions for `views`.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::time::Duration;
 
 use krita_node_base::tenant::Tenant;
 use krita_runtime::Instant;
-
-/// A token may replace a view of its own that has been idle for this long.
-const IDLE_MIN: Duration = Duration::from_secs(10);
 
 /// A view that could be dropped to make space for a new one.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Usage<K> {
     pub(super) key: K,
     pub(super) tenant: Tenant,
-    /// True if the view belongs to a snapshot, which ends if the view is dropped. A scan merely continues from a later
-    /// state.
-    pub(super) of_snapshot: bool,
     pub(super) used_at: Instant,
 }
 
@@ -28,25 +21,20 @@ pub(super) struct Pin<K, M> {
     pub(super) tenant: Tenant,
     pub(super) memory: M,
     pub(super) bytes: usize,
-    pub(super) taken_at: Instant,
+    pub(super) used_at: Instant,
 }
 
 /// Chooses the view to drop so that `tenant` can pin another when the core is at its limit of views. Returns `None` if
 /// the tenant has used up its share.
-pub(super) fn to_replace<K: Copy + Ord>(views: &[Usage<K>], tenant: Tenant, now: Instant) -> Option<K> {
+pub(super) fn to_replace<K: Copy + Ord>(views: &[Usage<K>], tenant: Tenant) -> Option<K> {
     let mut counts: BTreeMap<Tenant, usize> = BTreeMap::new();
     for view in views {
         *counts.entry(view.tenant).or_default() += 1;
     }
     let own = counts.get(&tenant).copied().unwrap_or(0);
     let (largest, count) = counts.into_iter().max_by_key(|(_, count)| *count)?;
-    let is_candidate = |view: &&Usage<K>| match count > own + 1 {
-        true => view.tenant == largest,
-        false => view.tenant == tenant && now.since(view.used_at) >= IDLE_MIN,
-    };
-    let victim =
-        views.iter().filter(is_candidate).min_by_key(|view| (view.of_snapshot, view.used_at, view.key));
-    victim.map(|view| view.key)
+    let candidates = views.iter().filter(|view| count > own + 1 && view.tenant == largest);
+    candidates.min_by_key(|view| (view.used_at, view.key)).map(|view| view.key)
 }
 
 /// The memory that these views keep in use together.
@@ -56,26 +44,26 @@ pub(super) fn pinned_bytes<K, M: Copy + Ord>(pins: &[Pin<K, M>]) -> usize {
     total.bytes
 }
 
-/// Chooses the views to drop so that the rest pin at most `bytes_max`. It repeatedly picks the oldest view of the
-/// tenant that pins the most memory.
+/// Chooses the views to drop so that the rest pin at most `bytes_max`. It repeatedly picks the longest idle view of
+/// the tenant that pins the most memory, so abandoned snapshots end before one that is being read.
 pub(super) fn to_evict<K: Copy + Ord, M: Copy + Ord>(mut pins: Vec<Pin<K, M>>, bytes_max: usize) -> Vec<K> {
     let mut total = Pinned::default();
     pins.iter().for_each(|pin| total.add(pin.memory, pin.bytes));
     if total.bytes <= bytes_max {
         return Vec::new();
     }
-    pins.sort_unstable_by_key(|pin| (pin.taken_at, pin.key));
+    pins.sort_unstable_by_key(|pin| (pin.used_at, pin.key));
     let mut tenants = BTreeMap::new();
     for pin in pins {
-        let (pinned, oldest_first) =
+        let (pinned, idle_first) =
             tenants.entry(pin.tenant).or_insert_with(|| (Pinned::default(), VecDeque::new()));
         pinned.add(pin.memory, pin.bytes);
-        oldest_first.push_back(pin);
+        idle_first.push_back(pin);
     }
     let mut evicted = Vec::new();
     while total.bytes > bytes_max
-        && let Some((pinned, oldest_first)) = tenants.values_mut().max_by_key(|(pinned, _)| pinned.bytes)
-        && let Some(pin) = oldest_first.pop_front()
+        && let Some((pinned, idle_first)) = tenants.values_mut().max_by_key(|(pinned, _)| pinned.bytes)
+        && let Some(pin) = idle_first.pop_front()
     {
         pinned.remove(pin.memory);
         total.remove(pin.memory);
@@ -116,6 +104,8 @@ impl<M: Ord> Pinned<M> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use krita_node_base::auth::TokenDigest;
 
     use super::*;
@@ -130,50 +120,37 @@ mod tests {
 
     /// View `n` is a snapshot of `names[n]` that was last used at second `n`.
     fn usages(names: &[&str]) -> Vec<Usage<usize>> {
-        let usage = |(key, name): (usize, &&str)| Usage {
-            key,
-            tenant: tenant(name),
-            of_snapshot: true,
-            used_at: at(key),
-        };
+        let usage = |(key, name): (usize, &&str)| Usage { key, tenant: tenant(name), used_at: at(key) };
         names.iter().enumerate().map(usage).collect()
     }
 
-    /// View `n` was taken at second `n`, and pins 10 bytes of the given memory.
+    /// View `n` was last used at second `n`, and pins 10 bytes of the given memory.
     fn pins(views: &[(&str, u8)]) -> Vec<Pin<usize, u8>> {
         let pin = |(key, (name, memory)): (usize, &(&str, u8))| Pin {
             key,
             tenant: tenant(name),
             memory: *memory,
             bytes: 10,
-            taken_at: at(key),
+            used_at: at(key),
         };
         views.iter().enumerate().map(pin).collect()
     }
 
     #[test]
-    fn tenant_with_the_most_views_replaces_only_its_own_idle_views() {
+    fn tenant_with_the_most_views_replaces_none() {
         let views = usages(&["other", "app", "app", "app"]);
-        assert_eq!(to_replace(&views, tenant("app"), at(10)), None);
-        assert_eq!(to_replace(&views, tenant("app"), at(11)), Some(1));
+        assert_eq!(to_replace(&views, tenant("app")), None);
     }
 
     #[test]
     fn tenant_with_fewer_views_evicts_a_view_of_the_tenant_with_the_most() {
         let views = usages(&["other", "app", "app", "app"]);
-        assert_eq!(to_replace(&views, tenant("other"), at(4)), Some(1));
+        assert_eq!(to_replace(&views, tenant("other")), Some(1));
     }
 
     #[test]
     fn tenants_with_equally_many_views_do_not_evict_each_other() {
-        assert_eq!(to_replace(&usages(&["a", "b", "a", "b", "a"]), tenant("b"), at(5)), None);
-    }
-
-    #[test]
-    fn scan_view_is_evicted_before_a_snapshot_view() {
-        let mut views = usages(&["app", "app", "app"]);
-        views[2].of_snapshot = false;
-        assert_eq!(to_replace(&views, tenant("other"), at(3)), Some(2));
+        assert_eq!(to_replace(&usages(&["a", "b", "a", "b", "a"]), tenant("b")), None);
     }
 
     #[test]

@@ -1,22 +1,18 @@
-//! The pinned views of one core. They let a scan read all its pages of one shard from the same state.
+//! The views of the snapshots on one core. They let a snapshot read all its pages of one shard from the same state.
 //!
-//! A view is pinned for a *part* of the ring. A scan can read several parts of one shard under one ID, each with its
-//! own view. Any hash range within a part can be read from its view, and is released separately.
+//! A view is pinned for a *part* of the ring. A snapshot can have several parts of one shard under one ID, each with
+//! its own view. Any hash range within a part can be read from its view, and is released separately.
 //!
-//! A pinned view uses memory and disk space (see [`ShardView`]), so the number, age, idle time and memory of views are
-//! limited. When the log needs space, old views are dropped immediately: compaction never waits longer than
-//! [`AGE_MAX_SHORT`]. That is safe, because the scan continues from a later state and reports this to the client.
-//! `view_shares` decides which token loses a view when there are too many.
-//!
-//! Letting the log grow instead would stall writers for seconds when compaction reclaims the space. MVCC would have
-//! that cost for every overwritten value.
+//! A view lasts as long as its snapshot is read. It uses memory and disk space (see [`ShardView`]), so the number, idle
+//! time and memory of views are limited, and a low disk takes its space back. `view_shares` decides which token loses a
+//! view at a limit.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_engine::{RetainedMemory, Store};
+use krita_engine::RetainedMemory;
 use krita_net::{Lane, MemoryBudget, Reservation};
 use krita_node_api::request::{RESUMED, Scan};
 use krita_node_base::failure::Failure;
@@ -31,24 +27,11 @@ use crate::replica::view_shares::{self, Pin, Usage};
 /// The most views of one core.
 const VIEWS_MAX: usize = 4096;
 
-/// How long a view may wait for the next page, unless it belongs to a snapshot.
-const IDLE_MAX: Duration = Duration::from_secs(60);
+/// How long a view may retain space on a low disk.
+const LOW_DISK_GRACE: Duration = Duration::from_secs(2);
 
-/// The maximum age of a view while the log is close to its size limit, and while it is at that limit.
-const AGE_MAX_TIGHT: Duration = Duration::from_secs(20);
-const AGE_MAX_SHORT: Duration = Duration::from_secs(2);
-
-/// The space pressure at which the log is close to its size limit, and at which it has reached that limit.
-const PRESSURE_TIGHT: f64 = 1.0;
-const PRESSURE_SHORT: f64 = 2.0;
-
-/// Which views may serve a page.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ViewKind {
-    /// Only views that a quorum confirmed when they were pinned.
-    Confirmed,
-    Any,
-}
+/// How long the memtables of a view may keep growing. Long views cause one checkpoint of a shard in this time at most.
+const FLUSH_DELAY: Duration = Duration::from_secs(10);
 
 /// A hash range that a scan reads from a shard. The parts of one scan and shard do not overlap.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -72,17 +55,9 @@ type PinnedParts = BTreeMap<Part, PinnedPart>;
 #[derive(Clone)]
 struct PinnedPart {
     view: Rc<ShardView>,
-    store: Store,
     tenant: Tenant,
-    /// A quorum confirmed the view when it was pinned.
-    is_confirmed: bool,
-    of_snapshot: bool,
-    /// Earlier pages of the scan were read from an older state.
-    is_later: bool,
-    /// Another replica or shard may have served the range since this view was pinned, and shown the scan a later state.
-    is_superseded: bool,
     taken_at: Instant,
-    used_at: Instant,
+    used_at: Cell<Instant>,
 }
 
 /// The views of one core.
@@ -111,41 +86,16 @@ impl Views {
     }
 
     /// Whether [`Self::find`] would find a view.
-    pub fn has(&self, shard: ShardNumber, scan: &Scan, kind: ViewKind) -> bool {
-        let pinned = self.pinned.borrow();
-        covering(&pinned, shard, scan).is_some_and(|(_, entry)| {
-            let is_same_state = match scan.applied_index {
-                0 => true,
-                RESUMED => (scan.of_moment && entry.of_snapshot) || !entry.is_superseded,
-                version => entry.view.version == version,
-            };
-            is_same_state && (entry.is_confirmed || kind == ViewKind::Any)
-        })
+    pub fn has(&self, shard: ShardNumber, scan: &Scan) -> bool {
+        view_of(&self.pinned.borrow(), shard, scan).is_some()
     }
 
-    /// The view from which the scan's earlier pages were read, if it is still pinned.
-    pub fn find(
-        &self,
-        shard: ShardNumber,
-        scan: &Scan,
-        kind: ViewKind,
-        now: Instant,
-    ) -> Option<Rc<ShardView>> {
-        if !self.has(shard, scan, kind) {
-            return None;
-        }
-        let mut pinned = self.pinned.borrow_mut();
-        let part = *covering(&pinned, shard, scan)?.0;
-        let found = pinned.get_mut(&part)?;
-        found.used_at = now;
-        Some(found.view.clone())
-    }
-
-    /// Whether the scan's earlier pages were certainly read from the view that [`Self::find`] returns.
-    pub(crate) fn is_continuation(&self, shard: ShardNumber, scan: &Scan) -> bool {
+    /// The snapshot's view for this page, if it is still pinned. Extends the life of its views on this core.
+    pub fn find(&self, shard: ShardNumber, scan: &Scan, now: Instant) -> Option<Rc<ShardView>> {
         let pinned = self.pinned.borrow();
-        scan.applied_index != RESUMED
-            || covering(&pinned, shard, scan).is_some_and(|(_, entry)| !entry.is_later)
+        let view = view_of(&pinned, shard, scan)?.clone();
+        parts_of(&pinned, scan.scan_id).for_each(|(_, entry)| entry.used_at.set(now));
+        Some(view)
     }
 
     /// The shard on this core that has a view for some of the page's hash range.
@@ -156,30 +106,15 @@ impl Views {
         found.map(|(part, _)| part.shard)
     }
 
-    /// Marks the shard's views as superseded. Called when the replica becomes the leader, or its hash range changes.
-    pub(crate) fn supersede(&self, shard: ShardNumber) {
-        for (_, entry) in self.pinned.borrow_mut().iter_mut().filter(|(part, _)| part.shard == shard) {
-            entry.is_superseded = true;
-        }
-    }
-
-    /// Pins a view for the scan's next page. A scan whose token has used up its share continues without one.
+    /// Pins a snapshot's view, which a quorum has confirmed.
     ///
     /// # Errors
-    /// The view is for a snapshot, and its token has used up its share.
-    pub fn hold(
-        &self,
-        source: &ReadSource,
-        scan: &Scan,
-        view: Rc<ShardView>,
-        is_confirmed: bool,
-    ) -> Result<(), Failure> {
+    /// The core is at its limit of views, and the token has used up its share.
+    pub fn hold(&self, source: &ReadSource, scan: &Scan, view: Rc<ShardView>) -> Result<(), Failure> {
         let now = source.runtime.now();
         let part = Part { scan_id: scan.scan_id, shard: ShardNumber(source.shard.0), range: scan.part };
         let mut pinned = self.pinned.borrow_mut();
-        if covering(&pinned, part.shard, scan)
-            .is_some_and(|(_, other)| !other.is_superseded && other.view.version > view.version)
-        {
+        if covering(&pinned, part.shard, scan).is_some_and(|(_, other)| other.view.version > view.version) {
             // This request is a delayed attempt, and its retry has already pinned a newer view.
             return Ok(());
         }
@@ -188,31 +123,14 @@ impl Views {
             let usage = |(part, entry): (&Part, &PinnedPart)| Usage {
                 key: *part,
                 tenant: entry.tenant,
-                of_snapshot: entry.of_snapshot,
-                used_at: entry.used_at,
+                used_at: entry.used_at.get(),
             };
             let usages: Vec<Usage<Part>> = pinned.iter().map(usage).collect();
-            match view_shares::to_replace(&usages, scan.tenant, now) {
-                Some(replaced) => pinned.remove(&replaced),
-                None if scan.of_moment => return Err(too_many_snapshots()),
-                None => return Ok(()),
-            };
+            pinned.remove(&view_shares::to_replace(&usages, scan.tenant).ok_or_else(too_many_snapshots)?);
             self.evicted.set(self.evicted.get() + 1);
         }
-        let store = source.store.clone();
-        let of_snapshot = scan.of_moment;
-        let entry = PinnedPart {
-            view,
-            store,
-            tenant: scan.tenant,
-            is_confirmed,
-            of_snapshot,
-            is_later: scan.applied_index != 0,
-            is_superseded: false,
-            taken_at: now,
-            used_at: now,
-        };
-        pinned.insert(part, entry);
+        view.keys.complete();
+        pinned.insert(part, PinnedPart { view, tenant: scan.tenant, taken_at: now, used_at: Cell::new(now) });
         Ok(())
     }
 
@@ -226,35 +144,42 @@ impl Views {
         self.pinned.borrow_mut().retain(|part, _| part.shard != shard);
     }
 
-    /// Drops the views of scans that were pinned before `time`, because an erasure must delete their files.
-    pub fn release_scans_before(&self, time: Instant) {
-        self.pinned.borrow_mut().retain(|_, entry| entry.of_snapshot || entry.taken_at >= time);
+    /// Drops the views that were pinned before `time`, because an erasure must delete their files.
+    pub fn release_before(&self, time: Instant) {
+        self.pinned.borrow_mut().retain(|_, entry| entry.taken_at >= time);
     }
 
-    /// Whether a view of the shard belongs to a snapshot.
+    /// Whether a snapshot has a view of the shard.
     pub fn has_snapshot_of(&self, shard: ShardNumber) -> bool {
-        self.pinned.borrow().iter().any(|(part, entry)| part.shard == shard && entry.of_snapshot)
+        self.pinned.borrow().keys().any(|part| part.shard == shard)
     }
 
-    /// Drops views that are old or idle, and then further views until the pinned memory is within its limit.
+    /// Drops the views that have been idle for `ttl` or retain space on a low disk, and then further views until the
+    /// pinned memory is within its limit.
     pub fn expire(&self, now: Instant, ttl: Duration) {
         let mut pinned = self.pinned.borrow_mut();
         let mut memory = self.memory.borrow_mut();
         if pinned.is_empty() {
             return memory.set(0);
         }
+        pinned.retain(|_, entry| now.since(entry.used_at.get()) <= ttl);
         pinned.retain(|_, entry| {
-            (entry.of_snapshot || now.since(entry.used_at) <= IDLE_MAX)
-                && now.since(entry.taken_at) <= age_max(entry.store.space_pressure()).min(ttl)
+            let (keys, age) = (&entry.view.keys, now.since(entry.taken_at));
+            if age > FLUSH_DELAY {
+                keys.request_flush();
+            }
+            let is_evicted = age > LOW_DISK_GRACE && keys.retains_scarce_space();
+            self.evicted.set(self.evicted.get() + u64::from(is_evicted));
+            !is_evicted
         });
         let pins = pinned.iter().flat_map(|(part, entry)| {
-            let (keys, tenant, taken_at) = (&entry.view.keys, entry.tenant, entry.taken_at);
+            let (keys, tenant, used_at) = (&entry.view.keys, entry.tenant, entry.used_at.get());
             let retained = [
                 (Memory::Memtables(keys.retained_memory()), keys.retained_bytes()),
                 (Memory::Overlay(part.scan_id, part.shard), entry.view.overlay_bytes()),
             ];
             let retained = retained.into_iter().filter(|(_, bytes)| *bytes > 0);
-            retained.map(move |(memory, bytes)| Pin { key: *part, tenant, memory, bytes, taken_at })
+            retained.map(move |(memory, bytes)| Pin { key: *part, tenant, memory, bytes, used_at })
         });
         let pins: Vec<_> = pins.collect();
         let capacity = memory.capacity();
@@ -266,7 +191,7 @@ impl Views {
         }
     }
 
-    /// How many views were dropped early to make space for others, or to free memory.
+    /// How many views were dropped early to make space for others, or to free memory or disk space.
     pub fn evicted(&self) -> u64 {
         self.evicted.get()
     }
@@ -281,6 +206,12 @@ impl Views {
 fn parts_of(pinned: &PinnedParts, scan_id: u64) -> impl Iterator<Item = (&Part, &PinnedPart)> {
     let first = Part { scan_id, shard: ShardNumber(0), range: HashRange::at(0) };
     pinned.range(first..).take_while(move |(part, _)| part.scan_id == scan_id)
+}
+
+/// The view for a page, unless the page names another version. An abandoned attempt may have pinned that view.
+fn view_of<'a>(pinned: &'a PinnedParts, shard: ShardNumber, scan: &Scan) -> Option<&'a Rc<ShardView>> {
+    let (_, entry) = covering(pinned, shard, scan)?;
+    [0, RESUMED, entry.view.version].contains(&scan.applied_index).then_some(&entry.view)
 }
 
 /// The part that has all of the page's hash range.
@@ -315,15 +246,4 @@ fn too_many_snapshots() -> Failure {
     Failure::at_limit(
         "cannot take a snapshot: this token has too many open snapshots and scans; close some and retry",
     )
-}
-
-/// The maximum age of a view at this space pressure.
-fn age_max(pressure: f64) -> Duration {
-    if pressure >= PRESSURE_SHORT {
-        AGE_MAX_SHORT
-    } else if pressure > PRESSURE_TIGHT {
-        AGE_MAX_TIGHT
-    } else {
-        Duration::MAX
-    }
 }

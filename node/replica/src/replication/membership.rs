@@ -14,7 +14,7 @@
 //! All replicas of a shard are removed once the shard map says that the shard is.
 //!
 //! A removed replica's data is **retained** while a snapshot has a view of it, unless the node needs a new replica of
-//! the shard. Views have a limited lifetime, which bounds the delay.
+//! the shard. A removed replica may hold back the log, so the delay is bounded.
 //!
 //! **Safety.** A confirmation cannot remove a member by mistake. The responder has applied the log at least up to the
 //! entry that made the replica a member, and its committed configuration excludes the replica. So that entry was either
@@ -62,6 +62,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How often a task checks whether the snapshots of a removed replica have ended.
 const RETAINED_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long a removed replica is retained for its snapshots.
+const RETAINED_MAX: Duration = Duration::from_secs(300);
 
 /// How often replicas without contact to a leader ask whether they were removed.
 const QUERY_INTERVAL: Duration = Duration::from_secs(5);
@@ -313,7 +316,8 @@ impl ReplicaMembership {
             serving.departed.insert(shard, replica.source().others.borrow().clone());
             serving.retained.insert(shard, replica);
         }
-        while self.views.has_snapshot_of(shard) {
+        let retained_until = self.runtime.now() + RETAINED_MAX;
+        while self.views.has_snapshot_of(shard) && self.runtime.now() < retained_until {
             if self.lifecycle.is_ending() {
                 return None;
             }

@@ -547,10 +547,7 @@ fn removed_replica_is_kept_for_a_snapshot_until_the_node_needs_a_new_replica() {
     run(3, async |node| {
         let source = node.replica(|replica| replica.source().clone());
         let view = Rc::new(source.pinned(Default::default()).unwrap());
-        source
-            .views
-            .hold(&source, &Scan { scan_id: 9, of_moment: true, ..Scan::default() }, view, true)
-            .unwrap();
+        source.views.hold(&source, &Scan { scan_id: 9, of_moment: true, ..Scan::default() }, view).unwrap();
         let waiter = Notify::new();
         let _subscription =
             node.replica(|replica| replica.subscriptions().subscribe("k".into(), waiter.clone()));

@@ -38,7 +38,7 @@ impl Fixture {
         let pin = |replica: &mut Replica| {
             let view = Rc::new(replica.source().pinned(ReadTime::default()).unwrap());
             let scan = Scan { scan_id, of_moment: true, ..Scan::default() };
-            self.context.views.hold(replica.source(), &scan, view.clone(), true).unwrap();
+            self.context.views.hold(replica.source(), &scan, view.clone()).unwrap();
             view.version
         };
         let applied_index = SHARDS.map(|shard| self.replica(shard, pin)).to_vec();
