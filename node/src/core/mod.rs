@@ -250,11 +250,7 @@ impl Core {
         let hash_tags = Rc::new(HashTags::new(&handles));
         let cluster = ClusterServices::new(&handles, memory.clone());
         let history = HistoryComponents::prepare(&handles);
-        let readers = (transactions.snapshot_reads.clone(), replicas.clone());
-        let query_service = Rc::new(QueryService::new(&handles, move |part, keys, deadline| {
-            let (snapshots, replicas) = readers.clone();
-            async move { snapshots.view(&replicas, part, &keys, deadline).await }
-        }));
+        let query_service = Rc::new(QueryService::new(&handles));
         let (coordinator, shard_cores) =
             (Coordinator::prepare(&handles, memory.clone()), ShardCores::prepare(&handles));
         let cut_service = Rc::new(CutService::new(&handles));

@@ -5,10 +5,12 @@ use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_channel::oneshot;
-use futures_util::future::{FutureExt as _, LocalBoxFuture};
+use futures_util::future::FutureExt as _;
 use krita_engine::Direction;
 use krita_json::{Spelling, TermKind};
+use krita_node_api::context::MetaView;
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::range::planning::IndexRead;
 use krita_node_api::range::position::Position;
@@ -18,7 +20,8 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::{Definition, INDEXES_MAX, IndexId};
 use krita_node_replica::context::fan_out::{BATCH_SHARDS_MAX, requested_part};
-use krita_node_replica::context::{Handles, ReplicaSet};
+use krita_node_replica::context::{Handles, Prover, ReplicaSet};
+use krita_node_replica::replica::proofs::Scope;
 use krita_node_replica::replica::range_reads::PendingView;
 use krita_node_replica::replica::reads::{Stopped, snapshot_ended};
 use krita_node_replica::replica::source::{ReadSource, ShardView};
@@ -54,24 +57,19 @@ const READ_TIME_MAX: Duration = Duration::from_millis(250);
 /// A part that passes this many stale or deleted index entries looks for a way to skip them.
 const MISSES_MAX: usize = 16;
 
-/// Pins a part of a shard linearizably, without stopping the adds to a key range. `None`: read the current state.
-type PinBesideAdds = Box<
-    dyn Fn((ShardNumber, HashRange), KeyRange, Instant) -> LocalBoxFuture<'static, Option<Rc<ShardView>>>,
->;
-
 /// How a query reads an index; `None` if the index cannot serve it.
 type LazyRead = OnceCell<Option<Rc<IndexRead>>>;
 
 pub(crate) struct QueryService {
     runtime: Runtime,
     replicas: Rc<ReplicaSet>,
+    meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
     peer_requests: PeerRequests,
-    pin_beside_adds: PinBesideAdds,
 }
 
 /// What a coordinator on the shard's own core has already parsed and planned. The query in its request then has only
-/// the consistency, the timeout and the snapshot.
+/// the consistency, `prove`, the timeout and the snapshot.
 pub(crate) struct Prepared {
     pub(super) query: Rc<Query>,
     /// How the query reads each index, for [`Spelling::Any`].
@@ -83,6 +81,8 @@ struct Request {
     query: Rc<Query>,
     /// It replaces that of `query`, which may be the client's.
     consistency: v1::Consistency,
+    /// Whether each part needs a proof. A snapshot, a stale read and a transaction's check have none.
+    proves: bool,
     prepared_reads: Vec<Rc<IndexRead>>,
     snapshot_id: Option<u64>,
     /// The indexes that the shards may use. Each has its ranges once a replica has supplied its definition, since this
@@ -95,6 +95,16 @@ struct Request {
     limits: Limits,
     timeout: Duration,
     deadline: Instant,
+}
+
+/// What one shard reads for a request.
+struct Part<'a> {
+    request: &'a Request,
+    position: &'a v1::QueryPosition,
+    slice: &'a Slice<'a>,
+    hashes: HashRange,
+    keys: &'a KeyRange,
+    after: &'a Position,
 }
 
 /// A shard's view, or the wait for it.
@@ -116,18 +126,13 @@ impl Request {
 }
 
 impl QueryService {
-    pub(crate) fn new<F: Future<Output = Option<Rc<ShardView>>> + 'static>(
-        handles: &Handles<'_>,
-        pin_beside_adds: impl Fn((ShardNumber, HashRange), KeyRange, Instant) -> F + 'static,
-    ) -> Self {
+    pub(crate) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),
+            meta: handles.meta.clone(),
             metrics: handles.metrics.clone(),
             peer_requests: PeerRequests::new(),
-            pin_beside_adds: Box::new(move |part, keys, deadline| {
-                pin_beside_adds(part, keys, deadline).boxed_local()
-            }),
         }
     }
 
@@ -207,6 +212,10 @@ impl QueryService {
         let terms = if plan.instant_order { TermKind::Instant } else { TermKind::Text };
         Ok(Request {
             consistency: asked.consistency(),
+            proves: asked.prove
+                && asked.consistency() != v1::Consistency::Any
+                && asked.snapshot.is_none()
+                && query.transaction == 0,
             prepared_reads,
             snapshot_id: asked.snapshot.as_ref().map(|snapshot| snapshot.scan_id),
             indexes: plan
@@ -258,7 +267,8 @@ impl QueryService {
         position: &v1::QueryPosition,
         slice: &Slice<'_>,
     ) -> Result<v1::ShardPage, Failure> {
-        let Request { query, limits, deadline, .. } = request;
+        let Request { query, deadline, .. } = request;
+        let shard = ShardNumber(position.shard);
         let after = Position::from_wire(query.direction, position.after.clone()).unwrap_or(Position::Start);
         let progress = Progress::new(query.direction, &after, &request.until);
         // In an ordered query, any key of the range can appear at any position.
@@ -266,71 +276,35 @@ impl QueryService {
             Some(_) => query.range.intersection(&KeyRange::default()),
             None => query.range.intersection(&progress.rest()),
         };
-        let Some(keys) = keys else { return Ok(v1::ShardPage::default()) };
-        let part = requested_part(
-            ShardNumber(position.shard),
-            position.hash_range.as_ref(),
-            self.replicas.serving_ring().slice_count(),
-        );
-        let part = part.ok_or_else(|| Failure::invalid("a position must name a hash range"))?;
-        let (source, mut pinned) =
-            match self.pin_counters(request, (ShardNumber(position.shard), part), &keys).await {
-                Some(pinned) => pinned,
-                None => self.pin(request, position, part, &keys)?,
-            };
+        let keys = match keys {
+            Some(keys) => keys,
+            // The reader needs a proof with every answer.
+            None if request.proves => {
+                KeyRange { start: Bytes::from_static(&[0]), end: Bytes::from_static(&[0]) }
+            }
+            None => return Ok(v1::ShardPage::default()),
+        };
+        let hashes =
+            requested_part(shard, position.hash_range.as_ref(), self.replicas.serving_ring().slice_count());
+        let hashes = hashes.ok_or_else(|| Failure::invalid("a position must name a hash range"))?;
+        let part = Part { request, position, slice, hashes, keys: &keys, after: &after };
+        if request.proves {
+            let Self { runtime, replicas, meta, .. } = self;
+            let prover =
+                Prover { runtime, replicas, meta, shard, scope: Scope::Range(&keys), deadline: *deadline };
+            let read =
+                async |source: &Rc<ReadSource>, view: &ShardView| self.read_view(&part, source, view).await;
+            let (page, proof) = prover.run(read).await?;
+            return Ok(v1::ShardPage { proof: Some(proof), ..page });
+        }
+        let (source, mut pinned) = self.pin(request, position, hashes, &keys)?;
         loop {
             let view = match pinned {
                 Pinned::Now(view) => view,
-                Pinned::Later(view) => self.await_view(ShardNumber(position.shard), view, *deadline).await?,
+                Pinned::Later(view) => self.await_view(shard, view, *deadline).await?,
             };
-            if !view.owns(part) {
-                return Err(Failure::range_moved(part));
-            }
-            view.check_readable(&keys)?;
-            if request.snapshot_id.is_some() {
-                view.check_counter_is_whole(&query.range).await?;
-            }
-            let indexes = self.ready_indexes(request, ShardNumber(position.shard), &view)?;
-            let stop_at = (self.runtime.now() + READ_TIME_MAX.min(request.timeout / 4)).min(*deadline);
-            let bounds = Bounds {
-                limits: *limits,
-                sort_bytes_max: request.sort_bytes_max,
-                stop_at,
-                deadline: *deadline,
-            };
-            let reader = ViewReader {
-                source: &source,
-                view: &view,
-                part: view.filter(part),
-                slice,
-                misses: Cell::new(0),
-            };
-            let read = WholeRead {
-                query,
-                rules: request.rules,
-                reader: &reader,
-                keys: &keys,
-                after: &after,
-                until: &request.until,
-                bounds,
-            };
-            match read.run(&indexes, position.budget.unwrap_or_default()).await {
-                Ok(page) => {
-                    let used = |index: &&ReadyIndex<'_>| {
-                        page.report.as_ref().is_some_and(|it| it.index_id == index.read.id.0)
-                    };
-                    if reader.misses.get() >= MISSES_MAX
-                        && let Some(index) = indexes.iter().find(used)
-                    {
-                        let ranges =
-                            Sortable::of_index(index.read, &index.prefix, &query.range).into_ranges();
-                        self.find_dead_entries(ShardNumber(position.shard), ranges, query.direction);
-                    }
-                    return Ok(page);
-                }
-                Err(Stopped::Failed(failure)) if failure.code == ErrorCode::NotReady => {
-                    return Err(Failure::unavailable(failure.message));
-                }
+            match self.read_view(&part, &source, &view).await {
+                Ok(page) => return Ok(page),
                 Err(Stopped::Failed(failure)) => return Err(failure),
                 // An ordinary read would wait for the transaction's own writes.
                 Err(Stopped::Postponed(_)) if query.transaction != 0 => {
@@ -341,6 +315,51 @@ impl QueryService {
                 }
             }
         }
+    }
+
+    async fn read_view(
+        &self,
+        &Part { request, position, slice, hashes: part, keys, after }: &Part<'_>,
+        source: &Rc<ReadSource>,
+        view: &ShardView,
+    ) -> Result<v1::ShardPage, Stopped> {
+        let Request { query, rules, until, deadline, .. } = request;
+        let shard = ShardNumber(position.shard);
+        if !view.owns(part) {
+            return Err(Failure::range_moved(part).into());
+        }
+        if keys.is_empty() {
+            return Ok(v1::ShardPage::default());
+        }
+        view.check_readable(keys)?;
+        if request.snapshot_id.is_some() {
+            view.check_counter_is_whole(&query.range).await?;
+        }
+        let indexes = self.ready_indexes(request, shard, view)?;
+        let bounds = Bounds {
+            limits: request.limits,
+            sort_bytes_max: request.sort_bytes_max,
+            stop_at: (self.runtime.now() + READ_TIME_MAX.min(request.timeout / 4)).min(*deadline),
+            deadline: *deadline,
+        };
+        let reader = ViewReader { source, view, part: view.filter(part), slice, misses: Cell::new(0) };
+        let read = WholeRead { query, rules: *rules, reader: &reader, keys, after, until, bounds };
+        let page = match read.run(&indexes, position.budget.unwrap_or_default()).await {
+            Err(Stopped::Failed(failure)) if failure.code == ErrorCode::NotReady => {
+                return Err(Failure::unavailable(failure.message).into());
+            }
+            page => page?,
+        };
+        read.flag_new_matches(&page);
+        let used =
+            |index: &&ReadyIndex<'_>| page.report.as_ref().is_some_and(|it| it.index_id == index.read.id.0);
+        if reader.misses.get() >= MISSES_MAX
+            && let Some(index) = indexes.iter().find(used)
+        {
+            let ranges = Sortable::of_index(index.read, &index.prefix, &query.range).into_ranges();
+            self.find_dead_entries(shard, ranges, query.direction);
+        }
+        Ok(page)
     }
 
     /// Lets the next query of these ranges start after the stale entries that this one has passed.
@@ -357,23 +376,6 @@ impl QueryService {
                 source.store.find_dead_entries(source.shard, range.to_scan(direction), &*derivation).await;
             }
         });
-    }
-
-    /// Returns `None` unless [`Self::pin`] would wait for adds in escrow, and eventually stop them.
-    async fn pin_counters(
-        &self,
-        request: &Request,
-        (shard, part): (ShardNumber, HashRange),
-        keys: &KeyRange,
-    ) -> Option<(Rc<ReadSource>, Pinned)> {
-        let Request { query, snapshot_id, deadline, .. } = request;
-        if snapshot_id.is_some() || query.transaction != 0 || request.consistency == v1::Consistency::Any {
-            return None;
-        }
-        let source =
-            self.replicas.inspect(shard, |it| it.has_adds_within(keys).then(|| it.source().clone()))??;
-        let view = (self.pin_beside_adds)((shard, part), keys.clone(), *deadline).await?;
-        Some((source, Pinned::Now(view)))
     }
 
     fn pin(

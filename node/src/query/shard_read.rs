@@ -423,7 +423,9 @@ impl<'a> ShardRead<'a> {
             return Ok(None);
         }
         let is_added = self.matches.add_unread(sort_key, slot, || reader.deadline_to_wire(slot));
-        turn.matches += usize::from(is_added);
+        if is_added {
+            self.count_match(key, turn);
+        }
         Ok((!is_added).then_some(slot))
     }
 
@@ -442,10 +444,17 @@ impl<'a> ShardRead<'a> {
                 || !sort_key.is_current(self.query, self.rules.terms, value)
         };
         match self.matches.add(sort_key, slot, (value, is_proven), || self.reader.deadline_to_wire(slot))? {
-            true => turn.matches += 1,
+            true => self.count_match(sort_key.key(), turn),
             false => turn.stale += usize::from(narrower.is_some_and(is_stale)),
         }
         Ok(())
+    }
+
+    /// Any prepared write to a match could change the answer.
+    #[inline(always)]
+    fn count_match(&self, key: &[u8], turn: &mut Tally) {
+        turn.matches += 1;
+        self.reader.view.prepared.flag_key(key);
     }
 
     /// Moves past a prefix in which nothing matches, so that the work does not grow with the depth of a queue.

@@ -12,6 +12,7 @@ use krita_node_api::range::position::Position;
 use krita_node_api::range::query::Query;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_replica::replica::reads::Stopped;
+use krita_proto::queue_keys::QueueKey;
 use krita_proto::v1;
 
 use crate::query::progress::Progress;
@@ -20,6 +21,7 @@ use crate::query::shard_read::{Bounds, ShardRead};
 use crate::query::view_reader::ViewReader;
 
 /// One attempt to read all matches between two positions.
+#[derive(Clone, Copy)]
 pub(super) struct WholeRead<'a> {
     pub(super) query: &'a Query,
     pub(super) rules: Rules,
@@ -39,7 +41,7 @@ impl WholeRead<'_> {
     ) -> Result<v1::ShardPage, Stopped> {
         let Self { query, rules, reader, keys, after, until, mut bounds } = self;
         let direction = query.direction;
-        let marker: &'static [u8] = if direction == Direction::Forward { &[u8::MAX] } else { &[0] };
+        let marker = marker(direction);
         let unmarked = |position: &Position| {
             let sort_key = position.to_wire();
             let is_marked = query.order_by.is_some() && sort_key.starts_with(marker);
@@ -85,6 +87,42 @@ impl WholeRead<'_> {
         page.used_index = page.report.as_ref().is_some_and(|report| report.index_id != 0);
         Ok(page)
     }
+
+    /// Flags the view's prepared writes that could add a match to the page. The read has flagged those that could
+    /// change or remove one.
+    pub(super) fn flag_new_matches(self, page: &v1::ShardPage) {
+        let Self { query, rules, reader, after, until, .. } = self;
+        let is_in_page = |sort_key: &[u8]| {
+            let position = Position::after(query.direction, Bytes::copy_from_slice(sort_key));
+            let end = Position::from_wire(query.direction, page.examined_to.clone());
+            *after < position && position <= *end.as_ref().unwrap_or(until)
+        };
+        let is_ignored = |key: &[u8]| {
+            query.excepts(key)
+                || reader.part.is_some_and(|part| !part.contains_key(key))
+                || (query.skips_queues() && QueueKey::parse(key).is_some())
+        };
+        reader.view.prepared.flag_if(|write| {
+            let key = &write.key[..];
+            // A touch keeps the value, but can turn a lock into an ordinary key.
+            let is_unknown = write.action.is_add() || (query.except_locks && write.action.keeps_value());
+            let may_appear = match write.action.value().map(|put| &put.value[..]) {
+                None => is_unknown && (query.order_by.is_some() || is_in_page(key)),
+                Some(value) if query.filter.as_ref().is_some_and(|filter| !filter.matches(value)) => false,
+                Some(value) => match query.order_by.as_ref().map(|field| rules.terms.term_of(value, field)) {
+                    None => is_in_page(key),
+                    Some(Some(term)) => is_in_page(&[term.as_bytes(), key].concat()),
+                    Some(None) => is_in_page(&[marker(query.direction), key].concat()),
+                },
+            };
+            may_appear && !is_ignored(key)
+        });
+    }
+}
+
+/// What stands in for the term of a match that has none.
+fn marker(direction: Direction) -> &'static [u8] {
+    if direction == Direction::Forward { &[u8::MAX] } else { &[0] }
 }
 
 /// How an index leads to the matches of an ordered query that have no term. `None` if it may lack some.

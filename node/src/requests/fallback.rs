@@ -33,7 +33,9 @@ impl Core {
     #[inline]
     pub(super) fn may_fall_back(&self, consistency: v1::Consistency) -> bool {
         match consistency {
-            v1::Consistency::Linearizable => self.replication.metadata.reads_fall_back(),
+            v1::Consistency::Linearizable | v1::Consistency::PerKey => {
+                self.replication.metadata.reads_fall_back()
+            }
             v1::Consistency::Available => true,
             v1::Consistency::Any => false,
         }

@@ -6,6 +6,7 @@ mod failover;
 mod fallback;
 mod fan_out;
 mod node_requests;
+mod proofs;
 pub(crate) mod queries;
 mod queues;
 mod range_deletes;

@@ -155,7 +155,7 @@ impl Core {
             drop(guard);
             return self.submit_without_replica(request, responder);
         };
-        // A stale read, a later page of a scan and a forced recovery must work while the shard has no leader.
+        // A stale read, a page of a snapshot and a forced recovery must work while the shard has no leader.
         let may_skip_quorum = request.consistency == v1::Consistency::Any
             || matches!(request.operation, ShardOperation::Scan(_));
         let request = match may_skip_quorum && request.is_read() {
@@ -235,6 +235,12 @@ impl Core {
             }
             ShardOperation::Get { key } => {
                 self.read(replica, now, PendingRead { read: Read::Get { key, responder }, deadline });
+            }
+            ShardOperation::Scan(scan) if request.proves => {
+                super::proofs::serve_scan(self.clone(), replica, scan, deadline, responder);
+            }
+            ShardOperation::Write(gets) if request.proves => {
+                super::proofs::serve_gets(self.clone(), replica, gets.operations, deadline, responder);
             }
             ShardOperation::Scan(scan) if super::snapshots::meets_adds(replica, &scan) => {
                 super::snapshots::serve_hot_scan(self.clone(), replica, scan, deadline, responder);

@@ -18,3 +18,4 @@ pub use auditor::Auditor;
 pub use authorizer::{Authorizer, Principal};
 pub use caller::{Caller, Idempotency, IdempotencyScope, Origin};
 pub use jwt::JwtCaller;
+pub use restore::admit_point_in_time;

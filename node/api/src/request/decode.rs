@@ -75,37 +75,50 @@ impl ShardRequest {
             0 => timeout_default,
             milliseconds => Duration::from_millis(u64::from(milliseconds.min(TIMEOUT_MS_MAX))),
         };
-        Some(decoded.map(|Checked { route, operation, parts, timeout_ms, consistency, is_traced }| Self {
-            shard: route.shard,
-            slice: route.slice,
-            spans_shards: route.spans_shards,
-            operation,
-            parts,
-            kind,
-            body: body.clone(),
-            forwarded,
-            fans_out: false,
-            timeout: timeout(timeout_ms),
-            stated_timeout: timeout(timeout_ms),
-            consistency,
-            is_traced,
-            has_span: false,
-            tenant: Tenant::default(),
-        }))
+        let request =
+            decoded.map(|Checked { route, operation, parts, timeout_ms, consistency, proves, is_traced }| {
+                Self {
+                    shard: route.shard,
+                    slice: route.slice,
+                    spans_shards: route.spans_shards,
+                    operation,
+                    parts,
+                    kind,
+                    body: body.clone(),
+                    forwarded,
+                    fans_out: false,
+                    timeout: timeout(timeout_ms),
+                    stated_timeout: timeout(timeout_ms),
+                    consistency,
+                    proves,
+                    is_traced,
+                    has_span: false,
+                    tenant: Tenant::default(),
+                }
+            });
+        match request {
+            // The body changes too, because the node that it is forwarded to may be of 0.4.0.
+            Ok(request) if request.consistency == v1::Consistency::PerKey => {
+                Some(request.with_consistency(v1::Consistency::Linearizable))
+            }
+            request => Some(request),
+        }
     }
 
-    /// Returns this read request with its consistency level changed to `wanted`.
+    /// Returns this read request with its consistency level changed to `wanted`. A stale read has no proof.
     pub fn with_consistency(mut self, wanted: v1::Consistency) -> Result<Self, Failure> {
-        let (body, consistency) = (self.body.clone(), wanted as i32);
+        self.proves &= wanted != v1::Consistency::Any;
+        let (body, consistency, prove) = (self.body.clone(), wanted as i32, self.proves);
         let body = match self.kind {
             FrameKind::Get => {
                 v1::Get { consistency, ..v1::Get::decode(body).map_err(malformed)? }.encode_to_vec()
             }
             FrameKind::Scan => {
-                v1::Scan { consistency, ..v1::Scan::decode(body).map_err(malformed)? }.encode_to_vec()
+                v1::Scan { consistency, prove, ..v1::Scan::decode(body).map_err(malformed)? }.encode_to_vec()
             }
             FrameKind::Batch => {
-                v1::Batch { consistency, ..v1::Batch::decode(body).map_err(malformed)? }.encode_to_vec()
+                v1::Batch { consistency, prove, ..v1::Batch::decode(body).map_err(malformed)? }
+                    .encode_to_vec()
             }
             other => return Err(Failure::invalid(format!("{other} requests have no consistency option"))),
         };
@@ -125,6 +138,7 @@ pub struct Checked {
     parts: Option<Box<Parts>>,
     timeout_ms: u32,
     consistency: v1::Consistency,
+    proves: bool,
     is_traced: bool,
 }
 
@@ -135,7 +149,7 @@ impl Checked {
 
     pub fn new(route: Route, operation: ShardOperation, timeout_ms: u32) -> Self {
         let consistency = v1::Consistency::Linearizable;
-        Self { route, operation, parts: None, timeout_ms, consistency, is_traced: false }
+        Self { route, operation, parts: None, timeout_ms, consistency, proves: false, is_traced: false }
     }
 }
 
@@ -180,6 +194,15 @@ fn decode_batch(body: &Bytes, ring: &ShardRing) -> Decoded {
     let mut batch = v1::Batch::decode(body.clone()).map_err(malformed)?;
     let receipt = receipt_of(body);
     let parts = Parts::take(&mut batch, receipt.as_ref())?;
+    if batch.prove {
+        let is_get = |it: &v1::Operation| matches!(it.operation, Some(v1::operation::Operation::Get(_)));
+        let is_plain = parts.is_none() && batch.lock.is_none() && batch.transaction == 0;
+        if !is_plain || batch.consistency() == v1::Consistency::Any || !batch.operations.iter().all(is_get) {
+            return Err(Failure::invalid(
+                "a batch with `prove` must be linearizable, and have only gets, without parts or locks",
+            ));
+        }
+    }
     if let Some(lock) = batch.lock.take() {
         return lock::decode(batch, lock, ring);
     }
@@ -221,6 +244,7 @@ fn decode_batch(body: &Bytes, ring: &ShardRing) -> Decoded {
     Ok(Checked {
         parts,
         consistency,
+        proves: batch.prove,
         is_traced: batch.trace,
         ..Checked::new(route, operation, batch.timeout_ms)
     })
@@ -299,6 +323,13 @@ fn decode_scan(body: &Bytes, ring: &ShardRing) -> Decoded {
         items => items.min(SCAN_ITEMS_MAX),
     };
     let consistency = consistency(scan.consistency)?;
+    if scan.prove
+        && (consistency == v1::Consistency::Any || scan.of_moment || scan.release || scan.held_by != 0)
+    {
+        return Err(Failure::invalid(
+            "a scan with `prove` must be linearizable, and must not name a snapshot",
+        ));
+    }
     let page = Scan {
         part,
         names_part: scan.hash_range.is_some(),
@@ -317,7 +348,8 @@ fn decode_scan(body: &Bytes, ring: &ShardRing) -> Decoded {
         cores_searched: 0,
         tenant: Tenant::default(),
     };
-    Ok(Checked { consistency, ..Checked::new(route, ShardOperation::Scan(Box::new(page)), scan.timeout_ms) })
+    let checked = Checked::new(route, ShardOperation::Scan(Box::new(page)), scan.timeout_ms);
+    Ok(Checked { consistency, proves: scan.prove, ..checked })
 }
 
 fn decode_snapshot(body: &Bytes, ring: &ShardRing) -> Decoded {

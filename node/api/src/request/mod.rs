@@ -75,8 +75,10 @@ pub struct ShardRequest {
     pub timeout: Duration,
     /// The timeout with which `body` was decoded.
     pub stated_timeout: Duration,
-    /// The consistency that a read requires.
+    /// The consistency that a read requires. One shard reads `PerKey` as `Linearizable`, so it is never that.
     pub consistency: v1::Consistency,
+    /// Whether the response to a scan or a batch of gets must include a proof; see [`krita_proto::marks`].
+    pub proves: bool,
     /// Whether the response must include a trace of the request's latency.
     pub is_traced: bool,
     /// True if this node has begun a span for the request. `body` then has the context of that span.
@@ -328,13 +330,13 @@ pub struct Scan {
     /// A size that the page must not exceed, even if it is then empty.
     pub bytes_max: Option<usize>,
     pub keys_only: bool,
-    /// The id of the scan that this page belongs to; 0 = none.
+    /// The id of the snapshot that the page reads or releases. Any other page ignores it.
     pub scan_id: u64,
-    /// The applied index at which the scan's earlier pages were read; 0 = this is the first page. See also [`RESUMED`].
+    /// The version of the snapshot's view; 0 = this page pins it.
     pub applied_index: u64,
     /// Keep the view pinned after the last page.
     pub keep: bool,
-    /// True if the request only unpins the view of a finished scan, and reads nothing.
+    /// True if the request only unpins the view of a snapshot, and reads nothing.
     pub release: bool,
     /// True if the scan reads a snapshot. It must then use the pinned view, and never a newer one.
     pub of_moment: bool,
@@ -399,7 +401,7 @@ impl ShardRequest {
         }
     }
 
-    /// Whether the request only releases the view of a scan.
+    /// Whether the request only releases the view of a snapshot.
     pub fn is_release(&self) -> bool {
         matches!(&self.operation, ShardOperation::Scan(scan) if scan.release)
     }

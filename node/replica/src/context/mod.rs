@@ -26,12 +26,14 @@ pub mod leader_handle;
 pub mod leader_table;
 mod log_clock;
 pub mod log_writer;
+mod prover;
 mod replica_set;
 mod shard_tasks;
 pub mod testing;
 
 pub use leader_handle::LeaderHandle;
 pub use log_clock::LogClock;
+pub use prover::Prover;
 pub use replica_set::{ReplicaSet, Serving};
 pub use shard_tasks::ShardTasks;
 

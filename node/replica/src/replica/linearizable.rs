@@ -157,14 +157,7 @@ impl Replica {
     }
 
     /// Asks Raft to confirm a read, and serves the read once its index is applied.
-    pub fn read(&mut self, now: Instant, mut read: PendingRead) {
-        if let Read::Scan { scan, .. } = &mut read.read
-            && self.needs_lost_block()
-            && !scan.of_moment
-        {
-            // The scan pins no view, because that could be read for other ranges.
-            scan.scan_id = 0;
-        }
+    pub fn read(&mut self, now: Instant, read: PendingRead) {
         self.read_unless(now, read, |unapplied, read| match read {
             Read::Get { key, .. } => unapplied.may_write(key),
             Read::Scan { scan, .. } => scan.of_moment || unapplied.may_write_within(&scan.start, &scan.end),

@@ -76,6 +76,7 @@ pub mod pages;
 pub mod parts;
 pub mod patch;
 pub mod progress;
+pub mod proofs;
 pub mod proposals;
 pub mod proposer;
 pub mod queues;

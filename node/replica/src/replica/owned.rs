@@ -36,8 +36,8 @@ impl Owned {
         owned
     }
 
-    /// Copies the machine's ownership; `None` while the store has no valid keys. Returns whether the owned range has
-    /// changed.
+    /// Copies the machine's ownership; `None` while the store has no valid keys. Returns whether the owned range or
+    /// the placement has changed.
     pub fn update(&self, ownership: Option<&Ownership>) -> bool {
         let current = self.current();
         self.is_plain.set(ownership.is_some_and(Ownership::is_plain));
@@ -52,7 +52,7 @@ impl Owned {
             Some(ownership) if *ownership == *current => return false,
             Some(ownership) => Rc::new(ownership.clone()),
         };
-        let has_changed = next.range() != current.range();
+        let has_changed = next.range() != current.range() || next.placement() != current.placement();
         self.current.replace(next);
         has_changed
     }

@@ -12,6 +12,7 @@ use krita_node_api::request::Scan;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
+use krita_proto::keys::successor;
 use krita_proto::placement::PlacedRange;
 use krita_proto::routing::{PAGE_BYTES_MAX, RangeDigest};
 use krita_proto::sharding::ShardNumber;
@@ -20,10 +21,9 @@ use krita_proto::v1;
 use crate::replica::expiry::ReadTime;
 use crate::replica::expiry::live_keys::{Effort, LiveKeys, PageError, live_keys};
 use crate::replica::reads::{
-    AsOf, Confirmed, Stopped, index_failure, reread_value, reserve_read_memory, snapshot_ended,
+    AsOf, Stopped, index_failure, reread_value, reserve_read_memory, snapshot_ended,
 };
 use crate::replica::source::{ReadSource, ShardView};
-use crate::replica::views::ViewKind;
 
 /// The longest time spent on one page. On a slow disk, pages are therefore short, and the client sees progress.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(1);
@@ -32,7 +32,7 @@ const PAGE_TIME_MAX: Duration = Duration::from_secs(1);
 const DIGEST_CHUNK_KEYS: usize = 500;
 
 /// Reserves the memory for reading and sending one page. A page without values needs none.
-pub(super) async fn reserve_page_memory(
+pub async fn reserve_page_memory(
     source: &Rc<ReadSource>,
     scan: &Scan,
     responder: &Responder,
@@ -46,10 +46,10 @@ pub(super) async fn reserve_page_memory(
     }
 }
 
-/// Reads a page from the scan's pinned view. Returns `None`, and releases the view, if the read fails.
+/// Reads a page from a snapshot's view. Returns `None`, and releases the view, if the read fails.
 ///
 /// # Errors
-/// The view belongs to a snapshot that cannot read some of the page's key range, or the page has lost keys.
+/// The snapshot cannot read some of the page's key range, or the page has lost keys.
 pub(super) async fn pinned_page(
     source: &Rc<ReadSource>,
     view: &ShardView,
@@ -57,9 +57,7 @@ pub(super) async fn pinned_page(
 ) -> Result<Option<v1::ScanReply>, Failure> {
     let range = scan.range();
     view.check_readable(&range)?;
-    if scan.of_moment {
-        view.check_counter_is_whole(&range).await?;
-    }
+    view.check_counter_is_whole(&range).await?;
     let page = match view.is_misdirected(scan) {
         true => None,
         false => match page_of(source, view, scan, Effort::Bounded).await {
@@ -68,19 +66,16 @@ pub(super) async fn pinned_page(
             page => page.ok(),
         },
     };
-    let is_continuation = source.views.is_continuation(ShardNumber(source.shard.0), scan);
     if page.as_ref().is_none_or(|page| !page.more && !scan.keep) {
         source.views.release(ShardNumber(source.shard.0), scan);
     }
-    Ok(page.map(|page| v1::ScanReply { held: is_continuation, ..page }))
+    Ok(page.map(|page| v1::ScanReply { held: true, ..page }))
 }
 
-/// Reads a page from the scan's pinned view if it has one. Otherwise reads the current state, and pins that for the
-/// next page.
+/// Reads a page from the current state, or from its snapshot's view. A snapshot's first page pins the current state.
 pub(super) async fn read_page(
     source: &Rc<ReadSource>,
     scan: &Scan,
-    confirmed: Confirmed,
     time: ReadTime,
     responder: &Responder,
 ) -> Result<v1::ScanReply, Stopped> {
@@ -89,28 +84,48 @@ pub(super) async fn read_page(
     // earlier transaction.
     let (view, is_owned) = (source.pinned(time), source.owned.owns(scan.part));
     let _share = reserve_page_memory(source, scan, responder).await?;
-    let wanted = if confirmed.is_stale() { ViewKind::Any } else { ViewKind::Confirmed };
-    if let Some(pinned) = source.views.find(ShardNumber(source.shard.0), scan, wanted, source.runtime.now())
-        && let Some(page) = pinned_page(source, &pinned, scan).await?
-    {
-        return Ok(page);
-    }
-    if scan.of_moment && scan.applied_index != 0 {
-        return Err(snapshot_ended().into());
+    if scan.of_moment {
+        if let Some(pinned) = source.views.find(ShardNumber(source.shard.0), scan, source.runtime.now())
+            && let Some(page) = pinned_page(source, &pinned, scan).await?
+        {
+            return Ok(page);
+        }
+        if scan.applied_index != 0 {
+            return Err(snapshot_ended().into());
+        }
     }
     if !is_owned {
         return Err(scan.not_owned().into());
     }
     as_of.check(source)?;
     let mut view = view.map_err(|error| index_failure(&error))?;
-    if scan.of_moment {
-        // Only this range was free of write locks.
-        view.range = scan.range();
-    }
-    first_page(source, scan, confirmed, Rc::new(view), responder).await
+    // Only this range was free of write locks.
+    view.range = scan.range();
+    let page = first_page(source, scan, &view, responder).await?;
+    hold_for_snapshot(source, scan, &page, Rc::new(view))?;
+    Ok(page)
 }
 
-/// Reads a page from the view of a cut that has taken effect during the request, and pins it for the next page.
+/// Reads a page from a view that has just been pinned for a proof, and flags the prepared writes up to the page's end.
+/// The caller must have reserved the page's memory.
+pub async fn page_for_proof(
+    source: &Rc<ReadSource>,
+    scan: &Scan,
+    view: &ShardView,
+    responder: &Responder,
+) -> Result<v1::ScanReply, Stopped> {
+    if !source.owned.owns(scan.part) {
+        return Err(scan.not_owned().into());
+    }
+    let page = first_page(source, scan, view, responder).await?;
+    let end = page.items.last().filter(|_| page.more).map(|last| successor(&last.key));
+    let read = KeyRange { start: scan.start.clone(), end: end.unwrap_or_default() };
+    let part = view.filter(scan.part);
+    view.prepared.flag_if(|it| read.contains(&it.key) && part.is_none_or(|part| part.contains_key(&it.key)));
+    Ok(page)
+}
+
+/// Reads a page from the view of a cut that has taken effect during the request.
 pub fn page_of_cut<'a>(
     source: &'a Rc<ReadSource>,
     scan: &'a Scan,
@@ -121,32 +136,34 @@ pub fn page_of_cut<'a>(
         source.load.count_read();
         view.check_readable(&scan.range())?;
         let _share = reserve_page_memory(source, scan, responder).await?;
-        first_page(source, scan, Confirmed::Yes, view, responder).await.map_err(Stopped::into_failure)
+        let page = first_page(source, scan, &view, responder).await.map_err(Stopped::into_failure)?;
+        hold_for_snapshot(source, scan, &page, view).map(|()| page)
     })
 }
 
-/// Reads a page from a view that is new to the scan, and pins it for the next page.
+/// Reads a page from a view that is new to the scan.
 async fn first_page(
     source: &Rc<ReadSource>,
     scan: &Scan,
-    confirmed: Confirmed,
-    view: Rc<ShardView>,
+    view: &ShardView,
     responder: &Responder,
 ) -> Result<v1::ScanReply, Stopped> {
     if view.is_misdirected(scan) {
         return Err(Failure::other_placement().into());
     }
-    let effort = match (scan.of_moment, scan.scan_id != 0 && scan.applied_index == 0) {
-        (true, _) => Effort::None,
-        (false, true) => Effort::Bounded,
-        // The scan pins no view, or has lost one.
-        (false, false) => Effort::Until(responder.deadline().unwrap_or_default()),
-    };
-    let page = page_of(source, &view, scan, effort).await?;
-    if scan.scan_id != 0 && (page.more || scan.keep) {
-        source.views.hold(source, scan, view, !confirmed.is_stale())?;
-    }
-    Ok(page)
+    let effort =
+        if scan.of_moment { Effort::None } else { Effort::Until(responder.deadline().unwrap_or_default()) };
+    Ok(page_of(source, view, scan, effort).await?)
+}
+
+/// Keeps the view of a snapshot's first page for its later pages.
+fn hold_for_snapshot(
+    source: &ReadSource,
+    scan: &Scan,
+    page: &v1::ScanReply,
+    view: Rc<ShardView>,
+) -> Result<(), Failure> {
+    if scan.of_moment && (page.more || scan.keep) { source.views.hold(source, scan, view) } else { Ok(()) }
 }
 
 /// Reads one page of a view. The page ends before it exceeds [`PAGE_BYTES_MAX`] bytes, or after [`PAGE_TIME_MAX`].
@@ -189,8 +206,7 @@ async fn page_of(
         let deadline = source.deadline_to_wire(slot.deadline, &view.time);
         items.push(v1::ScanItem { key, value, version: slot.version.0, omitted, checksum, deadline });
     }
-    let applied_index = view.version;
-    Ok(v1::ScanReply { items, more, served_by: None, applied_index, held: false, stale: false })
+    Ok(v1::ScanReply { items, more, applied_index: view.version, ..Default::default() })
 }
 
 /// The digest of a locked range, without the keys outside `filter`. Stops once there are more than `keys_max` keys.

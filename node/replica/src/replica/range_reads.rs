@@ -1,5 +1,5 @@
-//! Pins views for a task of the replica's core that reads a range by itself, as a query does. The task gets the state
-//! that a page of a scan would read: confirmed, free of write locks in the range, and with the time for expiry checks.
+//! Pins views for a task of the replica's core that reads a range by itself, as a query without a proof does.
+//! The view is confirmed, free of write locks in the range, and has the time for expiry checks.
 
 use std::rc::Rc;
 

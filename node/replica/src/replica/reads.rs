@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::{Deadline, Index, ReadError};
 use krita_net::Reservation;
-use krita_node_api::request::{Scan, Write};
+use krita_node_api::request::{KeyOperation, Scan, Write};
 use krita_node_api::responder::Responder;
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
@@ -31,7 +31,6 @@ use crate::replica::expiry::{Postponed, ReadTime};
 use crate::replica::pages::{pinned_page, read_page, reserve_page_memory};
 use crate::replica::range_reads::RangeRead;
 use crate::replica::source::ReadSource;
-use crate::replica::views::ViewKind;
 
 /// The most attempts to read a value that compaction moves, or a write replaces, during the read.
 const STALE_RETRIES_MAX: usize = 16;
@@ -198,7 +197,7 @@ pub fn serve(
         }),
         Read::Scan { scan, mut responder } => run(runtime, "scan", async move {
             responder.confirmed(None);
-            match read_page(&source, &scan, confirmed, time, &responder).await {
+            match read_page(&source, &scan, time, &responder).await {
                 Ok(reply) => responder.message(&v1::ScanReply {
                     served_by: Some(served_by),
                     stale: confirmed.is_stale(),
@@ -229,7 +228,20 @@ pub(super) fn postpone(source: &ReadSource, read: Read, postponed: Postponed) {
     source.postponed.push(ShardNumber(source.shard.0), read, postponed);
 }
 
-/// Serves a page of a scan from its pinned view. It never falls back to the current state, which no quorum has
+/// Opens once the obstacle is gone. Unlike a blocked read, it never stops a writer.
+pub(crate) fn barrier_after(
+    source: &ReadSource,
+    postponed: Postponed,
+    deadline: Instant,
+) -> oneshot::Receiver<Result<AsOf, Failure>> {
+    let (sender, barrier) = oneshot::channel();
+    let read = PendingRead { read: Read::Barrier(sender), deadline };
+    let read = Blocked::Read { read, since: source.runtime.now() };
+    source.postponed.push(ShardNumber(source.shard.0), read, postponed);
+    barrier
+}
+
+/// Serves a page of a snapshot from its pinned view. It never falls back to the current state, which no quorum has
 /// confirmed for this request.
 pub fn serve_pinned(
     source: &Rc<ReadSource>,
@@ -238,7 +250,7 @@ pub fn serve_pinned(
     mut responder: Responder,
 ) {
     let (runtime, source) = (&source.runtime, source.clone());
-    let view = source.views.find(ShardNumber(source.shard.0), &scan, ViewKind::Confirmed, runtime.now());
+    let view = source.views.find(ShardNumber(source.shard.0), &scan, runtime.now());
     run(runtime, "held-scan", async move {
         responder.confirmed(None);
         let page = match (reserve_page_memory(&source, &scan, &responder).await, view) {
@@ -248,10 +260,7 @@ pub fn serve_pinned(
         };
         match page {
             Ok(Some(page)) => responder.message(&v1::ScanReply { served_by: Some(served_by), ..page }),
-            Ok(None) if scan.of_moment => responder.fail(&snapshot_ended()),
-            Ok(None) => {
-                responder.fail(&Failure::unavailable("the scan's pinned view has been released: retry"))
-            }
+            Ok(None) => responder.fail(&snapshot_ended()),
             Err(failure) => responder.fail(&failure),
         }
     });
@@ -287,25 +296,42 @@ pub(crate) fn complete_batch(
         };
         let BatchGets { mut results, gets, responder } = batch;
         for ((position, _), found) in gets.iter().zip(values) {
-            if let Some(Stored { value, version, deadline }) = found {
-                let deadline = source.deadline_to_wire(deadline, &time);
-                results[*position] = v1::OperationResult { version, existed: true, value, deadline };
-            }
+            results[*position] = result_of(&source, &time, found);
         }
         for (position, result) in decided {
             results[position] = result;
         }
         responder.message(&v1::BatchReply {
-            lock_owner: None,
-            waited: false,
-            parts: Vec::new(),
             results,
             served_by: Some(served_by),
             stale: confirmed.is_stale(),
             applied_index: confirmed.applied_index(),
-            trace: Vec::new(),
+            ..Default::default()
         });
     });
+}
+
+/// Reads gets from the state at the time that the future is first polled, whatever is locked. The caller must have
+/// pinned a view of that state.
+pub async fn results_of(
+    source: &Rc<ReadSource>,
+    time: &ReadTime,
+    gets: &[KeyOperation],
+    responder: &Responder,
+) -> Result<Vec<v1::OperationResult>, Stopped> {
+    let keys: Vec<&[u8]> = gets.iter().map(|get| &get.key[..]).collect();
+    keys.iter().for_each(|key| source.load.count_key(key));
+    let values = values_of(source, AsOf::now(source), time, &keys, Some(responder)).await?;
+    Ok(values.into_iter().map(|found| result_of(source, time, found)).collect())
+}
+
+fn result_of(source: &ReadSource, time: &ReadTime, found: Found) -> v1::OperationResult {
+    found.map_or_else(Default::default, |Stored { value, version, deadline }| v1::OperationResult {
+        version,
+        existed: true,
+        value,
+        deadline: source.deadline_to_wire(deadline, time),
+    })
 }
 
 /// The result for one key; `None` if the key is absent.

@@ -135,7 +135,7 @@ impl Replier<'_> {
                 // of keys for all other reads.
                 let is_frozen = scan.of_moment && state.machine.is_frozen();
                 let time = state.time_of_range(if is_frozen { Basis::Applied } else { basis }, &scan.range());
-                let postponed = state.deadlines.obstacle_to_pinning(&time).filter(|_| scan.scan_id != 0);
+                let postponed = state.deadlines.obstacle_to_pinning(&time).filter(|_| scan.of_moment);
                 // The later pages of a snapshot cannot wait for a lock.
                 (if scan.of_moment { time.without_waiting() } else { time }, postponed)
             }

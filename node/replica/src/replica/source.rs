@@ -28,6 +28,7 @@ use crate::peers::Peers;
 use crate::replica::expiry::{LeaseTracker, PostponedReads, ReadTime};
 use crate::replica::load::Load;
 use crate::replica::owned::Owned;
+use crate::replica::proofs::PreparedWrites;
 use crate::replica::reads::index_failure;
 use crate::replica::views::Views;
 
@@ -113,6 +114,8 @@ pub struct ShardView {
     /// The most recent key ranges in which a page found no live key, each with that page's part of the ring, oldest
     /// first.
     pub skipped: RefCell<Vec<(HashRange, KeyRange)>>,
+    /// Empty unless the view is pinned for a read with a proof.
+    pub prepared: PreparedWrites,
     /// What the shard owned when the view was pinned.
     ownership: Rc<Ownership>,
     /// The keys that may be read. A snapshot's view can lack a part of a transaction outside the snapshot's range.
@@ -138,8 +141,7 @@ impl ShardView {
     /// Fails if these keys are exactly the cells of a spread counter, and the view shows a cell although another view
     /// of the snapshot may have reached the counter's deadline.
     pub async fn check_counter_is_whole(&self, keys: &KeyRange) -> Result<(), Failure> {
-        let cells = keys.start.strip_suffix(b"{~").and_then(|name| Cells::of(name).ok());
-        if cells.is_none_or(|cells| cells.is_pinned() || cells.end() != keys.end) {
+        if !is_spread_counter(keys) {
             return Ok(());
         }
         // Boxed, so that this rare path does not enlarge the future of every read.
@@ -201,7 +203,8 @@ impl ReadSource {
     /// Copies the state machine's ownership, which is `None` while the store is being replaced.
     pub(crate) fn set_ownership(&self, ownership: Option<&Ownership>) {
         if self.owned.update(ownership) {
-            self.views.supersede(ShardNumber(self.shard.0));
+            // Other keys have become visible or invisible, although the store has not changed them.
+            self.store.raise_floor(self.shard);
         }
     }
 
@@ -209,8 +212,18 @@ impl ReadSource {
     pub fn pinned(&self, time: ReadTime) -> Result<ShardView, ReadError> {
         let keys = self.store.pinned(self.shard)?;
         let (version, ownership) = (self.version_at(keys.applied().0), self.owned.current());
-        let (skipped, range, in_doubt) = Default::default();
-        Ok(ShardView { version, keys, time, latest_marker_ms: 0, skipped, ownership, range, in_doubt })
+        let (skipped, prepared, range, in_doubt) = Default::default();
+        Ok(ShardView {
+            version,
+            keys,
+            time,
+            latest_marker_ms: 0,
+            skipped,
+            prepared,
+            ownership,
+            range,
+            in_doubt,
+        })
     }
 
     /// A deadline as the reply to a read reports it.
@@ -324,6 +337,12 @@ impl ReadSource {
             );
         }
     }
+}
+
+/// Whether these keys are exactly the cells of a counter that is spread over several shards.
+pub(super) fn is_spread_counter(keys: &KeyRange) -> bool {
+    let cells = keys.start.strip_suffix(b"{~").and_then(|name| Cells::of(name).ok());
+    cells.is_some_and(|cells| !cells.is_pinned() && cells.end() == keys.end)
 }
 
 /// The result of requesting a corrupt value from the peers.

@@ -1,13 +1,13 @@
 //! Reads that a replica answers without a quorum, on its own core:
 //!
-//! - pages of a scan from its pinned view, which a quorum confirmed when it was pinned;
+//! - pages of a snapshot from its pinned view, which a quorum confirmed when it was pinned;
 //! - stale reads, for clients that accept any replica's applied state.
 //!
 //! A stale reply is marked, and reports the version that it reflects. A linearizable get never comes here.
 
 use std::rc::Rc;
 
-use krita_node_api::request::{RESUMED, Scan, ShardOperation, ShardRequest};
+use krita_node_api::request::{Scan, ShardOperation, ShardRequest};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
@@ -21,13 +21,12 @@ use crate::replica::lifecycle::ReplicaLifecycle;
 use crate::replica::reads::{self, BatchGets, Confirmed, Read, index_failure, snapshot_ended};
 use crate::replica::source::ShardView;
 use crate::replica::state::ShardState;
-use crate::replica::views::ViewKind;
 
 /// How a request can be served without contacting a quorum.
 pub enum Unconfirmed {
     /// The request needs a quorum.
     No(ShardRequest),
-    /// The request is served from the scan's pinned view.
+    /// The request is served from its snapshot's view.
     Pinned(Box<Scan>),
     /// The request only released a pinned view, and is complete.
     Released,
@@ -49,7 +48,7 @@ impl UnconfirmedReads<'_> {
     pub fn classify(&self, request: ShardRequest) -> Unconfirmed {
         let accepts_stale = request.consistency == v1::Consistency::Any && request.is_read();
         if let ShardOperation::Scan(scan) = &request.operation
-            && (scan.scan_id != 0 || scan.release)
+            && (scan.of_moment || scan.release)
         {
             let is_here = self.state.source.views.shard_of(scan) == Some(request.shard);
             // A release needs no read permission, so it must never return a page.
@@ -58,16 +57,15 @@ impl UnconfirmedReads<'_> {
                 self.state.source.views.release(request.shard, scan);
                 return Unconfirmed::Released;
             }
-            // A resumed scan may have seen a newer state on the leader than the view that is pinned here.
-            // A snapshot has only one view of each position.
-            let is_known = scan.applied_index != RESUMED || scan.of_moment;
-            let is_pinned = is_known && self.state.source.views.has(request.shard, scan, ViewKind::Confirmed);
-            if is_pinned && !accepts_stale && self.lifecycle.may_serve_views() {
+            if !scan.release
+                && self.state.source.views.has(request.shard, scan)
+                && self.lifecycle.may_serve_views()
+            {
                 return Unconfirmed::Pinned(scan.clone());
             }
-            if scan.held_by == self.group.served_by().node_number {
-                return Unconfirmed::Ended;
-            }
+            // Only the leader may pin a snapshot's view.
+            let is_holder = scan.held_by == self.group.served_by().node_number;
+            return if is_holder { Unconfirmed::Ended } else { Unconfirmed::No(request) };
         }
         match accepts_stale && self.unreadable().is_none() && self.owns_all_of(&request.operation) {
             true => Unconfirmed::Any(request.operation),
@@ -99,7 +97,7 @@ impl UnconfirmedReads<'_> {
             .then(|| Failure::unavailable("this replica is being repaired: try another node"))
     }
 
-    /// Answers a page of a scan from its pinned view.
+    /// Answers a page of a snapshot from its pinned view.
     pub fn serve_pinned(&self, scan: Box<Scan>, responder: Responder) {
         reads::serve_pinned(&self.state.source, self.group.served_by(), scan, responder);
     }
@@ -172,8 +170,8 @@ impl UnconfirmedReads<'_> {
         version: u64,
         part: HashRange,
     ) -> Result<Rc<ShardView>, Failure> {
-        let scan = Scan { part, scan_id, applied_index: version, ..Scan::default() };
-        let view = self.state.source.views.find(self.group.shard(), &scan, ViewKind::Confirmed, now);
+        let scan = Scan { part, scan_id, applied_index: version, of_moment: true, ..Scan::default() };
+        let view = self.state.source.views.find(self.group.shard(), &scan, now);
         view.filter(|view| view.version == version && self.lifecycle.may_serve_views())
             .ok_or_else(snapshot_ended)
     }

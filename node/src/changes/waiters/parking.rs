@@ -279,6 +279,7 @@ fn local_request(
         body: Bytes::new(),
         forwarded: true,
         fans_out: false,
+        proves: false,
         timeout,
         stated_timeout: timeout,
         consistency: v1::Consistency::Linearizable,

@@ -102,7 +102,7 @@ fn run(test: impl AsyncFnOnce(Fixture) + 'static) {
         let return_reads = return_postponed_reads(&handles, context.opener.postponed_reads());
         runtime.spawn(TaskClass::Foreground, "postponed-reads", return_reads);
         let (latency, faults, node_requests, without_quorum, fallbacks, indexes) = Default::default();
-        let service = Rc::new(QueryService::new(&handles, |_, _, _| std::future::ready(None)));
+        let service = Rc::new(QueryService::new(&handles));
         let ring = RefCell::new(Arc::new(ShardRing::plain(2)));
         let network = Rc::new(Network {
             runtime,

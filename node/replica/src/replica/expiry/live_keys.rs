@@ -1,8 +1,8 @@
 //! Reads the keys of a pinned view in order, and skips those that are outside the requested hash range, or have
 //! expired but are not swept yet.
 //!
-//! A client continues a scan after the last key that it received, or from the same start after an empty page. The view
-//! therefore remembers how far an empty page got, and the next one resumes there.
+//! A client continues a scan after the last key that it received, or from the same start after an empty page. A
+//! snapshot's view therefore remembers how far an empty page got, and the next one resumes there.
 
 use bytes::Bytes;
 use krita_engine::{Direction, PinnedView, ReadError, ScanPage, ScanRange, Slot};

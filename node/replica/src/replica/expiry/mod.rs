@@ -216,7 +216,12 @@ impl ShardState {
                 lock.map_or_else(now, |lock| (lock.at_ms, basis))
             }
         };
-        ReadTime { evaluated_ms, basis, locks: transactions.map(locks_of).map(Rc::new) }
+        ReadTime {
+            evaluated_ms,
+            basis,
+            locks: transactions.map(locks_of).map(Rc::new),
+            ..ReadTime::default()
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 //! state that it reads. It may report a key as expired only if no later state can show the key again, and only if no
 //! transaction that saw the key can still commit. Otherwise it waits, and starts again.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -55,6 +56,9 @@ pub struct ReadTime {
     /// The basis of this attempt. It is never [`Basis::Now`].
     pub(super) basis: Basis,
     pub(super) locks: Option<Rc<LockTimes>>,
+    /// Whether the read has met a key with a deadline, and one that has expired.
+    pub(super) has_seen_a_deadline: Cell<bool>,
+    pub(super) has_hidden_a_key: Cell<bool>,
 }
 
 /// The locks on the keys of a read.
@@ -83,6 +87,15 @@ impl ReadTime {
         if deadline.is_none() { Ok(true) } else { self.evaluate(key, deadline) }
     }
 
+    pub(crate) fn has_seen_a_deadline(&self) -> bool {
+        self.has_seen_a_deadline.get()
+    }
+
+    /// Whether the read has omitted a stored key. No entry records when that key has expired.
+    pub(crate) fn has_hidden_a_key(&self) -> bool {
+        self.has_hidden_a_key.get()
+    }
+
     /// Returns what the read must wait for, given that a key it has not read yet may expire at `earliest_ms` or later.
     pub(super) fn obstacle_to_pinning(&self, earliest_ms: u64) -> Option<Postponed> {
         let Basis::Since(since_ms) = self.basis else { return None };
@@ -99,6 +112,7 @@ impl ReadTime {
     }
 
     fn evaluate(&self, key: &[u8], deadline: Deadline) -> Result<bool, Postponed> {
+        self.has_seen_a_deadline.set(true);
         if !has_expired(deadline, self.reached_ms()) {
             return Ok(true);
         }
@@ -106,7 +120,10 @@ impl ReadTime {
             return Err(self.postponed(Obstacle::LogTime(self.reached_ms())));
         }
         match self.locks.as_ref().and_then(|locks| locks.before(key, deadline)) {
-            None => Ok(false),
+            None => {
+                self.has_hidden_a_key.set(true);
+                Ok(false)
+            }
             Some(_) if self.basis == Basis::Applied => Ok(true),
             Some(lock) => Err(self.postponed(Obstacle::Lock(lock.holder))),
         }
