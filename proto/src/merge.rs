@@ -1,5 +1,5 @@
 //! Merges the sorted pages of all shards into one ordered scan, without I/O. Native clients run the merge themselves,
-//! and a node runs it for REST and gRPC clients.
+//! and a node runs it for the initial state of a watch.
 //!
 //! The smallest remaining key is known only when every unfinished shard has its next key in memory. So the merge
 //! buffers a page per shard, and prefetches the next page when half of it is consumed. If large values make the pages
@@ -28,13 +28,10 @@ const ITEM_BYTES_GUESS: usize = 1024;
 /// A request for a shard's next page.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fetch {
-    /// The number of the part to read; see [`Merge::hash_range`]. In a merge created by [`Merge::new`], the initial
-    /// parts have the numbers of their slices.
+    /// The number of the part to read; see [`Merge::hash_range`].
     pub shard: u32,
     /// First key, inclusive.
     pub start: Bytes,
-    /// The log index at which the previous page was read, or 0 for the first page.
-    pub applied_index: u64,
 }
 
 /// The result of one step of a merge.
@@ -67,14 +64,11 @@ pub struct MergeOptions {
     pub limit: usize,
     /// Whether pages have no values.
     pub keys_only: bool,
-    /// True if the scan continues an earlier request. Then even the first page may come from a newer snapshot than the
-    /// earlier results.
-    pub is_resumed: bool,
 }
 
 impl Default for MergeOptions {
     fn default() -> Self {
-        Self { start: Bytes::new(), bytes_max: usize::MAX, limit: 0, keys_only: false, is_resumed: false }
+        Self { start: Bytes::new(), bytes_max: usize::MAX, limit: 0, keys_only: false }
     }
 }
 
@@ -98,8 +92,6 @@ pub struct Merge {
     page_items_max: usize,
     /// The hash range of every part, starting with part 1. It includes the parts that have been replaced.
     parts: Vec<HashRange>,
-    /// Shard versions that the caller has not taken yet.
-    new_versions: Vec<v1::ShardVersion>,
 }
 
 #[derive(Debug)]
@@ -112,28 +104,16 @@ struct Cursor {
     /// Where the next page starts, or `None` after the last page.
     next_start: Option<Bytes>,
     is_fetching: bool,
-    /// The shard version that was last reported to the caller.
-    version: Option<Reported>,
-    /// True if another request or another part has already read earlier keys of this hash range.
-    is_resumed: bool,
-}
-
-#[derive(Debug)]
-struct Reported {
-    applied_index: u64,
-    start: Bytes,
 }
 
 impl Cursor {
-    fn new(start: &Bytes, is_resumed: bool) -> Self {
+    fn new(start: &Bytes) -> Self {
         Self {
             items: VecDeque::new(),
             page_items: 0,
             head: None,
             next_start: Some(start.clone()),
             is_fetching: false,
-            version: None,
-            is_resumed,
         }
     }
 
@@ -144,17 +124,11 @@ impl Cursor {
     fn start_fetch(&mut self, shard: u32) -> Option<Fetch> {
         let start = self.next_start.clone()?;
         self.is_fetching = true;
-        let applied_index = self.version.as_ref().map_or(0, |version| version.applied_index);
-        Some(Fetch { shard, start, applied_index })
+        Some(Fetch { shard, start })
     }
 }
 
 impl Merge {
-    /// Starts a merge in which part n is slice n.
-    pub fn new(slice_count: u32, options: &MergeOptions) -> Self {
-        Self::of_parts((1..=slice_count).map(|slice| HashRange::of_slice(slice, slice_count)), options)
-    }
-
     /// Starts a merge of these hash ranges, which must not overlap. They are numbered from 1.
     pub fn of_parts(parts: impl IntoIterator<Item = HashRange>, options: &MergeOptions) -> Self {
         let parts: Vec<HashRange> = parts.into_iter().collect();
@@ -169,11 +143,10 @@ impl Merge {
             bytes_seen: 0,
             page_items_max: page_items_max(options.limit, parts.len()),
             parts: Vec::new(),
-            new_versions: Vec::new(),
             bytes_guess: if options.keys_only { KEY_BYTES_GUESS } else { ITEM_BYTES_GUESS },
         };
         for range in parts {
-            merge.add_part(range, Cursor::new(&options.start, options.is_resumed));
+            merge.add_part(range, Cursor::new(&options.start));
         }
         merge
     }
@@ -251,11 +224,11 @@ impl Merge {
         (each / mean.max(1)).clamp(1, self.page_items_max) as u32
     }
 
-    /// Adds the page that a shard returned.
+    /// Adds the page that a shard returned, and returns the key from which it was requested.
     ///
     /// # Errors
     /// The page was not requested or is out of order. The merge is unchanged.
-    pub fn page(&mut self, shard: u32, reply: v1::ScanReply) -> Result<(), BadPage> {
+    pub fn page(&mut self, shard: u32, reply: v1::ScanReply) -> Result<Bytes, BadPage> {
         let bad = |reason| Err(BadPage { shard, reason });
         let Some(cursor) = self.cursors.get_mut(&shard).filter(|cursor| cursor.is_fetching) else {
             return bad("no page was requested");
@@ -268,27 +241,12 @@ impl Merge {
             return bad("its keys are out of order");
         }
         cursor.is_fetching = false;
-        let is_reported = cursor.version.as_ref().is_some_and(|reported| {
-            // Compare the start keys too: an evicted page may be fetched again from a key that precedes the start of
-            // the last reported version.
-            reported.applied_index == reply.applied_index && reported.start <= start
-        });
-        if !is_reported {
-            self.new_versions.push(v1::ShardVersion {
-                shard,
-                applied_index: reply.applied_index,
-                start: start.clone(),
-                newer: !reply.held && (cursor.version.is_some() || cursor.is_resumed),
-                stale: reply.stale,
-            });
-            cursor.version = Some(Reported { applied_index: reply.applied_index, start: start.clone() });
-        }
         cursor.page_items = reply.items.len();
         cursor.next_start = match reply.items.last() {
             Some(last) if reply.more => Some(successor(&last.key)),
             // The page is empty because all of its keys were deleted during the read, so request it again from the same
             // start.
-            None if reply.more => Some(start),
+            None if reply.more => Some(start.clone()),
             Some(_) | None => None,
         };
         let bytes = reply.items.iter().map(size).sum::<usize>();
@@ -311,24 +269,7 @@ impl Merge {
             false => self.missing.remove(&shard),
         };
         self.evict_pages();
-        Ok(())
-    }
-
-    /// Returns the shard versions received since the previous call. Each applies to the keys from its `start` on, and
-    /// supersedes the shard's earlier versions for those keys.
-    pub fn take_versions(&mut self) -> Vec<v1::ShardVersion> {
-        std::mem::take(&mut self.new_versions)
-    }
-
-    /// Returns the new shard versions like [`Merge::take_versions`], but with one entry for each slice that a part
-    /// overlaps.
-    pub fn take_slice_versions(&mut self, slice_count: u32) -> Vec<v1::ShardVersion> {
-        let of_slices = |version: v1::ShardVersion, range: HashRange| {
-            range.slices(slice_count).map(move |shard| v1::ShardVersion { shard, ..version.clone() })
-        };
-        let versions =
-            self.take_versions().into_iter().map(|version| (self.hash_range(version.shard), version));
-        versions.flat_map(|(range, version)| of_slices(version, range)).collect()
+        Ok(start)
     }
 
     /// Returns the hash range of a part.
@@ -361,7 +302,7 @@ impl Merge {
         }
         let start = replaced.head.or(replaced.next_start).expect("a cursor that fetches has a next page");
         for (_, range) in ring.parts(range) {
-            self.add_part(range, Cursor::new(&start, replaced.is_resumed || replaced.version.is_some()));
+            self.add_part(range, Cursor::new(&start));
         }
     }
 
@@ -372,10 +313,9 @@ impl Merge {
         self.missing.insert(part);
     }
 
-    /// Returns the shards that have more pages.
-    pub fn open_shards(&self) -> Vec<u32> {
-        let open = self.cursors.iter().filter(|(_, cursor)| cursor.next_start.is_some());
-        open.map(|(shard, _)| *shard).collect()
+    /// Returns the number of parts, without those that have been replaced.
+    pub fn part_count(&self) -> usize {
+        self.cursors.len()
     }
 
     /// Returns the number of buffered items.
@@ -426,7 +366,11 @@ mod tests {
     use super::*;
 
     fn merge(shard_count: u32, bytes_max: usize) -> Merge {
-        Merge::new(shard_count, &MergeOptions { bytes_max, ..MergeOptions::default() })
+        of_slices(shard_count, &MergeOptions { bytes_max, ..MergeOptions::default() })
+    }
+
+    fn of_slices(count: u32, options: &MergeOptions) -> Merge {
+        Merge::of_parts((1..=count).map(|slice| HashRange::of_slice(slice, count)), options)
     }
 
     /// Returns the page that a shard with these keys and value lengths would send.
@@ -439,8 +383,7 @@ mod tests {
             ..Default::default()
         });
         let items: Vec<_> = items.collect();
-        let held = fetch.applied_index != 0;
-        v1::ScanReply { more: items.len() == items_max, items, applied_index: 7, held, ..Default::default() }
+        v1::ScanReply { more: items.len() == items_max, items, ..Default::default() }
     }
 
     /// Scans everything with up to `at_once` fetches in flight, answered in an order seeded by `order`. Returns the
@@ -519,9 +462,6 @@ mod tests {
             }
         }
         assert_eq!(found, keys.into_keys().collect::<Vec<_>>());
-        let versions = merge.take_slice_versions(3).into_iter().map(|version| (version.shard, version.newer));
-        let expected = [(1, false), (2, false), (3, false), (1, true), (2, true), (3, true)];
-        assert_eq!(versions.collect::<Vec<_>>(), expected);
     }
 
     #[test]
@@ -551,8 +491,7 @@ mod tests {
     #[test]
     fn small_item_limit_reduces_the_requested_page_size() {
         let page_items = |limit| {
-            Merge::new(64, &MergeOptions { limit, bytes_max: 8 << 20, ..MergeOptions::default() })
-                .page_items()
+            of_slices(64, &MergeOptions { limit, bytes_max: 8 << 20, ..MergeOptions::default() }).page_items()
         };
         assert_eq!((page_items(10), page_items(0)), (2, 64));
     }
@@ -590,33 +529,5 @@ mod tests {
         merge.page(1, v1::ScanReply { more: true, ..Default::default() }).unwrap();
         assert_eq!(merge.next_item(), Merged::Waiting);
         assert_eq!(merge.next_fetch().map(|again| again.start), Some(fetch.start));
-    }
-
-    #[test]
-    fn newer_applied_index_is_reported_with_the_first_key_that_it_covers() {
-        let mut merge = merge(1, 1000);
-        let item = |key: &'static [u8]| v1::ScanItem { key: key.into(), ..Default::default() };
-        let page = |key, applied_index, held| v1::ScanReply {
-            items: vec![item(key)],
-            more: true,
-            applied_index,
-            held,
-            ..Default::default()
-        };
-        let reported = |merge: &mut Merge| {
-            let versions = merge.take_versions().into_iter();
-            versions.map(|version| (version.start, version.applied_index, version.newer)).collect::<Vec<_>>()
-        };
-        assert_eq!(merge.next_fetch().map(|fetch| fetch.applied_index), Some(0));
-        merge.page(1, page(b"a", 5, false)).unwrap();
-        assert_eq!(reported(&mut merge), [(Bytes::new(), 5, false)]);
-        assert!(matches!(merge.next_item(), Merged::Item(_)));
-        assert_eq!(merge.next_fetch().map(|fetch| fetch.applied_index), Some(5));
-        merge.page(1, page(b"b", 5, true)).unwrap();
-        assert_eq!(reported(&mut merge), []);
-        assert!(matches!(merge.next_item(), Merged::Item(_)));
-        assert!(merge.next_fetch().is_some());
-        merge.page(1, page(b"c", 9, false)).unwrap();
-        assert_eq!(reported(&mut merge), [(Bytes::from_static(b"b\0"), 9, true)]);
     }
 }

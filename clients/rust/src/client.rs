@@ -362,10 +362,9 @@ impl Client {
         reads.into_iter().map(|read| read.map(Read::from)).collect()
     }
 
-    /// Scans a range or prefix across all shards in key order, fetching pages as they are consumed. Each shard is read
-    /// from its own snapshot. If a shard splits, or drops that snapshot because of a limit, the scan continues
-    /// from a newer one, and [`Scan::versions`] reports it. For one consistent view of all shards, use
-    /// [`Client::snapshot`].
+    /// Scans a range or prefix across all shards in key order, fetching pages as they are consumed. By default, all
+    /// items show one point in time. A long scan opens a snapshot for that, which lasts while items are consumed. If a
+    /// node stops, the scan fails with [`Error::SnapshotEnded`]; [`ScanOptions::per_key`] opts out.
     ///
     /// The scan buffers at most two pages per shard; see [`ScanOptions::page_items`].
     pub fn scan(&self, options: ScanOptions) -> Scan {

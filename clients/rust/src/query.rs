@@ -77,7 +77,7 @@ pub struct Query {
     pub includes_queues: bool,
     /// Ignore held locks, as a range delete does. Nodes before 0.5.0 include them.
     pub except_locks: bool,
-    /// The consistency level of each page.
+    /// The consistency level.
     pub consistency: Consistency,
     /// The timeout for each request, including retries. `None` means the client's default.
     pub timeout: Option<Duration>,
@@ -128,6 +128,12 @@ impl Query {
     #[must_use]
     pub fn limit(self, limit: u64) -> Self {
         Self { limit: Some(limit), ..self }
+    }
+
+    /// Reads each key at its own time; see [`Consistency::PerKey`].
+    #[must_use]
+    pub fn per_key(self) -> Self {
+        Self { consistency: Consistency::PerKey, ..self }
     }
 
     /// Continues after a [cursor](field@Query::cursor).

@@ -1,7 +1,7 @@
 //! Consistent, read-only snapshots of all keys, or of a range.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,11 +21,14 @@ use crate::core::topology::Topology;
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 use crate::lifetime::{Resource, joined};
-use crate::scan::{Scan, read_pages, release};
+use crate::scan::{Scan, read_pages, send_all};
 use crate::types::{Consistency, Entry, ScanOptions};
 
 /// The maximum number of concurrent reads in one call.
 const GETS_IN_FLIGHT_MAX: usize = 128;
+
+/// How often a reader touches all views of a snapshot during one lifetime.
+const TOUCHES_PER_LIFE: u32 = 10;
 
 /// A consistent, read-only view of the keys; see [`Client::snapshot`]. It is cheap to clone, and is released when the
 /// last clone is dropped or its client is closed.
@@ -42,8 +45,10 @@ pub(crate) struct PinnedViews {
     /// Identifies the snapshot in a query.
     reply: v1::MomentReply,
     range: ScanOptions,
-    /// The runtime that sends the release.
+    /// The runtime that sends the touches and the release.
     runtime: Handle,
+    /// When all views were last touched, by the client's clock.
+    touched_at_ms: AtomicU64,
     is_released: AtomicBool,
 }
 
@@ -58,8 +63,10 @@ impl Resource for PinnedViews {
         if self.is_released.swap(true, Ordering::Relaxed) {
             return;
         }
-        let requests = self.views.releases();
-        self.cluster.lifetime.spawn_release(&self.runtime, release(self.cluster.clone(), requests, None));
+        // If a request fails, its view expires later.
+        let (cluster, requests) = (self.cluster.clone(), self.views.releases());
+        let release = async move { drop(send_all(&cluster, requests, None).await) };
+        self.cluster.lifetime.spawn_release(&self.runtime, release);
     }
 }
 
@@ -85,8 +92,9 @@ impl Client {
     /// If a shard is unavailable, the snapshot is taken without it; see [`Snapshot::missing_shards`]. A read that needs
     /// that shard fails with [`Error::SnapshotEnded`], and never omits keys.
     ///
-    /// The nodes retain overwritten values for the snapshot for up to five minutes. It expires earlier if memory or
-    /// disk space runs low, a node stops, or a replica moves. Reads then fail with [`Error::SnapshotEnded`].
+    /// The nodes retain overwritten values for the snapshot until five minutes after its last read. It expires earlier
+    /// if memory or disk space runs low, a node stops, or a replica moves. Reads then fail with
+    /// [`Error::SnapshotEnded`].
     ///
     /// ```no_run
     /// # async fn report(client: &kritaclient::Client) -> kritaclient::Result<()> {
@@ -135,34 +143,9 @@ impl Client {
         range: ScanOptions,
         coverage: SnapshotCoverage,
     ) -> Result<Snapshot> {
-        let request = self.clone().request_snapshot(range, coverage);
-        joined(tokio::spawn(self.cluster().options.trace_source.inherit(request)).await)
-    }
-
-    async fn request_snapshot(self, range: ScanOptions, coverage: SnapshotCoverage) -> Result<Snapshot> {
-        let mut call = self.call(CallKind::Read, range.timeout).with_long_attempts();
-        let cluster = self.cluster();
-        let (start, end) = (range.start.clone(), range.end.clone());
-        // Any core can coordinate the snapshot. A random one spreads the load, unless the range has only one shard.
-        let drawn = getrandom::u64().unwrap_or(0);
-        let slice_of = |topology: &Topology| {
-            let positions = topology.ring().placement().positions(&start, &end);
-            slice_at(drawn.clamp(positions.first(), positions.last()), topology.slice_count())
-        };
-        let shard = cluster.with_topology(&mut call, slice_of).await?;
-        let request =
-            Request::Moment(v1::Moment { shard, start, end, timeout_ms: 0, coverage: coverage.into() });
-        let reply = match cluster.run(call, CallKind::Read, shard, request).await? {
-            Response::Moment(reply) => reply,
-            other => return Err(unexpected(&other)),
-        };
-        let views = SnapshotViews::new(&reply).ok_or_else(|| {
-            Error::new(ErrorCode::Internal, "the snapshot's views do not cover the hash ring")
-        })?;
-        let reply = v1::MomentReply { served_by: None, ..reply };
-        let (runtime, is_released) = (Handle::current(), AtomicBool::new(false));
-        let pinned = PinnedViews { cluster: cluster.clone(), views, reply, range, runtime, is_released };
-        Ok(Snapshot { pinned: Arc::new(pinned), timeout: self.timeout() })
+        let range = ScanOptions { timeout: range.timeout.or(self.timeout()), ..range };
+        let pinned = PinnedViews::take(self.cluster().clone(), range, coverage).await?;
+        Ok(Snapshot { pinned, timeout: self.timeout() })
     }
 }
 
@@ -173,7 +156,7 @@ impl Snapshot {
         Self { pinned: self.pinned.clone(), timeout: Some(timeout) }
     }
 
-    /// The snapshot's maximum lifetime, counted from when it was taken.
+    /// How long the snapshot lasts without being read.
     pub fn lifetime(&self) -> Duration {
         Duration::from_millis(self.pinned.reply.life_ms.into())
     }
@@ -305,6 +288,10 @@ impl Snapshot {
         &self.pinned.cluster
     }
 
+    pub(crate) fn pinned(&self) -> &Arc<PinnedViews> {
+        &self.pinned
+    }
+
     pub(crate) fn timeout(&self) -> Option<Duration> {
         self.timeout
     }
@@ -329,6 +316,77 @@ impl Snapshot {
 }
 
 impl PinnedViews {
+    /// Takes a snapshot. If the caller is canceled, the snapshot is released when it arrives.
+    pub(crate) async fn take(
+        cluster: Arc<Cluster>,
+        range: ScanOptions,
+        coverage: SnapshotCoverage,
+    ) -> Result<Arc<Self>> {
+        let request = Self::request(cluster.clone(), range, coverage);
+        joined(tokio::spawn(cluster.options.trace_source.inherit(request)).await)
+    }
+
+    async fn request(
+        cluster: Arc<Cluster>,
+        range: ScanOptions,
+        coverage: SnapshotCoverage,
+    ) -> Result<Arc<Self>> {
+        let mut call = cluster.call(CallKind::Read, range.timeout).with_long_attempts();
+        let (start, end) = (range.start.clone(), range.end.clone());
+        // Any core can coordinate the snapshot. A random one spreads the load, unless the range has only one shard.
+        let drawn = getrandom::u64().unwrap_or(0);
+        let slice_of = |topology: &Topology| {
+            let positions = topology.ring().placement().positions(&start, &end);
+            slice_at(drawn.clamp(positions.first(), positions.last()), topology.slice_count())
+        };
+        let shard = cluster.with_topology(&mut call, slice_of).await?;
+        let request =
+            Request::Moment(v1::Moment { shard, start, end, timeout_ms: 0, coverage: coverage.into() });
+        match cluster.run(call, CallKind::Read, shard, request).await? {
+            Response::Moment(reply) => Self::new(cluster, reply, range),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Takes charge of a snapshot that a node has opened.
+    pub(crate) fn new(
+        cluster: Arc<Cluster>,
+        reply: v1::MomentReply,
+        range: ScanOptions,
+    ) -> Result<Arc<Self>> {
+        let views = SnapshotViews::new(&reply).ok_or_else(|| {
+            Error::new(ErrorCode::Internal, "the snapshot's views do not cover the hash ring")
+        })?;
+        Ok(Arc::new(Self {
+            touched_at_ms: AtomicU64::new(cluster.now().0),
+            cluster,
+            views,
+            reply: v1::MomentReply { served_by: None, ..reply },
+            range,
+            runtime: Handle::current(),
+            is_released: AtomicBool::new(false),
+        }))
+    }
+
+    /// Records that a node has closed the snapshot, so that it needs no release.
+    pub(crate) fn mark_released(&self) {
+        self.is_released.store(true, Ordering::Relaxed);
+    }
+
+    /// Reports that the reader is making progress. A read extends only the view that it needs, so this reads from all
+    /// views now and then, in the background. A view that is lost fails the next read that needs it.
+    pub(crate) fn keep_alive(&self) {
+        let (now_ms, interval_ms) = (self.cluster.now().0, u64::from(self.reply.life_ms / TOUCHES_PER_LIFE));
+        if now_ms <= self.touched_at_ms.load(Ordering::Relaxed) + interval_ms || self.check_open().is_err() {
+            return;
+        }
+        self.touched_at_ms.store(now_ms, Ordering::Relaxed);
+        let (start, end) = (self.range.start.clone(), successor(&self.range.start));
+        let touch = v1::Scan { start, end, items_max: 1, keys_only: true, keep: true, ..v1::Scan::default() };
+        let (cluster, requests) = (self.cluster.clone(), self.views.to_each(&touch));
+        self.runtime.spawn(async move { drop(send_all(&cluster, requests, None).await) });
+    }
+
     pub(crate) fn placement(&self) -> KeyPlacement {
         KeyPlacement::from_wire(self.reply.hash_tags)
     }
@@ -351,12 +409,19 @@ impl PinnedViews {
         self.check_open()?;
         self.views.check_readable(range)?;
         let requests = self.views.requests(range, &v1::Scan { keep: true, ..page });
-        let reply = read_pages(&self.cluster, requests, timeout).await?;
-        match reply.held {
-            true => Ok(reply),
-            false => {
-                Err(Error::new(ErrorCode::SnapshotEnded, "the snapshot has expired on one of the shards"))
-            }
-        }
+        self.keep_alive();
+        read_pages(&self.cluster, requests, timeout).await
     }
+}
+
+/// Explains that a snapshot that the caller has not asked for is lost or unreachable. Other errors stay unchanged.
+pub(crate) fn name_opt_out(mut error: Error) -> Error {
+    if let Error::SnapshotEnded(detail) | Error::Unavailable(detail) = &mut error {
+        detail.message = format!(
+            "cannot continue at the same point in time ({}): start again, or set the consistency to per_key to read \
+             each key at its own time",
+            detail.message
+        );
+    }
+    error
 }

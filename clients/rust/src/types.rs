@@ -78,7 +78,7 @@ pub struct ShardVersion {
     pub applied_index: u64,
     /// The first key that was read at this position.
     pub start: Bytes,
-    /// The shard dropped the scan's snapshot, so its keys before `start` were read at an earlier position.
+    /// Keys before `start` were read at an earlier position. That happens only in a scan that is per key or stale.
     pub is_newer: bool,
     /// No quorum confirmed the read, so the items may be stale.
     pub is_stale: bool,
@@ -529,7 +529,7 @@ pub struct ScanOptions {
     pub limit: Option<u64>,
     /// The maximum number of items per page and shard. 0 selects a default with low memory use.
     pub page_items: u32,
-    /// The consistency level of each page.
+    /// The consistency level.
     pub consistency: Consistency,
     /// The timeout for each page, including retries. `None` means the client's default.
     pub timeout: Option<Duration>,
@@ -546,6 +546,12 @@ impl ScanOptions {
     /// Fetches only keys, without values.
     pub fn keys_only(mut self) -> Self {
         self.keys_only = true;
+        self
+    }
+
+    /// Reads each key at its own time; see [`Consistency::PerKey`].
+    pub fn per_key(mut self) -> Self {
+        self.consistency = Consistency::PerKey;
         self
     }
 

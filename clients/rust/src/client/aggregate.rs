@@ -15,9 +15,9 @@ use crate::query::Query;
 use crate::snapshot::Snapshot;
 
 impl Client {
-    /// Computes counts, sums, minimums, maximums and averages of a query's matches on the servers. Each key counts
-    /// once, as it was at some time during the call; for one consistent state, use [`Snapshot::aggregate`]. The timeout
-    /// applies to each request, so a large range can take longer.
+    /// Computes counts, sums, minimums, maximums and averages of a query's matches on the servers. By default, it
+    /// reads one point in time, and starts again if it loses its snapshot. The timeout applies to each request, so a
+    /// large range can take longer.
     ///
     /// ```no_run
     /// # use kritaclient::{Aggregation, Query, parse_path};
@@ -33,10 +33,11 @@ impl Client {
     /// [`Error::InvalidRequest`](crate::Error::InvalidRequest) if a function cannot use a value, such as a string in a
     /// sum, if the groups or a number exceed a limit, or if the query has a limit, an order or a projection.
     pub async fn aggregate(&self, query: impl Into<Query>, aggregation: &Aggregation) -> Result<Aggregates> {
-        let query = query.into();
+        let query: Query = query.into();
         validate(&query, aggregation)?;
         let timeout = query.timeout.or(self.timeout());
-        read_all(self.cluster(), timeout, Pager::counting(query), aggregation).await
+        let read = |query| read_all(self.cluster(), timeout, Pager::counting(query), aggregation);
+        self.restarting(&query, read).await
     }
 }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_core::Stream;
 use krita_proto::v1;
+use tokio::time::Instant;
 
 use super::Client;
 use crate::cluster::{Cluster, unexpected};
@@ -19,23 +20,26 @@ use crate::core::query::{Pager, RangeDelete};
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 use crate::query::{Explanation, Query, QueryPage};
-use crate::snapshot::Snapshot;
+use crate::snapshot::{PinnedViews, Snapshot, name_opt_out};
 use crate::types::{ScanItem, ScanOptions};
 
 /// The number of items that [`Client::query_page`] returns if the query has no limit.
 const PAGE_LIMIT_DEFAULT: u64 = 1_000;
 
+/// The pause before a call that has lost its snapshot starts again.
+const RESTART_PAUSE: Duration = Duration::from_millis(50);
+
 impl Client {
-    /// Runs a query, fetching one page at a time as the results are consumed. Each page sees every write that was
-    /// acknowledged before it was requested. For one consistent view, use [`Snapshot::query`].
+    /// Runs a query, fetching one page at a time as the results are consumed. By default, all pages show one point in
+    /// time, as in [`Client::scan`].
     pub fn query(&self, query: Query) -> QueryResults {
-        self.results(query, Pager::new)
+        self.results(query, Pager::looping)
     }
 
     /// Returns the first results of a query, and the cursor after them. The page has as many items as the query's
     /// limit, or 1,000 if it has none. It is shorter only at the end of the range.
     pub async fn query_page(&self, query: Query) -> Result<QueryPage> {
-        self.query(limited(query)).into_page().await
+        self.restarting(&limited(query), |query| self.query(query).into_page()).await
     }
 
     /// Scans a range in descending key order. It is a [query](Client::query) without a filter.
@@ -44,14 +48,33 @@ impl Client {
     }
 
     /// Counts the keys that match a [`Query`] or [`ScanOptions`]. The servers do the counting, and its duration grows
-    /// with the number of keys that they examine.
+    /// with the number of keys that they examine. By default, it counts one point in time.
     pub async fn count(&self, query: impl Into<Query>) -> Result<u64> {
         Ok(self.count_explained(query).await?.0)
     }
 
     /// Like [`Client::count`], and also returns how the servers found the keys.
     pub async fn count_explained(&self, query: impl Into<Query>) -> Result<(u64, Explanation)> {
-        self.results(query.into(), Pager::counting).into_count().await
+        let query: Query = query.into();
+        self.restarting(&query, |query| self.results(query, Pager::counting).into_count()).await
+    }
+
+    /// Runs a read that returns one result. If it loses its snapshot, it starts again, for up to one timeout.
+    pub(super) async fn restarting<T, F: Future<Output = Result<T>>>(
+        &self,
+        query: &Query,
+        read: impl Fn(Query) -> F,
+    ) -> Result<T> {
+        let timeout = Duration::from_millis(self.cluster.timeout_ms(query.timeout.or(self.timeout)));
+        let mut first_loss = None;
+        loop {
+            match read(query.clone()).await {
+                Err(Error::SnapshotEnded(_))
+                    if first_loss.get_or_insert_with(Instant::now).elapsed() < timeout => {}
+                result => return result,
+            }
+            tokio::time::sleep(RESTART_PAUSE).await;
+        }
     }
 
     /// Deletes all keys that start with `prefix`, which must not be empty, and returns how many were deleted. Requires
@@ -158,19 +181,22 @@ impl Snapshot {
         let timeout = query.timeout.or(self.timeout());
         let mut results =
             QueryResults::new(self.cluster().clone(), timeout, pager(query).on_snapshot(self.to_wire()));
-        results.snapshot = Some(self.clone());
+        results.snapshot = Some(self.pinned().clone());
         results
     }
 }
 
-/// A query in progress: a [`Stream`] of its items. It buffers at most one page, and holds no resources on the servers.
-/// An error ends the stream; to resume, start a new query after [`QueryResults::cursor`].
+/// A query in progress: a [`Stream`] of its items. It buffers at most one page. Dropping it releases its resources on
+/// the servers. An error ends the stream. A new query can start after [`QueryResults::cursor`], but it reads a later
+/// point in time.
 pub struct QueryResults {
     cluster: Arc<Cluster>,
     timeout: Option<Duration>,
     pager: Pager,
     /// The snapshot that the pager reads. Holding it here prevents its release.
-    snapshot: Option<Snapshot>,
+    snapshot: Option<Arc<PinnedViews>>,
+    /// A node has opened `snapshot` for this query, and closes it with the last page.
+    owns_snapshot: bool,
     /// The rest of the latest page, if the caller has received only some of its items.
     unread: Option<UnreadPage>,
     /// The request for the next page. It is kept here so that a cancelled wait loses nothing.
@@ -190,7 +216,16 @@ struct UnreadPage {
 
 impl QueryResults {
     fn new(cluster: Arc<Cluster>, timeout: Option<Duration>, pager: Pager) -> Self {
-        Self { cluster, timeout, pager, snapshot: None, unread: None, fetch: None, has_failed: false }
+        Self {
+            cluster,
+            timeout,
+            pager,
+            snapshot: None,
+            owns_snapshot: false,
+            unread: None,
+            fetch: None,
+            has_failed: false,
+        }
     }
 
     /// Returns the next item, or `None` at the end. This method is cancel safe.
@@ -224,6 +259,20 @@ impl QueryResults {
         self.pager.explanation()
     }
 
+    /// Lets the stream continue after an error: it repeats the request that failed.
+    #[doc(hidden)]
+    pub fn retry(&mut self) {
+        self.has_failed = false;
+    }
+
+    /// Like [`Scan::keep_alive`](crate::Scan::keep_alive).
+    #[doc(hidden)]
+    pub fn keep_alive(&self) {
+        if let Some(pinned) = &self.snapshot {
+            pinned.keep_alive();
+        }
+    }
+
     async fn into_page(mut self) -> Result<QueryPage> {
         let mut items = Vec::new();
         while let Some(page) = self.next_page().await {
@@ -239,6 +288,7 @@ impl QueryResults {
     }
 
     pub(crate) fn poll_record(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<(Bytes, Record)>>> {
+        self.keep_alive();
         loop {
             if let Some(unread) = &mut self.unread {
                 let item = unread.items.pop_front();
@@ -267,9 +317,24 @@ impl QueryResults {
         }
         let Some(pending) = &mut self.fetch else { return Poll::Ready(None) };
         let reply = ready!(pending.as_mut().poll(context));
-        let page = reply.and_then(|reply| self.pager.received(reply));
+        let page = reply.and_then(|reply| self.received(reply));
         (self.fetch, self.has_failed) = (None, page.is_err());
-        Poll::Ready(Some(page))
+        Poll::Ready(Some(if self.owns_snapshot { page.map_err(name_opt_out) } else { page }))
+    }
+
+    fn received(&mut self, reply: v1::QueryReply) -> Result<QueryPage> {
+        if let Some(opened) = reply.snapshot.clone() {
+            let range = ScanOptions { start: self.pager.first_key().clone(), ..ScanOptions::default() };
+            self.snapshot = Some(PinnedViews::new(self.cluster.clone(), opened, range)?);
+            self.owns_snapshot = true;
+        }
+        let page = self.pager.received(reply)?;
+        if let Some(pinned) = self.snapshot.take_if(|_| self.pager.is_done())
+            && self.owns_snapshot
+        {
+            pinned.mark_released();
+        }
+        Ok(page)
     }
 }
 

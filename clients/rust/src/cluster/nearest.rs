@@ -24,18 +24,10 @@ const SAMPLES_MIN: usize = 2;
 const REMEASURE_AFTER_MS: u64 = 10_000;
 const REMEASURE_AFTER_READS: u64 = 200;
 
-/// A scan's replica is remembered until at least this many others have been used since its last page.
-const SCANS_PER_GENERATION: usize = 16_384;
-
-/// The id of a scan's views, and a shard.
-type ScanKey = (u64, u32);
-
 #[derive(Default)]
 pub(super) struct Nearest {
     nodes: BTreeMap<u32, Latencies>,
     reads: u64,
-    /// The node that pins each scan's view, in the current generation and in the previous one.
-    scans: [BTreeMap<ScanKey, u32>; 2],
 }
 
 #[derive(Default)]
@@ -56,33 +48,17 @@ impl Cluster {
         request: &Request,
         now: Timestamp,
     ) -> Option<(u32, Target)> {
-        let mut state = self.state();
-        let State { topology, nearest, .. } = &mut *state;
+        let state = self.state();
+        let State { topology, nearest, .. } = &*state;
         let topology = topology.as_ref()?;
         let shard = request.route().shard(topology.ring(), slice);
         let target = match request.takes_any() {
             true => {
-                let scan = match request {
-                    Request::Scan(scan) if scan.scan_id != 0 => Some((scan.scan_id, shard)),
-                    _ => None,
-                };
-                let pinned = scan.and_then(|scan| nearest.node_of_scan(scan));
-                let distance = |node: u32| match pinned {
-                    // After a failure, all other replicas get their turn.
-                    _ if avoid.is_some() => Duration::ZERO,
-                    // A scan stays on the replica that pins its view.
-                    Some(pinned) if pinned == node => Duration::ZERO,
-                    Some(_) => Duration::MAX,
-                    None => nearest.distance(node, now),
-                };
+                // After a failure, all other replicas get their turn.
+                let distance =
+                    |node: u32| if avoid.is_some() { Duration::ZERO } else { nearest.distance(node, now) };
                 let rotation = call.attempts().wrapping_add(self.preference).wrapping_add(shard);
-                let target = topology.nearest_target(shard, avoid, rotation, now, distance)?;
-                if let Some(scan) = scan {
-                    // The view is on the node that the first page reached in the end.
-                    let has_view = matches!(request, Request::Scan(page) if page.applied_index != 0);
-                    nearest.pin_scan(scan, pinned.filter(|_| has_view).unwrap_or(target.node_number));
-                }
-                Some(target)
+                topology.nearest_target(shard, avoid, rotation, now, distance)
             }
             false => topology.shard_target(shard, avoid, call.attempts(), now),
         };
@@ -129,18 +105,6 @@ impl Nearest {
             .get(&node)
             .filter(|it| it.recent.len() >= SAMPLES_MIN && it.last.is_some_and(is_current));
         known.and_then(|it| it.recent.iter().copied().min()).unwrap_or_default()
-    }
-
-    /// The node that pins the scan's view.
-    fn node_of_scan(&self, scan: ScanKey) -> Option<u32> {
-        self.scans.iter().find_map(|generation| generation.get(&scan).copied())
-    }
-
-    fn pin_scan(&mut self, scan: ScanKey, node: u32) {
-        if self.scans[0].len() == SCANS_PER_GENERATION {
-            self.scans[1] = std::mem::take(&mut self.scans[0]);
-        }
-        self.scans[0].insert(scan, node);
     }
 }
 

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use krita_proto::merge::MergeOptions;
 pub use krita_proto::merge::{BadPage, Fetch, Merged};
-use krita_proto::ordering::CollectTree as _;
 use krita_proto::ring::{HashRange, Ring};
 use krita_proto::v1;
 
@@ -44,58 +43,37 @@ impl Merge {
     pub fn replan(&mut self, part: u32, ring: &Ring) -> bool {
         let is_divided = ring.owner_of(self.hash_range(part)).is_none();
         if is_divided {
+            self.versions.entry(part).and_modify(|version| version.is_newer = true);
             self.pages.replan(part, ring);
         }
         is_divided
     }
 
-    /// Reads each shard at the given log index. `applied` starts with shard 1.
-    pub fn as_of(mut self, applied: &[u64], start: &Bytes) -> Self {
-        let version = |applied_index| ShardVersion {
-            applied_index,
-            start: start.clone(),
-            is_newer: false,
-            is_stale: false,
-        };
-        self.versions = (1..).zip(applied.iter().copied().map(version)).collect_tree();
-        self
+    /// The number of parts that are being read.
+    pub fn part_count(&self) -> usize {
+        self.pages.part_count()
     }
 
     /// Returns the pages to request now, each only once. Pass the responses to [`Merge::page`].
     pub fn fetches(&mut self) -> Vec<Fetch> {
-        let fetches = self.pages.all_fetches();
-        self.with_versions(fetches)
+        self.pages.all_fetches()
     }
 
     /// Like [`Merge::fetches`], but when one shard needs a page, it also returns those that the others will need next.
     /// The requests for one node can then share a bundle. Up to two pages per shard are in memory.
     pub fn round_of_fetches(&mut self) -> Vec<Fetch> {
-        let fetches = self.pages.round_of_fetches();
-        self.with_versions(fetches)
-    }
-
-    fn with_versions(&self, mut fetches: Vec<Fetch>) -> Vec<Fetch> {
-        // After a call of `as_of`, a shard's version is known before its first page arrives.
-        for fetch in &mut fetches {
-            fetch.applied_index = self.versions.get(&fetch.shard).map_or(0, |version| version.applied_index);
-        }
-        fetches
+        self.pages.round_of_fetches()
     }
 
     /// Adds the page that a shard returned.
     pub fn page(&mut self, shard: u32, reply: v1::ScanReply) -> Result<(), BadPage> {
-        self.pages.page(shard, reply)?;
-        for v1::ShardVersion { applied_index, start, stale, newer, .. } in self.pages.take_versions() {
-            let before = self.versions.get(&shard).map(|version| version.applied_index);
-            if before != Some(applied_index) {
-                let version = ShardVersion {
-                    applied_index,
-                    start,
-                    is_newer: newer || before.is_some(),
-                    is_stale: stale,
-                };
-                self.versions.insert(shard, version);
-            }
+        let (applied_index, is_stale) = (reply.applied_index, reply.stale);
+        let start = self.pages.page(shard, reply)?;
+        let first = ShardVersion { applied_index, start: start.clone(), is_newer: false, is_stale };
+        let version = self.versions.entry(shard).or_insert(first);
+        version.is_stale |= is_stale;
+        if version.applied_index != applied_index {
+            (version.applied_index, version.start, version.is_newer) = (applied_index, start, true);
         }
         Ok(())
     }
@@ -126,11 +104,6 @@ impl Merge {
             }
         }
         by_slice
-    }
-
-    /// Returns the shards that have not been read to the end.
-    pub fn open_shards(&self) -> Vec<u32> {
-        self.pages.open_shards()
     }
 
     /// The number of buffered items.
@@ -181,7 +154,7 @@ mod tests {
                     Merged::Waiting => {
                         let fetches = merge.fetches();
                         prop_assert!(!fetches.is_empty(), "the merge waits for a page that it never requested");
-                        for Fetch { shard, start, .. } in fetches {
+                        for Fetch { shard, start } in fetches {
                             merge.page(shard, page_of(&shards[shard as usize - 1], &start, items_max)).unwrap();
                         }
                     }
@@ -234,6 +207,5 @@ mod tests {
             seen.push((version.applied_index, version.start.to_vec(), version.is_newer));
         }
         assert_eq!(seen, [(5, vec![], false), (5, vec![], false), (9, b"b\0".to_vec(), true)]);
-        assert_eq!((merge.open_shards(), merge.fetches()[0].applied_index), (vec![1], 9));
     }
 }

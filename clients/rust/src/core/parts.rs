@@ -92,9 +92,13 @@ impl SnapshotViews {
 
     /// Returns the requests that release the views.
     pub fn releases(&self) -> Vec<v1::Scan> {
-        let release = v1::Scan { release: true, ..v1::Scan::default() };
+        self.to_each(&v1::Scan { release: true, ..v1::Scan::default() })
+    }
+
+    /// Returns a copy of the request for each view that is not missing.
+    pub fn to_each(&self, request: &v1::Scan) -> Vec<v1::Scan> {
         let pinned = self.parts.iter().filter(|part| !part.is_missing);
-        pinned.flat_map(|part| self.requests(part.hash_range, &release)).collect()
+        pinned.flat_map(|part| self.requests(part.hash_range, request)).collect()
     }
 
     /// Returns a copy of the request `page` for each view that overlaps `range`. Combine the responses with
@@ -128,10 +132,9 @@ pub fn join_pages(mut pages: Vec<v1::ScanReply>) -> v1::ScanReply {
     }
     let unfinished = pages.iter().filter(|page| page.more);
     let limit = unfinished.map(|page| page.items.last().map(|last| last.key.clone())).min();
-    let mut joined = v1::ScanReply { more: limit.is_some(), held: true, ..v1::ScanReply::default() };
+    let mut joined = v1::ScanReply { more: limit.is_some(), ..v1::ScanReply::default() };
     for page in pages {
         joined.applied_index = joined.applied_index.max(page.applied_index);
-        joined.held &= page.held;
         joined.stale |= page.stale;
         joined.items.extend(page.items);
     }

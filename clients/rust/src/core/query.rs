@@ -1,6 +1,7 @@
 //! The client's side of queries, counts and range deletes: one request after another, each with the previous cursor.
 //!
-//! Any node serves these requests and merges the shards, so the client keeps only a cursor. The driver sends each
+//! Any node serves these requests and merges the shards, so the client keeps only a cursor, and the
+//! snapshot that a node may have opened for a loop. The driver sends each
 //! request as a [read](crate::core::call::CallKind::Read) to any shard, and passes the reply back. After an error the
 //! state is unchanged, so the driver may send the request again.
 
@@ -17,6 +18,7 @@ use krita_proto::v1;
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 use crate::query::{Direction, Explanation, Query, QueryPage};
+use crate::types::Consistency;
 
 /// The default number of items per request. The node also limits the size of a page in bytes.
 const PAGE_ITEMS_DEFAULT: u32 = 1_000;
@@ -40,7 +42,16 @@ pub struct Pager {
 }
 
 impl Pager {
-    /// Starts a query that returns items.
+    /// Like [`Pager::new`], but all pages show one point in time, if the query's consistency level asks for that. A
+    /// driver that stops early should release the snapshot that a reply has returned.
+    pub fn looping(query: Query) -> Self {
+        let auto_snapshot = query.consistency.needs_one_instant();
+        let mut pager = Self::new(query);
+        pager.template.auto_snapshot = auto_snapshot;
+        pager
+    }
+
+    /// Starts a query that returns items. Each page shows its own point in time.
     pub fn new(query: Query) -> Self {
         let output = if query.keys_only { v1::QueryOutput::Keys } else { v1::QueryOutput::Values };
         Self::with_output(query, output)
@@ -66,7 +77,10 @@ impl Pager {
             index: query.index.unwrap_or_default(),
             check_types: query.check_types,
             except_locks: query.except_locks,
-            consistency: query.consistency.to_wire(),
+            consistency: match query.consistency == Consistency::PerKey {
+                true => v1::Consistency::PerKey.into(),
+                false => query.consistency.to_wire(),
+            },
             ..v1::Query::default()
         };
         let template = if query.includes_queues { template } else { without_queues(template) };
@@ -93,10 +107,26 @@ impl Pager {
     /// Reads from a snapshot, which must cover the range.
     #[must_use]
     pub fn on_snapshot(mut self, snapshot: v1::MomentReply) -> Self {
+        // The last page must not close the caller's snapshot.
+        self.template.auto_snapshot = false;
+        self.read_from(snapshot);
+        self
+    }
+
+    fn read_from(&mut self, snapshot: v1::MomentReply) {
         self.template.snapshot = Some(snapshot);
         // Only the nodes that hold the snapshot can serve it.
         self.template.set_consistency(v1::Consistency::Linearizable);
-        self
+    }
+
+    /// Whether the pages so far have reached the end of the range or the limit.
+    pub fn is_done(&self) -> bool {
+        self.remaining == 0 || self.cursor().is_none()
+    }
+
+    /// The lower bound of the query's range.
+    pub fn first_key(&self) -> &Bytes {
+        (&self.template.start).max(&self.template.prefix)
     }
 
     /// Returns the next request, or `None` at the end of the range or at the limit.
@@ -106,8 +136,13 @@ impl Pager {
     pub fn request(&self) -> Result<Option<v1::Query>> {
         self.validity.clone()?;
         let items_max = self.items_max();
-        let request =
-            |cursor: &str| v1::Query { cursor: cursor.to_owned(), items_max, ..self.template.clone() };
+        let last_page = self.template.auto_snapshot && self.remaining == u64::from(items_max);
+        let request = |cursor: &str| v1::Query {
+            cursor: cursor.to_owned(),
+            items_max,
+            last_page,
+            ..self.template.clone()
+        };
         Ok(self.position.cursor().filter(|_| items_max > 0).map(request))
     }
 
@@ -122,6 +157,9 @@ impl Pager {
         }
         let explanation = Explanation::of_reply(&reply);
         self.position.advance(reply.cursor)?;
+        if let Some(snapshot) = reply.snapshot {
+            self.read_from(snapshot);
+        }
         self.remaining -= reply.items.len() as u64;
         self.count = self.count.saturating_add(reply.count);
         self.explanation.add(&explanation);
@@ -368,6 +406,22 @@ mod tests {
         assert_eq!(pager.received(reply(3, "two")).unwrap_err().code(), ErrorCode::Internal);
         pager.received(reply(2, "two")).unwrap();
         assert_eq!((next(&pager), pager.cursor()), (None, Some("two")));
+    }
+
+    #[test]
+    fn loop_passes_its_snapshot_on_and_marks_its_last_page() {
+        let sent = |pager: &Pager| {
+            let request = pager.request().unwrap().unwrap();
+            (request.auto_snapshot, request.last_page, request.snapshot.map(|snapshot| snapshot.scan_id))
+        };
+        let query = Query { page_items: 3, ..Query::prefix("a").limit(5) };
+        let snapshot = v1::MomentReply { scan_id: 7, ..Default::default() };
+        let mut pager = Pager::looping(query.clone());
+        assert_eq!(sent(&pager), (true, false, None));
+        assert_eq!(sent(&pager.clone().on_snapshot(snapshot.clone())), (false, false, Some(7)));
+        pager.received(v1::QueryReply { snapshot: Some(snapshot), ..reply(3, "one") }).unwrap();
+        assert_eq!(sent(&pager), (true, true, Some(7)));
+        assert_eq!(sent(&Pager::looping(query.per_key())), (false, false, None));
     }
 
     #[test]

@@ -89,7 +89,7 @@ pub(super) async fn page(
             let due: Vec<Fetch> = std::iter::from_fn(|| merge.next_fetch()).take(free).collect();
             (due, merge.page_items(), 0)
         };
-        for Fetch { shard: stream, start, .. } in due {
+        for Fetch { shard: stream, start } in due {
             let (shard, part) = parts[stream as usize - 1];
             let scan = v1::Scan {
                 shard: SliceNumber::at(part.first(), ring.slice_count()).0,
