@@ -91,8 +91,10 @@ pub(crate) fn parse_consistency(name: &str) -> PyResult<Consistency> {
         "linearizable" => Ok(Consistency::Linearizable),
         "available" => Ok(Consistency::Available),
         "any" => Ok(Consistency::Any),
+        "per_key" => Ok(Consistency::PerKey),
         other => {
-            let message = format!("consistency must be linearizable, available or any, not {other:?}");
+            let message =
+                format!("consistency must be linearizable, per_key, available or any, not {other:?}");
             Err(PyValueError::new_err(message))
         }
     }

@@ -20,8 +20,9 @@ use crate::convert::{
 };
 use crate::expiry::{self, ExpiryArguments};
 use crate::lock::Lock;
+use crate::pages::Pages;
 use crate::process::{Owned, Process};
-use crate::query::{Query, direction, next_page, path};
+use crate::query::{Query, direction, path};
 use crate::queue::{DeleteReport, QueueReply};
 use crate::scan::Scan;
 use crate::snapshot::Snapshot;
@@ -477,15 +478,11 @@ impl Handle {
     }
 
     /// Reads one page of a query. Returns `(items, cursor, explanation)`.
-    fn query_page(
-        &self,
-        py: Python<'_>,
-        query: &Query,
-        cursor: Option<String>,
-        limit: Option<u64>,
-    ) -> PyResult<Call> {
-        let query = query.at(cursor, limit);
-        self.call(py, |client| next_page(client.query(query)))
+    fn query_page(&self, py: Python<'_>, pages: &Pages, number: u64) -> PyResult<Call> {
+        self.on_connection(py, |connection| {
+            let start = connection.client().cloned().map(|client| move |query| client.query(query));
+            pages.read(connection.process(), number, start)
+        })?
     }
 
     /// Counts the matches of a query.

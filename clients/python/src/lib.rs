@@ -8,6 +8,7 @@
 //! | [`call`] | one call: waited for with the GIL released, or run for an asyncio loop |
 //! | [`scan`] | a scan, a few items at a time |
 //! | [`query`] | filters and fields as arguments; pages and indexes as results |
+//! | [`pages`] | a loop over a query, one page at a time |
 //! | [`snapshot`] | a consistent snapshot of all shards |
 //! | [`transaction`] | one attempt of a transaction |
 //! | [`lock`] | a distributed lock that was granted |
@@ -31,6 +32,7 @@ mod expiry;
 mod handle;
 mod idempotency;
 mod lock;
+mod pages;
 mod patch;
 mod process;
 mod query;
@@ -62,6 +64,8 @@ mod native {
     use crate::idempotency::{digest_of_request, digest_of_writes};
     #[pymodule_export]
     use crate::lock::Lock;
+    #[pymodule_export]
+    use crate::pages::Pages;
     #[pymodule_export]
     use crate::process::wait_for_releases;
     #[pymodule_export]

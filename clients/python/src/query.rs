@@ -1,15 +1,13 @@
 //! Converts the filters and fields of queries from Python, and pages and index descriptions to Python.
 
 use kritaclient::json::FILTER_DEPTH_MAX;
-use kritaclient::{
-    Direction, Error, Explanation, Field, Filter, Index, Path, QueryPage, QueryResults, Scalar, ScanOptions,
-    json,
-};
+use kritaclient::{Direction, Field, Filter, Index, Path, Scalar, ScanOptions, json};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyString};
 
-use crate::convert::{Reply, duration, failure, invalid, parse_consistency, scan_options};
+use crate::convert::{duration, failure, invalid, parse_consistency, scan_options};
+use crate::pages::Pages;
 
 type Any<'py> = Bound<'py, PyAny>;
 
@@ -73,6 +71,11 @@ impl Query {
     fn checking_types(&self) -> Self {
         Self(self.0.clone().check_types())
     }
+
+    /// Begins a loop over at most `limit` items after `cursor`. Does no I/O.
+    fn pages(&self, cursor: Option<String>, limit: Option<u64>) -> Pages {
+        Pages::new(self.at(cursor, limit))
+    }
 }
 
 impl Query {
@@ -101,14 +104,6 @@ pub(crate) fn merge_patch<'py>(
 /// Converts the Python argument `reverse` into a scan direction.
 pub(crate) fn direction(reverse: bool) -> Direction {
     if reverse { Direction::Reverse } else { Direction::Forward }
-}
-
-/// Reads the next page. If the bounds make the range empty, returns an empty page.
-pub(crate) async fn next_page(mut results: QueryResults) -> Result<Reply, Error> {
-    Ok(match results.next_page().await.transpose()? {
-        Some(QueryPage { items, cursor, explanation, .. }) => Reply::Page(items, cursor, explanation),
-        None => Reply::Page(Vec::new(), None, Explanation::default()),
-    })
 }
 
 /// Converts a field: the text form of a path, or a list of member names.

@@ -7,14 +7,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use kritaclient::{Direction, Error, ErrorCode, QueryResults, Record, ScanOptions, ShardVersion, Snapshot};
+use kritaclient::{
+    Direction, Error, ErrorCode, Query, QueryResults, Record, ScanOptions, ShardVersion, Snapshot,
+};
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
 use crate::call::Call;
+use crate::connection::Connection;
 use crate::convert::Reply;
-use crate::handle::Connection;
 use crate::process::{Owned, Process};
 
 /// The maximum number of items per step.
@@ -26,6 +28,7 @@ struct State {
     pinned: Option<Result<Snapshot, Error>>,
     /// The options for starting the scan, or `None` once the first step has started it.
     options: Option<(ScanOptions, Direction)>,
+    skips_queues: bool,
     scan: Option<Running>,
     /// The error that ended the scan. It is raised after the items that preceded it.
     failure: Option<Error>,
@@ -83,6 +86,7 @@ impl Scan {
             connection,
             pinned,
             options: Some(options),
+            skips_queues: false,
             scan: None,
             failure: None,
             versions: versions.clone(),
@@ -101,6 +105,24 @@ impl Scan {
             (shard, version.applied_index, start, version.is_newer, version.is_stale)
         });
         fields.collect()
+    }
+
+    /// Omits the keys of queues. Call it before the first step.
+    fn skip_queues(&self) {
+        self.state.try_lock().expect("no step has begun").skips_queues = true;
+    }
+
+    /// Reports that the caller has taken an item, so that a slow loop keeps its snapshot.
+    fn keep_alive(&self) {
+        if self.state.process().is_this_one()
+            && let Ok(state) = self.state.try_lock()
+        {
+            match &state.scan {
+                Some(Running::Forward(scan)) => scan.keep_alive(),
+                Some(Running::Reverse(results)) => results.keep_alive(),
+                None => {}
+            }
+        }
     }
 
     /// Returns the next items in key order. The list is empty only at the end.
@@ -134,13 +156,23 @@ impl State {
     async fn items(&mut self) -> Result<Vec<(Bytes, Record)>, Error> {
         if let Some((options, direction)) = self.options.clone() {
             let client = self.connection.client()?;
-            let scan = match (self.pinned.take().transpose()?, direction) {
-                (Some(pinned), Direction::Forward) => Running::Forward(Box::new(pinned.scan(options))),
-                (Some(pinned), Direction::Reverse) => {
-                    Running::Reverse(Box::new(pinned.scan_reverse(options)))
+            let pinned = self.pinned.take().transpose()?;
+            let scan = match direction {
+                Direction::Forward => {
+                    let scan = match pinned {
+                        Some(pinned) => pinned.scan(options),
+                        None => client.scan(options),
+                    };
+                    Running::Forward(Box::new(if self.skips_queues { scan.without_queues() } else { scan }))
                 }
-                (None, Direction::Forward) => Running::Forward(Box::new(client.scan(options))),
-                (None, Direction::Reverse) => Running::Reverse(Box::new(client.scan_reverse(options))),
+                Direction::Reverse => {
+                    let mut query = Query::from(options).reverse();
+                    query.includes_queues = !self.skips_queues;
+                    Running::Reverse(Box::new(match pinned {
+                        Some(pinned) => pinned.query(query),
+                        None => client.query(query),
+                    }))
+                }
             };
             (self.scan, self.options) = (Some(scan), None);
         }

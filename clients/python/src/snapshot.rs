@@ -8,10 +8,11 @@ use pyo3::prelude::*;
 
 use crate::aggregate::{AggregationArguments, aggregation, groups};
 use crate::call::Call;
+use crate::connection::Connection;
 use crate::convert::{Reply, confirmed, data, duration, failure, scan_options};
-use crate::handle::Connection;
+use crate::pages::Pages;
 use crate::process::Owned;
-use crate::query::{Query, direction, next_page};
+use crate::query::{Query, direction};
 use crate::scan::Scan;
 
 struct State {
@@ -150,9 +151,9 @@ impl Snapshot {
     }
 
     /// Reads one page of a query. Returns `(items, cursor, explanation)`.
-    fn query_page(&self, query: &Query, cursor: Option<String>, limit: Option<u64>) -> PyResult<Call> {
-        let query = query.at(cursor, limit);
-        self.call(None, |pinned| next_page(pinned.query(query)))
+    fn query_page(&self, pages: &Pages, number: u64) -> PyResult<Call> {
+        let start = self.pinned(None)?.map(|pinned| move |query| pinned.query(query));
+        pages.read(self.state.process(), number, start)
     }
 
     /// Counts the matches of a query.

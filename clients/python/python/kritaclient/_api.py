@@ -146,14 +146,15 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         """Iterates over keys and values in key order, across all shards. Pages are fetched on demand, in bounded
         memory. With asyncio, use ``async for``.
 
-        Each shard is read from its own snapshot; see :attr:`Scan.versions`. For one consistent view of all shards, use
-        :meth:`snapshot`.
+        By default, all items show one point in time. A long scan opens a snapshot for that, which lasts while you
+        iterate. If a node stops, the scan raises :class:`kritaclient.SnapshotEnded`; ``consistency="per_key"`` opts
+        out.
 
         :param prefix: return only keys that start with this prefix.
         :param start: the start of the range, inclusive.
         :param end: the end of the range, exclusive.
         :param keys_only: do not fetch values.
-        :param reverse: iterate in descending order. Each page then reads the current state, and ``versions`` is empty.
+        :param reverse: iterate in descending order. ``versions`` is then empty.
         :param limit: the maximum number of items.
         :param page_items: the number of keys per page and shard. 0 selects a default with low memory use.
         :param consistency: see :meth:`get`.
@@ -189,10 +190,10 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
 
         With asyncio, use ``async with``.
 
-        The snapshot includes every write acknowledged before the call, and never part of a transaction. It lasts
-        up to five minutes, and expires earlier if memory or disk space runs low, a node stops, or a replica moves.
-        Reads then raise :class:`kritaclient.SnapshotEnded`. So does a read that needs one of the snapshot's
-        ``missing_shards``.
+        The snapshot includes every write acknowledged before the call, and never part of a transaction. It lasts until
+        five minutes after its last read, and expires earlier if memory or disk space runs low, a node stops, or a
+        replica moves. Reads then raise :class:`kritaclient.SnapshotEnded`. So does a read that needs one of the
+        snapshot's ``missing_shards``.
 
         :param prefix: include only keys with this prefix. The token needs permission to read only those. A range inside
             a hash tag needs only that tag's shard.
@@ -267,12 +268,14 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         return self._wrap_watch(watch, after, (prefix if key is None else key, start, end))
 
     @guarded
-    def list_keys(self, prefix: Bytes = b"", *, limit: int | None = None) -> KeysT:
+    def list_keys(
+        self, prefix: Bytes = b"", *, limit: int | None = None, consistency: Consistency = "linearizable"
+    ) -> KeysT:
         """Iterates over the keys that start with ``prefix``, in order. Pages are fetched on demand.
 
         With asyncio, use ``async for``.
         """
-        return self._wrap_keys(self.scan(prefix, keys_only=True, limit=limit))
+        return self._wrap_keys(self.scan(prefix, keys_only=True, limit=limit, consistency=consistency))
 
 
 class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], QueriesMethods[QueryT], RangeAndIndexMethods):
@@ -385,6 +388,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         :param consistency: ``"linearizable"`` sees every write that completed before the call. ``"any"`` reads from any
             replica and may be stale. ``"available"`` is linearizable if possible, and falls back to ``"any"`` if no
             leader is reachable for most of the timeout. A value that may be stale has :attr:`Value.stale_at` set.
+            ``"per_key"`` lets a read of several keys read each one linearizably, but at its own time.
         """
         return await self._run(self._handle.get(key, consistency, timeout))
 
@@ -542,7 +546,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
     ) -> list[Value | None]:
         """Reads many keys in few round trips. Returns one value or ``None`` per key, in order.
 
-        Different keys may be read at different times. For an atomic read, use :meth:`get_together`.
+        By default, all values show one point in time.
 
         :param consistency: see :meth:`get`.
         :param timeout: the timeout for each chunk. A large call is split into many chunks.
@@ -554,10 +558,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         return _calls.all_or_raise(distinct.spread(found))
 
     async def get_together(self, keys: Iterable[Bytes], *, timeout: float | None = None) -> list[Value | None]:
-        """Reads keys atomically across shards. Returns one value or ``None`` per key, in order.
-
-        It costs more than :meth:`get_many`, which may read different keys at different times.
-        """
+        """Like :meth:`get_many`, but raises the error of a failed read instead of ``ManyFailed``."""
         distinct = _calls.Distinct(keys)
         return distinct.spread(await self._run(self._handle.get_together(distinct.keys, timeout)))
 

@@ -276,6 +276,7 @@ class AsyncScan(AsyncIterator[Item]):
                 if not items:
                     raise StopAsyncIteration
                 self._fetched.extend(items)
+        self._scan.keep_alive()
         return _calls.item_of(self._fetched.popleft())
 
     @property

@@ -371,6 +371,7 @@ class Scan(Iterator[Item]):
                 self._fetch()
             if not self._fetched:
                 raise StopIteration
+            self._scan.keep_alive()
             item = _calls.item_of(self._fetched[0])
             self._fetched.popleft()
             return item
@@ -393,9 +394,6 @@ class Scan(Iterator[Item]):
     def versions(self) -> dict[int, ShardVersion]:
         """The log position at which each fixed part of the hash ring is being read, by its number.
 
-        Each shard keeps a snapshot for the scan, within time and memory limits. If it drops the snapshot or splits,
-        the scan continues from a newer one: the entries of its parts then have ``is_newer`` set, and apply from the
-        key ``start``.
         Pages are prefetched, so an entry may describe items that have not been returned yet.
         """
         return _calls.versions_of(self._scan)

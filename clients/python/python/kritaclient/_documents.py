@@ -7,7 +7,6 @@ import logging
 from abc import abstractmethod
 from collections.abc import Iterable
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Generic, TypeVar
 
 from . import _calls, _native
@@ -89,8 +88,8 @@ class BaseQueries(Runner, Generic[QueryT]):
             for item in client.query('pay/', where=(F('status') == 'open') & (F('amount') >= 100), limit=50):
                 print(item.key, item.value.json())
 
-        Pages are fetched on demand, in bounded memory. With asyncio, use ``async for``. The range and the parameters
-        that are not listed here are those of ``scan``.
+        Pages are fetched on demand, in bounded memory. With asyncio, use ``async for``. The range, the consistency and
+        the parameters that are not listed here are those of ``scan``.
 
         :param where: a filter built from :class:`kritaclient.F`, or its text form, as in ``'amount >= 100'``. Never
             format user input into the text form. A value that is not JSON matches nothing.
@@ -115,9 +114,9 @@ class BaseQueries(Runner, Generic[QueryT]):
             use_index=use_index,
         )
         query = query.using(index)
-        read = self._source.query_page
-        check_types = None if cursor else lambda: read(query.checking_types(), None, 1)
-        return self._wrap_query(Pager(partial(read, query), cursor or None, limit, check_types=check_types))
+        cursor = cursor or None
+        check_types = None if cursor else query.checking_types()
+        return self._wrap_query(Pager(self._source, query.pages(cursor, limit), cursor, limit, check_types=check_types))
 
 
 class QueriesMethods(BaseQueries[QueryT]):
@@ -137,7 +136,8 @@ class QueriesMethods(BaseQueries[QueryT]):
     ) -> int:
         """Counts the keys of a range, or those that match ``where``, on the servers. See :meth:`query`.
 
-        It takes time in proportion to the keys that it examines. ``timeout`` applies to each of its requests.
+        It takes time in proportion to the keys that it examines. ``timeout`` applies to each of its requests. By
+        default it counts one point in time, and starts again if it loses its snapshot.
         """
         query = _native.Query(prefix, start, end, filter_of(where), consistency, timeout)
         return await self._run(self._source.count(query.using(index)))
@@ -166,7 +166,8 @@ class QueriesMethods(BaseQueries[QueryT]):
                 print(group.key['status'], group.count, group.sum['total'])
 
         ``group_by`` and each function take one field or a list of fields. ``sum`` and ``avg`` ignore everything but
-        numbers, and ``min`` and ``max`` compare times as instants. ``timeout`` applies to each request.
+        numbers, and ``min`` and ``max`` compare times as instants. For the consistency and ``timeout``, see
+        :meth:`count`.
 
         :returns: the groups, sorted by key. Without ``group_by``, there is exactly one.
         :raises kritaclient.RequestError: there are more than 10,000 groups, or another limit is exceeded.

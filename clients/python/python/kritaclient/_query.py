@@ -1,6 +1,6 @@
 """The results of a query, for the blocking and the asyncio client.
 
-A cursor is all the state that a query has, so each page is a call of its own, and an interrupted one is repeated.
+Each page is a call of its own. The native module keeps the latest page, so an interrupted call can be repeated.
 """
 
 from __future__ import annotations
@@ -64,21 +64,21 @@ class QueryPage(Generic[T]):
 class Pager:
     """What a query reads next."""
 
-    #: Requests one page, given the cursor and the most items.
-    request: Callable[[str | None, int | None], _native.Call[_native._Page]]
+    source: _native.Handle | _native.Snapshot
+    pages: _native.Pages
     cursor: str | None
     #: The number of items that the limit still allows.
     remaining: int | None
     explanation: Explanation = Explanation()
-    has_started: bool = False
+    pages_read: int = 0
     has_items: bool = False
     #: Requests the first page again, and has the shards look for a type mismatch even if an index finds nothing.
-    check_types: Callable[[], _native.Call[_native._Page]] | None = None
+    check_types: _native.Query | None = None
 
     @property
     def is_done(self) -> bool:
         """Whether the range or the limit is exhausted."""
-        return self.remaining == 0 or (self.has_started and self.cursor is None)
+        return self.remaining == 0 or (self.pages_read > 0 and self.cursor is None)
 
     def after(self, page: _native._Page) -> Pager:
         """Returns the state after a page."""
@@ -88,7 +88,7 @@ class Pager:
             cursor=cursor,
             remaining=None if self.remaining is None else self.remaining - len(items),
             explanation=self.explanation._plus(Explanation(*explanation)),
-            has_started=True,
+            pages_read=self.pages_read + 1,
             has_items=self.has_items or bool(items),
         )
 
@@ -107,11 +107,11 @@ class BaseQuery(Generic[T]):
     def cursor(self) -> str | None:
         """Pass it to the same query as ``cursor`` to get the items after ``limit``. ``None`` if there are no more.
 
-        It is valid on any node and at any time.
+        It is valid on any node and at any time, and the new query reads a later point in time.
 
         :raises RuntimeError: the iteration has not started, or has stopped inside a page.
         """
-        if self._items or not self._pager.has_started:
+        if self._items or not self._pager.pages_read:
             raise RuntimeError("the cursor is known only after a page: pass limit and read all items, or use pages()")
         return self._pager.cursor
 
@@ -120,7 +120,7 @@ class BaseQuery(Generic[T]):
         pager = self._pager
         if self._items or pager.is_done:
             return bool(self._items)
-        page = await self._client._run(pager.request(pager.cursor, pager.remaining))
+        page = await self._client._run(pager.source.query_page(pager.pages, pager.pages_read))
         # Another task may have read the same page meanwhile.
         if self._pager is pager:
             self._items, self._pager = deque(map(_calls.item_of, page[0])), pager.after(page)
@@ -130,6 +130,7 @@ class BaseQuery(Generic[T]):
         while not self._items:
             if not await self._fetch():
                 return None
+        self._pager.pages.keep_alive()
         return self._items.popleft()
 
     async def _next_page(self) -> QueryPage[T] | None:
@@ -151,7 +152,8 @@ class QueryMethods(BaseQuery[T]):
         if pager.has_items:
             return replace(pager.explanation, type_mismatch=None)
         if pager.check_types and pager.explanation.index and not pager.explanation.type_mismatch:
-            checked = Explanation(*(await self._client._run(pager.check_types()))[2])
+            page = await self._client._run(pager.source.query_page(pager.check_types.pages(None, 1), 0))
+            checked = Explanation(*page[2])
             return replace(pager.explanation, type_mismatch=checked.type_mismatch)
         return pager.explanation
 

@@ -16,7 +16,7 @@ from ._fidelity import differences, unknown_members
 from ._filters import Field, Where
 from ._idempotency import IdempotencyKey
 from ._native import is_queue_key
-from ._values import Bytes, Data, Duration, Item, Timestamp, Value
+from ._values import Bytes, Consistency, Data, Duration, Item, Timestamp, Value
 from .errors import DecodeError, RequestError
 
 T = TypeVar("T")
@@ -197,6 +197,11 @@ class Timeout(TypedDict, total=False):
     timeout: float | None
 
 
+class ReadOptions(Timeout, total=False):
+    #: The scans and gets of a snapshot do not take it.
+    consistency: Consistency
+
+
 class Condition(TypedDict, total=False):
     if_version: int | None
 
@@ -243,11 +248,11 @@ class RangeOptions(Bounds, total=False):
     limit: int | None
 
 
-class ScanOptions(RangeOptions, Timeout, total=False):
+class ScanOptions(RangeOptions, ReadOptions, total=False):
     page_items: int
 
 
-class CountOptions(Bounds, Timeout, total=False):
+class CountOptions(Bounds, ReadOptions, total=False):
     where: Where | None
     index: str | None
 
@@ -279,7 +284,7 @@ class MeasureOptions(MatchOptions, total=False):
     count_of: Fields
 
 
-class AggregateOptions(MeasureOptions, Timeout, total=False):
+class AggregateOptions(MeasureOptions, ReadOptions, total=False):
     pass
 
 

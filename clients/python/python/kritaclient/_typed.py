@@ -32,6 +32,7 @@ from ._records import (
     PutOptions,
     QueryOptions,
     RangeOptions,
+    ReadOptions,
     Record,
     ScanOptions,
     Timeout,
@@ -44,7 +45,7 @@ from ._running import UntilNone
 from ._transaction import AsyncTransaction, TracksCalls, Transaction
 from ._values import Bytes, Item, Patch
 from ._watch import AsyncWatch, Watch
-from ._without_jobs import AsyncDocuments, Documents, countdown, has_jobs
+from ._without_jobs import countdown, documents, has_jobs
 from .errors import ConditionFailed
 
 if TYPE_CHECKING:
@@ -73,14 +74,15 @@ class TypedReader(Generic[T]):
         stored = self._namespace.key(key)
         return self._namespace.optional_record(stored, self._source.get(stored, **options))
 
-    def get_many(self, keys: Iterable[Bytes], **options: Unpack[Timeout]) -> list[T | None]:
+    def get_many(self, keys: Iterable[Bytes], **options: Unpack[ReadOptions]) -> list[T | None]:
         """See :meth:`kritaclient.KritaClient.get_many`."""
         stored = self._namespace.keys(keys)
-        return self._namespace.values(stored, self._source.get_many(stored, **options))
+        arguments: dict[str, Any] = dict(options)
+        return self._namespace.values(stored, self._source.get_many(stored, **arguments))
 
     def scan(self, prefix: Bytes = b"", **options: Unpack[ScanOptions]) -> Iterator[Record[T]]:
         """See :meth:`kritaclient.KritaClient.scan`."""
-        return map(self._namespace.record, Documents(self._source, self._namespace.range(prefix, options)))
+        return map(self._namespace.record, documents(self._source.scan(**self._namespace.range(prefix, options))))
 
     def query(self, prefix: Bytes = b"", **options: Unpack[QueryOptions]) -> Query[Record[T]]:
         """See :meth:`kritaclient.KritaClient.query`."""
@@ -285,14 +287,15 @@ class AsyncTypedReader(Generic[T]):
         stored = self._namespace.key(key)
         return self._namespace.optional_record(stored, await self._source.get(stored, **options))
 
-    async def get_many(self, keys: Iterable[Bytes], **options: Unpack[Timeout]) -> list[T | None]:
+    async def get_many(self, keys: Iterable[Bytes], **options: Unpack[ReadOptions]) -> list[T | None]:
         """See :meth:`kritaclient.KritaClient.get_many`."""
         stored = self._namespace.keys(keys)
-        return self._namespace.values(stored, await self._source.get_many(stored, **options))
+        arguments: dict[str, Any] = dict(options)
+        return self._namespace.values(stored, await self._source.get_many(stored, **arguments))
 
     def scan(self, prefix: Bytes = b"", **options: Unpack[ScanOptions]) -> AsyncIterator[Record[T]]:
         """See :meth:`kritaclient.KritaClient.scan`."""
-        return _Records(self._namespace, AsyncDocuments(self._source, self._namespace.range(prefix, options)))
+        return _Records(self._namespace, documents(self._source.scan(**self._namespace.range(prefix, options))))
 
     def query(self, prefix: Bytes = b"", **options: Unpack[QueryOptions]) -> AsyncQuery[Record[T]]:
         """See :meth:`kritaclient.KritaClient.query`."""

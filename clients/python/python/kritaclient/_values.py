@@ -26,7 +26,7 @@ Timestamp = Union[float, datetime]
 _Expiry = tuple[Duration | None, bool, Timestamp | None]
 
 #: The consistency level of a read.
-Consistency = Literal["linearizable", "available", "any"]
+Consistency = Literal["linearizable", "per_key", "available", "any"]
 
 
 class Data(bytes):
@@ -387,7 +387,7 @@ class ShardVersion(NamedTuple):
     applied_index: int
     #: The first key that was read at this position.
     start: Data
-    #: The shard dropped the scan's snapshot, so its keys before ``start`` were read at an earlier position.
+    #: Keys before ``start`` were read at an earlier position. That happens only in a scan that is per key or stale.
     is_newer: bool
     #: No quorum confirmed the read, so the items may be stale.
     is_stale: bool
