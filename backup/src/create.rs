@@ -240,7 +240,7 @@ impl BackupRun<'_> {
     fn copy(&self) -> Result<SystemTime, BackupError> {
         // Counting needs only read permission, unlike the nodes' statistics.
         let client = self.client.clone();
-        let total = Total::PendingKeys(Box::new(move || client.count(ScanOptions::default()).ok()));
+        let total = Total::PendingKeys(Box::new(move || client.count(ScanOptions::default().per_key()).ok()));
         let progress = self.draft.folder.observer().begin("copying", total);
         let mut attempts = 0;
         loop {

@@ -115,7 +115,8 @@ fn nothing_restored(error: BackupError) -> BackupError {
 
 /// Returns whether the cluster is empty. Fails if it must be but is not, or if the token may not read all keys.
 fn check_cluster(client: &Client, mode: Mode) -> Result<bool, BackupError> {
-    let is_empty = client.scan(ScanOptions::default().keys_only().limit(1)).next().transpose()?.is_none();
+    let is_empty =
+        client.scan(ScanOptions::default().keys_only().per_key().limit(1)).next().transpose()?.is_none();
     if !is_empty && mode == Mode::IntoEmpty {
         let reason = "cannot restore: the cluster already has keys; restore into a new cluster, or use --prefix to \
                       restore some keys, --mix to overwrite keys of the same name, or --resume after an interrupted \
@@ -416,7 +417,9 @@ fn record(client: &Client, observer: &dyn Observer, restore: v1::ClusterRestore)
 /// Warns if the cluster has more keys than were restored, because clients have written to it meanwhile.
 fn warn_about_other_keys(client: &Client, restored: u64, observer: &dyn Observer) {
     // The restore is complete, so a cluster that cannot count must not make it fail.
-    if let Ok(others @ 1..) = client.count(ScanOptions::default()).map(|keys| keys.saturating_sub(restored)) {
+    if let Ok(others @ 1..) =
+        client.count(ScanOptions::default().per_key()).map(|keys| keys.saturating_sub(restored))
+    {
         observer.warn(&format!(
             "the cluster also has {others} keys that are not part of the restored state; to remove them, \
              use --prefix :all: in place of --resume"

@@ -74,8 +74,10 @@ impl Prefixes {
 
     /// Returns whether the target prefix has keys. Fails if it must have none, or if the token may not read it.
     fn check_target(&self, client: &Client, mode: Mode) -> Result<bool, BackupError> {
-        let first =
-            client.scan(ScanOptions::prefix(self.to.clone()).keys_only().limit(1)).next().transpose()?;
+        let first = client
+            .scan(ScanOptions::prefix(self.to.clone()).keys_only().per_key().limit(1))
+            .next()
+            .transpose()?;
         if first.is_some() && !self.is_in_place() && mode == Mode::IntoEmpty {
             return Err(self.not_empty("already has keys", ", or --resume after an interrupted restore"));
         }
@@ -320,7 +322,7 @@ impl<'a> PrefixRestore<'a> {
     /// Reads the cluster's keys, except those that pause queues, and the cells of spread counters. Adds the partitions
     /// that it finds to `pauses`, and the cells to `counters`.
     fn scan(&self, counters: &mut Counters) -> impl Iterator<Item = Result<(Bytes, Live), Error>> {
-        let range = ScanOptions::prefix(self.prefixes.to.clone());
+        let range = ScanOptions::prefix(self.prefixes.to.clone()).per_key();
         ResumingScan::new(self.client, ScanOptions { page_items: PAGE_KEYS, ..range }).filter_map(
             move |item| {
                 let Ok((key, found)) = &item else { return Some(item) };

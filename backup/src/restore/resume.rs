@@ -197,7 +197,7 @@ _ if must_be_equal => return Err(not_interrupted()),
     })?;
     if must_be_equal
         && difference == Difference::OtherData
-        && client.count(ScanOptions::default())? > compared.into_inner()
+        && client.count(ScanOptions::default().per_key())? > compared.into_inner()
     {
         return Err(not_interrupted());
     }

@@ -83,11 +83,11 @@ pub(super) fn is_empty(client: &Client) -> Result<bool, Error> {
     if record.is_some_and(|it| it.mode() == ClusterMode::Loading && it.guarded && !it.admits_scans) {
         return Ok(false);
     }
-    Ok(client.scan(ScanOptions::default().keys_only().limit(1)).next().transpose()?.is_none())
+    Ok(client.scan(ScanOptions::default().keys_only().per_key().limit(1)).next().transpose()?.is_none())
 }
 
 pub(super) fn scan(client: &Client) -> ResumingScan<'_> {
-    ResumingScan::new(client, ScanOptions { page_items: PAGE_KEYS, ..Default::default() })
+    ResumingScan::new(client, ScanOptions { page_items: PAGE_KEYS, ..Default::default() }.per_key())
 }
 
 pub(super) fn sorted(mut state: State<'_>, times: Times) -> Result<Sorted, BackupError> {

@@ -113,7 +113,7 @@ fn purge(client: &Client, mut step: ErasureStep) -> Result<(Vec<PurgedShard>, BT
 /// Describes the watched keys that may be deleted data. A prefix of an existing key is in the files anyway.
 fn check_watches(client: &Client, purged: &[PurgedShard], watched: &BTreeSet<Bytes>) -> Option<String> {
     let describe = |key: &Bytes| {
-        let first = ScanOptions { limit: Some(1), ..ScanOptions::prefix(key.clone()).keys_only() };
+        let first = ScanOptions { limit: Some(1), ..ScanOptions::prefix(key.clone()).keys_only().per_key() };
         let reason = match client.scan(first).next() {
             Some(Ok(_)) => return None,
             Some(Err(error)) => format!("cannot check it: {error}"),

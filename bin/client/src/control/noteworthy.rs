@@ -155,7 +155,7 @@ fn member_statuses(target: &Target) -> Result<Vec<MemberHealth>> {
 fn check_reads_all_keys(target: &Target) -> Result {
     let before_first_key =
         ScanOptions { end: Bytes::from_static(&[0]), keys_only: true, ..Default::default() };
-    match target.client()?.scan(before_first_key).next() {
+    match target.client()?.scan(before_first_key.per_key()).next() {
         Some(Err(Error::Denied(mut detail))) => {
             detail.message = "cannot list hot keys: the token needs read permission on all keys".to_owned();
             Err(Error::Denied(detail).into())

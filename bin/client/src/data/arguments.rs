@@ -193,16 +193,16 @@ Examples:
 The first line of a JSON Lines export is a header, and the last line holds the key count. Keys and values that are not \
 UTF-8 are written as key_base64 and value_base64.
 
-The export reads from one consistent snapshot while writes continue. A snapshot lasts at most five minutes. If it \
-expires, the export continues without it and prints a note; use `kritactl backup` for a consistent copy of any size.
+The export shows one point in time while writes continue, or fails. If it loses its snapshot, for example because a \
+node restarts, an export to a file starts again.
 
-Data is written to FILE.part, which is renamed to FILE when complete. Continue an interrupted export with --resume; \
-the remaining keys then come from a newer snapshot.
+Data is written to FILE.part, which is renamed to FILE when complete. With --no-snapshot, --resume continues an \
+interrupted export after its last key; otherwise it starts again.
 
 Examples:
   kritaclient export backup.jsonl
   kritaclient export - --prefix user: | gzip > users.jsonl.gz
-  kritaclient export backup.jsonl --resume")]
+  kritaclient export backup.jsonl --no-snapshot --resume")]
     Export {
         /// The output file, or `-` for stdout.
         file: PathBuf,
@@ -213,8 +213,8 @@ Examples:
         /// with an apostrophe. In a spreadsheet, import all columns as text, or 00042 becomes 42 and 1/2 a date.
         #[arg(long, conflicts_with = "resume")]
         csv: bool,
-        /// Read each shard separately, without a cluster-wide snapshot. The export has no time limit, but is not
-        /// consistent across shards.
+        /// Read each key at its own time, without a snapshot. The export can be resumed, but may contain part of a
+        /// transaction.
         #[arg(long = "no-snapshot", visible_alias = "by-shard")]
         by_shard: bool,
         /// How to treat an interrupted export.
@@ -442,8 +442,11 @@ pub struct GetArguments {
 /// The consistency level of a read.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Freshness {
-    /// See every write that completed before the read started.
+    /// See every write that completed before the read started, and all keys at one point in time.
     Linearizable,
+    /// Like linearizable, but read each key at its own time; a long read then survives a node's restart.
+    #[value(alias = "per_key")]
+    PerKey,
     /// Like linearizable, but fall back to a possibly stale replica if no leader responds in time.
     Available,
     /// Read from any replica; the result may be stale and is marked as such.
@@ -455,6 +458,7 @@ impl Freshness {
     pub fn consistency(self) -> Consistency {
         match self {
             Self::Linearizable => Consistency::Linearizable,
+            Self::PerKey => Consistency::PerKey,
             Self::Available => Consistency::Available,
             Self::Any => Consistency::Any,
         }

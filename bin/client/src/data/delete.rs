@@ -137,7 +137,7 @@ fn count(client: &Client, selection: &Selection) -> Result<u64> {
     let mut query = Query::from(selection.range.clone());
     query.includes_queues = false;
     query.except_locks = true;
-    Ok(client.count(query)?)
+    Ok(client.count(query.per_key())?)
 }
 
 /// Deletes the selected keys, and returns how many were deleted.

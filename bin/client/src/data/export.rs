@@ -1,25 +1,25 @@
 //! `export`: writes keys and values in the format of [`super::lines`].
 //!
-//! The file itself is the cursor: an interrupted export resumes after the last complete line of `FILE.part`. It is
-//! renamed only when complete, so `FILE` is never a partial export.
+//! `FILE.part` is renamed only when complete, so `FILE` is never a partial export.
 //!
-//! Unless `--no-snapshot` is given, all keys come from one snapshot. If that expires, the export starts over. The last
-//! attempt continues without a snapshot, and prints a note.
+//! All keys show one point in time, so an export that loses its snapshot starts over or fails. With `--no-snapshot`,
+//! the file itself is the cursor: an interrupted export resumes after its last complete line.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use krita_toolkit::chunks::OnTimeout;
+use krita_toolkit::chunks::ATTEMPTS;
+use krita_toolkit::scan::ResumingScan;
 use kritaclient::blocking::Client;
-use kritaclient::{Error, ErrorCode};
+use kritaclient::keys::successor;
+use kritaclient::{Consistency, Error, Record, ScanOptions};
 use serde_json::json;
 
 use super::arguments::AgainArguments;
 use super::destination::Destination;
 use super::import::{cluster_id_of, warn_about_missing_cluster_id};
-use super::keys::{SnapshotMode, scan_at};
 use super::lines::{Header, Line, Lines, end_line, parse, record_line};
 use super::part;
 use crate::connection::Target;
@@ -31,15 +31,12 @@ use crate::progress::Progress;
 /// The size of the output buffer.
 const OUT_BYTES: usize = 1024 * 1024;
 
-/// How many snapshots an export tries. If the last one expires too, the export continues without a snapshot.
-const SNAPSHOTS_MAX: u32 = 3;
-
 /// Exports to a file, or to stdout.
 pub(super) fn run(
     file: &Path,
     prefix: &str,
     again: AgainArguments,
-    mode: SnapshotMode,
+    consistency: Consistency,
     target: &Target,
     print: &mut Printer<'_>,
 ) -> Result {
@@ -53,7 +50,7 @@ pub(super) fn run(
     let (cluster_name, cluster_id) = (target.options()?.cluster_name, Some(cluster_id_of(target)?));
     let header = Header { cluster_name, cluster_id, prefix };
     if is_stdout {
-        return to_stdout(&header, mode, target, print);
+        return to_stdout(&header, consistency, target, print);
     }
     let destination = Destination::of(file)?;
     let part = &destination.part;
@@ -65,36 +62,30 @@ pub(super) fn run(
         Some(begun) if again.resume => resumed(begun, part, &header)?,
         begun => (destination.emptied(begun)?, ExportProgress::default()),
     };
-    if mode == SnapshotMode::Preferred && done.keys > 0 {
-        note::say(format_args!(
-            "note: the first {} keys come from an older snapshot than the rest",
-            done.keys
-        ));
+    let is_per_key = consistency == Consistency::PerKey;
+    if !is_per_key && done.keys > 0 {
+        note::say(
+            "note: starting again, so that all keys show one point in time; to continue, add --no-snapshot",
+        );
     }
     let progress = Progress::of_unknown("exporting");
-    let (mut snapshots, on_timeout) = (1, target.on_timeout());
-    loop {
-        let is_last = snapshots == SNAPSHOTS_MAX || again.resume;
-        let wanted = if mode == SnapshotMode::Preferred && !is_last { SnapshotMode::Required } else { mode };
-        let Err(error) =
-            done.write_remaining(&mut out, &header, wanted, on_timeout, client, &progress).map_err(named)?
-        else {
-            break;
-        };
-        let has_ended = error.code() == ErrorCode::SnapshotEnded;
-        let did_not_begin =
-            done.keys == 0 && !matches!(error, Error::Denied(_)) && !on_timeout.ends_command(&error);
-        if wanted == SnapshotMode::Required && mode != wanted && (has_ended || did_not_begin) {
-            // If the cluster cannot take a snapshot now, an immediate retry would fail too.
-            snapshots = if has_ended { snapshots + 1 } else { SNAPSHOTS_MAX };
-            out.set_len(0).map_err(named)?;
-            out.rewind().map_err(named)?;
+    for attempt in 1.. {
+        if !is_per_key {
+            empty(&out).map_err(named)?;
             done = ExportProgress::default();
-            continue;
         }
-        let done =
-            format!("{} keys were written to {}; rerun with --resume to continue", done.keys, part.display());
-        return Err(Failure::Interrupted { error, done });
+        match done.write_remaining(&mut out, &header, consistency, client, &progress).map_err(named)? {
+            Ok(()) => break,
+            Err(error) if starts_again(&error, attempt, consistency, target) => {}
+            Err(error) => {
+                let done = format!(
+                    "{} keys were written to {}; rerun with --restart, or with --resume --no-snapshot to continue",
+                    done.keys,
+                    part.display()
+                );
+                return Err(Failure::Interrupted { error, done });
+            }
+        }
     }
     drop(progress);
     destination.complete(&out).map_err(named)?;
@@ -105,13 +96,47 @@ pub(super) fn run(
     )?)
 }
 
-fn to_stdout(header: &Header, mode: SnapshotMode, target: &Target, print: &mut Printer<'_>) -> Result {
+/// Returns the keys to export that have a prefix and sort after `after`.
+pub(super) fn exported<'c>(
+    client: &'c Client,
+    prefix: &Bytes,
+    after: Option<&[u8]>,
+    consistency: Consistency,
+) -> impl Iterator<Item = Result<(Bytes, Record), Error>> + use<'c> {
+    let range = ScanOptions::prefix(prefix.clone());
+    let start = after.map_or_else(|| range.start.clone(), successor);
+    ResumingScan::new(client, ScanOptions { start, consistency, ..range }).for_export()
+}
+
+/// Whether an export to a file starts over on a new snapshot after this error. Attempts are numbered from 1.
+pub(super) fn starts_again(error: &Error, attempt: usize, consistency: Consistency, target: &Target) -> bool {
+    matches!(error, Error::SnapshotEnded(_) | Error::Unavailable(_))
+        && consistency != Consistency::PerKey
+        && attempt < ATTEMPTS
+        && !target.on_timeout().ends_command(error)
+}
+
+/// The failure of an export that cannot start over.
+pub(super) fn failure_of(error: Error) -> Failure {
+    if !matches!(error, Error::SnapshotEnded(_)) {
+        return error.into();
+    }
+    Failure::Interrupted { error, done: "the export is incomplete; --no-snapshot reads per key".to_owned() }
+}
+
+/// Discards what an earlier attempt has written.
+pub(super) fn empty(mut out: &File) -> io::Result<()> {
+    out.set_len(0)?;
+    out.rewind()
+}
+
+fn to_stdout(header: &Header, consistency: Consistency, target: &Target, print: &mut Printer<'_>) -> Result {
     let mut keys = 0;
     let line = |print: &mut Printer<'_>, line: String| print.bytes((line + "\n").as_bytes());
     let client = target.client()?;
     line(print, header.line())?;
-    for item in scan_at(mode, target.on_timeout(), client, &header.prefix, None)?.without_leases() {
-        let (key, record) = item?;
+    for item in exported(client, &header.prefix, None, consistency) {
+        let (key, record) = item.map_err(failure_of)?;
         line(print, record_line(&key, &record))?;
         keys += 1;
     }
@@ -167,8 +192,7 @@ impl ExportProgress {
         &mut self,
         out: &mut File,
         header: &Header,
-        mode: SnapshotMode,
-        on_timeout: OnTimeout,
+        consistency: Consistency,
         client: &Client,
         progress: &Progress,
     ) -> io::Result<Result<(), Error>> {
@@ -176,11 +200,7 @@ impl ExportProgress {
         if self.bytes == 0 {
             self.write(&mut out, &header.line())?;
         }
-        let items = match scan_at(mode, on_timeout, client, &header.prefix, self.last.as_deref()) {
-            Ok(items) => items,
-            Err(error) => return out.flush().map(|()| Err(error)),
-        };
-        for item in items.without_leases() {
+        for item in exported(client, &header.prefix, self.last.as_deref(), consistency) {
             let (key, record) = match item {
                 Ok(item) => item,
                 Err(error) => return out.flush().map(|()| Err(error)),

@@ -1,11 +1,9 @@
-//! `list-keys` and `scan`: stream keys in order, in bounded memory. Also the scan that `export` uses.
+//! `list-keys` and `scan`: stream keys in order, in bounded memory.
 
 use bytes::Bytes;
-use krita_toolkit::chunks::OnTimeout;
 use krita_toolkit::scan::ResumingScan;
-use kritaclient::blocking::Client;
+use kritaclient::ScanOptions;
 use kritaclient::keys::successor;
-use kritaclient::{Error, ScanOptions};
 
 use super::arguments::{RangeArguments, key_bytes};
 use super::query;
@@ -55,7 +53,9 @@ pub(super) fn list(
         let (key, record) = item?;
         print::scanned(print, &key, &record, what.value_form())?;
     }
-    note_consistency(&scan);
+    if let stale @ 1.. = scan.stale_shard_count() {
+        note::say(format_args!("note: results from {stale} shards may be stale: no quorum confirmed them"));
+    }
     Ok(print.end_list()?)
 }
 
@@ -106,64 +106,6 @@ pub(super) fn note_if_empty(options: &ScanOptions) {
 
 fn is_empty_range(options: &ScanOptions) -> bool {
     !options.end.is_empty() && options.start >= options.end
-}
-
-/// Whether a scan reads from a cluster-wide snapshot.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum SnapshotMode {
-    /// All keys come from one snapshot, or the scan fails.
-    Required,
-    /// Uses a snapshot, but falls back to `PerShard` if it cannot be taken or expires.
-    Preferred,
-    /// Each shard is read at its own point in time.
-    PerShard,
-}
-
-fn note_inconsistent_read(error: &Error) {
-    note::say(format_args!(
-        "note: the keys do not all come from one snapshot ({error}); for a consistent copy, use `kritactl backup`"
-    ));
-}
-
-/// Scans the keys that have a prefix and sort after `after`. Uses a snapshot if `mode` calls for one.
-///
-/// # Errors
-/// The snapshot cannot be taken. With `SnapshotMode::Preferred`, that is an error only if access is denied or
-/// `--timeout` has passed.
-pub(super) fn scan_at<'c>(
-    mode: SnapshotMode,
-    on_timeout: OnTimeout,
-    client: &'c Client,
-    prefix: &Bytes,
-    after: Option<&[u8]>,
-) -> Result<ResumingScan<'c>, Error> {
-    let range = ScanOptions::prefix(prefix.clone());
-    let start = after.map_or_else(|| range.start.clone(), successor);
-    let scan = ResumingScan::new(client, ScanOptions { start, ..range.clone() });
-    match mode {
-        SnapshotMode::PerShard => Ok(scan),
-        SnapshotMode::Required => Ok(scan.in_snapshot(client.complete_snapshot(range)?, None)),
-        SnapshotMode::Preferred => match client.complete_snapshot(range) {
-            Ok(snapshot) => Ok(scan.in_snapshot(snapshot, Some(note_inconsistent_read))),
-            Err(error) if matches!(error, Error::Denied(_)) || on_timeout.ends_command(&error) => Err(error),
-            Err(error) => {
-                note_inconsistent_read(&error);
-                Ok(scan)
-            }
-        },
-    }
-}
-
-/// Prints a note if a shard's keys come from several points in time, or may be stale.
-fn note_consistency(scan: &ResumingScan<'_>) {
-    if scan.has_read_newer_data() {
-        note::say(
-            "note: the scan continued on newer data for some shards, so later keys may reflect more recent writes",
-        );
-    }
-    if let stale @ 1.. = scan.stale_shard_count() {
-        note::say(format_args!("note: results from {stale} shards may be stale: no quorum confirmed them"));
-    }
 }
 
 #[cfg(test)]

@@ -43,7 +43,7 @@ mod watch;
 pub(crate) mod write;
 
 use clap::CommandFactory;
-use kritaclient::{Detail, Error, ErrorCode, ReadOptions, RecordRead};
+use kritaclient::{Consistency, Detail, Error, ErrorCode, ReadOptions, RecordRead};
 
 use crate::connection::Target;
 use crate::documents;
@@ -95,10 +95,10 @@ fn execute(command: &Command, target: &Target, print: &mut Printer<'_>) -> Resul
             batch::run(file, atomicity, idempotency.key(), *dry_run, target, print)
         }
         Command::Export { file, prefix, csv, by_shard, again } => {
-            let mode = if *by_shard { keys::SnapshotMode::PerShard } else { keys::SnapshotMode::Preferred };
+            let consistency = if *by_shard { Consistency::PerKey } else { Consistency::Linearizable };
             match csv {
-                true => table::export(file, prefix, again.restart, mode, target, print),
-                false => export::run(file, prefix, *again, mode, target, print),
+                true => table::export(file, prefix, again.restart, consistency, target, print),
+                false => export::run(file, prefix, *again, consistency, target, print),
             }
         }
         Command::Import { file, columns, dry_run: true, .. } => import::check(file, columns, print),

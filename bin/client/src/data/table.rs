@@ -6,11 +6,12 @@ use std::path::Path;
 
 use bytes::Bytes;
 use krita_toolkit::scan::ResumingScan;
+use kritaclient::Consistency;
 use serde_json::json;
 
 use super::destination::Destination;
+use super::export::{empty, exported, failure_of, starts_again};
 use super::formula::{guarded_key, guarded_value};
-use super::keys::{SnapshotMode, scan_at};
 use super::lines::DEADLINE;
 use super::part;
 use super::rows::EXPORT_COLUMNS;
@@ -27,13 +28,13 @@ pub(super) fn export(
     file: &Path,
     prefix: &str,
     replaces: bool,
-    mode: SnapshotMode,
+    consistency: Consistency,
     target: &Target,
     print: &mut Printer<'_>,
 ) -> Result {
     let prefix = Bytes::from(prefix.to_owned());
     if file == Path::new("-") {
-        write_table(io::stdout().lock(), &prefix, mode, target)?;
+        write_table(io::stdout().lock(), &prefix, consistency, target)?;
         return Ok(());
     }
     let name = file.display().to_string();
@@ -54,11 +55,20 @@ pub(super) fn export(
         )));
     }
     let out = destination.emptied(begun)?;
-    let keys = match write_table(BufWriter::new(&out), &prefix, mode, target) {
-        Ok(keys) => keys,
-        Err(failure) => {
-            fs::remove_file(part).map_err(named)?;
-            return Err(failure);
+    let mut attempt = 1;
+    let keys = loop {
+        match write_table(BufWriter::new(&out), &prefix, consistency, target) {
+            Ok(keys) => break keys,
+            Err(Failure::Krita(error) | Failure::Interrupted { error, .. })
+                if starts_again(&error, attempt, consistency, target) =>
+            {
+                empty(&out).map_err(named)?;
+                attempt += 1;
+            }
+            Err(failure) => {
+                fs::remove_file(part).map_err(named)?;
+                return Err(failure);
+            }
         }
     };
     destination.complete(&out).map_err(named)?;
@@ -74,14 +84,19 @@ fn is_resumable(mut begun: &File) -> bool {
     begun.read_exact(&mut first).is_ok() && first == *b"{"
 }
 
-fn write_table(mut out: impl Write, prefix: &Bytes, mode: SnapshotMode, target: &Target) -> Result<u64> {
+fn write_table(
+    mut out: impl Write,
+    prefix: &Bytes,
+    consistency: Consistency,
+    target: &Target,
+) -> Result<u64> {
     out.write_all(BYTE_ORDER_MARK)?;
     let mut table = csv::WriterBuilder::new().terminator(csv::Terminator::CRLF).from_writer(out);
     let deadline_column = has_deadlines(target, prefix)?.then_some(DEADLINE);
     table.write_record(EXPORT_COLUMNS.into_iter().chain(deadline_column)).map_err(io::Error::from)?;
     let (mut keys, mut deadlines_lost) = (0, 0u64);
-    for item in scan_at(mode, target.on_timeout(), target.client()?, prefix, None)?.without_leases() {
-        let (raw_key, record) = item?;
+    for item in exported(target.client()?, prefix, None, consistency) {
+        let (raw_key, record) = item.map_err(failure_of)?;
         let (Ok(key), Ok(value)) = (std::str::from_utf8(&raw_key), std::str::from_utf8(&record.value)) else {
             return Err(Failure::Refused(format!(
                 "cannot export key {:?} as CSV: the key or its value is not UTF-8; omit --csv",
@@ -106,8 +121,8 @@ fn write_table(mut out: impl Write, prefix: &Bytes, mode: SnapshotMode, target: 
 
 /// Whether any key expires. Only then does the table get a column for deadlines.
 fn has_deadlines(target: &Target, prefix: &Bytes) -> Result<bool> {
-    let keys = kritaclient::ScanOptions::prefix(prefix.clone()).keys_only();
-    for item in ResumingScan::new(target.client()?, keys).without_leases() {
+    let keys = kritaclient::ScanOptions::prefix(prefix.clone()).keys_only().per_key();
+    for item in ResumingScan::new(target.client()?, keys).for_export() {
         if item?.1.deadline.is_some() {
             return Ok(true);
         }
