@@ -5,6 +5,7 @@ mod backup;
 mod batches;
 pub(crate) mod events;
 mod expiry;
+mod gets;
 pub(crate) mod indexes;
 mod patch;
 pub(crate) mod query;
@@ -317,7 +318,8 @@ impl Client {
     }
 
     /// Runs several operations, with one request per shard. Each succeeds or fails alone: use [`Client::transact`] for
-    /// atomicity. Returns one result per operation, in order. Keys must be unique.
+    /// atomicity. A batch of only gets reads one point in time. Returns one result per operation, in order. Keys must
+    /// be unique.
     pub async fn batch(&self, operations: Vec<Operation>) -> Vec<Result<OperationOutcome>> {
         let results = self.grouped(&operations, plan_atomic_in, ReadOptions::default()).await;
         operations
@@ -344,13 +346,13 @@ impl Client {
         self.put_in_chunks(&puts).await
     }
 
-    /// Reads many keys in chunks. Different keys may be read at different times. Returns one result per key, in order.
-    /// Keys must be unique.
+    /// Reads any number of keys at one point in time. Returns one result per key, in order: an unavailable shard fails
+    /// only its own keys. Keys must be unique.
     pub async fn get_many(&self, keys: Vec<Bytes>) -> Vec<Result<Option<Entry>>> {
         self.get_many_with(keys, ReadOptions::default()).await
     }
 
-    /// Like [`Client::get_many`], with options that apply to each chunk.
+    /// Like [`Client::get_many`], with options. The timeout applies to each request.
     pub async fn get_many_with(&self, keys: Vec<Bytes>, options: ReadOptions) -> Vec<Result<Option<Entry>>> {
         let reads = self.read_many_with(keys, options).await;
         reads.into_iter().map(|read| read.map(|read| read.entry)).collect()

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::successor;
+use krita_proto::lookups::{LOOKUP_KEYS_MAX, Lookup};
 use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::{HashRange, slice_at};
 use krita_proto::v1::{self, SnapshotCoverage};
@@ -24,8 +25,8 @@ use crate::lifetime::{Resource, joined};
 use crate::scan::{Scan, read_pages, send_all};
 use crate::types::{Consistency, Entry, ScanOptions};
 
-/// The maximum number of concurrent reads in one call.
-const GETS_IN_FLIGHT_MAX: usize = 128;
+/// The maximum number of concurrent pages in one read of many keys.
+const LOOKUPS_IN_FLIGHT_MAX: usize = 32;
 
 /// How often a reader touches all views of a snapshot during one lifetime.
 const TOUCHES_PER_LIFE: u32 = 10;
@@ -188,13 +189,7 @@ impl Snapshot {
 
     /// Like [`Snapshot::get`], and also returns the key's deadline. Expiry is checked as of the snapshot.
     pub async fn get_record(&self, key: impl Into<Bytes>) -> Result<Option<Record>> {
-        let key = key.into();
-        check_key(&key)?;
-        self.check_range(&key, &successor(&key))?;
-        let (position, end) = (HashRange::at(self.placement().position(&key)), successor(&key));
-        let page = v1::Scan { start: key, end, items_max: 1, ..v1::Scan::default() };
-        let found = self.pinned.read(position, page, self.timeout).await?.items.pop();
-        Ok(found.map(|item| Record::of_item(item).1))
+        self.get_records(vec![key.into()]).await.remove(0)
     }
 
     /// Reads many keys from the snapshot. Returns one result per key, in order.
@@ -204,12 +199,61 @@ impl Snapshot {
 
     /// Like [`Snapshot::get_many`], and also returns the deadlines.
     pub async fn get_records(&self, keys: Vec<Bytes>) -> Vec<Result<Option<Record>>> {
+        self.look_up(&keys).await.into_iter().map(|result| result.map(Record::of_result)).collect()
+    }
+
+    /// Returns the state of each key, in order.
+    pub(crate) async fn look_up(&self, keys: &[Bytes]) -> Vec<Result<v1::OperationResult>> {
+        let (mut results, mut placed) = (Vec::with_capacity(keys.len()), Vec::with_capacity(keys.len()));
+        for (position, key) in keys.iter().enumerate() {
+            results.push(check_key(key).and_then(|()| {
+                let part = self
+                    .part_of(key)
+                    .ok_or_else(|| Error::invalid("the key is outside the snapshot's range"))?;
+                placed.push((part.hash_range, key.clone(), position));
+                Ok(v1::OperationResult::default())
+            }));
+        }
         let snapshot = self.clone();
-        let get = move |_: Arc<Cluster>, key: Bytes| {
-            let snapshot = snapshot.clone();
-            async move { snapshot.get_record(key).await }
+        let read = move |_: Arc<Cluster>, (range, lookup): (HashRange, Lookup)| {
+            snapshot.clone().read_lookup(range, lookup)
         };
-        in_parallel(keys, GETS_IN_FLIGHT_MAX, get, &self.pinned.cluster).await
+        let lookups = Lookup::plan(placed, LOOKUP_KEYS_MAX);
+        let found = in_parallel(lookups, LOOKUPS_IN_FLIGHT_MAX, read, &self.pinned.cluster).await;
+        for (position, result) in found.into_iter().flatten() {
+            results[position] = result;
+        }
+        results
+    }
+
+    /// The view of a key; `None` if the key is outside the snapshot's range.
+    pub(crate) fn part_of(&self, key: &Bytes) -> Option<&SnapshotPart> {
+        let ScanOptions { start, end, .. } = &self.pinned.range;
+        let position = self.placement().position(key);
+        let part = self.parts().get(self.parts().partition_point(|part| part.hash_range.last() < position));
+        part.filter(|part| {
+            part.hash_range.contains(position) && key >= start && (end.is_empty() || key < end)
+        })
+    }
+
+    async fn read_lookup(
+        self,
+        range: HashRange,
+        mut lookup: Lookup,
+    ) -> Vec<(usize, Result<v1::OperationResult>)> {
+        let mut results = Vec::new();
+        while let Some(page) = lookup.next_page() {
+            match self.pinned.read(range, page, self.timeout).await {
+                Ok(page) => {
+                    results.extend(lookup.receive(&page).into_iter().map(|(at, found)| (at, Ok(found))))
+                }
+                Err(error) => {
+                    results.extend(lookup.positions().map(|at| (at, Err(error.clone()))));
+                    break;
+                }
+            }
+        }
+        results
     }
 
     /// Scans the snapshot in key order, like [`Client::scan`].
@@ -304,14 +348,6 @@ impl Snapshot {
     fn range_of_slice(&self, slice: u32) -> Option<HashRange> {
         let count = self.pinned.views.slice_count();
         (1..=count).contains(&slice).then(|| HashRange::of_slice(slice, count))
-    }
-
-    fn check_range(&self, start: &Bytes, end: &Bytes) -> Result<()> {
-        let range = &self.pinned.range;
-        match *start < range.start || !range.end.is_empty() && *end > range.end {
-            true => Err(Error::invalid("the key is outside the snapshot's range")),
-            false => Ok(()),
-        }
     }
 }
 

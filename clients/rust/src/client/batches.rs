@@ -19,15 +19,47 @@ use crate::types::{Consistency, ReadOptions};
 /// An operation's result. For a get that no quorum confirmed, it includes the version of the shard.
 type Outcome = (v1::OperationResult, Option<u64>);
 
+/// The results of operations, each with its position in the caller's list.
+pub(super) type Results = Vec<(usize, Result<Outcome>)>;
+
+/// How the shards read the gets of a request.
+#[derive(Clone, Copy)]
+pub(super) struct Mode {
+    pub(super) consistency: Consistency,
+    /// Only for a request with one group.
+    pub(super) prove: bool,
+}
+
+/// What the requests for some groups have returned.
+#[derive(Default)]
+pub(super) struct Answers {
+    pub(super) results: Results,
+    /// One for each group that has succeeded.
+    pub(super) proofs: Vec<Option<v1::ReadProof>>,
+}
+
+impl Answers {
+    fn join(all: Vec<Self>) -> Self {
+        let joined = all.into_iter().reduce(|mut joined, Self { results, proofs }| {
+            joined.results.extend(results);
+            joined.proofs.extend(proofs);
+            joined
+        });
+        joined.unwrap_or_default()
+    }
+}
+
 /// How the request for a group ended.
 enum Sent {
-    Done(Result<Vec<Outcome>>),
+    Answered(Vec<Outcome>, Option<v1::ReadProof>),
+    Failed(Error),
     /// Nothing was applied. Send these groups instead of the original one.
     Again(Vec<Group>),
 }
 
 impl Client {
-    /// Splits operations into groups and sends them. Returns one result per operation, in order.
+    /// Splits operations into groups and sends them. Returns one result per operation, in order. If all operations are
+    /// gets, they read one point in time, unless `options` has a weaker consistency.
     pub(super) async fn grouped<O>(
         &self,
         operations: &[O],
@@ -41,19 +73,16 @@ impl Client {
             Err(error) => return operations.iter().map(|_| Err(error.clone())).collect(),
         };
         let Plan { groups, refused } = plan(operations, &ring);
-        let mut bundles = bundles(groups, &ring);
         let client = options.timeout.map_or_else(|| self.clone(), |timeout| self.with_timeout(timeout));
         let consistency = options.consistency;
-        let sent = if bundles.len() == 1 {
-            vec![Box::pin(client.send_bundle(bundles.remove(0), consistency)).await]
+        let sent = if consistency.needs_one_instant() && groups.iter().all(|group| !group.has_writes) {
+            Box::pin(client.read_at_one_instant(groups, &ring, consistency)).await
         } else {
-            let send = move |_, bundle| client.clone().send_bundle(bundle, consistency);
-            let at_once = bundles_at_once(&bundles).min(REQUESTS_IN_FLIGHT_MAX);
-            in_parallel(bundles, at_once, send, &self.cluster).await
+            client.send_bundles(bundles(groups, &ring), Mode { consistency, prove: false }).await.results
         };
         let mut results: Vec<Option<Result<Outcome>>> = operations.iter().map(|_| None).collect();
         let refused = refused.into_iter().map(|(position, error)| (position, Err(error)));
-        for (position, result) in refused.chain(sent.into_iter().flatten()) {
+        for (position, result) in refused.chain(sent) {
             results[position] = Some(result);
         }
         results.into_iter().map(|result| result.expect("each operation has a result")).collect()
@@ -74,61 +103,68 @@ impl Client {
         outcomes(response, operations)
     }
 
-    /// Sends a bundle, and returns one result per operation with its position in the caller's list.
-    async fn send_bundle(self, bundle: Bundle, consistency: Consistency) -> Vec<(usize, Result<Outcome>)> {
+    /// Sends bundles concurrently.
+    pub(super) async fn send_bundles(&self, mut bundles: Vec<Bundle>, mode: Mode) -> Answers {
+        if bundles.len() == 1 {
+            return Box::pin(self.clone().send_bundle(bundles.remove(0), mode)).await;
+        }
+        let client = self.clone();
+        let send = move |_, bundle| client.clone().send_bundle(bundle, mode);
+        let at_once = bundles_at_once(&bundles).min(REQUESTS_IN_FLIGHT_MAX);
+        Answers::join(in_parallel(bundles, at_once, send, &self.cluster).await)
+    }
+
+    async fn send_bundle(self, bundle: Bundle, mode: Mode) -> Answers {
         if bundle.groups().len() == 1 {
-            return self.send_group(bundle.into_groups().remove(0), consistency, None).await;
+            return self.send_group(bundle.into_groups().remove(0), mode, None).await;
         }
         let call = self.call(bundle.kind(), None);
-        let parts = Box::pin(self.cluster.run_bundle(call, &bundle, consistency.to_wire())).await;
+        let parts = Box::pin(self.cluster.run_bundle(call, &bundle, mode.consistency.to_wire())).await;
         let mut sends = Vec::with_capacity(parts.len());
         for (group, part) in bundle.into_groups().into_iter().zip(parts) {
-            sends.push(self.send_group(group, consistency, Some(part)));
+            sends.push(self.send_group(group, mode, Some(part)));
         }
-        let sent = join_all(sends).await;
-        sent.into_iter().flatten().collect()
+        Answers::join(join_all(sends).await)
     }
 
     /// Like [`Client::send_bundle`], for one group. `part` is its call if it has been sent in a bundle. The retries
     /// terminate, because a group is replaced only by smaller groups, or moves to another slice once.
-    async fn send_group<'a>(
-        &'a self,
-        group: Group,
-        consistency: Consistency,
-        mut part: Option<PartCall<'a>>,
-    ) -> Vec<(usize, Result<Outcome>)> {
-        let mut results = Vec::with_capacity(group.positions.len());
+    async fn send_group<'a>(&'a self, group: Group, mode: Mode, mut part: Option<PartCall<'a>>) -> Answers {
+        let (mut results, mut proofs) = (Vec::with_capacity(group.positions.len()), Vec::new());
         let mut waiting = vec![group];
         while let Some(group) = waiting.pop() {
-            match self.send_once(&group, consistency, part.take()).await {
+            match self.send_once(&group, mode, part.take()).await {
                 Sent::Again(groups) => waiting.extend(groups),
-                Sent::Done(Ok(outcomes)) => {
+                Sent::Answered(outcomes, proof) => {
+                    proofs.push(proof);
                     results.extend(group.positions.into_iter().zip(outcomes.into_iter().map(Ok)));
                 }
-                Sent::Done(Err(error)) => {
+                Sent::Failed(error) => {
                     let error = with_batch_position(error, &group.positions);
                     results
                         .extend(group.positions.into_iter().map(|position| (position, Err(error.clone()))));
                 }
             }
         }
-        results
+        Answers { results, proofs }
     }
 
     async fn send_once<'a>(
         &'a self,
         group: &Group,
-        consistency: Consistency,
+        Mode { consistency, prove }: Mode,
         part: Option<PartCall<'a>>,
     ) -> Sent {
-        let (kind, alone) = (group.kind(), || Request::Batch(group.to_request(consistency.to_wire())));
+        let kind = group.kind();
+        let alone = || Request::Batch(v1::Batch { prove, ..group.to_request(consistency.to_wire()) });
         let response = match part {
             Some(part) => self.cluster.finish_part(part, group.shard, alone).await,
             // Boxed, because a bundle has one of these futures for each group.
             None => Box::pin(self.cluster.run(self.call(kind, None), kind, group.shard, alone())).await,
         };
+        let proof = if let Ok(Response::Batch(reply)) = &response { reply.proof } else { None };
         let error = match outcomes(response, &group.operations) {
-            Ok(outcomes) => return Sent::Done(Ok(outcomes)),
+            Ok(outcomes) => return Sent::Answered(outcomes, proof),
             Err(error) => error,
         };
         // The values of the gets do not fit in one response.
@@ -161,10 +197,11 @@ impl Client {
             // The new groups get new request ids, so first make sure that the old request can never be applied.
             (ErrorCode::UnknownOutcome, Some(groups)) => match Box::pin(self.resolve(&error)).await {
                 Ok(None) => Sent::Again(groups),
-                Ok(Some(version)) => Sent::Done(outcomes_of_puts(group, version).ok_or(error)),
-                Err(_) => Sent::Done(Err(error)),
+                Ok(Some(version)) => outcomes_of_puts(group, version)
+                    .map_or(Sent::Failed(error), |it| Sent::Answered(it, None)),
+                Err(_) => Sent::Failed(error),
             },
-            _other => Sent::Done(Err(error)),
+            _other => Sent::Failed(error),
         }
     }
 }

@@ -234,6 +234,18 @@ impl Group {
         Some([part(0..middle)?, part(middle..operations.len())?])
     }
 
+    /// A copy without the operations at these positions of the caller's list; `None` if none is left.
+    pub(crate) fn without(&self, positions: &BTreeSet<usize>) -> Option<Self> {
+        let mut rest =
+            Self { is_chunk: self.is_chunk, spans_slices: self.spans_slices, ..Self::new(self.shard) };
+        for (position, operation) in self.positions.iter().zip(&self.operations) {
+            if !positions.contains(position) {
+                rest.push(*position, operation.operation.clone()?);
+            }
+        }
+        (!rest.positions.is_empty()).then_some(rest)
+    }
+
     fn push(&mut self, position: usize, wire: Wire) {
         self.bytes += operation_bytes(&wire);
         self.has_writes |= !matches!(wire, Wire::Get(_));

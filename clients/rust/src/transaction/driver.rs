@@ -29,7 +29,7 @@ use crate::query::{Direction, Query};
 use crate::queue::wall_time_ms;
 use crate::scan::Scan;
 use crate::snapshot::Snapshot;
-use crate::types::{Add, Condition, Patch, ReadOptions, ScanOptions};
+use crate::types::{Add, Condition, Consistency, Patch, ReadOptions, ScanOptions};
 
 /// A read is canceled this long after the deadline, so that its own, more specific error normally arrives first.
 const DEADLINE_GRACE: Duration = Duration::from_millis(50);
@@ -284,7 +284,9 @@ impl TransactionAttempt {
         let entries = match keys {
             [key] => vec![Box::pin(client.get_record(key.clone())).await?],
             _ => {
-                let reads = Box::pin(client.read_records_with(keys.to_vec(), ReadOptions::default())).await;
+                // The commit validates what the transaction has read.
+                let options = ReadOptions { consistency: Consistency::PerKey, ..ReadOptions::default() };
+                let reads = Box::pin(client.read_records_with(keys.to_vec(), options)).await;
                 reads.into_iter().map(|read| Ok(read?.record)).collect::<Result<_>>()?
             }
         };

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_json::Aggregation;
+use krita_proto::error::ErrorCode;
 use serde::Serialize;
 
 pub use self::atomic_batch::AtomicBatch;
@@ -22,13 +23,14 @@ pub use self::idempotency::{IdempotencyKey, Once};
 use crate::aggregate::Aggregates;
 use crate::client::Client;
 use crate::codec::encode_json;
-use crate::core::message::check_key;
-use crate::core::transaction::{Exchange, FunctionOutcome, Intent, entries_of};
-use crate::error::Result;
-use crate::expiry::{Expiry, Record};
+use crate::core::transaction::{FunctionOutcome, Intent};
+use crate::error::{Error, Result};
+use crate::expiry::{Expiry, Record, RecordRead};
 use crate::lock::Fence;
 use crate::query::{Direction, Query};
-use crate::types::{Add, BatchOperation, Condition, Entry, Operation, Patch, ScanOptions, ScannedRange};
+use crate::types::{
+    Add, BatchOperation, Condition, Entry, Operation, Patch, ReadOptions, ScanOptions, ScannedRange,
+};
 
 /// One attempt of a transaction; see [`Client::transact`].
 ///
@@ -153,7 +155,7 @@ impl Transaction {
     /// Reads a key, applies a JSON merge patch to it, and writes the result; see [`Patch`]. The key keeps its deadline.
     ///
     /// # Errors
-    /// Those of a read, and [`Error::PatchFailed`](crate::Error::PatchFailed) if the value is not JSON.
+    /// Those of a read, and [`Error::PatchFailed`] if the value is not JSON.
     pub async fn patch(&mut self, key: impl Into<Bytes>, patch: impl Into<Bytes>) -> Result<()> {
         self.patch_with(Patch::new(key, patch)).await
     }
@@ -170,7 +172,7 @@ impl Transaction {
     }
 
     /// Like [`Transaction::put`], if `condition` holds for the key as it was before this transaction. Otherwise the
-    /// transaction fails with [`Error::WriteConditionFailed`](crate::Error::WriteConditionFailed) and is not retried.
+    /// transaction fails with [`Error::WriteConditionFailed`] and is not retried.
     pub fn put_if(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>, condition: Condition) {
         self.attempt.put(key.into(), value.into(), condition);
     }
@@ -223,7 +225,7 @@ impl Transaction {
     }
 
     /// Like [`Transaction::add`], with bounds. If the add fails, the transaction fails with
-    /// [`Error::AddFailed`](crate::Error::AddFailed) and is not retried.
+    /// [`Error::AddFailed`] and is not retried.
     pub fn add_with(&mut self, add: Add) {
         self.attempt.add(&add);
     }
@@ -293,10 +295,10 @@ impl Client {
     ///
     /// # Errors
     /// - The error that `body` returned.
-    /// - [`Error::AddFailed`](crate::Error::AddFailed) if an add failed.
-    /// - [`Error::WriteConditionFailed`](crate::Error::WriteConditionFailed) if a write's condition did not hold.
-    /// - [`Error::Contention`](crate::Error::Contention) if conflicts used up the time. It names the key.
-    /// - [`Error::UnknownOutcome`](crate::Error::UnknownOutcome) if the transaction wrote and may have committed.
+    /// - [`Error::AddFailed`] if an add failed.
+    /// - [`Error::WriteConditionFailed`] if a write's condition did not hold.
+    /// - [`Error::Contention`] if conflicts used up the time. It names the key.
+    /// - [`Error::UnknownOutcome`] if the transaction wrote and may have committed.
     pub async fn transact<T>(&self, body: impl AsyncFnMut(&mut Transaction) -> Result<T>) -> Result<T> {
         Transaction::begin(self).run(body).await
     }
@@ -305,7 +307,7 @@ impl Client {
     /// cannot succeed after another client has acquired the lock, despite clock errors or process pauses.
     ///
     /// # Errors
-    /// Those of [`Client::transact`], and [`Error::LockLost`](crate::Error::LockLost), which is not retried.
+    /// Those of [`Client::transact`], and [`Error::LockLost`], which is not retried.
     pub async fn transact_fenced<T>(
         &self,
         fence: &Fence,
@@ -314,8 +316,7 @@ impl Client {
         Transaction::begin_fenced(self, fence)?.run(body).await
     }
 
-    /// Reads keys atomically across shards. Returns one result per key, in order. Keys must be unique. It costs more
-    /// than [`Client::get_many`], which may read different keys at different times.
+    /// Like [`Client::get_many`], but fails as a whole, also instead of returning a stale result.
     pub async fn get_together(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Entry>>> {
         let records = self.get_records_together(keys).await?;
         Ok(records.into_iter().map(|record| record.map(Entry::from)).collect())
@@ -323,9 +324,12 @@ impl Client {
 
     /// Like [`Client::get_together`], and also returns the deadlines.
     pub async fn get_records_together(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Record>>> {
-        keys.iter().try_for_each(|key| check_key(key))?;
-        let Some(exchange) = Exchange::atomic_read(&keys) else { return Ok(Vec::new()) };
-        entries_of(self.cluster().exchange(exchange, self.timeout()).await?, keys.len())
+        let reads = self.read_records_with(keys, ReadOptions::default()).await;
+        let confirmed = |read: RecordRead| match read.stale_at {
+            None => Ok(read.record),
+            Some(_) => Err(Error::new(ErrorCode::Unavailable, "no quorum confirmed the read of a shard")),
+        };
+        reads.into_iter().map(|read| confirmed(read?)).collect()
     }
 
     /// Applies puts and deletes atomically across shards, if their own conditions hold and each key in `checks` still
@@ -333,9 +337,9 @@ impl Client {
     /// must be unique.
     ///
     /// # Errors
-    /// [`Error::ConditionFailed`](crate::Error::ConditionFailed), whose `operation` is an index into `operations`
+    /// [`Error::ConditionFailed`], whose `operation` is an index into `operations`
     /// followed by the remaining keys of `checks` in key order. After any error except
-    /// [`Error::UnknownOutcome`](crate::Error::UnknownOutcome), nothing was applied.
+    /// [`Error::UnknownOutcome`], nothing was applied.
     pub async fn commit(&self, checks: Vec<(Bytes, u64)>, operations: Vec<Operation>) -> Result<()> {
         self.commit_scanned(checks, Vec::new(), operations).await
     }
@@ -357,8 +361,8 @@ impl Client {
     /// results.
     ///
     /// # Errors
-    /// The same as for [`Client::commit_scanned`], [`Error::AddFailed`](crate::Error::AddFailed) and
-    /// [`Error::PatchFailed`](crate::Error::PatchFailed).
+    /// The same as for [`Client::commit_scanned`], [`Error::AddFailed`] and
+    /// [`Error::PatchFailed`].
     pub async fn commit_batch(
         &self,
         checks: Vec<(Bytes, u64)>,

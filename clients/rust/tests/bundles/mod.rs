@@ -42,9 +42,13 @@ async fn batch_costs_one_request_per_shard() {
     let take_requests = || std::mem::take(&mut cluster.world().requests).len();
     assert!(client.put_many(pairs()).await.iter().all(Result::is_ok));
     assert_eq!(take_requests(), 4);
-    let values = client.get_many(keys()).await.into_iter().map(|entry| entry.unwrap().unwrap().value);
-    assert_eq!(values.collect::<Vec<_>>(), keys());
-    assert_eq!(take_requests(), 4);
+    // The first read needs an attempt to get marks. A contended read ends with a request for a node's snapshot.
+    for (has_writers, requests) in [(false, 8), (false, 4), (true, 9)] {
+        cluster.world().has_writers = has_writers;
+        let values = client.get_many(keys()).await.into_iter().map(|entry| entry.unwrap().unwrap().value);
+        assert_eq!(values.collect::<Vec<_>>(), keys());
+        assert_eq!(take_requests(), requests);
+    }
     assert!(client.batch(puts()).await.iter().all(Result::is_ok));
     assert_eq!(take_requests(), 4);
 }

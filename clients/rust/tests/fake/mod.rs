@@ -75,6 +75,8 @@ pub(crate) struct World {
     pub(crate) connections_refused: u32,
     /// The maximum number of gets in one batch. The values of a larger batch do not fit in one response.
     pub(crate) gets_max: Option<usize>,
+    /// Transactions keep writing all keys, so no read can be proved.
+    pub(crate) has_writers: bool,
     /// The maximum number of items per page, to simulate large values.
     pub(crate) page_items_max: Option<usize>,
     /// The scan id of each page request.
@@ -366,6 +368,13 @@ impl World {
             FrameKind::ListIndexes => send(out, correlation, &v1::ListIndexesReply::default()),
             FrameKind::Acquire => self.acquire(frame.decode().unwrap(), correlation, out),
             FrameKind::Scrub => send(out, correlation, &v1::ScrubReply::default()),
+            FrameKind::Transact if self.has_writers => {
+                let v1::Transact { operations, from_snapshot, .. } = frame.decode().unwrap();
+                assert!(from_snapshot, "the client has made the attempts");
+                let get = |get| self.execute(&v1::Batch { operations: vec![get], ..Default::default() });
+                let results = operations.into_iter().map(get).flat_map(Result::unwrap).collect();
+                send(out, correlation, &v1::TransactReply { results, ..Default::default() });
+            }
             FrameKind::Batch => self.batch(&frame.decode().unwrap(), correlation, out),
             FrameKind::Scan => self.scan(&frame.decode().unwrap(), correlation, out),
             other => panic!("a client does not send {other}"),
@@ -413,7 +422,10 @@ impl World {
     fn batch(&mut self, batch: &v1::Batch, correlation: u64, out: &mut BytesMut) {
         if batch.parts.is_empty() {
             return match self.execute(batch) {
-                Ok(results) => send(out, correlation, &v1::BatchReply { results, ..Default::default() }),
+                Ok(results) => {
+                    let proof = batch.prove.then(|| self.proof_of(batch.operations[0].key().unwrap()));
+                    send(out, correlation, &v1::BatchReply { results, proof, ..Default::default() });
+                }
                 Err(error) => send(out, correlation, &*error),
             };
         }
@@ -435,6 +447,12 @@ impl World {
             });
         }
         send(out, correlation, &v1::BatchReply { parts, ..Default::default() });
+    }
+
+    fn proof_of(&self, key: &[u8]) -> v1::ReadProof {
+        let shard = self.ring.as_ref().map_or(slice_of(key, self.shard_count), |ring| ring.shard_of(key));
+        let (applied_index, unsettled) = (self.applied, self.has_writers);
+        v1::ReadProof { shard, term: 1, applied_index, changed_at: applied_index, unsettled }
     }
 
     fn execute(&mut self, batch: &v1::Batch) -> Result<Vec<v1::OperationResult>, Box<v1::Error>> {

@@ -54,10 +54,17 @@ pub fn bundles_at_once(bundles: &[Bundle]) -> usize {
 
 impl Bundle {
     fn new(groups: Vec<Group>) -> Self {
-        if !groups.iter().all(|group| group.is_chunk && group.has_writes) {
-            return Self { groups };
+        let bundle = Self { groups };
+        if bundle.groups.iter().all(|group| group.is_chunk && group.has_writes) {
+            bundle.join()
+        } else {
+            bundle
         }
-        let joined = groups.into_iter().reduce(|mut joined, group| {
+    }
+
+    /// Makes one group of chunks of writes, or of gets. Its shard then reads all keys at one instant.
+    pub(crate) fn join(self) -> Self {
+        let joined = self.groups.into_iter().reduce(|mut joined, group| {
             joined.positions.extend(group.positions);
             joined.operations.extend(group.operations);
             joined.has_value_conditions |= group.has_value_conditions;

@@ -38,14 +38,19 @@ enum Message {
 impl Exchange {
     /// An atomic read of distinct keys on any shards, or `None` if there are no keys. See [`entries_of`].
     pub fn atomic_read(keys: &[Bytes]) -> Option<Self> {
+        Self::gets(keys, v1::Transact::default())
+    }
+
+    /// Like [`Exchange::atomic_read`], after the client has lost its own races with the writers of these keys.
+    pub(crate) fn snapshot_read(keys: &[Bytes]) -> Option<Self> {
+        Self::gets(keys, v1::Transact { from_snapshot: true, ..v1::Transact::default() })
+    }
+
+    fn gets(keys: &[Bytes], request: v1::Transact) -> Option<Self> {
         let coordinator = keys.first()?.clone();
         let get = |key: &Bytes| Wire::Get(v1::OperationGet { key: key.clone(), shared: false });
         let operations = keys.iter().map(|key| v1::Operation { operation: Some(get(key)) }).collect();
-        Some(Self::transact(
-            Some(coordinator),
-            CallKind::Read,
-            v1::Transact { operations, ..v1::Transact::default() },
-        ))
+        Some(Self::transact(Some(coordinator), CallKind::Read, v1::Transact { operations, ..request }))
     }
 
     /// Reads the total of a spread counter, or moves it to another key. Send it with [`Exchange::into_wire_in`].
