@@ -13,7 +13,7 @@ use krita_runtime::sim::Random;
 
 use crate::common::*;
 
-const ENTRIES: Space = Space(4);
+pub(crate) const ENTRIES: Space = Space(4);
 
 thread_local! {
     /// The last log entry that has inserted an index entry as a build does.
@@ -23,7 +23,7 @@ thread_local! {
 }
 
 /// An entry is one of the first eight bytes of a value, followed by the key.
-struct FirstBytes;
+pub(crate) struct FirstBytes;
 
 impl Derivation for FirstBytes {
     fn space(&self) -> Space {

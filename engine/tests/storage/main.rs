@@ -1,6 +1,7 @@
 //! Tests of entire stores in the simulator, with crashes, torn writes and corruption.
 
 mod bulk;
+mod changed_at;
 mod common;
 mod compaction;
 mod computed;

@@ -252,7 +252,7 @@ key("checkpoint_after_bytes", Kind::Bytes { min: MIB, max: 1024 * GIB }, Some("2
     key("request_timeout_ms", integer(10, TIMEOUT_MS_MAX as u64, "milliseconds"), Some("5000"),
         "Timeout for requests that do not specify one."),
     key("snapshot_ttl_ms", integer(1_000, 300_000, "milliseconds"), Some("300000"),
-        "How long a snapshot or a scan may pin this node's view of a shard. Use the same value on all nodes."),
+        "How long this node keeps a snapshot's view of a shard after its last read. Use the same value on all nodes."),
     key("connections_max", integer(16, 1_000_000, "connections"), Some("10000"),
         "Maximum number of client connections, total for all cores. Further connections are closed immediately. \
          An HTTP/2 or gRPC connection takes the memory of five others, so as few as a fifth of this number may fit. \

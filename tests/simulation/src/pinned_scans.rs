@@ -1,4 +1,4 @@
-//! Drives scans page by page on a single node, to test when it pins and releases their views.
+//! Reads snapshots page by page on a single node, to test when it pins and releases their views.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -7,6 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
+use kritaclient::ErrorCode;
+use kritaclient::core::call::Attempt;
 use kritaclient::core::message::{Request, Response};
 
 use super::link::Link;
@@ -17,7 +19,7 @@ const SHARD: u32 = 1;
 /// A client that scans the shard.
 pub struct Scanner(NodeClient);
 
-/// A scan that has begun.
+/// A snapshot that is read like a scan.
 #[derive(Clone, Copy, Debug)]
 pub struct OpenScan {
     scan_id: u64,
@@ -34,9 +36,13 @@ async fn snapshot(runtime: &Runtime, link: &mut Link) -> bool {
 
 /// Runs `script` against a node with one shard and a few keys.
 pub fn with_a_node<F: Future<Output = ()> + 'static>(script: impl FnOnce(Scanner) -> F + 'static) {
-    with_one_node(7, 1 << 20, |mut node| async move {
+    // Views may pin twice the budget of the memtables.
+    with_one_node(7, 1 << 20, Some(32 << 20), |mut node| async move {
         for key in ["b", "c", "d"] {
             assert!(node.try_put(key, Bytes::from_static(b"value")).await, "the shard has a leader");
+        }
+        while !snapshot(&node.runtime, &mut node.link).await {
+            node.runtime.sleep(Duration::from_millis(100)).await;
         }
         script(Scanner(node)).await;
     });
@@ -64,9 +70,6 @@ impl Scanner {
     /// writes and the number of snapshots.
     pub async fn write_during_snapshots(&mut self, writes: u32, readers: usize) -> (Duration, u32) {
         let runtime = self.0.runtime.clone();
-        while !snapshot(&runtime, &mut self.0.link).await {
-            runtime.sleep(Duration::from_millis(100)).await;
-        }
         let (is_over, taken) = (Rc::new(Cell::new(false)), Rc::new(Cell::new(0)));
         for _ in 0..readers {
             let (mut link, runtime) = (self.0.another_link().await, runtime.clone());
@@ -98,25 +101,32 @@ impl Scanner {
         }
     }
 
-    async fn page(&mut self, scan_id: u64, applied_index: u64, start: &'static [u8]) -> v1::ScanReply {
-        let start = Bytes::from_static(start);
-        let scan =
-            v1::Scan { shard: SHARD, start, items_max: 1, scan_id, applied_index, ..Default::default() };
-        match self.0.link.call(&self.0.runtime, &Request::Scan(scan), LIMIT).await {
-            Ok(Response::Scan(page)) => page,
-            other => panic!("no page: {other:?}"),
+    /// Takes a snapshot. Returns `None` if the node is at its limit of views.
+    pub async fn begin(&mut self) -> Option<OpenScan> {
+        let take_snapshot = Request::Moment(v1::Moment { shard: SHARD, ..Default::default() });
+        match self.0.link.call(&self.0.runtime, &take_snapshot, LIMIT).await {
+            Ok(Response::Moment(reply)) => {
+                Some(OpenScan { scan_id: reply.scan_id, applied_index: reply.applied_index[0] })
+            }
+            Err(Attempt::Refused(error)) if error.code == ErrorCode::Overloaded => None,
+            other => panic!("no snapshot: {other:?}"),
         }
     }
 
-    /// Reads the first page.
-    pub async fn begin(&mut self, scan_id: u64) -> OpenScan {
-        let page = self.page(scan_id, 0, b"").await;
-        assert!(page.more && !page.held, "the first page does not come from a pinned view");
-        OpenScan { scan_id, applied_index: page.applied_index }
-    }
-
-    /// Reads another page, and returns whether it came from the pinned view.
-    pub async fn is_held(&mut self, scan: OpenScan) -> bool {
-        self.page(scan.scan_id, scan.applied_index, b"b").await.held
+    /// Reads a page, and returns whether the snapshot's view is still pinned.
+    pub async fn is_held(&mut self, OpenScan { scan_id, applied_index }: OpenScan) -> bool {
+        let page = v1::Scan {
+            shard: SHARD,
+            items_max: 1,
+            scan_id,
+            applied_index,
+            of_moment: true,
+            ..Default::default()
+        };
+        match self.0.link.call(&self.0.runtime, &Request::Scan(page), LIMIT).await {
+            Ok(Response::Scan(_)) => true,
+            Err(Attempt::Refused(error)) if error.code == ErrorCode::SnapshotEnded => false,
+            other => panic!("no page: {other:?}"),
+        }
     }
 }

@@ -1,5 +1,4 @@
-//! The views that a node pins for scans are limited in age, number and memory. A scan whose view was evicted continues
-//! at a later applied index, and the reply reports that.
+//! The views that a node pins for snapshots are limited in idle time, number and memory.
 
 use std::time::Duration;
 
@@ -8,17 +7,6 @@ use krita_simulation::pinned_scans::with_a_node;
 use krita_tests::seeds;
 
 const SECOND: Duration = Duration::from_secs(1);
-
-#[test]
-fn idle_scan_view_expires_after_a_minute() {
-    with_a_node(|mut scanner| async move {
-        let scan = scanner.begin(1).await;
-        scanner.wait(55 * SECOND).await;
-        assert!(scanner.is_held(scan).await);
-        scanner.wait(62 * SECOND).await;
-        assert!(!scanner.is_held(scan).await);
-    });
-}
 
 /// A release needs no read permission, so it must return no items.
 #[test]
@@ -34,33 +22,29 @@ fn releasing_a_scan_returns_no_items() {
 }
 
 #[test]
-fn active_scan_view_expires_after_five_minutes() {
+fn view_expires_five_minutes_after_its_last_read() {
     with_a_node(|mut scanner| async move {
-        let scan = scanner.begin(1).await;
-        for _ in 0..9 {
-            scanner.wait(32 * SECOND).await;
-            assert!(scanner.is_held(scan).await, "the scan is read continuously");
+        let scan = scanner.begin().await.unwrap();
+        // Other requests keep the connection open.
+        for half_minute in 1..=23 {
+            scanner.wait(30 * SECOND).await;
+            scanner.items_on_release(0, Consistency::Linearizable).await;
+            assert!(![6, 12].contains(&half_minute) || scanner.is_held(scan).await);
         }
-        scanner.wait(15 * SECOND).await;
         assert!(!scanner.is_held(scan).await);
     });
 }
 
 #[test]
-fn scan_at_the_view_limit_evicts_only_the_view_of_an_idle_scan() {
+fn snapshot_at_the_view_limit_is_refused_and_evicts_no_view_of_its_token() {
     const VIEWS_MAX: u64 = 4096;
     with_a_node(|mut scanner| async move {
-        let first = scanner.begin(1).await;
-        for scan in 2..=VIEWS_MAX {
-            scanner.begin(scan).await;
+        let first = scanner.begin().await.unwrap();
+        for _ in 1..VIEWS_MAX {
+            scanner.begin().await.unwrap();
         }
-        let late = scanner.begin(VIEWS_MAX + 1).await;
-        assert!(!scanner.is_held(late).await, "no view is free");
-        assert!(scanner.is_held(first).await, "the existing scans keep their views");
         scanner.wait(11 * SECOND).await;
-        assert!(scanner.is_held(first).await);
-        let later = scanner.begin(VIEWS_MAX + 2).await;
-        assert!(scanner.is_held(later).await, "the new scan replaces an idle one");
+        assert!(scanner.begin().await.is_none());
         assert!(scanner.is_held(first).await);
     });
 }
@@ -81,23 +65,19 @@ fn snapshots_do_not_starve_writers() {
 }
 
 #[test]
-fn memory_limit_evicts_the_oldest_views() {
+fn memory_limit_evicts_idle_views_before_one_that_is_read() {
     with_a_node(|mut scanner| async move {
-        let first = scanner.begin(1).await;
-        let mut last = first;
-        // Each view pins the memtable that was current when its scan began. Eventually the views exceed 64 MiB
-        // together.
+        let active = scanner.begin().await.unwrap();
+        let mut idle = Vec::new();
+        // Each view pins the memtable that was current when it was taken. Eventually the views exceed 64 MiB together.
         for round in 2..2_800 {
             scanner.write_large_keys(round).await;
-            last = scanner.begin(u64::from(round)).await;
-            assert!(
-                round > 400 || scanner.is_held(first).await,
-                "the view was evicted too early, in round {round}"
-            );
+            idle.push(scanner.begin().await.unwrap());
+            assert!(scanner.is_held(active).await, "round {round}");
         }
         scanner.wait(SECOND / 5).await;
-        assert!(!scanner.is_held(first).await);
-        assert!(scanner.is_held(last).await);
+        assert!(!scanner.is_held(idle[0]).await);
+        assert!(scanner.is_held(idle[idle.len() - 1]).await);
     });
 }
 
