@@ -8,9 +8,9 @@
 //! commits above it. This is a Lamport clock, like the cluster time of MongoDB's drivers.
 //!
 //! Both numbers belong to the node, not to a request. A response thus covers whatever it reveals, even a delete or a
-//! count, and a floor covers every write that the node makes for a request. A leader does not report a snapshot's
-//! marker during its hold, because floors would take other shards past the cut. Followers cannot see holds, so they
-//! report only when they are polled.
+//! count, and a floor covers every write that the node makes for a request. Followers apply the entries that a snapshot
+//! holds on the leader, and floors from those would take other shards past the cut. So followers report only when they
+//! are polled.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;

@@ -40,6 +40,9 @@ const PATIENCE_MAX: Duration = Duration::from_secs(3);
 /// The longest wait for the views. It outlasts a transaction whose coordinator has crashed.
 const CONFIRM_TIME_MAX: Duration = Duration::from_secs(4);
 
+/// How many attempts may lose against concurrent snapshots with the same margins.
+const CONFLICTS_BEFORE_WIDENING: u32 = 2;
+
 /// What the coordinator needs from its core.
 pub(crate) trait Host: Topology + 'static {
     /// Which shard owns which hash range, as far as the core knows. Only called once the core serves.
@@ -253,8 +256,8 @@ impl<H: Host> Attempts<'_, H> {
             if failure.cause == ErrorCause::Limit || pause + 4 * survey.clocks.round >= self.time_left() {
                 return Err(coordinator.for_client(shard, failure));
             }
-            // Wider margins do not help against a concurrent snapshot, which would only widen its own in turn.
-            if failure.code != ErrorCode::Overloaded {
+            // If every overtaken snapshot widened its margins, none would gain. One that keeps losing must get ahead.
+            if failure.code != ErrorCode::Overloaded || failures > CONFLICTS_BEFORE_WIDENING {
                 self.margins.widen();
             }
             coordinator.runtime.sleep(pause).await;
@@ -352,7 +355,7 @@ impl<H: Host> Attempts<'_, H> {
     /// Cuts the members, and returns the version of the cut.
     ///
     /// A shard's view is valid only if every member has succeeded in both rounds. It includes transactions by their
-    /// commit versions, which relies on the markers of their coordinators.
+    /// commit versions, which relies on the positions of their coordinators.
     async fn attempt(&self, scan_id: u64, survey: &Survey) -> Result<u64, (ShardNumber, Failure)> {
         let (Survey { ring, members, clocks }, range) = (survey, &self.job.request.range);
         let (version, hold) = (self.margins.version(*clocks), self.margins.hold(*clocks));
@@ -368,15 +371,15 @@ impl<H: Host> Attempts<'_, H> {
             age_ms: timeout_ms(self.now().since(self.began)),
             ..Default::default()
         };
-        let latest_marker_ms = self.coordinator.require(members, &begin, hold / 2).await?;
-        // Every member has its marker now, and none has applied a later entry. This instant is the snapshot's.
+        let latest_log_time_ms = self.coordinator.require(members, &begin, hold / 2).await?;
+        // Every member has its position now, and none has applied a later entry. This instant is the snapshot's.
         let limit = CONFIRM_TIME_MAX.min(self.time_left());
         let confirm = v1::CutShards {
             round: CutRound::Confirm.into(),
             scan_id,
             timeout_ms: timeout_ms(limit),
             tenant: self.job.tenant.to_wire(),
-            version: version_at(latest_marker_ms),
+            version: version_at(latest_log_time_ms),
             ..Default::default()
         };
         self.coordinator.require(members, &confirm, limit).await?;

@@ -21,7 +21,7 @@ const LEAD_MAX: Duration = Duration::from_secs(4);
 const ARCHIVED_LEAD_MAX: Duration = Duration::from_millis(800);
 const ARCHIVED_ENTRIES_MAX: u64 = 20_000;
 
-/// The entries that a shard may append between its probe and its marker, however short the probe was.
+/// The entries that a shard may append between its probe and its position, however short the probe was.
 const ENTRIES_MIN: u64 = 16;
 
 const FACTOR_MAX: u32 = 64;
@@ -59,7 +59,7 @@ impl Margins {
         self.factor = FACTOR_MAX.min(2 * self.factor);
     }
 
-    /// A version that no shard should reach before its marker.
+    /// A version that no shard should reach before its position.
     ///
     /// A version clock follows log time. If it is ahead of that, for example after the previous cut, it grows by one
     /// with each entry, and by up to 32 with a decision in escrow. The margin for this case is one version per

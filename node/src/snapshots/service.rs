@@ -73,7 +73,7 @@ impl CutService {
             }
             CutRound::Begin => {
                 let plan = Rc::new(plan_of(wire));
-                let results = parts.iter().map(|part| self.begin(&plan, *part, deadline));
+                let results = parts.iter().map(|part| self.begin(&plan, *part));
                 responder.message(&reply(&parts, results));
                 self.runtime.spawn(TaskClass::Foreground, "expire-cut", async move {
                     service.runtime.sleep(limit).await;
@@ -84,11 +84,11 @@ impl CutService {
                 let released: Vec<_> =
                     parts.iter().map(|(shard, _)| self.release(id, *shard, deadline)).collect();
                 let tenant = Tenant::from_wire(wire.tenant);
-                let latest_marker_ms = wire.version / VERSIONS_PER_MS;
+                let latest_log_time_ms = wire.version / VERSIONS_PER_MS;
                 self.runtime.spawn(TaskClass::Foreground, "confirm-cut", async move {
                     let complete = |(part, released): (&Part, _)| {
                         let scan = Scan { tenant, ..view_of(id, part.1) };
-                        service.complete(scan, part.0, released, latest_marker_ms, deadline)
+                        service.complete(scan, part.0, released, latest_log_time_ms, deadline)
                     };
                     let results = join_all(parts.iter().zip(released).map(complete)).await;
                     responder.message(&reply(&parts, results));
@@ -131,22 +131,18 @@ impl CutService {
         Ok(v1::ShardCut { version: clock.version, log_time_ms: clock.log_time_ms, ..Default::default() })
     }
 
-    /// Proposes the marker, and returns its log time.
-    fn begin(
-        &self,
-        plan: &Rc<CutPlan>,
-        (shard, range): Part,
-        deadline: Instant,
-    ) -> Result<v1::ShardCut, Failure> {
+    /// Starts the hold. Returns the current log time, which no entry up to the position exceeds.
+    fn begin(&self, plan: &Rc<CutPlan>, (shard, range): Part) -> Result<v1::ShardCut, Failure> {
         let clock = self.with_replica(shard, |replica, stamp| {
-            replica.begin_cut(stamp, plan.clone(), range, deadline)?;
+            replica.begin_cut(stamp, plan.clone(), range)?;
             replica.cut_clock(stamp, range)
         })?;
         Ok(v1::ShardCut { log_time_ms: clock.log_time_ms, ..Default::default() })
     }
 
     /// Ends the hold, and starts to confirm the leadership. That must not happen earlier: a successor could have
-    /// acknowledged later writes while other shards had no marker yet.
+    /// acknowledged later writes while other shards had no position yet. The confirmation need not wait for
+    /// entries, which other cuts may hold.
     fn release(
         &self,
         id: u64,
@@ -156,7 +152,7 @@ impl CutService {
         self.with_replica(shard, |replica, stamp| {
             let cut = replica.role_mut().ok_or_else(deposed)?.cuts.release(id);
             let cut = cut.ok_or_else(|| Failure::unavailable("it stopped waiting for the other shards"))?;
-            Ok((cut, replica.confirm_leadership(stamp.now, deadline)))
+            Ok((cut, replica.confirm_term(stamp.now, deadline)))
         })
     }
 
@@ -166,7 +162,7 @@ impl CutService {
         scan: Scan,
         shard: ShardNumber,
         released: Result<(PendingCut, Leadership), Failure>,
-        latest_marker_ms: u64,
+        latest_log_time_ms: u64,
         deadline: Instant,
     ) -> Result<v1::ShardCut, Failure> {
         let (cut, leadership) = released?;
@@ -177,7 +173,7 @@ impl CutService {
         };
         leadership.map_err(|_| deposed())??;
         let mut view = cut.map_err(|_| deposed())??.into_view().await?;
-        view.latest_marker_ms = latest_marker_ms;
+        view.latest_log_time_ms = latest_log_time_ms;
         self.with_replica(shard, |replica, _| self.views.hold(replica.source(), &scan, Rc::new(view)))?;
         Ok(v1::ShardCut::default())
     }

@@ -25,6 +25,7 @@ use krita_node_meta::{FEATURE_MAX, MetaState};
 use krita_node_replica::context::LeaderHandle;
 use krita_node_replica::context::fan_out::{Destination, Topology};
 use krita_node_replica::context::testing::{self, TestContext};
+use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::proposer::PendingOutcome;
 use krita_node_replica::replica::source::ShardView;
 use krita_node_replica::replication::Replication;
@@ -34,7 +35,7 @@ use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1::{self, CutRound, SnapshotCoverage};
-use krita_runtime::timeout;
+use krita_runtime::{join_all, timeout};
 use prost::Message as _;
 
 use super::*;
@@ -262,7 +263,7 @@ impl Fixture {
 }
 
 #[test]
-fn write_after_the_marker_is_held_until_the_cut_is_confirmed() {
+fn write_after_the_position_is_held_until_the_cut_is_confirmed() {
     run(async |fixture| {
         let version = fixture.future_version();
         let before = fixture.start_write(vec![put("a", "1")]);
@@ -305,7 +306,7 @@ fn hold_ends_by_itself_and_the_cut_then_fails() {
 }
 
 #[test]
-fn read_after_the_marker_waits_for_the_uncommitted_writes_before_it() {
+fn read_after_the_position_waits_for_the_uncommitted_writes_before_it() {
     run(async |fixture| {
         let _write = fixture.start_write(vec![put("a", "1")]);
         let begun = fixture.round(
@@ -402,7 +403,7 @@ fn view_refuses_keys_outside_its_range_and_keys_whose_coordinator_is_missing() {
 }
 
 #[test]
-fn expiry_is_evaluated_at_the_marker() {
+fn expiry_is_evaluated_at_the_time_of_the_cut() {
     run(async |fixture| {
         fixture.write(vec![put_for("due", 500), put_for("live", 1_500)]).await;
         fixture.sleep(SECOND).await;
@@ -423,8 +424,8 @@ fn view_refuses_a_counter_that_may_have_expired_in_another_view() {
         fixture.sleep(SECOND).await;
         let version = fixture.future_version();
         fixture.begin(version).await;
-        let latest_marker = version_at(fixture.context.clock.now_ms() + 10_000);
-        let confirm = v1::CutShards { version: latest_marker, ..Default::default() };
+        let latest_log_time = version_at(fixture.context.clock.now_ms() + 10_000);
+        let confirm = v1::CutShards { version: latest_log_time, ..Default::default() };
         assert_eq!(fixture.round(CutRound::Confirm, confirm).await, None);
         let view = fixture.view(ID, version);
         for (range, expected) in [
@@ -440,13 +441,13 @@ fn view_refuses_a_counter_that_may_have_expired_in_another_view() {
 }
 
 #[test]
-fn last_round_reports_the_log_time_of_the_markers() {
+fn last_round_reports_the_log_time_of_the_positions() {
     run(async |fixture| {
         let written = fixture.write(vec![put("a", "1")]).await;
         fixture.sleep(SECOND).await;
         let snapshot = fixture.take(SnapshotCoverage::Ring).await.unwrap();
-        let latest_marker = version_at(fixture.view(snapshot.scan_id, snapshot.version).latest_marker_ms);
-        assert!(written < latest_marker && latest_marker < fixture.future_version(), "{latest_marker}");
+        let latest_log_time = version_at(fixture.view(snapshot.scan_id, snapshot.version).latest_log_time_ms);
+        assert!(written < latest_log_time && latest_log_time < fixture.future_version(), "{latest_log_time}");
     });
 }
 
@@ -466,24 +467,75 @@ fn cut_fails_if_an_excluded_transaction_has_kept_an_overdue_key_alive() {
 }
 
 #[test]
-fn concurrent_cuts_need_ascending_versions_and_each_holds_its_own_entries() {
+fn cut_appends_only_a_ceiling_and_its_version_counts_as_reached() {
+    run(async |fixture| {
+        let (version, replicas) = (fixture.future_version(), &fixture.context.replicas);
+        let log = || {
+            let log = |it: &Replica| (it.raft().last_index(), it.led_machine().unwrap().history().ceiling());
+            replicas.inspect(ShardNumber(1), log).unwrap()
+        };
+        fixture.begin(version).await;
+        assert_eq!(fixture.confirm().await, None);
+        let reserved = log();
+        assert!(reserved.1 >= version, "a later leader keeps the promise");
+
+        let later = v1::CutShards { scan_id: ID + 1, version: version + 1_000, ..Default::default() };
+        assert_eq!(fixture.round(CutRound::Begin, later.clone()).await, None);
+        assert_eq!(fixture.round(CutRound::Confirm, later.clone()).await, None);
+        assert_eq!(log(), reserved);
+        let clock = LeaderHandle::new(&fixture.context.handles())
+            .with_stamp(ShardNumber(1), |replica, stamp| {
+                replica.led_history().unwrap().resolve(stamp, 0, [].iter()).unwrap().clock
+            });
+        assert_eq!(clock, Some(later.version), "a watch can start after the snapshot");
+        assert!(fixture.write(vec![put("a", "1")]).await > later.version);
+    });
+}
+
+#[test]
+fn overtaken_cut_joins_the_earliest_higher_one_unless_a_later_entry_is_applied() {
     run(async |fixture| {
         let version = fixture.future_version();
-        let other = |version| v1::CutShards { scan_id: ID + 1, version, ..Default::default() };
-        fixture.begin(version).await;
-        assert_eq!(fixture.round(CutRound::Begin, other(version)).await, Some(ErrorCode::Overloaded));
-        let between = fixture.start_write(vec![put("a", "1")]);
-        assert_eq!(fixture.round(CutRound::Begin, other(version + 10)).await, None);
+        let round = |round, id, above| {
+            let cut = v1::CutShards { scan_id: ID + id, version: version + above, ..Default::default() };
+            fixture.round(round, cut)
+        };
+        assert_eq!(round(CutRound::Begin, 1, 100).await, None);
+        let mut between = fixture.start_write(vec![put("a", "1")]);
+        assert_eq!(round(CutRound::Begin, 2, 200).await, None);
         let mut last = fixture.start_write(vec![put("a", "2")]);
-        assert_eq!(fixture.confirm().await, None);
+        assert_eq!(round(CutRound::Begin, 3, 50).await, None);
+        assert_eq!(round(CutRound::Begin, 4, 150).await, None);
+
+        // The cuts that have joined hold the entries by themselves.
+        let higher = [round(CutRound::Confirm, 1, 0), round(CutRound::Confirm, 2, 0)];
+        assert!(timeout(&fixture.context.runtime, SECOND, &mut between).await.is_err());
+        assert_eq!(round(CutRound::Confirm, 3, 0).await, None);
         between.await.unwrap().unwrap();
+        assert_eq!(round(CutRound::Begin, 5, 60).await, Some(ErrorCode::Overloaded));
         assert!(timeout(&fixture.context.runtime, SECOND, &mut last).await.is_err());
-        assert_eq!(fixture.round(CutRound::Confirm, other(0)).await, None);
+        assert_eq!(round(CutRound::Confirm, 4, 0).await, None);
         last.await.unwrap().unwrap();
-        assert_eq!(
-            [fixture.contents(ID, version).await, fixture.contents(ID + 1, version + 10).await],
-            ["", "a=1"]
-        );
+        assert_eq!(join_all(higher).await, [None, None]);
+        for (id, above, expected) in [(1, 100, ""), (2, 200, "a=1"), (3, 50, ""), (4, 150, "a=1")] {
+            assert_eq!(fixture.contents(ID + id, version + above).await, expected, "cut {id}");
+        }
+    });
+}
+
+#[test]
+fn prepared_key_whose_deadline_has_passed_is_not_in_the_view_of_an_idle_shard() {
+    run(async |fixture| {
+        let expiry = Expiry::At { at_ms: fixture.context.clock.now_ms() + 500 };
+        let action = Action::PutExpiring(PutValue::new(b"a", "due".into()), expiry);
+        let transaction = fixture.prepare(vec![Operation { action, ..put("a", "") }]).await;
+        fixture.sleep(SECOND).await;
+        let version = fixture.future_version();
+        fixture.begin(version).await;
+        let confirmed = fixture.confirm();
+        fixture.finish(transaction, Decision::Commit { version }).await;
+        assert_eq!(confirmed.await, None);
+        assert_eq!(fixture.contents(ID, version).await, "");
     });
 }
 

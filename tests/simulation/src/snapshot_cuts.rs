@@ -45,7 +45,7 @@ struct Chain {
     longest_put: Cell<Duration>,
 }
 
-/// The markers of a cut reach the shards at very different times. Each snapshot still has exactly the puts up to its
+/// The requests of a cut reach the shards at very different times. Each snapshot still has exactly the puts up to its
 /// version, which are a prefix of their real-time order, and no put waits for much more than one round trip.
 pub fn snapshot_has_a_prefix_of_consecutive_puts(seed: u64) {
     let world = World::form(seed, 3);

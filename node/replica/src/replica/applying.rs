@@ -148,13 +148,15 @@ impl Replica {
     pub(crate) fn apply_entries(&mut self, entries: &[Entry<Payload>]) -> Option<Wanted> {
         let mut waits_for = None;
         let applied_before = self.state.applied;
+        // A cut may have joined an earlier position while these entries were loaded.
+        let held_after = self.role.as_ref().map_or(Index(u64::MAX), |role| role.cuts.held_after());
         for (position, entry) in entries.iter().enumerate() {
             assert_eq!(entry.index, self.state.applied.next(), "entries are applied in order, each once");
             assert!(
                 entry.index <= self.applier.apply_through,
                 "only committed and durable entries are applied"
             );
-            if self.damage.holds(entry.index) || !self.has_memory_to_apply() {
+            if entry.index > held_after || self.damage.holds(entry.index) || !self.has_memory_to_apply() {
                 break;
             }
             match self.apply_entry(entry) {
@@ -180,6 +182,9 @@ impl Replica {
             self.state.applied_term = entry.term;
             self.state.hashes.record(entry.index.0, self.state.machine.state_hash());
             self.applier.read_ahead.entry_applied();
+            if let Some(role) = &mut self.role {
+                role.cuts.on_entry(&self.state);
+            }
         }
         // If no entry was applied, keep the prefetched counter values: they may be for entries that have yet to be
         // loaded from the log.
@@ -321,8 +326,8 @@ impl Replica {
         self.observe_changes(Position { index: entry.index, term: entry.term }, command, &applied);
         store_inline(&mut applied.changes, &entry.payload.0);
         self.store_changes(entry.index, position, command, &mut applied);
-        // A cut may pin a view here, so the store must have the changes.
-        self.publish(entry.index, command, &applied);
+        // A cut may copy the changes into its view here, so the store must have them.
+        self.publish(command, &applied);
         applied.outcome
     }
 
@@ -379,7 +384,7 @@ impl Replica {
 
     /// The end of stage 5: makes the machine's version and ownership known to the tasks that read the store.
     #[inline]
-    fn publish(&mut self, index: Index, command: &WriteCommand, applied: &Executed) {
+    fn publish(&mut self, command: &WriteCommand, applied: &Executed) {
         let (machine, source) = (self.state.machine.data().expect("a data shard"), &self.state.source);
         let version_before = source.machine_version.replace(machine.version());
         assert!(machine.version() >= version_before, "the version of a shard never decreases");
@@ -390,7 +395,7 @@ impl Replica {
         source.set_ownership(Some(machine.ownership()));
         if let Some(role) = &mut self.role {
             role.usage.check_range(source);
-            role.cuts.on_step(&self.state, index, command, &applied.sums, version_before);
+            role.cuts.on_step(&self.state, command, &applied.sums);
             if applied.sums.iter().any(|sum| sum.version != applied.version) {
                 tracing::trace!(name: events::HELD_ADDS_RELEASED, "released adds that escrow had held");
             }
@@ -403,10 +408,9 @@ impl Replica {
         let proposal = self.proposals.take(entry.term, entry.index, position);
         let (versions, version) =
             (self.state.source.peers.versions(), self.state.source.machine_version.get());
-        // The version of a held marker must not reach clients: their writes would take other shards past the cut.
-        if self.role.as_ref().map_or(proposal.is_some(), |role| entry.index < role.cuts.held_after()) {
+        if self.role.is_some() || proposal.is_some() {
             versions.observe(version);
-        } else if self.role.is_none() {
+        } else {
             versions.follow(version);
         }
         if let Some(proposal) = proposal {

@@ -1,33 +1,31 @@
 //! The leader's part in the cuts of snapshots. `krita_node::snapshots` drives it, on the replica's core, and has the
 //! protocol and its correctness argument.
 //!
-//! A cut divides the shard's log at a **marker**: an entry that advances the version clock to the cut's version. The
-//! leader pins a view when it applies the marker, and **holds** the entries after it: it replicates them, but applies
-//! none until the coordinator has learned that every shard has its marker. The view is complete once the transactions
-//! that were prepared at the marker have finished.
+//! A cut divides the shard's log at a **position**: the entries up to it have versions up to the cut's, and the leader
+//! promises greater ones to all later entries. The leader pins a view when it has applied the position, and **holds**
+//! the entries after it: it replicates them, but applies none until the coordinator has learned that every shard has a
+//! position. The view is complete once the transactions that were prepared at the position have finished, and the
+//! history's ceiling binds later leaders to the promise.
 //!
 //! All of this is in memory, and ends with the leader's term. A cut that is lost fails its attempt.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::{Slot, SlotContent, Space};
-use krita_node_api::request::ClientRequest;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Machine;
-use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId};
-use krita_node_machine::command::{Operation, WriteCommand};
+use krita_node_machine::command::{Operation, Sweep, WriteCommand};
 use krita_node_machine::escrow::{LANES, Sum};
-use krita_node_machine::expiry::has_expired;
+use krita_node_machine::expiry::{Queue, has_expired};
 use krita_node_machine::spaces::INDEXES;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::Index;
-use krita_runtime::Instant;
 
 use crate::replica::Replica;
 use crate::replica::expiry::Basis;
@@ -70,28 +68,45 @@ pub type PendingCut = oneshot::Receiver<Result<PinnedCut, Failure>>;
 
 /// The cuts in progress on one leader.
 pub struct Cuts {
-    /// In the order of their markers.
     cuts: Vec<Cut>,
-    /// The marker of the first cut that holds entries; the highest index if there is none.
+    /// The positions that an overtaken cut may still join, also those of cuts that have ended. Both their indexes and
+    /// their versions ascend. Each cut removes those that have been passed, so the unapplied entries bound them.
+    positions: VecDeque<Position>,
+    /// The first position of a cut that holds entries; the highest index if there is none.
     held_after: Index,
-    /// The version of the last marker that was proposed.
+    /// The highest version of any cut in this term.
     last_version: u64,
+    /// The highest version of a complete cut. Every command that is applied from now on gets a greater one.
+    completed_version: u64,
+    /// The applied ceiling of the history, while there are cuts.
+    ceiling: u64,
+}
+
+/// A place in the log after which every command gets a version above `version`.
+#[derive(Clone, Copy)]
+struct Position {
+    index: Index,
+    version: u64,
+    /// The log time of the no-op at `index`, if a deadline was due.
+    no_op_ms: Option<u64>,
 }
 
 struct Cut {
     plan: Rc<CutPlan>,
     part: HashRange,
-    marker: Index,
-    /// `None` until the marker is applied.
+    position: Index,
+    /// The log time at which the snapshot was requested.
+    requested_ms: u64,
+    /// `None` until the position is applied.
     pinned: Option<Result<PinnedCut, Failure>>,
     /// `None` while the cut holds entries.
     waiter: Option<oneshot::Sender<Result<PinnedCut, Failure>>>,
 }
 
-/// A cut whose marker is applied.
+/// A cut whose position is applied.
 pub struct PinnedCut {
     view: ShardView,
-    /// The log time of the marker, at which the view evaluates expiry.
+    /// The log time of the position, at which the view evaluates expiry.
     log_time_ms: u64,
     /// The log time at which the snapshot was requested.
     requested_ms: u64,
@@ -119,36 +134,80 @@ impl Replica {
         })
     }
 
-    /// Proposes the marker of a cut, and holds all later entries until [`Cuts::release`] or [`Cuts::cancel`]. The
+    /// Chooses the position of a cut, and holds all later entries until [`Cuts::release`] or [`Cuts::cancel`]. The
     /// caller must mark the replica dirty after each of the three calls.
-    pub fn begin_cut(
-        &mut self,
-        stamp: Stamp,
-        plan: Rc<CutPlan>,
-        part: HashRange,
-        deadline: Instant,
-    ) -> Result<(), Failure> {
-        self.cut_clock(stamp, part)?;
-        self.role.as_ref().map_or(Ok(()), |role| role.cuts.check_capacity(&plan))?;
-        let step = Step::History(HistoryStep::Advance(plan.version));
-        let mut outcome =
-            self.proposer().propose_step(stamp, ClientRequest::default(), Vec::new(), step, deadline);
-        if let Ok(Some(Err(failure))) = outcome.try_recv() {
-            return Err(failure);
-        }
-        let marker = self.group.raft().last_index();
-        self.reads.set_floor(Index(marker.0 - 1));
+    pub fn begin_cut(&mut self, stamp: Stamp, plan: Rc<CutPlan>, part: HashRange) -> Result<(), Failure> {
+        let now_ms = self.cut_clock(stamp, part)?.log_time_ms;
+        let requested_ms = now_ms.saturating_sub(plan.age_ms);
+        let machine = self.led_machine().ok_or_else(|| self.group.not_leader())?;
+        let (has_passed, ceiling) = (machine.version() > plan.version, machine.history().ceiling());
+        // The view must not show a key that was due before the request, although the log of an idle shard stands still.
+        let is_due = machine.log_time_ms() < requested_ms
+            && (self.due_since_ms(Queue::Ttls, stamp.now).is_some() || has_prepared_expiry(machine));
+
+        let applied = self.state.applied;
         let cuts = &mut self.role.as_mut().expect("the replica has just been found to lead").cuts;
-        cuts.last_version = plan.version;
-        cuts.cuts.push(Cut { plan, part, marker, pinned: None, waiter: None });
+        if cuts.cuts.len() >= CUTS_MAX {
+            return Err(Failure::shed("too many snapshots are being taken at once"));
+        }
+        cuts.positions.retain(|position| position.index >= applied);
+        let position = if plan.version <= cuts.last_version {
+            // The entries after another cut's position are above this version too, so the log's end may be too late.
+            let earliest = cuts.positions.iter().find(|position| position.version >= plan.version);
+            let joined = earliest.filter(|it| !has_passed && (!is_due || it.no_op_ms >= Some(requested_ms)));
+            joined.ok_or_else(|| Failure::conflict("a concurrent snapshot has overtaken this one"))?.index
+        } else {
+            self.divide_log(stamp, plan.version, is_due.then_some(now_ms))?
+        };
+
+        let cuts = &mut self.role.as_mut().expect("the replica has just been found to lead").cuts;
+        cuts.ceiling = ceiling;
+        cuts.cuts.push(Cut { plan, part, position, requested_ms, pinned: None, waiter: None });
+        cuts.pin_due(&self.state);
         cuts.update();
         Ok(())
     }
+
+    /// Makes the end of the log a position for `version`, and returns its index. With `no_op_ms`, which is the stamp's
+    /// log time, a no-op first advances the log to that time.
+    fn divide_log(&mut self, stamp: Stamp, version: u64, no_op_ms: Option<u64>) -> Result<Index, Failure> {
+        if no_op_ms.is_some()
+            && let Ok(Some(Err(failure))) = self.propose_sweep(stamp, Sweep::default()).try_recv()
+        {
+            return Err(failure);
+        }
+        // A later step must not join an entry before the position. Whatever keeps the promise comes after it.
+        self.open_entry = None;
+        let index = self.group.raft().last_index();
+        self.led_history()?.promise_cut(stamp, version)?;
+        self.reads.set_floor(index);
+
+        let cuts = &mut self.role.as_mut().expect("the replica has just been found to lead").cuts;
+        cuts.last_version = version;
+        let same = cuts.positions.pop_back_if(|position| position.index == index);
+        let no_op_ms = same.map_or(no_op_ms, |position| position.no_op_ms);
+        cuts.positions.push_back(Position { index, version, no_op_ms });
+        Ok(index)
+    }
+}
+
+/// Whether a prepared transaction may give a key a deadline, which the queue of deadlines does not have yet.
+fn has_prepared_expiry(machine: &Machine) -> bool {
+    let mut prepares = machine.transactions().prepared_commands();
+    prepares.any(|(_, prepare)| prepare.operations().iter().any(|operation| operation.action.has_expiry()))
 }
 
 impl Cuts {
     pub(super) fn new() -> Self {
-        Self { cuts: Vec::new(), held_after: Index(u64::MAX), last_version: 0 }
+        let (cuts, positions) = Default::default();
+        Self {
+            cuts,
+            positions,
+            held_after: Index(u64::MAX),
+            last_version: 0,
+            completed_version: 0,
+            ceiling: 0,
+        }
     }
 
     #[inline]
@@ -160,6 +219,10 @@ impl Cuts {
     #[inline]
     pub(super) fn held_after(&self) -> Index {
         self.held_after
+    }
+
+    pub(super) fn completed_version(&self) -> u64 {
+        self.completed_version
     }
 
     /// Ends the hold of a cut. Returns `None` unless the cut has held entries since it began.
@@ -181,65 +244,59 @@ impl Cuts {
         self.cuts.iter().any(|cut| cut.plan.id == id && cut.is_holding())
     }
 
-    /// Called when the state machine and the store have applied a command with a step. `version_before` is the shard's
-    /// version before that command.
+    /// Called when the state machine and the store have applied a command with a step.
     #[inline]
-    pub(super) fn on_step(
-        &mut self,
-        state: &ShardState,
-        index: Index,
-        command: &WriteCommand,
-        sums: &[Sum],
-        version_before: u64,
-    ) {
+    pub(super) fn on_step(&mut self, state: &ShardState, command: &WriteCommand, sums: &[Sum]) {
         if !self.cuts.is_empty() {
-            self.advance(state, index, command, sums, version_before);
+            self.observe(state, command, sums);
+        }
+    }
+
+    /// Called when a whole entry of any kind is applied.
+    #[inline]
+    pub(super) fn on_entry(&mut self, state: &ShardState) {
+        if !self.cuts.is_empty() {
+            self.pin_due(state);
+            self.update();
         }
     }
 
     #[inline(never)]
-    fn advance(
-        &mut self,
-        state: &ShardState,
-        index: Index,
-        command: &WriteCommand,
-        sums: &[Sum],
-        version_before: u64,
-    ) {
+    fn observe(&mut self, state: &ShardState, command: &WriteCommand, sums: &[Sum]) {
         let machine = state.machine.data().expect("only a data shard applies steps");
+        self.ceiling = machine.history().ceiling();
         for cut in &mut self.cuts {
-            if cut.marker == index {
-                cut.pinned = Some(PinnedCut::new(state, machine, &cut.plan, cut.part, version_before));
-            } else if let Some(Ok(pinned)) = &mut cut.pinned
+            if let Some(Ok(pinned)) = &mut cut.pinned
                 && let Err(failure) = pinned.observe(state, machine, command, sums)
             {
                 cut.pinned = Some(Err(failure));
             }
         }
-        self.update();
     }
 
-    fn check_capacity(&self, plan: &CutPlan) -> Result<(), Failure> {
-        // The marker of another snapshot has already advanced the clock to this cut's version.
-        if plan.version <= self.last_version {
-            return Err(Failure::conflict("a concurrent snapshot has overtaken this one"));
-        }
-        match self.cuts.len() >= CUTS_MAX {
-            true => Err(Failure::shed("too many snapshots are being taken at once")),
-            false => Ok(()),
+    /// Pins the views of the cuts whose position is the last applied entry.
+    #[inline(never)]
+    fn pin_due(&mut self, state: &ShardState) {
+        let machine = state.machine.data().expect("only a data shard has cuts");
+        for cut in self.cuts.iter_mut().filter(|cut| cut.pinned.is_none() && cut.position == state.applied) {
+            cut.pinned = Some(PinnedCut::new(state, machine, &cut.plan, cut.part, cut.requested_ms));
         }
     }
 
-    /// Delivers the cuts that are released and complete, and finds the first one that still holds entries.
+    /// Delivers the cuts that are released and complete, and finds the first position that still holds entries.
     fn update(&mut self) {
-        for cut in self.cuts.extract_if(.., |cut| !cut.is_holding() && cut.is_complete()) {
+        let ceiling = self.ceiling;
+        for cut in self.cuts.extract_if(.., |cut| !cut.is_holding() && cut.is_complete(ceiling)) {
             if let (Some(waiter), Some(pinned)) = (cut.waiter, cut.pinned) {
+                if pinned.is_ok() {
+                    self.completed_version = self.completed_version.max(cut.plan.version);
+                }
                 // The waiting task may have timed out.
                 drop(waiter.send(pinned));
             }
         }
-        self.held_after =
-            self.cuts.iter().find(|cut| cut.is_holding()).map_or(Index(u64::MAX), |cut| cut.marker);
+        let holds = self.cuts.iter().filter(|cut| cut.is_holding());
+        self.held_after = holds.map(|cut| cut.position).min().unwrap_or(Index(u64::MAX));
     }
 }
 
@@ -248,10 +305,10 @@ impl Cut {
         self.waiter.is_none()
     }
 
-    fn is_complete(&self) -> bool {
+    fn is_complete(&self, ceiling: u64) -> bool {
         match &self.pinned {
             None => false,
-            Some(Ok(pinned)) => pinned.undecided.is_empty(),
+            Some(Ok(pinned)) => pinned.undecided.is_empty() && ceiling >= self.plan.version,
             Some(Err(_)) => true,
         }
     }
@@ -277,15 +334,15 @@ impl PinnedCut {
         }
     }
 
-    /// Pins the state just after the marker.
+    /// Pins the applied state, which is that of the cut's position.
     fn new(
         state: &ShardState,
         machine: &Machine,
         plan: &CutPlan,
         part: HashRange,
-        version_before: u64,
+        requested_ms: u64,
     ) -> Result<Self, Failure> {
-        if version_before > plan.version {
+        if machine.version() > plan.version {
             return Err(Failure::unavailable("the shard had passed the snapshot's version"));
         }
         let time = state.time_of_range(Basis::Applied, &plan.keys);
@@ -295,7 +352,6 @@ impl PinnedCut {
         }
         (view.version, view.range) = (plan.version, plan.keys.clone());
         let log_time_ms = machine.log_time_ms();
-        let requested_ms = log_time_ms.saturating_sub(plan.age_ms);
         let (mut undecided, mut locked_earlier) = (BTreeMap::new(), Vec::new());
         for (transaction, prepare) in machine.transactions().prepared_commands() {
             let is_relevant = |operation: &&Operation| {
@@ -304,7 +360,7 @@ impl PinnedCut {
             let keys: BTreeSet<Bytes> =
                 prepare.operations().iter().filter(is_relevant).map(|write| write.key.clone()).collect_tree();
             if plan.members.as_ref().is_some_and(|members| !members.contains(&transaction.coordinator)) {
-                // The coordinator has no marker, so the commit version does not show whether it decided before the cut.
+                // The coordinator has no position, so the version does not show whether it decided before the cut.
                 view.in_doubt.extend(keys);
             } else if !keys.is_empty() {
                 if (1..requested_ms).contains(&prepare.log_time_ms()) {
@@ -316,7 +372,7 @@ impl PinnedCut {
         Ok(Self { view, log_time_ms, requested_ms, undecided, locked_earlier })
     }
 
-    /// Called for each step after the marker. Adds a transaction that commits at or below the cut's version.
+    /// Called for each step after the position. Adds a transaction that commits at or below the cut's version.
     fn observe(
         &mut self,
         state: &ShardState,
@@ -368,7 +424,7 @@ impl PinnedCut {
         );
     }
 
-    /// Copies the result of a write that the store has just applied. The key has been locked since the marker, so no
+    /// Copies the result of a write that the store has just applied. The key has been locked since the position, so no
     /// other write has changed it.
     fn add_write(
         &mut self,

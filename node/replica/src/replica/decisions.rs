@@ -21,7 +21,7 @@
 //! - **No other add can precede an add in escrow.** Sums are stored in version order, so that would give the version
 //!   another value. The add must be alone in its account, and no entry before the finish may write its key. Its version
 //!   must not exceed the history's ceiling, from which the clock of every later term starts.
-//! - **No snapshot is being cut**, because a cut hides later versions until every shard has its marker.
+//! - **No snapshot is being cut**, because a cut hides later versions until every shard has its position.
 //!
 //! Scans wait for the finish. So do gets of a large value, and of a key that the commit deletes or that will expire.
 

@@ -91,7 +91,7 @@ impl Replica {
         if let Some(failure) = lifecycle.stopped_failure() {
             return Err(failure);
         }
-        let leader = &mut role.as_mut().ok_or_else(|| group.not_leader())?.history;
+        let LeaderRole { history: leader, cuts, .. } = role.as_mut().ok_or_else(|| group.not_leader())?;
         if !is_ready {
             return Err(Failure::unavailable(format!(
                 "the leader of shard {} is not ready yet",
@@ -99,7 +99,8 @@ impl Replica {
             )));
         }
         let (applied, owned, log_time) = (state.applied, &state.source.owned, &mut state.log_time);
-        Ok(LedHistory { leader, group, machine, applied, owned, log_time, clock: state.source.clock.get() })
+        let (cut_version, clock) = (cuts.completed_version(), state.source.clock.get());
+        Ok(LedHistory { leader, group, machine, applied, cut_version, owned, log_time, clock })
     }
 
     pub(super) fn become_leader(&mut self, term: Term, now: Instant) {
@@ -114,7 +115,7 @@ impl Replica {
         tracing::debug!(shard = self.shard().0, term = term.0, "lost leadership");
         // Dropping the role wakes the reads of the history, and fails the cuts.
         self.role = None;
-        // The next leader may discard the entries before a cut's marker.
+        // The next leader may discard the entries up to a cut's position.
         self.reads.set_floor(Index(0));
         self.subscriptions.notify_all();
         self.group.set_leader(None, now);

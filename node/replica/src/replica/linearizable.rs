@@ -30,8 +30,8 @@ pub(super) struct PendingReads {
     /// The tokens of the unconfirmed reads that depend on no unapplied entry.
     independent: BTreeSet<u64>,
     last_token: u64,
-    /// Reads also wait until this index is applied, even if it is not committed yet. It is the last entry before a
-    /// cut's marker: a later read must not miss a write that the snapshot has.
+    /// Reads also wait until this index is applied, even if it is not committed yet. It is the position of the
+    /// last cut: a later read must not miss a write that the snapshot has.
     floor: Index,
 }
 

@@ -110,7 +110,7 @@ pub struct ShardView {
     /// The read time, which decides which of the view's keys have expired.
     pub time: ReadTime,
     /// For the view of a cut, the latest log time at which any of its views evaluates expiry. Otherwise 0.
-    pub latest_marker_ms: u64,
+    pub latest_log_time_ms: u64,
     /// The most recent key ranges in which a page found no live key, each with that page's part of the ring, oldest
     /// first.
     pub skipped: RefCell<Vec<(HashRange, KeyRange)>>,
@@ -147,7 +147,7 @@ impl ShardView {
         // Boxed, so that this rare path does not enlarge the future of every read.
         let slots = Box::pin(self.keys.scan(&keys.start, Some(&keys.end[..]), EXAMINED_CELLS_MAX)).await;
         let is_expiring = slots.map_err(|error| index_failure(&error))?.iter().any(|(key, slot)| {
-            has_expired(slot.deadline, self.latest_marker_ms)
+            has_expired(slot.deadline, self.latest_log_time_ms)
                 && self.time.is_live(key, slot.deadline) == Ok(true)
         });
         if is_expiring {
@@ -217,7 +217,7 @@ impl ReadSource {
             version,
             keys,
             time,
-            latest_marker_ms: 0,
+            latest_log_time_ms: 0,
             skipped,
             prepared,
             ownership,

@@ -35,6 +35,8 @@ pub struct LedHistory<'a> {
     pub(super) group: &'a mut Group,
     pub(super) machine: &'a Machine,
     pub(super) applied: Index,
+    /// The version of the last complete cut. It counts as reached, so that a watch can start after a snapshot.
+    pub(super) cut_version: u64,
     pub(super) owned: &'a Owned,
     pub(super) log_time: &'a mut LogTime,
     pub(super) clock: krita_node_base::clock::Clock,
@@ -101,6 +103,21 @@ impl<'a> LedHistory<'a> {
         Ok(self.leader.promises.resolve(log, self.machine.transactions(), ranges))
     }
 
+    /// Gives this term's later proposals versions above `version`. Later terms do the same once the applied ceiling has
+    /// reached it, so this reserves a higher ceiling if necessary.
+    pub(super) fn promise_cut(&mut self, stamp: Stamp, version: u64) -> Result<(), Failure> {
+        self.leader.commit_above(version);
+        let (now_ms, history) = (self.log_time_ms(stamp), self.replicated());
+        let promises = &self.leader.promises;
+        if let Some(ceiling) =
+            promises.next_ceiling(version, now_ms, history.ceiling(), history.is_archived())
+        {
+            self.append(stamp, HistoryStep::Reserve(ceiling))?;
+            self.leader.promises.reserved(ceiling);
+        }
+        Ok(())
+    }
+
     /// Proposes a step without a waiter. The caller later sees its effect in [`Self::replicated`].
     pub fn propose(&mut self, stamp: Stamp, step: HistoryStep) -> Result<(), Failure> {
         self.leader.proposed = self.append(stamp, step)?;
@@ -136,7 +153,7 @@ impl<'a> LedHistory<'a> {
         LogState {
             applied,
             last,
-            version: self.machine.version(),
+            version: self.machine.version().max(self.cut_version),
             ceiling: self.replicated().ceiling(),
             is_archived: self.replicated().is_archived(),
             pending_ms,

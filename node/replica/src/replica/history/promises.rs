@@ -37,7 +37,7 @@ const ARCHIVED_RESERVED_VERSIONS: u64 = 20_000;
 pub(super) struct LogState {
     pub(super) applied: Index,
     pub(super) last: Index,
-    /// The version of the last command applied.
+    /// The version of the last command applied, or of a later cut.
     pub(super) version: u64,
     pub(super) ceiling: u64,
     pub(super) is_archived: bool,
