@@ -10,7 +10,7 @@ use crate::steps::Steps;
 pub(crate) type Simulation = (&'static str, &'static str, u64);
 
 /// An entry that matches no test fails.
-pub(crate) const SIMULATIONS: [Simulation; 26] = [
+pub(crate) const SIMULATIONS: [Simulation; 27] = [
     ("clusters", "cluster::", 40),
     ("clusters", "moves::replicas_move", 20),
     ("clusters", "contention::transactions", 60),
@@ -28,6 +28,7 @@ pub(crate) const SIMULATIONS: [Simulation; 26] = [
     ("clusters", "escrow::totals_and_moves", 60),
     ("clusters", "atomic_reads::reads_without", 400),
     ("clusters", "atomic_reads::hot_counters", 400),
+    ("clusters", "consistent_reads::every_call", 400),
     ("clusters", "checkouts::", 30),
     ("clusters", "queues::", 100),
     ("clusters", "idempotency::", 100),

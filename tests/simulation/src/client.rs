@@ -147,6 +147,11 @@ impl Lane {
         Self { pool: self.pool.clone(), ..lane }
     }
 
+    /// A lane of a new client on the same host, which knows nothing that this client has learned.
+    pub(crate) fn of_another_client(&self) -> Self {
+        Self { shared: Shared::new(&self.runtime), ..self.sibling() }
+    }
+
     pub(crate) fn policy(&self) -> RetryPolicy {
         self.options.policy
     }

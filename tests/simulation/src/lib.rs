@@ -22,6 +22,7 @@
 //! - [`sharding`]: those workloads while shards split and merge. [`scale`]: automatic sharding as nodes come and go.
 //! - [`unique`]: writers that race for the values of a unique index, while shards split and merge.
 //! - [`atomic_reads`]: reads and range checks without locks, with uneven delays.
+//! - [`consistent_reads`]: every read of several keys shows one point in time, with the same delays.
 //! - [`escrow`]: concurrent bounded adds on several shards, while shards split and merge.
 //! - [`checkouts`]: escrow, unique indexes and queues in one transaction, on many shards.
 //! - [`queues`]: producers and workers of a queue, while shards split and merge.
@@ -63,6 +64,7 @@ pub mod checkouts;
 pub(crate) mod checks;
 pub(crate) mod client;
 pub(crate) mod cluster;
+pub mod consistent_reads;
 pub mod contention;
 pub mod corrupt_log;
 pub mod corruption;

@@ -108,7 +108,7 @@ fn spawn_token_clients(harness: &Harness, workload: &Rc<AtomicReads>) {
     }
 }
 
-fn run_until(harness: &mut Harness, is_done: impl Fn() -> bool) {
+pub(crate) fn run_until(harness: &mut Harness, is_done: impl Fn() -> bool) {
     let deadline = harness.run.simulation.now() + WAIT_MAX;
     while !is_done() && harness.run.simulation.now() < deadline {
         harness.run.nemesis.settle(POLL_INTERVAL);
@@ -117,7 +117,7 @@ fn run_until(harness: &mut Harness, is_done: impl Fn() -> bool) {
 
 /// Keeps one pair of nodes far apart, so that every leader commits several writes while a read crosses that link. The
 /// pair changes before its nodes would take a detour through the third.
-async fn delay_links(client: Client, mut hosts: [HostId; 3]) {
+pub(crate) async fn delay_links(client: Client, mut hosts: [HostId; 3]) {
     let simulation = &client.worker.scene.simulation;
     while client.is_running() {
         hosts.rotate_left(1);
@@ -133,7 +133,7 @@ async fn delay_links(client: Client, mut hosts: [HostId; 3]) {
 }
 
 /// Starts a split, and waits until the new shard has its second replica.
-async fn begin_split(mut client: Client) {
+pub(crate) async fn begin_split(mut client: Client) {
     let lane = &mut client.worker.lane;
     while !send(lane, Change::Split(v1::ClusterSplit { shard: 1, position: None })).await {
         lane.runtime.sleep(POLL_INTERVAL).await;
@@ -143,13 +143,13 @@ async fn begin_split(mut client: Client) {
     }
 }
 
-async fn begin_merge(mut client: Client) {
+pub(crate) async fn begin_merge(mut client: Client) {
     client.pause(200, 600).await;
     send(&mut client.worker.lane, Change::Merge(v1::ClusterMerge { shard: 2, neighbour: 0 })).await;
 }
 
 /// Counts a split or a merge, unless its range had moved before the clients began.
-async fn await_handover(mut client: Client) {
+pub(crate) async fn await_handover(mut client: Client) {
     let mut shards = owning_shards(&mut client.worker.lane).await.len();
     while shards == SHARDS as usize {
         client.sleep(POLL_INTERVAL).await;

@@ -1,7 +1,7 @@
 //! Counts what operations cost on a healthy cluster of a given size with default settings: requests, log entries,
 //! sockets and idle messages. Counts do not depend on the machine, so a small one can check how a large cluster scales.
 //!
-//! Everything is observed from outside the nodes, and none of their metrics is used: traffic on the simulated network,
+//! Everything is observed from outside the nodes, unless a module says otherwise: traffic on the simulated network,
 //! and the replicas' status.
 //!
 //! - [`measure`]: the scenario. [`Table`]: the results of several sizes, and their targets.
@@ -11,6 +11,7 @@
 //! - [`fan_out`]: a scenario of its own, for the other operations that involve every shard.
 //! - [`hops`]: the forwards and mesh messages of gRPC and REST calls.
 //! - [`idempotency`]: writes with an idempotency key.
+//! - [`reads`]: reads at one point in time. Only the nodes' metrics show their retries.
 //! - [`tags`]: every operation inside one hash tag, also while all other shards are down.
 
 pub mod batches;
@@ -19,6 +20,7 @@ pub mod fan_out;
 pub mod hops;
 pub mod idempotency;
 mod operations;
+pub mod reads;
 mod snapshots;
 mod table;
 pub mod tags;

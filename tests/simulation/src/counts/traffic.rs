@@ -107,6 +107,11 @@ impl Traffic {
             as u64
     }
 
+    /// The number of messages that all nodes have sent to each other.
+    pub(super) fn messages_sent(&self) -> u64 {
+        self.recording.borrow().messages.values().map(|core| core.sent).sum()
+    }
+
     /// The number of mesh messages on all nodes.
     pub(super) fn mesh_messages(&self) -> u64 {
         self.recording.borrow().messages.values().map(|core| core.mesh).sum()

@@ -6,6 +6,7 @@ mod atomic_reads;
 mod auto_join;
 mod checkouts;
 mod cluster;
+mod consistent_reads;
 mod contention;
 mod corruption;
 mod encryption;

@@ -70,6 +70,14 @@ fn operations_on_every_shard_send_one_request_per_node_and_step() {
 }
 
 #[test]
+fn reads_at_one_point_in_time_need_no_entry() {
+    let counted = scale::logged(|| counts::reads::measure(1));
+    assert_eq!([counted["idle listing: entries"], counted["read of 20 keys: entries"]], [0.0; 2]);
+    // The order of tasks decides which cuts overtake each other, and which listings meet a checkout.
+    costs::check_with_noise("consistent reads", counted, 0.05);
+}
+
+#[test]
 fn grpc_and_rest_calls_take_the_fewest_hops() {
     // With four nodes, each lacks a replica of some shards.
     let counts = scale::logged(|| counts::hops::measure(1, Size { nodes: 4, cores: 3 }));
