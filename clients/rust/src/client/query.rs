@@ -20,7 +20,7 @@ use crate::core::query::{Pager, RangeDelete};
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 use crate::query::{Explanation, Query, QueryPage};
-use crate::snapshot::{PinnedViews, Snapshot, name_opt_out};
+use crate::snapshot::{PinnedViews, Snapshot};
 use crate::types::{ScanItem, ScanOptions};
 
 /// The number of items that [`Client::query_page`] returns if the query has no limit.
@@ -319,7 +319,7 @@ impl QueryResults {
         let reply = ready!(pending.as_mut().poll(context));
         let page = reply.and_then(|reply| self.received(reply));
         (self.fetch, self.has_failed) = (None, page.is_err());
-        Poll::Ready(Some(if self.owns_snapshot { page.map_err(name_opt_out) } else { page }))
+        Poll::Ready(Some(page))
     }
 
     fn received(&mut self, reply: v1::QueryReply) -> Result<QueryPage> {
@@ -359,7 +359,7 @@ pub(crate) async fn fetch(
     timeout: Option<Duration>,
 ) -> Result<v1::QueryReply> {
     match cluster.run_anywhere(Request::Query(Box::new(query)), timeout).await? {
-        Response::Query(reply) => Ok(reply),
+        Response::Query(reply) => Ok(*reply),
         other => Err(unexpected(&other)),
     }
 }

@@ -23,6 +23,9 @@ use crate::types::Consistency;
 /// The default number of items per request. The node also limits the size of a page in bytes.
 const PAGE_ITEMS_DEFAULT: u32 = 1_000;
 
+/// The same for a loop, which needs a snapshot as soon as it needs a second page.
+const LOOP_PAGE_ITEMS_DEFAULT: u32 = 2_048;
+
 /// The maximum number of consecutive replies that do not advance the cursor.
 const STALLS_MAX: u32 = 3;
 
@@ -46,7 +49,8 @@ impl Pager {
     /// driver that stops early should release the snapshot that a reply has returned.
     pub fn looping(query: Query) -> Self {
         let auto_snapshot = query.consistency.needs_one_instant();
-        let mut pager = Self::new(query);
+        let page_items = if query.page_items == 0 { LOOP_PAGE_ITEMS_DEFAULT } else { query.page_items };
+        let mut pager = Self::new(Query { page_items, ..query });
         pager.template.auto_snapshot = auto_snapshot;
         pager
     }

@@ -306,7 +306,8 @@ impl TransactionAttempt {
                 return Ok((read, Source::Atomic));
             }
         }
-        let client = self.shared.client_until_deadline()?;
+        // The commit validates the range.
+        let (client, options) = (self.shared.client_until_deadline()?, options.per_key());
         let items = match read.direction() {
             Direction::Forward => Items::Forward(Box::new(client.scan(options))),
             Direction::Reverse => Items::Reverse(Box::new(client.scan_reverse(options))),
