@@ -181,9 +181,7 @@ def test_scan_does_not_see_later_inserts(client: KritaClient, prefix: str) -> No
     seen = [next(scan).key]
     client.put(prefix + "late", "")
     seen += [item.key for item in scan]
-    assert seen[:1200] == keys
-    if not any(version.is_newer for version in scan.versions.values()):
-        assert len(seen) == 1200, "the key came after the scan began"
+    assert seen == keys
 
 
 def test_closed_client_rejects_calls(prefix: str) -> None:
@@ -306,9 +304,7 @@ def test_scan_reports_versions_and_ignores_later_writes(client: KritaClient, pre
     assert [item.key.text for item in seen] == keys
     versions = scan.versions
     assert versions and all(version.applied_index > 0 and not version.is_stale for version in versions.values())
-    if not any(version.is_newer for version in versions.values()):
-        # No leader has moved meanwhile: each shard's first page was read before anything was overwritten.
-        assert {item.value.text for item in seen} == {"old"}
+    assert {item.value.text for item in seen} == {"old"}
 
 
 def test_threads_may_share_a_scan(client: KritaClient, prefix: str) -> None:

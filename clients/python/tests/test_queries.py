@@ -89,6 +89,22 @@ def test_cursor_resumes_a_query_that_stopped_at_its_limit(client: KritaClient, p
         list(client.query(payments, cursor=first.cursor))
 
 
+def test_loop_reads_one_point_in_time_unless_it_is_per_key(client: KritaClient, prefix: str) -> None:
+    keys = [f"{prefix}{number}" for number in range(9)]
+    client.put_many(dict.fromkeys(keys, "1"))
+    loops = [
+        client.query(prefix, page_items=2),
+        client.scan(prefix, reverse=True, page_items=2),
+        client.query(prefix, page_items=2, consistency="per_key"),
+    ]
+    firsts = [int(next(loop).value) for loop in loops]
+    client.put_many(dict.fromkeys(keys, "0"))
+    totals = [first + sum(int(item.value) for item in loop) for first, loop in zip(firsts, loops, strict=True)]
+    assert totals[:2] == [9, 9] and totals[2] <= 2
+    assert client.count(prefix, consistency="per_key") == 9
+    assert list(client.list_keys(prefix, consistency="per_key")) == keys
+
+
 def test_each_page_has_its_cursor(client: KritaClient, payments: str) -> None:
     pages = list(client.query(payments, page_items=8, keys_only=True).pages())
     assert [number for page in pages for number in numbers(page.items)] == list(range(20))

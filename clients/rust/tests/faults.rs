@@ -7,6 +7,7 @@ mod fake;
 mod locks;
 mod overload;
 mod querying;
+mod scanning;
 mod sharding;
 mod steps;
 mod tunnel;
@@ -192,25 +193,6 @@ async fn admin_command_has_an_unknown_outcome_if_rejected_after_a_lost_attempt()
     assert_eq!(client.revoke_token("old").await.unwrap_err().code(), ErrorCode::UnknownOutcome);
     cluster.world().faults.push_back(gone);
     assert_eq!(client.revoke_token("old").await.unwrap_err().code(), ErrorCode::InvalidArgument);
-}
-
-#[tokio::test]
-async fn short_scan_pins_its_view_if_pages_end_early() {
-    let cluster = Fake::start(1, 2).await;
-    let client = cluster.client().await;
-    for number in 0..12 {
-        client.put(format!("k{number:02}"), "v").await.unwrap();
-    }
-    cluster.world().page_items_max = Some(2);
-    let mut scan = client.scan(ScanOptions { limit: Some(10), ..ScanOptions::default() });
-    let mut keys = Vec::new();
-    while let Some(item) = scan.next().await {
-        keys.push(item.unwrap().key);
-    }
-    assert!(keys.len() == 10 && keys.is_sorted(), "{keys:?}");
-    let scan_ids = cluster.world().scan_ids.clone();
-    let pinned: Vec<u64> = scan_ids.into_iter().skip_while(|id| *id == 0).collect();
-    assert!(pinned.len() > 2 && pinned.iter().all(|id| *id == pinned[0]), "{pinned:?}");
 }
 
 #[tokio::test]

@@ -235,11 +235,15 @@ fn export_and_import_round_trip(world: &World) {
     let whole = fs::read(&second).expect("it was written");
     let third = world.file("third.jsonl");
     let half = whole.iter().position(|byte| *byte == b'\n').expect("it has lines") + 20;
-    fs::write(format!("{third}.part"), &whole[..half]).expect("it is writable");
+    let interrupt = || fs::write(format!("{third}.part"), &whole[..half]).expect("it is writable");
+    interrupt();
     world.client(&["export", &third, "--prefix", "bin/"]).expect(FAILED);
     world.client(&["export", &third, "--prefix", "other/", "--resume"]).expect(FAILED);
-    world.client(&["export", &third, "--prefix", "bin/", "--resume"]).expect(OK);
-    assert!(fs::read(&third).expect("it was written") == whole, "the whole is the same");
+    for how in [&[][..], &["--no-snapshot"]] {
+        interrupt();
+        world.client(&[&["export", &third, "--prefix", "bin/", "--resume"][..], how].concat()).expect(OK);
+        assert!(fs::read(&third).expect("it was written") == whole, "the whole is the same");
+    }
 }
 
 /// Imports a spreadsheet, exports it and imports it again. No exported cell may be a formula.

@@ -29,7 +29,7 @@ async fn check_scan(client: &Client, options: ScanOptions, count: usize) {
 }
 
 fn first_ten() -> ScanOptions {
-    ScanOptions { limit: Some(10), ..ScanOptions::prefix("k") }
+    ScanOptions::prefix("k").per_key().limit(10)
 }
 
 #[tokio::test]
@@ -43,7 +43,7 @@ async fn scan_sends_one_request_per_node() {
 #[tokio::test]
 async fn later_pages_share_bundles_too() {
     let (cluster, client) = filled().await;
-    check_scan(&client, ScanOptions { page_items: 8, ..ScanOptions::prefix("k") }, KEYS).await;
+    check_scan(&client, ScanOptions { page_items: 8, ..ScanOptions::prefix("k").per_key() }, KEYS).await;
     let world = cluster.world();
     let (pages, bundled) = (world.scan_ids.len(), world.bundles.iter().sum::<usize>());
     let requests = world.bundles.len() + pages - bundled;

@@ -21,6 +21,9 @@ use tokio::task::JoinHandle;
 
 pub(crate) const TOKEN: &str = "sesame";
 
+/// The id of every snapshot. Its pages show the current data.
+pub(crate) const SNAPSHOT_ID: u64 = 9;
+
 /// A fault that affects one data request.
 #[derive(Clone, Debug)]
 pub(crate) enum Fault {
@@ -81,6 +84,8 @@ pub(crate) struct World {
     pub(crate) page_items_max: Option<usize>,
     /// The scan id of each page request.
     pub(crate) scan_ids: Vec<u64>,
+    /// The number of views that clients have released.
+    pub(crate) releases: usize,
     /// The number of acquire requests that are waiting for a lock.
     pub(crate) waiters: watch::Sender<usize>,
     /// The replies to the next watch requests.
@@ -376,6 +381,13 @@ impl World {
                 send(out, correlation, &v1::TransactReply { results, ..Default::default() });
             }
             FrameKind::Batch => self.batch(&frame.decode().unwrap(), correlation, out),
+            FrameKind::Moment => {
+                let (applied_index, held_by) = (1..=self.shard_count).map(|_| (1, self.leader)).unzip();
+                let (scan_id, life_ms) = (SNAPSHOT_ID, 300_000);
+                let reply =
+                    v1::MomentReply { scan_id, applied_index, held_by, life_ms, ..Default::default() };
+                send(out, correlation, &reply);
+            }
             FrameKind::Scan => self.scan(&frame.decode().unwrap(), correlation, out),
             other => panic!("a client does not send {other}"),
         }
@@ -562,8 +574,17 @@ impl World {
         let items_max = self.page_items_max.unwrap_or(usize::MAX).min(scan.items_max as usize);
         let more = items.len() > items_max;
         items.truncate(items_max);
-        self.scan_ids.push(scan.scan_id);
-        send(out, correlation, &v1::ScanReply { items, more, ..Default::default() });
+        if scan.release {
+            self.releases += 1;
+        } else {
+            self.scan_ids.push(scan.scan_id);
+        }
+        // Every write counts as a change of every range.
+        let shard = self.ring.as_ref().and_then(|ring| ring.owner_of(range)).unwrap_or(scan.shard);
+        let (applied_index, changed_at) = (self.applied, self.applied);
+        let proof = v1::ReadProof { shard, term: 1, applied_index, changed_at, unsettled: false };
+        let proof = scan.prove.then_some(proof);
+        send(out, correlation, &v1::ScanReply { items, more, proof, ..Default::default() });
     }
 
     fn status(&self) -> v1::ClusterStatusReply {

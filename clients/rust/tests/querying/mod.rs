@@ -64,6 +64,30 @@ async fn query_page_combines_several_short_replies() {
 }
 
 #[tokio::test]
+async fn query_that_stops_early_releases_its_snapshot() {
+    let snapshot = v1::MomentReply { applied_index: vec![1; 4], held_by: vec![1; 4], ..Default::default() };
+    let first = v1::QueryReply { snapshot: Some(snapshot), ..page(&[("a", "")], "one") };
+    let cluster = cluster_with([first.clone(), page(&[("b", "")], ""), first]).await;
+    let client = cluster.client().await;
+    for (items, releases) in [(2, 0), (1, 4)] {
+        let mut results = client.query(Query::default());
+        for _ in 0..items {
+            results.next().await.unwrap().unwrap();
+        }
+        drop(results);
+        client.wait_for_releases().await;
+        assert_eq!(cluster.world().releases, releases, "the node closes the snapshot with the last page");
+    }
+}
+
+#[tokio::test]
+async fn count_starts_again_if_its_snapshot_has_ended() {
+    let cluster = cluster_with([v1::QueryReply { count: 3, ..page(&[], "") }]).await;
+    cluster.world().faults.push_back(Fault::Refuse(refusal(ErrorCode::SnapshotEnded)));
+    assert_eq!(cluster.client().await.count(Query::default()).await, Ok(3));
+}
+
+#[tokio::test]
 async fn typed_query_continues_after_a_value_of_another_type() {
     let cluster = cluster_with([page(&[("n/a", "x"), ("n/b", "2")], "")]).await;
     let mut numbers = cluster.client().await.typed("n/", Json::<u8>::new()).query(Query::default());

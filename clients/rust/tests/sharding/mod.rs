@@ -32,7 +32,7 @@ async fn scan_reads_each_shard_once_and_reports_versions_by_slice() {
     cluster.world().ring = Ring::new(64, vec![(0, 1), (1 << 62, 7), (1 << 63, 3)]);
     let client = cluster.client().await;
     assert!(client.put_many(pairs()).await.iter().all(Result::is_ok));
-    let mut scan = client.scan(ScanOptions { limit: Some(10), ..ScanOptions::prefix("k") });
+    let mut scan = client.scan(ScanOptions::prefix("k").per_key().limit(10));
     for (key, _) in &pairs()[..10] {
         assert_eq!(scan.next().await.unwrap().unwrap().key, *key);
     }
@@ -44,10 +44,10 @@ async fn scan_reads_each_shard_once_and_reports_versions_by_slice() {
 }
 
 #[tokio::test]
-async fn scan_continues_after_a_split() {
+async fn per_key_scan_continues_after_a_split() {
     let (cluster, client) = before_split().await;
     client.put_many(pairs()).await;
-    let mut scan = client.scan(ScanOptions { page_items: 4, ..ScanOptions::prefix("k") });
+    let mut scan = client.scan(ScanOptions { page_items: 4, ..ScanOptions::prefix("k").per_key() });
     for (key, _) in pairs() {
         assert_eq!(scan.next().await.unwrap().unwrap().key, key);
         cluster.world().ring = halves();
