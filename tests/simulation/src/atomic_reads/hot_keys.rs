@@ -1,6 +1,6 @@
 //! Checks reads of hot counters, and writes of keys that a decision has released under a unique index.
 //!
-//! Every transaction adds 1 to each counter of one hash tag. So a scan must show equal sums, which include the adds
+//! Every transaction adds 1 to each counter of one hash tag. So a read must show equal sums, which include the adds
 //! that were acknowledged or read before it began. Some transactions also race for the values of a unique index.
 
 use std::cell::Cell;
@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_proto::counter::{self, Addition};
-use krita_proto::keys::{prefix_end, successor};
+use krita_proto::keys::prefix_end;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
@@ -94,8 +94,7 @@ async fn check_counters(board: Rc<Board>, mut client: Client) {
     while client.phase() < Phase::Quiet {
         client.pause(1, 30).await;
         let before = board.committed_min.get();
-        let is_scan = client.random().chance(0.5);
-        let (event, values) = match is_scan {
+        let (event, values) = match client.random().chance(0.5) {
             true => ("scans of counters", scan(&mut client).await),
             false => ("queries of counters", query(&mut client).await),
         };
@@ -103,8 +102,7 @@ async fn check_counters(board: Rc<Board>, mut client: Client) {
         let mut sums: Vec<i64> = values.iter().map(|it| counter::parse(it).expect("it is a sum")).collect();
         sums.resize(COUNTERS, 0);
         let possible = before..=board.sent.get();
-        // A slow query may read its shard in several rounds.
-        if sums.iter().any(|sum| (is_scan && *sum != sums[0]) || !possible.contains(sum)) {
+        if sums.iter().any(|sum| *sum != sums[0] || !possible.contains(sum)) {
             client.violation(format!("one of the {event} returned {sums:?} after {possible:?} adds"));
         }
         board.committed_min.update(|count| count.max(sums[0]));
@@ -112,32 +110,18 @@ async fn check_counters(board: Rc<Board>, mut client: Client) {
     }
 }
 
-/// Reads the counters in pages of one view. Returns `None` if a page fails, or the view is lost.
 async fn scan(client: &mut Client) -> Option<Vec<Bytes>> {
     let prefix = COUNTER_PREFIX.as_bytes();
-    let mut scan = v1::Scan {
+    let scan = v1::Scan {
         shard: client.shard_of(prefix),
         hash_range: Some(HashRange::at(KeyPlacement::HashTag.position(prefix)).to_wire()),
         start: COUNTER_PREFIX.into(),
         end: prefix_end(prefix),
-        items_max: 2,
-        scan_id: client.random().between(1, 1 << 60),
         ..Default::default()
     };
-    let mut values = Vec::new();
-    loop {
-        let response = client.worker.lane.run(CallKind::Read, scan.shard, Request::Scan(scan.clone())).await;
-        let Response::Scan(page) = response.ok()? else { panic!("unexpected response to a scan") };
-        if scan.applied_index != 0 && !page.held {
-            return None;
-        }
-        values.extend(page.items.iter().map(|item| item.value.clone()));
-        if !page.more {
-            return Some(values);
-        }
-        scan.start = successor(&page.items.last()?.key);
-        scan.applied_index = page.applied_index;
-    }
+    let response = client.worker.lane.run(CallKind::Read, scan.shard, Request::Scan(scan)).await;
+    let Response::Scan(page) = response.ok()? else { panic!("unexpected response to a scan") };
+    (!page.more).then(|| page.items.iter().map(|item| item.value.clone()).collect())
 }
 
 async fn query(client: &mut Client) -> Option<Vec<Bytes>> {

@@ -2,7 +2,7 @@
 //!
 //! A write is *possible* during a query if it was sent before the query ended, and no later write was acknowledged
 //! before the query began. The query must return a key if all of the key's possible states match. It may return the key
-//! if at least one matches.
+//! if at least one matches, but only once, because all pages show one point in time.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -141,15 +141,13 @@ impl History {
             let states = read.possible_states(writes, tolerance, |write| self.ttl_start(&key, write));
             let terms: Vec<Option<u64>> =
                 states.iter().map(|state| state.and_then(|document| selection.term(document))).collect();
-            // A key whose term changes can appear twice or not at all.
-            let is_required = terms.iter().all(|term| term.is_some() && *term == terms[0]);
-            let matching = terms.iter().flatten().count() as u64;
+            let is_required = terms.iter().all(Option::is_some);
             count_min += u64::from(is_required);
-            count_max += if selection.order_by.is_some() { matching } else { matching.min(1) };
+            count_max += u64::from(terms.iter().any(Option::is_some));
 
             let Found::Items(items) = &read.found else { continue };
             let returned: Vec<&Item> = items.iter().filter(|item| item.key == key).collect();
-            if is_required && returned.is_empty()
+            if !(usize::from(is_required)..=1).contains(&returned.len())
                 || returned.iter().any(|item| !states.contains(&Some(item.document)))
             {
                 return Err(format!("{key:?} was one of {states:?}, but the query returned {returned:?}"));

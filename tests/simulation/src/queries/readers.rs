@@ -54,7 +54,7 @@ pub(super) async fn read_pages(client: &mut Client, pager: &mut Pager) -> Option
         let request = Request::Query(Box::new(request));
         let page = match client.worker.lane.run_within(CallKind::Read, shard, request, PAGE_TIMEOUT_MS).await
         {
-            Ok(Response::Query(reply)) => pager.received(reply),
+            Ok(Response::Query(reply)) => pager.received(*reply),
             Ok(other) => panic!("unexpected response to a query: {other:?}"),
             // The index that the query names or is ordered by does not currently exist.
             Err(Error::InvalidRequest(_)) if needs_index => return None,
@@ -70,7 +70,7 @@ pub(super) async fn read_pages(client: &mut Client, pager: &mut Pager) -> Option
 
 async fn query(history: &History, client: &mut Client, selection: Selection) -> Option<()> {
     let began = client.now();
-    let mut pager = Pager::new(paged(client, &selection));
+    let mut pager = Pager::looping(paged(client, &selection));
     let items = read_items(client, &mut pager).await?;
     client.add("queries on elements", u64::from(selection.has_elements()));
     client.add("ordered queries", u64::from(selection.order_by.is_some()));
