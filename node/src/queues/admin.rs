@@ -572,7 +572,9 @@ impl<Q: Requests> Administrator<Q> {
         deadline: Instant,
     ) -> Result<Vec<String>, Failure> {
         let prefix = Bytes::from_static(REGISTRY);
-        let mut query = v1::Query { prefix, output: v1::QueryOutput::Keys as i32, ..Default::default() };
+        // Each queue is inspected at another time anyway.
+        let (output, consistency) = (v1::QueryOutput::Keys as i32, v1::Consistency::PerKey as i32);
+        let mut query = v1::Query { prefix, output, consistency, ..Default::default() };
         if !after.is_empty() {
             let after = check_name(after.as_bytes()).map_err(|_| invalid_cursor())?;
             query.start = successor(&Layout::new(after, PARTITIONS - 1).registration());

@@ -125,6 +125,8 @@ impl RangeDeleter {
                 output: v1::QueryOutput::Keys.into(),
                 items_max: BATCH_OPERATIONS_MAX as u32,
                 cursor,
+                // The delete checks that the range still has exactly these cells.
+                consistency: v1::Consistency::PerKey.into(),
                 timeout_ms: self.timeout_ms(deadline)?,
                 ..Default::default()
             };

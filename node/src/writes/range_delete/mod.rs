@@ -249,6 +249,8 @@ impl RangeDeleter {
             output: v1::QueryOutput::Keys.into(),
             items_max: keys_max as u32,
             cursor: position.clone(),
+            // Each key is deleted only if it still has the listed version.
+            consistency: v1::Consistency::PerKey.into(),
             timeout_ms: self.timeout_ms(deadline)?,
             ..Default::default()
         };
