@@ -335,7 +335,7 @@ export interface Item {
 export interface ScanPage {
   items: Item[];
   cursor: string | null;
-  versions: { stale: boolean }[];
+  stale?: boolean;
 }
 
 export interface Explanation {
@@ -367,6 +367,7 @@ export interface QueryPage {
   count: number;
   explain: Explanation;
   stale: boolean;
+  snapshot?: string;
 }
 
 export interface Change {

@@ -39,8 +39,8 @@ export function browsePage(context) {
     ),
     form('toolbar', search, field.element, submitButton('List keys')),
     parts.readablePrefixes(session, '/data'),
-    live(signal, poll, ({ items, cursor: next, versions, readMs }) => [
-      versions.some((version) => version.stale) && parts.staleReadNotice(),
+    live(signal, poll, ({ items, cursor: next, stale, readMs }) => [
+      stale && parts.staleReadNotice(),
       items.length > 0
         ? parts.itemsTable('Keys', items)
         : empty(cursor ? 'No more keys' : 'No keys have this prefix', `Prefixes are case-sensitive. ${parts.KEY_HINT}`),

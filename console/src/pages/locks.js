@@ -95,11 +95,11 @@ function applicationLocks(context) {
     const page = await call('GET', '/v1/scan', { query: { ...range, ...parts.READ_OPTIONS }, signal });
     return { ...page, readMs: Date.now() };
   });
-  const results = live(signal, poll, ({ items, cursor: next, versions, readMs }) => {
+  const results = live(signal, poll, ({ items, cursor: next, stale, readMs }) => {
     const held = items.filter((item) => item.deadline?.lease);
     const summary = `${plural(held.length, 'lock')} among ${plural(items.length, 'key')} · ${parts.readAt(readMs)}`;
     return [
-      versions.some((version) => version.stale) && parts.staleReadNotice(),
+      stale && parts.staleReadNotice(),
       held.length > 0 && leasesTable(held),
       tableFooter(summary, parts.pagingButtons(cursor, next)),
     ];

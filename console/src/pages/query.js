@@ -3,9 +3,10 @@
 /** @import { QueryPage } from '../../api.js' */
 /** @import { PageContext, Session } from '../lib/session.js' */
 
-import { call } from '../lib/api.js';
+import { call, send } from '../lib/api.js';
 import { keyCommand } from '../lib/command.js';
 import { h } from '../lib/dom.js';
+import { hasCode } from '../lib/errors.js';
 import { plural } from '../lib/format.js';
 import { ONCE, Poll } from '../lib/poll.js';
 import { addExplanations, splitFields } from '../lib/queries.js';
@@ -93,11 +94,15 @@ function queryForm(query, parameters) {
   );
 }
 
-/** @param {Query} query @param {object} more @param {AbortSignal} signal @returns {Promise<QueryPage>} */
-function request(query, more, signal) {
+/**
+ * @param {Query} query @param {object} more @param {AbortSignal} signal @param {string} [snapshot]
+ * @returns {Promise<QueryPage>}
+ */
+function request(query, more, signal, snapshot) {
   // Without `check_types`, a query that uses an index cannot see a type mismatch.
   const json = { ...selectionBody(query), check_types: true, ...more };
-  return call('POST', '/v1/query', { json, query: parts.READ_OPTIONS, signal });
+  const headers = { Prefer: 'last-page' };
+  return call('POST', '/v1/query', { json, query: { ...parts.READ_OPTIONS, snapshot }, headers, signal });
 }
 
 /** Adds a reply to those before it. @param {QueryPage | null} sum @param {QueryPage} reply @returns {Result} */
@@ -112,7 +117,10 @@ function add(sum, reply) {
   };
 }
 
-/** @param {Query} query @param {string | null} cursor @param {AbortSignal} signal */
+/**
+ * Fills one page, whose replies all read one point in time. Its cursor keeps no snapshot.
+ * @param {Query} query @param {string | null} cursor @param {AbortSignal} signal
+ */
 async function search(query, cursor, signal) {
   const select = splitFields(query.select);
   const shape = {
@@ -123,16 +131,24 @@ async function search(query, cursor, signal) {
     value_format: 'bytes',
   };
   const untilMs = performance.now() + SEARCH_MS_MAX;
-  let page = add(null, await request(query, { ...shape, cursor, limit: parts.PAGE_ITEMS }, signal));
-  while (page.cursor && page.items.length < parts.PAGE_ITEMS && performance.now() < untilMs) {
-    const rest = { cursor: page.cursor, limit: parts.PAGE_ITEMS - page.items.length };
-    page = add(page, await request(query, { ...shape, ...rest }, signal));
+  const isOpen = (/** @type {Result} */ sum) => sum.cursor !== null && sum.items.length < parts.PAGE_ITEMS;
+  const first = await request(query, { ...shape, cursor, limit: parts.PAGE_ITEMS }, signal, 'auto');
+  let [page, snapshot] = [add(null, first), first.snapshot];
+  try {
+    while (isOpen(page) && performance.now() < untilMs) {
+      const rest = { cursor: page.cursor, limit: parts.PAGE_ITEMS - page.items.length };
+      const reply = await request(query, { ...shape, ...rest }, signal, snapshot ?? 'auto');
+      [page, snapshot] = [add(page, reply), snapshot ?? reply.snapshot];
+    }
+    return page;
+  } finally {
+    // If this fails, the snapshot expires by itself.
+    if (snapshot && isOpen(page)) void send('DELETE', '/v1/snapshots', { query: { snapshot } }).catch(() => null);
   }
-  return page;
 }
 
 /**
- * Counts reply by reply, and shows the sum so far.
+ * Counts reply by reply, and shows the sum so far. The cursor keeps all replies on one snapshot.
  * @param {Session} session
  * @param {Query} query
  * @param {AbortSignal} signal
@@ -143,7 +159,13 @@ function counter(session, query, signal) {
   let sum = null;
   /** @type {Poll<Result>} */
   const poll = new Poll(signal, ONCE, async () => {
-    sum = add(sum, await request(query, { count: true, cursor: sum?.cursor }, signal));
+    const next = () => request(query, { count: true, cursor: sum?.cursor }, signal);
+    const reply = await next().catch((/** @type {unknown} */ error) => {
+      if (!hasCode(error, 'SNAPSHOT_ENDED')) throw error;
+      sum = null;
+      return next();
+    });
+    sum = add(sum, reply);
     if (sum.cursor) void poll.refresh();
     return sum;
   });
