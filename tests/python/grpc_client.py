@@ -466,6 +466,19 @@ def test_scans_are_ordered_and_resumable():
         assert code == grpc.StatusCode.INVALID_ARGUMENT, code
 
 
+def test_a_query_loop_reads_one_point_in_time_and_can_stop_early() -> None:
+    keys = [b"grpc/loop/%d" % number for number in range(4)]
+    batch(STUB, [operation(put=data_pb2.OperationPut(key=key, value=b"old")) for key in keys])
+    query = data_pb2.Query(prefix=b"grpc/loop/", items_max=1, auto_snapshot=True)
+    first = STUB.Query(query, metadata=AUTHORIZED)
+    put(STUB, keys[1], b"new")
+    query.cursor = first.cursor
+    query.snapshot.CopyFrom(first.snapshot)
+    assert [item.value for item in STUBS[1].Query(query, metadata=AUTHORIZED).items] == [b"old"]
+    STUBS[2].CloseSnapshot(service_pb2.SnapshotClose(automatic=first.snapshot), metadata=AUTHORIZED)
+    assert refused(lambda: STUB.Query(query, metadata=AUTHORIZED))[1].reason == "SNAPSHOT_ENDED"
+
+
 def test_documents_are_patched_queried_and_deleted() -> None:
     missing = service_pb2.KeyPatch(key=b"grpc/json/0", patch=b"{}")
     assert refused(lambda: STUB.Patch(missing, metadata=AUTHORIZED))[1].reason == "CONDITION_FAILED"

@@ -65,8 +65,8 @@ pub trait Backend {
     /// The node and core numbers that identify this core in a request's trace. `None`: the core does not serve yet.
     fn trace_place(&self) -> Option<TracedCore>;
 
-    /// Unpins the views of a finished scan of this range, on all shards that can have its keys, in the background.
-    fn release_scan(&self, scan_id: u64, start: &[u8], end: &[u8]);
+    /// Releases the views of a snapshot, in the background.
+    fn close_snapshot(&self, snapshot: &v1::MomentReply);
 
     /// Releases the owner's advisory locks on the shard of a hash range, and cancels its waits, in the background.
     fn release_locks(&self, owner: v1::LockOwner, part: HashRange);

@@ -45,6 +45,7 @@ mod monitoring;
 #[cfg(test)]
 mod moves_tests;
 mod native;
+mod query_loop;
 mod queues;
 pub mod range_request;
 mod rest;

@@ -1,7 +1,5 @@
 //! Tests of the HTTP front ends while hash ranges move. The fake cluster has four slices.
 
-use std::rc::Rc;
-
 use bytes::Bytes;
 use futures_util::future::join;
 use krita_node_base::failure::Failure;
@@ -14,7 +12,6 @@ use krita_proto::v1::key_outcome::Outcome;
 use krita_proto::v1::operation::Operation;
 
 use crate::batching::batch;
-use crate::scanning::{PageSize, ScanIdentity, ScanRange, Scanner};
 use crate::settling::{atomic_id, session_slice, settle};
 use crate::testing::{SHARD_COUNT, TestServer, key_on, run};
 
@@ -180,46 +177,5 @@ fn range_lock_is_sent_to_both_shards_after_a_split() {
         let sent = server.backend.messages::<v1::Batch>().into_iter().filter_map(|part| part.hash_range);
         let sent: Vec<_> = sent.map(|range| (range.first, range.last)).collect();
         assert_eq!(sent, [(0, u64::MAX), (0, 99), (100, u64::MAX)]);
-    });
-}
-
-fn scanner(server: &TestServer) -> Scanner {
-    let range = ScanRange {
-        start: Bytes::new(),
-        end: Bytes::new(),
-        keys_only: true,
-        timeout_ms: 200,
-        consistency: v1::Consistency::Linearizable,
-        scan: ScanIdentity { id: 0, is_resumed: false, retains_views: false },
-        limit: 10,
-    };
-    Scanner::new(&Rc::new(server.gateway()), server.admin(), range).unwrap()
-}
-
-const PAGE: PageSize = PageSize { items_max: 10, bytes_max: usize::MAX };
-
-#[test]
-fn scan_reads_each_shard_once_and_continues_after_a_split() {
-    run("", async |server| {
-        server.backend.set_ring(one_shard());
-        for key in ["b", "a"] {
-            let items = vec![v1::ScanItem { key: key.into(), ..Default::default() }];
-            server.backend.respond(&v1::ScanReply { items, applied_index: 1, ..Default::default() });
-        }
-        let (mut scanner, moved) = (scanner(&server), Failure::range_moved(HashRange::ALL));
-        let page = while_moving(&server, moved, split_at(1 << 63), scanner.next_page(PAGE)).await.unwrap();
-        assert_eq!(server.backend.shards(), [9, 9, 10]);
-        assert_eq!(page.items.iter().map(|item| &item.key[..]).collect::<Vec<_>>(), [b"a", b"b"]);
-        assert_eq!(page.versions.iter().map(|version| version.shard).collect::<Vec<_>>(), [1, 2, 3, 4]);
-    });
-}
-
-#[test]
-fn scan_fails_if_its_range_keeps_moving() {
-    run("", async |server| {
-        server.backend.set_ring(one_shard());
-        (0..20).for_each(|_| server.backend.respond(&Failure::range_moved(HashRange::ALL).to_wire()));
-        assert_eq!(scanner(&server).next_page(PAGE).await.unwrap_err().code, ErrorCode::Unavailable);
-        assert!(server.backend.shards().len() < 10);
     });
 }

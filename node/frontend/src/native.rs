@@ -671,7 +671,7 @@ mod tests {
                 let query = v1::Query { prefix: prefix.into(), ..Default::default() };
                 assert_eq!(request(&mut connection, Flags::NONE, &query).await, expected);
             }
-            assert_eq!(server.records.take(), ["token:reader native query PERMISSION_DENIED"]);
+            assert_eq!(server.records.take(), ["token:reader native scan PERMISSION_DENIED"]);
         });
     }
 

@@ -233,6 +233,8 @@ impl TestServer {
 #[derive(Default)]
 pub(super) struct FakeBackend {
     pub(super) lost: Cell<Option<ShardNumber>>,
+    /// The IDs of the snapshots that were closed in the background.
+    pub(super) closed: RefCell<Vec<u64>>,
     ring: RefCell<Option<Arc<ShardRing>>>,
     cluster: RefCell<Option<Arc<Cluster>>>,
     responses: RefCell<VecDeque<(FrameKind, Bytes)>>,
@@ -373,7 +375,9 @@ impl Backend for Rc<FakeBackend> {
         None
     }
 
-    fn release_scan(&self, _: u64, _: &[u8], _: &[u8]) {}
+    fn close_snapshot(&self, snapshot: &v1::MomentReply) {
+        self.closed.borrow_mut().push(snapshot.scan_id);
+    }
 
     fn release_locks(&self, _: v1::LockOwner, _: krita_proto::ring::HashRange) {}
 

@@ -140,11 +140,8 @@ impl Backend for CoreBackend {
         trace_place(self)
     }
 
-    fn release_scan(&self, scan_id: u64, start: &[u8], end: &[u8]) {
-        if let Some(ring) = self.ring() {
-            let positions = ring.placement().positions(start, end);
-            crate::transaction::release_scan(&self.transactions.host, scan_id, &ring, positions);
-        }
+    fn close_snapshot(&self, snapshot: &v1::MomentReply) {
+        crate::transaction::close_snapshot(&self.transactions.host, snapshot);
     }
 
     fn release_locks(&self, owner: v1::LockOwner, part: HashRange) {

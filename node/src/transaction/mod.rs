@@ -73,9 +73,7 @@ pub(crate) use resolver::Resolver;
 pub(crate) use settle::settle_write;
 pub(crate) use shard_reader::ShardReader;
 pub(crate) use snapshot_reads::{Snapshot, SnapshotReads};
-pub(crate) use wire::{
-    close_snapshot, fan_out_step, release_locks, release_scan, send, step_message_for_part,
-};
+pub(crate) use wire::{close_snapshot, fan_out_step, release_locks, send, step_message_for_part};
 
 /// The transaction components of one core, connected to each other.
 pub(crate) struct TransactionService<H: Host> {

@@ -181,22 +181,6 @@ pub(crate) fn release_locks(host: &impl Host, ring: &ShardRing, owner: v1::LockO
     });
 }
 
-/// Releases a scan's views on the shards of `positions`, in a new task. A view that is missed expires by itself.
-pub(crate) fn release_scan<H: Host>(host: &H, scan_id: u64, ring: &ShardRing, positions: HashRange) {
-    let release = |(_, part): (ShardNumber, HashRange)| v1::Scan {
-        shard: SliceNumber::at(part.first(), ring.slice_count()).0,
-        hash_range: Some(part.to_wire()),
-        scan_id,
-        release: true,
-        ..v1::Scan::default()
-    };
-    let requests: Vec<_> = ring.parts(positions).map(release).collect();
-    let sender = host.clone();
-    host.runtime().spawn(TaskClass::Foreground, "scan-release", async move {
-        join_all(requests.into_iter().map(|request| fan_out(&sender, request, Tenant::default()))).await;
-    });
-}
-
 /// Releases a snapshot's views on the nodes that hold them, in a new task. A view that is missed expires by itself.
 pub(crate) fn close_snapshot<H: Host>(host: &H, snapshot: &v1::MomentReply) {
     let Ok(slice_count) = host.ring().map(|ring| ring.slice_count()) else { return };

@@ -7997,30 +7997,31 @@ pub struct KeyScan {
     /// Resume after a page of an earlier scan of the same range.
     #[prost(bytes = "bytes", tag = "6")]
     pub cursor: ::prost::bytes::Bytes,
-    /// Maximum number of items per page, capped at 10,000; 0 = the server's default.
+    /// Maximum number of items per page; 0 = the server's default.
     #[prost(uint32, tag = "7")]
     pub page_items: u32,
     #[prost(enumeration = "Consistency", tag = "8")]
     pub consistency: i32,
-    /// Timeout for each page from a shard, in milliseconds; 0 = the server's default.
+    /// Timeout for each read of the shards, in milliseconds; 0 = the server's default.
     #[prost(uint32, tag = "9")]
     pub timeout_ms: u32,
-    /// The shards keep no view once the scan has reached `limit`. Its cursor then continues from newer data.
+    /// Has no effect: a scan keeps no view after its call, and its cursor continues from newer data.
     #[prost(bool, tag = "10")]
     pub last_page: bool,
 }
-/// The log index at which a scan read one shard.
+/// The state in which a scan read a shard, or all shards.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShardVersion {
+    /// 0 = all shards.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
-    /// This shard's items from `start` onwards reflect its log up to this index.
+    /// No item from `start` onwards has a higher version.
     #[prost(uint64, tag = "2")]
     pub applied_index: u64,
     /// First key, inclusive.
     #[prost(bytes = "bytes", tag = "3")]
     pub start: ::prost::bytes::Bytes,
-    /// This shard's items before `start` were read at an earlier index.
+    /// Earlier pages may show an earlier point in time.
     #[prost(bool, tag = "4")]
     pub newer: bool,
     /// No quorum confirmed the read, so it may be stale.
@@ -8035,8 +8036,7 @@ pub struct KeyScanReply {
     /// range.
     #[prost(bytes = "bytes", tag = "2")]
     pub cursor: ::prost::bytes::Bytes,
-    /// The log indexes at which the shards were read. The first replies list every shard; later replies list only the
-    /// shards whose index has changed.
+    /// One entry, which describes the call's items so far on all shards.
     #[prost(message, repeated, tag = "3")]
     pub versions: ::prost::alloc::vec::Vec<ShardVersion>,
     /// The range that this reply covered. Add it to an atomic batch to require that the range has not changed.
@@ -8146,6 +8146,9 @@ pub struct SnapshotClose {
     pub snapshot: ::prost::alloc::string::String,
     #[prost(uint32, tag = "2")]
     pub timeout_ms: u32,
+    /// Instead of the token: the `QueryReply.snapshot` of a loop that stops before its last page.
+    #[prost(message, optional, tag = "3")]
+    pub automatic: ::core::option::Option<MomentReply>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotCloseReply {}

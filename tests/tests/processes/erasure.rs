@@ -114,31 +114,21 @@ fn erasure_replaces_one_whose_client_was_interrupted() {
 }
 
 #[test]
-fn erasure_finishes_beside_open_scans_and_a_last_page_pins_nothing() {
+fn erasure_finishes_beside_a_scan_whose_cursor_stays_valid() {
     let mut marked = Marked::empty(1, &[]);
     marked.run("put order/<key> <value>");
     let pairs = (0..2_000).map(|number| (format!("order/{number}").into(), Bytes::from_static(b"1")));
     assert!(marked.client.put_many(pairs.collect()).iter().all(Result::is_ok));
     marked.control("compact");
     let rest = Rest::of(&marked.cluster, 1);
-    let list = |cursor: &str, prefer: &[(&str, &str)]| {
-        let page = rest.call("GET", &format!("/v1/scan?prefix=order/&limit=20{cursor}"), prefer, b"");
-        page.expect(200).json()
-    };
+    let list =
+        |cursor: &str| rest.get(&format!("/v1/scan?prefix=order/&limit=20{cursor}")).expect(200).json();
     let after = |page: &Value| format!("&cursor={}", page["cursor"].as_str().expect("more keys follow"));
-
-    let pages = [list("", &[]), list("", &[("prefer", "last-page")])];
-    let updates = (0..2_000).map(|number| (format!("order/{number}").into(), Bytes::from_static(b"2")));
-    assert!(marked.client.put_many(updates.collect()).iter().all(Result::is_ok));
-    // Only a scan that has kept its view still reads the old values.
-    let next_values = pages.each_ref().map(|page| list(&after(page), &[])["items"][0]["value"].clone());
-    assert_eq!(next_values, ["1", "2"]);
-
-    let open = list("", &[]);
+    let open = list("");
     marked.run("delete order/<key>");
     marked.control("compact --erase");
     assert_eq!(marked.found(), BTreeMap::new());
-    assert_eq!(list(&after(&open), &[])["items"].as_array().map(Vec::len), Some(20));
+    assert_eq!(list(&after(&open))["items"].as_array().map(Vec::len), Some(20));
 }
 
 #[test]

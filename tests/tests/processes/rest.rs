@@ -42,7 +42,7 @@ fn rest_data_admin_and_health_routes_work() {
         cancels::canceled_write_is_never_applied_and_an_applied_one_keeps_its_response(&nodes);
         handovers_leave_no_outcome_unknown(&nodes);
         scans_page_in_order_under_writes(&nodes);
-        scan_never_returns_to_an_older_view(&nodes);
+        scan_with_an_automatic_snapshot_survives_leader_changes(&nodes);
         batch_returns_a_result_per_operation(&nodes);
         contention::add_returns_the_sum(&nodes);
         contention::retried_add_applies_once(&nodes);
@@ -365,37 +365,35 @@ fn scans_page_in_order_under_writes(nodes: &[Rest]) {
         stream.body.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).map(parse).collect();
     let end = &lines.last().expect("a last line")["end"];
     assert_eq!((&end["items"], &end["cursor"]), (&json!(lines.len() - 1), &Value::Null));
-    let versions = end["versions"].as_array().expect("what each shard is as of");
-    assert!(!versions.is_empty() && versions.iter().all(|version| version["stale"] == json!(false)));
+    assert_eq!(end["versions"][0]["stale"], false);
     assert!(lines.len() > lasting.len());
     let elsewhere = nodes[0].get("/v1/scan?prefix=page/&limit=1").expect(200).json();
     let cursor = elsewhere["cursor"].as_str().expect("a cursor");
     assert_error(&nodes[0].get(&format!("/v1/scan?prefix=pag&cursor={cursor}")), 400, "INVALID_ARGUMENT");
 }
 
-/// A node that becomes leader again still has the scan's first view pinned. It must not serve that view after another
-/// leader has served a later state.
-fn scan_never_returns_to_an_older_view(nodes: &[Rest]) {
+fn scan_with_an_automatic_snapshot_survives_leader_changes(nodes: &[Rest]) {
     let shard_of = |key: &String| krita_proto::ring::slice_of(key.as_bytes(), 64);
     let shard = shard_of(&"again/0".to_owned());
     let all = (0..).map(|number| format!("again/{number}"));
     let keys: Vec<String> = all.filter(|key| shard_of(key) == shard).take(3).collect();
-    let (mut cursor, mut seen) = (String::new(), Vec::new());
+    let (mut snapshot, mut cursor) = ("auto".to_owned(), String::new());
     for (round, node) in [1, 2, 1].into_iter().enumerate() {
-        if round < 2 {
-            for key in &keys {
-                nodes[0].put(&format!("/v1/kv/{key}"), &[], format!("{round}").as_bytes()).expect(200);
-            }
+        for key in &keys {
+            nodes[0].put(&format!("/v1/kv/{key}"), &[], format!("{round}").as_bytes()).expect(200);
         }
         move_leader(&nodes[node - 1], shard, node);
-        let page = nodes[node - 1].get(&format!("/v1/scan?prefix=again/&limit=1{cursor}")).expect(200).json();
-        let versions = page["versions"].as_array().expect("what each shard is as of");
-        let version = versions.iter().find(|version| version["shard"] == json!(shard));
-        seen.push((page["items"][0]["value"].clone(), version.map(|version| version["newer"].clone())));
+        let target = format!("/v1/scan?prefix=again/&limit=1&snapshot={snapshot}{cursor}");
+        let prefer: &[(&str, &str)] = if round == 2 { &[("prefer", "last-page")] } else { &[] };
+        let page = nodes[node - 1].call("GET", &target, prefer, b"").expect(200).json();
+        assert_eq!((&page["items"][0]["value"], page["snapshot"].is_string()), (&json!("0"), round == 0));
+        snapshot = page["snapshot"].as_str().map_or(snapshot, str::to_owned);
         cursor = format!("&cursor={}", page["cursor"].as_str().unwrap_or_default());
     }
-    let later = (json!("1"), Some(json!(true)));
-    assert_eq!(seen, [(json!("0"), Some(json!(false))), later.clone(), later]);
+    let closed = wait_until("the last page has closed the snapshot", WAIT_MAX, || {
+        (nodes[0].get(&format!("/v1/count?snapshot={snapshot}")).status == 410).then_some(())
+    });
+    closed.unwrap_or_else(|error| panic!("{error}"));
 }
 
 fn batch_returns_a_result_per_operation(nodes: &[Rest]) {

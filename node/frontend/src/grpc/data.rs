@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use bytes::Bytes;
-use krita_net::http::{BodySender, Done, HeaderMap, HeaderValue, OutgoingBody, Response};
+use krita_net::http::{BodySender, Done, HeaderValue, OutgoingBody, Response};
 use krita_node_base::failure::Failure;
 use krita_proto::frame::{BODY_BYTES_MAX, FrameKind};
 use krita_proto::queue_keys::without_queues;
@@ -12,21 +12,18 @@ use krita_proto::v1::operation::Operation as Kind;
 use krita_runtime::{TaskClass, timeout};
 use prost::Message as _;
 
-use super::cursor::{RangeChecksum, range};
+use super::cursor::remaining;
 use super::framing::{self, decode_request, frame, framed, read_request, unary};
 use super::status::Status;
 use super::{Call, RequestBody};
-use crate::scanning::{Page, PageSize, Scanner};
+use crate::scanning::cursor::RangeChecksum;
+use crate::scanning::{Page, Scanner};
 use crate::snapshots::Snapshot;
 use crate::unfinished::Reporting;
 use crate::{aggregating, batching, settling};
 
-/// The default and the maximum number of items in a page.
+/// The default number of items in a message of a scan.
 const PAGE_ITEMS_DEFAULT: usize = 500;
-const PAGE_ITEMS_MAX: usize = 10_000;
-
-/// A page ends at this many bytes; a single item may exceed it.
-const PAGE_BYTES_MAX: usize = 256 * 1024;
 
 /// Serves a method whose messages are those of the native protocol, and passes them through unchanged.
 pub(super) async fn native(
@@ -231,12 +228,8 @@ struct ScanStream {
     call: Call,
     scanner: Scanner,
     checksum: RangeChecksum,
-    scan_id: u64,
-    size: PageSize,
-    /// How many more items the request's limit allows.
-    left: u64,
-    /// The client will not continue beyond that limit.
-    is_last_page: bool,
+    /// The most items in a message. The scanner reads larger pages, which need fewer queries.
+    items_max: usize,
     /// The start of the next page, and the end of the range.
     bounds: (Bytes, Bytes),
 }
@@ -245,18 +238,11 @@ struct ScanStream {
 pub(super) async fn scan(call: Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = decode_request::<v1::KeyScan>(&call, body, BODY_BYTES_MAX).await?;
-    let (range, checksum) = range(&request, call.gateway.runtime().random_u64())?;
-    let scan_id = range.scan.id;
-    let items_max = match request.page_items as usize {
-        0 => PAGE_ITEMS_DEFAULT,
-        items => items.min(PAGE_ITEMS_MAX),
-    };
-    let left = if request.limit == 0 { u64::MAX } else { request.limit };
-    let bounds = (range.start.clone(), range.end.clone());
-    let scanner = Scanner::new(&call.gateway, caller, range)?;
-    let size = PageSize { items_max, bytes_max: PAGE_BYTES_MAX };
-    let mut stream =
-        ScanStream { call, scanner, checksum, scan_id, size, left, is_last_page: request.last_page, bounds };
+    let (scan, checksum) = remaining(&request)?;
+    let items_max = if request.page_items == 0 { PAGE_ITEMS_DEFAULT } else { request.page_items as usize };
+    let bounds = (scan.query.start.clone(), scan.query.end.clone());
+    let scanner = Scanner::new(&call.gateway, caller, scan)?;
+    let mut stream = Box::new(ScanStream { call, scanner, checksum, items_max, bounds });
     // The first page is read before the response starts, so that a rejected scan gets a trailers-only response.
     let first = stream.next().await?;
     let (sender, body) = OutgoingBody::channel();
@@ -267,11 +253,9 @@ pub(super) async fn scan(call: Call, body: &mut RequestBody) -> Result<Response<
 
 impl ScanStream {
     async fn next(&mut self) -> Result<Page, Status> {
-        let left = usize::try_from(self.left).unwrap_or(usize::MAX);
-        let size = PageSize { items_max: self.size.items_max.min(left), ..self.size };
         let runtime = self.call.gateway.runtime().clone();
         let left = self.call.left();
-        let next = self.scanner.next_page(size);
+        let next = self.scanner.next_page();
         let page = match left {
             // Dropping this future is safe: it does no file I/O, because the shards' own tasks read the pages.
             Some(left) => timeout(&runtime, left, next).await.unwrap_or_else(|_| Err(Failure::deadline()))?,
@@ -280,30 +264,19 @@ impl ScanStream {
         Ok(page)
     }
 
-    /// Sends all pages, and then the status. Stops early if the client has disconnected.
-    async fn send_all(mut self, first: Page, mut sender: BodySender) {
-        let mut page = first;
-        let trailers = loop {
-            let check_range = page.check_range(&self.bounds.0, &self.bounds.1);
-            self.bounds.0 = check_range.end.clone();
-            let Page { items, more, versions } = page;
-            self.left -= items.len() as u64;
-            let cursor = match items.last() {
-                Some(last) if more => self.checksum.cursor_after(self.scan_id, &last.key),
-                Some(_) | None => Bytes::new(),
-            };
-            let message =
-                frame(&v1::KeyScanReply { items, cursor, versions, check_range: Some(check_range) });
-            match self.send(&mut sender, message).await {
-                SendOutcome::Delivered => {}
-                SendOutcome::ClientGone => return,
-                SendOutcome::TimedOut => break Status::from(Failure::deadline()).trailers(),
+    /// Sends all pages, and then the status. Stops early if the client has disconnected, which closes the snapshot.
+    async fn send_all(mut self: Box<Self>, mut page: Page, mut sender: BodySender) {
+        let trailers = 'pages: loop {
+            let is_last = !page.more || self.scanner.is_at_limit();
+            for part in page.divide(self.items_max) {
+                let message = frame(&self.reply(part));
+                match self.send(&mut sender, message).await {
+                    SendOutcome::Delivered => {}
+                    SendOutcome::ClientGone => return,
+                    SendOutcome::TimedOut => break 'pages Status::from(Failure::deadline()).trailers(),
+                }
             }
-            if !more || (self.left == 0 && self.is_last_page) {
-                self.scanner.release();
-                break Status::ok_trailers();
-            }
-            if self.left == 0 {
+            if is_last {
                 break Status::ok_trailers();
             }
             page = match self.next().await {
@@ -311,7 +284,20 @@ impl ScanStream {
                 Err(status) => break status.trailers(),
             };
         };
-        finish(sender, trailers);
+        sender.finish(Some(trailers));
+    }
+
+    fn reply(&mut self, page: Page) -> v1::KeyScanReply {
+        let check_range = page.check_range(&self.bounds.0, &self.bounds.1);
+        self.bounds.0 = check_range.end.clone();
+        let cursor = page.resumes_after().map(|last| self.checksum.cursor_after(last)).unwrap_or_default();
+        let versions = vec![self.scanner.version().clone()];
+        v1::KeyScanReply {
+            items: page.items,
+            cursor: cursor.into(),
+            versions,
+            check_range: Some(check_range),
+        }
     }
 
     async fn send(&self, sender: &mut BodySender, message: bytes::Bytes) -> SendOutcome {
@@ -331,8 +317,4 @@ enum SendOutcome {
     Delivered,
     ClientGone,
     TimedOut,
-}
-
-fn finish(sender: BodySender, trailers: HeaderMap) {
-    sender.finish(Some(trailers));
 }

@@ -47,7 +47,12 @@ pub(super) async fn query(call: &Call, body: &mut RequestBody) -> Result<Respons
 pub(super) async fn close(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let request = decode_request::<v1::SnapshotClose>(call, body, BODY_BYTES_MAX).await?;
-    let snapshot = Snapshot::from_token(&call.gateway, &request.snapshot)?;
+    let token = match (&request.automatic, request.snapshot.is_empty()) {
+        (None, _) => request.snapshot,
+        (Some(opened), true) => snapshots::automatic_token(&call.gateway, &v1::Query::default(), opened)?,
+        (Some(_), false) => return Err(Failure::invalid("set either snapshot or automatic, not both").into()),
+    };
+    let snapshot = Snapshot::from_token(&call.gateway, &token)?;
     snapshot.close(&call.gateway, &caller, call.gateway.deadline(request.timeout_ms, call.left())).await;
     Ok(unary(frame(&v1::SnapshotCloseReply {})))
 }

@@ -99,9 +99,9 @@ fn an_interrupted_count_returns_its_progress_and_a_cursor() {
 }
 
 #[test]
-fn a_reverse_scan_skips_empty_pages_and_resumes_before_its_last_key() {
+fn a_reverse_scan_resumes_before_its_last_key() {
     run("", async |server| {
-        for reply in [page(&[], "a4"), page(&["a3"], "a3"), page(&["a2"], "a2"), page(&["a1"], "")] {
+        for reply in [page(&["a3", "a2"], "a2"), page(&["a1"], "")] {
             server.backend.respond(&reply);
         }
         let first = call(&server, "GET /v1/scan?prefix=a&reverse=true&limit=2").await;
@@ -110,7 +110,7 @@ fn a_reverse_scan_skips_empty_pages_and_resumes_before_its_last_key() {
         let second = call(&server, &format!("GET /v1/scan?prefix=a&reverse=true&cursor={cursor}")).await;
         assert_eq!((keys(&second), &second["cursor"]), (vec!["a1"], &Value::Null));
         let sent = server.backend.queries();
-        assert_eq!((sent[2].items_max, &sent[3].start[..], &sent[3].end[..]), (1, &b"a"[..], &b"a2"[..]));
+        assert_eq!((sent[0].items_max, &sent[1].start[..], &sent[1].end[..]), (2, &b"a"[..], &b"a2"[..]));
         assert_eq!(send(&server, &format!("GET /v1/scan?prefix=a&cursor={cursor}"), &[], "").await.0, 400);
     });
 }

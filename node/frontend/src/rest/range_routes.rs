@@ -12,7 +12,7 @@ use super::routes::{
     ResponseSpec, Route, TIMEOUT,
 };
 use super::scan::{CURSOR_PATTERN, CURSOR_TEXT_MIN};
-use super::snapshots::SNAPSHOT;
+use super::snapshots::{SNAPSHOT, SNAPSHOT_OR_AUTO};
 
 pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/scan", operations: &[SCAN] },
@@ -28,9 +28,19 @@ pub(super) const START: Parameter = Parameter::query("start", BOUND, "First key 
 pub(super) const END: Parameter = Parameter::query("end", BOUND, "End of the range, exclusive.");
 const CURSOR: Parameter = Parameter::query(
     "cursor",
-    Kind::Pattern("^[A-Za-z0-9_-]*$", 0),
+    Kind::Pattern("^[A-Za-z0-9_.-]*$", 0),
     "The cursor from the previous response. The other query parameters must stay the same.",
 );
+
+const PREFER: Parameter = Parameter {
+    name: "Prefer",
+    location: Location::Header,
+    is_required: false,
+    // Any text is valid, because a server must ignore the preferences that it does not know.
+    kind: Kind::Pattern(".*", 0),
+    description: "With last-page, a page that has limit items is the last: it opens no automatic snapshot, or closes \
+                  the one that it reads.",
+};
 
 const SCAN: Operation = Operation {
     endpoint: Endpoint::Scan,
@@ -39,7 +49,7 @@ const SCAN: Operation = Operation {
     summary: "Scan keys in order",
     description: "Returns keys from all shards in byte order. application/json returns one page of at most limit \
                   items, with a cursor for the next page. application/x-ndjson streams one item per line, followed by \
-                  an end line.",
+                  an end line. A page or a stream shows one point in time; for all pages together, pass snapshot=auto.",
     access: Access::Token,
     parameters: &[
         PREFIX,
@@ -53,28 +63,15 @@ const SCAN: Operation = Operation {
              if its values are large.",
         ),
         Parameter { kind: Kind::Pattern(CURSOR_PATTERN, CURSOR_TEXT_MIN), ..CURSOR },
-        Parameter {
-            name: "Prefer",
-            location: Location::Header,
-            is_required: false,
-            // Any text is valid, because a server must ignore the preferences that it does not know.
-            kind: Kind::Pattern(".*", 0),
-            description: "With last-page, the shards keep no view after a page that has limit items. Its cursor \
-                          then continues from newer data.",
-        },
+        PREFER,
         KEY_ENCODING,
         CONSISTENCY,
         Parameter {
-            description: "Timeout for each shard's part of a page, in milliseconds. Default: the node's \
-                          request_timeout_ms.",
+            description: "Timeout for each page, in milliseconds. Default: the node's request_timeout_ms.",
             ..TIMEOUT
         },
-        Parameter::query(
-            "reverse",
-            Kind::Switch,
-            "Use descending order. Each page then reads the current state.",
-        ),
-        SNAPSHOT,
+        Parameter::query("reverse", Kind::Switch, "Use descending order."),
+        SNAPSHOT_OR_AUTO,
     ],
     body: &[],
     responses: &[ResponseSpec {
@@ -92,10 +89,11 @@ const QUERY: Operation = Operation {
     id: "query",
     summary: "Query JSON values",
     description: "Returns one page of the keys in a range whose JSON values match a filter, in the order of the keys \
-                  or of an indexed field. Repeat the request with the cursor until that is null. Requires read \
-                  permission on the whole range.",
+                  or of an indexed field. Repeat the request with the cursor until that is null. A page shows one \
+                  point in time; for all pages together, pass snapshot=auto. Requires read permission on the whole \
+                  range.",
     access: Access::Token,
-    parameters: &[CONSISTENCY, TIMEOUT, SNAPSHOT],
+    parameters: &[CONSISTENCY, TIMEOUT, SNAPSHOT_OR_AUTO, PREFER],
     body: &[Content::json::<QueryBody>()],
     responses: &[ResponseSpec::json::<QueryPage<'_>>(200, "A page of matches.")],
     errors: &[400, 401, 403, 408, 410, 413, 415, 421, 429, 431, 500, 503, 504],
@@ -106,7 +104,7 @@ const COUNT: Operation = Operation {
     id: "count",
     summary: "Count keys",
     description: "Counts the keys of a range, except those of queues. If that takes more than half of the timeout, the \
-                  response has the count so far and a cursor.",
+                  response has the count so far and a cursor, which continues at the same point in time.",
     parameters: &[PREFIX, START, END, CURSOR, KEY_ENCODING, CONSISTENCY, TIMEOUT, SNAPSHOT],
     responses: &[ResponseSpec::json::<Count<'_>>(200, "The count.")],
     errors: &[400, 401, 403, 410, 421, 429, 431, 500, 503, 504],

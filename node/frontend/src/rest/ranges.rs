@@ -3,12 +3,11 @@
 //! request.
 
 use std::collections::BTreeSet;
+use std::rc::Rc;
 
-use bytes::Bytes;
 use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
 use krita_node_api::range::delete::{VersionBound, split_bound};
-use krita_node_base::failure::Failure;
-use krita_proto::frame::RequestMessage;
+use krita_proto::frame::FrameKind;
 use krita_proto::queue_keys::without_queues;
 use krita_proto::range_delete::add_to_report;
 use krita_proto::v1;
@@ -21,6 +20,7 @@ use super::{Call, response, snapshots};
 use crate::aggregating;
 use crate::executor::Scope;
 use crate::gateway::Gateway;
+use crate::snapshots::automatic_token;
 use crate::unfinished::Reporting;
 
 /// The maximum size of a query body. It is enough for the longest filter, in either form.
@@ -28,7 +28,7 @@ const QUERY_BYTES_MAX: usize = 1 << 20;
 
 /// `POST /v1/query`.
 pub(super) async fn query(
-    gateway: &Gateway,
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -39,17 +39,21 @@ pub(super) async fn query(
         ..query
     };
     let query = snapshots::bind(gateway, call, without_queues(query))?;
-    let reply = match query.output() {
-        v1::QueryOutput::Count => execute_steps(gateway, call, query).await?,
-        v1::QueryOutput::Values | v1::QueryOutput::Keys => gateway.execute(&call.caller, &query).await?,
+    let (reply, token) = match query.output() {
+        v1::QueryOutput::Count => (Box::pin(aggregating::count(gateway, &call.caller, query)).await?, None),
+        v1::QueryOutput::Values | v1::QueryOutput::Keys => {
+            let reply = gateway.execute(&call.caller, &query).await?;
+            let token = reply.snapshot.as_ref().map(|it| automatic_token(gateway, &query, it)).transpose()?;
+            (reply, token)
+        }
     };
     let items = reply.items.iter().map(|item| QueryItem::new(item, format));
-    Ok(response::page(gateway.runtime(), &QueryPage::envelope(&reply), items).await)
+    Ok(response::page(gateway.runtime(), &QueryPage::envelope(&reply, token), items).await)
 }
 
 /// `POST /v1/aggregate`.
 pub(super) async fn aggregate(
-    gateway: &Gateway,
+    gateway: &Rc<Gateway>,
     call: &Call<'_>,
     body: &mut Option<IncomingBody>,
 ) -> Result<Response<OutgoingBody>, RestError> {
@@ -65,7 +69,10 @@ pub(super) async fn aggregate(
 }
 
 /// `GET /v1/count`.
-pub(super) async fn count(gateway: &Gateway, call: &Call<'_>) -> Result<Response<OutgoingBody>, RestError> {
+pub(super) async fn count(
+    gateway: &Rc<Gateway>,
+    call: &Call<'_>,
+) -> Result<Response<OutgoingBody>, RestError> {
     let (start, end) = call.query.range()?;
     let query = v1::Query {
         start,
@@ -77,7 +84,8 @@ pub(super) async fn count(gateway: &Gateway, call: &Call<'_>) -> Result<Response
         ..Default::default()
     };
     let query = snapshots::bind(gateway, call, without_queues(query))?;
-    Ok(response::json(StatusCode::OK, &Count::from_wire(&execute_steps(gateway, call, query).await?)))
+    let reply = Box::pin(aggregating::count(gateway, &call.caller, query)).await?;
+    Ok(response::json(StatusCode::OK, &Count::from_wire(&reply)))
 }
 
 /// `DELETE /v1/range`.
@@ -104,89 +112,51 @@ pub(super) async fn delete(gateway: &Gateway, call: &Call<'_>) -> Result<Respons
         ..Default::default()
     };
     let reporting = Reporting::of_request(&mut request.cursor);
-    let mut reply = execute_steps(gateway, call, request).await?;
+    let mut reply = delete_pages(gateway, call, request).await?;
     let error = reporting.of_reply(&mut reply.cursor).map(RestError::unfinished);
     let status = error.as_ref().map_or(StatusCode::OK, RestError::status);
     Ok(response::json(status, &RangeDeleted::from_wire(&reply, error.map(|error| error.detail()))))
 }
 
-/// A request that processes its key range one page at a time.
-trait Stepwise: RequestMessage {
-    /// Where the range starts.
-    fn start(&self) -> &Bytes;
-
-    /// Advances the request past the completed steps, whose combined reply is `total`. Returns whether more of the
-    /// range remains.
-    fn advance(&mut self, total: &Self::Reply) -> bool;
-
-    /// Combines the replies of two consecutive steps.
-    fn add(total: Self::Reply, next: Self::Reply) -> Self::Reply;
-}
-
-impl Stepwise for v1::Query {
-    fn start(&self) -> &Bytes {
-        (&self.start).max(&self.prefix)
-    }
-
-    fn advance(&mut self, total: &v1::QueryReply) -> bool {
-        self.cursor.clone_from(&total.cursor);
-        !self.cursor.is_empty()
-    }
-
-    fn add(total: v1::QueryReply, next: v1::QueryReply) -> v1::QueryReply {
-        aggregating::add_counts(total, next)
-    }
-}
-
-impl Stepwise for v1::DeleteRange {
-    fn start(&self) -> &Bytes {
-        (&self.start).max(&self.prefix)
-    }
-
-    fn advance(&mut self, total: &v1::DeleteRangeReply) -> bool {
-        // A bound protects only once the caller has received it. This request may be an abandoned one.
-        let asked_for_bound = split_bound(&self.cursor).0 == VersionBound::Wanted;
-        self.cursor.clone_from(&total.cursor);
-        !self.cursor.is_empty() && !asked_for_bound
-    }
-
-    fn add(total: v1::DeleteRangeReply, next: v1::DeleteRangeReply) -> v1::DeleteRangeReply {
-        let merge = |earlier, later| {
-            let mut queues = BTreeSet::from_iter(earlier);
-            add_to_report(&mut queues, later);
-            Vec::from_iter(queues)
-        };
-        v1::DeleteRangeReply {
-            deleted: total.deleted + next.deleted,
-            cursor: next.cursor,
-            queues: merge(total.queues, next.queues),
-            spared_queues: merge(total.spared_queues, next.spared_queues),
-            spared_locks: total.spared_locks + next.spared_locks,
-        }
-    }
-}
-
-/// Executes steps until the range ends or half of the timeout has passed, and returns their combined reply.
+/// Deletes pages until the range ends or half of the timeout has passed, and returns their combined reply.
 ///
 /// # Errors
-/// Only an error of the first step is returned, because returning a later one would lose the progress. If a later error
+/// Only an error of the first page is returned, because returning a later one would lose the progress. If a later error
 /// persists, the caller's next request reports it.
-async fn execute_steps<M: Stepwise>(
+async fn delete_pages(
     gateway: &Gateway,
     call: &Call<'_>,
-    mut request: M,
-) -> Result<M::Reply, RestError> {
-    let (deadline, clock) = (gateway.deadline(call.query.timeout_ms()?, None), gateway.runtime());
+    mut request: v1::DeleteRange,
+) -> Result<v1::DeleteRangeReply, RestError> {
+    let (deadline, clock) = (gateway.deadline(request.timeout_ms, None), gateway.runtime());
     let half = deadline.left(clock)? / 2;
-    let meter = gateway.meter(&call.caller, M::KIND, [request.start()]);
+    let meter = gateway.meter(&call.caller, FrameKind::DeleteRange, [&request.start]);
     let mut total =
         meter.observe(gateway.execute_part(&call.caller, &request, None, Scope::MainPart).await)?;
-    while request.advance(&total) {
+    // A bound protects only once the caller has received it. This request may be an abandoned one.
+    while !total.cursor.is_empty() && split_bound(&request.cursor).0 != VersionBound::Wanted {
+        request.cursor.clone_from(&total.cursor);
         let Some(left) = deadline.left(clock).ok().filter(|left| *left > half) else { break };
-        let next: Result<M::Reply, Failure> =
-            gateway.execute_part(&call.caller, &request, Some(left), Scope::Part).await;
-        let Ok(next) = next else { break };
-        total = M::add(total, next);
+        let Ok(next) = gateway.execute_part(&call.caller, &request, Some(left), Scope::Part).await else {
+            break;
+        };
+        total = add_deletes(total, next);
     }
     Ok(total)
+}
+
+/// Combines the replies of two consecutive pages of a range delete.
+fn add_deletes(total: v1::DeleteRangeReply, next: v1::DeleteRangeReply) -> v1::DeleteRangeReply {
+    let merge = |earlier, later| {
+        let mut queues = BTreeSet::from_iter(earlier);
+        add_to_report(&mut queues, later);
+        Vec::from_iter(queues)
+    };
+    v1::DeleteRangeReply {
+        deleted: total.deleted + next.deleted,
+        cursor: next.cursor,
+        queues: merge(total.queues, next.queues),
+        spared_queues: merge(total.spared_queues, next.spared_queues),
+        spared_locks: total.spared_locks + next.spared_locks,
+    }
 }

@@ -9,7 +9,7 @@ use super::range_routes::{END, PREFIX, START};
 use super::routes::{
     Access, Endpoint, KEY_ENCODING, Kind, Operation, Parameter, READ_ERRORS, ResponseSpec, Route, TIMEOUT,
 };
-use super::{Call, RestResult, response};
+use super::{Call, RestResult, conditions, response};
 use crate::gateway::Gateway;
 use crate::snapshots;
 use crate::snapshots::{Snapshot, TOKEN_CHARS_MAX};
@@ -22,6 +22,14 @@ pub(super) const SNAPSHOT: Parameter = Parameter::query(
     "Read from the snapshot with this token, from POST /v1/snapshots. A range is narrowed to the snapshot's, and a \
      batch may contain only gets.",
 );
+
+/// The same parameter on the routes that return pages of items.
+pub(super) const SNAPSHOT_OR_AUTO: Parameter = Parameter {
+    description: "With auto, all pages show one point in time: if a response has the field snapshot, pass that token \
+                  from then on. Each page extends the snapshot's life, and the last one closes it. With a token from \
+                  POST /v1/snapshots, read from that snapshot. The range is narrowed to the snapshot's.",
+    ..SNAPSHOT
+};
 
 const COMPLETE: Parameter = Parameter::query(
     "complete",
@@ -82,11 +90,17 @@ pub(super) fn named(gateway: &Gateway, call: &Call<'_>) -> Result<Option<Snapsho
     Ok(call.query.text(SNAPSHOT.name)?.map(|token| Snapshot::from_token(gateway, token)).transpose()?)
 }
 
-/// Makes a query read the snapshot that the request names, if any.
+/// Applies the request's `snapshot` parameter, and its preference `last-page`, to a query.
 pub(super) fn bind(gateway: &Gateway, call: &Call<'_>, query: v1::Query) -> Result<v1::Query, RestError> {
-    Ok(match named(gateway, call)? {
-        Some(snapshot) => snapshot.bind(query),
+    let query = match call.query.text(SNAPSHOT.name)? {
         None => query,
+        // A count keeps its snapshot in its cursor.
+        Some("auto") => v1::Query { auto_snapshot: query.output() != v1::QueryOutput::Count, ..query },
+        Some(token) => Snapshot::from_token(gateway, token)?.bind(query),
+    };
+    Ok(v1::Query {
+        last_page: query.auto_snapshot && conditions::prefers(call.headers, "last-page"),
+        ..query
     })
 }
 

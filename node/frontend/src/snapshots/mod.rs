@@ -46,6 +46,16 @@ pub(crate) struct Snapshot {
     placement: KeyPlacement,
     /// The views in ring order. They cover exactly the ring, or the position of the hash tag that `range` is inside.
     views: Vec<View>,
+    kind: SnapshotKind,
+}
+
+/// Who has opened a snapshot.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SnapshotKind {
+    /// The client, which also closes it.
+    Explicit,
+    /// The first page of a loop. The last page closes it.
+    Automatic,
 }
 
 /// The view that one shard has pinned.
@@ -78,10 +88,20 @@ pub(crate) async fn open(
         coverage: coverage.into(),
     };
     let reply = gateway.execute_within(caller, &open, limit).await?;
-    let snapshot = token::encode(cluster, range, &reply, slice_count);
+    let snapshot = token::encode(cluster, range, &reply, slice_count, SnapshotKind::Explicit);
     let missing = reply.parts.iter().filter(|part| part.held_by == 0);
     let missing_shards = missing.map(|part| part.shard_number).collect();
     Ok(v1::SnapshotOpenReply { snapshot, ttl_ms: reply.life_ms, version: reply.version, missing_shards })
+}
+
+/// Returns the token of the snapshot that a page of `query` has opened.
+pub(crate) fn automatic_token(
+    gateway: &Gateway,
+    query: &v1::Query,
+    opened: &v1::MomentReply,
+) -> Result<String, Failure> {
+    let range = key_range(&query.start, &query.end, &query.prefix)?;
+    Ok(token::encode(cluster_id(gateway)?, range, opened, gateway.slice_count()?, SnapshotKind::Automatic))
 }
 
 impl Snapshot {
@@ -130,7 +150,7 @@ impl Snapshot {
     }
 
     /// The part of `range` that the snapshot covers. It may be empty.
-    pub(crate) fn narrow(&self, range: &KeyRange) -> KeyRange {
+    fn narrow(&self, range: &KeyRange) -> KeyRange {
         self.range.intersection(range).unwrap_or_else(|| {
             let at = (&self.range.start).max(&range.start);
             KeyRange { start: at.clone(), end: at.clone() }
@@ -151,7 +171,9 @@ impl Snapshot {
         let snapshot = v1::MomentReply { scan_id, hash_tags, parts: parts.collect(), ..Default::default() };
         // Only the node that holds a view can serve it, so there is no other replica to fall back to.
         let consistency = v1::Consistency::Linearizable as i32;
-        v1::Query { start, end, consistency, snapshot: Some(snapshot), ..query }
+        // A count is not one of the loop's pages, so its end must not close the snapshot.
+        let auto_snapshot = self.kind == SnapshotKind::Automatic && query.output() != v1::QueryOutput::Count;
+        v1::Query { start, end, consistency, auto_snapshot, snapshot: Some(snapshot), ..query }
     }
 
     /// Releases the views. A view that cannot be reached expires by itself.

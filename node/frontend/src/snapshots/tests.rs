@@ -111,6 +111,7 @@ fn scan_is_narrowed_to_the_range_of_the_snapshot() {
         assert!(response.starts_with("HTTP/1.1 200"), "{response}");
         let query = server.backend.queries().remove(0);
         assert_eq!((&query.start[..], &query.end[..]), (&b"shop/"[..], &b"shop0"[..]));
+        assert!(!query.auto_snapshot, "the last page must not close an explicit snapshot");
         assert_eq!(query.snapshot.unwrap().scan_id, 9);
     });
 }

@@ -7,6 +7,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
+use krita_node_api::range::count_cursor;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_meta::identity::ClusterId;
@@ -16,7 +17,7 @@ use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use prost::Message as _;
 
-use super::{Snapshot, View};
+use super::{Snapshot, SnapshotKind, View};
 
 const VERSION: u8 = 1;
 
@@ -49,6 +50,10 @@ struct Fields {
     /// The snapshot's keys are placed by their hash tags.
     #[prost(bool, tag = "10")]
     hash_tags: bool,
+    /// An automatic snapshot, which any loop may need, in a form that fits in a URL for far more shards. It replaces
+    /// all fields but the cluster and the range. Explicit snapshots keep the form that a node of 0.4.0 reads.
+    #[prost(bytes = "bytes", tag = "11")]
+    automatic: Bytes,
 }
 
 /// Encodes the token for a snapshot of `range`, from the `reply` that opened the snapshot.
@@ -57,15 +62,20 @@ pub(super) fn encode(
     range: KeyRange,
     reply: &v1::MomentReply,
     slice_count: u32,
+    kind: SnapshotKind,
 ) -> String {
-    let mut fields = Fields {
-        cluster_id: Bytes::copy_from_slice(&cluster.0),
-        scan_id: reply.scan_id,
-        start: range.start,
-        end: range.end,
-        hash_tags: reply.hash_tags,
-        ..Fields::default()
-    };
+    let (cluster_id, KeyRange { start, end }) = (Bytes::copy_from_slice(&cluster.0), range);
+    let mut fields = Fields { cluster_id, start, end, ..Fields::default() };
+    match kind {
+        SnapshotKind::Explicit => describe(&mut fields, reply, slice_count),
+        SnapshotKind::Automatic => fields.automatic = count_cursor::pack(reply).into(),
+    }
+    seal(&fields)
+}
+
+/// Adds the snapshot and its views to the fields.
+fn describe(fields: &mut Fields, reply: &v1::MomentReply, slice_count: u32) {
+    (fields.scan_id, fields.hash_tags) = (reply.scan_id, reply.hash_tags);
     if reply.parts.is_empty() {
         (fields.shards, fields.first_positions) =
             ShardRing::plain(slice_count).shards().map(|(shard, range)| (shard.0, range.first())).unzip();
@@ -80,7 +90,6 @@ pub(super) fn encode(
     }
     fields.is_one_position =
         matches!(&reply.parts[..], [only] if only.hash_range.is_some_and(|range| range.first == range.last));
-    seal(&fields)
 }
 
 fn seal(fields: &Fields) -> String {
@@ -99,16 +108,21 @@ pub(super) fn decode(token: &str, cluster: ClusterId, slice_count: u32) -> Resul
             "invalid snapshot token: pass it exactly as it was returned when the snapshot was opened",
         )
     };
-    let fields = unseal(token).ok_or_else(malformed)?;
+    let mut fields = unseal(token).ok_or_else(malformed)?;
     if fields.cluster_id[..] != cluster.0[..] {
         return Err(Failure::invalid(
             "the snapshot token belongs to another cluster: open a snapshot on this one",
         ));
     }
+    let kind = if fields.automatic.is_empty() { SnapshotKind::Explicit } else { SnapshotKind::Automatic };
+    if kind == SnapshotKind::Automatic {
+        let reply = count_cursor::unpack(&fields.automatic).ok_or_else(malformed)?;
+        describe(&mut fields, &reply, slice_count);
+    }
     let views = views(&fields, slice_count).ok_or_else(malformed)?;
     let range = KeyRange { start: fields.start, end: fields.end };
     let placement = KeyPlacement::from_wire(fields.hash_tags);
-    Ok(Snapshot { scan_id: fields.scan_id, range, slice_count, placement, views })
+    Ok(Snapshot { scan_id: fields.scan_id, range, slice_count, placement, views, kind })
 }
 
 fn unseal(token: &str) -> Option<Fields> {
@@ -151,6 +165,7 @@ fn views(fields: &Fields, slice_count: u32) -> Option<Vec<View>> {
 
 #[cfg(test)]
 mod tests {
+    use super::SnapshotKind::Explicit;
     use super::*;
 
     const CLUSTER: ClusterId = ClusterId([7; 16]);
@@ -163,7 +178,7 @@ mod tests {
             held_by: vec![3; count],
             ..Default::default()
         };
-        encode(CLUSTER, KeyRange { start: "a".into(), end: "b".into() }, &reply, slice_count)
+        encode(CLUSTER, KeyRange { start: "a".into(), end: "b".into() }, &reply, slice_count, Explicit)
     }
 
     #[test]
@@ -178,7 +193,13 @@ mod tests {
     fn token_of_one_position_round_trips() {
         let hash_range = Some(HashRange::at(77).to_wire());
         let parts = vec![v1::SnapshotPart { hash_range, shard_number: 5, applied_index: 8, held_by: 3 }];
-        let token = encode(CLUSTER, KeyRange::default(), &v1::MomentReply { parts, ..Default::default() }, 2);
+        let token = encode(
+            CLUSTER,
+            KeyRange::default(),
+            &v1::MomentReply { parts, ..Default::default() },
+            2,
+            Explicit,
+        );
         let snapshot = decode(&token, CLUSTER, 2).unwrap();
         assert_eq!(snapshot.view_at(77).map(|view| (view.shard.0, view.held_by)).ok(), Some((5, 3)));
         assert!(snapshot.view_at(76).is_err() && snapshot.view_at(78).is_err());
@@ -194,7 +215,8 @@ mod tests {
                 hash_tags,
                 ..Default::default()
             };
-            let snapshot = decode(&encode(CLUSTER, KeyRange::default(), &reply, 2), CLUSTER, 2).unwrap();
+            let snapshot =
+                decode(&encode(CLUSTER, KeyRange::default(), &reply, 2, Explicit), CLUSTER, 2).unwrap();
             assert_eq!(snapshot.bind(v1::Query::default()).snapshot.unwrap().hash_tags, hash_tags);
         }
     }
@@ -202,6 +224,19 @@ mod tests {
     #[test]
     fn token_of_1024_shards_fits_in_a_url() {
         assert!(token(1024).len() < 26 * 1024);
+    }
+
+    #[test]
+    fn automatic_token_of_4096_shards_fits_in_a_url() {
+        let (applied_index, held_by) = (vec![1 << 52; 4096], vec![3; 4096]);
+        let reply = v1::MomentReply { scan_id: 9, applied_index, held_by, ..Default::default() };
+        let token = encode(CLUSTER, KeyRange::default(), &reply, 4096, SnapshotKind::Automatic);
+        assert!(token.len() < 6 * 1024, "{}", token.len());
+        let snapshot = decode(&token, CLUSTER, 4096).unwrap();
+        assert!(snapshot.kind == SnapshotKind::Automatic && snapshot.scan_id == 9);
+        let views = snapshot.views.iter().map(|view| (view.shard, view.hash_range));
+        assert!(views.eq(ShardRing::plain(4096).shards()));
+        assert!(snapshot.views.iter().all(|view| (view.applied_index, view.held_by) == (1 << 52, 3)));
     }
 
     #[test]

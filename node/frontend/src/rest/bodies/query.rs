@@ -152,6 +152,11 @@ pub(crate) struct QueryPage<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "CheckedRange")]
     check_range: Option<CheckedRange>,
+    /// With snapshot=auto: the token of the snapshot that this page has opened. Pass it as the snapshot parameter from
+    /// now on. If you stop before the last page, close it with DELETE /v1/snapshots.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    snapshot: Option<String>,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -190,7 +195,7 @@ impl<'a> Explanation<'a> {
 
 impl<'a> QueryPage<'a> {
     /// The page without its items.
-    pub(crate) fn envelope(reply: &'a v1::QueryReply) -> Self {
+    pub(crate) fn envelope(reply: &'a v1::QueryReply, snapshot: Option<String>) -> Self {
         let v1::QueryReply { cursor, count, stale, .. } = reply;
         let explain = Explanation::of_reply(reply);
         let check_range = reply.check.as_ref().map(CheckedRange::from_wire);
@@ -201,6 +206,7 @@ impl<'a> QueryPage<'a> {
             explain,
             stale: *stale,
             check_range,
+            snapshot,
         }
     }
 }
@@ -236,7 +242,8 @@ impl<'a> QueryItem<'a> {
 pub(crate) struct Count<'a> {
     /// The number of keys that this request counted.
     count: u64,
-    /// Null if the count is complete. Otherwise repeat the request with this cursor, and add the counts.
+    /// Null if the count is complete. Otherwise repeat the request with this cursor, and add the counts. If that
+    /// fails with SNAPSHOT_ENDED, start again without a cursor.
     cursor: Option<&'a str>,
     /// The read was not confirmed by a quorum and may be stale.
     stale: bool,

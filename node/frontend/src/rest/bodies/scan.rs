@@ -19,14 +19,20 @@ pub(crate) struct Page<'a> {
     pub items: Vec<Item<'a>>,
     /// Pass this as the cursor parameter to get the next page; null at the end of the range.
     pub cursor: Option<String>,
+    /// One entry, for all shards.
     pub versions: Vec<ShardVersion>,
     /// Omitted in a reverse scan.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "CheckedRange")]
     pub check_range: Option<CheckedRange>,
-    /// A reverse scan, which has no versions, was not confirmed by a quorum and may be stale.
+    /// The read was not confirmed by a quorum and may be stale.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stale: bool,
+    /// With snapshot=auto: the token of the snapshot that this page has opened. Pass it as the snapshot parameter from
+    /// now on. If you stop before the last page, close it with DELETE /v1/snapshots.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub snapshot: Option<String>,
 }
 
 /// The last line of a stream.
@@ -43,18 +49,19 @@ pub(crate) struct StreamEnd {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stale: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<ErrorDetail>,
 }
 
 #[derive(Serialize, JsonSchema)]
 #[schemars(deny_unknown_fields)]
 pub(crate) struct ShardVersion {
-    /// The fixed part of the ring whose items, in this page and later pages, this entry describes.
-    #[schemars(range(min = 1))]
+    /// Always 0, which stands for all shards.
     shard: u32,
-    /// Index of the last entry in the shard's log that the items reflect.
+    /// The highest version among the items.
     applied_index: u64,
-    /// Earlier pages may show this shard at an earlier log index.
+    /// Earlier pages may show an earlier point in time.
     newer: bool,
     /// The read was not confirmed by a quorum and may be stale.
     stale: bool,
