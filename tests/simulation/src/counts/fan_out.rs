@@ -13,7 +13,7 @@ use kritaclient::core::parts::page_in;
 use prost::Message as _;
 
 use super::cluster::{Cluster, TIMEOUT, connect};
-use super::operations::{KEYS, key, put_all, put_operation, requests_of, scan};
+use super::operations::{KEYS, key, put_all, put_operation, refresh_marks, requests_of, scan};
 use super::{Size, UNTAGGED};
 
 /// The time in which an index is built, or the shards of a failed node elect new leaders.
@@ -59,6 +59,7 @@ pub fn measure(seed: u64, size: Size) -> FanOutCounts {
     scan_with_bundle(cluster);
     rest("POST /v1/indexes", r#"{"name":"by_a","prefix":"indexed/","field":"a"}"#, "");
     cluster.simulation.run_for(SETTLES_WITHIN);
+    refresh_marks(cluster);
     let (count, all) = (format!("GET /v1/count?prefix={UNTAGGED}"), format!(r#""count":{KEYS},"#));
     let query = |more: &str| format!(r#"{{"prefix":"{UNTAGGED}"{more}}}"#);
     let counts = FanOutCounts {
@@ -97,7 +98,8 @@ fn lock_and_release(cluster: &Cluster) {
 fn scan_and_commit(cluster: &Cluster) {
     let page = scan(cluster, UNTAGGED);
     let range = page.split_once(r#""check_range":"#).and_then(|(_, rest)| rest.split_inclusive('}').next());
-    let (range, put) = (range.expect("a page has a range check"), put_operation(&key(UNTAGGED, 0)));
+    // A write inside the range would cost the next scan a second attempt.
+    let (range, put) = (range.expect("a page has a range check"), put_operation("checked"));
     let batch = format!(r#"{{"atomic":true,"operations":[{{"check_range":{range}}},{put}]}}"#);
     cluster.rest(UNTAGGED, "POST /v1/batch", &batch);
 }

@@ -58,7 +58,10 @@ pub(super) fn measure(cluster: &Cluster) -> OperationCounts {
         batch_shards: shards.len(),
         tagged_scan: requests_of(cluster, TAGGED, || scan(cluster, TAGGED)),
         tagged_query: requests_of(cluster, TAGGED, || client.query(TAGGED)),
-        untagged_scan: requests_of(cluster, UNTAGGED, || scan(cluster, UNTAGGED)),
+        untagged_scan: {
+            refresh_marks(cluster);
+            requests_of(cluster, UNTAGGED, || scan(cluster, UNTAGGED))
+        },
         untagged_query: requests_of(cluster, UNTAGGED, || client.query(UNTAGGED)),
         transaction_entries: entries_of(cluster, || check_out(cluster)),
     }
@@ -66,7 +69,17 @@ pub(super) fn measure(cluster: &Cluster) -> OperationCounts {
 
 /// Makes every core of every node serve a page of an untagged query.
 pub(super) fn query_from_every_core(cluster: &Cluster) {
-    let nodes: Vec<_> = (0..cluster.size.nodes).map(|node| cluster.cores_of(node)).collect();
+    query_from_nodes(cluster, 0..cluster.size.nodes);
+}
+
+/// Gives fresh marks to the cores that serve untagged REST reads. A connection goes to any core, and a read with old
+/// marks takes two attempts.
+pub(super) fn refresh_marks(cluster: &Cluster) {
+    query_from_nodes(cluster, [cluster.leader_of(UNTAGGED).host.0]);
+}
+
+fn query_from_nodes(cluster: &Cluster, nodes: impl IntoIterator<Item = u16>) {
+    let nodes: Vec<_> = nodes.into_iter().map(|node| cluster.cores_of(node)).collect();
     cluster.simulation.block_on(cluster.client, |runtime| async move {
         let runtime = &runtime;
         let queries = nodes.into_iter().map(|cores| async move {
