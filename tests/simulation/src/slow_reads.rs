@@ -124,7 +124,7 @@ pub fn slow_batch_ignores_later_writes(seed: u64) {
     });
 }
 
-/// A later page of a scan must come from the scan's pinned view or be rejected, even if the view is released while the
+/// A later page of a snapshot must come from its pinned view or be rejected, even if the view is released while the
 /// page waits for memory. It must not come from the node's current state, which no quorum has confirmed as up to date.
 ///
 /// # Panics
@@ -134,7 +134,13 @@ pub fn waiting_page_reads_from_its_pinned_view(seed: u64) {
         // A large, quick read widens the admission window, so that enough scans start to exhaust the memory.
         let get = |number| Wire::Get(v1::OperationGet { key: key(number), shared: false });
         assert!(node.link.call(&node.runtime, &batch((KEYS..2 * KEYS).map(get)), LIMIT).await.is_ok());
-        let scan = |scan_id| v1::Scan { shard: 1, items_max: 1, scan_id, ..v1::Scan::default() };
+        let scan = |scan_id| v1::Scan {
+            shard: 1,
+            items_max: 1,
+            scan_id,
+            of_moment: scan_id != 0,
+            ..v1::Scan::default()
+        };
         let first = node.link.call(&node.runtime, &Request::Scan(scan(1)), LIMIT).await;
         let Ok(Response::Scan(first)) = first else { panic!("no page: {first:?}") };
         assert!(node.try_put("000", Bytes::from_static(b"newer")).await);

@@ -30,7 +30,7 @@ impl Fixture {
         TransactionId { escrow: true, ..self.transaction(number) }
     }
 
-    async fn reserve_increment(&self, number: u64, key: &'static str) -> TransactionId {
+    pub(super) async fn reserve_increment(&self, number: u64, key: &'static str) -> TransactionId {
         self.log.set(Log::Running);
         let transaction = self.transaction_in_escrow(number);
         let outcome = self.step(ADMITTED.convert([increment(key)]), Step::Prepare(transaction)).await;

@@ -136,12 +136,17 @@ fn duplicate_put_keeps_the_deadline_and_must_have_the_same_ttl() {
     });
 }
 
+/// The page that pins a snapshot's view.
+fn snapshot_page(items_max: u32) -> v1::Scan {
+    v1::Scan { scan_id: 9, of_moment: true, keep: true, items_max, ..v1::Scan::default() }
+}
+
 #[test]
 fn later_page_omits_a_key_that_expired_before_the_scan() {
     run(async |shard| {
         shard.write_all(vec![put("a"), put_for("b", 100), put_for("c", 1_000)]).await.unwrap();
         shard.pass(200).await;
-        let first = v1::Scan { scan_id: 9, items_max: 1, ..v1::Scan::default() };
+        let first = snapshot_page(1);
         let applied_index = shard.scan(first.clone()).await.applied_index;
         shard.pass(1_000).await;
         let page = shard.scan(v1::Scan { start: "a\0".into(), applied_index, ..first }).await;
@@ -154,10 +159,11 @@ fn empty_pages_make_progress_through_expired_keys() {
     run(async |shard| {
         shard.fill(25_000, Expiry::At { at_ms: 1 }).await;
         shard.write(put("z")).await;
-        let first = v1::Scan { scan_id: 9, ..v1::Scan::default() };
-        let page = shard.scan(first.clone()).await;
+        let applied_index = shard.scan(snapshot_page(500)).await.applied_index;
+        let next = v1::Scan { applied_index, ..snapshot_page(500) };
+        let page = shard.scan(next.clone()).await;
         assert!(page.items.is_empty() && page.more, "the work of one page is bounded");
-        let page = shard.scan(v1::Scan { applied_index: page.applied_index, ..first }).await;
+        let page = shard.scan(next).await;
         assert_eq!((keys_of(&page), page.more), (vec!["z"], false));
         assert_eq!(
             keys_of(&shard.scan(v1::Scan::default()).await),
@@ -172,8 +178,9 @@ fn scans_that_share_a_view_each_make_progress() {
     run(async |shard| {
         shard.fill(41_500, Expiry::At { at_ms: 1 }).await;
         shard.write(put("k20999x")).await;
-        let first = v1::Scan { scan_id: 9, items_max: 500, ..v1::Scan::default() };
+        let first = snapshot_page(500);
         let again = v1::Scan { applied_index: shard.scan(first.clone()).await.applied_index, ..first };
+        assert!(shard.scan(again.clone()).await.items.is_empty());
         let other = shard.scan(v1::Scan { start: "k21000".into(), ..again.clone() }).await;
         assert!(other.items.is_empty() && other.more);
         assert_eq!(keys_of(&shard.scan(again).await), ["k20999x"]);

@@ -39,6 +39,7 @@ mod decisions;
 mod keys;
 mod leases;
 mod locks;
+mod proofs;
 mod sweeps;
 mod transfers;
 

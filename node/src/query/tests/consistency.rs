@@ -19,7 +19,7 @@ fn put_for(key: &'static str, ttl_ms: u64) -> Operation {
 }
 
 impl Fixture {
-    async fn prepare(&self, shard: u32, operation: Operation) -> TransactionId {
+    pub(super) async fn prepare(&self, shard: u32, operation: Operation) -> TransactionId {
         let transaction =
             TransactionId { deadline_ms: self.context.clock.now_ms() + 30_000, ..self.transaction() };
         let outcome = self.step(shard, vec![operation], Step::Prepare(transaction)).await;
@@ -27,7 +27,7 @@ impl Fixture {
         transaction
     }
 
-    async fn commit(&self, shard: u32, transaction: TransactionId) {
+    pub(super) async fn commit(&self, shard: u32, transaction: TransactionId) {
         let writes =
             self.replica(shard, |replica| replica.machine().transactions()?.prepared_writes(&transaction));
         let step = Step::Finish { transaction, decision: Decision::Commit { version: 0 } };

@@ -50,6 +50,7 @@ mod nodes;
 mod paging;
 mod per_tag;
 mod planning;
+mod proofs;
 mod transfers;
 
 const SECOND: Duration = Duration::from_secs(1);

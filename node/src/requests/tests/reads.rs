@@ -1,7 +1,7 @@
 //! Reads on a real replica of shard 1, which starts with the first four eighths of the ring.
 
 use krita_node_api::access::testing::shard_request;
-use krita_node_api::request::{Action, RESUMED, Scan};
+use krita_node_api::request::{Action, Scan};
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::transfer::{TransferAction, TransferId, TransferStep};
 use krita_node_replica::replica::reads::{AsOf, Read, value_of};
@@ -32,7 +32,8 @@ fn first_page(part: HashRange) -> Scan {
 }
 
 fn next_page(scan: &Scan, page: &v1::ScanReply) -> Scan {
-    let start = krita_proto::keys::successor(&page.items.last().unwrap().key);
+    let after_last = page.items.last().map(|last| krita_proto::keys::successor(&last.key));
+    let start = after_last.unwrap_or_else(|| scan.start.clone());
     Scan { start, applied_index: page.applied_index, ..scan.clone() }
 }
 
@@ -101,17 +102,19 @@ fn scan_error_for_a_moved_hash_range_depends_on_how_the_range_is_addressed() {
 }
 
 #[test]
-fn parts_of_one_scan_keep_and_release_their_own_views() {
+fn parts_of_one_snapshot_keep_and_release_their_own_views() {
     run(async |fixture| {
         fill(&fixture).await;
         let mut started = Vec::new();
         for number in 1..=3 {
-            let scan = first_page(eighth(number));
+            let scan = Scan { of_moment: true, ..first_page(eighth(number)) };
             started.push((number, read(&fixture, &scan).await.unwrap(), scan));
             fixture.write(operation(keys_in(eighth(4), 1).remove(0), Action::Delete)).await;
         }
         for (number, first, scan) in started {
-            let last = read(&fixture, &next_page(&scan, &first)).await.unwrap();
+            // A snapshot's first page does not search for keys, so it may have been short.
+            let rest = Scan { items_max: 100, ..next_page(&scan, &first) };
+            let last = read(&fixture, &rest).await.unwrap();
             assert_eq!((last.held, last.more, last.applied_index), (true, false, first.applied_index));
             assert_eq!(keys_of(&[&first, &last]), keys_in(eighth(number), KEYS_PER_EIGHTH));
             assert_eq!(fixture.context.views.count(), 3 - number as usize);
@@ -141,15 +144,14 @@ fn snapshot_stays_readable_by_slice_after_its_range_moves_to_another_shard() {
 }
 
 #[test]
-fn resumed_scan_ignores_a_view_pinned_before_its_range_moved_away_and_back() {
+fn plain_scan_keeps_no_view() {
     run(async |fixture| {
         fill(&fixture).await;
-        let scan = first_page(eighth(3));
+        let scan = Scan { keep: true, ..first_page(eighth(3)) };
         let first = read(&fixture, &scan).await.unwrap();
-        own(&fixture, 1, 2).await;
-        own(&fixture, 2, 4).await;
-        let resumed = Scan { applied_index: RESUMED, ..next_page(&scan, &first) };
-        assert!(!read(&fixture, &resumed).await.unwrap().held);
+        assert_eq!(fixture.context.views.count(), 0);
+        let last = read(&fixture, &next_page(&scan, &first)).await.unwrap();
+        assert_eq!((keys_of(&[&first, &last]), last.held), (keys_in(eighth(3), KEYS_PER_EIGHTH), false));
     });
 }
 

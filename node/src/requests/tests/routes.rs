@@ -66,6 +66,25 @@ fn batch_in_a_divided_slice_is_routed_by_its_first_written_key() {
 }
 
 #[test]
+fn per_key_read_is_forwarded_as_linearizable() {
+    let get = v1::Get { key: key(1), ..Default::default() };
+    let request = decode(&v1::Get { consistency: v1::Consistency::PerKey.into(), ..get.clone() }).unwrap();
+    assert_eq!((request.consistency, request.body), (v1::Consistency::Linearizable, encode(&get)));
+}
+
+#[test]
+fn only_confirmed_reads_of_the_current_state_have_proofs() {
+    let batch = |operations| v1::Batch { operations, prove: true, ..Default::default() };
+    assert!(decode(&batch(vec![get(1)])).unwrap().proves);
+    assert_eq!(route(&batch(vec![get(1), put(2)])), Err(ErrorCode::InvalidArgument));
+    let scan = v1::Scan { shard: 1, prove: true, ..Default::default() };
+    assert_eq!(route(&v1::Scan { of_moment: true, ..scan.clone() }), Err(ErrorCode::InvalidArgument));
+    let stale = decode(&scan).unwrap().with_consistency(v1::Consistency::Any).unwrap();
+    let forwarded = v1::Scan { consistency: v1::Consistency::Any.into(), prove: false, ..scan };
+    assert_eq!((stale.proves, stale.body), (false, encode(&forwarded)));
+}
+
+#[test]
 fn scan_is_rejected_unless_one_shard_owns_its_hash_range() {
     let scan = |shard, range: Option<HashRange>| {
         route(&v1::Scan { shard, hash_range: range.map(HashRange::to_wire), ..Default::default() })

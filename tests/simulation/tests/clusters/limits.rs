@@ -287,13 +287,20 @@ fn token_that_exhausts_the_view_limit_does_not_block_other_tokens_snapshots() {
     with_cluster(3, 2, async |runtime| {
         let (app, other) = (tenant(&runtime, "app").await, tenant(&runtime, "other").await);
         let earlier = other[0].snapshot().await.unwrap();
-        runtime.sleep(Duration::from_secs(11)).await;
-        // Send the scans through all nodes, so that most of them are forwarded.
+        // Each scan pins a snapshot's view. Send them through all nodes, so that most of them are forwarded.
         let scans = (1..=VIEWS_MAX + 10).map(|scan_id| {
-            let scan = v1::Scan { shard: 2, scan_id, keep: true, keys_only: true, ..Default::default() };
+            let scan = v1::Scan {
+                shard: 2,
+                scan_id,
+                of_moment: true,
+                keep: true,
+                keys_only: true,
+                ..Default::default()
+            };
             app[scan_id as usize % app.len()].call(scan)
         });
-        assert!(join_all(scans).await.iter().all(Result::is_ok));
+        let refused = join_all(scans).await.iter().filter(|page| page.is_err()).count();
+        assert!((10..20).contains(&refused), "{refused} views were refused");
         for (app, other) in app.iter().zip(&other) {
             assert_eq!(app.snapshot().await, Err(ErrorCode::Overloaded));
             let later = other.snapshot().await.unwrap();
@@ -326,7 +333,8 @@ fn flood_of_range_transactions_does_not_delay_those_of_another_token() {
     with_cluster(3, 2, async |runtime| {
         let app = tenant(&runtime, "app").await;
         let other = tenant(&runtime, "other").await;
-        let flood = join_all((0..3_000).map(|number| app[number % app.len()].lock_range(100)));
+        // The cluster validates about 5,000 of these within their timeout.
+        let flood = join_all((0..12_000).map(|number| app[number % app.len()].lock_range(100)));
         let others = async {
             runtime.sleep(Duration::from_millis(10)).await;
             join_all(other.iter().map(|other| other.lock_range(400))).await

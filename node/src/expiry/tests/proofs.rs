@@ -1,0 +1,101 @@
+//! The proofs of gets and scans beside expiring keys, locks and changes of ownership.
+
+use krita_node_machine::command::transfer::{TransferAction, TransferId, TransferStep};
+use krita_node_replica::context::Prover;
+use krita_node_replica::replica::pages::page_for_proof;
+use krita_node_replica::replica::proofs::Scope;
+use krita_node_replica::replica::reads::results_of;
+use krita_node_replica::replica::source::{ReadSource, ShardView};
+use krita_proto::marks::ALWAYS_CHANGED;
+use krita_proto::ring::HashRange;
+
+use super::*;
+
+fn prover<'a>(shard: &'a Fixture, scope: Scope<'a>) -> Prover<'a> {
+    let context = &shard.context;
+    let deadline = context.runtime.now() + TIMEOUT;
+    Prover {
+        runtime: &context.runtime,
+        replicas: &context.replicas,
+        meta: &context.meta,
+        shard: SHARD,
+        scope,
+        deadline,
+    }
+}
+
+async fn proof_of_get(shard: &Fixture, key: &'static str) -> v1::ReadProof {
+    let gets = [operation(key, Action::Get)];
+    let (responder, _pending) = shard.responder();
+    let read = async |source: &Rc<ReadSource>, view: &ShardView| {
+        results_of(source, &view.time, &gets, &responder).await
+    };
+    let (_, proof) = prover(shard, Scope::Gets(&gets)).run(read).await.unwrap();
+    proof
+}
+
+async fn proof_of_scan(shard: &Fixture, items_max: u32) -> v1::ReadProof {
+    let Ok(ShardOperation::Scan(scan)) =
+        decode(&v1::Scan { shard: SHARD.0, items_max, ..Default::default() })
+    else {
+        panic!("a valid scan")
+    };
+    let range = scan.range();
+    let (responder, _pending) = shard.responder();
+    let read = async |source: &Rc<ReadSource>, view: &ShardView| {
+        page_for_proof(source, &scan, view, &responder).await
+    };
+    let (_, proof) = prover(shard, Scope::Range(&range)).run(read).await.unwrap();
+    proof
+}
+
+#[test]
+fn proof_names_the_last_change_of_what_was_read() {
+    run(async |shard| {
+        shard.write(put("a")).await;
+        let first = proof_of_get(&shard, "a").await;
+        assert_eq!((first.changed_at, first.applied_index), (shard.applied(), shard.applied()));
+        shard.write(put("b")).await;
+        assert_eq!(
+            proof_of_get(&shard, "a").await,
+            v1::ReadProof { applied_index: shard.applied(), ..first }
+        );
+
+        let action = TransferAction::Reset(Some(HashRange::ALL));
+        let step = TransferStep { id: TransferId(1), shard: SHARD, slice_count: 2, action };
+        shard.step(Vec::new(), Step::Transfer(step)).await;
+        assert_eq!(proof_of_get(&shard, "a").await.changed_at, shard.applied(), "the ownership has changed");
+    });
+}
+
+#[test]
+fn expired_key_that_is_still_stored_is_always_changed() {
+    run(async |shard| {
+        shard.write(put_for("a", 100)).await;
+        assert_ne!(proof_of_get(&shard, "a").await.changed_at, ALWAYS_CHANGED);
+        shard.pass(200).await;
+        assert_eq!(proof_of_get(&shard, "a").await.changed_at, ALWAYS_CHANGED);
+        assert_eq!(proof_of_scan(&shard, 9).await.changed_at, ALWAYS_CHANGED);
+    });
+}
+
+#[test]
+fn prepared_write_unsettles_only_the_reads_that_reach_its_key() {
+    run(async |shard| {
+        shard.write_all(vec![put("a"), put("c")]).await.unwrap();
+        shard.prepare(1, put("b")).await;
+        assert!(!proof_of_get(&shard, "a").await.unsettled && !proof_of_scan(&shard, 1).await.unsettled);
+        assert!(proof_of_get(&shard, "b").await.unsettled && proof_of_scan(&shard, 2).await.unsettled);
+    });
+}
+
+#[test]
+fn read_of_a_hot_counter_is_unsettled_without_a_wait() {
+    run(async |shard| {
+        shard.reserve_increment(1, "a").await;
+        shard.reserve_increment(2, "a").await;
+        let began = shard.context.runtime.now();
+        assert!(proof_of_scan(&shard, 9).await.unsettled);
+        assert_eq!(shard.context.runtime.now(), began);
+    });
+}
