@@ -1102,19 +1102,16 @@ pub struct Scan {
     pub keys_only: bool,
     #[prost(uint32, tag = "6")]
     pub timeout_ms: u32,
-    /// A random number, chosen by the client, that identifies the scan. The first page pins a view of the shard for a
-    /// limited time, and later pages read from that view, so all pages show the shard at one log index. 0 = this page
-    /// is a separate scan.
+    /// With `of_moment` or `release`: the id of the snapshot. Any other page reads the current state, and ignores it.
     #[prost(fixed64, tag = "7")]
     pub scan_id: u64,
-    /// The `applied_index` of the previous page; 0 = this is the first page. A view pinned at a different index is not
-    /// used. 2^64 - 1 = unknown: the leader serves the page, and sets `held` only if it did not pin a new view.
+    /// With `of_moment`: the version of the snapshot's view. 0 = pin the shard's current state as that view.
     #[prost(uint64, tag = "8")]
     pub applied_index: u64,
-    /// Keep the view pinned even if this is the last page, so that the client can read part of it again.
+    /// Keep the snapshot's view pinned even if this is the last page.
     #[prost(bool, tag = "9")]
     pub keep: bool,
-    /// Release the scan's pinned view and return no page.
+    /// Release the snapshot's view and return no page.
     #[prost(bool, tag = "10")]
     pub release: bool,
     #[prost(enumeration = "Consistency", tag = "11")]
@@ -1156,9 +1153,7 @@ pub struct ScanReply {
     /// The page shows the shard as of this index in its log.
     #[prost(uint64, tag = "4")]
     pub applied_index: u64,
-    /// The page was read from the view pinned by an earlier page. If this is false on any page but the shard's first,
-    /// the view is gone (it expired, memory or disk space ran low, or the leader changed), and this page and the
-    /// following ones show the shard at a later index.
+    /// The page was read from a snapshot's view that was pinned earlier.
     #[prost(bool, tag = "5")]
     pub held: bool,
     /// No quorum confirmed the read, as in GetReply.
@@ -1187,8 +1182,8 @@ pub struct ScanItem {
     pub deadline: ::core::option::Option<Deadline>,
 }
 /// Reads one page of a key range across all shards, forwards or backwards, and filters, projects or counts it. Any node
-/// serves it. Each page sees every write that was acknowledged before it was requested. To continue, send the same
-/// request with the reply's `cursor`.
+/// serves it. By default, each page shows one point in time, and `auto_snapshot` extends that to all pages. To continue,
+/// send the same request with the reply's `cursor`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Query {
     /// First key, inclusive; empty = from the first key.
@@ -1219,7 +1214,8 @@ pub struct Query {
     /// Maximum number of items in the page, capped at 10,000; 0 = the server's default. A count ignores it.
     #[prost(uint32, tag = "9")]
     pub items_max: u32,
-    /// From the previous reply; empty = the first page. It is valid on any node, at any time.
+    /// From the previous reply; empty = the first page. It is valid on any node, at any time. But the cursor of a count
+    /// contains its snapshot: after SNAPSHOT_ENDED, count again from the beginning.
     #[prost(string, tag = "10")]
     pub cursor: ::prost::alloc::string::String,
     /// Examine every key of the range, even if an index could be used.

@@ -311,10 +311,6 @@ pub struct SnapshotRequest {
     pub coverage: v1::SnapshotCoverage,
 }
 
-/// The value of `applied_index` in a resumed scan, whose earlier pages were read by another request, possibly from
-/// another leader.
-pub const RESUMED: u64 = u64::MAX;
-
 /// A request for one page of keys, in order.
 #[derive(Clone, Default, Debug)]
 pub struct Scan {

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use krita_engine::RetainedMemory;
 use krita_net::{Lane, MemoryBudget, Reservation};
-use krita_node_api::request::{RESUMED, Scan};
+use krita_node_api::request::Scan;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_proto::ring::HashRange;
@@ -211,7 +211,8 @@ fn parts_of(pinned: &PinnedParts, scan_id: u64) -> impl Iterator<Item = (&Part, 
 /// The view for a page, unless the page names another version. An abandoned attempt may have pinned that view.
 fn view_of<'a>(pinned: &'a PinnedParts, shard: ShardNumber, scan: &Scan) -> Option<&'a Rc<ShardView>> {
     let (_, entry) = covering(pinned, shard, scan)?;
-    [0, RESUMED, entry.view.version].contains(&scan.applied_index).then_some(&entry.view)
+    // A front end of 0.4.0 sends the highest number if it does not know the version.
+    [0, u64::MAX, entry.view.version].contains(&scan.applied_index).then_some(&entry.view)
 }
 
 /// The part that has all of the page's hash range.
