@@ -55,7 +55,7 @@ use crate::core::waiter_host::WaiterHost;
 use crate::expiry::Sweeper;
 use crate::hash_tags::HashTags;
 use crate::indexing::Indexer;
-use crate::query::{Coordinator, NodeReader, QueryService};
+use crate::query::{ConsistentReader, NodeReader, QueryService};
 use crate::queues::Queues;
 use crate::snapshots::{CutService, SnapshotCoordinator};
 use crate::transaction::TransactionService;
@@ -110,7 +110,7 @@ pub(crate) struct Core {
     pub(crate) leader_links: Rc<LeaderLinks>,
     pub(crate) lock_relay: Rc<LockRelay>,
     pub(crate) node_reader: NodeReader<ShardCores>,
-    pub(crate) query_coordinator: Coordinator<ShardCores>,
+    pub(crate) query_reader: ConsistentReader<ShardCores>,
     pub(crate) query_service: Rc<QueryService>,
     pub(crate) snapshot_coordinator: Rc<SnapshotCoordinator<ShardCores>>,
     pub(crate) cut_service: Rc<CutService>,
@@ -251,8 +251,8 @@ impl Core {
         let cluster = ClusterServices::new(&handles, memory.clone());
         let history = HistoryComponents::prepare(&handles);
         let query_service = Rc::new(QueryService::new(&handles));
-        let (coordinator, shard_cores) =
-            (Coordinator::prepare(&handles, memory.clone()), ShardCores::prepare(&handles));
+        let (query_reader, shard_cores) =
+            (ConsistentReader::prepare(&handles, memory.clone()), ShardCores::prepare(&handles));
         let cut_service = Rc::new(CutService::new(&handles));
         let (snapshot_coordinator, snapshot_host) =
             (SnapshotCoordinator::prepare(&handles), ShardCores::prepare(&handles));
@@ -263,7 +263,7 @@ impl Core {
             leader_links,
             lock_relay,
             node_reader: NodeReader::new(runtime.clone(), shard_cores(core.clone()), memory.clone()),
-            query_coordinator: coordinator(shard_cores(core.clone())),
+            query_reader: query_reader(shard_cores(core.clone())),
             query_service,
             snapshot_coordinator: snapshot_coordinator(snapshot_host(core.clone())),
             cut_service,

@@ -26,6 +26,7 @@ use crate::core::Core;
 const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Sends requests from this core to any core of the cluster.
+#[derive(Clone)]
 pub(crate) struct ShardCores {
     pub(crate) runtime: Runtime,
     pub(crate) replicas: Rc<ReplicaSet>,

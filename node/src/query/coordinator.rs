@@ -1,52 +1,47 @@
-//! Serves the pages of queries on the client's core. A page is built in rounds, and usually needs only one. Each round
-//! sends one `QueryNode` to every node from which [`Merge`] needs more keys. If the page has only one shard, on this
-//! core, its first round reads it directly.
+//! Reads the pages of queries on the client's core. A page is built in rounds, and usually needs only one. Each round
+//! sends one `QueryNode` to every node from which [`Merge`] needs more keys. If this node has only one of the shards,
+//! on this core, the first round reads it directly.
 //!
 //! A shard that fails is retried without the others, on another node if that may help. If the ring has changed by then,
 //! the page starts again with the new ring, so no key is counted twice or missed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::time::Duration;
 
 use krita_net::memory::UNMETERED_BYTES;
 use krita_net::{Lane, MemoryBudget};
 use krita_node_api::context::MetaView;
-use krita_node_api::metrics::{CoreMetrics, Limit};
+use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::range::planning::{Candidate, Plan};
 use krita_node_api::range::position::Position;
 use krita_node_api::range::query::ClientQuery;
-use krita_node_api::topology::cluster::Cluster;
-use krita_node_api::tracer::StageRecorder;
 use krita_node_base::failure::Failure;
-use krita_node_base::shares::{ScanMemory, ScanShares, ScanSlot};
-use krita_node_machine::command::step::KeyRange;
-use krita_node_meta::MetaState;
 use krita_node_replica::context::fan_out::{self, Destination, LeaderCache, RETRY_BACKOFF};
 use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_node_replica::replica::reads::snapshot_ended;
 use krita_proto::error::ErrorCode;
+use krita_proto::marks::Attempt;
 use krita_proto::ordering::CollectTree as _;
-use krita_proto::routing::PAGE_BYTES_MAX;
-use krita_proto::sharding::{ShardNumber, ShardRing};
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::{self, Consistency};
-use krita_runtime::{Instant, Runtime, join_all};
+use krita_runtime::{Runtime, join_all};
 
 use crate::query::aggregates::PageGroups;
+use crate::query::call::{Call, NoPage, Rules, Times};
 use crate::query::check;
 use crate::query::explain::Reports;
-use crate::query::merge::{Level, Merge, Round};
+use crate::query::merge::{EXAMINED_MAX, Level, Merge, Round};
 use crate::query::node_reader::PARTS_MAX;
 use crate::query::plan::{self, Part};
 use crate::query::rounds::{Host, Reads, failure_of_request, timeout_ms};
 use crate::query::service::Prepared;
 use crate::query::shapes::{Length, SHORT_EXAMINED_MAX, SHORT_TIME_MAX, Shapes};
 
-/// Once a page has made progress, it starts no further round after this time or after a third of its timeout.
-const PAGE_TIME_MAX: Duration = Duration::from_secs(1);
+/// A read that may restart stops waiting for an unreachable view after so many rounds, which take about 60 ms.
+const RESTART_AFTER_ROUNDS: u32 = 6;
 
-/// The queries of one core's clients.
-pub(crate) struct Coordinator<H> {
+/// Reads pages for one core.
+pub(super) struct Coordinator<H> {
     runtime: Runtime,
     host: H,
     replicas: Rc<ReplicaSet>,
@@ -54,8 +49,6 @@ pub(crate) struct Coordinator<H> {
     metrics: Rc<CoreMetrics>,
     memory: MemoryBudget,
     leaders: LeaderCache,
-    /// The pages that have started while the memory budget was full.
-    shares: ScanShares,
     shapes: Shapes,
 }
 
@@ -63,8 +56,12 @@ pub(crate) struct Coordinator<H> {
 struct Page<'a, H> {
     coordinator: &'a Coordinator<H>,
     request: &'a ClientQuery,
-    stages: &'a StageRecorder,
-    on_failed_round: &'a dyn Fn(),
+    call: Call<'a>,
+    rules: Rules<'a>,
+    /// The proofs of the shards' answers since the merge began. Set if the rules have marks.
+    attempt: Option<Attempt>,
+    /// The same proofs, for a caller that checks them itself. `None` once an answer has lacked one.
+    proofs: Option<Vec<v1::ReadProof>>,
     node_number: u32,
     /// The parts of the page's plan.
     parts: Vec<Part>,
@@ -100,20 +97,6 @@ enum Failed {
     Earlier,
 }
 
-#[derive(Clone, Copy)]
-struct Times {
-    /// The time after which a page that has made progress starts no further round; see [`PAGE_TIME_MAX`].
-    close_at: Instant,
-    /// A shard that fails after this time is read without a quorum.
-    fall_back_at: Option<Instant>,
-    /// The deadline of confirmed reads, which leaves time to fall back.
-    confirm_by: Instant,
-    /// The deadline by which the shards must respond.
-    deadline: Instant,
-    /// How long after `deadline` the shards' responses may arrive. The client's timeout ends one more `grace` later.
-    grace: Duration,
-}
-
 /// One source's response in a round. It names parts by their indexes into the plan.
 struct Response {
     source: u32,
@@ -123,40 +106,45 @@ struct Response {
     /// The parts that were not read from the index.
     scanned: BTreeSet<usize>,
     reports: Vec<(usize, v1::ShardReport)>,
+    /// Empty unless every answer in the page has a proof.
+    proofs: Vec<v1::ReadProof>,
 }
 
 impl<H: Host> Coordinator<H> {
     /// Returns a function that builds the coordinator once its host exists.
-    pub(crate) fn prepare(handles: &Handles<'_>, memory: MemoryBudget) -> impl FnOnce(H) -> Self + use<H> {
+    pub(super) fn prepare(handles: &Handles<'_>, memory: MemoryBudget) -> impl FnOnce(H) -> Self + use<H> {
         let (runtime, replicas) = (handles.runtime.clone(), handles.replicas.clone());
         let (meta, metrics) = (handles.meta.clone(), handles.metrics.clone());
-        let (leaders, shares, shapes) = Default::default();
-        move |host| Self { runtime, host, replicas, meta, metrics, memory, leaders, shares, shapes }
+        let (leaders, shapes) = Default::default();
+        move |host| Self { runtime, host, replicas, meta, metrics, memory, leaders, shapes }
     }
 
     /// Predicts the length of a page that is about to be admitted.
-    pub(crate) fn predict(&self, request: &ClientQuery) -> Length {
+    pub(super) fn predict(&self, request: &ClientQuery) -> Length {
         self.shapes.predict(request)
     }
 
-    /// Reads the next page, within `timeout`. Calls `on_failed_round` whenever a shard must be retried.
-    pub(crate) async fn page(
+    /// Reads the next page.
+    pub(super) async fn page(
         &self,
         request: &ClientQuery,
-        timeout: Duration,
-        stages: &StageRecorder,
-        on_failed_round: &dyn Fn(),
-    ) -> Result<v1::QueryReply, Failure> {
-        stages.enter("plan");
+        rules: Rules<'_>,
+        call: Call<'_>,
+    ) -> Result<v1::QueryReply, NoPage> {
+        call.stages.enter("plan");
         let cluster = self.replicas.cluster().ok_or_else(|| self.replicas.not_serving())?;
         let state = self.meta.state().clone().ok_or_else(|| self.replicas.not_serving())?;
         let parts = match &request.snapshot {
             None => plan::of_ring(&self.host.ring(), &request.query.range),
             Some(snapshot) => {
-                snapshot_parts(snapshot, &request.query.range, &self.host.ring(), &cluster, &state)?
+                plan::of_held_snapshot(snapshot, &request.query.range, &self.host.ring(), &cluster, &state)?
             }
         };
-        let (_slot, times) = (self.check_memory(request)?, self.times(request, timeout));
+        let now = self.runtime.now();
+        let timeout = call.deadline.since(now);
+        let search =
+            self.host.leader_search_max(request.query.consistency).filter(|_| request.snapshot.is_none());
+        let times = Times::new(now, timeout, search);
         let placement = self.host.ring().placement();
         // A hidden index with text terms has just been replaced. It still serves older cursors and snapshots.
         let replaced = state.indexes().hidden().iter().filter(|index| index.definition.has_text_terms());
@@ -169,13 +157,15 @@ impl<H: Host> Coordinator<H> {
                 request.plans(&current, placement)?
             }
         };
-        let mut result = Err(Failure::deadline());
+        let mut failure = None;
         for plan in &plans {
             let page = Page {
                 coordinator: self,
                 request,
-                stages,
-                on_failed_round,
+                call,
+                rules,
+                attempt: None,
+                proofs: None,
                 node_number: cluster.node_number,
                 parts: parts.clone(),
                 sources: Vec::new(),
@@ -188,47 +178,27 @@ impl<H: Host> Coordinator<H> {
                 used_index: BTreeMap::new(),
                 reports: Reports::default(),
             };
-            result = page.read(plan).await;
-            // A shard lacks the plan's indexes if they are still building, or were built after the snapshot.
-            let code = result.as_ref().err().map(|failure| failure.code);
-            if !matches!(code, Some(ErrorCode::NotReady | ErrorCode::InvalidArgument)) {
-                break;
+            match page.read(plan).await {
+                // A shard lacks the plan's indexes if they are still building, or were built after the snapshot.
+                Err(NoPage::Failed(it))
+                    if matches!(it.code, ErrorCode::NotReady | ErrorCode::InvalidArgument) =>
+                {
+                    failure = Some(it);
+                }
+                result => return result,
             }
         }
-        result
-    }
-
-    /// While its memory is full, a token may start only a few pages.
-    fn check_memory(&self, request: &ClientQuery) -> Result<Option<ScanSlot>, Failure> {
-        if self.memory.for_owner(request.tenant.owner()).has_capacity(Lane::Scans, PAGE_BYTES_MAX) {
-            return Ok(None);
-        }
-        self.shares.admit(request.tenant, ScanMemory::Exhausted).map(Some).ok_or_else(|| {
-            self.metrics.count_limit(Limit::QueriesPerToken);
-            Failure::shed("cannot start the query: this token has too many queries in progress; retry later")
-        })
-    }
-
-    fn times(&self, request: &ClientQuery, timeout: Duration) -> Times {
-        let (now, grace) = (self.runtime.now(), timeout / 20);
-        let deadline = now + (timeout - 2 * grace);
-        let search =
-            self.host.leader_search_max(request.query.consistency).filter(|_| request.snapshot.is_none());
-        Times {
-            close_at: now + PAGE_TIME_MAX.min(timeout / 3),
-            fall_back_at: search.map(|search| now + search.min(timeout / 2)),
-            confirm_by: if search.is_some() { now + timeout * 2 / 3 } else { deadline },
-            deadline,
-            grace,
-        }
+        Err(failure.unwrap_or_else(Failure::deadline).into())
     }
 }
 
 impl<H: Host> Page<'_, H> {
     /// Reads the page, and adds its cursor and its explanation.
-    async fn read(mut self, plan: &Plan<'_>) -> Result<v1::QueryReply, Failure> {
+    async fn read(mut self, plan: &Plan<'_>) -> Result<v1::QueryReply, NoPage> {
         let (mut reply, position) = self.run().await?;
         reply.cursor = self.request.encode_cursor(&position, plan.terms);
+        reply.proofs = self.proofs.take().unwrap_or_default();
+        reply.stale |= !self.fallen_back.is_empty();
         reply.shards_scanned = self.used_index.values().filter(|used| !**used).count() as u32;
         self.reports.explain(self.request, plan, self.used_index.values().any(|used| *used), &mut reply);
         let Coordinator { runtime, metrics, .. } = self.coordinator;
@@ -237,7 +207,7 @@ impl<H: Host> Page<'_, H> {
     }
 
     /// Returns the page without its cursor, and the position of that cursor.
-    async fn run(&mut self) -> Result<(v1::QueryReply, Position), Failure> {
+    async fn run(&mut self) -> Result<(v1::QueryReply, Position), NoPage> {
         let Coordinator { runtime, memory, .. } = self.coordinator;
         let memory = memory.for_owner(self.request.tenant.owner());
         let (mut merge, mut groups) = (self.new_merge(), PageGroups::new(&self.request.query));
@@ -247,10 +217,25 @@ impl<H: Host> Page<'_, H> {
             if runtime.now() >= self.times.close_at && self.request.for_check.is_none() {
                 merge.close();
             }
-            let Some(round) = merge.next_round() else { break };
+            let Some(mut round) = merge.next_round() else { break };
+            if self.rules.only_last {
+                if merge.examined_per_shard() >= EXAMINED_MAX {
+                    return Err(NoPage::Long);
+                }
+                round.limits.examined_max = EXAMINED_MAX;
+            }
+            // A lost attempt still retries its failed shards. The next one needs their marks.
+            if failed_rounds == 0 {
+                self.check_proofs()?;
+            } else if self.rules.may_restart
+                && failed_rounds >= RESTART_AFTER_ROUNDS
+                && failure.is_transient()
+            {
+                return Err(snapshot_ended().into());
+            }
             // The first failure usually names the new leader, so its retry does not wait.
             if failed_rounds > 1 {
-                self.stages.enter("backoff");
+                self.call.stages.enter("backoff");
                 runtime
                     .sleep(
                         RETRY_BACKOFF.delay(failed_rounds - 1).min(self.times.deadline.since(runtime.now())),
@@ -258,18 +243,21 @@ impl<H: Host> Page<'_, H> {
                     .await;
             }
             if runtime.now() >= self.times.deadline {
-                return Err(failure);
+                return Err(failure.into());
             }
-            self.stages.enter("read");
+            self.call.stages.enter("read");
             let responses = self.send(&round).await;
-            self.stages.enter("merge");
+            self.call.stages.enter("merge");
             self.failures.values_mut().for_each(|failed| *failed = Failed::Earlier);
             let mut last_failure = None;
             for response in responses {
                 last_failure = self.receive(&mut merge, &round, response)?.or(last_failure);
             }
+            if let (Some(marks), Some(attempt)) = (self.rules.marks, &self.attempt) {
+                marks.borrow_mut().remember(attempt);
+            }
             if last_failure.is_some() {
-                (self.on_failed_round)();
+                (self.call.on_wait)();
             }
             if last_failure.is_some() && self.replan() {
                 (merge, groups) = (self.new_merge(), PageGroups::new(&self.request.query));
@@ -283,8 +271,13 @@ impl<H: Host> Page<'_, H> {
             _held = (bytes > UNMETERED_BYTES).then(|| memory.charge(Lane::Scans, bytes));
         }
         let last_item = self.request.for_check.as_ref().and_then(|_| merge.last_item());
-        let is_long = merge.examined() > SHORT_EXAMINED_MAX || runtime.now() >= long_at;
         let (mut page, position) = merge.finish();
+        if self.rules.only_last && position != Position::End && !self.request.is_satisfied_by(&page) {
+            return Err(NoPage::Long);
+        }
+        self.check_proofs()?;
+        let returned = SHORT_EXAMINED_MAX.min(page.items.len() as u64);
+        let is_long = page.examined > SHORT_EXAMINED_MAX + returned || runtime.now() >= long_at;
         self.coordinator.shapes.record(
             self.request,
             if is_long { Length::Long } else { Length::Short },
@@ -295,12 +288,31 @@ impl<H: Host> Page<'_, H> {
         Ok((page, position))
     }
 
-    /// Groups the parts into sources, and starts the page.
+    fn observe(&mut self, proofs: &[v1::ReadProof]) {
+        if let Some(attempt) = &mut self.attempt {
+            let missing = proofs.is_empty().then_some(None);
+            proofs.iter().copied().map(Some).chain(missing).for_each(|proof| attempt.observe(proof));
+        }
+        match &mut self.proofs {
+            Some(known) if !proofs.is_empty() => known.extend(proofs),
+            Some(_) | None => self.proofs = None,
+        }
+    }
+
+    fn check_proofs(&self) -> Result<(), NoPage> {
+        self.attempt.as_ref().is_none_or(Attempt::is_consistent).ok_or(NoPage::Changed)
+    }
+
+    /// Groups the parts into sources, and starts the page. It uses no earlier answer, so a new attempt begins.
     fn new_merge(&mut self) -> Merge {
         self.sources = self.sources_of(0..self.parts.len());
-        let ClientQuery { query, items_max, start, .. } = self.request;
+        self.attempt =
+            self.rules.marks.map(|marks| marks.borrow().begin(self.parts.iter().map(|it| it.shard)));
+        self.proofs = self.request.prove.then(Vec::new);
+        let ClientQuery { query, start, .. } = self.request;
+        let items_max = self.request.page_items(self.parts.len());
         let shard_counts = self.sources.iter().map(|source| source.parts.len());
-        Merge::new(query.direction, query.output, *items_max, start.clone(), Level::Nodes, shard_counts)
+        Merge::new(query.direction, query.output, items_max, start.clone(), Level::Nodes, shard_counts)
             .for_query(query)
     }
 
@@ -351,7 +363,13 @@ impl<H: Host> Page<'_, H> {
         {
             return vec![response];
         }
-        join_all(asked.iter().map(|(number, after)| self.send_to_node(round, *number, after))).await
+        let reads = asked.iter().map(|(number, after)| async move {
+            match self.read_locally(round, *number, after).await {
+                Some(response) => response,
+                None => self.send_to_node(round, *number, after).await,
+            }
+        });
+        join_all(reads).await
     }
 
     async fn send_to_node(&self, round: &Round, number: u32, after: &Position) -> Response {
@@ -369,7 +387,8 @@ impl<H: Host> Page<'_, H> {
             bytes_max: round.limits.bytes_max as u32,
             examined_max: round.limits.examined_max as u32,
         };
-        let reply = match self.coordinator.host.send_to_node(source.node, request, limit).await {
+        let prepared = (source.node == self.node_number).then(|| self.prepared());
+        let reply = match self.coordinator.host.send_to_node(source.node, request, prepared, limit).await {
             Ok(reply) => reply,
             Err(failure) => return self.failed_response(number, &failure_of_request(failure)),
         };
@@ -387,7 +406,7 @@ impl<H: Host> Page<'_, H> {
             _ => reply.scanned.into_iter().filter_map(in_plan).collect_tree(),
         };
         let reports = source.parts.iter().copied().zip(reply.reports).collect();
-        Response { source: number, page: reply.page, failed, scanned, reports }
+        Response { source: number, page: reply.page, failed, scanned, reports, proofs: reply.proofs }
     }
 
     /// Reads a source without parsing, planning and merging again, if it is one shard of this core. Returns `None`
@@ -400,17 +419,18 @@ impl<H: Host> Page<'_, H> {
             return None;
         }
         let service = self.coordinator.host.local_service(to)?;
-        let prepared = Prepared {
-            query: self.request.query.clone(),
-            reads: self.candidates.iter().map(|candidate| candidate.read.clone()).collect(),
-        };
         let query = v1::Query { snapshot: self.request.for_shards.snapshot.clone(), ..Default::default() };
         let reads = self.reads(round, source.consistency, query);
         let limit = reads.limit;
         let request = reads.into_request(vec![self.position(part, after)]);
-        let reply = service.serve_local(request, Some(prepared), limit).await;
+        let reply = service.serve_local(request, Some(self.prepared()), limit).await;
         let pages = reply.map(|reply| reply.shards).map_err(failure_of_request);
         fan_out::results([to], pages).next().map(|(_, result)| self.shard_response(number, result))
+    }
+
+    fn prepared(&self) -> Prepared {
+        let reads = self.candidates.iter().map(|candidate| candidate.read.clone()).collect();
+        Prepared { query: self.request.query.clone(), reads }
     }
 
     /// The response of a source that has one part.
@@ -420,7 +440,15 @@ impl<H: Host> Page<'_, H> {
                 let reports = self.source(number).parts.iter().copied().zip(page.report.take()).collect();
                 let scanned =
                     self.source(number).parts.iter().copied().filter(|_| !page.used_index).collect_tree();
-                Response { source: number, page: Some(page), failed: BTreeMap::new(), scanned, reports }
+                let proofs = Vec::from_iter(page.proof.take());
+                Response {
+                    source: number,
+                    page: Some(page),
+                    failed: BTreeMap::new(),
+                    scanned,
+                    reports,
+                    proofs,
+                }
             }
             Err(failure) => self.failed_response(number, &failure),
         }
@@ -430,7 +458,9 @@ impl<H: Host> Page<'_, H> {
         let deadline =
             if consistency == Consistency::Any { self.times.deadline } else { self.times.confirm_by };
         let left = deadline.since(self.coordinator.runtime.now());
-        let query = v1::Query { consistency: consistency.into(), timeout_ms: timeout_ms(left), ..query };
+        let prove = self.attempt.is_some() || self.request.prove;
+        let query =
+            v1::Query { consistency: consistency.into(), timeout_ms: timeout_ms(left), prove, ..query };
         Reads {
             round,
             query,
@@ -442,7 +472,14 @@ impl<H: Host> Page<'_, H> {
 
     fn failed_response(&self, source: u32, failure: &Failure) -> Response {
         let failed = self.source(source).parts.iter().map(|part| (*part, failure.clone())).collect_tree();
-        Response { source, page: None, failed, scanned: BTreeSet::new(), reports: Vec::new() }
+        Response {
+            source,
+            page: None,
+            failed,
+            scanned: BTreeSet::new(),
+            reports: Vec::new(),
+            proofs: Vec::new(),
+        }
     }
 
     /// Passes a response to the merge, and routes its failed parts again. Returns one of their failures in `Ok`, or in
@@ -453,7 +490,10 @@ impl<H: Host> Page<'_, H> {
         round: &Round,
         response: Response,
     ) -> Result<Option<Failure>, Failure> {
-        let Response { source: number, mut page, failed, scanned, reports } = response;
+        let Response { source: number, mut page, failed, scanned, reports, proofs } = response;
+        if page.is_some() {
+            self.observe(&proofs);
+        }
         reports.into_iter().for_each(|(part, report)| self.reports.record(part, Some(report)));
         let (index, node) = (number as usize - 1, self.source(number).node);
         let mut last_failure = None;
@@ -501,6 +541,8 @@ impl<H: Host> Page<'_, H> {
             && self.times.fall_back_at.is_some_and(|at| runtime.now() >= at);
         if may_fall_back && self.fallen_back.insert(from.shard) {
             host.record_fallback(from.shard, &failure);
+            // A stale page needs no proof, and its loop needs no snapshot.
+            (self.rules, self.attempt) = (Rules::default(), None);
             self.failures.remove(&from.shard);
         }
         Ok(match failure.code {
@@ -544,18 +586,4 @@ impl<H: Host> Page<'_, H> {
             budget: self.reports.budget(number),
         }
     }
-}
-
-fn snapshot_parts(
-    snapshot: &v1::MomentReply,
-    keys: &KeyRange,
-    ring: &ShardRing,
-    cluster: &Cluster,
-    state: &MetaState,
-) -> Result<Vec<Part>, Failure> {
-    let past = state.recent_transfers().iter().map(|past| past.transfer);
-    let transfers: Vec<_> = past.chain(state.transfers().map(|(_, transfer)| transfer)).collect();
-    let parts = plan::of_snapshot(snapshot, keys, ring, &transfers)?;
-    let is_held = parts.iter().flat_map(|part| &part.view).all(|view| cluster.has_member(view.held_by));
-    is_held.then_some(parts).ok_or_else(snapshot_ended)
 }

@@ -7,8 +7,9 @@
 //!
 //! | Module | Runs on | Job |
 //! |---|---|---|
-//! | `coordinator` | The client's core | Runs the rounds of a page within its deadline |
-//! | `shapes` | The client's core | Predicts which pages are long, of which the governor admits only a few |
+//! | `consistent` | The client's core | Makes a page or a loop show one point in time, by proofs or by a snapshot |
+//! | `coordinator`, `call` | The client's core | Run the rounds of a page within its deadline |
+//! | `shapes` | The client's core | Predicts which pages are long for the governor, and which need a snapshot |
 //! | `plan` | The client's core | Divides the ring among the shards, or among a snapshot's views |
 //! | `node_reader` | One core of each node | Answers `QueryNode`: runs the rounds of the node's own shards |
 //! | `merge`, `rounds` | Both of those cores | Order the parts and plan each round; send `QueryShards` |
@@ -23,9 +24,9 @@
 //! | `progress`, `view_reader` | The shards' core | The position that those share, and their reads of the view |
 //! | `slice` | The shards' core | Keeps long reads from delaying other requests |
 //!
-//! Each round pins new views, so a page is not a snapshot. In key order, each key is still examined once. With
-//! `order_by`, a key whose term changes can appear twice or not at all. A node's work per round is limited, because it
-//! cannot know that other nodes have already filled the page.
+//! Without a snapshot, each round pins new views. Unless proofs show that they agree, a key whose `order_by` term
+//! changes can appear twice or not at all; in key order, each key is examined once. A node's work per round is limited,
+//! because it cannot know that other nodes have already filled the page.
 //!
 //! Text terms and instant terms order only strings that start with a digit differently. A cursor at such a string
 //! therefore continues only with its own kind of terms.
@@ -35,7 +36,9 @@
 //! on those keys, and so does whether it exceeds a timeout or a transaction's work limit.
 
 mod aggregates;
+mod call;
 mod check;
+mod consistent;
 mod coordinator;
 mod explain;
 mod matches;
@@ -57,8 +60,9 @@ mod tests;
 mod unsortable;
 mod view_reader;
 
-pub(crate) use coordinator::Coordinator;
+pub(crate) use call::Call;
+pub(crate) use consistent::{ConsistentReader, Snapshots};
 pub(crate) use node_reader::NodeReader;
 pub(crate) use rounds::Host;
-pub(crate) use service::QueryService;
+pub(crate) use service::{Prepared, QueryService};
 pub(crate) use shapes::Length;

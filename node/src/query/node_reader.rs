@@ -4,6 +4,7 @@
 //! fails, the page starts again without it, and the coordinator decides where to read that shard.
 
 use std::collections::BTreeSet;
+use std::rc::Rc;
 use std::time::Duration;
 
 use krita_net::memory::UNMETERED_BYTES;
@@ -22,6 +23,7 @@ use crate::query::aggregates::PageGroups;
 use crate::query::explain::Reports;
 use crate::query::merge::{Level, Merge, NODE_EXAMINED_MAX, Round};
 use crate::query::rounds::{Host, PeerRequests, Reads, ShardPart, timeout_ms};
+use crate::query::service::Prepared;
 
 /// The most hash ranges in one request.
 pub(super) const PARTS_MAX: usize = 1_024;
@@ -39,7 +41,7 @@ pub(crate) struct NodeReader<H> {
 /// A validated request.
 struct Request {
     node: u32,
-    query: Query,
+    prepared: Prepared,
     for_shards: v1::Query,
     parts: Vec<v1::QueryPosition>,
     index_id: u64,
@@ -60,6 +62,15 @@ enum Stopped {
     Request(Failure),
 }
 
+impl Request {
+    /// Whether the first answer of a shard is the whole response, so that there is nothing to merge.
+    fn is_answered_by(&self, page: &v1::ShardPage) -> bool {
+        self.parts.len() == 1
+            && (page.examined_to.is_empty() || page.items.len() == self.items_max)
+            && page.items.iter().all(|item| !item.omitted)
+    }
+}
+
 impl<H: Host> NodeReader<H> {
     pub(crate) fn new(runtime: Runtime, host: H, memory: MemoryBudget) -> Self {
         Self { runtime, host, memory, peer_requests: PeerRequests::new() }
@@ -72,12 +83,18 @@ impl<H: Host> NodeReader<H> {
         wire: v1::QueryNode,
     ) -> Result<v1::QueryNodeReply, Failure> {
         let _share = self.peer_requests.admit()?;
-        self.read(node, wire).await
+        self.read(node, wire, None).await
     }
 
-    /// Reads the request's shards. `node` is the number of this node.
-    pub(crate) async fn read(&self, node: u32, wire: v1::QueryNode) -> Result<v1::QueryNodeReply, Failure> {
-        let request = self.decode(node, wire)?;
+    /// Reads the request's shards. `node` is the number of this node. A coordinator on this core passes what it has
+    /// already parsed and planned.
+    pub(crate) async fn read(
+        &self,
+        node: u32,
+        wire: v1::QueryNode,
+        prepared: Option<Prepared>,
+    ) -> Result<v1::QueryNodeReply, Failure> {
+        let request = self.decode(node, wire, prepared)?;
         let mut cores = request.parts.iter().map(|part| self.host.core_of(node, ShardNumber(part.shard)));
         if cores.next().is_some_and(|first| cores.any(|core| core != first)) {
             tracing::trace!(name: events::CORES_MERGED, parts = request.parts.len(), "merging several cores");
@@ -98,16 +115,20 @@ impl<H: Host> NodeReader<H> {
         Ok(v1::QueryNodeReply { failed, ..v1::QueryNodeReply::default() })
     }
 
-    fn decode(&self, node: u32, wire: v1::QueryNode) -> Result<Request, Failure> {
+    fn decode(&self, node: u32, wire: v1::QueryNode, prepared: Option<Prepared>) -> Result<Request, Failure> {
         let has_parts = (1..=PARTS_MAX).contains(&wire.parts.len());
         let Some(for_shards) = wire.query.filter(|_| has_parts) else {
             return Err(Failure::invalid(format!(
                 "the request must have a query and 1 to {PARTS_MAX} parts"
             )));
         };
-        let query = Query::from_wire(&for_shards)?;
-        let after = Position::from_wire(query.direction, wire.after).unwrap_or(Position::Start);
-        let until = Position::from_wire(query.direction, wire.until).unwrap_or(Position::End);
+        let prepared = match prepared {
+            Some(prepared) => prepared,
+            None => Prepared { query: Rc::new(Query::from_wire(&for_shards)?), reads: Vec::new() },
+        };
+        let direction = prepared.query.direction;
+        let after = Position::from_wire(direction, wire.after).unwrap_or(Position::Start);
+        let until = Position::from_wire(direction, wire.until).unwrap_or(Position::End);
         if after >= until {
             return Err(Failure::invalid("the request must end after the position at which it starts"));
         }
@@ -115,7 +136,7 @@ impl<H: Host> NodeReader<H> {
         let now = self.runtime.now();
         Ok(Request {
             node,
-            query,
+            prepared,
             for_shards,
             parts: wire.parts,
             index_id: wire.index_id,
@@ -132,7 +153,7 @@ impl<H: Host> NodeReader<H> {
 
     /// Merges the parts at these positions of the request. Source n of the merge reads `parts[n - 1]`.
     async fn attempt(&self, request: &Request, parts: &[u32]) -> Result<v1::QueryNodeReply, Stopped> {
-        let Request { query, after, until, .. } = request;
+        let Request { prepared: Prepared { query, .. }, after, until, .. } = request;
         let shard_counts = parts.iter().map(|_| 1);
         let merge = Merge::new(
             query.direction,
@@ -145,15 +166,23 @@ impl<H: Host> NodeReader<H> {
         let mut merge = merge.within(until.clone(), request.bytes_max).for_query(query);
         let mut groups = PageGroups::new(query);
         let (mut reports, mut indexed, mut _held) = (Reports::default(), BTreeSet::new(), None);
+        let (mut proofs, mut whole_page) = (Vec::<Option<v1::ReadProof>>::new(), None);
         while let Some(round) = merge.next_round() {
-            let mut failed = Vec::new();
-            for (source, result) in self.send(request, parts, &round, &reports).await {
+            let (mut failed, is_first) = (Vec::new(), proofs.is_empty());
+            // Only one round starts in this task, because further rounds must yield to other tasks.
+            let prepared = (is_first && parts.len() == request.parts.len()).then_some(&request.prepared);
+            for (source, result) in self.send(request, parts, &round, &reports, prepared).await {
                 let part = parts[source as usize - 1];
                 match result {
                     Ok(mut page) => {
                         reports.record(part as usize, page.report.take());
                         indexed.extend(page.used_index.then_some(part));
-                        merge.receive(source, &round.until, page).map_err(Stopped::Request)?;
+                        proofs.push(page.proof.take());
+                        if is_first && request.is_answered_by(&page) {
+                            whole_page = Some(page);
+                        } else {
+                            merge.receive(source, &round.until, page).map_err(Stopped::Request)?;
+                        }
                     }
                     Err(failure) => failed.push(v1::FailedPart { part, error: Some(failure.to_wire()) }),
                 }
@@ -161,17 +190,26 @@ impl<H: Host> NodeReader<H> {
             if !failed.is_empty() {
                 return Err(Stopped::Parts(failed));
             }
+            if whole_page.is_some() {
+                break;
+            }
             merge.advance();
             groups.absorb(&mut merge).map_err(Stopped::Request)?;
-            if self.runtime.now() >= request.close_at || merge.examined_per_shard() >= request.examined_max {
+            let is_lost = proofs.iter().flatten().any(|proof| proof.unsettled);
+            if is_lost
+                || self.runtime.now() >= request.close_at
+                || merge.examined_per_shard() >= request.examined_max
+            {
                 merge.close();
             }
             let bytes = merge.held_bytes() + groups.bytes();
             _held = (bytes > UNMETERED_BYTES).then(|| self.memory.charge(Lane::Scans, bytes));
         }
         let scanned = parts.iter().copied().filter(|part| request.index_id != 0 && !indexed.contains(part));
+        let merged = || v1::ShardPage { aggregates: groups.to_partial(), ..merge.into_part() };
         Ok(v1::QueryNodeReply {
-            page: Some(v1::ShardPage { aggregates: groups.to_partial(), ..merge.into_part() }),
+            page: Some(whole_page.unwrap_or_else(merged)),
+            proofs: proofs.into_iter().collect::<Option<_>>().unwrap_or_default(),
             failed: Vec::new(),
             scanned: scanned.collect(),
             reports: reports.into_wire(request.parts.len()),
@@ -184,6 +222,7 @@ impl<H: Host> NodeReader<H> {
         parts: &[u32],
         round: &Round,
         reports: &Reports,
+        prepared: Option<&Prepared>,
     ) -> Vec<(u32, Result<v1::ShardPage, Failure>)> {
         let part = |(source, after): &(u32, Position)| {
             let number = parts[*source as usize - 1] as usize;
@@ -198,6 +237,6 @@ impl<H: Host> NodeReader<H> {
         let query = v1::Query { timeout_ms, ..request.for_shards.clone() };
         let limit = Duration::from_millis(u64::from(timeout_ms) + 1) + left / 16;
         let reads = Reads { round, query, index_id: request.index_id, plan: request.plan.clone(), limit };
-        reads.send(&self.host, round.sources.iter().map(part).collect()).await
+        reads.send(&self.host, round.sources.iter().map(part).collect(), prepared).await
     }
 }

@@ -1,8 +1,10 @@
 //! Divides a page of a query into parts, which cover its keys exactly, and finds the shard of each. Plain data.
 
+use krita_node_api::topology::cluster::Cluster;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
-use krita_node_meta::{MAP_SHARDS_MAX, Transfer};
+use krita_node_meta::{MAP_SHARDS_MAX, MetaState, Transfer};
+use krita_node_replica::replica::reads::snapshot_ended;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
@@ -31,13 +33,28 @@ pub(super) fn of_ring(ring: &ShardRing, range: &KeyRange) -> Vec<Part> {
     parts.map(|(shard, hash_range)| Part { shard, hash_range, view: None }).collect()
 }
 
+/// Like [`of_snapshot`], but fails if the node of a view has left the cluster.
+pub(super) fn of_held_snapshot(
+    snapshot: &v1::MomentReply,
+    keys: &KeyRange,
+    ring: &ShardRing,
+    cluster: &Cluster,
+    state: &MetaState,
+) -> Result<Vec<Part>, Failure> {
+    let past = state.recent_transfers().iter().map(|past| past.transfer);
+    let transfers: Vec<_> = past.chain(state.transfers().map(|(_, transfer)| transfer)).collect();
+    let parts = of_snapshot(snapshot, keys, ring, &transfers)?;
+    let is_held = parts.iter().flat_map(|part| &part.view).all(|view| cluster.has_member(view.held_by));
+    is_held.then_some(parts).ok_or_else(snapshot_ended)
+}
+
 /// The parts of a snapshot that can have some of `keys`. A snapshot that lists only slices does not name their shards,
 /// so the candidates are each slice's owner and the shards of the `transfers` that have moved it, which must be ordered
 /// oldest first.
 ///
 /// # Errors
 /// The snapshot covers neither the ring nor one position exactly, or it lacks a part that the keys need.
-pub(super) fn of_snapshot(
+fn of_snapshot(
     snapshot: &v1::MomentReply,
     keys: &KeyRange,
     ring: &ShardRing,

@@ -13,7 +13,7 @@ use krita_proto::v1::{self, Consistency};
 use krita_runtime::join_all;
 
 use crate::query::merge::Round;
-use crate::query::service::QueryService;
+use crate::query::service::{Prepared, QueryService};
 
 /// What the components of queries need from their core.
 pub(crate) trait Host: Topology {
@@ -23,19 +23,22 @@ pub(crate) trait Host: Topology {
     /// This core's service, if the destination is one of its replicas.
     fn local_service(&self, to: Destination) -> Option<Rc<QueryService>>;
 
-    /// Sends a request to the core that owns the request's first shard on the given node, which may be this node.
+    /// Sends a request to the core that owns the request's first shard on the given node, which may be this node. If
+    /// that is this core, `prepared` lets the read start in the caller's task.
     async fn send(
         &self,
         to: Destination,
         request: v1::QueryShards,
+        prepared: Option<&Prepared>,
         limit: Duration,
     ) -> Result<v1::QueryShardsReply, Failure>;
 
-    /// Sends a request to any core of the given node, which may be this node.
+    /// Sends a request to any core of the given node, which may be this node. Only this node uses `prepared`.
     async fn send_to_node(
         &self,
         node: u32,
         request: v1::QueryNode,
+        prepared: Option<Prepared>,
         limit: Duration,
     ) -> Result<v1::QueryNodeReply, Failure>;
 
@@ -91,11 +94,13 @@ impl Reads<'_> {
         &self,
         host: &impl Host,
         parts: Vec<ShardPart>,
+        prepared: Option<&Prepared>,
     ) -> Vec<(u32, Result<v1::ShardPage, Failure>)> {
         let routed = parts
             .into_iter()
             .map(|part| (Destination { node: part.node, shard: ShardNumber(part.position.shard) }, part));
-        let requests = fan_out::batches(host, routed).into_iter().map(|batch| self.send_batch(host, batch));
+        let requests =
+            fan_out::batches(host, routed).into_iter().map(|batch| self.send_batch(host, batch, prepared));
         join_all(requests).await.into_iter().flatten().collect()
     }
 
@@ -118,6 +123,7 @@ impl Reads<'_> {
         &self,
         host: &impl Host,
         Batch { node, positions: parts }: Batch<ShardPart>,
+        prepared: Option<&Prepared>,
     ) -> Vec<(u32, Result<v1::ShardPage, Failure>)> {
         let (sources, positions): (Vec<_>, Vec<_>) =
             parts.into_iter().map(|part| (part.source, part.position)).unzip();
@@ -126,7 +132,7 @@ impl Reads<'_> {
             .map(|position| Destination { node, shard: ShardNumber(position.shard) })
             .collect();
         let request = self.clone().into_request(positions);
-        let reply = host.send(shards[0], request, self.limit).await;
+        let reply = host.send(shards[0], request, prepared, self.limit).await;
         let pages = reply.map(|reply| reply.shards).map_err(failure_of_request);
         sources.into_iter().zip(fan_out::results(shards, pages).map(|(_, result)| result)).collect()
     }

@@ -68,8 +68,9 @@ pub(crate) struct QueryService {
     peer_requests: PeerRequests,
 }
 
-/// What a coordinator on the shard's own core has already parsed and planned. The query in its request then has only
+/// What the shard's own core has already parsed and planned. The query in its request then needs only
 /// the consistency, `prove`, the timeout and the snapshot.
+#[derive(Clone)]
 pub(crate) struct Prepared {
     pub(super) query: Rc<Query>,
     /// How the query reads each index, for [`Spelling::Any`].

@@ -91,7 +91,7 @@ pub(super) fn admit_range(core: &Rc<Core>, request: RangeRequest, timeout: Durat
             return start_range(core, request, timeout, responder);
         }
         RangeRequest::Query(page) => {
-            let kind = match core.query_coordinator.predict(page) {
+            let kind = match core.query_reader.predict(page) {
                 Length::Short => Kind::Query,
                 Length::Long => Kind::Report,
             };

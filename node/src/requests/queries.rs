@@ -1,4 +1,4 @@
-//! Connects this core's query coordinator to the front ends, to the other cores, and to the fallback of reads.
+//! Connects this core's queries to the front ends, the other cores, the snapshots, and the fallback of reads.
 
 use std::cell::Cell;
 use std::pin::pin;
@@ -6,41 +6,56 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use krita_node_api::access::Caller;
 use krita_node_api::context::messages::NodeRequest;
+use krita_node_api::operation::{KeyAccess, OperationKind};
 use krita_node_api::range::query::ClientQuery;
+use krita_node_api::request::SnapshotRequest;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::governor::Ending;
+use krita_node_base::tenant::Tenant;
+use krita_node_machine::command::step::KeyRange;
 use krita_node_meta::indexes::NamedIndex;
 use krita_node_replica::context::fan_out::Destination;
+use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1::{self, Consistency};
-use krita_runtime::TaskClass;
+use krita_runtime::{Instant, TaskClass};
 use prost::Message as _;
 
 use crate::core::Core;
 use crate::core::shard_cores::ShardCores;
-use crate::query::{Host, QueryService};
+use crate::core::transaction_host::TransactionHost;
+use crate::query::{Call, Host, Prepared, QueryService, Snapshots};
+use crate::snapshots::Job;
+use crate::transaction::{Snapshot, close_snapshot};
 
 /// Serves one page in a task of its own.
 pub(super) fn serve(core: &Rc<Core>, query: Rc<ClientQuery>, timeout: Duration, responder: Responder) {
     if let Some(removed) = core.replication.node_removal.failure() {
         return responder.fail(&removed);
     }
-    let (owned, mut responder) = (core.clone(), responder.until(core.runtime.now() + timeout));
+    let deadline = core.runtime.now() + timeout;
+    let (owned, mut responder) = (core.clone(), responder.until(deadline));
     core.runtime.spawn(TaskClass::Foreground, "query", async move {
         // A page that waits for a shard or for its client uses no CPU, so it must not hold other pages back.
         let permit = Cell::new(responder.take_permit());
         let stages = responder.explain(&owned.runtime);
-        let page = async {
-            let page = owned.query_coordinator.page(&query, timeout, &stages, &|| permit.set(None)).await;
+        let finish = |ending: Ending| {
             if let Some(permit) = permit.take() {
-                permit.finish(if page.is_ok() { Ending::Served } else { Ending::Failed });
+                permit.finish(ending);
             }
-            let page = page?;
+        };
+        let on_wait = || permit.set(None);
+        let reserve = async |page: &v1::QueryReply| {
+            finish(Ending::Served);
             stages.enter("reply");
-            responder.reserve_space(&owned.runtime, page.encoded_len() as u64).await?;
-            Ok(page)
+            responder.reserve_space(&owned.runtime, page.encoded_len() as u64).await
+        };
+        let page = async {
+            let call = Call { deadline, stages: &stages, on_wait: &on_wait };
+            owned.query_reader.page(&query, call, reserve).await.inspect_err(|_| finish(Ending::Failed))
         };
         // A read of a shard that must wait has another task, which stops when the page is dropped.
         let page = responder.interest().bound(&owned.runtime, pin!(page)).await;
@@ -75,10 +90,11 @@ impl Host for ShardCores {
         &self,
         to: Destination,
         request: v1::QueryShards,
+        prepared: Option<&Prepared>,
         limit: Duration,
     ) -> Result<v1::QueryShardsReply, Failure> {
         match self.local_service(to) {
-            Some(service) => service.serve_local(request, None, limit).await,
+            Some(service) => service.serve_local(request, prepared.cloned(), limit).await,
             None => Box::pin(self.request(to, request, NodeRequest::QueryShards, limit)).await,
         }
     }
@@ -87,13 +103,14 @@ impl Host for ShardCores {
         &self,
         node: u32,
         request: v1::QueryNode,
+        prepared: Option<Prepared>,
         limit: Duration,
     ) -> Result<v1::QueryNodeReply, Failure> {
         match self.is_local(node) {
             true => {
                 let core = self.core()?;
                 // Boxed, because it is large and most requests go to other nodes.
-                Box::pin(core.node_reader.read(node, request)).await
+                Box::pin(core.node_reader.read(node, request, prepared)).await
             }
             false => self.request_any_core(node, &request, limit).await,
         }
@@ -120,5 +137,42 @@ impl Host for ShardCores {
         if let Ok(core) = self.core() {
             core.record_fallback(shard, failure);
         }
+    }
+}
+
+impl Snapshots for ShardCores {
+    type Share = Rc<Snapshot<TransactionHost>>;
+
+    async fn share(
+        &self,
+        positions: HashRange,
+        deadline: Instant,
+    ) -> Result<(v1::MomentReply, Self::Share), Failure> {
+        let core = self.core()?;
+        let snapshot = core.transactions.snapshot_reads.share(&[positions], deadline).await?;
+        Ok((snapshot.reply().clone(), snapshot))
+    }
+
+    async fn open(
+        &self,
+        range: KeyRange,
+        tenant: Tenant,
+        deadline: Instant,
+    ) -> Result<v1::MomentReply, Failure> {
+        let (core, request) =
+            (self.core()?, SnapshotRequest { range, coverage: v1::SnapshotCoverage::Range });
+        core.snapshot_coordinator.open(&Job { request, tenant, deadline }).await
+    }
+
+    fn close(&self, snapshot: &v1::MomentReply) {
+        if let Ok(core) = self.core() {
+            close_snapshot(&core.transactions.host, snapshot);
+        }
+    }
+
+    fn check_visible(&self, KeyRange { start, end }: &KeyRange) -> Result<(), Failure> {
+        self.core()?
+            .authorizer
+            .authorize_access(&Caller::Node, KeyAccess::range(OperationKind::Query, start, end))
     }
 }

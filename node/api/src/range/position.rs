@@ -41,6 +41,7 @@ pub enum Position {
 }
 
 /// Encodes and decodes the cursors of one query.
+#[derive(Clone)]
 pub struct CursorCodec {
     direction: Direction,
     /// The checksum state after hashing the query. Each cursor adds its sort key to a copy.

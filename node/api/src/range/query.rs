@@ -21,19 +21,35 @@ use prost::Message as _;
 
 use crate::access::{Authorizer, Caller};
 use crate::operation::{KeyAccess, OperationKind};
+use crate::range::count_cursor;
 use crate::range::position::{CursorCodec, Position};
 use crate::request::{check_range, consistency, malformed};
 
+/// The items of a page whose request sets no limit: in total, and the bounds for each shard.
+const PAGE_ITEMS_DEFAULT: usize = 2_048;
+const SHARD_ITEMS_DEFAULT_MIN: usize = 64;
+const SHARD_ITEMS_DEFAULT_MAX: usize = 512;
+
 /// An authorized request for one page of a query.
+#[derive(Clone)]
 pub struct ClientQuery {
     pub query: Rc<Query>,
     cursor: CursorCodec,
     /// The terms by which the previous page was sorted, if the next one must use the same.
     pub(super) cursor_terms: Option<TermKind>,
     pub start: Position,
-    /// The maximum number of items in the page, from 1 to [`SCAN_ITEMS_MAX`].
+    /// The maximum number of items in the page, from 1 to [`SCAN_ITEMS_MAX`]. [`Self::page_items`] may raise it.
     pub items_max: usize,
+    /// Whether the node chooses the size of the page.
+    has_default_size: bool,
+    /// The caller needs no further page if this one is full.
+    last_page: bool,
+    /// The caller passes the snapshot of a reply to the following pages.
+    pub auto_snapshot: bool,
+    /// The caller is a node that checks the proofs of the page itself.
+    pub prove: bool,
     pub snapshot: Option<v1::MomentReply>,
+    is_snapshot_from_cursor: bool,
     /// The query that the shards receive. It omits the cursor, the limit and the snapshot's per-shard lists.
     pub for_shards: v1::Query,
     /// If a transaction will check the page: the query that its commit must repeat, without the range and the limit.
@@ -137,16 +153,16 @@ impl ClientQuery {
         };
         let cursor =
             CursorCodec::new(query.direction, &identity.encode_to_vec()).sealed(authorizer.cursor_key());
-        let (start, cursor_terms) = match cursor.decode(&wire.cursor) {
+        let (position, in_cursor) = count_cursor::split(&wire.cursor)?;
+        let (start, cursor_terms) = match cursor.decode(position) {
             Ok(start) => {
                 let terms = query.depends_on_terms(&start).then_some(TermKind::Text);
                 (start, terms)
             }
-            Err(_) => (cursor.for_instant_terms().decode(&wire.cursor)?, Some(TermKind::Instant)),
+            Err(_) => (cursor.for_instant_terms().decode(position)?, Some(TermKind::Instant)),
         };
-        let snapshot_id =
-            wire.snapshot.as_ref().map(|it| v1::MomentReply { scan_id: it.scan_id, ..Default::default() });
-        Ok(Self {
+        let in_cursor = in_cursor.filter(|_| query.output == QueryOutput::Count && wire.snapshot.is_none());
+        let mut request = Self {
             start,
             cursor,
             cursor_terms,
@@ -154,11 +170,15 @@ impl ClientQuery {
                 0 => SCAN_ITEMS_DEFAULT,
                 items => items.min(SCAN_ITEMS_MAX),
             },
-            snapshot: wire.snapshot,
+            has_default_size: wire.items_max == 0 && !wire.last_page && !wire.for_check,
+            last_page: wire.last_page,
+            auto_snapshot: wire.auto_snapshot,
+            prove: wire.prove && matches!(caller, Caller::Node),
+            snapshot: None,
+            is_snapshot_from_cursor: in_cursor.is_some(),
             for_shards: v1::Query {
                 select: wire.select,
                 output: wire.output,
-                snapshot: snapshot_id,
                 check_types: wire.check_types,
                 aggregation: wire.aggregation,
                 except_keys: wire.except_keys,
@@ -175,7 +195,58 @@ impl ClientQuery {
             index_use,
             permissions: authorizer.permissions(caller)?,
             query: Rc::new(query),
-        })
+        };
+        if let Some(snapshot) = wire.snapshot.or(in_cursor.filter(|_| request.needs_one_instant())) {
+            request.set_snapshot(snapshot);
+        }
+        Ok(request)
+    }
+
+    /// The same request, for a snapshot.
+    #[must_use]
+    pub fn in_snapshot(&self, snapshot: v1::MomentReply) -> Self {
+        let mut request = self.clone();
+        request.set_snapshot(snapshot);
+        request
+    }
+
+    fn set_snapshot(&mut self, snapshot: v1::MomentReply) {
+        self.for_shards.snapshot = Some(v1::MomentReply { scan_id: snapshot.scan_id, ..Default::default() });
+        self.snapshot = Some(snapshot);
+    }
+
+    /// Whether the node must make the page show one point in time. A transaction's commit ensures that by itself.
+    pub fn needs_one_instant(&self) -> bool {
+        matches!(self.query.consistency, v1::Consistency::Linearizable | v1::Consistency::Available)
+            && !self.prove
+            && self.for_check.is_none()
+            && self.query.transaction == 0
+            && !self.query.range.is_empty()
+    }
+
+    /// Whether an earlier page has opened the request's snapshot, so that the last page must close it.
+    pub fn is_snapshot_automatic(&self) -> bool {
+        (self.auto_snapshot || self.is_snapshot_from_cursor) && self.needs_one_instant()
+    }
+
+    /// Whether the caller needs no page after this one, which has its cursor.
+    pub fn is_last(&self, page: &v1::QueryReply) -> bool {
+        page.cursor.is_empty() || self.is_satisfied_by(page)
+    }
+
+    /// Whether the page has all items that the caller needs, although the range may have more.
+    pub fn is_satisfied_by(&self, page: &v1::QueryReply) -> bool {
+        self.last_page && page.items.len() >= self.items_max
+    }
+
+    /// The maximum number of items in a page of so many shards. A default page is large, because a loop that needs a
+    /// second page also needs a snapshot.
+    pub fn page_items(&self, shard_count: usize) -> usize {
+        let (least, most) = (shard_count * SHARD_ITEMS_DEFAULT_MIN, shard_count * SHARD_ITEMS_DEFAULT_MAX);
+        match self.has_default_size {
+            true => PAGE_ITEMS_DEFAULT.clamp(least, most).clamp(self.items_max, SCAN_ITEMS_MAX),
+            false => self.items_max,
+        }
     }
 
     /// The request's own timeout, or the default if it has none.
@@ -296,7 +367,9 @@ fn repeatable(wire: &v1::Query) -> v1::Query {
 impl ClientQuery {
     pub fn to_scripted(&self) -> v1::Query {
         let cursor = String::from_utf8_lossy(&self.start.to_wire()).into_owned();
-        v1::Query { cursor, items_max: self.items_max as u32, ..self.for_shards.clone() }
+        let Self { auto_snapshot, last_page, .. } = *self;
+        let items_max = self.items_max as u32;
+        v1::Query { cursor, items_max, auto_snapshot, last_page, ..self.for_shards.clone() }
     }
 
     pub fn cursor_of_scripted(&self, key: String) -> String {

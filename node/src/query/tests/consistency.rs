@@ -35,13 +35,20 @@ impl Fixture {
     }
 
     pub(super) fn snapshot(&self, scan_id: u64) -> v1::MomentReply {
+        self.network.pin(scan_id)
+    }
+}
+
+impl Network {
+    pub(super) fn pin(&self, scan_id: u64) -> v1::MomentReply {
         let pin = |replica: &mut Replica| {
             let view = Rc::new(replica.source().pinned(ReadTime::default()).unwrap());
             let scan = Scan { scan_id, of_moment: true, ..Scan::default() };
-            self.context.views.hold(replica.source(), &scan, view.clone()).unwrap();
+            replica.source().views.hold(replica.source(), &scan, view.clone()).unwrap();
             view.version
         };
-        let applied_index = SHARDS.map(|shard| self.replica(shard, pin)).to_vec();
+        let applied_index =
+            SHARDS.map(|shard| self.replicas.with_replica(ShardNumber(shard), pin).unwrap()).to_vec();
         v1::MomentReply { scan_id, applied_index, held_by: vec![1, 1], ..Default::default() }
     }
 }

@@ -1,5 +1,6 @@
 //! Tests of queries on one simulated core, with the real components and two real shards. The tests place keys in
-//! either shard, whatever their hash. `merging` tests the merge alone, with many sources.
+//! either shard, whatever their hash. `merging` tests the merge alone, with many sources. Only `instants` reads through
+//! [`ConsistentReader`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -25,6 +26,7 @@ use krita_node_machine::command::{Condition, Operation};
 use krita_node_machine::indexes::{Definition, IndexId};
 use krita_node_meta::indexes::NamedIndex;
 use krita_node_meta::{MetaState, Rights};
+use krita_node_replica::context::ReplicaSet;
 use krita_node_replica::context::fan_out::{Destination, Topology};
 use krita_node_replica::context::testing::{self, TestContext};
 use krita_node_replica::replica::Replica;
@@ -38,6 +40,8 @@ use krita_proto::v1::{self, Consistency, QueryOutput};
 use krita_runtime::{Runtime, TaskClass};
 use prost::Message as _;
 
+use super::call::{NoPage, Rules};
+use super::coordinator::Coordinator;
 use super::*;
 use crate::expiry::return_postponed_reads;
 
@@ -45,6 +49,7 @@ mod aggregates;
 mod consistency;
 mod differential;
 mod indexes;
+mod instants;
 mod merging;
 mod nodes;
 mod paging;
@@ -61,6 +66,7 @@ struct Fixture {
     context: TestContext,
     network: Rc<Network>,
     coordinator: Coordinator<Rc<Network>>,
+    reader: ConsistentReader<Rc<Network>>,
     authorizer: Authorizer,
     transactions: Cell<u64>,
 }
@@ -69,6 +75,8 @@ struct Fixture {
 struct Network {
     runtime: Runtime,
     service: Rc<QueryService>,
+    replicas: Rc<ReplicaSet>,
+    snapshots: instants::SnapshotLog,
     /// The ring as the coordinator knows it.
     ring: RefCell<Arc<ShardRing>>,
     latency: Cell<Duration>,
@@ -108,6 +116,8 @@ fn run(test: impl AsyncFnOnce(Fixture) + 'static) {
         let network = Rc::new(Network {
             runtime,
             service,
+            replicas: context.replicas.clone(),
+            snapshots: Default::default(),
             ring,
             latency,
             is_local: Cell::new(false),
@@ -118,9 +128,11 @@ fn run(test: impl AsyncFnOnce(Fixture) + 'static) {
             indexes,
         });
         let coordinator = Coordinator::prepare(&handles, MemoryBudget::new(64 << 20))(network.clone());
+        let reader = ConsistentReader::prepare(&handles, MemoryBudget::new(64 << 20))(network.clone());
         let authorizer = Authorizer::new(Some(TokenDigest::of("admin")), || 0);
         authorizer.follow(&state_with_tokens(&[("narrow", "d/1", Rights::READ)]));
-        let fixture = Fixture { context, network, coordinator, authorizer, transactions: Cell::new(0) };
+        let fixture =
+            Fixture { context, network, coordinator, reader, authorizer, transactions: Cell::new(0) };
         fixture.sleep(2 * SECOND).await;
         test(fixture).await;
     });
@@ -244,7 +256,9 @@ impl Fixture {
 
     async fn page_as(&self, caller: &Caller, query: &v1::Query) -> Result<v1::QueryReply, Failure> {
         let query = ClientQuery::authorize(&self.authorizer, caller, &encode(query), TIMEOUT)?;
-        self.coordinator.page(&query, query.timeout(), &Default::default(), &|| ()).await
+        let (deadline, stages) = (self.context.runtime.now() + query.timeout(), Default::default());
+        let call = Call { deadline, stages: &stages, on_wait: &|| () };
+        self.coordinator.page(&query, Rules::default(), call).await.map_err(NoPage::into_failure)
     }
 
     async fn page(&self, query: &v1::Query) -> Result<v1::QueryReply, Failure> {
@@ -309,6 +323,7 @@ impl Host for Rc<Network> {
         &self,
         to: Destination,
         request: v1::QueryShards,
+        _: Option<&Prepared>,
         _: Duration,
     ) -> Result<v1::QueryShardsReply, Failure> {
         self.runtime.sleep(self.latency.get()).await;
@@ -326,6 +341,7 @@ impl Host for Rc<Network> {
         &self,
         node: u32,
         request: v1::QueryNode,
+        prepared: Option<Prepared>,
         _: Duration,
     ) -> Result<v1::QueryNodeReply, Failure> {
         if node != 1 || self.faults.borrow_mut().pop_front() == Some(true) {
@@ -334,7 +350,7 @@ impl Host for Rc<Network> {
         }
         self.node_requests.borrow_mut().push(request.parts.iter().map(|part| part.shard).collect());
         let reader = NodeReader::new(self.runtime.clone(), self.clone(), MemoryBudget::new(64 << 20));
-        Box::pin(reader.read(node, request)).await
+        Box::pin(reader.read(node, request, prepared)).await
     }
 
     async fn current_indexes(&self, _: Duration) -> Result<Vec<NamedIndex>, Failure> {

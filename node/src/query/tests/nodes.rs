@@ -10,7 +10,7 @@ impl Fixture {
     }
 
     async fn read_node(&self, request: v1::QueryNode) -> Result<v1::QueryNodeReply, Failure> {
-        self.network.send_to_node(1, request, SECOND).await
+        self.network.send_to_node(1, request, None, SECOND).await
     }
 }
 

@@ -128,8 +128,10 @@ fn shard_omits_a_value_larger_than_its_share_of_the_page() {
                 examined_max: 10,
                 ..Default::default()
             };
-            let reply =
-                fixture.network.send(Destination { node: 1, shard: ShardNumber(1) }, request, SECOND).await;
+            let reply = fixture
+                .network
+                .send(Destination { node: 1, shard: ShardNumber(1) }, request, None, SECOND)
+                .await;
             let part = reply.unwrap().shards.remove(0);
             let items: Vec<_> = part.items.iter().map(|item| (item.value.len(), item.omitted)).collect();
             assert_eq!((items, part.examined_to), (vec![(1, false), (0, true)], "d/2".into()));
