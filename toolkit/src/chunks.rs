@@ -126,7 +126,7 @@ fn with_locked_key(client: &Client, keys: Vec<Bytes>, error: Error) -> Error {
     if !error.is_lock_held() {
         return error;
     }
-    let reads = client.read_records_with(keys.clone(), ReadOptions::default());
+    let reads = client.read_records_with(keys.clone(), ReadOptions::default().per_key());
     let locked = keys
         .iter()
         .zip(reads)

@@ -359,7 +359,7 @@ impl Cluster for Client {
     }
 
     fn read(&self, keys: Vec<Bytes>) -> Vec<Result<Option<Live>, Error>> {
-        let reads = self.read_records_with(keys, ReadOptions::default());
+        let reads = self.read_records_with(keys, ReadOptions::default().per_key());
         reads.into_iter().map(|read| read.map(|read| read.record)).collect()
     }
 }

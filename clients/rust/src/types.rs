@@ -93,6 +93,14 @@ pub struct ReadOptions {
     pub timeout: Option<Duration>,
 }
 
+impl ReadOptions {
+    /// Reads each key at its own time; see [`Consistency::PerKey`].
+    #[must_use]
+    pub fn per_key(self) -> Self {
+        Self { consistency: Consistency::PerKey, ..self }
+    }
+}
+
 /// Options of one write.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct WriteOptions {

@@ -64,7 +64,7 @@ pub(super) fn check_counters(client: &Client, counters: &Counters, imported: u64
 /// Removes the pairs that are already stored, and returns the keys that exist with another value or deadline.
 pub(super) fn remove_stored(client: &Client, pairs: &mut Pairs) -> Result<Vec<Bytes>> {
     let keys: Vec<Bytes> = pairs.keys().cloned().collect();
-    let reads = client.read_records_with(keys.clone(), ReadOptions::default());
+    let reads = client.read_records_with(keys.clone(), ReadOptions::default().per_key());
     let mut replaced = Vec::new();
     for (key, read) in keys.into_iter().zip(reads) {
         let Some(record) = read.map_err(unreadable)?.record else { continue };
