@@ -209,7 +209,7 @@ async fn lock_cells<H: Host>(
     }
 }
 
-/// Reads all cells, from a snapshot or else each as it is at some time during the call.
+/// Reads all cells, from a snapshot if there is one.
 pub(super) async fn read_cells(
     host: &impl Host,
     request: &Request,
@@ -217,10 +217,13 @@ pub(super) async fn read_cells(
     snapshot: Option<&v1::MomentReply>,
 ) -> Result<Found, AttemptError> {
     let range = KeyRange { start: cells.prefix().clone(), end: cells.end() };
+    // One shard can prove its answer. Across shards, a caller that needs one instant passes a snapshot.
+    let consistency = if cells.is_pinned() { v1::Consistency::Linearizable } else { v1::Consistency::PerKey };
     let mut query = v1::Query {
         start: range.start.clone(),
         end: range.end.clone(),
         snapshot: snapshot.cloned(),
+        consistency: consistency.into(),
         ..v1::Query::default()
     };
     let failed =
