@@ -11,6 +11,7 @@
 pub mod admin;
 mod aggregate;
 mod codec;
+mod consistency;
 #[doc(hidden)]
 pub mod core;
 mod error;

@@ -9,6 +9,7 @@ use krita_proto::keys::prefix_end;
 use krita_proto::routing::RangeDigest;
 use krita_proto::v1;
 
+pub use crate::consistency::Consistency;
 use crate::expiry::{ExpiringPut, Record, Touch, ttl_ms};
 
 /// The precondition of a write.
@@ -21,42 +22,6 @@ pub enum Condition {
     IfVersion(u64),
     /// The key must exist and have this value.
     IfValue(Bytes),
-}
-
-/// The consistency level of a read.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[non_exhaustive]
-pub enum Consistency {
-    /// The read sees every write that completed before it started. One call, or one loop over its pages, reads all its
-    /// keys at one point in time.
-    #[default]
-    Linearizable,
-    /// Linearizable if possible. Falls back to [`Consistency::Any`] if the leader or a quorum is unreachable for most
-    /// of the timeout.
-    Available,
-    /// Any replica responds from its local state, which may be stale.
-    Any,
-    /// Each key is linearizable, but different keys may be read at different times, so the result can show part of a
-    /// transaction. The read needs no snapshot, and never fails with
-    /// [`Error::SnapshotEnded`](crate::Error::SnapshotEnded).
-    PerKey,
-}
-
-impl Consistency {
-    /// Whether all keys must be read at one point in time.
-    pub(crate) fn needs_one_instant(self) -> bool {
-        matches!(self, Self::Linearizable | Self::Available)
-    }
-
-    /// The value in a request to a shard, which does not know [`Consistency::PerKey`].
-    pub(crate) fn to_wire(self) -> i32 {
-        let wire = match self {
-            Self::Linearizable | Self::PerKey => v1::Consistency::Linearizable,
-            Self::Available => v1::Consistency::Available,
-            Self::Any => v1::Consistency::Any,
-        };
-        wire as i32
-    }
 }
 
 /// The result of a read, and whether it may be stale.
