@@ -45,9 +45,7 @@ def test_ordered_query_examines_only_its_tag(client: KritaClient, prefix: str, o
         client.wait_for_index("tagged_totals")
         query = client.query(orders, order_by="total")
         assert [item.key for item in query] == [f"{orders}{number:02}" for number in reversed(range(ORDERS))]
-        # It also searches the tag for keys without the field, unless the filter compares that.
-        assert query.explain().examined == 2 * ORDERS
-        assert client.query(orders, where=F("total") <= 0, order_by="total").explain().examined == ORDERS
+        assert query.explain().examined == ORDERS
     finally:
         client.drop_index("tagged_totals")
 

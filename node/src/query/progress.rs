@@ -42,6 +42,8 @@ pub(super) struct Progress {
     bounds: KeyRange,
     /// Empty at the start. No sort key is empty.
     reached: Vec<u8>,
+    /// Sort keys that the part has already examined in this view, and need not examine again. Sorted.
+    settled: Vec<Bytes>,
 }
 
 impl Nominee {
@@ -93,7 +95,13 @@ impl Progress {
             Direction::Forward => KeyRange { start: beyond(after), end: beyond(until) },
             Direction::Backward => KeyRange { start: until, end: after },
         };
-        Self { direction, bounds, reached: Vec::new() }
+        Self { direction, bounds, reached: Vec::new(), settled: Vec::new() }
+    }
+
+    /// Leaves out these sort keys, at which nothing matches.
+    pub(super) fn without(self, mut settled: Vec<Bytes>) -> Self {
+        settled.sort_unstable();
+        Self { settled, ..self }
     }
 
     pub(super) fn direction(&self) -> Direction {
@@ -109,9 +117,13 @@ impl Progress {
         rest
     }
 
-    /// Whether the sort key is in [`Self::rest`].
+    /// Whether the sort key is in [`Self::rest`], and is not left out.
     pub(super) fn is_ahead(&self, sort_key: &[u8]) -> bool {
-        self.bounds.contains(sort_key) && !self.has_reached(sort_key)
+        self.bounds.contains(sort_key) && !self.has_reached(sort_key) && !self.is_left_out(sort_key)
+    }
+
+    pub(super) fn is_left_out(&self, sort_key: &[u8]) -> bool {
+        self.settled.binary_search_by(|settled| settled[..].cmp(sort_key)).is_ok()
     }
 
     pub(super) fn has_reached(&self, sort_key: &[u8]) -> bool {

@@ -312,6 +312,9 @@ impl<'a> ShardRead<'a> {
             return Ok(Some(Interruption::Overtaken));
         }
         self.reader.slice.charge_keys(if slot.is_some() { 1 } else { TOMBSTONE_RUN_KEYS });
+        if self.progress.is_left_out(key) {
+            return Ok(None);
+        }
         self.add_overhead(if slot.is_some() { 0 } else { TOMBSTONE_RUN_KEYS }, turn);
         turn.examined += 1;
         self.examined += 1;

@@ -168,6 +168,8 @@ impl Sorter<'_> {
         self.examined += work;
         let mut bytes = 0;
         for key in chunk.items.iter().filter_map(|(item, _)| sortable.key_of(item)) {
+            // The part has counted such a key before.
+            self.examined -= usize::from(self.progress.is_left_out(key));
             if self.keys.contains(key) && (self.query.order_by.is_some() || self.progress.is_ahead(key)) {
                 // The key is copied, so that it pins no block.
                 found.push(Nominee::new(&[], Bytes::copy_from_slice(key)).counted());

@@ -3,6 +3,11 @@
 //!
 //! They follow all others in either direction, in key order, so a part that ends earlier never looks for them. A marker
 //! stands in for their term. Coordinators and cursors treat a sort key as opaque, and need not know it.
+//!
+//! No index lists the values that lack its first field, so only the keys of the range can show that there are none.
+//! The search steps over the keys that the part has just returned, without reading their values. A listing that fits in
+//! one part thus examines each match once, and pays one more seek. The values of earlier parts are read again, because
+//! a part keeps no state. Sparing that too needs a kind of index that has entries for such values.
 
 use bytes::Bytes;
 use krita_engine::Direction;
@@ -58,6 +63,7 @@ impl WholeRead<'_> {
         let Some(rest) = query.of_unsortable() else { return Ok(page) };
         let progress = Progress::new(direction, &after_key.unwrap_or(Position::Start), &until_key);
         let Some(keys) = keys.intersection(&progress.rest()) else { return Ok(page) };
+        let progress = progress.without(page.items.iter().map(|item| item.key.clone()).collect());
 
         // The indexes of the filter still narrow the search.
         let unordered =

@@ -52,11 +52,10 @@ fn listing_inside_a_tag_streams_its_index_and_examines_only_its_results() {
     run(async |fixture| {
         fixture.create_index_per_tag("d/", "n").await;
         fixture.write(1, (0..12).map(|number| put(format!("d/{{a}}/{number:03}"), document(number)))).await;
-        // A listing that reaches the end of the index also looks for keys without the field.
-        for (items_max, items, examined) in [(5, 5, 5), (20, 12, 24)] {
+        for (items_max, items) in [(5, 5), (20, 12)] {
             let query = v1::Query { items_max, reverse: true, ..inside("a", ordered("n", all())) };
             let page = fixture.page(&query).await.unwrap();
-            assert_eq!((page.items.len(), page.examined, &page.index[..]), (items, examined, "n"));
+            assert_eq!((page.items.len(), page.examined, &page.index[..]), (items, items as u64, "n"));
             assert!(!page.plan.contains("sort"), "{}", page.plan);
         }
     });
@@ -77,11 +76,11 @@ fn stamp_of_an_earlier_value_proves_nothing() {
     });
 }
 
-/// The document lacks the field `other`, so a query that parsed it would reject the copied entry. The key matches
-/// once more, among those without the field.
+/// The document lacks the field `other`, so a query that parsed it would reject the copied entry. It would then
+/// examine the key again, among those without the field.
 #[test]
 fn stamp_that_a_put_has_written_spares_a_listing_the_parse() {
-    for (flipped_bits, matches) in [(0, 2), (1, 1)] {
+    for (flipped_bits, examined) in [(0, 1), (1, 2)] {
         run(async move |fixture| {
             fixture.create_index_per_tag("d/", "n").await;
             fixture.write(1, [put("d/{a}/x", document(1))]).await;
@@ -92,7 +91,8 @@ fn stamp_that_a_put_has_written_spares_a_listing_the_parse() {
             *copy.last_mut().unwrap() ^= flipped_bits;
             fixture.build_index(1, &other, vec![copy.into()]).await;
             fixture.build_index(2, &other, Vec::new()).await;
-            assert_eq!(fixture.page(&inside("a", ordered("other", all()))).await.unwrap().count, matches);
+            let page = fixture.page(&inside("a", ordered("other", all()))).await.unwrap();
+            assert_eq!((page.count, page.examined), (1, examined));
         });
     }
 }

@@ -78,18 +78,17 @@ pub fn query_inside_a_tag_examines_only_its_entries(seed: u64) {
     create_index(&cluster);
     put(10..20, 1);
     let all: Vec<String> = (0..20).map(|order| format!("{order:02}")).collect();
-    // At the end of the order, a query reads the keys of its range for matches that lack the field.
-    assert_eq!(query(TAGGED, r#""order_by":"total""#), (all.clone(), 20 + 20));
+    assert_eq!(query(TAGGED, r#""order_by":"total""#), (all.clone(), 20));
     let (last, examined) = query(TAGGED, r#""order_by":"total","reverse":true,"limit":3"#);
     assert!(last == ["19", "18", "17"] && examined <= 4, "{last:?} after {examined} entries");
     assert_eq!(query(TAGGED, r#""where":"total >= 8 and total < 12""#), (all[8..12].to_vec(), 4));
     assert_eq!(query(TAGGED, r#""where":"total = 7""#), (all[7..8].to_vec(), 1));
     let (keys, examined) = query("order/", r#""order_by":"total""#);
-    assert_eq!((keys.len(), examined), (160, 160 + 160), "a query of all tags meets each entry once");
+    assert_eq!((keys.len(), examined), (160, 160), "a query of all tags meets each key once");
 
     put(0..20, 100);
     cluster.simulation.run_for(5 * SECOND);
-    assert_eq!(query(TAGGED, r#""order_by":"total""#), (all, 20 + 20));
+    assert_eq!(query(TAGGED, r#""order_by":"total""#), (all, 20));
 }
 
 /// An index that supplies both the filter and the order is read alone, even if sorting another looks as cheap.
