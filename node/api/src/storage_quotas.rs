@@ -199,6 +199,7 @@ mod tests {
             lock_owner: None,
             standby_epoch: 0,
             waives_claim: false,
+            from_snapshot: false,
             counters: Default::default(),
         };
         let stored = v1::StoredJob { body: vec![0; 1_000].into(), attempts: 1, ..Default::default() };

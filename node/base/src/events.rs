@@ -36,8 +36,8 @@ pub const CLAIMED_WITH_WRITE: &str = "claimed_with_write";
 pub const CLAIMS_SHARED: &str = "claims_shared";
 /// A node was asked to merge a part of a query from several of its cores.
 pub const CORES_MERGED: &str = "cores_merged";
-/// A read without locks has completed its second round.
-pub const READ_TWICE: &str = "read_twice";
+/// A transaction's coordinator has proved its read of the leaders.
+pub const READ_PROVED: &str = "read_proved";
 /// A read without locks has lost its races, and uses a snapshot.
 pub const READ_FROM_SNAPSHOT: &str = "read_from_snapshot";
 /// A scan or a query of hot counters reads a snapshot.

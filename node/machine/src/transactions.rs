@@ -39,8 +39,7 @@
 //! A decision can be in the coordinator's log, not yet committed, while its leader still serves reads. Suppose that a
 //! transaction read that `a` is absent, and puts `b` on the coordinator's shard. If `a` were unlocked early, a client
 //! could put `a` and then read that `b` is absent, and `b` would still appear. Each would have seen the state before
-//! the other. Only the coordinator can rule the decision out. A transaction that writes nothing is different: the
-//! time of its decision does not matter, so its locks may expire (see the node's `transaction::resolver`).
+//! the other. Only the coordinator can rule the decision out.
 //!
 //! # Bounds
 //!

@@ -226,7 +226,7 @@ impl Core {
         if request.has_span {
             self.tracer.begin_execution(&self.metrics, &mut request, &mut responder);
         }
-        if request.spans_shards && request.parts.is_none() {
+        if request.spans_shards && (request.parts.is_none() || request.proves) {
             return super::writes::serve_divided(self.clone(), replica, request, deadline, responder);
         }
         match request.operation {

@@ -3,15 +3,16 @@
 //! | Stage | Job | Returns |
 //! |---|---|---|
 //! | 1. Deduplicate | Answers a retry from its session, and checks that this shard may coordinate | |
-//! | 2. Plan | Divides the operations among the shards | [`Plan`] |
+//! | 2. Plan | Divides the operations among the shards. A [read](super::read_only) ends here. | [`Plan`] |
 //! | 3. Admit | Checks limits, finds the unique values, and probes the shards that have failed before | [`Admitted`] |
-//! | 4. Choose | Selects the cheapest way that is safe. A read without locks ends here. | [`Strategy`] |
+//! | 4. Choose | Selects the cheapest way that is safe | [`Strategy`] |
 //! | 5. Prepare | Locks the keys, claims the unique values, and checks the ranges | [`Commit`] |
 //! | 6. Decide | Proposes the deciding entry, and sends its outcome to the participants | |
 //!
 //! Stages 1 to 4 lock nothing, so their errors need no cleanup. From stage 5 on, the participants get a decision on
 //! every path, unless the deciding entry may still commit. They then ask for it.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -24,10 +25,10 @@ use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::{Decision, KeyRange, SHARDS_MAX, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;
-use krita_node_machine::transactions::ATTEMPT_TTL_MS;
 use krita_node_machine::{FailedOperation, Outcome, ranks};
 use krita_node_replica::admission::Origin;
 use krita_proto::error::ErrorCode;
+use krita_proto::marks::Marks;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
@@ -35,8 +36,7 @@ use krita_proto::v1;
 
 use crate::transaction::credits::read_credits;
 use crate::transaction::finisher::Finisher;
-use crate::transaction::gets::get_all;
-use crate::transaction::host::{Host, HostExt as _, outcome_of, timeout_ms};
+use crate::transaction::host::{Host, HostExt as _, outcome_of};
 use crate::transaction::lock_manager;
 use crate::transaction::lock_manager::{
     Adds, Guard, LockManager, WaitError, claims_of, conflict, stale_condition,
@@ -50,7 +50,6 @@ use crate::transaction::prepare::{
 use crate::transaction::query_checks::check_queries;
 use crate::transaction::query_locks::QueryLocks;
 use crate::transaction::read_only;
-use crate::transaction::resolver::READ_WITHIN;
 use crate::transaction::shard_reader::Reads;
 use crate::transaction::snapshot_reads::SnapshotReads;
 use crate::transaction::strategy::{Facts, Plan, Strategy};
@@ -68,6 +67,7 @@ pub(super) struct Attempt<'a, H: Host> {
     pub(super) outbox: &'a Rc<Outbox<H>>,
     pub(super) outages: &'a Outages,
     pub(super) snapshots: &'a Rc<SnapshotReads<H>>,
+    pub(super) marks: &'a RefCell<Marks>,
     /// The request with this attempt's operations, in which jobs are placed, and patches and moves are resolved.
     pub(super) request: &'a Request,
     /// The request as it was decoded. An outcome may be that of an attempt with other operations, so only these ranks
@@ -95,7 +95,6 @@ struct Commit<H: Host> {
     clearance: Option<Clearance>,
     /// Holds the keys of `operations` until they are proposed.
     guard: Option<Guard<H>>,
-    results: Vec<v1::OperationResult>,
 }
 
 impl<H: Host> Attempt<'_, H> {
@@ -106,21 +105,13 @@ impl<H: Host> Attempt<'_, H> {
         }
         let plan = Plan::new(&self.request.transaction, self.request.shard, self.ring);
         self.record_shards(&plan);
-        let mut facts = self.facts(&plan);
         // The rare strategies are boxed, so that they do not enlarge the future of the common one.
-        if Strategy::choose(facts) == Strategy::ReadBatch {
+        if read_only::is_eligible(&self.request.transaction) {
             // A batch of gets has its own admission, which a shard with a stalled log still passes.
-            return Box::pin(self.read(0)).await;
+            return Box::pin(read_only::run(&self)).await;
         }
         let Admitted { credits, unique } = self.admit(&plan).await?;
-        facts.locks_unique_values = unique.needs_locks(self.request, &plan.own);
-        let strategy = match Strategy::choose(facts) {
-            Strategy::ReadUnlocked => match Box::pin(read_only::run(&self)).await {
-                Some(result) => return result,
-                None => self.fall_back_to_locks(facts),
-            },
-            strategy => strategy,
-        };
+        let strategy = Strategy::choose(self.facts(&plan, &unique));
         let (commit, participants) = self.prepare(strategy, plan, &unique).await?;
         self.decide(commit, participants, &credits).await
     }
@@ -128,7 +119,7 @@ impl<H: Host> Attempt<'_, H> {
     /// Stage 1. Returns the outcome of an earlier copy of the request.
     pub(super) fn deduplicate(&self) -> Result<Option<Outcome>, Failure> {
         let (shard, session, anchor) =
-            (self.request.shard, self.session(), self.request.transaction.position);
+            (self.request.shard, self.request.transaction.request, self.request.transaction.position);
         let remembered =
             self.host.with_shard(shard, |it| it.machine().remembered(anchor, session.id, session.digest))?;
         if remembered.is_none() {
@@ -166,32 +157,17 @@ impl<H: Host> Attempt<'_, H> {
         Ok(Admitted { credits, unique })
     }
 
-    /// The input of stage 4, except what stage 3 finds.
-    fn facts(&self, plan: &Plan) -> Facts {
+    /// The input of stage 4.
+    fn facts(&self, plan: &Plan, unique: &UniqueValues) -> Facts {
         let transaction = &self.request.transaction;
-        let reads_one_tag = transaction.is_atomic_read() && self.is_inside_one_tag();
         Facts {
             changes_data: transaction.changes_data(),
-            is_atomic_read: transaction.is_atomic_read(),
             has_ranges: !transaction.ranges.is_empty(),
             spans_shards: !plan.others.is_empty(),
-            reads_one_tag,
-            meets_escrow: reads_one_tag && self.meets_escrow(),
-            needs_no_entry: read_only::is_eligible(self.host, transaction),
             has_unlocked_reads: self.host.reader().is_some(),
             is_optimistic: self.request.is_optimistic(),
-            locks_unique_values: false,
+            locks_unique_values: unique.needs_locks(self.request, &plan.own),
         }
-    }
-
-    /// Continues an attempt whose reads without locks have failed.
-    fn fall_back_to_locks(&mut self, facts: Facts) -> Strategy {
-        self.request.lost_races.update(|count| count + 1);
-        // The reads have used up some of this attempt's time to live. No shard has stored its id yet.
-        let deadline_ms = self.host.log_time_ms(self.request.shard) + ATTEMPT_TTL_MS;
-        self.id.deadline_ms = self.id.deadline_ms.max(deadline_ms);
-        self.request.stages.enter("prepare");
-        Strategy::choose(Facts { is_optimistic: false, ..facts })
     }
 
     /// Stage 5. Also returns the shards that must learn the decision. After an error, it aborts them itself.
@@ -208,7 +184,6 @@ impl<H: Host> Attempt<'_, H> {
             self.id.escrow &= !self.request.adds_within_ranges();
         }
         let commit = match strategy {
-            Strategy::ReadBatch | Strategy::ReadUnlocked => unreachable!("{strategy:?} locks nothing"),
             Strategy::ScanInOneEntry => {
                 assert!(parts.is_empty(), "one entry covers only one shard");
                 Box::pin(self.scan_in_one_entry(&own, unique)).await
@@ -269,18 +244,6 @@ impl<H: Host> Attempt<'_, H> {
         self.host.check(self.request.shard, origin, own.iter().map(|(_, operation)| operation))
     }
 
-    /// Whether one of the keys or ranges has adds in escrow on the coordinator's shard.
-    pub(super) fn meets_escrow(&self) -> bool {
-        let mut keys = self.request.transaction.operations.iter().map(|(_, operation)| &operation.key);
-        let mut ranges = self.request.transaction.ranges.iter().map(|(_, scanned)| &scanned.range);
-        let has_adds = self.host.inspect(self.request.shard, |shard| {
-            let escrow = shard.machine().escrow();
-            keys.any(|key| escrow.has_account(key))
-                || ranges.any(|range| escrow.adds_within(range).next().is_some())
-        });
-        has_adds == Some(true)
-    }
-
     /// Checks the ranges of a transaction that involves only the coordinator's shard, without a prepare. The caller
     /// must propose the decision before it awaits anything; see [`super::shard_reader`].
     async fn scan_in_one_entry(&self, own: &Part, unique: &UniqueValues) -> Result<Commit<H>, AttemptError> {
@@ -291,8 +254,7 @@ impl<H: Host> Attempt<'_, H> {
         };
         let reader = self.host.reader().ok_or_else(lost_race)?;
         let ranges: Vec<_> = transaction.ranges.iter().map(|(_, scanned)| scanned.clone()).collect();
-        let reads =
-            Reads { shard, scope: self.ring.range_of(shard), operations: &[], ranges: &ranges, deadline };
+        let reads = Reads { shard, scope: self.ring.range_of(shard), ranges: &ranges, deadline };
         let queries = match transaction.has_queries() {
             true => QueryLocks::list(self.host, reads).await,
             false => QueryLocks::default(),
@@ -317,18 +279,6 @@ impl<H: Host> Attempt<'_, H> {
             Some(((position, _), _)) => Err(AttemptError::Rejected(condition_failed(*position, 0))),
             None => Ok(commit),
         }
-    }
-
-    fn is_inside_one_tag(&self) -> bool {
-        let keys = self.request.transaction.operations.iter().map(|(_, operation)| &operation.key[..]);
-        self.ring.placement().position_of_tag(keys, []).is_some()
-    }
-
-    /// The request ID to record in the session. An atomic read is not recorded, because its session could not return
-    /// the values again.
-    fn session(&self) -> ClientRequest {
-        let transaction = &self.request.transaction;
-        if transaction.is_atomic_read() { transaction.request.without_session() } else { transaction.request }
     }
 
     fn writers(
@@ -419,7 +369,7 @@ impl<H: Host> Attempt<'_, H> {
                 Err(failure) => return Err(failure.into()),
             };
         }
-        Ok(Commit { operations, writers, above, clearance, guard, results: Vec::new() })
+        Ok(Commit { operations, writers, above, clearance, guard })
     }
 
     async fn acquire(
@@ -452,9 +402,9 @@ impl<H: Host> Attempt<'_, H> {
         Ok(guard)
     }
 
-    /// Prepares the coordinator's shard like a participant, for transactions with ranges, reads or contested values.
-    /// All keys are then locked at the same time. The decision only proves that the transaction was not aborted, and
-    /// therefore that no lock was released early.
+    /// Prepares the coordinator's shard like a participant, for transactions with ranges, contested values or no
+    /// writes. All keys are then locked at the same time. The decision only proves that the transaction was not
+    /// aborted, and therefore that no lock was released early.
     async fn prepare_everywhere(
         &self,
         parts: &BTreeMap<ShardNumber, Part>,
@@ -462,20 +412,11 @@ impl<H: Host> Attempt<'_, H> {
         writers: Vec<ShardNumber>,
         unique: &UniqueValues,
     ) -> Result<Commit<H>, AttemptError> {
-        let began = self.host.now();
         let mut above =
             prepare_all(self.host, self.outbox, self.request, self.id, self.ring, parts, unique.clearance)
                 .await?;
         if unique.needs_claims() {
             above = above.max(unique.claim(self.host, self.request).await?);
-        }
-        let results = match self.request.transaction.is_atomic_read() {
-            true => self.read(self.id.number).await?,
-            false => Vec::new(),
-        };
-        if self.id.read_only && self.host.now().since(began) > READ_WITHIN {
-            // Some locks may have expired.
-            return Err(AttemptError::Retry(Failure::conflict("reading the keys took too long")));
         }
         // The conditions hold, because the keys are locked. The decision applies the reserved adds without naming them.
         let reserved = match self.id.escrow && parts.contains_key(&self.request.shard) {
@@ -486,7 +427,7 @@ impl<H: Host> Attempt<'_, H> {
             own.iter().filter(|(_, operation)| operation.is_write() && !reserved.contains(&operation.key));
         let operations =
             writes.map(|(_, operation)| KeyOperation { condition: None, ..operation.clone() }).collect();
-        Ok(Commit { operations, writers, above, clearance: unique.clearance, guard: None, results })
+        Ok(Commit { operations, writers, above, clearance: unique.clearance, guard: None })
     }
 
     /// The keys to which the coordinator's own prepare has reserved adds.
@@ -498,26 +439,6 @@ impl<H: Host> Attempt<'_, H> {
         keys.flatten().ok_or_else(|| AttemptError::Retry(conflict()))
     }
 
-    /// Reads the keys of an atomic read. `transaction` is the number under which they are locked, or 0.
-    async fn read(&self, transaction: u64) -> AttemptResult {
-        let timeout_ms = timeout_ms(self.request.deadline.since(self.host.now()));
-        let template = v1::Batch { timeout_ms, transaction, ..v1::Batch::default() };
-        let keys: Vec<_> = self.request.transaction.operations.iter().map(|(_, get)| &get.key).collect();
-        let host = self.host;
-        self.request.stages.enter("read");
-        match get_all(self.ring, &keys, template, |batch| async move { host.get(&batch).await }).await {
-            Ok(reply) if reply.stale => Err(AttemptError::Retry(Failure::unavailable(
-                "no quorum confirmed the read on one of the shards",
-            ))),
-            Ok(reply) => Ok(reply.results),
-            Err(failure) if failure.code == ErrorCode::InvalidArgument => Err(AttemptError::Fatal(failure)),
-            Err(failure) if failure.code == ErrorCode::RangeMoved => {
-                Err(AttemptError::Retry(Failure::not_owner()))
-            }
-            Err(failure) => Err(AttemptError::Retry(failure)),
-        }
-    }
-
     /// Stage 6.
     async fn decide(
         &self,
@@ -526,7 +447,7 @@ impl<H: Host> Attempt<'_, H> {
         credits: &[Credit],
     ) -> AttemptResult {
         self.request.stages.enter("decide");
-        let Commit { operations, writers, above, clearance, guard, results } = commit;
+        let Commit { operations, writers, above, clearance, guard } = commit;
         let (Request { shard, deadline, .. }, id) = (self.request, self.id);
         // The shard keeps its decision until the writers have finished. Any other shard would be told "aborted".
         assert!(!writers.contains(shard), "the decision itself finishes the coordinator's part");
@@ -544,7 +465,7 @@ impl<H: Host> Attempt<'_, H> {
         let above = above.max(self.request.transaction.last_job_name());
         let step = Step::Decide { transaction: id, others: writers, above };
         let counter_note = self.request.transaction.counter_note(operations.iter().map(|it| &it.key));
-        let request = ClientRequest { clearance, counter_note, ..self.session() };
+        let request = ClientRequest { clearance, counter_note, ..self.request.transaction.request };
         let proposal = self.host.propose(*shard, request, operations, step, *deadline);
         // Release the keys. The log already orders later writes after this one, so they can share its flush.
         drop(guard);
@@ -573,7 +494,6 @@ impl<H: Host> Attempt<'_, H> {
             self.finisher.broadcast(id, participants, decision.unwrap_or(Decision::Abort));
         }
         result_of(self.host, self.original, &outcome)
-            .map(|moved| if moved.is_empty() { results } else { moved })
     }
 }
 

@@ -35,6 +35,7 @@ use crate::transaction::host::{Host, HostExt as _, timeout_ms};
 use crate::transaction::jobs::{run_with_jobs, run_without_jobs};
 use crate::transaction::lock_manager::conflict;
 use crate::transaction::prepare::{AttemptError, Part};
+use crate::transaction::read_only::Source;
 use crate::transaction::totals::{Found, read_cells};
 use crate::transaction::wire::STEP_TIMEOUT;
 
@@ -128,7 +129,7 @@ async fn replace_adds<H: Host>(attempt: &Attempt<'_, H>, failures: u32) -> Resul
         let root = roots.next().unwrap_or_default();
         match *creation.add {
             Action::Add { ttl_ms: Some(ttl_ms), .. } if !root.existed => {
-                let found = read_cells(host, request, creation.cells, None).await;
+                let found = read_cells(host, request, creation.cells, &Source::Current).await;
                 let found = found.map_err(|error| at_position(error, creation.position))?;
                 replacement.begin_or_join(&creation, ttl_ms, found)?;
             }

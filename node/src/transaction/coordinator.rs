@@ -23,6 +23,7 @@ use krita_node_machine::{FailedOperation, Outcome};
 use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
+use krita_proto::marks::Marks;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -71,6 +72,7 @@ pub(crate) struct Coordinator<H: Host> {
     range_order: RangeOrder,
     outages: Outages,
     snapshots: Rc<SnapshotReads<H>>,
+    marks: RefCell<Marks>,
     lanes: LaneBudget,
 }
 
@@ -92,6 +94,7 @@ impl<H: Host> Coordinator<H> {
             range_order: RangeOrder::default(),
             outages: Outages::default(),
             snapshots,
+            marks: RefCell::default(),
             lanes: LaneBudget::default(),
         }
     }
@@ -120,9 +123,11 @@ impl<H: Host> Coordinator<H> {
         if let Err(failure) = self.host.ring() {
             return responder.fail(&failure);
         }
-        if !transaction.changes_data() && !self.accepts_session(shard, &transaction) {
+        if transaction.is_atomic_read()
+            || (!transaction.changes_data() && !self.accepts_session(shard, &transaction))
+        {
             // Drop the session: a read can be repeated without one, and a rejected session would make its outcome
-            // unknown.
+            // unknown. A session could not return the values of an atomic read again.
             transaction.request = transaction.request.without_session();
         }
         if self.host.feature() >= Feature::WholeCounters.version() {
@@ -225,9 +230,7 @@ impl<H: Host> Coordinator<H> {
     /// locks skips this order: it has already waited for its turn, and the others may be waiting for it. So does
     /// a reader that needs no locks.
     async fn run_in_order(&self, request: &Request) -> TransactResult {
-        if request.transaction.lock_owner.is_some()
-            || read_only::is_eligible(&self.host, &request.transaction)
-        {
+        if request.transaction.lock_owner.is_some() || read_only::is_eligible(&request.transaction) {
             return self.retry(request).await;
         }
         match self.wait_for_turn(request).await? {
@@ -261,7 +264,7 @@ impl<H: Host> Coordinator<H> {
     }
 
     async fn retry(&self, request: &Request) -> TransactResult {
-        let Self { host, locks, finisher, participant, outbox, outages, snapshots, .. } = self;
+        let Self { host, locks, finisher, participant, outbox, outages, snapshots, marks, .. } = self;
         let owner = request.transaction.lock_owner;
         let retried = Retried::write(request.transaction.request.id);
         let began_ms =
@@ -271,7 +274,6 @@ impl<H: Host> Coordinator<H> {
         loop {
             let mut id = ids.next(host, request.shard);
             id.number = owner.map_or(id.number, |owner| (owner.id & OWNER_BITS) | (id.number & !OWNER_BITS));
-            id.read_only = !request.transaction.changes_data();
             id.escrow = request.transaction.has_adds() && request.may_race();
             let ring = host.ring()?;
             if id.escrow {
@@ -284,6 +286,7 @@ impl<H: Host> Coordinator<H> {
                 outbox,
                 outages,
                 snapshots,
+                marks,
                 request,
                 original: request,
                 id,

@@ -1,5 +1,4 @@
-//! Reads a transaction's locked keys. A batch must stay within one slice and one shard, so this can take several
-//! batches.
+//! Reads keys for a transaction, with one batch for each shard. A read for update takes one for each slice of it.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +19,12 @@ pub(super) async fn get_all<F: Future<Output = Result<v1::BatchReply, Failure>>>
 ) -> Result<v1::BatchReply, Failure> {
     let mut batches: BTreeMap<(SliceNumber, ShardNumber), Vec<usize>> = BTreeMap::new();
     for (index, position) in keys.iter().map(|key| ring.position(key)).enumerate() {
-        let (slice, shard) = (SliceNumber::at(position, ring.slice_count()), ring.shard_at(position));
-        batches.entry((slice, shard)).or_default().push(index);
+        // A node rejects a read for update that does not name its part of the ring.
+        let slice = match template.lock {
+            Some(_) => SliceNumber::at(position, ring.slice_count()),
+            None => SliceNumber::NONE,
+        };
+        batches.entry((slice, ring.shard_at(position))).or_default().push(index);
     }
     let get = |index: &usize| {
         let get = v1::OperationGet { key: keys[*index].clone(), shared: false };

@@ -8,7 +8,7 @@
 //! | `Outbox` | carries the prepares, votes and finishes of a round to other cores, in one batch for each |
 //! | [`LockManager`] | orders the requests that wait for keys, by wound-wait |
 //! | [`ReadForUpdate`] | grants advisory locks to read-modify-write transactions |
-//! | [`ShardReader`] | reads a shard without locks, for `read_only` and for scans that commit in one entry |
+//! | [`ShardReader`] | checks a shard's ranges without locks, for transactions that commit in one entry |
 //! | [`SnapshotReads`] | reads hot keys from a shared snapshot, so that their writers do not wait |
 //! | [`Resolver`] | completes transactions whose coordinator has crashed or fallen silent |
 //!

@@ -222,12 +222,6 @@ impl<H: Host> Participant<H> {
         let scope = || self.scope_of(shard, request.hash_range);
         let finished = || step_reply(TransactionState::Finished, 0);
         match request.action {
-            StepAction::Read { operations, ranges, round } => {
-                let Some(reader) = self.host.reader() else { return Ok(conflict()) };
-                let scope = (!ranges.is_empty()).then(scope).transpose()?;
-                let reads = Reads { shard, scope, operations: &operations, ranges: &ranges, deadline };
-                Box::pin(reader.serve(reads, round)).await
-            }
             StepAction::Prepare { operations, ranges, clearance, narrows_queries } => {
                 let scope = (!ranges.is_empty()).then(scope).transpose()?;
                 let part =
@@ -295,7 +289,7 @@ impl<H: Host> Participant<H> {
             && self.locks.admits_predicates()
             && self.host.transactions(shard, |known| known.is_prepared(&transaction)) == Some(false)
         {
-            let reads = Reads { shard, scope, operations: &[], ranges: &scanned, deadline };
+            let reads = Reads { shard, scope, ranges: &scanned, deadline };
             query_locks = Box::pin(QueryLocks::list(&self.host, reads)).await;
         }
         let claims = claims_of(&operations, query_locks.claims(&ranges), Adds::of(&transaction));

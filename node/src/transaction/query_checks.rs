@@ -5,6 +5,7 @@
 //! lock ends early, the transaction has been aborted and cannot commit, whatever the check finds.
 
 use bytes::Bytes;
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use krita_node_api::rejection::condition_failed;
 use krita_node_api::request::malformed;
 use krita_node_api::request::transaction::ScannedRange;
@@ -17,38 +18,44 @@ use prost::Message as _;
 
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
 use crate::transaction::prepare::{AttemptError, Request};
+use crate::transaction::read_only::Source;
 use crate::transaction::wire::STEP_TIMEOUT;
+
+/// The most ranges of a read-only transaction that are checked at a time.
+const RANGES_AT_ONCE: usize = 8;
 
 /// Fails unless every query of the request still has its result. `transaction` is the number that holds the locks,
 /// or 0.
-pub(super) async fn check_queries(
-    host: &impl Host,
+pub(super) async fn check_queries<H: Host>(
+    host: &H,
     request: &Request,
     transaction: u64,
 ) -> Result<(), AttemptError> {
-    check(host, request, transaction, None).await
+    let queries = request.transaction.ranges.iter().filter(|(_, range)| range.is_query());
+    check(host, queries, transaction, &Source::Current, request.deadline.min(host.now() + STEP_TIMEOUT)).await
 }
 
-/// Fails unless every query and every scan of the request has its result in the snapshot. A scan has the digest of a
-/// query without options.
-pub(super) async fn check_in_snapshot(
-    host: &impl Host,
+/// Fails unless every query and every scan of the request has its result in `source`. A scan has the digest of a query
+/// without options.
+pub(super) async fn check_ranges<H: Host>(
+    host: &H,
     request: &Request,
-    snapshot: &v1::MomentReply,
+    source: &Source<H>,
 ) -> Result<(), AttemptError> {
-    check(host, request, 0, Some(snapshot)).await
+    let ranges = request.transaction.ranges.chunks(1);
+    let checks = ranges.map(|range| check(host, range.iter(), 0, source, request.deadline));
+    stream::iter(checks).buffered(RANGES_AT_ONCE).try_collect().await
 }
 
-async fn check(
-    host: &impl Host,
-    request: &Request,
+async fn check<'a, H: Host>(
+    host: &H,
+    ranges: impl Iterator<Item = &'a (usize, ScannedRange)>,
     transaction: u64,
-    snapshot: Option<&v1::MomentReply>,
+    source: &Source<H>,
+    deadline: Instant,
 ) -> Result<(), AttemptError> {
-    let deadline = request.deadline.min(host.now() + STEP_TIMEOUT);
-    let ranges = request.transaction.ranges.iter();
-    for (position, checked) in ranges.filter(|(_, range)| range.is_query() || snapshot.is_some()) {
-        match run_again(host, checked, transaction, snapshot, deadline).await {
+    for (position, checked) in ranges {
+        match run_again(host, checked, transaction, source, deadline).await {
             Ok(found) if found == checked.seen => {}
             Ok(_) => return Err(AttemptError::Rejected(condition_failed(*position, 0))),
             Err(failure) if failure.code == ErrorCode::InvalidArgument => return Err(failure.into()),
@@ -62,11 +69,11 @@ async fn check(
 }
 
 /// Summarizes the query's current result. It stops after one more item than the client saw.
-async fn run_again(
-    host: &impl Host,
+async fn run_again<H: Host>(
+    host: &H,
     checked: &ScannedRange,
     transaction: u64,
-    snapshot: Option<&v1::MomentReply>,
+    source: &Source<H>,
     deadline: Instant,
 ) -> Result<RangeDigest, Failure> {
     let asked = v1::Query::decode(checked.query.clone()).map_err(malformed)?;
@@ -79,8 +86,6 @@ async fn run_again(
         end: checked.range.end.clone(),
         prefix: Bytes::new(),
         output: output.into(),
-        consistency: v1::Consistency::Linearizable.into(),
-        snapshot: snapshot.cloned(),
         check_types: false,
         for_check: true,
         transaction,
@@ -92,10 +97,9 @@ async fn run_again(
             return Err(Failure::deadline());
         }
         query.items_max = u32::try_from(compared - found.keys).unwrap_or(u32::MAX);
-        query.timeout_ms = timeout_ms(deadline.since(host.now()));
-        let page = host.query(&query).await?;
-        let check = page.check.filter(|_| !page.stale);
-        let check = check.ok_or_else(|| Failure::unavailable("no quorum confirmed the read of a shard"))?;
+        query.timeout_ms = timeout_ms(STEP_TIMEOUT.min(deadline.since(host.now())));
+        let page = source.query(host, query.clone()).await?;
+        let check = page.check.ok_or_else(|| Failure::unavailable("the page has no check"))?;
         found += RangeDigest { keys: check.keys, digest: check.digest };
         if page.cursor.is_empty() || found.keys >= compared {
             return Ok(found);

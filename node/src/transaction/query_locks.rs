@@ -34,7 +34,7 @@ pub(super) struct QueryLocks {
 impl QueryLocks {
     pub(super) async fn list(host: &impl Host, reads: Reads<'_>) -> Self {
         let filtered = reads.ranges.iter().filter_map(|it| Some((&it.range, Some(it.predicate()?))));
-        let set = ReadSet::new(&[], filtered);
+        let set = ReadSet::new(filtered);
         let observer = host.reader().and_then(|reader| reader.begin_observer(reads.shard, set));
         let mut predicates = Vec::new();
         let mut keys_left = KEYS_MAX;

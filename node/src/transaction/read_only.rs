@@ -1,245 +1,229 @@
 //! Runs atomic reads, and validates read-only transactions, without locks or log entries. Runs on the coordinator.
 //!
-//! Each shard reads its part linearizably from one view, in which no transaction has a write lock on that part. It
-//! remains to show that all parts had their state at one instant, t, during the request.
+//! It reads all keys, ranges and queries once, and the leaders' [proofs](krita_proto::marks) show that they had that
+//! state at one instant during the request. A read that keeps losing races with writers uses the core's
+//! [shared snapshot](super::snapshot_reads), which cannot lose one. Some results need less:
 //!
-//! - A part is **stable** if it only expects versions of existing keys. The client has seen those before its request,
-//!   and a key never returns to a version. So one read after t proves the state at t. If all parts are stable, t is the
-//!   arrival of the request.
-//! - If one part is not stable, it is read first, and t is the instant of that read.
-//! - Otherwise the unstable parts are read twice, and t lies between the rounds. Equal results do not suffice, because
-//!   a key can be created and deleted in between. So the first read leaves an observer on the leader, which proves to
-//!   the second that nothing was written there, under the same leader and owner. Keys can then only expire, which is
-//!   final, and the second read would miss them.
-//! - A query runs twice between the rounds, and t lies between the runs. Its observers report only values that match
-//!   its filter. Without those the matches can only become fewer, so two equal results held in between.
-//!
-//! A transaction that has committed before t is prepared on all its shards by then. A read after t therefore finds
-//! either its write or its lock. A failed condition needs no common instant: one linearizable read shows it.
-//!
-//! A request that loses a race with a writer reads from a [snapshot](super::snapshot_reads), which cannot lose one. It
-//! takes locks only if that fails too, if a shard fails, or if all its keys are on one shard and outside escrow.
+//! - One batch reads the keys of a single shard atomically.
+//! - A transaction is **stable** if it only expects versions of existing keys. The client has seen those before its
+//!   request, and a key never returns to a version. So any linearizable read proves the state at the request's arrival.
+//! - A failed condition needs no common instant: one linearizable read shows it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::future::try_join;
+use krita_node_api::metrics::ReadBy;
 use krita_node_api::rejection::condition_failed;
-use krita_node_api::request::transaction::{ReadRound, Transaction};
-use krita_node_api::request::{Action, Condition, KeyOperation};
+use krita_node_api::request::Condition;
+use krita_node_api::request::transaction::Transaction;
 use krita_node_base::events;
+use krita_node_base::failure::Failure;
+use krita_node_base::tenant::Tenant;
+use krita_proto::error::ErrorCode;
+use krita_proto::marks::ATTEMPTS_MAX;
 use krita_proto::ordering::CollectTree as _;
-use krita_proto::routing::{ENTRY_BYTES_MAX, RangeDigest};
-use krita_proto::sharding::ShardNumber;
+use krita_proto::ring::HashRange;
+use krita_proto::routing::ENTRY_BYTES_MAX;
+use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
-use krita_proto::v1::TransactionState;
-use prost::Message as _;
 
 use crate::transaction::attempt::{Attempt, AttemptResult};
-use crate::transaction::host::{Host, HostExt as _};
-use crate::transaction::prepare::{AttemptError, Part, split_by_shard};
-use crate::transaction::query_checks::{check_in_snapshot, check_queries};
+use crate::transaction::gets::get_all;
+use crate::transaction::host::{Host, HostExt as _, timeout_ms};
+use crate::transaction::prepare::AttemptError;
+use crate::transaction::query_checks::check_ranges;
 use crate::transaction::snapshot_reads::Snapshot;
-use crate::transaction::wire::{STEP_TIMEOUT, fan_out_step, operation_to_wire, range_to_wire, step_message};
+use crate::transaction::wire::{STEP_TIMEOUT, fan_out};
 
-/// A snapshot costs an entry on every shard, so a request that has met a single write tries again first.
-const TRIES_MAX: usize = 2;
+/// An upper bound on the bytes that a result takes in a response, besides its value.
+const RESULT_BYTES_MAX: usize = 48;
 
-/// The state of each key, in the order of the request. The keys of one job share a position.
-type Found = BTreeMap<(usize, Bytes), v1::OperationResult>;
-
-/// Why there is no result.
-enum Stop {
-    LostRace,
-    NeedsLocks,
-    Failed(AttemptError),
+/// The state that a read sees.
+pub(super) enum Source<H: Host> {
+    /// Each shard, as it is when it answers.
+    Current,
+    /// The same, and the proof of each answer so far.
+    Proving(RefCell<Vec<Option<v1::ReadProof>>>),
+    Snapshot(Rc<Snapshot<H>>),
 }
 
-struct Rounds<'a, H: Host> {
-    attempt: &'a Attempt<'a, H>,
-    transaction: &'a Transaction,
-    parts: BTreeMap<ShardNumber, Part>,
-    /// The shards that can have a key of a range.
-    with_ranges: BTreeSet<ShardNumber>,
+impl<H: Host> Source<H> {
+    /// Reads a page of a query.
+    pub(super) async fn query(&self, host: &H, mut query: v1::Query) -> Result<v1::QueryReply, Failure> {
+        (query.prove, query.auto_snapshot, query.snapshot) = (false, false, None);
+        query.set_consistency(v1::Consistency::Linearizable);
+        match self {
+            Self::Current => query.set_consistency(v1::Consistency::PerKey),
+            Self::Proving(_) => query.prove = true,
+            Self::Snapshot(snapshot) => query.snapshot = Some(snapshot.reply().clone()),
+        }
+        let page = host.query(&query).await?;
+        if page.proofs.is_empty() {
+            self.observe(None);
+        }
+        page.proofs.iter().for_each(|proof| self.observe(Some(*proof)));
+        if page.stale { Err(unconfirmed()) } else { Ok(page) }
+    }
+
+    fn observe(&self, proof: Option<v1::ReadProof>) {
+        if let Self::Proving(proofs) = self {
+            proofs.borrow_mut().push(proof);
+        }
+    }
 }
 
 /// Whether the transaction needs no log entry. A client that validates in a session expects the session to record it.
-pub(super) fn is_eligible(host: &impl Host, transaction: &Transaction) -> bool {
-    !transaction.changes_data()
-        && (transaction.is_atomic_read() || !transaction.request.is_recorded())
-        && transaction.standby_epoch == 0
-        && host.reader().is_some()
+pub(super) fn is_eligible(transaction: &Transaction) -> bool {
+    transaction.is_atomic_read()
+        || (!transaction.changes_data()
+            && !transaction.request.is_recorded()
+            && transaction.standby_epoch == 0)
 }
 
-/// Returns the result of an [eligible](is_eligible) transaction, or `None` if the attempt must take locks.
-pub(super) async fn run<H: Host>(attempt: &Attempt<'_, H>) -> Option<AttemptResult> {
-    let Attempt { request, ring, .. } = *attempt;
-    let transaction = &request.transaction;
-    let mut parts = split_by_shard(transaction.operations.iter().cloned(), ring);
-    let mut with_ranges = BTreeSet::new();
-    for (_, scanned) in &transaction.ranges {
-        for (shard, _) in ring.parts(ring.placement().positions(&scanned.range.start, &scanned.range.end)) {
-            parts.entry(shard).or_default();
-            with_ranges.insert(shard);
-        }
-    }
+/// Runs an attempt of an [eligible](is_eligible) transaction.
+pub(super) async fn run<H: Host>(attempt: &Attempt<'_, H>) -> AttemptResult {
+    let Attempt { host, request, ring, outages, .. } = *attempt;
+    let Transaction { operations, ranges, lock_owner, from_snapshot, .. } = &request.transaction;
+    let of_keys = operations.iter().map(|(_, it)| HashRange::at(ring.position(&it.key)));
+    let of_ranges = ranges.iter().map(|(_, it)| ring.placement().positions(&it.range.start, &it.range.end));
+    let needed: Vec<HashRange> = of_keys.chain(of_ranges).collect();
+    let shards = shards_of(ring, &needed);
+    outages.check(attempt, shards.iter().copied()).await?;
     request.stages.enter("read");
-    let rounds = Rounds { attempt, transaction, parts, with_ranges };
-    let result = match rounds.read().await {
-        Ok(_) if !transaction.is_atomic_read() => Ok(Vec::new()),
-        Ok(found) if found.values().map(|it| it.encoded_len()).sum::<usize>() <= ENTRY_BYTES_MAX => {
-            Ok(found.into_values().collect())
-        }
-        Err(Stop::Failed(error)) => Err(error),
-        Ok(_) | Err(Stop::LostRace | Stop::NeedsLocks) => return None,
+    let read = async |source: &Source<H>| {
+        let both = try_join(read_keys(attempt, source), check_ranges(host, request, source));
+        both.await.map(|(results, ())| results)
     };
-    if let Some(owner) = transaction.lock_owner {
-        attempt.release_advisory_locks(owner, rounds.parts.into_keys());
+    // A plain batch would stop the adds in escrow.
+    let is_one_batch = shards.len() == 1 && ranges.is_empty() && !from_snapshot && !meets_escrow(attempt);
+    let plain = if is_one_batch { Some(read(&Source::Current).await) } else { None };
+    let result = match plain.filter(|result| !is_invalid(result)) {
+        Some(result) => result,
+        None => at_one_instant(attempt, &needed, read).await,
+    };
+    if let Err(error @ AttemptError::Retry(_)) = &result {
+        outages.observe(host, shards.into_iter().filter(|shard| *shard != request.shard), error);
+    } else if let Some(owner) = *lock_owner {
+        attempt.release_advisory_locks(owner, shards.into_iter());
     }
-    Some(result)
+    result
 }
 
-impl<H: Host> Rounds<'_, H> {
-    async fn read(&self) -> Result<Found, Stop> {
-        for _ in 0..TRIES_MAX {
-            match self.read_leaders().await {
-                Err(Stop::LostRace) => {}
-                result => return result,
-            }
+/// Returns a result of `read` that held at one instant during this call. `needed` are the positions that it reads.
+pub(super) async fn at_one_instant<H: Host, T>(
+    attempt: &Attempt<'_, H>,
+    needed: &[HashRange],
+    read: impl AsyncFn(&Source<H>) -> Result<T, AttemptError>,
+) -> Result<T, AttemptError> {
+    let Attempt { host, request, ring, marks, snapshots, .. } = *attempt;
+    let attempts = if request.transaction.from_snapshot { 0 } else { ATTEMPTS_MAX };
+    for number in 0..attempts {
+        let mut proving = marks.borrow().begin(shards_of(ring, needed));
+        let source = Source::Proving(RefCell::default());
+        let result = read(&source).await;
+        let Source::Proving(proofs) = source else { unreachable!("a read does not change its source") };
+        let proofs = proofs.into_inner();
+        // A leader that sends no proof has waited for the prepared writes.
+        let is_linearizable = proofs.iter().flatten().all(|proof| !proof.unsettled);
+        proofs.into_iter().for_each(|proof| proving.observe(proof));
+        marks.borrow_mut().remember(&proving);
+        let is_valid = match &result {
+            _ if is_invalid(&result) => break,
+            Ok(_) if is_stable(&request.transaction) => is_linearizable,
+            Err(AttemptError::Rejected(it)) if it.code == ErrorCode::ConditionFailed => is_linearizable,
+            Ok(_) | Err(AttemptError::Rejected(_)) => proving.is_consistent(),
+            Err(_) => return result,
+        };
+        if is_valid {
+            tracing::trace!(name: events::READ_PROVED, "proved a read of the leaders");
+            host.metrics().queries.count_read(ReadBy::attempt(number));
+            return result;
         }
-        let Attempt { request, snapshots, .. } = *self.attempt;
-        // The operations of a hash tag should not involve other shards.
-        if self.parts.len() == 1 && !self.attempt.meets_escrow() {
-            return Err(Stop::NeedsLocks);
-        }
-        let snapshot = snapshots.take(request.deadline).await.ok_or(Stop::NeedsLocks)?;
-        tracing::trace!(name: events::READ_FROM_SNAPSHOT, "reading from a snapshot");
-        self.read_snapshot(&snapshot).await
     }
+    let snapshot = snapshots.share(needed, request.deadline).await.map_err(AttemptError::Retry)?;
+    tracing::trace!(name: events::READ_FROM_SNAPSHOT, "reading from a snapshot");
+    host.metrics().queries.count_read(ReadBy::Snapshot);
+    read(&Source::Snapshot(snapshot)).await
+}
 
-    async fn read_snapshot(&self, snapshot: &Snapshot<H>) -> Result<Found, Stop> {
-        let Attempt { host, request, .. } = *self.attempt;
-        let operations = &self.transaction.operations;
-        let keys = operations.iter().map(|(_, operation)| operation);
-        let results = snapshot.read(keys, ENTRY_BYTES_MAX, request.deadline).await.ok_or(Stop::NeedsLocks)?;
-        let found: Found = operations.iter().map(slot_of).zip(results).collect_tree();
-        self.check_conditions(&found)?;
-        check_in_snapshot(host, request, snapshot.reply()).await?;
-        Ok(found)
-    }
-
-    async fn read_leaders(&self) -> Result<Found, Stop> {
-        let (stable, unstable): (Vec<ShardNumber>, Vec<ShardNumber>) =
-            self.parts.keys().copied().partition(|shard| {
-                !self.with_ranges.contains(shard) && self.parts[shard].iter().all(|(_, it)| is_stable(it))
-            });
-        let needs_two_reads = unstable.len() > 1 || self.transaction.has_queries();
-        let first = if needs_two_reads { ReadRound::First } else { ReadRound::Only };
-        let (found, mut next) = self.round(unstable.iter().map(|shard| (*shard, first)).collect()).await?;
-        for _ in 0..2 {
-            check_queries(self.attempt.host, self.attempt.request, 0).await?;
+/// Reads the transaction's keys, and checks their conditions. Only an atomic read has results.
+async fn read_keys<H: Host>(attempt: &Attempt<'_, H>, source: &Source<H>) -> AttemptResult {
+    let Attempt { host, request, ring, .. } = *attempt;
+    let operations = &request.transaction.operations;
+    let keys: Vec<&Bytes> = operations.iter().map(|(_, operation)| &operation.key).collect();
+    let left = request.deadline.since(host.now());
+    let confirmed = |reply: v1::BatchReply| if reply.stale { Err(unconfirmed()) } else { Ok(reply.results) };
+    let found = match source {
+        Source::Current => {
+            let template = v1::Batch { timeout_ms: timeout_ms(left), ..Default::default() };
+            let send = |batch: v1::Batch| async move { host.get(&batch).await };
+            get_all(ring, &keys, template, send).await.and_then(confirmed)
         }
-        next.extend(stable.iter().map(|shard| (*shard, ReadRound::Only)));
-        let (again, _) = self.round(next).await?;
-        if needs_two_reads {
-            tracing::trace!(name: events::READ_TWICE, "read the leaders twice");
-        }
-        let has_expired =
-            again.iter().any(|(at, now)| found.get(at).is_some_and(|it| it.version != now.version));
-        if has_expired { Err(Stop::LostRace) } else { Ok(found) }
-    }
-
-    /// Reads some parts in parallel, and checks their conditions. Also returns the second reads that they need.
-    async fn round(
-        &self,
-        reads: Vec<(ShardNumber, ReadRound)>,
-    ) -> Result<(Found, Vec<(ShardNumber, ReadRound)>), Stop> {
-        let replies = try_join_all(reads.iter().map(|(shard, round)| self.send(*shard, *round))).await?;
-        let scans = || self.transaction.ranges.iter().filter(|(_, range)| !range.is_query());
-        let mut digests = vec![RangeDigest::default(); scans().count()];
-        let mut found = Found::new();
-        let mut next = Vec::new();
-        for ((shard, round), reply) in reads.iter().zip(replies) {
-            if *round == ReadRound::First {
-                next.push((*shard, ReadRound::Second { observer: reply.observer }));
-            }
-            found.extend(self.parts[shard].iter().map(slot_of).zip(reply.results));
-            for (sum, v1::RangeContent { keys, digest }) in digests.iter_mut().zip(reply.ranges) {
-                *sum += RangeDigest { keys, digest };
-            }
-        }
-        self.check_conditions(&found)?;
-        // A round has either all shards of the ranges, or none.
-        if reads.iter().any(|(shard, _)| self.with_ranges.contains(shard))
-            && let Some(((position, _), _)) = scans().zip(digests).find(|((_, scan), sum)| scan.seen != *sum)
-        {
-            return Err(AttemptError::Rejected(condition_failed(*position, 0)).into());
-        }
-        Ok((found, next))
-    }
-
-    async fn send(&self, shard: ShardNumber, round: ReadRound) -> Result<v1::TransactionStepReply, Stop> {
-        let Attempt { host, request, ring, id, .. } = *self.attempt;
-        let operations = self.parts[&shard].iter().map(|(_, operation)| {
-            let needs_value = match operation.condition {
-                None => !matches!(round, ReadRound::Second { .. }),
-                Some(_) => matches!(operation.condition, Some(Condition::Value(_))),
+        Source::Proving(_) => {
+            let timeout_ms = timeout_ms(left.min(STEP_TIMEOUT));
+            let template = v1::Batch { timeout_ms, prove: true, ..Default::default() };
+            let send = |batch: v1::Batch| async move {
+                fan_out(host, batch, Tenant::default()).await.inspect(|reply| source.observe(reply.proof))
             };
-            let action = if needs_value { Action::Get } else { Action::Check };
-            operation_to_wire(&KeyOperation { key: operation.key.clone(), action, condition: None })
-        });
-        let scope = ring.range_of(shard).filter(|_| self.with_ranges.contains(&shard));
-        let ranges = self.transaction.ranges.iter().filter(|_| scope.is_some());
-        let step = v1::transaction_step::Step::Prepare(v1::TransactionPart {
-            operations: operations.collect(),
-            ranges: ranges.map(|(_, range)| range_to_wire(range)).collect(),
-            read: Some(round.to_wire()),
-            ..Default::default()
-        });
-        // Leave time for the attempt with locks, which reports an unavailable shard.
-        let timeout = STEP_TIMEOUT.min(request.deadline.since(host.now()) / 2);
-        let hash_range = scope.map(|range| range.to_wire());
-        let message = v1::TransactionStep { hash_range, ..step_message(shard, &id, step, timeout) };
-        let reply = fan_out_step(host, message).await.map_err(|_| Stop::NeedsLocks)?;
-        match reply.state() == TransactionState::Finished && reply.results.len() == self.parts[&shard].len() {
-            true => Ok(reply),
-            false if reply.lost_race => Err(Stop::LostRace),
-            false => Err(Stop::NeedsLocks),
+            get_all(ring, &keys, template, send).await.and_then(confirmed)
+        }
+        Source::Snapshot(snapshot) => {
+            let bytes_max = ENTRY_BYTES_MAX - RESULT_BYTES_MAX * keys.len();
+            snapshot.read(operations.iter().map(|(_, it)| it), bytes_max, request.deadline).await
+        }
+    };
+    let found = found.map_err(|failure| match failure.code {
+        ErrorCode::InvalidArgument => AttemptError::Fatal(failure),
+        ErrorCode::RangeMoved => AttemptError::Retry(Failure::not_owner()),
+        _ if failure.contended => AttemptError::Retry(failure),
+        _ => AttemptError::Retry(failure.retryable(format!("cannot read the keys: {}", failure.message))),
+    })?;
+    for ((position, operation), key) in operations.iter().zip(&found) {
+        if operation.condition.as_ref().is_some_and(|condition| !holds(condition, key)) {
+            return Err(AttemptError::Rejected(condition_failed(*position, key.version)));
         }
     }
+    Ok(if request.transaction.is_atomic_read() { found } else { Vec::new() })
+}
 
-    fn check_conditions(&self, found: &Found) -> Result<(), Stop> {
-        for numbered @ (position, operation) in &self.transaction.operations {
-            let Some((condition, key)) = operation.condition.as_ref().zip(found.get(&slot_of(numbered)))
-            else {
-                continue;
-            };
-            let holds = match condition {
-                Condition::Version(version) | Condition::Unchanged(version) => key.version == *version,
-                Condition::NotVersion(version) => key.version != *version,
-                Condition::Present => key.existed,
-                Condition::Value(value) => key.existed && key.value == *value,
-                Condition::VersionIn(versions) => versions.contains(&key.version),
-                Condition::VersionNotIn(versions) => !versions.contains(&key.version),
-            };
-            if !holds {
-                return Err(AttemptError::Rejected(condition_failed(*position, key.version)).into());
-            }
-        }
-        Ok(())
+fn holds(condition: &Condition, key: &v1::OperationResult) -> bool {
+    match condition {
+        Condition::Version(version) | Condition::Unchanged(version) => key.version == *version,
+        Condition::NotVersion(version) => key.version != *version,
+        Condition::Present => key.existed,
+        Condition::Value(value) => key.existed && key.value == *value,
+        Condition::VersionIn(versions) => versions.contains(&key.version),
+        Condition::VersionNotIn(versions) => !versions.contains(&key.version),
     }
 }
 
-fn slot_of((position, operation): &(usize, KeyOperation)) -> (usize, Bytes) {
-    (*position, operation.key.clone())
+fn is_stable(Transaction { operations, ranges, counters, .. }: &Transaction) -> bool {
+    counters.total().is_none()
+        && ranges.is_empty()
+        && operations.iter().all(|(_, it)| matches!(it.condition, Some(Condition::Version(1..))))
 }
 
-fn is_stable(operation: &KeyOperation) -> bool {
-    matches!(operation.condition, Some(Condition::Version(version)) if version != 0)
+/// The values may be too large for a batch. A snapshot omits those that no check needs, or else reports the same error.
+fn is_invalid<T>(result: &Result<T, AttemptError>) -> bool {
+    matches!(result, Err(AttemptError::Fatal(failure)) if failure.code == ErrorCode::InvalidArgument)
 }
 
-impl From<AttemptError> for Stop {
-    fn from(error: AttemptError) -> Self {
-        if matches!(error, AttemptError::Rejected(_)) { Self::Failed(error) } else { Self::NeedsLocks }
-    }
+/// Whether one of the keys has adds in escrow on the coordinator's shard.
+fn meets_escrow<H: Host>(attempt: &Attempt<'_, H>) -> bool {
+    let mut keys = attempt.request.transaction.operations.iter().map(|(_, operation)| &operation.key);
+    let has_adds = attempt
+        .host
+        .inspect(attempt.request.shard, |shard| keys.any(|key| shard.machine().escrow().has_account(key)));
+    has_adds == Some(true)
+}
+
+fn shards_of(ring: &ShardRing, positions: &[HashRange]) -> BTreeSet<ShardNumber> {
+    positions.iter().flat_map(|range| ring.parts(*range)).map(|(shard, _)| shard).collect_tree()
+}
+
+fn unconfirmed() -> Failure {
+    Failure::unavailable("no quorum confirmed the read of a shard")
 }

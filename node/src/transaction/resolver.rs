@@ -2,9 +2,7 @@
 //! decision, and a coordinator with an old decision delivers it again. The coordinator aborts an undecided
 //! transaction only if it is not working on it, because aborting slow transactions would add to an overload.
 //!
-//! While the coordinator's shard is unavailable, a transaction that writes is *in doubt* and keeps its locks. The locks
-//! of a read-only transaction expire instead. That is safe because its coordinator accepts the result only within
-//! [`READ_WITHIN`] of the first prepare, on the monotonic clock. A freeze from an old log expires in the same way.
+//! While the coordinator's shard is unavailable, a transaction is *in doubt* and keeps its locks.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,15 +43,6 @@ const REDELIVER_AFTER: Duration = Duration::from_secs(2);
 
 /// The age at which a transaction that still holds locks has most likely lost its coordinator.
 pub(super) const IN_DOUBT_AFTER: Duration = Duration::from_secs(2);
-
-/// The longest time from the first lock of a read-only transaction until its last read.
-pub(super) const READ_WITHIN: Duration = Duration::from_secs(5);
-
-/// The age at which the locks of a read-only transaction expire. The time beyond [`READ_WITHIN`] is a margin for clocks
-/// that run at different rates.
-const EXPIRE_AFTER: Duration = Duration::from_secs(10);
-
-const _: () = assert!(EXPIRE_AFTER.as_millis() >= 2 * READ_WITHIN.as_millis());
 
 pub(crate) struct Resolver<H: Host> {
     host: H,
@@ -140,7 +129,7 @@ impl<H: Host> Resolver<H> {
         }
         let resolver = self.clone();
         self.host.runtime().spawn(TaskClass::Foreground, "settle-transaction", async move {
-            if let Some(decision) = resolver.decision_on(shard, transaction, if_undecided).await {
+            if let Some(decision) = resolver.decision_on(transaction, if_undecided).await {
                 let deadline = resolver.host.now() + STEP_TIMEOUT;
                 // After a failure, a later pass asks again.
                 let _ = resolver.finisher.finish(shard, transaction, decision, deadline).await;
@@ -150,12 +139,7 @@ impl<H: Host> Resolver<H> {
     }
 
     /// Asks the coordinator for its decision. Returns `None` while the transaction is undecided or in doubt.
-    async fn decision_on(
-        &self,
-        shard: ShardNumber,
-        transaction: TransactionId,
-        if_undecided: IfUndecided,
-    ) -> Option<Decision> {
+    async fn decision_on(&self, transaction: TransactionId, if_undecided: IfUndecided) -> Option<Decision> {
         // A removed coordinator means an abort. A shard is removed only when it can decide nothing more, and all
         // participants have finished its commits.
         if self.host.is_removed(transaction.coordinator) {
@@ -167,7 +151,7 @@ impl<H: Host> Resolver<H> {
         match reply.map(|reply| (reply.state(), reply.version)) {
             Ok((TransactionState::Committed, version)) => Some(Decision::Commit { version }),
             Ok((TransactionState::GivenUp, _)) => Some(Decision::Abort),
-            Ok(_) | Err(_) => self.has_expired(shard, &transaction).then_some(Decision::Abort),
+            Ok(_) | Err(_) => None,
         }
     }
 
@@ -178,13 +162,6 @@ impl<H: Host> Resolver<H> {
         let since =
             lists.find_map(|it| Some(it[it.binary_search_by_key(transaction, |(id, _)| *id).ok()?].1));
         since.map_or(Duration::ZERO, |since| self.host.now().since(since))
-    }
-
-    /// Whether the transaction writes nothing, and is so old that it has either succeeded or failed.
-    fn has_expired(&self, shard: ShardNumber, transaction: &TransactionId) -> bool {
-        let is_freeze =
-            || self.host.transactions(shard, |known| known.locks().is_frozen_by(transaction)) == Some(true);
-        self.age(shard, transaction) > EXPIRE_AFTER && (transaction.read_only || is_freeze())
     }
 
     /// Updates the ages, schedules the next pass, and returns the overdue transactions.

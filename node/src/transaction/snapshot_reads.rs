@@ -16,7 +16,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_channel::oneshot;
-use futures_util::stream::{self, StreamExt as _};
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use krita_node_api::request::{Condition, KeyOperation};
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
@@ -26,14 +26,16 @@ use krita_node_replica::context::ReplicaSet;
 use krita_node_replica::context::fan_out::RETRY_BACKOFF;
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::source::ShardView;
-use krita_proto::keys::successor;
+use krita_proto::feature::Feature;
+use krita_proto::lookups::{LOOKUP_KEYS_MAX, Lookup};
+use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
-use krita_proto::sharding::ShardNumber;
+use krita_proto::sharding::{ShardNumber, SliceNumber};
 use krita_proto::v1;
 use krita_runtime::{Instant, TaskClass, jitter, timeout};
 
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
-use crate::transaction::wire::{close_snapshot, send};
+use crate::transaction::wire::{STEP_TIMEOUT, close_snapshot, send};
 
 /// The time limit of one snapshot. Its probe may take a quarter of that, which suffices between any two regions.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(4);
@@ -53,7 +55,7 @@ const POLL_TIME_MAX: Duration = Duration::from_millis(100);
 const GETS_MAX: usize = 256;
 const GET_BYTES_MAX: usize = 16 << 10;
 
-/// The most keys that one request reads at a time.
+/// The most pages that one request reads at a time.
 const READS_MAX: usize = 32;
 
 pub(crate) struct SnapshotReads<H: Host> {
@@ -123,7 +125,9 @@ impl<H: Host> SnapshotReads<H> {
             return None;
         }
         let snapshot = self.take_unless_overdue(deadline).await?;
-        snapshot.read(gets.iter(), GET_BYTES_MAX, deadline).await
+        // The caller needs time to read its shard.
+        let deadline = self.host.now() + deadline.since(self.host.now()) / 2;
+        snapshot.read(gets.iter(), GET_BYTES_MAX, deadline).await.ok()
     }
 
     /// Returns a linearizable view of `part` for a scan or a query of a range with adds in escrow. Returns `None` if
@@ -163,11 +167,6 @@ impl<H: Host> SnapshotReads<H> {
         let patience = PATIENCE_MIN.max(self.duration.get() * PATIENCE_FACTOR);
         let left = patience.checked_sub(now.since(self.began.get().unwrap_or(now)))?;
         self.next(&[], left.min(deadline.since(now) / 2)).await.ok()
-    }
-
-    /// Like [`Self::next`], for a snapshot of the whole ring, within half of the remaining time.
-    pub(super) async fn take(self: &Rc<Self>, deadline: Instant) -> Option<Rc<Snapshot<H>>> {
-        self.next(&[HashRange::ALL], deadline.since(self.host.now()) / 2).await.ok()
     }
 
     /// Waits for the next snapshot that begins. Fails if it lacks one of the `needed` positions.
@@ -216,24 +215,70 @@ impl<H: Host> Snapshot<H> {
         &self.reply
     }
 
-    /// Returns the state of each key; `None` if a read fails, or the values exceed `bytes_max`.
+    /// Returns the state of each key, without the value if only its version is checked. Fails with `INVALID_ARGUMENT`
+    /// if the values exceed `bytes_max`.
     pub(super) async fn read<'a>(
         &self,
         operations: impl Iterator<Item = &'a KeyOperation>,
         bytes_max: usize,
         deadline: Instant,
-    ) -> Option<Vec<v1::OperationResult>> {
-        let deadline = self.host.now() + deadline.since(self.host.now()) / 2;
-        let reads = operations.map(|operation| self.read_key(operation, deadline));
-        let mut reads = stream::iter(reads).buffered(READS_MAX);
-        let mut results = Vec::new();
-        let mut bytes_left = bytes_max;
-        while let Some(result) = reads.next().await {
-            let result = result?;
-            bytes_left = bytes_left.checked_sub(result.value.len())?;
-            results.push(result);
+    ) -> Result<Vec<v1::OperationResult>, Failure> {
+        let (placement, slice_count) =
+            (KeyPlacement::from_wire(self.reply.hash_tags), self.host.ring()?.slice_count());
+        let mut keys = Vec::new();
+        for (position, KeyOperation { key, condition, .. }) in operations.enumerate() {
+            let view =
+                self.view_at(placement.position(key), slice_count).ok_or_else(Failure::outside_snapshot)?;
+            let keys_only = !matches!(condition, None | Some(Condition::Value(_)));
+            keys.push(((view, keys_only), key.clone(), position));
         }
-        Some(results)
+        let results = &RefCell::new(vec![v1::OperationResult::default(); keys.len()]);
+        let bytes = &Cell::new(0_usize);
+        let read = |(((part, held_by), keys_only), mut lookup): (((HashRange, u32), bool), Lookup)| async move {
+            while let Some(page) = lookup.next_page() {
+                let scan = v1::Scan {
+                    shard: SliceNumber::at(part.first(), slice_count).0,
+                    hash_range: Some(part.to_wire()),
+                    keys_only,
+                    scan_id: self.reply.scan_id,
+                    applied_index: self.reply.version,
+                    held_by,
+                    of_moment: true,
+                    keep: true,
+                    timeout_ms: timeout_ms(STEP_TIMEOUT.min(deadline.since(self.host.now()))),
+                    ..page
+                };
+                let page = send(&self.host, scan, Tenant::default()).await?;
+                for (position, result) in lookup.receive(&page) {
+                    bytes.set(bytes.get() + result.value.len());
+                    results.borrow_mut()[position] = result;
+                }
+                if bytes.get() > bytes_max {
+                    return Err(Failure::invalid(
+                        "the values are too large for one response: get fewer keys",
+                    ));
+                }
+            }
+            Ok::<(), Failure>(())
+        };
+        // A node of 0.4.0 would return all keys between those of a lookup.
+        let keys_max =
+            if self.host.feature() >= Feature::ConsistentReads.version() { LOOKUP_KEYS_MAX } else { 1 };
+        let lookups = Lookup::plan(keys, keys_max).into_iter().map(read);
+        stream::iter(lookups).buffer_unordered(READS_MAX).try_collect::<()>().await?;
+        Ok(results.take())
+    }
+
+    /// The hash range and the node of the view that has this position.
+    fn view_at(&self, position: u64, slice_count: u32) -> Option<(HashRange, u32)> {
+        if self.reply.parts.is_empty() {
+            let slice = SliceNumber::at(position, slice_count);
+            return Some((slice.range(slice_count), *self.reply.held_by.get(slice.0 as usize - 1)?));
+        }
+        self.reply.parts.iter().find_map(|part| {
+            let range = HashRange::from_wire(part.hash_range.as_ref()?)?;
+            range.contains(position).then_some((range, part.held_by))
+        })
     }
 
     /// The shards that the snapshot has left out, with their parts of the ring.
@@ -257,36 +302,5 @@ impl<H: Host> Snapshot<H> {
             close_snapshot(&releaser, &views);
         });
         Ok(Rc::new(Self { host: host.clone(), reply, _release: release }))
-    }
-
-    async fn read_key(&self, operation: &KeyOperation, deadline: Instant) -> Option<v1::OperationResult> {
-        let Self { host, reply, .. } = self;
-        let ring = host.ring().ok().filter(|ring| ring.placement().uses_tags() == reply.hash_tags)?;
-        let position = ring.position(&operation.key);
-        let slice = ring.slice_of(&operation.key).0;
-        let part = reply.parts.iter().find(|part| {
-            part.hash_range.as_ref().and_then(HashRange::from_wire).is_some_and(|it| it.contains(position))
-        });
-        let scan = v1::Scan {
-            shard: slice,
-            hash_range: Some(HashRange::at(position).to_wire()),
-            start: operation.key.clone(),
-            end: successor(&operation.key),
-            keys_only: !matches!(operation.condition, None | Some(Condition::Value(_))),
-            scan_id: reply.scan_id,
-            applied_index: reply.version,
-            held_by: part.map_or(*reply.held_by.get(slice as usize - 1)?, |part| part.held_by),
-            of_moment: true,
-            keep: true,
-            timeout_ms: timeout_ms(deadline.since(host.now())),
-            ..v1::Scan::default()
-        };
-        let mut page = send(host, scan, Tenant::default()).await.ok()?;
-        match page.items.pop() {
-            Some(v1::ScanItem { value, version, deadline, .. }) => {
-                Some(v1::OperationResult { version, existed: true, value, deadline })
-            }
-            None => (!page.more).then(v1::OperationResult::default),
-        }
     }
 }

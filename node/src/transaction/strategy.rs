@@ -4,12 +4,11 @@
 use std::collections::BTreeMap;
 
 use krita_node_api::request::transaction::Transaction;
-use krita_node_api::request::{Action, KeyOperation};
 use krita_proto::sharding::{ShardNumber, ShardRing};
 
 use crate::transaction::prepare::{Part, split_by_shard};
 
-/// A transaction's operations by shard. A get has become a check, which locks its key.
+/// A transaction's operations by shard.
 pub(super) struct Plan {
     /// The operations on the coordinator's shard.
     pub(super) own: Part,
@@ -20,10 +19,6 @@ pub(super) struct Plan {
 /// How an attempt reaches its result, from the cheapest to the most expensive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Strategy {
-    /// One batch reads the keys of one hash tag. That is atomic without locks.
-    ReadBatch,
-    /// Each shard reads its part without locks or entries; see [`super::read_only`].
-    ReadUnlocked,
     /// The leader of the only shard checks the ranges without locks, and proposes the decision.
     ScanInOneEntry,
     /// The other shards, if there are any, prepare. The decision checks and applies the coordinator's operations.
@@ -36,17 +31,9 @@ pub(super) enum Strategy {
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Facts {
     pub(super) changes_data: bool,
-    /// The operations are gets.
-    pub(super) is_atomic_read: bool,
     pub(super) has_ranges: bool,
     /// [`Plan::others`] is not empty.
     pub(super) spans_shards: bool,
-    /// The transaction is an atomic read whose keys share a hash tag.
-    pub(super) reads_one_tag: bool,
-    /// Such a read has a key with adds in escrow.
-    pub(super) meets_escrow: bool,
-    /// The transaction writes nothing, no session must record it, and shards can read without locks.
-    pub(super) needs_no_entry: bool,
     /// The host can read its shards without locks.
     pub(super) has_unlocked_reads: bool,
     /// No earlier attempt has lost a race, or met a violation of a unique index.
@@ -59,12 +46,7 @@ impl Plan {
     /// Divides a transaction whose keys are final. A key that can live on any shard must have been given a name on the
     /// coordinator's shard before this.
     pub(super) fn new(transaction: &Transaction, coordinator: ShardNumber, ring: &ShardRing) -> Self {
-        let operations =
-            transaction.operations.iter().cloned().map(|(position, operation)| match operation.action {
-                Action::Get => (position, KeyOperation { action: Action::Check, ..operation }),
-                _ => (position, operation),
-            });
-        let mut others = split_by_shard(operations, ring);
+        let mut others = split_by_shard(transaction.operations.iter().cloned(), ring);
         for (_, scanned) in &transaction.ranges {
             for (shard, _) in ring.parts(ring.placement().positions(&scanned.range.start, &scanned.range.end))
             {
@@ -77,13 +59,6 @@ impl Plan {
 
 impl Strategy {
     pub(super) fn choose(facts: Facts) -> Self {
-        // A batch would stop the adds in escrow, which a read without locks does not.
-        if facts.reads_one_tag && !(facts.needs_no_entry && facts.meets_escrow) {
-            return Self::ReadBatch;
-        }
-        if facts.needs_no_entry && facts.is_optimistic {
-            return Self::ReadUnlocked;
-        }
         if facts.locks_unique_values {
             return Self::PrepareEverywhere;
         }
@@ -92,8 +67,8 @@ impl Strategy {
                 facts.changes_data && !facts.spans_shards && facts.is_optimistic && facts.has_unlocked_reads;
             return if is_one_entry { Self::ScanInOneEntry } else { Self::PrepareEverywhere };
         }
-        // Gets are read under locks. The locks of a read-only transaction can expire, so they must all be held at once.
-        match facts.is_atomic_read || (!facts.changes_data && facts.spans_shards) {
+        // Without writes, even a decision with an unknown outcome releases the locks. So it must check nothing itself.
+        match !facts.changes_data && facts.spans_shards {
             true => Self::PrepareEverywhere,
             false => Self::PrepareOthers,
         }
@@ -106,10 +81,9 @@ mod tests {
 
     #[test]
     fn each_kind_of_transaction_has_a_strategy_and_a_fallback() {
-        use Strategy::{PrepareEverywhere, PrepareOthers, ReadBatch, ReadUnlocked, ScanInOneEntry};
+        use Strategy::{PrepareEverywhere, PrepareOthers, ScanInOneEntry};
         let check = Facts { has_unlocked_reads: true, is_optimistic: true, ..Facts::default() };
         let write = Facts { changes_data: true, ..check };
-        let read = Facts { is_atomic_read: true, needs_no_entry: true, ..check };
         let scan = Facts { has_ranges: true, ..write };
         for (facts, first, after_a_lost_race) in [
             (write, PrepareOthers, PrepareOthers),
@@ -120,12 +94,8 @@ mod tests {
             (Facts { locks_unique_values: true, ..scan }, PrepareEverywhere, PrepareEverywhere),
             (Facts { has_unlocked_reads: false, ..scan }, PrepareEverywhere, PrepareEverywhere),
             (Facts { changes_data: false, ..scan }, PrepareEverywhere, PrepareEverywhere),
-            (read, ReadUnlocked, PrepareEverywhere),
-            (Facts { reads_one_tag: true, ..read }, ReadBatch, ReadBatch),
-            (Facts { reads_one_tag: true, meets_escrow: true, ..read }, ReadUnlocked, PrepareEverywhere),
             (check, PrepareOthers, PrepareOthers),
             (Facts { spans_shards: true, ..check }, PrepareEverywhere, PrepareEverywhere),
-            (Facts { needs_no_entry: true, ..check }, ReadUnlocked, PrepareOthers),
         ] {
             assert_eq!(Strategy::choose(facts), first, "{facts:?}");
             assert_eq!(

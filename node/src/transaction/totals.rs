@@ -1,8 +1,7 @@
 //! Reads or moves the total of a spread counter, on a coordinator. Any shard can have a cell, so both need every shard,
 //! unless the counter's name has a hash tag.
 //!
-//! A **read** adds up the cells in a [snapshot](super::snapshot_reads). It takes effect during the request, locks
-//! nothing and cannot lose a race.
+//! A **read** adds up the cells [at one instant](super::read_only), and locks nothing.
 //!
 //! A **move** is an ordinary transaction: it checks the cells' range, deletes the cells, and adds their sum to the
 //! account. The check alone makes it strictly serializable, but would always fail beside a stream of adds. So each
@@ -40,6 +39,7 @@ use crate::transaction::attempt::{Attempt, AttemptResult};
 use crate::transaction::host::{Host, HostExt as _, timeout_ms};
 use crate::transaction::lock_manager::conflict;
 use crate::transaction::prepare::{AttemptError, Request};
+use crate::transaction::read_only::{Source, at_one_instant};
 use crate::transaction::wire::{STEP_TIMEOUT, fan_out, range_to_wire};
 
 /// The lease of a move's first locks, in milliseconds. Adds wait this long if the coordinator crashes.
@@ -83,7 +83,7 @@ pub(super) async fn confirm_scans_are_whole<H: Host>(attempt: &Attempt<'_, H>) -
         return Ok(());
     }
     for cells in scanned_counters(&attempt.request.transaction) {
-        match read_cells(attempt.host, attempt.request, &cells, None).await {
+        match read_cells(attempt.host, attempt.request, &cells, &Source::Current).await {
             Ok(found) => confirm_whole(attempt, &cells, &found).await?,
             // Keys without a total are no counter.
             Err(AttemptError::Rejected(_) | AttemptError::Fatal(_)) => {}
@@ -103,25 +103,20 @@ async fn confirm_whole<H: Host>(
     let soon_ms = deadlines.filter(|it| it.remaining_ms <= AGREEMENT_MS).map(|it| it.at_ms).min();
     let Some(at_ms) = soon_ms.filter(|_| !cells.is_pinned()) else { return Ok(()) };
     // A shard that has reported a key as expired has applied that log time. A later snapshot is above its version.
-    match attempt.snapshots.take(attempt.request.deadline).await {
-        Some(later) if later.reply().version < version_at(at_ms) => Ok(()),
-        Some(_) | None => {
+    match attempt.snapshots.share(&[HashRange::ALL], attempt.request.deadline).await {
+        Ok(later) if later.reply().version < version_at(at_ms) => Ok(()),
+        Ok(_) | Err(_) => {
             Err(AttemptError::Retry(Failure::unavailable("cannot read the total: the counter is expiring")))
         }
     }
 }
 
 async fn read_total<H: Host>(attempt: &Attempt<'_, H>, cells: &Cells) -> AttemptResult {
-    let Attempt { host, request, snapshots, .. } = *attempt;
+    let Attempt { host, request, .. } = *attempt;
     request.stages.enter("read");
-    // One read of a single cell is linearizable by itself.
-    let snapshot = match cells.is_pinned() {
-        true => None,
-        false => Some(snapshots.take(request.deadline).await.ok_or_else(|| {
-            AttemptError::Retry(Failure::unavailable("cannot read the total: a shard is unavailable"))
-        })?),
-    };
-    let found = read_cells(host, request, cells, snapshot.as_ref().map(|it| it.reply())).await?;
+    let read = async |source: &Source<H>| read_cells(host, request, cells, source).await;
+    let positions = attempt.ring.placement().positions(cells.prefix(), &cells.end());
+    let found = at_one_instant(attempt, &[positions], read).await?;
     confirm_whole(attempt, cells, &found).await?;
     let check = range_to_wire(&found.range).encode_to_vec();
     Ok(vec![result_with(counter::format(found.total)), result_with(check.into())])
@@ -142,7 +137,7 @@ async fn move_total<H: Host>(attempt: Attempt<'_, H>, cells: &Cells, to: &Bytes)
     outages.check(&attempt, shards()).await?;
     // While a shard is down, the locks would stop the adds on all others in vain. This read finds that out first.
     request.stages.enter("read");
-    match read_cells(host, request, cells, None).await {
+    match read_cells(host, request, cells, &Source::Current).await {
         // A sum of cells from different instants proves nothing.
         Ok(_) | Err(AttemptError::Rejected(_)) => {}
         Err(error) => return Err(error),
@@ -152,7 +147,7 @@ async fn move_total<H: Host>(attempt: Attempt<'_, H>, cells: &Cells, to: &Bytes)
     let result = async {
         request.stages.enter("lock");
         lock_cells(&attempt, cells, &parts, owner).await?;
-        let found = read_cells(host, request, cells, None).await?;
+        let found = read_cells(host, request, cells, &Source::Current).await?;
         confirm_whole(&attempt, cells, &found).await?;
         let resolved =
             request.adapted(Transaction { lock_owner: Some(owner), ..with_cells(transaction, to, found)? });
@@ -209,23 +204,15 @@ async fn lock_cells<H: Host>(
     }
 }
 
-/// Reads all cells, from a snapshot if there is one.
-pub(super) async fn read_cells(
-    host: &impl Host,
+/// Reads all cells.
+pub(super) async fn read_cells<H: Host>(
+    host: &H,
     request: &Request,
     cells: &Cells,
-    snapshot: Option<&v1::MomentReply>,
+    source: &Source<H>,
 ) -> Result<Found, AttemptError> {
     let range = KeyRange { start: cells.prefix().clone(), end: cells.end() };
-    // One shard can prove its answer. Across shards, a caller that needs one instant passes a snapshot.
-    let consistency = if cells.is_pinned() { v1::Consistency::Linearizable } else { v1::Consistency::PerKey };
-    let mut query = v1::Query {
-        start: range.start.clone(),
-        end: range.end.clone(),
-        snapshot: snapshot.cloned(),
-        consistency: consistency.into(),
-        ..v1::Query::default()
-    };
+    let mut query = v1::Query { start: range.start.clone(), end: range.end.clone(), ..v1::Query::default() };
     let failed =
         |error: AddError| AttemptError::Rejected(Failure::new(error.code(), cells.total_message(error)));
     let unread = |reason: &str| {
@@ -238,10 +225,7 @@ pub(super) async fn read_cells(
             return Err(unread("a shard is slow"));
         }
         query.timeout_ms = timeout_ms(deadline.since(host.now()));
-        let page = host.query(&query).await.map_err(|failure| unread(&failure.message))?;
-        if page.stale {
-            return Err(unread("no quorum confirmed the read of a shard"));
-        }
+        let page = source.query(host, query.clone()).await.map_err(|failure| unread(&failure.message))?;
         // Check each page, so that long values do not accumulate.
         if page.items.iter().any(|item| counter::parse(&item.value).is_none()) {
             return Err(failed(AddError::NotAnInteger));

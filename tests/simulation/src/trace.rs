@@ -146,7 +146,7 @@ impl Counts {
             events::BUNDLE_SENT => self.bundles += 1,
             events::CLAIMED_WITH_WRITE => self.claims_with_writes += 1,
             events::CLAIMS_SHARED => self.shared_claims += 1,
-            events::READ_TWICE => self.read_paths.add("reads in two rounds", 1),
+            events::READ_PROVED => self.read_paths.add("proved reads", 1),
             events::READ_FROM_SNAPSHOT => self.read_paths.add("reads from snapshots", 1),
             events::RANGES_CHECKED_IN_ONE_ENTRY => self.read_paths.add("range checks in one entry", 1),
             events::VIEW_BESIDE_ADDS => self.read_paths.add("views beside adds", 1),

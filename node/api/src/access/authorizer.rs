@@ -23,6 +23,7 @@ use krita_node_meta::change_ids::Standing;
 use krita_node_meta::permissions::{Access, KnownSecret, Permissions};
 use krita_node_meta::{MetaState, Rights};
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use prost::Message as _;
@@ -439,6 +440,14 @@ impl Authorizer {
         }
     }
 
+    /// A node of 0.4.0 ignores the keys of a scan that is forwarded to it, and returns the whole range.
+    fn all_nodes_look_up_keys(&self) -> bool {
+        self.state
+            .borrow()
+            .as_deref()
+            .is_some_and(|state| state.feature >= Feature::ConsistentReads.version())
+    }
+
     fn check_request(&self, permissions: &Permissions, request: &mut ShardRequest) -> Result<(), Failure> {
         let on_key = |kind, key| check_access(permissions, KeyAccess::key(kind, key));
         let on_range = |kind, start, end| check_access(permissions, KeyAccess::range(kind, start, end));
@@ -455,11 +464,18 @@ impl Authorizer {
             }
             // Releasing a scan's view reads no keys, so it requires no permission.
             ShardOperation::Scan(scan) if scan.release => Ok(()),
+            ShardOperation::Scan(scan) if !scan.keys.is_empty() && self.all_nodes_look_up_keys() => scan
+                .keys
+                .iter()
+                .try_for_each(|key| check_access(permissions, KeyAccess::key(OperationKind::Get, key))),
             ShardOperation::Scan(scan) => on_range(OperationKind::Scan, &scan.start, &scan.end),
             ShardOperation::Snapshot(snapshot) => {
                 // A snapshot uses resources of every shard, so even an empty range requires read permission somewhere.
                 check_somewhere(permissions, Rights::READ, "take a snapshot")?;
-                on_range(OperationKind::Snapshot, &snapshot.range.start, &snapshot.range.end)
+                match snapshot.coverage == v1::SnapshotCoverage::Keys {
+                    true => Ok(()),
+                    false => on_range(OperationKind::Snapshot, &snapshot.range.start, &snapshot.range.end),
+                }
             }
             ShardOperation::MetaRead { .. } => restrict_meta_read(permissions, request),
             ShardOperation::MetaChange(change) => {
@@ -765,6 +781,26 @@ mod tests {
         };
         assert_eq!(authorize("reader", &scan("shop0")), Ok(()));
         assert_eq!(authorize("reader", &scan("")), DENIED);
+    }
+
+    #[test]
+    fn snapshot_for_keys_is_authorized_when_they_are_read() {
+        let open = |coverage: v1::SnapshotCoverage| v1::Moment {
+            shard: 1,
+            coverage: coverage.into(),
+            ..Default::default()
+        };
+        assert_eq!(authorize("reader", &open(v1::SnapshotCoverage::Keys)), Ok(()));
+        assert_eq!(authorize("reader", &open(v1::SnapshotCoverage::Available)), DENIED);
+        let read = |keys: [&'static str; 2]| v1::Scan {
+            shard: 1,
+            keys: keys.map(Bytes::from).into(),
+            of_moment: true,
+            applied_index: 1,
+            ..Default::default()
+        };
+        assert_eq!(authorize("reader", &read(["shop/1", "shop/2"])), Ok(()));
+        assert_eq!(authorize("reader", &read(["bank/1", "shop/2"])), DENIED);
     }
 
     #[test]

@@ -321,6 +321,7 @@ mod tests {
             lock_owner: None,
             standby_epoch: 0,
             waives_claim: false,
+            from_snapshot: false,
             counters: Default::default(),
         })
     }

@@ -11,6 +11,7 @@ use krita_node_meta::order::Order;
 use krita_node_meta::recovery::Recovery;
 use krita_proto::counter::Addition;
 use krita_proto::frame::FrameKind;
+use krita_proto::lookups::LOOKUP_KEYS_MAX;
 use krita_proto::routing::{
     BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, KEY_BYTES_MAX, SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX, TIMEOUT_MS_MAX,
     VALUE_BYTES_MAX,
@@ -196,10 +197,10 @@ fn decode_batch(body: &Bytes, ring: &ShardRing) -> Decoded {
     let parts = Parts::take(&mut batch, receipt.as_ref())?;
     if batch.prove {
         let is_get = |it: &v1::Operation| matches!(it.operation, Some(v1::operation::Operation::Get(_)));
-        let is_plain = parts.is_none() && batch.lock.is_none() && batch.transaction == 0;
+        let is_plain = batch.lock.is_none() && batch.transaction == 0;
         if !is_plain || batch.consistency() == v1::Consistency::Any || !batch.operations.iter().all(is_get) {
             return Err(Failure::invalid(
-                "a batch with `prove` must be linearizable, and have only gets, without parts or locks",
+                "a batch with `prove` must be linearizable, and have only gets, without locks",
             ));
         }
     }
@@ -330,6 +331,17 @@ fn decode_scan(body: &Bytes, ring: &ShardRing) -> Decoded {
             "a scan with `prove` must be linearizable, and must not name a snapshot",
         ));
     }
+    if let (Some(first), Some(last)) = (scan.keys.first(), scan.keys.last()) {
+        let is_in_range = *first >= scan.start && (scan.end.is_empty() || *last < scan.end);
+        let is_valid = is_in_range
+            && scan.keys.len() <= LOOKUP_KEYS_MAX
+            && scan.keys.is_sorted_by(|one, next| one < next);
+        if !is_valid || !scan.of_moment || scan.applied_index == 0 {
+            return Err(Failure::invalid(format!(
+                "a scan with keys must read a snapshot, and name at most {LOOKUP_KEYS_MAX} keys of its range, in order"
+            )));
+        }
+    }
     let page = Scan {
         part,
         names_part: scan.hash_range.is_some(),
@@ -338,6 +350,7 @@ fn decode_scan(body: &Bytes, ring: &ShardRing) -> Decoded {
         items_max,
         bytes_max: (scan.bytes_max != 0).then_some(scan.bytes_max as usize),
         keys_only: scan.keys_only,
+        keys: scan.keys,
         scan_id: scan.scan_id,
         applied_index: scan.applied_index,
         keep: scan.keep,

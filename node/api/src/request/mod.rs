@@ -326,6 +326,8 @@ pub struct Scan {
     /// A size that the page must not exceed, even if it is then empty.
     pub bytes_max: Option<usize>,
     pub keys_only: bool,
+    /// If not empty, the page of a snapshot has only these keys. They are in the range, and in ascending order.
+    pub keys: Vec<Bytes>,
     /// The id of the snapshot that the page reads or releases. Any other page ignores it.
     pub scan_id: u64,
     /// The version of the snapshot's view; 0 = this page pins it.

@@ -44,6 +44,8 @@ pub struct Transaction {
     pub standby_epoch: u64,
     /// The transaction has an idempotency key that was not claimed.
     pub waives_claim: bool,
+    /// The client has failed to prove its own read of these gets.
+    pub from_snapshot: bool,
     /// The spread counters that some of `operations` stand for.
     pub counters: Counters,
 }
@@ -121,8 +123,6 @@ pub enum StepAction {
         /// Whether the range lock of a query may have a predicate.
         narrows_queries: bool,
     },
-    /// Reads keys and ranges without locking them.
-    Read { operations: Vec<KeyOperation>, ranges: Vec<ScannedRange>, round: ReadRound },
     /// Applies the coordinator's decision.
     Finish(Decision),
     /// Like `PassVersion`, and also ends the shard's recordings, as a restore requires.
@@ -133,25 +133,6 @@ pub enum StepAction {
     ListLocks(usize),
     /// Asks the coordinator for its decision.
     Settle(IfUndecided),
-}
-
-/// Which of a read-only transaction's reads of one shard this is.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ReadRound {
-    Only,
-    /// The leader starts to observe the writes to what it has read.
-    First,
-    /// The read fails unless this observer has seen no write.
-    Second {
-        observer: u64,
-    },
-}
-
-impl ReadRound {
-    pub fn to_wire(self) -> v1::TransactionRead {
-        let observer = if let Self::Second { observer } = self { observer } else { 0 };
-        v1::TransactionRead { observe: self == Self::First, observer }
-    }
 }
 
 /// What a coordinator does when it is asked about a transaction that it has not decided.
@@ -218,7 +199,7 @@ pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
     let is_on =
         |operation: &KeyOperation| counters.is_empty() && Route::of_key(ring, &operation.key) == route;
     let bytes: usize = operations.iter().map(KeyOperation::entry_bytes).sum();
-    if bytes > TRANSACTION_BYTES_MAX && !(ranges.is_empty() && operations.iter().all(is_on)) {
+    if gets == 0 && bytes > TRANSACTION_BYTES_MAX && !(ranges.is_empty() && operations.iter().all(is_on)) {
         return Err(Failure::invalid(format!(
             "a transaction that checks a range or has keys outside its coordinator shard must have at most \
              {TRANSACTION_BYTES_MAX} bytes of keys and values, not {bytes}"
@@ -238,6 +219,7 @@ pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
         lock_owner,
         standby_epoch: message.standby_epoch,
         waives_claim: is_waived(body),
+        from_snapshot: message.from_snapshot,
         counters,
     };
     if !jobs.is_empty() {
@@ -262,15 +244,8 @@ pub fn step_from_wire(message: v1::TransactionStep) -> Result<StepRequest, Failu
     let id = message.transaction.or(matches!(step, Step::ListLocks(_)).then(v1::TransactionId::default));
     let transaction = id_from_wire(id.ok_or_else(unknown)?);
     let action = match step {
-        Step::Prepare(v1::TransactionPart { operations, ranges, read: Some(read), .. }) => StepAction::Read {
-            operations: operations_of(operations, is_unsupported_in_prepare)?,
-            ranges: ranges.into_iter().map(scanned).collect::<Result<_, _>>()?,
-            round: match read.observer {
-                0 if read.observe => ReadRound::First,
-                0 => ReadRound::Only,
-                observer => ReadRound::Second { observer },
-            },
-        },
+        // This is no prepare. After the error, a coordinator of 0.4.0 reads with locks.
+        Step::Prepare(v1::TransactionPart { read: Some(_), .. }) => return Err(unknown()),
         Step::Prepare(prepare) => StepAction::Prepare {
             narrows_queries: prepare.narrows_queries,
             clearance: (prepare.checked_index != 0)

@@ -14,7 +14,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use krita_json::{Filter, Path, Projection};
 /// Identifies a key, and does not place it. It must ignore hash tags, or all keys of a tag would collide.
-pub use krita_proto::routing::ring_position as key_hash;
+use krita_proto::routing::ring_position as key_hash;
 use krita_proto::v1;
 use prost::Message as _;
 

@@ -114,7 +114,7 @@ pub struct TransactionId {
     pub coordinator: ShardNumber,
     /// When the client's request began. If two transactions conflict, the older one has priority.
     pub began_ms: u64,
-    /// True if the transaction writes nothing on any shard, so that its locks may expire without a decision.
+    /// Set only by nodes of 0.4.0, which let the locks of such a transaction expire. It is part of the encoded id.
     pub read_only: bool,
     /// True if the transaction's adds may share their keys with other adds; see [`crate::escrow`]. Below feature
     /// version 21, such a transaction does not prepare on its coordinator.

@@ -19,7 +19,7 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 
 use crate::replica::expiry::ReadTime;
-use crate::replica::expiry::live_keys::{Effort, LiveKeys, PageError, live_keys};
+use crate::replica::expiry::live_keys::{Effort, LiveKeys, PageError, live_keys, named_keys};
 use crate::replica::reads::{
     AsOf, Stopped, index_failure, reread_value, reserve_read_memory, snapshot_ended,
 };
@@ -56,7 +56,12 @@ pub(super) async fn pinned_page(
     scan: &Scan,
 ) -> Result<Option<v1::ScanReply>, Failure> {
     let range = scan.range();
-    view.check_readable(&range)?;
+    if scan.keys.is_empty() {
+        view.check_readable(&range)?;
+    }
+    for key in &scan.keys {
+        view.check_readable(&KeyRange { start: key.clone(), end: successor(key) })?;
+    }
     view.check_counter_is_whole(&range).await?;
     let page = match view.is_misdirected(scan) {
         true => None,
@@ -174,8 +179,10 @@ async fn page_of(
     scan: &Scan,
     effort: Effort,
 ) -> Result<v1::ScanReply, PageError> {
-    let LiveKeys { slots, mut more } =
-        live_keys(&source.runtime, view, scan.part, &scan.range(), scan.items_max, effort).await?;
+    let LiveKeys { slots, mut more } = match scan.keys.is_empty() {
+        true => live_keys(&source.runtime, view, scan.part, &scan.range(), scan.items_max, effort).await?,
+        false => Box::pin(named_keys(view, scan.part, &scan.keys)).await?,
+    };
     let mut items = Vec::with_capacity(slots.len());
     let mut bytes = 0;
     let began = source.runtime.now();

@@ -1,30 +1,27 @@
 //! Reads what a transaction depends on without locking it, and detects later writes to it. Runs on the replica's core.
-//! `krita_node::transaction::read_only` has the correctness argument.
+//! `krita_node::transaction::shard_reader` has the correctness argument.
 //!
 //! An **observer** is a read set in the leader's memory, which the first write to that set removes. So do the end of
 //! the term, a change of ownership and the limits. Only an observer that still exists proves anything.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::Change;
-use krita_node_base::failure::Failure;
-use krita_node_machine::command::predicate::{Predicate, Written, key_hash};
+use krita_node_machine::command::predicate::{Predicate, Written};
 use krita_node_machine::command::step::{KeyRange, Step};
 use krita_node_machine::command::{WriteCommand, decode_commands};
-use krita_proto::ordering::CollectTree as _;
 use krita_proto::placement::PlacedRange;
 use krita_proto::routing::RangeDigest;
-use krita_proto::v1;
 use krita_raft::EntryKind;
 use krita_runtime::{Instant, Runtime};
 
 use crate::replica::Replica;
 use crate::replica::expiry::{Basis, ReadTime};
 use crate::replica::pages::view_digest;
-use crate::replica::reads::{AsOf, Stopped, index_failure, values_of};
+use crate::replica::reads::{AsOf, Stopped, index_failure};
 use crate::replica::source::ReadSource;
 
 /// The most observers of one shard, and how long each lasts. Every write checks all of them.
@@ -34,14 +31,9 @@ const OBSERVER_TTL: Duration = Duration::from_secs(3);
 /// The most unapplied entries that are searched for a write to a range.
 const UNAPPLIED_MAX: u64 = 1_024;
 
-/// The most slots that are in memory at once. A slot can contain its value.
-const LOOKUPS_MAX: usize = 32;
-
 /// The writes that remove an observer.
 #[derive(Clone)]
 pub struct ReadSet {
-    /// The hashes of the keys.
-    keys: BTreeSet<u64>,
     ranges: Vec<(KeyRange, Option<Predicate>)>,
 }
 
@@ -49,26 +41,16 @@ pub struct ReadSet {
 #[derive(Default)]
 pub struct Observers(VecDeque<(u64, Instant, ReadSet)>);
 
-/// A read of keys and ranges from one state.
+/// A read of ranges from one state.
 pub struct SetRead {
     source: Rc<ReadSource>,
-    keys: Vec<Bytes>,
-    time: ReadTime,
     /// Each range with the number of keys after which its digest may stop.
     ranges: Vec<(KeyRange, u64, ReadTime)>,
     filter: Option<PlacedRange>,
 }
 
-/// What a read returns of each key.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Detail {
-    Versions,
-    Values,
-}
-
 /// The result of a [`SetRead`].
 pub struct SetContent {
-    pub keys: Vec<v1::OperationResult>,
     pub ranges: Vec<RangeDigest>,
     /// No key of the ranges expires before this log time.
     pub live_until_ms: u64,
@@ -76,18 +58,17 @@ pub struct SetContent {
 
 impl ReadSet {
     /// Copies the ranges, so that an observer does not retain the buffer of its request.
-    pub fn new<'a>(keys: &[Bytes], ranges: impl Iterator<Item = (&'a KeyRange, Option<Predicate>)>) -> Self {
+    pub fn new<'a>(ranges: impl Iterator<Item = (&'a KeyRange, Option<Predicate>)>) -> Self {
         let ranges = ranges.map(|(KeyRange { start, end }, predicate)| {
             (KeyRange { start: Bytes::copy_from_slice(start), end: Bytes::copy_from_slice(end) }, predicate)
         });
-        Self { keys: keys.iter().map(|key| key_hash(key)).collect_tree(), ranges: ranges.collect() }
+        Self { ranges: ranges.collect() }
     }
 
-    fn covers(&self, key: &[u8], hash: u64, written: Written<'_>) -> bool {
-        self.keys.contains(&hash)
-            || self.ranges.iter().any(|(range, predicate)| {
-                range.contains(key) && predicate.as_ref().is_none_or(|it| it.covers(key, written))
-            })
+    fn covers(&self, key: &[u8], written: Written<'_>) -> bool {
+        self.ranges.iter().any(|(range, predicate)| {
+            range.contains(key) && predicate.as_ref().is_none_or(|it| it.covers(key, written))
+        })
     }
 }
 
@@ -132,8 +113,7 @@ impl Observers {
                 | Change::DeleteRange { .. }
                 | Change::DeleteWhere { .. } => continue,
             };
-            let hash = key_hash(key);
-            self.0.retain(|(.., set)| !set.covers(key, hash, written));
+            self.0.retain(|(.., set)| !set.covers(key, written));
         }
     }
 }
@@ -142,67 +122,22 @@ impl SetRead {
     /// Prepares a read of the current state. The caller must call [`Self::run`] before it awaits anything.
     pub fn new<'a>(
         replica: &Replica,
-        keys: Vec<Bytes>,
         ranges: impl Iterator<Item = (&'a KeyRange, u64)>,
         filter: Option<PlacedRange>,
     ) -> Self {
         let state = &replica.state;
         state.source.load.count_read();
-        keys.iter().for_each(|key| state.source.load.count_key(key));
         let ranges =
             ranges.map(|(range, keys_max)| (range.clone(), keys_max, state.time_of_range(Basis::Now, range)));
-        let time = state.time_of_keys(Basis::Now, keys.iter());
-        Self { source: state.source.clone(), keys, time, ranges: ranges.collect(), filter }
+        Self { source: state.source.clone(), ranges: ranges.collect(), filter }
     }
 
     /// Reads the state as of the first poll. It fails at a key whose expiry is not final yet.
-    pub async fn run(self, as_of: AsOf, detail: Detail) -> Result<SetContent, Stopped> {
-        let Self { source, time, .. } = &self;
+    pub async fn run(self, as_of: AsOf) -> Result<SetContent, Stopped> {
+        let source = &self.source;
         as_of.check(source)?;
         let view = source.store.pinned(source.shard).map_err(|error| index_failure(&error))?;
-        let keys: Vec<&[u8]> = self.keys.iter().map(|key| &key[..]).collect();
-        let mut content = SetContent { keys: Vec::new(), ranges: Vec::new(), live_until_ms: u64::MAX };
-        let values = match detail {
-            Detail::Values => values_of(source, as_of, time, &keys, None).await?,
-            Detail::Versions => Vec::new(),
-        };
-        // A single value may have been looked up again in a later state, which the ranges must not be combined with.
-        if detail == Detail::Versions || !self.ranges.is_empty() {
-            for chunk in keys.chunks(LOOKUPS_MAX) {
-                let slots = view.get_many(chunk).await.map_err(|error| index_failure(&error))?;
-                for (key, slot) in chunk.iter().zip(slots) {
-                    let version = match slot {
-                        Some(slot) if time.is_live(key, slot.deadline).map_err(Stopped::Postponed)? => {
-                            slot.version.0
-                        }
-                        Some(_) | None => 0,
-                    };
-                    content.keys.push(v1::OperationResult {
-                        version,
-                        existed: version != 0,
-                        ..Default::default()
-                    });
-                }
-            }
-        }
-        if values
-            .iter()
-            .zip(&content.keys)
-            .any(|(it, key)| it.as_ref().map_or(0, |it| it.version) != key.version)
-        {
-            return Err(Failure::conflict("a value was overwritten while it was being read").into());
-        }
-        if detail == Detail::Values {
-            let results = values.into_iter().map(|found| {
-                found.map_or_else(v1::OperationResult::default, |stored| v1::OperationResult {
-                    version: stored.version,
-                    existed: true,
-                    deadline: source.deadline_to_wire(stored.deadline, time),
-                    value: stored.value,
-                })
-            });
-            content.keys = results.collect();
-        }
+        let mut content = SetContent { ranges: Vec::new(), live_until_ms: u64::MAX };
         for (range, keys_max, time) in &self.ranges {
             let (digest, until_ms) = view_digest(source, &view, time, range, self.filter, *keys_max).await?;
             content.ranges.push(digest);
@@ -229,7 +164,7 @@ pub fn has_unapplied_write(replica: &Replica, set: &ReadSet) -> bool {
             && !command
                 .operations()
                 .iter()
-                .any(|it| it.action.is_exclusive() && set.covers(&it.key, key_hash(&it.key), Written::by(it)))
+                .any(|it| it.action.is_exclusive() && set.covers(&it.key, Written::by(it)))
     };
     let unrelated = replica.raft().entries(replica.applied().next(), last).filter(|entry| {
         entry.kind != EntryKind::Command

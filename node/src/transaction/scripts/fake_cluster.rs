@@ -260,7 +260,15 @@ impl FakeCluster {
                         deadline: None,
                     });
                 }
-                responder.message(&v1::BatchReply { results, ..v1::BatchReply::default() });
+                let applied_index = self.shard(shard.0).state.borrow().machine.applied_index();
+                let proof = v1::ReadProof {
+                    shard: shard.0,
+                    applied_index,
+                    changed_at: applied_index,
+                    ..Default::default()
+                };
+                let proof = request.proves.then_some(proof);
+                responder.message(&v1::BatchReply { results, proof, ..v1::BatchReply::default() });
             }
             other => unreachable!("no script sends {other:?}"),
         }

@@ -19,7 +19,7 @@ fn reads_without_locks_are_strictly_serializable() {
             "validations",
             "writes with range checks",
             "expiries",
-            "reads in two rounds",
+            "proved reads",
             "reads from snapshots",
             "range checks in one entry",
             "predicates",

@@ -21,6 +21,9 @@ const CHUNK_KEYS: usize = 500;
 /// The most keys that are read at once to fill a page when most stored keys belong to other hash ranges.
 const FILTERED_CHUNK_KEYS_MAX: usize = 2_000;
 
+/// How many named keys are looked up at once. A slot can contain its value.
+const LOOKUP_CHUNK_KEYS: usize = 32;
+
 /// The keys that one page examines, unless its [`Effort`] demands more.
 const EXAMINED_MAX: usize = 20_000;
 
@@ -102,6 +105,30 @@ pub(crate) async fn live_keys(
         }
         runtime.pause().await;
     }
+}
+
+/// Looks up the live ones of these keys, until their values fill a page.
+pub(crate) async fn named_keys(
+    view: &ShardView,
+    part: HashRange,
+    keys: &[Bytes],
+) -> Result<LiveKeys, PageError> {
+    let (filter, mut slots, mut value_bytes) = (view.filter(part), Vec::new(), 0);
+    for chunk in keys.chunks(LOOKUP_CHUNK_KEYS) {
+        if value_bytes >= PAGE_BYTES_MAX as u64 {
+            return Ok(LiveKeys { slots, more: true });
+        }
+        for (key, slot) in chunk.iter().zip(view.keys.get_many(chunk).await.map_err(PageError::Index)?) {
+            if let Some(slot) = slot
+                && filter.is_none_or(|part| part.contains_key(key))
+                && view.time.is_live(key, slot.deadline).map_err(PageError::Postponed)?
+            {
+                value_bytes += slot.value_length();
+                slots.push((key.clone(), slot));
+            }
+        }
+    }
+    Ok(LiveKeys { slots, more: false })
 }
 
 /// The first key from `start` on that may be live.
