@@ -68,6 +68,37 @@ struct Index {
     fields: Vec<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     unique: bool,
+    /// The index is unique per tag, and also serves queries across tags. Releases before 0.5.0 do not record this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    global_entries: bool,
+}
+
+impl Index {
+    fn from_wire(wire: v1::MetaIndex) -> Self {
+        let global_entries =
+            kritaclient::json::IndexKind::of(&wire).is_per_tag && wire.unique && !wire.per_tag;
+        let v1::MetaIndex { prefix, field, fields, unique, .. } = wire;
+        Self { prefix: Base64(prefix), field, fields, unique, global_entries }
+    }
+
+    fn to_wire(&self, name: &str) -> v1::MetaIndex {
+        let Self { prefix: Base64(prefix), field, fields, unique, global_entries } = self.clone();
+        v1::MetaIndex {
+            name: name.to_owned(),
+            prefix,
+            field,
+            fields,
+            unique,
+            global_entries,
+            ..Default::default()
+        }
+    }
+
+    /// Whether both accept the same writes. An earlier release neither records nor creates global entries on request,
+    /// so a standby that compared those would replace such an index again and again.
+    fn is_declared_like(&self, other: &Self) -> bool {
+        *self == Self { global_entries: self.global_entries, ..other.clone() }
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -192,9 +223,7 @@ impl Metadata {
             indexes: state
                 .indexes
                 .into_iter()
-                .map(|v1::MetaIndex { name, prefix, field, fields, unique, .. }| {
-                    (name, Index { prefix: Base64(prefix), field, fields, unique })
-                })
+                .map(|index| (index.name.clone(), Index::from_wire(index)))
                 .collect_tree(),
             quotas: state
                 .quotas
@@ -334,18 +363,10 @@ impl Metadata {
                 "an older kritactl made the backup, and could not store its fields; create it again"
             } else if present.lacks_tags_for(&index.fields) {
                 NO_HASH_TAGS
-            } else if present.indexes.get(name).is_some_and(|other| other != index) {
+            } else if present.indexes.get(name).is_some_and(|other| !other.is_declared_like(index)) {
                 "a different index has this name"
             } else {
-                let Index { prefix: Base64(prefix), field, fields, unique } = index.clone();
-                plan.changes.push(Change::CreateIndex(v1::MetaIndex {
-                    name: name.clone(),
-                    prefix,
-                    field,
-                    fields,
-                    unique,
-                    ..Default::default()
-                }));
+                plan.changes.push(Change::CreateIndex(index.to_wire(name)));
                 continue;
             };
             plan.is_incomplete = true;
@@ -624,6 +645,24 @@ mod tests {
         json["indexes"]["i"].as_object_mut().unwrap().retain(|name, _| name == "prefix" || name == "field");
         assert_eq!(json["indexes"]["i"]["field"], serde_json::json!([]));
         assert_eq!(plan(&json).skipped.len(), 1);
+    }
+
+    #[test]
+    fn restore_and_standby_keep_the_form_of_an_index_per_tag() {
+        let cluster = |indexes| Metadata {
+            has_hash_tags: true,
+            ..Metadata::of(v1::MetaSnapshot { indexes, ..Default::default() })
+        };
+        for (unique, per_tag) in [(true, true), (true, false), (false, true)] {
+            let (name, fields) = ("i".to_owned(), vec!["n".to_owned(), "{tag}".to_owned()]);
+            let index = v1::MetaIndex { name, prefix: "a/".into(), fields, unique, ..Default::default() };
+            let with_form = |per_tag| cluster(vec![v1::MetaIndex { per_tag, ..index.clone() }]);
+            let stored: Metadata = serde_json::from_value(serde_json::json!(with_form(per_tag))).unwrap();
+            let created = [Change::CreateIndex(v1::MetaIndex { global_entries: !per_tag, ..index.clone() })];
+            assert_eq!(stored.plan(&cluster(vec![])).changes, created);
+            assert_eq!(stored.mirror(&cluster(vec![])), created);
+            assert!(stored.mirror(&with_form(!per_tag)).is_empty());
+        }
     }
 
     #[test]

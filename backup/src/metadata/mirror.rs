@@ -110,19 +110,12 @@ impl Metadata {
     }
 
     fn indexes_not_in(&self, other: &Self) -> impl Iterator<Item = v1::MetaIndex> {
-        self.indexes.iter().filter(|(name, index)| other.indexes.get(*name) != Some(index)).map(
-            |(name, index)| {
-                let Index { prefix, field, fields, unique } = index.clone();
-                v1::MetaIndex {
-                    name: name.clone(),
-                    prefix: prefix.0,
-                    field,
-                    fields,
-                    unique,
-                    ..Default::default()
-                }
-            },
-        )
+        let has =
+            |name: &str, index: &Index| other.indexes.get(name).is_some_and(|it| it.is_declared_like(index));
+        self.indexes
+            .iter()
+            .filter(move |(name, index)| !has(name, index))
+            .map(|(name, index)| index.to_wire(name))
     }
 }
 

@@ -341,7 +341,8 @@ impl IndexChange {
     pub fn create(wire: v1::MetaIndex) -> Result<Self, Failure> {
         let creator = if wire.by_tenant { Creator::Tenant } else { Creator::ClusterAdmin };
         // The cluster's feature version decides the kind of terms; see `command`.
-        let index = NamedIndex::from_wire(v1::MetaIndex { instant_terms: false, ..wire })?;
+        let per_tag = !wire.global_entries;
+        let index = NamedIndex::from_wire(v1::MetaIndex { instant_terms: false, per_tag, ..wire })?;
         // A listing shows the tag as such a field. A copy of that definition would silently enforce nothing.
         let last = index.definition.fields.paths().last();
         if index.definition.is_unique() && last.is_some_and(|last| last.names() == [krita_json::TAG_FIELD]) {
@@ -376,12 +377,9 @@ impl IndexChange {
                 Some(_) => Err(Failure::new(ErrorCode::ConditionFailed, NAME_TAKEN)),
                 None => {
                     index.check().map_err(|refusal| Failure::invalid(refusal.to_string()))?;
-                    let mut index = index.with_id(IndexId(now_ms)).with_instant_terms();
-                    if index.definition.kind().is_per_tag {
-                        if state.tag_phase() != crate::TagPhase::On {
-                            return Err(Failure::invalid(NEEDS_TAGS));
-                        }
-                        index.definition.scope = Scope::Tags;
+                    let index = index.with_id(IndexId(now_ms)).with_instant_terms();
+                    if index.definition.kind().is_per_tag && state.tag_phase() != crate::TagPhase::On {
+                        return Err(Failure::invalid(NEEDS_TAGS));
                     }
                     Ok(Some(match creator {
                         Creator::ClusterAdmin => Command::CreateIndex(index),
@@ -450,6 +448,16 @@ mod tests {
         assert_eq!(create(&mut state, "by_email", "acct/", "email"), Ok(false));
         assert_eq!(create(&mut state, "by_email", "acct/", "mail"), Err(ErrorCode::ConditionFailed));
         assert_eq!(create(&mut state, "by_email", "user/", "email"), Err(ErrorCode::ConditionFailed));
+    }
+
+    #[test]
+    fn unique_index_per_tag_has_global_entries_only_on_request() {
+        for (global_entries, scope) in [(false, Scope::Tags), (true, Scope::All)] {
+            let declared = Uniqueness::PerTag.declare(&[Path::parse("n").unwrap()]);
+            let change = IndexChange::create(v1::MetaIndex { name: "n".into(), global_entries, ..declared });
+            let Ok(IndexChange::Create(index, _)) = change else { panic!("the request is valid") };
+            assert_eq!((index.definition.scope, index.definition.unique), (scope, Uniqueness::PerTag));
+        }
     }
 
     #[test]

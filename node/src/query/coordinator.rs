@@ -34,6 +34,7 @@ use crate::query::merge::{EXAMINED_MAX, Level, Merge, Round};
 use crate::query::node_reader::PARTS_MAX;
 use crate::query::plan::{self, Part};
 use crate::query::rounds::{Host, Reads, failure_of_request, timeout_ms};
+use crate::query::select::refuse_paging;
 use crate::query::service::Prepared;
 use crate::query::shapes::{Length, SHORT_EXAMINED_MAX, SHORT_TIME_MAX, Shapes};
 
@@ -272,8 +273,11 @@ impl<H: Host> Page<'_, H> {
         }
         let last_item = self.request.for_check.as_ref().and_then(|_| merge.last_item());
         let (mut page, position) = merge.finish();
-        if self.rules.only_last && position != Position::End && !self.request.is_satisfied_by(&page) {
-            return Err(NoPage::Long);
+        if position != Position::End && !self.request.is_satisfied_by(&page) {
+            refuse_paging(self.request, &position, self.reports.range_keys())?;
+            if self.rules.only_last {
+                return Err(NoPage::Long);
+            }
         }
         self.check_proofs()?;
         let returned = SHORT_EXAMINED_MAX.min(page.items.len() as u64);

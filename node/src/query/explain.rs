@@ -26,6 +26,7 @@ impl Reports {
         let Some(report) = report.filter(|report| report.budget.is_some()) else { return };
         let known = self.by_part.entry(part).or_default();
         known.budget = report.budget;
+        known.range_keys = known.range_keys.max(report.range_keys);
         // A last short round often scans, which says little about the page.
         if report.index_id != 0 || report.sorted {
             (known.index_id, known.sorted) = (report.index_id, report.sorted);
@@ -38,6 +39,11 @@ impl Reports {
     /// The budget with which the part's next round continues.
     pub(super) fn budget(&self, part: usize) -> Option<v1::SortBudget> {
         self.by_part.get(&part)?.budget
+    }
+
+    /// The keys in the query's range, if the shards had to read them all; otherwise 0.
+    pub(super) fn range_keys(&self) -> u64 {
+        self.by_part.values().fold(0, |keys, report| keys.saturating_add(report.range_keys))
     }
 
     /// One report for each part. That of a part that was not read has no budget.

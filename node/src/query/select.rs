@@ -1,20 +1,27 @@
 //! Finds the first matches of an ordered query that no index can supply in order: one across hash tags, whose index is
 //! per tag. Each part reads the shard's whole range, and keeps the matches that come next.
+//!
+//! Paging through such a query takes quadratic time, so [`refuse_paging`] allows that only for a small range. A query
+//! that needs one page takes linear time, and may have any range.
 
 use bytes::Bytes;
 use krita_engine::Direction;
 use krita_json::{OrderedFilter, Path, TermKind};
-use krita_node_api::range::query::Query;
+use krita_node_api::range::advice::useful_index;
+use krita_node_api::range::position::Position;
+use krita_node_api::range::query::{ClientQuery, Query};
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_replica::replica::reads::{Stopped, index_failure};
 use krita_proto::error::ErrorCode;
+use krita_proto::routing::SCAN_ITEMS_DEFAULT;
 
 use crate::query::progress::{NOMINEE_BYTES, Nominee, Progress};
+use crate::query::unsortable::is_past_terms;
 use crate::query::view_reader::{CHUNK_MAX, ViewReader};
 
-const TOO_SLOW: &str = "its index is per tag, so the query must scan its whole range; raise the timeout, query one \
-                        tag, or create an index that is not per tag";
+/// The most keys in the range of a query that reads them all again for each page.
+pub(super) const PAGED_KEYS_MAX: u64 = 10_000;
 
 /// The first matches that are ahead of the part's position.
 #[derive(Default)]
@@ -24,6 +31,29 @@ pub(super) struct Selection {
     /// Whether further matches follow them. There is then at least one nominee.
     pub(super) is_truncated: bool,
     pub(super) examined: usize,
+}
+
+/// Fails if the caller would continue from `end`, after a page for which the shards have selected among `range_keys`.
+///
+/// A caller that asks for a small first page, and not as a loop, may want no more. It fails only if it continues.
+pub(super) fn refuse_paging(request: &ClientQuery, end: &Position, range_keys: u64) -> Result<(), Failure> {
+    let query = &*request.query;
+    let Some(field) = query.order_by.as_ref().filter(|_| range_keys > PAGED_KEYS_MAX) else { return Ok(()) };
+    let is_loop =
+        request.auto_snapshot || request.start != Position::Start || request.items_max >= SCAN_ITEMS_DEFAULT;
+    if !is_loop || is_past_terms(query.direction, end) {
+        return Ok(());
+    }
+    let limit = format!("in several pages of a range with more than {PAGED_KEYS_MAX} keys");
+    Err(Failure::invalid(needs_index(query, field, &limit)))
+}
+
+fn needs_index(query: &Query, field: &Path, limit: &str) -> String {
+    let command = useful_index(query).expect("an index can serve any order").command();
+    format!(
+        "cannot order by {field} {limit}: its index is per tag, so each page scans the whole range; query one tag, \
+         or create an index for all tags with `{command}`"
+    )
 }
 
 /// Selects up to `items_max` matches, which take about half of `bytes_max` or less.
@@ -41,9 +71,7 @@ pub(super) async fn select(
     let mut dropped: Option<Bytes> = None;
     loop {
         reader.slice.proceed().await.map_err(|failure| match failure.code {
-            ErrorCode::DeadlineExceeded => {
-                Failure::new(failure.code, format!("cannot order by {field} in time: {TOO_SLOW}"))
-            }
+            ErrorCode::DeadlineExceeded => Failure::new(failure.code, needs_index(query, field, "in time")),
             _ => failure,
         })?;
         let item = scan.next().await.map_err(|error| index_failure(&error))?;

@@ -70,6 +70,8 @@ pub(super) struct ShardRead<'a> {
     /// Those of them that count against `limits.examined_max`: not the work of sorting, nor that before the part first
     /// advanced. The next round would have to repeat such work.
     charged: usize,
+    /// See [`v1::ShardReport::range_keys`].
+    range_keys: u64,
 }
 
 /// Whether to continue reading. `Break` means that the part ends at [`ShardRead::end`].
@@ -121,6 +123,7 @@ impl<'a> ShardRead<'a> {
             scan: None,
             examined: 0,
             charged: 0,
+            range_keys: 0,
         }
     }
 
@@ -170,7 +173,13 @@ impl<'a> ShardRead<'a> {
             examined: self.examined as u64,
             examined_to: if flow.is_break() { self.end.into() } else { Bytes::new() },
             used_index: index.is_some(),
-            report: Some(v1::ShardReport { budget: Some(budget), index_id, sorted, type_mismatch }),
+            report: Some(v1::ShardReport {
+                budget: Some(budget),
+                index_id,
+                sorted,
+                type_mismatch,
+                range_keys: self.range_keys,
+            }),
             ..part
         }
     }
@@ -188,6 +197,7 @@ impl<'a> ShardRead<'a> {
             select(self.reader, (self.query, field, self.rules.terms), self.keys, &self.progress, limits)
                 .await?;
         self.examined += selection.examined;
+        self.range_keys = selection.examined as u64;
         // The next part would read the whole range again, so only the items and the bytes limit this one.
         (self.bounds.limits.examined_max, self.bounds.stop_at) = (usize::MAX, self.bounds.deadline);
         let flow = self.examine_all(&selection.nominees, None, &mut Tally::default()).await?;

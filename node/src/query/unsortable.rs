@@ -126,6 +126,11 @@ impl WholeRead<'_> {
     }
 }
 
+/// Whether all matches that have a term precede this position of an ordered query.
+pub(super) fn is_past_terms(direction: Direction, position: &Position) -> bool {
+    *position == Position::End || position.to_wire().starts_with(marker(direction))
+}
+
 /// What stands in for the term of a match that has none.
 fn marker(direction: Direction) -> &'static [u8] {
     if direction == Direction::Forward { &[u8::MAX] } else { &[0] }

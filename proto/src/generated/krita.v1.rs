@@ -4239,6 +4239,10 @@ pub struct MetaIndex {
     /// In the cluster's metadata: the index has no global entries.
     #[prost(bool, tag = "29")]
     pub per_tag: bool,
+    /// In a request for an index that is unique per tag: it also gets global entries, like those from before feature
+    /// version 23. A restore and a standby set this to keep such an index's form. Releases before 0.5.0 ignore it.
+    #[prost(bool, tag = "30")]
+    pub global_entries: bool,
 }
 /// A step in rebuilding an index with instant terms.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6995,6 +6999,9 @@ pub struct ShardReport {
     /// As in QueryReply.
     #[prost(string, tag = "4")]
     pub type_mismatch: ::prost::alloc::string::String,
+    /// The number of keys in the shard's range, if it had to read them all because no index has the query's order.
+    #[prost(uint64, tag = "5")]
+    pub range_keys: u64,
 }
 /// A position in a query's order on one shard. A sort key is the key, or with `order_by` the term followed by the key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

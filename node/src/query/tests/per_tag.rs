@@ -5,6 +5,7 @@ use krita_node_machine::indexes::{ID_BYTES, Scope, entry_prefix};
 use krita_node_machine::spaces::INDEXES;
 
 use super::*;
+use crate::query::select::PAGED_KEYS_MAX;
 
 fn inside(tag: &str, query: v1::Query) -> v1::Query {
     v1::Query { start: format!("d/{{{tag}}}/").into(), end: format!("d/{{{tag}}}0").into(), ..query }
@@ -44,6 +45,32 @@ fn query_across_tags_is_correct_and_explains_why_it_is_slow() {
         );
         let page = fixture.page(&inside("b", filtered("n = 37"))).await.unwrap();
         assert_eq!((keys_of(&page.items), page.examined, &page.index[..]), (vec!["d/{b}/001"], 1, "n"));
+    });
+}
+
+#[test]
+fn large_range_across_tags_is_ordered_only_for_one_page() {
+    run(async |fixture| {
+        fixture.create_index_per_tag("d/", "n").await;
+        fixture.fill(PAGED_KEYS_MAX as usize, |number| format!(r#"{{"n": {number}}}"#)).await;
+        let listing = ordered("n", all());
+        assert!(!fixture.page(&listing).await.unwrap().cursor.is_empty());
+
+        fixture.write(1, [put("d/{a}/x", r#"{"n": -1}"#)]).await;
+        let first = v1::Query { items_max: 2, ..listing.clone() };
+        let page = fixture.page(&first).await.unwrap();
+        assert_eq!(keys_of(&page.items), ["d/{a}/x", "d/00000"]);
+        let in_loop = v1::Query { auto_snapshot: true, ..first.clone() };
+        for query in [listing, in_loop.clone(), v1::Query { cursor: page.cursor, ..first }] {
+            let failure = fixture.page(&query).await.unwrap_err();
+            assert_eq!(failure.code, ErrorCode::InvalidArgument);
+            let command = "`kritactl index create d_by_n --prefix d/ --field n`";
+            assert!(failure.message.ends_with(command), "{failure:?}");
+        }
+        let few = v1::Query { auto_snapshot: true, ..ordered("n", filtered("n < 1")) };
+        for query in [few, v1::Query { last_page: true, ..in_loop }] {
+            assert_eq!(fixture.page(&query).await.unwrap().items, page.items);
+        }
     });
 }
 
