@@ -10,7 +10,7 @@ use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
 
-use crate::batching::Outcomes;
+use crate::batch_outcomes::Outcomes;
 
 /// The outcomes of a batch in progress. They are audited even if the client disconnects first.
 pub(super) struct AuditedBatch<'a> {

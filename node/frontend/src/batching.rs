@@ -1,7 +1,8 @@
 //! Executes a gRPC or REST batch over any keys. An atomic batch is one transaction, and a batch with `lock` is a read
 //! for update (`locking`). Any other batch is split by slice (`batch_plan`), and each part succeeds or fails alone.
 //! Slices never change, so a retry groups the same writes under the same request id, even if shards have split or
-//! merged since. `batch_sender` sends the parts of each shard in one request.
+//! merged since. `batch_sender` sends the parts of each shard in one request, and `batch_gets` makes a batch of only
+//! gets show one point in time.
 
 use std::time::Duration;
 
@@ -14,29 +15,30 @@ use krita_node_api::request::lock::take_filters;
 use krita_node_api::request::long_poll::to_milliseconds;
 use krita_node_base::failure::Failure;
 use krita_proto::batch::Part;
-use krita_proto::counter::{self, COUNTER_BYTES_MAX};
+use krita_proto::counter;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::placement::{KeyPlacement, hash_tag};
 use krita_proto::queue::{for_coordinator, for_routing};
 use krita_proto::ring::HashRange;
-use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, choose_coordinator, coordinator_key};
+use krita_proto::routing::{BATCH_OPERATIONS_MAX, choose_coordinator, coordinator_key};
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
 use krita_proto::v1::operation::Operation as Kind;
-use prost::Message as _;
 
 use crate::anchors::Anchor;
 use crate::batch_audit::AuditedBatch;
+use crate::batch_gets::Answers;
+use crate::batch_outcomes::Outcomes;
 use crate::batch_plan::{Failures, Identity, Next, Plan, Record};
 use crate::batch_sender::{PartReply, Sender};
 use crate::deadline::Deadline;
 use crate::executor::Scope;
 use crate::gateway::Gateway;
 use crate::settling::{atomic_id, session_slice};
-use crate::{batch_plan, counters, divided_writes, idempotency, locking, queues};
+use crate::{batch_gets, batch_plan, counters, divided_writes, idempotency, locking, queues};
 
 /// The maximum number of requests that one batch has in flight.
 pub(super) const PARTS_AT_ONCE: usize = 64;
@@ -304,22 +306,47 @@ fn coordinator_slice(
     SliceNumber(placement.slice_of(key, slice_count))
 }
 
-/// Executes the parts of a batch that is not atomic, in rounds: a part whose hash range has moved is planned again.
+/// Executes a batch that is not atomic.
 async fn execute_by_slice(
     gateway: &Gateway,
     caller: &Caller,
-    request: v1::KeyBatch,
+    mut request: v1::KeyBatch,
     limit: Option<Duration>,
 ) -> Result<v1::KeyBatchReply, Failure> {
-    let v1::KeyBatch { ref operations, request_id, timeout_ms, consistency, .. } = request;
+    let consistency = v1::Consistency::try_from(request.consistency);
+    let needs_one_instant =
+        matches!(consistency, Ok(v1::Consistency::Linearizable | v1::Consistency::Available))
+            && request.operations.len() > 1
+            && request.operations.iter().all(is_get);
+    if matches!(consistency, Ok(v1::Consistency::PerKey)) {
+        request.set_consistency(v1::Consistency::Linearizable);
+    }
+    let v1::KeyBatch { ref operations, request_id, timeout_ms, .. } = request;
     let deadline = gateway.deadline(timeout_ms, limit);
-    let mut ring = gateway.ring()?;
     let mut audited = AuditedBatch::new(gateway.auditor(), caller, operations);
     let outcomes = &mut audited.outcomes;
     let claimed = idempotency::claim_batch(gateway, caller, operations, request_id, deadline).await;
     let caller = &claimed.inspect_err(|failure| {
         outcomes.insert_error(SliceNumber::NONE, &Vec::from_iter(0..operations.len()), failure)
     })?;
+    match needs_one_instant {
+        true => Box::pin(batch_gets::read(gateway, caller, &request, deadline, outcomes)).await?,
+        false => send_parts(gateway, caller, &request, deadline, outcomes, &Answers::default()).await?,
+    }
+    Ok(audited.into_reply())
+}
+
+/// Executes the operations that have no outcome yet, in rounds: a part whose hash range has moved is planned again.
+pub(super) async fn send_parts(
+    gateway: &Gateway,
+    caller: &Caller,
+    request: &v1::KeyBatch,
+    deadline: Deadline,
+    outcomes: &mut Outcomes,
+    answers: &Answers,
+) -> Result<(), Failure> {
+    let v1::KeyBatch { ref operations, request_id, consistency, .. } = *request;
+    let mut ring = gateway.ring()?;
     let identity = match caller.idempotency() {
         Some(_) => Identity::IdempotencyKey,
         None if request_id.is_some_and(|id| id.session != 0) => Identity::RequestId,
@@ -330,6 +357,10 @@ async fn execute_by_slice(
         Some(slices) => plan.parts_by(&ring, |key| slices.of_key(key)),
         None => plan.parts(&ring),
     };
+    parts.retain_mut(|part| {
+        part.positions.retain(|position| !outcomes.has_outcome(*position));
+        !part.positions.is_empty()
+    });
     // A slice's record decides how its writes fail, because this node may know another feature version than the node of
     // the first attempt. A shard rejects a receipt of the other mode as a reused key, and applies nothing.
     let modes = match gateway.meta().feature() >= Feature::SeparateFailures.version() {
@@ -341,14 +372,16 @@ async fn execute_by_slice(
         let sender = Sender {
             clock: gateway.runtime(),
             deadline,
-            batch: &request,
+            batch: request,
             caller,
             falls_back: gateway.backend().reads_fall_back(),
-            send: |caller: Caller, batch: v1::Batch, left: Duration| async move {
+            send: |caller: Caller, mut batch: v1::Batch, left: Duration| async move {
                 if batch.consistency != consistency {
                     gateway.count_fallback_read();
                 }
-                gateway.execute_part(&caller, &batch, Some(left), Scope::Part).await
+                batch.prove = answers.prove && batch.consistency == consistency;
+                let reply = gateway.execute_part(&caller, &batch, Some(left), Scope::Part).await;
+                reply.inspect(|reply| answers.proofs.borrow_mut().push(reply.proof))
             },
         };
         while !parts.is_empty() {
@@ -373,7 +406,7 @@ async fn execute_by_slice(
             };
             sender.send_all(&ring, round, finish).await;
             for part in divided {
-                match Box::pin(apply_divided(gateway, caller, &request, &part, deadline)).await {
+                match Box::pin(apply_divided(gateway, caller, request, &part, deadline)).await {
                     Ok(reply) => outcomes.insert_reply(part.slice, &part.positions, reply),
                     Err(failure) => outcomes.fail_part(&part, failure),
                 }
@@ -390,7 +423,7 @@ async fn execute_by_slice(
         }
         parts = of_other_mode;
     }
-    Ok(audited.into_reply())
+    Ok(())
 }
 
 /// Applies a part that has a request id, and whose writes no shard can execute together.
@@ -499,69 +532,6 @@ fn validate(request: &v1::KeyBatch) -> Result<(), Failure> {
         true => invalid("a batch must not contain the same key twice"),
         false => Ok(()),
     }
-}
-
-/// The bytes that a response reserves for each outcome: enough for a result without a value, a counter, or an error.
-const OUTCOME_BYTES: usize = 120;
-
-/// Collects the outcomes of a batch's parts in the order of the request, within the size limit of a response.
-pub(super) struct Outcomes {
-    outcomes: Vec<v1::KeyOutcome>,
-    bytes: usize,
-}
-
-impl Outcomes {
-    pub(super) fn new(operations: usize) -> Self {
-        Self { outcomes: vec![v1::KeyOutcome::default(); operations], bytes: OUTCOME_BYTES * operations }
-    }
-
-    /// Stores the results of a part. A value that does not fit is replaced by an error. A counter always fits, so an
-    /// add that was applied is never reported as failed.
-    pub(super) fn insert_reply(&mut self, slice: SliceNumber, positions: &[usize], reply: v1::BatchReply) {
-        let stale_at = if reply.stale { reply.applied_index } else { 0 };
-        for (position, result) in positions.iter().zip(reply.results) {
-            let bytes = self.bytes + result.encoded_len();
-            let outcome = if bytes > ENTRY_BYTES_MAX && result.value.len() > COUNTER_BYTES_MAX {
-                Outcome::Error(value_does_not_fit().to_wire())
-            } else {
-                self.bytes = bytes;
-                Outcome::Result(result)
-            };
-            self.outcomes[*position] = v1::KeyOutcome { shard: slice.0, outcome: Some(outcome), stale_at };
-        }
-    }
-
-    /// Stores the results of a part, and an error for each value that the shard has omitted.
-    fn insert_part(&mut self, part: &batch_plan::Part, PartReply { reply, omitted }: PartReply) {
-        self.insert_reply(part.slice, &part.positions, reply);
-        for index in omitted {
-            self.insert_error(part.slice, &[part.positions[index as usize]], &value_does_not_fit());
-        }
-    }
-
-    /// Stores the same error for every operation of a part.
-    pub(super) fn insert_error(&mut self, slice: SliceNumber, positions: &[usize], failure: &Failure) {
-        let outcome = Some(Outcome::Error(failure.to_wire()));
-        for position in positions {
-            self.outcomes[*position] =
-                v1::KeyOutcome { shard: slice.0, outcome: outcome.clone(), stale_at: 0 };
-        }
-    }
-
-    /// Stores a part's error. The operation index in the error is translated from the part to the whole request.
-    fn fail_part(&mut self, part: &batch_plan::Part, failure: Failure) {
-        let position = part.positions.get(failure.operation as usize).copied().unwrap_or(0);
-        let operation = u32::try_from(position).unwrap_or(u32::MAX);
-        self.insert_error(part.slice, &part.positions, &Failure { operation, ..failure });
-    }
-
-    pub(super) fn into_reply(self) -> v1::KeyBatchReply {
-        v1::KeyBatchReply { outcomes: self.outcomes, lock_owner: None }
-    }
-}
-
-fn value_does_not_fit() -> Failure {
-    Failure::invalid("the batch's values exceed the response size limit; get this key separately")
 }
 
 #[cfg(test)]
@@ -719,22 +689,5 @@ mod tests {
         ] {
             assert!(validate(&request).is_err(), "{request:?}");
         }
-    }
-
-    #[test]
-    fn sum_is_returned_even_if_the_response_is_full() {
-        let result = |value: Bytes| v1::OperationResult { value, ..Default::default() };
-        let results = vec![
-            result(vec![0; ENTRY_BYTES_MAX - 3 * OUTCOME_BYTES - 8].into()),
-            result(counter::format(i64::MIN)),
-            result(vec![0; 100].into()),
-        ];
-        let mut outcomes = Outcomes::new(3);
-        outcomes.insert_reply(SliceNumber(1), &[0, 1, 2], v1::BatchReply { results, ..Default::default() });
-        let is_result = |outcome: &v1::KeyOutcome| matches!(outcome.outcome, Some(Outcome::Result(_)));
-        assert_eq!(
-            outcomes.into_reply().outcomes.iter().map(is_result).collect::<Vec<_>>(),
-            [true, true, false]
-        );
     }
 }

@@ -2,6 +2,7 @@
 //! authorizes and executes it as the message that a native client would send. Each core has one gateway.
 
 use std::borrow::Cow;
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use krita_net::{Lane, MemoryBudget};
 use krita_node_api::access::{Auditor, Authorizer, Caller, Origin};
 use krita_node_api::context::{Lifecycle, LocalNode, MetaView, RunningConfig};
 use krita_node_api::metrics;
-use krita_node_api::metrics::{CoreMetrics, Limit, RequestMeter};
+use krita_node_api::metrics::{CoreMetrics, Limit, ReadBy, RequestMeter};
 use krita_node_api::request::long_poll::LongPoll;
 use krita_node_api::tracer::Tracer;
 use krita_node_base::failure::Failure;
@@ -21,6 +22,7 @@ use krita_node_base::shares::{ScanMemory, ScanShares, ScanSlot};
 use krita_node_meta::Setting;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, RequestMessage};
+use krita_proto::marks::Marks;
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_proto::sharding::ShardRing;
 use krita_proto::trace_context::TraceContext;
@@ -77,6 +79,7 @@ pub(crate) struct Gateway {
     tracer: Rc<Tracer>,
     probes: Rc<Probes>,
     floors: Rc<Floors>,
+    marks: RefCell<Marks>,
     backend: Box<dyn Backend>,
     management: Box<dyn Management>,
 }
@@ -111,6 +114,7 @@ impl Gateway {
             tracer: Tracer::new(handles.runtime, &handles.node.input().spans),
             probes: Rc::new(Probes::new(handles.runtime.clone())),
             floors: Floors::new(handles.runtime.clone(), handles.node.clone(), backend.clone()),
+            marks: RefCell::default(),
             backend: Box::new(backend.clone()),
             management: Box::new(backend),
         }
@@ -438,6 +442,15 @@ impl Gateway {
 
     pub(super) fn cors(&self) -> &Cors {
         &self.cors
+    }
+
+    /// What this core's batches of gets have learned about the shards.
+    pub(super) fn marks(&self) -> &RefCell<Marks> {
+        &self.marks
+    }
+
+    pub(super) fn count_read(&self, by: ReadBy) {
+        self.metrics.queries.count_read(by);
     }
 
     pub(super) fn floors(&self) -> &Rc<Floors> {

@@ -19,6 +19,8 @@ mod attempts;
 mod audited_sink;
 pub mod backend;
 mod batch_audit;
+mod batch_gets;
+mod batch_outcomes;
 mod batch_plan;
 mod batch_sender;
 mod batching;

@@ -19,7 +19,8 @@ use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 
 use crate::backend::Backend;
-use crate::batching::{Outcomes, divide, key_of};
+use crate::batch_outcomes::Outcomes;
+use crate::batching::{divide, key_of};
 use crate::deadline::Deadline;
 use crate::executor::Scope;
 use crate::gateway::Gateway;

@@ -264,7 +264,7 @@ where
 fn may_fall_back(batch: &v1::Batch, by_default: bool) -> bool {
     let may = match v1::Consistency::try_from(batch.consistency) {
         Ok(v1::Consistency::Available) => true,
-        Ok(v1::Consistency::Linearizable) => by_default,
+        Ok(v1::Consistency::Linearizable | v1::Consistency::PerKey) => by_default,
         Ok(v1::Consistency::Any) | Err(_) => false,
     };
     may && batch.operations.iter().all(is_get)

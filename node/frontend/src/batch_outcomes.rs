@@ -1,0 +1,118 @@
+//! The outcomes of a REST or gRPC batch in progress, on the core that received it.
+
+use krita_node_base::failure::Failure;
+use krita_proto::counter::COUNTER_BYTES_MAX;
+use krita_proto::routing::ENTRY_BYTES_MAX;
+use krita_proto::sharding::SliceNumber;
+use krita_proto::v1;
+use krita_proto::v1::key_outcome::Outcome;
+use prost::Message as _;
+
+use crate::batch_plan::Part;
+use crate::batch_sender::PartReply;
+
+/// The bytes that a response reserves for each outcome: enough for a result without a value, a counter, or an error.
+const OUTCOME_BYTES: usize = 120;
+
+/// Collects the outcomes of a batch's parts in the order of the request, within the size limit of a response.
+pub(super) struct Outcomes {
+    outcomes: Vec<v1::KeyOutcome>,
+    bytes: usize,
+}
+
+impl Outcomes {
+    pub(super) fn new(operations: usize) -> Self {
+        Self { outcomes: vec![v1::KeyOutcome::default(); operations], bytes: OUTCOME_BYTES * operations }
+    }
+
+    /// Stores the results of a part. A value that does not fit is replaced by an error. A counter always fits, so an
+    /// add that was applied is never reported as failed.
+    pub(super) fn insert_reply(&mut self, slice: SliceNumber, positions: &[usize], reply: v1::BatchReply) {
+        let stale_at = if reply.stale { reply.applied_index } else { 0 };
+        for (position, result) in positions.iter().zip(reply.results) {
+            let bytes = self.bytes + result.encoded_len();
+            let outcome = if bytes > ENTRY_BYTES_MAX && result.value.len() > COUNTER_BYTES_MAX {
+                Outcome::Error(value_does_not_fit().to_wire())
+            } else {
+                self.bytes = bytes;
+                Outcome::Result(result)
+            };
+            self.outcomes[*position] = v1::KeyOutcome { shard: slice.0, outcome: Some(outcome), stale_at };
+        }
+    }
+
+    /// Stores the results of a part, and an error for each value that the shard has omitted.
+    pub(super) fn insert_part(&mut self, part: &Part, PartReply { reply, omitted }: PartReply) {
+        self.insert_reply(part.slice, &part.positions, reply);
+        for index in omitted {
+            self.insert_error(part.slice, &[part.positions[index as usize]], &value_does_not_fit());
+        }
+    }
+
+    /// Stores the same error for every operation of a part.
+    pub(super) fn insert_error(&mut self, slice: SliceNumber, positions: &[usize], failure: &Failure) {
+        let outcome = Some(Outcome::Error(failure.to_wire()));
+        for position in positions {
+            self.outcomes[*position] =
+                v1::KeyOutcome { shard: slice.0, outcome: outcome.clone(), stale_at: 0 };
+        }
+    }
+
+    /// Stores a part's error. The operation index in the error is translated from the part to the whole request.
+    pub(super) fn fail_part(&mut self, part: &Part, failure: Failure) {
+        let position = part.positions.get(failure.operation as usize).copied().unwrap_or(0);
+        let operation = u32::try_from(position).unwrap_or(u32::MAX);
+        self.insert_error(part.slice, &part.positions, &Failure { operation, ..failure });
+    }
+
+    pub(super) fn has_outcome(&self, position: usize) -> bool {
+        self.outcomes[position].outcome.is_some()
+    }
+
+    /// Whether no quorum has confirmed one of the results.
+    pub(super) fn has_stale(&self) -> bool {
+        self.outcomes.iter().any(|outcome| outcome.stale_at != 0)
+    }
+
+    /// Removes all results, and returns their positions. The errors remain.
+    pub(super) fn discard_results(&mut self) -> Vec<usize> {
+        self.bytes = OUTCOME_BYTES * self.outcomes.len();
+        let positions = self.outcomes.iter_mut().enumerate().filter_map(|(position, it)| {
+            it.outcome.take_if(|outcome| matches!(outcome, Outcome::Result(_))).map(|_| position)
+        });
+        positions.collect()
+    }
+
+    pub(super) fn into_reply(self) -> v1::KeyBatchReply {
+        v1::KeyBatchReply { outcomes: self.outcomes, lock_owner: None }
+    }
+}
+
+fn value_does_not_fit() -> Failure {
+    Failure::invalid("the batch's values exceed the response size limit; get this key separately")
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use krita_proto::counter;
+
+    use super::*;
+
+    #[test]
+    fn sum_is_returned_even_if_the_response_is_full() {
+        let result = |value: Bytes| v1::OperationResult { value, ..Default::default() };
+        let results = vec![
+            result(vec![0; ENTRY_BYTES_MAX - 3 * OUTCOME_BYTES - 8].into()),
+            result(counter::format(i64::MIN)),
+            result(vec![0; 100].into()),
+        ];
+        let mut outcomes = Outcomes::new(3);
+        outcomes.insert_reply(SliceNumber(1), &[0, 1, 2], v1::BatchReply { results, ..Default::default() });
+        let is_result = |outcome: &v1::KeyOutcome| matches!(outcome.outcome, Some(Outcome::Result(_)));
+        assert_eq!(
+            outcomes.into_reply().outcomes.iter().map(is_result).collect::<Vec<_>>(),
+            [true, true, false]
+        );
+    }
+}
