@@ -55,7 +55,7 @@ impl Store {
     }
 
     /// Counts every key of the shard as changed by the last applied entry, in all later views. This is for changes
-    /// that the store cannot see, such as those of ownership.
+    /// that the store cannot see, such as those of ownership, or the completion of a derived space.
     pub fn raise_floor(&self, shard: ShardId) {
         if let Some(state) = self.inner.shards.borrow_mut().get_mut(&shard) {
             state.raise_floor();

@@ -22,6 +22,7 @@
 use krita_engine::{BULK_DELETES_MIN, Change};
 use krita_node_base::events;
 use krita_node_base::wire::Payload;
+use krita_node_machine::command::index::IndexStep;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::{Commands, WriteCommand, decode_commands, is_compressed};
 use krita_node_machine::{Applied as Executed, EntryCursor, Machine, Outcome};
@@ -391,6 +392,11 @@ impl Replica {
         let Some(step) = command.step() else { return };
         if matches!(step, Step::Adopt(_)) {
             source.store.reject_earlier_copies(source.shard);
+        }
+        // A key that was deleted or changed before the build reached it has left no stale entry. A query that follows
+        // the index cannot see that change.
+        if matches!(step, Step::Index(IndexStep::Build(batch)) if batch.next.is_empty()) {
+            source.store.raise_floor(source.shard);
         }
         source.set_ownership(Some(machine.ownership()));
         if let Some(role) = &mut self.role {

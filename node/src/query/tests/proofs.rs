@@ -11,17 +11,24 @@ async fn fill(fixture: &Fixture) {
     fixture.write(1, values.map(|(key, value)| put(key, value))).await;
 }
 
-/// Reads shard 1 with a proof.
-async fn part(fixture: &Fixture, query: v1::Query, items_max: u32) -> v1::ShardPage {
-    let request = v1::QueryShards {
+/// Asks shard 1 for a part with a proof.
+fn request(query: v1::Query, items_max: u32) -> v1::QueryShards {
+    v1::QueryShards {
         query: Some(v1::Query { prove: true, timeout_ms: 5_000, ..query }),
         positions: vec![v1::QueryPosition { shard: 1, ..Default::default() }],
         items_max,
         bytes_max: 1 << 20,
         examined_max: 1_000,
         ..Default::default()
-    };
+    }
+}
+
+async fn serve(fixture: &Fixture, request: v1::QueryShards) -> v1::ShardPage {
     fixture.network.service.serve_local(request, None, TIMEOUT).await.unwrap().shards.remove(0)
+}
+
+async fn part(fixture: &Fixture, query: v1::Query, items_max: u32) -> v1::ShardPage {
+    serve(fixture, request(query, items_max)).await
 }
 
 #[test]
@@ -69,5 +76,24 @@ fn part_is_read_again_once_its_prepared_write_has_committed() {
         let proof = page.proof.unwrap();
         assert_eq!(keys_of(&page.items), ["d/1", "d/2", "d/5"]);
         assert!(!proof.unsettled && before < proof.changed_at && proof.changed_at <= proof.applied_index);
+    });
+}
+
+#[test]
+fn proof_of_a_new_index_covers_the_keys_that_were_deleted_before_its_build() {
+    run(async |fixture| {
+        fill(&fixture).await;
+        let mark = part(&fixture, filtered("a = 2"), 9).await.proof.unwrap().applied_index;
+        fixture
+            .write(1, ["d/1", "d/3", "d/5"].map(|key| Operation::delete(key.into(), Condition::None)))
+            .await;
+        let index = fixture.declare_index("d/", "a");
+        fixture.build_index(1, &index, Vec::new()).await;
+        let request = v1::QueryShards {
+            plan: Some(v1::QueryPlan { index_ids: vec![index.id.0], ..Default::default() }),
+            ..request(filtered("a = 2"), 9)
+        };
+        let page = serve(&fixture, request).await;
+        assert!(page.used_index && page.proof.unwrap().changed_at > mark);
     });
 }
