@@ -33,6 +33,13 @@ const LOW_DISK_GRACE: Duration = Duration::from_secs(2);
 /// How long the memtables of a view may keep growing. Long views cause one checkpoint of a shard in this time at most.
 const FLUSH_DELAY: Duration = Duration::from_secs(10);
 
+/// The shorter delay once views pin a quarter of their memory. Heavy writes flush the shards one by one, each when
+/// it is the largest. Until the last one's turn, a single snapshot could collect more than all views may pin.
+const CROWDED_FLUSH_DELAY: Duration = Duration::from_secs(1);
+
+/// A page finds each view of its snapshot. Extending all of them every time would take quadratic time.
+const EXTENSION_INTERVAL: Duration = Duration::from_millis(1);
+
 /// A hash range that a scan reads from a shard. The parts of one scan and shard do not overlap.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Part {
@@ -93,9 +100,11 @@ impl Views {
     /// The snapshot's view for this page, if it is still pinned. Extends the life of its views on this core.
     pub fn find(&self, shard: ShardNumber, scan: &Scan, now: Instant) -> Option<Rc<ShardView>> {
         let pinned = self.pinned.borrow();
-        let view = view_of(&pinned, shard, scan)?.clone();
-        parts_of(&pinned, scan.scan_id).for_each(|(_, entry)| entry.used_at.set(now));
-        Some(view)
+        let found = view_of(&pinned, shard, scan)?;
+        if now.since(found.used_at.get()) >= EXTENSION_INTERVAL {
+            parts_of(&pinned, scan.scan_id).for_each(|(_, entry)| entry.used_at.set(now));
+        }
+        Some(found.view.clone())
     }
 
     /// The shard on this core that has a view for some of the page's hash range.
@@ -164,11 +173,8 @@ impl Views {
         }
         pinned.retain(|_, entry| now.since(entry.used_at.get()) <= ttl);
         pinned.retain(|_, entry| {
-            let (keys, age) = (&entry.view.keys, now.since(entry.taken_at));
-            if age > FLUSH_DELAY {
-                keys.request_flush();
-            }
-            let is_evicted = age > LOW_DISK_GRACE && keys.retains_scarce_space();
+            let is_evicted =
+                now.since(entry.taken_at) > LOW_DISK_GRACE && entry.view.keys.retains_scarce_space();
             self.evicted.set(self.evicted.get() + u64::from(is_evicted));
             !is_evicted
         });
@@ -184,8 +190,13 @@ impl Views {
         let pins: Vec<_> = pins.collect();
         let capacity = memory.capacity();
         let bytes_max = capacity.max(self.guaranteed_bytes.get());
+        let bytes = view_shares::pinned_bytes(&pins);
+        let flush_delay = if bytes > bytes_max / 4 { CROWDED_FLUSH_DELAY } else { FLUSH_DELAY };
+        for entry in pinned.values().filter(|entry| now.since(entry.taken_at) > flush_delay) {
+            entry.view.keys.request_flush();
+        }
         // The guarantee can be as large as all pools together, so the excess comes from the node's headroom.
-        memory.set(view_shares::pinned_bytes(&pins).min(capacity));
+        memory.set(bytes.min(capacity));
         for part in view_shares::to_evict(pins, bytes_max) {
             self.evicted.set(self.evicted.get() + u64::from(pinned.remove(&part).is_some()));
         }
@@ -208,11 +219,21 @@ fn parts_of(pinned: &PinnedParts, scan_id: u64) -> impl Iterator<Item = (&Part, 
     pinned.range(first..).take_while(move |(part, _)| part.scan_id == scan_id)
 }
 
+/// The parts of a scan on one shard.
+fn parts_on(
+    pinned: &PinnedParts,
+    scan_id: u64,
+    shard: ShardNumber,
+) -> impl Iterator<Item = (&Part, &PinnedPart)> {
+    let first = Part { scan_id, shard, range: HashRange::at(0) };
+    pinned.range(first..).take_while(move |(part, _)| (part.scan_id, part.shard) == (scan_id, shard))
+}
+
 /// The view for a page, unless the page names another version. An abandoned attempt may have pinned that view.
-fn view_of<'a>(pinned: &'a PinnedParts, shard: ShardNumber, scan: &Scan) -> Option<&'a Rc<ShardView>> {
+fn view_of<'a>(pinned: &'a PinnedParts, shard: ShardNumber, scan: &Scan) -> Option<&'a PinnedPart> {
     let (_, entry) = covering(pinned, shard, scan)?;
     // A front end of 0.4.0 sends the highest number if it does not know the version.
-    [0, u64::MAX, entry.view.version].contains(&scan.applied_index).then_some(&entry.view)
+    [0, u64::MAX, entry.view.version].contains(&scan.applied_index).then_some(entry)
 }
 
 /// The part that has all of the page's hash range.
@@ -221,16 +242,15 @@ fn covering<'a>(
     shard: ShardNumber,
     scan: &Scan,
 ) -> Option<(&'a Part, &'a PinnedPart)> {
-    parts_of(pinned, scan.scan_id).find(|(part, _)| part.shard == shard && part.range.covers(scan.part))
+    parts_on(pinned, scan.scan_id, shard).find(|(part, _)| part.range.covers(scan.part))
 }
 
 /// Removes a hash range from the parts of its scan and shard. If that splits a part while the core is at its limit of
 /// views, only one side is kept.
 fn subtract(pinned: &mut PinnedParts, removed: Part) {
-    let overlaps =
-        |part: &Part| part.shard == removed.shard && part.range.intersection(removed.range).is_some();
+    let overlaps = |part: &Part| part.range.intersection(removed.range).is_some();
     let parts: Vec<Part> =
-        parts_of(pinned, removed.scan_id).map(|(part, _)| *part).filter(overlaps).collect();
+        parts_on(pinned, removed.scan_id, removed.shard).map(|(part, _)| *part).filter(overlaps).collect();
     for part in parts {
         let view = pinned.remove(&part).expect("it was just found");
         let before = part.range.split_at(removed.range.first()).map(|(before, _)| before);
