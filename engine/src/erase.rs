@@ -53,6 +53,8 @@ pub struct ErasureRemainder {
     pub files: usize,
     /// One of the files, and what keeps it; `None` while live values are being moved out of one.
     pub obstacle: Option<String>,
+    /// Whether the store no longer needs the file, so that dropping the older views may free it.
+    pub waits_for_views: bool,
 }
 
 /// What the rest of the store must know of erasures.
@@ -147,9 +149,7 @@ impl Erasure {
             self.has_pass_failed &= replaced.len() == earlier.len();
         }
         self.has_pass_failed |= inner.compaction.borrow().has_failed_before(self.first_new);
-        let remainder = replaced
-            .first()
-            .map(|file| ErasureRemainder { files: replaced.len(), obstacle: self.obstacle(file) });
+        let remainder = replaced.first().map(|file| self.remainder(file, replaced.len()));
         self.replaced = Some(replaced);
         if remainder.is_none() {
             // This also flushes the directory, and with it all the removals.
@@ -162,22 +162,23 @@ impl Erasure {
         shard.first_needed().is_some_and(|position| position.segment < self.first_new)
     }
 
-    fn obstacle(&self, file: &Path) -> Option<String> {
+    fn remainder(&self, file: &Path, files: usize) -> ErasureRemainder {
         let inner = &self.store.inner;
         let compaction = inner.compaction.borrow();
         if !self.has_pass_failed && compaction.collecting.is_some_and(|segment| segment < self.first_new) {
-            return None;
+            return ErasureRemainder { files, obstacle: None, waits_for_views: false };
         }
-        let reason = if let Some(shard) = self.checkpoints_due().first() {
-            format!("shard {} has not applied its entries", shard.0)
+        let (reason, waits_for_views) = if let Some(shard) = self.checkpoints_due().first() {
+            (format!("shard {} has not applied its entries", shard.0), false)
         } else if self.has_pass_failed {
-            "live values cannot be moved; see the node's log for the cause".to_owned()
+            ("live values cannot be moved; see the node's log for the cause".to_owned(), false)
         } else if !inner.floors.borrow().is_empty() {
-            "a replica is being copied by a Raft snapshot".to_owned()
+            ("a replica is being copied by a Raft snapshot".to_owned(), false)
         } else {
-            "an open snapshot, scan or backup reads it, or the node cannot delete it".to_owned()
+            ("an open snapshot, scan or backup reads it, or the node cannot delete it".to_owned(), true)
         };
-        Some(format!("{} remains: {reason}", file.display()))
+        let obstacle = Some(format!("{} remains: {reason}", file.display()));
+        ErasureRemainder { files, obstacle, waits_for_views }
     }
 }
 

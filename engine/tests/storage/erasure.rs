@@ -124,8 +124,8 @@ fn erasure_durably_replaces_every_file() {
 fn erasure_reports_the_files_of_a_pinned_view() {
     let shard = with_deleted_secrets();
     let view = shard.store.pinned(SHARD).unwrap();
-    let obstacle = run_erasure(&shard).and_then(|remainder| remainder.obstacle);
-    assert!(obstacle.is_some_and(|text| text.contains("an open snapshot")));
+    let remainder = run_erasure(&shard).unwrap();
+    assert!(remainder.waits_for_views && remainder.obstacle.unwrap().contains("an open snapshot"));
     shard.run(async move |_| drop(view));
     assert_eq!(run_erasure(&shard), None);
     assert_eq!(holders(&shard.world, "").first(), None);

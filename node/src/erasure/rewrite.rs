@@ -90,7 +90,7 @@ async fn rewrite_log(eraser: &Eraser, host: &impl Checkpoints, store: &Store) ->
             progress_at = eraser.runtime.now();
         }
         // A snapshot lasts as long as it is read, so waiting for it might never end.
-        if remainder.obstacle.is_some() && eraser.runtime.now() > rewritten_at + SCAN_GRACE {
+        if remainder.waits_for_views && eraser.runtime.now() > rewritten_at + SCAN_GRACE {
             eraser.views.release_before(eraser.runtime.now() - SCAN_GRACE);
         }
         eraser.pause(progress_at, &remainder.obstacle.unwrap_or_default()).await?;
