@@ -408,7 +408,8 @@ pub struct Batch {
     /// the reply omits some of them, or a batch of gets fails with INVALID_ARGUMENT.
     #[prost(uint32, tag = "10")]
     pub value_bytes_max: u32,
-    /// Return `BatchReply.proof`, and stop no writer. The batch must be linearizable, and have only gets and no `parts`.
+    /// Return `BatchReply.proof`, and stop no writer. The batch must be linearizable, and have only gets. Its `parts` then
+    /// succeed or fail together.
     #[prost(bool, tag = "11")]
     pub prove: bool,
     #[prost(bool, tag = "15")]
@@ -6625,7 +6626,7 @@ pub struct TransactionId {
     /// When the client's request started. Of two transactions that conflict on a key, the older one has priority.
     #[prost(uint64, tag = "4")]
     pub began_ms: u64,
-    /// The transaction writes nothing on any shard, so its locks expire without the coordinator's decision.
+    /// Set only by nodes of 0.4.0, which let the locks of such a transaction expire.
     #[prost(bool, tag = "5")]
     pub read_only: bool,
     /// The transaction's adds share their keys with those of other such transactions.
@@ -6748,7 +6749,7 @@ pub struct TransactionPart {
     /// As in `Transact`.
     #[prost(bool, tag = "71")]
     pub copies_leases: bool,
-    /// Read the part instead of locking it: the values for gets, and the versions for checks.
+    /// Set only by nodes of 0.4.0, to read the part instead of locking it. Such a step is rejected.
     #[prost(message, optional, tag = "80")]
     pub read: ::core::option::Option<TransactionRead>,
     /// A query may lock only the writes that could change its result.
@@ -6757,14 +6758,7 @@ pub struct TransactionPart {
 }
 /// One round of a read-only transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TransactionRead {
-    /// Observe the writes to the part from now on, for a second round.
-    #[prost(bool, tag = "1")]
-    pub observe: bool,
-    /// From the reply to the first round; 0 = none. The read loses a race if the part may have been written since.
-    #[prost(fixed64, tag = "2")]
-    pub observer: u64,
-}
+pub struct TransactionRead {}
 /// The result of a TransactionStep. A failed condition or add is returned as an Error instead.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransactionStepReply {
@@ -6795,12 +6789,6 @@ pub struct TransactionStepReply {
     /// The leader proposed the prepare, but an entry that was still in flight took a conflicting lock first.
     #[prost(bool, tag = "70")]
     pub lost_race: bool,
-    /// After a read: the state of each key, in order. `ranges` then omits the queries.
-    #[prost(message, repeated, tag = "80")]
-    pub results: ::prost::alloc::vec::Vec<OperationResult>,
-    /// After a read with `observe`: the id for the second round.
-    #[prost(fixed64, tag = "81")]
-    pub observer: u64,
 }
 /// `keys` and `digest` as in OperationCheckRange, for one shard's keys. Counting stops at one more than the expected
 /// total for all shards.
