@@ -181,7 +181,7 @@ impl<H: Host> ReadForUpdate<H> {
     ) -> Result<Guard<H>, Failure> {
         // An earlier write or finish may still add a match.
         self.host.await_proposals(shard, deadline).await?;
-        let reads = Reads { shard, scope: Some(request.part), operations: &[], ranges: &[], deadline };
+        let reads = Reads { shard, scope: Some(request.part), ranges: &[], deadline };
         let mut claims = claims_of(request);
         let mut keys_left = KEYS_MAX;
         for (predicate, scanned) in claims.predicates.iter_mut().zip(scanned_ranges(request)) {
