@@ -130,6 +130,7 @@ pub(super) fn kinds_of(request: &Request) -> Vec<Kind> {
             trace: _,
             standby_epoch: _,
             copies_leases: _,
+            from_snapshot: _,
         }) => match total {
             Some(total) => Some(if total.move_to.is_some() { MOVE_TOTAL } else { GET_TOTAL }),
             None => return [with_operations(operations), vec![ADD_SPREAD; spread_adds.len()]].concat(),
