@@ -85,7 +85,7 @@ export class Change<T = unknown> {
   readonly valueOmitted: boolean;
   /** `previous` throws: the watch has not asked for it, or the value was large or was not recorded. */
   readonly previousOmitted: boolean;
-  /** The position after this change. */
+  /** The position after this change. To resume, save each page's cursor, which also advances on a quiet range. */
   readonly cursor: string;
   readonly #key: Data;
   readonly #value: Entry<T> | undefined;

@@ -1,6 +1,9 @@
 //! Turns the `Watch` long poll into a stream, for gRPC and REST. Each poll is authorized and limited like a native one.
 //!
 //! The next poll starts once the client has taken the previous reply, so a slow client holds at most one reply.
+//!
+//! A stream with `until_now` first takes the range's current version, and ends at the first transaction boundary from
+//! that version on. It therefore ends on a busy range too.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -53,6 +56,8 @@ pub(super) struct WatchStream {
 /// Why a stream has ended.
 pub(super) enum End {
     ClientGone,
+    /// A stream with `until_now` is complete. This is the position of its last reply.
+    CaughtUp(v1::WatchReply),
     Failed(Failure),
 }
 
@@ -66,18 +71,32 @@ struct Poller {
     render: Render,
     /// A lower limit on the changes per reply, which overrides the request's `changes_max` while memory is scarce.
     reduced_changes_max: Option<u32>,
+    /// With `until_now`: the version that the stream must resolve.
+    until: Option<u64>,
+    /// Set if the previous reply was the last.
+    end: Option<End>,
 }
 
-/// The fields of a `WatchReply` that can be read without decoding its changes.
+/// The fields of a `WatchReply` that can be read without decoding keys and values.
 #[derive(prost::Message)]
 struct Progress {
-    /// The changes are decoded as empty messages, because only their number is needed.
     #[prost(message, repeated, tag = "1")]
-    changes: Vec<()>,
+    changes: Vec<ChangeOrder>,
     #[prost(string, tag = "2")]
     cursor: String,
     #[prost(uint64, tag = "3")]
     resolved_version: u64,
+    #[prost(uint32, repeated, tag = "4")]
+    unavailable_shards: Vec<u32>,
+}
+
+/// The fields of a `Change` that place it in the stream.
+#[derive(prost::Message)]
+struct ChangeOrder {
+    #[prost(uint64, tag = "5")]
+    version: u64,
+    #[prost(bool, tag = "7")]
+    ends_transaction: bool,
 }
 
 impl WatchStream {
@@ -90,22 +109,33 @@ impl WatchStream {
         render: Render,
     ) -> Result<Self, Failure> {
         let progress_ms = match request.wait_ms {
+            _ if request.until_now => 0,
             0 => PROGRESS_MS_DEFAULT,
             wait_ms => wait_ms.max(PROGRESS_MS_MIN),
         };
         let request = v1::Watch { wait_ms: 0, ..request };
+        let mut until = None;
+        if request.until_now {
+            let now = v1::Watch { from: None, ..request.clone() }.encode_to_vec().into();
+            let reply = gateway.execute_encoded(&caller, FrameKind::Watch, now, None).await?;
+            until = Some(Progress::of(&reply).resolved_version);
+        }
+        let stage = Stage::Initial;
         let mut poller =
-            Poller { gateway, caller, request, stage: Stage::Initial, render, reduced_changes_max: None };
+            Poller { gateway, caller, request, stage, render, reduced_changes_max: None, until, end: None };
         let first = poller.next().await?;
         poller.request.wait_ms = progress_ms;
         Ok(Self { poller, first })
     }
 
-    /// Sends replies until the client disconnects or a poll fails.
+    /// Sends replies until the client disconnects, a poll fails, or the stream has caught up.
     pub(super) async fn forward(self, sender: &mut BodySender) -> End {
         let Self { mut poller, first: mut chunk } = self;
         sender.allow_pauses();
         while send(&poller.gateway, poller.caller.memory_owner(), sender, chunk).await.is_ok() {
+            if let Some(end) = poller.end.take() {
+                return end;
+            }
             chunk = match select(pin!(poller.next()), pin!(sender.reader_gone())).await {
                 Either::Left((Ok(chunk), _)) => chunk,
                 Either::Left((Err(failure), _)) => return End::Failed(failure),
@@ -169,7 +199,7 @@ impl Poller {
     /// Renders a reply as a chunk, and advances the cursor past it. `None`: there is no memory for the chunk, so the
     /// changes must be read again.
     fn accept(&mut self, reply: Bytes) -> Option<Bytes> {
-        let progress = Progress::decode(&reply[..]).expect("this core has encoded the reply");
+        let progress = Progress::of(&reply);
         let stage = match self.stage {
             Stage::Initial if progress.resolved_version == 0 => Stage::Initial,
             Stage::Initial => Stage::Ready,
@@ -184,8 +214,29 @@ impl Poller {
         self.reduced_changes_max = is_scarce.then_some(reduced);
         let chunk = chunk?;
         self.stage = stage;
+        self.end = self.until.as_mut().and_then(|until| progress.end(until));
         self.request.from = Some(v1::watch::From::Cursor(progress.cursor));
         Some(chunk)
+    }
+}
+
+impl Progress {
+    fn of(reply: &[u8]) -> Self {
+        Self::decode(reply).expect("this core has encoded the reply")
+    }
+
+    /// Whether this reply ends a stream that must resolve `until`. A transaction that it leaves open raises `until`.
+    fn end(&self, until: &mut u64) -> Option<End> {
+        let open = self.changes.last().filter(|last| !last.ends_transaction);
+        *until = open.map_or(0, |last| last.version).max(*until);
+        let Self { cursor, resolved_version, unavailable_shards: shards, .. } = self;
+        if *resolved_version >= *until {
+            let (cursor, resolved_version) = (cursor.clone(), *resolved_version);
+            return Some(End::CaughtUp(v1::WatchReply { cursor, resolved_version, ..Default::default() }));
+        }
+        (!shards.is_empty()).then(|| {
+            End::Failed(Failure::unavailable(format!("cannot catch up: shards {shards:?} are unavailable")))
+        })
     }
 }
 

@@ -813,6 +813,10 @@ pub struct Watch {
     /// The watch must cover all keys.
     #[prost(bool, tag = "70")]
     pub idempotency_records: bool,
+    /// For gRPC: do not wait for changes, and end the stream once it has delivered every write that was acknowledged
+    /// before the call. It fails with UNAVAILABLE instead of pausing. A node of 0.4.0 ignores this, and keeps streaming.
+    #[prost(bool, tag = "71")]
+    pub until_now: bool,
     /// Where to start. If none is set, the watch starts now.
     #[prost(oneof = "watch::From", tags = "3, 4, 5, 6")]
     pub from: ::core::option::Option<watch::From>,
@@ -885,7 +889,7 @@ pub struct Change {
     /// Set if the put gave the key a deadline. Its `remaining_ms` is 0.
     #[prost(message, optional, tag = "9")]
     pub deadline: ::core::option::Option<Deadline>,
-    /// The position after this change.
+    /// The position after this change. It expires with the history, so on a quiet range save that of each reply.
     #[prost(string, tag = "10")]
     pub cursor: ::prost::alloc::string::String,
     /// With `Watch.previous`: the key's state before this change. It is not set if that is unknown, because the value was

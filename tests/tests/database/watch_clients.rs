@@ -48,6 +48,14 @@ fn watch_command_resumes_from_a_cursor_that_it_printed() {
     run("delete flag/a").expect(0);
     let resumed = run(&format!("watch flag/ --limit 2 --after {}", first["cursor"].as_str().unwrap()));
     assert_eq!(resumed.expect(0).text(), "put\tflag/a\toff\ndelete\tflag/a");
+    let catch_up = |from: &Value| {
+        let line = format!("watch flag/ --until-now -o json --after {}", from["cursor"].as_str().unwrap());
+        run(&line).expect(0).json_lines()
+    };
+    let missed = catch_up(&first);
+    assert_eq!(missed.iter().filter(|line| line["kind"] != "progress").count(), 2);
+    let quiet = catch_up(missed.last().unwrap());
+    assert!(!quiet.is_empty() && quiet.iter().all(|line| line["kind"] == "progress"), "{quiet:?}");
 
     let gone = run("watch other/ --since 10m").expect(1);
     assert!(gone.stderr.contains("HISTORY_GONE") && gone.stderr.contains("--initial"), "{}", gone.stderr);

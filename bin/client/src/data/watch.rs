@@ -33,7 +33,7 @@ that is unavailable at the start, unless --timeout is given. It ends when its ou
 Examples:
   kritaclient watch flag/
   kritaclient watch flag/ --initial -o json
-  kritaclient watch pay/ --since 10m
+  kritaclient watch pay/ --since 10m --until-now
   kritaclient watch pay/ --where 'amount >= 100' --previous -o json
   kritaclient watch --key config --limit 1";
 
@@ -84,6 +84,9 @@ pub struct WatchArguments {
     /// Exit after this many changes.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
+    /// Exit once every earlier write has been printed, instead of waiting for more.
+    #[arg(long)]
+    until_now: bool,
     /// Also print the cursor, with the kind "progress", after each batch of changes and while the watch is idle.
     #[arg(long)]
     progress: bool,
@@ -140,9 +143,10 @@ pub(super) fn watch(arguments: &WatchArguments, target: &Target, print: &mut Pri
 }
 
 fn print_changes(mut watch: Watch, arguments: &WatchArguments, print: &mut Printer<'_>) -> Result {
-    if io::stderr().is_terminal() && arguments.limit.is_none() {
+    if io::stderr().is_terminal() && arguments.limit.is_none() && !arguments.until_now {
         note::say("note: watching; press Ctrl-C to stop");
     }
+    let until = arguments.until_now.then(|| watch.current_version(None::<Duration>)).transpose()?;
     let mut remaining = arguments.limit.unwrap_or(u64::MAX);
     let mut reported = None;
     let mut is_first = true;
@@ -157,8 +161,12 @@ fn print_changes(mut watch: Watch, arguments: &WatchArguments, print: &mut Print
         }
         // A reader of JSON may save cursors, and that of the last change expires with the history.
         let is_idle = !std::mem::take(&mut is_first) && page.changes.is_empty() && page.pause.is_none();
-        if arguments.progress || (is_idle && print.output() == Output::Json) {
+        let is_last = until.is_some_and(|until| page.resolved_version >= until);
+        if arguments.progress || ((is_idle || is_last) && print.output() == Output::Json) {
             print_progress(print, &page, arguments)?;
+        }
+        if is_last {
+            return Ok(print.end_list()?);
         }
         print.flush()?;
         if let Some(notice) = pause_notice(reported.as_ref(), page.pause.as_ref()) {

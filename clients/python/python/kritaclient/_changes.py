@@ -30,7 +30,7 @@ class Change:
     initial: bool
     #: The deadline that a put gave the key, in seconds since the Unix epoch.
     expires_at: float | None
-    #: The position after this change, for ``watch(after=...)``.
+    #: The position after this change. To resume, save each page's cursor, which also advances on a quiet range.
     cursor: str = field(repr=False)
     _previous: bytes | None = field(default=None, repr=False)
     #: Whether the previous value is unknown: the watch lacks ``previous=True``, the value was larger than 64 KiB, or

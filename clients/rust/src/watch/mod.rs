@@ -382,6 +382,7 @@ impl Poller {
             previous: options.previous,
             timeout_ms: 0,
             idempotency_records: options.idempotency_records,
+            until_now: false,
         });
         match self.cluster.run(call, CallKind::Read, slice, request).await? {
             Response::Watch(reply) => WatchPage::from_wire(reply),

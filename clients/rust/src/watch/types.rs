@@ -195,7 +195,7 @@ pub struct Change {
     /// Whether this is part of the initial state. A key that changes while that state is read can appear in it more
     /// than once, or as deleted.
     pub initial: bool,
-    /// The position after this change, for [`WatchOptions::after`].
+    /// The position after this change. To resume, save [`WatchPage::cursor`], which also advances on a quiet range.
     pub cursor: String,
 }
 

@@ -32,6 +32,7 @@ pub(super) async fn watch(call: Call, body: &mut RequestBody) -> Result<Response
 async fn forward(call: Call, stream: WatchStream, mut sender: BodySender) {
     match until_deadline(&call, stream.forward(&mut sender)).await {
         Ok(End::ClientGone) => {}
+        Ok(End::CaughtUp(_)) => sender.finish(Some(Status::ok_trailers())),
         Ok(End::Failed(failure)) | Err(failure) => sender.finish(Some(Status::from(failure).trailers())),
     }
 }

@@ -103,13 +103,20 @@ fn request(query: &Query, headers: &HeaderMap) -> Result<v1::Watch, RestError> {
         changes_max: 0,
         timeout_ms: query.timeout_ms()?,
         idempotency_records: false,
+        until_now: query.switch("until_now")?,
     })
 }
 
 async fn forward(stream: WatchStream, mut sender: BodySender) {
-    let End::Failed(failure) = stream.forward(&mut sender).await else { return };
     let mut text = Vec::new();
-    write_error(&mut text, None, &failure.into());
+    match stream.forward(&mut sender).await {
+        End::ClientGone => return,
+        End::CaughtUp(last) => {
+            let progress = WatchEvent::Progress(WatchProgress::from_wire(&last));
+            write_event(&mut text, "caught_up", Some(&last.cursor), &progress);
+        }
+        End::Failed(failure) => write_error(&mut text, None, &failure.into()),
+    }
     if sender.send(text.into()).await.is_ok() {
         sender.finish(None);
     }
@@ -248,6 +255,41 @@ mod tests {
             assert_eq!(events, ["progress", "ready", "paused", "progress", "error"], "{response}");
             assert!(response.contains("HISTORY_GONE"), "{response}");
         });
+    }
+
+    #[test]
+    fn stream_until_now_ends_after_a_whole_transaction_or_at_a_pause() {
+        let change =
+            |ends_transaction| vec![v1::Change { version: 9, ends_transaction, ..Default::default() }];
+        for (replies, expected) in [
+            (vec![(vec![], 7, vec![])], &["ready", "caught_up"][..]),
+            (
+                vec![(change(false), 8, vec![]), (change(true), 9, vec![])],
+                &["change", "ready", "change", "caught_up"],
+            ),
+            (vec![(vec![], 6, vec![2])], &["ready", "paused", "error"]),
+        ] {
+            run("", async move |server| {
+                // The first reply has the current version.
+                for (changes, resolved_version, unavailable_shards) in
+                    [(vec![], 7, vec![])].into_iter().chain(replies)
+                {
+                    let reply = v1::WatchReply {
+                        changes,
+                        resolved_version,
+                        unavailable_shards,
+                        ..Default::default()
+                    };
+                    server.backend.respond(&v1::WatchReply { cursor: "C".to_owned(), ..reply });
+                }
+                let response =
+                    server.http("GET /v1/watch?prefix=shop/&cursor=C&until_now=true", READER_TOKEN).await;
+                let events: Vec<_> =
+                    response.lines().filter_map(|line| line.strip_prefix("event: ")).collect();
+                assert_eq!(events, expected, "{response}");
+                assert!(server.backend.long_polls::<v1::Watch>().iter().all(|poll| poll.wait_ms == 0));
+            });
+        }
     }
 
     const WATCH: &str = "GET /v1/watch?prefix=shop/";

@@ -64,6 +64,11 @@ const WATCH: Operation = Operation {
             "Start with the changes of the last so many milliseconds.",
         ),
         Parameter::query(
+            "until_now",
+            Kind::Switch,
+            "Do not wait for changes: end with a caught_up event once every earlier write has been delivered.",
+        ),
+        Parameter::query(
             "progress_ms",
             Kind::Number { min: PROGRESS_MS_MIN, max: WAIT_MS_MAX },
             "Interval of progress events while nothing changes, in milliseconds. Default: 10,000.",
@@ -85,7 +90,7 @@ const WATCH: Operation = Operation {
     body: &[],
     responses: &[ResponseSpec {
         status: 200,
-        description: "An endless stream of events. The schema describes the data of one event.",
+        description: "A stream of events. The schema describes the data of one event.",
         content: &[Content {
             media_type: EVENT_STREAM,
             schema: Some(SchemaGenerator::subschema_for::<WatchEvent<'_>>),

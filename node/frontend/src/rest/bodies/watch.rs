@@ -8,8 +8,8 @@ use super::encoding::{self, Base64, EncodedValue};
 use super::error::ErrorBody;
 use super::kv::Version;
 
-/// The data of one server-sent event: a Change for change, a WatchProgress for ready, progress and paused, and an
-/// Error for error.
+/// The data of one server-sent event: a Change for change, a WatchProgress for ready, progress, paused and
+/// caught_up, and an Error for error.
 #[derive(Serialize, JsonSchema)]
 #[serde(untagged)]
 pub(crate) enum WatchEvent<'a> {

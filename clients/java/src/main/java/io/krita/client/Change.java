@@ -15,7 +15,7 @@ import java.util.Optional;
  * @param version the version of the write
  * @param isInitial whether the change is part of the initial state
  * @param endsTransaction whether this is its transaction's last change in the range
- * @param cursor the position after this change, for {@link Options#after}
+ * @param cursor the position after this change. To resume, save each page's, which also advances on a quiet range.
  */
 public record Change(Kind kind, Bytes key, Optional<Entry> entry, long version, boolean isInitial,
         boolean endsTransaction, String cursor) {
