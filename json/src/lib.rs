@@ -52,7 +52,7 @@ pub use limits::{
     FILTER_DEPTH_MAX, FILTER_ELEMENT_CONDITIONS_MAX, FILTER_TEXT_BYTES_MAX, INDEX_ELEMENTS_MAX,
     INDEX_FIELDS_MAX, PATCH_DEPTH_MAX, PATH_BYTES_MAX, PATH_DEPTH_MAX, SELECT_FIELDS_MAX,
 };
-pub use patch::{PatchError, merge_patch, validate_patch};
+pub use patch::{PatchError, merge_patch, require_object_patch, validate_patch};
 pub use path::Path;
 pub use projection::Projection;
 pub use scalar::Scalar;

@@ -34,9 +34,17 @@ pub fn merge_patch(target: Option<&[u8]>, patch: &[u8]) -> Result<Vec<u8>, Patch
     Ok(output.into_bytes())
 }
 
-/// Checks that `patch` is JSON and within [`PATCH_DEPTH_MAX`], so that [`merge_patch`] accepts it.
+/// Checks that `patch` is a JSON object within [`PATCH_DEPTH_MAX`], so that [`merge_patch`] accepts it.
 pub fn validate_patch(patch: &[u8]) -> Result<(), Error> {
-    Change::parse(patch).map(drop)
+    Change::parse(patch).and_then(|_| require_object_patch(patch))
+}
+
+/// Refuses a patch that would replace the whole value, as RFC 7396 allows. It does not parse the patch.
+pub fn require_object_patch(patch: &[u8]) -> Result<(), Error> {
+    match patch.trim_ascii_start().starts_with(b"{") {
+        true => Ok(()),
+        false => Err(Error::new("a patch must be a JSON object: to replace the whole value, use put")),
+    }
 }
 
 /// A patch, or the part of it that applies to one member.

@@ -285,8 +285,8 @@ pub struct Added {
 }
 
 /// A JSON merge patch (RFC 7396) of a key's value: objects are merged, `null` removes a member, and anything else
-/// replaces it. Untouched fields keep their exact text, and by default the key must exist and keeps its
-/// deadline. A patch can also [increment](Patch::increment) numeric fields.
+/// replaces it. The patch itself must be an object. Untouched fields keep their exact text, and by default the key must
+/// exist and keeps its deadline. A patch can also [increment](Patch::increment) numeric fields.
 ///
 /// A patch requires read and write permission on the key.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -343,8 +343,9 @@ impl Patch {
         self
     }
 
-    /// Validates everything but the patch's text, and returns the increments.
+    /// Validates everything but the patch's syntax, and returns the increments.
     pub(crate) fn check(&self) -> crate::Result<Increments> {
+        krita_json::require_object_patch(&self.patch).map_err(crate::Error::invalid_json)?;
         self.ttl.map(ttl_ms).transpose()?;
         Increments::new(self.increments.iter().cloned()).map_err(crate::Error::invalid_json)
     }
@@ -353,19 +354,6 @@ impl Patch {
     #[must_use]
     pub fn condition(self, condition: Condition) -> Self {
         Self { condition, ..self }
-    }
-
-    /// Whether the patch is not a JSON object, and therefore replaces the whole value. That is rarely intended, so the
-    /// client logs a warning for such a patch.
-    pub fn replaces_value(&self) -> bool {
-        !self.patch.trim_ascii_start().starts_with(b"{")
-    }
-
-    pub(crate) fn warn_if_it_replaces_value(&self) {
-        if self.replaces_value() {
-            let key = self.key.escape_ascii();
-            tracing::warn!(%key, "the patch is not a JSON object, so it replaces the whole value");
-        }
     }
 
     /// Returns the result of applying the patch to `current`, as the servers compute it. It ignores the conditions.

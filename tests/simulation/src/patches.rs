@@ -47,9 +47,9 @@ pub fn a_retry_returns_the_first_outcome(seed: u64) {
     let (applied, rejected) = cluster.run_script(|mut node, runtime| async move {
         let ids = (first_request_id(7, &mut node).await, first_request_id(8, &mut node).await);
         let requests = [
-            patch("1", Some("10"), Some(ids.0)),
+            patch(r#"{"n":1}"#, Some("10"), Some(ids.0)),
             transaction(None, [set("text")]),
-            patch("2", None, Some(ids.1)),
+            patch(r#"{"n":2}"#, None, Some(ids.1)),
         ];
         for request in requests {
             node.link.send_without_reading(&[request]).await;
@@ -60,11 +60,14 @@ pub fn a_retry_returns_the_first_outcome(seed: u64) {
     cluster.set_clock(0);
     cluster.run_script(move |mut node, _| async move {
         call(&mut node, &transaction(None, [set("{}")])).await.expect("it commits");
-        call(&mut node, &patch("1", Some("10"), Some(applied))).await.expect("it was applied");
-        assert_eq!(error_of(&mut node, &patch("2", None, Some(rejected))).await, ErrorCode::NotJson);
+        call(&mut node, &patch(r#"{"n":1}"#, Some("10"), Some(applied))).await.expect("it was applied");
+        assert_eq!(error_of(&mut node, &patch(r#"{"n":2}"#, None, Some(rejected))).await, ErrorCode::NotJson);
         assert!(matches!(settle(&mut node, applied, PAUSE).await, Ok(true)));
         assert!(matches!(settle(&mut node, rejected, PAUSE).await, Ok(false)));
-        assert_eq!(error_of(&mut node, &patch("3", Some("10"), None)).await, ErrorCode::ConditionFailed);
+        assert_eq!(
+            error_of(&mut node, &patch(r#"{"n":3}"#, Some("10"), None)).await,
+            ErrorCode::ConditionFailed
+        );
         assert_eq!(value(&mut node).await, "{}");
     });
 }

@@ -197,11 +197,6 @@ pub(crate) fn read(from: impl BufRead, name: &str) -> Result<AtomicBatch> {
             return Err(refused(lines.position(), "a table has no column \"json\": name it \"value\""));
         }
         let line = parse(&line).map_err(|reason| refused(lines.position(), &reason))?;
-        if let Line::Operation(BatchOperation::Patch(patch)) = &line
-            && patch.replaces_value()
-        {
-            return Err(refused(lines.position(), super::patch::NOT_AN_OBJECT));
-        }
         if let Line::Operation(
             BatchOperation::Basic(Operation::Put { key, value, .. })
             | BatchOperation::Put(ExpiringPut { key, value, .. }),
@@ -581,7 +576,7 @@ mod tests {
     fn patch_that_is_not_a_json_object_is_refused() {
         let failure = read("op,key,value\npatch,a,{}\npatch,b,null\n".as_bytes(), "f").unwrap_err();
         let Failure::Refused(reason) = failure else { panic!("{failure:?}") };
-        assert!(reason.contains("line 3: a patch must be a JSON object"), "{reason}");
+        assert!(reason.contains("line 3: invalid patch: a patch must be a JSON object"), "{reason}");
     }
 
     #[test]

@@ -27,9 +27,6 @@ Examples:
   kritaclient patch item/7 --increment stock=-1,at_least=0 --increment sold=1
   kritaclient patch acct/ann --file change.json --if-version 41";
 
-/// The error for a patch that would replace the whole value.
-pub(super) const NOT_AN_OBJECT: &str = "a patch must be a JSON object: to replace the whole value, use put";
-
 /// The arguments of `patch`.
 #[derive(Args, Debug)]
 pub struct PatchArguments {
@@ -82,9 +79,6 @@ pub(super) fn run(arguments: &PatchArguments, target: &Target, print: &mut Print
         let increments =
             Increments::parse(text).map_err(|error| Failure::syntax("increment", text, &error))?;
         patch.increments.extend(increments.into_vec());
-    }
-    if patch.replaces_value() {
-        return Err(Failure::Usage(NOT_AN_OBJECT.to_owned()));
     }
     let client = target.client()?;
     if arguments.dry_run {

@@ -366,7 +366,6 @@ impl Plannable for BatchOperation {
                 }
             }
             Self::Patch(patch) => {
-                patch.warn_if_it_replaces_value();
                 let increments = patch.check()?.to_wire();
                 let Patch { key, patch, condition, if_exists, ttl, .. } = patch;
                 check_value(&patch)?;

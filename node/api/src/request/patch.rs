@@ -65,8 +65,9 @@ pub(super) fn decode_extended(wire: v1::OperationPatchExtended) -> Result<KeyOpe
     Ok(KeyOperation { key: wire.key, action: Action::Patch(patch, Some(Box::new(options))), condition })
 }
 
-/// Checks the size of a patch. It is parsed only after the request has been authorized.
+/// Checks the size of a patch, and that it is an object. It is parsed only after the request has been authorized.
 fn checked(patch: Bytes) -> Result<Bytes, Failure> {
+    krita_json::require_object_patch(&patch).map_err(|error| Failure::invalid(error.to_string()))?;
     match patch.len() {
         ..=PATCH_BYTES_MAX => Ok(patch),
         length => {
@@ -105,6 +106,15 @@ mod tests {
             resolve(Some(br#"{"n":"x"}"#), b"{}", Some(&options), 100),
             Ok(Err(PatchError::NotANumber))
         );
+    }
+
+    #[test]
+    fn patch_that_would_replace_the_value_is_rejected() {
+        for (patch, is_valid) in [(" {}", true), ("null", false), ("[{}]", false), (r#""{}""#, false)] {
+            let plain = v1::OperationPatch { key: "k".into(), patch: patch.into(), condition: None };
+            let extended = v1::OperationPatchExtended { patch: patch.into(), ..extended("n=1", None) };
+            assert_eq!([decode(plain).is_ok(), decode_extended(extended).is_ok()], [is_valid; 2], "{patch}");
+        }
     }
 
     #[test]

@@ -85,7 +85,7 @@ pub(super) const PATCH: Operation = Operation {
     id: "patchKey",
     summary: "Change fields of a JSON value",
     description: "Applies a JSON merge patch (RFC 7396) atomically: objects are merged, and null removes a member. \
-                  Other members stay as they are. A missing key fails with 412, unless create is set. Requires read \
+                  The patch must be an object. A missing key fails with 412, unless create is set. Requires read \
                   and write permission.",
     parameters: &[
         KEY,

@@ -191,7 +191,6 @@ impl Attempt {
     /// Those of [`Attempt::get`] and [`Patch::apply`], and [`Error::WriteConditionFailed`] if the key must exist and
     /// does not. Nothing is buffered then.
     pub fn patch(&mut self, patch: Patch) -> Result<()> {
-        patch.warn_if_it_replaces_value();
         let current = self.get(&patch.key)?;
         if patch.requires_key() && current.is_none() {
             patch.check()?;

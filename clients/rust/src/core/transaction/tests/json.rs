@@ -49,6 +49,7 @@ fn patch_is_a_put_that_checks_the_version_and_keeps_the_deadline() {
 fn patch_of_a_value_that_is_not_json_buffers_nothing() {
     let mut driver = Driver::new();
     driver.attempt().fetched(vec![bytes("k")], vec![Some(Record::new("{".into(), 4))], Source::Separate);
+    assert!(matches!(driver.attempt().patch(Patch::new("k", "null")), Err(Error::InvalidRequest(_))));
     let error = driver.attempt().patch(Patch::new("k", "{}")).unwrap_err();
     assert!(matches!(&error, Error::PatchFailed { key, .. } if key == "k"), "{error:?}");
     driver.returns();
