@@ -200,19 +200,19 @@ impl Transaction {
     }
 }
 
-/// Refuses a write that would give one cell a TTL of its own, so that a part of the total expires. Imports and restores
-/// write cells with puts that have a fixed deadline or none, so those stay allowed.
+/// Refuses a write that would give one cell a deadline of its own, so that a part of the total expires or stays. Any
+/// add can, by creating the cell. Imports and restores use puts with a fixed deadline or none, so those stay allowed.
 pub(super) fn check_cell_write(KeyOperation { key, action, .. }: &KeyOperation) -> Result<(), Failure> {
-    let sets_ttl = match action {
+    let sets_deadline = match action {
         Action::Touch { .. } | Action::PutExpiring(_, Expiry::After { .. }) => true,
         Action::Patch(_, Some(options)) => options.ttl_ms.is_some(),
         // A spread add still has the prefix of the cells as its key.
-        Action::Add { ttl_ms, .. } => ttl_ms.is_some() && key.ends_with(b"}"),
+        Action::Add { .. } => key.ends_with(b"}"),
         _ => false,
     };
-    if sets_ttl && Cells::of_cell(key).is_some() {
+    if sets_deadline && Cells::of_cell(key).is_some() {
         return Err(Failure::invalid(
-            "cannot change the TTL of one cell of a spread counter: set it in the add that creates the counter",
+            "cannot add to one cell of a spread counter, or change its TTL: use a spread add",
         ));
     }
     Ok(())

@@ -79,12 +79,13 @@ fn single_cell_gets_no_ttl_of_its_own() {
             put(TtlMs(60_000)),
             Kind::Touch(v1::OperationTouch { key: key.into(), ttl_ms, ..Default::default() }),
             Kind::Add(v1::OperationAdd { key: key.into(), ttl_ms, ..Default::default() }),
+            Kind::Add(v1::OperationAdd { key: key.into(), ..Default::default() }),
         ]
         .map(|kind| crate::request::batch_operation(v1::Operation { operation: Some(kind) }).is_ok())
     };
-    assert_eq!(accepted("fees{~7}"), [true, false, false, false]);
-    assert_eq!(accepted("fees{~"), [true, false, false, true]);
-    assert_eq!(accepted("mail/{~7}"), [true; 4]);
+    assert_eq!(accepted("fees{~7}"), [true, false, false, false, false]);
+    assert_eq!(accepted("fees{~"), [true, false, false, true, true]);
+    assert_eq!(accepted("mail/{~7}"), [true; 5]);
 }
 
 #[test]
