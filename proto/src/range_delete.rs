@@ -21,6 +21,15 @@ pub fn covers_queue(start: &[u8], end: &[u8], queue: &str) -> bool {
     start <= first.as_bytes() && (end.is_empty() || after.as_bytes() <= end)
 }
 
+/// The default prefix of the clients' idempotency markers.
+pub const MARKER_PREFIX: &str = "~idempotency/";
+
+/// Whether a delete of this range spares the markers. Without its marker, a repeated write would be applied again. So
+/// only a range that starts at or among them removes any, or the delete of all keys, which leaves no first effect.
+pub fn spares_markers(start: &[u8], end: &[u8]) -> bool {
+    !(start.starts_with(MARKER_PREFIX.as_bytes()) || (start.is_empty() && end.is_empty()))
+}
+
 /// Adds queues to a report, up to [`REPORTED_QUEUES_MAX`].
 pub fn add_to_report(report: &mut BTreeSet<String>, queues: impl IntoIterator<Item = String>) {
     for queue in queues {

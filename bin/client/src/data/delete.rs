@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use krita_proto::keys::prefix_end;
 use krita_proto::queue::{PARTITIONS, partition_prefix};
-use krita_proto::range_delete::covers_queue;
+use krita_proto::range_delete::{MARKER_PREFIX, covers_queue, spares_markers};
 use krita_toolkit::chunks::OnTimeout;
 use kritaclient::blocking::Client;
 use kritaclient::{Error, Query, RangeDelete, ScanOptions};
@@ -132,12 +132,27 @@ fn note_locks(locks: u64) {
     }
 }
 
-/// Counts the keys outside queues and held locks, on the servers.
+/// Counts the keys outside queues, held locks and spared idempotency markers, on the servers.
 fn count(client: &Client, selection: &Selection) -> Result<u64> {
-    let mut query = Query::from(selection.range.clone());
-    query.includes_queues = false;
-    query.except_locks = true;
-    Ok(client.count(query.per_key())?)
+    let count = |range: ScanOptions| {
+        let mut query = Query::from(range);
+        query.includes_queues = false;
+        query.except_locks = true;
+        client.count(query.per_key())
+    };
+    let (ScanOptions { start, end, .. }, mut markers) =
+        (&selection.range, ScanOptions::prefix(MARKER_PREFIX));
+    if !end.is_empty() {
+        markers.end = markers.end.min(end.clone());
+    }
+    let has_markers = spares_markers(start, end) && *start < markers.start && markers.start < markers.end;
+    let spared = if has_markers { count(markers.keys_only())? } else { 0 };
+    if spared > 0 {
+        note::say(format_args!(
+            "this spares {spared} idempotency keys; to delete them, use --prefix '{MARKER_PREFIX}'"
+        ));
+    }
+    Ok(count(selection.range.clone())?.saturating_sub(spared))
 }
 
 /// Deletes the selected keys, and returns how many were deleted.

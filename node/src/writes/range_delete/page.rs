@@ -6,12 +6,12 @@ use bytes::Bytes;
 use krita_node_api::range::delete::{RangeDelete, listing_cursors};
 use krita_node_api::range::position::Position;
 use krita_proto::queue_keys::QueueKey;
-use krita_proto::range_delete::{REPORTED_QUEUES_MAX, add_to_report};
+use krita_proto::range_delete::{MARKER_PREFIX, REPORTED_QUEUES_MAX, add_to_report, spares_markers};
 use krita_proto::v1;
 
 #[derive(Default)]
 pub(super) struct Page {
-    /// The keys that are neither a lock nor part of a queue, ascending.
+    /// The keys that are not a lock, a spared marker or part of a queue, ascending.
     pub(super) keys: Vec<v1::ScanItem>,
     /// The queues to delete; at most [`REPORTED_QUEUES_MAX`].
     pub(super) queues: BTreeSet<String>,
@@ -37,11 +37,13 @@ impl Page {
         {
             page.cursor = cursor_after(Bytes::from([prefix, &[0xff]].concat()).max(last.key.clone()));
         }
+        let spares_markers = spares_markers(&request.range.start, &request.range.end);
         let mut previous = Bytes::new();
         for item in listing.items {
             let key = item.key.clone();
             match QueueKey::parse(&key) {
                 None if item.deadline.is_some_and(|deadline| deadline.lease) => page.spared_locks += 1,
+                None if spares_markers && key.starts_with(MARKER_PREFIX.as_bytes()) => {}
                 None => page.keys.push(item),
                 // A queue's own deletion removes it from the registry.
                 Some(_) if QueueKey::in_partition(&key).is_none() => {}

@@ -306,6 +306,18 @@ fn queues_and_locks_are_spared_and_reported_without_listing_every_job() {
 }
 
 #[test]
+fn idempotency_markers_are_deleted_only_by_name() {
+    run(0, async |cluster| {
+        cluster.add_keys(&["~a", "~idempotency/1", "~z"]);
+        for (prefix, deleted) in [("~", 2), ("~idempotency/", 1)] {
+            let replies =
+                cluster.finish(v1::DeleteRange { prefix: prefix.into(), ..Default::default() }).await;
+            assert_eq!(replies.iter().map(|reply| reply.deleted).sum::<u64>(), deleted, "{prefix}");
+        }
+    });
+}
+
+#[test]
 fn queues_are_deleted_by_their_own_deletion_with_the_bound() {
     run(1, async |cluster| {
         (0..20).for_each(|queue| cluster.add_jobs(&format!("k/q{queue}"), if queue == 0 { 150 } else { 1 }));
