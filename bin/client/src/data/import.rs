@@ -121,12 +121,14 @@ pub(super) fn run(
     let columns = with_inferred_types(BufReader::new(open(file)?), columns, &name);
     let source = || ImportReader::open(BufReader::new(open(file)?), &columns, &name);
     let found = check_and_warn(source()?, Some(Progress::of_bytes("checking", bytes)))?;
-    if !overwrite && !again.resume {
-        overwrites::check_file(client, source()?, columns.last_wins)?;
+    let (mut import, mut rest) = (Import::new(client, target.on_timeout(), only_creates), source()?);
+    import.skip_imported(&state, &mut rest, &name)?;
+    // Conditional puts protect the rest of a resumed import by themselves.
+    if !overwrite && (!again.resume || columns.last_wins) {
+        let resumed_at = again.resume.then_some(state.offset);
+        overwrites::check_file(client, source, columns.last_wins, resumed_at, state.keys)?;
     }
-    let (mut import, mut source) = (Import::new(client, target.on_timeout(), only_creates), source()?);
-    import.skip_imported(&state, &mut source, &name)?;
-    import.put_file(&mut source, state, &state_file, &name)?;
+    import.put_file(&mut rest, state, &state_file, &name)?;
     if import.keys != found.pairs {
         return Err(Failure::Refused(format!(
             "{name} changed during the import: {} keys were written, but it had {}; start over with --restart",
@@ -439,7 +441,7 @@ impl<'c> Import<'c> {
         for _ in 0..chunks::ATTEMPTS {
             if compares {
                 let replaced = overwrites::remove_stored(self.client, &mut pairs)?;
-                overwrites::refuse(replaced.iter().find(|key| !chunk.repeated.contains(*key)), self.keys)?;
+                overwrites::refuse(replaced.keys().find(|key| !chunk.repeated.contains(*key)), self.keys)?;
             }
             if self.write(&pairs)? {
                 self.keys += chunk.lines;

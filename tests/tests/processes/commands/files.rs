@@ -97,6 +97,23 @@ pub(super) fn resume_is_rejected_on_another_cluster(world: &World) {
     let resumed = world.client(&import).expect(OK);
     assert!(resumed.stderr.contains("has no cluster ID"), "{resumed:?}");
     assert_eq!(world.count("moved/"), 1, "the first was put before");
+
+    // With --last-wins, only the file's own values are replaced, including one from beyond the saved offset.
+    let lines = [(1, "a"), (2, "a"), (2, "b"), (1, "b")]
+        .map(|(key, value)| format!("{}\n", json!({ "key": format!("moved/{key}"), "value": value })));
+    fs::write(&file, lines.concat()).expect("it is writable");
+    let (bytes, offset) = (lines.concat().len(), lines[0].len());
+    let state =
+        json!({ "cluster_name": name, "bytes": bytes, "offset": offset, "keys": 1, "last_wins": true });
+    fs::write(&state_file, state.to_string()).expect("it is writable");
+    let import = ["import", &file, "--resume", "--last-wins"];
+    world.client(&["put", "moved/1", "a"]).expect(OK);
+    world.client(&["put", "moved/2", "another's"]).expect(OK);
+    let refused = world.client(&import).expect(FAILED);
+    assert!(refused.stderr.contains("\"moved/2\" exists"), "{refused:?}");
+    world.client(&["put", "moved/2", "a"]).expect(OK);
+    world.client(&import).expect(OK);
+    assert_eq!(world.client(&["get", "moved/2"]).expect(OK).text(), "b");
 }
 
 pub(super) fn concurrent_exports_to_one_file_are_rejected(world: &World) {
