@@ -141,6 +141,8 @@ impl SettingRow {
                                          instead of failing"
                     .to_owned()
             }
+            ("require_encryption", true) => "nodes and backups may then store data unencrypted".to_owned(),
+            ("require_audit", true) => "nodes may then serve requests without an audit log".to_owned(),
             _ => return Vec::new(),
         };
         vec![warning]
@@ -320,6 +322,8 @@ mod tests {
             ("balance_cores", 1, &[], "cannot be turned off"),
             ("read_fallback", 1, &[], "stale"),
             ("hash_tags", 1, &[], "cannot be turned off"),
+            ("require_encryption", 0, &[("require_encryption", 1)], "unencrypted"),
+            ("require_audit", 0, &[("require_audit", 1)], "without an audit log"),
         ] {
             let text = warnings(name, value, set);
             assert!(text.contains(part), "{name} {value}: {text}");
