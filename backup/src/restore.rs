@@ -45,9 +45,11 @@ use kritaclient::admin::all_settings;
 use kritaclient::blocking::Client;
 use kritaclient::{Error, ScanOptions, is_queue_key, v1};
 
+use crate::archive::VERSIONS_PER_MS;
 use crate::idempotency::{self, Importer};
 use crate::metadata::{Counts, Metadata, NOT_ADMIN, Plan};
 use crate::part::Record;
+use crate::steps::cluster_status;
 use crate::{BackupError, Observer, Total};
 use queues::Pauses;
 use record::RestoreRecord;
@@ -261,11 +263,8 @@ impl Writer<'_> {
     ) -> Result<(), BackupError> {
         let (Self { source, client, options, .. }, writes) = (self, self.remaining == Remaining::Everything);
         if writes {
-            advance_versions(
-                client,
-                version_floor(source.version_max(), SystemTime::now()),
-                source.observer(),
-            )?;
+            let floor = version_floor(source.version_max(), SystemTime::now());
+            advance_versions(client, floor, *options, source.observer())?;
         }
         let listed = source.manifest.keys;
         let total = if source.has_changes() { Total::EstimatedKeys(listed) } else { Total::Keys(listed) };
@@ -509,7 +508,12 @@ fn version_floor(version_max: u64, now: SystemTime) -> u64 {
 
 /// Makes the cluster assign only versions above `floor`, so that a version that a client read before the backup never
 /// matches a restored key.
-fn advance_versions(client: &Client, floor: u64, observer: &dyn Observer) -> Result<(), BackupError> {
+fn advance_versions(
+    client: &Client,
+    floor: u64,
+    options: RestoreOptions,
+    observer: &dyn Observer,
+) -> Result<(), BackupError> {
     let mut attempts = 0;
     loop {
         attempts += 1;
@@ -518,10 +522,15 @@ fn advance_versions(client: &Client, floor: u64, observer: &dyn Observer) -> Res
             // The token may write only the restored prefixes. Only the clock then keeps new versions above the old
             // ones.
             Err(error @ Error::Denied(_)) => {
-                observer.warn(&format!(
-                    "restored keys may get versions that they had before, so clients must discard the \
-                     versions that they hold ({error})"
-                ));
+                if floor / VERSIONS_PER_MS < cluster_status(client)?.log_time_ms {
+                    return Ok(());
+                }
+                let risk = format!("restored keys may get versions that clients still hold ({error})");
+                if !options.allow_incomplete {
+                    let advice = "use an admin token, or accept that with --allow-incomplete";
+                    return Err(BackupError::Refused(format!("{risk}; {advice}")));
+                }
+                observer.warn(&risk);
                 return Ok(());
             }
             Err(_) if attempts < ADVANCE_ATTEMPTS => {}
