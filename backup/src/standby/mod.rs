@@ -47,7 +47,8 @@ pub use machine::lineage::{ConsentCode, OnDivergence};
 pub(crate) use record::Lineage;
 use record::StandbyRecord;
 pub use switch::{
-    Promotion, Switch, advice, demote, follow, force_undo_demotion, keep_following, promote, undo_demotion,
+    Promotion, Switch, advice, demote, follow, force_undo_demotion, keep_following, primary_is_running,
+    promote, undo_demotion,
 };
 pub use verify::{DifferingRange, Reference, Verification, repair, verify};
 

@@ -1,6 +1,7 @@
 //! The commands that change a cluster's role. Each runs one process of the `machine`.
 
-use std::time::Duration;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use kritaclient::blocking::Client;
 
@@ -11,11 +12,19 @@ use super::machine::following::Following;
 use super::machine::lineage::OnDivergence;
 use super::machine::promotion::{Kind, Promoting, UNFINISHED};
 use super::record::StandbyRecord;
+use super::source::tail_of;
+use crate::archive::{Archive, Tail};
 use crate::steps::cluster_status;
 use crate::{BackupError, Folder, Observer};
 
 /// How long a planned switch waits for the archiver to store the primary's last writes.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A primary counts as lost once its archive is this old. An archiver extends it every few seconds, even when idle.
+const SILENCE_MS: u64 = 8_000;
+
+/// How far the end of a lost primary's archive may be ahead of the standby's clock.
+const CLOCK_SKEW_MS: u64 = 2_000;
 
 /// How a standby gets the last changes of its primary.
 #[derive(Clone, Copy)]
@@ -69,6 +78,26 @@ pub fn keep_following(
     client: &Client,
 ) -> Result<(), BackupError> {
     Setup::new(client, Some(location)).run(Following::new(on_divergence, Lifetime::Service))
+}
+
+/// Whether the archive proves that the standby's primary has run after this call began. If the archive has grown just
+/// before, that takes up to ten seconds. An unreadable archive proves nothing, and the promotion reports it.
+pub fn primary_is_running(client: &Client, location: &Folder) -> Result<bool, BackupError> {
+    let source_id = StandbyRecord::read(client)?.role().progress.source_cluster_id;
+    let (began_ms, began) = (cluster_status(client)?.log_time_ms, Instant::now());
+    let Ok(archive) = Archive::open(location) else { return Ok(false) };
+    let Ok(mut tail) = tail_of(location, archive, &source_id) else { return Ok(false) };
+    loop {
+        let end_ms = tail.recovery().point().time_ms;
+        let is_running = end_ms > began_ms + CLOCK_SKEW_MS;
+        if is_running || began_ms + began.elapsed().as_millis() as u64 > end_ms + SILENCE_MS {
+            return Ok(is_running);
+        }
+        sleep(Tail::POLL_INTERVAL);
+        if tail.poll().is_err() {
+            return Ok(false);
+        }
+    }
 }
 
 /// Makes a standby a primary, and returns the time of its data in milliseconds since 1970. After a failure, it can be

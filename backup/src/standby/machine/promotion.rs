@@ -275,18 +275,11 @@ impl Promoting {
     }
 
     fn inspect(&mut self, sites: &mut impl Sites) -> Result<Step, BackupError> {
-        let (role, standby_id, now_ms) = sites.read(Side::Own, |role, context| {
-            Ok((role.clone(), context.cluster_id.to_owned(), context.now_ms))
-        })?;
+        let (role, standby_id) =
+            sites.read(Side::Own, |role, context| Ok((role.clone(), context.cluster_id.to_owned())))?;
         self.standby_id = standby_id;
         self.source_id.clone_from(&role.progress.source_cluster_id);
         self.check_standby(&role)?;
-        if self.kind == Kind::Forced && role.as_of_ms + LAG_MS_MAX > now_ms {
-            sites.observer().warn(
-                "the primary was running seconds ago, and this promotion makes it read-only; if it must keep serving, \
-                 run `kritactl standby demote --undo --accept-data-loss` on it afterwards",
-            );
-        }
         let position = role.progress.position.map_or(0, |position| position.version);
         Ok(if self.kind == Kind::Offline { CLAIM } else { Step::CheckRecovery { position } })
     }

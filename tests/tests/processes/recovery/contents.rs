@@ -55,7 +55,7 @@ fn forced_promotion_keeps_locks_and_accepts_the_indexes_of_the_primary() {
     run(&primary, create, OK);
     primary.await_window();
 
-    run(&standby, "standby promote --accept-data-loss", OK);
+    run(&standby, "standby promote --accept-data-loss --yes", OK);
     for key in early.iter().map(|lock| lock.fence().key()).chain(["late".into()]) {
         assert!(standby.client.get_record(key).unwrap().unwrap().deadline.unwrap().is_lease);
     }
@@ -166,8 +166,8 @@ fn promotion_does_not_waive_an_index_that_has_failed_only_on_the_standby() {
     run(&primary, "index create numbers --prefix a/ --field n --unique", OK);
     primary.client.wait_for_index("numbers", WAIT_MAX).unwrap();
     primary.await_window();
-    run(&standby, "standby promote --accept-data-loss", super::FAILED);
+    run(&standby, "standby promote --accept-data-loss --yes", super::FAILED);
     run(&standby, "standby repair", OK);
-    run(&standby, "standby promote --accept-data-loss", OK);
+    run(&standby, "standby promote --accept-data-loss --yes", OK);
     assert!(standby.client.index("numbers").unwrap().unwrap().is_ready);
 }

@@ -236,8 +236,9 @@ fn sites_switch_back_and_forth_and_apply_each_retried_order_once() {
             }
         });
         if has_diverged {
-            let promoted =
-                standby.control(&["-o", "json", "standby", "promote", "--accept-data-loss"]).expect(OK);
+            let promoted = standby
+                .control(&["-o", "json", "standby", "promote", "--accept-data-loss", "--yes"])
+                .expect(OK);
             let time = humantime::parse_rfc3339(promoted.json_lines()[0]["as_of"].as_str().unwrap()).unwrap();
             let paid = shop::check(&shop::read(&standby.client)) - orders;
             check_time(&payments, paid, time.duration_since(UNIX_EPOCH).unwrap().as_millis() as u64);

@@ -9,7 +9,7 @@ use super::{Daemon, FAILED, OK, Site, poll};
 
 const ACCOUNTS: usize = 200;
 const UNDO: &[&str] = &["standby", "demote", "--undo", "--yes"];
-const FORCED_PROMOTION: &[&str] = &["standby", "promote", "--accept-data-loss"];
+const FORCED_PROMOTION: &[&str] = &["standby", "promote", "--accept-data-loss", "--yes"];
 
 fn set_balances(site: &Site, balance: &'static str) {
     let accounts = (0..ACCOUNTS).map(|number| (format!("acct/{number}").into(), balance.into()));
@@ -129,6 +129,8 @@ fn old_primary_loads_the_archive_of_a_successor_that_has_started_empty() {
     let west = east.beside(1, 1);
     set_balances(&east, "1");
     let services = (east.archive(), west.follow(&east, &[]));
+    let unasked = west.control(&["standby", "promote", "--accept-data-loss"]);
+    assert!(unasked.code == Some(2) && unasked.stderr.contains("RUNNING primary"), "{unasked:?}");
     west.promote_instead_of(&east).expect(OK);
     drop(services);
     set_balances(&west, "2");

@@ -26,8 +26,8 @@ const COMMANDS: [(&str, &str); 10] = [
     ("demote --undo --yes", "demoted"),
     ("demote --undo --yes", "demoted"),
     ("follow LOCATION --discard-data", "demoted"),
-    ("promote --accept-data-loss", "following"),
-    ("promote --accept-data-loss --allow-incomplete", "following"),
+    ("promote --accept-data-loss --yes", "following"),
+    ("promote --accept-data-loss --allow-incomplete --yes", "following"),
     ("promote --accept-data-loss --offline", "following"),
     ("demote --undo --accept-data-loss --yes", "demoted"),
 ];
@@ -242,9 +242,9 @@ impl Drill {
         self.services.insert(service, self.start_service(service));
     }
 
-    /// `None` while the site rejects reads.
+    /// `None` while the site rejects reads. A standby that is loading serves only scans per key.
     fn entries(&self, at: usize) -> Option<BTreeSet<u64>> {
-        let items = self.sites[at].client.scan(ScanOptions::prefix("ledger/"));
+        let items = self.sites[at].client.scan(ScanOptions::prefix("ledger/").per_key());
         items.map(|item| str::from_utf8(&item.ok()?.value).ok()?.parse().ok()).collect()
     }
 
@@ -308,7 +308,7 @@ impl Drill {
         assert!(self.is_forced || !line.contains("--accept-data-loss"), "{advice}");
         let at = if advice.ends_with(" there") || states[at] == "a primary" { 1 - at } else { at };
         if !line.starts_with("follow") {
-            let mut command = self.spawn(at, &line.replace("demote", "demote --yes"));
+            let mut command = self.spawn(at, &format!("{line} --yes"));
             poll("the advised command ends", || command.child.try_wait().unwrap());
         } else if self.is_forced {
             self.rejoin(at, line);

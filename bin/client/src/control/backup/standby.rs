@@ -47,8 +47,8 @@ Examples:
     /// Make this standby the primary.
     #[command(after_help = "\
 With --primary, the old primary becomes read-only first, and nothing is lost. With --accept-data-loss, it is not
-contacted: keep applications away from it. Its archiver demotes it once both are back, except after --offline. After a
-failure, run the command again.
+contacted: keep applications away from it. Its archiver demotes it once both are back, except after --offline. The
+command therefore asks if the archive still grows, which takes up to 10 s to tell. After a failure, run it again.
 
 Examples:
   kritactl standby promote --primary east
@@ -103,6 +103,8 @@ pub struct PromoteArguments {
     /// Promote although some changes or indexes may be missing.
     #[arg(long)]
     allow_incomplete: bool,
+    #[command(flatten)]
+    consent: Consent,
     #[command(flatten)]
     decryption: DecryptionOptions,
 }
@@ -174,6 +176,21 @@ fn promote(given: &PromoteArguments, target: &Target, print: &mut Printer<'_>) -
         (Some(folder), None) => Switch::Forced(folder),
         (None, _) => Switch::Offline,
     };
+    let mut what = "promote this standby";
+    if let Switch::Forced(folder) = switch
+        && !given.consent.yes
+        && while_waiting(&Terminal, "the primary's archive to end; --yes skips this check", || {
+            standby::primary_is_running(&standby, folder)
+        })?
+    {
+        what =
+            "demote the RUNNING primary and lose its last writes (--primary loses none; --offline rehearses)";
+        given.consent.ask(what)?;
+    }
+    if given.consent.dry_run {
+        return Ok(print
+            .result(|out| writeln!(out, "would {what}"), || json!({ "dry_run": true, "would": what }))?);
+    }
     let promotion = Promotion { switch, allow_incomplete: given.allow_incomplete, observer: &Terminal };
     let (time, is_lossless) = (format_time(standby::promote(&standby, promotion)?), primary.is_some());
     let outcome = match is_lossless {
