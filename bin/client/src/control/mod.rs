@@ -49,7 +49,7 @@ use clap_complete::Shell;
 use crate::confirm::Consent;
 use crate::connection::{ConnectionArguments, PROFILE_HELP};
 use crate::documents;
-use crate::failure::{EXIT_CODES, Result};
+use crate::failure::{EXIT_CODES, Failure, Result};
 use crate::output::{Output, Printer};
 
 const EXAMPLES: &str = "\
@@ -554,6 +554,16 @@ fn parse_nonce(text: &str) -> Result<u64, String> {
 /// # Errors
 /// The command failed. The failure determines the exit code.
 pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result {
+    run_command(arguments, print).map_err(|failure| match failure {
+        // The usual advice for this code, to read the key again, does not apply to the cluster's metadata.
+        Failure::Krita(error @ kritaclient::Error::ConditionFailed { .. }) => {
+            Failure::Interrupted { error, done: "this change was not made".to_owned() }
+        }
+        other => other,
+    })
+}
+
+fn run_command(arguments: &Arguments, print: &mut Printer<'_>) -> Result {
     let target = || arguments.connection.target();
     match &arguments.command {
         Command::Status => cluster::status(&target()?, print),
