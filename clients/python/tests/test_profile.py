@@ -93,6 +93,8 @@ def test_each_connection_mistake_has_its_own_error() -> None:
         KritaClient(token=None)
     with pytest.raises(TypeError, match="must not be None"):
         KritaClient(token_file=None)
+    with pytest.raises(ConfigurationError, match="must not be empty"):
+        KritaClient(profile="")
     with pytest.raises(ConfigurationError, match="contains no certificate"):
         KritaClient(ca=__file__)
     with socket.socket() as unlistening:

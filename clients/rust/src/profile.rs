@@ -272,6 +272,9 @@ const DEMO: &str = "demo";
 /// # Errors
 /// A message that lists the places searched, if the profile does not exist.
 pub fn folder_of(name: &str, here: &Path) -> std::result::Result<PathBuf, String> {
+    if name.is_empty() {
+        return Err("a profile must not be empty: name one, or omit it".to_owned());
+    }
     check_profile(Path::new(name))?;
     let mut places = vec![here.join(name)];
     if name == DEMO {

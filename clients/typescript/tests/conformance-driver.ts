@@ -160,8 +160,8 @@ class Session {
         const { token, token_file: tokenFile, only_token: onlyToken, profile } = command;
         const tokens = [onlyToken];
         const tokenCallback = onlyToken ? () => tokens.pop() ?? new Promise<string>(() => undefined) : undefined;
-        const given = token === undefined ? {} : { token };
-        this.#db = await new krita.Krita({ timeout, ...given, tokenFile, tokenCallback, profile }).connect();
+        const given = (token ?? tokenFile ?? tokenCallback) === undefined ? {} : { token, tokenFile, tokenCallback };
+        this.#db = await new krita.Krita({ timeout, ...given, profile }).connect();
         return null;
       }
       case 'close':

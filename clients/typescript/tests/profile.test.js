@@ -33,7 +33,10 @@ test("a profile's token goes only to its own cluster", (t) => {
   const token = (options) => findSettings({ profile: folder.path, ...options }).token;
   assert.deepEqual([{ host: 'b' }, { ca }].map(token), ['own', 'own']);
   for (const other of [{ ca: `${ca}b` }, { insecure: true }, { nodes: 'http://b' }]) assert.ok(!token(other));
-  assert.throws(() => token({ token: undefined }), /token must not be undefined/);
+  for (const name of ['token', 'tokenFile', 'tokenCallback']) {
+    for (const unset of [undefined, null]) assert.throws(() => token({ [name]: unset }), /must not be undefined/);
+  }
+  for (const name of ['tokenFile', 'profile']) assert.throws(() => token({ [name]: '' }), /must not be.* empty/);
   process.env.KRITA_TOKEN = '';
   assert.throws(token, /KRITA_TOKEN is empty/);
 });

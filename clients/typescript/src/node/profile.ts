@@ -23,10 +23,12 @@ export function findSettings(options: ClientOptions) {
   if (options.token !== undefined && options.tokenFile !== undefined) {
     throw new ConfigurationError('pass either token or tokenFile, not both');
   }
-  // An unset variable must not fall back to the admin token of a profile.
-  if ('token' in options && (options.token ?? options.tokenFile ?? options.tokenCallback) === undefined) {
-    throw new ConfigurationError('token must not be undefined: pass a value or omit it');
+  // An unset variable must not fall back to the admin token of a profile. The empty token means none.
+  const named = (['token', 'tokenFile', 'tokenCallback'] as const).filter((name) => name in options);
+  if (named.length > 0 && options.token !== '' && !named.some((name) => options[name])) {
+    throw new ConfigurationError(`${named.join(' or ')} must not be undefined or empty: pass a value or omit it`);
   }
+  if (options.profile === '') throw new ConfigurationError('profile must not be empty: pass a value or omit it');
   // With a callback, the empty token ends the search for one.
   const given = options.token ?? (options.tokenCallback && options.tokenFile === undefined ? '' : undefined);
   let settings = merge({ ...options, nodes, token: given }, environment());
