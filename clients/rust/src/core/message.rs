@@ -114,7 +114,7 @@ pub enum Response {
     /// The response to a watch.
     Watch(v1::WatchReply),
     /// The response to a query.
-    Query(v1::QueryReply),
+    Query(Box<v1::QueryReply>),
     /// The response to a range delete.
     DeleteRange(v1::DeleteRangeReply),
     /// The response to an index listing.

@@ -230,7 +230,7 @@ impl Caller {
         let shard = self.any_shard();
         while let Some(request) = pager.request()? {
             match self.0.lane.run(CallKind::Read, shard, Request::Query(Box::new(request))).await? {
-                Response::Query(reply) => pager.received(reply)?,
+                Response::Query(reply) => pager.received(*reply)?,
                 other => panic!("unexpected response to a query: {other:?}"),
             };
         }

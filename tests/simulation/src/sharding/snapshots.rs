@@ -107,7 +107,7 @@ pub(super) fn check(cluster: &mut Scripted, open: &[Open], event: &'static str) 
             let mut pager = Pager::counting(Query::prefix("k")).on_snapshot(snapshot);
             while let Some(query) = pager.request().expect("the query is valid") {
                 match lane.run(CallKind::Read, 1, Request::Query(Box::new(query))).await {
-                    Ok(Response::Query(reply)) => drop(pager.received(reply).expect("the page is valid")),
+                    Ok(Response::Query(reply)) => drop(pager.received(*reply).expect("the page is valid")),
                     other => panic!("cannot count after {event}: {other:?}"),
                 }
             }
