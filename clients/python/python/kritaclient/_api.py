@@ -183,10 +183,10 @@ class BaseClient(BaseQueries[QueryT], Generic[ScanT, KeysT, SnapshotT, WatchT, Q
         complete: bool = False,
         timeout: float | None = None,
     ) -> SnapshotT:
-        """Takes a consistent, read-only snapshot of the keys, for reports and exports. Use it in a ``with`` block::
+        """Takes a read-only snapshot, in which several calls read the same point in time. Use it in a ``with`` block::
 
             with client.snapshot() as snapshot:
-                total = sum(int(account.value) for account in snapshot.scan('acct/'))
+                orders, invoices = snapshot.count('order/'), snapshot.count('invoice/')
 
         With asyncio, use ``async with``.
 

@@ -182,7 +182,7 @@ metrics! {
         "Raft entries in memory: proposed or received and not yet written, cached, or sent and not yet acknowledged.";
     ReplicationPauses, Counter, "krita_replication_pauses_total", [],
         "Times that a follower stopped accepting entries because too many were waiting for its disk.";
-    ScanViewsEvicted, Counter, "krita_scan_views_evicted_total", [], "Views of scans and snapshots evicted by the count or memory limit.";
+    ScanViewsEvicted, Counter, "krita_scan_views_evicted_total", [], "Views of snapshots evicted by a limit or for disk space.";
     AuditDropped, Counter, "krita_audit_records_dropped_total", [], "Audit log records dropped.";
     AuditFailing, Gauge, "krita_audit_failing", [], "1 while the audit log cannot be written, or is far behind.";
     SafeguardEnabled, Gauge, "krita_safeguard_enabled", ["safeguard"],
@@ -209,7 +209,7 @@ metrics! {
     RaftUnapplied, Gauge, "krita_raft_unapplied_entries", [], "Raft log entries that are committed but not applied yet.";
     ReadsFallenBack, Counter, "krita_reads_without_quorum_total", [],
         "Possibly stale reads served by a single replica because no leader confirmed them (read_fallback).";
-    ScanViews, Gauge, "krita_scan_views", [], "Shard views pinned by scans and snapshots.";
+    ScanViews, Gauge, "krita_scan_views", [], "Shard views pinned by snapshots, also those of long reads.";
     RaftMessages, Counter, "krita_raft_messages_total", ["direction"], "Raft messages sent to and received from other nodes.";
     LogWrites, Counter, "krita_log_writes_total", [], "Batches written and flushed to the log.";
     LogBytes, Counter, "krita_log_written_bytes_total", [], "Bytes written to the log, including padding.";
