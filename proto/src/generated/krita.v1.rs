@@ -8084,6 +8084,10 @@ pub struct SnapshotOpen {
     /// Fail if a shard is unavailable, instead of opening the snapshot without that shard's keys.
     #[prost(bool, tag = "5")]
     pub complete: bool,
+    /// The snapshot is for gets, so the token needs no permission for the whole range: each read is authorized. It has no
+    /// effect with `complete`.
+    #[prost(bool, tag = "6")]
+    pub for_keys: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotOpenReply {

@@ -37,6 +37,12 @@ const COMPLETE: Parameter = Parameter::query(
     "Fail if a shard is unavailable, instead of opening the snapshot without that shard's keys.",
 );
 
+const FOR_KEYS: Parameter = Parameter::query(
+    "for_keys",
+    Kind::Switch,
+    "The snapshot is for gets, so only the keys that are read need read permission. Has no effect with complete.",
+);
+
 const OPEN: Operation = Operation {
     endpoint: Endpoint::OpenSnapshot,
     method: "POST",
@@ -45,7 +51,7 @@ const OPEN: Operation = Operation {
     description: "Opens a consistent snapshot of all keys, or of a range. A range inside a hash tag needs only that \
                   tag's shard. Requires read permission on the whole range.",
     access: Access::Token,
-    parameters: &[PREFIX, START, END, COMPLETE, KEY_ENCODING, TIMEOUT],
+    parameters: &[PREFIX, START, END, COMPLETE, FOR_KEYS, KEY_ENCODING, TIMEOUT],
     body: &[],
     responses: &[ResponseSpec::json::<OpenedSnapshot>(200, "The snapshot is open.")],
     errors: READ_ERRORS,
@@ -71,7 +77,8 @@ const CLOSE: Operation = Operation {
 pub(super) async fn open(gateway: &Gateway, call: &Call<'_>) -> RestResult {
     let (start, end) = call.query.range()?;
     let (timeout_ms, complete) = (call.query.timeout_ms()?, call.query.switch(COMPLETE.name)?);
-    let request = v1::SnapshotOpen { start, end, prefix: Bytes::new(), timeout_ms, complete };
+    let for_keys = call.query.switch(FOR_KEYS.name)?;
+    let request = v1::SnapshotOpen { start, end, prefix: Bytes::new(), timeout_ms, complete, for_keys };
     let v1::SnapshotOpenReply { snapshot, ttl_ms, version, missing_shards } =
         snapshots::open(gateway, &call.caller, request, None).await?;
     Ok(response::ok(&OpenedSnapshot { snapshot, ttl_ms, version, missing_shards }))

@@ -77,8 +77,11 @@ pub(crate) async fn open(
 ) -> Result<v1::SnapshotOpenReply, Failure> {
     let range = key_range(&request.start, &request.end, &request.prefix)?;
     let (cluster, slice_count) = (cluster_id(gateway)?, gateway.slice_count()?);
-    let coverage =
-        if request.complete { v1::SnapshotCoverage::Range } else { v1::SnapshotCoverage::Available };
+    let coverage = match (request.complete, request.for_keys) {
+        (true, _) => v1::SnapshotCoverage::Range,
+        (false, true) => v1::SnapshotCoverage::Keys,
+        (false, false) => v1::SnapshotCoverage::Available,
+    };
     let open = v1::Moment {
         // Choose a random coordinator, because any shard can coordinate a snapshot.
         shard: SliceNumber::at(gateway.runtime().random_u64(), slice_count).0,
