@@ -10,8 +10,7 @@ import { type Entry, entryOfItem } from './entry.js';
 import { AccessError, KritaError, RequestError } from './errors.js';
 import { type Encoded, encodeConditional } from './operations.js';
 import type { KeyLock, Locked, ReadLocks, Span } from './readlocks.js';
-import { closeSnapshot, openSnapshot } from './snapshot.js';
-import { Source, distinct } from './source.js';
+import { Source, closeSnapshot, distinct, openSnapshot } from './source.js';
 import type { Wire } from './transport.js';
 
 /**
@@ -65,7 +64,8 @@ export class Attempt {
   #scannedKeys = 0;
 
   constructor(cluster: Cluster, call: Call, locks: ReadLocks, isHot: (key: Data) => boolean) {
-    this.#source = new Source(cluster);
+    // The commit validates the reads, so a point in time for each would be wasted work.
+    this.#source = new Source(cluster, { consistency: 'per_key' });
     this.#call = call;
     this.#locks = locks;
     this.#isHot = isHot;
@@ -107,7 +107,7 @@ export class Attempt {
         );
         this.#readTimes += strategy.keys.length;
       } else if (strategy.kind === 'together') {
-        prefetch(strategy.keys, await this.#source.getTogether(this.#call, strategy.keys));
+        prefetch(strategy.keys, await new Source(cluster).getAtomically(this.#call, strategy.keys));
         this.#readTimes++;
       } else if (strategy.kind === 'snapshot') {
         const { snapshot } = await openSnapshot(cluster, this.#call, {});

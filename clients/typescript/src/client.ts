@@ -8,19 +8,9 @@ import { clock } from './clock.js';
 import { Cluster, type Settings } from './cluster.js';
 import { Coalescer, SHARED_VALUE_BYTES_MAX } from './coalescing.js';
 import { totalRequest } from './counters.js';
-import {
-  type Data,
-  type KeyRange,
-  checked,
-  checkedKey,
-  checkedKeys,
-  checkedRange,
-  inUrl,
-  natural,
-  rangeInUrl,
-} from './data.js';
+import { type Data, type KeyRange, checked, checkedKey, checkedRange, inUrl, natural, rangeInUrl } from './data.js';
 import { type Entry, entryOfResult } from './entry.js';
-import { OutcomeUnknown, RequestError, allOrThrow, throwPartial } from './errors.js';
+import { KritaError, OutcomeUnknown, RequestError, allOrThrow, throwPartial } from './errors.js';
 import { type IdempotencyKey, type Idempotent, Marker } from './idempotency.js';
 import { Indexes } from './indexes.js';
 import { stringifyJson } from './json.js';
@@ -49,8 +39,8 @@ import { Patcher } from './patcher.js';
 import { Putter, versionOf } from './putter.js';
 import { Queue, type QueueInfo, listQueues } from './queue.js';
 import { type ReadOptions, Reader } from './reader.js';
-import { Snapshot, type SnapshotOptions, openSnapshot } from './snapshot.js';
-import { type Read, Source, readOf } from './source.js';
+import { Snapshot, type SnapshotOptions } from './snapshot.js';
+import { type Read, Source, openSnapshot, readOf } from './source.js';
 import type { Transaction } from './transaction.js';
 import { type TransactOptions, Transactor } from './transactor.js';
 import type { Fetch, Wire } from './transport.js';
@@ -151,11 +141,9 @@ export abstract class Client extends Reader implements AsyncDisposable {
     });
   }
 
-  /** Reads keys atomically, across shards. */
-  async getTogether(keys: Iterable<Data>, options: CallOptions = {}): Promise<(Entry | undefined)[]> {
-    checkOptions('getTogether', options);
-    const valid = checkedKeys(keys);
-    return this.#cluster.run(options, (call) => new Source(this.#cluster).getTogether(call, valid));
+  /** Another name for `getMany`. */
+  getTogether(keys: Iterable<Data>, options?: ReadOptions): Promise<(Entry | undefined)[]> {
+    return this.getMany(keys, options);
   }
 
   /**
@@ -373,7 +361,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
   /**
    * Runs operations on different keys in one round trip, and returns one result for each. By default each succeeds
    * or fails alone, and `ManyFailed` reports a failure. With `atomic`, all are applied or the call throws; the batch
-   * then has either only gets, or only writes and checks.
+   * then has either only gets, or only writes and checks. A batch of only gets reads one point in time.
    */
   batch(operations: Iterable<Operation>, options: Idempotent & CallOptions & { atomic: true }): Promise<Success[]>;
   batch(operations: Iterable<Operation>, options?: CallOptions & { atomic?: boolean }): Promise<Success[]>;
@@ -394,6 +382,12 @@ export abstract class Client extends Reader implements AsyncDisposable {
       throw new TypeError('idempotencyKey of batch requires atomic, and a write');
     }
     return this.#cluster.run(options, async (call) => {
+      // The writer would combine the results of different attempts.
+      if (!options.atomic && list.every(({ op }) => op === 'get')) {
+        const keys = encoded.map(({ key }) => key);
+        const found = await new Source(this.#cluster).getMany(() => call, keys);
+        return allOrThrow<Success>(found.map((entry) => (entry instanceof KritaError ? entry : { ok: true, entry })));
+      }
       let outcomes;
       if (marker) outcomes = await this.#transactor.commitOnce(call, encoded, marker);
       else if (encoded.length === 0) return [];
@@ -436,7 +430,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
     const [cluster, bounds] = [this.#cluster, checkedRange(range)];
     return cluster.run(
       options,
-      async (call) => new Snapshot(cluster, await openSnapshot(cluster, call, bounds, options.complete)),
+      async (call) => new Snapshot(cluster, await openSnapshot(cluster, call, bounds, { complete: options.complete })),
     );
   }
 

@@ -47,8 +47,6 @@ export interface Request {
   headers?: Record<string, string>;
   /** The request goes to the leader of this key, if that is known. */
   routingKey?: Data;
-  /** The first attempt of a stale read goes to this node instead of the nearest. */
-  staleNode?: string;
   /** A raw value. */
   body?: string | Uint8Array;
   /** The text of a JSON body. */
@@ -520,9 +518,9 @@ export class Cluster {
   }
 
   /** A failure drops its node from the routes, so a retry goes to another node only if that may help. */
-  #choose(call: Call, { routingKey, query, staleNode }: Request): string {
+  #choose(call: Call, { routingKey, query }: Request): string {
     const { all, current } = this.#nodes;
-    if (call.failures === 0 && query?.consistency === 'any') return staleNode ?? this.#nearest.choose(all, current);
+    if (call.failures === 0 && query?.consistency === 'any') return this.#nearest.choose(all, current);
     return (routingKey && this.#routes?.leaderOf(routingKey)) || (this.#routes?.next() ?? current);
   }
 

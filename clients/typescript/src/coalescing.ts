@@ -158,8 +158,10 @@ export class Coalescer {
 
   async #read(call: Call, members: Member[]): Promise<void> {
     const json = batchBody(members.map((member) => member.operation));
+    // The gets are unrelated, so they need no common point in time.
+    const query = { consistency: 'per_key' };
     const results = await this.#cluster
-      .attempt(call, { method: 'POST', path: '/v1/batch', json, attemptMs: ATTEMPT_MS, unqueued: true })
+      .attempt(call, { method: 'POST', path: '/v1/batch', query, json, attemptMs: ATTEMPT_MS, unqueued: true })
       .then((reply) => reply.json<Wire['BatchResults']>().results)
       .catch((error: unknown) => (error instanceof KritaError ? error : undefined));
     members.forEach((member, index) => {

@@ -245,7 +245,7 @@ export class AccessError extends NotApplied {
   declare readonly readOnly?: boolean;
 }
 
-/** The snapshot was closed or has expired. */
+/** The snapshot was closed, has expired or has lost a node. A loop with `consistency: 'per_key'` needs none. */
 export class SnapshotEnded extends NotApplied {
   protected static override readonly code: string = 'SNAPSHOT_ENDED';
   override readonly name = 'SnapshotEnded';

@@ -81,7 +81,7 @@ export class Marker {
 
   /** Unlike a plain read, an atomic one never falls back to a stale replica. */
   async read(call: Call): Promise<Entry | undefined> {
-    return (await new Source(this.#cluster).getTogether(call, [this.#key]))[0];
+    return (await new Source(this.#cluster).getAtomically(call, [this.#key]))[0];
   }
 
   /** Buffers the marker. If it exists, throws an error for `recover`. */

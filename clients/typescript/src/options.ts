@@ -23,7 +23,6 @@ const METHODS = {
   Krita: `${CONNECTION} timeout discover coalesce strict traceparent tracestate`,
   Increment: 'atLeast atMost',
   get: `decimals ${READ}`,
-  getTogether: CALL,
   put: `${CONDITION} ${EXPIRY} idempotencyKey ${CALL}`,
   putMany: `${EXPIRY} ${CALL}`,
   patch: `${CONDITION} create ifExists ttl idempotencyKey ${CALL}`,

@@ -1,6 +1,8 @@
-// Scans and queries as async iterables, and changes in pages. A cursor is all their state, so each page is a call of its own.
+// Scans and queries as async iterables, and changes in pages. Each page is a call of its own. The first page of a loop
+// opens a snapshot if others follow, and the last closes it. Cursors are stateless.
 
 import type { CallOptions } from './call.js';
+import { clock } from './clock.js';
 import type { Cluster, Request } from './cluster.js';
 import type { Entry } from './entry.js';
 
@@ -38,64 +40,100 @@ export interface PagingOptions {
   cursor?: string | undefined;
 }
 
-/** @internal Reads the page after `cursor`. With `isLast`, the caller stops after a page that has `limit` items. */
-export type ReadPage<P> = (cursor: string | undefined, limit: number, isLast: boolean) => Promise<P>;
+/** @internal */
+export interface PageRequest {
+  cursor: string | undefined;
+  limit: number;
+  /** The caller stops after a page that has `limit` items. */
+  isLast: boolean;
+  /** The token of the loop's snapshot, or `auto`. */
+  snapshot: string;
+}
 
+/** @internal Returns a page, and the token of the snapshot that it has opened. */
+export type ReadPage<P> = (request: PageRequest) => Promise<P & { opened: string | undefined }>;
+
+/** @internal What a loop needs from its reader. */
+export interface Loop extends PagingOptions {
+  release(snapshot: string): void;
+  /** Repeats `read` if its snapshot ends. */
+  restarting<T>(read: () => Promise<T>): Promise<T>;
+}
+
+/** A loop that spends longer on the items of one page reads its snapshot, so that it does not expire. */
+const TOUCH_MS = 1000;
 const PAGE_ITEMS_DEFAULT = 1000;
 const PAGE_ITEMS_MAX = 10_000;
 
-/** The items of a scan or a query. Pages are fetched on demand, and each iteration starts from the beginning. */
+/**
+ * The items of a scan or a query. Pages are fetched on demand, and each iteration starts from the beginning. By default
+ * an iteration reads one point in time, or throws `SnapshotEnded`. `toArray` and `toPage` then start again.
+ */
 export class Results<T, P extends Page<T> = Page<T>> implements AsyncIterable<T> {
   readonly #read: ReadPage<P>;
-  readonly #options: PagingOptions;
+  readonly #loop: Loop;
 
   /** @internal */
-  constructor(read: ReadPage<P>, options: PagingOptions) {
+  constructor(read: ReadPage<P>, loop: Loop) {
     this.#read = read;
-    this.#options = options;
+    this.#loop = loop;
   }
 
   async *[Symbol.asyncIterator](): AsyncGenerator<T, void> {
-    for await (const page of this.#pages(false)) yield* page.items;
+    for await (const { page, touch } of this.#pages()) {
+      let readAt = clock.now();
+      for (const item of page.items) {
+        if (touch && clock.now() - readAt > TOUCH_MS) readAt = await touch().then(() => clock.now());
+        yield item;
+      }
+    }
   }
 
   /** Iterates over the pages as the cluster returns them. */
-  pages(): AsyncGenerator<P, void> {
-    return this.#pages(true);
+  async *pages(): AsyncGenerator<P, void> {
+    for await (const { page } of this.#pages()) yield page;
   }
 
-  async *#pages(returnsCursor: boolean): AsyncGenerator<P, void> {
-    const pageItems = Math.min(this.#options.pageItems || PAGE_ITEMS_DEFAULT, PAGE_ITEMS_MAX);
-    let { limit: remaining = Infinity, cursor } = this.#options;
-    while (remaining > 0) {
-      const page = await this.#read(cursor, Math.min(remaining, pageItems), !returnsCursor && remaining <= pageItems);
-      remaining -= page.items.length;
-      cursor = page.cursor;
-      yield page;
-      if (cursor === undefined) return;
+  async *#pages(): AsyncGenerator<{ page: P; touch: (() => Promise<unknown>) | undefined }, void> {
+    const pageItems = Math.min(this.#loop.pageItems || PAGE_ITEMS_DEFAULT, PAGE_ITEMS_MAX);
+    let { limit: remaining = Infinity, cursor } = this.#loop;
+    let held: string | undefined;
+    const read = (limit: number, isLast: boolean) => this.#read({ cursor, limit, isLast, snapshot: held ?? 'auto' });
+    try {
+      while (remaining > 0) {
+        const { opened, ...rest } = await read(Math.min(remaining, pageItems), remaining <= pageItems);
+        const page = rest as unknown as P;
+        remaining = page.cursor === undefined ? 0 : remaining - page.items.length;
+        held = remaining > 0 ? (opened ?? held) : undefined;
+        // A touch reads this page's first item again. More items follow it, so that never closes the snapshot.
+        yield { page, touch: held ? () => read(1, false) : undefined };
+        cursor = page.cursor;
+      }
+    } finally {
+      if (held) this.#loop.release(held);
     }
   }
 
   /** Reads all items, up to `limit`. */
   async toArray(): Promise<T[]> {
-    const all: T[] = [];
-    for await (const { items } of this.#pages(false)) all.push(...items);
-    return all;
+    return (await this.toPage()).items;
   }
 
   /** Reads all items up to `limit`, and the cursor that continues after them. */
-  async toPage(): Promise<Page<T>> {
-    const all: Page<T> = { items: [], cursor: this.#options.cursor };
-    for await (const { items, cursor } of this.pages()) {
-      all.items.push(...items);
-      all.cursor = cursor;
-    }
-    return all;
+  toPage(): Promise<Page<T>> {
+    return this.#loop.restarting(async () => {
+      const all: Page<T> = { items: [], cursor: this.#loop.cursor };
+      for await (const { items, cursor } of this.pages()) {
+        all.items.push(...items);
+        all.cursor = cursor;
+      }
+      return all;
+    });
   }
 }
 
 export interface ScanPage<T = unknown> extends Page<Entry<T>> {
-  /** The state that was read in each part of the hash ring, and whether the scan has switched to a `newer` one. */
+  /** One entry for all shards. With `newer`, earlier pages may show an earlier point in time. */
   versions: { slice: number; appliedIndex: number; newer: boolean; stale: boolean }[];
 }
 
@@ -110,9 +148,9 @@ export class Query<T = unknown> extends Results<Entry<T>, QueryPage<T>> {
   readonly #explained: Results<Entry<T>, QueryPage<T>>;
 
   /** @internal `reader` returns a function that reads pages, and that also looks for type mismatches if asked to. */
-  constructor(reader: (checkTypes: boolean) => ReadPage<QueryPage<T>>, options: PagingOptions) {
-    super(reader(false), options);
-    this.#explained = new Results(reader(true), options);
+  constructor(reader: (checkTypes: boolean) => ReadPage<QueryPage<T>>, loop: Loop) {
+    super(reader(false), loop);
+    this.#explained = new Results(reader(true), loop);
   }
 
   /** Runs the query, and returns its plan, the work that it did, and advice. */

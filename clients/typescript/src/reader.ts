@@ -8,9 +8,9 @@ import { type Entry, entryOfItem } from './entry.js';
 import { allOrThrow } from './errors.js';
 import type { JsonOptions } from './json.js';
 import { checkArgument, checkOptions } from './options.js';
-import { type PagingOptions, Query, Results, type Scan } from './paging.js';
+import { type Loop, type PageRequest, type PagingOptions, Query, Results, type Scan } from './paging.js';
 import { type ItemOptions, type MatchOptions, selectionOf, shapeOf } from './selection.js';
-import { type Consistency, Source } from './source.js';
+import { type Consistency, Source, closeSnapshot, restarting } from './source.js';
 import type { Wire } from './transport.js';
 
 export interface ReadOptions extends CallOptions {
@@ -55,7 +55,7 @@ export abstract class Reader {
   }
 
   /**
-   * Reads many keys in few round trips, not atomically. `timeout` applies to each chunk of keys.
+   * Reads any number of keys at one point in time. `timeout` applies to each chunk of keys.
    * @throws ManyFailed if some of the reads failed.
    */
   async getMany(keys: Iterable<Data>, options: ReadOptions = {}): Promise<(Entry | undefined)[]> {
@@ -64,18 +64,18 @@ export abstract class Reader {
     return allOrThrow(await this.#run(options, (call, source) => source.getMany(() => call.renewed(), valid)));
   }
 
-  /** Iterates over a range in key order, in bounded memory. Only a snapshot reads all shards at one time. */
+  /** Iterates over a range in key order, at one point in time and in bounded memory. */
   scan<T = unknown>(range: KeyRange = '', options: ScanOptions = {}): Scan<T> {
     checkOptions('scan', options);
     checkArgument(arguments, 0, 'a range');
     const bounds = checkedRange(range);
     const flags = { keys_only: options.keysOnly, reverse: options.reverse };
-    const read = async (cursor: string | undefined, limit: number, isLast: boolean) => {
-      const request = { ...flags, cursor, limit };
-      const page = await this.#run(options, (call, source) => source.scan(call, bounds, request, isLast));
-      const isStale = page.stale ?? page.versions.some((version) => version.stale);
+    const read = async ({ isLast, snapshot, ...position }: PageRequest) => {
+      const request = { ...flags, ...position };
+      const page = await this.#run(options, (call, source) => source.scan(call, bounds, request, isLast), snapshot);
       return {
-        items: page.items.map((item) => entryOfItem<T>(item, isStale)),
+        opened: page.snapshot,
+        items: page.items.map((item) => entryOfItem<T>(item, page.stale ?? false)),
         cursor: page.cursor ?? undefined,
         versions: page.versions.map(({ shard, applied_index, newer, stale }) => ({
           slice: shard,
@@ -85,7 +85,7 @@ export abstract class Reader {
         })),
       };
     };
-    return new Results(read, pagingOf(options));
+    return new Results(read, this.#loop(options));
   }
 
   /** Iterates over the keys of a range as text. For binary keys, use `scan` with `keysOnly`. */
@@ -93,12 +93,13 @@ export abstract class Reader {
     checkOptions('keys', options);
     checkArgument(arguments, 0, 'a range');
     const bounds = checkedRange(range);
-    const read = async (cursor: string | undefined, limit: number, isLast: boolean) => {
-      const request = { keys_only: true, reverse: options.reverse, cursor, limit };
-      const page = await this.#run(options, (call, source) => source.scan(call, bounds, request, isLast));
-      return { items: page.items.map((item) => entryOfItem(item, false).key), cursor: page.cursor ?? undefined };
+    const read = async ({ isLast, snapshot, ...position }: PageRequest) => {
+      const request = { keys_only: true, reverse: options.reverse, ...position };
+      const page = await this.#run(options, (call, source) => source.scan(call, bounds, request, isLast), snapshot);
+      const items = page.items.map((item) => entryOfItem(item, false).key);
+      return { opened: page.snapshot, items, cursor: page.cursor ?? undefined };
     };
-    return new Results(read, pagingOf(options));
+    return new Results(read, this.#loop(options));
   }
 
   /** Filters the JSON values of a range on the servers. `T` types the fields of the filter and `json()`. */
@@ -106,10 +107,17 @@ export abstract class Reader {
     checkOptions('query', options);
     checkArgument(arguments, 0, 'a range');
     const body = { ...selectionOf(checkedRange(range), options), ...shapeOf(options) };
-    const reader = (checkTypes: boolean) => async (cursor: string | undefined, limit: number) => {
-      const page = await this.#queryPage(options, { ...body, cursor, limit, check_types: checkTypes || undefined });
+    const reader = (checkTypes: boolean) => async (request: PageRequest) => {
+      const { isLast, snapshot, ...position } = request;
+      const page = await this.#queryPage(
+        options,
+        { ...body, ...position, check_types: checkTypes || undefined },
+        snapshot,
+        isLast,
+      );
       const { explain, stale } = page;
       return {
+        opened: page.snapshot,
         items: page.items.map((item) => entryOfItem<T>(item, stale)),
         cursor: page.cursor ?? undefined,
         explanation: {
@@ -123,7 +131,7 @@ export abstract class Reader {
         },
       };
     };
-    return new Query(reader, pagingOf(options));
+    return new Query(reader, this.#loop(options));
   }
 
   /** Counts the keys of a range, or those that match `where`. `timeout` applies to each of its requests. */
@@ -132,16 +140,18 @@ export abstract class Reader {
     checkArgument(arguments, 0, 'a range');
     const bounds = checkedRange(range);
     const selection = selectionOf(bounds, options);
-    let [total, cursor]: [number, string | undefined] = [0, undefined];
-    do {
-      const page: Wire['Count'] =
-        selection.where === undefined && selection.index === undefined
-          ? await this.#fetch(options, { method: 'GET', path: '/v1/count', query: { ...rangeInUrl(bounds), cursor } })
-          : await this.#queryPage(options, { ...selection, count: true, cursor });
-      total += page.count;
-      cursor = page.cursor ?? undefined;
-    } while (cursor !== undefined);
-    return total;
+    return this.#restarting(options, async () => {
+      let [total, cursor]: [number, string | undefined] = [0, undefined];
+      do {
+        const page: Wire['Count'] =
+          selection.where === undefined && selection.index === undefined
+            ? await this.#fetch(options, { method: 'GET', path: '/v1/count', query: { ...rangeInUrl(bounds), cursor } })
+            : await this.#queryPage(options, { ...selection, count: true, cursor });
+        total += page.count;
+        cursor = page.cursor ?? undefined;
+      } while (cursor !== undefined);
+      return total;
+    });
   }
 
   /** Computes exact counts, sums, minimums, maximums and averages. Without `groupBy`, there is exactly one group. */
@@ -156,8 +166,32 @@ export abstract class Reader {
     return aggregation.fromWire(result.groups);
   }
 
-  #queryPage(options: ReadOptions, body: { [K in keyof Wire['QueryBody']]?: unknown }): Promise<Wire['QueryPage']> {
-    return this.#run(options, (call, source) => source.query(call, 'query', body));
+  #queryPage(
+    options: ReadOptions,
+    body: { [K in keyof Wire['QueryBody']]?: unknown },
+    automatic?: string,
+    isLast?: boolean,
+  ) {
+    return this.#run(
+      options,
+      (call, source) => source.query<Wire['QueryPage']>(call, 'query', body, isLast),
+      automatic,
+    );
+  }
+
+  #loop(options: ReadOptions & PagingOptions): Loop {
+    const { limit, pageItems, cursor } = options;
+    return {
+      limit: limit === undefined ? undefined : natural(limit, 'limit'),
+      pageItems: pageItems === undefined ? undefined : natural(pageItems, 'pageItems'),
+      cursor,
+      release: (snapshot) => this.#cluster.inBackground((call) => closeSnapshot(this.#cluster, call, snapshot)),
+      restarting: (read) => this.#restarting(options, read),
+    };
+  }
+
+  #restarting<T>(options: ReadOptions, read: () => Promise<T>): Promise<T> {
+    return this.#snapshot ? read() : this.#run(options, (call) => restarting(() => call.renewed(), read));
   }
 
   #fetch<T>(options: ReadOptions, request: Request): Promise<T> {
@@ -167,21 +201,18 @@ export abstract class Reader {
     });
   }
 
-  async #run<T>(options: ReadOptions, body: (call: Call, source: Source) => Promise<T>): Promise<T> {
+  /** `automatic` is the snapshot of a loop, which an explicit one replaces. */
+  async #run<T>(
+    options: ReadOptions,
+    body: (call: Call, source: Source) => Promise<T>,
+    automatic?: string,
+  ): Promise<T> {
     const snapshot = this.#snapshot;
     snapshot?.ended.throwIfAborted();
     const source = new Source(
       this.#cluster,
-      snapshot ? { snapshot: snapshot.token } : { consistency: options.consistency },
+      snapshot ? { snapshot: snapshot.token } : { consistency: options.consistency, snapshot: automatic },
     );
     return this.#cluster.run(options, (call) => body(call, source), ...(snapshot ? [snapshot.ended] : []));
   }
-}
-
-function pagingOf({ limit, pageItems, cursor }: PagingOptions): PagingOptions {
-  return {
-    limit: limit === undefined ? undefined : natural(limit, 'limit'),
-    pageItems: pageItems === undefined ? undefined : natural(pageItems, 'pageItems'),
-    cursor,
-  };
 }

@@ -4,18 +4,15 @@ import './dispose.js';
 
 import type { Call, CallOptions } from './call.js';
 import type { Cluster, Resource } from './cluster.js';
-import { type Bounds, rangeInUrl } from './data.js';
 import { SnapshotEnded } from './errors.js';
 import { Reader } from './reader.js';
+import { closeSnapshot } from './source.js';
 import type { Wire } from './transport.js';
 
 export interface SnapshotOptions extends CallOptions {
   /** Wait for an unavailable shard and fail at the timeout, instead of omitting the shard. */
   complete?: boolean | undefined;
 }
-
-/** A node waits 3 s for an unavailable shard before it omits that shard. */
-const OPEN_MS = 5000;
 
 /** The keys at one point in time. Close it soon, because the nodes retain overwritten data for it. */
 export class Snapshot extends Reader implements AsyncDisposable {
@@ -52,16 +49,4 @@ export class Snapshot extends Reader implements AsyncDisposable {
   [Symbol.asyncDispose](): Promise<void> {
     return this.close();
   }
-}
-
-/** @internal */
-export async function openSnapshot(cluster: Cluster, call: Call, bounds: Bounds, complete?: boolean) {
-  const query = { ...rangeInUrl(bounds), complete };
-  const reply = await cluster.send(call, { method: 'POST', path: '/v1/snapshots', query, attemptMs: OPEN_MS });
-  return reply.json<Wire['OpenedSnapshot']>();
-}
-
-/** @internal */
-export function closeSnapshot(cluster: Cluster, call: Call, snapshot: string): Promise<unknown> {
-  return cluster.send(call, { method: 'DELETE', path: '/v1/snapshots', query: { snapshot } });
 }

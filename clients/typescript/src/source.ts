@@ -1,20 +1,21 @@
 // The requests that read keys, from the current state or from a snapshot. Readers and transactions share them.
 
-import type { Call } from './call.js';
+import { type Call, isTransient } from './call.js';
 import { type Cluster, type Reply, firstShed } from './cluster.js';
-import { type Bounds, type Data, bytesOf, identity, inUrl, rangeInUrl, textOf } from './data.js';
+import { type Bounds, type Data, bytesOf, compare, identity, inUrl, rangeInUrl, textOf } from './data.js';
 import { Entry, entryOfResult } from './entry.js';
-import { KritaError, RequestError, errorOf } from './errors.js';
+import { KritaError, RequestError, SnapshotEnded, errorOf } from './errors.js';
 import { stringifyJson } from './json.js';
 import { batchBody, encodeGet } from './operations.js';
 import { hashTag } from './routes.js';
 import type { Wire } from './transport.js';
 
 /**
- * `linearizable` sees every write that completed before the call. `any` reads from any replica and may be stale.
- * `available` is linearizable if possible, and falls back to `any`.
+ * `linearizable` sees every write that completed before the call, and all keys at one point in time. `per_key` sees
+ * those writes too, but may read each key at another time, so its loops never expire. `any` reads from any replica and
+ * may be stale. `available` is linearizable if possible, and falls back to `any`.
  */
-export type Consistency = 'linearizable' | 'available' | 'any';
+export type Consistency = 'linearizable' | 'per_key' | 'available' | 'any';
 
 /** The result of `read`. */
 export interface Read {
@@ -28,8 +29,14 @@ const KEYS_PER_REQUEST = 1000;
 /** Up to this many keys are read from their leaders directly. A larger read gains little from one hop less. */
 const ROUTED_KEYS_MAX = 32;
 
-/** The node that served each scan's last page. A stale scan stays there, because that replica pins its view. */
-const scanNodes = new WeakMap<Bounds, string>();
+/** A node waits 3 s for an unavailable shard before it omits that shard from a snapshot. */
+const OPEN_MS = 5000;
+const RESTART_PAUSE_MS = 100;
+
+/** A node then opens no automatic snapshot for a full page, or closes the one that the page reads. */
+const LAST_PAGE = { prefer: 'last-page' };
+
+type Found = Entry | undefined | KritaError;
 
 /** @internal */
 export class Source {
@@ -46,9 +53,62 @@ export class Source {
   }
 
   /** Returns an entry or an error for each key. `callOf` supplies the call for each chunk of keys. */
-  async getMany(callOf: () => Call, keys: Data[]): Promise<(Entry | undefined | KritaError)[]> {
-    const found = new Map<string, Entry | undefined | KritaError>();
-    const unique = distinct(keys);
+  async getMany(callOf: () => Call, keys: Data[]): Promise<Found[]> {
+    const [unique, { consistency = 'linearizable', snapshot }] = [distinct(keys), this.parameters];
+    const needsInstant = unique.length > 1 && !snapshot && ['linearizable', 'available'].includes(consistency);
+    const results = await (needsInstant ? this.#getAtOneInstant(callOf, unique) : this.#getEach(callOf, unique));
+    const found = new Map(unique.map((key, index) => [identity(key), results[index]]));
+    return keys.map((key) => found.get(identity(key)));
+  }
+
+  /** Reads distinct keys in a transaction of one request. */
+  async getAtomically(call: Call, keys: Data[]): Promise<(Entry | undefined)[]> {
+    return entriesOf(keys, keys.length === 0 ? [] : await this.#batch(call, keys, { atomic: true }));
+  }
+
+  async #getAtOneInstant(callOf: () => Call, keys: Data[]): Promise<Found[]> {
+    try {
+      return await this.#getInOneBatch(callOf(), keys);
+    } catch (error) {
+      // The keys may not fit in one request, or the values in one response.
+      if (!(error instanceof RequestError)) throw error;
+    }
+    const sorted = keys.toSorted(compare);
+    const span = { start: sorted[0], end: Uint8Array.of(...bytesOf(sorted.at(-1) as Data), 0) };
+    const read = restarting(callOf, async () => {
+      const { snapshot } = await openSnapshot(this.cluster, callOf(), span, { for_keys: true });
+      try {
+        const found = await new Source(this.cluster, { snapshot }).#getEach(callOf, keys);
+        const ended = found.find((result) => result instanceof SnapshotEnded);
+        if (ended) throw ended;
+        return found;
+      } finally {
+        this.cluster.inBackground((call) => closeSnapshot(this.cluster, call, snapshot));
+      }
+    });
+    return this.parameters.consistency === 'available' ? read.catch(() => this.#getEach(callOf, keys)) : read;
+  }
+
+  /** A retry reads all keys again, because the results of two attempts show two points in time. */
+  async #getInOneBatch(call: Call, keys: Data[]): Promise<Found[]> {
+    let found: Found[] | undefined;
+    try {
+      for (;;) {
+        found = foundOf(keys, await this.#batch(call, keys, {}));
+        const error = found.find((result) => result instanceof RequestError) ?? found.find(isTransient);
+        if (!error) return found;
+        await call.backOff(error);
+      }
+    } catch (error) {
+      // An unavailable shard fails only its own keys.
+      if (found && isTransient(error)) return found;
+      throw error;
+    }
+  }
+
+  /** Reads distinct keys in chunks, and retries each key alone. */
+  async #getEach(callOf: () => Call, unique: Data[]): Promise<Found[]> {
+    const found = new Map<string, Found>();
     for (let at = 0; at < unique.length; at += KEYS_PER_REQUEST) {
       const [call, chunk] = [callOf(), unique.slice(at, at + KEYS_PER_REQUEST)];
       const results =
@@ -75,16 +135,7 @@ export class Source {
       });
       await Promise.all(reads);
     }
-    return keys.map((key) => found.get(identity(key)));
-  }
-
-  /** Reads keys atomically. */
-  async getTogether(call: Call, keys: Data[]): Promise<(Entry | undefined)[]> {
-    const unique = distinct(keys);
-    const results = unique.length === 0 ? [] : await this.#batch(call, unique, { atomic: true });
-    const entries = entriesOf(unique, results);
-    const found = new Map(unique.map((key, index) => [identity(key), entries[index]]));
-    return keys.map((key) => found.get(identity(key)));
+    return unique.map((key) => found.get(identity(key)));
   }
 
   async scan(
@@ -94,28 +145,26 @@ export class Source {
     isLast = false,
   ) {
     const query = { ...this.parameters, ...rangeInUrl(bounds), ...options };
-    const staleNode = scanNodes.get(bounds);
     // Outside a hash tag, a range needs all shards.
     const start = bounds.prefix ?? bounds.start;
     const routingKey = this.#needsLeader && start && hashTag(bytesOf(start)) ? start : undefined;
-    // The shards then keep no view for another page.
-    const headers = isLast ? { prefer: 'last-page' } : undefined;
-    const request = { path: '/v1/scan', query, headers, staleNode, routingKey };
-    const reply = await this.cluster.send(call, { method: 'GET', ...request });
-    scanNodes.set(bounds, reply.node);
-    return reply.json<Wire['Page']>();
+    const request = { path: '/v1/scan', query, headers: isLast ? LAST_PAGE : undefined, routingKey };
+    return (await this.cluster.send(call, { method: 'GET', ...request })).json<Wire['Page']>();
   }
 
   /** Sends a query for one page, or an aggregation. */
-  async query<R>(call: Call, route: 'query' | 'aggregate', body: object): Promise<R> {
+  async query<R>(call: Call, route: 'query' | 'aggregate', body: object, isLast = false): Promise<R> {
     // One request aggregates the whole range, and another attempt would start from the beginning.
     const attemptMs = route === 'aggregate' ? Infinity : undefined;
     const request = { path: `/v1/${route}`, query: this.parameters, json: stringifyJson(body), attemptMs };
-    return (await this.cluster.send(call, { method: 'POST', ...request })).json<R>();
+    return (
+      await this.cluster.send(call, { method: 'POST', headers: isLast ? LAST_PAGE : undefined, ...request })
+    ).json<R>();
   }
 
   get #needsLeader(): boolean {
-    return (this.parameters.consistency ?? 'linearizable') === 'linearizable' && !this.parameters.snapshot;
+    const { consistency = 'linearizable', snapshot = 'auto' } = this.parameters;
+    return ['linearizable', 'per_key'].includes(consistency) && snapshot === 'auto';
   }
 
   async #batchPerLeader(call: Call, keys: Data[]): Promise<(Wire['Result'] | undefined)[]> {
@@ -158,14 +207,48 @@ export function readOf(key: Data, reply: Reply): Read {
 
 /** @internal Converts the results of gets, and throws the first error among them. */
 export function entriesOf(keys: Data[], results: Wire['Result'][]): (Entry | undefined)[] {
-  for (const [index, result] of results.entries()) {
-    if ('error' in result) throw errorOf(result.error, textOf(keys[index] ?? ''));
-  }
+  const found = foundOf(keys, results);
+  const error = found.find((result) => result instanceof KritaError);
+  if (error) throw error;
+  return found as (Entry | undefined)[];
+}
+
+function foundOf(keys: Data[], results: Wire['Result'][]): Found[] {
   return keys.map((key, index) => {
     const result = results[index];
     if (!result) throw new KritaError('the response has too few results');
-    return entryOfResult(key, result);
+    return 'error' in result ? errorOf(result.error, textOf(key)) : entryOfResult(key, result);
   });
+}
+
+/** @internal Repeats a read whose own snapshot has ended, for one timeout after the first loss. */
+export async function restarting<T>(callOf: () => Call, read: () => Promise<T>): Promise<T> {
+  let sinceLoss: Call | undefined;
+  for (;;) {
+    try {
+      return await read();
+    } catch (error) {
+      if (!(error instanceof SnapshotEnded) || (sinceLoss ??= callOf()).remainingMs < RESTART_PAUSE_MS) throw error;
+      await sinceLoss.sleep(RESTART_PAUSE_MS);
+    }
+  }
+}
+
+/** @internal */
+export async function openSnapshot(
+  cluster: Cluster,
+  call: Call,
+  bounds: Bounds,
+  flags?: { complete?: boolean; for_keys?: boolean },
+) {
+  const query = { ...rangeInUrl(bounds), ...flags };
+  const reply = await cluster.send(call, { method: 'POST', path: '/v1/snapshots', query, attemptMs: OPEN_MS });
+  return reply.json<Wire['OpenedSnapshot']>();
+}
+
+/** @internal */
+export function closeSnapshot(cluster: Cluster, call: Call, snapshot: string): Promise<unknown> {
+  return cluster.send(call, { method: 'DELETE', path: '/v1/snapshots', query: { snapshot } });
 }
 
 /** @internal */

@@ -9,13 +9,11 @@ import { RequestError } from './errors.js';
 import type { Idempotent } from './idempotency.js';
 import { type Decimal, type JsonOptions, isObject, parseJson, stringifyJson } from './json.js';
 import type { Condition, Expiry } from './operations.js';
+import { checkOptions } from './options.js';
 import type { Increment, PatchOptions, Validate } from './patch.js';
 import type { AggregateOptions, QueryOptions, ReadOptions, ScanOptions } from './reader.js';
 import type { MatchOptions } from './selection.js';
 import type { GetForUpdate, Transaction, TransactionQueryOptions } from './transaction.js';
-
-/** Every key of a queue ends with this. */
-const QUEUE_SUFFIX = '.kq';
 
 /** The `parse` functions that have dropped a stored member. Only their puts read the stored value first. */
 const outdated = new WeakSet<object>();
@@ -110,23 +108,10 @@ export class Typed<T> {
     return this.#client.delete(this.#key(id), options);
   }
 
-  async *scan(options?: Omit<ScanOptions, 'keysOnly'>): AsyncGenerator<TypedEntry<T>, void> {
-    let [count, job]: [number, string?] = [0];
-    for await (const entry of this.#client.scan(this.prefix, options)) {
-      if (entry.key.endsWith(QUEUE_SUFFIX)) {
-        job = entry.key;
-        break;
-      }
-      count++;
-      yield this.#convert(entry);
-    }
-    if (job === undefined) return;
-    // A query reads the rest, from this key on. The nodes know which keys belong to queues, and skip them.
-    const rest = { prefix: this.prefix, ...(options?.reverse ? { end: `${job}\0` } : { start: job }) };
-    const limit = options?.limit === undefined ? undefined : options.limit - count;
-    for await (const entry of this.#client.query(rest, { ...options, cursor: undefined, limit })) {
-      yield this.#convert(entry);
-    }
+  /** It is a query, because the nodes know which keys belong to queues, and skip them. */
+  scan(options: Omit<ScanOptions, 'keysOnly' | 'cursor'> = {}): AsyncGenerator<TypedEntry<T>, void> {
+    checkOptions('scan', options);
+    return this.query(options);
   }
 
   async *query(options: Omit<QueryOptions<T>, 'keysOnly' | 'select'>): AsyncGenerator<TypedEntry<T>, void> {

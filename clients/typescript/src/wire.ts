@@ -826,6 +826,7 @@ export interface components {
             check_range?: components["schemas"]["CheckedRange"];
             cursor: string | null;
             items: components["schemas"]["Item"][];
+            snapshot?: string;
             stale?: boolean;
             versions: components["schemas"]["ShardVersion"][];
         };
@@ -937,6 +938,7 @@ export interface components {
             cursor: string | null;
             explain: components["schemas"]["Explanation"];
             items: components["schemas"]["QueryItem"][];
+            snapshot?: string;
             stale: boolean;
         };
         Queue: {

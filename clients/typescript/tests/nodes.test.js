@@ -151,7 +151,7 @@ test('stale reads move to a clearly nearer node until it fails', async (t) => {
   assert.equal(choose('far'), 'far');
 });
 
-test('a read of a few keys sends one batch to each leader', async () => {
+test('a read of a few keys, per key, sends one batch to each leader', async () => {
   const { Source } = await import(`${PACKAGE}dist/source.js`);
   const routed = [];
   async function send(_, { json, routingKey }) {
@@ -159,7 +159,10 @@ test('a read of a few keys sends one batch to each leader', async () => {
     const results = JSON.parse(json).operations.map(({ get }) => ({ found: true, value_base64: btoa(get.key) }));
     return { json: () => ({ results }) };
   }
-  const entries = await new Source({ send, leaderOf: (key) => key[0] }).getMany(() => ({}), ['11', '21', '12']);
+  const entries = await new Source({ send, leaderOf: (key) => key[0] }, { consistency: 'per_key' }).getMany(
+    () => ({}),
+    ['11', '21', '12'],
+  );
   assert.deepEqual(
     [routed, entries.map((entry) => entry.number())],
     [

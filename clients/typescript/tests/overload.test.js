@@ -150,7 +150,9 @@ test('a query does not wait behind writes', async (t) => {
 
 test('the shed gets of a batch wait for the backoff and the budget', async (t) => {
   const { cluster, node, offer } = await connect(t, false);
-  void cluster.run({}, (call) => new Source(cluster).getMany(() => call, range(100).map(String)));
+  void cluster.run({}, (call) =>
+    new Source(cluster, { consistency: 'per_key' }).getMany(() => call, range(100).map(String)),
+  );
   await nextTurn();
   for (const { end } of node.queue.splice(0)) end(SHED);
   await offer(0, 19);

@@ -76,6 +76,20 @@ test('resolve reports an unknown outcome, and blocks a late copy', async () => {
   }
 });
 
+test('a loop fails when its snapshot ends, and a call with one result starts again', async () => {
+  const keys = range(3).map((index) => `ending/${index}`);
+  await db.putMany(keys.map((key) => [key, '']));
+  let losses = 2;
+  const flaky = intercepted(node, (url, init, send) =>
+    init.method === 'GET' && String(url).includes('cursor=') && losses-- > 0
+      ? Response.json({ error: wireError('SNAPSHOT_ENDED') }, { status: 410 })
+      : send(),
+  );
+  const listing = flaky.keys('ending/', { pageItems: 1 });
+  await rejection(Array.fromAsync(listing), krita.SnapshotEnded);
+  assert.deepEqual([await listing.toArray(), losses < 0], [keys, true]);
+});
+
 test('an error after a lost attempt is not reported as not applied', async () => {
   let writes = 0;
   const denial = () => Response.json({ error: wireError('PERMISSION_DENIED', { message: 'denied' }) }, { status: 403 });
