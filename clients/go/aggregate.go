@@ -38,10 +38,11 @@ type Group struct {
 // Aggregate computes counts, sums, averages, minimums and maximums of the JSON values that match a filter. It returns
 // the groups in the order of their keys. Without GroupBy, there is exactly one.
 //
-// The time limit covers the whole range, so raise it for a large one. Different shards are read at different times,
-// unlike in [Snapshot.Aggregate] and [Tx.Aggregate].
-func (c *Client) Aggregate(ctx context.Context, r Range, where Filter, a Aggregation) ([]Group, error) {
-	return c.reader().aggregate(ctx, r, where, a)
+// It reads one point in time, and accepts [PerKey]. The time limit covers the whole range, so raise it for a large one.
+func (c *Client) Aggregate(
+	ctx context.Context, r Range, where Filter, a Aggregation, opts ...ScanOption,
+) ([]Group, error) {
+	return c.reader().aggregate(ctx, r, where, a, opts...)
 }
 
 // Aggregate is like [Client.Aggregate]. It counts as a [Tx.Query], so a change to the matches makes the transaction
@@ -53,8 +54,11 @@ func (tx *Tx) Aggregate(r Range, where Filter, a Aggregation) (groups []Group, e
 	return groups, nil
 }
 
-func (r reader) aggregate(ctx context.Context, keys Range, where Filter, a Aggregation) (groups []Group, err error) {
-	err = r.drain(ctx, "Aggregate", aggregating(keys, where, a, &groups))
+func (r reader) aggregate(
+	ctx context.Context, keys Range, where Filter, a Aggregation, opts ...ScanOption,
+) (groups []Group, err error) {
+	defer r.client.trace(&ctx, "Aggregate")(&err)
+	err = r.drain(ctx, aggregating(keys, where, a, &groups), opts)
 	return groups, err
 }
 

@@ -28,7 +28,7 @@ const (
 	ErrLockHeld         Code = "LOCK_HELD"         // Another holder has the lock.
 	ErrLockLost         Code = "LOCK_LOST"         // The lock has expired, or was released or deleted.
 	ErrHistoryGone      Code = "HISTORY_GONE"      // The watch must start again with the initial state.
-	ErrSnapshotEnded    Code = "SNAPSHOT_ENDED"    // The snapshot is closed, has expired, or lacks a shard.
+	ErrSnapshotEnded    Code = "SNAPSHOT_ENDED"    // The snapshot has ended, or lacks a shard. See PerKey.
 	ErrInvalidArgument  Code = "INVALID_ARGUMENT"  // The call is invalid, or exceeds a limit.
 	ErrUnauthenticated  Code = "UNAUTHENTICATED"   // The token is missing or invalid.
 	ErrPermissionDenied Code = "PERMISSION_DENIED" // The token lacks a permission, or the cluster is read-only.

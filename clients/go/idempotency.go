@@ -29,7 +29,7 @@ func (c *Client) WasApplied(ctx context.Context, idempotencyKey string) (_ bool,
 }
 
 func (c *Client) readMarker(ctx context.Context, idempotencyKey string) (Entry, error) {
-	markers, err := c.GetTogether(ctx, c.config.IdempotencyPrefix+idempotencyKey)
+	markers, err := c.GetMany(ctx, c.config.IdempotencyPrefix+idempotencyKey)
 	if err != nil {
 		return Entry{}, err
 	}

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"net/http"
 	"net/url"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -59,20 +60,41 @@ func (c *Client) Get(ctx context.Context, key string) (_ Entry, err error) {
 	return existing(c.read(ctx, key, keyRequest(http.MethodGet, "kv", key)))
 }
 
-// GetTogether reads keys atomically. It returns an entry for each, in order; see [Entry.Exists].
-func (c *Client) GetTogether(ctx context.Context, keys ...string) (_ []Entry, err error) {
-	defer c.trace(&ctx, "GetTogether")(&err)
+// GetMany reads any number of keys at one point in time. It returns an entry for each, in order; see [Entry.Exists].
+func (c *Client) GetMany(ctx context.Context, keys ...string) (_ []Entry, err error) {
+	defer c.trace(&ctx, "GetMany")(&err)
+	for _, key := range keys {
+		if err := checkKey(key); err != nil {
+			return nil, err
+		}
+	}
 	ctx, cancel := c.bounded(ctx)
 	defer cancel()
 	found, err := c.readTogether(ctx, distinct(keys))
+	// The keys may not fit in one request, or the values in one response.
+	if errors.Is(err, ErrInvalidArgument) {
+		err = c.reader().restarting(ctx, func() (err error) {
+			found, err = c.readFromSnapshot(ctx, distinct(keys))
+			return err
+		})
+	}
 	if err != nil {
 		return nil, err
 	}
+	return inOrder(keys, found), nil
+}
+
+// GetTogether is another name for [Client.GetMany].
+func (c *Client) GetTogether(ctx context.Context, keys ...string) ([]Entry, error) {
+	return c.GetMany(ctx, keys...)
+}
+
+func inOrder(keys []string, found map[string]Entry) []Entry {
 	entries := make([]Entry, len(keys))
 	for i, key := range keys {
 		entries[i] = found[key]
 	}
-	return entries, nil
+	return entries
 }
 
 // Wait reads a key as soon as it exists.
@@ -226,6 +248,18 @@ func (c *Client) readTogether(ctx context.Context, keys []string) (map[string]En
 		entries[keys[i]] = r.entry(keys[i])
 	}
 	return entries, err
+}
+
+// readFromSnapshot reads distinct keys from a snapshot of their own.
+func (c *Client) readFromSnapshot(ctx context.Context, keys []string) (map[string]Entry, error) {
+	reads := newReadSet(c, plan{})
+	defer reads.end()
+	query := Range{slices.Min(keys), slices.Max(keys) + "\x00"}.inURL()
+	query.Set("for_keys", "true")
+	if err := reads.openSnapshot(ctx, query); err != nil {
+		return nil, err
+	}
+	return reads.entries, reads.fetch(ctx, keys)
 }
 
 func (c *Client) write(ctx context.Context, key string, req request, o options) (result, error) {

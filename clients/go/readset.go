@@ -6,6 +6,7 @@ import (
 	"errors"
 	"maps"
 	"net/http"
+	"net/url"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -76,11 +77,17 @@ func (s *readSet) begin(ctx context.Context) (err error) {
 			return nil // too large for one request; a later attempt uses a snapshot
 		}
 	case fromSnapshot:
-		var opened struct{ Snapshot string }
-		err = s.do(ctx, request{method: http.MethodPost, path: "/v1/snapshots", into: &opened})
-		s.snapshot = opened.Snapshot
+		err = s.openSnapshot(ctx, nil)
 	}
 	return s.optional(err)
+}
+
+func (s *readSet) openSnapshot(ctx context.Context, query url.Values) error {
+	var opened struct{ Snapshot string }
+	req := request{method: http.MethodPost, path: "/v1/snapshots", query: query, into: &opened, limit: snapshotLimit}
+	err := s.do(ctx, req)
+	s.snapshot = opened.Snapshot
+	return err
 }
 
 // optional drops the error of a precaution that the token does not permit.
@@ -103,7 +110,7 @@ func unlessDenied(err error) error {
 // end releases the snapshot and the locks.
 func (s *readSet) end() {
 	if s.snapshot != "" {
-		s.client.cleanUp(s.within(request{method: http.MethodDelete, path: "/v1/snapshots"}))
+		s.client.releaseSnapshot(s.snapshot)
 	}
 	ranges := slices.Concat(s.lockedRanges, s.queryRanges)
 	if s.lockToken != "" && len(s.lockedKeys)+len(ranges) > 0 {
@@ -181,7 +188,11 @@ func (s *readSet) fetch(ctx context.Context, keys []string) error {
 // prefetch reads keys in a batch. If a node sheds some, that counts as rejected, and only the rest is resent.
 func (s *readSet) prefetch(ctx context.Context, keys []string) error {
 	var reply batchReply
-	c := s.client.newCall(s.within(request{method: http.MethodPost, path: "/v1/batch", into: &reply}))
+	req := request{method: http.MethodPost, path: "/v1/batch", into: &reply}
+	if s.snapshot == "" {
+		req = req.perKey() // The commit validates the reads.
+	}
+	c := s.client.newCall(s.within(req))
 	c.verdict = func([]byte) *Error {
 		s.record(keys, reply.results)
 		for _, r := range reply.results {
@@ -236,10 +247,11 @@ func (s *readSet) scan(ctx context.Context, sel selection) ([]Entry, error) {
 		return nil, err
 	}
 	s.ranges = append(s.ranges, sel.Range)
-	s.instants += 2 // Even one page reads several shards.
+	s.instants += 2 // Even one page reads per key, because the commit validates it.
 	sel.pageSize = txPageItems
 	sel.inTx = true
 	sel.checked = s.snapshot == ""
+	sel.perKey = sel.checked
 	var entries []Entry
 	for p, err := range sel.pages(ctx, s.do) {
 		if err != nil {

@@ -1,17 +1,26 @@
 package krita
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"iter"
 	"math"
 	"net/http"
 	"net/url"
 	"slices"
 	"strconv"
+	"time"
 )
 
-const pageItems = 1000
+const (
+	pageItems    = 1000
+	restartPause = 100 * time.Millisecond
+
+	// A loop that spends longer on the entries of one page reads its snapshot, so that it does not expire.
+	touchInterval = time.Second
+)
 
 // A Range is the keys from Start up to, but excluding, End, in byte order. An empty End is open, so the zero Range is
 // all keys.
@@ -84,6 +93,10 @@ func Reverse() ScanOption { return func(s *selection) { s.reverse = true } }
 // KeysOnly omits the values.
 func KeysOnly() ScanOption { return func(s *selection) { s.keysOnly = true } }
 
+// PerKey reads each key linearizably, but not all keys at one point in time. A loop then needs no snapshot, so it never
+// fails with [ErrSnapshotEnded]. It has no effect in a snapshot or a transaction.
+func PerKey() ScanOption { return func(s *selection) { s.perKey = true } }
+
 // OrderBy sorts JSON values by an indexed field instead of by key.
 func OrderBy(field string) ScanOption {
 	return func(s *selection) { s.orderBy, s.isUnset = field, s.isUnset || field == "" }
@@ -95,7 +108,8 @@ func Select(fields ...string) ScanOption {
 }
 
 // Scan iterates over a range in key order. It fetches pages on demand, and ends after an error. [Config.Timeout]
-// applies to each page. The scan is not atomic; [Snapshot.Scan] and [Tx.Scan] are.
+// applies to each page. One loop reads one point in time, or fails with [ErrSnapshotEnded], as after a node's restart;
+// see [PerKey].
 func (c *Client) Scan(ctx context.Context, r Range, opts ...ScanOption) iter.Seq2[Entry, error] {
 	return c.reader().entries(ctx, newSelection(r, nil, opts))
 }
@@ -114,7 +128,7 @@ type Page struct {
 
 // ScanPage returns the entries of a scan that follow a cursor, or its first ones if the cursor is empty. A page has as
 // many entries as [Limit] states, or else 1,000. Only the last has fewer, perhaps none. Keep the range and the order
-// of the call that has returned the cursor.
+// of the call that has returned the cursor. Each page shows its own point in time.
 func (c *Client) ScanPage(ctx context.Context, r Range, cursor string, opts ...ScanOption) (Page, error) {
 	return c.reader().page(ctx, newSelection(r, nil, opts), cursor)
 }
@@ -126,18 +140,33 @@ func (c *Client) QueryPage(
 	return c.reader().page(ctx, newSelection(r, &where, opts), cursor)
 }
 
-// Count returns the number of entries that [Client.Query] would return.
-func (c *Client) Count(ctx context.Context, r Range, where Filter) (int64, error) {
-	return c.reader().count(ctx, r, where)
+// Count returns the number of entries that [Client.Query] would return, at one point in time. It accepts [PerKey].
+func (c *Client) Count(ctx context.Context, r Range, where Filter, opts ...ScanOption) (int64, error) {
+	return c.reader().count(ctx, r, where, opts...)
 }
 
 // A reader reads ranges outside a transaction, from the current state or from a snapshot.
 type reader struct {
-	client *Client
-	do     func(context.Context, request) error
+	client    *Client
+	do        func(context.Context, request) error
+	automatic bool // each read takes its own snapshot, if it needs one
 }
 
-func (c *Client) reader() reader { return reader{c, c.do} }
+func (c *Client) reader() reader { return reader{c, c.do, true} }
+
+// restarting repeats a read that has lost its own snapshot, for one timeout after the first loss.
+func (r reader) restarting(ctx context.Context, read func() error) error {
+	err := read()
+	if !r.automatic || !errors.Is(err, ErrSnapshotEnded) {
+		return err
+	}
+	ctx, cancel := r.client.bounded(ctx)
+	defer cancel()
+	for errors.Is(err, ErrSnapshotEnded) && sleep(ctx, restartPause) {
+		err = read()
+	}
+	return err
+}
 
 func (r reader) entries(ctx context.Context, s selection) iter.Seq2[Entry, error] {
 	// Each page is a call, because the application's own work lies between them.
@@ -145,13 +174,24 @@ func (r reader) entries(ctx context.Context, s selection) iter.Seq2[Entry, error
 		defer r.client.trace(&ctx, s.name())(&err)
 		return r.do(ctx, req)
 	}
+	if r.automatic {
+		s.release = r.client.releaseSnapshot
+	}
 	return func(yield func(Entry, error) bool) {
 		for p, err := range s.pages(ctx, do) {
 			if err != nil {
 				yield(Entry{}, err)
 				return
 			}
+			readAt := time.Now()
 			for _, item := range p.Items {
+				if p.touch != nil && time.Since(readAt) > touchInterval {
+					if err := p.touch(); err != nil {
+						yield(Entry{}, err)
+						return
+					}
+					readAt = time.Now()
+				}
 				if !yield(item.entry(string(item.Key)), nil) {
 					return
 				}
@@ -168,27 +208,43 @@ func (r reader) page(ctx context.Context, s selection, cursor string) (Page, err
 		s.limit = pageItems
 	}
 	var result Page
-	s.cursor, s.keepsCursor = cursor, true
+	s.cursor = cursor
 	s.onPage = func(p page) { result.Cursor = p.Cursor }
-	for entry, err := range r.entries(ctx, s) {
-		if err != nil {
-			return Page{}, err
+	if err := r.restarting(ctx, func() error {
+		result.Entries = nil
+		for entry, err := range r.entries(ctx, s) {
+			if err != nil {
+				return err
+			}
+			result.Entries = append(result.Entries, entry)
 		}
-		result.Entries = append(result.Entries, entry)
+		return nil
+	}); err != nil {
+		return Page{}, err
 	}
 	return result, nil
 }
 
-func (r reader) count(ctx context.Context, keys Range, where Filter) (total int64, err error) {
-	if err := r.drain(ctx, "Count", counting(keys, where, &total)); err != nil {
+func (r reader) count(ctx context.Context, keys Range, where Filter, opts ...ScanOption) (total int64, err error) {
+	defer r.client.trace(&ctx, "Count")(&err)
+	if err := r.restarting(ctx, func() error {
+		total = 0
+		return r.drain(ctx, counting(keys, where, &total), opts)
+	}); err != nil {
 		return 0, err
 	}
 	return total, nil
 }
 
-// drain reads the pages of a selection that has no entries.
-func (r reader) drain(ctx context.Context, name string, s selection) (err error) {
-	defer r.client.trace(&ctx, name)(&err)
+// drain reads the pages of a selection that has no entries. A count's cursor contains its snapshot.
+func (r reader) drain(ctx context.Context, s selection, opts []ScanOption) error {
+	for _, opt := range opts {
+		var given selection
+		if opt(&given); !given.perKey {
+			return errorf(ErrInvalidArgument, "a count or an aggregate accepts only the option PerKey")
+		}
+		s.perKey = true
+	}
 	for _, err := range s.pages(ctx, r.do) {
 		if err != nil {
 			return err
@@ -214,13 +270,14 @@ type selection struct {
 	orderBy  string
 	fields   []string
 	count    bool
+	perKey   bool
 	pageSize int
 	inTx     bool
 	isUnset  bool // OrderBy or Select has an empty argument
 	checked  bool // each page needs a check for a commit
 
 	cursor      string       // where the first page starts
-	keepsCursor bool         // the caller may continue after the limit
+	release     func(string) // makes the pages share a snapshot, and closes it after an early stop
 	aggregation *Aggregation // makes it one page of groups
 	onPage      func(page)   // optional
 }
@@ -233,6 +290,9 @@ type page struct {
 	Check  json.RawMessage `json:"check_range"`
 	Stale  bool            `json:"stale"`
 	Shards []result        `json:"versions"` // where a forward scan reports staleness
+	Opened string          `json:"snapshot"`
+
+	touch func() error // extends the life of the loop's snapshot, if it has one
 }
 
 func (p *page) stale() bool {
@@ -265,21 +325,43 @@ func (s selection) pages(ctx context.Context, do func(context.Context, request) 
 			yield(page{}, errorf(ErrInvalidArgument, "Limit must not be negative, and OrderBy and Select need a field"))
 			return
 		}
-		for left, cursor := s.limit, s.cursor; left > 0 && s.contains(s.Start); {
+		left, cursor, held := s.limit, s.cursor, ""
+		defer func() {
+			if held != "" {
+				s.release(held)
+			}
+		}()
+		read := func(into *page, limit int, isLast bool) error {
+			req := s.request(cursor, limit)
+			req.into = into
+			if s.perKey {
+				req = req.perKey()
+			} else if s.release != nil {
+				req = req.inSnapshot(cmp.Or(held, "auto"))
+			}
+			if isLast {
+				req.header = http.Header{"Prefer": {"last-page"}} // A full page then leaves no snapshot open.
+			}
+			return do(ctx, req)
+		}
+		for left > 0 && s.contains(s.Start) {
 			var p page
-			req := s.request(cursor, min(left, s.pageSize))
-			req.into = &p
-			if left <= s.pageSize && !s.keepsCursor && req.method == http.MethodGet {
-				req.header = http.Header{"Prefer": {"last-page"}} // The shards need not keep a view for another.
-			}
-			err := do(ctx, req)
-			if err == nil && s.onPage != nil {
-				s.onPage(p)
-			}
-			if !yield(p, err) || err != nil || p.Cursor == "" {
+			if err := read(&p, min(left, s.pageSize), left <= s.pageSize); err != nil {
+				yield(p, err)
 				return
 			}
-			left -= len(p.Items)
+			if s.onPage != nil {
+				s.onPage(p)
+			}
+			if left -= len(p.Items); left <= 0 || p.Cursor == "" {
+				left, held = 0, ""
+			} else if held = cmp.Or(p.Opened, held); held != "" {
+				// More entries follow this page's first, so reading that again never closes the snapshot.
+				p.touch = func() error { return read(new(page), 1, false) }
+			}
+			if !yield(p, nil) {
+				return
+			}
 			cursor = p.Cursor
 		}
 	}

@@ -407,6 +407,30 @@ func TestStalePageIsReadAgain(t *testing.T) {
 	})
 }
 
+func TestLoopKeepsItsSnapshotAndCountStartsAgain(t *testing.T) {
+	const first = `{"items":[{"key":"a"},{"key":"b"}],"count":2,"cursor":"c","snapshot":"s"}`
+	var sent []string
+	simulate(t, func(r *http.Request) (int, string) {
+		sent = append(sent, r.Method+" "+r.URL.Query().Get("snapshot"))
+		switch len(sent) {
+		case 2, 6:
+			return 410, refusal(ErrSnapshotEnded, false, OutcomeAttemptNotApplied)
+		case 3:
+			return 200, `{"count":3}`
+		}
+		return 200, first
+	}, func(t *testing.T, c *Client) {
+		equal(t, Must(c.Count(t.Context(), Range{}, Filter{})), int64(3))
+		var last error
+		for _, last = range c.Scan(t.Context(), Range{}) {
+			time.Sleep(2 * touchInterval)
+		}
+		is(t, last, ErrSnapshotEnded)
+		synctest.Wait()
+		equal(t, sent[3:], []string{"GET auto", "GET s", "GET s", "DELETE s"})
+	})
+}
+
 func TestBatchedPutsApplyOnce(t *testing.T) {
 	const written = `{"version":7}`
 	full := refusal(ErrQuotaExceeded, false, OutcomeAttemptNotApplied)

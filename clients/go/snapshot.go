@@ -17,8 +17,8 @@ const snapshotLimit = 5 * time.Second
 // and never part of a transaction. Its reads are confined to its range, have no limit on their size, and conflict with
 // nothing. It is safe for concurrent use.
 //
-// A snapshot lasts up to five minutes, unless the cluster sets snapshot_ttl_ms, and ends if a node that holds it stops.
-// Its reads then fail with [ErrSnapshotEnded]. Close it soon, because the nodes retain overwritten data for it.
+// A snapshot ends five minutes after its last read, unless the cluster sets snapshot_ttl_ms, or if a node that holds it
+// stops. Its reads then fail with [ErrSnapshotEnded]. Close it soon, because the nodes retain overwritten data for it.
 type Snapshot struct {
 	client  *Client
 	token   string
@@ -28,6 +28,8 @@ type Snapshot struct {
 	open     context.Context
 	end      context.CancelFunc
 	released chan struct{}
+	ttl      time.Duration
+	expiry   *time.Timer
 }
 
 // Snapshot opens a snapshot of a range. It waits up to 3 seconds for an unavailable shard, and then omits it; see
@@ -56,7 +58,9 @@ func (c *Client) openSnapshot(ctx context.Context, r Range, complete bool) (_ *S
 		return nil, err
 	}
 	s := &Snapshot{client: c, token: opened.Snapshot, version: opened.Version, missing: opened.MissingShards}
-	s.open, s.end = context.WithTimeout(c.tasks.closing, time.Duration(opened.TTLMs)*time.Millisecond)
+	s.open, s.end = context.WithCancel(c.tasks.closing)
+	s.ttl = time.Duration(opened.TTLMs) * time.Millisecond
+	s.expiry = time.AfterFunc(s.ttl, s.end)
 	s.released = make(chan struct{})
 	c.tasks.start(s.release)
 	return s, nil
@@ -66,6 +70,7 @@ func (c *Client) openSnapshot(ctx context.Context, r Range, complete bool) (_ *S
 func (s *Snapshot) release() {
 	defer close(s.released)
 	<-s.open.Done()
+	s.expiry.Stop()
 	ctx, cancel := context.WithTimeout(context.Background(), cleanupTimeout)
 	defer cancel()
 	req := request{method: http.MethodDelete, path: "/v1/snapshots", lane: urgent}
@@ -108,11 +113,7 @@ func (s *Snapshot) GetMany(ctx context.Context, keys ...string) (_ []Entry, err 
 	if err := reads.fetch(ctx, distinct(keys)); err != nil {
 		return nil, err
 	}
-	entries := make([]Entry, len(keys))
-	for i, key := range keys {
-		entries[i] = reads.entries[key]
-	}
-	return entries, nil
+	return inOrder(keys, reads.entries), nil
 }
 
 // Scan is like [Client.Scan].
@@ -153,18 +154,29 @@ func (s *Snapshot) reader() reader {
 			return err
 		}
 		return s.client.do(ctx, req.inSnapshot(s.token))
-	}}
+	}, false}
 }
 
+// check precedes each read, which extends the snapshot's life.
 func (s *Snapshot) check() error {
 	if s.open.Err() != nil {
 		return errorf(ErrSnapshotEnded, "the snapshot is closed or has expired")
 	}
+	s.expiry.Reset(s.ttl)
 	return nil
 }
 
-func (req request) inSnapshot(token string) request {
-	query := url.Values{"snapshot": {token}}
+// releaseSnapshot closes a snapshot in the background.
+func (c *Client) releaseSnapshot(token string) {
+	c.cleanUp(request{method: http.MethodDelete, path: "/v1/snapshots"}.inSnapshot(token))
+}
+
+func (req request) inSnapshot(token string) request { return req.with("snapshot", token) }
+
+func (req request) perKey() request { return req.with("consistency", "per_key") }
+
+func (req request) with(parameter, value string) request {
+	query := url.Values{parameter: {value}}
 	maps.Copy(query, req.query)
 	req.query = query
 	return req

@@ -21,5 +21,5 @@ func main() {
 		tx.PutJSON("acct/bob", bob+5)
 		return nil
 	})
-	fmt.Println(krita.Must(db.GetTogether(ctx, "acct/ann", "acct/bob")), err)
+	fmt.Println(krita.Must(db.GetMany(ctx, "acct/ann", "acct/bob")), err)
 }
