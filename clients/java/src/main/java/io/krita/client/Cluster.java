@@ -115,6 +115,10 @@ final class Cluster {
         return new Call(Call.Kind.WAIT, Math.max(WAIT_MS_MIN, end.remainingMs() + WAIT_EXCESS_MS), budget, lifetime);
     }
 
+    CompletableFuture<Void> releaseSnapshot(String token) {
+        return release(new Request("DELETE", "snapshots").parameter("snapshot", token));
+    }
+
     /** Sends a request that releases something which also expires. Its response may have no body. */
     CompletableFuture<Void> release(Request request) {
         return lifetime.cleanUp(() -> {

@@ -34,7 +34,7 @@ public enum ErrorCode {
     NOT_READY,
     /** A bug, or a code that this client does not know. */
     INTERNAL,
-    /** A snapshot has expired. */
+    /** A snapshot has ended. The streams of {@link Krita#perKey} need none. */
     SNAPSHOT_ENDED,
     /** See {@link OutOfBoundsException}. */
     OUT_OF_BOUNDS,

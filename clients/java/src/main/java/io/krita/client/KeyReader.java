@@ -19,7 +19,7 @@ public abstract class KeyReader {
         return getMany(List.of(key)).get(0);
     }
 
-    /** Reads keys in few round trips, and returns a result for each. A client does not read them atomically. */
+    /** Reads any number of keys at one point in time, and returns a result for each. */
     public final List<Optional<Entry>> getMany(String... keys) {
         return getMany(Arrays.stream(keys).map(Bytes::of).toList());
     }
@@ -27,10 +27,10 @@ public abstract class KeyReader {
     /** Like {@link #getMany(String...)}, for binary keys. */
     public abstract List<Optional<Entry>> getMany(List<Bytes> keys);
 
-    /** Returns the entries of a range in key order. The stream need not be closed. */
+    /** Returns the entries of a range in key order. */
     public abstract Stream<Entry> scan(Range range, Options.ForScan... options);
 
-    /** Returns the entries of a range whose JSON values match a filter. The stream need not be closed. */
+    /** Returns the entries of a range whose JSON values match a filter. */
     public abstract Stream<Entry> query(Range range, Filter filter, Options.ForQuery... options);
 
     /** Counts the entries of a range that match a filter. */

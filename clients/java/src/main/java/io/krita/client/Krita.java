@@ -60,6 +60,14 @@ public final class Krita extends RangeReader implements AutoCloseable {
     }
 
     /**
+     * Returns a cheap view of this client that reads each key linearizably, but not all keys of a call at one point in
+     * time. Its streams need no snapshot, so they never expire. Its transactions and snapshots are unchanged.
+     */
+    public Krita perKey() {
+        return new Krita(source.perKey(), markers, batcher, timeout);
+    }
+
+    /**
      * Opens a snapshot of a range. It waits up to 3 seconds for an unavailable shard, and then
      * {@linkplain Snapshot#missingShards omits} it.
      */
@@ -513,7 +521,7 @@ public final class Krita extends RangeReader implements AutoCloseable {
         Krita connect(Profile settings, Transport transport) {
             Cluster cluster = new Cluster(settings, transport, discovers, timeout, new Tracer(listener));
             cluster.connect(cluster.call(timeout));
-            Source source = new Source(cluster, mapper, null);
+            Source source = new Source(cluster, mapper, null, false);
             Markers markers = new Markers(source, new Transactor(source), markerPrefix, markerTtl);
             Optional<PutBatcher> batcher = coalesces ? Optional.of(new PutBatcher(cluster)) : Optional.empty();
             return new Krita(source, markers, batcher, timeout);

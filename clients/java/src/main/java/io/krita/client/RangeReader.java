@@ -1,10 +1,9 @@
 package io.krita.client;
 
-import com.fasterxml.jackson.databind.JsonNode;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
-import java.util.concurrent.atomic.AtomicReference;
+import java.util.function.Supplier;
 import java.util.stream.Stream;
 
 /** The reads that a {@link Krita} client and a {@link Snapshot} have in common. Each page has its own timeout. */
@@ -18,18 +17,22 @@ public abstract class RangeReader extends KeyReader {
         return keys.stream().map(entries::get).toList();
     }
 
-    /** {@inheritDoc} Pages are fetched on demand. Only a snapshot reads all of them at one point in time. */
+    /**
+     * {@inheritDoc} Pages are fetched on demand. They show one point in time, or the stream fails with
+     * {@link ErrorCode#SNAPSHOT_ENDED}, as after a node's restart; see {@link Krita#perKey}. Close a stream that stops
+     * early, or else the nodes retain overwritten data until the stream is garbage-collected.
+     */
     @Override
     public final Stream<Entry> scan(Range range, Options.ForScan... options) {
         Options given = new Options(options);
-        return entries(range, scanner(range, given, given.entriesMax()), given.entriesMax());
+        return source().entries(loop(range, scanner(range, given), null, given.entriesMax()));
     }
 
     /** {@inheritDoc} Pages are fetched as in a scan. */
     @Override
     public final Stream<Entry> query(Range range, Filter filter, Options.ForQuery... options) {
         Options given = new Options(options);
-        return entries(range, querier(range, filter, given), given.entriesMax());
+        return source().entries(loop(range, querier(range, filter, given), null, given.entriesMax()));
     }
 
     /**
@@ -39,7 +42,7 @@ public abstract class RangeReader extends KeyReader {
      */
     public final EntryPage scanPage(Range range, String cursor, Options.ForScan... options) {
         Options given = new Options(options);
-        return page(range, scanner(range, given, Long.MAX_VALUE), cursor, given);
+        return page(range, scanner(range, given), cursor, given);
     }
 
     /** Like {@link #scanPage}, for the matches of a filter. */
@@ -50,15 +53,15 @@ public abstract class RangeReader extends KeyReader {
 
     @Override
     public final long count(Range range, Filter filter) {
-        Source.Pager counter = source().counter(this::call, filter.toJson(range));
-        return range.isEmpty() ? 0 : trace("count", () -> Source.sum(counter, "count"));
+        Loop.Pager counter = source().counter(this::call, filter.toJson(range));
+        return range.isEmpty() ? 0 : trace("count", () -> restarting(() -> Source.sum(counter, "count")));
     }
 
     /** {@inheritDoc} One timeout covers the whole range, so raise it for a large one. */
     @Override
     public final List<Aggregation.Group> aggregate(Range range, Filter filter, Aggregation aggregation) {
-        Source.Pager aggregator = source().aggregator(this::call, aggregation.toJson(range, filter));
-        return trace("aggregate", () -> Aggregation.groupsOf(aggregator.fetch(null, 0)));
+        Loop.Pager aggregator = source().aggregator(this::call, aggregation.toJson(range, filter));
+        return trace("aggregate", () -> Aggregation.groupsOf(aggregator.fetch(Loop.Position.after(null))));
     }
 
     abstract Source source();
@@ -69,32 +72,33 @@ public abstract class RangeReader extends KeyReader {
         return source().cluster().tracer().trace(name, body);
     }
 
-    private Source.Pager scanner(Range range, Options options, long entriesMax) {
-        Source.Pager pager = source().scanner(this::call, range, options, entriesMax);
-        return (cursor, items) -> trace("scan", () -> pager.fetch(cursor, items));
+    private <T> T restarting(Supplier<T> read) {
+        return source().restarting(this::call, read);
     }
 
-    private Source.Pager querier(Range range, Filter filter, Options options) {
-        Source.Pager pager = source().querier(this::call, filter.toJson(range), options);
-        return (cursor, items) -> trace("query", () -> pager.fetch(cursor, items));
+    private Loop.Pager scanner(Range range, Options options) {
+        Loop.Pager pager = source().scanner(this::call, range, options);
+        return position -> trace("scan", () -> pager.fetch(position));
     }
 
-    private Stream<Entry> entries(Range range, Source.Pager pager, long limit) {
-        return source().entries(pager, range.isEmpty() ? 0 : limit, Source.PAGE_ITEMS_DEFAULT);
+    private Loop.Pager querier(Range range, Filter filter, Options options) {
+        Loop.Pager pager = source().querier(this::call, filter.toJson(range), options);
+        return position -> trace("query", () -> pager.fetch(position));
     }
 
-    private EntryPage page(Range range, Source.Pager pager, String start, Options options) {
+    private Loop loop(Range range, Loop.Pager pager, String start, long limit) {
+        return new Loop(source().cluster(), pager, start, range.isEmpty() ? 0 : limit, Source.PAGE_ITEMS_DEFAULT);
+    }
+
+    private EntryPage page(Range range, Loop.Pager pager, String start, Options options) {
         long limit = options.number("limit").orElse((long) Source.PAGE_ITEMS_DEFAULT);
         if (limit == 0) {
             throw new IllegalArgumentException("the limit of a page must be positive");
         }
-        AtomicReference<String> position = new AtomicReference<>(start == null || start.isEmpty() ? null : start);
-        Source.Pager resumed = (unused, items) -> {
-            JsonNode page = pager.fetch(position.get(), items);
-            position.set(page.path("cursor").textValue());
-            return page;
-        };
-        List<Entry> entries = entries(range, resumed, limit).toList();
-        return new EntryPage(entries, range.isEmpty() ? Optional.empty() : Optional.ofNullable(position.get()));
+        return restarting(() -> {
+            Loop loop = loop(range, pager, start == null || start.isEmpty() ? null : start, limit);
+            List<Entry> entries = source().entries(loop).toList();
+            return new EntryPage(entries, range.isEmpty() ? Optional.empty() : Optional.ofNullable(loop.cursor()));
+        });
     }
 }

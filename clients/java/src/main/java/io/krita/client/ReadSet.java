@@ -17,7 +17,6 @@ import java.util.stream.Stream;
 /** Makes the reads of one attempt of a transaction, and remembers them so that the commit can validate them. */
 final class ReadSet {
     private static final int SCANNED_KEYS_MAX = 100_000;
-    private static final long SNAPSHOT_ATTEMPT_MS = 5000;
     /** The lock of a query with a filter costs a request to each shard, so the first retry does without it. */
     private static final int CONFLICTS_BEFORE_QUERY_LOCKS = 2;
 
@@ -41,7 +40,8 @@ final class ReadSet {
     private AtomicInteger scannedKeys = new AtomicInteger();
 
     ReadSet(Source source, Call call, ReadLocks locks, Predicate<Bytes> isHot) {
-        this.source = source;
+        // The commit validates the reads, so a point in time for each would be wasted work.
+        this.source = source.perKey();
         this.call = call;
         this.locks = locks;
         locksKey = isHot;
@@ -70,9 +70,7 @@ final class ReadSet {
     /** Starts by opening a snapshot, from which all reads are made. */
     void readSnapshot() {
         wasDenied = !ifPermitted(() -> {
-            Request request = new Request("POST", "snapshots").attemptMs(SNAPSHOT_ATTEMPT_MS);
-            String snapshot = source.cluster().fetch(call, request).path("snapshot").asText();
-            source = new Source(source.cluster(), source.mapper(), snapshot);
+            source = source.in(source.openSnapshot(call, new Request("POST", "snapshots")).path("snapshot").asText());
         });
     }
 
@@ -93,7 +91,7 @@ final class ReadSet {
     void end() {
         locks.endAttempt();
         if (isSnapshot()) {
-            source.cluster().release(new Request("DELETE", "snapshots").parameter("snapshot", source.snapshot()));
+            source.cluster().releaseSnapshot(source.snapshot());
         }
     }
 
@@ -177,7 +175,7 @@ final class ReadSet {
     List<Entry> scanFirst(Range range, long limit, boolean keysOnly) {
         Options options = keysOnly ? new Options(Options.keysOnly()) : new Options();
         lockRanges(List.of(range));
-        List<Entry> found = collect(checked(range, source.scanner(() -> call, range, options, limit)), limit);
+        List<Entry> found = collect(checked(range, source.scanner(() -> call, range, options)), limit);
         if (found.size() == limit) {
             // The next attempt need not lock the rest.
             ranges.set(ranges.size() - 1, new Range(range.start(), found.get(found.size() - 1).key().successor()));
@@ -189,7 +187,7 @@ final class ReadSet {
     List<Entry> scanLast(Range range, long limit, boolean keysOnly) {
         if (limit < SCANNED_KEYS_MAX) {
             Options backward = new Options(Options.reverse(), Options.keysOnly());
-            List<Entry> last = collect(source.scanner(() -> call, range, backward, limit), limit);
+            List<Entry> last = collect(source.scanner(() -> call, range, backward), limit);
             if (last.size() == limit) {
                 Bytes start = last.get(last.size() - 1).key();
                 List<Entry> found = new ArrayList<>(scanFirst(new Range(start, range.end()), Long.MAX_VALUE, keysOnly));
@@ -204,26 +202,27 @@ final class ReadSet {
     }
 
     List<Entry> query(Range range, Filter filter, Options options) {
-        Source.Pager pager = source.querier(() -> call, filter.toJson(range).put("for_check", !isSnapshot()), options);
+        Loop.Pager pager = source.querier(() -> call, filter.toJson(range).put("for_check", !isSnapshot()), options);
         return collect(checkedQuery(range, filter, pager), options.entriesMax());
     }
 
     long count(Range range, Filter filter) {
-        Source.Pager pager = source.counter(() -> call, filter.toJson(range).put("for_check", !isSnapshot()));
+        Loop.Pager pager = source.counter(() -> call, filter.toJson(range).put("for_check", !isSnapshot()));
         return Source.sum(checkedQuery(range, filter, pager), "count");
     }
 
     List<Aggregation.Group> aggregate(Range range, Filter filter, Aggregation aggregation) {
-        Source.Pager pager =
+        Loop.Pager pager =
                 source.aggregator(() -> call, aggregation.toJson(range, filter).put("for_check", !isSnapshot()));
-        return Aggregation.groupsOf((range.isEmpty() ? pager : checkedQuery(range, filter, pager)).fetch(null, 0));
+        Loop.Pager checked = range.isEmpty() ? pager : checkedQuery(range, filter, pager);
+        return Aggregation.groupsOf(checked.fetch(Loop.Position.after(null)));
     }
 
-    private List<Entry> collect(Source.Pager pager, long limit) {
-        return source.entries(pager, limit, Source.PAGE_ITEMS_MAX).toList();
+    private List<Entry> collect(Loop.Pager pager, long limit) {
+        return source.entries(new Loop(source.cluster(), pager, null, limit, Source.PAGE_ITEMS_MAX)).toList();
     }
 
-    private Source.Pager checkedQuery(Range range, Filter filter, Source.Pager pager) {
+    private Loop.Pager checkedQuery(Range range, Filter filter, Loop.Pager pager) {
         if (Filter.ALL.equals(filter)) {
             lockRanges(List.of(range));
         } else {
@@ -236,12 +235,12 @@ final class ReadSet {
     }
 
     /** Records that a range is read, and returns a pager that collects the check of each page. */
-    private Source.Pager checked(Range range, Source.Pager pager) {
+    private Loop.Pager checked(Range range, Loop.Pager pager) {
         ranges.add(range);
         // Even one page reads its shards at different times.
         readTimes += 2;
-        return (cursor, items) -> {
-            JsonNode page = pager.fetch(cursor, items);
+        return position -> {
+            JsonNode page = pager.fetch(position);
             if (scannedKeys.addAndGet(page.path("items").size()) > SCANNED_KEYS_MAX) {
                 String message = "a transaction must read at most " + SCANNED_KEYS_MAX + " keys: use a snapshot";
                 throw Failure.local(ErrorCode.INVALID_ARGUMENT, message).toException();

@@ -11,29 +11,26 @@ import java.util.concurrent.Future;
  * of a transaction. Its reads are confined to its range, have no limit on their size, and conflict with nothing. It is
  * thread-safe, and has the timeout of the client that opened it.
  *
- * <p>A snapshot lasts up to five minutes, unless the cluster sets {@code snapshot_ttl_ms}, and ends if a node that
- * holds it stops. Its reads then fail with {@link ErrorCode#SNAPSHOT_ENDED}. Close it soon, because the nodes retain
- * overwritten data for it.
+ * <p>A snapshot ends five minutes after its last read, unless the cluster sets {@code snapshot_ttl_ms}, or if a node
+ * that holds it stops. Its reads then fail with {@link ErrorCode#SNAPSHOT_ENDED}. Close it soon, because the nodes
+ * retain overwritten data for it.
  */
 public final class Snapshot extends RangeReader implements AutoCloseable {
-    /** A node waits 3 s for an unavailable shard. */
-    private static final long OPEN_MS = 5000;
     private static final long CLOSE_MS_MAX = 2000;
 
     private final Source source;
     private final Duration timeout;
     private final JsonNode opened;
     private final Runnable onClientClose = this::release;
-    private final Future<?> expiry;
+    private Future<?> expiry;
     /** Null while the snapshot is open. */
     private volatile CompletableFuture<Void> released;
 
     private Snapshot(Source current, Duration timeout, JsonNode opened) {
         this.timeout = timeout;
         this.opened = opened;
-        source = new Source(current.cluster(), current.mapper(), opened.path("snapshot").asText());
-        // The client must not retain a snapshot that is never closed.
-        expiry = Background.schedule(opened.path("ttl_ms").asLong(), onClientClose);
+        source = current.in(opened.path("snapshot").asText());
+        extend();
     }
 
     /** Returns the point in time. The snapshot has a write if and only if the write's version is at most this. */
@@ -52,13 +49,12 @@ public final class Snapshot extends RangeReader implements AutoCloseable {
     /** Releases the snapshot, as closing the client does. It never fails, because a snapshot also expires. */
     @Override
     public void close() {
-        expiry.cancel(false);
         Background.isDoneWithin(release(), CLOSE_MS_MAX);
     }
 
     static Snapshot open(Krita client, Request request) {
         Cluster cluster = client.source().cluster();
-        JsonNode opened = cluster.fetch(client.call(), request.attemptMs(OPEN_MS));
+        JsonNode opened = client.source().openSnapshot(client.call(), request);
         Snapshot snapshot = new Snapshot(client.source(), client.timeout(), opened);
         cluster.lifetime().onClose(snapshot.onClientClose);
         return snapshot;
@@ -74,14 +70,23 @@ public final class Snapshot extends RangeReader implements AutoCloseable {
         if (released != null) {
             throw Failure.local(ErrorCode.SNAPSHOT_ENDED, "the snapshot is closed or has expired").toException();
         }
+        extend();
         return source.cluster().call(timeout);
+    }
+
+    /** The client must not retain a snapshot that is never closed. */
+    private synchronized void extend() {
+        if (expiry != null) {
+            expiry.cancel(false);
+        }
+        expiry = Background.schedule(opened.path("ttl_ms").asLong(), onClientClose);
     }
 
     private synchronized Future<?> release() {
         if (released == null) {
-            Request request = new Request("DELETE", "snapshots").parameter("snapshot", source.snapshot());
+            expiry.cancel(false);
             source.cluster().lifetime().forget(onClientClose);
-            released = source.cluster().release(request);
+            released = source.cluster().releaseSnapshot(source.snapshot());
         }
         return released;
     }

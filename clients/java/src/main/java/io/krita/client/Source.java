@@ -3,33 +3,60 @@ package io.krita.client;
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.node.ObjectNode;
+import io.krita.client.Loop.Pager;
+import io.krita.client.Loop.Position;
 import java.util.Collections;
 import java.util.HashMap;
-import java.util.Iterator;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
-import java.util.Spliterator;
-import java.util.Spliterators;
-import java.util.function.Consumer;
 import java.util.function.Supplier;
 import java.util.stream.Stream;
-import java.util.stream.StreamSupport;
 
 /**
  * The requests that read keys, for clients, snapshots and transactions.
  *
  * @param snapshot the token of the snapshot to read, or null for the current state
+ * @param isPerKey whether each key of the current state may be read at another time
  */
-record Source(Cluster cluster, ObjectMapper mapper, String snapshot) {
+record Source(Cluster cluster, ObjectMapper mapper, String snapshot, boolean isPerKey) {
     static final int PAGE_ITEMS_DEFAULT = 1000;
     static final int PAGE_ITEMS_MAX = 10_000;
 
     private static final int KEYS_PER_REQUEST = 1000;
+    /** A node waits 3 s for an unavailable shard. */
+    private static final long OPEN_MS = 5000;
+    private static final long RESTART_PAUSE_MS = 100;
 
-    /** Fetches one page. The cursor of the first is null. */
-    interface Pager {
-        JsonNode fetch(String cursor, long items);
+    Source in(String token) {
+        return new Source(cluster, mapper, token, false);
+    }
+
+    Source perKey() {
+        return new Source(cluster, mapper, snapshot, snapshot == null);
+    }
+
+    JsonNode openSnapshot(Call call, Request request) {
+        return cluster.fetch(call, request.attemptMs(OPEN_MS));
+    }
+
+    /** Repeats a read that has lost its own snapshot, for one timeout after the first loss. */
+    <T> T restarting(Supplier<Call> calls, Supplier<T> read) {
+        Call sinceLoss = null;
+        while (true) {
+            try {
+                return read.get();
+            } catch (NotAppliedException e) {
+                if (e.code() != ErrorCode.SNAPSHOT_ENDED || snapshot != null) {
+                    throw e;
+                }
+                sinceLoss = sinceLoss == null ? calls.get() : sinceLoss;
+                if (sinceLoss.remainingMs() < RESTART_PAUSE_MS) {
+                    throw e;
+                }
+                sinceLoss.sleep(RESTART_PAUSE_MS);
+            }
+        }
     }
 
     Optional<Entry> get(Call call, Bytes key) {
@@ -48,8 +75,33 @@ record Source(Cluster cluster, ObjectMapper mapper, String snapshot) {
         return found.map(reply -> entryOf(key, reply));
     }
 
-    /** Reads distinct keys, not atomically. */
+    /** Reads distinct keys. */
     Map<Bytes, Optional<Entry>> getMany(Call call, List<Bytes> keys) {
+        if (isPerKey || snapshot != null || keys.size() <= 1) {
+            return getEach(call, keys);
+        }
+        keys.forEach(Bytes::requireKey);
+        try {
+            return getTogether(call, keys);
+        } catch (NotAppliedException e) {
+            // The keys may not fit in one request, or the values in one response.
+            if (e.code() != ErrorCode.INVALID_ARGUMENT) {
+                throw e;
+            }
+        }
+        Range span = new Range(Collections.min(keys), Collections.max(keys).successor());
+        Request open = Request.ofRange("POST", "snapshots", span).parameter("for_keys", true);
+        return restarting(() -> call, () -> {
+            String token = openSnapshot(call, open).path("snapshot").asText();
+            try {
+                return in(token).getEach(call, keys);
+            } finally {
+                cluster.releaseSnapshot(token);
+            }
+        });
+    }
+
+    private Map<Bytes, Optional<Entry>> getEach(Call call, List<Bytes> keys) {
         Map<Bytes, Optional<Entry>> entries = new HashMap<>();
         for (int from = 0; from + 1 < keys.size(); from += KEYS_PER_REQUEST) {
             List<Bytes> chunk = keys.subList(from, Math.min(keys.size(), from + KEYS_PER_REQUEST));
@@ -70,7 +122,7 @@ record Source(Cluster cluster, ObjectMapper mapper, String snapshot) {
     /** Returns a request that adds keys to {@code entries}. If a node sheds any, the attempt counts as rejected. */
     private Request batchOfUnread(List<Bytes> keys, Map<Bytes, Optional<Entry>> entries) {
         List<Bytes> unread = keys.stream().filter(key -> !entries.containsKey(key)).toList();
-        Request request = Request.post("batch", Operation.batch(gets(unread))).parameter("snapshot", snapshot);
+        Request request = bind(Request.post("batch", Operation.batch(gets(unread))));
         return request.routedBy(unread.get(0)).judgedBy(response -> {
             entries.putAll(resultsOf(unread, response));
             return Json.elements(response, "results").filter(result -> result.has("error"))
@@ -80,7 +132,8 @@ record Source(Cluster cluster, ObjectMapper mapper, String snapshot) {
 
     /** Reads distinct keys atomically. */
     Map<Bytes, Optional<Entry>> getTogether(Call call, List<Bytes> keys) {
-        Map<Bytes, Optional<Entry>> entries = resultsOf(keys, fetch(call, Coordinators.batch(cluster, gets(keys))));
+        JsonNode response = cluster.fetch(call, Coordinators.batch(cluster, gets(keys)));
+        Map<Bytes, Optional<Entry>> entries = resultsOf(keys, response);
         if (entries.size() < keys.size()) {
             throw Failure.inconclusive("the response lacks a confirmed result").toException();
         }
@@ -101,28 +154,26 @@ record Source(Cluster cluster, ObjectMapper mapper, String snapshot) {
         return entries;
     }
 
-    Pager scanner(Supplier<Call> calls, Range range, Options options, long entriesMax) {
-        Request request = Request.ofRange("GET", "scan", range).options(options).parameter("snapshot", snapshot);
-        if (entriesMax <= PAGE_ITEMS_DEFAULT) {
-            request.header("Prefer", "last-page"); // The shards need not keep a view for another.
-        }
-        return (cursor, items) ->
-                cluster.fetch(calls.get(), request.parameter("cursor", cursor).parameter("limit", items));
+    Pager scanner(Supplier<Call> calls, Range range, Options options) {
+        return at -> fetchPage(calls.get(), at, Request.ofRange("GET", "scan", range).options(options)
+                .parameter("cursor", at.cursor()).parameter("limit", at.items()));
     }
 
     Pager querier(Supplier<Call> calls, ObjectNode selection, Options options) {
         ObjectNode body = selection.put("value_format", "bytes").setAll(options.toJson());
-        return (cursor, items) -> post(calls.get(), "query", body.put("cursor", cursor).put("limit", items));
+        return at ->
+                fetchPage(calls.get(), at, post("query", body.put("cursor", at.cursor()).put("limit", at.items())));
     }
 
+    /** A count's cursor contains its snapshot. */
     Pager counter(Supplier<Call> calls, ObjectNode selection) {
-        return (cursor, items) -> post(calls.get(), "query", selection.put("count", true).put("cursor", cursor));
+        ObjectNode body = selection.put("count", true);
+        return at -> cluster.fetch(calls.get(), bind(post("query", body.put("cursor", at.cursor()))));
     }
 
     /** There is one page. Another attempt would start from the beginning, so the first gets all the time. */
     Pager aggregator(Supplier<Call> calls, ObjectNode body) {
-        Request request = Request.post("aggregate", body).within(Json.bytes(body, "start").orElse(Bytes.EMPTY));
-        return (cursor, items) -> fetch(calls.get(), request.attemptMs(Request.TIMEOUT_MS_MAX));
+        return at -> cluster.fetch(calls.get(), bind(post("aggregate", body)).attemptMs(Request.TIMEOUT_MS_MAX));
     }
 
     /** Adds up a field of all pages. */
@@ -130,45 +181,32 @@ record Source(Cluster cluster, ObjectMapper mapper, String snapshot) {
         long total = 0;
         String cursor = null;
         do {
-            JsonNode page = pager.fetch(cursor, 0);
+            JsonNode page = pager.fetch(Position.after(cursor));
             total += page.path(field).asLong();
             cursor = page.path("cursor").textValue();
         } while (cursor != null);
         return total;
     }
 
-    /** Returns a stream that fetches a page only when it needs one. */
-    Stream<Entry> entries(Pager pager, long limit, int pageItems) {
-        return StreamSupport.stream(new Spliterators.AbstractSpliterator<Entry>(Long.MAX_VALUE, Spliterator.ORDERED) {
-            private Iterator<JsonNode> items = Collections.emptyIterator();
-            private String cursor;
-            private long unfetched = limit;
-
-            @Override
-            public boolean tryAdvance(Consumer<? super Entry> action) {
-                // A page can be empty before the end, because a node bounds its work for each.
-                while (!items.hasNext() && unfetched > 0) {
-                    JsonNode page = pager.fetch(cursor, Math.min(unfetched, pageItems));
-                    items = page.path("items").iterator();
-                    cursor = page.path("cursor").textValue();
-                    unfetched = cursor == null ? 0 : unfetched - page.path("items").size();
-                }
-                if (!items.hasNext()) {
-                    return false;
-                }
-                JsonNode item = items.next();
-                action.accept(entryOf(Json.bytes(item, "key").orElseThrow(), item));
-                return true;
-            }
-        }, false);
+    Stream<Entry> entries(Loop loop) {
+        return loop.stream().map(item -> entryOf(Json.bytes(item, "key").orElseThrow(), item));
     }
 
-    private JsonNode post(Call call, String route, ObjectNode body) {
-        return fetch(call, Request.post(route, body).within(Json.bytes(body, "start").orElse(Bytes.EMPTY)));
+    private JsonNode fetchPage(Call call, Position at, Request request) {
+        bind(request);
+        if (snapshot == null && !isPerKey) {
+            request.parameter("snapshot", at.held() == null ? "auto" : at.held());
+        }
+        // A full last page leaves no snapshot open.
+        return cluster.fetch(call, at.isLast() ? request.header("Prefer", "last-page") : request);
     }
 
-    private JsonNode fetch(Call call, Request request) {
-        return cluster.fetch(call, request.parameter("snapshot", snapshot));
+    private static Request post(String route, ObjectNode body) {
+        return Request.post(route, body).within(Json.bytes(body, "start").orElse(Bytes.EMPTY));
+    }
+
+    private Request bind(Request request) {
+        return request.parameter("snapshot", snapshot).parameter("consistency", isPerKey ? "per_key" : null);
     }
 
     private static List<Operation> gets(List<Bytes> keys) {

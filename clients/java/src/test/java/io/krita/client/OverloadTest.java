@@ -72,7 +72,7 @@ class OverloadTest {
         FakeCluster cluster = new FakeCluster(reply(200, "{'results':[{'found':false}," + shed + "," + shed + "]}"),
                 reply(200, "{'results':[{'found':false},{'found':true,'version':3}]}"));
         Krita db = cluster.connect();
-        assertEquals(3, db.getMany("a", "b", "c").get(2).orElseThrow().version());
+        assertEquals(3, db.perKey().getMany("a", "b", "c").get(2).orElseThrow().version());
         assertEquals(2, Json.parse(cluster.sent().get(1).body().array()).path("operations").size());
         Gate gate = db.source().cluster().gateOf(new Request("GET", "kv"));
         assertThrows(UnavailableException.class, () -> IntStream.range(0, 5).forEach(number -> gate.enter(0)));

@@ -230,8 +230,22 @@ class RetryTest {
                 reply(200, "{'results':[{'found':false,'stale':true},{'found':false}]}"),
                 reply(404, "{'error':{'name':'NOT_FOUND'}}", "Krita-Stale", "true"), reply(200, "v", "ETag", "3"),
                 reply(200, "{'count':1,'stale':true}"), reply(200, "{'count':2}")).connect();
-        assertTrue(db.getMany("a", "b").get(0).isPresent());
+        assertTrue(db.perKey().getMany("a", "b").get(0).isPresent());
         assertEquals(2, db.count(Range.ALL, Filter.ALL));
+    }
+
+    @Test
+    void onlyASingleResultStartsAgainAfterItsSnapshotHasEnded() {
+        Transport first = reply(200, "{'items':[{'key':'a'}],'count':1,'cursor':'c','snapshot':'s'}");
+        Transport ended = error(410, "SNAPSHOT_ENDED");
+        FakeCluster cluster = new FakeCluster(first, ended, reply(200, "{'count':2}"), first, ended, reply(204, ""));
+        try (Krita db = cluster.connect()) {
+            assertEquals(2, db.count(Range.ALL, Filter.ALL));
+            KritaException failed = assertThrows(NotAppliedException.class, () -> db.scan(Range.ALL).toList());
+            assertEquals(ErrorCode.SNAPSHOT_ENDED, failed.code());
+        }
+        assertEquals(List.of("GET auto", "GET s", "DELETE s"), cluster.sent().stream().skip(3)
+                .map(it -> it.method() + " " + it.target().replaceAll(".*snapshot=(\\w+).*", "$1")).toList());
     }
 
     @Test
