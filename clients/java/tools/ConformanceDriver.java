@@ -36,6 +36,7 @@ import java.time.Duration;
 import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.HexFormat;
+import java.util.Iterator;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
@@ -48,6 +49,7 @@ import java.util.concurrent.Executors;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.Semaphore;
 import java.util.function.IntFunction;
+import java.util.stream.Stream;
 
 /** Translates the commands of the conformance suite, which are JSON lines, into calls. An instance is one session. */
 final class ConformanceDriver {
@@ -112,6 +114,7 @@ final class ConformanceDriver {
             case "get_total" -> Long.toString(db.getTotal(c.bytes("key")));
             case "move_total" -> Long.toString(db.moveTotal(c.text("key"), c.text("to")));
             case "snapshot_get", "snapshot_sum", "page", "aggregate", "catch_up", "idle_cursor" -> report(db, c);
+            case "loop" -> scanAroundPut(db, c);
             case "delete_range" -> db.deleteRange(Range.between(c.text("key"), c.text("to"))).deleted();
             case "delete_prefix" ->
                     (c.flag("queues") ? db.deleteRangeAndQueues(c.prefix()) : db.deleteRange(c.prefix())).deleted();
@@ -198,6 +201,18 @@ final class ConformanceDriver {
                     watch.next(Duration.ofMillis(100));
                 }
                 return watch.cursor().orElseThrow();
+        }
+    }
+
+    private static String scanAroundPut(Krita db, Command c) {
+        try (Stream<Entry> scan = (c.flag("per_key") ? db.perKey() : db).scan(c.prefix())) {
+            Iterator<Entry> entries = scan.iterator();
+            Entry last = entries.next();
+            db.put(c.text("key"), c.text("value"));
+            while (!c.flag("stop") && entries.hasNext()) {
+                last = entries.next();
+            }
+            return last.text();
         }
     }
 

@@ -253,6 +253,12 @@ class Session:
                 self.snapshot = await snapshot.__aenter__() if IS_ASYNC else snapshot.__enter__()
             case "close_snapshot":
                 await done((self.snapshot.__aexit__ if IS_ASYNC else self.snapshot.__exit__)(None, None, None))
+            case "loop":
+                consistency = "per_key" if command["per_key"] else "linearizable"
+                scan = self.client.scan(prefix, page_items=20, consistency=consistency)
+                items = [await next_of(scan)]
+                await done(self.client.put(command["key"], command["value"]))
+                return text((items if command["stop"] else await all_of(scan))[-1].value)
             case "snapshot_get":
                 return text(await done(self.snapshot.get(command["key"])))
             case "snapshot_sum":

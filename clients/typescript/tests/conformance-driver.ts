@@ -28,6 +28,8 @@ interface Command {
   cursor?: string;
   limit?: number;
   reverse?: boolean;
+  per_key?: boolean;
+  stop?: boolean;
   unique?: boolean;
   queues?: boolean;
   timeout?: number;
@@ -264,6 +266,16 @@ class Session {
         return null;
       case 'close_snapshot':
         return this.#snapshot.close();
+      case 'loop': {
+        let last: string | undefined;
+        const consistency = command.per_key ? 'per_key' : undefined;
+        for await (const entry of this.#db.scan(prefix, { pageItems: 300, consistency })) {
+          if (last === undefined) await this.#db.put(command.key, command.value);
+          last = entry.text();
+          if (command.stop) break;
+        }
+        return last;
+      }
       case 'snapshot_get':
         return (await this.#snapshot.get(command.key))?.text();
       case 'snapshot_sum':

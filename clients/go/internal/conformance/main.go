@@ -27,7 +27,7 @@ type command struct {
 	Timeout                                            *float64
 	Concurrency                                        int
 	Profile, Name, Field, Cursor                       string
-	Reverse, Unique, Queues                            bool
+	Reverse, Unique, Queues, Stop                      bool
 	Limit                                              int
 	Steps                                              []command
 	Delta                                              json.Number
@@ -37,6 +37,7 @@ type command struct {
 	IdempotencyKey *string         `json:"idempotency_key"`
 	Request        json.RawMessage `json:"request"`
 	TokenFile      string          `json:"token_file"`
+	PerKey         bool            `json:"per_key"`
 	OnlyToken      string          `json:"only_token"`
 }
 

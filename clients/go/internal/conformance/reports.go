@@ -29,6 +29,8 @@ func (s *session) onReports(ctx context.Context, db *krita.Client, c command) (a
 			total += must(entry.Int())
 		}
 		return strconv.FormatInt(total, 10), nil
+	case "loop":
+		return scanAroundPut(ctx, db, c)
 	case "page":
 		opts := []krita.ScanOption{krita.Limit(c.Limit), krita.OrderBy(c.Field)}
 		if c.Reverse {
@@ -84,4 +86,20 @@ func (s *session) onReports(ctx context.Context, db *krita.Client, c command) (a
 	default:
 		return nil, fmt.Errorf("unknown command %q", c.Op)
 	}
+}
+
+func scanAroundPut(ctx context.Context, db *krita.Client, c command) (last any, err error) {
+	var opts []krita.ScanOption
+	if c.PerKey {
+		opts = append(opts, krita.PerKey())
+	}
+	for entry, err := range db.Scan(ctx, krita.Prefix(c.Prefix), opts...) {
+		if err == nil && last == nil {
+			_, err = db.Put(ctx, c.Key, []byte(c.Value))
+		}
+		if last = entry.String(); err != nil || c.Stop {
+			return last, err
+		}
+	}
+	return last, nil
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
+use std::slice;
 use std::time::Duration;
 
 use krita_runtime::sim::Random;
@@ -10,8 +11,9 @@ use krita_tests::seeds;
 use kritaclient::{AtomicBatch, BatchOperation, Condition, NewJob, Once, Operation, TokenPermissions};
 use serde_json::{Value, json};
 
+use super::costs::Metrics;
 use super::driver::{REPLY_MAX, hex};
-use super::{CLIENT_TIMEOUT, HOUR, MOMENT, Scenarios, Session, counters};
+use super::{CLIENT_TIMEOUT, HOUR, MOMENT, Phase, Scenarios, Session, counters};
 
 pub(super) const ALL: Scenarios = &[
     ("integer_limits", integer_limits),
@@ -131,7 +133,7 @@ fn binary_keys(s: &Session<'_>) {
     assert_eq!(s.call(scan(b"\xff")), json!(items[8..]));
 }
 
-/// Scans and queries continue after their first page.
+/// Scans and queries continue after their first page, at the same point in time, and leave no view open.
 fn pages(s: &Session<'_>) {
     let item = |n: u32| (s.key(&format!("{n:04}")), json!({"n": n}).to_string());
     let items: Vec<_> = (0..1_100).map(item).collect();
@@ -143,6 +145,20 @@ fn pages(s: &Session<'_>) {
     assert_eq!(s.call(json!({"op": "scan", "prefix": s.key("")})), json!(items));
     let keys: Vec<_> = items[2..].iter().map(|(key, _)| key).collect();
     assert_eq!(s.call(json!({"op": "query", "prefix": s.key(""), "where": "n >= 2"})), json!(keys));
+
+    let (last, old) = items.last().unwrap();
+    let run = |value: &str, per_key: bool, stop: bool| {
+        s.call(json!({
+            "op": "loop", "prefix": s.key(""), "key": last, "value": value, "per_key": per_key, "stop": stop,
+        }))
+    };
+    assert_eq!(run("hidden", false, false), json!(old));
+    assert_eq!(run("seen", true, false), "seen");
+    assert_eq!(run("unread", false, true), json!(items[0].1));
+    // The gauge counts the views of all scenarios.
+    s.enter(Phase::Calm);
+    let views = || Metrics::of(slice::from_ref(&s.rest)).sum("krita_scan_views", "");
+    wait_until("no view is open", REPLY_MAX, || (views() < 1.0).then_some(())).unwrap();
 }
 
 /// All clients run the same seeds, and must agree with one model, and thus with the Rust client.

@@ -18,6 +18,7 @@
 //! | `get_total` | `key` | The total, as a string |
 //! | `move_total` | `key`, `to` | The amount, as a string |
 //! | `scan` | `prefix` | Pairs of a key and a value |
+//! | `loop` | `prefix`, `key`, `value`, `per_key?`, `stop?` | The last value of a scan; see below |
 //! | `query` | `prefix`, `where` | The matching keys |
 //! | `page` | `prefix`, `where`, `field` (to order by), `reverse`, `limit`, `cursor?` | `keys`, and `cursor` or `""` |
 //! | `aggregate` | `prefix`, `where`, `name` (to group by), `field` | Each group's key, count, and sum as a string |
@@ -49,6 +50,8 @@
 //! The steps of a transaction are `get`, `scan`, `put`, `delete`, `add`, `add_spread`, `get_total`, `ack`, `send`,
 //! `patch` and `patch_or_create` (`key`: they set `n` to 1),
 //! `increment` (`key`, `delta`: a read and a put) and `pause`, which completes `await_pause` and waits for `resume`.
+//!
+//! `loop` scans in pages of at most 1,000 items. It puts the key after the first item, and with `stop` ends there.
 //!
 //! With `only_token`, the client's token source returns that token once, and from then on hangs.
 //!

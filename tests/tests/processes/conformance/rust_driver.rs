@@ -179,6 +179,7 @@ impl Session {
                 return Ok(json!(errors.collect::<Vec<_>>()));
             }
             "scan" => return scan(&client, command).await,
+            "loop" => return Box::pin(scan_around_put(&client, command)).await,
             "query" => return query(&client, command).await,
             "resolve" => {
                 let error = self.unknown.take().expect("an outcome is unknown");
@@ -426,6 +427,19 @@ async fn scan(client: &Client, command: &Value) -> Result<Value> {
         items.push([shown(command, &item.key), shown(command, &item.value)]);
     }
     Ok(json!(items))
+}
+
+async fn scan_around_put(client: &Client, command: &Value) -> Result<Value> {
+    let options = ScanOptions { page_items: 20, ..ScanOptions::prefix(text(command, "prefix")) };
+    let mut scan = client.scan(if command["per_key"] == true { options.per_key() } else { options });
+    let mut last = scan.next().await.expect("the range has a key")?;
+    client.put(text(command, "key"), text(command, "value")).await?;
+    while command["stop"] != true
+        && let Some(item) = scan.next().await.transpose()?
+    {
+        last = item;
+    }
+    Ok(json!(lossy(&last.value)))
 }
 
 async fn query(client: &Client, command: &Value) -> Result<Value> {
