@@ -359,7 +359,8 @@ fn except_keys_of(wire: &v1::Query) -> Result<Vec<Bytes>, Failure> {
 /// never empty, which would denote a scan.
 fn repeatable(wire: &v1::Query) -> v1::Query {
     let (start, end, prefix) = Default::default();
-    v1::Query { start, end, prefix, snapshot: None, timeout_ms: 0, check_types: false, ..wire.clone() }
+    let query = v1::Query { consistency: v1::Consistency::Linearizable.into(), ..wire.clone() };
+    v1::Query { start, end, prefix, snapshot: None, timeout_ms: 0, check_types: false, ..query }
 }
 
 /// Conversions for the fake backends of tests. In their scripted replies, a cursor is just the last key of the previous
