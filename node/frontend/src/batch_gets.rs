@@ -3,6 +3,9 @@
 //! The core reads the leaders, and checks their [proofs](krita_proto::marks). If writers keep changing the keys, a
 //! transaction reads them from a snapshot. A key that fails in one step keeps its error, and the next step omits it. So
 //! an unavailable shard fails only its own keys, and the snapshot reads only the values that have fitted the response.
+//!
+//! The transaction fails as a whole, for example if one key is in doubt. The core then repeats the steps once, and
+//! begins with a plain read, which waits for locks and therefore finds the keys that cannot be read.
 
 use std::cell::RefCell;
 
@@ -40,48 +43,53 @@ pub(super) async fn read(
     let first = key_of(&request.operations[0]);
     let is_one_part = keys()
         .all(|key| ring.slice_of(key) == ring.slice_of(first) && ring.shard_of(key) == ring.shard_of(first));
-    // A step that waits for an unavailable shard must leave time for the next.
-    let step = || Deadline::within(clock, deadline.left(clock).unwrap_or_default() * 3 / 4);
-    let mut positions = Vec::new();
-    for number in 0..ATTEMPTS_MAX {
-        let answers = Answers { prove: !is_one_part || number > 0, ..Answers::default() };
-        let mut attempt = gateway.marks().borrow().begin(keys().map(|key| ring.shard_of(key)));
-        let until = if answers.prove { step() } else { deadline };
-        send_parts(gateway, caller, request, until, outcomes, &answers).await?;
-        let proofs = answers.proofs.take();
-        // A part is divided if its shard has split.
-        if !answers.prove && proofs.len() <= 1 {
-            return Ok(());
-        }
-        proofs.into_iter().for_each(|proof| attempt.observe(proof));
-        gateway.marks().borrow_mut().remember(&attempt);
-        if outcomes.has_stale() {
-            return Ok(());
-        }
-        if attempt.is_consistent() {
-            gateway.count_read(ReadBy::attempt(number));
-            return Ok(());
-        }
-        positions = outcomes.discard_results();
-    }
+    // A step that waits for an unavailable shard or a lock must leave time for the next.
+    let quarters = |count: u32| Deadline::within(clock, deadline.left(clock).unwrap_or_default() * count / 4);
     let falls_back =
         request.consistency() == v1::Consistency::Available || gateway.backend().reads_fall_back();
-    let gets = positions.iter().map(|position| request.operations[*position].clone()).collect();
     let slice_of = |position: usize| ring.slice_of(key_of(&request.operations[position]));
-    match read_snapshot(gateway, caller, gets, if falls_back { step() } else { deadline }).await {
-        Ok(results) => {
-            for (position, result) in positions.into_iter().zip(results) {
-                let reply = v1::BatchReply { results: vec![result], ..Default::default() };
-                outcomes.insert_reply(slice_of(position), &[position], reply);
+    for is_repeated in [false, true] {
+        let mut positions = Vec::new();
+        for number in 0..ATTEMPTS_MAX {
+            let answers =
+                Answers { prove: number > 0 || !(is_one_part || is_repeated), ..Answers::default() };
+            let mut attempt = gateway.marks().borrow().begin(keys().map(|key| ring.shard_of(key)));
+            let until = if answers.prove || is_repeated { quarters(3) } else { deadline };
+            send_parts(gateway, caller, request, until, outcomes, &answers).await?;
+            let proofs = answers.proofs.take();
+            // A part is divided if its shard has split. Without proofs, the parts of one request are separate reads.
+            if is_one_part && !answers.prove && proofs.len() <= 1 {
+                return Ok(());
             }
+            proofs.into_iter().for_each(|proof| attempt.observe(proof));
+            gateway.marks().borrow_mut().remember(&attempt);
+            if outcomes.has_stale() {
+                return Ok(());
+            }
+            if attempt.is_consistent() {
+                gateway.count_read(ReadBy::attempt(number));
+                return Ok(());
+            }
+            positions = outcomes.discard_results();
         }
-        Err(_) if falls_back => {
-            gateway.count_fallback_read();
-            let stale = v1::KeyBatch { consistency: v1::Consistency::Any.into(), ..request.clone() };
-            send_parts(gateway, caller, &stale, deadline, outcomes, &Answers::default()).await?;
-        }
-        Err(failure) => {
-            positions.into_iter().for_each(|at| outcomes.insert_error(slice_of(at), &[at], &failure))
+        let gets = positions.iter().map(|position| request.operations[*position].clone()).collect();
+        match read_snapshot(gateway, caller, gets, if is_repeated { deadline } else { quarters(2) }).await {
+            Ok(results) => {
+                for (position, result) in positions.into_iter().zip(results) {
+                    let reply = v1::BatchReply { results: vec![result], ..Default::default() };
+                    outcomes.insert_reply(slice_of(position), &[position], reply);
+                }
+                break;
+            }
+            Err(_) if falls_back => {
+                gateway.count_fallback_read();
+                let stale = v1::KeyBatch { consistency: v1::Consistency::Any.into(), ..request.clone() };
+                return send_parts(gateway, caller, &stale, deadline, outcomes, &Answers::default()).await;
+            }
+            Err(failure) if is_repeated => {
+                positions.into_iter().for_each(|at| outcomes.insert_error(slice_of(at), &[at], &failure));
+            }
+            Err(_) => {}
         }
     }
     Ok(())
@@ -155,6 +163,23 @@ mod tests {
             assert_eq!(versions(reply), [Some(3), Some(3), None]);
             let [sent] = &server.backend.messages::<v1::Transact>()[..] else { panic!("not one request") };
             assert!(sent.from_snapshot && sent.operations.len() == 2);
+        });
+    }
+
+    #[test]
+    fn key_that_fails_the_snapshot_does_not_fail_the_keys_of_other_shards() {
+        run("", async |server| {
+            let unreadable = Failure::new(ErrorCode::Corruption, "").to_wire();
+            [1, 2].into_iter().for_each(|index| answer(&server, index));
+            server.backend.respond(&unreadable);
+            // The plain read, and the attempt without the second key.
+            server.backend.respond(&v1::BatchReply { results: vec![result(3)], ..Default::default() });
+            server.backend.respond(&unreadable);
+            let proof = Some(v1::ReadProof { shard: 1, term: 1, applied_index: 4, ..Default::default() });
+            server.backend.respond(&v1::BatchReply { results: vec![result(4)], proof, ..Default::default() });
+            let request = gets(&[1, 2], v1::Consistency::Linearizable);
+            let reply = batch(&server.gateway(), &server.admin(), request, None).await.unwrap();
+            assert_eq!(versions(reply), [Some(4), None]);
         });
     }
 

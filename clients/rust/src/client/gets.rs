@@ -4,7 +4,9 @@
 //! 2. If writers keep changing the keys, a node reads them from the snapshot that its short reads share.
 //! 3. If they do not fit in one request or one response, the client reads its own snapshot.
 //!
-//! A key that fails in one step keeps its error, so an unavailable shard fails only its own keys.
+//! A key that fails in one step keeps its error, so an unavailable shard fails only its own keys. The shared snapshot
+//! fails as a whole, for example if one key is in doubt. The client then repeats the steps once, and begins with a
+//! plain read, which waits for locks and therefore finds the keys that cannot be read.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -41,48 +43,55 @@ impl Client {
         ring: &Ring,
         consistency: Consistency,
     ) -> Results {
-        let mut failed = Results::new();
+        let mut done = Results::new();
         let mut is_large = gets_of(&groups).count() > BATCH_OPERATIONS_MAX;
-        for number in 0..ATTEMPTS_MAX {
+        let hasty = self.with_timeout(self.default_timeout() / 2);
+        'passes: for is_repeated in [false, true] {
+            for number in 0..ATTEMPTS_MAX {
+                if is_large {
+                    break 'passes;
+                }
+                let requests: Vec<Bundle> =
+                    bundles(groups.clone(), ring).into_iter().map(Bundle::join).collect();
+                let mode = Mode { consistency, prove: number > 0 || (requests.len() > 1 && !is_repeated) };
+                let mut attempt = self.cluster.begin_attempt(shards_of(&requests, ring));
+                let sender = if is_repeated { &hasty } else { self };
+                let Answers { results, proofs } = sender.send_bundles(requests, mode).await;
+                // A request is divided if its shard has split, or its values do not fit in one response.
+                let is_one_answer = !mode.prove && proofs.len() <= 1;
+                proofs.into_iter().for_each(|proof| attempt.observe(proof));
+                let found = || results.iter().filter_map(|(_, result)| result.as_ref().ok());
+                if is_one_answer
+                    || self.cluster.is_proved(&attempt)
+                    || found().any(|(_, stale_at)| stale_at.is_some())
+                {
+                    done.extend(results);
+                    return done;
+                }
+                let key_bytes: usize = gets_of(&groups).map(|(_, key)| key.len()).sum();
+                is_large =
+                    key_bytes + found().map(|(it, _)| it.encoded_len()).sum::<usize>() > VALUE_BYTES_MAX;
+                done.extend(results.into_iter().filter(|(_, result)| result.is_err()));
+                groups = unread(&groups, &done);
+            }
             if is_large {
                 break;
             }
-            let requests: Vec<Bundle> = bundles(groups.clone(), ring).into_iter().map(Bundle::join).collect();
-            let mode = Mode { consistency, prove: requests.len() > 1 || number > 0 };
-            let mut attempt = self.cluster.begin_attempt(shards_of(&requests, ring));
-            let Answers { results, proofs } = self.send_bundles(requests, mode).await;
-            // A request is divided if its shard has split, or its values do not fit in one response.
-            let is_one_answer = !mode.prove && proofs.len() <= 1;
-            proofs.into_iter().for_each(|proof| attempt.observe(proof));
-            let found = || results.iter().filter_map(|(_, result)| result.as_ref().ok());
-            if is_one_answer
-                || self.cluster.is_proved(&attempt)
-                || found().any(|(_, stale_at)| stale_at.is_some())
-            {
-                failed.extend(results);
-                return failed;
-            }
-            let key_bytes: usize = gets_of(&groups).map(|(_, key)| key.len()).sum();
-            is_large = key_bytes + found().map(|(it, _)| it.encoded_len()).sum::<usize>() > VALUE_BYTES_MAX;
-            failed.extend(results.into_iter().filter(|(_, result)| result.is_err()));
-            let ended: BTreeSet<usize> = failed.iter().map(|(position, _)| *position).collect_tree();
-            groups = groups.iter().filter_map(|group| group.without(&ended)).collect();
-        }
-        let (positions, keys): (Vec<usize>, Vec<Bytes>) =
-            gets_of(&groups).map(|(position, key)| (position, key.clone())).unzip();
-        let mut found = None;
-        if !is_large {
+            let found = Box::pin(hasty.read_shared_snapshot(&keys_of(&groups))).await;
             // The values may have grown since the last attempt.
-            let shared = Box::pin(self.read_shared_snapshot(&keys)).await;
-            found = Some(shared).filter(|it| !matches!(it, Err(Error::InvalidRequest(_))));
+            is_large = matches!(found, Err(Error::InvalidRequest(_)));
+            if found.is_ok() || (is_repeated && !is_large) {
+                done.extend(results_of(&groups, found));
+                return done;
+            }
         }
-        let found = match found {
-            Some(found) => found,
-            None => Box::pin(self.read_own_snapshot(&keys)).await,
-        };
-        let found = found.unwrap_or_else(|error| vec![Err(error); keys.len()]);
-        failed.extend(positions.into_iter().zip(found.into_iter().map(|result| Ok((result?, None)))));
-        failed
+        let results = results_of(&groups, Box::pin(self.read_own_snapshot(&keys_of(&groups))).await);
+        let falls_back = consistency == Consistency::Available;
+        done.extend(results.into_iter().filter(|(_, result)| result.is_ok() || !falls_back));
+        let stale = Mode { consistency: Consistency::Any, prove: false };
+        let answers = self.send_bundles(bundles(unread(&groups, &done), ring), stale).await;
+        done.extend(answers.results);
+        done
     }
 
     async fn read_shared_snapshot(&self, keys: &[Bytes]) -> Result<Vec<Result<v1::OperationResult>>> {
@@ -126,6 +135,25 @@ impl Client {
 fn gets_of(groups: &[Group]) -> impl Iterator<Item = (usize, &Bytes)> {
     let gets = groups.iter().flat_map(|group| group.positions.iter().zip(&group.operations));
     gets.filter_map(|(position, get)| Some((*position, get.key()?)))
+}
+
+fn keys_of(groups: &[Group]) -> Vec<Bytes> {
+    gets_of(groups).map(|(_, key)| key.clone()).collect()
+}
+
+/// The gets that have no result yet.
+fn unread(groups: &[Group], done: &Results) -> Vec<Group> {
+    let ended: BTreeSet<usize> = done.iter().map(|(position, _)| *position).collect_tree();
+    groups.iter().filter_map(|group| group.without(&ended)).collect()
+}
+
+/// Gives each get what a snapshot has returned for its key.
+fn results_of(groups: &[Group], found: Result<Vec<Result<v1::OperationResult>>>) -> Results {
+    let found = found.unwrap_or_else(|error| vec![Err(error); gets_of(groups).count()]);
+    gets_of(groups)
+        .zip(found)
+        .map(|((position, _), result)| (position, result.map(|it| (it, None))))
+        .collect()
 }
 
 fn shards_of(requests: &[Bundle], ring: &Ring) -> Vec<ShardNumber> {
