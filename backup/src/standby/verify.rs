@@ -223,7 +223,7 @@ impl Comparison<'_> {
             }
             started => started?,
         };
-        let wanted = scan(primary).without_leases().map(|item| Ok(keep_order(record_of(item?))));
+        let wanted = scan(primary).for_export().map(|item| Ok(keep_order(record_of(item?))));
         let mut collected_at = Instant::now();
         self.scan(Box::new(wanted), |changes| {
             if collected_at.elapsed() >= COLLECT_INTERVAL {
@@ -273,7 +273,7 @@ impl Comparison<'_> {
         mut collect: impl FnMut(&mut Sorter) -> Result<(), BackupError>,
     ) -> Result<(), BackupError> {
         let progress = self.observer.begin("comparing", Total::UnknownKeys);
-        let found = scan(self.standby).without_leases();
+        let found = scan(self.standby).for_export();
         reconcile::compare(wanted, found, Policy::Mirror, &mut Counts::default(), |steps, counts| {
             for step in steps {
                 counts.add(&step);
