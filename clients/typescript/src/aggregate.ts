@@ -121,13 +121,18 @@ export class Aggregation<T> {
 
   /** Returns a key's value, or throws if the aggregation cannot use it. `undefined` is a value that is not JSON. */
   checked(key: string, json: unknown): unknown {
-    const { groupBy, sum, avg, min, max } = this.#columns;
+    const { groupBy, sum, avg, min, max, countOf } = this.#columns;
+    const lacksArray = ({ steps }: Column) =>
+      steps.some((step, at) => step === null && !valuesAt(json, steps.slice(0, at)).every(isArrayOrNull));
     const fails = (columns: Column[], isUsable: (field: unknown) => boolean) =>
       columns.find(
         ({ steps }) => json === undefined || valuesAt(json, steps).some((it) => it !== null && !isUsable(it)),
       );
     const column =
-      fails([...sum, ...avg], isNumeric) ?? fails([...min, ...max], isScalar) ?? fails(groupBy, () => true);
+      fails([...sum, ...avg], isNumeric) ??
+      fails([...min, ...max], isScalar) ??
+      fails(groupBy, () => true) ??
+      [groupBy, sum, avg, min, max, countOf].flat().find(lacksArray);
     if (column === undefined) return json ?? null;
     const reason = json === undefined ? 'its value is not JSON' : `the field ${column.label} has the wrong type`;
     throw new RequestError(`cannot aggregate "${key}": ${reason}; correct the value, or exclude it with a filter`);
@@ -159,6 +164,8 @@ const MEASURES: Record<Exclude<Role, 'groupBy'>, (fields: unknown[]) => unknown>
   countOf: (fields) => fields.filter((field) => field !== null).length,
 };
 
+const isArrayOrNull = (field: unknown) => field === null || Array.isArray(field);
+
 function columnOf(name: FieldName): Column {
   const [wire, steps] = [fieldOf(name), name === '.' ? [] : stepsOf(name)];
   return { label: typeof name === 'string' ? name : pathText(steps, 'needed'), steps, wire };
@@ -176,6 +183,9 @@ function extreme(fields: unknown[], direction: 1 | -1): unknown {
     return order === 0 ? stringifyJson(a) < stringifyJson(b) : order < 0;
   };
   const comparable = fields.filter((field) => field !== null && isScalar(field));
+  if (new Set(comparable.map((field) => (isNumeric(field) ? 'number' : typeof field))).size > 1) {
+    throw new RequestError('cannot aggregate: min and max need values of one type; exclude the others with a filter');
+  }
   return comparable.reduce((best, field) => (best === null || precedes(field, best) ? field : best), null);
 }
 

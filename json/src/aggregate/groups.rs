@@ -181,22 +181,23 @@ impl State {
                 self.sum = self.sum.checked_add(&Number::parse(text)?)?;
             }
             Function::Sum | Function::Average => return Err(wrong_type(function, "a number")),
-            Function::Min | Function::Max => {
-                let wanted = if function == Function::Min { Ordering::Less } else { Ordering::Greater };
-                if !self.offer(text, wanted) {
-                    return Err(wrong_type(function, "a boolean, a number or a string"));
-                }
-            }
+            Function::Min | Function::Max => self.offer(function, text)?,
         }
         self.count = self.count.saturating_add(count);
         Ok(())
     }
 
-    /// Makes `text` the extreme if it compares as `wanted` with the current one. Returns whether it is comparable.
-    fn offer(&mut self, text: &str, wanted: Ordering) -> bool {
-        let Some(value) = Value::of_field(text) else { return false };
-        let time = value.to_time();
-        let replaces = Value::of_field(&self.extreme).is_none_or(|extreme| {
+    /// Makes `text` the extreme if it is beyond the current one.
+    fn offer(&mut self, function: Function, text: &str) -> Result<(), Error> {
+        let value =
+            Value::of_field(text).ok_or_else(|| wrong_type(function, "a boolean, a number or a string"))?;
+        let (time, extreme) = (value.to_time(), Value::of_field(&self.extreme));
+        // Otherwise "990.00" would be greater than 5000.
+        if extreme.as_ref().is_some_and(|extreme| !extreme.has_type_of(&value)) {
+            return Err(wrong_type(function, "values of one type"));
+        }
+        let wanted = if function == Function::Min { Ordering::Less } else { Ordering::Greater };
+        let replaces = extreme.is_none_or(|extreme| {
             let ordering =
                 time.as_ref().unwrap_or(&value).cmp(self.extreme_time.as_ref().unwrap_or(&extreme));
             // Among equal values, the choice must not depend on their order.
@@ -206,7 +207,7 @@ impl State {
             text.clone_into(&mut self.extreme);
             self.extreme_time = time;
         }
-        true
+        Ok(())
     }
 
     fn bytes(&self) -> usize {

@@ -52,8 +52,8 @@ pub enum Function {
     Count,
     /// The exact sum of the numbers. Any other type but null is an error, and the sum of nothing is 0.
     Sum,
-    /// The first boolean, number or string in the order of `order_by`, in which times compare as instants. An array or
-    /// an object is an error.
+    /// The first boolean, number or string in the order of `order_by`, in which times compare as instants. An array, an
+    /// object or a mixture of types is an error.
     Min,
     /// The last one.
     Max,

@@ -152,6 +152,17 @@ impl Lookup<'_> {
         if self.depth == self.names.len() && self.elements.is_empty() {
             return visit(start);
         }
+        // Only null counts as an empty array. Anything else may hold amounts, which the result would lack.
+        for (outer, &depth) in self.elements.iter().enumerate() {
+            let mut is_no_array = |text: &str| !text.starts_with('[') && text != "null";
+            if visit_from(start, &self.names[..depth], self.depth, &self.elements[..outer], &mut is_no_array)
+            {
+                let name = self.names[..depth].join(".");
+                return Err(Error::new(format!(
+                    "{name}[] needs an array; correct the value, or exclude it with a filter"
+                )));
+            }
+        }
         let mut result = Ok(());
         visit_from(start, self.names, self.depth, self.elements, &mut |text| {
             result = visit(text);

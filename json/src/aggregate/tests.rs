@@ -39,6 +39,10 @@ fn measures_ignore_only_null_and_missing_fields() {
         (none().average(path("a[]")), r#"{"a":[1,true]}"#),
         (none().min(path("a")), r#"{"a":[9]}"#),
         (none().max(path("a")), r#"{"a":{}}"#),
+        (none().max(path("a[]")), r#"{"a":[5000,"990.00"]}"#),
+        (none().sum(path("a[].n")), r#"{"a":{"n":7}}"#),
+        (none().sum(path("a[].b[]")), r#"{"a":[{"b":[1]},{"b":7}]}"#),
+        (none().group_by(path("a[]")), r#"{"a":"gift"}"#),
         (none().sum(path(".")), "12,50"),
         (none().group_by(path("a")), "not JSON"),
     ] {
@@ -46,6 +50,7 @@ fn measures_ignore_only_null_and_missing_fields() {
         assert!(error.to_string().contains("pay/2"), "{error}");
     }
     assert_eq!(lines(&none().count_of(path("a")), &[r#"{"a":[9]}"#, "not JSON"]), ["x2 1"]);
+    assert_eq!(lines(&none().sum(path("a[][]")), &[r#"{"a":[ [1], null ]}"#, r#"{"a":null}"#]), ["x2 1"]);
     assert_eq!(lines(&every_function("a"), &[]), ["x0 0 0 null null null"]);
     assert!(lines(&every_function("a").group_by(path("b")), &[]).is_empty());
 }
@@ -119,7 +124,7 @@ proptest! {
     fn result_does_not_depend_on_order_or_division(picks in prop::collection::vec((0..8usize, 0..8usize), 0..24)) {
         const FIELDS: [&str; 8] = ["1", "1.0", "-2.50", "1e40", "null", "true", r#""x""#, r#""\u0078""#];
         let value = |(k, a): (usize, usize)| {
-            format!(r#"{{"k":{},"a":{},"b":{}}}"#, FIELDS[k], FIELDS[a % 5], FIELDS[a])
+            format!(r#"{{"k":{},"a":{},"b":{}}}"#, FIELDS[k], FIELDS[a % 5], FIELDS[6 + a % 2])
         };
         let values: Vec<_> = picks.into_iter().map(value).collect();
         let aggregation = every_function("a").min(path("b")).max(path("b")).group_by(path("k"));

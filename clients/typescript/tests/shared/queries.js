@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
 import * as krita from 'kritaclient';
-import { Decimal, Increment, field } from 'kritaclient';
+import { Decimal, Increment, RequestError, field } from 'kritaclient';
 
 import { intercepted, isWrite, loseResponse, range, rejection } from '../support.js';
 import { db, node } from './node.js';
@@ -150,6 +150,14 @@ test("a transaction's queries see its writes as a server would", async () => {
     { timeout: 60 },
   );
   assert.deepEqual(inside, await readAll(db, (...query) => db.query(...query).toArray()));
+  for (const unusable of [
+    { max: 'v', where: 'v = 1 or v = "a"' },
+    { sum: 'g[]', where: 'true' },
+  ]) {
+    await assert.rejects(db.aggregate('doc/', unusable), RequestError);
+    const afterWrite = (t) => (t.put('doc/', '{"v":1}'), t.aggregate('doc/', unusable));
+    await assert.rejects(db.transact(afterWrite), RequestError);
+  }
   // Watches send the text form.
   const counts = (filters) => Promise.all(filters.map((where) => db.count('doc/', { where })));
   assert.deepEqual(await counts(built.map(String)), await counts(built));
