@@ -51,8 +51,8 @@ export class Marker {
     checkOptions('an idempotency key', options);
     const { key, prefix = '~idempotency/', ttl = 24 * 3600 } = options;
     if (typeof key !== 'string') throw new TypeError('an idempotency key must be a string');
-    if (key === '' || new TextEncoder().encode(key).length > KEY_BYTES_MAX) {
-      throw new RequestError(`an idempotency key must have 1 to ${KEY_BYTES_MAX} bytes`);
+    if (key === '' || !prefix || new TextEncoder().encode(key).length > KEY_BYTES_MAX) {
+      throw new RequestError(`an idempotency key must have 1 to ${KEY_BYTES_MAX} bytes, and a prefix`);
     }
     this.#cluster = cluster;
     this.#key = prefix + key;

@@ -67,8 +67,8 @@ class Marker:
         self._options = key if isinstance(key, IdempotencyKey) else IdempotencyKey(key)
         if not isinstance(self._options.key, str):
             raise TypeError(f"an idempotency key must be str, not {type(self._options.key).__name__}")
-        if not 0 < len(self._options.key.encode()) <= _KEY_BYTES_MAX:
-            raise RequestError(f"an idempotency key must have 1 to {_KEY_BYTES_MAX} bytes")
+        if not 0 < len(self._options.key.encode()) <= _KEY_BYTES_MAX or not self._options.prefix:
+            raise RequestError(f"an idempotency key must have 1 to {_KEY_BYTES_MAX} bytes, and a prefix")
         self._key = self._options.prefix + self._options.key
         self._run = client._run
         self._handle = handle

@@ -62,8 +62,8 @@ impl IdempotencyKey {
     }
 
     fn marker(&self) -> Result<Bytes> {
-        if !(1..=KEY_BYTES_MAX).contains(&self.key.len()) {
-            let message = format!("an idempotency key must have 1 to {KEY_BYTES_MAX} bytes");
+        if !(1..=KEY_BYTES_MAX).contains(&self.key.len()) || self.prefix.is_empty() {
+            let message = format!("an idempotency key must have 1 to {KEY_BYTES_MAX} bytes, and a prefix");
             return Err(Error::new(ErrorCode::InvalidArgument, message));
         }
         Ok(format!("{}{}", self.prefix, self.key).into())
