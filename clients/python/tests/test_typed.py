@@ -176,6 +176,22 @@ def test_typed_patch_succeeds_despite_constant_concurrent_writes(
         orders.patch("1", {"note": "b"}, if_version=version)
 
 
+@dataclass
+class Shipment:
+    order: Order | None
+
+
+def test_contended_patch_leaves_no_partial_object(
+    client: KritaClient, prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shipments = client.typed(prefix, Json(Shipment))
+    shipments.put("1", Shipment(Order(1, "a")))
+    changes = iter([{"note": "b"}])
+    after_each_read(monkeypatch, lambda: client.patch(prefix + "1", {"order": next(changes, None)}))
+    with pytest.raises(RequestError, match="quantity is missing"):
+        shipments.patch("1", {"order": {"note": "c"}})
+
+
 def test_a_patch_does_not_recreate_a_deleted_key(accounts: Typed[Account], monkeypatch: pytest.MonkeyPatch) -> None:
     after_each_read(monkeypatch, lambda: accounts.delete("ann"))
     with pytest.raises(RequestError, match="email is missing"):
@@ -344,13 +360,25 @@ def test_a_model_keeps_its_secrets_and_hides_no_field(client: KritaClient, prefi
 def test_an_update_loses_no_member_that_the_type_lacks(client: KritaClient, prefix: str) -> None:
     client.put(prefix + "k", stored := '[{"id":"a","added":1}]')
     view = client.typed(prefix, codec=Json(list[Void]))
+
+    async def put_unread(key: str) -> None:
+        async with AsyncKritaClient() as other:
+
+            async def put(transaction: AsyncTransaction) -> None:
+                other.typed(prefix, codec=Json(list[Void])).within(transaction).put(key, [Void("a")])
+
+            await other.transact(put)
+
     updates: list[Callable[[], object]] = [
         lambda: view.put("k", view.get("k") or []),
         lambda: view.put_many({"k": view.get("k") or []}),
         lambda: client.transact(lambda t: view.within(t).put("k", view.within(t).scan()[0].value)),
+        lambda: client.transact(lambda t: view.within(t).put("k", [Void("a")])),
+        lambda: asyncio.run(put_unread("k")),
     ]
     for update in updates:
         with pytest.raises(RequestError, match=r"value\[0\].added"):
             update()
     assert client.get(prefix + "k") == stored
     assert view.put("other", [Void("b")])
+    asyncio.run(put_unread("other"))

@@ -18,8 +18,9 @@ import type { GetForUpdate, Transaction, TransactionQueryOptions } from './trans
 /** The `parse` functions that have dropped a stored member. Only their puts read the stored value first. */
 const outdated = new WeakSet<object>();
 
-/** For each key that a transaction has read: a member that `parse` has dropped. */
-const droppedIn = new WeakMap<Transaction, Map<string, string>>();
+/** For each key that was read or deleted: a member that `parse` has dropped, if any. */
+type Dropped = Map<string, string | undefined>;
+const droppedIn = new WeakMap<Transaction, Dropped>();
 
 export interface TypedOptions<T> extends JsonOptions {
   /**
@@ -82,15 +83,7 @@ export class Typed<T> {
     const text = stringifyJson(value);
     const validation = this.#validator(id)?.(text);
     if (validation) await validation;
-    if (this.#options.parse && outdated.has(this.#options.parse)) {
-      const dropped = new Map<string, string>();
-      const entry = await this.#client.get(this.#key(id), { timeout: options?.timeout, signal: options?.signal });
-      // A put may replace a value that cannot be read.
-      await Promise.resolve()
-        .then(() => entry && this.#convert(entry, dropped).value)
-        .catch(() => undefined);
-      this.#checkReplaceable(id, dropped);
-    }
+    if (this.#isOutdated()) await this.#checkStored(id, options);
     return this.#client.put(this.#key(id), text, options);
   }
 
@@ -128,7 +121,7 @@ export class Typed<T> {
 
   /** Returns the same view inside a transaction. */
   within(transaction: Transaction): TypedTransaction<T> & { getUnvalidated(id: string): Promise<T | undefined> } {
-    const dropped = droppedIn.get(transaction) ?? new Map<string, string>();
+    const dropped = droppedIn.get(transaction) ?? new Map<string, string | undefined>();
     droppedIn.set(transaction, dropped);
     return {
       get: (id, options) =>
@@ -146,6 +139,7 @@ export class Typed<T> {
         const text = stringifyJson(value);
         transaction.require(this.#validator(id)?.(text));
         transaction.put(this.#key(id), text, options);
+        if (this.#isOutdated() && !dropped.has(this.#key(id))) transaction.require(this.#checkStored(id));
       },
       query: (options) =>
         transaction.wrapRead(async () =>
@@ -156,7 +150,7 @@ export class Typed<T> {
       patch: (id, patch, options) => transaction.patchValidated(this.#key(id), patch, this.#validator(id), options),
       delete: (id, options) => {
         transaction.delete(this.#key(id), options);
-        dropped.delete(this.#key(id));
+        dropped.set(this.#key(id), undefined);
       },
     };
   }
@@ -183,21 +177,34 @@ export class Typed<T> {
     };
   }
 
-  #checkReplaceable(id: string, dropped: Map<string, string>): void {
+  #isOutdated(): boolean {
+    return this.#options.parse !== undefined && outdated.has(this.#options.parse);
+  }
+
+  async #checkStored(id: string, options?: CallOptions): Promise<void> {
+    const dropped: Dropped = new Map();
+    const entry = await this.#client.get(this.#key(id), { timeout: options?.timeout, signal: options?.signal });
+    // A put may replace a value that cannot be read.
+    await Promise.resolve()
+      .then(() => entry && this.#convert(entry, dropped).value)
+      .catch(() => undefined);
+    this.#checkReplaceable(id, dropped);
+  }
+
+  #checkReplaceable(id: string, dropped: Dropped): void {
     const member = dropped.get(this.#key(id));
     if (member === undefined) return;
     const loss = `it would lose the stored value${member}, which parse drops`;
     throw new RequestError(`cannot write ${describe(this.#key(id))}: ${loss}; declare that field, or use patch`);
   }
 
-  #convert(entry: Entry, dropped?: Map<string, string>): TypedEntry<T> {
+  #convert(entry: Entry, dropped?: Dropped): TypedEntry<T> {
     const { parse } = this.#options;
     const json = entry.json(this.#options);
     const record = (parsed: unknown) => {
       const member = droppedMember(json, parsed);
-      if (!parse || member === undefined) return;
-      outdated.add(parse);
-      dropped?.set(entry.key, member);
+      if (parse && member !== undefined) outdated.add(parse);
+      dropped?.set(entry.key, member ?? dropped.get(entry.key));
     };
     const value = parse ? parse(json) : (json as T);
     // The caller awaits the promise too, and gets its error.

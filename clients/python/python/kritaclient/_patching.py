@@ -7,8 +7,8 @@ it increments only top-level members that can hold any sum.
   also sends one that has only increments, unless it may create the key.
 - For any other patch, the client reads the key, applies the patch, decodes the result, and writes it on the condition
   that the key is unchanged.
-- On a contended key that could starve. So after a few conflicts, the client sends an independent patch as it is. Only a
-  concurrent removal of an object that the patch merges into can then leave an incomplete value.
+- On a contended key that could starve. So after a few conflicts, the client sends an independent patch as it is, unless
+  it merges into a nested object: if another client removed that object, the patch would leave an incomplete one.
 """
 
 from __future__ import annotations
@@ -106,11 +106,13 @@ class Attempts:
         self._started = time.monotonic()
         self._attempt_started = self._started
         self._conflicts = 0
-        self._is_independent = _is_independent(namespace, patch)
+        is_independent = _is_independent(namespace, patch)
+        members = _json.loads(split_patch(patch)[0]).values() if is_independent else ()
+        self._may_send = is_independent and not any(isinstance(member, dict) for member in members)
         only_increments = has_increments(patch) and all(isinstance(member, Increment) for member in patch.values())
         stays_valid = only_increments and _requires_key(options)
         #: Whether the next attempt reads and writes conditionally. If not, it sends the patch.
-        self.must_read = not (self._is_independent and (stays_valid or _is_complete(namespace, key, patch)))
+        self.must_read = not (is_independent and (stays_valid or _is_complete(namespace, key, patch)))
 
     def options(self) -> dict[str, Any]:
         """Returns the options for sending the patch."""
@@ -144,7 +146,7 @@ class Attempts:
             # The write has used up its timeout. Callers take a ConditionFailed of a patch for a missing key.
             raise DeadlineExceeded(f"cannot patch {self._key}: {conflict}") from conflict
         self._conflicts += 1
-        if self._is_independent:
+        if self._may_send:
             self.must_read = self._conflicts < _INDEPENDENT_CONFLICTS_MAX or not conflict.current_version
             return 0
         if self._conflicts == _ATTEMPTS_MAX:

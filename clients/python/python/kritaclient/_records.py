@@ -6,7 +6,6 @@ import contextlib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Generic, Literal, TypedDict, TypeVar, cast
-from weakref import WeakSet
 
 from . import _calls
 from ._aggregates import Fields
@@ -35,8 +34,8 @@ class Record(Generic[T]):
     expires_in: float | None = None
 
 
-#: The types that have been read from a value with members that they lack. Only their puts read the stored value first.
-_OUTDATED: WeakSet[type] = WeakSet()
+#: The names of the types that have ignored a stored member. Only their puts read the stored value first.
+_OUTDATED: set[str] = set()
 
 
 def decodable(codec: Codec[Any], data: bytes, subject: object, *written: object) -> bytes:
@@ -63,7 +62,7 @@ class Namespace(Generic[T]):
             raise TypeError(f"codec must be an object with encode and decode, such as Json(Account), not {codec!r}")
         self.prefix = _calls.data_of(prefix)
         self.codec = codec
-        #: For each stored key that was read: a member that its type lacks. Outside a transaction, none are kept.
+        #: For each stored key that a transaction has read or deleted: a member that its type lacks, or "".
         self._unknown = unknown
 
     def recording(self, unknown: dict[Bytes, str]) -> Namespace[T]:
@@ -72,7 +71,9 @@ class Namespace(Generic[T]):
 
     def to_check(self, pairs: Iterable[tuple[Bytes, T]]) -> list[Bytes]:
         """Returns the stored keys that :meth:`check_replaceable` must see before these puts."""
-        return [self.key(key) for key, value in pairs if type(value) in _OUTDATED]
+        if not (_OUTDATED and isinstance(self.codec, Json) and repr(self.codec._kind) in _OUTDATED):
+            return []
+        return [stored for key, _ in pairs if (stored := self.key(key)) not in (self._unknown or ())]
 
     def check_replaceable(self, keys: list[Bytes], values: Iterable[Value | None]) -> None:
         """Raises if one of the current values has a member that the type lacks."""
@@ -83,7 +84,7 @@ class Namespace(Generic[T]):
             recording._check_known(key)
 
     def _check_known(self, key: Bytes) -> None:
-        if self._unknown and key in self._unknown:
+        if self._unknown and self._unknown.get(key):
             raise RequestError(
                 f"cannot write {Data(_calls.data_of(key))}: it would lose the stored {self._unknown[key]}, which its "
                 "type lacks; declare that field, or use patch"
@@ -144,10 +145,10 @@ class Namespace(Generic[T]):
             decoded, stored = cast("Json[T]", self.codec)._decode(value)
         except DecodeError as error:
             raise DecodeError(f"cannot decode {Data(_calls.data_of(key))}: {error.message}") from error
-        if member := next(unknown_members(stored, decoded), None):
-            _OUTDATED.add(type(decoded))
-            if self._unknown is not None:
-                self._unknown[bytes(_calls.data_of(key))] = member
+        if member := next(unknown_members(stored, decoded), ""):
+            _OUTDATED.add(repr(cast("Json[T]", self.codec)._kind))
+        if self._unknown is not None and not self._unknown.get(read := bytes(_calls.data_of(key))):
+            self._unknown[read] = member
         return decoded
 
 

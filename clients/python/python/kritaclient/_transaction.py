@@ -40,7 +40,7 @@ class BaseTransaction(Runner):
         self._guard = Guard()
         #: The claims that the commit ends.
         self._claims: list[Claim] = []
-        #: For each key that a typed view has read: a member that the type lacks.
+        #: For each key that a typed view has read or deleted: a member that the type lacks, or "".
         self._unknown: dict[Bytes, str] = {}
         self._written: list[Bytes | Bounds] = []
 
@@ -430,6 +430,8 @@ class AsyncTransaction(TransactionMethods, TracksCalls):
         super().__init__(client, attempt)
         self._coroutines = []
         self._tasks: set[asyncio.Task[Any]] = set()
+        #: The reads that typed puts need before the commit. A put cannot await them.
+        self._checks: list[Callable[[], Awaitable[None]]] = []
 
     def _use(self, *, is_read: bool = False) -> _native.Attempt:
         # A thread has no event loop.
@@ -482,4 +484,5 @@ class AsyncTransaction(TransactionMethods, TracksCalls):
             for task in self._unnoticed_failures():
                 task.result()
         self._guard.accept("await every call, and every helper, task and thread that was given the transaction")
+        await asyncio.gather(*(check() for check in self._checks))
         return result

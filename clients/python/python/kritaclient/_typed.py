@@ -220,6 +220,8 @@ class TypedTransaction(Generic[T]):
 
     def put(self, key: Bytes, value: T, **options: Unpack[BufferedPutOptions]) -> None:
         """See :meth:`kritaclient.Transaction.put`."""
+        if unread := self._namespace.to_check([(key, value)]):
+            self._namespace.check_replaceable(unread, self._transaction.get_many_unvalidated(unread))
         self._transaction.put(*self._namespace.pair(key, value), **options)
 
     def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[BufferedPatchOptions]) -> None:
@@ -234,7 +236,7 @@ class TypedTransaction(Generic[T]):
     def delete(self, key: Bytes, **options: Unpack[Condition]) -> None:
         """See :meth:`kritaclient.Transaction.delete`."""
         self._transaction.delete(stored := self._namespace.key(key), **options)
-        self._transaction._unknown.pop(stored, None)
+        self._transaction._unknown[stored] = ""
 
 
 class TypedWatch(Iterator[TypedChange[T]]):
@@ -376,17 +378,18 @@ class AsyncTyped(AsyncTypedReader[T]):
     def within(self, scope: AsyncTransaction | AsyncSnapshot) -> AsyncTypedTransaction[T] | AsyncTypedReader[T]:
         """Returns the same prefix and codec inside a transaction or a snapshot."""
         if isinstance(scope, AsyncTransaction):
-            return AsyncTypedTransaction(scope, self._namespace)
+            return AsyncTypedTransaction(scope, self)
         return AsyncTypedReader(scope, self._namespace)
 
 
 class AsyncTypedTransaction(TracksCalls, Generic[T]):
     """The asyncio version of :class:`kritaclient.TypedTransaction`. Await its reads and ``patch``."""
 
-    def __init__(self, transaction: AsyncTransaction, namespace: Namespace[T]) -> None:
+    def __init__(self, transaction: AsyncTransaction, view: AsyncTyped[T]) -> None:
         self._transaction = transaction
         self._coroutines = transaction._coroutines
-        self._namespace = namespace.recording(transaction._unknown)
+        self._view = view
+        self._namespace = view._namespace.recording(transaction._unknown)
 
     async def get(self, key: Bytes, *, for_update: bool = False) -> T | None:
         """See :meth:`kritaclient.Transaction.get`."""
@@ -430,6 +433,8 @@ class AsyncTypedTransaction(TracksCalls, Generic[T]):
     def put(self, key: Bytes, value: T, **options: Unpack[BufferedPutOptions]) -> None:
         """See :meth:`kritaclient.Transaction.put`."""
         self._transaction.put(*self._namespace.pair(key, value), **options)
+        if self._namespace.to_check([(key, value)]):
+            self._transaction._checks.append(lambda: self._view._check_replaceable([(key, value)], None))
 
     async def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[BufferedPatchOptions]) -> None:
         """See :meth:`kritaclient.Transaction.patch` and :meth:`kritaclient.Typed.patch`."""
@@ -443,7 +448,7 @@ class AsyncTypedTransaction(TracksCalls, Generic[T]):
     def delete(self, key: Bytes, **options: Unpack[Condition]) -> None:
         """See :meth:`kritaclient.Transaction.delete`."""
         self._transaction.delete(stored := self._namespace.key(key), **options)
-        self._transaction._unknown.pop(stored, None)
+        self._transaction._unknown[stored] = ""
 
 
 class AsyncTypedWatch(AsyncIterator[TypedChange[T]]):

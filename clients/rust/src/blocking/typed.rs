@@ -41,7 +41,7 @@ impl<C: Codec> Typed<Client, C> {
         options: WriteOptions,
     ) -> Result<Written> {
         let (key, value) = self.keys.encode(key.as_ref(), value)?;
-        if !matches!(options.condition, Condition::None | Condition::IfVersion(0)) {
+        if self.keys.must_check(&options.condition) {
             let current = self.store.get_record(key.clone())?;
             self.keys.check_replaceable(&key, current)?;
         }

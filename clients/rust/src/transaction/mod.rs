@@ -7,6 +7,7 @@ mod digest;
 mod driver;
 mod idempotency;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -38,9 +39,15 @@ use crate::types::{
 #[derive(Debug)]
 pub struct Transaction {
     attempt: TransactionAttempt,
+    /// What typed queries and unvalidated reads have returned. The attempt does not keep those records.
+    pub(crate) shown: BTreeMap<Bytes, Record>,
 }
 
 impl Transaction {
+    fn of(attempt: TransactionAttempt) -> Self {
+        Self { attempt, shown: BTreeMap::new() }
+    }
+
     /// Reads a key, including this transaction's own writes. Returns `None` if it does not exist.
     pub async fn get(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
         Ok(self.values(vec![key.into()], Intent::Read).await?.remove(0))
@@ -48,7 +55,7 @@ impl Transaction {
 
     /// Returns a key's record if this attempt has read or written it.
     pub(crate) fn seen(&self, key: &Bytes) -> Option<Record> {
-        self.attempt.with_attempt(|attempt| attempt.peek(key, None)).ok()?.ok()?
+        self.attempt.with_attempt(|attempt| attempt.peek(key, self.shown.get(key))).ok()?.ok()?
     }
 
     /// Like [`Transaction::get`], with the key's version and deadline. This transaction's own writes have neither yet.
@@ -240,11 +247,11 @@ impl Transaction {
     }
 
     pub(crate) fn begin(client: &Client) -> Self {
-        Self { attempt: TransactionAttempt::begin(client) }
+        Self::of(TransactionAttempt::begin(client))
     }
 
     pub(crate) fn begin_fenced(client: &Client, fence: &Fence) -> Result<Self> {
-        TransactionAttempt::begin_fenced(client, fence).map(|attempt| Self { attempt })
+        TransactionAttempt::begin_fenced(client, fence).map(Self::of)
     }
 
     /// Runs `body` for this attempt, and again for each retry.
@@ -261,7 +268,7 @@ impl Transaction {
     /// Ends this attempt with its function's `result`. Returns the next attempt, or `None` if the result is final.
     pub(crate) fn finish<T>(self, result: &Result<T>) -> impl Future<Output = Result<Option<Self>>> + use<T> {
         let outcome = if result.is_ok() { FunctionOutcome::Returned } else { FunctionOutcome::Failed };
-        async move { Ok(self.attempt.finish(outcome).await?.map(|attempt| Self { attempt })) }
+        async move { Ok(self.attempt.finish(outcome).await?.map(Self::of)) }
     }
 }
 

@@ -51,7 +51,7 @@ impl<C: Codec> Typed<Client, C> {
         options: WriteOptions,
     ) -> Result<Written> {
         let (key, value) = self.keys.encode(key.as_ref(), value)?;
-        if !matches!(options.condition, Condition::None | Condition::IfVersion(0)) {
+        if self.keys.must_check(&options.condition) {
             let current = self.store.get_record(key.clone()).await?;
             self.keys.check_replaceable(&key, current)?;
         }
@@ -140,6 +140,7 @@ impl<C: Codec> Typed<&mut Transaction, C> {
     pub async fn get_unvalidated(&mut self, key: impl AsRef<[u8]>) -> Result<Option<TypedItem<C::Value>>> {
         let key = self.key(key);
         let record = self.store.attempt().get_many_unvalidated(vec![key.clone()]).await?.remove(0);
+        self.store.shown.extend(record.clone().map(|record| (key.clone(), record)));
         self.keys.found(key, record)
     }
 
@@ -168,7 +169,9 @@ impl<C: Codec> Typed<&mut Transaction, C> {
 
     /// See [`Transaction::query`].
     pub async fn query(&mut self, query: Query) -> Result<Vec<TypedItem<C::Value>>> {
-        self.keys.items(self.store.query_records(self.keys.query(query)).await?)
+        let items = self.store.query_records(self.keys.query(query)).await?;
+        self.store.shown.extend(items.iter().cloned());
+        self.keys.items(items)
     }
 
     /// See [`Transaction::count`].

@@ -4,7 +4,9 @@
 
 mod asynchronous;
 
-use std::sync::Arc;
+use std::any::type_name;
+use std::collections::BTreeSet;
+use std::sync::{Arc, PoisonError, RwLock};
 
 use bytes::Bytes;
 use krita_proto::keys::prefix_end;
@@ -14,15 +16,18 @@ use crate::codec::Codec;
 use crate::error::{Error, Result};
 use crate::expiry::{Deadline, Record};
 use crate::query::{Query, QueryPage};
-use crate::types::ScanOptions;
+use crate::types::{Condition, ScanOptions};
 use crate::watch::{Change, WatchOptions};
+
+/// The names of the codecs that have ignored a part of a stored value. Their puts read the stored value first.
+static OUTDATED: RwLock<BTreeSet<&str>> = RwLock::new(BTreeSet::new());
 
 /// The keys of one prefix, with values of one type. `S` is a client, a snapshot or a transaction, async or blocking.
 ///
 /// Every key that its methods take or return is relative to the prefix, and so are the bounds of scans, queries and
 /// watches. A value that cannot be encoded or decoded gives [`Error::Codec`]. A put decodes its value first, so it
-/// never stores one that a read would fail on. A put with a condition on the stored value, or of a key that its
-/// transaction has read, fails if the stored value has a field that the type lacks. The keys of queues are skipped.
+/// never stores one that a read would fail on. A put that follows a read fails if the stored value has a field that the
+/// type lacks. The keys of queues are skipped.
 ///
 /// ```no_run
 /// # use kritaclient::{Json, ScanOptions};
@@ -191,6 +196,15 @@ impl<C: Codec> Keyspace<C> {
         }
     }
 
+    /// Whether a put outside a transaction must read the stored value for [`Self::check_replaceable`].
+    pub(crate) fn must_check(&self, condition: &Condition) -> bool {
+        *condition != Condition::IfVersion(0) && (*condition != Condition::None || self.is_outdated())
+    }
+
+    fn is_outdated(&self) -> bool {
+        OUTDATED.read().unwrap_or_else(PoisonError::into_inner).contains(type_name::<C>())
+    }
+
     /// Fails if a put that replaces `current` would lose a part that the codec ignores.
     pub(crate) fn check_replaceable(&self, key: &[u8], current: Option<Record>) -> Result<()> {
         let ignored =
@@ -227,7 +241,11 @@ impl<C: Codec> Keyspace<C> {
     }
 
     fn decode(&self, key: &[u8], value: &[u8]) -> Result<C::Value> {
-        self.codec.decode(value).map_err(|error| Error::undecodable(key, &error))
+        let decoded = self.codec.decode(value).map_err(|error| Error::undecodable(key, &error))?;
+        if !self.is_outdated() && self.codec.ignored(value, &decoded).is_some() {
+            OUTDATED.write().unwrap_or_else(PoisonError::into_inner).insert(type_name::<C>());
+        }
+        Ok(decoded)
     }
 }
 
@@ -292,6 +310,9 @@ mod tests {
             let checked = keys.check_replaceable(b"k", Some(Record::new(stored.into(), 1)));
             assert_eq!(checked.is_ok(), is_replaceable, "{stored}");
         }
+        assert!(!keys.must_check(&Condition::None));
+        assert!(keys.item(("k".into(), Record::new(r#"{"id":1,"added":2}"#.into(), 1))).is_ok());
+        assert!(keys.must_check(&Condition::None) && !keys.must_check(&Condition::IfVersion(0)));
     }
 
     #[test]

@@ -136,6 +136,9 @@ test('an update loses no member that parse drops', async () => {
     db.transact((t) => update(view.within(t))),
     /value.added/,
   );
+  const putUnread = (id) => db.transact((t) => view.within(t).put(id, { n: 2 }));
+  await assert.rejects(putUnread('a'), /value.added/);
+  await putUnread('new');
   await assert.rejects(db.putJson('outdated/a', [undefined]), RequestError);
   assert.deepEqual(await db.getJson('outdated/a'), { n: 1, added: 2 });
   assert.ok(await view.put('b', { n: 1 }));

@@ -1,22 +1,28 @@
 package io.krita.client;
 
+import com.fasterxml.jackson.core.JsonParser;
 import com.fasterxml.jackson.core.type.TypeReference;
-import com.fasterxml.jackson.databind.DeserializationFeature;
+import com.fasterxml.jackson.core.util.JsonParserDelegate;
+import com.fasterxml.jackson.databind.DeserializationContext;
 import com.fasterxml.jackson.databind.JavaType;
+import com.fasterxml.jackson.databind.JsonDeserializer;
+import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.ObjectReader;
-import com.fasterxml.jackson.databind.exc.PropertyBindingException;
+import com.fasterxml.jackson.databind.deser.DeserializationProblemHandler;
 import java.io.IOException;
 import java.util.Collection;
 import java.util.HashMap;
 import java.util.Map;
 import java.util.Optional;
+import java.util.Set;
+import java.util.TreeSet;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.Supplier;
 
 /** The value of a key or the body of a job. Its conversions throw rather than lose data. */
 public abstract class Value {
-    /** By class: strict readers of the types that have ignored a stored member. Only their puts read the key first. */
+    /** By class: readers of the types that have ignored a stored member. Only their puts read the key first. */
     private static final ClassValue<Map<JavaType, ObjectReader>> OUTDATED = new ClassValue<>() {
         @Override
         protected Map<JavaType, ObjectReader> computeValue(Class<?> type) {
@@ -81,14 +87,12 @@ public abstract class Value {
     /** Encodes an object for a put, unless that would drop a member of the current value which a read has ignored. */
     static Bytes replacing(Supplier<Optional<Entry>> current, ObjectMapper mapper, Object value) {
         Bytes json = Json.encode(mapper, value);
-        for (ObjectReader strict : outdatedReaders(value).values()) {
-            // A class can also write members that it does not read, such as a computed one.
-            current.get().filter(stored -> unknownMember(strict, json).isEmpty()).ifPresent(stored ->
-                    unknownMember(strict, stored.bytes()).ifPresent(member -> {
-                        String message = "cannot write " + stored.key() + ": it would lose the stored member " + member
-                                + ", which its class lacks; declare that field, or use a patch";
-                        throw Failure.local(ErrorCode.INVALID_ARGUMENT, message).about(stored.key()).toException();
-                    }));
+        for (ObjectReader reader : outdatedReaders(value).values()) {
+            current.get().ifPresent(stored -> lostMember(reader, mapper, stored.bytes()).ifPresent(member -> {
+                String message = "cannot write " + stored.key() + ": it would lose the stored member " + member
+                        + ", which its class lacks; declare that field, or use a patch";
+                throw Failure.local(ErrorCode.INVALID_ARGUMENT, message).about(stored.key()).toException();
+            }));
         }
         return json;
     }
@@ -100,25 +104,48 @@ public abstract class Value {
                 : value == null ? new HashMap<>() : OUTDATED.get(value.getClass());
     }
 
-    private static Optional<String> unknownMember(ObjectReader strict, Bytes json) {
+    /** A class can also write members that it does not read, such as a computed one. Those are not lost. */
+    private static Optional<String> lostMember(ObjectReader reader, ObjectMapper mapper, Bytes json) {
+        Set<String> ignored = new TreeSet<>();
         try {
-            strict.readValue(json.array());
-            return Optional.empty();
+            JsonNode written = mapper.valueToTree(decode(reader, json, ignored));
+            JsonNode stored = Json.parse(json.array());
+            return ignored.stream().filter(name -> written.findValues(name).size() < stored.findValues(name).size())
+                    .findFirst();
         } catch (IOException e) {
-            return e instanceof PropertyBindingException it ? Optional.of(it.getPropertyName()) : Optional.empty();
+            return Optional.empty();
+        }
+    }
+
+    /** Adds the names of the ignored members. Jackson reports no member that an annotation ignores, but skips it. */
+    private static <T> T decode(ObjectReader reader, Bytes json, Set<String> ignored) throws IOException {
+        DeserializationProblemHandler handler = new DeserializationProblemHandler() {
+            @Override
+            public boolean handleUnknownProperty(
+                    DeserializationContext context, JsonParser in, JsonDeserializer<?> of, Object bean, String name) {
+                ignored.add(name);
+                return false;
+            }
+        };
+        try (JsonParser parser = new JsonParserDelegate(reader.createParser(json.array())) {
+            @Override
+            public JsonParser skipChildren() throws IOException {
+                Optional.ofNullable(currentName()).ifPresent(ignored::add);
+                return super.skipChildren();
+            }
+        }) {
+            return reader.withHandler(handler).readValue(parser);
         }
     }
 
     private <T> T read(ObjectReader reader) {
-        ObjectReader strict = reader.with(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES);
         try {
-            try {
-                return strict.readValue(bytes().array());
-            } catch (PropertyBindingException e) {
-                T value = reader.readValue(bytes().array());
-                outdatedReaders(value).put(strict.getValueType(), strict);
-                return value;
+            Set<String> ignored = new TreeSet<>();
+            T value = decode(reader, bytes(), ignored);
+            if (!ignored.isEmpty()) {
+                outdatedReaders(value).put(reader.getValueType(), reader);
             }
+            return value;
         } catch (IOException e) {
             throw new IllegalStateException("cannot read " + this + " as " + reader.getValueType().toCanonical(), e);
         }

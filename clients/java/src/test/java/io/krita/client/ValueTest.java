@@ -3,6 +3,7 @@ package io.krita.client;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 
+import com.fasterxml.jackson.annotation.JsonIgnoreProperties;
 import com.fasterxml.jackson.core.type.TypeReference;
 import java.sql.Timestamp;
 import java.time.Instant;
@@ -13,6 +14,15 @@ import org.junit.jupiter.api.Test;
 
 class ValueTest {
     record Book(int stock) {}
+
+    @JsonIgnoreProperties(ignoreUnknown = true)
+    record Lenient(int stock) {}
+
+    record Computed(int stock) {
+        public boolean isSoldOut() {
+            return stock == 0;
+        }
+    }
 
     record Dates(Date date, Timestamp stamp) {}
 
@@ -26,6 +36,19 @@ class ValueTest {
         List<Book> books = List.copyOf(stored.get().json(new TypeReference<List<Book>>() {}));
         assertThrows(RuntimeException.class, () -> Value.replacing(() -> stored, Json.MAPPER, books));
         assertEquals("[{\"stock\":1}]", Value.replacing(Optional::empty, Json.MAPPER, books).text());
+    }
+
+    @Test
+    void annotationsAndComputedMembersHideNoLoss() {
+        for (Class<?> type : List.of(Lenient.class, Computed.class)) {
+            for (String json : List.of("{'price':5,'stock':1,'soldOut':false}", "{'stock':1,'price':{'a':5}}")) {
+                Object value = entry(json).json(type);
+                assertThrows(RuntimeException.class,
+                        () -> Value.replacing(() -> Optional.of(entry(json)), Json.MAPPER, value));
+                Bytes own = Json.encode(Json.MAPPER, value);
+                assertEquals(own, Value.replacing(() -> Optional.of(entry(own.text())), Json.MAPPER, value));
+            }
+        }
     }
 
     @Test
