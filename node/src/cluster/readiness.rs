@@ -18,6 +18,7 @@ use krita_node_api::readiness::{Readiness, Wait};
 use krita_node_replica::context::{Handles, ReplicaSet, Serving};
 use krita_node_replica::peers::Peers;
 use krita_proto::condition;
+use krita_proto::feature::Feature;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1::ClusterMode;
 use krita_runtime::{CoreId, Runtime};
@@ -157,10 +158,13 @@ impl ReadinessCheck {
         let guard = self.replicas.serving();
         let is_running = self.replicas.status().state == condition::SERVING && !self.lifecycle.is_stopping();
         let Some(serving) = guard.as_ref().filter(|_| is_running) else { return CoreReport::default() };
+        // The key for cursors is the last protection that a new cluster turns on. An upgraded one stays ready.
+        let is_unprotected = serving.cluster.genesis.feature().0 >= Feature::DefaultProtections.version()
+            && serving.cluster.state.cursor_key.is_none();
         let mut report = CoreReport {
             is_running,
             is_held: self.meta.is_held(),
-            is_initializing: serving.cluster.state.applied_index() == 0,
+            is_initializing: serving.cluster.state.applied_index() == 0 || is_unprotected,
             replaying: replaying(serving),
             has_caught_up: self.catch_up.has_succeeded(),
             is_impaired: self.peers.health().impairment().is_some(),

@@ -34,10 +34,6 @@ impl Protections {
         if state.feature < Feature::DefaultProtections.version() {
             return;
         }
-        if lacks_key(&state) {
-            let key = CursorKey(std::array::from_fn(|_| self.runtime.random_u64() as u8));
-            host.try_command(&Command::SetCursorKey(key)).await;
-        }
         // The expected version leaves an operator's choice alone, even one that is made during the survey.
         let expected = Version(0);
         for (setting, safeguard) in Setting::REQUIREMENTS {
@@ -46,6 +42,11 @@ impl Protections {
             if is_due && self.survey.all_have(&state, safeguard).await {
                 host.try_command(&Command::SetSetting { setting, value: 1, expected }).await;
             }
+        }
+        // The key comes last, because it makes the nodes of a new cluster ready.
+        if lacks_key(&state) {
+            let key = CursorKey(std::array::from_fn(|_| self.runtime.random_u64() as u8));
+            host.try_command(&Command::SetCursorKey(key)).await;
         }
     }
 }
