@@ -37,6 +37,9 @@ pub(super) fn encryption(values: &Values<'_>, errors: &mut Errors<'_>) -> Encryp
     if is_set(FILE) && is_set(COMMAND) {
         errors.report(&[FILE, COMMAND], "set only one of encryption_key_file and encryption_key_command");
     }
+    if !is_set(FILE) && !is_set(COMMAND) && [FILE, COMMAND].iter().any(|it| values.given.contains_key(it)) {
+        errors.report(&[FILE, COMMAND], "the master key's source is empty: set it, or remove the setting");
+    }
     Encryption {
         key_file: is_set(FILE).then(|| values.path(FILE)),
         key_command: is_set(COMMAND).then(|| values.text(COMMAND).to_owned()),

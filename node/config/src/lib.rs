@@ -486,6 +486,10 @@ fn audit(values: &Values<'_>, errors: &mut Errors<'_>) -> Audit {
         errors.report(&["audit_strict"], "audit_strict cannot be turned off: remove the setting");
     }
     let reads = split_addresses(values.text("audit_reads"));
+    if audit_file.is_none() && (values.boolean("audit_writes") || !reads.is_empty()) {
+        let text = "audit_writes and audit_reads need a log to record in: set audit_file";
+        errors.report(&["audit_file", "audit_writes", "audit_reads"], text);
+    }
     Audit {
         file: audit_file,
         writes: values.boolean("audit_writes"),

@@ -132,7 +132,10 @@ impl Merger {
         let has_digest = self.values.get("token_sha256").is_some_and(|digest| !digest.text.is_empty());
         for (variable, text) in environment {
             let Some(name) = variable.strip_prefix(VARIABLE_PREFIX) else { continue };
-            let is_idle = text.trim().is_empty() && !UNSET_BY_EMPTY_VARIABLES.contains(&variable.as_str());
+            // An empty source of the master key overrides nothing, but is an error if there is no other.
+            let counts_empty = UNSET_BY_EMPTY_VARIABLES.contains(&variable.as_str())
+                || (name.starts_with("ENCRYPTION_KEY_") && !self.values.contains_key(&*name.to_lowercase()));
+            let is_idle = text.trim().is_empty() && !counts_empty;
             if VARIABLES_OF_CLIENTS.contains(&variable.as_str()) || is_idle {
                 continue;
             }

@@ -31,7 +31,7 @@ port: 8080
 - An invalid variable is ignored if a flag sets the same key.
 - An empty variable is treated as unset, and so are the variables that Kubernetes and Docker set for a service named
   krita (`KRITA_PORT=tcp://10.0.0.1:8080`). As an exception, an empty `KRITA_LOG_FILE` or `KRITA_ZONE` clears the value
-  from the file.
+  from the file. An empty source of the master key is an error, unless another is set.
 - A relative path in `krita.yaml`, or a default path, is relative to the directory of `krita.yaml`. A relative path in a
   variable or flag is relative to the working directory.
 - Sizes are in bytes, or have the unit KiB, MiB or GiB.

@@ -345,6 +345,19 @@ fn encryption_key_has_one_source() {
 }
 
 #[test]
+fn protection_that_would_do_nothing_is_refused() {
+    refused("audit_writes: true", &["set audit_file"]);
+    refused("audit_reads: [card/]", &["set audit_file"]);
+    refused("encryption_key_file: \"\"", &["source is empty"]);
+    let environment = [("KRITA_TOKEN", "krita_x"), ("KRITA_ENCRYPTION_KEY_FILE", "")];
+    assert!(load_with(EXAMPLE, &environment, &[]).is_err());
+    for source in ["encryption_key_file", "encryption_key_command"] {
+        let loaded = load_with(&format!("{EXAMPLE}{source}: a"), &environment, &[]).expect("valid");
+        assert!(loaded.config.encryption.is_on());
+    }
+}
+
+#[test]
 fn defaults_are_valid() {
     for key in &KEYS {
         if let Some(default) = key.default {
