@@ -1,5 +1,6 @@
 //! The proofs of gets and scans beside expiring keys, locks and changes of ownership.
 
+use futures_util::future::join;
 use krita_node_machine::command::transfer::{TransferAction, TransferId, TransferStep};
 use krita_node_replica::context::Prover;
 use krita_node_replica::replica::pages::page_for_proof;
@@ -25,13 +26,17 @@ fn prover<'a>(shard: &'a Fixture, scope: Scope<'a>) -> Prover<'a> {
 }
 
 async fn proof_of_get(shard: &Fixture, key: &'static str) -> v1::ReadProof {
+    try_proof_of_get(shard, key).await.unwrap()
+}
+
+async fn try_proof_of_get(shard: &Fixture, key: &'static str) -> Result<v1::ReadProof, Failure> {
     let gets = [operation(key, Action::Get)];
     let (responder, _pending) = shard.responder();
     let read = async |source: &Rc<ReadSource>, view: &ShardView| {
         results_of(source, &view.time, &gets, &responder).await
     };
-    let (_, proof) = prover(shard, Scope::Gets(&gets)).run(read).await.unwrap();
-    proof
+    let (_, proof) = prover(shard, Scope::Gets(&gets)).run(read).await?;
+    Ok(proof)
 }
 
 async fn proof_of_scan(shard: &Fixture, items_max: u32) -> v1::ReadProof {
@@ -65,6 +70,34 @@ fn proof_names_the_last_change_of_what_was_read() {
         let step = TransferStep { id: TransferId(1), shard: SHARD, slice_count: 2, action };
         shard.step(Vec::new(), Step::Transfer(step)).await;
         assert_eq!(proof_of_get(&shard, "a").await.changed_at, shard.applied(), "the ownership has changed");
+    });
+}
+
+#[test]
+fn late_finish_of_an_old_version_is_newer_than_the_mark() {
+    run(async |shard| {
+        let transaction = shard.prepare(1, put("b")).await;
+        let old_version = shard.write(put("a")).await.version;
+        shard.write(put("a")).await;
+        let mark = proof_of_get(&shard, "a").await.applied_index;
+        shard.commit_at(transaction, old_version).await;
+        assert!(proof_of_get(&shard, "b").await.changed_at > mark);
+    });
+}
+
+#[test]
+fn leader_that_is_deposed_while_it_waits_issues_no_mark() {
+    run(async |shard| {
+        shard.prepare(1, put("a")).await;
+        let depose = async {
+            shard.pass(10).await;
+            // The replica cannot store a vote, so it does not lead again.
+            shard.log.set(Log::Stalled);
+            let now = raft_time(shard.context.runtime.now());
+            shard.replica(|replica| replica.raft_mut().step_down(now));
+        };
+        let (proof, ()) = join(try_proof_of_get(&shard, "a"), depose).await;
+        assert_eq!(proof.unwrap_err().code, ErrorCode::Unavailable);
     });
 }
 

@@ -1,5 +1,6 @@
 //! How a page or a loop finds its point in time: by attempts, in a shared snapshot, or in its own.
 
+use futures_util::future::join;
 use krita_node_api::metrics::ReadBy;
 use krita_node_api::request::Scan;
 use krita_node_base::tenant::Tenant;
@@ -104,6 +105,42 @@ fn page_needs_a_second_attempt_only_if_its_marks_are_older_than_its_keys() {
         fixture.write(1, [put("d/new", "")]).await;
         assert_eq!((fixture.read(&all()).await.unwrap().count, fixture.reads_by()), (601, [1, 2, 0]));
         assert_eq!(fixture.snapshot_calls().await, "");
+    });
+}
+
+#[test]
+fn attempt_ignores_the_marks_that_another_read_receives_meanwhile() {
+    run(async |fixture| {
+        fixture.fill(2, |_| String::new()).await;
+        fixture.read(&all()).await.unwrap();
+        fixture.network.latency.set(SECOND / 2);
+        let overtake = async {
+            fixture.sleep(SECOND / 100).await;
+            fixture.network.latency.set(Duration::ZERO);
+            fixture.write(1, [put("d/new", "")]).await;
+            fixture.read(&all()).await.unwrap();
+            assert_eq!(fixture.reads_by(), [0, 2, 0]);
+        };
+        let (slow, ()) = join(fixture.read(&all()), overtake).await;
+        assert_eq!((slow.unwrap().count, fixture.reads_by()), (3, [0, 3, 0]));
+    });
+}
+
+#[test]
+fn change_that_only_a_later_round_reaches_fails_the_attempt() {
+    run(async |fixture| {
+        // The first round asks each shard for little more than half of the page.
+        fixture.write(1, (0..150).map(|number| put(format!("d/{number:03}"), ""))).await;
+        let query = v1::Query { items_max: 200, ..all() };
+        fixture.read(&query).await.unwrap();
+        // A node whose shards are slow leaves the second round to the coordinator.
+        for (latency_ms, requests, reads_by) in [(0, 2, [0, 2, 0]), (300, 4, [0, 3, 0])] {
+            fixture.network.latency.set(Duration::from_millis(latency_ms));
+            fixture.network.node_requests.take();
+            fixture.write(1, [put("d/149", "")]).await;
+            assert_eq!((fixture.read(&query).await.unwrap().count, fixture.reads_by()), (150, reads_by));
+            assert_eq!(fixture.network.node_requests.take().len(), requests);
+        }
     });
 }
 
