@@ -226,22 +226,6 @@ impl FrameSender {
         .await;
     }
 
-    /// Waits for queue capacity, then queues the frame. Use it where back-pressure is acceptable. The writer's stall
-    /// timeout bounds the wait.
-    pub async fn send_when_writable<M: FrameMessage>(
-        &self,
-        flags: Flags,
-        correlation: u64,
-        message: &M,
-    ) -> Result<(), SendError> {
-        loop {
-            match self.send(flags, correlation, message) {
-                Err(SendError::Full) => self.writable().await,
-                done => return done,
-            }
-        }
-    }
-
     /// Bytes that are queued but not yet passed to the operating system.
     pub fn queued_bytes(&self) -> usize {
         self.queue.waiting.borrow().len() + self.queue.writing.get()

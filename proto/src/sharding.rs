@@ -97,11 +97,6 @@ impl ShardRing {
         Ring::new(slice_count, starts.into_iter().map(|(first, shard)| (first, shard.0)).collect()).map(Self)
     }
 
-    /// The same ring with `u32` numbers, for the logic that nodes share with clients.
-    pub fn untyped(&self) -> &Ring {
-        &self.0
-    }
-
     /// The same ring with another placement of keys.
     #[must_use]
     pub fn with_placement(self, placement: KeyPlacement) -> Self {

@@ -1,7 +1,6 @@
 //! Valid JSON as text, for the programs that take documents apart or pass them on without decoding them.
 
 use std::borrow::Cow;
-use std::fmt;
 
 use super::{Scanner, unquote_text, visit_elements, visit_members};
 
@@ -10,7 +9,8 @@ use super::{Scanner, unquote_text, visit_elements, visit_members};
 pub struct RawJson<'a>(pub(super) &'a str);
 
 /// Why and where a text cannot be read. It is displayed with the line and the column.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{reason} at line {line} column {column}")]
 pub struct ReadError {
     reason: String,
     line: usize,
@@ -102,11 +102,3 @@ impl ReadError {
         Self { reason, line, column, is_truncated: false }
     }
 }
-
-impl fmt::Display for ReadError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} at line {} column {}", self.reason, self.line, self.column)
-    }
-}
-
-impl std::error::Error for ReadError {}

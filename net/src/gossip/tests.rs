@@ -42,7 +42,7 @@ fn largest() -> Record {
 fn encoded_sizes_stay_within_bounds() {
     let record = largest();
     let tag_and_length = 1 + 2;
-    assert!(record.wire_bytes() + tag_and_length <= record.bytes_max());
+    assert!(prost::Message::encoded_len(&record.to_wire()) + tag_and_length <= record.bytes_max());
     let message = |vitals| Message {
         cluster_name: "c".into(),
         cluster_id: None,

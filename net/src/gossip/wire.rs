@@ -150,7 +150,7 @@ impl Body {
 }
 
 impl Record {
-    fn to_wire(&self) -> v1::GossipRecord {
+    pub(super) fn to_wire(&self) -> v1::GossipRecord {
         v1::GossipRecord {
             node_uuid: bytes(self.uuid),
             incarnation: self.incarnation,
@@ -194,11 +194,6 @@ impl Record {
             accusers: record.accusers.iter().map(node).collect::<Result<_, _>>()?,
             gone_for: Duration::from_millis(record.gone_ms),
         })
-    }
-
-    /// Returns the encoded size, excluding the protobuf tag and length.
-    pub fn wire_bytes(&self) -> usize {
-        prost::Message::encoded_len(&self.to_wire())
     }
 }
 

@@ -70,7 +70,8 @@ fn maximum_size_value_is_delivered_through_a_small_stream_buffer() {
         left.sender().send(Flags::NONE, 1, &put).unwrap();
         let waiting = left.sender().clone();
         world.spawn(TaskClass::Foreground, "waits", async move {
-            waiting.send_when_writable(Flags::NONE, 2, &get("after")).await.unwrap();
+            waiting.writable().await;
+            waiting.send(Flags::NONE, 2, &get("after")).unwrap();
         });
         assert!(right.receive().await.unwrap().decode::<v1::Put>().unwrap() == put);
         assert_eq!(right.receive().await.unwrap().correlation, 2);
@@ -136,7 +137,8 @@ fn full_queue_rejects_sends_and_wakes_waiters() {
         let waiting = sender.clone();
         let last = sent;
         world.spawn(TaskClass::Foreground, "waits", async move {
-            waiting.send_when_writable(Flags::NONE, last, &get("key")).await.unwrap();
+            waiting.writable().await;
+            waiting.send(Flags::NONE, last, &get("key")).unwrap();
         });
         for number in 0..=last {
             assert_eq!(right.receive().await.unwrap().correlation, number);

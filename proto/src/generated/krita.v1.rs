@@ -6657,10 +6657,6 @@ pub struct TransactionStep {
     /// number.
     #[prost(message, optional, tag = "12")]
     pub hash_range: ::core::option::Option<HashRange>,
-    /// With `commit`: the decisions of further transactions, at most 255. Only releases up to feature version 22 send
-    /// them. They check `more_finished` in the reply.
-    #[prost(message, repeated, tag = "74")]
-    pub more_decisions: ::prost::alloc::vec::Vec<TransactionDecision>,
     #[prost(oneof = "transaction_step::Step", tags = "3, 4, 5, 7, 8, 10, 90")]
     pub step: ::core::option::Option<transaction_step::Step>,
 }
@@ -6728,16 +6724,6 @@ pub struct StepResponse {
     #[prost(bytes = "bytes", tag = "3")]
     pub body: ::prost::bytes::Bytes,
 }
-/// The fields are those of a TransactionStep.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TransactionDecision {
-    #[prost(message, optional, tag = "1")]
-    pub transaction: ::core::option::Option<TransactionId>,
-    #[prost(bool, tag = "2")]
-    pub commit: bool,
-    #[prost(uint64, tag = "3")]
-    pub commit_version: u64,
-}
 /// A transaction's operations on one shard.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransactionPart {
@@ -6787,9 +6773,6 @@ pub struct TransactionStepReply {
     /// With `contended`: the coordinator shard of the lock's holder; 0 = it has none.
     #[prost(uint32, tag = "7")]
     pub blocking_shard: u32,
-    /// The number of `more_decisions` that the shard has applied. Only releases up to feature version 22 apply any.
-    #[prost(uint32, tag = "74")]
-    pub more_finished: u32,
     /// The leader proposed the prepare, but an entry that was still in flight took a conflicting lock first.
     #[prost(bool, tag = "70")]
     pub lost_race: bool,

@@ -3,7 +3,6 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::request::transaction::id_to_wire;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::{Decision, KeyRange, TransactionId};
 use krita_proto::sharding::ShardNumber;
@@ -146,25 +145,6 @@ fn leader_that_is_behind_acknowledges_no_commit_of_a_batch_without_its_prepare()
         let commit = v1::transaction_step::Step::Commit(true);
         let step = step_message(PARTICIPANT, &TransactionId::default(), commit, STEP_TIMEOUT);
         assert!(cluster.service(1).outbox.call(step).await.is_err());
-    });
-}
-
-#[test]
-fn earlier_release_is_told_to_send_its_further_decisions_alone() {
-    run(async |cluster| {
-        let ids = [prepare(&cluster, 1).await, prepare(&cluster, 2).await, prepare(&cluster, 3).await];
-        let more = [(&ids[1], false), (&ids[2], true)].map(|(id, commit)| v1::TransactionDecision {
-            transaction: Some(id_to_wire(id)),
-            commit,
-            commit_version: 0,
-        });
-        let first =
-            step_message(PARTICIPANT, &ids[0], v1::transaction_step::Step::Commit(true), STEP_TIMEOUT);
-        let request = v1::TransactionStep { more_decisions: more.into(), ..first };
-        assert_eq!(send_step(&cluster.host(1), request).await.unwrap().more_finished, 0);
-        let prepared =
-            cluster.host(2).transactions(PARTICIPANT, |known| ids.map(|id| known.is_prepared(&id)));
-        assert_eq!(prepared, Some([false, true, true]));
     });
 }
 
