@@ -16,7 +16,6 @@ mod admission;
 mod aggregating;
 mod anchors;
 mod attempts;
-mod audited_sink;
 pub mod backend;
 mod batch_audit;
 mod batch_gets;
@@ -47,6 +46,7 @@ mod monitoring;
 #[cfg(test)]
 mod moves_tests;
 mod native;
+mod observed_sink;
 mod query_loop;
 mod queues;
 pub mod range_request;

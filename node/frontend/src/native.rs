@@ -30,11 +30,12 @@ use krita_runtime::{Runtime, TaskClass};
 
 use self::session::{Peer, Session};
 use crate::admission::Admission;
-use crate::audited_sink::AuditedSink;
 use crate::backend::{Backend, PeerHandler, unexpected_frame};
 use crate::bundles::{Bundles, Sender};
+use crate::executor::decode_failure;
 use crate::in_flight::{ConnectionSink, InFlight, LargeSink, LongPollSink, REQUEST_BYTES};
 use crate::long_polls::LongPolls;
+use crate::observed_sink::observe_response;
 use crate::range_request::RangeRequest;
 use crate::survey::Listers;
 use crate::throttle::{Throttle, Unread};
@@ -543,9 +544,18 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
         }
         if is_client && self.auditor.covers(frame.kind, &frame.body) {
             // Build the audit event now, so that the request's values need not stay in memory until the response.
-            let described = Cell::new(Some(self.auditor.describe(frame.kind, &frame.body)));
+            let described = self.auditor.describe(frame.kind, &frame.body);
             let (auditor, caller) = (self.auditor.clone(), session.audited_caller());
-            sink = Rc::new(AuditedSink { inner: sink, auditor, caller, kind: frame.kind, described });
+            let request_kind = frame.kind;
+            sink = observe_response(sink, move |kind, body| {
+                let failure = (kind == FrameKind::Error).then(|| decode_failure(body));
+                auditor.record_response(
+                    &caller,
+                    request_kind,
+                    described,
+                    failure.as_ref().map_or(Ok(body), Err),
+                );
+            });
         }
         if let Some(span) = session.span.take() {
             sink = span.end_with_response(sink);
@@ -553,7 +563,7 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
         Responder::new(sink, frame.correlation, changes_data)
     }
 
-    /// Audits a denied request, unless its [`AuditedSink`] will audit it.
+    /// Audits a denied request, unless its response will be audited.
     fn audit_denial(&self, session: &Session, kind: FrameKind, body: &Bytes, failure: &Failure) {
         if !self.auditor.covers(kind, body) {
             self.auditor.record_request(&session.audited_caller(), kind, body, Err(failure));
@@ -587,7 +597,6 @@ mod tests {
     use krita_proto::frame::{Flags, FrameMessage};
 
     use super::*;
-    use crate::executor::decode_failure;
     use crate::testing::{ADMIN_TOKEN, MEMBER, READER_TOKEN, run};
 
     fn client(token: &str) -> v1::Hello {
@@ -671,7 +680,7 @@ mod tests {
                 let query = v1::Query { prefix: prefix.into(), ..Default::default() };
                 assert_eq!(request(&mut connection, Flags::NONE, &query).await, expected);
             }
-            assert_eq!(server.records.take(), ["token:reader native scan PERMISSION_DENIED"]);
+            assert_eq!(server.records.take(), ["token:reader native query PERMISSION_DENIED"]);
         });
     }
 

@@ -14,7 +14,7 @@ use krita_proto::v1;
 
 use crate::bundles::Bundles;
 use crate::in_flight::InFlight;
-use crate::throttle::ChargingSink;
+use crate::throttle::charge_response;
 
 /// The state of one accepted connection.
 pub(super) struct Session {
@@ -61,7 +61,7 @@ impl Session {
     pub(super) fn frame_sink(&self) -> Rc<dyn ReplySink> {
         match self.charge.take() {
             None => self.sink.clone(),
-            Some(charge) => ChargingSink::new(self.sink.clone(), charge),
+            Some(charge) => charge_response(self.sink.clone(), charge),
         }
     }
 

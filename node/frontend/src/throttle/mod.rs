@@ -9,7 +9,7 @@ mod cost;
 #[cfg(test)]
 mod tests;
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
@@ -17,11 +17,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_net::memory::UNMETERED_BYTES;
-use krita_net::{MemoryBudget, Reservation};
 use krita_node_api::access::{Authorizer, Caller};
 use krita_node_api::context::{LocalNode, MetaView};
 use krita_node_api::responder::ReplySink;
-use krita_node_base::budget::{Budget, Share};
 use krita_node_base::failure::Failure;
 use krita_node_base::rates::{Charge, Class, Cost, Limiter, Rejection};
 use krita_proto::frame::FrameKind;
@@ -30,6 +28,7 @@ use krita_proto::v1;
 use krita_runtime::Runtime;
 
 use crate::Handles;
+use crate::observed_sink::observe_response;
 
 /// The pages of a REST or gRPC request wait for the rate once it has cost this much. Below that, a short scan does not
 /// wait for each of its shards.
@@ -98,7 +97,7 @@ impl Throttle {
         Some(self.limiter_of(token, rate))
     }
 
-    /// Admits and charges a native frame. Pass the charge to a [`ChargingSink`].
+    /// Admits and charges a native frame. Pass the charge to [`charge_response`].
     pub(super) fn admit_frame(
         &self,
         limiter: &Arc<Limiter>,
@@ -224,39 +223,9 @@ pub(super) fn finish_part(charge: Charge, caller: &Caller, kind: FrameKind, resu
     }
 }
 
-/// Charges the rest of a native request's cost, and passes its response on.
-pub(super) struct ChargingSink {
-    inner: Rc<dyn ReplySink>,
-    charge: Cell<Option<Charge>>,
-}
-
-impl ChargingSink {
-    pub(super) fn new(inner: Rc<dyn ReplySink>, charge: Charge) -> Rc<Self> {
-        Rc::new(Self { inner, charge: Cell::new(Some(charge)) })
-    }
-}
-
-impl ReplySink for ChargingSink {
-    fn reply(&self, ticket: u64, kind: FrameKind, body: Bytes) {
-        if let Some(charge) = self.charge.take() {
-            cost::finish(charge, kind, &body);
-        }
-        self.inner.reply(ticket, kind, body);
-    }
-
-    fn is_open(&self) -> bool {
-        self.inner.is_open()
-    }
-
-    fn budgets(&self) -> Option<(&Rc<Budget>, &MemoryBudget)> {
-        self.inner.budgets()
-    }
-
-    fn hold(&self, ticket: u64, share: Share, reservation: Option<Reservation>) {
-        self.inner.hold(ticket, share, reservation);
-    }
-
-    fn admit(&self, ticket: u64, bytes: usize) -> bool {
-        self.inner.admit(ticket, bytes)
-    }
+/// Wraps the sink of a native request, so that the response charges the rest of the request's cost.
+pub(super) fn charge_response(sink: Rc<dyn ReplySink>, charge: Charge) -> Rc<dyn ReplySink> {
+    observe_response(sink, move |kind, body| {
+        cost::finish(charge, kind, body);
+    })
 }

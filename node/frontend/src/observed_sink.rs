@@ -1,0 +1,49 @@
+//! Shows the response to a native request to the audit log or to a token's rate. Owned by the connection's core.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use krita_net::{MemoryBudget, Reservation};
+use krita_node_api::responder::ReplySink;
+use krita_node_base::budget::{Budget, Share};
+use krita_proto::frame::FrameKind;
+
+/// Wraps the sink of one request, so that `observer` sees the response before `inner` sends it.
+pub(super) fn observe_response(
+    inner: Rc<dyn ReplySink>,
+    observer: impl FnOnce(FrameKind, &Bytes) + 'static,
+) -> Rc<dyn ReplySink> {
+    Rc::new(ObservedSink { inner, observer: Cell::new(Some(observer)) })
+}
+
+struct ObservedSink<F> {
+    inner: Rc<dyn ReplySink>,
+    /// `None` once the response has been sent.
+    observer: Cell<Option<F>>,
+}
+
+impl<F: FnOnce(FrameKind, &Bytes)> ReplySink for ObservedSink<F> {
+    fn reply(&self, ticket: u64, kind: FrameKind, body: Bytes) {
+        if let Some(observer) = self.observer.take() {
+            observer(kind, &body);
+        }
+        self.inner.reply(ticket, kind, body);
+    }
+
+    fn is_open(&self) -> bool {
+        self.inner.is_open()
+    }
+
+    fn budgets(&self) -> Option<(&Rc<Budget>, &MemoryBudget)> {
+        self.inner.budgets()
+    }
+
+    fn hold(&self, ticket: u64, share: Share, reservation: Option<Reservation>) {
+        self.inner.hold(ticket, share, reservation);
+    }
+
+    fn admit(&self, ticket: u64, bytes: usize) -> bool {
+        self.inner.admit(ticket, bytes)
+    }
+}
