@@ -106,9 +106,6 @@ const METHODS = {
 const KNOWN = new Map(Object.entries(METHODS).map(([method, names]) => [method, names.split(' ').filter(Boolean)]));
 const OPTIONAL = new Set(MAY_BE_UNSET.split(' '));
 
-const WARNINGS_MAX = 100;
-const warned = new Set<string>();
-
 /** @internal Throws if an option is unknown or unset. */
 export function checkOptions(method: keyof typeof METHODS, options: unknown): void {
   if (options === undefined) return;
@@ -137,11 +134,4 @@ export function checkArgument(passed: IArguments, position: number, what: string
 export function warn(message: string): void {
   // eslint-disable-next-line no-console -- It is the only channel that Node.js and browsers share.
   console.warn(`kritaclient: warning: ${message}`);
-}
-
-/** @internal Like `warn`, once per process. */
-export function warnOnce(message: string): void {
-  if (warned.has(message) || warned.size === WARNINGS_MAX) return;
-  warned.add(message);
-  warn(message);
 }

@@ -48,8 +48,8 @@ mod tests {
             let directory = Path::new("/data");
             runtime.create_directory(directory).await.unwrap();
             for (feature, format) in [(FEATURE_PREVIOUS - 1, 1), (FEATURE_PREVIOUS, 5), (10, 5)] {
-                let node =
-                    identity::load_or_create_identity(&runtime, directory, &[], "node1").await.unwrap();
+                let found = identity::find_identity(&runtime, directory, &[], "node1").await.unwrap();
+                let node = identity::repair_or_create(&runtime, directory, found, "node1").await.unwrap();
                 DowngradeGuard::default().follow(&runtime, directory, &node, feature).await.unwrap();
                 let file = runtime.read_small_file(&directory.join(identity::IDENTITY_FILE), 4096).await;
                 assert_eq!(file.unwrap()[8], format, "at feature version {feature}");

@@ -46,15 +46,15 @@ const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 32 << 10;
 const RESPONSE_BYTES_MAX: usize = 1 << 30;
 
 /// Why a request has failed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(super) enum Fault {
+    #[error("{0}")]
     Rejected(Rejection),
     /// A response that S3 does not give to this request.
+    #[error("{0}")]
     Foreign(Rejection),
-    NoResponse {
-        reason: String,
-        was_connected: bool,
-    },
+    #[error("{reason}")]
+    NoResponse { reason: String, was_connected: bool },
 }
 
 /// The kinds of requests to a bucket. There is no `HEAD`, whose 404 has no body and so proves nothing, and there are no
@@ -323,17 +323,6 @@ impl From<HttpError> for Fault {
         Self::NoResponse { reason: root_cause(&error), was_connected }
     }
 }
-
-impl fmt::Display for Fault {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Rejected(rejection) | Self::Foreign(rejection) => rejection.fmt(out),
-            Self::NoResponse { reason, .. } => reason.fmt(out),
-        }
-    }
-}
-
-impl Error for Fault {}
 
 impl Rejection {
     pub(super) fn in_error(error: &object_store::Error) -> Option<&Self> {

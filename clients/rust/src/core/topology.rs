@@ -295,27 +295,6 @@ impl Topology {
         self.suspicions_ms.remove(&node_number);
     }
 
-    /// Like [`Topology::shard_target`], for the shard that owns the first position of a slice.
-    pub fn target(&self, slice: u32, avoid: Option<u32>, rotation: u32, now: Timestamp) -> Option<Target> {
-        self.shard_target(self.first_owner(slice)?, avoid, rotation, now)
-    }
-
-    /// Like [`Topology::replica_target`], for the shard that owns the first position of a slice.
-    pub fn target_of_any(
-        &self,
-        slice: u32,
-        avoid: Option<u32>,
-        rotation: u32,
-        now: Timestamp,
-    ) -> Option<Target> {
-        self.replica_target(self.first_owner(slice)?, avoid, rotation, now)
-    }
-
-    /// Like [`Topology::has_second_replica`], for the shard that owns the first position of a slice.
-    pub fn has_second(&self, slice: u32, now: Timestamp) -> bool {
-        self.first_owner(slice).is_some_and(|shard| self.has_second_replica(shard, now))
-    }
-
     /// Chooses the node for the next attempt on `shard`. Prefers the leader, then another replica (chosen by
     /// `rotation`), then any member, which forwards the request. Skips `avoid` and recently failed nodes, unless no
     /// other node is left. A shard that owns no range is not in the map, so its requests go to any member.
@@ -342,19 +321,8 @@ impl Topology {
         self.target_at(fit, core)
     }
 
-    /// Chooses a replica by `rotation` for a read that any replica may serve, skipping `avoid` and recently failed
-    /// nodes. Falls back to [`Topology::shard_target`].
-    pub fn replica_target(
-        &self,
-        shard: u32,
-        avoid: Option<u32>,
-        rotation: u32,
-        now: Timestamp,
-    ) -> Option<Target> {
-        self.nearest_target(shard, avoid, rotation, now, |_| Duration::ZERO)
-    }
-
-    /// Like [`Topology::replica_target`], among the replicas that are about as near as the nearest healthy one.
+    /// Chooses a replica by `rotation` for a read that any replica may serve, among those that are about as near as the
+    /// nearest healthy one. Skips `avoid` and recently failed nodes. Falls back to [`Topology::shard_target`].
     #[doc(hidden)]
     pub fn nearest_target(
         &self,
@@ -502,15 +470,15 @@ mod tests {
     }
 
     fn node(topology: &Topology, avoid: Option<u32>, rotation: u32) -> u32 {
-        topology.target(1, avoid, rotation, NOW).unwrap().node_number
+        topology.shard_target(1, avoid, rotation, NOW).unwrap().node_number
     }
 
     #[test]
     fn request_is_routed_to_the_core_of_the_shard_leader() {
         let topology = Topology::new(&status(1, &[2, 3])).unwrap();
-        let target = topology.target(1, None, 0, NOW).unwrap();
+        let target = topology.shard_target(1, None, 0, NOW).unwrap();
         assert_eq!(target, Target { node_number: 2, address: "n2".into(), core: Some(1) });
-        assert_eq!(topology.target(3, None, 0, NOW), None, "there is no such shard");
+        assert_eq!(topology.first_owner(3), None, "there is no such slice");
     }
 
     #[test]
@@ -524,14 +492,16 @@ mod tests {
         assert_eq!(node(&topology, None, 0), 4, "a member without a replica forwards");
         topology.suspect(4, NOW.after(10));
         assert!([1, 2, 3].contains(&node(&topology, None, 0)), "a replica is chosen even if all are suspect");
-        assert_eq!(topology.target(1, None, 0, NOW.after(10)).unwrap().node_number, 2);
+        assert_eq!(topology.shard_target(1, None, 0, NOW.after(10)).unwrap().node_number, 2);
     }
 
     #[test]
     fn failed_node_is_avoided_twice_as_long_after_each_failure() {
         let mut topology = Topology::new(&status(1, &[2])).unwrap();
         let is_chosen = |topology: &Topology, at| {
-            (0..3).any(|rotation| topology.target_of_any(1, None, rotation, at).unwrap().node_number == 3)
+            (0..3).any(|rotation| {
+                topology.nearest_target(1, None, rotation, at, |_| Duration::ZERO).unwrap().node_number == 3
+            })
         };
         let mut now = NOW;
         for pause_ms in [1_000, 2_000, 4_000, 8_000, 16_000, 32_000, 32_000] {
@@ -545,9 +515,9 @@ mod tests {
         topology.clear_suspicion(3);
         topology.failed(3, now);
         assert!(is_chosen(&topology, now.after(1_000)), "a response resets the backoff");
-        assert!(topology.has_second(1, now), "1 and 2 are left");
+        assert!(topology.has_second_replica(1, now), "1 and 2 are left");
         topology.failed(2, now);
-        assert!(!topology.has_second(1, now) && topology.has_second(1, now.after(1_000)));
+        assert!(!topology.has_second_replica(1, now) && topology.has_second_replica(1, now.after(1_000)));
     }
 
     #[test]
@@ -589,7 +559,9 @@ mod tests {
         let mut topology = Topology::new(&status).unwrap();
         let hint = |shard_number| v1::ServedBy { shard: 1, node_number: 3, core: 0, epoch: 5, shard_number };
         assert!(!topology.hint(&hint(2)));
-        let leaders = [1, 2, 3].map(|slice| topology.target(slice, None, 0, NOW).unwrap().node_number);
+        let leaders = [1, 2, 3].map(|slice| {
+            topology.shard_target(topology.first_owner(slice).unwrap(), None, 0, NOW).unwrap().node_number
+        });
         assert_eq!(leaders, [1, 3, 3]);
         assert!(topology.hint(&hint(8)), "an unknown shard");
         assert!(topology.shard_target(8, None, 0, NOW).is_some(), "any member forwards");

@@ -402,22 +402,8 @@ pub async fn find_identity(
     Ok(Some(found))
 }
 
-/// Reads the directory's identity, or creates it if the directory is new; durable on return. The caller holds the
-/// directory's lock.
-///
-/// # Errors
-/// The directory is not this node's, or cannot be used; then nothing was written.
-pub async fn load_or_create_identity(
-    runtime: &Runtime,
-    directory: &Path,
-    logs: &[&Path],
-    node_id: &str,
-) -> Result<Identity, IdentityError> {
-    let found = find_identity(runtime, directory, logs, node_id).await?;
-    repair_or_create(runtime, directory, found, node_id).await
-}
-
-/// The part of [`load_or_create_identity`] that writes.
+/// Returns the identity that [`find_identity`] has found, or creates one if the directory is new; durable on return.
+/// The caller holds the directory's lock.
 ///
 /// # Errors
 /// The disk failed.

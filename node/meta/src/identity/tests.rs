@@ -45,7 +45,8 @@ fn directory() -> PathBuf {
 
 fn load(disk: &SmallFiles, node_id: &str) -> Result<Identity, IdentityError> {
     disk.run(async |runtime| {
-        load_or_create_identity(runtime, &directory(), &[Path::new("/data/krita.log")], node_id).await
+        let found = find_identity(runtime, &directory(), &[Path::new("/data/krita.log")], node_id).await?;
+        repair_or_create(runtime, &directory(), found, node_id).await
     })
 }
 

@@ -5,70 +5,51 @@ use std::fmt;
 use bytes::Bytes;
 use krita_runtime::Runtime;
 
-/// 16 random bytes that permanently identify a data directory.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct NodeUuid(pub [u8; 16]);
+macro_rules! uuid {
+    ($(#[$doc:meta])* $name:ident) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        pub struct $name(pub [u8; 16]);
 
-/// 16 random bytes that permanently identify a cluster.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ClusterId(pub [u8; 16]);
+        impl $name {
+            /// Decodes the wire form; `None` unless it has 16 bytes.
+            pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+                bytes.try_into().ok().map(Self)
+            }
 
-impl NodeUuid {
-    /// Decodes the wire form; `None` unless it has 16 bytes.
-    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        bytes.try_into().ok().map(Self)
-    }
+            /// The wire form.
+            pub fn to_bytes(self) -> Bytes {
+                Bytes::copy_from_slice(&self.0)
+            }
 
-    /// The wire form.
-    pub fn to_bytes(self) -> Bytes {
-        Bytes::copy_from_slice(&self.0)
-    }
+            /// Generates an identifier from unguessable random numbers.
+            pub fn random(random: &Runtime) -> Self {
+                Self(random_uuid(random))
+            }
+        }
 
-    /// Generates a UUID from unguessable random numbers.
-    pub fn random(random: &Runtime) -> Self {
-        Self(random_uuid(random))
-    }
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write_uuid(&self.0, f)
+            }
+        }
+
+        impl fmt::Debug for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write_uuid(&self.0, f)
+            }
+        }
+    };
 }
 
-impl ClusterId {
-    /// Decodes the wire form; `None` unless it has 16 bytes.
-    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        bytes.try_into().ok().map(Self)
-    }
-
-    /// The wire form.
-    pub fn to_bytes(self) -> Bytes {
-        Bytes::copy_from_slice(&self.0)
-    }
-
-    /// Generates a cluster id from unguessable random numbers.
-    pub fn random(random: &Runtime) -> Self {
-        Self(random_uuid(random))
-    }
+uuid! {
+    /// 16 random bytes that permanently identify a data directory.
+    NodeUuid
 }
 
-impl fmt::Display for NodeUuid {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_uuid(&self.0, f)
-    }
-}
-
-impl fmt::Debug for NodeUuid {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_uuid(&self.0, f)
-    }
-}
-
-impl fmt::Display for ClusterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_uuid(&self.0, f)
-    }
-}
-
-impl fmt::Debug for ClusterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_uuid(&self.0, f)
-    }
+uuid! {
+    /// 16 random bytes that permanently identify a cluster.
+    ClusterId
 }
 
 /// A random uuid (RFC 9562, version 4).

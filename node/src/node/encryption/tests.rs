@@ -91,7 +91,7 @@ impl World {
         simulation.block_on(host, async |runtime| {
             runtime.create_directory(Path::new("/data")).await.unwrap();
             runtime.sync_directory(Path::new("/")).await.unwrap();
-            identity::load_or_create_identity(&runtime, Path::new("/data"), &[], "node1").await.unwrap();
+            identity::repair_or_create(&runtime, Path::new("/data"), None, "node1").await.unwrap();
             runtime.create_directory(Path::new(LOG)).await.unwrap();
             runtime.replace_small_file(Path::new(MEMBERS), &MARKER).await.unwrap();
             write(&runtime, "run-0", MARKER[0]).await;
