@@ -15,10 +15,6 @@ pub(super) type Outcome = Result<Result<Response, ServerError>, Problem>;
 
 /// The next step after an attempt.
 #[derive(PartialEq, Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "it is matched at once, and a box would allocate for each request"
-)]
 pub(super) enum Step {
     /// The request has ended with this outcome.
     Done(Outcome),

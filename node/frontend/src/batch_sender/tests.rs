@@ -180,7 +180,9 @@ fn all_requests_of_a_batch_share_one_deadline() {
         _ if message.value_bytes_max != 0 => (Duration::ZERO, Err(Failure::invalid("too large"))),
         Ok(v1::Consistency::Any) => (Duration::ZERO, success(message).1),
         Ok(v1::Consistency::Available) => (left * 3 / 4, success(message).1),
-        Ok(v1::Consistency::Linearizable) | Err(_) => (left, Err(Failure::unavailable("no leader"))),
+        Ok(v1::Consistency::Linearizable | v1::Consistency::PerKey) | Err(_) => {
+            (left, Err(Failure::unavailable("no leader")))
+        }
     };
     for (consistency, expected) in
         [(v1::Consistency::Linearizable, (64 + 8, 0)), (v1::Consistency::Available, (64 + 64, 64))]

@@ -141,7 +141,7 @@ impl Client {
                 panic!("unexpected response to a query");
             };
             items.extend(reply.items.clone());
-            pager.received(reply).expect("the reply is valid");
+            pager.received(*reply).expect("the reply is valid");
         }
         compare(items, &self.documents, "the index");
     }
