@@ -8,7 +8,7 @@ use serde::Serialize;
 pub(crate) struct OpenedSnapshot {
     /// An opaque token. Pass it as the snapshot parameter of reads, on any node. It grants no permissions.
     pub snapshot: String,
-    /// The snapshot expires after this many milliseconds at the latest.
+    /// The snapshot expires at most this many milliseconds after its last read.
     pub ttl_ms: u32,
     /// A write is in the snapshot if and only if its version is at most this.
     pub version: u64,
