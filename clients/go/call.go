@@ -89,7 +89,6 @@ type call struct {
 	previous       *Error
 	budgeted       bool       // the retry budget has paid for the next attempt
 	uncertainSince time.Time  // when the first attempt with an unknown outcome was sent
-	marker         *marker    // of the application's idempotency key, for Resolve
 	awaited        *queuedPut // for Resolve: the caller has left this put in its batch
 }
 
@@ -149,16 +148,10 @@ func (c *Client) Resolve(ctx context.Context, unknown error) (applied bool, err 
 	if _, err = resumed.run(ctx); errors.Is(err, ErrOutcomeUnknown) {
 		return false, err
 	}
-	if err == nil || resumed.marker == nil {
-		return err == nil, nil
-	}
-	if found, err := c.readMarker(ctx, resumed.marker.key); err != nil {
-		return false, unknown
-	} else if found.Exists {
-		err = resumed.marker.repeat(found)
+	if details(err).keyIsUsed() {
 		return errors.Is(err, ErrAlreadyApplied), err
 	}
-	return false, nil
+	return err == nil, nil
 }
 
 func (c *call) run(ctx context.Context) (*response, error) {

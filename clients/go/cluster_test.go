@@ -112,6 +112,9 @@ func TestClusterExpiry(t *testing.T) {
 	fails(t, db.Touch(ctx, "ttl", time.Hour), krita.ErrNotFound)
 	must(db.Add(ctx, "ttl", 1, krita.TTL(time.Hour)))
 	must(db.Add(ctx, "ttl", 1, krita.IdempotencyKey("ttl-add")))
+	var repeat *krita.Error
+	_, err := db.Add(ctx, "ttl", 1, krita.IdempotencyKey("ttl-add"))
+	prints(t, "true 2", errors.As(err, &repeat), string(repeat.Result))
 	must(db.Put(ctx, "ttl", nil, krita.KeepTTL()))
 	prints(t, "true", expires())
 	check(db.Persist(ctx, "ttl"))

@@ -30,8 +30,7 @@ func (c *Client) AddSpread(ctx context.Context, key string, delta int64, opts ..
 		tx.addSpread(key, mutation{delta: delta, options: o}, nil)
 		return nil
 	}
-	others := slices.DeleteFunc(slices.Clone(opts), func(opt Option) bool { return opt.name == optTTL })
-	return c.Transact(ctx, add, append(others, writing("add_spread", key, mutation{delta: delta, options: o}))...)
+	return c.transactOnce(ctx, add, o)
 }
 
 // GetTotal reads the exact total of a spread counter, strictly serializably. It needs every shard, unless key has a

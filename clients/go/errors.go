@@ -84,7 +84,8 @@ type Error struct {
 	RetryAfter time.Duration // the delay that the cluster suggests, or 0
 
 	Key            string  // the key that the error concerns, if known
-	CurrentVersion Version // for ErrConditionFailed
+	CurrentVersion Version // for ErrConditionFailed; for ErrAlreadyApplied, that of the first commit
+	Result         Value   // for ErrAlreadyApplied: the first result as JSON, if the marker has one
 	Index          string  // for ErrUniqueViolation
 	ReadOnly       bool    // for ErrPermissionDenied: the cluster is a standby
 	LockHeld       bool    // for ErrInvalidArgument: the key is a held lock; the error matches ErrLockHeld too
@@ -120,6 +121,9 @@ func (e *Error) Unwrap() error { return e.cause }
 func (e *Error) shed() bool {
 	return e.Code == errOverloaded && e.reason != reasonConflict
 }
+
+// keyIsUsed reports whether another call has committed with this call's idempotency key.
+func (e *Error) keyIsUsed() bool { return e.Code == ErrAlreadyApplied || e.Code == ErrKeyReused }
 
 // atLimit reports whether one of Krita's own limits has rejected the call.
 func (e *Error) atLimit() bool {

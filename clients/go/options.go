@@ -1,6 +1,7 @@
 package krita
 
 import (
+	"encoding/json"
 	"reflect"
 	"slices"
 	"time"
@@ -34,9 +35,10 @@ type options struct {
 	atLeast, atMost *int64
 	idempotencyKey  string
 	fence           *Lock
-	described       description // what the idempotency key stands for
-	result          any         // of ForRequest
-	invalid         error       // of ForRequest
+	request         json.RawMessage // what the idempotency key stands for,
+	writes          []operation     // or else these
+	result          any             // points to what the marker stores
+	invalid         error           // of ForRequest
 }
 
 // IfVersion makes a write fail with [ErrConditionFailed] unless the key has this version.
@@ -72,7 +74,7 @@ func IdempotencyKey(key string) Option {
 func ForRequest(request, result any) Option {
 	return Option{optRequest, func(o *options) {
 		o.result = result
-		o.described.payload, o.invalid = encodeJSON(request)
+		o.request, o.invalid = encodeJSON(request)
 		if v := reflect.ValueOf(result); request == nil || v.Kind() != reflect.Pointer || v.IsNil() {
 			o.invalid = errorf(ErrInvalidArgument, "ForRequest needs a request, and a pointer to the result")
 		}

@@ -74,15 +74,15 @@ func (j NewJob) operation(queue string) (op operation, err error) {
 // atomically, use [Tx.Send].
 func (q *Queue) Send(ctx context.Context, job NewJob, opts ...Option) (id string, err error) {
 	defer q.client.trace(&ctx, "Send")(&err)
-	described := description{kind: "send", key: q.name, detail: job.Group, payload: job.Body}
-	if job.JSON != nil {
-		described.payload, _ = encodeJSON(job.JSON) // The send reports the error.
+	o, err := collect(opts, optIdempotency, optFence)
+	if err != nil {
+		return "", err
 	}
 	sent := &SentJob{}
-	err = q.client.Transact(ctx, func(tx *Tx) error {
+	err = q.client.transactOnce(ctx, func(tx *Tx) error {
 		sent = tx.Send(q.name, job)
 		return nil
-	}, append([]Option{describing(described)}, opts...)...)
+	}, o)
 	return sent.ID, err
 }
 

@@ -387,9 +387,7 @@ func replay(bodies ...string) script {
 func TestResolveFindsRecordedAnswers(t *testing.T) {
 	missing := refusal(ErrNotFound, false, OutcomeAttemptNotApplied)
 	unknown := refusal("INTERNAL", false, OutcomeUnknown)
-	conflict := refusal(ErrConditionFailed, false, OutcomeNeverApplied)
-	marker := `{"results":[{"version":1,"value_base64":"MQ=="}]}`
-	simulate(t, replay(missing, unknown, conflict, marker), func(t *testing.T, c *Client) {
+	simulate(t, replay(unknown, refusal(ErrAlreadyApplied, false, OutcomeNeverApplied)), func(t *testing.T, c *Client) {
 		_, err := c.Resolve(t.Context(), c.Delete(t.Context(), "k", IdempotencyKey("i")))
 		is(t, err, ErrAlreadyApplied)
 	})

@@ -3,6 +3,7 @@ package krita
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"maps"
 	"net/http"
@@ -23,12 +24,10 @@ func (c *Client) Transact(ctx context.Context, fn func(*Tx) error, opts ...Optio
 	if err != nil {
 		return err
 	}
-	ctx, cancel := c.bounded(ctx)
-	defer cancel()
-	if o.idempotencyKey != "" {
-		return c.transactOnce(ctx, fn, o)
+	if o.request == nil {
+		o.request = json.RawMessage("{}") // Functions cannot be compared.
 	}
-	return c.transact(ctx, o.fence, fn)
+	return c.transactOnce(ctx, fn, o)
 }
 
 // A strategy is how an attempt avoids the conflict of the previous one.
@@ -181,7 +180,7 @@ func (c *Client) commitAttempt(tx *Tx, fence *Lock, ops []operation) error {
 		tx.reads.committed()
 	}
 	e := details(err)
-	if e.Outcome != OutcomeNeverApplied {
+	if e.Outcome != OutcomeNeverApplied || e.keyIsUsed() {
 		return err
 	}
 	switch failed := failedOperation(ops, e); {

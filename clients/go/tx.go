@@ -24,7 +24,7 @@ type Tx struct {
 	err    error // the first failure that rules out a commit
 	reads  *readSet
 	writes map[string]buffer
-	jobs   []operation
+	jobs   []operation // and the operation once
 
 	spreadAdds map[string]mutation // the first add to each spread counter, by the key of its own cell
 }

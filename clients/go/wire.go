@@ -21,15 +21,16 @@ type operation struct {
 	start  string // of a range
 	size   int    // the length of a put's value
 
-	validates bool                // its failure means that something that was read has changed
-	settles   *Job                // the job whose claim it ends
-	onCommit  func(result result) // optional
+	validates  bool                // its failure means that something that was read has changed
+	onlyChecks bool                // a once that stores nothing
+	settles    *Job                // the job whose claim it ends
+	onCommit   func(result result) // optional
 }
 
 func (op operation) MarshalJSON() ([]byte, error) { return json.Marshal(object{op.name: op.fields}) }
 
 func (op operation) writes() bool {
-	return op.name != "get" && op.name != "check" && op.name != "check_range"
+	return op.name != "get" && op.name != "check" && op.name != "check_range" && !op.onlyChecks
 }
 
 func keyOperation(name, key string, fields object) operation {
@@ -107,6 +108,7 @@ type wireError struct {
 	Index          string  `json:"index"`
 	ReadOnly       bool    `json:"read_only"`
 	LockHeld       bool    `json:"lock_held"`
+	ResultJSON     string  `json:"result_json"`
 	Operation      *int    `json:"operation"`
 	Contended      bool    `json:"contended"`
 }
@@ -125,6 +127,7 @@ func (w *wireError) decode(status int) *Error {
 		RetryAfter:     time.Duration(w.RetryAfterMs) * time.Millisecond,
 		Key:            string(w.Key),
 		CurrentVersion: w.CurrentVersion,
+		Result:         append(Value(nil), w.ResultJSON...),
 		Index:          w.Index,
 		ReadOnly:       w.ReadOnly,
 		LockHeld:       w.LockHeld,

@@ -48,7 +48,6 @@ the deadline whether the write was applied. The client retries internally, and r
     KritaError
      +-- NotApplied
 @TREE@
-     |    +-- KeyReused
      |    +-- LockLost
      |    +-- LockTimeout
      +-- OutcomeUnknown
@@ -194,6 +193,13 @@ class IndexBuildFailed(UniqueViolation):
         self.duplicates = list(duplicates)
 '''
 
+APPLIED = '''
+    #: The version of the first commit.
+    version: int = 0
+    #: The result of the first call as JSON text, such as the sum of an add, if that call has stored one.
+    result_json: str | None = None
+'''
+
 HISTORY = '''
     def __str__(self) -> str:
         return f"{super().__str__()} (initial=True)"
@@ -263,20 +269,6 @@ class ManyFailed(KritaError):
     def errors(self) -> list[KritaError]:
         """The errors of the operations that failed."""
         return [result for result in self.results if isinstance(result, KritaError)]
-
-
-class KeyReused(NotApplied):
-    """The idempotency key was used for a different request. This one wrote nothing."""
-
-    name = "KEY_REUSED"
-    advice = "give each request a key of its own"
-
-
-class AlreadyApplied(KritaError):
-    """Another call with the same idempotency key has committed, so this one wrote nothing."""
-
-    name = "ALREADY_APPLIED"
-    advice = "treat the operation as done"
 
 
 class ValueOmitted(KritaError):
@@ -374,12 +366,12 @@ def generate() -> str:
         elif row[4] == "Unique":
             classes += [row_class(row, "NotApplied"), UNIQUE]
             tree += [f"     |    +-- {class_name(row[1])}", "     |    |    +-- IndexBuildFailed"]
-        elif row[4] in ("Snapshot", "History", "Patch", "Queue", "Quota"):
+        elif row[4] in ("Snapshot", "History", "Patch", "Queue", "Quota", "Reused"):
             classes.append(row_class(row, "NotApplied"))
             tree.append(f"     |    +-- {class_name(row[1])}")
             classes.append({"History": HISTORY, "Patch": PATCH}.get(row[4], ""))
-        elif row[4] == "Unknown":
-            classes += [row_class(row, "KritaError"), UNKNOWN]
+        elif row[4] in ("Unknown", "Applied"):
+            classes += [row_class(row, "KritaError"), UNKNOWN if row[4] == "Unknown" else APPLIED]
         else:
             assert row[4] in CATEGORIES, f"{row[1]}: a category without a class"
     by_code = [f"    {row[0]}: {class_name(row[1])}," for row in rows]

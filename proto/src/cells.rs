@@ -136,15 +136,19 @@ pub fn total<'a>(values: impl IntoIterator<Item = &'a [u8]>) -> Result<i64, AddE
 }
 
 impl v1::Transact {
-    /// The operations, in which ordinary ones with the same reads and writes replace those on spread counters. They
-    /// describe the request to the audit log and to rate limits, and are never executed.
+    /// The operations, in which ordinary ones with the same reads and writes replace `once` and those on spread
+    /// counters. They describe the request to the audit log and to rate limits, and are never executed.
     pub fn described_operations(&self) -> Cow<'_, [v1::Operation]> {
-        if self.spread_adds.is_empty() && self.total.is_none() {
+        if self.spread_adds.is_empty() && self.total.is_none() && self.once.is_none() {
             return Cow::Borrowed(&self.operations);
         }
         let add = |key: &Bytes| Kind::Add(v1::OperationAdd { key: key.clone(), ..Default::default() });
         let mut kinds: Vec<Kind> = self.operations.iter().filter_map(|it| it.operation.clone()).collect();
         kinds.extend(self.spread_adds.iter().map(|it| add(&it.key)));
+        if let Some(once) = &self.once {
+            kinds.push(Kind::Get(v1::OperationGet { key: once.key.clone(), shared: false }));
+            kinds.extend(once.to_operation(once.result.clone()).operation.filter(|_| !once.check_only));
+        }
         if let Some(v1::CounterTotal { key, move_to }) = &self.total {
             let start = Bytes::from([key, SEPARATOR].concat());
             let end = prefix_end(&start);

@@ -84,6 +84,10 @@ pub enum ErrorCode {
     QuotaExceeded = 26,
     /// The token has exceeded its request rate. This attempt was not applied.
     RateLimited = 27,
+    /// The same request has already committed with this idempotency key. This one applied nothing.
+    AlreadyApplied = 28,
+    /// A different request has committed with this idempotency key. This one applied nothing.
+    KeyReused = 29,
 }
 
 /// One row of the error table.
@@ -109,7 +113,7 @@ use ErrorCode as E;
 
 /// All error codes, in numeric order.
 #[rustfmt::skip]
-pub const ERRORS: [ErrorRow; 27] = [
+pub const ERRORS: [ErrorRow; 29] = [
     row(E::InvalidArgument,   "INVALID_ARGUMENT",    3, 400, 1, false, "correct the request; docs/reference/limits.md lists the limits"),
     row(E::WrongCluster,      "WRONG_CLUSTER",       9, 421, 1, false, "check --cluster-name and the address"),
     row(E::Unauthenticated,   "UNAUTHENTICATED",    16, 401, 4, false, "pass a valid token with --token or KRITA_TOKEN"),
@@ -137,6 +141,8 @@ pub const ERRORS: [ErrorRow; 27] = [
     row(E::NotANumber,        "NOT_A_NUMBER",        9, 409, 1, false, "set the field to a number, or remove it"),
     row(E::QuotaExceeded,     "QUOTA_EXCEEDED",      8, 507, 1, false, "delete keys or raise the quota, then retry; see kritactl quota list"),
     row(E::RateLimited,       "RATE_LIMITED",        8, 429, 5, true,  "retry after the suggested delay, or raise the token's rate"),
+    row(E::AlreadyApplied,    "ALREADY_APPLIED",     6, 409, 1, false, "treat the operation as done"),
+    row(E::KeyReused,         "KEY_REUSED",          9, 422, 1, false, "give each request an idempotency key of its own"),
 ];
 
 const fn row(
@@ -244,7 +250,9 @@ impl v1::Error {
             | E::NotANumber
             | E::UniqueViolation
             | E::JobLost
-            | E::QueueFull => (false, ErrorOutcome::NeverApplied),
+            | E::QueueFull
+            | E::AlreadyApplied
+            | E::KeyReused => (false, ErrorOutcome::NeverApplied),
             E::NotLeader
             | E::Unavailable
             | E::Overloaded

@@ -30,6 +30,7 @@ pub mod lost_range;
 pub mod marks;
 pub mod merge;
 pub mod old_logs;
+mod once;
 pub mod ordering;
 mod patch;
 pub mod paths;

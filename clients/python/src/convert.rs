@@ -287,6 +287,10 @@ fn exception<'py>(py: Python<'py>, error: &Error) -> PyResult<Bound<'py, PyAny>>
         write_id,
         index,
     ))?;
+    if let Error::AlreadyApplied { version, result_json, .. } = error {
+        exception.setattr("version", *version)?;
+        exception.setattr("result_json", result_json.as_deref())?;
+    }
     if error.is_partly_applied() {
         exception.setattr("partly_applied", true)?;
     }
@@ -494,6 +498,8 @@ fn category(error: &Error) -> &'static str {
         Error::UniqueViolation { .. } => "Unique",
         Error::JobLost { .. } | Error::QueueFull(_) => "Queue",
         Error::QuotaExceeded(_) => "Quota",
+        Error::AlreadyApplied { .. } => "Applied",
+        Error::KeyReused(_) => "Reused",
         Error::Unavailable(_) => "Unavailable",
         Error::UnknownOutcome(_) => "Unknown",
         Error::SnapshotEnded(_) => "Snapshot",

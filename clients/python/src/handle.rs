@@ -14,11 +14,13 @@ use pyo3::prelude::*;
 
 use crate::aggregate::{AggregationArguments, aggregation, groups};
 use crate::call::Call;
+use crate::connection::{Connection, new_connection};
 use crate::convert::{
     Reply, addition, condition, confirmed, data, duration, failure, operation, parse_consistency,
     scan_options, with_timeout,
 };
 use crate::expiry::{self, ExpiryArguments};
+use crate::idempotency::{self, MarkerArguments};
 use crate::lock::Lock;
 use crate::pages::Pages;
 use crate::process::{Owned, Process};
@@ -28,19 +30,6 @@ use crate::scan::Scan;
 use crate::snapshot::Snapshot;
 use crate::transaction::Attempt;
 use crate::watch::{Watch, waiting_time};
-
-/// One process's client, with its own connections and sessions.
-pub(crate) struct Connection {
-    /// The client, or an error if the options are invalid. The first call reports that error.
-    client: Result<Client, Error>,
-}
-
-impl Connection {
-    /// Returns the client, which connects on its first call.
-    pub(crate) fn client(&self) -> Result<&Client, Error> {
-        self.client.as_ref().map_err(Clone::clone)
-    }
-}
 
 /// A client's options and connection. Methods that return a `Call` only create the call, and do not start it.
 #[pyclass(frozen, module = "kritaclient._native")]
@@ -93,12 +82,6 @@ impl Drop for Handle {
     fn drop(&mut self) {
         self.finish_releases();
     }
-}
-
-fn new_connection(py: Python<'_>, options: Options) -> PyResult<Owned<Arc<Connection>>> {
-    let process = Process::current(py)?;
-    let _on_its_threads = process.runtime.enter();
-    Ok(Owned::new(process, Arc::new(Connection { client: Client::new(options) })))
 }
 
 #[pymethods]
@@ -333,6 +316,17 @@ impl Handle {
             with_timeout(client, timeout).commit_batch(Vec::new(), Vec::new(), operations).await?;
             Ok(Reply::Nothing)
         })
+    }
+
+    /// Like `commit`, at most once for the marker. Without `operations`, it only fails if the marker exists.
+    fn commit_once(
+        &self,
+        py: Python<'_>,
+        marker: MarkerArguments<'_>,
+        operations: Option<Vec<Bound<'_, PyAny>>>,
+        timeout: Option<f64>,
+    ) -> PyResult<Call> {
+        idempotency::commit_once(self, py, marker, operations, timeout)
     }
 
     /// Starts a transaction, and returns its first attempt. Does no I/O.

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`process`] | one network runtime per process; fork detection |
 //! | [`handle`] | the client object, which creates calls |
+//! | [`connection`] | its Rust client in one process |
 //! | [`settings`] | its options and its token |
 //! | [`call`] | one call: waited for with the GIL released, or run for an asyncio loop |
 //! | [`scan`] | a scan, a few items at a time |
@@ -27,6 +28,7 @@ mod access;
 mod aggregate;
 mod call;
 mod command;
+mod connection;
 mod convert;
 mod expiry;
 mod handle;
@@ -60,8 +62,6 @@ mod native {
     use crate::convert::{error_table, is_limit};
     #[pymodule_export]
     use crate::handle::Handle;
-    #[pymodule_export]
-    use crate::idempotency::{digest_of_request, digest_of_writes};
     #[pymodule_export]
     use crate::lock::Lock;
     #[pymodule_export]

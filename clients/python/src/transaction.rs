@@ -13,6 +13,7 @@ use crate::aggregate::{AggregationArguments, aggregation, groups};
 use crate::call::Call;
 use crate::convert::{Reply, addition, condition, confirmed, data, scan_options, spread_addition};
 use crate::expiry::{self, ExpiryArguments};
+use crate::idempotency::{MarkerArguments, marker_of};
 use crate::patch::PatchArguments;
 use crate::process::{Owned, Process};
 use crate::query::Query;
@@ -228,6 +229,13 @@ impl Attempt {
     ) -> PyResult<()> {
         let update = job_update(py, update)?;
         self.running().map(|(_, attempt)| attempt.update_job(queue, receipt, &update))
+    }
+
+    /// Makes the commit apply at most once for the marker, which stores `result`.
+    fn mark(&self, marker: MarkerArguments<'_>, result: &Bound<'_, PyAny>) -> PyResult<()> {
+        let (marker, result, (_, attempt)) = (marker_of(marker)?, data(result)?, self.running()?);
+        marker.store(&attempt, result);
+        Ok(())
     }
 
     /// Commits, or only validates the reads if the function failed. Returns the next attempt, or `None` if the

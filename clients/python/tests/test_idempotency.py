@@ -28,11 +28,13 @@ def test_each_write_applies_once(client: KritaClient, prefix: str) -> None:
     version = client.put(key, "5", idempotency_key=prefix + "put")
     client.put(key, "7", if_version=version)
     assert client.add(key, -7, at_least=0, idempotency_key=prefix + "add") == 0
-    with pytest.raises(AlreadyApplied):
+    with pytest.raises(AlreadyApplied) as repeat:
         client.add(key, -7, at_least=0, idempotency_key=prefix + "add")
+    assert repeat.value.result_json == "0"
     assert client.delete(key, idempotency_key=prefix + "delete")
-    with pytest.raises(AlreadyApplied):
+    with pytest.raises(AlreadyApplied) as repeat:
         client.put_json(key, 5, idempotency_key=prefix + "put")
+    assert repeat.value.version == version
     assert client.get(key) is None
     with pytest.raises(RequestError):
         client.put(key, "5", idempotency_key="")

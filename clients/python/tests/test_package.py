@@ -29,7 +29,7 @@ def test_every_error_code_has_a_class() -> None:
         assert (found.retryable, found.advice, found.retry_after) == (retryable, advice, 1.5)
         assert str(found).removesuffix(" (initial=True)") == f"{name}: why" and isinstance(found, KritaError)
         assert not isinstance(found, errors.WriteConditionFailed)
-        assert isinstance(found, NotApplied) == (category != "Unknown")
+        assert isinstance(found, NotApplied) == (category not in ("Unknown", "Applied"))
         assert isinstance(found, OutcomeUnknown) == (name == "UNKNOWN_OUTCOME")
     assert isinstance(errors._from_code(9999, "of a newer server", None, 0, 0), errors.Internal)
 

@@ -50,7 +50,7 @@ use crate::error::{Error, Result};
 use crate::lifetime::Lifetime;
 use crate::options::Options;
 use crate::snapshot::SnapshotPage;
-use crate::transaction::{IdempotencyKey, Marker, Once, StepResult, TransactionStep};
+use crate::transaction::{IdempotencyKey, MarkedTransaction, Once, StepResult, TransactionStep};
 use crate::types::{
     Add, Added, BatchOperation, BatchOutcome, Condition, Deleted, Entry, MemberHealth, Operation,
     OperationOutcome, Read, ReadOptions, ScanItem, ScanOptions, ScannedRange, ShardVersion, WriteOptions,
@@ -231,7 +231,7 @@ impl Client {
         key: impl Into<IdempotencyKey>,
         body: impl FnMut(&mut Transaction) -> Result<T>,
     ) -> Result<Once<T>> {
-        self.transact_marked(&Marker::new(&key.into(), crate::digest_of_request(b""))?, body)
+        self.transact_marked(&MarkedTransaction::new(&key.into())?, body)
     }
 
     /// See [`crate::Client::transact_request`].
@@ -241,22 +241,22 @@ impl Client {
         request: &(impl serde::Serialize + ?Sized),
         body: impl FnMut(&mut Transaction) -> Result<T>,
     ) -> Result<Once<T>> {
-        self.transact_marked(&Marker::of_request(&key.into(), request)?, body)
+        self.transact_marked(&MarkedTransaction::of_request(&key.into(), request)?, body)
     }
 
     fn transact_marked<T>(
         &self,
-        marker: &Marker<T>,
+        marked: &MarkedTransaction<T>,
         mut body: impl FnMut(&mut Transaction) -> Result<T>,
     ) -> Result<Once<T>> {
+        if let Some(repeat) = self.runtime.block_on(marked.find(&self.client))? {
+            return Ok(repeat);
+        }
         let result = self.transact(|attempt| {
-            if let Some(repeat) = self.runtime.block_on(marker.mark(&mut attempt.transaction))? {
-                return Ok(repeat);
-            }
             let result = body(attempt)?;
-            marker.store(&mut attempt.transaction, result)
+            marked.store(&attempt.transaction, result)
         });
-        self.runtime.block_on(marker.recover(&self.client, result))
+        self.runtime.block_on(marked.recover(&self.client, result))
     }
 
     fn run_transaction<T>(

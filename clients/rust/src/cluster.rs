@@ -673,6 +673,7 @@ pub(crate) fn more_actionable(first: Option<Error>, second: Error) -> Error {
         | Error::JobLost { .. }
         | Error::QueueFull(_)
         | Error::Contention(_)
+        | Error::AlreadyApplied { .. }
         | Error::KeyReused(_)
         | Error::QuotaExceeded(_)
         | Error::Codec(_)

@@ -136,6 +136,10 @@ pub enum Error {
     /// A transaction conflicted with others until its timeout, and wrote nothing. The message names the contended key.
     #[error("{0}")]
     Contention(Detail),
+    /// A node's response to a repeated request. The calls with an idempotency key turn it into their result.
+    #[doc(hidden)]
+    #[error("{detail}")]
+    AlreadyApplied { version: u64, result_json: Option<String>, detail: Detail },
     /// The idempotency key was used for a different request. This one wrote nothing.
     #[error("{0}")]
     KeyReused(Detail),
@@ -226,6 +230,8 @@ impl Error {
             }
             ErrorCode::JobLost => Self::JobLost { operation: 0, detail },
             ErrorCode::QueueFull => Self::QueueFull(detail),
+            ErrorCode::AlreadyApplied => Self::AlreadyApplied { version: 0, result_json: None, detail },
+            ErrorCode::KeyReused => Self::KeyReused(detail),
             ErrorCode::QuotaExceeded => Self::QuotaExceeded(detail),
             ErrorCode::NotLeader
             | ErrorCode::Unavailable
@@ -308,6 +314,7 @@ impl Error {
             | Self::JobLost { detail, .. }
             | Self::QueueFull(detail)
             | Self::Contention(detail)
+            | Self::AlreadyApplied { detail, .. }
             | Self::KeyReused(detail)
             | Self::QuotaExceeded(detail)
             | Self::Codec(detail)

@@ -134,8 +134,7 @@ pub use trace::{Trace, TraceAttempt};
 pub use traceparent::{with_trace_context, with_traceparent};
 #[cfg(feature = "tokio")]
 pub use transaction::{
-    AtomicBatch, IdempotencyKey, Once, StepResult, Transaction, TransactionAttempt, TransactionStep,
-    digest_of_request,
+    AtomicBatch, IdempotencyKey, Marker, Once, StepResult, Transaction, TransactionAttempt, TransactionStep,
 };
 #[cfg(feature = "tokio")]
 pub use typed::{Decoded, Typed, TypedChange, TypedItem};

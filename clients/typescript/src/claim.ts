@@ -1,6 +1,6 @@
 // Tracks whether the application has ended a job's claim. The cluster reports such a claim as lost, like any other.
 
-import { type JobLost, NotApplied } from './errors.js';
+import { AlreadyApplied, type JobLost, NotApplied } from './errors.js';
 
 /** @internal */
 export class Claim {
@@ -20,7 +20,7 @@ export class Claim {
   follow(response: Promise<unknown>): void {
     this.#requests++;
     response.then(this.#end, (error) => {
-      if (!(error instanceof NotApplied)) return this.#end?.();
+      if (!(error instanceof NotApplied || error instanceof AlreadyApplied)) return this.#end?.();
       this.#requests--;
       if (this.#loss) this.lose(this.#loss);
     });

@@ -198,7 +198,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
   ): Promise<number> {
     checkOptions('patch', options);
     const operation: Operation = { ...options, op: 'patch', key, patch };
-    const marker = Marker.of(this.#cluster, options, [operation]);
+    const marker = Marker.of(this.#cluster, options);
     if (!marker) return (await this.#one(operation, options)).version as number;
     const encoded = encode(operation);
     return this.#cluster.run(options, (call) => this.#writeOnce(call, encoded, marker));
@@ -213,11 +213,11 @@ export abstract class Client extends Reader implements AsyncDisposable {
   ): Promise<number> {
     checkOptions('patch', options);
     const request = { ...options, key: checkedKey(key), changes: new Changes(patch), validate };
-    const marker = Marker.of(this.#cluster, options, [{ ...options, op: 'patch', key, patch }]);
+    const marker = Marker.standingFor(this.#cluster, options, [{ ...options, op: 'patch', key, patch }]);
     return this.#cluster.run(options, (call) => {
       const write = marker && ((operation: Encoded) => this.#writeOnce(call, operation, marker));
       const result = this.#patcher.run(call, { ...request, write });
-      return marker ? result.catch((error: unknown) => marker.recover<number>(call, error)) : result;
+      return marker ? result.catch((error: unknown) => marker.recover<number>(call, this.#transactor, error)) : result;
     });
   }
 
@@ -231,7 +231,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
         t.delete(key, write);
         return entry !== undefined;
       };
-      const marker = Marker.of(this.#cluster, { idempotencyKey }, [{ op: 'delete', key }]);
+      const marker = Marker.standingFor(this.#cluster, { idempotencyKey }, [{ ...write, op: 'delete', key }]);
       return this.#transact(body, { timeout, signal }, marker);
     }
     return (await this.#one({ ...options, op: 'delete', key }, options)).existed as boolean;
@@ -255,7 +255,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
         t.add(key, delta, write);
         return BigInt(((await t.get(key)) as Entry).text());
       };
-      const marker = Marker.of(this.#cluster, { idempotencyKey }, [{ ...write, op: 'add', key, delta }]);
+      const marker = Marker.standingFor(this.#cluster, { idempotencyKey }, [{ ...write, op: 'add', key, delta }]);
       return this.#transact(body, { timeout, signal }, marker);
     }
     return (await this.#one({ ...options, op: 'add', key, delta }, options)).sum as bigint;
@@ -403,7 +403,9 @@ export abstract class Client extends Reader implements AsyncDisposable {
    */
   async transact<T>(body: (transaction: Transaction) => T | PromiseLike<T>, options: TransactOptions = {}): Promise<T> {
     checkOptions('transact', options);
-    return this.#transact(body, options, Marker.ofRequest(this.#cluster, options, options.request));
+    const marker = Marker.ofRequest(this.#cluster, options, options.request);
+    const found = marker && (await this.#cluster.run(options, (call) => marker.find<T>(call, this.#transactor)));
+    return found ? found.result : this.#transact(body, options, marker);
   }
 
   /** Whether a call with this key has committed within its TTL. After `false`, one in flight still can. */
@@ -534,7 +536,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
   #transact<T>(body: (t: Transaction) => T | PromiseLike<T>, options: TransactOptions, marker?: Marker): Promise<T> {
     return this.#cluster.run(options, (call) => {
       const result = this.#transactor.run(call, body, options.fence, marker);
-      return marker ? result.catch((error: unknown) => marker.recover<T>(call, error)) : result;
+      return marker ? result.catch((error: unknown) => marker.recover<T>(call, this.#transactor, error)) : result;
     });
   }
 

@@ -15,6 +15,7 @@ export interface ErrorDetails {
   contended?: boolean;
   readOnly?: boolean;
   lockHeld?: boolean;
+  resultJson?: string;
   cause?: unknown;
 }
 
@@ -30,7 +31,7 @@ export class KritaError extends Error {
   declare readonly key?: string;
   /** The position of that operation in its batch. */
   declare readonly operation?: number;
-  /** After a failed condition, the key's version: 0 if it does not exist. */
+  /** After a failed condition, the key's version: 0 if it does not exist. In `AlreadyApplied`, the first commit's. */
   declare readonly currentVersion?: number;
   /** The seconds that the server asks the caller to wait before a retry. */
   declare readonly retryAfter?: number;
@@ -66,6 +67,8 @@ export class OutcomeUnknown extends KritaError {
 export class AlreadyApplied extends KritaError {
   protected static override readonly code = 'ALREADY_APPLIED';
   override readonly name = 'AlreadyApplied';
+  /** The result of the first call as JSON text, such as the sum of an add, if that call has stored one. */
+  declare readonly resultJson?: string;
 }
 
 /** The `idempotencyKey` was used for a different request. This one wrote nothing. */
@@ -287,6 +290,8 @@ const CLASSES: Record<string, typeof NotApplied | undefined> = {
   JOB_LOST: JobLost,
   QUEUE_FULL: QueueFull,
   QUOTA_EXCEEDED: QuotaExceeded,
+  ALREADY_APPLIED: AlreadyApplied,
+  KEY_REUSED: KeyReused,
 };
 
 /** @internal An attempt that ended without a result. If it was a write, the writer decides what the caller sees. */
@@ -336,6 +341,7 @@ export function errorOf(wire: components['schemas']['ErrorDetail'], key?: string
     contended: wire.contended,
     readOnly: wire.read_only,
     lockHeld: wire.lock_held,
+    resultJson: wire.result_json,
   });
   rules.set(error, { retry: wire.retry ?? false, outcome: wire.outcome ?? 'unknown', cause: wire.cause });
   return error;

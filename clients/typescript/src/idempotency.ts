@@ -1,17 +1,16 @@
-// Applies a call once for each idempotency key of the application. The call's transaction also creates a marker, which
-// is an ordinary key with a TTL. All clients write the same markers; the Rust client's `transaction/idempotency.rs`
-// explains the design.
+// Applies a call once for each idempotency key of the application. The call's commit includes the operation `once`,
+// with which the node stores a marker and recognizes a repeat.
 
 import type { Call } from './call.js';
 import type { Cluster } from './cluster.js';
-import { type Description, describeWrite, digestOf } from './digest.js';
+import { inBody } from './data.js';
 import type { Entry } from './entry.js';
-import { AlreadyApplied, KeyReused, OutcomeUnknown, RequestError, UnavailableError } from './errors.js';
+import { AlreadyApplied, OutcomeUnknown, RequestError, UnavailableError } from './errors.js';
 import { parseJson, stringifyJson } from './json.js';
-import { type Encoded, type Operation, encode } from './operations.js';
+import { type Encoded, type Operation, encode, ttlOf } from './operations.js';
 import { checkOptions } from './options.js';
 import { Source } from './source.js';
-import type { Transaction } from './transaction.js';
+import type { Transactor } from './transactor.js';
 
 /** An idempotency key with options. A plain string has the defaults. */
 export interface IdempotencyKey {
@@ -32,21 +31,16 @@ export interface Idempotent {
 }
 
 const KEY_BYTES_MAX = 255;
-const RESULT_BYTES_MAX = 64 << 10;
-/** The marker of release 0.4.0 and earlier, which matches every request. */
-const NO_DIGEST = '1';
 
 /** @internal */
 export class Marker {
   readonly #cluster: Cluster;
   readonly #key: string;
-  readonly #ttl: number;
-  readonly #request: Description[];
-  #digest: Promise<string> | undefined;
-  #storesResult = false;
-  #found: Entry | undefined;
+  /** The members of the operation, as JSON. */
+  readonly #members: string[];
+  #result: 'omitted' | 'stored' | 'returned' = 'omitted';
 
-  constructor(cluster: Cluster, given: string | IdempotencyKey, request: Description[] = []) {
+  constructor(cluster: Cluster, given: string | IdempotencyKey) {
     const options: IdempotencyKey = typeof given === 'object' ? given : { key: given };
     checkOptions('an idempotency key', options);
     const { key, prefix = '~idempotency/', ttl = 24 * 3600 } = options;
@@ -56,15 +50,25 @@ export class Marker {
     }
     this.#cluster = cluster;
     this.#key = prefix + key;
-    this.#ttl = ttl;
-    this.#request = request;
+    this.#members = [JSON.stringify({ ...inBody('key', this.#key), ttl: ttlOf(ttl) }).slice(1, -1)];
   }
 
-  /** Returns the marker of these writes. A deadline is left out, because it becomes another TTL in each call. */
-  static of(cluster: Cluster, { idempotencyKey }: Idempotent, writes: (Operation | Encoded)[]): Marker | undefined {
+  /** Returns the marker of an atomic batch. A deadline is left out, because it becomes another TTL in each call. */
+  static of(cluster: Cluster, { idempotencyKey }: Idempotent, operations: Operation[] = []): Marker | undefined {
     if (idempotencyKey === undefined) return undefined;
-    const encoded = writes.map((it) => ('op' in it ? encode({ ...it, expiresAt: undefined } as Operation) : it));
-    return new Marker(cluster, idempotencyKey, encoded.filter(({ isWrite }) => isWrite).map(describeWrite));
+    if (!operations.some((it) => 'expiresAt' in it)) return new Marker(cluster, idempotencyKey);
+    // The writes of `once` cannot have a spread add.
+    const stable = operations.map((it) => ({ ...it, op: it.op === 'addSpread' ? 'add' : it.op, expiresAt: undefined }));
+    return Marker.standingFor(cluster, { idempotencyKey }, stable as Operation[]);
+  }
+
+  /** Returns the marker of a call that stands for `writes`, but commits other operations. */
+  static standingFor(cluster: Cluster, { idempotencyKey }: Idempotent, writes: Operation[]): Marker | undefined {
+    if (idempotencyKey === undefined) return undefined;
+    const marker = new Marker(cluster, idempotencyKey);
+    marker.#members.push(`"writes":[${writes.map((it) => encode(it, true).json).join(',')}]`);
+    marker.#result = 'stored';
+    return marker;
   }
 
   /** Returns the marker of a transaction, which stores the result if the call names its request. */
@@ -73,9 +77,9 @@ export class Marker {
       if (request === undefined) return undefined;
       throw new TypeError('request of transact requires an idempotencyKey');
     }
-    const text = request === undefined ? '' : stringifyJson(request);
-    const marker = new Marker(cluster, idempotencyKey, [['transact', '', '', text]]);
-    marker.#storesResult = request !== undefined;
+    const marker = new Marker(cluster, idempotencyKey);
+    marker.#members.push(`"request":${request === undefined ? '{}' : stringifyJson(request)}`);
+    if (request !== undefined) marker.#result = 'returned';
     return marker;
   }
 
@@ -84,56 +88,41 @@ export class Marker {
     return (await new Source(this.#cluster).getAtomically(call, [this.#key]))[0];
   }
 
-  /** Buffers the marker. If it exists, throws an error for `recover`. */
-  async mark(transaction: Transaction): Promise<void> {
-    if ((this.#found = await transaction.get(this.#key))) throw new AlreadyApplied('the marker exists');
-    transaction.put(this.#key, await this.#digested(), { ttl: this.#ttl });
-  }
-
-  /** Adds the result to the marker. The first call returns it decoded too, so that a repeat cannot differ. */
-  async store<T>(transaction: Transaction, result: T): Promise<T> {
-    if (!this.#storesResult) return result;
-    const json = stringifyJson(result ?? null);
-    if (new TextEncoder().encode(json).length > RESULT_BYTES_MAX) {
-      throw new RequestError('the result of a request must have at most 64 KiB as JSON');
-    }
-    transaction.put(this.#key, `${await this.#digested()} ${json}`, { ttl: this.#ttl });
-    return parseJson(json) as T;
-  }
-
-  /** The write that creates the marker in an atomic batch, and fails if it exists. */
-  async operation(): Promise<Encoded> {
-    return encode({ op: 'put', key: this.#key, value: await this.#digested(), ifVersion: 0, ttl: this.#ttl });
-  }
-
   /** The version of the commit, which all its writes share, or 0 if it cannot be read. */
   async version(call: Call): Promise<number> {
     return (await this.read(call).catch(() => undefined))?.version ?? 0;
   }
 
-  /**
-   * Throws `error`, unless another call with the key has committed, because that call may be its cause. It returns only
-   * a stored result, and only a transaction with a request can have one.
-   */
-  async recover<T>(call: Call, error: unknown): Promise<T> {
-    const isUndecided = error instanceof OutcomeUnknown || error instanceof UnavailableError || call.isCanceled;
-    const found = (this.#found ??= isUndecided ? undefined : await this.read(call.renewed()));
-    if (!found) {
-      if (!(error instanceof AlreadyApplied)) throw error;
-      // The caller would take the transaction for done.
-      const message = 'cannot commit: the function must handle AlreadyApplied of an inner call';
-      throw new RequestError(message, { cause: error });
-    }
-    const [record, digest, key] = [found.text(), await this.#digested(), this.#key];
-    if (record.startsWith(`${digest} `)) return parseJson(record.slice(digest.length)) as T;
-    if (record !== digest && record !== NO_DIGEST) {
-      throw new KeyReused('the idempotency key was used for a different request', { key });
-    }
-    const action = 'treat the operation as done';
-    throw new AlreadyApplied('a call with this idempotency key has already committed', { key, action });
+  operation(...members: string[]): Encoded {
+    return { key: this.#key, isWrite: true, json: `{"once":{${[...this.#members, ...members].join(',')}}}` };
   }
 
-  #digested(): Promise<string> {
-    return (this.#digest ??= digestOf(this.#request));
+  /** Adds the marker to a commit. The first call returns the result decoded too, so that a repeat cannot differ. */
+  store<T>(operations: Encoded[], result: T): T {
+    const json = this.#result === 'omitted' ? undefined : stringifyJson(result ?? null);
+    operations.push(json === undefined ? this.operation() : this.operation(`"result":${json}`));
+    return json !== undefined && this.#result === 'returned' ? (parseJson(json) as T) : result;
+  }
+
+  /** Returns the result of the same request, or nothing if the key is unused. Otherwise it throws. */
+  async find<T>(call: Call, transactor: Transactor): Promise<{ result: T } | undefined> {
+    try {
+      await transactor.commit(call, [{ ...this.operation('"check_only":true'), isWrite: false }]);
+      return undefined;
+    } catch (error) {
+      const json = error instanceof AlreadyApplied && this.#result === 'returned' ? error.resultJson : undefined;
+      if (json === undefined) throw error;
+      return { result: parseJson(json) as T };
+    }
+  }
+
+  /** Throws `error`, unless another call with the key has committed, because that call may be its cause. */
+  async recover<T>(call: Call, transactor: Transactor, error: unknown): Promise<T> {
+    const isUndecided = error instanceof OutcomeUnknown || error instanceof UnavailableError || call.isCanceled;
+    const found = isUndecided ? undefined : await this.find<T>(call.renewed(), transactor);
+    if (found) return found.result;
+    if (!(error instanceof AlreadyApplied)) throw error;
+    // The caller would take the transaction for done.
+    throw new RequestError('cannot commit: the function must handle AlreadyApplied of an inner call', { cause: error });
   }
 }

@@ -250,7 +250,7 @@ export class Queue<T = unknown> {
   }
 
   async #send(sends: Encoded[], options: Idempotent & CallOptions): Promise<Wire['Result'][]> {
-    const marker = Marker.of(this.#cluster, options, sends);
+    const marker = Marker.of(this.#cluster, options);
     if (!marker) return this.#commit(sends, options);
     return this.#cluster.run(options, (call) => this.#transactor.commitOnce(call, sends, marker));
   }

@@ -139,11 +139,7 @@ export class Transactor {
 
   /** Like `commit`, but at most once for the marker. That comes last, so that the operations keep their positions. */
   async commitOnce(call: Call, operations: Encoded[], marker: Marker): Promise<Wire['Result'][]> {
-    try {
-      return (await this.commit(call, [...operations, await marker.operation()])).results.slice(0, -1);
-    } catch (error) {
-      return marker.recover(call, error);
-    }
+    return (await this.commit(call, [...operations, marker.operation()])).results.slice(0, -1);
   }
 
   async #runAttempt<T>(
@@ -161,10 +157,8 @@ export class Transactor {
       let result: T;
       let writes: Encoded[];
       try {
-        // The marker has its own handle, so that the checks for misuse see only the calls of `body`.
-        if (marker) await marker.mark(new Transaction(attempt));
         result = await call.race(new Transaction(attempt).run(body));
-        if (marker) result = await marker.store(new Transaction(attempt), result);
+        if (marker) result = marker.store(attempt.jobs, result);
         if (fence && attempt.writes.has(identity(fence.key))) await attempt.fetch([fence.key]);
         writes = await attempt.writeOperations();
       } catch (error) {

@@ -459,6 +459,7 @@ export interface components {
             operation?: number;
             outcome?: string;
             read_only?: boolean;
+            result_json?: string;
             retry?: boolean;
             retry_after_ms?: number;
             stale?: boolean;
@@ -783,6 +784,25 @@ export interface components {
         Nodes: {
             nodes: components["schemas"]["Member"][];
         };
+        OnceFields: {
+            check_only?: boolean;
+            key?: string | null;
+            key_base64?: string | null;
+            request?: unknown;
+            result?: unknown;
+            ttl?: number | string;
+            writes?: unknown[] | null;
+        };
+        OnceOperation: {
+            check_only?: boolean;
+            key?: string | null;
+            key_base64?: string | null;
+            op: "once";
+            request?: unknown;
+            result?: unknown;
+            ttl?: number | string;
+            writes?: unknown[] | null;
+        };
         OpenedSnapshot: {
             missing_shards: number[];
             snapshot: string;
@@ -821,7 +841,9 @@ export interface components {
             reschedule: components["schemas"]["RescheduleFields"];
         } | {
             check_job: components["schemas"]["CheckJobFields"];
-        } | components["schemas"]["PutOperation"] | components["schemas"]["DeleteOperation"] | components["schemas"]["GetOperation"] | components["schemas"]["CheckOperation"] | components["schemas"]["CheckRangeOperation"] | components["schemas"]["AddOperation"] | components["schemas"]["AddSpreadOperation"] | components["schemas"]["TouchOperation"] | components["schemas"]["PatchOperation"] | components["schemas"]["SendOperation"] | components["schemas"]["AckOperation"] | components["schemas"]["NackOperation"] | components["schemas"]["ExtendOperation"] | components["schemas"]["CancelOperation"] | components["schemas"]["RescheduleOperation"] | components["schemas"]["CheckJobOperation"];
+        } | {
+            once: components["schemas"]["OnceFields"];
+        } | components["schemas"]["PutOperation"] | components["schemas"]["DeleteOperation"] | components["schemas"]["GetOperation"] | components["schemas"]["CheckOperation"] | components["schemas"]["CheckRangeOperation"] | components["schemas"]["AddOperation"] | components["schemas"]["AddSpreadOperation"] | components["schemas"]["TouchOperation"] | components["schemas"]["PatchOperation"] | components["schemas"]["SendOperation"] | components["schemas"]["AckOperation"] | components["schemas"]["NackOperation"] | components["schemas"]["ExtendOperation"] | components["schemas"]["CancelOperation"] | components["schemas"]["RescheduleOperation"] | components["schemas"]["CheckJobOperation"] | components["schemas"]["OnceOperation"];
         Page: {
             check_range?: components["schemas"]["CheckedRange"];
             cursor: string | null;

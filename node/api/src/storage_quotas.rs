@@ -201,6 +201,7 @@ mod tests {
             waives_claim: false,
             from_snapshot: false,
             counters: Default::default(),
+            once: None,
         };
         let stored = v1::StoredJob { body: vec![0; 1_000].into(), attempts: 1, ..Default::default() };
         let stored = Bytes::from(stored.encode_to_vec());

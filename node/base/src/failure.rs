@@ -16,7 +16,7 @@ pub struct Failure {
     pub message: String,
     /// How long the caller should wait before a retry, in milliseconds; 0 = no advice.
     pub retry_after_ms: u32,
-    /// For `ConditionFailed`, the key's current version.
+    /// For `ConditionFailed`, the key's current version. For `AlreadyApplied`, the version of the first commit.
     pub current_version: u64,
     /// For `ConditionFailed`, the index of the failed operation in the request.
     pub operation: u32,
@@ -38,6 +38,8 @@ pub struct Failure {
     pub settled: bool,
     /// For `UniqueViolation`, the name of the index.
     pub unique_index: Option<Box<str>>,
+    /// For `AlreadyApplied`, the result that the first request has stored, if any.
+    pub result_json: Option<Box<str>>,
 }
 
 impl Failure {
@@ -83,6 +85,7 @@ impl Failure {
             partly_applied: false,
             settled: false,
             unique_index: None,
+            result_json: None,
         }
     }
 
@@ -231,6 +234,7 @@ impl Failure {
             idempotency_key_reused: error.idempotency_key_reused,
             lock_held: error.lock_held,
             unique_index: error.unique_index.map(String::into_boxed_str),
+            result_json: error.result_json.map(String::into_boxed_str),
         }
     }
 
@@ -251,6 +255,7 @@ impl Failure {
             read_only: self.read_only,
             rate_limited: self.code == ErrorCode::RateLimited,
             unique_index: self.unique_index.as_deref().map(str::to_owned),
+            result_json: self.result_json.as_deref().map(str::to_owned),
             ..Default::default()
         };
         let rule = error.retry_rule();

@@ -61,10 +61,18 @@ pub(super) async fn batch(
 pub(super) async fn anchored_batch(
     gateway: &Gateway,
     caller: &Caller,
-    request: v1::KeyBatch,
+    mut request: v1::KeyBatch,
     anchor: Option<&Anchor>,
     limit: Option<Duration>,
 ) -> Result<v1::KeyBatchReply, Failure> {
+    if let Some(once) = &request.once {
+        if !request.atomic {
+            return Err(Failure::invalid("once is only allowed in an atomic batch; set atomic to true"));
+        }
+        // Until `transact` removes it again, this operation limits, authorizes and routes the marker like any key.
+        *once.place_in(&mut request.operations).map_err(Failure::invalid)? =
+            once.to_operation(once.result.clone());
+    }
     let kind = if request.atomic { FrameKind::Transact } else { FrameKind::Batch };
     let mut meter = gateway.meter(caller, kind, request.operations.iter().filter_map(v1::Operation::key));
     meter.set_only_reads(!idempotency::has_writes(&request.operations) && request.spread_adds.is_empty());
@@ -213,7 +221,14 @@ async fn transact(
 ) -> Result<v1::KeyBatchReply, Failure> {
     let salt = queues::id_salt(caller, &request, named_anchor);
     let v1::KeyBatch {
-        mut operations, request_id, timeout_ms, lock_owner, coordinator_key, spread_adds, ..
+        mut operations,
+        request_id,
+        timeout_ms,
+        lock_owner,
+        coordinator_key,
+        spread_adds,
+        once,
+        ..
     } = request;
     let request_id = request_id.filter(|id| id.session != 0).map(atomic_id);
     if !coordinator_key.is_empty() && request_id.is_some_and(|id| !id.coordinate_by_key) {
@@ -246,6 +261,9 @@ async fn transact(
     let position = position.or(restored.map(|count| slice.range(count).first()));
     let position = named_anchor.map(Anchor::position).or(position);
     drop(routed);
+    if let Some(once) = &once {
+        operations[once.position as usize].operation = None;
+    }
     let request = v1::Transact {
         shard: position.map_or(slice, |position| SliceNumber::at(position, ring.slice_count())).0,
         operations,
@@ -258,6 +276,7 @@ async fn transact(
         copies_leases: false,
         spread_adds,
         total: None,
+        once,
         from_snapshot: false,
     };
     let results = gateway.execute_part(caller, &request, limit, scope).await?.results;

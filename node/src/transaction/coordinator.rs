@@ -206,6 +206,13 @@ impl<H: Host> Coordinator<H> {
             }
             result => result,
         };
+        let result = match result {
+            // This follows the lookup of earlier copies, so that a retry does not take its own commit for a repeat.
+            Err(failure) if transaction.once.is_some() => {
+                Err(Box::pin(or_repeat(&self.host, request, failure)).await)
+            }
+            result => result,
+        };
         match result {
             Ok(results) => {
                 let served_by = self.host.inspect(request.shard, |shard| shard.served_by());
@@ -440,6 +447,20 @@ impl<H: Host> Coordinator<H> {
             AttemptError::PatchRejected { position, error } => patch_failed(position, error),
             AttemptError::Stale { .. } | AttemptError::Violation { .. } => conflict(),
         })
+    }
+}
+
+/// Replaces a final failure if the transaction's marker exists. The request that has created the marker may be the
+/// cause, for example by spending a balance, and a transaction reports only one of its failed operations.
+async fn or_repeat(host: &impl Host, request: &Request, failure: Failure) -> Failure {
+    let is_final = !failure.describes_only_attempt() && failure.code != ErrorCode::UnknownOutcome;
+    let Some((once, key)) = request.transaction.marker().filter(|_| is_final) else { return failure };
+    let timeout_ms = timeout_ms(request.deadline.since(host.now()));
+    match send(host, v1::Get { key: key.clone(), timeout_ms, ..v1::Get::default() }, Tenant::default()).await
+    {
+        Ok(marker) if marker.found => once.repeated(&marker.value, marker.version),
+        Ok(_) => failure,
+        Err(unread) => unread.retryable(format!("cannot read the idempotency key: {}", unread.message)),
     }
 }
 

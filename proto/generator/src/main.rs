@@ -48,7 +48,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         file.source_code_info = None;
     }
     fs::write(out.join("services.bin"), published.encode_to_vec())?;
-    prost_build::Config::new().bytes(["."]).out_dir(&out).compile_fds(descriptors)?;
+    // Few requests have the field `once`, so it must not enlarge the others.
+    prost_build::Config::new().bytes(["."]).boxed("once").out_dir(&out).compile_fds(descriptors)?;
     // prost omits `Eq` and `Hash` from a message with a list of messages. No message has a float or a map, so all can
     // have them.
     let native = out.join("krita.v1.rs");

@@ -977,6 +977,38 @@ pub struct Transact {
     /// For gets: the client could not prove its own reads of the leaders, so read the keys from a snapshot at once.
     #[prost(bool, tag = "82")]
     pub from_snapshot: bool,
+    /// Makes the transaction apply at most once for an application's idempotency key.
+    #[prost(message, optional, boxed, tag = "90")]
+    pub once: ::core::option::Option<::prost::alloc::boxed::Box<OperationOnce>>,
+}
+/// Creates a marker: an ordinary key with a digest of the request, and the result. If the marker exists, the transaction
+/// fails with ALREADY_APPLIED, or with KEY_REUSED if its request differs, ahead of any other failure. Requires read and
+/// write permission on the key.
+///
+/// Like a spread add, it stands in the place of an empty Operation, which a node of an earlier release rejects.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OperationOnce {
+    /// The zero-based position of that empty operation.
+    #[prost(uint32, tag = "1")]
+    pub position: u32,
+    /// The marker's key. Krita's clients put `~idempotency/` before an idempotency key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+    /// The marker's TTL in milliseconds; not set = 24 hours.
+    #[prost(uint64, optional, tag = "3")]
+    pub ttl_ms: ::core::option::Option<u64>,
+    /// JSON text that identifies the request. If this and `writes` are empty, the transaction's own writes do.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub request: ::prost::bytes::Bytes,
+    /// Instead of `request`: the operations that the transaction stands for. They are not executed.
+    #[prost(message, repeated, tag = "5")]
+    pub writes: ::prost::alloc::vec::Vec<Operation>,
+    /// JSON text of at most 64 KiB, which a repeat gets in `Error.result_json`; empty = none.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub result: ::prost::bytes::Bytes,
+    /// Only fail as a repeat would, and store nothing. The transaction must have no other operation.
+    #[prost(bool, tag = "7")]
+    pub check_only: bool,
 }
 /// The transaction committed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2033,7 +2065,7 @@ pub struct Error {
     /// Suggested delay before a retry, in milliseconds; 0 = no suggestion.
     #[prost(uint32, tag = "3")]
     pub retry_after_ms: u32,
-    /// CONDITION_FAILED: the key's current version (0 = the key does not exist).
+    /// CONDITION_FAILED: the key's current version (0 = the key does not exist). ALREADY_APPLIED: the first commit's.
     #[prost(uint64, tag = "4")]
     pub current_version: u64,
     /// The zero-based position of the operation whose condition or add failed, or that was `contended`.
@@ -2069,6 +2101,9 @@ pub struct Error {
     /// INVALID_ARGUMENT: the key of `operation` is a held lock, which no plain write changes. Since release 0.5.0.
     #[prost(bool, tag = "14")]
     pub lock_held: bool,
+    /// ALREADY_APPLIED: the result that the first request has stored, if any. A gRPC status omits one above 1 KiB.
+    #[prost(string, optional, tag = "90")]
+    pub result_json: ::core::option::Option<::prost::alloc::string::String>,
     /// Set if the error is RATE_LIMITED. Release 0.4.0 then sends the `code` OVERLOADED in the native protocol.
     #[prost(bool, tag = "48")]
     pub rate_limited: bool,
@@ -7922,6 +7957,9 @@ pub struct KeyBatch {
     /// With `atomic`: one for each empty element of `operations`, in order; see OperationAddSpread.
     #[prost(message, repeated, tag = "9")]
     pub spread_adds: ::prost::alloc::vec::Vec<OperationAddSpread>,
+    /// With `atomic`: makes the batch apply at most once for an application's idempotency key.
+    #[prost(message, optional, boxed, tag = "10")]
+    pub once: ::core::option::Option<::prost::alloc::boxed::Box<OperationOnce>>,
 }
 /// One outcome per operation, in order.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -113,11 +113,7 @@ pub(super) fn run(
             let changed = operations.len() + jobs;
             let client = target.client()?;
             if let Some(key) = once {
-                let mut result = client.commit_once(key, contents.clone());
-                if let Err(Error::ConditionFailed { operation, .. }) = &mut result {
-                    // The key's marker precedes the checks.
-                    *operation -= usize::from(*operation > operations.len());
-                }
+                let result = client.commit_once(key, contents.clone());
                 let once = result.map_err(|error| with_failed_key(error, operations, checks))?;
                 return idempotency::show(once, print);
             }

@@ -15,7 +15,7 @@ from typing import Any, Generic, TypeVar
 from . import _calls, _json, _native, _tokens
 from ._documents import BaseQueries, QueriesMethods, RangeAndIndexMethods
 from ._filters import Where, filter_of
-from ._idempotency import IdempotencyKey, Marker, digest_of
+from ._idempotency import IdempotencyKey, Marker
 from ._increments import split_patch
 from ._jobs import QueueInfo, queue_info_of
 from ._options import given, guarded
@@ -311,8 +311,9 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         await self._await_watches([key], timeout)
         expiry = (ttl, keep_ttl, expires_at)
         if idempotency_key is not None:
-            marker = Marker(self, self._handle, idempotency_key, timeout, digest_of(Put(key, value, **given(ttl=ttl))))
-            return await marker.put(lambda attempt: attempt.put(key, value, if_version, if_value, expiry))
+            options = given(if_version=if_version, if_value=if_value, ttl=ttl, expires_at=expires_at)
+            put = Put(key, value, keep_ttl=keep_ttl, **options)
+            return await Marker(self, self._handle, idempotency_key, timeout).write(put)
         return await self._run(self._handle.put(key, value, if_version, if_value, expiry, timeout))
 
     @guarded
@@ -338,9 +339,9 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         await self._await_watches([key], timeout)
         expiry = (ttl, keep_ttl, expires_at)
         if idempotency_key is not None:
-            text = _json.dumps(value)
-            marker = Marker(self, self._handle, idempotency_key, timeout, digest_of(Put(key, text, **given(ttl=ttl))))
-            return await marker.put(lambda attempt: attempt.put(key, text, if_version, None, expiry))
+            options = given(if_version=if_version, ttl=ttl, expires_at=expires_at)
+            put = Put(key, _json.dumps(value), keep_ttl=keep_ttl, **options)
+            return await Marker(self, self._handle, idempotency_key, timeout).write(put)
         return await self._run(self._handle.put(key, _json.dumps(value), if_version, None, expiry, timeout))
 
     @guarded
@@ -375,8 +376,7 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         if idempotency_key is not None:
             marker = Marker(self, self._handle, idempotency_key, timeout)
             options = given(if_version=if_version, if_value=if_value, ttl=ttl)
-            await marker.commit([Patch(key, patch, create=create, if_exists=if_exists, **options)])
-            return await marker.version()
+            return await marker.write(Patch(key, patch, create=create, if_exists=if_exists, **options))
         arguments = (split_patch(patch), if_exists or not create, ttl)
         return await self._run(self._handle.patch(key, arguments, if_version, if_value, timeout))
 
@@ -424,8 +424,8 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         """Deletes a key and returns whether it existed. Conditions and errors are the same as for :meth:`put`."""
         await self._await_watches([key], timeout)
         if idempotency_key is not None:
-            marker = Marker(self, self._handle, idempotency_key, timeout, digest_of(Delete(key)))
-            return await marker.delete(key, if_version, if_value)
+            marker = Marker(self, self._handle, idempotency_key, timeout)
+            return await marker.delete(Delete(key, **given(if_version=if_version, if_value=if_value)))
         return await self._run(self._handle.delete(key, if_version, if_value, timeout))
 
     @guarded
@@ -457,8 +457,8 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
         """
         await self._await_watches([key], timeout)
         if idempotency_key is not None:
-            marker = Marker(self, self._handle, idempotency_key, timeout, digest_of(Add(key, delta, **given(ttl=ttl))))
-            return await marker.add(key, delta, at_least, at_most, ttl)
+            marker = Marker(self, self._handle, idempotency_key, timeout)
+            return await marker.add(Add(key, delta, **given(at_least=at_least, at_most=at_most, ttl=ttl)))
         return await self._run(self._handle.add(key, delta, at_least, at_most, ttl, timeout))
 
     @guarded

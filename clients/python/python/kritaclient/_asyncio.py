@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 from . import _calls, _native
@@ -176,11 +176,12 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
         marker = Marker.of_transaction(self, self._handle, idempotency_key, request, timeout)
         if marker is None:
             return await self._transact(body, fence, None, timeout)
+        if found := await marker.find():
+            return cast(T, found[0])
         try:
             return await self._transact(body, fence, marker, timeout)
         except Exception as error:
-            first: T = await marker.recover(error)
-            return first
+            return cast(T, await marker.recover(error))
 
     async def _transact(
         self,
@@ -194,8 +195,6 @@ class AsyncKritaClient(ClientMethods["AsyncScan", AsyncIterator[Data], "AsyncSna
             current = attempt
             transaction = AsyncTransaction(self, current)
             try:
-                if marker is not None:
-                    await marker.mark(current)
                 result = await transaction._call(body)
                 if marker is not None:
                     result = marker.store(current, result)

@@ -6,7 +6,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from . import _calls, _native
 from ._api import BaseClient, BaseSnapshot, ClientMethods, SnapshotMethods
@@ -281,11 +281,12 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
         marker = Marker.of_transaction(self, self._handle, idempotency_key, request, timeout)
         if marker is None:
             return self._transact(body, fence, None, timeout)
+        if found := marker.find_blocking():
+            return cast(T, found[0])
         try:
             return self._transact(body, fence, marker, timeout)
         except Exception as error:
-            first: T = marker.recover_blocking(error)
-            return first
+            return cast(T, marker.recover_blocking(error))
 
     def _transact(
         self, body: Callable[[Transaction], T], fence: BaseLock | None, marker: Marker | None, timeout: float | None
@@ -295,8 +296,6 @@ class KritaClient(BaseClient["Scan", Iterator[Data], "Snapshot", Watch, Query[It
             current = attempt
             transaction = Transaction(self, current)
             try:
-                if marker is not None:
-                    marker.mark_blocking(current)
                 result = transaction._call(body)
                 if marker is not None:
                     result = marker.store(current, result)

@@ -24,7 +24,7 @@ from . import _hints, _json, _native
 from ._codecs import Json
 from ._increments import Increment, split_patch
 from ._records import BufferedPatchOptions, Namespace, PatchOptions
-from ._values import Data, Value
+from ._values import Data, Patch, Value
 from .errors import ConditionFailed, Contention, DeadlineExceeded, OutOfBounds, RequestError, WriteConditionFailed
 
 _ATTEMPTS_MAX = 1000
@@ -113,6 +113,11 @@ class Attempts:
         stays_valid = only_increments and _requires_key(options)
         #: Whether the next attempt reads and writes conditionally. If not, it sends the patch.
         self.must_read = not (is_independent and (stays_valid or _is_complete(namespace, key, patch)))
+
+    def operation(self, patch: Mapping[str, object]) -> Patch:
+        """Returns the patch as the caller has asked for it."""
+        options = {name: it for name, it in self._options.items() if name not in ("timeout", "idempotency_key")}
+        return Patch(self._key, patch, **options)
 
     def options(self) -> dict[str, Any]:
         """Returns the options for sending the patch."""

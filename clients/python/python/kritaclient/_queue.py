@@ -10,7 +10,7 @@ from typing import Any, Generic, TypeVar, overload
 from . import _calls, _jobs, _native
 from ._claim import Claim, ending
 from ._codecs import Codec
-from ._idempotency import IdempotencyKey, Marker, digest_of
+from ._idempotency import IdempotencyKey, Marker
 from ._jobs import JobArguments, JobInfo, JobState, JobStatus, NewJob, QueueInfo, QueueSettings, Update
 from ._options import given, guarded
 from ._running import Runner, blocking
@@ -254,8 +254,11 @@ class BaseQueue(Runner, Generic[JobT]):
         await self._client._await_watches([(self.name, None, None)], timeout)
         if key is None:
             return await self._run(self._queue.send(jobs, timeout))
-        marker = Marker(self, self._handle, key, timeout, digest_of(queue=self.name, jobs=jobs))
-        return await marker.write(lambda attempt: attempt.send_jobs(self.name, jobs))
+
+        async def send(attempt: _native.Attempt) -> list[str]:
+            return attempt.send_jobs(self.name, jobs)
+
+        return await Marker(self, self._handle, key, timeout).transact(send)
 
     @overload
     def within(self, transaction: AsyncTransaction) -> AsyncQueueTransaction: ...

@@ -43,7 +43,7 @@ from ._records import (
 )
 from ._running import UntilNone
 from ._transaction import AsyncTransaction, TracksCalls, Transaction
-from ._values import Bytes, Item, Patch
+from ._values import Bytes, Item
 from ._watch import AsyncWatch, Watch
 from ._without_jobs import countdown, documents, has_jobs
 from .errors import ConditionFailed
@@ -133,7 +133,7 @@ class Typed(TypedReader[T]):
         check_arguments("patch", options.items())
         attempts = _patching.Attempts(self._namespace, stored, patch, options)
         if (once := options.get("idempotency_key")) is not None:
-            once = bound(once, Patch(stored, patch, **given(ttl=options.get("ttl"))))
+            once = bound(once, attempts.operation(patch))
         write = given(**_patching.expiry(options), idempotency_key=once)
         while attempts.must_read:
             current = self._client.get(stored, timeout=attempts.timeout())
@@ -149,7 +149,7 @@ class Typed(TypedReader[T]):
                 return self._client.put(stored, value, if_version=version, timeout=attempts.timeout(), **write)
             except ConditionFailed as conflict:
                 time.sleep(attempts.record_conflict(conflict))
-        return self._client.patch(stored, patch, **attempts.options())
+        return self._client.patch(stored, patch, **attempts.options() | given(idempotency_key=once))
 
     def delete(self, key: Bytes, **options: Unpack[ChangeOptions]) -> bool:
         """See :meth:`kritaclient.KritaClient.delete`."""
@@ -343,7 +343,7 @@ class AsyncTyped(AsyncTypedReader[T]):
         check_arguments("patch", options.items())
         attempts = _patching.Attempts(self._namespace, stored, patch, options)
         if (once := options.get("idempotency_key")) is not None:
-            once = bound(once, Patch(stored, patch, **given(ttl=options.get("ttl"))))
+            once = bound(once, attempts.operation(patch))
         write = given(**_patching.expiry(options), idempotency_key=once)
         while attempts.must_read:
             current = await self._client.get(stored, timeout=attempts.timeout())
@@ -359,7 +359,7 @@ class AsyncTyped(AsyncTypedReader[T]):
                 return await self._client.put(stored, value, if_version=version, timeout=attempts.timeout(), **write)
             except ConditionFailed as conflict:
                 await asyncio.sleep(attempts.record_conflict(conflict))
-        return await self._client.patch(stored, patch, **attempts.options())
+        return await self._client.patch(stored, patch, **attempts.options() | given(idempotency_key=once))
 
     async def delete(self, key: Bytes, **options: Unpack[ChangeOptions]) -> bool:
         """See :meth:`kritaclient.KritaClient.delete`."""

@@ -504,6 +504,31 @@ class QuotaExceeded(NotApplied):
     exit_code = 1
 
 
+class AlreadyApplied(KritaError):
+    """Treat the operation as done."""
+
+    code = 28
+    name = "ALREADY_APPLIED"
+    advice = "treat the operation as done"
+    retryable = False
+    exit_code = 1
+
+    #: The version of the first commit.
+    version: int = 0
+    #: The result of the first call as JSON text, such as the sum of an add, if that call has stored one.
+    result_json: str | None = None
+
+
+class KeyReused(NotApplied):
+    """Give each request an idempotency key of its own."""
+
+    code = 29
+    name = "KEY_REUSED"
+    advice = "give each request an idempotency key of its own"
+    retryable = False
+    exit_code = 1
+
+
 class LockLost(NotApplied):
     """The lock that fences a transaction was lost or released. Stop the work, or acquire the lock again."""
 
@@ -545,20 +570,6 @@ class ManyFailed(KritaError):
     def errors(self) -> list[KritaError]:
         """The errors of the operations that failed."""
         return [result for result in self.results if isinstance(result, KritaError)]
-
-
-class KeyReused(NotApplied):
-    """The idempotency key was used for a different request. This one wrote nothing."""
-
-    name = "KEY_REUSED"
-    advice = "give each request a key of its own"
-
-
-class AlreadyApplied(KritaError):
-    """Another call with the same idempotency key has committed, so this one wrote nothing."""
-
-    name = "ALREADY_APPLIED"
-    advice = "treat the operation as done"
 
 
 class ValueOmitted(KritaError):
@@ -603,6 +614,8 @@ BY_CODE: dict[int, type[KritaError]] = {
     25: NotANumber,
     26: QuotaExceeded,
     27: RateLimited,
+    28: AlreadyApplied,
+    29: KeyReused,
 }
 
 

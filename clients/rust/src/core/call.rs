@@ -336,6 +336,7 @@ impl Call {
                     | Error::JobLost { .. }
                     | Error::QueueFull(_)
                     | Error::Contention(_)
+                    | Error::AlreadyApplied { .. }
                     | Error::KeyReused(_)
                     | Error::QuotaExceeded(_)
                     | Error::Codec(_)

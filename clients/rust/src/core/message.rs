@@ -204,6 +204,11 @@ impl ServerError {
             Error::JobLost { detail, .. } => {
                 Error::JobLost { operation: self.message.operation as usize, detail }
             }
+            Error::AlreadyApplied { detail, .. } => Error::AlreadyApplied {
+                version: self.message.current_version,
+                result_json: self.message.result_json.clone(),
+                detail,
+            },
             other => other,
         }
     }

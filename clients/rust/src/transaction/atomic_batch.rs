@@ -34,6 +34,14 @@ impl Client {
     /// # Errors
     /// The same as for [`Client::commit_batch`], and [`Error::JobLost`](crate::Error::JobLost).
     pub async fn commit_atomic(&self, batch: AtomicBatch) -> Result<()> {
+        self.commit_with(batch, None).await
+    }
+
+    pub(super) async fn commit_with(
+        &self,
+        batch: AtomicBatch,
+        once: Option<Box<v1::OperationOnce>>,
+    ) -> Result<()> {
         let AtomicBatch { operations, checks, ranges, queries, sends, updates } = batch;
         let (cluster, mut ids) = (self.cluster(), self.job_ids());
         let mut jobs: Vec<v1::Operation> = sends
@@ -41,7 +49,7 @@ impl Client {
             .map(|(queue, job)| job.into_operation(&queue, ids.next_id()))
             .collect::<Result<_>>()?;
         jobs.extend(updates.iter().map(|(queue, receipt, update)| update.to_operation(queue, receipt)));
-        let mut commit = Commit::with_queries(checks, ranges, queries, operations, jobs)?;
+        let mut commit = Commit::with_queries(checks, ranges, queries, operations, jobs, once)?;
         let exchange = cluster.with_context(|context| commit.request(context.hot_keys));
         let response = cluster.exchange(exchange, self.timeout()).await;
         cluster.with_context(|context| commit.received(response, context.hot_keys))

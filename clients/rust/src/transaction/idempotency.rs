@@ -1,30 +1,24 @@
 //! Applies a transaction once for each idempotency key of the application, also across crashes and processes.
 //!
-//! The transaction also creates a *marker*: an ordinary key with a TTL, which permissions, backups and erasure cover
-//! like any other. The nodes' records of retry keys cannot serve here, because they bind one exact commit and record
-//! its conflicts, whereas each attempt commits another request.
-//!
-//! All clients write the same markers: the request's digest, and then a space and the result as JSON if the caller has
-//! named the request. The nodes see only a put, so this holds at every feature version.
+//! The commit includes the operation `once`, with which the node stores a *marker* and recognizes a repeat.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::error::ErrorCode;
+use krita_proto::v1;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{AtomicBatch, Transaction, digest_of_request};
+use super::{AtomicBatch, Transaction, TransactionAttempt};
 use crate::client::Client;
 use crate::codec::{decode_json, encode_json};
-use crate::error::{Detail, Error, Result};
-use crate::expiry::ExpiringPut;
-use crate::types::{BatchOperation, Condition};
+use crate::core::batch::Plannable as _;
+use crate::error::{Error, Result};
+use crate::expiry::ttl_ms;
+use crate::types::BatchOperation;
 
 const KEY_BYTES_MAX: usize = 255;
-const RESULT_BYTES_MAX: usize = 64 << 10;
-/// The marker of release 0.4.0 and earlier, which matches every request.
-const NO_DIGEST: &[u8] = b"1";
 
 /// The application's name for one operation, such as a payment's ID. Strings convert into it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -82,20 +76,50 @@ impl From<String> for IdempotencyKey {
     }
 }
 
+/// The operation `once` of one call, for language bindings. A repeat fails with [`Error::AlreadyApplied`].
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct Marker(Box<v1::OperationOnce>);
+
+impl Marker {
+    /// The marker `key` for a `request` in JSON, or else for `writes`, or else for the writes of its own commit.
+    pub fn new(key: Bytes, ttl: Duration, request: Bytes, writes: &[BatchOperation]) -> Result<Self> {
+        let writes = writes.iter().map(|it| it.to_wire().map(|it| v1::Operation { operation: Some(it) }));
+        let (writes, ttl_ms) = (writes.collect::<Result<_>>()?, Some(ttl_ms(ttl)?));
+        Ok(Self(Box::new(v1::OperationOnce { key, ttl_ms, request, writes, ..Default::default() })))
+    }
+
+    /// Fails if the key is used, and writes nothing.
+    pub async fn check(mut self, client: &Client) -> Result<()> {
+        self.0.check_only = true;
+        self.commit(client, AtomicBatch::default()).await
+    }
+
+    /// Commits the batch with this marker.
+    pub async fn commit(self, client: &Client, batch: AtomicBatch) -> Result<()> {
+        client.commit_with(batch, Some(self.0)).await
+    }
+
+    /// Adds this marker to the attempt's commit. `result` is JSON, or empty.
+    pub fn store(mut self, attempt: &TransactionAttempt, result: Bytes) {
+        self.0.result = result;
+        attempt.write(|attempt| attempt.once = Some(self.0));
+    }
+}
+
 /// Encodes and decodes a stored result.
 type ResultCodec<T> = (fn(&T) -> Result<Bytes>, fn(&[u8]) -> Result<T>);
 
-/// The marker of one call.
-pub(crate) struct Marker<T> {
-    name: Bytes,
-    ttl: Duration,
-    digest: String,
+/// The steps around the function of a transaction with an idempotency key.
+pub(crate) struct MarkedTransaction<T> {
+    marker: Marker,
     codec: Option<ResultCodec<T>>,
 }
 
-impl<T> Marker<T> {
-    pub(crate) fn new(key: &IdempotencyKey, digest: String) -> Result<Self> {
-        Ok(Self { name: key.marker()?, ttl: key.ttl, digest, codec: None })
+impl<T> MarkedTransaction<T> {
+    /// Functions cannot be compared, so all transactions without a request have the same one.
+    pub(crate) fn new(key: &IdempotencyKey) -> Result<Self> {
+        Ok(Self { marker: Marker::new(key.marker()?, key.ttl, "{}".into(), &[])?, codec: None })
     }
 
     pub(crate) fn of_request(key: &IdempotencyKey, request: &(impl Serialize + ?Sized)) -> Result<Self>
@@ -103,50 +127,39 @@ impl<T> Marker<T> {
         T: Serialize + DeserializeOwned,
     {
         let codec: ResultCodec<T> = (|result| encode_json(result), decode_json::<T>);
-        Ok(Self { codec: Some(codec), ..Self::new(key, digest_of_request(&encode_json(request)?))? })
+        Ok(Self {
+            marker: Marker::new(key.marker()?, key.ttl, encode_json(request)?, &[])?,
+            codec: Some(codec),
+        })
     }
 
-    /// Buffers the marker. If it exists, returns the call's outcome instead.
-    pub(crate) async fn mark(&self, transaction: &mut Transaction) -> Result<Option<Once<T>>> {
-        if let Some(found) = transaction.get(self.name.clone()).await? {
-            return self.repeat(&found).map(Some);
-        }
-        transaction.put_expiring(self.name.clone(), self.digest.clone(), self.ttl);
-        Ok(None)
+    /// Returns the call's outcome if the key is used.
+    pub(crate) async fn find(&self, client: &Client) -> Result<Option<Once<T>>> {
+        self.marker.clone().check(client).await.err().map(|error| self.repeat(error)).transpose()
     }
 
-    /// Adds the result to the marker. The first call returns the decoded result too, so that a repeat cannot differ.
-    pub(crate) fn store(&self, transaction: &mut Transaction, result: T) -> Result<Once<T>> {
-        let Some((encode, decode)) = self.codec else { return Ok(Once::Applied(result)) };
-        let json = encode(&result)?;
-        if json.len() > RESULT_BYTES_MAX {
-            return Err(Error::invalid("the result of a request must have at most 64 KiB as JSON"));
-        }
-        let record = [self.digest.as_bytes(), b" ".as_slice(), &json[..]].concat();
-        transaction.put_expiring(self.name.clone(), record, self.ttl);
-        decode(&json).map(Once::Applied)
+    /// Adds the marker to the commit. The first call returns the decoded result too, so that a repeat cannot differ.
+    pub(crate) fn store(&self, transaction: &Transaction, result: T) -> Result<Once<T>> {
+        let json = self.codec.map_or_else(|| Ok(Bytes::new()), |(encode, _)| encode(&result))?;
+        self.marker.clone().store(transaction.attempt(), json.clone());
+        self.codec.map_or(Ok(result), |(_, decode)| decode(&json)).map(Once::Applied)
     }
 
-    /// Replaces a failure if another call with the key has committed. That call may be its cause, for example by
-    /// acknowledging the same job, and a commit reports only one of its failed operations.
+    /// Replaces a failure if another call with the key has committed, because the function may have seen its writes.
     pub(crate) async fn recover(&self, client: &Client, result: Result<Once<T>>) -> Result<Once<T>> {
         let error = match result {
             Ok(_) | Err(Error::UnknownOutcome(_) | Error::Unavailable(_)) => return result,
+            Err(error @ Error::AlreadyApplied { .. }) => return self.repeat(error),
             Err(error) => error,
         };
-        let found = client.get_together(vec![self.name.clone()]).await?.pop().flatten();
-        self.repeat(&found.ok_or(error)?.value)
+        self.find(client).await?.ok_or(error)
     }
 
-    fn repeat(&self, found: &[u8]) -> Result<Once<T>> {
-        match (found.strip_prefix(self.digest.as_bytes()), self.codec) {
-            (Some([b' ', json @ ..]), Some((_, decode))) => decode(json).map(Once::Applied),
-            (None, _) if found != NO_DIGEST => {
-                let message =
-                    "cannot apply the request: its idempotency key was used for a different request";
-                Err(Error::KeyReused(Detail::new(ErrorCode::InvalidArgument, message)))
-            }
-            _ => Ok(Once::AlreadyApplied),
+    fn repeat(&self, error: Error) -> Result<Once<T>> {
+        let Error::AlreadyApplied { result_json, .. } = error else { return Err(error) };
+        match result_json.zip(self.codec) {
+            Some((json, (_, decode))) => decode(json.as_bytes()).map(Once::Applied),
+            None => Ok(Once::AlreadyApplied),
         }
     }
 }
@@ -163,8 +176,8 @@ impl Client {
         key: impl Into<IdempotencyKey>,
         body: impl AsyncFnMut(&mut Transaction) -> Result<T>,
     ) -> Result<Once<T>> {
-        let marker = Marker::new(&key.into(), digest_of_request(b""))?;
-        self.transact_marked(marker, body).await
+        let marked = MarkedTransaction::new(&key.into())?;
+        self.transact_marked(marked, body).await
     }
 
     /// Like [`Client::transact_once`], for the `request` that `body` carries out. It stores the result as JSON, and a
@@ -178,47 +191,42 @@ impl Client {
         request: &(impl Serialize + ?Sized),
         body: impl AsyncFnMut(&mut Transaction) -> Result<T>,
     ) -> Result<Once<T>> {
-        let marker = Marker::of_request(&key.into(), request)?;
-        self.transact_marked(marker, body).await
+        let marked = MarkedTransaction::of_request(&key.into(), request)?;
+        self.transact_marked(marked, body).await
     }
 
     async fn transact_marked<T>(
         &self,
-        marker: Marker<T>,
+        marked: MarkedTransaction<T>,
         mut body: impl AsyncFnMut(&mut Transaction) -> Result<T>,
     ) -> Result<Once<T>> {
+        if let Some(repeat) = marked.find(self).await? {
+            return Ok(repeat);
+        }
         let mut transaction = Transaction::begin(self);
         let result = loop {
-            let result = match marker.mark(&mut transaction).await.transpose() {
-                Some(repeat) => repeat,
-                None => {
-                    let returned = body(&mut transaction).await;
-                    returned.and_then(|result| marker.store(&mut transaction, result))
-                }
-            };
+            let returned = body(&mut transaction).await;
+            let result = returned.and_then(|result| marked.store(&transaction, result));
             match transaction.finish(&result).await {
                 Ok(Some(next)) => transaction = next,
                 Ok(None) => break result,
                 Err(error) => break Err(error),
             }
         };
-        marker.recover(self, result).await
+        marked.recover(self, result).await
     }
 
     /// Like [`Client::commit_atomic`], but commits at most once for `key`; see [`Client::transact_once`].
     ///
     /// # Errors
-    /// [`Error::KeyReused`] if the key was used for other writes, and those of [`Client::commit_atomic`]. Their
-    /// operation index counts the key's marker as the last of the writes.
-    pub async fn commit_once(
-        &self,
-        key: impl Into<IdempotencyKey>,
-        mut batch: AtomicBatch,
-    ) -> Result<Once<()>> {
-        let marker = Marker::new(&key.into(), batch.digest()?)?;
-        let put = ExpiringPut::new(marker.name.clone(), marker.digest.clone(), marker.ttl);
-        batch.operations.push(BatchOperation::Put(put.condition(Condition::IfVersion(0))));
-        marker.recover(self, self.commit_atomic(batch).await.map(Once::Applied)).await
+    /// [`Error::KeyReused`] if the key was used for other writes, and those of [`Client::commit_atomic`].
+    pub async fn commit_once(&self, key: impl Into<IdempotencyKey>, batch: AtomicBatch) -> Result<Once<()>> {
+        let key: IdempotencyKey = key.into();
+        let marker = Marker::new(key.marker()?, key.ttl, Bytes::new(), &[])?;
+        match marker.commit(self, batch).await {
+            Err(Error::AlreadyApplied { .. }) => Ok(Once::AlreadyApplied),
+            result => result.map(Once::Applied),
+        }
     }
 
     /// Whether a call with `key` has committed within its TTL. After `false`, one that is in flight can still commit.

@@ -3,7 +3,6 @@
 mod atomic_batch;
 mod batch;
 mod counters;
-mod digest;
 mod driver;
 mod idempotency;
 
@@ -17,10 +16,9 @@ use serde::Serialize;
 
 pub use self::atomic_batch::AtomicBatch;
 pub use self::batch::{StepResult, TransactionStep};
-pub use self::digest::digest_of_request;
 pub use self::driver::TransactionAttempt;
-pub(crate) use self::idempotency::Marker;
-pub use self::idempotency::{IdempotencyKey, Once};
+pub(crate) use self::idempotency::MarkedTransaction;
+pub use self::idempotency::{IdempotencyKey, Marker, Once};
 use crate::aggregate::Aggregates;
 use crate::client::Client;
 use crate::codec::encode_json;

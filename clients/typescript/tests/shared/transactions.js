@@ -216,11 +216,14 @@ test('a write with an idempotency key applies once, and a failure leaves the key
   assert.equal(await db.wasApplied('debit'), false);
   assert.equal(await db.put('keyed/n', '7', { idempotencyKey: 'put' }), (await db.get('keyed/n')).version);
   assert.equal(await debit(), 0n);
-  await assert.rejects(debit(), krita.AlreadyApplied);
+  assert.equal((await rejection(debit(), krita.AlreadyApplied)).resultJson, '0');
+  const expiring = { expiresAt: new Date(Date.now() + 600_000), idempotencyKey: 'expiring' };
+  await db.put('keyed/expiring', '', expiring);
+  await assert.rejects(db.put('keyed/expiring', '', expiring), krita.AlreadyApplied);
   assert.equal(await db.delete('keyed/n', { idempotencyKey: { key: 'k', prefix: 'keyed/', ttl: 600 } }), true);
   const stored = await texts('keyed/n', 'keyed/k', '~idempotency/debit');
-  const lengths = stored.map((text) => text?.length);
-  assert.deepEqual(lengths, [undefined, 64, 64]);
+  const results = stored.map((text) => text?.split(' ')[1]);
+  assert.deepEqual(results, [undefined, 'true', '0']);
 });
 
 test('patches, atomic batches and sends with an idempotency key apply once', async () => {
@@ -269,13 +272,11 @@ test("a write follows each error's rule, even if it does not know the code", asy
       const key = `rules/${crypto.randomUUID()}`;
       const body = { error: { message: '', retry, outcome, ...sent } };
       script = [loseResponse, () => Response.json(body, { status: 429 })];
+      // A repeat is no NotApplied, because its first call has taken effect.
+      const refusal = sent.name === 'ALREADY_APPLIED' ? krita.AlreadyApplied : krita.NotApplied;
+      const expected = outcome === 'never_applied' ? refusal : krita.OutcomeUnknown;
       if (retry) assert.equal(await client.add(key), 1n, error.name);
-      else
-        await assert.rejects(
-          client.add(key),
-          outcome === 'never_applied' ? krita.NotApplied : krita.OutcomeUnknown,
-          error.name,
-        );
+      else await assert.rejects(client.add(key), expected, error.name);
     }
   }
 });

@@ -501,6 +501,10 @@ impl Authorizer {
                 if transaction.standby_epoch != 0 {
                     check_everywhere(permissions, Rights::ADMINISTER)?;
                 }
+                // The response to a repeat reveals the marker's value.
+                if let Some((once, key)) = transaction.marker() {
+                    check_operation(permissions, once.position, KeyAccess::key(OperationKind::Get, key))?;
+                }
                 for (at, (index, operation)) in transaction.operations.iter().enumerate() {
                     // The check that guards a job's write needs no read permission.
                     if operation.is_write() || !transaction.is_part_of_next(at) {

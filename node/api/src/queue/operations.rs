@@ -323,6 +323,7 @@ mod tests {
             waives_claim: false,
             from_snapshot: false,
             counters: Default::default(),
+            once: None,
         })
     }
 

@@ -11,6 +11,7 @@ pub mod index;
 mod key_operation;
 pub mod lock;
 pub mod long_poll;
+pub mod once;
 pub mod parts;
 pub mod patch;
 pub mod receipt;

@@ -20,6 +20,7 @@ use prost::Message as _;
 use crate::queue::operations::{EXISTS, translate};
 use crate::request::counters::{Counters, check_cell_write};
 use crate::request::decode::key_operation;
+use crate::request::once::Once;
 use crate::request::receipt::{is_waived, receipt_of};
 use crate::request::{
     Action, Checked, ClientRequest, Condition, Decoded, KeyOperation, KeyOperationExt as _, Route,
@@ -48,6 +49,8 @@ pub struct Transaction {
     pub from_snapshot: bool,
     /// The spread counters that some of `operations` stand for.
     pub counters: Counters,
+    /// Set if one of `operations` is on the marker of an application's idempotency key.
+    pub once: Option<Once>,
 }
 
 /// A range of keys over all shards.
@@ -144,6 +147,8 @@ pub enum IfUndecided {
 
 pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
     let mut message = v1::Transact::decode(body.clone()).map_err(malformed)?;
+    // The digest must not depend on the cells, and the remaining empty operations are the spread adds.
+    let once = Once::take(&mut message)?;
     let counters = Counters::take(&mut message, ring.placement())?;
     let (route, position) = Route::in_slice(ring, SliceNumber(message.shard), message.position)?;
     let count = message.operations.len();
@@ -221,6 +226,7 @@ pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
         waives_claim: is_waived(body),
         from_snapshot: message.from_snapshot,
         counters,
+        once,
     };
     if !jobs.is_empty() {
         transaction.exempt_replacements();

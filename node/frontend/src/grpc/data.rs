@@ -142,7 +142,8 @@ pub(super) async fn settle(call: &Call, body: &mut RequestBody) -> Result<Respon
 pub(super) async fn batch(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
     let mut request = decode_request::<v1::KeyBatch>(call, body, BODY_BYTES_MAX).await?;
-    request.operations.iter_mut().filter_map(|it| it.operation.as_mut()).for_each(Kind::require_patched_key);
+    let all = request.operations.iter_mut().chain(request.once.iter_mut().flat_map(|it| &mut it.writes));
+    all.filter_map(|it| it.operation.as_mut()).for_each(Kind::require_patched_key);
     let only_reads = request.operations.iter().all(|it| matches!(it.operation, Some(Kind::Get(_))));
     call.gateway.authorizer().begin_batch(&caller);
     let reads_outcomes =

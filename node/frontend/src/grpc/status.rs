@@ -201,6 +201,7 @@ fn details(code: u8, failure: &Failure) -> Vec<u8> {
         let end = (0..=MESSAGE_BYTES_MAX).rev().find(|end| error.message.is_char_boundary(*end));
         error.message.truncate(end.unwrap_or(0));
     }
+    error.result_json.take_if(|json| json.len() > MESSAGE_BYTES_MAX);
     let message = error.message.clone();
     let mut details = vec![Any::of("krita.v1.Error", &error), Any::of("google.rpc.ErrorInfo", &info)];
     if failure.retry_after_ms > 0 {

@@ -413,7 +413,8 @@ fn summarize(
                 take(&mut transact.timeout_ms),
                 transact.request_id.take(),
                 digest_of(kind, &transact),
-                has_tagged_key(&transact.operations),
+                has_tagged_key(&transact.operations)
+                    || transact.once.as_ref().is_some_and(|it| is_tagged(&it.key)),
             )
         }
         FrameKind::DeleteRange => return Err(not_for_range_deletes()),

@@ -75,11 +75,13 @@ impl Operations {
             }
         }
         let mut counters = request.spread_adds.iter().map(|add| add.key.clone());
-        let summary = |operation: &v1::Operation| match operation.operation {
-            None => (ResultKind::Committed, counters.next()),
+        let marker_at =
+            |at: u32| request.once.as_ref().filter(|it| it.position == at).map(|it| it.key.clone());
+        let summary = |(at, operation): (u32, &v1::Operation)| match operation.operation {
+            None => (ResultKind::Committed, marker_at(at).or_else(|| counters.next())),
             Some(_) => (ResultKind::of(operation, request.atomic), operation.key().cloned()),
         };
-        Ok(Self(request.operations.iter().map(summary).collect()))
+        Ok(Self((0..).zip(&request.operations).map(summary).collect()))
     }
 
     /// The error for a failure of the request or of one shard's part.

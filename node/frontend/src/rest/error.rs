@@ -148,7 +148,8 @@ impl RestError {
             outcome: Some(rule.outcome_name()),
             cause: failure.cause.name(),
             retry_after_ms: (failure.retry_after_ms > 0).then_some(failure.retry_after_ms),
-            current_version: is_condition.then_some(failure.current_version),
+            current_version: (is_condition || failure.code == ErrorCode::AlreadyApplied)
+                .then_some(failure.current_version),
             operation: (is_condition || concerns_key(failure) || concerns_job(failure))
                 .then_some(failure.operation),
             contended: failure.contended,
@@ -156,6 +157,7 @@ impl RestError {
             lock_held: failure.lock_held,
             read_only: failure.read_only,
             index: failure.unique_index.as_deref().map(str::to_owned),
+            result_json: failure.result_json.as_deref().map(str::to_owned),
             key: self.key.as_deref().map(EncodedKey::new),
             leader_node: failure.hint.map(|hint| hint.node_number),
             stale: self.stale_at > 0,

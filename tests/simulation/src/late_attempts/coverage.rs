@@ -130,6 +130,8 @@ pub(super) fn kinds_of(request: &Request) -> Vec<Kind> {
             trace: _,
             standby_epoch: _,
             copies_leases: _,
+            // It becomes a put.
+            once: _,
             from_snapshot: _,
         }) => match total {
             Some(total) => Some(if total.move_to.is_some() { MOVE_TOTAL } else { GET_TOTAL }),

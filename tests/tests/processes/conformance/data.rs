@@ -247,6 +247,37 @@ fn idempotency_keys_name_one_request(s: &Session<'_>) {
         |value: &str| json!({"op": "put", "key": document, "value": value, "idempotency_key": s.key("put")});
     s.start(put(r#"{"a":100,"b":1.5}"#)).fails(&["AlreadyApplied"]);
     s.start(put(r#"{"a":100,"b":15}"#)).fails(&["KeyReused"]);
+    let mut conditional = put(r#"{"a":100,"b":1.5}"#);
+    conditional["if_version"] = json!(0);
+    s.start(conditional).fails(&["KeyReused"]);
+
+    // A client that reads the sum commits a put, which must still stand for the add.
+    let debit = json!({"key": balance, "delta": -1, "at_least": 0});
+    let once = json!({"key": format!("~idempotency/{}", s.key("add")), "result": [0]});
+    let batch = json!({"atomic": true, "operations": [{"once": once}, {"add": debit}]});
+    let (headers, body) = ([("Content-Type", "application/json")], batch.to_string());
+    let post = |token: &str| s.rest.with_token(token).call("POST", "/v1/batch", &headers, body.as_bytes());
+    post(s.rest.token()).expect(200);
+    assert_eq!(post(s.rest.token()).expect(409).json()["error"]["result_json"], "[0]");
+    let key = s.key("add");
+    let add =
+        |low: i64| json!({"op": "add", "key": balance, "delta": -1, "at_least": low, "idempotency_key": key});
+    s.start(add(0)).fails(&["AlreadyApplied"]);
+    s.start(add(-5)).fails(&["KeyReused"]);
+    assert_eq!(s.stored(&balance).as_deref(), Some("0"));
+
+    // The marker holds a result, so a token that cannot read it must not learn about it.
+    let permissions = TokenPermissions {
+        read: vec![balance.clone().into()],
+        write: vec![balance.clone().into(), "~idempotency/".into()],
+        ..TokenPermissions::default()
+    };
+    let secret = s.other.create_token(&s.token_name(), permissions).unwrap();
+    let denied = wait_until("the node knows the token", REPLY_MAX, || {
+        let name = post(&secret).json()["error"]["name"].take();
+        (name != "UNAUTHENTICATED").then_some(name)
+    });
+    assert_eq!(denied.unwrap(), "PERMISSION_DENIED");
 }
 
 /// The loser of a race learns that the work is done, and not that the money is gone.

@@ -47,6 +47,8 @@ pub struct Attempt {
     spread_adds: SpreadAdds,
     jobs: JobBuffer,
     job_ids: Option<JobIds>,
+    /// Makes the commit apply at most once for an application's idempotency key.
+    pub(crate) once: Option<Box<v1::OperationOnce>>,
     /// The error of the first write that could not be buffered. The commit fails with it.
     write_error: Option<Error>,
     snapshot: Option<KeyRange>,
@@ -251,6 +253,11 @@ impl Attempt {
         &self.jobs.operations
     }
 
+    /// Whether the commit changes anything besides the keys that the function has written.
+    pub(super) fn has_other_effects(&self) -> bool {
+        !self.jobs().is_empty() || self.once.is_some()
+    }
+
     pub(super) fn is_missing(&self, key: &Bytes) -> bool {
         self.writes.get(key).is_none_or(Write::needs_stored_value)
             && !self.stored.contains_key(key)
@@ -308,6 +315,7 @@ impl Attempt {
 
     pub(super) fn discard_writes(&mut self) {
         self.jobs.operations.clear();
+        self.once = None;
         self.spread_adds = SpreadAdds::default();
         (self.writes, self.conditions, self.write_error) = (BTreeMap::new(), BTreeMap::new(), None);
     }

@@ -70,8 +70,8 @@ pub(super) struct Failure {
 /// An atomic set of writes and checks.
 #[derive(Debug)]
 pub struct Commit {
-    /// The writes, then the checks of other keys in key order, then the ranges, then the operations on jobs. Empty once
-    /// the request is built.
+    /// The writes, then the checks of other keys in key order, then the ranges, then the operations on jobs, then that
+    /// on the marker of `once`. Empty once the request is built.
     operations: Vec<v1::Operation>,
     /// The subject of each operation that is not on a job. The first `write_count` operations are writes.
     subjects: Vec<Subject>,
@@ -80,6 +80,7 @@ pub struct Commit {
     jobs_read: BTreeMap<usize, String>,
     /// One for each empty element of `operations`.
     spread_adds: Vec<OperationAddSpread>,
+    once: Option<Box<v1::OperationOnce>>,
 }
 
 impl Commit {
@@ -93,12 +94,12 @@ impl Commit {
         ranges: Vec<ScannedRange>,
         writes: Vec<BatchOperation>,
     ) -> Result<Self> {
-        Self::with_queries(checks, ranges, [], writes, Vec::new())
+        Self::with_queries(checks, ranges, [], writes, Vec::new(), None)
     }
 
     /// Combines operations on the jobs of queues.
     pub(crate) fn of_jobs(jobs: Vec<v1::Operation>) -> Result<Self> {
-        Self::with_queries(Vec::new(), Vec::new(), [], Vec::new(), jobs)
+        Self::with_queries(Vec::new(), Vec::new(), [], Vec::new(), jobs, None)
     }
 
     /// Like [`Commit::new`], and also checks the results of queries and applies operations on jobs. The failure of such
@@ -109,6 +110,7 @@ impl Commit {
         queries: impl IntoIterator<Item = v1::OperationCheckRange>,
         writes: Vec<BatchOperation>,
         jobs: Vec<v1::Operation>,
+        once: Option<Box<v1::OperationOnce>>,
     ) -> Result<Self> {
         if jobs.len() > JOBS_MAX {
             return Err(Error::invalid(format!("a request must send or update at most {JOBS_MAX} jobs")));
@@ -126,6 +128,7 @@ impl Commit {
             write_count: writes.len(),
             jobs_read: BTreeMap::new(),
             spread_adds: Vec::new(),
+            once,
         };
         for write in writes {
             if let BatchOperation::AddSpread(add) = write {
@@ -157,6 +160,10 @@ impl Commit {
         let numbered = (commit.operations.len()..).zip(&jobs);
         commit.jobs_read.extend(numbered.filter_map(|(at, job)| Some((at, JobHandle::of(job)?.id))));
         commit.operations.extend(jobs);
+        if let Some(once) = &mut commit.once {
+            once.position = commit.operations.len() as u32;
+            commit.operations.push(once.to_operation(Bytes::new()));
+        }
         if commit.operations.is_empty() {
             return Err(Error::invalid("a transaction must have at least one operation"));
         }
@@ -203,12 +210,20 @@ impl Commit {
             .or_else(|| self.spread_adds.iter().map(|add| &add.key).find(|name| hash_tag(name).is_some()))
             .cloned();
         // A commit without writes changes nothing, so it needs no request id and cannot have an unknown outcome.
+        let writes_last = match &self.once {
+            Some(once) => !once.check_only,
+            None => self.operations.last().is_some_and(v1::Operation::is_on_job),
+        };
         let kind = match self.write_count {
-            0 if !self.operations.last().is_some_and(v1::Operation::is_on_job) => CallKind::Read,
+            0 if !writes_last => CallKind::Read,
             _ => CallKind::Write { condition_is_remembered: true },
         };
-        let operations = std::mem::take(&mut self.operations);
-        let request = v1::Transact { operations, lock_owner: locks.owner(), ..v1::Transact::default() };
+        let (mut operations, once) = (std::mem::take(&mut self.operations), self.once.take());
+        if let Some(once) = &once {
+            // The operation has served to choose the coordinator, which computes the marker's value.
+            operations[once.position as usize].operation = None;
+        }
+        let request = v1::Transact { operations, once, lock_owner: locks.owner(), ..v1::Transact::default() };
         let writes_a_read_key =
             self.subjects[..self.write_count].iter().any(|subject| matches!(subject, Subject::Read(_)));
         let exchange = Exchange::transact(coordinator, kind, request).advising_add(writes_a_read_key);

@@ -33,12 +33,13 @@ impl Fence {
             .any(|write| matches!(write, BatchOperation::Basic(Operation::Delete { key, .. }) if key == lock))
     }
 
-    /// Combines `writes` and `jobs` with the checks of the attempt's reads and of the lock.
+    /// Combines `writes`, `jobs` and `once` with the checks of the attempt's reads and of the lock.
     pub(super) fn commit(
         &self,
         attempt: &Attempt,
         writes: Vec<BatchOperation>,
         jobs: Vec<v1::Operation>,
+        once: Option<Box<v1::OperationOnce>>,
     ) -> Result<Commit> {
         let (mut checks, ranges) = attempt.reads();
         if let Some((key, version)) = &self.0 {
@@ -47,7 +48,7 @@ impl Fence {
             }
             checks.push((key.clone(), *version));
         }
-        Commit::with_queries(checks, ranges, attempt.query_checks(), writes, jobs)
+        Commit::with_queries(checks, ranges, attempt.query_checks(), writes, jobs, once)
     }
 
     /// Returns an error if the check of the lock failed. Returns any other failure unchanged.

@@ -374,7 +374,7 @@ impl Transaction {
         let writes = self.attempt.writes();
         self.deletes_fence = writes.as_ref().is_ok_and(|writes| self.fence.is_deleted_by(writes));
         let writes = match writes {
-            Ok(writes) if writes.is_empty() && self.attempt.jobs().is_empty() => {
+            Ok(writes) if writes.is_empty() && !self.attempt.has_other_effects() => {
                 let checks_fence = self.fence.is_set() && outcome == FunctionOutcome::Returned;
                 let validate = if checks_fence { Self::send_validation } else { Self::validate };
                 return validate(self, Ok(()), context);
@@ -382,7 +382,12 @@ impl Transaction {
             Ok(writes) => writes,
             Err(error) => return self.validate(Err(error), context),
         };
-        match self.fence.commit(&self.attempt, writes, self.attempt.jobs().to_vec()) {
+        match self.fence.commit(
+            &self.attempt,
+            writes,
+            self.attempt.jobs().to_vec(),
+            self.attempt.once.clone(),
+        ) {
             Ok(mut commit) => {
                 let exchange = commit.exchange(&self.locks, context.hot_keys, context.ring);
                 self.send(exchange, Phase::Committing(commit), context.now)
@@ -484,7 +489,7 @@ impl Transaction {
     }
 
     fn send_validation(&mut self, result: Result<()>, context: &mut Context<'_>) -> Step {
-        match self.fence.commit(&self.attempt, Vec::new(), Vec::new()) {
+        match self.fence.commit(&self.attempt, Vec::new(), Vec::new(), None) {
             Ok(mut commit) => {
                 let exchange = commit.exchange(&self.locks, context.hot_keys, context.ring);
                 self.send(exchange, Phase::Validating(commit, result), context.now)
@@ -576,7 +581,7 @@ impl Transaction {
         let is_late = 3 * now.since(self.began) > self.deadline.since(self.began);
         let keeps_conflicting =
             self.conflicts >= CONFLICTS_BEFORE_SNAPSHOT || (self.conflicts > 1 && is_late);
-        let is_read_only = written.is_empty() && attempt.jobs().is_empty();
+        let is_read_only = written.is_empty() && !attempt.has_other_effects();
         let strategy = match is_read_only {
             false => Strategy::Lock,
             true if keeps_conflicting || !ranges.is_empty() => Strategy::Snapshot,

@@ -76,23 +76,22 @@ impl BatchBody {
             let message = format!("a batch must have 1 to {BATCH_OPERATIONS_MAX} operations, not {count}");
             return Err(RestError::invalid(message));
         }
-        let (mut operations, mut spread_adds) = (Vec::with_capacity(count), Vec::new());
+        let mut batch = v1::KeyBatch { operations: Vec::with_capacity(count), ..Default::default() };
         for (position, operation) in self.operations.into_iter().enumerate() {
-            let operation = operation.into_wire(&mut spread_adds);
-            operations
-                .push(operation.map_err(|error| RestError::invalid_at(position, error.failure.message))?);
+            let operation = operation.into_wire(&mut batch);
+            let operation =
+                operation.map_err(|error| RestError::invalid_at(position, error.failure.message))?;
+            batch.operations.push(operation);
         }
         Ok(v1::KeyBatch {
-            operations,
             atomic: self.atomic,
-            spread_adds,
             lock_owner: self.lock_token.map(LockToken::into_wire).transpose()?,
             coordinator_key: encoding::decode_or_empty(
                 "coordinator_key",
                 self.coordinator_key,
                 self.coordinator_key_base64,
             )?,
-            ..Default::default()
+            ..batch
         })
     }
 }
@@ -121,6 +120,37 @@ enum OperationBody {
     Cancel(BatchJob),
     Reschedule(BatchReschedule),
     CheckJob(BatchJob),
+    Once(BatchOnce),
+}
+
+/// Applies an atomic batch at most once. The batch also creates the key, with a digest of the request and the result.
+/// If the key exists, the batch fails with ALREADY_APPLIED, or with KEY_REUSED if its request differs, ahead of any
+/// other failure. Requires read and write permission on the key.
+#[derive(Deserialize, JsonSchema, Debug)]
+#[serde(deny_unknown_fields)]
+#[schemars(inline, transform = rules::key)]
+struct BatchOnce {
+    /// Krita's clients put ~idempotency/ before an idempotency key.
+    key: Option<String>,
+    key_base64: Option<Base64<String>>,
+    /// Remember the request for this time. Default: 24 hours.
+    #[serde(default)]
+    ttl: Field<Ttl>,
+    /// Any JSON except null that identifies the request. Default: the batch's writes.
+    #[serde(default)]
+    #[schemars(with = "Option<Value>")]
+    request: Field<Verbatim<'static>>,
+    /// Instead of request: the operations that the batch stands for. They are not executed.
+    #[serde(default)]
+    #[schemars(with = "Option<Vec<Value>>")]
+    writes: Vec<Verbatim<'static>>,
+    /// Any JSON of at most 64 KiB, which a repeat gets in result_json.
+    #[serde(default)]
+    #[schemars(with = "Option<Value>")]
+    result: Field<Verbatim<'static>>,
+    /// Only fail as a repeat would, and store nothing. The batch must have no other operation.
+    #[serde(default)]
+    check_only: bool,
 }
 
 #[derive(Deserialize, JsonSchema, Debug)]
@@ -178,8 +208,8 @@ struct BatchGet {
 }
 
 impl OperationBody {
-    /// A spread add goes to `spread_adds`, and leaves an empty operation in its place.
-    fn into_wire(self, spread_adds: &mut Vec<v1::OperationAddSpread>) -> Result<v1::Operation, RestError> {
+    /// Converts the next operation of `batch`. A spread add or a `once` goes there, and leaves an empty operation.
+    fn into_wire(self, batch: &mut v1::KeyBatch) -> Result<v1::Operation, RestError> {
         let operation = match self {
             Self::Put(put) => put.into_wire()?,
             Self::Delete(delete) => {
@@ -196,7 +226,14 @@ impl OperationBody {
             Self::CheckRange(range) => Kind::CheckRange(range.into_wire()?),
             Self::Add(add) => Kind::Add(add.into_wire()?),
             Self::AddSpread(add) => {
-                spread_adds.push(add.into_wire()?);
+                batch.spread_adds.push(add.into_wire()?);
+                return Ok(v1::Operation::default());
+            }
+            Self::Once(_) if batch.once.is_some() => {
+                return Err(RestError::invalid("a batch must have at most one once"));
+            }
+            Self::Once(once) => {
+                batch.once = Some(Box::new(once.into_wire(batch.operations.len() as u32)?));
                 return Ok(v1::Operation::default());
             }
             Self::Touch(touch) => Kind::Touch(touch.into_wire()?),
@@ -231,6 +268,7 @@ impl OperationBody {
             "cancel" => fields.parse().map(Self::Cancel),
             "reschedule" => fields.parse().map(Self::Reschedule),
             "check_job" => fields.parse().map(Self::CheckJob),
+            "once" => fields.parse().map(Self::Once),
             _ => return None,
         })
     }
@@ -245,6 +283,28 @@ impl BatchPut {
         Ok(match durations::expiry(self.ttl.value("ttl")?.map(Ttl::into_ms).transpose()?, self.keep_ttl)? {
             None => Kind::Put(v1::OperationPut { key, value, condition }),
             expiry => Kind::PutExpiring(v1::OperationPutExpiring { key, value, condition, expiry }),
+        })
+    }
+}
+
+impl BatchOnce {
+    fn into_wire(self, position: u32) -> Result<v1::OperationOnce, RestError> {
+        // This batch already has a `once`, so that none can be nested.
+        let mut inner = v1::KeyBatch { once: Some(Box::default()), ..Default::default() };
+        let writes = self.writes.iter().map(|text| {
+            let write = krita_json::deserialize::<OperationBody>(text.as_str().as_bytes());
+            write
+                .map_err(|error| RestError::invalid(format!("invalid writes: {error}")))?
+                .into_wire(&mut inner)
+        });
+        Ok(v1::OperationOnce {
+            position,
+            writes: writes.collect::<Result<_, _>>()?,
+            key: encoding::decode("key", self.key, self.key_base64)?,
+            ttl_ms: self.ttl.value("ttl")?.map(Ttl::into_ms).transpose()?,
+            request: self.request.value("request")?.map(Verbatim::into_bytes).unwrap_or_default(),
+            result: json_text(self.result).unwrap_or_default(),
+            check_only: self.check_only,
         })
     }
 }
@@ -296,8 +356,8 @@ struct OperationVisitor;
 const FIELDS_MAX: usize = 64;
 
 const NO_OPERATION: &str = "an operation must have one of the fields put, delete, add, add_spread, touch, patch, \
-                            get, check, check_range, send, ack, nack, extend, cancel, reschedule or check_job, or an \
-                            op field with one of these names";
+                            get, check, check_range, send, ack, nack, extend, cancel, reschedule, check_job or once, \
+                            or an op field with one of these names";
 
 impl<'de> Visitor<'de> for OperationVisitor {
     type Value = OperationBody;
@@ -521,6 +581,26 @@ mod tests {
                         "increment": [{"field": "b.c", "delta": -0.10, "at_least": "0"}]"#;
         let body = format!(r#"{{"operations": [{{"patch": {{{fields}}}}}, {{"op": "patch", {fields}}}]}}"#);
         assert_eq!(read(&body).unwrap().operations, [expected.clone(), expected]);
+    }
+
+    #[test]
+    fn once_leaves_an_empty_operation_at_its_position() {
+        let delete = r#"{"delete": {"key": "a"}}"#;
+        let once = format!(r#"{{"once": {{"key": "k", "ttl": 5, "writes": [{delete}], "result": [0.10]}}}}"#);
+        let batch = read(&format!(r#"{{"operations": [{delete}, {once}]}}"#)).unwrap();
+        let expected = v1::OperationOnce {
+            position: 1,
+            key: "k".into(),
+            ttl_ms: Some(5_000),
+            writes: batch.operations[..1].to_vec(),
+            result: "[0.10]".into(),
+            ..Default::default()
+        };
+        assert_eq!((batch.once, &batch.operations[1].operation), (Some(Box::new(expected)), &None));
+        assert!(read(&format!(r#"{{"operations": [{once}, {once}]}}"#)).is_err());
+        assert!(
+            read(&format!(r#"{{"operations": [{{"once": {{"key": "k", "writes": [{once}]}}}}]}}"#)).is_err()
+        );
     }
 
     #[test]

@@ -40,7 +40,8 @@ pub(crate) struct ErrorDetail {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "u32", range(min = 1))]
     pub retry_after_ms: Option<u32>,
-    /// CONDITION_FAILED: the key's current version; 0 = the key does not exist.
+    /// CONDITION_FAILED: the key's current version; 0 = the key does not exist. ALREADY_APPLIED: the version of the
+    /// first commit.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "u64")]
     pub current_version: Option<u64>,
@@ -64,6 +65,10 @@ pub(crate) struct ErrorDetail {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
     pub index: Option<String>,
+    /// ALREADY_APPLIED: the result that the first request has stored, as JSON text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
+    pub result_json: Option<String>,
     // The key of a failed add or patch, or the contended key.
     #[serde(flatten)]
     pub key: Option<EncodedKey>,

@@ -44,7 +44,7 @@ final class Coordinators {
         return switch (operation.kind()) {
             case ADD -> fields.path("delta").asLong() > 0 && !fields.has("at_least") && !fields.has("at_most") ? 0 : 1;
             case CHECK_RANGE -> 2;
-            case GET, CHECK, PUT, DELETE, ACK, NACK, EXTEND, CANCEL -> 3;
+            case GET, CHECK, PUT, DELETE, ACK, NACK, EXTEND, CANCEL, ONCE -> 3;
             // These can follow the coordinator.
             case SEND, ADD_SPREAD -> 4;
         };
@@ -52,7 +52,7 @@ final class Coordinators {
 
     private static Bytes place(Operation operation) {
         return switch (operation.kind()) {
-            case GET, CHECK, CHECK_RANGE, PUT, DELETE, ADD -> operation.key();
+            case GET, CHECK, CHECK_RANGE, PUT, DELETE, ADD, ONCE -> operation.key();
             // Unless the counter has a hash tag, it has a cell on any shard.
             case ADD_SPREAD -> operation.key().hashTag().isPresent()
                     ? operation.key() : Bytes.of(Long.toString(ThreadLocalRandom.current().nextLong()));

@@ -119,6 +119,7 @@ record Failure(ErrorCode code, String message, boolean retry, Outcome outcome, i
             case CONDITION_FAILED -> new ConditionFailedException(this, cause);
             case OUT_OF_BOUNDS -> new OutOfBoundsException(this, cause);
             case JOB_LOST -> new JobLostException(this, cause);
+            case KEY_REUSED -> new KeyReusedException(this, cause);
             case LOCK_LOST -> new LockLostException(this, cause);
             case CLIENT_CLOSED, RESOURCE_EXHAUSTED -> new UnavailableException(this, cause);
             default -> retry ? new UnavailableException(this, cause) : new NotAppliedException(this, cause);

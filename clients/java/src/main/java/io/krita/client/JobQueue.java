@@ -1,6 +1,7 @@
 package io.krita.client;
 
 import com.fasterxml.jackson.databind.JsonNode;
+import io.krita.client.Markers.Subject;
 import java.time.Duration;
 import java.util.List;
 import java.util.Optional;
@@ -52,8 +53,8 @@ public final class JobQueue {
     /** Sends a job with a binary body. */
     public String send(Bytes body, Options.ForSend... options) {
         Options given = new Options(options);
-        Digest digest = Digest.ofWrite("send", Bytes.of(name()), body, given);
-        return client.commit("send", given, digest, transaction -> transaction.enqueue(this, body, given)).get();
+        return client.commit("send", given, Subject.<Supplier<String>>ownWrites(), it -> it.enqueue(this, body, given))
+                .get();
     }
 
     /** Sends a job whose body is an object as JSON. */
@@ -63,7 +64,7 @@ public final class JobQueue {
 
     /** Deletes a job or a dead letter. Returns false if it is in flight or does not exist. */
     public boolean cancel(String id) {
-        return client.commit("cancel", new Options(), Digest.ofRequest(Bytes.EMPTY), it -> it.cancel(this, id));
+        return client.commit("cancel", new Options(), Subject.ownWrites(), it -> it.cancel(this, id));
     }
 
     /**

@@ -4,7 +4,7 @@ package io.krita.client;
 public final class KeyReusedException extends NotAppliedException {
     private static final long serialVersionUID = 1L;
 
-    KeyReusedException(String key) {
-        super(Failure.local(ErrorCode.KEY_REUSED, "the idempotency key " + key + " names a different request"), null);
+    KeyReusedException(Failure failure, Throwable cause) {
+        super(failure, cause);
     }
 }

@@ -3,6 +3,7 @@ package io.krita.client;
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.node.ObjectNode;
+import io.krita.client.Markers.Subject;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
@@ -91,7 +92,7 @@ public final class Krita extends RangeReader implements AutoCloseable {
         Objects.requireNonNull(value, "value");
         Options given = new Options(options);
         if (given.needsTransaction()) {
-            return commit("put", given, Digest.ofWrite("put", key, value, given), transaction -> {
+            return commit("put", given, Subject.ownWrites(), transaction -> {
                 transaction.writesTo(key).put(value, given);
                 return 0L;
             });
@@ -120,7 +121,7 @@ public final class Krita extends RangeReader implements AutoCloseable {
     public boolean delete(Bytes key, Options.ForWrite... options) {
         Options given = new Options(options);
         if (given.needsTransaction()) {
-            return commit("delete", given, Digest.ofWrite("delete", key, Bytes.EMPTY, given), transaction -> {
+            return commit("delete", given, Subject.write(Operation.Kind.DELETE, key, given.toJson()), transaction -> {
                 boolean existed = transaction.get(key).isPresent();
                 transaction.writesTo(key).delete(given);
                 return existed;
@@ -142,7 +143,8 @@ public final class Krita extends RangeReader implements AutoCloseable {
     public long add(Bytes key, long delta, Options.ForAdd... options) {
         Options given = new Options(options);
         if (given.needsTransaction()) {
-            return commit("add", given, Digest.ofWrite("add", key, Bytes.of("" + delta), given), transaction -> {
+            Subject<Long> add = Subject.write(Operation.Kind.ADD, key, given.toJson().put("delta", delta));
+            return commit("add", given, add, transaction -> {
                 transaction.writesTo(key).add(delta, given);
                 return transaction.get(key).orElseThrow().asLong();
             });
@@ -164,7 +166,7 @@ public final class Krita extends RangeReader implements AutoCloseable {
     /** Adds to a spread counter with a binary name. */
     public void addSpread(Bytes key, long delta, Options.ForAdd... options) {
         Options given = new Options(options);
-        commit("addSpread", given, Digest.ofWrite("add_spread", key, Bytes.of("" + delta), given), transaction -> {
+        commit("addSpread", given, Subject.ownWrites(), transaction -> {
             transaction.spreadAdds().add(key, delta, given);
             return null;
         });
@@ -233,7 +235,7 @@ public final class Krita extends RangeReader implements AutoCloseable {
     /** Like {@link #transact}, and returns the result of the attempt that has committed. */
     public <T, X extends Exception> T transactAndGet(Transaction.Computation<T, X> body, Options.ForCommit... options)
             throws X {
-        return commit("transact", new Options(options), Digest.ofRequest(Bytes.EMPTY), body);
+        return commit("transact", new Options(options), Subject.request(Bytes.of("{}"), Optional.empty()), body);
     }
 
     /**
@@ -248,14 +250,13 @@ public final class Krita extends RangeReader implements AutoCloseable {
         if (given.applicationKey().isEmpty()) {
             throw new IllegalArgumentException("a request must have an idempotency key");
         }
-        Digest digest = Digest.ofRequest(Json.encode(source().mapper(), Objects.requireNonNull(request, "request")));
-        return trace("transact", () -> markers.transact(call(), body, given, digest, Optional.of(resultType)));
+        Bytes json = Json.encode(source().mapper(), Objects.requireNonNull(request, "request"));
+        return commit("transact", given, Subject.request(json, Optional.of(resultType)), body);
     }
 
     /** Returns whether a call with this idempotency key has committed. If not, one that is in flight still may. */
     public boolean wasApplied(String idempotencyKey) {
-        return trace("wasApplied", () -> markers.read(call(), Options.requireIdempotencyKey(idempotencyKey)))
-                .isPresent();
+        return trace("wasApplied", () -> markers.exists(call(), Options.requireIdempotencyKey(idempotencyKey)));
     }
 
     /**
@@ -362,9 +363,9 @@ public final class Krita extends RangeReader implements AutoCloseable {
         return timeout;
     }
 
-    <T, X extends Exception> T commit(String name, Options options, Digest request, Transaction.Computation<T, X> body)
-            throws X {
-        return trace(name, () -> markers.transact(call(), body, options, request, Optional.empty()));
+    <T, X extends Exception> T commit(String name, Options options, Subject<T> subject,
+            Transaction.Computation<T, X> body) throws X {
+        return trace(name, () -> markers.transact(call(), body, options, subject));
     }
 
     @Override

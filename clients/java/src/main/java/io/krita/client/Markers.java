@@ -1,35 +1,53 @@
 package io.krita.client;
 
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import com.fasterxml.jackson.databind.util.RawValue;
 import java.time.Duration;
 import java.util.List;
 import java.util.Optional;
 
 /**
- * The application's idempotency keys. Each is recorded as a marker: an ordinary key that commits with the work. So it
- * holds for every token and language, and also in a restored or promoted cluster.
+ * The application's idempotency keys. Each is recorded as a marker: an ordinary key that the operation {@code once}
+ * commits with the work. So it holds for every token and language, and also in a restored or promoted cluster.
  */
 record Markers(Source source, Transactor transactor, String prefix, Duration ttl) {
-    /** The marker of release 0.4.0 and earlier, which matches every request. */
-    private static final String NO_DIGEST = "1";
-    private static final int RESULT_BYTES_MAX = 64 << 10;
-
     /**
-     * Runs a transaction, at most once if the options have an idempotency key.
+     * What a key stands for.
      *
-     * @param stored the type of the result if the marker stores it, after the digest and a space
+     * @param fields the request or the writes of {@code once}; empty if the node compares the commit's own writes
+     * @param returned the type of the result, if a repeat returns that
      */
-    <T, X extends Exception> T transact(Call call, Transaction.Computation<T, X> body, Options options, Digest request,
-            Optional<Class<T>> stored) throws X {
+    record Subject<T>(ObjectNode fields, Optional<Class<T>> returned) {
+        /** For a transaction that does not read. */
+        static <T> Subject<T> ownWrites() {
+            return new Subject<>(Json.object(), Optional.empty());
+        }
+
+        static <T> Subject<T> write(Operation.Kind kind, Bytes key, ObjectNode arguments) {
+            Operation write = new Operation(kind, key, Json.keyed(key).setAll(arguments));
+            return new Subject<>(Json.object("writes", Operation.batch(List.of(write)).get("operations")),
+                    Optional.empty());
+        }
+
+        static <T> Subject<T> request(Bytes json, Optional<Class<T>> returned) {
+            return new Subject<>(Json.object().putRawValue("request", new RawValue(json.text())), returned);
+        }
+    }
+
+    /** Runs a transaction, at most once if the options have an idempotency key. */
+    <T, X extends Exception> T transact(Call call, Transaction.Computation<T, X> body, Options options,
+            Subject<T> subject) throws X {
         if (options.applicationKey().isEmpty()) {
             return transactor.run(call, body, options.fencingLock());
         }
-        String key = options.applicationKey().get();
-        String digest = request.hex();
+        Bytes marker = Bytes.of(prefix + options.applicationKey().get());
+        ObjectNode fields = Json.keyed(marker).put("ttl", Json.duration(ttl)).setAll(subject.fields);
+        Operation check = new Operation(Operation.Kind.ONCE, marker, fields.deepCopy().put("check_only", true));
+        Optional<Bytes> first = fields.has("request") ? find(call, check, subject) : Optional.empty();
+        if (first.isPresent()) {
+            return decode(first.get(), subject);
+        }
         Transaction.Computation<T, X> marked = transaction -> {
-            Optional<Entry> found = transaction.get(markerOf(key));
-            if (found.isPresent()) {
-                return repeat(key, digest, found.get(), stored);
-            }
             T result;
             try {
                 result = body.run(transaction);
@@ -38,73 +56,54 @@ record Markers(Source source, Transactor transactor, String prefix, Duration ttl
                 String message = "cannot commit: the function must handle this exception of an inner call: " + e;
                 throw Failure.local(ErrorCode.INVALID_ARGUMENT, message).toException();
             }
-            if (stored.isEmpty()) {
-                transaction.put(markerOf(key), Bytes.of(digest), Options.ttl(ttl));
+            Operation once = new Operation(Operation.Kind.ONCE, marker, fields.deepCopy());
+            transaction.mark(once);
+            if (subject.returned.isEmpty() && !fields.has("writes")) {
                 return result;
             }
-            Bytes json = Json.encode(source.mapper(), result);
-            if (json.size() > RESULT_BYTES_MAX) {
-                throw new IllegalArgumentException("the result of a request must have at most 64 KiB as JSON");
-            }
-            transaction.put(markerOf(key), Bytes.of(digest + " " + json.text()), Options.ttl(ttl));
+            Bytes json = Json.encode(subject.returned.isPresent() ? source.mapper() : Json.MAPPER, result);
+            once.fields().putRawValue("result", new RawValue(json.text()));
             // The first call returns the decoded result too, so that a repeat cannot differ.
-            return decode(json, stored.get());
+            return subject.returned.isPresent() ? decode(json, subject) : result;
         };
         try {
             return transactor.run(call, marked, options.fencingLock());
-        } catch (OutcomeUnknownException e) {
-            throw withMarker(e, key, digest);
         } catch (Exception e) {
-            // A concurrent call with this key may have caused the failure, for example by acknowledging the job.
-            Optional<Entry> found = Transactor.mayDependOnData(e) ? read(call, key) : Optional.empty();
-            if (found.isPresent()) {
-                return repeat(key, digest, found.get(), stored);
+            // The function may have failed on what a concurrent call with this key has written.
+            if (!subject.fields.isEmpty() && Transactor.mayDependOnData(e)) {
+                first = find(call, check, subject);
+            }
+            if (first.isPresent()) {
+                return decode(first.get(), subject);
+            }
+            if (e instanceof NotAppliedException rejected) {
+                AlreadyAppliedException.throwIfReported(rejected);
             }
             throw e;
         }
     }
 
-    Optional<Entry> read(Call call, String key) {
-        Bytes marker = markerOf(key);
-        return source.getTogether(call, List.of(marker)).get(marker);
+    boolean exists(Call call, String key) {
+        Bytes marker = Bytes.of(prefix + key);
+        return source.getTogether(call, List.of(marker)).get(marker).isPresent();
     }
 
-    /** Returns or throws the outcome of a call that has found a marker. */
-    private <T> T repeat(String key, String digest, Entry found, Optional<Class<T>> stored) {
-        String[] parts = found.text().split(" ", 2);
-        if (!parts[0].equals(digest) && !parts[0].equals(NO_DIGEST)) {
-            throw new KeyReusedException(key);
-        }
-        if (parts.length == 1 || stored.isEmpty()) {
-            throw new AlreadyAppliedException(key);
-        }
-        return decode(Bytes.of(parts[1]), stored.get());
-    }
-
-    private <T> T decode(Bytes json, Class<T> type) {
-        return new Entry(Bytes.EMPTY, json, 0, 0, source.mapper()).json(type);
-    }
-
-    /** A commit that is resolved as not applied may have lost to a repetition of its call. */
-    private OutcomeUnknownException withMarker(OutcomeUnknownException unknown, String key, String digest) {
-        return new OutcomeUnknownException(unknown.getCause(), call -> {
-            try {
-                boolean isApplied = unknown.resolve(call);
-                if (!isApplied) {
-                    read(call, key).ifPresent(found -> repeat(key, digest, found, Optional.empty()));
-                }
-                return isApplied;
-            } catch (KeyReusedException e) {
-                throw e;
-            } catch (OutcomeUnknownException e) {
-                throw withMarker(e, key, digest);
-            } catch (NotAppliedException e) {
-                throw withMarker(new OutcomeUnknownException(e, unknown::resolve), key, digest);
+    /** Returns the result of the same request, or nothing if the key is unused. Otherwise it throws. */
+    private Optional<Bytes> find(Call call, Operation check, Subject<?> subject) {
+        try {
+            source.cluster().fetch(call, Coordinators.batch(source.cluster(), List.of(check)));
+            return Optional.empty();
+        } catch (NotAppliedException e) {
+            Optional<String> result = Json.text(e.failure().details(), "result_json");
+            if (result.isPresent() && subject.returned.isPresent()) {
+                return result.map(Bytes::of);
             }
-        });
+            AlreadyAppliedException.throwIfReported(e);
+            throw e;
+        }
     }
 
-    private Bytes markerOf(String key) {
-        return Bytes.of(prefix + key);
+    private <T> T decode(Bytes json, Subject<T> subject) {
+        return new Entry(Bytes.EMPTY, json, 0, 0, source.mapper()).json(subject.returned.orElseThrow());
     }
 }

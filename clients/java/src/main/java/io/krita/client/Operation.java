@@ -14,7 +14,7 @@ import java.util.Optional;
  * @param key the key, the start of a range, or the name of a queue or a spread counter
  */
 record Operation(Kind kind, Bytes key, ObjectNode fields) {
-    enum Kind { GET, CHECK, CHECK_RANGE, PUT, DELETE, ADD, ADD_SPREAD, SEND, ACK, NACK, EXTEND, CANCEL }
+    enum Kind { GET, CHECK, CHECK_RANGE, PUT, DELETE, ADD, ADD_SPREAD, SEND, ACK, NACK, EXTEND, CANCEL, ONCE }
 
     static Operation on(Kind kind, Bytes key) {
         return new Operation(kind, key, Json.keyed(key));

@@ -299,6 +299,11 @@ public final class Transaction extends KeyReader {
         return writes.containsKey(key);
     }
 
+    /** Adds the operation {@code once}, which has no buffered key, like those on jobs. */
+    void mark(Operation once) {
+        jobOperations.add(once);
+    }
+
     boolean isReadOnly() {
         return writes.isEmpty() && jobOperations.isEmpty();
     }

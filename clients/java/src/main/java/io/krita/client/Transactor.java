@@ -203,6 +203,9 @@ final class Transactor {
 
         /** Returns the caller's exception for a rejected commit, unless another attempt may succeed. */
         private NotAppliedException explain(NotAppliedException error, Optional<Operation> failed) throws Conflict {
+            if (error.code() == ErrorCode.ALREADY_APPLIED || error instanceof KeyReusedException) {
+                return error;
+            }
             if (error instanceof JobLostException) {
                 if (failed.filter(it -> it.kind() == Operation.Kind.CANCEL).isPresent()) {
                     throw new Conflict(failed);

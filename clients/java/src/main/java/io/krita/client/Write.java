@@ -92,7 +92,10 @@ final class Write {
         try {
             send(call, decoder);
             return true;
+        } catch (KeyReusedException e) {
+            throw e;
         } catch (NotAppliedException e) {
+            AlreadyAppliedException.throwIfReported(e);
             return false;
         }
     }

@@ -212,8 +212,7 @@ class RetryTest {
 
     @Test
     void resolveReportsThatRepetitionHasCommitted() {
-        Krita db = new FakeCluster(error(404, "NOT_FOUND"), error(500, "INTERNAL"), error(412, "CONDITION_FAILED"),
-                reply(200, "{'results':[{'found':true,'value_base64':'MQ=='}]}")).connect();
+        Krita db = new FakeCluster(error(500, "INTERNAL"), error(409, "ALREADY_APPLIED")).connect();
         var unknown = assertThrows(OutcomeUnknownException.class, () -> db.put("k", "v", Options.idempotencyKey("i")));
         assertThrows(AlreadyAppliedException.class, () -> db.resolve(unknown));
     }
