@@ -409,7 +409,7 @@ pub struct Batch {
     #[prost(uint32, tag = "10")]
     pub value_bytes_max: u32,
     /// Return `BatchReply.proof`, and stop no writer. The batch must be linearizable, and have only gets. Its `parts` then
-    /// succeed or fail together.
+    /// succeed or fail together. From feature version 24 on, a check without a condition is a get that needs no value.
     #[prost(bool, tag = "11")]
     pub prove: bool,
     #[prost(bool, tag = "15")]
