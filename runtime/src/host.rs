@@ -6,8 +6,6 @@
 #[cfg_attr(target_os = "macos", path = "host/macos.rs")]
 mod os;
 
-use std::fmt;
-
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::{IoBackend, IoChoice, IoReason};
@@ -121,7 +119,8 @@ impl IoPlan {
 }
 
 /// The configuration requires io_uring, which is unavailable for this reason. The message says what to do.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("cannot use io_uring: {0}; {advice}", advice = self.advice())]
 pub struct UringRequired(pub IoReason);
 
 impl UringRequired {
@@ -130,14 +129,6 @@ impl UringRequired {
         ["set io_backend to auto"].into_iter().chain(self.0.advice()).collect::<Vec<_>>().join(", or ")
     }
 }
-
-impl fmt::Display for UringRequired {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cannot use io_uring: {}; {}", self.0, self.advice())
-    }
-}
-
-impl std::error::Error for UringRequired {}
 
 /// How the kernel limits the memory that io_uring locks.
 #[derive(Clone, Copy, Debug)]

@@ -1,7 +1,6 @@
 //! Waiting on one core: a notification between tasks, and a time limit on a future. Neither is `Send`.
 
 use std::cell::{Cell, RefCell};
-use std::fmt;
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::rc::Rc;
@@ -52,16 +51,9 @@ impl Notify {
 }
 
 /// The time limit passed before the future completed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("timed out")]
 pub struct Elapsed;
-
-impl fmt::Display for Elapsed {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("timed out")
-    }
-}
-
-impl std::error::Error for Elapsed {}
 
 /// Runs `future` for at most `limit`. On [`Elapsed`] the future is dropped: never wrap file I/O in this.
 pub async fn timeout<F: Future>(runtime: &Runtime, limit: Duration, future: F) -> Result<F::Output, Elapsed> {

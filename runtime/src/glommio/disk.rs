@@ -3,7 +3,6 @@
 //! A data operation that has started finishes even if its caller is dropped, because it owns its buffer and file.
 
 use std::ffi::CString;
-use std::fmt;
 use std::fs;
 use std::io::{self, Write as _};
 use std::mem::MaybeUninit;
@@ -113,22 +112,11 @@ fn explain_sectors(sector_bytes: u64) -> impl FnOnce(io::Error) -> io::Error {
 }
 
 /// An error of the operating system, with a message that names the operation and the file.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
 struct FileError {
     message: String,
     source: io::Error,
-}
-
-impl fmt::Display for FileError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for FileError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        Some(&self.source)
-    }
 }
 
 async fn open_direct(reactor: &Reactor, path: &Path, options: OpenOptions) -> io::Result<Descriptor> {

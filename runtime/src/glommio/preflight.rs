@@ -1,6 +1,5 @@
 //! Prepares the process for a node, and checks that the host lets one start.
 
-use std::fmt;
 use std::io;
 
 use super::signals::ignore_write_signals;
@@ -20,35 +19,21 @@ pub struct Preflight {
 }
 
 /// Why no core can start on this host. The message says how to fix the problem.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum PreflightError {
     /// io_uring is required, but unavailable.
+    #[error("{0}")]
     Uring(UringRequired),
     /// The limit on open files is too low.
+    #[error("the open file limit is {limit}, but must be at least {OPEN_FILES_MIN}; {OPEN_FILES_ADVICE}")]
     OpenFiles {
         /// The limit on open files.
         limit: u64,
     },
     /// The signals of failed writes cannot be ignored.
+    #[error("cannot ignore SIGPIPE and SIGXFSZ: {0}")]
     Signals(io::Error),
 }
-
-impl fmt::Display for PreflightError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Uring(error) => error.fmt(f),
-            Self::OpenFiles { limit } => {
-                write!(
-                    f,
-                    "the open file limit is {limit}, but must be at least {OPEN_FILES_MIN}; {OPEN_FILES_ADVICE}"
-                )
-            }
-            Self::Signals(error) => write!(f, "cannot ignore SIGPIPE and SIGXFSZ: {error}"),
-        }
-    }
-}
-
-impl std::error::Error for PreflightError {}
 
 /// Checks that a node with these options can start, raises the soft limits that it needs to the hard ones, and ignores
 /// SIGPIPE and SIGXFSZ. Also sets the umask, so that new files have mode 0600 and new directories 0700. Call it first,

@@ -1,7 +1,6 @@
 //! Starting and joining the cores of a node.
 
 use std::any::Any;
-use std::fmt;
 use std::future::Future;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -60,40 +59,22 @@ impl NodeOptions {
 }
 
 /// A core could not start. The cores that did start have been abandoned, so the caller must end the process.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("cannot start {core}: {source}")]
 pub struct StartError {
     core: CoreId,
     source: io::Error,
 }
 
-impl fmt::Display for StartError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cannot start {}: {}", self.core, self.source)
-    }
-}
-
-impl std::error::Error for StartError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        Some(&self.source)
-    }
-}
-
 /// A task panicked, which ended its core and everything on it.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{core} panicked: {message}")]
 pub struct JoinError {
     /// The core that ended.
     pub core: CoreId,
     /// The message of the panic.
     pub message: String,
 }
-
-impl fmt::Display for JoinError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} panicked: {}", self.core, self.message)
-    }
-}
-
-impl std::error::Error for JoinError {}
 
 /// A running node.
 pub struct NodeHandle {

@@ -267,7 +267,6 @@ pub fn step_from_wire(message: v1::TransactionStep) -> Result<StepRequest, Failu
             },
             ranges: prepare.ranges.into_iter().map(scanned).collect::<Result<_, _>>()?,
         },
-        // An earlier release may add `more_decisions`. It sends each alone if the reply does not count them.
         Step::Commit(true) => StepAction::Finish(Decision::Commit { version: message.commit_version }),
         Step::Commit(false) => StepAction::Finish(Decision::Abort),
         Step::AdvanceClock(version) => StepAction::AdvanceClock(version),
