@@ -2007,8 +2007,8 @@ pub struct MomentReply {
     /// For each slice: the number of the node that holds that view.
     #[prost(uint32, repeated, tag = "5")]
     pub held_by: ::prost::alloc::vec::Vec<u32>,
-    /// The snapshot expires after this many milliseconds. It ends earlier if memory or disk space runs low, or if a
-    /// node in `held_by` stops or its replica is moved.
+    /// The snapshot expires this many milliseconds after its last read. It ends earlier if memory or disk space runs
+    /// low, or if a node in `held_by` stops or its replica is moved.
     #[prost(uint32, tag = "3")]
     pub life_ms: u32,
     #[prost(message, optional, tag = "4")]
@@ -8115,7 +8115,7 @@ pub struct SnapshotOpenReply {
     /// An opaque token that identifies the snapshot on any node, in gRPC and in REST. It grants no permissions.
     #[prost(string, tag = "1")]
     pub snapshot: ::prost::alloc::string::String,
-    /// The snapshot expires after this many milliseconds at the latest. Reads then fail with SNAPSHOT_ENDED.
+    /// The snapshot expires at most this many milliseconds after its last read. Reads then fail with SNAPSHOT_ENDED.
     #[prost(uint32, tag = "2")]
     pub ttl_ms: u32,
     /// A write is in the snapshot if and only if its version is at most this.
