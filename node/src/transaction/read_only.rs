@@ -17,18 +17,20 @@ use bytes::Bytes;
 use futures_util::future::try_join;
 use krita_node_api::metrics::ReadBy;
 use krita_node_api::rejection::condition_failed;
-use krita_node_api::request::Condition;
 use krita_node_api::request::transaction::Transaction;
+use krita_node_api::request::{Condition, KeyOperationExt as _};
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_proto::error::ErrorCode;
+use krita_proto::feature::Feature;
 use krita_proto::marks::ATTEMPTS_MAX;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::ENTRY_BYTES_MAX;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Wire;
 
 use crate::transaction::attempt::{Attempt, AttemptResult};
 use crate::transaction::gets::get_all;
@@ -68,6 +70,11 @@ impl<H: Host> Source<H> {
         if page.stale { Err(unconfirmed()) } else { Ok(page) }
     }
 
+    /// Whether each answer so far is linearizable. A leader that sends no proof has waited for the prepared writes.
+    fn is_linearizable(&self) -> bool {
+        !matches!(self, Self::Proving(proofs) if proofs.borrow().iter().flatten().any(|proof| proof.unsettled))
+    }
+
     fn observe(&self, proof: Option<v1::ReadProof>) {
         if let Self::Proving(proofs) = self {
             proofs.borrow_mut().push(proof);
@@ -99,7 +106,16 @@ pub(super) async fn run<H: Host>(attempt: &Attempt<'_, H>) -> AttemptResult {
     };
     // A plain batch would stop the adds in escrow.
     let is_one_batch = shards.len() == 1 && ranges.is_empty() && !from_snapshot && !meets_escrow(attempt);
-    let plain = if is_one_batch { Some(read(&Source::Current).await) } else { None };
+    let mut plain = None;
+    if is_one_batch && omits_values(attempt) {
+        // Only a batch with a proof omits values. Unlike a plain one, it may not outlast the prepared writes.
+        let source = Source::Proving(RefCell::default());
+        let answer = read(&source).await;
+        plain = source.is_linearizable().then_some(answer);
+    }
+    if is_one_batch && plain.is_none() {
+        plain = Some(read(&Source::Current).await);
+    }
     let result = match plain.filter(|result| !is_invalid(result)) {
         Some(result) => result,
         None => at_one_instant(attempt, &needed, read).await,
@@ -124,11 +140,9 @@ pub(super) async fn at_one_instant<H: Host, T>(
         let mut proving = marks.borrow().begin(shards_of(ring, needed));
         let source = Source::Proving(RefCell::default());
         let result = read(&source).await;
+        let is_linearizable = source.is_linearizable();
         let Source::Proving(proofs) = source else { unreachable!("a read does not change its source") };
-        let proofs = proofs.into_inner();
-        // A leader that sends no proof has waited for the prepared writes.
-        let is_linearizable = proofs.iter().flatten().all(|proof| !proof.unsettled);
-        proofs.into_iter().for_each(|proof| proving.observe(proof));
+        proofs.into_inner().into_iter().for_each(|proof| proving.observe(proof));
         marks.borrow_mut().remember(&proving);
         let is_valid = match &result {
             _ if is_invalid(&result) => break,
@@ -165,7 +179,12 @@ async fn read_keys<H: Host>(attempt: &Attempt<'_, H>, source: &Source<H>) -> Att
         Source::Proving(_) => {
             let timeout_ms = timeout_ms(left.min(STEP_TIMEOUT));
             let template = v1::Batch { timeout_ms, prove: true, ..Default::default() };
-            let send = |batch: v1::Batch| async move {
+            let omits_values = omits_values(attempt);
+            let send = |mut batch: v1::Batch| async move {
+                for get in batch.operations.iter_mut().filter(|_| omits_values) {
+                    let key = get.key().expect("a get has a key").clone();
+                    get.operation = Some(Wire::Check(v1::OperationCheck { key, condition: None }));
+                }
                 fan_out(host, batch, Tenant::default()).await.inspect(|reply| source.observe(reply.proof))
             };
             get_all(ring, &keys, template, send).await.and_then(confirmed)
@@ -187,6 +206,12 @@ async fn read_keys<H: Host>(attempt: &Attempt<'_, H>, source: &Source<H>) -> Att
         }
     }
     Ok(if request.transaction.is_atomic_read() { found } else { Vec::new() })
+}
+
+/// Whether the leaders can answer with versions alone. One of 0.4.0 would reject that request.
+fn omits_values<H: Host>(attempt: &Attempt<'_, H>) -> bool {
+    attempt.host.feature() >= Feature::ConsistentReads.version()
+        && !attempt.request.transaction.operations.iter().any(|(_, operation)| operation.needs_value())
 }
 
 fn holds(condition: &Condition, key: &v1::OperationResult) -> bool {

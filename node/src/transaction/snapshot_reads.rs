@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
-use krita_node_api::request::{Condition, KeyOperation};
+use krita_node_api::request::{KeyOperation, KeyOperationExt as _};
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
@@ -226,11 +226,10 @@ impl<H: Host> Snapshot<H> {
         let (placement, slice_count) =
             (KeyPlacement::from_wire(self.reply.hash_tags), self.host.ring()?.slice_count());
         let mut keys = Vec::new();
-        for (position, KeyOperation { key, condition, .. }) in operations.enumerate() {
+        for (position, operation @ KeyOperation { key, .. }) in operations.enumerate() {
             let view =
                 self.view_at(placement.position(key), slice_count).ok_or_else(Failure::outside_snapshot)?;
-            let keys_only = !matches!(condition, None | Some(Condition::Value(_)));
-            keys.push(((view, keys_only), key.clone(), position));
+            keys.push(((view, !operation.needs_value()), key.clone(), position));
         }
         let results = &RefCell::new(vec![v1::OperationResult::default(); keys.len()]);
         let bytes = &Cell::new(0_usize);

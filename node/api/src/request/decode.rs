@@ -18,6 +18,7 @@ use krita_proto::routing::{
 };
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Kind;
 use prost::Message as _;
 
 use super::{
@@ -196,7 +197,12 @@ fn decode_batch(body: &Bytes, ring: &ShardRing) -> Decoded {
     let receipt = receipt_of(body);
     let parts = Parts::take(&mut batch, receipt.as_ref())?;
     if batch.prove {
-        let is_get = |it: &v1::Operation| matches!(it.operation, Some(v1::operation::Operation::Get(_)));
+        let is_get = |it: &v1::Operation| {
+            matches!(
+                it.operation,
+                Some(Kind::Get(_) | Kind::Check(v1::OperationCheck { condition: None, .. }))
+            )
+        };
         let is_plain = batch.lock.is_none() && batch.transaction == 0;
         if !is_plain || batch.consistency() == v1::Consistency::Any || !batch.operations.iter().all(is_get) {
             return Err(Failure::invalid(
@@ -219,7 +225,14 @@ fn decode_batch(body: &Bytes, ring: &ShardRing) -> Decoded {
     let mut entry_bytes = 0;
     let mut operations = Vec::with_capacity(batch.operations.len());
     for wire in batch.operations {
-        let operation = batch_operation(wire)?;
+        let operation = match wire.operation {
+            // The condition only says that the get needs no value. The sender compares the version.
+            Some(Kind::Check(v1::OperationCheck { key, .. })) if batch.prove => {
+                check_key(&key)?;
+                KeyOperation { key, action: Action::Get, condition: Some(Condition::Present) }
+            }
+            operation => batch_operation(v1::Operation { operation })?,
+        };
         entry_bytes += operation.entry_bytes();
         operations.push(operation);
     }
@@ -258,7 +271,6 @@ pub fn batch_operation(wire: v1::Operation) -> Result<KeyOperation, Failure> {
 
 /// Like [`batch_operation`], but allows a TTL on a cell, which a coordinator prepares for a spread add.
 pub(super) fn key_operation(wire: v1::Operation) -> Result<KeyOperation, Failure> {
-    use v1::operation::Operation as Kind;
     let operation = match wire.operation {
         Some(Kind::Put(put)) => {
             check_value(&put.value)?;

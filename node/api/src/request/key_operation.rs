@@ -17,6 +17,9 @@ pub trait KeyOperationExt {
 
     fn has_value_condition(&self) -> bool;
 
+    /// Whether a read for this get or check needs the key's value, and not just its version.
+    fn needs_value(&self) -> bool;
+
     /// Whether the operation is a conditional add, or has a list of versions as its condition.
     /// Transactions support neither.
     fn has_extended_condition(&self) -> bool;
@@ -44,6 +47,10 @@ impl KeyOperationExt for KeyOperation {
     #[inline]
     fn has_value_condition(&self) -> bool {
         matches!(self.condition, Some(Condition::Value(_)))
+    }
+
+    fn needs_value(&self) -> bool {
+        matches!(self.condition, None | Some(Condition::Value(_)))
     }
 
     #[inline]

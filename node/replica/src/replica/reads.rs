@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_engine::{Deadline, Index, ReadError};
+use krita_engine::{Deadline, Index, ReadError, Slot};
 use krita_net::Reservation;
-use krita_node_api::request::{KeyOperation, Scan, Write};
+use krita_node_api::request::{KeyOperation, KeyOperationExt as _, Scan, Write};
 use krita_node_api::responder::Responder;
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
@@ -312,7 +312,7 @@ pub(crate) fn complete_batch(
 }
 
 /// Reads gets from the state at the time that the future is first polled, whatever is locked. The caller must have
-/// pinned a view of that state.
+/// pinned a view of that state. If no get needs its value, the results have only versions.
 pub async fn results_of(
     source: &Rc<ReadSource>,
     time: &ReadTime,
@@ -321,6 +321,19 @@ pub async fn results_of(
 ) -> Result<Vec<v1::OperationResult>, Stopped> {
     let keys: Vec<&[u8]> = gets.iter().map(|get| &get.key[..]).collect();
     keys.iter().for_each(|key| source.load.count_key(key));
+    if !gets.iter().any(KeyOperation::needs_value) {
+        keys.iter().try_for_each(|key| source.owned.check_key(key))?;
+        let version = |key: &[u8], slot: Slot| {
+            time.is_live(key, slot.deadline).map(|is_live| is_live.then_some(slot.version.0))
+        };
+        let found = source.store.get_many_as(source.shard, &keys, version).await;
+        let result = |found: Option<Result<Option<u64>, Postponed>>| {
+            let version = found.transpose().map_err(Stopped::Postponed)?.flatten();
+            let (existed, version) = (version.is_some(), version.unwrap_or(0));
+            Ok(v1::OperationResult { version, existed, ..Default::default() })
+        };
+        return found.map_err(|error| index_failure(&error))?.into_iter().map(result).collect();
+    }
     let values = values_of(source, AsOf::now(source), time, &keys, Some(responder)).await?;
     Ok(values.into_iter().map(|found| result_of(source, time, found)).collect())
 }

@@ -55,6 +55,24 @@ async fn proof_of_scan(shard: &Fixture, items_max: u32) -> v1::ReadProof {
 }
 
 #[test]
+fn check_of_a_version_reads_no_value() {
+    run(async |shard| {
+        let version = shard.write(operation("a", Action::Put(vec![7; 100_000].into()))).await.version;
+        for (condition, bytes) in [(None, 100_000), (Some(Condition::Present), 0)] {
+            let gets = ["a", "absent"]
+                .map(|key| KeyOperation { condition: condition.clone(), ..operation(key, Action::Get) });
+            let (responder, _pending) = shard.responder();
+            let read = async |source: &Rc<ReadSource>, view: &ShardView| {
+                results_of(source, &view.time, &gets, &responder).await
+            };
+            let (results, _) = prover(&shard, Scope::Gets(&gets)).run(read).await.unwrap();
+            let found = Vec::from_iter(results.iter().map(|it| (it.existed, it.version, it.value.len())));
+            assert_eq!(found, [(true, version, bytes), (false, 0, 0)]);
+        }
+    });
+}
+
+#[test]
 fn proof_names_the_last_change_of_what_was_read() {
     run(async |shard| {
         shard.write(put("a")).await;

@@ -77,6 +77,13 @@ fn only_confirmed_reads_of_the_current_state_have_proofs() {
     let batch = |operations| v1::Batch { operations, prove: true, ..Default::default() };
     assert!(decode(&batch(vec![get(1)])).unwrap().proves);
     assert_eq!(route(&batch(vec![get(1), put(2)])), Err(ErrorCode::InvalidArgument));
+    let check = |condition| {
+        let operation = Some(Operation::Check(v1::OperationCheck { key: key(1), condition }));
+        batch(vec![v1::Operation { operation }])
+    };
+    assert!(!decode(&check(None)).unwrap().changes_data());
+    assert_eq!(route(&check(Some(v1::Condition::default()))), Err(ErrorCode::InvalidArgument));
+    assert_eq!(route(&v1::Batch { prove: false, ..check(None) }), Err(ErrorCode::InvalidArgument));
     let scan = v1::Scan { shard: 1, prove: true, ..Default::default() };
     assert_eq!(route(&v1::Scan { of_moment: true, ..scan.clone() }), Err(ErrorCode::InvalidArgument));
     let stale = decode(&scan).unwrap().with_consistency(v1::Consistency::Any).unwrap();
