@@ -391,6 +391,38 @@ def test_a_transaction_of_adds_is_applied_once_and_settled_by_any_key() -> None:
         assert STUB.Settle(data_pb2.Settle(key=key, request_id=payment.request_id), metadata=AUTHORIZED).applied
 
 
+def test_once_applies_a_batch_one_time_and_returns_its_result() -> None:
+    key, marker = fresh_keys(2)
+
+    def pay(stub: service_pb2_grpc.KritaStub, delta: int) -> None:
+        operations = [operation(), operation(add=data_pb2.OperationAdd(key=key, delta=delta))]
+        once = data_pb2.OperationOnce(position=0, key=marker, result=b"[%d]" % delta)
+        stub.Batch(service_pb2.KeyBatch(operations=operations, atomic=True, once=once), metadata=AUTHORIZED)
+
+    pay(STUB, 5)
+    code, _, error = refused(lambda: pay(STUBS[-1], 5))
+    assert (code, error.result_json) == (grpc.StatusCode.ALREADY_EXISTS, "[5]")
+    assert error.current_version == get(STUB, marker).version
+    code, _, error = refused(lambda: pay(STUB, 6))
+    assert (code, error.result_json) == (grpc.StatusCode.FAILED_PRECONDITION, "")
+    assert get(STUB, key).value == b"5"
+
+
+def test_a_watch_until_now_ends_after_every_earlier_write() -> None:
+    (key,) = fresh_keys(1)
+
+    def catch_up(**start: str) -> tuple[list[bytes], str]:
+        request = data_pb2.Watch(start=key, end=key + b"\0", until_now=True, changes_max=1, **start)
+        replies = list(STUB.Watch(request, metadata=AUTHORIZED, timeout=60))
+        return [change.value for reply in replies for change in reply.changes], replies[-1].cursor
+
+    _, cursor = catch_up()
+    for value in (b"1", b"2"):
+        put(STUB, key, value)
+    values, cursor = catch_up(cursor=cursor)
+    assert (values, catch_up(cursor=cursor)[0]) == ([b"1", b"2"], [])
+
+
 def test_a_ttl_is_set_changed_and_awaited() -> None:
     (key,) = fresh_keys(1)
     assert not STUB.Touch(service_pb2.KeyTouch(key=key, ttl_ms=1000), metadata=AUTHORIZED).existed

@@ -12,7 +12,7 @@ use krita_tests::python;
 use krita_tests::rest::Rest;
 use krita_tests::source::root;
 use kritaclient::blocking::{Client, Transaction};
-use kritaclient::{Error, ErrorCode, Once, Result, ScanOptions};
+use kritaclient::{Error, ErrorCode, IdempotencyKey, Once, Result, ScanOptions};
 
 const ACCOUNTS: u64 = 12;
 const OPENED_WITH: u64 = 100;
@@ -189,6 +189,8 @@ fn idempotency_key_commits_once(cluster: &Cluster) {
     let debit = || cluster.client(1, &["add", "once", "-5", "--at-least", "0", "--idempotency-key", "debit"]);
     debit().expect(1);
     assert_eq!(client.was_applied("debit"), Ok(false));
+    let unprefixed = client.transact_once(IdempotencyKey::new("deposit").prefix(""), |_| Ok(()));
+    assert!(matches!(unprefixed, Err(Error::InvalidRequest(_))), "{unprefixed:?}");
     for expected in [Once::Applied(()), Once::AlreadyApplied] {
         let deposited = client.transact_once("deposit", |t| {
             t.add("once", 5);

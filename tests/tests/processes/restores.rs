@@ -235,11 +235,29 @@ fn advancing_versions_far_into_the_future_requires_admin_permission() {
     let cluster = empty_cluster();
     let mut options = cluster.client_options();
     options.token = token(&cluster, &["writer", "--read=:all:", "--write=:all:"]);
+    let secret = options.token.clone();
     let writer = kritaclient::blocking::Client::connect(options).unwrap();
-    let advance =
-        |floor| writer.change_cluster(kritaclient::v1::cluster_change::Change::AdvanceVersions(floor));
-    advance(1).unwrap();
-    assert!(matches!(advance(7_000_000_000_000_000), Err(kritaclient::Error::Denied(_))));
+    let advance = kritaclient::v1::cluster_change::Change::AdvanceVersions;
+    let far_ahead = 4_000_000_000_000_000;
+    writer.change_cluster(advance(1)).unwrap();
+    assert!(matches!(writer.change_cluster(advance(far_ahead)), Err(kritaclient::Error::Denied(_))));
+
+    // The writer therefore cannot keep the versions of such a backup from being repeated.
+    let admin = kritaclient::blocking::Client::connect(cluster.client_options()).unwrap();
+    admin.change_cluster(advance(far_ahead)).unwrap();
+    cluster.client(1, &["put", "key", "1"]).expect(OK);
+    let directory = TestDirectory::new("restores");
+    let location = directory.path().to_str().unwrap();
+    cluster.control(1, &["backup", "create", location]).expect(OK);
+    cluster.client(1, &["delete", "key"]).expect(OK);
+    let restore =
+        |flags: &[&str]| control(&cluster, &secret, &[&["backup", "restore", location], flags].concat());
+    let refused = restore(&[]).expect(FAILED);
+    assert!(refused.stderr.contains("may get versions"), "{refused:?}");
+    assert!(admin.get("key").unwrap().is_none());
+    let accepted = restore(&["--resume", "--allow-incomplete"]).expect(OK);
+    assert!(accepted.stderr.contains("may get versions"), "{accepted:?}");
+    assert_eq!(admin.get("key").unwrap().unwrap().value, "1");
 }
 
 #[test]
