@@ -46,8 +46,7 @@ export class Attempt {
   readonly spans: Span[] = [];
   /** Those of the spans that a query with a filter has read. */
   readonly filtered = new Set<Span>();
-  /** The operations on jobs, in the order of their calls. */
-  /** Also the operation `once`, which likewise has no buffered key. */
+  /** The operations on jobs, in the order of their calls, and `once`. They have no buffered key. */
   readonly jobs: Encoded[] = [];
   /** The errors of failed reads, which say nothing about the data. */
   readonly readErrors = new Set<unknown>();

@@ -10,7 +10,7 @@ import { Coalescer, SHARED_VALUE_BYTES_MAX } from './coalescing.js';
 import { totalRequest } from './counters.js';
 import { type Data, type KeyRange, checked, checkedKey, checkedRange, inUrl, natural, rangeInUrl } from './data.js';
 import { type Entry, entryOfResult } from './entry.js';
-import { KritaError, OutcomeUnknown, RequestError, allOrThrow, throwPartial } from './errors.js';
+import { KritaError, ManyFailed, OutcomeUnknown, RequestError, allOrThrow, throwPartial } from './errors.js';
 import { type IdempotencyKey, type Idempotent, Marker } from './idempotency.js';
 import { Indexes } from './indexes.js';
 import { stringifyJson } from './json.js';
@@ -141,9 +141,11 @@ export abstract class Client extends Reader implements AsyncDisposable {
     });
   }
 
-  /** Another name for `getMany`. */
+  /** Like `getMany`, but throws the error of a failed read instead of `ManyFailed`. */
   getTogether(keys: Iterable<Data>, options?: ReadOptions): Promise<(Entry | undefined)[]> {
-    return this.getMany(keys, options);
+    return this.getMany(keys, options).catch((error: unknown) => {
+      throw error instanceof ManyFailed ? error.cause : error;
+    });
   }
 
   /**
@@ -224,17 +226,16 @@ export abstract class Client extends Reader implements AsyncDisposable {
   /** Deletes a key and returns whether it existed. */
   async delete(key: Data, options: Condition & Idempotent & CallOptions = {}): Promise<boolean> {
     checkOptions('delete', options);
-    if (options.idempotencyKey !== undefined) {
-      const { idempotencyKey, timeout, signal, ...write } = options;
-      const body = async (t: Transaction) => {
-        const entry = await t.get(key);
-        t.delete(key, write);
-        return entry !== undefined;
-      };
-      const marker = Marker.standingFor(this.#cluster, { idempotencyKey }, [{ ...write, op: 'delete', key }]);
-      return this.#transact(body, { timeout, signal }, marker);
-    }
-    return (await this.#one({ ...options, op: 'delete', key }, options)).existed as boolean;
+    const { idempotencyKey, timeout, signal, ...write } = options;
+    const operation: Operation = { ...write, op: 'delete', key };
+    const marker = Marker.standingFor(this.#cluster, { idempotencyKey }, [operation]);
+    if (!marker) return (await this.#one(operation, options)).existed as boolean;
+    const body = async (t: Transaction) => {
+      const entry = await t.get(key);
+      t.delete(key, write);
+      return entry !== undefined;
+    };
+    return this.#transact(body, { timeout, signal }, marker);
   }
 
   /**
@@ -249,16 +250,15 @@ export abstract class Client extends Reader implements AsyncDisposable {
   ): Promise<bigint> {
     checkOptions('add', options);
     checkArgument(arguments, 1, 'delta');
-    if (options.idempotencyKey !== undefined) {
-      const { idempotencyKey, timeout, signal, ...write } = options;
-      const body = async (t: Transaction) => {
-        t.add(key, delta, write);
-        return BigInt(((await t.get(key)) as Entry).text());
-      };
-      const marker = Marker.standingFor(this.#cluster, { idempotencyKey }, [{ ...write, op: 'add', key, delta }]);
-      return this.#transact(body, { timeout, signal }, marker);
-    }
-    return (await this.#one({ ...options, op: 'add', key, delta }, options)).sum as bigint;
+    const { idempotencyKey, timeout, signal, ...write } = options;
+    const operation: Operation = { ...write, op: 'add', key, delta };
+    const marker = Marker.standingFor(this.#cluster, { idempotencyKey }, [operation]);
+    if (!marker) return (await this.#one(operation, options)).sum as bigint;
+    const body = async (t: Transaction) => {
+      t.add(key, delta, write);
+      return BigInt(((await t.get(key)) as Entry).text());
+    };
+    return this.#transact(body, { timeout, signal }, marker);
   }
 
   /**
@@ -285,8 +285,7 @@ export abstract class Client extends Reader implements AsyncDisposable {
   async getTotal(key: Data, options: CallOptions = {}): Promise<bigint> {
     checkOptions('getTotal', options);
     const request = totalRequest(checkedKey(key));
-    const reply = await this.#cluster.run(options, (call) => this.#cluster.send(call, request));
-    const { total, total_text: text } = reply.json<Wire['Total']>();
+    const { total, total_text: text } = await this.#cluster.fetch<Wire['Total']>(options, request);
     return BigInt(text ?? total);
   }
 

@@ -11,6 +11,7 @@ import { compareFields, isScalar, matcherOf } from './matching.js';
 import { type Step, stepsOf, valuesAt } from './paths.js';
 import type { Span } from './readlocks.js';
 import { type Selection, shapeOf } from './selection.js';
+import { countPages } from './source.js';
 import type { Wire } from './transport.js';
 
 type Shape = ReturnType<typeof shapeOf>;
@@ -60,12 +61,7 @@ export class RangeQuery {
   }
 
   async count(): Promise<number> {
-    let [total, cursor]: [number, string | undefined] = [0, undefined];
-    do {
-      const page: Wire['QueryPage'] = await this.#send('query', { count: true, cursor });
-      total += page.count;
-      cursor = page.cursor ?? undefined;
-    } while (cursor !== undefined);
+    const total = await countPages((cursor) => this.#send<Wire['QueryPage']>('query', { count: true, cursor }));
     if (this.#written.length === 0) return total;
     const { before, after } = await this.#changes();
     return total - before.length + after.length;

@@ -2,7 +2,7 @@
 
 import { Aggregation, type Group, type Measures } from './aggregate.js';
 import type { Call, CallOptions } from './call.js';
-import type { Cluster, Request } from './cluster.js';
+import type { Cluster } from './cluster.js';
 import { type Data, type KeyRange, checkedKey, checkedKeys, checkedRange, natural, rangeInUrl } from './data.js';
 import { type Entry, entryOfItem } from './entry.js';
 import { allOrThrow } from './errors.js';
@@ -10,7 +10,7 @@ import type { JsonOptions } from './json.js';
 import { checkArgument, checkOptions } from './options.js';
 import { type Loop, type PageRequest, type PagingOptions, Query, Results, type Scan } from './paging.js';
 import { type ItemOptions, type MatchOptions, selectionOf, shapeOf } from './selection.js';
-import { type Consistency, Source, closeSnapshot, restarting } from './source.js';
+import { type Consistency, Source, closeSnapshot, countPages, restarting } from './source.js';
 import type { Wire } from './transport.js';
 
 export interface ReadOptions extends CallOptions {
@@ -109,12 +109,9 @@ export abstract class Reader {
     const body = { ...selectionOf(checkedRange(range), options), ...shapeOf(options) };
     const reader = (checkTypes: boolean) => async (request: PageRequest) => {
       const { isLast, snapshot, ...position } = request;
-      const page = await this.#queryPage(
-        options,
-        { ...body, ...position, check_types: checkTypes || undefined },
-        snapshot,
-        isLast,
-      );
+      const json = { ...body, ...position, check_types: checkTypes || undefined };
+      const send = (call: Call, source: Source) => source.query<Wire['QueryPage']>(call, 'query', json, isLast);
+      const page = await this.#run(options, send, snapshot);
       const { explain, stale } = page;
       return {
         opened: page.snapshot,
@@ -140,18 +137,14 @@ export abstract class Reader {
     checkArgument(arguments, 0, 'a range');
     const bounds = checkedRange(range);
     const selection = selectionOf(bounds, options);
-    return this.#restarting(options, async () => {
-      let [total, cursor]: [number, string | undefined] = [0, undefined];
-      do {
-        const page: Wire['Count'] =
-          selection.where === undefined && selection.index === undefined
-            ? await this.#fetch(options, { method: 'GET', path: '/v1/count', query: { ...rangeInUrl(bounds), cursor } })
-            : await this.#queryPage(options, { ...selection, count: true, cursor });
-        total += page.count;
-        cursor = page.cursor ?? undefined;
-      } while (cursor !== undefined);
-      return total;
-    });
+    const isPlain = selection.where === undefined && selection.index === undefined;
+    const read = (cursor?: string) =>
+      this.#run(options, async (call, source) => {
+        if (!isPlain) return source.query<Wire['Count']>(call, 'query', { ...selection, count: true, cursor });
+        const query = { ...source.parameters, ...rangeInUrl(bounds), cursor };
+        return (await this.#cluster.send(call, { method: 'GET', path: '/v1/count', query })).json<Wire['Count']>();
+      });
+    return this.#restarting(options, () => countPages(read));
   }
 
   /** Computes exact counts, sums, minimums, maximums and averages. Without `groupBy`, there is exactly one group. */
@@ -164,19 +157,6 @@ export abstract class Reader {
       source.query<Wire['Aggregates']>(call, 'aggregate', body),
     );
     return aggregation.fromWire(result.groups);
-  }
-
-  #queryPage(
-    options: ReadOptions,
-    body: { [K in keyof Wire['QueryBody']]?: unknown },
-    automatic?: string,
-    isLast?: boolean,
-  ) {
-    return this.#run(
-      options,
-      (call, source) => source.query<Wire['QueryPage']>(call, 'query', body, isLast),
-      automatic,
-    );
   }
 
   #loop(options: ReadOptions & PagingOptions): Loop {
@@ -192,13 +172,6 @@ export abstract class Reader {
 
   #restarting<T>(options: ReadOptions, read: () => Promise<T>): Promise<T> {
     return this.#snapshot ? read() : this.#run(options, (call) => restarting(() => call.renewed(), read));
-  }
-
-  #fetch<T>(options: ReadOptions, request: Request): Promise<T> {
-    return this.#run(options, async (call, source) => {
-      const query = { ...source.parameters, ...request.query };
-      return (await this.#cluster.send(call, { ...request, query })).json<T>();
-    });
   }
 
   /** `automatic` is the snapshot of a loop, which an explicit one replaces. */

@@ -4,7 +4,7 @@ import { type Call, isTransient } from './call.js';
 import { type Cluster, type Reply, firstShed } from './cluster.js';
 import { type Bounds, type Data, bytesOf, compare, identity, inUrl, rangeInUrl, textOf } from './data.js';
 import { Entry, entryOfResult } from './entry.js';
-import { KritaError, RequestError, SnapshotEnded, errorOf } from './errors.js';
+import { KritaError, RequestError, SnapshotEnded, UnavailableError, errorOf } from './errors.js';
 import { stringifyJson } from './json.js';
 import { batchBody, encodeGet } from './operations.js';
 import { hashTag } from './routes.js';
@@ -86,7 +86,12 @@ export class Source {
         this.cluster.inBackground((call) => closeSnapshot(this.cluster, call, snapshot));
       }
     });
-    return this.parameters.consistency === 'available' ? read.catch(() => this.#getEach(callOf, keys)) : read;
+    return read.catch((error: unknown) => {
+      const isOutage = error instanceof UnavailableError || error instanceof SnapshotEnded;
+      if (!isOutage || this.parameters.consistency !== 'available') throw error;
+      // The chunks show different points in time, so their entries must be marked as stale.
+      return new Source(this.cluster, { consistency: 'any' }).#getEach(callOf, keys);
+    });
   }
 
   /** A retry reads all keys again, because the results of two attempts show two points in time. */
@@ -108,7 +113,7 @@ export class Source {
 
   /** Reads distinct keys in chunks, and retries each key alone. */
   async #getEach(callOf: () => Call, unique: Data[]): Promise<Found[]> {
-    const found = new Map<string, Found>();
+    const found: Found[] = [];
     for (let at = 0; at < unique.length; at += KEYS_PER_REQUEST) {
       const [call, chunk] = [callOf(), unique.slice(at, at + KEYS_PER_REQUEST)];
       const results =
@@ -124,18 +129,18 @@ export class Source {
       const backoff = shed && call.backOff(shed);
       const reads = chunk.map(async (key, index) => {
         const result = results[index];
-        if (result && 'found' in result) return found.set(identity(key), entryOfResult(key, result));
+        if (result && 'found' in result) return entryOfResult(key, result);
         try {
           if (backoff) await backoff;
-          return found.set(identity(key), (await this.get(call, key)).entry);
+          return (await this.get(call, key)).entry;
         } catch (error) {
           if (call.isCanceled || !(error instanceof KritaError)) throw error;
-          return found.set(identity(key), error);
+          return error;
         }
       });
-      await Promise.all(reads);
+      found.push(...(await Promise.all(reads)));
     }
-    return unique.map((key) => found.get(identity(key)));
+    return found;
   }
 
   async scan(
@@ -157,9 +162,8 @@ export class Source {
     // One request aggregates the whole range, and another attempt would start from the beginning.
     const attemptMs = route === 'aggregate' ? Infinity : undefined;
     const request = { path: `/v1/${route}`, query: this.parameters, json: stringifyJson(body), attemptMs };
-    return (
-      await this.cluster.send(call, { method: 'POST', headers: isLast ? LAST_PAGE : undefined, ...request })
-    ).json<R>();
+    const headers = isLast ? LAST_PAGE : undefined;
+    return (await this.cluster.send(call, { method: 'POST', headers, ...request })).json<R>();
   }
 
   get #needsLeader(): boolean {
@@ -249,6 +253,17 @@ export async function openSnapshot(
 /** @internal */
 export function closeSnapshot(cluster: Cluster, call: Call, snapshot: string): Promise<unknown> {
   return cluster.send(call, { method: 'DELETE', path: '/v1/snapshots', query: { snapshot } });
+}
+
+/** @internal Adds up the pages of a count. */
+export async function countPages(read: (cursor?: string) => Promise<Wire['Count']>): Promise<number> {
+  let [total, cursor]: [number, string?] = [0];
+  do {
+    const page: Wire['Count'] = await read(cursor);
+    total += page.count;
+    cursor = page.cursor ?? undefined;
+  } while (cursor !== undefined);
+  return total;
 }
 
 /** @internal */
