@@ -336,13 +336,8 @@ class ClientMethods(BaseClient[ScanT, KeysT, SnapshotT, WatchT, QueryT], Queries
 
         :raises kritaclient.RequestError: the value contains NaN or an infinity.
         """
-        await self._await_watches([key], timeout)
-        expiry = (ttl, keep_ttl, expires_at)
-        if idempotency_key is not None:
-            options = given(if_version=if_version, ttl=ttl, expires_at=expires_at)
-            put = Put(key, _json.dumps(value), keep_ttl=keep_ttl, **options)
-            return await Marker(self, self._handle, idempotency_key, timeout).write(put)
-        return await self._run(self._handle.put(key, _json.dumps(value), if_version, None, expiry, timeout))
+        options = given(if_version=if_version, ttl=ttl, expires_at=expires_at, idempotency_key=idempotency_key)
+        return await ClientMethods.put(self, key, _json.dumps(value), keep_ttl=keep_ttl, timeout=timeout, **options)
 
     @guarded
     async def patch(

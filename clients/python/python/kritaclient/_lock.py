@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import threading
-from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from . import _calls, _native
@@ -181,12 +180,7 @@ class DistributedLock(BaseLock):
         self._granted().is_in_block = True
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._exit(error)
 
 
@@ -199,10 +193,5 @@ class AsyncDistributedLock(LockMethods):
         self._granted().is_in_block = True
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         await self._end_block(error)

@@ -17,15 +17,24 @@ import math
 import random
 import secrets
 import time
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Awaitable, Callable, Mapping
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from . import _hints, _json, _native
 from ._codecs import Json
+from ._idempotency import Marker, bound
 from ._increments import Increment, split_patch
+from ._options import check_arguments, given
 from ._records import BufferedPatchOptions, Namespace, PatchOptions
-from ._values import Data, Patch, Value
+from ._running import blocking
+from ._values import Bytes, Data, Patch, Value
 from .errors import ConditionFailed, Contention, DeadlineExceeded, OutOfBounds, RequestError, WriteConditionFailed
+
+if TYPE_CHECKING:
+    from ._asyncio import AsyncKritaClient
+    from ._client import KritaClient
+
+T = TypeVar("T")
 
 _ATTEMPTS_MAX = 1000
 
@@ -34,6 +43,44 @@ _INDEPENDENT_CONFLICTS_MAX = 2
 
 #: The longest pause between attempts, in seconds.
 _PAUSE_MAX = 2.0
+
+
+async def apply(
+    client: KritaClient | AsyncKritaClient,
+    namespace: Namespace[Any],
+    key: Bytes,
+    patch: Mapping[str, object],
+    options: PatchOptions,
+    sleep: Callable[[float], object],
+) -> int:
+    """Patches a key outside a transaction, and returns its version. With a blocking client, it never suspends."""
+    stored = namespace.key(key)
+    check_arguments("patch", options.items())
+    attempts = Attempts(namespace, stored, patch, options)
+    if (once := options.get("idempotency_key")) is not None:
+        once = bound(once, attempts.operation(patch))
+    write = given(**expiry(options), idempotency_key=once)
+    while attempts.must_read:
+        current: Value | None = await _result(client.get(stored, timeout=attempts.timeout()))
+        try:
+            version = attempts.version_of(current)
+            value = patched(namespace, stored, current, patch)
+        except Exception as error:
+            if once is not None:
+                await Marker(client, client._handle, once, attempts.timeout()).recover(error)
+            raise
+        try:
+            return await _result(client.put(stored, value, if_version=version, timeout=attempts.timeout(), **write))
+        except ConditionFailed as conflict:
+            await _result(sleep(attempts.record_conflict(conflict)))
+    return await _result(client.patch(stored, patch, **attempts.options() | given(idempotency_key=once)))
+
+
+apply_blocking = blocking(apply)
+
+
+async def _result(returned: Awaitable[T] | T) -> T:
+    return await returned if isinstance(returned, Awaitable) else returned
 
 
 def patched(namespace: Namespace[Any], key: bytes, current: Value | None, patch: Mapping[str, object]) -> bytes:
@@ -94,7 +141,7 @@ def _is_complete(namespace: Namespace[Any], key: bytes, patch: Mapping[str, obje
 
 
 class Attempts:
-    """The attempts of one patch outside a transaction. The caller makes the requests."""
+    """The attempts of one patch outside a transaction."""
 
     def __init__(
         self, namespace: Namespace[Any], key: bytes, patch: Mapping[str, object], options: PatchOptions

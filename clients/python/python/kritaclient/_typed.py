@@ -13,9 +13,8 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from . import _patching
 from ._aggregates import Groups
-from ._idempotency import Marker, bound
 from ._native import is_queue_key
-from ._options import check_arguments, given
+from ._options import check_arguments
 from ._query import AsyncQuery, Query
 from ._records import (
     AggregateOptions,
@@ -46,7 +45,6 @@ from ._transaction import AsyncTransaction, TracksCalls, Transaction
 from ._values import Bytes, Item
 from ._watch import AsyncWatch, Watch
 from ._without_jobs import countdown, documents, has_jobs
-from .errors import ConditionFailed
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -129,27 +127,7 @@ class Typed(TypedReader[T]):
 
         :raises kritaclient.RequestError: the result does not fit the codec's type, and nothing was written.
         """
-        stored = self._namespace.key(key)
-        check_arguments("patch", options.items())
-        attempts = _patching.Attempts(self._namespace, stored, patch, options)
-        if (once := options.get("idempotency_key")) is not None:
-            once = bound(once, attempts.operation(patch))
-        write = given(**_patching.expiry(options), idempotency_key=once)
-        while attempts.must_read:
-            current = self._client.get(stored, timeout=attempts.timeout())
-            try:
-                version = attempts.version_of(current)
-                value = _patching.patched(self._namespace, stored, current, patch)
-            except Exception as error:
-                if once is not None:
-                    marker = Marker(self._client, self._client._handle, once, attempts.timeout())
-                    marker.recover_blocking(error)
-                raise
-            try:
-                return self._client.put(stored, value, if_version=version, timeout=attempts.timeout(), **write)
-            except ConditionFailed as conflict:
-                time.sleep(attempts.record_conflict(conflict))
-        return self._client.patch(stored, patch, **attempts.options() | given(idempotency_key=once))
+        return _patching.apply_blocking(self._client, self._namespace, key, patch, options, time.sleep)
 
     def delete(self, key: Bytes, **options: Unpack[ChangeOptions]) -> bool:
         """See :meth:`kritaclient.KritaClient.delete`."""
@@ -339,27 +317,7 @@ class AsyncTyped(AsyncTypedReader[T]):
 
     async def patch(self, key: Bytes, patch: Mapping[str, object], **options: Unpack[PatchOptions]) -> int:
         """See :meth:`kritaclient.Typed.patch`."""
-        stored = self._namespace.key(key)
-        check_arguments("patch", options.items())
-        attempts = _patching.Attempts(self._namespace, stored, patch, options)
-        if (once := options.get("idempotency_key")) is not None:
-            once = bound(once, attempts.operation(patch))
-        write = given(**_patching.expiry(options), idempotency_key=once)
-        while attempts.must_read:
-            current = await self._client.get(stored, timeout=attempts.timeout())
-            try:
-                version = attempts.version_of(current)
-                value = _patching.patched(self._namespace, stored, current, patch)
-            except Exception as error:
-                if once is not None:
-                    marker = Marker(self._client, self._client._handle, once, attempts.timeout())
-                    await marker.recover(error)
-                raise
-            try:
-                return await self._client.put(stored, value, if_version=version, timeout=attempts.timeout(), **write)
-            except ConditionFailed as conflict:
-                await asyncio.sleep(attempts.record_conflict(conflict))
-        return await self._client.patch(stored, patch, **attempts.options() | given(idempotency_key=once))
+        return await _patching.apply(self._client, self._namespace, key, patch, options, asyncio.sleep)
 
     async def delete(self, key: Bytes, **options: Unpack[ChangeOptions]) -> bool:
         """See :meth:`kritaclient.KritaClient.delete`."""
