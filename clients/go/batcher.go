@@ -11,6 +11,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"maps"
 	"net/http"
 	"slices"
 	"sync"
@@ -153,14 +154,7 @@ func (b *putBatcher) flush() {
 			leader := b.client.routes.leader(key)
 			byLeader[leader] = append(byLeader[leader], p)
 		}
-		var sends []func() error
-		for _, puts := range byLeader {
-			sends = append(sends, func() error {
-				b.send(puts)
-				return nil
-			})
-		}
-		_ = concurrently(sends)
+		concurrently(slices.Collect(maps.Values(byLeader)), func(_ int, puts []*queuedPut) { b.send(puts) })
 	})
 }
 

@@ -111,15 +111,16 @@ func (c *Client) untilClosed(ctx context.Context) (context.Context, context.Canc
 	}
 }
 
-// cleanUp releases something in the background. A failure is harmless, because what it releases also expires.
-func (c *Client) cleanUp(req request) {
+// release releases something. A failure is harmless, because what it releases also expires.
+func (c *Client) release(req request) {
 	req.lane = urgent
-	c.tasks.start(func() {
-		ctx, cancel := context.WithTimeout(context.Background(), cleanupTimeout)
-		defer cancel()
-		_, _ = c.send(ctx, req)
-	})
+	ctx, cancel := context.WithTimeout(context.Background(), cleanupTimeout)
+	defer cancel()
+	_, _ = c.send(ctx, req)
 }
+
+// cleanUp releases something in the background.
+func (c *Client) cleanUp(req request) { c.tasks.start(func() { c.release(req) }) }
 
 // discover learns the cluster's members, and returns its name.
 func (c *Client) discover(ctx context.Context) (string, error) {

@@ -117,7 +117,7 @@ func (c *call) interpret(status int, resp *response) *Error {
 	}
 	e := c.decode(status, resp.body)
 	// With the setting read_fallback, a node answers even without a quorum.
-	if isPage && p.stale() || !c.raw && resp.header.Get("Krita-Stale") == "true" {
+	if isPage && p.Stale || !c.raw && resp.header.Get("Krita-Stale") == "true" {
 		e = errorf(ErrUnavailable, "no quorum has confirmed the read at %s", c.node)
 	}
 	if e == nil && c.verdict != nil {

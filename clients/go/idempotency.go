@@ -5,6 +5,7 @@ package krita
 // other values.
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -33,16 +34,22 @@ func (c *Client) once(o options, fields object) operation {
 	return keyOperation("once", c.config.IdempotencyPrefix+o.idempotencyKey, fields)
 }
 
-// findRepeat reports whether it has set the result of the same request. Any other use of the key is an error.
-func (c *Client) findRepeat(ctx context.Context, o options) (bool, error) {
+// checkUnused fails as a repeat would if a call has committed with the idempotency key.
+func (c *Client) checkUnused(ctx context.Context, o options) error {
 	check := c.once(o, object{"check_only": true})
 	check.onlyChecks = true
 	_, err := c.commit(ctx, batch{Operations: []operation{check}})
-	if stored := details(err).Result; stored != nil && o.request != nil && o.result != nil {
-		reflect.ValueOf(o.result).Elem().SetZero() // Decoding would keep what a failed attempt has left.
-		return true, stored.JSON(o.result)
+	return err
+}
+
+// orFirstResult returns err, unless that reports a repeat of the request with a result, which it then sets.
+func (o options) orFirstResult(err error) error {
+	stored := details(err).Result
+	if stored == nil || o.request == nil || o.result == nil {
+		return err
 	}
-	return false, err
+	reflect.ValueOf(o.result).Elem().SetZero() // Decoding would keep what a failed attempt has left.
+	return stored.JSON(o.result)
 }
 
 // transactOnce runs a transaction, at most once if o has an idempotency key. If o has neither a request nor writes, the
@@ -54,8 +61,8 @@ func (c *Client) transactOnce(ctx context.Context, fn func(*Tx) error, o options
 		return c.transact(ctx, o.fence, fn)
 	}
 	if o.request != nil {
-		if found, err := c.findRepeat(ctx, o); found || err != nil {
-			return err
+		if err := c.checkUnused(ctx, o); err != nil {
+			return o.orFirstResult(err)
 		}
 	}
 	err := c.transact(ctx, o.fence, func(tx *Tx) error {
@@ -71,13 +78,11 @@ func (c *Client) transactOnce(ctx context.Context, fn func(*Tx) error, o options
 		return nil
 	})
 	undecided := errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, ErrUnavailable) || ctx.Err() != nil
-	if err != nil && !undecided && (o.request != nil || o.writes != nil) {
+	if err != nil && !undecided && !errors.Is(err, ErrAlreadyApplied) && (o.request != nil || o.writes != nil) {
 		// The function may have failed on what the winner of a race has written, such as a spent balance.
-		if found, repeatErr := c.findRepeat(ctx, o); found || repeatErr != nil {
-			return repeatErr
-		}
+		err = cmp.Or(c.checkUnused(ctx, o), err)
 	}
-	return err
+	return o.orFirstResult(err)
 }
 
 func storeResult(fields object, result any) error {

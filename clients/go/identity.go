@@ -128,20 +128,14 @@ func (c *Client) survey(ctx context.Context, urls []string, id string) []cluster
 	ctx, cancel := context.WithTimeout(ctx, surveyTimeout)
 	defer cancel()
 	replies := make([]clusterReply, len(urls))
-	var asking sync.WaitGroup
-	for i, url := range urls {
-		asking.Add(1)
-		go func() {
-			defer asking.Done()
-			reply := clusterReply{node: url}
-			req := request{method: http.MethodGet, path: "/v1/cluster", into: &reply, probe: true, lane: urgent}
-			req.only, req.anyCluster = url, id == ""
-			if _, e := c.newCall(req).attempt(ctx); e == nil {
-				replies[i] = reply
-			}
-		}()
-	}
-	asking.Wait()
+	concurrently(urls, func(i int, url string) {
+		reply := clusterReply{node: url}
+		req := request{method: http.MethodGet, path: "/v1/cluster", into: &reply, probe: true, lane: urgent}
+		req.only, req.anyCluster = url, id == ""
+		if _, e := c.newCall(req).attempt(ctx); e == nil {
+			replies[i] = reply
+		}
+	})
 	return slices.DeleteFunc(replies, func(r clusterReply) bool { return r.ID == "" })
 }
 

@@ -79,7 +79,8 @@ func (s *readSet) begin(ctx context.Context) (err error) {
 	case fromSnapshot:
 		err = s.openSnapshot(ctx, nil)
 	}
-	return s.optional(err)
+	s.denied = errors.Is(err, ErrPermissionDenied)
+	return unlessDenied(err)
 }
 
 func (s *readSet) openSnapshot(ctx context.Context, query url.Values) error {
@@ -90,16 +91,7 @@ func (s *readSet) openSnapshot(ctx context.Context, query url.Values) error {
 	return err
 }
 
-// optional drops the error of a precaution that the token does not permit.
-func (s *readSet) optional(err error) error {
-	if errors.Is(err, ErrPermissionDenied) {
-		s.denied = true
-		return nil
-	}
-	return err
-}
-
-// unlessDenied drops the error of a request whose locks the token may not take. It may still take other locks.
+// unlessDenied drops the error of a lock or a snapshot that the token may not take. It may still take other locks.
 func unlessDenied(err error) error {
 	if errors.Is(err, ErrPermissionDenied) {
 		return nil

@@ -9,7 +9,6 @@ import (
 	"math"
 	"net/http"
 	"net/url"
-	"slices"
 	"strconv"
 	"time"
 )
@@ -53,32 +52,18 @@ func (r Range) Before(key string) Range {
 
 func (r Range) contains(key string) bool { return key >= r.Start && (r.End == "" || key < r.End) }
 
-// bounds returns the range's parameters by name.
-func (r Range) bounds() map[string]string {
-	bounds := map[string]string{}
-	if r.Start != "" {
-		bounds["start"] = r.Start
-	}
-	if r.End != "" {
-		bounds["end"] = r.End
-	}
-	return bounds
-}
-
 func (r Range) inURL() url.Values {
 	query := url.Values{"key_encoding": {"base64url"}}
-	for name, key := range r.bounds() {
-		query.Set(name, inURL(key))
+	for name, key := range map[string]string{"start": r.Start, "end": r.End} {
+		if key != "" {
+			query.Set(name, inURL(key))
+		}
 	}
 	return query
 }
 
 func (r Range) inBody() object {
-	body := object{}
-	for name, key := range r.bounds() {
-		body[name+"_base64"] = []byte(key)
-	}
-	return body
+	return object{"start_base64": inBody([]byte(r.Start)), "end_base64": inBody([]byte(r.End))}
 }
 
 // A ScanOption modifies a scan or a query.
@@ -289,14 +274,9 @@ type page struct {
 	Cursor string          `json:"cursor"`
 	Check  json.RawMessage `json:"check_range"`
 	Stale  bool            `json:"stale"`
-	Shards []result        `json:"versions"` // where a forward scan reports staleness
 	Opened string          `json:"snapshot"`
 
 	touch func() error // extends the life of the loop's snapshot, if it has one
-}
-
-func (p *page) stale() bool {
-	return p.Stale || slices.ContainsFunc(p.Shards, func(shard result) bool { return shard.Stale })
 }
 
 func newSelection(r Range, where *Filter, opts []ScanOption) selection {
@@ -355,7 +335,8 @@ func (s selection) pages(ctx context.Context, do func(context.Context, request) 
 			}
 			if left -= len(p.Items); left <= 0 || p.Cursor == "" {
 				left, held = 0, ""
-			} else if held = cmp.Or(p.Opened, held); held != "" {
+			} else if s.release != nil && cmp.Or(p.Opened, held) != "" {
+				held = cmp.Or(p.Opened, held)
 				// More entries follow this page's first, so reading that again never closes the snapshot.
 				p.touch = func() error { return read(new(page), 1, false) }
 			}

@@ -397,8 +397,17 @@ func TestResolveFindsRecordedAnswers(t *testing.T) {
 	})
 }
 
+func TestCommitThatLosesARaceNeedsNoFurtherRequest(t *testing.T) {
+	const repeat = `{"error":{"name":"ALREADY_APPLIED","outcome":"never_applied","result_json":"7"}}`
+	simulate(t, replay(`{"results":[{}]}`, repeat), func(t *testing.T, c *Client) {
+		var result int
+		is(t, c.Transact(t.Context(), func(*Tx) error { return nil }, IdempotencyKey("i"), ForRequest(1, &result)), nil)
+		equal(t, result, 7)
+	})
+}
+
 func TestStalePageIsReadAgain(t *testing.T) {
-	s := replay(`{"count":1,"cursor":"x","stale":true}`, `{"versions":[{"stale":true}]}`, `{"count":2,"cursor":null}`)
+	s := replay(`{"count":1,"cursor":"x","stale":true}`, `{"stale":true}`, `{"count":2,"cursor":null}`)
 	simulate(t, s, func(t *testing.T, c *Client) {
 		n, err := c.Count(t.Context(), Range{}, Filter{})
 		equal(t, []any{n, err}, []any{int64(2), nil})

@@ -66,15 +66,12 @@ func (c *Client) openSnapshot(ctx context.Context, r Range, complete bool) (_ *S
 	return s, nil
 }
 
-// release waits until the snapshot is closed or has expired. A failure is harmless, because it also expires.
+// release waits until the snapshot is closed or has expired.
 func (s *Snapshot) release() {
 	defer close(s.released)
 	<-s.open.Done()
 	s.expiry.Stop()
-	ctx, cancel := context.WithTimeout(context.Background(), cleanupTimeout)
-	defer cancel()
-	req := request{method: http.MethodDelete, path: "/v1/snapshots", lane: urgent}
-	_, _ = s.client.send(ctx, req.inSnapshot(s.token))
+	s.client.release(closeRequest(s.token))
 }
 
 // Close releases the snapshot, within a few seconds. Closing the client does that too.
@@ -167,8 +164,10 @@ func (s *Snapshot) check() error {
 }
 
 // releaseSnapshot closes a snapshot in the background.
-func (c *Client) releaseSnapshot(token string) {
-	c.cleanUp(request{method: http.MethodDelete, path: "/v1/snapshots"}.inSnapshot(token))
+func (c *Client) releaseSnapshot(token string) { c.cleanUp(closeRequest(token)) }
+
+func closeRequest(token string) request {
+	return request{method: http.MethodDelete, path: "/v1/snapshots"}.inSnapshot(token)
 }
 
 func (req request) inSnapshot(token string) request { return req.with("snapshot", token) }

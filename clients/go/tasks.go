@@ -37,6 +37,24 @@ func (g *taskGroup) close() {
 	g.await(ctx, func() bool { return g.running == 0 })
 }
 
+const maxConcurrentTasks = 64
+
+// concurrently runs task for each item, and waits for all.
+func concurrently[T any](items []T, task func(int, T)) {
+	slots := make(chan struct{}, maxConcurrentTasks)
+	var running sync.WaitGroup
+	for i, item := range items {
+		slots <- struct{}{}
+		running.Add(1)
+		go func() {
+			defer running.Done()
+			task(i, item)
+			<-slots
+		}()
+	}
+	running.Wait()
+}
+
 // A monitor guards the fields that follow it. It is a condition variable whose wait can be canceled.
 type monitor struct {
 	mu      sync.Mutex

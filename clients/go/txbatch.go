@@ -7,10 +7,7 @@ import (
 	"cmp"
 	"encoding/json"
 	"slices"
-	"sync"
 )
-
-const maxConcurrentReads = 64
 
 // A Step is one part of [Tx.Batch].
 type Step struct {
@@ -140,11 +137,12 @@ func (tx *Tx) prefetch(steps []Step, unvalidated *readSet) ([][]Entry, error) {
 			})
 		}
 	}
-	err := concurrently(reads)
+	errs := make([]error, len(reads))
+	concurrently(reads, func(i int, read func() error) { errs[i] = read() })
 	for _, fork := range forks {
 		tx.reads.join(fork)
 	}
-	return stored, err
+	return stored, cmp.Or(errs...)
 }
 
 func (tx *Tx) step(step Step, scanned []Entry, unvalidated *readSet) ([]Entry, error) {
@@ -206,22 +204,4 @@ func members(data []byte) (parsed map[string]json.RawMessage) {
 		return nil
 	}
 	return parsed
-}
-
-// concurrently waits for all tasks, and returns the error of the first that has one.
-func concurrently(tasks []func() error) error {
-	errs := make([]error, len(tasks))
-	slots := make(chan struct{}, maxConcurrentReads)
-	var running sync.WaitGroup
-	for i, task := range tasks {
-		slots <- struct{}{}
-		running.Add(1)
-		go func() {
-			defer running.Done()
-			errs[i] = task()
-			<-slots
-		}()
-	}
-	running.Wait()
-	return cmp.Or(errs...)
 }

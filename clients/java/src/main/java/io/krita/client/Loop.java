@@ -72,6 +72,21 @@ final class Loop extends Spliterators.AbstractSpliterator<JsonNode> {
 
     @Override
     public boolean tryAdvance(Consumer<? super JsonNode> action) {
+        try {
+            if (!fill()) {
+                return false;
+            }
+            action.accept(items.next());
+            return true;
+        } catch (RuntimeException e) {
+            // An exception of the application's own action ends the stream too.
+            release.run();
+            throw e;
+        }
+    }
+
+    /** Returns whether there is another item. */
+    private boolean fill() {
         // More items follow this page's first, so reading that again never closes the snapshot.
         if (items.hasNext() && held.get() != null && touchAt.hasPassed()) {
             fetch(new Position(pageStart, 1, false, held.get()));
@@ -80,11 +95,7 @@ final class Loop extends Spliterators.AbstractSpliterator<JsonNode> {
         while (!items.hasNext() && unfetched > 0) {
             nextPage();
         }
-        if (!items.hasNext()) {
-            return false;
-        }
-        action.accept(items.next());
-        return true;
+        return items.hasNext();
     }
 
     private void nextPage() {
@@ -103,14 +114,9 @@ final class Loop extends Spliterators.AbstractSpliterator<JsonNode> {
     }
 
     private JsonNode fetch(Position position) {
-        try {
-            JsonNode page = pager.fetch(position);
-            touchAt = Deadline.afterMs(TOUCH_MS);
-            return page;
-        } catch (KritaException e) {
-            release.run();
-            throw e;
-        }
+        JsonNode page = pager.fetch(position);
+        touchAt = Deadline.afterMs(TOUCH_MS);
+        return page;
     }
 
     /**

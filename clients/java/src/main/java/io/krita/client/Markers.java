@@ -43,19 +43,8 @@ record Markers(Source source, Transactor transactor, String prefix, Duration ttl
         Bytes marker = Bytes.of(prefix + options.applicationKey().get());
         ObjectNode fields = Json.keyed(marker).put("ttl", Json.duration(ttl)).setAll(subject.fields);
         Operation check = new Operation(Operation.Kind.ONCE, marker, fields.deepCopy().put("check_only", true));
-        Optional<Bytes> first = fields.has("request") ? find(call, check, subject) : Optional.empty();
-        if (first.isPresent()) {
-            return decode(first.get(), subject);
-        }
         Transaction.Computation<T, X> marked = transaction -> {
-            T result;
-            try {
-                result = body.run(transaction);
-            } catch (AlreadyAppliedException e) {
-                // The caller would take the transaction for done.
-                String message = "cannot commit: the function must handle this exception of an inner call: " + e;
-                throw Failure.local(ErrorCode.INVALID_ARGUMENT, message).toException();
-            }
+            T result = runBody(body, transaction);
             Operation once = new Operation(Operation.Kind.ONCE, marker, fields.deepCopy());
             transaction.mark(once);
             if (subject.returned.isEmpty() && !fields.has("writes")) {
@@ -66,19 +55,27 @@ record Markers(Source source, Transactor transactor, String prefix, Duration ttl
             // The first call returns the decoded result too, so that a repeat cannot differ.
             return subject.returned.isPresent() ? decode(json, subject) : result;
         };
+        Runnable requireUnused =
+                () -> source.cluster().fetch(call, Coordinators.batch(source.cluster(), List.of(check)));
         try {
-            return transactor.run(call, marked, options.fencingLock());
-        } catch (Exception e) {
-            // The function may have failed on what a concurrent call with this key has written.
-            if (!subject.fields.isEmpty() && Transactor.mayDependOnData(e)) {
-                first = find(call, check, subject);
+            if (fields.has("request")) {
+                requireUnused.run();
             }
-            if (first.isPresent()) {
-                return decode(first.get(), subject);
+            try {
+                return transactor.run(call, marked, options.fencingLock());
+            } catch (Exception e) {
+                // The function may have failed on what a concurrent call with this key has written.
+                if (!subject.fields.isEmpty() && Transactor.mayDependOnData(e)) {
+                    requireUnused.run();
+                }
+                throw e;
             }
-            if (e instanceof NotAppliedException rejected) {
-                AlreadyAppliedException.throwIfReported(rejected);
+        } catch (NotAppliedException e) {
+            Optional<String> first = Json.text(e.failure().details(), "result_json");
+            if (first.isPresent() && subject.returned.isPresent()) {
+                return decode(Bytes.of(first.get()), subject);
             }
+            AlreadyAppliedException.throwIfReported(e);
             throw e;
         }
     }
@@ -88,18 +85,17 @@ record Markers(Source source, Transactor transactor, String prefix, Duration ttl
         return source.getTogether(call, List.of(marker)).get(marker).isPresent();
     }
 
-    /** Returns the result of the same request, or nothing if the key is unused. Otherwise it throws. */
-    private Optional<Bytes> find(Call call, Operation check, Subject<?> subject) {
+    private static <T, X extends Exception> T runBody(Transaction.Computation<T, X> body, Transaction transaction)
+            throws X {
         try {
-            source.cluster().fetch(call, Coordinators.batch(source.cluster(), List.of(check)));
-            return Optional.empty();
-        } catch (NotAppliedException e) {
-            Optional<String> result = Json.text(e.failure().details(), "result_json");
-            if (result.isPresent() && subject.returned.isPresent()) {
-                return result.map(Bytes::of);
+            return body.run(transaction);
+        } catch (KritaException e) {
+            if (e.code() != ErrorCode.ALREADY_APPLIED) {
+                throw e;
             }
-            AlreadyAppliedException.throwIfReported(e);
-            throw e;
+            // The caller would take the transaction for done.
+            String message = "cannot commit: the function must handle this exception of an inner call: " + e;
+            throw Failure.local(ErrorCode.INVALID_ARGUMENT, message).toException();
         }
     }
 

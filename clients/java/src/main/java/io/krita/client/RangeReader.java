@@ -3,7 +3,6 @@ package io.krita.client;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
-import java.util.function.Supplier;
 import java.util.stream.Stream;
 
 /** The reads that a {@link Krita} client and a {@link Snapshot} have in common. Each page has its own timeout. */
@@ -25,14 +24,16 @@ public abstract class RangeReader extends KeyReader {
     @Override
     public final Stream<Entry> scan(Range range, Options.ForScan... options) {
         Options given = new Options(options);
-        return source().entries(loop(range, scanner(range, given), null, given.entriesMax()));
+        Loop.Pager pager = source().scanner(this::call, range, given);
+        return source().entries(loop("scan", range, pager, null, given.entriesMax()));
     }
 
     /** {@inheritDoc} Pages are fetched as in a scan. */
     @Override
     public final Stream<Entry> query(Range range, Filter filter, Options.ForQuery... options) {
         Options given = new Options(options);
-        return source().entries(loop(range, querier(range, filter, given), null, given.entriesMax()));
+        Loop.Pager pager = source().querier(this::call, filter.toJson(range), given);
+        return source().entries(loop("query", range, pager, null, given.entriesMax()));
     }
 
     /**
@@ -42,19 +43,19 @@ public abstract class RangeReader extends KeyReader {
      */
     public final EntryPage scanPage(Range range, String cursor, Options.ForScan... options) {
         Options given = new Options(options);
-        return page(range, scanner(range, given), cursor, given);
+        return page("scan", range, source().scanner(this::call, range, given), cursor, given);
     }
 
     /** Like {@link #scanPage}, for the matches of a filter. */
     public final EntryPage queryPage(Range range, Filter filter, String cursor, Options.ForQuery... options) {
         Options given = new Options(options);
-        return page(range, querier(range, filter, given), cursor, given);
+        return page("query", range, source().querier(this::call, filter.toJson(range), given), cursor, given);
     }
 
     @Override
     public final long count(Range range, Filter filter) {
         Loop.Pager counter = source().counter(this::call, filter.toJson(range));
-        return range.isEmpty() ? 0 : trace("count", () -> restarting(() -> Source.sum(counter, "count")));
+        return range.isEmpty() ? 0 : trace("count", () -> source().restarting(this::call, () -> Source.count(counter)));
     }
 
     /** {@inheritDoc} One timeout covers the whole range, so raise it for a large one. */
@@ -72,31 +73,18 @@ public abstract class RangeReader extends KeyReader {
         return source().cluster().tracer().trace(name, body);
     }
 
-    private <T> T restarting(Supplier<T> read) {
-        return source().restarting(this::call, read);
+    private Loop loop(String name, Range range, Loop.Pager pager, String start, long limit) {
+        Loop.Pager traced = position -> trace(name, () -> pager.fetch(position));
+        return new Loop(source().cluster(), traced, start, range.isEmpty() ? 0 : limit, Source.PAGE_ITEMS_DEFAULT);
     }
 
-    private Loop.Pager scanner(Range range, Options options) {
-        Loop.Pager pager = source().scanner(this::call, range, options);
-        return position -> trace("scan", () -> pager.fetch(position));
-    }
-
-    private Loop.Pager querier(Range range, Filter filter, Options options) {
-        Loop.Pager pager = source().querier(this::call, filter.toJson(range), options);
-        return position -> trace("query", () -> pager.fetch(position));
-    }
-
-    private Loop loop(Range range, Loop.Pager pager, String start, long limit) {
-        return new Loop(source().cluster(), pager, start, range.isEmpty() ? 0 : limit, Source.PAGE_ITEMS_DEFAULT);
-    }
-
-    private EntryPage page(Range range, Loop.Pager pager, String start, Options options) {
+    private EntryPage page(String name, Range range, Loop.Pager pager, String start, Options options) {
         long limit = options.number("limit").orElse((long) Source.PAGE_ITEMS_DEFAULT);
         if (limit == 0) {
             throw new IllegalArgumentException("the limit of a page must be positive");
         }
-        return restarting(() -> {
-            Loop loop = loop(range, pager, start == null || start.isEmpty() ? null : start, limit);
+        return source().restarting(this::call, () -> {
+            Loop loop = loop(name, range, pager, start == null || start.isEmpty() ? null : start, limit);
             List<Entry> entries = source().entries(loop).toList();
             return new EntryPage(entries, range.isEmpty() ? Optional.empty() : Optional.ofNullable(loop.cursor()));
         });

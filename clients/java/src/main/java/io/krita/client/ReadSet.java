@@ -208,7 +208,7 @@ final class ReadSet {
 
     long count(Range range, Filter filter) {
         Loop.Pager pager = source.counter(() -> call, filter.toJson(range).put("for_check", !isSnapshot()));
-        return Source.sum(checkedQuery(range, filter, pager), "count");
+        return Source.count(checkedQuery(range, filter, pager));
     }
 
     List<Aggregation.Group> aggregate(Range range, Filter filter, Aggregation aggregation) {

@@ -20,7 +20,7 @@ record Reply(String node, int status, HttpHeaders headers, byte[] body, InputStr
         if (!json.isObject()) {
             throw Failure.inconclusive("the response of " + node + " is not a JSON object").toException();
         }
-        if (json.path("stale").asBoolean() || json.path("versions").findValuesAsText("stale").contains("true")) {
+        if (json.path("stale").asBoolean()) {
             throw stale().toException();
         }
         return json;

@@ -176,13 +176,13 @@ record Source(Cluster cluster, ObjectMapper mapper, String snapshot, boolean isP
         return at -> cluster.fetch(calls.get(), bind(post("aggregate", body)).attemptMs(Request.TIMEOUT_MS_MAX));
     }
 
-    /** Adds up a field of all pages. */
-    static long sum(Pager pager, String field) {
+    /** Adds up the counts of all pages. */
+    static long count(Pager pager) {
         long total = 0;
         String cursor = null;
         do {
             JsonNode page = pager.fetch(Position.after(cursor));
-            total += page.path(field).asLong();
+            total += page.path("count").asLong();
             cursor = page.path("cursor").textValue();
         } while (cursor != null);
         return total;

@@ -30,7 +30,12 @@ final class SpreadAdds {
 
     /** Adds up a counter's scanned cells. Only the result must fit in 64 bits. */
     static long total(Bytes key, Stream<Entry> cells) {
-        return fitting(key, cells.map(cell -> valueOf(key, cell.bytes())).reduce(BigInteger.ZERO, BigInteger::add));
+        BigInteger sum = cells.map(cell -> valueOf(key, cell.bytes())).reduce(BigInteger.ZERO, BigInteger::add);
+        if (sum.bitLength() >= Long.SIZE) {
+            String message = "the sum of counter " + key + " does not fit in 64 bits";
+            throw Failure.local(ErrorCode.INTEGER_OVERFLOW, message).about(key).toException();
+        }
+        return sum.longValue();
     }
 
     /** Only the first add can create the counter, so its TTL stays. */
@@ -76,13 +81,5 @@ final class SpreadAdds {
             String message = "cannot read the total of " + key + ": a cell is not a 64-bit integer in decimal text";
             throw Failure.local(ErrorCode.NOT_AN_INTEGER, message).about(key).toException();
         }
-    }
-
-    private static long fitting(Bytes key, BigInteger sum) {
-        if (sum.bitLength() >= Long.SIZE) {
-            String message = "the sum of counter " + key + " does not fit in 64 bits";
-            throw Failure.local(ErrorCode.INTEGER_OVERFLOW, message).about(key).toException();
-        }
-        return sum.longValue();
     }
 }

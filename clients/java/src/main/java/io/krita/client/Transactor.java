@@ -255,7 +255,7 @@ final class Transactor {
     /** Whether other data might have prevented an exception. An outage or an interrupt says nothing about the data. */
     static boolean mayDependOnData(Throwable error) {
         return !(error instanceof UnavailableException || error instanceof OutcomeUnknownException
-                || error instanceof AlreadyAppliedException || error instanceof InterruptedException
-                || Thread.currentThread().isInterrupted());
+                || (error instanceof KritaException failed && failed.code() == ErrorCode.ALREADY_APPLIED)
+                || error instanceof InterruptedException || Thread.currentThread().isInterrupted());
     }
 }

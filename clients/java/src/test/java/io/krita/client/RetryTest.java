@@ -16,6 +16,8 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Objects;
 import java.util.Set;
+import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.LongSupplier;
@@ -235,7 +237,7 @@ class RetryTest {
 
     @Test
     void onlyASingleResultStartsAgainAfterItsSnapshotHasEnded() {
-        Transport first = reply(200, "{'items':[{'key':'a'}],'count':1,'cursor':'c','snapshot':'s'}");
+        Transport first = reply(200, "{'items':[{'key_base64':'YQ=='}],'count':1,'cursor':'c','snapshot':'s'}");
         Transport ended = error(410, "SNAPSHOT_ENDED");
         FakeCluster cluster = new FakeCluster(first, ended, reply(200, "{'count':2}"), first, ended, reply(204, ""));
         try (Krita db = cluster.connect()) {
@@ -245,6 +247,29 @@ class RetryTest {
         }
         assertEquals(List.of("GET auto", "GET s", "DELETE s"), cluster.sent().stream().skip(3)
                 .map(it -> it.method() + " " + it.target().replaceAll(".*snapshot=(\\w+).*", "$1")).toList());
+    }
+
+    @Test
+    void exceptionOfTheApplicationClosesTheSnapshotOfItsLoop() throws InterruptedException {
+        CountDownLatch released = new CountDownLatch(1);
+        Transport first = reply(200, "{'items':[{'key_base64':'YQ=='}],'cursor':'c','snapshot':'s'}");
+        FakeCluster cluster = new FakeCluster(first, message -> {
+            released.countDown();
+            return reply(204, "").send(message);
+        });
+        try (Krita db = cluster.connect(); Stream<Entry> entries = db.scan(Range.ALL)) {
+            assertThrows(IllegalStateException.class, () -> entries.forEach(Entry::bytes));
+            assertTrue(released.await(1, TimeUnit.MINUTES));
+        }
+        assertEquals("DELETE", cluster.sent().get(1).method());
+    }
+
+    @Test
+    void commitThatLosesARaceNeedsNoFurtherRequest() {
+        Transport repeat = error(409, "ALREADY_APPLIED", "'outcome':'never_applied'", "'result_json':'7'");
+        try (Krita db = new FakeCluster(reply(200, "{'results':[{}]}"), repeat).connect()) {
+            assertEquals(7, db.transactRequest(1, Integer.class, transaction -> 8, Options.idempotencyKey("i")));
+        }
     }
 
     @Test
