@@ -98,7 +98,7 @@ impl Cluster {
             feature_version_max: Cell::new(None),
             forms_with_hash_tags: Cell::new(true),
             disk_reserve_bytes: Cell::new(None),
-            memtable_bytes: Cell::new(None),
+            memtable_bytes: Cell::new(plan.memtable_bytes),
             block_cache_bytes: Cell::new(plan.block_cache_bytes),
             encryption: Cell::new(Encryption::Off),
             random: simulation.random(),

@@ -24,6 +24,8 @@ pub(crate) struct Plan {
     pub(crate) run_file_bytes: Option<u64>,
     pub(crate) block_cache_bytes: u64,
     pub(crate) value_cache_bytes: u64,
+    /// Overrides the default budget of the memtables.
+    pub(crate) memtable_bytes: Option<u64>,
     pub(crate) clients: usize,
     pub(crate) lanes: usize,
     /// Longest pause of a client between two calls.
@@ -54,6 +56,7 @@ impl Plan {
             inline_value_bytes: 512,
             run_file_bytes: None,
             block_cache_bytes: 128 << 20,
+            memtable_bytes: None,
             value_cache_bytes: [0, 64 << 10, 16 << 20][random.index(3)],
             clients: usize::try_from(random.between(3, 5)).expect("the number is small"),
             lanes: usize::try_from(random.between(1, 3)).expect("the number is small"),

@@ -26,12 +26,13 @@ pub(super) struct NodeClient {
 pub(super) fn with_one_node<F: Future<Output = ()> + 'static>(
     seed: u64,
     value_cache_bytes: u64,
+    memtable_bytes: Option<u64>,
     script: impl FnOnce(NodeClient) -> F + 'static,
 ) {
     let mut plan = Plan::draw(&Random::new(7));
     // Use large segments, so that log space is never the limit.
     (plan.nodes, plan.shards, plan.cores_max, plan.segment_bytes) = (1, 1, 1, 64 << 20);
-    plan.value_cache_bytes = value_cache_bytes;
+    (plan.value_cache_bytes, plan.memtable_bytes) = (value_cache_bytes, memtable_bytes);
     // The memory budget scales with the block cache, and must be large enough for one connection to reach its own
     // limits.
     plan.block_cache_bytes = 1 << 30;

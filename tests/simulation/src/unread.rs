@@ -20,7 +20,7 @@ const SCAN_BYTES: usize = 15 << 20;
 /// If the node still works on any of these requests after `limit`.
 pub fn requests_are_dropped(seed: u64, scans: usize, gets: usize, limit: Duration) {
     // Without a cache, the node receives all requests before it answers the first.
-    with_one_node(seed, 0, move |mut node| async move {
+    with_one_node(seed, 0, None, move |mut node| async move {
         for (key, bytes) in [("get", GET_BYTES), ("scan", SCAN_BYTES)] {
             assert!(node.try_put(key, Bytes::from(vec![7; bytes])).await, "{key} is written");
         }

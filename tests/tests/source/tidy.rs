@@ -16,7 +16,7 @@ const WIDTH_MAX: usize = 120;
 const TABLE_WIDTH_MAX: usize = 150;
 
 /// Files that may call `sleep`, each with its reason.
-const MAY_SLEEP: [(&str, &str); 32] = [
+const MAY_SLEEP: [(&str, &str); 33] = [
     (
         "tests/tests/processes/insights.rs",
         "workloads that pace their requests, and a transaction that holds its lock",
@@ -44,6 +44,7 @@ const MAY_SLEEP: [(&str, &str); 32] = [
     ("backup/src/restore/quotas.rs", "waits for the cluster to measure freed space"),
     ("backup/src/standby/follower.rs", "it polls the location for new changes"),
     ("backup/src/standby/verify.rs", "it polls until the standby has caught up, within a bound"),
+    ("backup/src/standby/switch.rs", "it polls the archive for a sign of a running primary, within a bound"),
     ("backup/src/standby/driver.rs", "it polls the location and the roles of the sites"),
     ("backup/src/standby/archiving.rs", "a standby's archiver polls until the promotion"),
     ("tests/tests/processes/recovery/operators.rs", "it interrupts commands after random times"),

@@ -163,8 +163,20 @@ impl Auditor {
         mut described: Described,
         outcome: Result<&Bytes, &Failure>,
     ) {
+        // A record names what the client has asked for, not how the node serves it.
+        let serves_scan =
+            kind == FrameKind::Query && matches!(caller, Caller::Remote(it) if it.is_scan.get());
+        if serves_scan {
+            let name = OperationKind::Scan.event_name();
+            described.event.what = name.into();
+            for (operation, _) in &mut described.event.keys {
+                *operation = name;
+            }
+        }
         if let (Ok(response), true) = (outcome, self.records_reads()) {
-            described.event.returned = self.reads.borrow().returned_in(kind, response).unwrap_or_default();
+            let is_scan = serves_scan || kind == FrameKind::Scan;
+            described.event.returned =
+                self.reads.borrow().returned_in(kind, is_scan, response).unwrap_or_default();
         }
         self.record(caller, described, outcome.err());
     }
@@ -376,6 +388,18 @@ mod tests {
             assert_eq!(written.len(), 1, "{kind} must have a record");
             assert!(seen.insert(written), "{kind} must have a name of its own");
         }
+    }
+
+    #[test]
+    fn query_is_recorded_as_a_scan_only_if_it_serves_one() {
+        let (auditor, records) = auditor(Level::Admin);
+        let caller = Caller::Admin(TokenDigest::of("admin")).at(Origin::native(None));
+        let denial = Failure::new(ErrorCode::PermissionDenied, "reason");
+        auditor.record_request(&caller, FrameKind::Query, &Bytes::new(), Err(&denial));
+        assert_eq!(records.take(), ["admin native query PERMISSION_DENIED"]);
+        caller.begin_scan();
+        auditor.record_request(&caller, FrameKind::Query, &Bytes::new(), Err(&denial));
+        assert_eq!(records.take(), ["admin native scan PERMISSION_DENIED"]);
     }
 
     #[test]

@@ -44,6 +44,8 @@ pub struct RemoteCaller {
     span: Option<Rc<Span>>,
     /// See [`Caller::units_spent`].
     units_spent: Cell<u64>,
+    /// See [`Caller::begin_scan`].
+    pub(super) is_scan: Cell<bool>,
     /// See [`Caller::leader_slot`].
     leader_slot: Option<Rc<Cell<Option<ServedBy>>>>,
 }
@@ -88,6 +90,7 @@ impl Caller {
             origin,
             batch_began_ms: Cell::new(None),
             units_spent: Cell::new(0),
+            is_scan: Cell::new(false),
             idempotency: None,
             cancels: false,
             span: None,
@@ -109,6 +112,7 @@ impl Caller {
             origin: remote.origin,
             batch_began_ms: remote.batch_began_ms.clone(),
             units_spent: remote.units_spent.clone(),
+            is_scan: remote.is_scan.clone(),
             idempotency,
             cancels,
             span: remote.span.clone(),
@@ -161,6 +165,13 @@ impl Caller {
     pub fn spend(&self, units: u64) {
         if let Self::Remote(remote) = self {
             remote.units_spent.update(|spent| spent + units);
+        }
+    }
+
+    /// Marks the caller's REST or gRPC request as a scan, so that the audit log records its queries under that name.
+    pub fn begin_scan(&self) {
+        if let Self::Remote(remote) = self {
+            remote.is_scan.set(true);
         }
     }
 

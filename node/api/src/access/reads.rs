@@ -90,7 +90,12 @@ impl AuditedPrefixes {
     }
 
     /// The audited keys in the response to a request of this kind. `None`: the request itself names them.
-    pub(super) fn returned_in(&self, kind: FrameKind, body: &Bytes) -> Result<Option<Returned>, DecodeError> {
+    pub(super) fn returned_in(
+        &self,
+        kind: FrameKind,
+        is_scan: bool,
+        body: &Bytes,
+    ) -> Result<Option<Returned>, DecodeError> {
         let body = body.clone();
         let of_items = |items: Vec<v1::ScanItem>| items.into_iter().map(|item| item.key).collect();
         let of_jobs = |jobs: Vec<v1::QueueJob>| jobs.into_iter().map(|job| job.id.into()).collect();
@@ -107,7 +112,7 @@ impl AuditedPrefixes {
         };
         keys.retain(|key| are_jobs || self.contain(key));
         let count = keys.len();
-        if kind == FrameKind::Scan && count > SCANNED_KEYS_MAX {
+        if is_scan && count > SCANNED_KEYS_MAX {
             keys.drain(SCANNED_KEYS_MAX - 1..count - 1);
         }
         Ok(Some(Returned { count, keys: keys.iter().map(|key| key.to_vec()).collect() }))
@@ -190,7 +195,8 @@ mod tests {
             (FrameKind::Query, encode(&v1::QueryReply { items: items.clone(), ..Default::default() }), 300),
             (FrameKind::Scan, encode(&v1::ScanReply { items, ..Default::default() }), SCANNED_KEYS_MAX),
         ] {
-            let Returned { count, keys } = prefixes.returned_in(kind, &body).unwrap().unwrap();
+            let Returned { count, keys } =
+                prefixes.returned_in(kind, kind == FrameKind::Scan, &body).unwrap().unwrap();
             assert_eq!((count, keys.len()), (300, listed));
             assert_eq!([&keys[0], &keys[listed - 1]], [b"card/000", b"card/299"]);
         }

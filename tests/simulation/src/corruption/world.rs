@@ -91,6 +91,7 @@ fn plan() -> Plan {
         value_bytes_max: 1 << 10,
         load: LOAD,
         calm_mean: LOAD,
+        memtable_bytes: None,
         wall_clock_error_max: Duration::from_secs(2),
     }
 }

@@ -227,12 +227,19 @@ pub fn counters_expire_whole() {
             }
             assert!(generations.len() > 2, "{generations:?}");
 
-            for _ in 0..20 {
+            let (mut watched, mut missed) = (0, 0);
+            while watched < 20 {
                 // No part of these cells adds up to 0.
                 for (at, delta) in [(0, 1), (0, 2), (1, 4), (2, -7)] {
                     add_at(lane, anchors[at], FEES, delta, Some(500)).await;
                 }
-                let at_ms = deadlines(lane, FEES).await[0];
+                let Some(&at_ms) = deadlines(lane, FEES).await.first() else {
+                    // Lost packets can delay the query beyond the deadline.
+                    missed += 1;
+                    assert!(missed <= 2, "counters are gone right after their adds");
+                    continue;
+                };
+                watched += 1;
                 let wait_ms = at_ms.saturating_sub(log_time_ms(lane).await + 30);
                 lane.runtime.sleep(Duration::from_millis(wait_ms)).await;
                 let end = lane.runtime.now() + Duration::from_millis(60);

@@ -39,7 +39,11 @@ fn core_without_a_group_opens_one_silent_link_per_node_and_closes_it_when_idle()
     assert_eq!(cluster.links_of(spare), entries);
     assert!(cluster.metric(0, "krita_peer_links{kind=\"on_demand\"}") >= entries.len() as u64);
     let writes = cluster.run_for(BEYOND_IDLE);
-    assert!(writes.keys().all(|(from, ..)| *from != spare), "the links are silent");
+    // A core's first query takes two attempts, and a link that has carried several requests is probed once.
+    let is_silent = writes
+        .iter()
+        .all(|((from, _, kind), count)| *from != spare || (*kind, *count) == (FrameKind::Probe, 1));
+    assert!(is_silent, "the links are silent: {writes:?}");
     assert_eq!(cluster.links_of(spare), []);
 
     assert!(cluster.query(0, SPARE_CORE) <= QUERY_MAX);
