@@ -6,10 +6,12 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 use std::time::Duration;
 
-use krita_tests::process::{Cluster, TestDirectory, run, wait_until};
-use krita_tests::tellers::{ALL_COINS, coins, with_tellers};
+use krita_tests::process::{Cluster, TestDirectory, run, signal, wait_until};
+use krita_tests::rest::Rest;
+use krita_tests::tellers::{ALL_COINS, WAIT_MAX, coins, with_tellers};
 use kritaclient::blocking::Client;
 use kritaclient::{Bytes, HashRange, Operation, ScanOptions};
 use serde_json::Value;
@@ -252,6 +254,31 @@ fn interrupted_full_backup_explains_how_to_resume() {
     assert!(warned.stderr.contains("2999") && warned.stderr.contains("a clock was wrong"), "{warned:?}");
 }
 
+/// Makes a backup in a new folder. Reads keep a snapshot alive, so this suspends the command after its first page,
+/// until the snapshot has expired.
+fn suspended_backup(cluster: &Cluster, folder: &Path) -> (PathBuf, Value) {
+    let rest = Rest::of(cluster, 1);
+    let arguments = ["backup", "create", path(folder), "-o", "json"];
+    let mut command = cluster.control_command(1, cluster.token(), &arguments);
+    let child = command.stdout(Stdio::piped()).spawn().expect("kritactl starts");
+    let started = wait_until("the backup has a part", WAIT_MAX, || {
+        let drafts = fs::read_dir(folder).ok()?.flatten();
+        let mut files = drafts.filter_map(|draft| fs::read_dir(draft.path()).ok()).flatten().flatten();
+        files.find(|file| file.file_name().to_string_lossy().starts_with("shard-"))
+    });
+    signal("STOP", &child.id().to_string());
+    let expired = wait_until("the snapshot has expired", WAIT_MAX, || {
+        let metrics = rest.get("/metrics").body;
+        String::from_utf8_lossy(&metrics).contains("\nkrita_scan_views 0\n").then_some(())
+    });
+    signal("CONT", &child.id().to_string());
+    let output = child.wait_with_output().expect("kritactl ends");
+    assert!(output.status.success(), "{output:?}");
+    started.and(expired).unwrap();
+    let made: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    (made["backup"].as_str().expect("its folder").into(), made)
+}
+
 #[test]
 fn backup_stays_consistent_and_preserves_ttls_if_its_snapshots_expire() {
     let cluster = Cluster::start_empty_with(1, 3, 4, &[("KRITA_SNAPSHOT_TTL_MS", "1000")]);
@@ -265,12 +292,12 @@ fn backup_stays_consistent_and_preserves_ttls_if_its_snapshots_expire() {
         let mut files = fs::read_dir(backup).expect("it exists");
         files.any(|file| file.expect("it exists").file_name().to_string_lossy().contains("-after-"))
     };
-    // Double the data in each round until a backup outlasts its snapshot. The amount needed depends on the machine.
+    // Double the data in each round until a backup is suspended before its last page.
     let grow_and_back_up = |round: u32| {
         let filling = |number| (Bytes::from(format!("fill/{round}/{number}")), Bytes::from(vec![b'v'; 100]));
         let puts = client.put_many((0..40_000 << round).map(filling).collect());
         puts.into_iter().for_each(|put| assert!(put.is_ok(), "{put:?}"));
-        with_tellers(&client, |_| backup(&cluster, directory.path(), &["--full"]))
+        with_tellers(&client, |_| suspended_backup(&cluster, &directory.path().join(round.to_string())))
     };
     let (long, made) =
         (0..6).map(grow_and_back_up).find(|(long, _)| uses_change_log(long)).expect("one is slow");

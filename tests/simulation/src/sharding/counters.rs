@@ -234,7 +234,8 @@ pub fn counters_expire_whole() {
                     add_at(lane, anchors[at], FEES, delta, Some(500)).await;
                 }
                 let Some(&at_ms) = deadlines(lane, FEES).await.first() else {
-                    // Lost packets can delay the query beyond the deadline.
+                    // The query takes a cut, whose rounds reach every node. A lost packet stalls its link for up to
+                    // 400 ms, so two of them outlast the counter.
                     missed += 1;
                     assert!(missed <= 2, "counters are gone right after their adds");
                     continue;

@@ -87,23 +87,22 @@ fn a_transaction_on_one_shard_costs_little_more_than_a_batch() {
 /// Alone, a transfer takes three entries with four Raft messages each.
 #[test]
 fn transfers_share_entries_and_sends_under_load_and_a_lone_one_never_waits() {
-    // With few clients, a short stage depends on the order of tasks.
-    let transfers = [(1, 10), (64, 10), (16, 80)].map(|(clients, calls_each)| Stage {
-        work: Work::Transfer,
-        clients,
-        calls_each,
-    });
-    let counts = cost_counts::count(&transfers);
+    // A short stage depends on the order of tasks, so the busy one is repeated, and its count is the mean.
+    let stages = [(1, 10), (16, 80)].into_iter().chain([(64, 10); 4]);
+    let stages = stages.map(|(clients, calls_each)| Stage { work: Work::Transfer, clients, calls_each });
+    let counts = cost_counts::count(&stages.collect::<Vec<_>>());
     println!("{counts:#?}");
-    let (lone, busy, moderate) = (counts[0], counts[1], counts[2]);
+    let (lone, moderate, busy) = (counts[0], counts[1], &counts[2..]);
     assert!(lone.held_steps == 0.0 && lone.joined_steps == 0.0 && lone.raft_messages >= 8.0, "{lone:?}");
-    assert!(busy.held_steps > 1.0 && busy.joined_steps > 2.0, "{busy:?}");
+    assert!(busy.iter().all(|run| run.held_steps > 1.0 && run.joined_steps > 2.0), "{busy:?}");
+    let mean =
+        |count: fn(&cost_counts::Counts) -> f64| busy.iter().map(count).sum::<f64>() / busy.len() as f64;
     let counted = [
         ("16 at a time: entries", moderate.log_entries),
         ("16 at a time: sends", moderate.sends),
-        ("64 at a time: entries", busy.log_entries),
-        ("64 at a time: Raft messages", busy.raft_messages),
-        ("64 at a time: sends", busy.sends),
+        ("64 at a time: entries", mean(|run| run.log_entries)),
+        ("64 at a time: Raft messages", mean(|run| run.raft_messages)),
+        ("64 at a time: sends", mean(|run| run.sends)),
     ];
     costs::check("transfers", counted.map(|(name, count)| (name.to_owned(), count)).into());
 }

@@ -8,7 +8,7 @@ pub(super) fn every_write_accepts_wildcard_list_and_weak_etags(nodes: &[Rest]) {
     let writes = [
         ("PUT", "/v1/json/tagged", "1"),
         ("POST", "/v1/add/tagged", r#"{"delta": 1}"#),
-        ("PATCH", "/v1/json/tagged", "2"),
+        ("PATCH", "/v1/json/tagged", r#"{"n": 2}"#),
         ("POST", "/v1/touch/tagged?ttl=1h", ""),
         ("DELETE", "/v1/kv/tagged", ""),
     ];
