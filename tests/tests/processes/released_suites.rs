@@ -23,7 +23,7 @@ use crate::go_and_java::maven_verify;
 const SUITE_MAX: Duration = Duration::from_secs(900);
 
 /// Parts of the names of Python tests that expect behavior which the server no longer has.
-const PYTHON_OUTDATED: [&str; 12] = [
+const PYTHON_OUTDATED: [&str; 11] = [
     // A plain write no longer changes a held lock.
     "with_block_logs_one_warning_if_its_lock_was_deleted",
     "async_with_block_reports_that_its_lock_was_overwritten",
@@ -38,8 +38,6 @@ const PYTHON_OUTDATED: [&str; 12] = [
     "an_interrupted_delete_names_its_queue",
     // An aggregate now fails at a value that it cannot use.
     "skipped_values_are_reported",
-    // An ordered query now also searches for the matches that lack its field.
-    "ordered_query_examines_only_its_tag",
 ];
 
 /// The same for TypeScript, as regular expressions.
