@@ -119,6 +119,7 @@ struct State {
     random: SplitMix,
     hot_keys: HotKeys,
     marks: Marks,
+    long_ranges: proofs::LongRanges,
     /// When the most recent call began.
     called_at: Option<Clocks>,
 }
@@ -144,6 +145,7 @@ impl Cluster {
             random: SplitMix(unpredictable()?),
             hot_keys: HotKeys::default(),
             marks: Marks::default(),
+            long_ranges: Default::default(),
             called_at: None,
         };
         Ok(Self {

@@ -1,11 +1,19 @@
 //! The client's side of [`krita_proto::marks`]: its attempts to read several keys at one point in time.
 
+use std::collections::VecDeque;
+
 use bytes::Bytes;
 use krita_proto::marks::Attempt;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 
 use super::Cluster;
+use crate::types::ScanOptions;
+
+const LONG_RANGES_MAX: usize = 64;
+
+/// The bounds of the ranges whose last scan did not fit in one round, the most recent first.
+pub(super) type LongRanges = VecDeque<(Bytes, Bytes)>;
 
 /// The proofs of one attempt.
 pub(crate) struct Proofs {
@@ -36,5 +44,20 @@ impl Cluster {
         }
         state.marks.remember(&proofs.attempt);
         proofs.attempt.is_consistent()
+    }
+
+    /// Whether an attempt at this scan would probably be discarded for its length. Each record serves one scan.
+    pub(crate) fn take_long(&self, scan: &ScanOptions) -> bool {
+        let mut state = self.state();
+        let found =
+            state.long_ranges.iter().position(|(start, end)| *start == scan.start && *end == scan.end);
+        found.filter(|_| scan.limit.is_none()).and_then(|at| state.long_ranges.remove(at)).is_some()
+    }
+
+    /// Records that a scan has not fitted in one round.
+    pub(crate) fn record_long(&self, scan: &ScanOptions) {
+        let mut state = self.state();
+        state.long_ranges.truncate(LONG_RANGES_MAX - 1);
+        state.long_ranges.push_front((scan.start.clone(), scan.end.clone()));
     }
 }

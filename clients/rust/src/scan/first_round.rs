@@ -1,5 +1,6 @@
 //! Starts a scan that must show one point in time. It reads one page of every shard, with proofs; see
 //! [`krita_proto::marks`]. Pages that are not proved, or not enough, are discarded before the caller sees any item.
+//! A range whose last scan was long goes straight to a snapshot.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,6 +31,13 @@ pub(super) enum Outcome {
 }
 
 pub(super) async fn run(cluster: Arc<Cluster>, selection: Selection) -> Result<Outcome> {
+    // If this snapshot fails, an attempt may still be allowed to fall back to stale pages.
+    if cluster.take_long(&selection.options)
+        && let Ok(pinned) =
+            PinnedViews::take(cluster.clone(), selection.options.clone(), SnapshotCoverage::Range).await
+    {
+        return Ok(Outcome::Snapshot(pinned));
+    }
     for _ in 0..ATTEMPTS_MAX {
         let ring = selection.ring(&cluster).await?;
         let (shards, ranges): (Vec<_>, Vec<_>) = ring.parts(selection.positions(ring.placement())).unzip();

@@ -231,7 +231,15 @@ impl Scan {
             // If one page per shard is probably enough, prefetching would be wasted.
             let is_one_page = self.selection.is_one_page(merge.part_count());
             let fetches = match merged {
-                Merged::End => return Ok(None),
+                Merged::End => {
+                    let parts = merge.part_count();
+                    if self.owns_snapshot
+                        && self.returned > u64::from(self.selection.items_max(parts)) * parts as u64
+                    {
+                        self.cluster.record_long(&self.selection.options);
+                    }
+                    return Ok(None);
+                }
                 Merged::Item(_) if is_one_page => Vec::new(),
                 Merged::Item(_) | Merged::Waiting => merge.round_of_fetches(),
             };

@@ -45,6 +45,16 @@ async fn long_scan_restarts_on_a_snapshot_and_releases_it_unless_it_is_per_key()
 }
 
 #[tokio::test]
+async fn repeated_long_scan_makes_no_attempt_until_it_has_been_short() {
+    let (cluster, client) = filled().await;
+    let long = ScanOptions { page_items: 2, ..ScanOptions::default() };
+    assert_eq!(pages(&cluster, &client, long.clone()).await[..2], [0, 0]);
+    assert!(pages(&cluster, &client, long).await.iter().all(|id| *id == SNAPSHOT_ID));
+    assert_eq!(pages(&cluster, &client, ScanOptions::default()).await, [SNAPSHOT_ID; 2]);
+    assert_eq!(pages(&cluster, &client, ScanOptions::default()).await, [0; 2]);
+}
+
+#[tokio::test]
 async fn scan_that_loses_its_snapshot_fails_and_names_the_opt_out() {
     let (cluster, client) = filled().await;
     let mut scan = client.scan(ScanOptions { page_items: 2, ..ScanOptions::default() });
