@@ -1,5 +1,7 @@
 //! Atomic adds as a client sees them, on a single node that is killed and restarted.
 
+#![expect(clippy::result_large_err, reason = "tests inspect the error as it arrives")]
+
 use std::time::Duration;
 
 use krita_proto::counter::{self, Addition};

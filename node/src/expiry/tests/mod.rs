@@ -2,6 +2,8 @@
 //! in tests that start it, so that the others see expired keys that are still stored. The tests of patches
 //! share the fixture.
 
+#![expect(clippy::result_large_err, reason = "tests inspect the error as it arrives")]
+
 use std::cell::{Cell, OnceCell};
 use std::time::Duration;
 

@@ -1,5 +1,7 @@
 //! Tests of patches on one simulated core, with a real store and the only replica of its group.
 
+#![expect(clippy::result_large_err, reason = "tests inspect the error as it arrives")]
+
 use bytes::Bytes;
 use krita_node_api::request::{Action, KeyOperation, ShardOperation};
 use krita_node_machine::command::Expiry;
