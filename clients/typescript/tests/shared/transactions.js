@@ -188,8 +188,14 @@ test('a token that may not lock what it reads still commits', async () => {
 
 test('conflicts until the timeout name the key', async () => {
   const token = await db.admin.createToken('starved', { read: ['moving'], write: ['result'] });
-  const body = async (t) => (await t.get('moving'), await db.add('moving'), t.put('result', ''));
-  const error = await rejection(node.client({ token }).transact(body, { timeout: 1 }), krita.KritaError);
+  let [runs, error] = [0];
+  const body = async (t) => (runs++, await t.get('moving'), await db.add('moving'), t.put('result', ''));
+  // On a busy machine, the first attempt can use up the timeout. Only a second run proves a conflict.
+  for (let timeout = 0.5; runs < 2; timeout *= 4) {
+    assert.ok(timeout < 60, `no attempt conflicted: ${error}`);
+    runs = 0;
+    error = await rejection(node.client({ token }).transact(body, { timeout }), krita.KritaError);
+  }
   // The timeout can also pass while a commit is in flight.
   if (!(error instanceof krita.OutcomeUnknown)) assert.deepEqual([error.name, error.key], ['Contention', 'moving']);
 });
