@@ -5,7 +5,9 @@
 //! |---|---|
 //! | [`operation`] | The table of client operations: permission, audit event and metric label |
 //! | [`metrics`] | A core's counters and histograms |
-//! | [`request`] | Requests to one shard, decoded and validated |
+//! | [`header`] | A typed request with its header, and their native codec |
+//! | [`message`] | The message of a request |
+//! | [`request`] | Validated requests to one shard |
 //! | [`responder`] | Delivers exactly one response for each request |
 //! | [`tracer`] | Records the spans of traced requests |
 //! | [`part_replies`] | Combines the responses to the parts of a batch |
@@ -25,6 +27,8 @@
 
 pub mod access;
 pub mod context;
+pub mod header;
+pub mod message;
 pub mod metrics;
 pub mod operation;
 pub mod part_replies;
