@@ -1,6 +1,5 @@
 //! The message of a request, as every protocol decodes it. It is not validated yet.
 
-use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
@@ -76,29 +75,6 @@ messages! {
 }
 
 impl Message {
-    /// The key or the queue that the message names, or the start of its range.
-    #[inline]
-    pub fn key(&self) -> Option<&Bytes> {
-        Some(match self {
-            Self::Put(put) => &put.key,
-            Self::Delete(delete) => &delete.key,
-            Self::Get(get) => &get.key,
-            Self::Scan(scan) => &scan.start,
-            Self::Settle(settle) => &settle.key,
-            Self::Acquire(acquire) => &acquire.key,
-            Self::Wait(wait) => &wait.key,
-            Self::Query(query) => Ord::max(&query.start, &query.prefix),
-            Self::DeleteRange(range) => Ord::max(&range.start, &range.prefix),
-            Self::Watch(watch) => &watch.start,
-            Self::ReceiveJobs(receive) => &receive.queue,
-            Self::ListQueues(list) => &list.queue,
-            Self::PeekJobs(peek) => &peek.queue,
-            Self::GetJob(get) => &get.queue,
-            Self::ChangeQueue(change) => &change.queue,
-            _ => return None,
-        })
-    }
-
     /// The operations of a batch or a transaction. Any other message has none.
     pub fn operations(&self) -> &[v1::Operation] {
         match self {

@@ -1,14 +1,19 @@
 //! The table of client operations. One row gives an operation's permission, audit event and metric label, for every
 //! front end. The table is constant data that all cores share.
 //!
-//! To add an operation, add its row. If it can be part of a batch, add it to [`KeyAccess::of_wire`]; if it has a frame
-//! of its own that names a key, add it to [`OperationKind::decode_key`].
+//! To add an operation, add its row, and say which keys it accesses: in [`KeyAccess::of_wire`] if it is part of a
+//! batch, or in `KeyAccess::of_message` if it has a message of its own. Its audit record, whether it is an audited
+//! read, its key in the list of slow requests and its price all follow from [`Message::accesses`].
+
+use std::borrow::Cow;
 
 use bytes::Bytes;
 use krita_node_meta::Rights;
 use krita_proto::frame::FrameKind;
+use krita_proto::keys::prefix_end;
 use krita_proto::v1;
-use prost::{DecodeError, Message as _};
+
+use crate::message::Message;
 
 /// When an operation is written to the audit log. A denied request is always logged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -41,8 +46,7 @@ macro_rules! operations {
                 }
             }
 
-            /// The operation's name in the audit log. An admin command gets a more specific name if its body can be
-            /// decoded.
+            /// The operation's name in the audit log. An admin command gets a more specific name from its message.
             pub(crate) fn event_name(self) -> &'static str {
                 match self {
                     $(Self::$name => $event,)*
@@ -148,76 +152,72 @@ impl OperationKind {
     pub(crate) fn has_single_keys(self) -> bool {
         matches!(self, Self::Put | Self::Delete | Self::Get | Self::Batch | Self::Transact)
     }
+}
 
-    /// The key that an encoded request of this kind names, or the start of its range. `None`: requests of this kind do
-    /// not name a single key.
-    pub(crate) fn decode_key(self, body: &Bytes) -> Result<Option<Bytes>, DecodeError> {
-        let body = body.clone();
-        Ok(Some(match self {
-            Self::Put => v1::Put::decode(body)?.key,
-            Self::Delete => v1::Delete::decode(body)?.key,
-            Self::Get => v1::Get::decode(body)?.key,
-            Self::Scan => v1::Scan::decode(body)?.start,
-            Self::Settle => v1::Settle::decode(body)?.key,
-            Self::Acquire => v1::Acquire::decode(body)?.key,
-            Self::Wait => v1::Wait::decode(body)?.key,
-            Self::Query => v1::Query::decode(body).map(|query| query.start.max(query.prefix))?,
-            Self::DeleteRange => v1::DeleteRange::decode(body).map(|range| range.start.max(range.prefix))?,
-            Self::Watch => v1::Watch::decode(body)?.start,
-            Self::ReceiveJobs => v1::ReceiveJobs::decode(body)?.queue,
-            Self::ListQueues => v1::ListQueues::decode(body)?.queue,
-            Self::PeekJobs => v1::PeekJobs::decode(body)?.queue,
-            Self::GetJob => v1::GetJob::decode(body)?.queue,
-            Self::ChangeQueue => v1::ChangeQueue::decode(body)?.queue,
-            Self::Batch
-            | Self::Bundle
-            | Self::Send
-            | Self::Ack
-            | Self::Nack
-            | Self::Extend
-            | Self::Touch
-            | Self::Renew
-            | Self::Patch
-            | Self::Verify
-            | Self::Check
-            | Self::Add
-            | Self::Lock
-            | Self::ListLocks
-            | Self::ListIndexes
-            | Self::VerifyIndex
-            | Self::Transact
-            | Self::Snapshot
-            | Self::ClusterStatus
-            | Self::NodeStatus
-            | Self::ClusterRead
-            | Self::ClusterChange
-            | Self::ShardOrder
-            | Self::BackupStep
-            | Self::NodeOrder
-            | Self::Scrub => return Ok(None),
-        }))
+impl Message {
+    /// The keys and ranges that the message reads or writes, whether or not it is valid.
+    pub fn accesses(&self) -> Accesses<'_> {
+        let operations = match self {
+            Self::Transact(transaction) => transaction.described_operations(),
+            other => Cow::Borrowed(other.operations()),
+        };
+        let prefix_end = match self {
+            Self::Query(query) => prefix_end(&query.prefix),
+            Self::DeleteRange(range) => prefix_end(&range.prefix),
+            _ => Bytes::new(),
+        };
+        Accesses { own: KeyAccess::of_message(self), prefix_end, operations }
+    }
+
+    /// The key or the queue that the message names, or the start of its range. `None` for a batch or a snapshot.
+    #[inline]
+    pub fn key(&self) -> Option<&Bytes> {
+        KeyAccess::of_message(self).filter(|it| it.kind != OperationKind::Snapshot).map(|it| it.key)
     }
 }
 
-/// One operation on a key or a range, as authorization and auditing see it.
+/// What [`Message::accesses`] returns.
+pub struct Accesses<'a> {
+    /// The only access of a message that has no operations.
+    own: Option<KeyAccess<'a>>,
+    /// A second bound of the range of `own`; empty means unbounded.
+    prefix_end: Bytes,
+    operations: Cow<'a, [v1::Operation]>,
+}
+
+impl Accesses<'_> {
+    /// Yields the accesses in the order of the request.
+    pub fn iter(&self) -> impl Iterator<Item = KeyAccess<'_>> {
+        let own = self.own.map(|own| {
+            let bounds = own.range_end.into_iter().chain([&self.prefix_end]);
+            let nearest = bounds.filter(|end| !end.is_empty()).min();
+            KeyAccess { range_end: nearest.or(own.range_end), ..own }
+        });
+        own.into_iter().chain(self.operations.iter().filter_map(KeyAccess::of_wire))
+    }
+}
+
+/// One operation on a key or a range, as authorization, auditing and rates see it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct KeyAccess<'a> {
     pub kind: OperationKind,
-    /// The key, or the start of the range.
+    /// The key, the name of the queue, or the start of the range.
     pub key: &'a Bytes,
     /// The exclusive end of the range; empty means unbounded. `None` for a single key.
-    pub(crate) range_end: Option<&'a Bytes>,
+    pub range_end: Option<&'a Bytes>,
     /// True if the outcome depends on the stored value, as with `if_value`. The operation then also requires read
     /// permission.
     pub(crate) reveals_value: bool,
     /// True for a put without an expiry that fails if the key exists. The create permission then suffices.
     pub(crate) only_creates: bool,
+    /// True if `key` is the name of a queue, whose keys start with that name and a slash.
+    pub(crate) names_queue: bool,
 }
 
 impl<'a> KeyAccess<'a> {
     /// Describes an operation on one key whose outcome does not depend on the stored value.
     pub fn key(kind: OperationKind, key: &'a Bytes) -> Self {
-        Self { kind, key, range_end: None, reveals_value: false, only_creates: false }
+        Self { kind, key, range_end: None, reveals_value: false, only_creates: false, names_queue: false }
     }
 
     /// An operation on the keys in `start..end`.
@@ -230,14 +230,70 @@ impl<'a> KeyAccess<'a> {
         Self { reveals_value: has_filter, ..Self::range(OperationKind::Lock, start, end) }
     }
 
+    fn write(kind: OperationKind, key: &'a Bytes, condition: &Option<v1::Condition>) -> Self {
+        let condition = condition.as_ref().and_then(|condition| condition.condition.as_ref());
+        let reveals_value = matches!(condition, Some(v1::condition::Condition::IfValue(_)));
+        Self { reveals_value, ..Self::key(kind, key) }
+    }
+
+    fn queue(kind: OperationKind, name: &'a Bytes) -> Self {
+        Self { names_queue: true, ..Self::key(kind, name) }
+    }
+
+    fn revealing(self) -> Self {
+        Self { reveals_value: true, ..self }
+    }
+
+    /// Describes a message that names one key, range or queue. The match is exhaustive, so that a new kind of request
+    /// must be classified.
+    #[inline]
+    fn of_message(message: &'a Message) -> Option<Self> {
+        let kind = OperationKind::of_frame(message.kind())?;
+        Some(match message {
+            Message::Put(put) => Self::write(kind, &put.key, &put.condition),
+            Message::Delete(delete) => Self::write(kind, &delete.key, &delete.condition),
+            Message::Get(get) => Self::key(kind, &get.key),
+            Message::Wait(wait) => Self::key(kind, &wait.key),
+            Message::Acquire(acquire) => Self::key(kind, &acquire.key).revealing(),
+            Message::Settle(settle) => Self::key(kind, &settle.key),
+            Message::Scan(scan) => Self::range(kind, &scan.start, &scan.end),
+            Message::Watch(watch) => Self::range(kind, &watch.start, &watch.end),
+            Message::Moment(snapshot) => Self::range(kind, &snapshot.start, &snapshot.end),
+            Message::Query(query) => Self::range(kind, (&query.start).max(&query.prefix), &query.end),
+            Message::DeleteRange(range) => Self::range(kind, (&range.start).max(&range.prefix), &range.end),
+            Message::ListQueues(list) => Self::queue(kind, &list.queue),
+            Message::PeekJobs(peek) => Self::queue(kind, &peek.queue),
+            Message::GetJob(get) => Self::queue(kind, &get.queue),
+            Message::ReceiveJobs(receive) => Self::queue(kind, &receive.queue).revealing(),
+            Message::ChangeQueue(change) => Self::queue(kind, &change.queue).revealing(),
+            Message::Batch(_)
+            | Message::Transact(_)
+            | Message::Bundle(_)
+            | Message::ClusterStatus(_)
+            | Message::NodeStatus(_)
+            | Message::ListLocks(_)
+            | Message::ListIndexes(_)
+            | Message::Verify(_)
+            | Message::VerifyIndex(_)
+            | Message::Scrub(_)
+            | Message::ClusterRead(_)
+            | Message::ClusterChange(_)
+            | Message::ShardOrder(_)
+            | Message::NodeOrder(_)
+            | Message::BackupStep(_)
+            | Message::TransactionStep(_)
+            | Message::ClaimStep(_)
+            | Message::QueuePartition(_)
+            | Message::Transfer(_)
+            | Message::IndexProgress(_)
+            | Message::QuotaUsage(_) => return None,
+        })
+    }
+
     /// Describes one operation of a batch. `None`: it is empty, or unknown to this release.
-    pub(crate) fn of_wire(operation: &'a v1::Operation) -> Option<Self> {
+    pub fn of_wire(operation: &'a v1::Operation) -> Option<Self> {
         use v1::operation::Operation;
-        let write = |kind, key, condition: &Option<v1::Condition>| {
-            let condition = condition.as_ref().and_then(|condition| condition.condition.as_ref());
-            let reveals_value = matches!(condition, Some(v1::condition::Condition::IfValue(_)));
-            Self { reveals_value, ..Self::key(kind, key) }
-        };
+        let write = Self::write;
         Some(match operation.operation.as_ref()? {
             Operation::Put(put) => {
                 let condition = put.condition.as_ref().and_then(|it| it.condition.as_ref());
@@ -250,17 +306,17 @@ impl<'a> KeyAccess<'a> {
             Operation::Renew(renew) => Self::key(OperationKind::Renew, &renew.key),
             Operation::Patch(v1::OperationPatch { key, .. })
             | Operation::PatchExtended(v1::OperationPatchExtended { key, .. }) => {
-                Self { reveals_value: true, ..Self::key(OperationKind::Patch, key) }
+                Self::key(OperationKind::Patch, key).revealing()
             }
             Operation::Add(add) => {
                 let access = write(OperationKind::Add, &add.key, &add.condition);
                 let reveals_sum = add.return_value || add.at_least.is_some() || add.at_most.is_some();
                 Self { reveals_value: access.reveals_value || reveals_sum, ..access }
             }
-            Operation::Send(send) => Self::key(OperationKind::Send, &send.queue),
-            Operation::Ack(ack) => Self::key(OperationKind::Ack, &ack.queue),
-            Operation::Nack(nack) => Self::key(OperationKind::Nack, &nack.queue),
-            Operation::Extend(extend) => Self::key(OperationKind::Extend, &extend.queue),
+            Operation::Send(send) => Self::queue(OperationKind::Send, &send.queue),
+            Operation::Ack(ack) => Self::queue(OperationKind::Ack, &ack.queue),
+            Operation::Nack(nack) => Self::queue(OperationKind::Nack, &nack.queue),
+            Operation::Extend(extend) => Self::queue(OperationKind::Extend, &extend.queue),
             Operation::Get(get) => Self::key(OperationKind::Get, &get.key),
             Operation::Check(check) => Self::key(OperationKind::Check, &check.key),
             Operation::CheckRange(range) => Self::range(OperationKind::Scan, &range.start, &range.end),
@@ -287,6 +343,29 @@ mod tests {
     fn operations_that_require_write_permission_are_audited_as_writes() {
         for &kind in OperationKind::ALL.iter().filter(|kind| kind.permission() == WRITE) {
             assert_eq!(kind.audit(), Audit::Write, "{kind:?}");
+        }
+    }
+
+    #[test]
+    fn range_of_a_query_is_the_intersection_of_its_prefix_and_bounds() {
+        for ([prefix, start, end], expected) in [
+            (["", "", ""], ["", ""]),
+            (["b", "", ""], ["b", "c"]),
+            (["b", "a", "d"], ["b", "c"]),
+            (["b", "b1", "b2"], ["b1", "b2"]),
+            (["", "a", "d"], ["a", "d"]),
+        ] {
+            let query = v1::Query {
+                prefix: prefix.into(),
+                start: start.into(),
+                end: end.into(),
+                ..Default::default()
+            };
+            let message = Message::from(query);
+            let ranges = Vec::from_iter(
+                message.accesses().iter().map(|it| [it.key.clone(), it.range_end.unwrap().clone()]),
+            );
+            assert_eq!(ranges, [expected.map(Bytes::from)]);
         }
     }
 

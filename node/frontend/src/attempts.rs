@@ -8,12 +8,10 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use krita_net::http::{HeaderMap, HeaderName, HeaderValue};
+use krita_node_api::message::Message;
 use krita_node_base::failure::Failure;
-use krita_proto::frame::FrameKind;
 use krita_proto::v1;
-use prost::Message as _;
 
 use crate::backend::Backend;
 
@@ -42,20 +40,16 @@ pub(super) fn admit_request(backend: &dyn Backend, headers: &HeaderMap) -> Resul
     time_left(backend, deadline_ms.ok_or_else(invalid)?)
 }
 
-/// Like [`admit_request`], for a message that has a deadline as a field. A malformed one is left to its decoder.
+/// Like [`admit_request`], for a message that has a deadline as a field.
 #[inline]
-pub(super) fn admit_message(
-    backend: &dyn Backend,
-    kind: FrameKind,
-    body: &Bytes,
-) -> Result<Option<Duration>, Failure> {
-    let deadline_ms = match kind {
-        FrameKind::ReceiveJobs => v1::ReceiveJobs::decode(body.clone()).map(|it| it.attempt_deadline_ms),
-        FrameKind::ShardOrder => v1::ShardOrder::decode(body.clone()).map(|it| it.attempt_deadline_ms),
-        FrameKind::BackupStep => v1::BackupStep::decode(body.clone()).map(|it| it.attempt_deadline_ms),
+pub(super) fn admit_message(backend: &dyn Backend, message: &Message) -> Result<Option<Duration>, Failure> {
+    let deadline_ms = match message {
+        Message::ReceiveJobs(receive) => receive.attempt_deadline_ms,
+        Message::ShardOrder(order) => order.attempt_deadline_ms,
+        Message::BackupStep(step) => step.attempt_deadline_ms,
         _ => return Ok(None),
     };
-    time_left(backend, deadline_ms.unwrap_or(0))
+    time_left(backend, deadline_ms)
 }
 
 fn time_left(backend: &dyn Backend, deadline_ms: u64) -> Result<Option<Duration>, Failure> {

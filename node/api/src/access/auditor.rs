@@ -22,6 +22,7 @@ use crate::access::events::{Described, describe};
 use crate::access::reads::AuditedPrefixes;
 use crate::access::{Authorizer, Caller, Origin};
 use crate::context::MetaView;
+use crate::message::Message;
 use crate::operation::{Audit, OperationKind};
 
 /// The maximum length, in characters, of a rejected client's self-description in a record.
@@ -101,24 +102,22 @@ impl Auditor {
         self.is_enabled() && !self.reads.borrow().is_empty()
     }
 
-    /// Whether an encoded request reads an audited prefix. A malformed request reads nothing.
+    /// Whether a request reads an audited prefix.
     #[inline]
-    pub fn is_audited_read(&self, kind: FrameKind, body: &Bytes) -> bool {
-        self.records_reads()
-            && OperationKind::of_frame(kind)
-                .is_some_and(|kind| self.reads.borrow().are_read_by(kind, body).unwrap_or(false))
+    pub fn is_audited_read(&self, message: &Message) -> bool {
+        self.records_reads() && self.reads.borrow().are_read_by(message)
     }
 
-    /// Whether an encoded request must be passed to [`Self::record`] whatever its outcome.
+    /// Whether a request must be passed to [`Self::record`] whatever its outcome.
     #[inline]
-    pub fn covers(&self, kind: FrameKind, body: &Bytes) -> bool {
-        self.records_all(kind) || self.is_audited_read(kind, body)
+    pub fn covers(&self, message: &Message) -> bool {
+        self.records_all(message.kind()) || self.is_audited_read(message)
     }
 
-    /// Rejects an encoded request whose record could not be written now.
+    /// Rejects a request whose record could not be written now.
     #[inline]
-    pub fn admit(&self, kind: FrameKind, body: &Bytes) -> Result<(), Failure> {
-        if self.is_rejecting() && self.covers(kind, body) && self.describe(kind, body).changes {
+    pub fn admit(&self, message: &Message) -> Result<(), Failure> {
+        if self.is_rejecting() && self.covers(message) && self.describe(message).changes {
             return Err(Failure::not_ready(
                 "cannot record the request: this node's audit log fails; see `kritactl status`",
             ));
@@ -134,25 +133,24 @@ impl Auditor {
         )
     }
 
-    /// Describes an encoded request, for a later [`Self::record`].
-    pub fn describe(&self, kind: FrameKind, body: &Bytes) -> Described {
-        let mut described = describe(kind, body, self.meta.state().as_deref());
-        described.changes = described.changes || self.is_audited_read(kind, body);
+    /// Describes a request, for a later [`Self::record`]. The result keeps none of its values in memory.
+    pub fn describe(&self, message: &Message) -> Described {
+        let mut described = describe(message, self.meta.state().as_deref());
+        described.changes = described.changes || self.is_audited_read(message);
         described
     }
 
     /// Records the outcome of a request if it was denied, or if the log [covers](Self::covers) it. The outcome of a
     /// success is its encoded response.
-    pub fn record_request(
-        &self,
-        caller: &Caller,
-        kind: FrameKind,
-        body: &Bytes,
-        outcome: Result<&Bytes, &Failure>,
-    ) {
-        if (self.is_enabled() && outcome.is_err_and(Self::is_denial)) || self.covers(kind, body) {
-            self.record_response(caller, kind, self.describe(kind, body), outcome);
+    pub fn record_request(&self, caller: &Caller, message: &Message, outcome: Result<&Bytes, &Failure>) {
+        if (self.is_enabled() && outcome.is_err_and(Self::is_denial)) || self.covers(message) {
+            self.record_response(caller, message.kind(), self.describe(message), outcome);
         }
+    }
+
+    /// Records the denial of a frame that was not decoded. Any other failure of such a frame has touched nothing.
+    pub fn record_undecoded(&self, caller: &Caller, kind: FrameKind, failure: &Failure) {
+        self.record_denial(caller, || AuditEvent::new(kind.name(), ""), failure);
     }
 
     /// Like [`Self::record`], with the keys that an audited read of this kind has returned.
@@ -285,11 +283,12 @@ impl Auditor {
 #[cfg(test)]
 mod tests {
     use krita_node_base::auth::TokenDigest;
-    use krita_proto::frame::FrameMessage;
+    use krita_proto::frame::{Flags, Frame};
     use krita_proto::v1;
 
     use super::*;
     use crate::access::testing::{Records, audit_log, encode};
+    use crate::header::Request;
 
     fn settings(level: Level) -> config::Audit {
         let file = (level != Level::Off).then(|| "audit.log".into());
@@ -308,13 +307,12 @@ mod tests {
         (Auditor::new(log, &settings(level), authorizer, Rc::default(), || WallTime(0)), records)
     }
 
-    fn send<M: FrameMessage>(auditor: &Auditor, message: &M, failure: Option<ErrorCode>) {
+    fn send<M: Clone + Into<Message>>(auditor: &Auditor, message: &M, failure: Option<ErrorCode>) {
         let caller = Caller::Admin(TokenDigest::of("admin")).at(Origin::native(None));
         let failure = failure.map(|code| Failure::new(code, "reason"));
         auditor.record_request(
             &caller,
-            M::KIND,
-            &encode(message),
+            &message.clone().into(),
             failure.as_ref().map_or(Ok(&Bytes::new()), Err),
         );
     }
@@ -383,7 +381,9 @@ mod tests {
                 }
                 _ => Bytes::new(),
             };
-            auditor.record_request(&caller, kind, &body, Ok(&Bytes::new()));
+            let frame = Frame { kind, flags: Flags::NONE, correlation: 0, body };
+            let request = Request::decode(&frame, &caller).unwrap().unwrap();
+            auditor.record_request(&caller, &request.message, Ok(&Bytes::new()));
             let written = records.take();
             assert_eq!(written.len(), 1, "{kind} must have a record");
             assert!(seen.insert(written), "{kind} must have a name of its own");
@@ -395,11 +395,21 @@ mod tests {
         let (auditor, records) = auditor(Level::Admin);
         let caller = Caller::Admin(TokenDigest::of("admin")).at(Origin::native(None));
         let denial = Failure::new(ErrorCode::PermissionDenied, "reason");
-        auditor.record_request(&caller, FrameKind::Query, &Bytes::new(), Err(&denial));
+        auditor.record_request(&caller, &v1::Query::default().into(), Err(&denial));
         assert_eq!(records.take(), ["admin native query PERMISSION_DENIED"]);
         caller.begin_scan();
-        auditor.record_request(&caller, FrameKind::Query, &Bytes::new(), Err(&denial));
+        auditor.record_request(&caller, &v1::Query::default().into(), Err(&denial));
         assert_eq!(records.take(), ["admin native scan PERMISSION_DENIED"]);
+    }
+
+    #[test]
+    fn undecoded_frame_is_recorded_only_if_it_is_denied() {
+        let (auditor, records) = auditor(Level::Writes);
+        let caller = Caller::Anonymous.at(Origin::native(None));
+        for code in [ErrorCode::InvalidArgument, ErrorCode::PermissionDenied] {
+            auditor.record_undecoded(&caller, FrameKind::NodeOrder, &Failure::new(code, "reason"));
+        }
+        assert_eq!(records.take(), ["unknown native NodeOrder PERMISSION_DENIED"]);
     }
 
     #[test]
@@ -426,7 +436,7 @@ mod tests {
     #[test]
     fn requests_of_the_node_itself_are_not_recorded() {
         let (auditor, records) = auditor(Level::Writes);
-        auditor.record_request(&Caller::Node, FrameKind::Scrub, &Bytes::new(), Ok(&Bytes::new()));
+        auditor.record_request(&Caller::Node, &v1::Scrub::default().into(), Ok(&Bytes::new()));
         assert_eq!(records.take(), [""; 0]);
     }
 }

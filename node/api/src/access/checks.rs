@@ -23,7 +23,7 @@ pub(super) fn check_operation(
 }
 
 pub(super) fn check_access(permissions: &Permissions, access: KeyAccess<'_>) -> Result<(), Failure> {
-    let KeyAccess { kind, key, range_end, reveals_value, only_creates } = access;
+    let KeyAccess { kind, key, range_end, reveals_value, only_creates, .. } = access;
     // A new key in a queue can change what happens to its other jobs.
     if only_creates && permissions.may(Rights::CREATE, key) && !is_queue_key(key) {
         return Ok(());

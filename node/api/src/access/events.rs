@@ -1,19 +1,16 @@
 //! Turns a request into an audit event: its operation and keys, or the admin command in the words of `kritactl`. An
 //! event never contains a value or a secret. Pure functions.
 
-use bytes::Bytes;
 use krita_node_base::audit::AuditEvent;
 use krita_node_meta::{MetaState, NodeNumber, Setting};
-use krita_proto::frame::FrameKind;
 use krita_proto::restore::Phase;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::cluster_trial::Change as Trial;
 use krita_proto::v1::node_order::Order;
 use krita_proto::v1::shard_order::Action;
-use prost::{DecodeError, Message as _};
 
-use crate::access::reads::range_of;
+use crate::message::Message;
 use crate::operation::{Audit, KeyAccess, OperationKind};
 
 /// An audit event, and whether its request would change anything.
@@ -23,41 +20,34 @@ pub struct Described {
     pub changes: bool,
 }
 
-/// Describes a request by its kind and its encoded message. `state` has the names of members.
-pub(super) fn describe(kind: FrameKind, body: &Bytes, state: Option<&MetaState>) -> Described {
-    let described = OperationKind::of_frame(kind).and_then(|kind| decode(kind, body, state).ok());
-    let mut described = described.unwrap_or_else(|| reading(changing(kind.name(), "")));
-    let is_write = OperationKind::of_frame(kind).is_some_and(|kind| kind.audit() == Audit::Write);
-    described.event.is_administrative = described.changes && !is_write;
-    described
-}
-
-fn decode(kind: OperationKind, body: &Bytes, state: Option<&MetaState>) -> Result<Described, DecodeError> {
-    let (name, body) = (kind.event_name(), body.clone());
-    Ok(match kind {
-        OperationKind::Batch => of_operations(name, &v1::Batch::decode(body)?.operations),
-        OperationKind::Transact => of_operations(name, &v1::Transact::decode(body)?.described_operations()),
-        OperationKind::DeleteRange => of_range_delete(name, &v1::DeleteRange::decode(body)?),
-        OperationKind::ChangeQueue => of_queue_change(kind, &v1::ChangeQueue::decode(body)?),
-        OperationKind::ClusterChange => of_change(v1::ClusterChange::decode(body)?.change, state),
-        OperationKind::BackupStep => of_backup_step(&v1::BackupStep::decode(body)?, state),
-        OperationKind::NodeOrder => of_node_command(v1::NodeOrder::decode(body)?.order),
-        OperationKind::ShardOrder => of_shard_command(&v1::ShardOrder::decode(body)?),
-        OperationKind::ClusterRead => match v1::ClusterRead::decode(body)?.with_digests {
-            true => changing("token export", ""),
-            false => reading(changing("cluster settings, roles and jobs", "")),
-        },
+/// Describes a request. `state` has the names of members.
+pub(super) fn describe(message: &Message, state: Option<&MetaState>) -> Described {
+    let Some(kind) = OperationKind::of_frame(message.kind()) else {
+        return reading(message.kind().name(), "");
+    };
+    let name = kind.event_name();
+    let mut described = match message {
+        Message::Batch(_) | Message::Transact(_) => of_operations(name, message.accesses().iter()),
+        Message::DeleteRange(range) => of_range_delete(name, range),
+        Message::ChangeQueue(request) => of_queue_change(name, request),
+        Message::ClusterChange(request) => of_change(request.change.clone(), state),
+        Message::BackupStep(request) => of_backup_step(request, state),
+        Message::NodeOrder(request) => of_node_command(request.order.clone()),
+        Message::ShardOrder(order) => of_shard_command(order),
+        Message::ClusterRead(read) if read.with_digests => changing("token export", ""),
+        Message::ClusterRead(_) => reading("cluster settings, roles and jobs", ""),
         // The operation table describes all other requests, so a new operation needs no match arm here.
         _ => {
-            let event = match range_of(kind, &body)? {
-                Some((start, end)) => AuditEvent { end: Some(end.to_vec()), ..of_key(kind, &start) },
-                None => kind
-                    .decode_key(&body)?
-                    .map_or_else(|| AuditEvent::new(name, ""), |key| of_key(kind, &key)),
-            };
+            let mut event = AuditEvent::new(name, "");
+            for access in message.accesses().iter() {
+                event.keys.push((name, access.key.to_vec()));
+                event.end = access.range_end.map(|end| end.to_vec());
+            }
             Described { event, changes: kind.audit() != Audit::Read }
         }
-    })
+    };
+    described.event.is_administrative = described.changes && kind.audit() != Audit::Write;
+    described
 }
 
 /// Returns the audit event of a batch.
@@ -67,15 +57,10 @@ pub fn of_batch(operations: &[v1::Operation]) -> AuditEvent {
 
 /// Describes a batch by its operations.
 pub fn describe_batch(operations: &[v1::Operation]) -> Described {
-    of_operations(OperationKind::Batch.event_name(), operations)
+    of_operations(OperationKind::Batch.event_name(), operations.iter().filter_map(KeyAccess::of_wire))
 }
 
-/// Returns the event of an operation on one key, or on a range that starts at `key`.
-pub fn of_key(kind: OperationKind, key: &[u8]) -> AuditEvent {
-    AuditEvent { keys: vec![(kind.event_name(), key.to_vec())], ..AuditEvent::new(kind.event_name(), "") }
-}
-
-fn of_queue_change(kind: OperationKind, request: &v1::ChangeQueue) -> Described {
+fn of_queue_change(name: &'static str, request: &v1::ChangeQueue) -> Described {
     use v1::change_queue::Change;
     let details = match &request.change {
         Some(Change::Configure(_)) => "configure",
@@ -86,8 +71,8 @@ fn of_queue_change(kind: OperationKind, request: &v1::ChangeQueue) -> Described 
         None if request.withdraw != 0 => "withdraw a receive",
         None => "",
     };
-    let keys = of_key(kind, &request.queue).keys;
-    Described { event: AuditEvent { keys, ..AuditEvent::new(kind.event_name(), details) }, changes: true }
+    let keys = vec![(name, request.queue.to_vec())];
+    Described { event: AuditEvent { keys, ..AuditEvent::new(name, details) }, changes: true }
 }
 
 fn of_backup_step(request: &v1::BackupStep, state: Option<&MetaState>) -> Described {
@@ -104,17 +89,17 @@ fn of_backup_step(request: &v1::BackupStep, state: Option<&MetaState>) -> Descri
             v1::ClusterMode::Demoted => changing("standby demote", ""),
             v1::ClusterMode::Loading => changing("standby follow", "load"),
             // The follower reports its progress several times a second.
-            v1::ClusterMode::Following => reading(changing("standby follow", "progress")),
+            v1::ClusterMode::Following => reading("standby follow", "progress"),
         },
         Some(Step::WriteRecords(_) | Step::DeleteRecords(_)) if request.standby_epoch == 0 => {
             changing("backup restore", "idempotency records")
         }
         Some(Step::Mirror(mirrored)) => of_change(mirrored.change.clone(), state),
         Some(Step::RecordSlices(_)) => changing("backup restore", "idempotency records"),
-        Some(Step::ReadRecords(_)) => reading(changing("backup step", "read idempotency records")),
-        Some(Step::ReadLeases(_)) => reading(changing("backup step", "read leases")),
+        Some(Step::ReadRecords(_)) => reading("backup step", "read idempotency records"),
+        Some(Step::ReadLeases(_)) => reading("backup step", "read leases"),
         Some(Step::DeleteRecords(_) | Step::WriteRecords(_) | Step::Fence(_) | Step::ReadState(_)) | None => {
-            reading(changing(OperationKind::BackupStep.event_name(), ""))
+            reading(OperationKind::BackupStep.event_name(), "")
         }
     }
 }
@@ -123,14 +108,14 @@ fn changing(what: &str, details: impl Into<String>) -> Described {
     Described { event: AuditEvent::new(what, details), changes: true }
 }
 
-fn reading(described: Described) -> Described {
-    Described { changes: false, ..described }
+fn reading(what: &str, details: impl Into<String>) -> Described {
+    Described { event: AuditEvent::new(what, details), changes: false }
 }
 
-fn of_operations(what: &str, operations: &[v1::Operation]) -> Described {
+fn of_operations<'a>(what: &str, accesses: impl Iterator<Item = KeyAccess<'a>>) -> Described {
     let mut event = AuditEvent::new(what, "");
     let mut changes = false;
-    for KeyAccess { kind, key, range_end, .. } in operations.iter().filter_map(KeyAccess::of_wire) {
+    for KeyAccess { kind, key, range_end, .. } in accesses {
         changes |= kind.audit() != Audit::Read;
         event.keys.push((kind.event_name(), key.to_vec()));
         event.keys.extend(range_end.map(|end| ("end", end.to_vec())));
@@ -186,8 +171,8 @@ fn of_change(change: Option<Change>, state: Option<&MetaState>) -> Described {
         }
         Some(Change::Trial(v1::ClusterTrial {
             change: Some(Trial::CreateIndex(index) | Trial::DropIndex(index)),
-        })) => reading(changing("trial of a change to an index", with_prefix(&index))),
-        Some(Change::Trial(_)) => reading(changing("dry run of a cluster change", "")),
+        })) => reading("trial of a change to an index", with_prefix(&index)),
+        Some(Change::Trial(_)) => reading("dry run of a cluster change", ""),
         Some(Change::CreateRole(role)) => changing("role create", with_grants(&role.name, &role.grants)),
         Some(Change::Grant(role)) => changing("role grant", with_grants(&role.name, &role.grants)),
         Some(Change::Revoke(role)) => changing("role revoke", with_grants(&role.name, &role.grants)),
@@ -225,7 +210,7 @@ fn of_change(change: Option<Change>, state: Option<&MetaState>) -> Described {
             changing("backup continuous", format!("for {} s", retain_ms / 1000))
         }
         // The archiver sends it every few seconds.
-        Some(Change::ReportArchive(_)) => reading(changing("progress of continuous backup", "")),
+        Some(Change::ReportArchive(_)) => reading("progress of continuous backup", ""),
         Some(Change::CreateFeed(feed)) => changing("feed create", with_retention(&feed)),
         Some(Change::UpdateFeed(feed)) => changing("feed update", with_retention(&feed)),
         Some(Change::DeleteFeed(prefix)) => {
@@ -253,7 +238,7 @@ fn of_change(change: Option<Change>, state: Option<&MetaState>) -> Described {
             | Change::TokenUsed(_)
             | Change::RangeDeleted(_),
         )
-        | None => reading(changing("change between nodes", "")),
+        | None => reading("change between nodes", ""),
     }
 }
 
@@ -287,7 +272,7 @@ fn of_node_command(order: Option<Order>) -> Described {
             let details = if step.rewrite { "rewrite" } else { purge };
             Described { changes: step.start, ..changing("compact --erase", details) }
         }
-        None => reading(changing("order to this node", "")),
+        None => reading("order to this node", ""),
     }
 }
 
@@ -306,7 +291,7 @@ fn of_shard_command(order: &v1::ShardOrder) -> Described {
         Some(Action::AddLearner(_) | Action::Swap(_) | Action::RemoveLearner(_)) => "shard move",
         Some(Action::TransferLeader(_)) => "shard transfer-leader",
         None if order.drop_lost.is_some_and(|digest| digest != 0) => "shard drop-lost",
-        Some(Action::Look(_)) | None => return reading(changing("shard show", order.shard.to_string())),
+        Some(Action::Look(_)) | None => return reading("shard show", order.shard.to_string()),
     };
     changing(what, order.shard.to_string())
 }
@@ -319,8 +304,7 @@ mod tests {
 
     fn described(change: Change) -> (String, String, bool) {
         let change = v1::ClusterChange { change: Some(change), timeout_ms: 0, id: None };
-        let Described { event, changes } =
-            describe(FrameKind::ClusterChange, &change.encode_to_vec().into(), None);
+        let Described { event, changes } = describe(&change.into(), None);
         (event.what, event.details, changes)
     }
 
@@ -335,7 +319,7 @@ mod tests {
     #[test]
     fn events_have_keys_but_no_values() {
         let put = v1::Put { key: "order/1".into(), value: "4711 euros".into(), ..Default::default() };
-        let put = describe(FrameKind::Put, &put.encode_to_vec().into(), None);
+        let put = describe(&put.into(), None);
         assert!(put.changes && put.event.keys == [("put", b"order/1".to_vec())]);
         let one = |kind| v1::Operation { operation: Some(kind) };
         let operations = vec![
@@ -347,11 +331,11 @@ mod tests {
             })),
         ];
         let batch = v1::Batch { operations: operations.clone(), ..Default::default() };
-        let batch = describe(FrameKind::Batch, &batch.encode_to_vec().into(), None);
+        let batch = describe(&batch.into(), None);
         assert!(batch.changes && !format!("{:?}", batch.event).contains("4711"));
         assert_eq!(batch.event.keys, [("get", b"a".to_vec()), ("put", b"b".to_vec())]);
         let reads = v1::Batch { operations: operations[..1].to_vec(), ..Default::default() };
-        assert!(!describe(FrameKind::Batch, &reads.encode_to_vec().into(), None).changes);
+        assert!(!describe(&reads.into(), None).changes);
     }
 
     #[test]
@@ -388,6 +372,6 @@ mod tests {
         );
         let trial = v1::ClusterRebalance { dry_run: true };
         assert_eq!(described(Change::Rebalance(trial)), (text("cluster rebalance"), text(""), false));
-        assert!(!describe(FrameKind::ClusterChange, &Bytes::from_static(b"\xff"), None).changes);
+        assert!(!describe(&v1::ClusterChange::default().into(), None).changes);
     }
 }

@@ -10,7 +10,8 @@ use krita_proto::keys::prefix_end;
 use krita_proto::v1;
 use prost::{DecodeError, Message as _};
 
-use crate::operation::{Audit, KeyAccess, OperationKind};
+use crate::message::Message;
+use crate::operation::{Audit, KeyAccess};
 
 /// The most keys that the record of a scan's page lists. A backup would otherwise copy every key into the log.
 const SCANNED_KEYS_MAX: usize = 128;
@@ -28,65 +29,16 @@ impl AuditedPrefixes {
         self.0.is_empty()
     }
 
-    /// Whether an encoded request reads any of these keys. The match is exhaustive, so that a new kind of request must
-    /// be classified.
-    pub(super) fn are_read_by(&self, kind: OperationKind, body: &Bytes) -> Result<bool, DecodeError> {
-        use OperationKind as Kind;
+    /// Whether a request reads any of these keys.
+    pub(super) fn are_read_by(&self, message: &Message) -> bool {
         use v1::backup_step::Step;
-        let compares = |key: &[u8], condition: Option<v1::Condition>| {
-            matches!(condition.and_then(|it| it.condition), Some(v1::condition::Condition::IfValue(_)))
-                && self.contain(key)
-        };
-        Ok(match kind {
-            Kind::Get | Kind::Wait | Kind::Acquire => {
-                kind.decode_key(body)?.is_some_and(|key| self.contain(&key))
-            }
-            Kind::Put => v1::Put::decode(body.clone()).map(|it| compares(&it.key, it.condition))?,
-            Kind::Delete => v1::Delete::decode(body.clone()).map(|it| compares(&it.key, it.condition))?,
-            Kind::Batch => self.are_read_in(&v1::Batch::decode(body.clone())?.operations),
-            Kind::Transact => self.are_read_in(&v1::Transact::decode(body.clone())?.described_operations()),
-            Kind::Scan if v1::Scan::decode(body.clone())?.release => false,
-            Kind::Scan | Kind::Query | Kind::Watch | Kind::Snapshot => {
-                range_of(kind, body)?.is_some_and(|(start, end)| self.overlap(&start, &end))
-            }
-            Kind::ReceiveJobs | Kind::PeekJobs | Kind::GetJob | Kind::ListQueues | Kind::ChangeQueue => {
-                let mut prefix = kind.decode_key(body)?.unwrap_or_default().to_vec();
-                if !prefix.is_empty() {
-                    prefix.push(b'/');
-                }
-                self.overlap(&prefix, &prefix_end(&prefix))
-            }
+        match message {
+            Message::Scan(scan) if scan.release => false,
             // These select by shard, so they may read any key.
-            Kind::Verify | Kind::VerifyIndex => true,
-            Kind::BackupStep => matches!(
-                v1::BackupStep::decode(body.clone())?.step,
-                Some(Step::ReadRecords(_) | Step::ReadLeases(_))
-            ),
-            // These occur only in a batch.
-            Kind::Check
-            | Kind::Add
-            | Kind::Touch
-            | Kind::Renew
-            | Kind::Patch
-            | Kind::Lock
-            | Kind::Send
-            | Kind::Ack
-            | Kind::Nack
-            | Kind::Extend => false,
-            // The requests that these contain or refer to have their own records.
-            Kind::Bundle | Kind::Settle => false,
-            // These reveal no value.
-            Kind::DeleteRange
-            | Kind::ClusterStatus
-            | Kind::NodeStatus
-            | Kind::ListLocks
-            | Kind::ListIndexes
-            | Kind::ClusterRead
-            | Kind::ClusterChange
-            | Kind::ShardOrder
-            | Kind::NodeOrder
-            | Kind::Scrub => false,
-        })
+            Message::Verify(_) | Message::VerifyIndex(_) => true,
+            Message::BackupStep(it) => matches!(it.step, Some(Step::ReadRecords(_) | Step::ReadLeases(_))),
+            _ => message.accesses().iter().any(|access| self.are_read_in(access)),
+        }
     }
 
     /// The audited keys in the response to a request of this kind. `None`: the request itself names them.
@@ -118,14 +70,20 @@ impl AuditedPrefixes {
         Ok(Some(Returned { count, keys: keys.iter().map(|key| key.to_vec()).collect() }))
     }
 
-    fn are_read_in(&self, operations: &[v1::Operation]) -> bool {
-        let accesses = operations.iter().filter_map(KeyAccess::of_wire);
-        accesses.filter(|it| it.reveals_value || it.kind.audit() == Audit::Read).any(|it| {
-            match it.range_end {
-                Some(end) => self.overlap(it.key, end),
-                None => self.contain(it.key),
+    fn are_read_in(&self, access: KeyAccess<'_>) -> bool {
+        if !access.reveals_value && access.kind.audit() != Audit::Read {
+            return false;
+        }
+        match access.range_end {
+            Some(end) => self.overlap(access.key, end),
+            // A request without a name lists all queues.
+            None if access.names_queue && access.key.is_empty() => self.overlap(&[], &[]),
+            None if access.names_queue => {
+                let prefix = [&access.key[..], b"/"].concat();
+                self.overlap(&prefix, &prefix_end(&prefix))
             }
-        })
+            None => self.contain(access.key),
+        }
     }
 
     fn contain(&self, key: &[u8]) -> bool {
@@ -139,33 +97,15 @@ impl AuditedPrefixes {
     }
 }
 
-/// The start and the exclusive end of the range that a request reads, if it is of a kind that reads one.
-pub(super) fn range_of(kind: OperationKind, body: &Bytes) -> Result<Option<(Bytes, Bytes)>, DecodeError> {
-    let body = body.clone();
-    Ok(Some(match kind {
-        OperationKind::Scan => v1::Scan::decode(body).map(|it| (it.start, it.end))?,
-        OperationKind::Watch => v1::Watch::decode(body).map(|it| (it.start, it.end))?,
-        OperationKind::Snapshot => v1::Moment::decode(body).map(|it| (it.start, it.end))?,
-        OperationKind::Query => {
-            let v1::Query { start, end, prefix, .. } = v1::Query::decode(body)?;
-            let end = [end, prefix_end(&prefix)].into_iter().filter(|end| !end.is_empty()).min();
-            (start.max(prefix), end.unwrap_or_default())
-        }
-        _ => return Ok(None),
-    }))
-}
-
 #[cfg(test)]
 mod tests {
-    use krita_proto::frame::FrameMessage;
     use v1::operation::Operation;
 
     use super::*;
     use crate::access::testing::encode;
 
-    fn reads<M: FrameMessage>(message: &M) -> bool {
-        let kind = OperationKind::of_frame(M::KIND).unwrap();
-        AuditedPrefixes::new(&["card/".to_owned()]).are_read_by(kind, &encode(message)).unwrap()
+    fn reads<M: Clone + Into<Message>>(message: &M) -> bool {
+        AuditedPrefixes::new(&["card/".to_owned()]).are_read_by(&message.clone().into())
     }
 
     #[test]
@@ -183,7 +123,10 @@ mod tests {
         let query = |prefix: &'static str| reads(&v1::Query { prefix: prefix.into(), ..Default::default() });
         assert_eq!(["c", "card/1", "b"].map(query), [true, true, false]);
         let peek = |queue: &'static str| reads(&v1::PeekJobs { queue: queue.into(), ..Default::default() });
-        assert_eq!(["card", "car"].map(peek), [true, false]);
+        assert_eq!(["card", "car", ""].map(peek), [true, false, true]);
+        assert!(reads(&v1::ReceiveJobs { queue: "card".into(), ..Default::default() }));
+        assert!(!reads(&v1::Scan { release: true, ..Default::default() }));
+        assert!(!reads(&v1::DeleteRange::default()));
     }
 
     #[test]

@@ -32,6 +32,7 @@ use self::hot_keys::RequestSampler;
 use self::noteworthy::{Noteworthy, RequestKeys, Slow};
 use self::sample::CoreSample;
 use self::table::{BUCKETS_US, Id};
+use crate::message::Message;
 use crate::operation::{Audit, OperationKind};
 use crate::timeline::explanation_in;
 
@@ -293,14 +294,15 @@ impl CoreMetrics {
         })
     }
 
-    /// Starts to measure a request with this body. `None` if requests of its kind are not counted.
-    pub fn begin(self: &Rc<Self>, front_end: FrontEnd, kind: FrameKind, body: &Bytes) -> Option<Measured> {
-        let operation = measured_operation(kind)?;
-        Some(
-            self.begin_request(front_end, operation, |is_sampled| {
-                RequestKeys::new(operation, body, is_sampled)
-            }),
-        )
+    /// Starts to measure a request. `None` if requests of its kind are not counted.
+    pub fn begin(self: &Rc<Self>, front_end: FrontEnd, message: &Message) -> Option<Measured> {
+        let operation = measured_operation(message.kind())?;
+        Some(self.begin_request(front_end, operation, |is_sampled| RequestKeys::new(message, is_sampled)))
+    }
+
+    /// Like [`Self::begin`], for a frame that is malformed, or is rejected before it is decoded.
+    pub fn begin_undecoded(self: &Rc<Self>, front_end: FrontEnd, kind: FrameKind) -> Option<Measured> {
+        Some(self.begin_request(front_end, measured_operation(kind)?, |_| RequestKeys::Key(None)))
     }
 
     /// Starts to measure a request. `request_keys` is called with true if the request is sampled for hot keys.
@@ -697,7 +699,7 @@ mod tests {
             Instant::from_nanoseconds(now.get())
         });
         for _ in 0..1_000_000 {
-            let measured = metrics.begin(FrontEnd::Native, FrameKind::Get, &Bytes::new());
+            let measured = metrics.begin_undecoded(FrontEnd::Native, FrameKind::Get);
             measured.unwrap().end(FrameKind::GetReply, &Bytes::new());
         }
         let mut sample = CoreSample::default();
@@ -718,7 +720,7 @@ mod tests {
             (FrontEnd::Native, FrameKind::Transact, ErrorCode::UnknownOutcome),
         ] {
             let error = v1::Error { code: code as u32, ..Default::default() }.encode_to_vec();
-            metrics.begin(front_end, kind, &Bytes::new()).unwrap().end(FrameKind::Error, &error.into());
+            metrics.begin_undecoded(front_end, kind).unwrap().end(FrameKind::Error, &error.into());
         }
         let totals = metrics.totals();
         assert_eq!((totals.reads, totals.writes, totals.errors), (0, 1, 2));
@@ -732,12 +734,12 @@ mod tests {
     #[test]
     fn only_served_requests_make_a_key_hot() {
         let metrics = CoreMetrics::new(Instant::default);
-        let get = Bytes::from(v1::Get { key: "a".into(), ..Default::default() }.encode_to_vec());
+        let get = Message::from(v1::Get { key: "a".into(), ..Default::default() });
         let error = v1::Error { code: ErrorCode::Unavailable as u32, ..Default::default() }.encode_to_vec();
         for (kind, body, hot) in [(FrameKind::Error, error.into(), 0), (FrameKind::GetReply, Bytes::new(), 1)]
         {
             for _ in 0..1_000 {
-                metrics.begin(FrontEnd::Native, FrameKind::Get, &get).unwrap().end(kind, &body);
+                metrics.begin(FrontEnd::Native, &get).unwrap().end(kind, &body);
             }
             assert_eq!(metrics.noteworthy().1.len(), hot);
         }
@@ -748,10 +750,10 @@ mod tests {
         let now = Rc::new(Cell::new(1_000));
         let clock = now.clone();
         let metrics = CoreMetrics::new(move || Instant::from_nanoseconds(clock.get()));
-        let put = || metrics.begin(FrontEnd::Native, FrameKind::Put, &Bytes::new());
+        let put = || metrics.begin_undecoded(FrontEnd::Native, FrameKind::Put);
         let good = put().unwrap();
         let bad = put().unwrap();
-        assert!(metrics.begin(FrontEnd::Native, FrameKind::ClusterStatus, &Bytes::new()).is_none());
+        assert!(metrics.begin_undecoded(FrontEnd::Native, FrameKind::ClusterStatus).is_none());
         assert_eq!(metrics.in_flight.get(), 2);
         now.set(now.get() + 3_000_000);
         good.end(FrameKind::WriteReply, &Bytes::new());

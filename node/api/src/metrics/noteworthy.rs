@@ -7,18 +7,18 @@ use bytes::Bytes;
 use krita_node_base::tenant::Tenant;
 use krita_proto::v1;
 use krita_runtime::Instant;
-use prost::Message as _;
 
 use super::hot_keys::HotKeys;
 use super::operation_label;
+use crate::message::Message;
 use crate::operation::OperationKind;
 
 /// Requests that take at least this long are slow. The last `SLOW_KEPT` of them are retained.
 pub(crate) const SLOW: Duration = Duration::from_millis(100);
 const SLOW_KEPT: usize = 32;
 
-/// The largest frame that is kept in memory during its request, so that its keys can be reported afterwards.
-const FRAME_BYTES_KEPT: usize = 1024;
+/// The largest message whose key is kept without a copy. Such a key may keep the whole message in memory.
+const MESSAGE_BYTES_KEPT: usize = 1024;
 
 /// Only batches of at most this many keys are sampled. In a larger batch, each key is a negligible part of the cost.
 const BATCH_KEYS_MAX: usize = 32;
@@ -40,23 +40,26 @@ pub(super) struct Slow {
 
 /// The part of a request that is kept so that its keys can be reported when it ends.
 pub(super) enum RequestKeys {
-    /// A small frame, which costs nothing to keep.
-    Frame(OperationKind, Bytes),
-    /// Only the key of a request whose frame is too large to keep.
+    /// The first key. It is truncated when it is reported, so that a fast request copies nothing.
     Key(Option<Bytes>),
     /// The keys of a batch; at most [`BATCH_KEYS_MAX`].
     Keys(Vec<Bytes>),
 }
 
 impl RequestKeys {
-    /// Retains what is needed to report a request's keys. A large batch is decoded only if it is sampled.
-    pub(super) fn new(kind: OperationKind, body: &Bytes, is_sampled: bool) -> Self {
-        if body.len() <= FRAME_BYTES_KEPT {
-            Self::Frame(kind, body.clone())
-        } else if is_sampled {
-            Self::decode(kind, body)
+    /// Retains the first key of a request, or all keys of a batch that is sampled.
+    #[inline]
+    pub(super) fn new(message: &Message, is_sampled: bool) -> Self {
+        let operations = message.operations();
+        let mut keys = message.key().into_iter().chain(operations.iter().filter_map(v1::Operation::key));
+        if is_sampled && !operations.is_empty() {
+            Self::of_keys(keys)
+        } else if operations.len() > BATCH_KEYS_MAX {
+            Self::Key(None)
+        } else if message.encoded_len() <= MESSAGE_BYTES_KEPT {
+            Self::Key(keys.next().cloned())
         } else {
-            Self::Key(key_of(kind, body))
+            Self::Key(keys.next().map(|key| truncated(key)))
         }
     }
 
@@ -69,21 +72,9 @@ impl RequestKeys {
         }
     }
 
-    fn decode(kind: OperationKind, body: &Bytes) -> Self {
-        let operations = if kind == OperationKind::Batch {
-            v1::Batch::decode(body.clone()).map(|batch| batch.operations)
-        } else if kind == OperationKind::Transact {
-            v1::Transact::decode(body.clone()).map(|transaction| transaction.operations)
-        } else {
-            return Self::Key(key_of(kind, body));
-        };
-        Self::of_keys(operations.unwrap_or_default().iter().filter_map(v1::Operation::key))
-    }
-
     fn into_keys(self) -> Vec<Bytes> {
         match self {
-            Self::Frame(kind, body) => Self::decode(kind, &body).into_keys(),
-            Self::Key(key) => key.into_iter().collect(),
+            Self::Key(key) => key.iter().map(|key| truncated(key)).collect(),
             Self::Keys(keys) => keys,
         }
     }
@@ -148,11 +139,6 @@ impl Noteworthy {
     }
 }
 
-/// The key of a request, or the start of its range.
-fn key_of(kind: OperationKind, body: &Bytes) -> Option<Bytes> {
-    kind.decode_key(body).ok()?.as_deref().map(truncated)
-}
-
 /// Returns a truncated copy of a key. It copies because the key may be part of a large frame.
 pub(crate) fn truncated(key: &[u8]) -> Bytes {
     Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_KEPT)])
@@ -164,7 +150,7 @@ mod tests {
 
     fn get(key: &str) -> RequestKeys {
         let get = v1::Get { key: Bytes::copy_from_slice(key.as_bytes()), ..Default::default() };
-        RequestKeys::new(OperationKind::Get, &get.encode_to_vec().into(), false)
+        RequestKeys::new(&get.into(), false)
     }
 
     fn at(milliseconds: u64, took_ms: u64) -> Slow {
@@ -211,15 +197,26 @@ mod tests {
 
     #[test]
     fn the_keys_of_batches_and_transactions_are_sampled() {
-        for value_bytes in [1, 2 * FRAME_BYTES_KEPT] {
+        for value_bytes in [1, 2 * MESSAGE_BYTES_KEPT] {
             let put =
                 v1::OperationPut { key: "a".into(), value: vec![0; value_bytes].into(), condition: None };
             let operations = vec![v1::Operation { operation: Some(v1::operation::Operation::Put(put)) }];
-            let batch = v1::Batch { operations: operations.clone(), ..Default::default() }.encode_to_vec();
-            let transaction = v1::Transact { operations, ..Default::default() }.encode_to_vec();
-            for (kind, body) in [(OperationKind::Batch, batch), (OperationKind::Transact, transaction)] {
-                assert_eq!(RequestKeys::new(kind, &body.into(), true).into_keys(), ["a"]);
+            let batch = v1::Batch { operations: operations.clone(), ..Default::default() };
+            let transaction = v1::Transact { operations, ..Default::default() };
+            for message in [Message::from(batch), transaction.into()] {
+                assert_eq!(RequestKeys::new(&message, true).into_keys(), ["a"]);
             }
+        }
+    }
+
+    #[test]
+    fn key_is_copied_only_out_of_a_large_message() {
+        for (bytes, is_released) in [(100, false), (2 * MESSAGE_BYTES_KEPT, true)] {
+            let frame = Bytes::from(vec![b'a'; bytes]);
+            let put = v1::Put { key: frame.slice(..1), value: frame.slice(1..), ..Default::default() };
+            let keys = RequestKeys::new(&put.into(), false);
+            assert_eq!(frame.is_unique(), is_released);
+            assert_eq!(keys.into_keys(), ["a"]);
         }
     }
 }

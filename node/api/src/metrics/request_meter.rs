@@ -13,6 +13,7 @@ use krita_proto::v1;
 use super::noteworthy::RequestKeys;
 use super::{CoreMetrics, FrontEnd, Measured, SLOW, measured_operation};
 use crate::access::Caller;
+use crate::message::Message;
 use crate::operation::{Audit, OperationKind};
 use crate::timeline::explanation_in;
 use crate::tracer::Span;
@@ -32,8 +33,8 @@ pub struct RequestMeter {
 impl CoreMetrics {
     /// Starts to measure a request that is one message of the native protocol.
     #[inline]
-    pub fn meter_message(self: &Rc<Self>, kind: FrameKind, body: &Bytes) -> RequestMeter {
-        RequestMeter::new(self.begin(FrontEnd::Http, kind, body))
+    pub fn meter_message(self: &Rc<Self>, message: &Message) -> RequestMeter {
+        RequestMeter::new(self.begin(FrontEnd::Http, message))
     }
 
     /// Starts to measure a request that is executed in parts. `keys` are its keys, or the start of its range.

@@ -2,15 +2,15 @@
 //! request, and the rest from its response. Only the requests of tokens with a rate are priced.
 
 use bytes::Bytes;
+use krita_node_api::message::Message;
+use krita_node_api::operation::{KeyAccess, OperationKind};
 use krita_node_base::rates::{Charge, Class, Cost};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
-use krita_proto::keys::prefix_end;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_proto::v1::condition::Condition;
-use krita_proto::v1::operation::Operation as Kind;
-use prost::Message;
+use krita_proto::v1::watch::From as Start;
 
 /// The bytes of a request or a response, and the keys or changes examined, that cost one unit.
 const UNIT_BYTES: usize = 4 << 10;
@@ -33,57 +33,37 @@ struct Examined {
 }
 
 /// The initial cost of a request. `None`: rates do not apply to its kind, which concerns the cluster and not its data.
-/// A malformed request costs as much as an empty one of its size.
-pub(super) fn of_request(kind: FrameKind, body: &Bytes, ring: &ShardRing) -> Option<Cost> {
-    let all_shards = ring.shard_count() as u64;
-    let shards_within = |prefix: &Bytes, start: &Bytes, end: &Bytes| {
-        shards_of(ring, prefix, &prefix_end(prefix)).min(shards_of(ring, start, end))
-    };
-    let (units, class) = match kind {
-        FrameKind::Get | FrameKind::Put => (1, Class::Ordinary),
-        FrameKind::Delete => {
+pub(super) fn of_request(message: &Message, ring: &ShardRing) -> Option<Cost> {
+    let accesses = message.accesses();
+    let of_keys = || accesses.iter().map(|access| units_of(access, ring)).sum::<u64>();
+    let (units, class) = match message {
+        Message::Delete(delete) => {
             // A lease is released by deleting its version.
-            let condition = decode::<v1::Delete>(body).condition.and_then(|it| it.condition);
+            let condition = delete.condition.as_ref().and_then(|it| it.condition.as_ref());
             (1, essential_if(matches!(condition, Some(Condition::IfVersion(1..)))))
         }
-        FrameKind::Settle => (1, Class::Essential),
-        FrameKind::Batch => {
-            let v1::Batch { operations, lock, .. } = decode(body);
-            let Cost { units, class } = of_batch(&operations, lock.as_ref(), ring);
-            (units, class)
-        }
-        FrameKind::Transact => {
-            let Cost { units, class } =
-                of_batch(&decode::<v1::Transact>(body).described_operations(), None, ring);
-            (units, class)
-        }
-        FrameKind::Scan => (1, essential_if(decode::<v1::Scan>(body).release)),
-        FrameKind::Query => {
-            let v1::Query { prefix, start, end, .. } = decode(body);
-            (shards_within(&prefix, &start, &end), Class::Query)
-        }
-        FrameKind::DeleteRange => {
-            let v1::DeleteRange { prefix, start, end, .. } = decode(body);
-            (shards_within(&prefix, &start, &end), Class::Query)
-        }
+        Message::Settle(_) => (1, Class::Essential),
+        Message::Batch(batch) => of_operations(accesses.iter(), batch.lock.as_ref(), ring),
+        Message::Transact(_) => of_operations(accesses.iter(), None, ring),
+        Message::Scan(scan) => (1, essential_if(scan.release)),
+        Message::Query(_) | Message::DeleteRange(_) => (of_keys(), Class::Query),
         // Like a nack, a withdrawal returns jobs.
-        FrameKind::ChangeQueue if decode::<v1::ChangeQueue>(body).withdraw != 0 => (1, essential_if(true)),
-        FrameKind::VerifyIndex | FrameKind::ChangeQueue => (1, Class::Query),
-        FrameKind::Moment | FrameKind::ListLocks | FrameKind::ListIndexes | FrameKind::ListQueues => {
-            (all_shards, Class::Ordinary)
+        Message::ChangeQueue(change) if change.withdraw != 0 => (1, Class::Essential),
+        Message::VerifyIndex(_) | Message::ChangeQueue(_) => (1, Class::Query),
+        Message::Moment(_) | Message::ListLocks(_) | Message::ListIndexes(_) | Message::ListQueues(_) => {
+            (ring.shard_count() as u64, Class::Ordinary)
         }
-        FrameKind::PeekJobs | FrameKind::GetJob => (1, Class::Ordinary),
-        FrameKind::Watch => match decode(body) {
-            v1::Watch { from: Some(v1::watch::From::Cursor(_)), .. } => (1, Class::Watch),
-            v1::Watch { from: Some(v1::watch::From::Initial(_)), start, end, .. } => {
-                (shards_of(ring, &start, &end), Class::InitialWatch)
-            }
-            v1::Watch { start, end, .. } => (shards_of(ring, &start, &end), Class::Watch),
+        Message::Watch(watch) => match watch.from {
+            Some(Start::Cursor(_)) => (1, Class::Watch),
+            Some(Start::Initial(_)) => (of_keys(), Class::InitialWatch),
+            _ => (of_keys(), Class::Watch),
         },
-        FrameKind::Wait | FrameKind::Acquire | FrameKind::ReceiveJobs => (1, Class::Poll),
+        Message::Wait(_) | Message::Acquire(_) | Message::ReceiveJobs(_) => (1, Class::Poll),
+        // Any other request pays for the keys that it accesses, so a new operation is never free.
+        _ if accesses.iter().next().is_some() => (of_keys(), Class::Ordinary),
         _ => return None,
     };
-    Some(Cost { units: units + of_bytes(body.len()), class })
+    Some(Cost { units: units + of_bytes(message.encoded_len()), class })
 }
 
 /// The cost of a request of which only the size is known.
@@ -97,20 +77,25 @@ pub(super) fn of_batch(
     lock: Option<&v1::LockRequest>,
     ring: &ShardRing,
 ) -> Cost {
+    let (units, class) = of_operations(operations.iter().filter_map(KeyAccess::of_wire), lock, ring);
+    Cost { units, class }
+}
+
+fn of_operations<'a>(
+    accesses: impl Iterator<Item = KeyAccess<'a>>,
+    lock: Option<&v1::LockRequest>,
+    ring: &ShardRing,
+) -> (u64, Class) {
+    use OperationKind::{Ack, Extend, Nack, Renew};
     if lock.is_some_and(|lock| lock.release) {
-        return Cost { units: 1, class: Class::Essential };
+        return (1, Class::Essential);
     }
-    let units = |operation: &v1::Operation| match &operation.operation {
-        Some(Kind::CheckRange(range)) => shards_of(ring, &range.start, &range.end),
-        _ => 1,
-    };
-    let is_essential = |operation: &v1::Operation| {
-        matches!(operation.operation, Some(Kind::Renew(_) | Kind::Ack(_) | Kind::Nack(_) | Kind::Extend(_)))
-    };
-    Cost {
-        units: operations.iter().map(units).sum::<u64>().max(1),
-        class: essential_if(!operations.is_empty() && operations.iter().all(is_essential)),
+    let (mut units, mut is_essential) = (0, true);
+    for access in accesses {
+        units += units_of(access, ring);
+        is_essential &= matches!(access.kind, Renew | Ack | Nack | Extend);
     }
+    (units.max(1), essential_if(units > 0 && is_essential))
 }
 
 /// Charges the rest of a request's cost, given its response. Returns the units that the response shows.
@@ -147,15 +132,19 @@ fn of_bytes(bytes: usize) -> u64 {
     (bytes / UNIT_BYTES) as u64
 }
 
-fn shards_of(ring: &ShardRing, start: &[u8], end: &[u8]) -> u64 {
-    let is_one_key = end.strip_suffix(&[0]) == Some(start);
-    if is_one_key { 1 } else { ring.parts(ring.placement().positions(start, end)).count() as u64 }
+/// A key costs one unit, and a range one for each of its shards.
+fn units_of(access: KeyAccess<'_>, ring: &ShardRing) -> u64 {
+    let start = &access.key[..];
+    let has_several_keys =
+        |end: &&[u8]| end.is_empty() || (start < *end && end.strip_suffix(&[0]) != Some(start));
+    let end = access.range_end.map(|end| &end[..]).filter(has_several_keys);
+    end.map_or(1, |end| ring.parts(ring.placement().positions(start, end)).count() as u64)
 }
 
 fn essential_if(is_essential: bool) -> Class {
     if is_essential { Class::Essential } else { Class::Ordinary }
 }
 
-fn decode<M: Message + Default>(body: &Bytes) -> M {
+fn decode<M: prost::Message + Default>(body: &Bytes) -> M {
     M::decode(body.clone()).unwrap_or_default()
 }

@@ -19,6 +19,7 @@ use bytes::Bytes;
 use krita_net::memory::UNMETERED_BYTES;
 use krita_node_api::access::{Authorizer, Caller};
 use krita_node_api::context::{LocalNode, MetaView};
+use krita_node_api::message::Message;
 use krita_node_api::responder::ReplySink;
 use krita_node_base::failure::Failure;
 use krita_node_base::rates::{Charge, Class, Cost, Limiter, Rejection};
@@ -73,8 +74,7 @@ struct Cached {
 /// A message of a REST or gRPC request.
 pub(super) struct Part<'a> {
     pub(super) caller: &'a Caller,
-    pub(super) kind: FrameKind,
-    pub(super) body: &'a Bytes,
+    pub(super) message: &'a Message,
     /// The time limit of the message. A wait for the rate shortens it.
     pub(super) limit: &'a mut Option<Duration>,
 }
@@ -101,12 +101,18 @@ impl Throttle {
     pub(super) fn admit_frame(
         &self,
         limiter: &Arc<Limiter>,
-        kind: FrameKind,
-        body: &Bytes,
+        message: &Message,
         ring: &ShardRing,
     ) -> Result<Option<Charge>, Box<Rejection>> {
-        let Some(cost) = cost::of_request(kind, body, ring) else { return Ok(None) };
+        let Some(cost) = cost::of_request(message, ring) else { return Ok(None) };
         limiter.admit(cost, self.runtime.now()).map(|()| Some(limiter.charge(cost)))
+    }
+
+    /// Admits and charges a malformed frame, which costs as much as a put of its size.
+    pub(super) fn admit_undecoded(&self, caller: &Caller, bytes: usize) -> Result<(), Box<Rejection>> {
+        let Some(limiter) = self.limiter(caller) else { return Ok(()) };
+        let cost = cost::of_unread(bytes);
+        limiter.admit(cost, self.runtime.now()).map(|()| limiter.charge(cost).finish(0))
     }
 
     /// Rejects a large request before its body is read, if its token could not run it now.
@@ -148,8 +154,9 @@ impl Throttle {
         part: Part<'_>,
         ring: Arc<ShardRing>,
     ) -> Result<Option<Charge>, Failure> {
-        let Part { caller, kind, body, limit } = part;
-        let Some(cost) = cost::of_request(kind, body, &ring) else { return Ok(None) };
+        let Part { caller, message, limit } = part;
+        let kind = message.kind();
+        let Some(cost) = cost::of_request(message, &ring) else { return Ok(None) };
         let is_page = kind == FrameKind::Scan || cost.class == Class::Query;
         if caller.units_spent() == 0 {
             if let Err(rejection) = limiter.admit(cost, self.runtime.now()) {

@@ -1,11 +1,11 @@
 //! Tests of the prices, and of the front ends with a token that has a rate.
 
 use krita_node_api::access::Origin;
-use krita_node_api::access::testing::{encode, state_with_tokens, with_rate};
+use krita_node_api::access::testing::{state_with_tokens, with_rate};
 use krita_node_base::auth::TokenDigest;
 use krita_node_meta::Rights;
 use krita_proto::error::ErrorCode;
-use krita_proto::frame::{Flags, FrameMessage};
+use krita_proto::frame::Flags;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::v1::operation::Operation as Kind;
 
@@ -24,8 +24,8 @@ fn batch(kinds: impl IntoIterator<Item = Kind>) -> v1::Batch {
     v1::Batch { operations, ..Default::default() }
 }
 
-fn price<M: FrameMessage>(request: &M) -> Option<(u64, Class)> {
-    cost::of_request(M::KIND, &encode(request), &ShardRing::plain(4)).map(|cost| (cost.units, cost.class))
+fn price<M: Clone + Into<Message>>(request: &M) -> Option<(u64, Class)> {
+    cost::of_request(&request.clone().into(), &ShardRing::plain(4)).map(|cost| (cost.units, cost.class))
 }
 
 #[test]
