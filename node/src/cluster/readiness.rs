@@ -182,7 +182,7 @@ impl ReadinessCheck {
             };
             report.total += 1;
             match serving.replicas.get(shard).filter(|it| it.raft().configuration().is_voter(it.id())) {
-                Some(replica) if replica.progress().is_unavailable() => {}
+                Some(replica) if replica.progress.is_unavailable() => {}
                 Some(replica) if replica.group().is_led(now) => report.available += 1,
                 Some(replica) => {
                     report.electing += u32::from(replica.awaits_first_leader(now) && has_quorum())
@@ -217,8 +217,8 @@ impl ReadinessCheck {
 /// Prefers a replica that is stalled alone.
 fn stall_report(serving: &Serving) -> Option<StallReport> {
     let stalls = serving.replicas.values().filter_map(|replica| {
-        let wait = replica.progress().stalled()?.wait as u32;
-        Some(StallReport { shard: replica.shard().0, wait, is_alone: replica.progress().is_stalled_alone() })
+        let wait = replica.progress.stalled()?.wait as u32;
+        Some(StallReport { shard: replica.shard().0, wait, is_alone: replica.progress.is_stalled_alone() })
     });
     stalls.min_by_key(|stall| !stall.is_alone)
 }

@@ -184,7 +184,8 @@ impl Scraper {
         sample.add(Id::RangesRepaired, &[], self.counters.ranges_repaired.get());
         sample.add(Id::RangeRepairBytes, &[], self.counters.range_repair_bytes.get());
         let serving = self.replicas.serving();
-        let lost = serving.iter().flat_map(|it| it.replicas.values()).flat_map(|it| it.lost_ranges());
+        let lost =
+            serving.iter().flat_map(|it| it.replicas.values()).flat_map(|it| it.health().lost_ranges());
         sample.add(Id::LostRanges, &[], lost.count() as u64);
         sample.add(Id::Divergences, &[], self.counters.divergences.get());
         for member in self.replicas.cluster().iter().flat_map(|cluster| cluster.others()) {
@@ -415,7 +416,7 @@ fn sample_shards(serving: &Serving, detail: bool, sample: &mut CoreSample) {
         // Until a follower responds, a new leader does not know how much of the log it has.
         let followers = status.followers.iter().filter(|it| it.is_member && it.matched.0 > 0);
         unreplicated += followers.map(|it| status.commit.0.saturating_sub(it.matched.0)).sum::<u64>();
-        if let Some(stalled) = replica.progress().stalled() {
+        if let Some(stalled) = replica.progress.stalled() {
             sample.add(Id::ReplicaStalled, &[&replica.shard().to_string(), stalled.wait.name()], 1);
         }
         if detail {

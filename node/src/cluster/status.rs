@@ -280,14 +280,16 @@ impl StatusReporter {
                 reply.shards_with_leader += u32::from(replica.group().is_led(now) || !is_voter);
             }
             reply.problems.extend(replica.lifecycle().stop_reason().map(str::to_owned));
-            reply.problems.extend(replica.stall_problem());
-            reply.problems.extend(replica.suspect_problem());
-            reply.problems.extend(replica.damage_problem());
-            for problem in replica.lost_ranges().map(|range| krita_proto::lost_range::problem(&range)) {
+            reply.problems.extend(replica.progress.problem(replica.shard()));
+            reply.problems.extend(replica.health().suspect_problem());
+            reply.problems.extend(replica.health().damage_problem());
+            for problem in
+                replica.health().lost_ranges().map(|range| krita_proto::lost_range::problem(&range))
+            {
                 reply.condition.get_or_insert_default().lost_range_problems.push(problem.clone());
                 reply.problems.push(problem);
             }
-            reply.problems.extend(replica.transfer().ownership_problem());
+            reply.problems.extend(replica.transfer.ownership_problem());
             reply.oversized_tags.extend(replica.oversized_tags(serving.cluster.state.settings()));
             if shards {
                 let copies = copies(&self.peers, &gossip, &serving.cluster, replica)
@@ -445,7 +447,7 @@ fn shard_status(core: CoreId, state: &MetaState, replica: &Replica, copies: Copi
         replica_id: replica.id().0,
         // Callers count every other replica as a copy.
         suspect: status.suspect.is_some() || replica.lifecycle().lacks_state(),
-        repair_source: replica.repair_source() as i32,
+        repair_source: replica.health().repair_source() as i32,
         copies: copies.current,
         copies_wanted: copies.wanted,
         needed_nodes: copies.needed_nodes,
@@ -457,7 +459,7 @@ fn shard_status(core: CoreId, state: &MetaState, replica: &Replica, copies: Copi
         reads_per_second: load.reads_per_second,
         writes_per_second: load.writes_per_second,
         transfer: replica
-            .transfer()
+            .transfer
             .progress()
             .filter(|_| replica.is_leader())
             .or_else(|| waiting_transfer(state, replica)),

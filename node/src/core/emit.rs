@@ -93,7 +93,7 @@ impl Core {
     fn apply_committed(&self, now: Instant, replica: &mut Replica, log: &mut LogWriter) {
         for _ in 0..APPLY_SLICES_MAX {
             let applied = replica.apply();
-            if replica.blocked().is_retry_due() {
+            if replica.blocked.is_retry_due() {
                 self.transactions.locks.on_unlock(replica.shard());
             }
             match applied {
@@ -115,6 +115,6 @@ impl Core {
 /// The replica of a shard and its log, if the replica may emit.
 fn emitting(serving: &mut Serving, shard: ShardNumber) -> Option<(&mut Replica, &mut LogWriter)> {
     let replica = serving.replicas.get_mut(shard).filter(|replica| replica.lifecycle().may_emit())?;
-    let log = &mut serving.logs[replica.log().position()];
+    let log = &mut serving.logs[replica.log.position()];
     Some((replica, log))
 }

@@ -443,19 +443,19 @@ impl Shard for DataShard<'_> {
     }
 
     fn has_waiters(&self) -> bool {
-        !self.replica.blocked().is_empty()
+        !self.replica.blocked.is_empty()
     }
 
     fn has_waiter_for(&self, key: &[u8], now: Instant) -> bool {
-        self.replica.blocked().is_waiting_for(key, now)
+        self.replica.blocked.is_waiting_for(key, now)
     }
 
     fn has_starving_scan(&self, operations: &[KeyOperation], now: Instant) -> bool {
-        self.replica.blocked().has_starving_scan(operations, now)
+        self.replica.blocked.has_starving_scan(operations, now)
     }
 
     fn is_draining(&self, locks: NewLocks<'_>, now: Instant) -> bool {
-        self.replica.transfer().is_draining(locks, now)
+        self.replica.transfer.is_draining(locks, now)
     }
 
     fn has_ending_lease(&self, operations: &[KeyOperation], ranges: &[KeyRange], now: Instant) -> bool {

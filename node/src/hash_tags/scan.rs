@@ -84,7 +84,7 @@ impl Scanner<'_> {
 
     /// Stores a result, unless the term has ended.
     pub(super) fn record(&self, change: impl FnOnce(&mut TagFindings)) -> Result<(), Failure> {
-        self.term.change(|replica| replica.tag_findings_mut().map(change))?.ok_or_else(deposed)
+        self.term.change(|replica| replica.role_mut().map(|role| change(&mut role.tags)))?.ok_or_else(deposed)
     }
 
     /// The tagged keys of the first page that has any.

@@ -103,7 +103,7 @@ impl Indexer {
     ) -> Result<T, Failure> {
         let (now, closed) = (self.runtime.now(), || Failure::unavailable("the shard was closed"));
         let confirmed =
-            self.replicas.with_replica(shard, |replica| replica.confirm_leadership(now, deadline));
+            self.replicas.with_replica(shard, |replica| replica.reads().confirm_leadership(now, deadline));
         let as_of = confirmed.ok_or_else(closed)?.await.map_err(|_| closed())??;
         let read = |replica: &Replica| as_of.check(replica.source()).map(|()| read(replica));
         self.replicas.inspect(shard, read).ok_or_else(closed)?

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use krita_node_api::context::messages::Serve;
 use krita_node_base::failure::NodeFailure;
 use krita_node_meta::META_SHARD;
+use krita_node_replica::replica::suspect::log_data_loss;
 use krita_node_replica::replication::health_monitor::HealthMonitor;
 use krita_node_replica::replication::stall_monitor::StallMonitor;
 use krita_node_replica::storage::size_sampler::sample_sizes;
@@ -62,7 +63,7 @@ impl Core {
                     reason = mark.reason(),
                     "this replica is suspect (it may have lost data) and cannot vote until it is repaired"
                 );
-                replica.log_data_loss();
+                log_data_loss(replica.group(), replica.state(), replica.lifecycle());
             }
         }
         let (logs, shards) = (serving.logs.len(), serving.replicas.len());

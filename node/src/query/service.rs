@@ -413,7 +413,7 @@ impl QueryService {
         let pinned = if request.consistency == v1::Consistency::Any {
             Pinned::Now(Rc::new(replica.unconfirmed_reads().pin_applied()?))
         } else {
-            let mut view = replica.pin_confirmed(now, keys.clone(), request.deadline);
+            let mut view = replica.reads().pin_confirmed(now, keys.clone(), request.deadline);
             match view.try_recv() {
                 Ok(Some(view)) => Pinned::Now(Rc::new(view?)),
                 Ok(None) | Err(_) => {
@@ -434,7 +434,7 @@ impl QueryService {
         match timeout(&self.runtime, deadline.since(self.runtime.now()), view).await {
             Ok(Ok(view)) => view.map(Rc::new),
             Ok(Err(_)) => Err(Failure::unavailable(format!("the replica of shard {shard} was removed"))),
-            Err(_) => Err(match self.replicas.inspect(shard, |replica| !replica.blocked().is_empty()) {
+            Err(_) => Err(match self.replicas.inspect(shard, |replica| !replica.blocked.is_empty()) {
                 Some(true) => Failure::deadline(),
                 Some(false) | None => Failure::unavailable(format!(
                     "no quorum confirmed the read of shard {shard} within its deadline"

@@ -292,7 +292,8 @@ impl<Q: Requests> QueueService<Q> {
         deadline: Instant,
     ) -> Result<(), Failure> {
         let (now, range) = (self.runtime.now(), with_prefix(layout.prefix().clone()));
-        let view = self.replicas.with_replica(shard, |replica| replica.pin_confirmed(now, range, deadline));
+        let view =
+            self.replicas.with_replica(shard, |replica| replica.reads().pin_confirmed(now, range, deadline));
         view.ok_or_else(deposed)?.await.map_err(|_| deposed())?.map(drop)
     }
 

@@ -127,7 +127,7 @@ impl Store {
     pub(super) async fn await_proposals(&self) -> Result<(), Failure> {
         let (sender, applied) = oneshot::channel();
         let read = PendingRead { read: Read::Barrier(sender), deadline: self.commit_deadline() };
-        self.leadership.term.change(|replica| replica.read_after_proposals(read))?;
+        self.leadership.term.change(|replica| replica.reads().read_after_proposals(read))?;
         applied.await.map_err(|_| deposed())?.map(drop)
     }
 

@@ -217,8 +217,8 @@ impl Core {
             responder.has_permit() || !admission::is_client_write(&request),
             "no write of a client skips the governor"
         );
-        if replica.needs_lost_block()
-            && let Some(range) = replica.lost_ranges().next()
+        if replica.health().needs_lost_block()
+            && let Some(range) = replica.health().lost_ranges().next()
             && self.authorizer.tenant_sees_all_keys(request.tenant)
         {
             responder.name_lost_range(&range);
@@ -257,7 +257,7 @@ impl Core {
                     .as_ref()
                     .map_or(KeyClaim::Done, |_| crate::writes::pipeline::claim_of(&request.body));
                 // A delayed release is routed again without its body, which says whether its key is claimed.
-                if !replica.subscriptions().is_empty() && write.receipt.is_none() {
+                if !replica.subscriptions.is_empty() && write.receipt.is_none() {
                     match self.waiters.parking.intercept_release(shard, write, request.timeout, responder) {
                         Some(returned) => (write, responder) = returned,
                         None => return,
@@ -422,8 +422,8 @@ impl Core {
     }
 
     pub(super) fn read(&self, replica: &mut Replica, now: Instant, read: PendingRead) {
-        if let Some(read) = replica.read_at_once(now, read) {
-            replica.read(now, read);
+        if let Some(read) = replica.reads().read_at_once(now, read) {
+            replica.reads().read(now, read);
             self.replicas.mark_dirty(replica);
         }
     }

@@ -68,7 +68,7 @@ pub(super) fn serve_hot_get(
             });
         }
         let read = PendingRead { read: Read::Get { key, responder }, deadline };
-        core.replicas.with_replica(shard, |replica| replica.read(core.runtime.now(), read));
+        core.replicas.with_replica(shard, |replica| replica.reads().read(core.runtime.now(), read));
     });
 }
 

@@ -121,8 +121,9 @@ impl CutService {
     }
 
     async fn probe(&self, (shard, range): Part, deadline: Instant) -> Result<v1::ShardCut, Failure> {
-        let leadership =
-            self.with_replica(shard, |replica, stamp| Ok(replica.confirm_leadership(stamp.now, deadline)))?;
+        let leadership = self.with_replica(shard, |replica, stamp| {
+            Ok(replica.reads().confirm_leadership(stamp.now, deadline))
+        })?;
         match timeout(&self.runtime, deadline.since(self.runtime.now()), leadership).await {
             Ok(confirmed) => confirmed.map_err(|_| deposed())??,
             Err(_) => return Err(Failure::unavailable("no quorum confirmed its leader in time")),

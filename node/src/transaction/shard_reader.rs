@@ -103,7 +103,12 @@ impl ShardReader {
     /// Digests the scans, linearizably. It ignores write locks: the caller finds them, or their writes, afterwards.
     async fn read(&self, Reads { shard, scope, ranges, deadline }: Reads<'_>) -> Option<SetContent> {
         let confirmed = self.replicas.with_replica(shard, |replica| {
-            replica.confirm_reads(self.runtime.now(), deadline, &[], ranges.iter().map(|it| &it.range))
+            replica.reads().confirm_reads(
+                self.runtime.now(),
+                deadline,
+                &[],
+                ranges.iter().map(|it| &it.range),
+            )
         });
         let as_of = confirmed?.await.ok()?.ok()?;
         let read = self.replicas.inspect(shard, |replica| {

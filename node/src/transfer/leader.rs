@@ -72,7 +72,7 @@ impl Leader {
     pub(super) async fn confirm(&self, deadline: Instant) -> Result<(), Failure> {
         let (replicas, now) = (&self.transfers.replicas, self.now());
         let confirmed =
-            replicas.with_replica(self.shard(), |replica| replica.confirm_leadership(now, deadline));
+            replicas.with_replica(self.shard(), |replica| replica.reads().confirm_leadership(now, deadline));
         let as_of = confirmed.ok_or_else(deposed)?.await.map_err(|_| deposed())??;
         self.inspect(|replica, _| as_of.check(replica.source()))?
     }

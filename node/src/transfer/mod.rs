@@ -160,7 +160,7 @@ impl Transfers {
             Work::Purge => upkeep::purge(&leader).await,
             Work::Reset => recovery::follow_map(&leader, &host).await,
         }
-        self.replicas.with_replica(leader.shard(), |replica| replica.transfer_mut().set_progress(None));
+        self.replicas.with_replica(leader.shard(), |replica| replica.transfer.set_progress(None));
         self.tasks.finish(leader.shard());
     }
 

@@ -71,7 +71,7 @@ pub(super) async fn follow_map(leader: &Leader, host: &impl ShardRequests) {
         leader
             .transfers
             .replicas
-            .with_replica(shard, |replica| replica.transfer_mut().set_ownership_problem(problem));
+            .with_replica(shard, |replica| replica.transfer.set_ownership_problem(problem));
     };
     loop {
         let state = leader.transfers.meta.state().clone();

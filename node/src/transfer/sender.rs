@@ -347,7 +347,7 @@ impl<'a, H: ShardRequests> Sender<'a, H> {
         };
         self.leader.change(|replica| {
             let keys = replica.machine().placement().keys_in(self.range);
-            replica.transfer_mut().set_drain(Some(Drain { keys: Some(keys), until }))
+            replica.transfer.set_drain(Some(Drain { keys: Some(keys), until }))
         })?;
         // The drain request also proves that the target is available, so the range will be unavailable only briefly
         // after the seal.
@@ -383,7 +383,7 @@ impl<'a, H: ShardRequests> Sender<'a, H> {
         }
         self.sealed_at = Some(self.leader.now());
         self.leader.change(|replica| {
-            replica.transfer_mut().set_drain(None);
+            replica.transfer.set_drain(None);
             replica.wake_waiting_requests();
         })
     }
@@ -498,7 +498,7 @@ impl<'a, H: ShardRequests> Sender<'a, H> {
             bytes_copied: cursor.bytes,
             bytes_total: estimate.max(cursor.bytes),
         };
-        self.leader.change(|replica| replica.transfer_mut().set_progress(Some(progress)))
+        self.leader.change(|replica| replica.transfer.set_progress(Some(progress)))
     }
 }
 

@@ -84,7 +84,7 @@ impl Transfers {
             free_bytes: self.free_bytes(replica),
             in_use: transactions.decided().next().is_some()
                 || replica.source().views.has_snapshot_of(replica.shard()),
-            progress: replica.transfer().progress(),
+            progress: replica.transfer.progress(),
             hash_tags: Some(replica.tag_report(self.runtime.now())),
         }
     }
@@ -144,7 +144,7 @@ async fn propose(leader: &Leader, command: &Bytes, deadline: Instant) -> Result<
         return Err(Failure::unavailable("the shard cannot apply this transfer step now"));
     }
     if is_take_over {
-        leader.change(|replica| replica.transfer_mut().set_drain(None))?;
+        leader.change(|replica| replica.transfer.set_drain(None))?;
         checkpoint_if_alone(leader)?;
     }
     Ok(())
@@ -190,7 +190,7 @@ async fn drain(leader: &Leader, id: TransferId) -> Result<(), Failure> {
     }
     let now = leader.now();
     leader.change(|replica| {
-        replica.transfer_mut().set_drain(Some(Drain { keys: None, until: now + DRAIN_DURATION }))
+        replica.transfer.set_drain(Some(Drain { keys: None, until: now + DRAIN_DURATION }))
     })?;
     let is_drained = |machine: &Machine| {
         let (mut prepared, locks) = (machine.transactions().prepared(), machine.transactions().locks());

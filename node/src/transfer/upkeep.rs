@@ -58,7 +58,7 @@ async fn purge_page(leader: &Leader) -> Result<Option<Duration>, Failure> {
     let Some(leftovers) = ownership.leftovers() else { return Ok(None) };
     let (id, phase) = (ownership.last_transfer(), Phase::Purging.name().to_owned());
     let progress = v1::TransferProgress { job: id.0, phase, ..Default::default() };
-    leader.change(|replica| replica.transfer_mut().set_progress(Some(progress)))?;
+    leader.change(|replica| replica.transfer.set_progress(Some(progress)))?;
     let has_large_values = leader.inspect(|replica, _| {
         let (store, shard) = (replica.store(), replica.engine_shard());
         store.data_bytes(shard) > store.keys_estimate(shard) * PACED_KEY_BYTES

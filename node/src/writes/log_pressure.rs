@@ -93,7 +93,7 @@ impl LogPressure {
         if rests_until.is_none() && !is_throttled {
             return None;
         }
-        let log = self.replicas.inspect(shard, |it| it.log().position())?;
+        let log = self.replicas.inspect(shard, |it| it.log.position())?;
         let now = self.runtime.now();
         let (started, previous_bytes) = self.previous.borrow().get(&log).copied().unwrap_or_default();
         // The wait ends even if the log stays full, so that small writes or a stalled shard cannot starve large ones.

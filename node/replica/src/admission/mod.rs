@@ -319,8 +319,8 @@ fn check_readable<'a>(replica: &Replica, mut operations: impl Operations<'a>) ->
 #[inline]
 fn check_not_stalled(replica: &Replica) -> Result<(), Failure> {
     let repairing = || Failure::unavailable("the shard is repairing a block that its log needs: retry");
-    match replica.stall() {
-        Some(_) => Err(replica.stall_failure().unwrap_or_else(repairing)),
+    match replica.health().stall() {
+        Some(_) => Err(replica.health().stall_failure().unwrap_or_else(repairing)),
         None => replica.check_progress(),
     }
 }

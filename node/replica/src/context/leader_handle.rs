@@ -103,9 +103,9 @@ impl LeaderHandle {
         let (stamp, mut guard) = (self.stamp(), self.replicas.serving_mut());
         let serving = guard.as_mut()?;
         let replica = serving.replicas.get_mut(shard)?;
-        let log = &mut serving.logs[replica.log().position()];
+        let log = &mut serving.logs[replica.log.position()];
         // A dirty replica may have other entries to send, which must not be delayed.
-        let may_hold = log.is_busy() && (!replica.is_dirty() || replica.raft().holds_appends());
+        let may_hold = log.is_busy() && (!replica.is_dirty || replica.raft().holds_appends());
         let outcome = replica.proposer().propose_step(stamp, request, operations, step, deadline);
         if may_hold {
             tracing::trace!(name: events::APPENDS_HELD, shard = shard.0, "holding back appends");
@@ -165,7 +165,7 @@ impl LeaderTerm {
         let LeaderHandle { runtime, replicas, .. } = &self.handle;
         let current_delay = || self.inspect(|replica| replica.store().backlog().large_write_delay(bytes));
         let delay = current_delay()?;
-        let position = self.inspect(|replica| replica.log().position())?;
+        let position = self.inspect(|replica| replica.log.position())?;
         let until = {
             let mut serving = replicas.serving_mut();
             let log = &mut serving.as_mut().ok_or_else(deposed)?.logs[position];

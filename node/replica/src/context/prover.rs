@@ -99,8 +99,8 @@ impl Prover<'_> {
         let replica = replica.filter(|it| !it.lifecycle().is_removing()).ok_or_else(no_replica)?;
         let (now, deadline) = (self.runtime.now(), self.deadline);
         let mut barrier = match self.scope {
-            Scope::Gets(gets) => replica.confirm_reads(now, deadline, gets, []),
-            Scope::Range(range) => replica.confirm_reads(now, deadline, &[], [range]),
+            Scope::Gets(gets) => replica.reads().confirm_reads(now, deadline, gets, []),
+            Scope::Range(range) => replica.reads().confirm_reads(now, deadline, &[], [range]),
         };
         if let Ok(Some(confirmed)) = barrier.try_recv() {
             return confirmed.map(Confirmation::Now);

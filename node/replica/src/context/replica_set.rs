@@ -195,7 +195,7 @@ impl ReplicaSet {
     ) -> Result<AsOf, Failure> {
         let (sender, receiver) = oneshot::channel();
         let read = PendingRead { read: Read::Barrier(sender), deadline };
-        self.with_replica(shard, |replica| replica.read(now, read))
+        self.with_replica(shard, |replica| replica.reads().read(now, read))
             .ok_or_else(|| Failure::not_ready("the shard is not open on this node"))?;
         receiver.await.unwrap_or_else(|_| Err(Failure::unavailable("the shard was closed")))
     }
@@ -218,7 +218,7 @@ impl ReplicaSet {
     pub async fn await_proposals(&self, shard: ShardNumber, deadline: Instant) -> Result<(), Failure> {
         let (sender, applied) = oneshot::channel();
         let read = PendingRead { read: Read::Barrier(sender), deadline };
-        self.with_replica(shard, |replica| replica.read_after_proposals(read));
+        self.with_replica(shard, |replica| replica.reads().read_after_proposals(read));
         applied.await.unwrap_or_else(|_| Err(Failure::unavailable("the shard was closed"))).map(drop)
     }
 
@@ -235,7 +235,7 @@ impl ReplicaSet {
 
     /// Records that a replica may have output, and requests a round.
     pub fn mark_dirty(&self, replica: &mut Replica) {
-        if replica.set_dirty() {
+        if !std::mem::replace(&mut replica.is_dirty, true) {
             self.dirty.borrow_mut().push(replica.shard());
             self.round.notify();
         }

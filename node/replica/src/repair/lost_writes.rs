@@ -151,8 +151,7 @@ impl LostWriteDetector {
         let Some((position, log)) = logs.find(|(_, log)| u32::from(log.number) == mark.log) else { return };
         let Some(what) = evidence_of_loss(log.found, reported, log.was_replaced) else { return };
         let reason = format!("log {} has lost its latest writes, according to node {from}: {what}", mark.log);
-        let of_this_log =
-            serving.replicas.values_mut().filter(|replica| replica.log().position() == position);
+        let of_this_log = serving.replicas.values_mut().filter(|replica| replica.log.position() == position);
         // Each peer repeats its report on every connection, but one repair per process is enough.
         for replica in of_this_log.filter(|replica| !replica.lifecycle().has_been_suspect()) {
             // The writes were lost before this process started. A sole replica that is newer has none of them, and no

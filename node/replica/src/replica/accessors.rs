@@ -9,19 +9,13 @@ use krita_proto::sharding::ShardNumber;
 use krita_raft::{Index, Raft, ReplicaId};
 
 use crate::replica::Replica;
-use crate::replica::applying::Applier;
-use crate::replica::blocked::BlockedRequests;
 use crate::replica::expiry::Deadlines;
 use crate::replica::group::Group;
 use crate::replica::leader::LeaderRole;
 use crate::replica::lifecycle::ReplicaLifecycle;
-use crate::replica::log_writes::LogWrites;
-use crate::replica::proposals::Proposals;
 use crate::replica::shard_machine::ShardMachine;
 use crate::replica::source::ReadSource;
 use crate::replica::state::ShardState;
-use crate::replica::subscriptions::Subscriptions;
-use crate::replica::transfer::TransferState;
 
 impl Replica {
     pub fn shard(&self) -> ShardNumber {
@@ -91,57 +85,15 @@ impl Replica {
         &mut self.lifecycle
     }
 
-    pub(crate) fn applier_mut(&mut self) -> &mut Applier {
-        &mut self.applier
-    }
-
-    pub fn log(&self) -> &LogWrites {
-        &self.log
-    }
-
-    pub(crate) fn log_mut(&mut self) -> &mut LogWrites {
-        &mut self.log
-    }
-
     /// `None` unless this replica leads.
     pub fn role_mut(&mut self) -> Option<&mut LeaderRole> {
         self.role.as_mut()
-    }
-
-    pub fn transfer(&self) -> &TransferState {
-        &self.transfer
-    }
-
-    pub fn transfer_mut(&mut self) -> &mut TransferState {
-        &mut self.transfer
-    }
-
-    pub fn proposals(&self) -> &Proposals {
-        &self.proposals
-    }
-
-    pub fn blocked(&self) -> &BlockedRequests {
-        &self.blocked
-    }
-
-    pub fn subscriptions(&self) -> &Subscriptions {
-        &self.subscriptions
     }
 
     /// Lets a test simulate a diverged state.
     #[cfg(test)]
     pub(crate) fn hashes_mut(&mut self) -> &mut crate::replica::hashes::Hashes {
         &mut self.state.hashes
-    }
-
-    /// Whether the replica is on the core's list of dirty replicas.
-    pub(crate) fn is_dirty(&self) -> bool {
-        self.is_dirty
-    }
-
-    /// Returns true if the replica was not dirty yet, so that the core must add it to its list of dirty replicas.
-    pub(crate) fn set_dirty(&mut self) -> bool {
-        !std::mem::replace(&mut self.is_dirty, true)
     }
 
     /// Records that the core has taken the replica off its list of dirty replicas.

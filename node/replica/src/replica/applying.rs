@@ -30,13 +30,20 @@ use krita_node_meta::replicated::decode_entry;
 use krita_raft::{Entry, EntryKind, Index, Position, Term};
 
 use crate::replica::Replica;
+use crate::replica::blocked::BlockedRequests;
+use crate::replica::damage::{Damage, Stall};
+use crate::replica::decisions::Decisions;
 use crate::replica::expiry::LeaseTracker;
-use crate::replica::proposals::EntryOutcome;
+use crate::replica::group::Group;
+use crate::replica::leader::LeaderRole;
+use crate::replica::proposals::{EntryOutcome, Proposals};
 use crate::replica::read_ahead::{EarlierChanges, Fetched, KeyState, ReadAhead, Wanted};
 use crate::replica::replier::Replier;
 use crate::replica::shard_machine::ShardMachine;
 use crate::replica::source::ReadSource;
+use crate::replica::startup::Startup;
 use crate::replica::state::ShardState;
+use crate::replica::subscriptions::Subscriptions;
 
 /// The most entries that are applied before the core's other work gets a turn.
 const APPLY_SLICE: usize = 512;
@@ -160,7 +167,19 @@ impl Replica {
             if entry.index > held_after || self.damage.holds(entry.index) || !self.has_memory_to_apply() {
                 break;
             }
-            match self.apply_entry(entry) {
+            let mut applier = EntryApplier {
+                state: &mut self.state,
+                read_ahead: &mut self.applier.read_ahead,
+                damage: &mut self.damage,
+                startup: &self.startup,
+                role: self.role.as_mut(),
+                subscriptions: &self.subscriptions,
+                proposals: &mut self.proposals,
+                group: &mut self.group,
+                decisions: &self.decisions,
+                blocked: &mut self.blocked,
+            };
+            match applier.apply_entry(entry) {
                 Ok(true) => {}
                 Ok(false) if self.damage.holds(entry.index) => break,
                 Ok(false) => {
@@ -214,10 +233,26 @@ impl Replica {
         }
         waits_for
     }
+}
 
+/// The parts of a replica that the stages of one entry need.
+struct EntryApplier<'a> {
+    state: &'a mut ShardState,
+    read_ahead: &'a mut ReadAhead,
+    damage: &'a mut Damage,
+    startup: &'a Startup,
+    role: Option<&'a mut LeaderRole>,
+    subscriptions: &'a Subscriptions,
+    proposals: &'a mut Proposals,
+    group: &'a mut Group,
+    decisions: &'a Decisions,
+    blocked: &'a mut BlockedRequests,
+}
+
+impl EntryApplier<'_> {
     /// Returns false, and applies nothing, if key state must be read first or the entry is held.
     fn apply_entry(&mut self, entry: &Entry<Payload>) -> Result<bool, String> {
-        let ShardState { machine, source, applied_term, .. } = &mut self.state;
+        let ShardState { machine, source, applied_term, .. } = &mut *self.state;
         let (shard, index, payload) = (source.shard, krita_engine::Index(entry.index.0), &entry.payload.0);
         let unknown = |error: &dyn std::fmt::Display| {
             format!("cannot decode log entry {} of shard {}: {error}", entry.index, shard.0)
@@ -225,7 +260,7 @@ impl Replica {
         let outcome = match (entry.kind, machine) {
             (EntryKind::Command, ShardMachine::Keys(_)) => {
                 let mut commands = decode_commands(payload).map_err(|error| unknown(&error))?;
-                self.replace_if_skipped(entry.index, &mut commands);
+                self.damage.replace_if_skipped(entry.index, &mut commands, self.proposals);
                 if commands.len() > 1 {
                     return Ok(self.apply_shared(entry, commands).is_some());
                 }
@@ -253,7 +288,7 @@ impl Replica {
             }
         };
         // The response comes last, so that the client's next request finds the entry in the store.
-        debug_assert_eq!(self.store().applied(shard), Some(index), "the store has applied the entry");
+        debug_assert_eq!(self.state.store().applied(shard), Some(index), "the store has applied the entry");
         self.respond(entry, 0, outcome);
         Ok(true)
     }
@@ -261,10 +296,11 @@ impl Replica {
     /// Stages 1 to 5. Returns `None` if the entry must wait.
     #[inline]
     fn apply_command(&mut self, entry: &Entry<Payload>, command: WriteCommand) -> Option<Outcome> {
-        let position = Position { index: entry.index, term: entry.term };
-        let command = self.screen(position, command)?;
-        let (machine, read_ahead) =
-            (self.state.machine.data().expect("a data shard"), &self.applier.read_ahead);
+        if self.damage.is_superseded_by(entry.index, &command, self.group.id()) {
+            self.damage.record_stall(entry.index, Stall::Superseded, self.state.source.runtime.now());
+            return None;
+        }
+        let (machine, read_ahead) = (self.state.machine.data().expect("a data shard"), &*self.read_ahead);
         let (command, emptied) = match command.span() {
             None => (command.with_prepared_writes(machine.transactions()), None),
             Some(_) => read_ahead.expansion().map(|it| (it.command.clone(), it.emptied.clone()))?,
@@ -273,7 +309,7 @@ impl Replica {
         let outcome = self.execute(entry, &mut EntryCursor::new(entry.index.0), &command, &keys, None);
         if let (Some(keys), Outcome::Applied(results)) = (emptied, &outcome) {
             assert!(results.iter().all(|result| result.existed), "each key of the span is deleted");
-            self.store().record_emptied(self.engine_shard(), &keys);
+            self.state.store().record_emptied(self.state.engine_shard(), &keys);
         }
         Some(outcome)
     }
@@ -284,8 +320,7 @@ impl Replica {
         // A leader omits only writes whose prepare it has applied, so an earlier entry has that prepare.
         let commands: Vec<_> =
             commands.into_iter().map(|it| it.with_prepared_writes(machine.transactions())).collect();
-        let gathered =
-            commands.iter().map(|it| gather(&self.applier.read_ahead, &self.state.source, machine, it));
+        let gathered = commands.iter().map(|it| gather(self.read_ahead, &self.state.source, machine, it));
         let gathered: Vec<KeyState<'_>> = gathered.collect::<Option<_>>()?;
 
         let (mut cursor, mut earlier) = (EntryCursor::new(entry.index.0), EarlierChanges::default());
@@ -318,8 +353,8 @@ impl Replica {
         }
         let position = cursor.commands();
         let mut applied = machine.apply_next(cursor, command, keys);
-        self.applier.read_ahead.command_applied(command);
-        self.applier.read_ahead.observe(&applied.changes);
+        self.read_ahead.command_applied(command);
+        self.read_ahead.observe(&applied.changes);
         if let Some(earlier) = earlier {
             earlier.record(&applied);
         }
@@ -335,7 +370,7 @@ impl Replica {
     /// Stage 4.
     #[inline]
     fn observe_changes(&mut self, position: Position, command: &WriteCommand, applied: &Executed) {
-        let ShardState { machine, source, deadlines, key_count, .. } = &mut self.state;
+        let ShardState { machine, source, deadlines, key_count, .. } = &mut *self.state;
         let (machine, changes) = (machine.data().expect("a data shard"), &applied.changes);
         if machine.has_deadlines() {
             let (now, leases) = (|| source.runtime.now(), &source.leases);
@@ -363,7 +398,8 @@ impl Replica {
     /// Stage 5. Takes the changes out of `applied`.
     #[inline]
     fn store_changes(&self, index: Index, position: u16, command: &WriteCommand, applied: &mut Executed) {
-        let (store, shard, index) = (self.store(), self.engine_shard(), krita_engine::Index(index.0));
+        let (store, shard, index) =
+            (self.state.store(), self.state.engine_shard(), krita_engine::Index(index.0));
         let is_bulk_delete = is_bulk_delete(&applied.changes);
         let mut leading = command.imported_versions().chain(applied.sums.iter().map(|sum| sum.version));
         let changes = std::mem::take(&mut applied.changes).into_iter().map(|mut change| {
@@ -401,7 +437,7 @@ impl Replica {
         source.set_ownership(Some(machine.ownership()));
         if let Some(role) = &mut self.role {
             role.usage.check_range(source);
-            role.cuts.on_step(&self.state, command, &applied.sums);
+            role.cuts.on_step(self.state, command, &applied.sums);
             if applied.sums.iter().any(|sum| sum.version != applied.version) {
                 tracing::trace!(name: events::HELD_ADDS_RELEASED, "released adds that escrow had held");
             }
@@ -420,7 +456,8 @@ impl Replica {
             versions.follow(version);
         }
         if let Some(proposal) = proposal {
-            self.replier().complete(proposal, &entry.payload, outcome);
+            let Self { group, decisions, state, blocked, .. } = self;
+            Replier { group, decisions, state, blocked }.complete(proposal, &entry.payload, outcome);
         }
     }
 }

@@ -123,6 +123,14 @@ impl BlockedRequests {
         (std::mem::take(&mut self.is_retry_due) && !self.is_empty())
             .then(|| std::mem::take(&mut self.requests))
     }
+
+    /// Fails the writes that are blocked, and those that would be proposed again before `until`. They were admitted
+    /// earlier, so they could otherwise commit after the cluster has become read-only.
+    pub fn refuse_writes(&mut self, until: Instant) {
+        self.refuses_writes_until = until.max(self.refuses_writes_until);
+        let writes = self.requests.extract_if(.., |blocked| matches!(blocked, Blocked::Write { .. }));
+        writes.for_each(|blocked| blocked.fail(fenced()));
+    }
 }
 
 impl Blocked {
@@ -212,14 +220,6 @@ impl Replica {
         };
         self.blocked.requests.iter().any(is_copy)
             || self.proposals.has_copy(identity, (self.state.applied_term, self.state.applied))
-    }
-
-    /// Fails the writes that are blocked, and those that would be proposed again before `until`. They were admitted
-    /// earlier, so they could otherwise commit after the cluster has become read-only.
-    pub fn refuse_blocked_writes(&mut self, until: Instant) {
-        self.blocked.refuses_writes_until = until.max(self.blocked.refuses_writes_until);
-        let writes = self.blocked.requests.extract_if(.., |blocked| matches!(blocked, Blocked::Write { .. }));
-        writes.for_each(|blocked| blocked.fail(fenced()));
     }
 
     /// Retries the blocked requests if a lock may have been released. Returns true if Raft may have new output.

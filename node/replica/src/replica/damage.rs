@@ -12,10 +12,11 @@ use krita_proto::error::ErrorCode;
 use krita_proto::lost_range::space_name;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_raft::{Index, Position};
+use krita_raft::{Index, ReplicaId};
 use krita_runtime::Instant;
 
-use crate::replica::Replica;
+use crate::replica::Health;
+use crate::replica::proposals::Proposals;
 use crate::replica::unapplied::Unapplied;
 
 /// A repair or a skip ends a stall sooner than this.
@@ -65,7 +66,28 @@ impl Damage {
             || matches!(self.stall, Some((at, Stall::Superseded, _)) if at == index && at > self.adopted_at)
     }
 
-    fn record_stall(&mut self, index: Index, stall: Stall, now: Instant) {
+    /// Replaces the next entry's commands if the shard has skipped it.
+    #[inline]
+    pub(super) fn replace_if_skipped(
+        &self,
+        index: Index,
+        commands: &mut Commands,
+        proposals: &mut Proposals,
+    ) {
+        if self.skipped == Some(index) {
+            // The skip is not durable yet, and another copy of the request may have been applied.
+            proposals.fail_entry(index, &Failure::unknown_outcome(lost_failure().message));
+            *commands = no_ops_for(index, commands);
+        }
+    }
+
+    /// Whether the command adopts the state of another replica than `id`, so that its entry must wait for a snapshot.
+    #[inline]
+    pub(super) fn is_superseded_by(&self, index: Index, command: &WriteCommand, id: ReplicaId) -> bool {
+        matches!(command.step(), Some(Step::Adopt(chosen)) if *chosen != id.0) && index > self.adopted_at
+    }
+
+    pub(crate) fn record_stall(&mut self, index: Index, stall: Stall, now: Instant) {
         let since = self.stall.filter(|(at, ..)| *at == index).map_or(now, |(.., since)| since);
         self.stall = Some((index, stall, since));
     }
@@ -83,8 +105,8 @@ pub(crate) fn range_to_wire(shard: ShardNumber, space: Space, keys: &KeyRange) -
     v1::SpaceRange { shard: shard.0, space: space.0.into(), start, end: end.unwrap_or_default() }
 }
 
-impl Replica {
-    /// Why the entry after [`Self::applied`] cannot be applied, if the last attempt has failed.
+impl<'a> Health<'a> {
+    /// Why the next entry cannot be applied, if the last attempt has failed.
     pub(crate) fn stall(&self) -> Option<Stall> {
         self.stall_since().map(|(stall, _)| stall)
     }
@@ -93,17 +115,13 @@ impl Replica {
     #[inline]
     pub(crate) fn long_stall(&self) -> Option<Stall> {
         let (stall, since) = self.stall_since()?;
-        (self.source().runtime.now().since(since) >= LONG_STALL).then_some(stall)
+        (self.state.source.runtime.now().since(since) >= LONG_STALL).then_some(stall)
     }
 
     #[inline]
     fn stall_since(&self) -> Option<(Stall, Instant)> {
         let (index, stall, since) = self.damage.stall?;
-        (index == self.applied().next()).then_some((stall, since))
-    }
-
-    pub(crate) fn record_stall(&mut self, stall: Stall, now: Instant) {
-        self.damage.record_stall(self.applied().next(), stall, now);
+        (index == self.state.applied.next()).then_some((stall, since))
     }
 
     /// Whether the next entry needs a block that no replica has.
@@ -116,7 +134,7 @@ impl Replica {
     #[inline]
     pub(crate) fn stall_failure(&self) -> Option<Failure> {
         (self.needs_lost_block() && self.long_stall().is_some()).then(|| {
-            let shard = self.shard();
+            let shard = self.group.shard();
             let message = format!(
                 "shard {shard} cannot apply its log, because an entry needs a lost range that no replica can repair; \
                  see `kritactl status`, and run `kritactl shard drop-lost {shard}`"
@@ -125,36 +143,15 @@ impl Replica {
         })
     }
 
-    /// Replaces the next entry's commands if the shard has skipped it.
-    #[inline]
-    pub(super) fn replace_if_skipped(&mut self, index: Index, commands: &mut Commands) {
-        if self.damage.skipped == Some(index) {
-            // The skip is not durable yet, and another copy of the request may have been applied.
-            self.proposals.fail_entry(index, &Failure::unknown_outcome(lost_failure().message));
-            *commands = no_ops_for(index, commands);
-        }
-    }
-
-    /// Returns the next entry's command, or `None` if the entry must wait for a snapshot.
-    #[inline]
-    pub(super) fn screen(&mut self, entry: Position, command: WriteCommand) -> Option<WriteCommand> {
-        if matches!(command.step(), Some(Step::Adopt(chosen)) if *chosen != self.id().0)
-            && entry.index > self.damage.adopted_at
-        {
-            self.record_stall(Stall::Superseded, self.source().runtime.now());
-            return None;
-        }
-        Some(command)
-    }
-
     /// The first ranges that no replica can repair.
-    pub fn lost_ranges(&self) -> impl Iterator<Item = v1::SpaceRange> {
-        self.damage.lost.iter().take(LISTED_MAX).map(|it| range_to_wire(self.shard(), it.space, &it.keys))
+    pub fn lost_ranges(&self) -> impl Iterator<Item = v1::SpaceRange> + use<'a> {
+        let shard = self.group.shard();
+        self.damage.lost.iter().take(LISTED_MAX).map(move |it| range_to_wire(shard, it.space, &it.keys))
     }
 
     /// A line for the node's status, if the replica has bad blocks. It names no key.
     pub fn damage_problem(&self) -> Option<String> {
-        let shard = self.shard();
+        let shard = self.group.shard();
         if self.lifecycle.has_only_log {
             return Some(format!(
                 "shard {shard} cannot open its state, and is waiting for a snapshot; if a read error is the cause, \
@@ -169,7 +166,8 @@ impl Replica {
             ));
         }
         let Some(lost) = self.damage.lost.first() else {
-            let cause = self.store().damaged_ranges(self.engine_shard()).into_iter().next()?.cause;
+            let cause =
+                self.state.store().damaged_ranges(self.state.engine_shard()).into_iter().next()?.cause;
             return Some(format!(
                 "shard {shard} has a bad block, and is waiting for a copy from another replica: {cause}"
             ));

@@ -27,12 +27,16 @@ impl Replica {
             return SnapshotOffer::Rejected;
         }
         // A snapshot discards acknowledged entries. Unless the leader can restore them, wait for the disk instead.
-        if self.lifecycle.has_provisional_mark() && self.lifecycle.is_quarantined() && !self.can_be_healed() {
+        if self.lifecycle.has_provisional_mark()
+            && self.lifecycle.is_quarantined()
+            && !self.health().can_be_healed()
+        {
             return SnapshotOffer::Rejected;
         }
         // Without the change, a survey would ask the wrong voters. The leader tries to write a new checkpoint for
         // each offer to a suspect. It is accepted once it has the change, or an entry of a later term.
-        if self.may_survey_after_restart() && self.would_lose_membership_change(meta.position) {
+        let may_survey = self.store().suspect(self.engine_shard()).is_some_and(|it| is_for_read_error(&it));
+        if may_survey && self.would_lose_membership_change(meta.position) {
             return SnapshotOffer::Rejected;
         }
         if self.has_state_through(meta.position.index) {
@@ -43,10 +47,6 @@ impl Replica {
         }
         self.lifecycle.begin_install(from);
         SnapshotOffer::Accepted
-    }
-
-    fn may_survey_after_restart(&self) -> bool {
-        self.store().suspect(self.engine_shard()).is_some_and(|mark| is_for_read_error(&mark))
     }
 
     /// Whether a snapshot would discard a membership change that may be committed.

@@ -26,7 +26,7 @@ use crate::replica::usage::Usage;
 /// The state of one term of leadership.
 pub struct LeaderRole {
     pub(super) history: HistoryLeader,
-    pub(super) tags: TagFindings,
+    pub tags: TagFindings,
     pub cuts: Cuts,
     pub observers: Observers,
     pub queues: QueueChanges,
@@ -67,11 +67,12 @@ impl Replica {
         self.state.applied_term == self.group.raft().term()
     }
 
-    /// The state machine for a read that [`Self::confirm_reads`] has confirmed. Unlike [`Self::led_machine`], it also
+    /// The state machine for a read that `confirm_reads` has confirmed. Unlike [`Self::led_machine`], it also
     /// exists on a new leader whose log is stalled.
     pub fn readable_machine(&self) -> Option<&Machine> {
-        self.led_machine()
-            .or_else(|| self.machine().data().filter(|_| self.is_leader() && self.needs_lost_block()))
+        self.led_machine().or_else(|| {
+            self.machine().data().filter(|_| self.is_leader() && self.health().needs_lost_block())
+        })
     }
 
     /// The state machine, if this replica leads a data shard, is current, and may serve.

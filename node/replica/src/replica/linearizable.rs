@@ -12,10 +12,13 @@ use krita_node_machine::command::step::KeyRange;
 use krita_raft::{Index, ReadError, ReadOutcome, ReadToken};
 use krita_runtime::Instant;
 
+use crate::replica::damage::Damage;
 use crate::replica::group::Group;
+use crate::replica::lifecycle::ReplicaLifecycle;
 use crate::replica::reads::{AsOf, PendingRead, Read};
+use crate::replica::replier::Replier;
 use crate::replica::unapplied::Unapplied;
-use crate::replica::{Replica, raft_time};
+use crate::replica::{Health, Replica, raft_time};
 
 /// The most confirmed reads that may wait for entries to be applied. Raft limits those that wait for confirmation.
 const CONFIRMED_MAX: usize = 16 * 1024;
@@ -140,16 +143,24 @@ impl PendingReads {
     }
 }
 
-impl Replica {
+/// The parts of a replica that confirm and serve a read.
+pub struct LinearizableReads<'a> {
+    pub(super) pending: &'a mut PendingReads,
+    pub(super) replier: Replier<'a>,
+    pub(super) lifecycle: &'a ReplicaLifecycle,
+    pub(super) damage: &'a Damage,
+}
+
+impl LinearizableReads<'_> {
     /// Serves a read immediately if the lease is valid and all committed entries are applied, which is the common
     /// case. Otherwise returns the read.
     pub fn read_at_once(&mut self, now: Instant, mut read: PendingRead) -> Option<PendingRead> {
-        let index =
-            if self.lifecycle.may_serve() { self.raft_mut().read_by_lease(raft_time(now)) } else { None };
+        let raft = self.replier.group.raft_mut();
+        let index = if self.lifecycle.may_serve() { raft.read_by_lease(raft_time(now)) } else { None };
         match index {
-            Some(index) if index.max(self.reads.floor) <= self.state.applied => {
+            Some(index) if index.max(self.pending.floor) <= self.replier.state.applied => {
                 read.confirmed_at(now);
-                self.replier().serve_read(read);
+                self.replier.serve_read(read);
                 None
             }
             Some(_) | None => Some(read),
@@ -194,32 +205,35 @@ impl Replica {
         if let Some(failure) = self.lifecycle.stopped_failure() {
             return read.fail(failure);
         }
-        let origin = (self.raft().term(), self.state.applied);
+        let (group, state) = (&mut *self.replier.group, self.replier.state);
+        let health = Health { group: &*group, state, lifecycle: self.lifecycle, damage: self.damage };
+        let origin = (group.raft().term(), state.applied);
         let unapplied = self.damage.unapplied.as_deref().filter(|it| it.origin == origin);
-        if !self.needs_lost_block() || unapplied.is_some_and(|it| depends(it, &read.read)) {
+        if !health.needs_lost_block() || unapplied.is_some_and(|it| depends(it, &read.read)) {
             // A brief stall may yet end with a skip, so the read waits for it as usual.
-            if let Some(failure) = self.stall_failure() {
+            if let Some(failure) = health.stall_failure() {
                 return read.fail(failure);
             }
-            self.reads.confirm(&mut self.group, now, read);
+            self.pending.confirm(group, now, read);
             return;
         }
         // With an earlier log time, a key that has expired could reappear.
         let is_complete = unapplied.is_some_and(|it| {
-            it.through == self.raft().last_index()
-                && (!self.state.machine.has_deadlines() || it.log_time_ms <= self.state.log_time_now(now))
+            it.through == group.raft().last_index()
+                && (!state.machine.has_deadlines() || it.log_time_ms <= state.log_time_now(now))
         });
         if !is_complete {
             return read
                 .fail(Failure::unavailable("the shard is checking which keys it can still read: retry"));
         }
-        self.reads.confirm_independent(&mut self.group, now, read);
+        self.pending.confirm_independent(group, now, read);
     }
 
     /// Serves a read once every entry that is in the log now has been applied. This does not confirm leadership.
     pub fn read_after_proposals(&mut self, read: PendingRead) {
-        if let Some(read) = self.reads.wait_for(self.group.raft().last_index(), self.state.applied, read) {
-            self.replier().serve_read(read);
+        let last = self.replier.group.raft().last_index();
+        if let Some(read) = self.pending.wait_for(last, self.replier.state.applied, read) {
+            self.replier.serve_read(read);
         }
     }
 
@@ -235,15 +249,17 @@ impl Replica {
         }
         confirmed
     }
+}
 
-    /// Like [`Self::confirm_leadership`], but waits only for the entries of earlier terms.
+impl Replica {
+    /// Like [`LinearizableReads::confirm_leadership`], but waits only for the entries of earlier terms.
     pub fn confirm_term(
         &mut self,
         now: Instant,
         deadline: Instant,
     ) -> oneshot::Receiver<Result<AsOf, Failure>> {
         if self.led_machine().is_none() {
-            return self.confirm_leadership(now, deadline);
+            return self.reads().confirm_leadership(now, deadline);
         }
         let (sender, confirmed) = oneshot::channel();
         let read = PendingRead { read: Read::Barrier(sender), deadline };

@@ -18,7 +18,8 @@
 //! | [`LeaderRole`] | What exists only while the replica leads |
 //!
 //! Work that spans components goes through a short-lived struct that borrows only those: [`Proposer`] proposes,
-//! [`Replier`] replies, and [`UnconfirmedReads`] serves reads without a quorum.
+//! `EntryApplier` applies an entry, [`Replier`] replies, [`LinearizableReads`] and [`UnconfirmedReads`] serve reads
+//! with and without a quorum, `SuspectMarker` takes the replica out of its quorums, and [`Health`] reports its faults.
 
 use krita_engine::CheckpointMeta;
 use krita_node_base::failure::Failure;
@@ -35,7 +36,7 @@ use crate::replica::decisions::Decisions;
 use crate::replica::group::Group;
 use crate::replica::leader::LeaderRole;
 use crate::replica::lifecycle::ReplicaLifecycle;
-use crate::replica::linearizable::PendingReads;
+use crate::replica::linearizable::{LinearizableReads, PendingReads};
 use crate::replica::log_writes::LogWrites;
 use crate::replica::open_entry::OpenEntry;
 use crate::replica::progress::Progress;
@@ -47,7 +48,7 @@ use crate::replica::source::ReadSource;
 use crate::replica::startup::Startup;
 use crate::replica::state::ShardState;
 use crate::replica::subscriptions::Subscriptions;
-use crate::replica::suspect::SuspectMark;
+use crate::replica::suspect::{SuspectMark, SuspectMarker};
 use crate::replica::transfer::TransferState;
 use crate::replica::unconfirmed::UnconfirmedReads;
 
@@ -105,22 +106,22 @@ pub struct Replica {
     group: Group,
     state: ShardState,
     lifecycle: ReplicaLifecycle,
-    applier: Applier,
+    pub(crate) applier: Applier,
     pub(crate) damage: Damage,
-    progress: Progress,
-    proposals: Proposals,
+    pub progress: Progress,
+    pub proposals: Proposals,
     open_entry: Option<OpenEntry>,
     /// `Some` exactly while `group` names this replica as the leader.
     role: Option<LeaderRole>,
-    transfer: TransferState,
+    pub transfer: TransferState,
     reads: PendingReads,
-    blocked: BlockedRequests,
+    pub blocked: BlockedRequests,
     decisions: Decisions,
-    subscriptions: Subscriptions,
-    log: LogWrites,
+    pub subscriptions: Subscriptions,
+    pub log: LogWrites,
     startup: Startup,
     /// The replica is on the core's list of replicas that may have output.
-    is_dirty: bool,
+    pub(crate) is_dirty: bool,
 }
 
 /// The parts of a new replica.
@@ -137,6 +138,14 @@ pub struct ReplicaParts {
     pub generation: u64,
     pub suspect_mark: Option<SuspectMark>,
     pub shard_count: u32,
+}
+
+/// The parts of a replica that show whether it has lost data, and why it cannot apply its log.
+pub struct Health<'a> {
+    group: &'a Group,
+    state: &'a ShardState,
+    lifecycle: &'a ReplicaLifecycle,
+    damage: &'a Damage,
 }
 
 /// Converts the core's time to Raft's time type.
@@ -174,7 +183,7 @@ impl Replica {
     #[inline]
     pub fn proposer(&mut self) -> Proposer<'_> {
         Proposer {
-            needs_lost_block: self.needs_lost_block(),
+            needs_lost_block: self.health().needs_lost_block(),
             group: &mut self.group,
             lifecycle: &self.lifecycle,
             machine: &self.state.machine,
@@ -197,12 +206,25 @@ impl Replica {
 
     #[inline]
     pub fn replier(&mut self) -> Replier<'_> {
-        Replier {
-            group: &mut self.group,
-            decisions: &self.decisions,
-            state: &self.state,
-            blocked: &mut self.blocked,
-        }
+        let Self { group, decisions, state, blocked, .. } = self;
+        Replier { group, decisions, state, blocked }
+    }
+
+    #[inline]
+    pub fn reads(&mut self) -> LinearizableReads<'_> {
+        let Self { reads: pending, group, decisions, state, blocked, lifecycle, damage, .. } = self;
+        let replier = Replier { group, decisions, state, blocked };
+        LinearizableReads { pending, replier, lifecycle, damage }
+    }
+
+    #[inline]
+    pub fn health(&self) -> Health<'_> {
+        Health { group: &self.group, state: &self.state, lifecycle: &self.lifecycle, damage: &self.damage }
+    }
+
+    pub(crate) fn suspect_marker(&mut self) -> SuspectMarker<'_> {
+        let Self { group, state, lifecycle, reads, blocked, .. } = self;
+        SuspectMarker { group, state, lifecycle, reads, blocked }
     }
 
     pub fn unconfirmed_reads(&self) -> UnconfirmedReads<'_> {

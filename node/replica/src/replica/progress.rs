@@ -13,6 +13,7 @@ use std::time::Duration;
 use krita_node_api::readiness::Wait;
 use krita_node_base::failure::Failure;
 use krita_node_meta::META_SHARD;
+use krita_proto::sharding::ShardNumber;
 use krita_raft::Index;
 use krita_runtime::Instant;
 
@@ -79,6 +80,13 @@ impl Progress {
         self.stalled().is_some_and(|it| it.wait == Wait::Read || (self.is_stuck() && it.wait != Wait::Repair))
     }
 
+    /// A line for the node's status, if the replica is stalled.
+    pub fn problem(&self, shard: ShardNumber) -> Option<String> {
+        let Stalled { wait, detail } = self.stalled()?;
+        let separator = if detail.is_empty() { "" } else { ": " };
+        Some(format!("shard {shard} is stalled on this node, and waits for {wait}{separator}{detail}"))
+    }
+
     /// Whether the replica has applied none of its committed entries between the last two samples.
     pub(crate) fn is_waiting(&self) -> bool {
         self.waited > 0
@@ -129,19 +137,6 @@ impl Progress {
 }
 
 impl Replica {
-    pub fn progress(&self) -> &Progress {
-        &self.progress
-    }
-
-    pub(crate) fn progress_mut(&mut self) -> &mut Progress {
-        &mut self.progress
-    }
-
-    pub(crate) fn sample_progress(&mut self, disk: DiskSample) {
-        let next = self.next_wait();
-        self.progress.sample(self.state.applied, next, disk);
-    }
-
     /// Whether the memtables have memory for more entries. Shard 0 stores nothing in them.
     #[inline]
     pub(super) fn has_memory_to_apply(&mut self) -> bool {
@@ -156,7 +151,7 @@ impl Replica {
 
     /// Whether the replica should not lead.
     pub(crate) fn is_unfit(&self) -> bool {
-        self.progress.stalled.is_some() || self.has_incomplete_state()
+        self.progress.stalled.is_some() || self.health().has_incomplete_state()
     }
 
     /// Whether a stalled follower must drop its leader's appends. The leader sends them again, or a snapshot.
@@ -165,7 +160,8 @@ impl Replica {
         // If the whole group waits for a lost block, the log must take the entry that ends the stall. Such a leader
         // accepts no writes.
         let needs_entry = || {
-            self.stall().is_some() && self.group.leader().is_some_and(|it| self.group.reports().is_unfit(it))
+            self.health().stall().is_some()
+                && self.group.leader().is_some_and(|it| self.group.reports().is_unfit(it))
         };
         self.progress.is_log_full && !needs_entry()
     }
@@ -187,28 +183,18 @@ impl Replica {
         )))
     }
 
-    /// A line for the node's status, if the replica is stalled.
-    pub fn stall_problem(&self) -> Option<String> {
-        let Stalled { wait, detail } = self.progress.stalled()?;
-        let separator = if detail.is_empty() { "" } else { ": " };
-        Some(format!(
-            "shard {} is stalled on this node, and waits for {wait}{separator}{detail}",
-            self.shard()
-        ))
-    }
-
-    /// What the next committed entry waits for; `None` if there is none to apply.
-    fn next_wait(&self) -> Option<Wait> {
+    /// Takes a sample of what the next committed entry waits for, if there is one to apply.
+    pub(crate) fn sample_progress(&mut self, disk: DiskSample) {
         let applied = self.state.applied;
         if self.lifecycle.has_only_log {
-            return Some(Wait::Repair);
+            return self.progress.sample(applied, Some(Wait::Repair), disk);
         }
         // A stopped or quarantined replica has left its group's quorums, and a snapshot's cut limits its own hold.
         let is_held = self.role.as_ref().is_some_and(|role| role.cuts.held_after() <= applied);
         let is_idle = applied >= self.raft().last_index() || applied >= self.raft().status().commit;
-        if is_idle || is_held || !self.lifecycle.may_apply() {
+        let next = if is_idle || is_held || !self.lifecycle.may_apply() {
             None
-        } else if self.stall().is_some() || self.damage.holds(applied.next()) {
+        } else if self.health().stall().is_some() || self.damage.holds(applied.next()) {
             Some(Wait::Repair)
         } else if self.progress.lacks_memory {
             Some(Wait::Checkpoint)
@@ -216,7 +202,8 @@ impl Replica {
             Some(Wait::LogWrite)
         } else {
             Some(Wait::Entry)
-        }
+        };
+        self.progress.sample(applied, next, disk);
     }
 }
 

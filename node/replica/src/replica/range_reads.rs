@@ -12,6 +12,7 @@ use krita_runtime::Instant;
 
 use crate::replica::Replica;
 use crate::replica::expiry::{Postponed, ReadTime};
+use crate::replica::linearizable::LinearizableReads;
 use crate::replica::reads::{
     self, PendingRead, READING_COUNTED, Read, index_failure, read_failure, reread_value, reserve_read_memory,
 };
@@ -33,10 +34,12 @@ impl Replica {
     pub fn has_adds_within(&self, range: &KeyRange) -> bool {
         self.led_machine().is_some_and(|machine| machine.escrow().adds_within(range).next().is_some())
     }
+}
 
+impl LinearizableReads<'_> {
     /// Pins the range as a linearizable read. The caller must mark the replica dirty unless the view is ready at once.
     pub fn pin_confirmed(&mut self, now: Instant, range: KeyRange, deadline: Instant) -> PendingView {
-        let (read, view) = range_read(&self.state.source, range, deadline);
+        let (read, view) = range_read(&self.replier.state.source, range, deadline);
         if let Some(read) = self.read_at_once(now, PendingRead { read, deadline }) {
             self.read(now, read);
         }

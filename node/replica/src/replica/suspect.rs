@@ -16,7 +16,12 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::RepairSource;
 use krita_raft::{Suspicion, Time};
 
-use crate::replica::Replica;
+use crate::replica::Health;
+use crate::replica::blocked::BlockedRequests;
+use crate::replica::group::Group;
+use crate::replica::lifecycle::ReplicaLifecycle;
+use crate::replica::linearizable::PendingReads;
+use crate::replica::state::ShardState;
 
 /// Prefixes of a stored mark, part of the disk format. The engine's marks for a loss have neither.
 const QUARANTINED: &str = "damaged: ";
@@ -186,7 +191,7 @@ impl SuspectState {
     }
 }
 
-/// The result of [`Replica::become_suspect`].
+/// The result of [`SuspectMarker::become_suspect`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Marked {
     /// The replica has a new mark, which the caller must save.
@@ -196,7 +201,16 @@ pub enum Marked {
     Unrepairable,
 }
 
-impl Replica {
+/// The parts of a replica that a change of its mark needs.
+pub(crate) struct SuspectMarker<'a> {
+    pub(super) group: &'a mut Group,
+    pub(super) state: &'a ShardState,
+    pub(super) lifecycle: &'a mut ReplicaLifecycle,
+    pub(super) reads: &'a mut PendingReads,
+    pub(super) blocked: &'a mut BlockedRequests,
+}
+
+impl SuspectMarker<'_> {
     /// Marks the replica as suspect, in memory.
     pub(crate) fn become_suspect(&mut self, now: Time, suspicion: Suspicion, reason: &str) -> Marked {
         if self.group.is_alone() {
@@ -207,7 +221,7 @@ impl Replica {
                 let mark =
                     SuspectMark { is_durable: true, ..SuspectMark::new(Suspicion::LostWrites, reason) };
                 self.lifecycle.suspect.mark = Some(mark);
-                self.log_data_loss();
+                log_data_loss(self.group, self.state, self.lifecycle);
             }
             return Marked::Unrepairable;
         }
@@ -217,7 +231,7 @@ impl Replica {
             return Marked::AlreadyQuarantined;
         }
         let suspicion = if self.lifecycle.lacks_state() { Suspicion::NeedsSnapshot } else { suspicion };
-        tracing::error!(shard = self.shard().0, reason, "this replica is suspect: {suspicion}");
+        tracing::error!(shard = self.group.shard().0, reason, "this replica is suspect: {suspicion}");
         self.leave_quorums(now, SuspectMark::new(suspicion, reason).for_loss());
         Marked::New
     }
@@ -233,7 +247,7 @@ impl Replica {
         {
             return;
         }
-        tracing::error!(shard = self.shard().0, reason, "this replica cannot read its data; retrying");
+        tracing::error!(shard = self.group.shard().0, reason, "this replica cannot read its data; retrying");
         let mark = |suspicion| SuspectMark { is_provisional: true, ..SuspectMark::new(suspicion, reason) };
         match is_alone {
             true => {
@@ -248,9 +262,9 @@ impl Replica {
         if !self.lifecycle.has_provisional_mark() {
             return;
         }
-        tracing::info!(shard = self.shard().0, "this replica can read its data again");
+        tracing::info!(shard = self.group.shard().0, "this replica can read its data again");
         if self.lifecycle.is_quarantined() {
-            self.raft_mut().withdraw_suspicion();
+            self.group.raft_mut().withdraw_suspicion();
             self.lifecycle.suspect.clear();
         } else {
             // The mark was never stored.
@@ -258,13 +272,8 @@ impl Replica {
         }
     }
 
-    /// Whether the replica is suspect, and its leader has confirmed that enough other voters are healthy.
-    pub(crate) fn can_be_healed(&self) -> bool {
-        self.raft().status().suspect.is_some_and(|suspect| suspect.heal_through.is_some())
-    }
-
     fn leave_quorums(&mut self, now: Time, mark: SuspectMark) {
-        self.raft_mut().become_suspect(now, mark.suspicion);
+        self.group.raft_mut().become_suspect(now, mark.suspicion);
         self.lifecycle.suspect.set(mark);
         // Fail the waiting requests, so that another replica serves them. A snapshot may replace this state with one
         // that is too old for them.
@@ -273,18 +282,19 @@ impl Replica {
         self.reads.fail_confirmed(&failure);
         self.blocked.fail_all(&failure);
     }
+}
 
-    /// Logs which data is lost, if the replica is suspect and cannot be repaired.
-    pub fn log_data_loss(&self) {
-        let Some(problem) = self.data_loss() else { return };
-        tracing::error!(shard = self.shard().0, "{problem}");
+impl Health<'_> {
+    /// Whether the replica is suspect, and its leader has confirmed that enough other voters are healthy.
+    pub(crate) fn can_be_healed(&self) -> bool {
+        self.group.raft().status().suspect.is_some_and(|suspect| suspect.heal_through.is_some())
     }
 
     /// Whether the replica votes although its state is no complete copy of the shard.
     pub(crate) fn has_incomplete_state(&self) -> bool {
         self.lifecycle.has_only_log
             || self.stall().is_some()
-            || !self.store().damaged_ranges(self.engine_shard()).is_empty()
+            || !self.state.store().damaged_ranges(self.state.engine_shard()).is_empty()
     }
 
     /// Where the replica's repair must come from, for the node's status. A copy of a range counts as a snapshot.
@@ -306,45 +316,51 @@ impl Replica {
         if mark.is_provisional {
             return Some(format!(
                 "shard {} is suspect while its disk fails a read, which it retries: {}",
-                self.shard(),
+                self.group.shard(),
                 mark.reason
             ));
         }
-        self.data_loss().or_else(|| {
+        data_loss(self.group, self.state, self.lifecycle).or_else(|| {
             let remedy = if mark.is_quarantined() { "a snapshot" } else { "its leader" };
             Some(format!(
                 "shard {} is suspect and is waiting for repair from {remedy}: {}",
-                self.shard(),
+                self.group.shard(),
                 mark.reason
             ))
         })
     }
+}
 
-    fn data_loss(&self) -> Option<String> {
-        let mark = self.lifecycle.suspect_mark().filter(|_| self.group.is_alone())?;
-        if self.machine().data().is_some_and(|machine| machine.ownership().awaits_first_range()) {
-            return Some(format!(
-                "the only replica of shard {}, which a split has created, is corrupt ({}); if the split was still \
-                 copying, it is cancelled and nothing is lost; `kritactl job list` shows its state",
-                self.shard(),
-                mark.reason
-            ));
-        }
-        let status = self.raft().status();
-        let range = self.machine().data().and_then(|machine| match machine.ownership().is_plain() {
-            true => Some(self.shard().plain_slice().range(self.state.slice_count)),
-            false => machine.ownership().range(),
-        });
-        Some(format!(
-            "shard {} has no other replica to repair from, so data is lost: {}, log entries {} to {} ({}); keep the \
-             data directory, which has the only copy of the other keys, and see `kritactl backup restore`",
-            self.shard(),
-            key_range(self.shard(), range),
-            status.first,
-            status.last,
+/// Logs which data is lost, if the replica is suspect and cannot be repaired.
+pub fn log_data_loss(group: &Group, state: &ShardState, lifecycle: &ReplicaLifecycle) {
+    let Some(problem) = data_loss(group, state, lifecycle) else { return };
+    tracing::error!(shard = group.shard().0, "{problem}");
+}
+
+fn data_loss(group: &Group, state: &ShardState, lifecycle: &ReplicaLifecycle) -> Option<String> {
+    let mark = lifecycle.suspect_mark().filter(|_| group.is_alone())?;
+    if state.machine.data().is_some_and(|machine| machine.ownership().awaits_first_range()) {
+        return Some(format!(
+            "the only replica of shard {}, which a split has created, is corrupt ({}); if the split was still \
+             copying, it is cancelled and nothing is lost; `kritactl job list` shows its state",
+            group.shard(),
             mark.reason
-        ))
+        ));
     }
+    let status = group.raft().status();
+    let range = state.machine.data().and_then(|machine| match machine.ownership().is_plain() {
+        true => Some(group.shard().plain_slice().range(state.slice_count)),
+        false => machine.ownership().range(),
+    });
+    Some(format!(
+        "shard {} has no other replica to repair from, so data is lost: {}, log entries {} to {} ({}); keep the \
+         data directory, which has the only copy of the other keys, and see `kritactl backup restore`",
+        group.shard(),
+        key_range(group.shard(), range),
+        status.first,
+        status.last,
+        mark.reason
+    ))
 }
 
 /// Describes the keys of a shard, for reports of lost data. The range may be outdated: the current one may be lost too.

@@ -50,11 +50,6 @@ impl Replica {
         self.role.as_ref().map(|role| &role.tags)
     }
 
-    /// `None` unless the replica leads.
-    pub fn tag_findings_mut(&mut self) -> Option<&mut TagFindings> {
-        self.role.as_mut().map(|role| &mut role.tags)
-    }
-
     /// This term's finished search for an attempt.
     pub fn tag_search(&self, attempt: u64) -> Option<&TagSearch> {
         self.tag_findings()?.search.as_ref().filter(|search| search.attempt == attempt)

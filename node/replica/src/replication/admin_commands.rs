@@ -138,5 +138,5 @@ fn endangered_copy(replica: &Replica, action: ShardAction) -> Option<NodeNumber>
         }
         ShardAction::AddLearner(_) | ShardAction::TransferLeader(_) => None,
     };
-    leaving.filter(|_| replica.is_leader() && replica.has_incomplete_state()).map(node_of)
+    leaving.filter(|_| replica.is_leader() && replica.health().has_incomplete_state()).map(node_of)
 }

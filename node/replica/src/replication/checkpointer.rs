@@ -213,7 +213,7 @@ impl Checkpointer {
         // Any other error has its own remedy, such as a repair.
         let error = written.as_ref().err().filter(|it| matches!(it, LogError::Io(_) | LogError::DiskFull(_)));
         self.replicas.with_replica(ShardNumber(shard.0), |replica| {
-            replica.progress_mut().record_checkpoint(self.runtime.now(), error.map(ToString::to_string));
+            replica.progress.record_checkpoint(self.runtime.now(), error.map(ToString::to_string));
         });
         if let Err(error) = written {
             // After a failure, the log retains the data that the checkpoint would have freed. If the log is poisoned,

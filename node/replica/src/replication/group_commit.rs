@@ -107,9 +107,9 @@ impl GroupCommit {
         }
         self.send(replica, std::mem::take(&mut ready.messages));
         let messages_after = std::mem::take(&mut ready.messages_after);
-        let waits = has_records || replica.log().has_pending_writes();
+        let waits = has_records || replica.log.has_pending_writes();
         if waits {
-            replica.log_mut().write_queued();
+            replica.log.write_queued();
             log.add_ready(
                 lane,
                 PendingReady { shard: replica.shard(), number: ready.number, messages_after },

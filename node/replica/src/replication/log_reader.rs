@@ -52,7 +52,7 @@ impl LogReader {
 
     /// Reads committed entries, and applies them.
     pub fn load_to_apply(self: &Rc<Self>, replica: &mut Replica, from: Index, through: Index) {
-        replica.applier_mut().pause();
+        replica.applier.pause();
         let (reader, store, shard) = (self.clone(), replica.store().clone(), replica.shard());
         let pool = replica.source().peers.budget().pool(Lane::LogReads);
         let bytes = entries_bytes(replica, from, through, LOAD_BYTES_MAX);
@@ -62,7 +62,7 @@ impl LogReader {
             let entries =
                 reader.read_entries(&store, shard, from, through, LOAD_BYTES_MAX, memory.as_mut()).await;
             reader.replicas.with_replica(shard, |replica| {
-                replica.applier_mut().resume();
+                replica.applier.resume();
                 // A snapshot is replacing the log, or has done so. The replica asks again if it needs to.
                 if !replica.lifecycle().has_valid_state() || replica.applied().next() != from {
                     return;
@@ -88,7 +88,7 @@ impl LogReader {
     /// Reads the state of the keys that the next entries need, and then resumes applying. If the store has evicted that
     /// state by then, because the shard's runs changed, the replica requests it again.
     pub fn fetch_to_apply(self: &Rc<Self>, replica: &mut Replica, wanted: Wanted) {
-        replica.applier_mut().pause();
+        replica.applier.pause();
         let (reader, store, shard) = (self.clone(), replica.store().clone(), replica.shard());
         let from = replica.applied().next();
         self.runtime.spawn(TaskClass::Foreground, "fetch-to-apply", async move {
@@ -107,11 +107,9 @@ impl LogReader {
                 (Ok(_) | Err(_), _) => {}
             }
             reader.replicas.with_replica(shard, |replica| {
-                replica.applier_mut().resume();
+                replica.applier.resume();
                 match fetched {
-                    Ok(fetched) if replica.applied().next() == from => {
-                        replica.applier_mut().set_fetched(fetched)
-                    }
+                    Ok(fetched) if replica.applied().next() == from => replica.applier.set_fetched(fetched),
                     Ok(_) => {}
                     // A snapshot is replacing the state, or has done so, and the versions are no longer needed.
                     Err(_)
@@ -119,7 +117,11 @@ impl LogReader {
                     // The store has reported the block to the repairer. The next attempts read less.
                     Err(_) if stall.is_some() => {
                         if let Some(stall) = stall.filter(|_| is_for_next_entry) {
-                            replica.record_stall(stall, reader.runtime.now());
+                            replica.damage.record_stall(
+                                replica.applied().next(),
+                                stall,
+                                reader.runtime.now(),
+                            );
                         }
                     }
                     Err(error) => {

@@ -102,7 +102,7 @@ impl ReadErrors {
             self.runtime.spawn(TaskClass::Foreground, "repeat-read", repeat);
         }
         if failed.unreadable_bytes.is_none() {
-            replica.mark_provisionally(raft_time(self.runtime.now()), &failed.to_string());
+            replica.suspect_marker().mark_provisionally(raft_time(self.runtime.now()), &failed.to_string());
         }
         true
     }
@@ -136,7 +136,7 @@ impl ReadErrors {
                     return true;
                 }
                 match has_passed {
-                    true => replica.withdraw_provisional_mark(),
+                    true => replica.suspect_marker().withdraw_provisional_mark(),
                     false if self.runtime.now().since(began) >= REPLACE_AFTER => {
                         self.replace(replica, &reason)
                     }
@@ -153,9 +153,9 @@ impl ReadErrors {
     }
 
     fn replace(&self, replica: &mut Replica, reason: &str) {
-        replica.mark_provisionally(raft_time(self.runtime.now()), reason);
+        replica.suspect_marker().mark_provisionally(raft_time(self.runtime.now()), reason);
         // A replica accepts no snapshot until its mark is saved.
-        if replica.can_be_healed() {
+        if replica.health().can_be_healed() {
             self.suspects.save_mark(replica);
         }
     }

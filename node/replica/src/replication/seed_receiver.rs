@@ -136,7 +136,7 @@ impl SeedReceiver {
         // Nothing is applied between this step and the replacement, so only unacknowledged entries are dropped.
         let seeded = self.replicas.inspect(shard, |replica| {
             let machine = replica.machine().data().filter(|_| !replica.is_leader() && is_alone(replica))?;
-            Some((machine.seeded(TransferId(last.transfer), seed, &last.cursor)?, replica.log().generation()))
+            Some((machine.seeded(TransferId(last.transfer), seed, &last.cursor)?, replica.log.generation()))
         });
         let Some((machine, generation)) = seeded.flatten() else {
             self.snapshots.abort_install(shard);

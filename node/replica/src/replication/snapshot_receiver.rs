@@ -153,7 +153,7 @@ impl SnapshotReceiver {
                 true => replica.begin_install(now, ReplicaId(begin.from), &meta),
                 false => SnapshotOffer::Rejected,
             };
-            (offer, replica.store().clone(), replica.log().generation())
+            (offer, replica.store().clone(), replica.log.generation())
         });
         let (store, generation) = match offered {
             Some((SnapshotOffer::Accepted, store, generation)) => (store, generation),
@@ -343,10 +343,10 @@ impl SnapshotReceiver {
         let closed = || Failure::not_ready("the shard was closed");
         let flushed = self.replicas.with_replica(shard, |replica| {
             replica.begin_replacing_state();
-            replica.log().flushed().clone()
+            replica.log.flushed().clone()
         });
         let flushed = flushed.ok_or_else(closed)?;
-        while self.replicas.inspect(shard, |replica| replica.log().has_pending_writes()).unwrap_or(false) {
+        while self.replicas.inspect(shard, |replica| replica.log.has_pending_writes()).unwrap_or(false) {
             if timeout(&self.runtime, BLOCKED_AFTER, flushed.notified()).await.is_err() {
                 self.check_log(shard).inspect_err(|_| self.abort_install(shard))?;
             }
@@ -375,7 +375,7 @@ impl SnapshotReceiver {
     fn check_log(&self, shard: ShardNumber) -> Result<(), Failure> {
         let guard = self.replicas.serving();
         let log = guard.as_ref().and_then(|serving| {
-            let writes = serving.replicas.get(shard)?.log();
+            let writes = &serving.replicas.get(shard)?.log;
             writes.has_pending_writes().then(|| &serving.logs[writes.position()])
         });
         let is_blocked = log.is_some_and(|log| {

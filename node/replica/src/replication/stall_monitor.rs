@@ -111,25 +111,25 @@ impl StallMonitor {
         // Once the memtables throttle a log, one shard's failing checkpoints hold back all of its data shards.
         let mut throttling = vec![None; serving.logs.len()];
         for replica in serving.replicas.values() {
-            if let Some(error) = replica.progress().checkpoint_fault(now)
+            if let Some(error) = replica.progress.checkpoint_fault(now)
                 && replica.store().backlog().level_of(BacklogCause::Memtables) > 1.0
             {
-                throttling[replica.log().position()] = Some(error);
+                throttling[replica.log.position()] = Some(error);
             }
         }
         for replica in serving.replicas.values_mut() {
-            let (log, was_stalled) = (replica.log().position(), replica.progress().stalled().is_some());
+            let (log, was_stalled) = (replica.log.position(), replica.progress.stalled().is_some());
             let read_fault = reads[log].faults.remove(&replica.engine_shard());
             let of_log = || throttling[log].clone().filter(|_| replica.machine().data().is_some());
             let disk = DiskSample {
                 read_fault: read_fault.or_else(|| self.read_errors.lasting_error(replica.id())),
-                checkpoint_fault: replica.progress().checkpoint_fault(now).or_else(of_log),
+                checkpoint_fault: replica.progress.checkpoint_fault(now).or_else(of_log),
                 has_read: reads[log].has_progress,
                 is_full: self.peers.own_space().is_full(),
             };
             replica.sample_progress(disk);
             let shard = replica.shard().0;
-            match replica.progress().stalled() {
+            match replica.progress.stalled() {
                 Some(it) if !was_stalled => {
                     tracing::warn!(shard, waits_for = %it.wait, detail = it.detail, "this replica is stalled");
                 }
@@ -138,7 +138,7 @@ impl StallMonitor {
             }
             // A follower's repair task reports its bad blocks.
             let is_unfit =
-                replica.progress().stalled().is_some() || (replica.is_leader() && replica.is_unfit());
+                replica.progress.stalled().is_some() || (replica.is_leader() && replica.is_unfit());
             let id = replica.id();
             let reports = replica.group_mut().reports_mut();
             reports.record(id, is_unfit, now);
@@ -147,7 +147,7 @@ impl StallMonitor {
     }
 
     fn limit_logs(&self, serving: &mut Serving) {
-        let excess = |replica: &Replica| match replica.progress().stalled() {
+        let excess = |replica: &Replica| match replica.progress.stalled() {
             Some(_) => (
                 replica.store().overdue_log_bytes(replica.engine_shard()),
                 replica.raft().last_index().0.saturating_sub(replica.applied().0),
@@ -161,7 +161,7 @@ impl StallMonitor {
             let (own_bytes, own_entries) = excess(replica);
             let pins_garbage =
                 || replica.store().backlog().level_of(BacklogCause::Garbage) > GARBAGE_LEVEL_MAX;
-            replica.progress_mut().is_log_full = (own_bytes > 0 && (bytes > bytes_max || pins_garbage()))
+            replica.progress.is_log_full = (own_bytes > 0 && (bytes > bytes_max || pins_garbage()))
                 || (own_entries > 0 && entries > UNAPPLIED_MAX);
         }
     }
@@ -179,7 +179,7 @@ impl StallMonitor {
                 let samples = before.get(&id).filter(|it| it.0 == is_leader).map_or(0, |it| it.1 + 1);
                 probing.insert(id, (is_leader, samples));
                 // A leader with a bad block first gets one interval in which to repair itself.
-                let delay = u32::from(replica.progress().stalled().is_none());
+                let delay = u32::from(replica.progress.stalled().is_none());
                 if samples % SAMPLES_PER_PROBE == delay {
                     probes.push(self.clone().probe(replica, samples / SAMPLES_PER_PROBE));
                 }
@@ -215,11 +215,11 @@ impl StallMonitor {
     fn hand_over(&self, replica: &mut Replica, replies: &[(ReplicaId, v1::RepairReply)], attempts: u32) {
         let has_only_log = replica.lifecycle().has_only_log;
         let applied = if has_only_log { 0 } else { replica.applied().0 };
-        let needs_repair = has_only_log || replica.stall().is_some();
-        let is_waiting = needs_repair || replica.progress().is_waiting();
+        let needs_repair = has_only_log || replica.health().stall().is_some();
+        let is_waiting = needs_repair || replica.progress.is_waiting();
         // A repair needs the replica that has applied the most as the leader. Otherwise, an unfit successor is a last
         // resort: replicas whose disks are all very slow overtake each other in turns.
-        let accepts_unfit = needs_repair || replica.progress().has_waited_long();
+        let accepts_unfit = needs_repair || replica.progress.has_waited_long();
         let (mut fit, mut unfit) = (Vec::new(), Vec::new());
         for (to, reply) in replies.iter().filter(|(_, reply)| !is_waiting || reply.applied_index > applied) {
             if !reply.has_damage && !reply.is_stalled && !replica.group().reports().is_unfit(*to) {
@@ -228,7 +228,7 @@ impl StallMonitor {
                 unfit.push(*to);
             }
         }
-        replica.progress_mut().has_fit_peer = !fit.is_empty();
+        replica.progress.has_fit_peer = !fit.is_empty();
         // The operator's drop of lost keys must finish on the replica where it began.
         if !replica.is_leader() || replica.damage.is_dropping {
             return;
@@ -249,7 +249,7 @@ impl StallMonitor {
         if let Some(to) = successors.into_iter().min_by_key(rank)
             && replica.raft_mut().transfer_leadership(now, to).is_ok()
         {
-            let waits_for = replica.progress().stalled().map_or(Wait::Repair, |it| it.wait);
+            let waits_for = replica.progress.stalled().map_or(Wait::Repair, |it| it.wait);
             tracing::info!(shard = shard.0, to = to.0, %waits_for, "handing over to a fitter replica");
         }
     }
@@ -259,5 +259,5 @@ fn has_read_fault(serving: &Serving) -> bool {
     serving
         .replicas
         .values()
-        .any(|replica| replica.progress().stalled().is_some_and(|it| it.wait == Wait::Read))
+        .any(|replica| replica.progress.stalled().is_some_and(|it| it.wait == Wait::Read))
 }

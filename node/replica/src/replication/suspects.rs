@@ -56,7 +56,7 @@ impl SuspectTracker {
         suspicion: Suspicion,
         reason: &str,
     ) -> bool {
-        match replica.become_suspect(raft_time(self.runtime.now()), suspicion, reason) {
+        match replica.suspect_marker().become_suspect(raft_time(self.runtime.now()), suspicion, reason) {
             Marked::New => {
                 self.replicas.mark_dirty(replica);
                 self.save_mark(replica);
@@ -75,8 +75,11 @@ impl SuspectTracker {
     ///    repair, and hit a replica that counts for quorums again.
     pub(crate) fn discard(self: &Rc<Self>, replica: &mut Replica, reason: &str) {
         assert!(replica.lifecycle().may_discard(), "the caller has checked the replica's state");
-        if replica.become_suspect(raft_time(self.runtime.now()), Suspicion::NeedsSnapshot, reason)
-            == Marked::New
+        if replica.suspect_marker().become_suspect(
+            raft_time(self.runtime.now()),
+            Suspicion::NeedsSnapshot,
+            reason,
+        ) == Marked::New
         {
             self.replicas.mark_dirty(replica);
             self.spawn_save(replica, Data::Discard);

@@ -230,9 +230,9 @@ fn raft_output_is_reported_durable_only_after_its_log_write() {
         node.replica(|replica| replica.raft_mut().step(node.now(), heartbeat(id(1, 0))));
         let before = node.context.store().log_mark();
         node.emit();
-        assert!(node.replica(|replica| replica.log().has_pending_writes()), "the new term must be written");
+        assert!(node.replica(|replica| replica.log.has_pending_writes()), "the new term must be written");
         node.settle().await;
-        assert!(!node.replica(|replica| replica.log().has_pending_writes()));
+        assert!(!node.replica(|replica| replica.log.has_pending_writes()));
         assert!(node.context.store().log_mark().sequence > before.sequence);
     });
 }
@@ -246,10 +246,10 @@ fn raft_outputs_accumulate_while_a_log_write_is_in_flight() {
             node.emit();
         }
         node.settle().await;
-        assert!(node.replica(|replica| replica.log().has_pending_writes()), "only the first was written");
+        assert!(node.replica(|replica| replica.log.has_pending_writes()), "only the first was written");
         node.emit();
         node.settle().await;
-        assert!(!node.replica(|replica| replica.log().has_pending_writes()), "one write covers both others");
+        assert!(!node.replica(|replica| replica.log.has_pending_writes()), "one write covers both others");
     });
 }
 
@@ -317,12 +317,12 @@ fn provisional_mark_hides_no_loss() {
             if is_loss_first {
                 lose();
             }
-            node.replica(|replica| replica.mark_provisionally(node.now(), "read error"));
+            node.replica(|replica| replica.suspect_marker().mark_provisionally(node.now(), "read error"));
             assert_eq!(node.replica(|replica| replica.lifecycle().has_been_suspect()), is_loss_first);
             if !is_loss_first {
                 lose();
             }
-            node.replica(|replica| replica.withdraw_provisional_mark());
+            node.replica(|replica| replica.suspect_marker().withdraw_provisional_mark());
             node.settle().await;
             assert!(node.replica(|replica| replica.raft().status().suspect.is_some()));
             assert!(node.context.store().suspect(ShardId(SHARD.0)).unwrap().ends_with("lost entries"));
@@ -334,7 +334,7 @@ fn provisional_mark_hides_no_loss() {
 fn provisional_mark_admits_no_snapshot_that_the_leader_cannot_follow_with_a_repair() {
     run(3, async |node| {
         node.replica(|replica| {
-            replica.mark_provisionally(node.now(), "read error");
+            replica.suspect_marker().mark_provisionally(node.now(), "read error");
             node.replication.suspects.save_mark(replica);
         });
         node.settle().await;
@@ -371,7 +371,7 @@ fn replica_that_may_survey_rejects_a_snapshot_that_discards_a_membership_change(
             node.replica(|replica| {
                 replica.raft_mut().step(node.now(), Message { body, ..heartbeat(id(1, 0)) });
                 assert_eq!(replica.raft().configuration(), &changed);
-                replica.mark_provisionally(node.now(), reason);
+                replica.suspect_marker().mark_provisionally(node.now(), reason);
                 let sent = replica.ready(node.context.runtime.now()).expect("it announces the mark").messages;
                 let nonce = sent.iter().find_map(|it| it.marks.suspect).expect("it is suspect").nonce;
                 let marks = Marks { heal: Some(Heal { nonce, through: Index(2) }), ..Marks::default() };
@@ -410,9 +410,9 @@ fn sole_replica_reports_its_loss_and_keeps_serving() {
     run(1, async |node| {
         node.replication.suspects.suspect(SHARD, Suspicion::NeedsSnapshot, "bad block");
         node.settle().await;
-        assert!(
-            node.replica(|replica| replica.lifecycle().may_serve() && replica.suspect_problem().is_some())
-        );
+        assert!(node.replica(
+            |replica| replica.lifecycle().may_serve() && replica.health().suspect_problem().is_some()
+        ));
         assert_eq!(node.context.store().suspect(ShardId(SHARD.0)), None);
     });
 }
@@ -550,7 +550,7 @@ fn removed_replica_is_kept_for_a_snapshot_until_the_node_needs_a_new_replica() {
         source.views.hold(&source, &Scan { scan_id: 9, of_moment: true, ..Scan::default() }, view).unwrap();
         let waiter = Notify::new();
         let _subscription =
-            node.replica(|replica| replica.subscriptions().subscribe("k".into(), waiter.clone()));
+            node.replica(|replica| replica.subscriptions.subscribe("k".into(), waiter.clone()));
         assert_eq!(node.contact(2, id(1, 1)).await, None);
         assert!(waiter.notified().now_or_never().is_some(), "a wait must continue on another replica");
         assert_eq!(node.context.replicas.inspect_stored(SHARD, Replica::id), Some(id(1, 0)));

@@ -258,7 +258,7 @@ impl HistoryService {
         let now = self.runtime.now();
         let confirmed = self
             .replicas
-            .with_replica(shard, |replica| replica.confirm_leadership(now, now + CONFIRM_TIMEOUT));
+            .with_replica(shard, |replica| replica.reads().confirm_leadership(now, now + CONFIRM_TIMEOUT));
         // Use a separate timeout, because the replica does not check the deadlines of reads while the node shuts down.
         match timeout(&self.runtime, CONFIRM_TIMEOUT, confirmed.ok_or_else(no_replica)?).await {
             Ok(result) => result.unwrap_or_else(|_| Err(no_replica())).map(drop),

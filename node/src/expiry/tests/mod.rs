@@ -272,7 +272,7 @@ impl Fixture {
     pub(crate) fn send_read(&self, read: impl FnOnce(Responder) -> Read) -> Pending {
         let ((responder, pending), now) = (self.responder(), self.context.runtime.now());
         self.replica(|replica| {
-            replica.read(now, PendingRead { read: read(responder), deadline: now + TIMEOUT })
+            replica.reads().read(now, PendingRead { read: read(responder), deadline: now + TIMEOUT })
         });
         pending
     }

@@ -70,7 +70,7 @@ fn query_waits_for_a_prepared_write_in_its_range() {
         };
         let now = fixture.context.runtime.now();
         assert!(
-            fixture.replica(2, |replica| replica.blocked().has_starving_scan(&[next], now)),
+            fixture.replica(2, |replica| replica.blocked.has_starving_scan(&[next], now)),
             "new transactions wait"
         );
         fixture.commit(2, transaction).await;
@@ -154,7 +154,7 @@ fn deposed_leader_serves_no_linearizable_query() {
         fixture.replica(2, |replica| replica.raft_mut().step_down(now));
         let deadline = fixture.context.runtime.now() + SECOND;
         let view = fixture.replica(2, |replica| {
-            replica.pin_confirmed(fixture.context.runtime.now(), Default::default(), deadline)
+            replica.reads().pin_confirmed(fixture.context.runtime.now(), Default::default(), deadline)
         });
         assert_eq!(code(view.await.unwrap()), Some(ErrorCode::Unavailable));
     });

@@ -219,7 +219,7 @@ impl Fixture {
         let progress = self
             .context
             .replicas
-            .inspect(ShardNumber(shard), |replica| replica.transfer().progress())
+            .inspect(ShardNumber(shard), |replica| replica.transfer.progress())
             .flatten();
         progress.map(|progress| progress.phase).unwrap_or_default()
     }

@@ -77,7 +77,7 @@ impl Fixture {
         self.sleep(10 * SECOND).await;
         assert_eq!((self.owner(&moving_key()), self.stored(1).await, self.stored(2).await), before);
         for shard in [1, 2] {
-            assert!(self.replica(shard, |replica| replica.transfer().ownership_problem()).is_some());
+            assert!(self.replica(shard, |replica| replica.transfer.ownership_problem()).is_some());
         }
     }
 }

@@ -124,7 +124,8 @@ impl<H: Host> PartExecutor<H> {
         // If a lost block has stalled the log, plain gets need not wait for it.
         let (now, is_plain) = (self.runtime.now(), gets.transaction == 0);
         let independent = self.replicas.with_replica(shard, |it| {
-            (is_plain && it.needs_lost_block()).then(|| it.confirm_reads(now, deadline, &gets.operations, []))
+            (is_plain && it.health().needs_lost_block())
+                .then(|| it.reads().confirm_reads(now, deadline, &gets.operations, []))
         });
         let confirmed = match independent.flatten() {
             Some(confirmed) => confirmed.await.unwrap_or_else(|_| Err(super::closed())),

@@ -83,7 +83,7 @@ impl RangeRepairer {
 impl Target {
     /// Skips the next entry if the log says so. On the leader, it first decides that.
     pub(super) async fn skip_lost_entry(&self, members: &Members) -> Result<(), Failure> {
-        if let Some(next) = self.inspect(|it| it.stall().map(|_| it.applied().next()))?
+        if let Some(next) = self.inspect(|it| it.health().stall().map(|_| it.applied().next()))?
             && self.inspect(|it| it.damage.skipped.is_none())?
         {
             if self.inspect(|it| !it.damage.lost.is_empty())? {
@@ -115,7 +115,7 @@ impl Target {
     /// Extends a stalled leader's [`Unapplied`] to the end of its log, and frees that of any other replica.
     pub(super) async fn list_unapplied(&self) -> Result<(), Failure> {
         let origin = self.inspect(|it| {
-            (it.needs_lost_block() && it.is_leader()).then(|| (it.raft().term(), it.applied()))
+            (it.health().needs_lost_block() && it.is_leader()).then(|| (it.raft().term(), it.applied()))
         })?;
         if self.inspect(|it| it.damage.unapplied.as_ref().map(|it| it.origin))? != origin {
             self.change(|it| it.damage.unapplied = origin.map(|origin| Box::new(Unapplied::new(origin))))?;
@@ -168,14 +168,14 @@ impl Target {
             let log_start = it.raft().status().first;
             let lacks_log = |peer: &v1::RepairReply| peer.last_index < log_start.previous().0;
             let is_stuck = |peer: &v1::RepairReply| {
-                it.stall() == Some(Stall::Corrupt)
+                it.health().stall() == Some(Stall::Corrupt)
                     && peer.needs_lost_block
                     && peer.applied_index == it.applied().0
             };
             it.is_leader()
                 && it.applied().next() == index
                 && it.raft().term_of(index) == Some(it.raft().term())
-                && it.needs_lost_block()
+                && it.health().needs_lost_block()
                 && self.others(it).iter().all(|node| {
                     members
                         .responding
@@ -254,14 +254,14 @@ impl Target {
             return Err(replica.group().not_leader());
         }
         let is_behind = members.responding.iter().any(|(_, peer)| peer.applied_index > replica.applied().0);
-        if replica.stall().is_some() && is_behind {
+        if replica.health().stall().is_some() && is_behind {
             return Err(Failure::unavailable(
                 "another replica has applied more, and is about to lead the shard",
             ));
         }
         // An entry of an earlier term may yet stall, and would be missing from the side effects.
         let next_term = replica.raft().term_of(replica.applied().next());
-        if replica.stall().is_none() && next_term.is_some_and(|term| term != replica.raft().term()) {
+        if replica.health().stall().is_none() && next_term.is_some_and(|term| term != replica.raft().term()) {
             return Err(Failure::unavailable("the shard's leader is still replaying its log"));
         }
         let lost = &replica.damage.lost;
@@ -361,7 +361,7 @@ fn obstacle(machine: &Machine, space: Space) -> Option<&'static str> {
 
 /// Whether a drop would do anything on this replica.
 fn has_work(replica: &Replica) -> bool {
-    !replica.damage.lost.is_empty() || replica.stall() == Some(Stall::Superseded)
+    !replica.damage.lost.is_empty() || replica.health().stall() == Some(Stall::Superseded)
 }
 
 /// Identifies what the operator is shown; never 0.

@@ -190,8 +190,10 @@ impl Target {
         if let Some(DamagedRange { cause, .. }) = self.damaged().first() {
             tracing::error!(shard = self.shard.0, %cause, "a block is corrupt; repairing its key range");
         }
-        let situation =
-            || self.inspect(|it| (it.stall().map(|stall| (it.applied(), stall)), it.group().leader())).ok();
+        let situation = || {
+            self.inspect(|it| (it.health().stall().map(|stall| (it.applied(), stall)), it.group().leader()))
+                .ok()
+        };
         let mut escalate_at = runtime.now() + ESCALATE_AFTER;
         let mut rounds = 0_u32;
         while !lifecycle.is_ending() {
@@ -209,7 +211,7 @@ impl Target {
             let mut is_listing = self.list_unapplied().await.is_ok();
             let has_work = |it: &Replica| {
                 it.id() == self.id
-                    && (it.stall() == Some(Stall::Superseded)
+                    && (it.health().stall() == Some(Stall::Superseded)
                         || it.lifecycle().has_only_log
                         || it.damage.skipped.is_some()
                         || !it.damage.lost.is_empty()
@@ -365,7 +367,7 @@ impl Target {
         Ok(v1::RepairRequest {
             range: Some(range_to_wire(self.shard, damaged.space, keys)),
             index_min: damaged.index_min.0,
-            index_max: self.inspect(|it| it.stall().map_or(u64::MAX, |_| it.applied().0))?,
+            index_max: self.inspect(|it| it.health().stall().map_or(u64::MAX, |_| it.applied().0))?,
             filter: self.store.key_filter(self.engine_shard(), damaged),
             ..Default::default()
         })
@@ -387,7 +389,7 @@ impl Target {
     async fn escalate(&self, members: &Members) -> Result<bool, Failure> {
         let has_only_log = self.inspect(|it| it.lifecycle().has_only_log)?;
         let is_stalled = |stall| stall == Stall::Superseded || !self.damaged().is_empty();
-        if !has_only_log && !self.inspect(Replica::stall)?.is_some_and(is_stalled) {
+        if !has_only_log && !self.inspect(|it| it.health().stall())?.is_some_and(is_stalled) {
             return Ok(false);
         }
         let progress = |it: &Replica| if it.lifecycle().has_only_log { 0 } else { it.applied().0 };

@@ -54,8 +54,9 @@ impl Target {
             applied_index: it.applied().0,
             last_index: it.raft().last_index().0,
             has_damage: !self.damaged().is_empty(),
-            is_stalled: it.long_stall().is_some(),
-            needs_lost_block: it.stall() == Some(Stall::Corrupt) && self.checkpoint_index() == it.applied().0,
+            is_stalled: it.health().long_stall().is_some(),
+            needs_lost_block: it.health().stall() == Some(Stall::Corrupt)
+                && self.checkpoint_index() == it.applied().0,
             ..Default::default()
         })?;
         let Some(range) = &request.range else { return Ok(progress) };

@@ -37,7 +37,7 @@ impl Target {
     /// The unapplied entries that may have been acknowledged with another outcome than they will have after the drop.
     async fn affected_entries(&self, lost: &[DamagedRange]) -> Result<Vec<String>, Failure> {
         let mut lines = Vec::new();
-        let Some(stall) = self.inspect(|it| it.stall())? else { return Ok(lines) };
+        let Some(stall) = self.inspect(|it| it.health().stall())? else { return Ok(lines) };
         let first = self.inspect(|it| it.applied().next())?;
         let through = self.inspect(|it| it.raft().durable_through())?;
         // Commands name no internal keys, and only the replica that has dropped keys knew which.

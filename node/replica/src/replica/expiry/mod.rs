@@ -275,7 +275,7 @@ impl Replica {
     /// reads.
     pub fn postpone(&mut self, stamp: Stamp, read: Blocked, postponed: Postponed) {
         // Only an entry can remove the obstacle.
-        if let Some(failure) = self.stall_failure() {
+        if let Some(failure) = self.health().stall_failure() {
             return read.fail(failure);
         }
         let proposed_ms = self.role.as_ref().map_or(0, |role| role.sweep_proposed_ms);
