@@ -10,34 +10,24 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use krita_node_base::auth::{TOKEN_BYTES_MAX, TokenDigest};
 use krita_node_base::cursor_key::CursorKey;
 use krita_node_base::failure::Failure;
 use krita_node_base::jwt::{JwtError, JwtVerifier, has_form};
 use krita_node_base::tenant::Tenant;
-use krita_node_machine::versions::is_far_ahead;
-use krita_node_meta::change::{ChangeRequest, MetaChange};
+use krita_node_meta::change::MetaChange;
 use krita_node_meta::change_access::{AccessChange, USE_RECORD_INTERVAL_MS};
-use krita_node_meta::change_ids::Standing;
 use krita_node_meta::permissions::{Access, KnownSecret, Permissions};
 use krita_node_meta::{MetaState, Rights};
 use krita_proto::error::ErrorCode;
-use krita_proto::feature::Feature;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
-use prost::Message as _;
 
-use crate::access::checks::{
-    check_access, check_everywhere, check_operation, check_range, check_somewhere, denied,
-};
+use crate::access::checks::{check_access, check_everywhere, check_operation};
 use crate::access::jwt::{self, JwtCache, Match};
-use crate::access::{Caller, Idempotency, JwtCaller, restore};
+use crate::access::rules::Rules;
+use crate::access::{Caller, JwtCaller, restore};
 use crate::operation::{KeyAccess, OperationKind};
-use crate::request::KeyOperationExt as _;
-use crate::request::index::IndexRequest;
-use crate::request::receipt::receipt_of;
-use crate::request::transaction::ScannedRange;
 use crate::request::{ShardOperation, ShardRequest};
 
 const MISSING: &str = "no token given";
@@ -199,31 +189,20 @@ impl Authorizer {
             Caller::Node => Ok(()),
             Caller::Admin(digest) if self.is_admin(digest) => Ok(()),
             Caller::Admin(_) | Caller::Token(_) | Caller::Jwt(_) | Caller::Anonymous | Caller::Remote(_) => {
-                self.authorize_receipt(caller, &request.body)?;
                 self.check(caller, |permissions| {
                     let managing = jwt::check_token_change(caller.jwt(), permissions, &request.operation)?;
                     let permissions = managing.as_deref().unwrap_or(permissions);
                     self.check_rate_escape(caller, permissions, request)?;
-                    self.check_request(permissions, request)?;
+                    let state = self.state.borrow();
+                    let state = state.as_deref();
+                    Rules { permissions, state, now_ms: &*self.now_ms }.check(request)?;
                     match &request.operation {
                         ShardOperation::MetaRead { .. } | ShardOperation::MetaChange(_) => Ok(()),
                         ShardOperation::Backup(step) if restore::is_about_record(step) => Ok(()),
-                        _ => restore::admit(self.state.borrow().as_deref(), permissions),
+                        _ => restore::admit(state, permissions),
                     }
                 })
             }
-        }
-    }
-
-    /// Rejects an encoded request that carries a receipt which this node did not attach. Such a receipt could belong to
-    /// another token.
-    #[inline]
-    pub fn authorize_receipt(&self, caller: &Caller, body: &[u8]) -> Result<(), Failure> {
-        match receipt_of(body) {
-            Some(receipt) if caller.idempotency() != Some(&Idempotency::Claimed(receipt)) => {
-                Err(Failure::invalid("field 1001 of a request is reserved: remove it"))
-            }
-            Some(_) | None => Ok(()),
         }
     }
 
@@ -237,7 +216,7 @@ impl Authorizer {
     /// Authorizes a batch over many shards, before any shard is contacted. An error names the denied operation.
     pub fn authorize_batch(&self, caller: &Caller, batch: &[v1::Operation]) -> Result<(), Failure> {
         self.check(caller, |permissions| {
-            // Operations on jobs are authorized by their keys, once their transaction is decoded.
+            // Operations on jobs are authorized by their keys, once their transaction is validated.
             let mut accesses = batch
                 .iter()
                 .enumerate()
@@ -439,216 +418,6 @@ impl Authorizer {
             Some(_) | None => Ok(()),
         }
     }
-
-    /// A node of 0.4.0 ignores the keys of a scan that is forwarded to it, and returns the whole range.
-    fn all_nodes_look_up_keys(&self) -> bool {
-        self.state
-            .borrow()
-            .as_deref()
-            .is_some_and(|state| state.feature >= Feature::ConsistentReads.version())
-    }
-
-    fn check_request(&self, permissions: &Permissions, request: &mut ShardRequest) -> Result<(), Failure> {
-        let on_key = |kind, key| check_access(permissions, KeyAccess::key(kind, key));
-        let on_range = |kind, start, end| check_access(permissions, KeyAccess::range(kind, start, end));
-        let on_all_keys = |kind: OperationKind| {
-            kind.permission().map_or(Ok(()), |required| check_everywhere(permissions, required))
-        };
-        match &request.operation {
-            ShardOperation::Get { key } => on_key(OperationKind::Get, key),
-            ShardOperation::Write(write) => {
-                let mut operations = write.operations.iter().enumerate();
-                operations.try_for_each(|(index, operation)| {
-                    check_operation(permissions, index, operation.access())
-                })
-            }
-            // Releasing a scan's view reads no keys, so it requires no permission.
-            ShardOperation::Scan(scan) if scan.release => Ok(()),
-            ShardOperation::Scan(scan) if !scan.keys.is_empty() && self.all_nodes_look_up_keys() => scan
-                .keys
-                .iter()
-                .try_for_each(|key| check_access(permissions, KeyAccess::key(OperationKind::Get, key))),
-            ShardOperation::Scan(scan) => on_range(OperationKind::Scan, &scan.start, &scan.end),
-            ShardOperation::Snapshot(snapshot) => {
-                // A snapshot uses resources of every shard, so even an empty range requires read permission somewhere.
-                check_somewhere(permissions, Rights::READ, "take a snapshot")?;
-                match snapshot.coverage == v1::SnapshotCoverage::Keys {
-                    true => Ok(()),
-                    false => on_range(OperationKind::Snapshot, &snapshot.range.start, &snapshot.range.end),
-                }
-            }
-            ShardOperation::MetaRead { .. } => restrict_meta_read(permissions, request),
-            ShardOperation::MetaChange(change) => {
-                self.check_meta_change(permissions, &change.change, change.id)?;
-                apply_tenant_limits(permissions, request)
-            }
-            // The session ID cannot be guessed, so any client that knows it and has some write permission may settle
-            // the write.
-            ShardOperation::Settle(settle) if settle.key.is_empty() => {
-                check_somewhere(permissions, Rights::CREATE, "settle a write")
-            }
-            ShardOperation::Settle(settle) if permissions.may(Rights::CREATE, &settle.key) => Ok(()),
-            ShardOperation::Settle(settle) => on_key(OperationKind::Settle, &settle.key),
-            ShardOperation::Backup(request) => match restore::required_for(request) {
-                Rights::MONITOR if permissions.may_everywhere(Rights::READ) => Ok(()),
-                required @ (Rights::READ | Rights::WRITE) => check_range(permissions, required, &[], &[]),
-                _ if super::demotion::is_self_demotion(self.state.borrow().as_deref(), request) => {
-                    check_everywhere(permissions, Rights::BACKUP)
-                }
-                required => check_everywhere(permissions, required),
-            },
-            ShardOperation::Transact(transaction) => {
-                if transaction.standby_epoch != 0 {
-                    check_everywhere(permissions, Rights::ADMINISTER)?;
-                }
-                // The response to a repeat reveals the marker's value.
-                if let Some((once, key)) = transaction.marker() {
-                    check_operation(permissions, once.position, KeyAccess::key(OperationKind::Get, key))?;
-                }
-                for (at, (index, operation)) in transaction.operations.iter().enumerate() {
-                    // The check that guards a job's write needs no read permission.
-                    if operation.is_write() || !transaction.is_part_of_next(at) {
-                        check_operation(permissions, *index, operation.access())?;
-                    }
-                }
-                for (index, access) in transaction.counters.accesses() {
-                    check_operation(permissions, index, access)?;
-                }
-                transaction.ranges.iter().try_for_each(|(index, ScannedRange { range, .. })| {
-                    let access = KeyAccess::range(OperationKind::Scan, &range.start, &range.end);
-                    check_operation(permissions, *index, access)
-                })
-            }
-            ShardOperation::Lock(lock) => {
-                let keys = lock.keys.iter().map(|(key, _)| KeyAccess {
-                    reveals_value: true,
-                    ..KeyAccess::key(OperationKind::Lock, key)
-                });
-                let ranges = lock.ranges.iter().zip(&lock.queries);
-                let ranges = ranges
-                    .map(|(range, query)| KeyAccess::range_lock(&range.start, &range.end, !query.is_empty()));
-                assert_eq!(lock.ranges.len(), lock.queries.len(), "every range is checked");
-                keys.chain(ranges)
-                    .enumerate()
-                    .try_for_each(|(index, access)| check_operation(permissions, index, access))
-            }
-            ShardOperation::Verify => on_all_keys(OperationKind::Verify),
-            ShardOperation::Index(request) => self.check_index_request(permissions, request),
-            ShardOperation::Order(_) | ShardOperation::Recover(_) => on_all_keys(OperationKind::ShardOrder),
-            ShardOperation::Step(_)
-            | ShardOperation::Round(_)
-            | ShardOperation::Transfer(_)
-            | ShardOperation::UniqueClaims(_)
-            | ShardOperation::Queue(_)
-            | ShardOperation::QuotaUsage
-            | ShardOperation::Claim(_) => check_everywhere(permissions, Rights::ADMINISTER),
-        }
-    }
-
-    /// Authorizes an index request. An unknown index name gets the same denial as an index that the caller may not
-    /// access.
-    fn check_index_request(&self, permissions: &Permissions, request: &IndexRequest) -> Result<(), Failure> {
-        let IndexRequest::Verify { name, .. } = request else {
-            return check_everywhere(permissions, Rights::ADMINISTER);
-        };
-        let state = self.state.borrow();
-        let index = state.as_ref().and_then(|state| state.indexes().named(name));
-        permissions
-            .may(Rights::ADMINISTER, index.map_or(&[], |index| &index.definition.prefix))
-            .ok_or_else(|| denied("verify this index", permissions, Rights::ADMINISTER))
-    }
-
-    fn check_meta_change(
-        &self,
-        permissions: &Permissions,
-        change: &MetaChange,
-        id: Option<v1::ChangeId>,
-    ) -> Result<(), Failure> {
-        match change {
-            MetaChange::Access(change) => {
-                let affected = self.state.borrow().as_ref().and_then(|state| change.affected_grants(state));
-                let is_admin_somewhere = permissions.with(Rights::ADMINISTER).next().is_some();
-                let is_admin_of_affected = affected.is_some_and(|grants| permissions.govern(grants.iter()));
-                // A retry of a removal finds nothing to compare the permissions with, and will change nothing.
-                let standing =
-                    self.state.borrow().as_ref().zip(id).map(|(state, id)| state.change_ids.standing(id));
-                let is_applied = matches!(standing, Some(Standing::Applied(_)));
-                match is_admin_somewhere
-                    && (is_admin_of_affected || is_applied || permissions.may_everywhere(Rights::ADMINISTER))
-                {
-                    true => Ok(()),
-                    false => Err(denied("manage this role or token", permissions, Rights::ADMINISTER)),
-                }
-            }
-            MetaChange::Feed(change) => permissions
-                .may(Rights::ADMINISTER, change.prefix())
-                .ok_or_else(|| denied("manage a feed with this prefix", permissions, Rights::ADMINISTER)),
-            MetaChange::Index(change) => permissions
-                .may(Rights::ADMINISTER, change.prefix())
-                .ok_or_else(|| denied("manage an index with this prefix", permissions, Rights::ADMINISTER)),
-            MetaChange::Trial(change) => self.check_meta_change(permissions, change, None),
-            // A retention of 0 disables continuous backup and its alert, which only an admin may do.
-            MetaChange::SetArchive(1..) | MetaChange::ReportArchive(_) => {
-                check_everywhere(permissions, Rights::BACKUP)
-            }
-            MetaChange::RecordBackup => check_range(permissions, Rights::READ, &[], &[]),
-            MetaChange::RecordRestore(_) => check_range(permissions, Rights::WRITE, &[], &[]),
-
-            MetaChange::AdvanceVersions(floor) if !is_far_ahead(*floor, (self.now_ms)()) => permissions
-                .may_everywhere(Rights::WRITE)
-                .ok_or_else(|| denied("advance the versions of all keys", permissions, Rights::WRITE)),
-            // All other changes, including any that are added later, require admin permission on all keys.
-            _ => check_everywhere(permissions, Rights::ADMINISTER),
-        }
-    }
-}
-
-/// Restricts a read of the metadata to the roles and tokens that the caller administers. The caller must administer
-/// some prefix, or have the monitor permission, unless it reads only the storage quotas. A backup reads everything.
-fn restrict_meta_read(permissions: &Permissions, request: &mut ShardRequest) -> Result<(), Failure> {
-    if permissions.may_everywhere(Rights::BACKUP) {
-        return Ok(());
-    }
-    let read = v1::ClusterRead::decode(request.body.clone())
-        .map_err(|error| Failure::invalid(format!("cannot decode the request: {error}")))?;
-    let key_prefixes: Vec<Bytes> = permissions.with(Rights::ADMINISTER).cloned().collect();
-    if let (true, Some(required)) =
-        (key_prefixes.is_empty() && !read.only_quotas, OperationKind::ClusterRead.permission())
-    {
-        check_everywhere(permissions, required)?;
-    }
-    if read.with_digests {
-        check_everywhere(permissions, Rights::BACKUP)?;
-    }
-    // The monitor permission is a grant on the empty prefix, so it shows all quotas.
-    let quota_prefixes = permissions.by_prefix().map(|(prefix, _)| Bytes::copy_from_slice(prefix)).collect();
-    let read = v1::ClusterRead { access_view: Some(v1::AccessView { key_prefixes, quota_prefixes }), ..read };
-    request.body = read.encode_to_vec().into();
-    request.operation = ShardOperation::MetaRead { read: Box::new(read) };
-    Ok(())
-}
-
-/// Marks a request to create an index if the caller administers only some prefixes, so that the leader of shard 0
-/// applies the limits of a tenant.
-fn apply_tenant_limits(permissions: &Permissions, request: &mut ShardRequest) -> Result<(), Failure> {
-    use v1::cluster_change::Change;
-    use v1::cluster_trial::Change as Trial;
-
-    if permissions.may_everywhere(Rights::ADMINISTER) {
-        return Ok(());
-    }
-    let mut wire = v1::ClusterChange::decode(request.body.clone())
-        .map_err(|error| Failure::invalid(format!("cannot decode the request: {error}")))?;
-    if let Some(
-        Change::CreateIndex(index)
-        | Change::Trial(v1::ClusterTrial { change: Some(Trial::CreateIndex(index)) }),
-    ) = &mut wire.change
-    {
-        index.by_tenant = true;
-        request.body = wire.encode_to_vec().into();
-        request.operation = ShardOperation::MetaChange(Box::new(ChangeRequest::from_wire(wire)?));
-    }
-    Ok(())
 }
 
 fn unauthenticated(message: &str) -> Failure {
@@ -657,11 +426,12 @@ fn unauthenticated(message: &str) -> Failure {
 
 #[cfg(test)]
 mod tests {
-    use krita_proto::frame::FrameMessage;
+    use bytes::Bytes;
     use krita_proto::v1::operation::Operation;
 
     use super::*;
     use crate::access::testing::{shard_request, state_with_tokens, with_rate};
+    use crate::message::Message;
 
     const DENIED: Result<(), ErrorCode> = Err(ErrorCode::PermissionDenied);
 
@@ -681,7 +451,7 @@ mod tests {
         result.map(drop).map_err(|failure| failure.code)
     }
 
-    fn authorize(token: &str, message: &impl FrameMessage) -> Result<(), ErrorCode> {
+    fn authorize(token: &str, message: &(impl Clone + Into<Message>)) -> Result<(), ErrorCode> {
         let authorizer = authorizer();
         let caller = authorizer.authenticate(token).unwrap();
         code(authorizer.authorize(&caller, &mut shard_request(message)))
@@ -883,7 +653,7 @@ mod tests {
         };
         let (authorizer, mut request) = (authorizer(), shard_request(&index(false)));
         authorizer.authorize(&authorizer.authenticate("owner").unwrap(), &mut request).unwrap();
-        assert_eq!(v1::ClusterChange::decode(request.body).unwrap(), index(true));
+        assert_eq!(request.message(), Message::from(index(true)));
     }
 
     #[test]
@@ -951,8 +721,8 @@ mod tests {
         let authorizer = authorizer();
         let mut request = shard_request(&v1::ClusterRead::default());
         authorizer.authorize(&authorizer.authenticate("owner").unwrap(), &mut request).unwrap();
-        let view = v1::ClusterRead::decode(request.body).unwrap().access_view.unwrap();
-        assert_eq!(view.key_prefixes, ["shop/"]);
+        let Message::ClusterRead(read) = request.message() else { panic!("not a read") };
+        assert_eq!(read.access_view.unwrap().key_prefixes, ["shop/"]);
     }
 
     #[test]

@@ -12,6 +12,7 @@ pub mod events;
 mod jwt;
 mod reads;
 mod restore;
+mod rules;
 pub mod testing;
 
 pub use auditor::Auditor;

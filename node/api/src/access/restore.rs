@@ -82,12 +82,12 @@ mod tests {
     use krita_node_meta::testing::apply;
     use krita_node_meta::{Command, Rights};
     use krita_proto::error::ErrorCode;
-    use krita_proto::frame::FrameMessage;
     use krita_proto::restore::Phase;
     use krita_proto::v1;
 
     use crate::access::Authorizer;
     use crate::access::testing::{shard_request, state_with_tokens};
+    use crate::message::Message;
     use crate::operation::{KeyAccess, OperationKind};
 
     fn restoring(keys_only: bool) -> Authorizer {
@@ -103,7 +103,7 @@ mod tests {
         authorizer
     }
 
-    fn allowed(authorizer: &Authorizer, message: &impl FrameMessage) -> [bool; 3] {
+    fn allowed(authorizer: &Authorizer, message: &(impl Clone + Into<Message>)) -> [bool; 3] {
         let callers = ["tenant", "writer", "operator"].map(|token| authorizer.authenticate(token).unwrap());
         callers.map(|caller| authorizer.authorize(&caller, &mut shard_request(message)).is_ok())
     }

@@ -16,6 +16,7 @@ use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 
 use crate::access::Authorizer;
+use crate::message::Message;
 use crate::request::ShardRequest;
 
 /// Returns the metadata of a cluster with these tokens. Each tuple has a name (also used as the secret), a key prefix,
@@ -119,11 +120,9 @@ pub fn encode(message: &impl FrameMessage) -> Bytes {
     message.encode_to_vec().into()
 }
 
-/// Decodes a message as a request to a cluster with one shard.
-pub fn shard_request<M: FrameMessage>(message: &M) -> ShardRequest {
-    ShardRequest::decode(M::KIND, &encode(message), false, &ShardRing::plain(1), Duration::from_secs(1))
-        .unwrap()
-        .unwrap()
+/// Validates a message as a request to a cluster with one shard.
+pub fn shard_request<M: Clone + Into<Message>>(message: &M) -> ShardRequest {
+    ShardRequest::of_node(message.clone(), &ShardRing::plain(1), Duration::from_secs(1)).unwrap()
 }
 
 /// Returns an in-memory audit log, and a handle for reading its records.
