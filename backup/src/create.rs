@@ -51,7 +51,7 @@ pub fn create(folder: &Folder, options: CreateOptions, client: &Client) -> Resul
     // The lock comes before the choice of a base, so that pruning cannot delete that base.
     let lock = folder.lock(LOCK, "backup")?;
     let cluster = client.read_cluster(true)?;
-    crate::requirements::check_location(folder, &cluster)?;
+    crate::requirements::check_start(folder, &cluster, client)?;
     let state = steps::read_state(client)?;
     if crate::standby::is_standby(&state) {
         return Err(BackupError::Refused(

@@ -23,7 +23,7 @@ use crate::clock::{SKEW_MS_MAX, skew};
 use crate::listing::{backups_in, mark_damaged, require_location};
 use crate::manifest::Manifest;
 use crate::metadata::Metadata;
-use crate::requirements::check_location;
+use crate::requirements::{check_location, check_start};
 use crate::standby::{Lifetime, while_not_standby};
 use crate::storage::{self, ErrorKind, Folder, Lock};
 
@@ -90,7 +90,7 @@ fn archive(
     let mut first_lock = Some(lock(location)?);
     while_not_standby(client, location, lifetime, || {
         let lock = first_lock.take().map_or_else(|| lock(location), Ok)?;
-        check_location(location, &client.read_cluster(true)?)?;
+        check_start(location, &client.read_cluster(true)?, client)?;
         let cluster = Cluster::enable(client.clone(), schedule.outage_max)?;
         let mut archiver = Archiver::new(location.clone(), lock, cluster, schedule.base_interval);
         location.observer().note(&format!("archiving to {location}"));

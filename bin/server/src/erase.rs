@@ -70,7 +70,8 @@ fn order_of_erasing(name: &str) -> Option<u8> {
     match bare {
         "identity" => Some(0),
         "cluster" | "ownership" | "meta.created" | "founded-ms" | "members" | "promised-ms" | "removed"
-        | "keyring" | "key-dates" | "required" | ADDRESS_FILE | SEQUENCE_FILE | UNWRITTEN_FILE => Some(1),
+        | "keyring" | "key-dates" | "required" | "cursor-key" | ADDRESS_FILE | SEQUENCE_FILE
+        | UNWRITTEN_FILE => Some(1),
         _ => (is_numbered("log-") || is_numbered("peer-logs-") || is_numbered(crate::jwt::FILE_PREFIX))
             .then_some(1),
     }

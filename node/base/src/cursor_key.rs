@@ -16,6 +16,9 @@ impl CursorKey {
     /// How many bytes sealing adds: the nonce and the tag.
     pub const OVERHEAD_BYTES: usize = NONCE_LEN + 16;
 
+    /// The file in the data directory with a copy. A restarted node serves stale reads before it has the metadata.
+    pub const FILE: &str = "cursor-key";
+
     /// Encrypts and authenticates the bytes.
     pub fn seal(&self, mut plain: Vec<u8>) -> Vec<u8> {
         let digest = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0[32..]), &plain);

@@ -103,7 +103,8 @@ impl<H: MembershipFollower> MembershipRefresher<H> {
         }
         match input.safeguards.check() {
             Ok(()) => {
-                let saved = file.update(&self.runtime, input).await;
+                let key = self.meta.state().as_ref().and_then(|state| state.cursor_key);
+                let saved = file.update(&self.runtime, input, key).await;
                 let action = "save the cluster's requirements";
                 self.replicas.task_failures().record(self.runtime.now(), action, None, saved.err());
             }

@@ -13,6 +13,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_api::context::LocalNode;
+use krita_node_base::cursor_key::CursorKey;
 use krita_node_base::failure::{Failure, NodeFailure};
 use krita_node_base::safeguards::{REQUIREMENT_FILE, Requirement};
 use krita_node_config::input::NodeInput;
@@ -42,20 +43,36 @@ pub(crate) async fn check_start(runtime: &Runtime, input: &NodeInput) -> Result<
     input.safeguards.check().map_err(|reason| NodeFailure(advice(reason)))
 }
 
-/// Keeps the requirement in the data directory.
+/// The key for cursors that this node had when it last ran.
+pub(crate) async fn saved_cursor_key(runtime: &Runtime, input: &NodeInput) -> Option<CursorKey> {
+    let path = input.config.data_directory.join(CursorKey::FILE);
+    runtime.read_small_file(&path, size_of::<CursorKey>()).await.ok()?.try_into().ok().map(CursorKey)
+}
+
+/// Keeps the requirement and the key for cursors in the data directory.
 #[derive(Default)]
 pub(super) struct RequirementFile {
     saved: Requirement,
+    saved_key: Option<CursorKey>,
 }
 
 impl RequirementFile {
     /// After an error, the next call tries again.
-    pub(super) async fn update(&mut self, disk: &Runtime, input: &NodeInput) -> std::io::Result<()> {
+    pub(super) async fn update(
+        &mut self,
+        disk: &Runtime,
+        input: &NodeInput,
+        key: Option<CursorKey>,
+    ) -> std::io::Result<()> {
         let requirement = input.safeguards.requirement();
         if requirement != self.saved {
             let path = input.config.data_directory.join(REQUIREMENT_FILE);
             disk.replace_small_file(&path, requirement.encode().as_bytes()).await?;
             self.saved = requirement;
+        }
+        if let Some(new) = key.filter(|_| key != self.saved_key) {
+            disk.replace_small_file(&input.config.data_directory.join(CursorKey::FILE), &new.0).await?;
+            self.saved_key = key;
         }
         Ok(())
     }

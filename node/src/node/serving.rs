@@ -11,6 +11,7 @@ use krita_node_replica::replication::health_monitor::HealthMonitor;
 use krita_node_replica::replication::stall_monitor::StallMonitor;
 use krita_node_replica::storage::size_sampler::sample_sizes;
 use krita_proto::condition;
+use krita_proto::feature::Feature;
 use krita_runtime::TaskClass;
 
 use crate::cluster::groups::ShardGroups;
@@ -22,6 +23,7 @@ use crate::cluster::rate_reports::RateReporter;
 use crate::cluster::rebuild_check::RebuildCheck;
 use crate::cluster::refresh::MembershipRefresher;
 use crate::cluster::reports::Reporter;
+use crate::cluster::requirements::saved_cursor_key;
 use crate::core::Core;
 use crate::expiry::return_postponed_reads;
 use crate::quotas::{Meter, collect_usage};
@@ -69,6 +71,9 @@ impl Core {
         let (logs, shards) = (serving.logs.len(), serving.replicas.len());
         tracing::info!(core = self.runtime.core().0, logs, shards, "serving");
         self.repair.lost_writes.load_positions().await;
+        let saved = saved_cursor_key(&self.runtime, self.node.input()).await;
+        let is_required = cluster.genesis.feature >= Feature::DefaultProtections.version();
+        self.authorizer.start_cursors(saved, is_required);
         self.peers.begin(&serving.cluster);
         self.replicas.start_serving(serving);
         // The configuration may have changed while the logs were opened, and a peer may have reported a shorter

@@ -22,11 +22,15 @@ use crate::requests::backend::CoreBackend;
 /// Serves an authorized request in a task of its own, until the front end abandons it.
 pub(super) fn serve(core: &Rc<Core>, request: v1::Watch, receipts: Receipts, responder: Responder) {
     let Some(cluster) = core.replicas.cluster() else { return responder.fail(&core.replicas.not_serving()) };
+    let cursor_key = match core.authorizer.cursor_key() {
+        Ok(key) => key,
+        Err(failure) => return responder.fail(&failure),
+    };
     let cluster = ClusterInfo {
         id: cluster.record.cluster_id,
         log_time_ms: core.clock.now_ms(),
         tags_since_ms: cluster.state.tag_switch.since_ms,
-        cursor_key: cluster.state.cursor_key,
+        cursor_key,
     };
     let owned = core.clone();
     core.runtime.spawn(TaskClass::Foreground, "watch", async move {

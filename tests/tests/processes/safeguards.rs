@@ -141,8 +141,8 @@ fn overwritten_master_key_is_reported_everywhere_and_a_rotation_needs_no_restart
 fn source_of_the_master_key_changes_without_a_restart() {
     let site = Site::start(&[ENCRYPTED]);
     let backup = format!("backup create {}", site.file(1, "backups").display());
-    let is_refused = || site.control(&backup).stderr.contains("require_encryption").then_some(());
-    wait_until("the cluster requires encryption without being told to", WAIT_MAX, is_refused).unwrap();
+    let first = site.control(&backup);
+    assert!(first.stderr.contains("require_encryption"), "{first:?}");
     let other = site.file(1, "other.key");
     fs::write(&other, format!("{:064x}\n", 7)).unwrap();
     let command = |file: &PathBuf| format!("encryption_key_command: cat {}\n", file.display());

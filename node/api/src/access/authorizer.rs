@@ -62,6 +62,8 @@ pub struct Authorizer {
     has_rates: Cell<bool>,
     /// Whether the cluster is a standby that hides its incomplete data even from admins.
     hides_keys: Cell<bool>,
+    /// The key for cursors while the metadata has none; see [`Self::start_cursors`].
+    early_cursor_key: RefCell<Result<Option<CursorKey>, Failure>>,
 }
 
 impl Authorizer {
@@ -77,6 +79,7 @@ impl Authorizer {
             jwts: RefCell::default(),
             has_rates: Cell::new(false),
             hides_keys: Cell::new(false),
+            early_cursor_key: RefCell::new(Ok(None)),
         }
     }
 
@@ -112,9 +115,20 @@ impl Authorizer {
         }
     }
 
-    /// The key that encrypts cursors, once the cluster has one.
-    pub fn cursor_key(&self) -> Option<CursorKey> {
-        self.state.borrow().as_ref()?.cursor_key
+    /// Sets the node's `saved` copy of the key for cursors. `is_required` if the cluster has never issued plain ones.
+    pub fn start_cursors(&self, saved: Option<CursorKey>, is_required: bool) {
+        *self.early_cursor_key.borrow_mut() = match saved {
+            None if is_required => Err(Failure::not_ready("this node does not have the key for cursors yet")),
+            saved => Ok(saved),
+        };
+    }
+
+    /// The key that encrypts cursors. `None` during an upgrade, and `NotReady` until a new cluster has its key.
+    pub fn cursor_key(&self) -> Result<Option<CursorKey>, Failure> {
+        match self.state.borrow().as_ref().and_then(|state| state.cursor_key) {
+            Some(key) => Ok(Some(key)),
+            None => self.early_cursor_key.borrow().clone(),
+        }
     }
 
     /// Whether a client without a token is rejected.
@@ -455,6 +469,22 @@ mod tests {
         let authorizer = authorizer();
         let caller = authorizer.authenticate(token).unwrap();
         code(authorizer.authorize(&caller, &mut shard_request(message)))
+    }
+
+    #[test]
+    fn cursors_of_a_new_or_restarted_node_are_never_plain() {
+        let (authorizer, key) = (Authorizer::new(None, || 0), CursorKey([1; 64]));
+        authorizer.start_cursors(None, false);
+        assert_eq!(authorizer.cursor_key().unwrap(), None);
+        authorizer.start_cursors(Some(key), false);
+        assert_eq!(authorizer.cursor_key().unwrap(), Some(key));
+        authorizer.start_cursors(None, true);
+        let mut state = crate::access::testing::state_with_tokens(&[]);
+        authorizer.follow(&state);
+        assert_eq!(authorizer.cursor_key().unwrap_err().code, ErrorCode::NotReady);
+        Arc::make_mut(&mut state).cursor_key = Some(key);
+        authorizer.follow(&state);
+        assert_eq!(authorizer.cursor_key().unwrap(), Some(key));
     }
 
     #[test]

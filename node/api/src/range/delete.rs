@@ -102,7 +102,7 @@ impl RangeDelete {
         Ok(Self {
             range,
             position: position.to_owned(),
-            cursor_key: authorizer.cursor_key(),
+            cursor_key: authorizer.cursor_key()?,
             bound,
             queues,
             tenant: caller.tenant(),

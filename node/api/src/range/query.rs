@@ -152,7 +152,7 @@ impl ClientQuery {
             ..Default::default()
         };
         let cursor =
-            CursorCodec::new(query.direction, &identity.encode_to_vec()).sealed(authorizer.cursor_key());
+            CursorCodec::new(query.direction, &identity.encode_to_vec()).sealed(authorizer.cursor_key()?);
         let (position, in_cursor) = count_cursor::split(&wire.cursor)?;
         let (start, cursor_terms) = match cursor.decode(position) {
             Ok(start) => {
