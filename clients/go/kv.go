@@ -154,7 +154,7 @@ func (c *Client) PutJSON(ctx context.Context, key string, value any, opts ...Opt
 		if errors.Is(err, ErrNotFound) {
 			err = nil
 		}
-		if err = cmp.Or(err, checkReplaceable(stored, value, data)); err != nil {
+		if err = cmp.Or(err, checkReplaceable(stored, value)); err != nil {
 			return 0, err
 		}
 	}

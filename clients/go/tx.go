@@ -118,7 +118,7 @@ func (tx *Tx) PutJSON(key string, value any, opts ...Option) {
 	if encodeErr == nil && isOutdated(value) {
 		var stored []Entry
 		if stored, encodeErr = tx.GetMany(key); encodeErr == nil {
-			encodeErr = checkReplaceable(stored[0], value, data)
+			encodeErr = checkReplaceable(stored[0], value)
 		}
 	}
 	o, err := collect(opts, optCondition, optTTL, optKeepTTL)

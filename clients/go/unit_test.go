@@ -151,15 +151,43 @@ func TestTokenLoadWithoutDeadlineTimesOut(t *testing.T) {
 	is(t, err, context.DeadlineExceeded)
 }
 
+// ownJSON has an alias, a computed member, and members that it omits while they are empty.
+type ownJSON struct {
+	Count int   `json:"count,omitempty"`
+	Tags  []any `json:"tags,omitempty"`
+}
+
+func (o *ownJSON) UnmarshalJSON(data []byte) error {
+	return json.Unmarshal(data, &struct{ Count, Number, Tags any }{&o.Count, &o.Count, &o.Tags})
+}
+
+func (o *ownJSON) MarshalJSON() ([]byte, error) {
+	type plain ownJSON
+	return json.Marshal(struct {
+		*plain
+		Double int
+	}{(*plain)(o), 2 * o.Count})
+}
+
+func TestTypeWithItsOwnJSONMethodsLosesNothing(t *testing.T) {
+	var read struct{ Lines []ownJSON }
+	for _, line := range []string{`{"count":0,"tags":[]}`, `{"number":2}`, `{"count":1,"double":7}`, `{"added":0}`} {
+		stored := Entry{Value: Value(`{"lines":[` + line + `]}`)}
+		is(t, stored.Value.JSON(&read), nil)
+		equal(t, isOutdated(read), line == `{"added":0}`)
+		equal(t, checkReplaceable(stored, read) != nil, line == `{"added":0}`)
+	}
+}
+
 func TestJSONWritesLoseNothing(t *testing.T) {
 	type book struct{ Stock int }
 	var read book
 	stored := Entry{Key: "k", Value: Value(`{"stock":1,"price":5}`)}
 	is(t, stored.Value.JSON(&read), nil)
 	equal(t, read.Stock == 1 && isOutdated(read), true)
-	is(t, checkReplaceable(stored, &read, Value(`{"Stock":2}`)), ErrInvalidArgument)
+	is(t, checkReplaceable(stored, &read), ErrInvalidArgument)
 	for _, replaceable := range []string{"", "text", `{"stock":1}`} {
-		is(t, checkReplaceable(Entry{Value: Value(replaceable)}, read, Value(`{"Stock":2}`)), nil)
+		is(t, checkReplaceable(Entry{Value: Value(replaceable)}, read), nil)
 	}
 	_, err := encodeJSON("\xff")
 	is(t, err, ErrInvalidArgument)

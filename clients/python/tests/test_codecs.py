@@ -11,6 +11,7 @@ from uuid import UUID
 
 import pytest
 from kritaclient import Data, DecodeError, Json, MessagePack, Protobuf, RequestError
+from kritaclient._fidelity import unknown_members
 from typing_extensions import NotRequired
 
 
@@ -156,6 +157,34 @@ def test_a_pydantic_model_stores_decimals_as_numbers() -> None:
     assert repr(codec.decode(codec.encode(order))) == repr(order)
     with pytest.raises(DecodeError):
         codec.decode(b"{}")
+
+
+@dataclass(frozen=True)
+class Tag:
+    name: str
+
+
+@dataclass
+class Post:
+    words: list[str]
+    length: int = field(init=False, default=0)
+    views: int = field(init=False, default=0)
+    tags: set[Tag] = field(init=False, default_factory=set)
+
+    def __post_init__(self) -> None:
+        self.length = len(self.words)
+
+
+def test_field_without_init_keeps_its_stored_value_unless_it_is_computed() -> None:
+    codec = Json(Post)
+    post = codec.decode(b'{"words":[],"length":9,"views":7,"tags":[{"name":"a"}]}')
+    assert (post.length, post.views, post.tags) == (0, 7, {Tag("a")})
+
+
+def test_unknown_members_are_found_in_sets() -> None:
+    stored = [{"name": "a"}, {"name": "b", "added": 1}]
+    assert list(unknown_members(stored, {Tag("a"), Tag("b")})) == ["value[1].added"]
+    assert list(unknown_members([[1, stored]], {(1, frozenset([Tag("a"), Tag("b")]))})) == ["value[0][1][1].added"]
 
 
 def test_protobuf_round_trips() -> None:

@@ -26,8 +26,12 @@ pub trait Codec {
     /// Parses stored bytes, which any client may have written.
     fn decode(&self, bytes: &[u8]) -> Result<Self::Value, CodecError>;
 
-    /// Names a part of `bytes` that `decoded`, which was parsed from them, lacks. A put that would lose it fails.
-    fn ignored(&self, _bytes: &[u8], _decoded: &Self::Value) -> Option<String> {
+    /// Names a part of `bytes` that a decoded value lacks. A put that would lose it fails. `decoded` is that value, if
+    /// the caller has it. There is no `self`, because a commit calls this after the codec may have been dropped.
+    fn ignored(_bytes: &[u8], _decoded: Option<&Self::Value>) -> Option<String>
+    where
+        Self: Sized,
+    {
         None
     }
 }
@@ -67,7 +71,10 @@ impl<T: Serialize + DeserializeOwned> Codec for Json<T> {
         Ok(serde_json::from_slice(bytes)?)
     }
 
-    fn ignored(&self, bytes: &[u8], decoded: &T) -> Option<String> {
+    fn ignored(bytes: &[u8], decoded: Option<&T>) -> Option<String> {
+        let Some(decoded) = decoded else {
+            return Self::ignored(bytes, Some(&Self::new().decode(bytes).ok()?));
+        };
         let known = serde_json::to_vec(decoded).ok().filter(|known| known != bytes)?;
         let stored: Value = serde_json::from_slice(bytes).ok()?;
         let missing = missing_members(&stored, &serde_json::from_slice(&known).ok()?, "");
@@ -133,8 +140,9 @@ impl<M: prost::Message + Default> Codec for Protobuf<M> {
         Ok(M::decode(bytes)?)
     }
 
-    fn ignored(&self, bytes: &[u8], decoded: &M) -> Option<String> {
-        (decoded.encoded_len() < bytes.len()).then(|| "an unknown field".to_owned())
+    fn ignored(bytes: &[u8], decoded: Option<&M>) -> Option<String> {
+        let known = decoded.map(M::encoded_len).or_else(|| Some(M::decode(bytes).ok()?.encoded_len()))?;
+        (known < bytes.len()).then(|| "an unknown field".to_owned())
     }
 }
 

@@ -49,6 +49,16 @@ fn only_untyped_scans_and_exports_return_jobs() {
     assert_eq!(ids(orders.scan(two()).map(Result::unwrap).collect()), ["a", "~b"]);
     assert_eq!(ids(client.transact(|t| orders.in_transaction(t).scan(two())).unwrap()), ["a", "~b"]);
 
+    // A type that has ignored a member cannot replace it, even in a transaction that has not read the key.
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Outdated {}
+    let outdated = client.typed("newer/", Json::<Outdated>::new());
+    client.put("newer/k", r#"{"added":1}"#).unwrap();
+    let read = outdated.get("k").unwrap().expect("the key exists").value;
+    let put = |key| client.transact(|t| outdated.in_transaction(t).put(key, &read));
+    assert!(matches!(put("k"), Err(kritaclient::Error::Codec(_))) && put("absent").is_ok());
+    assert_eq!(client.get("newer/k").unwrap().expect("the key exists").value, r#"{"added":1}"#);
+
     // The commit validates a reverse scan against all keys, and repeats a count without the jobs.
     let seen = client.transact(|t| {
         t.put("other", "");

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import typing
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Set
 from decimal import Decimal
-from typing import Any
+from types import GenericAlias
+from typing import Any, Union
 
 from ._json import is_pydantic_model, stored_fields
+from .errors import DecodeError
 
 
 def members_of(value: Any) -> dict[str, Any] | None:  # noqa: ANN401
@@ -25,6 +28,12 @@ def unknown_members(stored: object, decoded: Any, path: str = "value") -> Iterat
     """Returns the paths of the members of parsed JSON that the object which was built from it lacks."""
     if getattr(decoded, "__pydantic_root_model__", False):
         decoded = decoded.root
+    if isinstance(decoded, Set) and isinstance(stored, list) and any(isinstance(it, (dict, list)) for it in stored):
+        from ._hints import build  # noqa: PLC0415 (that module imports this one)
+
+        # A set has lost the order that pairs its elements with the stored ones, so they are built again as a list.
+        with contextlib.suppress(DecodeError, TypeError):
+            decoded = build(_hint_of(decoded), stored)
     if isinstance(stored, list) and isinstance(decoded, (list, tuple)) and stored is not decoded:
         for index, (element, built) in enumerate(zip(stored, decoded, strict=False)):
             yield from unknown_members(element, built, f"{path}[{index}]")
@@ -38,6 +47,14 @@ def unknown_members(stored: object, decoded: Any, path: str = "value") -> Iterat
                 yield f"{path}.{name}"
             elif isinstance(member, (dict, list)):
                 yield from unknown_members(member, known.get(name), f"{path}.{name}")
+
+
+def _hint_of(value: object) -> Any:  # noqa: ANN401
+    """Returns the type of a hashable value, with lists in the place of its sets."""
+    if not isinstance(value, (tuple, Set)):
+        return type(value)
+    hints = tuple(map(_hint_of, value))
+    return GenericAlias(tuple, hints) if isinstance(value, tuple) else GenericAlias(list, Union[hints or Any])  # noqa: UP007
 
 
 def differences(written: Any, read: Any, hint: object, path: str = "value") -> Iterator[str]:  # noqa: ANN401

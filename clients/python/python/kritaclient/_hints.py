@@ -137,7 +137,7 @@ def _patched_members(kind: Any, names: Iterable[str]) -> dict[str, tuple[object,
         }
     if dataclasses.is_dataclass(origin):
         hints, required = _members_of(typing.get_origin(kind) or kind)
-        fields = [field for field in dataclasses.fields(origin) if field.init]
+        fields = dataclasses.fields(origin)
         return {it.name: (hints[it.name], it.name not in required and it.default is not None) for it in fields}
     if hasattr(origin, "__required_keys__"):
         return {name: (hint, False) for name, hint in _members_of(origin)[0].items()}
@@ -220,12 +220,28 @@ def _record(kind: Any, value: Any, path: str) -> object:  # noqa: ANN401
     for name, hint in hints.items():
         if name in value:
             members[name] = build(hint, value[name], f"{path}.{name}")
-    return _checked(lambda: kind(**members), path)
+    fields = dataclasses.fields(kind) if dataclasses.is_dataclass(kind) else ()
+    later = {field: members.pop(field.name) for field in fields if not field.init and field.name in members}
+    built = _checked(lambda: kind(**members), path)
+    for field, member in later.items():
+        if not _is_computed(built, field):
+            object.__setattr__(built, field.name, member)
+    return built
+
+
+def _is_computed(built: object, field: dataclasses.Field[Any]) -> bool:
+    """Whether ``__post_init__`` has set a field with ``init=False``. Its stored value may then be out of date."""
+    if not hasattr(built, "__post_init__"):
+        return False
+    if field.default_factory is dataclasses.MISSING and not hasattr(built, "__slots__"):
+        return field.name in vars(built)
+    default = field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
+    return bool(getattr(built, field.name, dataclasses.MISSING) != default)
 
 
 @lru_cache(maxsize=1024)
 def _members_of(kind: Any) -> tuple[dict[str, Any], frozenset[str]]:  # noqa: ANN401
-    """Returns the type of each argument of the class, and the names of those without a default."""
+    """Returns the type of each field of the class, and the names of the arguments without a default."""
     hints = typing.get_type_hints(kind, localns={kind.__name__: kind})
     if not dataclasses.is_dataclass(kind):
         # With postponed annotations, __required_keys__ overlooks Required and NotRequired.
@@ -235,7 +251,7 @@ def _members_of(kind: Any) -> tuple[dict[str, Any], frozenset[str]]:  # noqa: AN
         return hints, frozenset(required | {name for name, mark in marks.items() if mark == "Required"})
     fields = [field for field in dataclasses.fields(kind) if field.init]
     required = {field.name for field in fields if field.default is field.default_factory is dataclasses.MISSING}
-    return {field.name: hints[field.name] for field in fields}, frozenset(required)
+    return {field.name: hints[field.name] for field in dataclasses.fields(kind)}, frozenset(required)
 
 
 def _qualifier_of(hint: object) -> str | None:

@@ -9,7 +9,7 @@ use crate::codec::Codec;
 use crate::error::Result;
 use crate::expiry::Expiry;
 use crate::query::{Query, QueryPage};
-use crate::typed::{Decoded, Typed, TypedChange, TypedItem, is_of_queue};
+use crate::typed::{Decoded, Keyspace, Typed, TypedChange, TypedItem, is_of_queue};
 use crate::types::{Condition, Deleted, ScanOptions, WriteOptions, Written};
 use crate::watch::WatchOptions;
 
@@ -43,7 +43,7 @@ impl<C: Codec> Typed<Client, C> {
         let (key, value) = self.keys.encode(key.as_ref(), value)?;
         if self.keys.must_check(&options.condition) {
             let current = self.store.get_record(key.clone())?;
-            self.keys.check_replaceable(&key, current)?;
+            Keyspace::<C>::check_replaceable(&key, current)?;
         }
         self.store.put_expiring_with(key, value, expiry, options)
     }

@@ -31,19 +31,22 @@ use crate::types::{
     Add, BatchOperation, Condition, Entry, Operation, Patch, ReadOptions, ScanOptions, ScannedRange,
 };
 
+/// Decides whether a put may replace a key's stored record.
+type PutCheck = fn(&[u8], Option<Record>) -> Result<()>;
+
 /// One attempt of a transaction; see [`Client::transact`].
 ///
 /// Writes are buffered until the commit, so [`Client::transact`] returns their errors.
 #[derive(Debug)]
 pub struct Transaction {
     attempt: TransactionAttempt,
-    /// What typed queries and unvalidated reads have returned. The attempt does not keep those records.
-    pub(crate) shown: BTreeMap<Bytes, Record>,
+    /// The typed puts of keys that the attempt has not read. A put is not async, so they are checked at the end.
+    unchecked: BTreeMap<Bytes, PutCheck>,
 }
 
 impl Transaction {
     fn of(attempt: TransactionAttempt) -> Self {
-        Self { attempt, shown: BTreeMap::new() }
+        Self { attempt, unchecked: BTreeMap::new() }
     }
 
     /// Reads a key, including this transaction's own writes. Returns `None` if it does not exist.
@@ -53,7 +56,24 @@ impl Transaction {
 
     /// Returns a key's record if this attempt has read or written it.
     pub(crate) fn seen(&self, key: &Bytes) -> Option<Record> {
-        self.attempt.with_attempt(|attempt| attempt.peek(key, self.shown.get(key))).ok()?.ok()?
+        self.attempt.with_attempt(|attempt| attempt.peek(key, None)).ok()?.ok()?
+    }
+
+    /// Runs `check` before the commit, unless this attempt already knows the key, for example by having deleted it.
+    pub(crate) fn check_later(&mut self, key: &Bytes, check: PutCheck) {
+        let missing = self.attempt.with_attempt(|attempt| attempt.missing(std::slice::from_ref(key)));
+        self.unchecked.extend(missing.into_iter().flatten().map(|key| (key, check)));
+    }
+
+    async fn check_puts(&self) -> Result<()> {
+        // A key that was deleted after its put needs no check.
+        let keys: Vec<Bytes> =
+            self.unchecked.keys().filter(|key| self.seen(key).is_some()).cloned().collect();
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let (records, _) = Box::pin(self.attempt.before_deadline(self.attempt.read_keys(&keys))).await?;
+        keys.iter().zip(records).try_for_each(|(key, record)| self.unchecked[key](key, record))
     }
 
     /// Like [`Transaction::get`], with the key's version and deadline. This transaction's own writes have neither yet.
@@ -265,8 +285,16 @@ impl Transaction {
 
     /// Ends this attempt with its function's `result`. Returns the next attempt, or `None` if the result is final.
     pub(crate) fn finish<T>(self, result: &Result<T>) -> impl Future<Output = Result<Option<Self>>> + use<T> {
-        let outcome = if result.is_ok() { FunctionOutcome::Returned } else { FunctionOutcome::Failed };
-        async move { Ok(self.attempt.finish(outcome).await?.map(Self::of)) }
+        let has_returned = result.is_ok();
+        async move {
+            let checked = if has_returned { self.check_puts().await } else { Ok(()) };
+            let commits = has_returned && checked.is_ok();
+            let outcome = if commits { FunctionOutcome::Returned } else { FunctionOutcome::Failed };
+            match self.attempt.finish(outcome).await? {
+                Some(next) => Ok(Some(Self::of(next))),
+                None => checked.map(|()| None),
+            }
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use futures_core::Stream;
 use krita_json::Aggregation;
 use krita_proto::queue_keys::is_queue_key;
 
-use super::{Decoded, Typed, TypedChange, TypedItem, is_of_queue};
+use super::{Decoded, Keyspace, Typed, TypedChange, TypedItem, is_of_queue};
 use crate::aggregate::Aggregates;
 use crate::client::Client;
 use crate::client::query::QueryResults;
@@ -53,7 +53,7 @@ impl<C: Codec> Typed<Client, C> {
         let (key, value) = self.keys.encode(key.as_ref(), value)?;
         if self.keys.must_check(&options.condition) {
             let current = self.store.get_record(key.clone()).await?;
-            self.keys.check_replaceable(&key, current)?;
+            Keyspace::<C>::check_replaceable(&key, current)?;
         }
         self.store.put_expiring_with(key, value, expiry, options).await
     }
@@ -140,7 +140,6 @@ impl<C: Codec> Typed<&mut Transaction, C> {
     pub async fn get_unvalidated(&mut self, key: impl AsRef<[u8]>) -> Result<Option<TypedItem<C::Value>>> {
         let key = self.key(key);
         let record = self.store.attempt().get_many_unvalidated(vec![key.clone()]).await?.remove(0);
-        self.store.shown.extend(record.clone().map(|record| (key.clone(), record)));
         self.keys.found(key, record)
     }
 
@@ -170,7 +169,6 @@ impl<C: Codec> Typed<&mut Transaction, C> {
     /// See [`Transaction::query`].
     pub async fn query(&mut self, query: Query) -> Result<Vec<TypedItem<C::Value>>> {
         let items = self.store.query_records(self.keys.query(query)).await?;
-        self.store.shown.extend(items.iter().cloned());
         self.keys.items(items)
     }
 
@@ -202,7 +200,12 @@ impl<C: Codec> Typed<&mut Transaction, C> {
         condition: Condition,
     ) -> Result<()> {
         let (key, value) = self.keys.encode(key.as_ref(), value)?;
-        self.keys.check_replaceable(&key, self.store.seen(&key))?;
+        match self.store.seen(&key) {
+            None if self.keys.must_check(&condition) => {
+                self.store.check_later(&key, Keyspace::<C>::check_replaceable);
+            }
+            seen => Keyspace::<C>::check_replaceable(&key, seen)?,
+        }
         self.store.put_expiring_if(key, value, expiry, condition);
         Ok(())
     }

@@ -190,13 +190,13 @@ impl<C: Codec> Keyspace<C> {
             .codec
             .decode(&value)
             .map_err(|error| failed(format!("it could not be read back: {error}")))?;
-        match self.codec.ignored(&value, &read) {
+        match C::ignored(&value, Some(&read)) {
             Some(part) => Err(failed(format!("it could not be read back: a read ignores {part}"))),
             None => Ok((key, value)),
         }
     }
 
-    /// Whether a put outside a transaction must read the stored value for [`Self::check_replaceable`].
+    /// Whether a put must read the stored value for [`Self::check_replaceable`].
     pub(crate) fn must_check(&self, condition: &Condition) -> bool {
         *condition != Condition::IfVersion(0) && (*condition != Condition::None || self.is_outdated())
     }
@@ -206,10 +206,8 @@ impl<C: Codec> Keyspace<C> {
     }
 
     /// Fails if a put that replaces `current` would lose a part that the codec ignores.
-    pub(crate) fn check_replaceable(&self, key: &[u8], current: Option<Record>) -> Result<()> {
-        let ignored =
-            |record: Record| self.codec.ignored(&record.value, &self.codec.decode(&record.value).ok()?);
-        let Some(part) = current.and_then(ignored) else { return Ok(()) };
+    pub(crate) fn check_replaceable(key: &[u8], current: Option<Record>) -> Result<()> {
+        let Some(part) = current.and_then(|record| C::ignored(&record.value, None)) else { return Ok(()) };
         let key = key.escape_ascii();
         Err(Error::codec(format!(
             "cannot write \"{key}\": its type lacks {part}; declare that field, or use a patch"
@@ -242,7 +240,7 @@ impl<C: Codec> Keyspace<C> {
 
     fn decode(&self, key: &[u8], value: &[u8]) -> Result<C::Value> {
         let decoded = self.codec.decode(value).map_err(|error| Error::undecodable(key, &error))?;
-        if !self.is_outdated() && self.codec.ignored(value, &decoded).is_some() {
+        if !self.is_outdated() && C::ignored(value, Some(&decoded)).is_some() {
             OUTDATED.write().unwrap_or_else(PoisonError::into_inner).insert(type_name::<C>());
         }
         Ok(decoded)
@@ -307,7 +305,8 @@ mod tests {
         for (stored, is_replaceable) in
             [(r#"{"number":1}"#, true), ("text", true), (r#"{"id":1,"a/b":2}"#, false)]
         {
-            let checked = keys.check_replaceable(b"k", Some(Record::new(stored.into(), 1)));
+            let checked =
+                Keyspace::<Json<Event>>::check_replaceable(b"k", Some(Record::new(stored.into(), 1)));
             assert_eq!(checked.is_ok(), is_replaceable, "{stored}");
         }
         assert!(!keys.must_check(&Condition::None));
