@@ -92,15 +92,18 @@ pub fn put(client: &Client, pairs: Vec<(Bytes, Bytes, Expiry)>, on_timeout: OnTi
         .map_or(Ok(()), |error| Err(with_locked_key(client, keys, with_duplicate_key(error))))
 }
 
-/// Like [`put`], but leaves existing keys alone. Returns false if some pair may not have been written for that reason.
-pub fn create(
+/// Like [`put`], but only where a key has `version(key)`, or is absent for 0. Returns false if some pair may not have
+/// been written for that reason.
+pub fn put_if(
     client: &Client,
     pairs: Vec<(Bytes, Bytes, Expiry)>,
+    version: impl Fn(&Bytes) -> u64,
     on_timeout: OnTimeout,
 ) -> Result<bool, Error> {
     let is_complete = Cell::new(true);
     let operation = |(key, value, expiry): (Bytes, Bytes, Expiry)| {
-        BatchOperation::Put(ExpiringPut::new(key, value, expiry).condition(Condition::IfVersion(0)))
+        let condition = Condition::IfVersion(version(&key));
+        BatchOperation::Put(ExpiringPut::new(key, value, expiry).condition(condition))
     };
     let send = |operations: Vec<BatchOperation>| {
         let results = client.run_batch(operations).into_iter().map(|result| {

@@ -8,9 +8,9 @@
 //!
 //! Nothing is lost without a flag: a duplicate key needs `--last-wins`, and replacing a value needs
 //! `--overwrite`. A file is compared with the cluster before its first write, and stdin before each chunk. The puts are
-//! conditional too, except with `--last-wins`, which replaces the import's own keys.
+//! conditional too: on the key's absence, or, with `--last-wins`, on the version at which it held one of the input's rows.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, BufRead, BufReader, Cursor, Read as _};
 use std::path::Path;
@@ -34,7 +34,7 @@ use super::extended_json::ExtendedJson;
 use super::forms::Columns;
 use super::inference::infer;
 use super::lines::Line;
-use super::overwrites::{self, Pairs};
+use super::overwrites::{self, OwnRows, Pairs, Stored};
 use super::rows::Separator;
 use super::sequence::SequenceCheck;
 use super::source::ImportReader;
@@ -72,14 +72,14 @@ pub(super) fn run(
     target: &Target,
     print: &mut Printer<'_>,
 ) -> Result {
-    let only_creates = !overwrite && !columns.last_wins;
     if file == Path::new("-") {
         if again.resume {
             return Err(Failure::Usage("--resume needs a file: stdin cannot be read twice".to_owned()));
         }
         let mut import = Import {
             checks_chunks: !overwrite,
-            ..Import::new(target.client()?, target.on_timeout(), only_creates)
+            records_rows: !overwrite && columns.last_wins,
+            ..Import::new(target.client()?, target.on_timeout(), overwrite)
         };
         let mut source = open_stdin(columns)?;
         let mut order = source.order();
@@ -121,12 +121,12 @@ pub(super) fn run(
     let columns = with_inferred_types(BufReader::new(open(file)?), columns, &name);
     let source = || ImportReader::open(BufReader::new(open(file)?), &columns, &name);
     let found = check_and_warn(source()?, Some(Progress::of_bytes("checking", bytes)))?;
-    let (mut import, mut rest) = (Import::new(client, target.on_timeout(), only_creates), source()?);
+    let (mut import, mut rest) = (Import::new(client, target.on_timeout(), overwrite), source()?);
     import.skip_imported(&state, &mut rest, &name)?;
     // Conditional puts protect the rest of a resumed import by themselves.
     if !overwrite && (!again.resume || columns.last_wins) {
         let resumed_at = again.resume.then_some(state.offset);
-        overwrites::check_file(client, source, columns.last_wins, resumed_at, state.keys)?;
+        import.own = overwrites::check_file(client, source()?, columns.last_wins, resumed_at, state.keys)?;
     }
     import.put_file(&mut rest, state, &state_file, &name)?;
     if import.keys != found.pairs {
@@ -268,8 +268,6 @@ fn check_and_warn(mut source: ImportReader<'_>, progress: Option<Progress>) -> R
 #[derive(Default)]
 struct Chunk {
     pairs: Pairs,
-    /// The keys that an earlier chunk has written.
-    repeated: BTreeSet<Bytes>,
     /// The number of input lines, including duplicate keys.
     lines: u64,
     bytes: usize,
@@ -297,8 +295,11 @@ struct Import<'c> {
     on_timeout: OnTimeout,
     /// Whether each chunk is checked for values that it would replace.
     checks_chunks: bool,
-    /// Whether each put requires that its key does not exist.
-    only_creates: bool,
+    /// Whether the puts are unconditional.
+    overwrite: bool,
+    own: OwnRows,
+    /// Whether each chunk is added to `own`. A file's rows are known in advance.
+    records_rows: bool,
     /// The number of acknowledged pairs, including duplicates and those of earlier attempts.
     keys: u64,
     chunk: Chunk,
@@ -308,12 +309,14 @@ struct Import<'c> {
 }
 
 impl<'c> Import<'c> {
-    fn new(client: &'c Client, on_timeout: OnTimeout, only_creates: bool) -> Self {
+    fn new(client: &'c Client, on_timeout: OnTimeout, overwrite: bool) -> Self {
         Self {
             client,
             on_timeout,
             checks_chunks: false,
-            only_creates,
+            overwrite,
+            own: OwnRows::new(),
+            records_rows: false,
             keys: 0,
             chunk: Chunk::default(),
             counters: Counters::default(),
@@ -400,7 +403,6 @@ impl<'c> Import<'c> {
             }
             let Some(line) = line else { break };
             self.digest.update(source.last());
-            let known_keys = order.keys();
             // Only exports have a header and an end marker. The skipped part of a resumed file has already been
             // validated.
             source.check_order(order, &line, self.keys)?;
@@ -408,9 +410,6 @@ impl<'c> Import<'c> {
             if !source.hold_back(&mut self.counters, &line, self.keys)?
                 && let Line::Pair(key, value, deadline_ms) = line
             {
-                if order.keys() == known_keys && !self.chunk.pairs.contains_key(&key) {
-                    self.chunk.repeated.insert(key.clone());
-                }
                 self.chunk.bytes += key.len() + value.len();
                 self.chunk.pairs.insert(key, (value, deadline_ms));
             }
@@ -425,7 +424,7 @@ impl<'c> Import<'c> {
             )));
         }
         self.counters.check_selected_by(source.exported_prefix()).map_err(Failure::Refused)?;
-        if self.checks_chunks || self.only_creates {
+        if !self.overwrite {
             overwrites::check_counters(self.client, &self.counters, self.keys)?;
         }
         counters::replace(self.client, self.counters.iter(), self.on_timeout).map_err(|error| {
@@ -438,16 +437,19 @@ impl<'c> Import<'c> {
     fn put_chunk(&mut self) -> Result {
         let chunk = std::mem::take(&mut self.chunk);
         let (mut pairs, mut compares) = (chunk.pairs, self.checks_chunks);
+        if self.records_rows {
+            self.own.extend(pairs.iter().map(|(key, state)| overwrites::digest(key, state)));
+        }
         for _ in 0..chunks::ATTEMPTS {
-            if compares {
-                let replaced = overwrites::remove_stored(self.client, &mut pairs)?;
-                overwrites::refuse(replaced.keys().find(|key| !chunk.repeated.contains(*key)), self.keys)?;
-            }
-            if self.write(&pairs)? {
+            let replaced =
+                if compares { overwrites::remove_stored(self.client, &mut pairs)? } else { BTreeMap::new() };
+            let foreign = replaced.iter().find(|(_, stored)| !self.own.contains(&stored.digest));
+            overwrites::refuse(foreign.map(|(key, _)| key), self.keys)?;
+            if self.write(&pairs, &replaced)? {
                 self.keys += chunk.lines;
                 return Ok(());
             }
-            // A key exists. That is harmless only if it has the imported value.
+            // A key exists. That is harmless only if it has an imported value.
             compares = true;
         }
         Err(Failure::Refused(
@@ -456,12 +458,13 @@ impl<'c> Import<'c> {
     }
 
     /// Returns false if a condition may have failed.
-    fn write(&self, pairs: &Pairs) -> Result<bool> {
+    fn write(&self, pairs: &Pairs, replaced: &BTreeMap<Bytes, Stored>) -> Result<bool> {
         let puts =
             pairs.iter().map(|(key, (value, at_ms))| (key.clone(), value.clone(), chunks::expiry_at(*at_ms)));
-        let written = match self.only_creates {
-            true => chunks::create(self.client, puts.collect(), self.on_timeout),
-            false => chunks::put(self.client, puts.collect(), self.on_timeout).map(|()| true),
+        let version = |key: &Bytes| replaced.get(key).map_or(0, |stored| stored.version);
+        let written = match self.overwrite {
+            false => chunks::put_if(self.client, puts.collect(), version, self.on_timeout),
+            true => chunks::put(self.client, puts.collect(), self.on_timeout).map(|()| true),
         };
         written.map_err(|error| {
             let done = match self.keys {

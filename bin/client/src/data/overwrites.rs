@@ -1,7 +1,7 @@
 //! Finds the keys whose stored values an import would replace. A key that already has the imported value and deadline
 //! loses nothing, so an import can be repeated.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use bytes::Bytes;
@@ -18,16 +18,19 @@ use crate::output::shown;
 /// Each key's last value and deadline.
 pub(super) type Pairs = BTreeMap<Bytes, (Bytes, u64)>;
 
+/// The [`digest`]s of the rows that `--last-wins` may replace, because they come from the import itself.
+pub(super) type OwnRows = BTreeSet<u64>;
+
 /// Fails if importing a validated file after the offset `resumed_at` would replace a value. `imported` keys have been
-/// written.
-pub(super) fn check_file<'a>(
+/// written. With `last_wins`, returns the file's rows.
+pub(super) fn check_file(
     client: &Client,
-    open: impl Fn() -> Result<ImportReader<'a>>,
+    mut source: ImportReader<'_>,
     last_wins: bool,
     resumed_at: Option<u64>,
     imported: u64,
-) -> Result {
-    let (mut source, mut pairs, mut bytes) = (open()?, Pairs::new(), 0);
+) -> Result<OwnRows> {
+    let (mut own, mut pairs, mut bytes) = (OwnRows::new(), Pairs::new(), 0);
     let (mut counters, mut replaced) = (Counters::default(), BTreeMap::new());
     // With `last_wins`, a later line can still give a key the value that it has.
     while (last_wins || replaced.is_empty())
@@ -35,11 +38,14 @@ pub(super) fn check_file<'a>(
     {
         if !source.hold_back(&mut counters, &line, 0)?
             && let Line::Pair(key, value, deadline_ms) = line
-            && resumed_at.is_none_or(|offset| source.offset() > offset)
         {
-            replaced.remove(&key);
-            bytes += value.len();
-            pairs.insert(key, (value, deadline_ms));
+            let state = (value, deadline_ms);
+            own.extend(last_wins.then(|| digest(&key, &state)));
+            if resumed_at.is_none_or(|offset| source.offset() > offset) {
+                replaced.remove(&key);
+                bytes += state.0.len();
+                pairs.insert(key, state);
+            }
         }
         if pairs.len() >= CHUNK_KEYS || bytes >= CHUNK_BYTES {
             replaced.extend(remove_stored(client, &mut std::mem::take(&mut pairs))?);
@@ -48,23 +54,14 @@ pub(super) fn check_file<'a>(
     }
     replaced.extend(remove_stored(client, &mut pairs)?);
     // The interrupted import may have written any line of a repeated key, also beyond its saved offset.
-    if resumed_at.is_some() && !replaced.is_empty() {
-        source = open()?;
-        while let Some(line) = source.next(0)? {
-            if let Line::Pair(key, value, deadline_ms) = line
-                && replaced.get(&key) == Some(&digest(&(value, deadline_ms)))
-            {
-                replaced.remove(&key);
-            }
-        }
-    }
+    replaced.retain(|_, stored| resumed_at.is_none() || !own.contains(&stored.digest));
     refuse(replaced.keys().next(), imported)?;
-    check_counters(client, &counters, imported)
+    check_counters(client, &counters, imported).map(|()| own)
 }
 
-/// Stands for a value and its deadline, so that the stored values need not fit in memory.
-fn digest(state: &(Bytes, u64)) -> u64 {
-    BuildHasherDefault::<DefaultHasher>::default().hash_one(state)
+/// Stands for a key with its value and deadline, so that the values need not fit in memory.
+pub(super) fn digest(key: &Bytes, state: &(Bytes, u64)) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one((key, state))
 }
 
 /// Fails if a spread counter exists with other cells. `imported` keys have been written.
@@ -86,8 +83,14 @@ pub(super) fn check_counters(client: &Client, counters: &Counters, imported: u64
     Ok(())
 }
 
-/// Removes the pairs that are already stored, and returns the keys that exist in another state, with its [`digest`].
-pub(super) fn remove_stored(client: &Client, pairs: &mut Pairs) -> Result<BTreeMap<Bytes, u64>> {
+/// The state of a key that an import would replace.
+pub(super) struct Stored {
+    pub(super) digest: u64,
+    pub(super) version: u64,
+}
+
+/// Removes the pairs that are already stored, and returns the keys that exist in another state.
+pub(super) fn remove_stored(client: &Client, pairs: &mut Pairs) -> Result<BTreeMap<Bytes, Stored>> {
     let keys: Vec<Bytes> = pairs.keys().cloned().collect();
     let reads = client.read_records_with(keys.clone(), ReadOptions::default().per_key());
     let mut replaced = BTreeMap::new();
@@ -97,7 +100,8 @@ pub(super) fn remove_stored(client: &Client, pairs: &mut Pairs) -> Result<BTreeM
         if pairs[&key] == stored {
             pairs.remove(&key);
         } else {
-            replaced.insert(key, digest(&stored));
+            let digest = digest(&key, &stored);
+            replaced.insert(key, Stored { digest, version: record.version });
         }
     }
     Ok(replaced)
