@@ -24,8 +24,8 @@
 //!
 //! A cut that arrives after one with a version of at least V **joins** the earliest such cut: it takes the same
 //! position, unless the member has applied a later entry. Only cuts that were probed before that position existed can
-//! join it, so joins cannot hold a write for ever. The attempt fails if it cannot join, if a member has passed V at its
-//! position, or if a hold has timed out.
+//! join it, so joins cannot hold a write indefinitely. The attempt fails if it cannot join, if a member has passed V at
+//! its position, or if a hold has timed out.
 //!
 //! # Correctness
 //!

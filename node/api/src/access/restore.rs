@@ -65,7 +65,7 @@ pub(super) fn admit_while_hidden(
     if reads_keys { Err(incomplete()) } else { Ok(()) }
 }
 
-/// Rejects an attempt to read at one point in time on a standby that hides its keys, whoever has sent it.
+/// Rejects an attempt to read at one point in time on a standby that hides its keys, regardless of the caller.
 pub fn admit_point_in_time(state: Option<&MetaState>) -> Result<(), Failure> {
     if state.is_some_and(|state| state.standby.hides_keys()) { Err(incomplete()) } else { Ok(()) }
 }

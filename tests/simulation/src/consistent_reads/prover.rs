@@ -1,4 +1,4 @@
-//! A reader that asks the leaders for proofs and judges them itself, as a native client does.
+//! A reader that asks the leaders for proofs and validates them itself, as a native client does.
 //!
 //! It sends its requests one after another, and often holds one back until two more writes have ended. To the leaders,
 //! that is a slow link with the worst possible delay.
