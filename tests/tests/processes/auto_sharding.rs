@@ -81,7 +81,7 @@ fn write_until(client: &Client, is_over: &AtomicBool) -> u64 {
 
 fn decommission(cluster: &Cluster, nodes: [u16; 2]) {
     for node in nodes {
-        cluster.control(1, &["node", "decommission", &format!("node{node}"), "--yes"]).expect(0);
+        cluster.control(1, &["node", "decommission", &format!("node{node}"), "--yes", "--no-wait"]).expect(0);
     }
 }
 

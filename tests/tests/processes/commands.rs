@@ -465,6 +465,7 @@ fn invalid_cluster_changes_are_rejected(world: &World) {
         (&["job", "show", "99"], FAILED, "job 99 not found"),
         (&["job", "cancel", "99"], FAILED, "job 99 is not running"),
         (&["shard", "transfer-leader", "99999", "--to", "node1"], FAILED, "no such shard"),
+        (&["shard", "move", "1", "--from", "node1"], USAGE, "--yes"),
         (&["shard", "move", "1", "--from", "node1", "--to", "node1"], FAILED, "two different nodes"),
         (&["shard", "move", "1", "--from", "node1", "--to", "node2"], FAILED, "has a replica of shard 1"),
     ] {

@@ -113,6 +113,8 @@ fn cluster_grows_and_shrinks_under_load_and_kills() {
         }
 
         cluster.control(1, &["node", "decommission", "node4", "--yes"]).expect(0);
+        let members = client.read_cluster(true).unwrap().members;
+        assert!(members.iter().flat_map(|it| &it.node).all(|it| it.node_id != "node4"), "{members:?}");
         let rest = Rest::of(&cluster, 1);
         let begun = wait_until("node5 is decommissioned over REST", LIMIT, || {
             let answer = rest.call("POST", "/v1/nodes/node5/decommission", &[], b"");

@@ -7,11 +7,13 @@ use kritaclient::admin::{SettingRow, all_settings, find_member, member_name, nod
 use kritaclient::blocking::Client;
 use kritaclient::v1::cluster_change::Change;
 use kritaclient::v1::cluster_trial::Change as Trial;
+use kritaclient::v1::meta_job::Kind;
 use kritaclient::{Error, ErrorCode, v1};
 use serde_json::json;
 
+use super::jobs::{self, IsOurs};
 use super::survey::{Survey, listed};
-use super::{NodeArguments, RetireArguments};
+use super::{EmptyArguments, MoveArguments, RetireArguments, Waiting};
 use crate::confirm::Consent;
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
@@ -63,15 +65,20 @@ fn replicas_on(state: &v1::MetaSnapshot, number: u32) -> usize {
     state.shards.iter().skip(1).filter(holds).count()
 }
 
+/// Whether some member lacks a replica of some data shard.
+fn has_spare_node(state: &v1::MetaSnapshot) -> bool {
+    state.shards.iter().skip(1).any(|shard| shard.replica_ids.len() < state.members.len())
+}
+
 /// Drains or decommissions a node.
 pub(super) fn empty(
     target: &Target,
-    arguments: &NodeArguments,
+    EmptyArguments { node: arguments, waiting }: &EmptyArguments,
     how: Emptying,
     print: &mut Printer<'_>,
 ) -> Result {
     let client = target.client()?;
-    let state = client.read_cluster(false)?;
+    let state = client.read_cluster(true)?;
     let number = number_of(&state, &arguments.node)?;
     let (name, replicas, verb) = (member_name(&state, number), replicas_on(&state, number), how.name());
     if arguments.consent.dry_run {
@@ -86,7 +93,16 @@ pub(super) fn empty(
         Emptying::Drain => Change::Drain(number),
         Emptying::Decommission => Change::Decommission(number),
     };
-    submit_change(client, change, &format!("{verb} {name}"), print)
+    // Such a drain is useful, because it moves the leaderships, but its job lasts until a node is added.
+    let is_endless = how == Emptying::Drain && !has_spare_node(&state);
+    if is_endless && !waiting.no_wait {
+        note::say(format_args!(
+            "warning: no node can take the replicas of {name}, so this does not wait for them"
+        ));
+    }
+    let is_ours = |kind: &Kind| matches!(kind, Kind::Drain(it) | Kind::Decommission(it) if *it == number);
+    let awaited = (!waiting.no_wait && !is_endless).then_some::<IsOurs<'_>>(&is_ours);
+    submit_job(client, change, &format!("{verb} {name}"), awaited, print)
 }
 
 /// Removes a node whose data is permanently lost.
@@ -141,9 +157,7 @@ pub(super) fn recommission(target: &Target, node: &str, print: &mut Printer<'_>)
 /// Moves a replica, or adds or removes one.
 pub(super) fn move_replica(
     target: &Target,
-    shard: u32,
-    from: Option<&str>,
-    to: Option<&str>,
+    MoveArguments { shard, from, to, consent, waiting }: &MoveArguments,
     print: &mut Printer<'_>,
 ) -> Result {
     let client = target.client()?;
@@ -152,9 +166,28 @@ pub(super) fn move_replica(
         Some(named) => number_of(&state, named),
         None => Ok(0),
     };
-    let (from_node, to_node) = (number(from)?, number(to)?);
-    let change = Change::Move(v1::ClusterMove { shard, from_node, to_node });
-    submit_change(client, change, &format!("move shard {shard}"), print)
+    let (from_node, to_node) = (number(from.as_deref())?, number(to.as_deref())?);
+    let change = v1::ClusterMove { shard: *shard, from_node, to_node };
+    let what = match to {
+        Some(_) => format!("move shard {shard}"),
+        None => format!("remove the replica of shard {shard} from {}", member_name(&state, from_node)),
+    };
+    if consent.dry_run {
+        dry_run_change(client, Trial::Move(change))?;
+        return Ok(print
+            .result(|out| writeln!(out, "would {what}"), || json!({ "dry_run": true, "would": what }))?);
+    }
+    if to.is_none() {
+        consent.ask(&what)?;
+    }
+    let is_ours = |kind: &Kind| matches!(kind, Kind::Change(it) if it.shard == *shard);
+    submit_job(
+        client,
+        Change::Move(change),
+        &what,
+        (!waiting.no_wait).then_some::<IsOurs<'_>>(&is_ours),
+        print,
+    )
 }
 
 /// Transfers a shard's leadership to a node.
@@ -168,10 +201,24 @@ pub(super) fn transfer_leader(target: &Target, shard: u32, to: &str, print: &mut
 
 /// Submits a change, and prints its result or its job number.
 pub(super) fn submit_change(client: &Client, change: Change, what: &str, print: &mut Printer<'_>) -> Result {
+    submit_job(client, change, what, None, print)
+}
+
+/// Like [`submit_change`], and waits for the `awaited` jobs. A repeated command gets no job number to wait for.
+fn submit_job(
+    client: &Client,
+    change: Change,
+    what: &str,
+    awaited: Option<IsOurs<'_>>,
+    print: &mut Printer<'_>,
+) -> Result {
     let reply = await_change(client, &change)?;
     show_warnings(&reply);
+    if let Some(is_ours) = awaited {
+        jobs::follow(client, reply.job, is_ours)?;
+    }
     Ok(print.result(
-        |out| match (reply.changed, reply.job) {
+        |out| match (reply.changed, if awaited.is_none() { reply.job } else { 0 }) {
             (false, _) => writeln!(out, "{what}: it is so already"),
             (true, 0) => writeln!(out, "{what}: done"),
             (true, job) => {
@@ -235,10 +282,14 @@ fn await_change(client: &Client, change: &Change) -> Result<v1::ClusterChangeRep
     }
 }
 
-/// Plans a rebalance, and starts it unless this is a dry run.
-pub(super) fn rebalance(target: &Target, dry_run: bool, print: &mut Printer<'_>) -> Result {
-    let change = Change::Rebalance(v1::ClusterRebalance { dry_run });
-    let reply = target.client()?.change_cluster(change)?;
+/// Plans a rebalance, and runs it unless this is a dry run.
+pub(super) fn rebalance(target: &Target, dry_run: bool, waiting: Waiting, print: &mut Printer<'_>) -> Result {
+    let client = target.client()?;
+    let reply = client.change_cluster(Change::Rebalance(v1::ClusterRebalance { dry_run }))?;
+    if reply.changed && !waiting.no_wait {
+        // The reply does not name all of its jobs, so this waits for all moves that are running now.
+        jobs::follow(client, reply.job, &|kind| matches!(kind, Kind::Change(_)))?;
+    }
     Ok(print.result(
         |out| {
             let verb = if dry_run { "would begin" } else { "began" };
@@ -375,6 +426,16 @@ mod tests {
     #[test]
     fn replica_count_excludes_the_meta_group() {
         assert_eq!([1, 2, 3].map(|number| replicas_on(&state(), number)), [1, 1, 0]);
+    }
+
+    #[test]
+    fn replicas_have_nowhere_to_go_if_every_node_has_every_shard() {
+        let mut state = state();
+        state.shards.truncate(2);
+        state.members = vec![v1::MetaMember::default(); state.shards[1].replica_ids.len()];
+        assert!(!has_spare_node(&state));
+        state.members.push(v1::MetaMember::default());
+        assert!(has_spare_node(&state));
     }
 
     #[test]

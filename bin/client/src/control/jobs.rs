@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use krita_proto::ordering::CollectTree as _;
 use kritaclient::admin::{JobAim, TransferAim, is_active, job_state};
 use kritaclient::blocking::Client;
 use kritaclient::events::{format_duration, format_time};
 use kritaclient::v1::cluster_change::Change;
+use kritaclient::v1::meta_job::Kind;
 use kritaclient::{Error, v1};
 use serde_json::{Value, json};
 
@@ -22,6 +23,9 @@ use crate::output::{Printer, Style};
 use crate::progress::Progress;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long [`follow`] waits for a job that cannot proceed. A node restarts or joins within this time.
+const BLOCKED_MAX: Duration = Duration::from_secs(30);
 
 /// The progress of each transfer by job number, as reported by the leader of its source shard. It is more recent and
 /// more detailed than the metadata.
@@ -174,12 +178,7 @@ pub(super) fn wait(client: &Client, number: u64, print: &mut Printer<'_>) -> Res
         state.ok_or_else(|| Failure::Refused(format!("stdout was closed; {}", continues(number))))??;
     let job = find(&state, number)?;
     print_job(&state, job, &Transfers::new(), &Waits::default(), print)?;
-    match job_state(job) {
-        "done" => Ok(()),
-        other => {
-            Err(Failure::Refused(format!("job {number} has ended as {other}; the shards are unchanged")))
-        }
-    }
+    check_success(job)
 }
 
 /// Polls until the job has ended, and returns the metadata that shows this. Polling continues through outages, because
@@ -212,6 +211,60 @@ fn poll_until_ended(client: &Client, number: u64) -> Result<v1::MetaSnapshot> {
         std::thread::sleep(POLL_INTERVAL);
     }
     Err(Failure::Refused(continues(number)))
+}
+
+/// Selects the running jobs that a command waits for.
+pub(super) type IsOurs<'a> = &'a dyn Fn(&Kind) -> bool;
+
+/// Waits for the job `started` and for the selected ones. Fails if one of them does, or if it needs an operator.
+pub(super) fn follow(client: &Client, started: u64, is_ours: IsOurs<'_>) -> Result {
+    note::say(format_args!("note: waiting for the job, which continues if you interrupt this command"));
+    let (mut numbers, mut reported, mut read_at) = (None, BTreeSet::new(), Instant::now());
+    loop {
+        let state = match client.read_cluster(true) {
+            Ok(state) => state,
+            Err(Error::Unavailable(_)) if read_at.elapsed() < BLOCKED_MAX => {
+                std::thread::sleep(POLL_INTERVAL);
+                continue;
+            }
+            Err(error) => return Err(Failure::Interrupted { error, done: "the job continues".to_owned() }),
+        };
+        read_at = Instant::now();
+        let numbers = numbers.get_or_insert_with(|| {
+            let ours =
+                state.jobs.iter().filter(|job| is_active(job) && job.kind.as_ref().is_some_and(is_ours));
+            ours.map(|job| job.job).chain([started]).collect::<Vec<u64>>()
+        });
+        // A job leaves the list only after it has ended.
+        let (running, ended): (Vec<_>, Vec<_>) =
+            state.jobs.iter().filter(|job| numbers.contains(&job.job)).partition(|job| is_active(job));
+        ended.into_iter().try_for_each(check_success)?;
+        if running.is_empty() {
+            return Ok(());
+        }
+        let (_, waits) = reports(client, &state);
+        for job in running {
+            let waits = waits.of_job(job);
+            waits.report_new(&mut reported);
+            if let Some(reason) = waits.blocked_for(BLOCKED_MAX) {
+                return Err(Failure::Refused(format!(
+                    "stopped waiting, but {}: {reason}",
+                    continues(job.job)
+                )));
+            }
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Fails unless a job that has ended has succeeded.
+fn check_success(job: &v1::MetaJob) -> Result {
+    match (job.job, job_state(job)) {
+        (_, "done") => Ok(()),
+        (number, other) => Err(Failure::Refused(format!(
+            "job {number} has ended as {other}; see `kritactl job show {number}`"
+        ))),
+    }
 }
 
 fn continues(number: u64) -> String {
@@ -247,8 +300,6 @@ pub(super) fn cancel(target: &Target, number: u64, print: &mut Printer<'_>) -> R
 
 #[cfg(test)]
 mod tests {
-    use kritaclient::v1::meta_job::Kind;
-
     use super::*;
 
     #[test]

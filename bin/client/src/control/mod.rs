@@ -243,14 +243,14 @@ Examples:
         /// The node's name (node_id) or number.
         node: String,
     },
-    /// Move all leaders and replicas off a node. The node stays in the cluster.
+    /// Move all leaders and replicas off a node, and wait until that has finished. The node stays in the cluster.
     #[command(
         after_help = "Examples:\n  kritactl node drain node3 --dry-run\n  kritactl node drain node3 --yes"
     )]
-    Drain(NodeArguments),
-    /// Drain a node, then remove it from the cluster. Its data directory cannot be reused.
+    Drain(EmptyArguments),
+    /// Drain a node, remove it from the cluster, and wait until that has finished. Its data directory cannot be reused.
     #[command(after_help = "Examples:\n  kritactl node decommission node3 --yes")]
-    Decommission(NodeArguments),
+    Decommission(EmptyArguments),
     /// Return a drained or decommissioning node to service, so that it holds replicas again.
     #[command(visible_alias = "call-back", after_help = "Examples:\n  kritactl node recommission node3")]
     Recommission {
@@ -300,18 +300,9 @@ pub enum Shard {
     Split(shards::SplitArguments),
     /// Merge a shard into an adjacent one, and wait until that has finished.
     Merge(shards::MergeArguments),
-    /// Start a job that moves a replica of a shard to another node. Does not wait for the job to finish.
+    /// Move a replica of a shard to another node, and wait until that has finished.
     #[command(after_help = "Examples:\n  kritactl shard move 5 --from node1 --to node4")]
-    Move {
-        /// The shard number.
-        shard: u32,
-        /// Remove the replica from this node. Omit it to add a replica.
-        #[arg(long, value_name = "NODE", required_unless_present = "to")]
-        from: Option<String>,
-        /// Place the replica on this node. Omit it to remove a replica.
-        #[arg(long, value_name = "NODE")]
-        to: Option<String>,
-    },
+    Move(MoveArguments),
     /// Transfer a shard's leadership to a node, which keeps it as long as it is healthy.
     #[command(after_help = "Examples:\n  kritactl shard transfer-leader 5 --to node2")]
     TransferLeader {
@@ -336,6 +327,44 @@ Examples:
     Recover(RecoverArguments),
     /// Delete the keys of a shard that are corrupt on all its replicas.
     DropLost(drop_lost::Arguments),
+}
+
+/// The arguments of `shard move`.
+#[derive(Args, Debug)]
+pub struct MoveArguments {
+    /// The shard number.
+    pub shard: u32,
+    /// Remove the replica from this node. Omit it to add a replica.
+    #[arg(long, value_name = "NODE", required_unless_present = "to")]
+    pub from: Option<String>,
+    /// Place the replica on this node. Omit it to remove a replica, which needs confirmation.
+    #[arg(long, value_name = "NODE")]
+    pub to: Option<String>,
+    /// The confirmation flags.
+    #[command(flatten)]
+    pub consent: Consent,
+    /// Whether to wait.
+    #[command(flatten)]
+    pub waiting: Waiting,
+}
+
+/// The arguments of `node drain` and `node decommission`.
+#[derive(Args, Debug)]
+pub struct EmptyArguments {
+    /// The node and the confirmation flags.
+    #[command(flatten)]
+    pub node: NodeArguments,
+    /// Whether to wait.
+    #[command(flatten)]
+    pub waiting: Waiting,
+}
+
+/// The flag of every command that starts a job.
+#[derive(Args, Clone, Copy, Debug)]
+pub struct Waiting {
+    /// Return once the job has started.
+    #[arg(long, conflicts_with = "dry_run")]
+    pub no_wait: bool,
 }
 
 /// The arguments of `shard recover`.
@@ -385,12 +414,15 @@ pub enum Job {
 /// The subcommands of `kritactl cluster`.
 #[derive(Subcommand, Debug)]
 pub enum ClusterCommand {
-    /// Start rebalancing the cluster now, even if the setting `balance` is off or leaders are pinned.
+    /// Rebalance the cluster now, even if the setting `balance` is off or leaders are pinned, and wait for the moves.
     #[command(after_help = "Examples:\n  kritactl cluster rebalance --dry-run\n  kritactl cluster rebalance")]
     Rebalance {
         /// Show the planned steps; start nothing.
         #[arg(long)]
         dry_run: bool,
+        /// Whether to wait.
+        #[command(flatten)]
+        waiting: Waiting,
     },
     /// Show a summary of the cluster: nodes, shards and running jobs.
     Status,
@@ -581,9 +613,7 @@ fn run_command(arguments: &Arguments, print: &mut Printer<'_>) -> Result {
         Command::Shard(Shard::DropLost(arguments)) => drop_lost::run(&target()?, arguments, print),
         Command::Shard(Shard::Recover(arguments)) => recover::recover(&target()?, arguments, print),
         Command::Node(Node::Recommission { node }) => changes::recommission(&target()?, node, print),
-        Command::Shard(Shard::Move { shard, from, to }) => {
-            changes::move_replica(&target()?, *shard, from.as_deref(), to.as_deref(), print)
-        }
+        Command::Shard(Shard::Move(arguments)) => changes::move_replica(&target()?, arguments, print),
         Command::Shard(Shard::TransferLeader { shard, to }) => {
             changes::transfer_leader(&target()?, *shard, to, print)
         }
@@ -591,8 +621,8 @@ fn run_command(arguments: &Arguments, print: &mut Printer<'_>) -> Result {
         Command::Job(Job::List) => jobs::list(&target()?, print),
         Command::Job(Job::Show { job }) => jobs::show(&target()?, *job, print),
         Command::Job(Job::Cancel { job }) => jobs::cancel(&target()?, *job, print),
-        Command::Cluster(ClusterCommand::Rebalance { dry_run }) => {
-            changes::rebalance(&target()?, *dry_run, print)
+        Command::Cluster(ClusterCommand::Rebalance { dry_run, waiting }) => {
+            changes::rebalance(&target()?, *dry_run, *waiting, print)
         }
         Command::Node(Node::Join { members }) => by_hand::join(&target()?, members, print),
         Command::Cluster(ClusterCommand::Status) => by_hand::status(&target()?, print),

@@ -65,9 +65,9 @@ pub struct JobArguments {
     /// Show the steps; change nothing.
     #[arg(long)]
     pub dry_run: bool,
-    /// Return once the job has started.
-    #[arg(long, conflicts_with = "dry_run")]
-    pub no_wait: bool,
+    /// Whether to wait.
+    #[command(flatten)]
+    pub waiting: super::Waiting,
 }
 
 /// The size and load of a shard.
@@ -155,7 +155,7 @@ fn run(
         let value = || -> Value { json!({ "dry_run": true, "steps": steps }) };
         return Ok(print.result(text, value)?);
     }
-    if arguments.no_wait {
+    if arguments.waiting.no_wait {
         return submit_change(client, change, what, print);
     }
     jobs::wait(client, client.change_cluster(change)?.job, print)

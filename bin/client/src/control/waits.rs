@@ -37,6 +37,14 @@ impl Waits {
         self.0.iter().any(|wait| wait.kind == NO_QUORUM)
     }
 
+    /// The message of a wait that has lasted for `time`, and that only an operator can end.
+    pub(super) fn blocked_for(&self, time: Duration) -> Option<&str> {
+        let kinds = ["no_destination", "meta_voters", "shards_without_quorum"];
+        let mut blocking =
+            self.0.iter().filter(|it| kinds.contains(&it.kind.as_str()) && it.remaining_ms.is_none());
+        blocking.find(|it| Duration::from_millis(it.waited_ms) >= time).map(|it| it.message.as_str())
+    }
+
     pub(super) fn except(&self, is_omitted: impl Fn(&v1::ClusterWait) -> bool) -> Self {
         Self(self.0.iter().filter(|wait| !is_omitted(wait)).cloned().collect())
     }
@@ -99,6 +107,18 @@ fn text(wait: &v1::ClusterWait, indent: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_long_wait_for_an_operator_blocks_a_job() {
+        let blocks = |kind: &str, waited_ms, remaining_ms| {
+            let wait =
+                v1::ClusterWait { kind: kind.to_owned(), waited_ms, remaining_ms, ..Default::default() };
+            Waits(vec![wait]).blocked_for(Duration::from_secs(1)).is_some()
+        };
+        assert!(blocks("no_destination", 1_000, None));
+        assert!(!blocks("no_destination", 999, None) && !blocks("no_destination", 1_000, Some(1)));
+        assert!(!blocks("job_step", 1_000, None));
+    }
 
     #[test]
     fn job_shows_its_own_waits_with_their_times_while_it_runs() {

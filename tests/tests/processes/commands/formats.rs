@@ -285,7 +285,8 @@ pub(super) fn jobs_are_listed_and_cancelled_in_every_format(world: &World) {
     assert_eq!(["text", "table", "json", "yaml"].map(listed), ["no jobs", "", "", "[]"]);
     for (number, format) in (1..).zip(FORMATS) {
         // No other node can take the replicas, so the job never ends by itself.
-        let drain = json_of(&world.ctl(&["node", "drain", "node3", "--yes", "-o", "json"]).expect(OK));
+        let drain =
+            json_of(&world.ctl(&["node", "drain", "node3", "--yes", "--no-wait", "-o", "json"]).expect(OK));
         assert_eq!((&drain["changed"], &drain["job"]), (&json!(true), &json!(number)));
         let job = json_of(&world.ctl(&["job", "show", &number.to_string(), "-o", "json"]).expect(OK));
         assert_eq!(
