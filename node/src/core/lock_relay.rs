@@ -20,7 +20,7 @@ use prost::Message as _;
 
 use crate::core::router::RouterHandle;
 use crate::core::transaction_host::TransactionHost;
-use crate::transaction::{Host as _, release_locks};
+use crate::transaction::{Environment as _, release_locks};
 
 /// How often the connections are checked. They have no signal that many requests could wait for.
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);

@@ -235,11 +235,13 @@ impl Core {
         let host = TransactionHost::new(&handles, stages.clone(), router.clone(), leader_links.clone())
             .with_queues(queues.service.clone());
         let lock_relay = LockRelay::new(host.clone(), router.clone());
-        let transactions = TransactionService::new(host);
+        let transactions = TransactionService::new(host, handles.memory);
         let unique = Unique::new(&handles, replication.disk_space.clone(), &stages.unique);
-        let pipeline = Pipeline::new(&handles, stages.clone(), &transactions);
+        let pipeline =
+            Pipeline::new(&handles, stages.clone(), transactions.host.clone(), transactions.locks.clone());
+        let snapshot_reads = transactions.snapshot_reads.clone();
         let part_executor =
-            PartExecutor::new(&handles, memory.clone(), stages.clone(), pipeline.clone(), &transactions);
+            PartExecutor::new(&handles, memory.clone(), stages.clone(), pipeline.clone(), snapshot_reads);
         let divided_batches = DividedBatches::new(&handles, stages.clone());
         let view_finder = ViewFinder::new(&handles);
         let backup = BackupService::new(&handles, stages.admission.clone());

@@ -29,7 +29,7 @@ impl StepLinks {
         Self { core: handles.runtime.core(), replicas, mesh, peers: handles.peers.clone(), leaders }
     }
 
-    /// See [`crate::transaction::Host::leader_address`].
+    /// See [`crate::transaction::StepTransport::leader_address`].
     pub(crate) fn leader_address(&self, shard: ShardNumber, hint: Option<u32>) -> Option<Address> {
         let guard = self.replicas.serving();
         let serving = guard.as_ref()?;
@@ -55,7 +55,7 @@ impl StepLinks {
         Some(Address::Peer(PeerCore { node_number, core }))
     }
 
-    /// See [`crate::transaction::Host::send_batch`].
+    /// See [`crate::transaction::StepTransport::send_batch`].
     pub(crate) fn send(&self, to: Address, batch: v1::StepBatch) -> Result<(), Vec<v1::NumberedStep>> {
         let addressed =
             |core: u16| v1::StepBatch { from_core: self.core.0.into(), to_core: core.into(), ..batch };

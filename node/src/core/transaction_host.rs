@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::StateNow;
-use krita_net::{Lane, Pool, Reservation};
+use krita_net::Reservation;
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::context::{Lifecycle, MetaView};
 use krita_node_api::metrics::CoreMetrics;
@@ -44,7 +44,10 @@ use crate::core::router::RouterHandle;
 use crate::core::step_links::StepLinks;
 use crate::queues::QueueService;
 use crate::transaction::claimant::Claiming;
-use crate::transaction::{Address, Host, Proposal, Shard, ShardReader, part_moved, shard_left};
+use crate::transaction::{
+    Address, CoordinatorHost, Environment, LocalShards, ParticipantHost, Proposal, RangeReads, RequestSender,
+    ResolverHost, Shard, ShardReader, StepTransport, UniqueChecks, part_moved, shard_left,
+};
 use crate::writes::Stages;
 use crate::writes::conditions::{self, Mismatch};
 use crate::writes::deduplicator::Registration;
@@ -52,7 +55,7 @@ use crate::writes::deduplicator::Registration;
 /// The timeout of a request that sets none. The transaction components always set one.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
 
-/// The [`Host`] of a real core. Cheap to clone.
+/// What the transaction components see of a real core. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct TransactionHost {
     runtime: Runtime,
@@ -62,7 +65,6 @@ pub(crate) struct TransactionHost {
     leader: LeaderHandle,
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
-    lock_memory: Rc<Pool>,
     reader: Rc<ShardReader>,
     stages: Rc<Stages>,
     router: Rc<RouterHandle>,
@@ -86,7 +88,6 @@ impl TransactionHost {
             leader: LeaderHandle::new(handles),
             meta: handles.meta.clone(),
             metrics: handles.metrics.clone(),
-            lock_memory: Rc::new(handles.memory.pool(Lane::Locks)),
             reader: Rc::new(ShardReader::new(handles.runtime.clone(), handles.replicas.clone())),
             stages,
             router,
@@ -126,19 +127,9 @@ impl TransactionHost {
     }
 }
 
-impl Host for TransactionHost {
-    type Registration = Option<Registration>;
-
+impl Environment for TransactionHost {
     fn runtime(&self) -> &Runtime {
         &self.runtime
-    }
-
-    fn try_reserve_patched(&self, bytes: usize) -> Option<Reservation> {
-        self.stages.patcher.try_reserve(bytes)
-    }
-
-    fn try_reserve_locks(&self, bytes: usize) -> Option<Reservation> {
-        self.lock_memory.try_take(bytes as u64)
     }
 
     fn metrics(&self) -> &CoreMetrics {
@@ -162,19 +153,11 @@ impl Host for TransactionHost {
     fn clock_ms(&self) -> u64 {
         self.clock.now_ms()
     }
+}
 
-    fn is_ending(&self) -> bool {
-        self.lifecycle.is_ending()
-    }
-
+impl LocalShards for TransactionHost {
     fn inspect<T>(&self, shard: ShardNumber, inspect: impl FnOnce(&dyn Shard) -> T) -> Option<T> {
         self.replicas.inspect(shard, |replica| DataShard::of(replica).map(|shard| inspect(&shard))).flatten()
-    }
-
-    fn for_each_shard(&self, mut inspect: impl FnMut(&dyn Shard)) {
-        let serving = self.replicas.serving();
-        let replicas = serving.iter().flat_map(|serving| serving.replicas.values());
-        replicas.filter_map(DataShard::of).for_each(|shard| inspect(&shard));
     }
 
     fn propose(
@@ -197,93 +180,77 @@ impl Host for TransactionHost {
         self.replicas.await_proposals(shard, deadline).await
     }
 
-    fn register(&self, shard: ShardNumber, transaction: &Transaction) -> Option<Registration> {
-        self.stages.deduplicator.register(shard, transaction.request.identity(transaction.position))
-    }
-
-    async fn outcome(
-        &self,
-        shard: ShardNumber,
-        transaction: &Transaction,
-        deadline: Instant,
-    ) -> Result<Option<Outcome>, Failure> {
-        self.replicas.await_current(shard, self.runtime.now(), deadline).await?;
-        self.stages.deduplicator.outcome(shard, transaction.request, transaction.position).await
-    }
-
-    async fn refuse(
-        &self,
-        shard: ShardNumber,
-        transaction: &Transaction,
-        failure: Failure,
-        deadline: Instant,
-    ) -> Result<Outcome, Failure> {
-        self.stages
-            .deduplicator
-            .refuse(shard, transaction.request, transaction.position, failure, deadline)
-            .await
-    }
-
-    fn check<'a>(
-        &self,
-        shard: ShardNumber,
-        origin: Origin<'_>,
-        operations: impl Operations<'a>,
-    ) -> Result<(), Failure> {
-        let check = |replica: &Replica| self.stages.admission.check(replica, origin, operations);
-        self.replicas.inspect(shard, check).ok_or_else(shard_left)?
-    }
-
-    fn admit(
-        &self,
-        shard: ShardNumber,
-        origin: Origin<'_>,
-        operations: &[KeyOperation],
-    ) -> Result<Admitted, Failure> {
-        let admit = |replica: &Replica| self.stages.admission.admit(replica, origin, operations.iter());
-        self.replicas.inspect(shard, admit).ok_or_else(shard_left)?
-    }
-
     async fn barrier(&self, shard: ShardNumber, deadline: Instant) -> Result<(), Failure> {
         self.replicas.barrier(shard, self.runtime.now(), deadline).await.map(drop)
     }
+}
 
-    async fn resolve_conditions(
+impl RequestSender for TransactionHost {
+    fn send(
         &self,
-        shard: ShardNumber,
-        mut operations: Vec<KeyOperation>,
-        deadline: Instant,
-    ) -> Result<Vec<KeyOperation>, Failure> {
-        if !operations.iter().any(KeyOperation::has_value_condition) {
-            return Ok(operations);
-        }
-        // The coordinator records a failed condition. Each read checks that the shard owns its key.
-        match conditions::resolve(&self.replicas, shard, &mut operations, Mismatch::Fail, deadline).await {
-            Err(failure)
-                if failure.is_redirect() && self.inspect(shard, |it| it.is_leader()) == Some(true) =>
-            {
-                Err(part_moved())
-            }
-            resolved => self.check_owns_keys(shard, &operations).and(resolved).map(|()| operations),
-        }
+        kind: FrameKind,
+        body: Bytes,
+        tenant: Tenant,
+    ) -> impl Future<Output = Result<Bytes, Failure>> {
+        self.execute_request(kind, body, tenant, |request| request)
     }
 
-    async fn check_per_tag(
+    fn fan_out(
         &self,
-        shard: ShardNumber,
-        operations: &[KeyOperation],
-        claiming: Claiming,
-    ) -> Result<(Clearance, Demands), Failure> {
-        self.stages.unique.check_per_tag(shard, operations, claiming).await
+        kind: FrameKind,
+        body: Bytes,
+        tenant: Tenant,
+    ) -> impl Future<Output = Result<Bytes, Failure>> {
+        self.execute_request(kind, body, tenant, |request| ShardRequest { fans_out: true, ..request })
     }
 
-    async fn rivals(
-        &self,
-        shard: ShardNumber,
-        demands: &Demands,
-        version: u64,
-    ) -> Result<Vec<Claim>, Failure> {
-        self.stages.unique.rivals(shard, demands, version).await
+    async fn get(&self, batch: &v1::Batch) -> Result<v1::BatchReply, Failure> {
+        self.router.ask(batch).await
+    }
+
+    async fn query(&self, query: &v1::Query) -> Result<v1::QueryReply, Failure> {
+        self.router.ask(query).await
+    }
+}
+
+impl StepTransport for TransactionHost {
+    async fn send_step(&self, shard: ShardNumber, body: Bytes, timeout: Duration) -> Result<Bytes, Failure> {
+        let kind = FrameKind::TransactionStep;
+        // The router would also get there, but this way needs neither a decoded request nor a task.
+        if let Some(node) = self.links.remote_leader(shard) {
+            let envelope = Envelope { shard, kind, timeout, changes_data: false };
+            let reply = self.links.forward(Start::Leader(node), envelope, |_| body.clone()).await?;
+            return if reply.kind == FrameKind::Error {
+                Err(decode_failure(&reply.body))
+            } else {
+                Ok(reply.body)
+            };
+        }
+        // Boxed, so that it does not enlarge the future of the common case.
+        Box::pin(self.send(kind, body, Tenant::default())).await
+    }
+
+    fn leader_address(&self, shard: ShardNumber, hint: Option<u32>) -> Option<Address> {
+        self.step_links.leader_address(shard, hint)
+    }
+
+    fn send_batch(&self, to: Address, batch: v1::StepBatch) -> Result<(), Vec<v1::NumberedStep>> {
+        self.step_links.send(to, batch)
+    }
+
+    fn request_round(&self) {
+        self.replicas.request_round();
+    }
+}
+
+impl RangeReads for TransactionHost {
+    fn reader(&self) -> Option<&ShardReader> {
+        Some(&*self.reader)
+    }
+
+    async fn query_here(&self, request: v1::QueryShards) -> Result<v1::QueryShardsReply, Failure> {
+        let request = NodeRequest::QueryShards(Box::new(request));
+        self.router.ask_core(self.runtime.core(), request, TIMEOUT_DEFAULT).await
     }
 
     async fn digest_ranges(
@@ -312,72 +279,118 @@ impl Host for TransactionHost {
         }
         Ok(digests)
     }
+}
 
-    fn send(
+impl UniqueChecks for TransactionHost {
+    async fn check_per_tag(
         &self,
-        kind: FrameKind,
-        body: Bytes,
-        tenant: Tenant,
-    ) -> impl Future<Output = Result<Bytes, Failure>> {
-        self.execute_request(kind, body, tenant, |request| request)
+        shard: ShardNumber,
+        operations: &[KeyOperation],
+        claiming: Claiming,
+    ) -> Result<(Clearance, Demands), Failure> {
+        self.stages.unique.check_per_tag(shard, operations, claiming).await
     }
 
-    async fn send_step(&self, shard: ShardNumber, body: Bytes, timeout: Duration) -> Result<Bytes, Failure> {
-        let kind = FrameKind::TransactionStep;
-        // The router would also get there, but this way needs neither a decoded request nor a task.
-        if let Some(node) = self.links.remote_leader(shard) {
-            let envelope = Envelope { shard, kind, timeout, changes_data: false };
-            let reply = self.links.forward(Start::Leader(node), envelope, |_| body.clone()).await?;
-            return if reply.kind == FrameKind::Error {
-                Err(decode_failure(&reply.body))
-            } else {
-                Ok(reply.body)
-            };
+    async fn rivals(
+        &self,
+        shard: ShardNumber,
+        demands: &Demands,
+        version: u64,
+    ) -> Result<Vec<Claim>, Failure> {
+        self.stages.unique.rivals(shard, demands, version).await
+    }
+}
+
+impl ResolverHost for TransactionHost {
+    fn is_ending(&self) -> bool {
+        self.lifecycle.is_ending()
+    }
+
+    fn for_each_shard(&self, mut inspect: impl FnMut(&dyn Shard)) {
+        let serving = self.replicas.serving();
+        let replicas = serving.iter().flat_map(|serving| serving.replicas.values());
+        replicas.filter_map(DataShard::of).for_each(|shard| inspect(&shard));
+    }
+}
+
+impl ParticipantHost for TransactionHost {
+    fn check<'a>(
+        &self,
+        shard: ShardNumber,
+        origin: Origin<'_>,
+        operations: impl Operations<'a>,
+    ) -> Result<(), Failure> {
+        let check = |replica: &Replica| self.stages.admission.check(replica, origin, operations);
+        self.replicas.inspect(shard, check).ok_or_else(shard_left)?
+    }
+
+    fn admit(
+        &self,
+        shard: ShardNumber,
+        origin: Origin<'_>,
+        operations: &[KeyOperation],
+    ) -> Result<Admitted, Failure> {
+        let admit = |replica: &Replica| self.stages.admission.admit(replica, origin, operations.iter());
+        self.replicas.inspect(shard, admit).ok_or_else(shard_left)?
+    }
+
+    async fn resolve_conditions(
+        &self,
+        shard: ShardNumber,
+        mut operations: Vec<KeyOperation>,
+        deadline: Instant,
+    ) -> Result<Vec<KeyOperation>, Failure> {
+        if !operations.iter().any(KeyOperation::has_value_condition) {
+            return Ok(operations);
         }
-        // Boxed, so that it does not enlarge the future of the common case.
-        Box::pin(self.send(kind, body, Tenant::default())).await
+        // The coordinator records a failed condition. Each read checks that the shard owns its key.
+        match conditions::resolve(&self.replicas, shard, &mut operations, Mismatch::Fail, deadline).await {
+            Err(failure)
+                if failure.is_redirect() && self.inspect(shard, |it| it.is_leader()) == Some(true) =>
+            {
+                Err(part_moved())
+            }
+            resolved => self.check_owns_keys(shard, &operations).and(resolved).map(|()| operations),
+        }
+    }
+}
+
+impl CoordinatorHost for TransactionHost {
+    type Registration = Option<Registration>;
+
+    fn register(&self, shard: ShardNumber, transaction: &Transaction) -> Option<Registration> {
+        self.stages.deduplicator.register(shard, transaction.request.identity(transaction.position))
     }
 
-    fn leader_address(&self, shard: ShardNumber, hint: Option<u32>) -> Option<Address> {
-        self.step_links.leader_address(shard, hint)
-    }
-
-    fn send_batch(&self, to: Address, batch: v1::StepBatch) -> Result<(), Vec<v1::NumberedStep>> {
-        self.step_links.send(to, batch)
-    }
-
-    fn request_round(&self) {
-        self.replicas.request_round();
-    }
-
-    fn fan_out(
+    async fn outcome(
         &self,
-        kind: FrameKind,
-        body: Bytes,
-        tenant: Tenant,
-    ) -> impl Future<Output = Result<Bytes, Failure>> {
-        self.execute_request(kind, body, tenant, |request| ShardRequest { fans_out: true, ..request })
+        shard: ShardNumber,
+        transaction: &Transaction,
+        deadline: Instant,
+    ) -> Result<Option<Outcome>, Failure> {
+        self.replicas.await_current(shard, self.runtime.now(), deadline).await?;
+        self.stages.deduplicator.outcome(shard, transaction.request, transaction.position).await
     }
 
-    fn reader(&self) -> Option<&ShardReader> {
-        Some(&*self.reader)
+    async fn refuse(
+        &self,
+        shard: ShardNumber,
+        transaction: &Transaction,
+        failure: Failure,
+        deadline: Instant,
+    ) -> Result<Outcome, Failure> {
+        self.stages
+            .deduplicator
+            .refuse(shard, transaction.request, transaction.position, failure, deadline)
+            .await
+    }
+
+    fn try_reserve_patched(&self, bytes: usize) -> Option<Reservation> {
+        self.stages.patcher.try_reserve(bytes)
     }
 
     fn job_destination(&self, attempt: &TransactionId, fixed: &Layout, jobs: usize) -> Option<Destination> {
         self.queues.as_ref()?.destination(attempt, fixed, jobs)
-    }
-
-    async fn query_here(&self, request: v1::QueryShards) -> Result<v1::QueryShardsReply, Failure> {
-        let request = NodeRequest::QueryShards(Box::new(request));
-        self.router.ask_core(self.runtime.core(), request, TIMEOUT_DEFAULT).await
-    }
-
-    async fn get(&self, batch: &v1::Batch) -> Result<v1::BatchReply, Failure> {
-        self.router.ask(batch).await
-    }
-
-    async fn query(&self, query: &v1::Query) -> Result<v1::QueryReply, Failure> {
-        self.router.ask(query).await
     }
 }
 

@@ -18,7 +18,7 @@ use krita_proto::v1;
 use krita_runtime::{Instant, TaskClass};
 
 use crate::core::Core;
-use crate::transaction::Host as _;
+use crate::transaction::RequestSender as _;
 use crate::writes::divided_batches::Router;
 
 #[cold]

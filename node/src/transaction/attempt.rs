@@ -36,7 +36,7 @@ use krita_proto::v1;
 
 use crate::transaction::credits::read_credits;
 use crate::transaction::finisher::Finisher;
-use crate::transaction::host::{Host, HostExt as _, outcome_of};
+use crate::transaction::host::{CoordinatorHost, outcome_of};
 use crate::transaction::lock_manager;
 use crate::transaction::lock_manager::{
     Adds, Guard, LockManager, WaitError, claims_of, conflict, stale_condition,
@@ -60,7 +60,7 @@ use crate::transaction::wire::release_locks;
 /// The result of an attempt. If it committed, this holds the results of the gets.
 pub(super) type AttemptResult = Result<Vec<v1::OperationResult>, AttemptError>;
 
-pub(super) struct Attempt<'a, H: Host> {
+pub(super) struct Attempt<'a, H: CoordinatorHost> {
     pub(super) host: &'a H,
     pub(super) locks: &'a Rc<LockManager<H>>,
     pub(super) finisher: &'a Rc<Finisher<H>>,
@@ -86,7 +86,7 @@ struct Admitted {
 }
 
 /// What the deciding entry contains.
-struct Commit<H: Host> {
+struct Commit<H: CoordinatorHost> {
     operations: Vec<KeyOperation>,
     /// The participants for which the coordinator must remember the commit.
     writers: Vec<ShardNumber>,
@@ -97,7 +97,7 @@ struct Commit<H: Host> {
     guard: Option<Guard<H>>,
 }
 
-impl<H: Host> Attempt<'_, H> {
+impl<H: CoordinatorHost> Attempt<'_, H> {
     pub(super) async fn run(mut self) -> AttemptResult {
         self.request.stages.enter("prepare");
         if let Some(outcome) = self.deduplicate()? {
@@ -512,7 +512,7 @@ pub(super) fn not_applied_if_read_only(request: &Request, failure: Failure) -> F
 }
 
 /// Converts an outcome on the coordinator's shard to the client's result. `request` must be as it was decoded.
-pub(super) fn result_of(host: &impl Host, request: &Request, outcome: &Outcome) -> AttemptResult {
+pub(super) fn result_of(host: &impl CoordinatorHost, request: &Request, outcome: &Outcome) -> AttemptResult {
     let shard = request.shard;
     let position = |operation: &FailedOperation| {
         host.ring().map_or(0, |ring| position_in_request(&ring, request, *operation))

@@ -31,7 +31,7 @@ use krita_proto::v1;
 
 use crate::transaction::attempt::{Attempt, AttemptResult};
 use crate::transaction::gets::get_all;
-use crate::transaction::host::{Host, HostExt as _, timeout_ms};
+use crate::transaction::host::{CoordinatorHost, timeout_ms};
 use crate::transaction::jobs::{run_with_jobs, run_without_jobs};
 use crate::transaction::lock_manager::conflict;
 use crate::transaction::prepare::{AttemptError, Part};
@@ -58,13 +58,16 @@ struct Creation<'a> {
 
 /// Whether the attempt, after `failures` earlier ones, must expect to create a cell.
 #[inline]
-pub(super) fn may_create_cells<H: Host>(attempt: &Attempt<'_, H>, failures: u32) -> bool {
+pub(super) fn may_create_cells<H: CoordinatorHost>(attempt: &Attempt<'_, H>, failures: u32) -> bool {
     let [_, adds] = attempt.request.transaction.split_at_cells();
     adds.iter().any(|(_, add)| may_be_absent(attempt, add, failures))
 }
 
 /// Runs one attempt for which [`may_create_cells`] holds.
-pub(super) async fn run_with_new_cells<H: Host>(attempt: Attempt<'_, H>, failures: u32) -> AttemptResult {
+pub(super) async fn run_with_new_cells<H: CoordinatorHost>(
+    attempt: Attempt<'_, H>,
+    failures: u32,
+) -> AttemptResult {
     let request = attempt.request;
     if attempt.deduplicate()?.is_some() {
         // The attempt returns the outcome of the earlier copy, before it looks at any operation.
@@ -91,12 +94,15 @@ pub(super) async fn run_with_new_cells<H: Host>(attempt: Attempt<'_, H>, failure
 }
 
 /// A first attempt assumes that a cell exists unless the shard knows otherwise, so that it reads nothing.
-fn may_be_absent<H: Host>(attempt: &Attempt<'_, H>, add: &KeyOperation, failures: u32) -> bool {
+fn may_be_absent<H: CoordinatorHost>(attempt: &Attempt<'_, H>, add: &KeyOperation, failures: u32) -> bool {
     let version = || attempt.host.inspect(attempt.request.shard, |it| it.cached_version(&add.key)).flatten();
     add.condition == Some(Condition::Present) && version().map_or(failures > 0, |version| version == 0)
 }
 
-async fn replace_adds<H: Host>(attempt: &Attempt<'_, H>, failures: u32) -> Result<Transaction, AttemptError> {
+async fn replace_adds<H: CoordinatorHost>(
+    attempt: &Attempt<'_, H>,
+    failures: u32,
+) -> Result<Transaction, AttemptError> {
     let Attempt { host, request, .. } = *attempt;
     let transaction = &request.transaction;
     let [_, adds] = transaction.split_at_cells();
@@ -150,7 +156,7 @@ async fn replace_adds<H: Host>(attempt: &Attempt<'_, H>, failures: u32) -> Resul
     Ok(replaced)
 }
 
-async fn read_keys<H: Host>(
+async fn read_keys<H: CoordinatorHost>(
     attempt: &Attempt<'_, H>,
     keys: &[&Bytes],
 ) -> Result<Vec<v1::OperationResult>, AttemptError> {

@@ -17,7 +17,7 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::{self, ClaimAction, ClaimStanding};
 use krita_runtime::{Instant, TaskClass};
 
-use crate::transaction::host::{Host, HostExt as _, timeout_ms};
+use crate::transaction::host::{UniqueChecks, timeout_ms};
 use crate::transaction::wire::{STEP_TIMEOUT, send};
 
 /// The most requests that one claimant has in flight.
@@ -64,7 +64,7 @@ struct Handled {
 ///
 /// # Errors
 /// A shard was unavailable, or a key was locked. Another attempt may succeed, unless a disk is full.
-pub(crate) async fn claim<H: Host>(
+pub(crate) async fn claim<H: UniqueChecks>(
     host: &H,
     demands: &Demands,
     deadline: Instant,
@@ -99,7 +99,7 @@ pub(crate) async fn claim<H: Host>(
 
 /// Challenges the keys of these claims, and returns each claim with its standing. Raises `above` to the fences.
 pub(crate) async fn challenge(
-    host: &impl Host,
+    host: &impl UniqueChecks,
     claims: Vec<Claim>,
     above: &mut u64,
     deadline: Instant,
@@ -121,7 +121,7 @@ pub(crate) fn fenced(standings: Vec<(Claim, ClaimStanding)>) -> impl Iterator<It
 }
 
 async fn contest(
-    host: &impl Host,
+    host: &impl UniqueChecks,
     demands: &Demands,
     handled: &mut Handled,
     deadline: Instant,
@@ -193,7 +193,7 @@ async fn contest(
 /// Registers the claims, and adds them to `own`. Returns the earlier claims on their values, oldest first for each
 /// value, and whether some are missing from that list.
 async fn register(
-    host: &impl Host,
+    host: &impl UniqueChecks,
     demands: &Demands,
     Handled { own, above, .. }: &mut Handled,
     deadline: Instant,
@@ -230,7 +230,7 @@ fn of_other_shard(failure: Failure) -> Failure {
 /// Sends each claim to the shard of its key for a challenge, and otherwise to the shard of its value. The requests
 /// carry the version `above`, and the replies raise it.
 async fn exchange(
-    host: &impl Host,
+    host: &impl UniqueChecks,
     action: ClaimAction,
     claims: Vec<Claim>,
     above: &mut u64,

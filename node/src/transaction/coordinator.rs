@@ -32,7 +32,7 @@ use krita_runtime::{Backoff, Instant, jitter, timeout};
 use crate::transaction::attempt::{Attempt, AttemptResult, not_applied_if_read_only, result_of};
 use crate::transaction::cells::{may_create_cells, run_with_new_cells};
 use crate::transaction::finisher::Finisher;
-use crate::transaction::host::{Host, HostExt as _, timeout_ms};
+use crate::transaction::host::{CoordinatorHost, timeout_ms};
 use crate::transaction::jobs::run_with_jobs;
 use crate::transaction::lanes::LaneBudget;
 use crate::transaction::lock_manager::{LockManager, conflict};
@@ -63,7 +63,7 @@ const OWNER_BITS: u64 = u64::MAX << 32;
 /// The result of a transaction. If it committed, this holds the results of the gets.
 type TransactResult = Result<Vec<v1::OperationResult>, Failure>;
 
-pub(crate) struct Coordinator<H: Host> {
+pub(crate) struct Coordinator<H: CoordinatorHost> {
     host: H,
     locks: Rc<LockManager<H>>,
     finisher: Rc<Finisher<H>>,
@@ -76,7 +76,7 @@ pub(crate) struct Coordinator<H: Host> {
     lanes: LaneBudget,
 }
 
-impl<H: Host> Coordinator<H> {
+impl<H: CoordinatorHost> Coordinator<H> {
     pub(super) fn new(
         host: H,
         locks: Rc<LockManager<H>>,
@@ -452,7 +452,7 @@ impl<H: Host> Coordinator<H> {
 
 /// Replaces a final failure if the transaction's marker exists. The request that has created the marker may be the
 /// cause, for example by spending a balance, and a transaction reports only one of its failed operations.
-async fn or_repeat(host: &impl Host, request: &Request, failure: Failure) -> Failure {
+async fn or_repeat(host: &impl CoordinatorHost, request: &Request, failure: Failure) -> Failure {
     let is_final = !failure.describes_only_attempt() && failure.code != ErrorCode::UnknownOutcome;
     let Some((once, key)) = request.transaction.marker().filter(|_| is_final) else { return failure };
     let timeout_ms = timeout_ms(request.deadline.since(host.now()));
@@ -464,7 +464,7 @@ async fn or_repeat(host: &impl Host, request: &Request, failure: Failure) -> Fai
     }
 }
 
-fn count_commit(host: &impl Host, request: &Request) {
+fn count_commit(host: &impl CoordinatorHost, request: &Request) {
     let (metrics, shards) =
         (&host.metrics().transactions, request.stages.timeline().map_or(1, Timeline::shard_count));
     metrics.count_commit(shards);
@@ -479,7 +479,7 @@ fn count_commit(host: &impl Host, request: &Request) {
 
 /// Counts a conflict if a key or a range has changed since the transaction read it. A key that must not exist is
 /// usually the record of a repeated request instead.
-fn count_changed_read(host: &impl Host, transaction: &Transaction, failure: &Failure) {
+fn count_changed_read(host: &impl CoordinatorHost, transaction: &Transaction, failure: &Failure) {
     let position = failure.operation as usize;
     let range = transaction.ranges.iter().find(|(at, _)| *at == position);
     let (key, is_write) = match (transaction.operation_at(position), range) {

@@ -9,13 +9,13 @@ use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 
 use crate::transaction::gets::get_all;
-use crate::transaction::host::{Host, HostExt as _, timeout_ms};
+use crate::transaction::host::{RequestSender, timeout_ms};
 use crate::transaction::prepare::{AttemptError, Request};
 use crate::transaction::wire::STEP_TIMEOUT;
 
 /// Reads the jobs that the transaction acknowledges, and the values that it replaces.
 pub(super) async fn read_credits(
-    host: &impl Host,
+    host: &impl RequestSender,
     request: &Request,
     ring: &ShardRing,
 ) -> Result<Vec<Credit>, AttemptError> {

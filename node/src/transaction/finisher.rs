@@ -16,11 +16,11 @@ use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_runtime::Instant;
 
-use crate::transaction::host::{Host, HostExt as _, Proposal, outcome_of, shard_left};
+use crate::transaction::host::{LocalShards, Proposal, StepTransport, outcome_of, shard_left};
 use crate::transaction::outbox::Outbox;
 use crate::transaction::wire::{STEP_TIMEOUT, step_message};
 
-pub(super) struct Finisher<H: Host> {
+pub(super) struct Finisher<H: LocalShards + StepTransport> {
     host: H,
     outbox: Rc<Outbox<H>>,
     deliveries: Rc<RefCell<Deliveries>>,
@@ -56,7 +56,7 @@ impl Deliveries {
     }
 }
 
-impl<H: Host> Finisher<H> {
+impl<H: LocalShards + StepTransport> Finisher<H> {
     pub(super) fn new(host: H, outbox: Rc<Outbox<H>>) -> Self {
         Self { host, outbox, deliveries: Rc::default() }
     }

@@ -1,4 +1,5 @@
 //! What the transaction components need from the node: the shards on this core, and a way to reach the others.
+//! Each component names only the traits that it uses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -88,11 +89,13 @@ pub(crate) trait Shard {
 /// Receives the outcome of a proposed step. The sender is dropped if the replica is closed first.
 pub(crate) type Proposal = oneshot::Receiver<Result<Outcome, Failure>>;
 
-/// The node, as the transaction components see it.
-pub(crate) trait Host: Clone + 'static {
-    type Registration;
-
+/// The core's runtime, and what the node knows about its cluster.
+pub(crate) trait Environment: Clone + 'static {
     fn runtime(&self) -> &Runtime;
+
+    fn now(&self) -> Instant {
+        self.runtime().now()
+    }
 
     fn metrics(&self) -> &CoreMetrics;
 
@@ -106,23 +109,14 @@ pub(crate) trait Host: Clone + 'static {
     /// for a shard that this node does not know yet.
     fn is_removed(&self, shard: ShardNumber) -> bool;
 
-    /// Takes bytes from the core's budget for patched values, if they are free now.
-    fn try_reserve_patched(&self, bytes: usize) -> Option<Reservation>;
-
-    /// Takes bytes from the core's pool for the locks of reads for update, if they are free now.
-    fn try_reserve_locks(&self, bytes: usize) -> Option<Reservation>;
-
     /// The node's clock for the log, in milliseconds since 1970.
     fn clock_ms(&self) -> u64;
+}
 
-    /// Whether the core is shutting down.
-    fn is_ending(&self) -> bool;
-
+/// The data shards on this core.
+pub(crate) trait LocalShards: Environment {
     /// Inspects a data shard. Returns `None` if the shard has no replica on this core.
     fn inspect<T>(&self, shard: ShardNumber, inspect: impl FnOnce(&dyn Shard) -> T) -> Option<T>;
-
-    /// Inspects every data shard on this core, in order.
-    fn for_each_shard(&self, inspect: impl FnMut(&dyn Shard));
 
     /// Proposes a step. Returns `None` if the shard has no replica on this core.
     fn propose(
@@ -137,141 +131,12 @@ pub(crate) trait Host: Clone + 'static {
     /// Waits until everything that has been proposed to the shard is applied.
     async fn await_proposals(&self, shard: ShardNumber, deadline: Instant) -> Result<(), Failure>;
 
-    /// Marks a copy of the transaction as able to commit, until the result is dropped.
-    fn register(&self, shard: ShardNumber, transaction: &Transaction) -> Self::Registration;
-
-    /// The outcome of an applied copy of the transaction. `None` proves nothing.
-    async fn outcome(
-        &self,
-        shard: ShardNumber,
-        transaction: &Transaction,
-        deadline: Instant,
-    ) -> Result<Option<Outcome>, Failure>;
-
-    /// Returns the outcome of another copy of the transaction, once no copy is in flight. If there is none, returns
-    /// `failure`. The caller must have dropped its registration and its locks.
-    async fn refuse(
-        &self,
-        shard: ShardNumber,
-        transaction: &Transaction,
-        failure: Failure,
-        deadline: Instant,
-    ) -> Result<Outcome, Failure>;
-
-    /// Fails if [`Self::admit`] would fail for any values. A request calls this before it waits or takes locks.
-    fn check<'a>(
-        &self,
-        shard: ShardNumber,
-        origin: Origin<'_>,
-        operations: impl Operations<'a>,
-    ) -> Result<(), Failure>;
-
-    /// Checks every rule for operations that are about to be proposed to the shard.
-    fn admit(
-        &self,
-        shard: ShardNumber,
-        origin: Origin<'_>,
-        operations: &[KeyOperation],
-    ) -> Result<Admitted, Failure>;
-
     /// Waits until the shard has applied everything that was acknowledged before the call.
     async fn barrier(&self, shard: ShardNumber, deadline: Instant) -> Result<(), Failure>;
 
-    /// Replaces conditions on values by conditions on versions, or fails with the first that does not hold.
-    /// Fails with [`part_moved`] if the shard does not own the keys.
-    async fn resolve_conditions(
-        &self,
-        shard: ShardNumber,
-        operations: Vec<KeyOperation>,
-        deadline: Instant,
-    ) -> Result<Vec<KeyOperation>, Failure>;
-
-    /// Checks a shard's operations against its indexes that are unique per hash tag. Returns the clearance for their
-    /// entry, and the values that the caller must still claim. With [`Claiming::Separately`], that is all of them.
-    async fn check_per_tag(
-        &self,
-        shard: ShardNumber,
-        operations: &[KeyOperation],
-        claiming: Claiming,
-    ) -> Result<(Clearance, Demands), Failure>;
-
-    /// The claims that other keys imply on the wanted values of probed indexes, as of `version` or later. This core
-    /// must lead the shard of those values.
-    async fn rivals(
-        &self,
-        shard: ShardNumber,
-        demands: &Demands,
-        version: u64,
-    ) -> Result<Vec<Claim>, Failure>;
-
-    /// Digests the keys in `part` of each range, which the transaction has locked. It does not read the range of a
-    /// query.
-    async fn digest_ranges(
-        &self,
-        shard: ShardNumber,
-        transaction: &TransactionId,
-        part: HashRange,
-        ranges: &[ScannedRange],
-    ) -> Result<Vec<RangeDigest>, Failure>;
-
-    /// Sends an encoded request to the leader of its shard, on any node, and returns the encoded response.
-    async fn send(&self, kind: FrameKind, body: Bytes, tenant: Tenant) -> Result<Bytes, Failure>;
-
-    /// Like [`Self::send`], for an encoded `TransactionStep` with this shard and timeout.
-    async fn send_step(&self, shard: ShardNumber, body: Bytes, timeout: Duration) -> Result<Bytes, Failure>;
-
-    /// The core that seems to lead the shard; `None` if none is known, or a batch cannot reach it. `hint` is the node
-    /// that another has named as the leader.
-    fn leader_address(&self, shard: ShardNumber, hint: Option<u32>) -> Option<Address>;
-
-    /// Sends a batch to another core. If it has certainly not been sent, returns its steps.
-    fn send_batch(&self, to: Address, batch: v1::StepBatch) -> Result<(), Vec<v1::NumberedStep>>;
-
-    /// Makes the core end a round, once its ready tasks have run.
-    fn request_round(&self);
-
-    /// Like [`Self::send`], for one of many requests that a task starts together. Those for one node share a bundle.
-    async fn fan_out(&self, kind: FrameKind, body: Bytes, tenant: Tenant) -> Result<Bytes, Failure> {
-        self.send(kind, body, tenant).await
-    }
-
-    /// Reads this core's shards without locks; `None` if they have no views, as in the scripts.
-    fn reader(&self) -> Option<&ShardReader>;
-
-    /// Where a shard that this core leads can store a number of jobs that an attempt sends to a fixed partition.
-    fn job_destination(
-        &self,
-        _attempt: &TransactionId,
-        _fixed: &Layout,
-        _jobs: usize,
-    ) -> Option<Destination> {
-        None
-    }
-
-    /// Queries replicas of this core.
-    async fn query_here(&self, request: v1::QueryShards) -> Result<v1::QueryShardsReply, Failure>;
-
-    /// Reads keys as a client would.
-    async fn get(&self, batch: &v1::Batch) -> Result<v1::BatchReply, Failure>;
-
-    /// Reads a page of a query as a client would.
-    async fn query(&self, query: &v1::Query) -> Result<v1::QueryReply, Failure>;
-}
-
-/// Conveniences on top of [`Host`].
-pub(super) trait HostExt: Host {
-    fn now(&self) -> Instant {
-        self.runtime().now()
-    }
-
-    /// Like [`Host::inspect`], but fails if the shard has no replica on this core.
+    /// Like [`Self::inspect`], but fails if the shard has no replica on this core.
     fn with_shard<T>(&self, shard: ShardNumber, inspect: impl FnOnce(&dyn Shard) -> T) -> Result<T, Failure> {
         self.inspect(shard, inspect).ok_or_else(shard_left)
-    }
-
-    /// Whether the shard's leader is on this core.
-    fn leads(&self, shard: ShardNumber) -> bool {
-        self.inspect(shard, |shard| shard.is_leader()) == Some(true)
     }
 
     fn transactions<T>(&self, shard: ShardNumber, inspect: impl FnOnce(&Transactions) -> T) -> Option<T> {
@@ -313,32 +178,158 @@ pub(super) trait HostExt: Host {
     ) -> Result<Outcome, Failure> {
         outcome_of(self.propose(shard, request, operations, step, deadline)).await
     }
+}
 
-    /// Like [`Self::execute`], for a step without operations or a session.
-    fn execute_step(
-        &self,
-        shard: ShardNumber,
-        step: Step,
-        deadline: Instant,
-    ) -> impl Future<Output = Result<Outcome, Failure>> {
-        self.execute(shard, ClientRequest::default(), Vec::new(), step, deadline)
+/// Sends requests to the leaders of their shards.
+pub(crate) trait RequestSender: Environment {
+    /// Sends an encoded request to the leader of its shard, on any node, and returns the encoded response.
+    async fn send(&self, kind: FrameKind, body: Bytes, tenant: Tenant) -> Result<Bytes, Failure>;
+
+    /// Like [`Self::send`], for one of many requests that a task starts together. Those for one node share a bundle.
+    async fn fan_out(&self, kind: FrameKind, body: Bytes, tenant: Tenant) -> Result<Bytes, Failure> {
+        self.send(kind, body, tenant).await
     }
 
-    /// Like [`Self::execute_step`], for a step that applies only if the shard owns `scope`.
-    fn execute_within(
+    /// Reads keys as a client would.
+    async fn get(&self, batch: &v1::Batch) -> Result<v1::BatchReply, Failure>;
+
+    /// Reads a page of a query as a client would.
+    async fn query(&self, query: &v1::Query) -> Result<v1::QueryReply, Failure>;
+}
+
+/// Carries the steps of two-phase commit to other cores.
+pub(crate) trait StepTransport: Environment {
+    /// Like [`RequestSender::send`], for an encoded `TransactionStep` with this shard and timeout.
+    async fn send_step(&self, shard: ShardNumber, body: Bytes, timeout: Duration) -> Result<Bytes, Failure>;
+
+    /// The core that seems to lead the shard; `None` if none is known, or a batch cannot reach it. `hint` is the node
+    /// that another has named as the leader.
+    fn leader_address(&self, shard: ShardNumber, hint: Option<u32>) -> Option<Address>;
+
+    /// Sends a batch to another core. If it has certainly not been sent, returns its steps.
+    fn send_batch(&self, to: Address, batch: v1::StepBatch) -> Result<(), Vec<v1::NumberedStep>>;
+
+    /// Makes the core end a round, once its ready tasks have run.
+    fn request_round(&self);
+}
+
+/// Reads ranges of this core's shards.
+pub(crate) trait RangeReads: LocalShards {
+    /// Reads this core's shards without locks; `None` if they have no views, as in the scripts.
+    fn reader(&self) -> Option<&ShardReader>;
+
+    /// Queries replicas of this core.
+    async fn query_here(&self, request: v1::QueryShards) -> Result<v1::QueryShardsReply, Failure>;
+
+    /// Digests the keys in `part` of each range, which the transaction has locked. It does not read the range of a
+    /// query.
+    async fn digest_ranges(
         &self,
         shard: ShardNumber,
-        scope: HashRange,
-        step: Step,
+        transaction: &TransactionId,
+        part: HashRange,
+        ranges: &[ScannedRange],
+    ) -> Result<Vec<RangeDigest>, Failure>;
+}
+
+/// Finds the other holders of unique values.
+pub(crate) trait UniqueChecks: LocalShards + RequestSender {
+    /// Checks a shard's operations against its indexes that are unique per hash tag. Returns the clearance for their
+    /// entry, and the values that the caller must still claim. With [`Claiming::Separately`], that is all of them.
+    async fn check_per_tag(
+        &self,
+        shard: ShardNumber,
+        operations: &[KeyOperation],
+        claiming: Claiming,
+    ) -> Result<(Clearance, Demands), Failure>;
+
+    /// The claims that other keys imply on the wanted values of probed indexes, as of `version` or later. This core
+    /// must lead the shard of those values.
+    async fn rivals(
+        &self,
+        shard: ShardNumber,
+        demands: &Demands,
+        version: u64,
+    ) -> Result<Vec<Claim>, Failure>;
+}
+
+/// What the resolver needs, and so the lock manager, which calls it.
+pub(crate) trait ResolverHost: LocalShards + StepTransport {
+    /// Whether the core is shutting down.
+    fn is_ending(&self) -> bool;
+
+    /// Inspects every data shard on this core, in order.
+    fn for_each_shard(&self, inspect: impl FnMut(&dyn Shard));
+}
+
+/// What a participant needs to prepare a transaction.
+pub(crate) trait ParticipantHost: ResolverHost + RangeReads + UniqueChecks {
+    /// Fails if [`Self::admit`] would fail for any values. A request calls this before it waits or takes locks.
+    fn check<'a>(
+        &self,
+        shard: ShardNumber,
+        origin: Origin<'_>,
+        operations: impl Operations<'a>,
+    ) -> Result<(), Failure>;
+
+    /// Checks every rule for operations that are about to be proposed to the shard.
+    fn admit(
+        &self,
+        shard: ShardNumber,
+        origin: Origin<'_>,
+        operations: &[KeyOperation],
+    ) -> Result<Admitted, Failure>;
+
+    /// Replaces conditions on values by conditions on versions, or fails with the first that does not hold.
+    /// Fails with [`part_moved`] if the shard does not own the keys.
+    async fn resolve_conditions(
+        &self,
+        shard: ShardNumber,
+        operations: Vec<KeyOperation>,
         deadline: Instant,
-    ) -> impl Future<Output = Result<Outcome, Failure>> {
-        self.execute(shard, ClientRequest::default().within(scope), Vec::new(), step, deadline)
+    ) -> Result<Vec<KeyOperation>, Failure>;
+}
+
+/// What a coordinator needs, which is also a participant.
+pub(crate) trait CoordinatorHost: ParticipantHost {
+    type Registration;
+
+    /// Marks a copy of the transaction as able to commit, until the result is dropped.
+    fn register(&self, shard: ShardNumber, transaction: &Transaction) -> Self::Registration;
+
+    /// The outcome of an applied copy of the transaction. `None` proves nothing.
+    async fn outcome(
+        &self,
+        shard: ShardNumber,
+        transaction: &Transaction,
+        deadline: Instant,
+    ) -> Result<Option<Outcome>, Failure>;
+
+    /// Returns the outcome of another copy of the transaction, once no copy is in flight. If there is none, returns
+    /// `failure`. The caller must have dropped its registration and its locks.
+    async fn refuse(
+        &self,
+        shard: ShardNumber,
+        transaction: &Transaction,
+        failure: Failure,
+        deadline: Instant,
+    ) -> Result<Outcome, Failure>;
+
+    /// Takes bytes from the core's budget for patched values, if they are free now.
+    fn try_reserve_patched(&self, bytes: usize) -> Option<Reservation>;
+
+    /// Where a shard that this core leads can store a number of jobs that an attempt sends to a fixed partition.
+    fn job_destination(
+        &self,
+        _attempt: &TransactionId,
+        _fixed: &Layout,
+        _jobs: usize,
+    ) -> Option<Destination> {
+        None
     }
 }
 
-impl<H: Host> HostExt for H {}
-
-/// Waits for the outcome of [`Host::propose`].
+/// Waits for the outcome of [`LocalShards::propose`].
 pub(super) async fn outcome_of(proposal: Option<Proposal>) -> Result<Outcome, Failure> {
     proposal.ok_or_else(shard_left)?.await.unwrap_or_else(shard_closed)
 }

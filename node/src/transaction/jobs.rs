@@ -17,7 +17,7 @@ use krita_proto::v1;
 
 use crate::transaction::attempt::{Attempt, AttemptResult};
 use crate::transaction::gets::get_all;
-use crate::transaction::host::{Host, HostExt as _, timeout_ms};
+use crate::transaction::host::{CoordinatorHost, timeout_ms};
 use crate::transaction::lock_manager::conflict;
 use crate::transaction::patches::run_with_patches;
 use crate::transaction::prepare::{AttemptError, Request};
@@ -27,7 +27,10 @@ use crate::transaction::wire::STEP_TIMEOUT;
 const JOBS_PER_READ: usize = 48;
 
 /// Runs one attempt of a transaction that has operations on jobs, after `failures` earlier ones.
-pub(super) async fn run_with_jobs<H: Host>(attempt: Attempt<'_, H>, failures: u32) -> AttemptResult {
+pub(super) async fn run_with_jobs<H: CoordinatorHost>(
+    attempt: Attempt<'_, H>,
+    failures: u32,
+) -> AttemptResult {
     let Attempt { host, request, ring, id, .. } = attempt;
     let Request { shard, ref transaction, .. } = *request;
     let leased = transaction.leased_updates();
@@ -63,7 +66,7 @@ pub(super) async fn run_with_jobs<H: Host>(attempt: Attempt<'_, H>, failures: u3
 
 /// Returns the operations with the conditions under which the receipts are valid, or rejects the first that is not.
 /// A receipt never becomes valid again, so that needs no lock.
-async fn resolve<H: Host>(
+async fn resolve<H: CoordinatorHost>(
     attempt: &Attempt<'_, H>,
     leased: &[LeasedUpdate],
 ) -> Result<Vec<(usize, KeyOperation)>, AttemptError> {
@@ -103,7 +106,7 @@ async fn resolve<H: Host>(
     Ok(operations)
 }
 
-async fn run_adapted<H: Host>(
+async fn run_adapted<H: CoordinatorHost>(
     attempt: Attempt<'_, H>,
     operations: Vec<(usize, KeyOperation)>,
 ) -> AttemptResult {
@@ -116,7 +119,7 @@ async fn run_adapted<H: Host>(
 }
 
 /// Runs one attempt whose operations on jobs, if it has any, are final.
-pub(super) async fn run_without_jobs<H: Host>(attempt: Attempt<'_, H>) -> AttemptResult {
+pub(super) async fn run_without_jobs<H: CoordinatorHost>(attempt: Attempt<'_, H>) -> AttemptResult {
     match attempt.request.transaction.has_patches() {
         true => Box::pin(run_with_patches(attempt)).await,
         false => Box::pin(attempt.run()).await,

@@ -9,7 +9,7 @@ use krita_proto::ordering::SortCold as _;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::{self, LockKind};
 
-use crate::transaction::host::{Host, HostExt as _, Shard};
+use crate::transaction::host::{ResolverHost, Shard};
 use crate::transaction::lock_manager::LockManager;
 use crate::transaction::lock_queue::{Claims, Mode};
 use crate::transaction::resolver::Resolver;
@@ -18,7 +18,7 @@ use crate::transaction::resolver::Resolver;
 const ROWS_MAX: usize = 1_000;
 
 /// The oldest locks and unfinished commits of a shard.
-pub(super) fn list_locks<H: Host>(
+pub(super) fn list_locks<H: ResolverHost>(
     host: &H,
     locks: &LockManager<H>,
     resolver: &Resolver<H>,

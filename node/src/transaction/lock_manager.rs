@@ -31,7 +31,7 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::CostKind;
 use krita_runtime::{Instant, Notify, timeout};
 
-use crate::transaction::host::{Host, HostExt as _, Shard};
+use crate::transaction::host::{ResolverHost, Shard};
 use crate::transaction::lock_queue::{Claims, LockQueue, Mode, Priority, State, Ticket};
 use crate::transaction::resolver::{ASK_AFTER, IN_DOUBT_AFTER, Resolver};
 use crate::transaction::seniority::{Retried, Seniority};
@@ -112,7 +112,7 @@ pub(super) enum WaitError {
 }
 
 /// A request's entry in the queue, until it is dropped.
-pub(crate) struct Guard<H: Host> {
+pub(crate) struct Guard<H: ResolverHost> {
     manager: Rc<LockManager<H>>,
     shard: ShardNumber,
     ticket: Ticket,
@@ -127,7 +127,7 @@ enum Obstacle {
     Locks { index: usize, holders: Vec<TransactionId> },
 }
 
-pub(crate) struct LockManager<H: Host> {
+pub(crate) struct LockManager<H: ResolverHost> {
     host: H,
     resolver: Rc<Resolver<H>>,
     /// The lock queue of each shard. No queue is empty.
@@ -136,7 +136,7 @@ pub(crate) struct LockManager<H: Host> {
     predicates_paused_until: Cell<Instant>,
 }
 
-impl<H: Host> LockManager<H> {
+impl<H: ResolverHost> LockManager<H> {
     pub(super) fn new(host: H, resolver: Rc<Resolver<H>>) -> Self {
         Self {
             host,
@@ -440,7 +440,7 @@ impl<H: Host> LockManager<H> {
     }
 }
 
-impl<H: Host> Guard<H> {
+impl<H: ResolverHost> Guard<H> {
     /// The index of the first claim that had to wait.
     pub(super) fn waited_for(&self) -> Option<usize> {
         self.waited_for
@@ -474,7 +474,7 @@ impl<H: Host> Guard<H> {
     }
 }
 
-impl<H: Host> Drop for Guard<H> {
+impl<H: ResolverHost> Drop for Guard<H> {
     fn drop(&mut self) {
         let mut queues = self.manager.queues.borrow_mut();
         let queue = queues.get_mut(&self.shard).expect("the entry is in its queue until now");
@@ -486,20 +486,20 @@ impl<H: Host> Drop for Guard<H> {
 }
 
 /// Counts one wait in the metrics, until it is dropped.
-struct WaitTimer<'a, H: Host> {
+struct WaitTimer<'a, H: ResolverHost> {
     host: &'a H,
     began: Instant,
     cause: (CostKind, Bytes),
 }
 
-impl<'a, H: Host> WaitTimer<'a, H> {
+impl<'a, H: ResolverHost> WaitTimer<'a, H> {
     fn start(host: &'a H, cause: (CostKind, Bytes)) -> Self {
         host.metrics().transactions.begin_lock_wait();
         Self { host, began: host.now(), cause }
     }
 }
 
-impl<H: Host> Drop for WaitTimer<'_, H> {
+impl<H: ResolverHost> Drop for WaitTimer<'_, H> {
     fn drop(&mut self) {
         let (now, metrics) = (self.host.now(), self.host.metrics());
         metrics.transactions.end_lock_wait(now.since(self.began));

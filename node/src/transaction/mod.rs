@@ -12,14 +12,15 @@
 //! | [`SnapshotReads`] | reads hot keys from a shared snapshot, so that their writers do not wait |
 //! | [`Resolver`] | completes transactions whose coordinator has crashed or fallen silent |
 //!
-//! Hash ranges move between shards, and the [`Host`]'s ring may be stale. Every step that depends on what a shard owns
+//! Hash ranges move between shards, and the node's ring may be stale. Every step that depends on what a shard owns
 //! therefore has keys or a scope, which the shard's state machine checks. A rejected attempt is planned again.
 //!
-//! They reach shards only through the [`Host`] trait, so the scripts in `scripts/` run them without a node. Nothing
-//! here is durable: a new leader finds all that it needs in the shard's state machine.
+//! They reach shards only through the traits in `host`, so the scripts in `scripts/` run them without a node.
+//! Nothing here is durable: a new leader finds all that it needs in the shard's state machine.
 
 use std::rc::Rc;
 
+use krita_net::MemoryBudget;
 use krita_node_replica::peers::PeerCore;
 use krita_proto::v1;
 
@@ -64,7 +65,10 @@ mod unique_values;
 mod wire;
 
 pub(crate) use coordinator::Coordinator;
-pub(crate) use host::{Host, Proposal, Shard, part_moved, shard_left, timeout_ms};
+pub(crate) use host::{
+    CoordinatorHost, Environment, LocalShards, ParticipantHost, Proposal, RangeReads, RequestSender,
+    ResolverHost, Shard, StepTransport, UniqueChecks, part_moved, shard_left, timeout_ms,
+};
 pub(crate) use lock_manager::{Adds, Guard, LockManager};
 pub(crate) use outbox::Address;
 pub(crate) use participant::Participant;
@@ -76,7 +80,7 @@ pub(crate) use snapshot_reads::{Snapshot, SnapshotReads};
 pub(crate) use wire::{close_snapshot, fan_out_step, release_locks, send, step_message_for_part};
 
 /// The transaction components of one core, connected to each other.
-pub(crate) struct TransactionService<H: Host> {
+pub(crate) struct TransactionService<H: CoordinatorHost> {
     pub(crate) host: H,
     pub(crate) coordinator: Rc<Coordinator<H>>,
     pub(crate) participant: Rc<Participant<H>>,
@@ -87,8 +91,8 @@ pub(crate) struct TransactionService<H: Host> {
     outbox: Rc<outbox::Outbox<H>>,
 }
 
-impl<H: Host> TransactionService<H> {
-    pub(crate) fn new(host: H) -> Self {
+impl<H: CoordinatorHost> TransactionService<H> {
+    pub(crate) fn new(host: H, memory: &MemoryBudget) -> Self {
         let outbox = Rc::new(outbox::Outbox::new(host.clone()));
         let finisher = Rc::new(finisher::Finisher::new(host.clone(), outbox.clone()));
         let resolver = Rc::new(Resolver::new(host.clone(), finisher.clone()));
@@ -112,7 +116,7 @@ impl<H: Host> TransactionService<H> {
             )),
             snapshot_reads,
             participant,
-            read_for_update: Rc::new(ReadForUpdate::new(host.clone(), locks.clone())),
+            read_for_update: Rc::new(ReadForUpdate::new(host.clone(), locks.clone(), memory)),
             locks,
             resolver,
             outbox,

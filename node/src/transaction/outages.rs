@@ -20,7 +20,7 @@ use krita_proto::v1;
 use krita_runtime::{Instant, join_all};
 
 use crate::transaction::attempt::Attempt;
-use crate::transaction::host::{Host, HostExt as _, timeout_ms};
+use crate::transaction::host::{CoordinatorHost, Environment, timeout_ms};
 use crate::transaction::prepare::AttemptError;
 use crate::transaction::wire::{STEP_TIMEOUT, send};
 
@@ -40,7 +40,7 @@ impl Outages {
     /// Records that an attempt on these shards has failed.
     pub(super) fn observe(
         &self,
-        host: &impl Host,
+        host: &impl Environment,
         shards: impl Iterator<Item = ShardNumber>,
         error: &AttemptError,
     ) {
@@ -56,7 +56,7 @@ impl Outages {
     /// Fails if one of the attempt's shards is unavailable, and then releases the advisory locks of its client.
     ///
     /// The caller must first look for the outcome of an earlier copy of the request, which needs no other shard.
-    pub(super) async fn check<H: Host>(
+    pub(super) async fn check<H: CoordinatorHost>(
         &self,
         attempt: &Attempt<'_, H>,
         shards: impl Iterator<Item = ShardNumber> + Clone,
@@ -76,7 +76,11 @@ impl Outages {
         Err(error)
     }
 
-    async fn probe<H: Host>(&self, attempt: &Attempt<'_, H>, shard: ShardNumber) -> Result<(), AttemptError> {
+    async fn probe<H: CoordinatorHost>(
+        &self,
+        attempt: &Attempt<'_, H>,
+        shard: ShardNumber,
+    ) -> Result<(), AttemptError> {
         let Attempt { host, request, ring, .. } = *attempt;
         let scan = probe_of(ring, shard, STEP_TIMEOUT.min(request.deadline.since(host.now())));
         let reason = match send(host, scan, Tenant::default()).await {

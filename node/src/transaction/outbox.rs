@@ -29,7 +29,7 @@ use krita_proto::v1;
 use krita_runtime::{CoreId, Instant, TaskClass};
 use prost::Message as _;
 
-use crate::transaction::host::{Host, HostExt as _};
+use crate::transaction::host::StepTransport;
 use crate::transaction::wire::{StepResult, decode_reply};
 
 /// A larger step is sent as a request, so that the receiver can reject it for lack of memory.
@@ -63,7 +63,7 @@ pub(super) struct Caller {
     pub(super) number: u64,
 }
 
-pub(super) struct Outbox<H: Host> {
+pub(super) struct Outbox<H: StepTransport> {
     host: H,
     /// Starts at a random number, so that a response to an earlier process matches no step of this one.
     next_number: Cell<u64>,
@@ -94,7 +94,7 @@ struct Queued {
     is_due: bool,
 }
 
-impl<H: Host> Outbox<H> {
+impl<H: StepTransport> Outbox<H> {
     pub(super) fn new(host: H) -> Self {
         let next_number = Cell::new(host.runtime().random_u64() >> 1);
         let (unanswered, queued, hints, will_flush) = Default::default();

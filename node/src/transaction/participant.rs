@@ -31,7 +31,7 @@ use prost::Message as _;
 
 use crate::transaction::claimant::{Claiming, Verdict, claim};
 use crate::transaction::finisher::Finisher;
-use crate::transaction::host::{Host, HostExt as _, Proposal, part_moved, shard_closed, shard_left};
+use crate::transaction::host::{ParticipantHost, Proposal, part_moved, shard_closed, shard_left};
 use crate::transaction::listing::list_locks;
 use crate::transaction::lock_manager::{Adds, Guard, LockManager, Request, WaitError, claims_of};
 use crate::transaction::lock_queue::Priority;
@@ -55,7 +55,7 @@ struct Part {
 }
 
 /// How a step from a batch has started.
-enum Start<H: Host> {
+enum Start<H: ParticipantHost> {
     Done(StepResult),
     /// A prepare holds its keys until its entry is applied.
     Proposed(Proposal, Option<Guard<H>>),
@@ -63,7 +63,7 @@ enum Start<H: Host> {
 }
 
 /// A step without a task, whose entry is not applied yet.
-struct Proposed<H: Host> {
+struct Proposed<H: ParticipantHost> {
     caller: Caller,
     shard: ShardNumber,
     transaction: TransactionId,
@@ -72,7 +72,7 @@ struct Proposed<H: Host> {
     guard: Option<Guard<H>>,
 }
 
-pub(crate) struct Participant<H: Host> {
+pub(crate) struct Participant<H: ParticipantHost> {
     host: H,
     locks: Rc<LockManager<H>>,
     finisher: Rc<Finisher<H>>,
@@ -84,7 +84,7 @@ pub(crate) struct Participant<H: Host> {
     attempts: RefCell<BTreeSet<u64>>,
 }
 
-impl<H: Host> Participant<H> {
+impl<H: ParticipantHost> Participant<H> {
     pub(super) fn new(
         host: H,
         locks: Rc<LockManager<H>>,
@@ -123,7 +123,7 @@ impl<H: Host> Participant<H> {
             Ok((ShardNumber(message.shard), self.host.now() + timeout, step_from_wire(message)?))
         });
         let (shard, deadline, request) = match decoded {
-            Ok((shard, ..)) if !self.host.leads(shard) => {
+            Ok((shard, ..)) if self.host.inspect(shard, |it| it.is_leader()) != Some(true) => {
                 return self.outbox.respond(caller, Err(self.outbox.not_leader(shard)));
             }
             Ok(decoded) => decoded,
@@ -262,7 +262,8 @@ impl<H: Host> Participant<H> {
         step: Step,
         deadline: Instant,
     ) -> StepResult {
-        match self.host.execute_within(shard, scope, step, deadline).await? {
+        let request = ClientRequest::default().within(scope);
+        match self.host.execute(shard, request, Vec::new(), step, deadline).await? {
             Outcome::Finished => Ok(step_reply(TransactionState::Finished, 0)),
             Outcome::NotOwner => Err(part_moved()),
             rejected => Err(self.host.refusal(shard, &rejected)),
@@ -455,7 +456,8 @@ impl<H: Host> Participant<H> {
         if !may_abort && self.host.log_time_ms(shard) <= transaction.deadline_ms {
             return Ok(step_reply(TransactionState::Undecided, 0));
         }
-        match self.host.execute_step(shard, Step::Settle(transaction), deadline).await? {
+        let step = Step::Settle(transaction);
+        match self.host.execute(shard, ClientRequest::default(), Vec::new(), step, deadline).await? {
             Outcome::Settled(Decision::Commit { version }) => {
                 Ok(step_reply(TransactionState::Committed, version))
             }

@@ -24,7 +24,7 @@ use krita_proto::v1;
 
 use crate::transaction::attempt::{Attempt, AttemptResult};
 use crate::transaction::gets::get_all;
-use crate::transaction::host::{Host, HostExt as _, timeout_ms};
+use crate::transaction::host::{CoordinatorHost, Environment, RequestSender, timeout_ms};
 use crate::transaction::lock_manager::conflict;
 use crate::transaction::prepare::{AttemptError, Request};
 use crate::transaction::wire::{STEP_TIMEOUT, send};
@@ -33,7 +33,7 @@ use crate::transaction::wire::{STEP_TIMEOUT, send};
 const BYTES_PER_TURN: usize = 32 << 10;
 
 /// Runs one attempt of a transaction that has patches.
-pub(super) async fn run_with_patches<H: Host>(attempt: Attempt<'_, H>) -> AttemptResult {
+pub(super) async fn run_with_patches<H: CoordinatorHost>(attempt: Attempt<'_, H>) -> AttemptResult {
     let Attempt { host, outages, request, id, ring, .. } = attempt;
     let Request { shard, ref transaction, .. } = *request;
     let (session, anchor) = (transaction.request, transaction.position);
@@ -82,7 +82,7 @@ fn patches(transaction: &Transaction) -> impl Iterator<Item = (usize, &Bytes)> {
 
 /// Locks and reads the patched keys. Returns one result for each patch.
 async fn read_for_update(
-    host: &impl Host,
+    host: &impl RequestSender,
     request: &Request,
     ring: &ShardRing,
     owner: v1::LockOwner,
@@ -125,7 +125,7 @@ fn bytes_max(request: &Request, ring: &ShardRing) -> usize {
 
 /// Returns the transaction's operations with a put for each patch.
 async fn resolve(
-    host: &impl Host,
+    host: &impl Environment,
     transaction: &Transaction,
     stored: Vec<v1::OperationResult>,
     bytes_max: usize,

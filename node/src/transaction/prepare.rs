@@ -26,7 +26,7 @@ use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_runtime::Instant;
 
-use crate::transaction::host::{Host, HostExt as _};
+use crate::transaction::host::{CoordinatorHost, LocalShards};
 use crate::transaction::lock_manager::conflict;
 use crate::transaction::outbox::Outbox;
 use crate::transaction::query_checks::check_queries;
@@ -151,7 +151,7 @@ impl AttemptIds {
 
     /// Issues the id of the next attempt. Each shard compares the id's deadline with its own log time, which can be far
     /// ahead of the wall clocks, for example after a fast clock was corrected.
-    pub(super) fn next(&self, host: &impl Host, coordinator: ShardNumber) -> TransactionId {
+    pub(super) fn next(&self, host: &impl LocalShards, coordinator: ShardNumber) -> TransactionId {
         let number = host.runtime().random_u64();
         let deadline_ms = host.log_time_ms(coordinator).max(self.reported_ms) + ATTEMPT_TTL_MS;
         TransactionId {
@@ -202,7 +202,7 @@ impl From<Failure> for AttemptError {
 /// shard's hash range, so that no part of the ring is missed.
 ///
 /// A vote to abort ends the phase at once, because other participants may wait for locks.
-pub(super) async fn prepare_all<'a, H: Host>(
+pub(super) async fn prepare_all<'a, H: CoordinatorHost>(
     host: &H,
     outbox: &Rc<Outbox<H>>,
     request: &Request,

@@ -16,7 +16,7 @@ use krita_proto::v1::{self, QueryOutput};
 use krita_runtime::Instant;
 use prost::Message as _;
 
-use crate::transaction::host::{Host, HostExt as _, timeout_ms};
+use crate::transaction::host::{CoordinatorHost, timeout_ms};
 use crate::transaction::prepare::{AttemptError, Request};
 use crate::transaction::read_only::Source;
 use crate::transaction::wire::STEP_TIMEOUT;
@@ -26,7 +26,7 @@ const RANGES_AT_ONCE: usize = 8;
 
 /// Fails unless every query of the request still has its result. `transaction` is the number that holds the locks,
 /// or 0.
-pub(super) async fn check_queries<H: Host>(
+pub(super) async fn check_queries<H: CoordinatorHost>(
     host: &H,
     request: &Request,
     transaction: u64,
@@ -37,7 +37,7 @@ pub(super) async fn check_queries<H: Host>(
 
 /// Fails unless every query and every scan of the request has its result in `source`. A scan has the digest of a query
 /// without options.
-pub(super) async fn check_ranges<H: Host>(
+pub(super) async fn check_ranges<H: CoordinatorHost>(
     host: &H,
     request: &Request,
     source: &Source<H>,
@@ -47,7 +47,7 @@ pub(super) async fn check_ranges<H: Host>(
     stream::iter(checks).buffered(RANGES_AT_ONCE).try_collect().await
 }
 
-async fn check<'a, H: Host>(
+async fn check<'a, H: CoordinatorHost>(
     host: &H,
     ranges: impl Iterator<Item = &'a (usize, ScannedRange)>,
     transaction: u64,
@@ -69,7 +69,7 @@ async fn check<'a, H: Host>(
 }
 
 /// Summarizes the query's current result. It stops after one more item than the client saw.
-async fn run_again<H: Host>(
+async fn run_again<H: CoordinatorHost>(
     host: &H,
     checked: &ScannedRange,
     transaction: u64,

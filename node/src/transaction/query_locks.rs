@@ -16,7 +16,7 @@ use krita_proto::keys::prefix_end;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 
-use crate::transaction::host::{Host, HostExt as _, timeout_ms};
+use crate::transaction::host::{RangeReads, timeout_ms};
 use crate::transaction::shard_reader::Reads;
 
 /// The most matching keys that one prepare lists, and the most keys that it examines for each query. A query that
@@ -32,7 +32,7 @@ pub(super) struct QueryLocks {
 }
 
 impl QueryLocks {
-    pub(super) async fn list(host: &impl Host, reads: Reads<'_>) -> Self {
+    pub(super) async fn list(host: &impl RangeReads, reads: Reads<'_>) -> Self {
         let filtered = reads.ranges.iter().filter_map(|it| Some((&it.range, Some(it.predicate()?))));
         let set = ReadSet::new(filtered);
         let observer = host.reader().and_then(|reader| reader.begin_observer(reads.shard, set));
@@ -57,14 +57,19 @@ impl QueryLocks {
     }
 
     /// Whether the predicates still list all matches. This ends the observer, so it can be asked only once.
-    pub(super) fn are_current(&self, host: &impl Host, shard: ShardNumber) -> bool {
+    pub(super) fn are_current(&self, host: &impl RangeReads, shard: ShardNumber) -> bool {
         let is_unchanged =
             host.reader().zip(self.observer).is_some_and(|(it, id)| it.end_observer(shard, id));
         is_unchanged || self.predicates.is_empty()
     }
 
     /// Whether the applied prepare has locked all matches. It may have come from another copy of the request.
-    pub(super) fn are_complete(&self, host: &impl Host, shard: ShardNumber, id: &TransactionId) -> bool {
+    pub(super) fn are_complete(
+        &self,
+        host: &impl RangeReads,
+        shard: ShardNumber,
+        id: &TransactionId,
+    ) -> bool {
         let is_unchanged = self.are_current(host, shard);
         let are_complete = host.transactions(shard, |known| {
             let locked = known.locks().predicates_of(id);
@@ -76,7 +81,7 @@ impl QueryLocks {
 
 /// Returns the query's predicate with the keys that match in the applied state; `None` locks the whole range.
 pub(super) async fn list_matches(
-    host: &impl Host,
+    host: &impl RangeReads,
     reads: Reads<'_>,
     scanned: &ScannedRange,
     keys_left: &mut usize,

@@ -11,6 +11,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use futures_util::future::{Either, select};
+use krita_net::{Lane, MemoryBudget, Pool};
 use krita_node_api::request::lock::{KeyLockMode, LockRequest};
 use krita_node_api::request::transaction::ScannedRange;
 use krita_node_api::responder::Responder;
@@ -27,7 +28,7 @@ use krita_runtime::{Instant, timeout};
 use crate::transaction::busy_keys::{BusyKeys, Promotion};
 use crate::transaction::cancellations::Cancellations;
 use crate::transaction::gets::get_all;
-use crate::transaction::host::{Host, HostExt as _, timeout_ms};
+use crate::transaction::host::{RangeReads, RequestSender, ResolverHost, timeout_ms};
 use crate::transaction::lock_manager::{Guard, LockManager, Order, Request, WaitError};
 use crate::transaction::lock_queue::{Claims, Mode, Priority};
 use crate::transaction::query_locks::{KEYS_MAX, list_matches};
@@ -39,16 +40,19 @@ use crate::transaction::wire::send;
 /// The estimated memory of one locked key or range, in addition to its bytes.
 const CLAIM_OVERHEAD_BYTES: usize = 192;
 
-pub(crate) struct ReadForUpdate<H: Host> {
+pub(crate) struct ReadForUpdate<H: ResolverHost + RangeReads + RequestSender> {
     host: H,
+    /// The memory for the locks.
+    memory: Pool,
     locks: Rc<LockManager<H>>,
     cancellations: Cancellations,
     busy_keys: BusyKeys<Guard<H>>,
 }
 
-impl<H: Host> ReadForUpdate<H> {
-    pub(super) fn new(host: H, locks: Rc<LockManager<H>>) -> Self {
-        Self { host, locks, cancellations: Cancellations::default(), busy_keys: BusyKeys::new() }
+impl<H: ResolverHost + RangeReads + RequestSender> ReadForUpdate<H> {
+    pub(super) fn new(host: H, locks: Rc<LockManager<H>>, memory: &MemoryBudget) -> Self {
+        let memory = memory.pool(Lane::Locks);
+        Self { host, memory, locks, cancellations: Cancellations::default(), busy_keys: BusyKeys::new() }
     }
 
     /// Sends the response, and then holds the locks until they are released or expire. `on_rejection` is called if
@@ -71,7 +75,7 @@ impl<H: Host> ReadForUpdate<H> {
             return responder.fail(&failure);
         }
         let claims = claims_of(&request);
-        let memory = self.host.try_reserve_locks(memory_of(&request));
+        let memory = self.memory.try_take(memory_of(&request) as u64);
         let fits = memory.is_some()
             && self.locks.with_queue(shard, |queue| queue.has_capacity_for(&claims)) != Some(false);
         // Without the locks, the transaction is optimistic but still correct.

@@ -34,7 +34,7 @@ use krita_proto::v1::operation::Operation as Wire;
 
 use crate::transaction::attempt::{Attempt, AttemptResult};
 use crate::transaction::gets::get_all;
-use crate::transaction::host::{Host, HostExt as _, timeout_ms};
+use crate::transaction::host::{CoordinatorHost, timeout_ms};
 use crate::transaction::prepare::AttemptError;
 use crate::transaction::query_checks::check_ranges;
 use crate::transaction::snapshot_reads::Snapshot;
@@ -44,7 +44,7 @@ use crate::transaction::wire::{STEP_TIMEOUT, fan_out};
 const RESULT_BYTES_MAX: usize = 48;
 
 /// The state that a read sees.
-pub(super) enum Source<H: Host> {
+pub(super) enum Source<H: CoordinatorHost> {
     /// Each shard, as it is when it answers.
     Current,
     /// The same, and the proof of each answer so far.
@@ -52,7 +52,7 @@ pub(super) enum Source<H: Host> {
     Snapshot(Rc<Snapshot<H>>),
 }
 
-impl<H: Host> Source<H> {
+impl<H: CoordinatorHost> Source<H> {
     /// Reads a page of a query.
     pub(super) async fn query(&self, host: &H, mut query: v1::Query) -> Result<v1::QueryReply, Failure> {
         (query.prove, query.auto_snapshot, query.snapshot) = (false, false, None);
@@ -91,7 +91,7 @@ pub(super) fn is_eligible(transaction: &Transaction) -> bool {
 }
 
 /// Runs an attempt of an [eligible](is_eligible) transaction.
-pub(super) async fn run<H: Host>(attempt: &Attempt<'_, H>) -> AttemptResult {
+pub(super) async fn run<H: CoordinatorHost>(attempt: &Attempt<'_, H>) -> AttemptResult {
     let Attempt { host, request, ring, outages, .. } = *attempt;
     let Transaction { operations, ranges, lock_owner, from_snapshot, .. } = &request.transaction;
     let of_keys = operations.iter().map(|(_, it)| HashRange::at(ring.position(&it.key)));
@@ -129,7 +129,7 @@ pub(super) async fn run<H: Host>(attempt: &Attempt<'_, H>) -> AttemptResult {
 }
 
 /// Returns a result of `read` that held at one instant during this call. `needed` are the positions that it reads.
-pub(super) async fn at_one_instant<H: Host, T>(
+pub(super) async fn at_one_instant<H: CoordinatorHost, T>(
     attempt: &Attempt<'_, H>,
     needed: &[HashRange],
     read: impl AsyncFn(&Source<H>) -> Result<T, AttemptError>,
@@ -164,7 +164,7 @@ pub(super) async fn at_one_instant<H: Host, T>(
 }
 
 /// Reads the transaction's keys, and checks their conditions. Only an atomic read has results.
-async fn read_keys<H: Host>(attempt: &Attempt<'_, H>, source: &Source<H>) -> AttemptResult {
+async fn read_keys<H: CoordinatorHost>(attempt: &Attempt<'_, H>, source: &Source<H>) -> AttemptResult {
     let Attempt { host, request, ring, .. } = *attempt;
     let operations = &request.transaction.operations;
     let keys: Vec<&Bytes> = operations.iter().map(|(_, operation)| &operation.key).collect();
@@ -209,7 +209,7 @@ async fn read_keys<H: Host>(attempt: &Attempt<'_, H>, source: &Source<H>) -> Att
 }
 
 /// Whether the leaders can answer with versions alone. One of 0.4.0 would reject that request.
-fn omits_values<H: Host>(attempt: &Attempt<'_, H>) -> bool {
+fn omits_values<H: CoordinatorHost>(attempt: &Attempt<'_, H>) -> bool {
     attempt.host.feature() >= Feature::ConsistentReads.version()
         && !attempt.request.transaction.operations.iter().any(|(_, operation)| operation.needs_value())
 }
@@ -237,7 +237,7 @@ fn is_invalid<T>(result: &Result<T, AttemptError>) -> bool {
 }
 
 /// Whether one of the keys has adds in escrow on the coordinator's shard.
-fn meets_escrow<H: Host>(attempt: &Attempt<'_, H>) -> bool {
+fn meets_escrow<H: CoordinatorHost>(attempt: &Attempt<'_, H>) -> bool {
     let mut keys = attempt.request.transaction.operations.iter().map(|(_, operation)| &operation.key);
     let has_adds = attempt
         .host

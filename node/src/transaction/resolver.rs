@@ -17,7 +17,7 @@ use krita_proto::v1::TransactionState;
 use krita_runtime::{Instant, Notify, Rate, TaskClass};
 
 use crate::transaction::finisher::Finisher;
-use crate::transaction::host::{Host, HostExt as _, Shard};
+use crate::transaction::host::{ResolverHost, Shard};
 use crate::transaction::wire::{STEP_TIMEOUT, send_step, step_message};
 
 /// The age at which a participant asks for the decision, if a request waits for a lock.
@@ -44,7 +44,7 @@ const REDELIVER_AFTER: Duration = Duration::from_secs(2);
 /// The age at which a transaction that still holds locks has most likely lost its coordinator.
 pub(super) const IN_DOUBT_AFTER: Duration = Duration::from_secs(2);
 
-pub(crate) struct Resolver<H: Host> {
+pub(crate) struct Resolver<H: ResolverHost> {
     host: H,
     finisher: Rc<Finisher<H>>,
     wake: Notify,
@@ -71,7 +71,7 @@ enum Overdue {
     Committed { transaction: TransactionId, participants: Vec<ShardNumber>, decision: Decision },
 }
 
-impl<H: Host> Resolver<H> {
+impl<H: ResolverHost> Resolver<H> {
     pub(super) fn new(host: H, finisher: Rc<Finisher<H>>) -> Self {
         Self {
             host,

@@ -28,7 +28,7 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::Instant;
 
-use crate::transaction::host::{Host, HostExt as _, Shard};
+use crate::transaction::host::{LocalShards, Shard};
 
 /// An applied write is remembered for at least this long after it was sent, unless log time jumps.
 const REMEMBERED_FOR: Duration = Duration::from_secs(45);
@@ -37,7 +37,7 @@ const _: () = assert!(1_000 * REMEMBERED_FOR.as_secs() + STEP_MS < IDLE_MS, "see
 
 /// Responds with whether the write was applied. If it was not, it never will be.
 pub(crate) async fn settle_write(
-    host: impl Host,
+    host: impl LocalShards,
     shard: ShardNumber,
     settle: Settle,
     deadline: Instant,
@@ -50,7 +50,7 @@ pub(crate) async fn settle_write(
 }
 
 async fn outcome(
-    host: &impl Host,
+    host: &impl LocalShards,
     shard: ShardNumber,
     settle: &Settle,
     deadline: Instant,

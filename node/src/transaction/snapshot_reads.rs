@@ -34,7 +34,7 @@ use krita_proto::sharding::{ShardNumber, SliceNumber};
 use krita_proto::v1;
 use krita_runtime::{Instant, TaskClass, jitter, timeout};
 
-use crate::transaction::host::{Host, HostExt as _, timeout_ms};
+use crate::transaction::host::{LocalShards, RequestSender, timeout_ms};
 use crate::transaction::wire::{STEP_TIMEOUT, close_snapshot, send};
 
 /// The time limit of one snapshot. Its probe may take a quarter of that, which suffices between any two regions.
@@ -58,7 +58,7 @@ const GET_BYTES_MAX: usize = 16 << 10;
 /// The most pages that one request reads at a time.
 const READS_MAX: usize = 32;
 
-pub(crate) struct SnapshotReads<H: Host> {
+pub(crate) struct SnapshotReads<H: LocalShards + RequestSender> {
     host: H,
     /// The requests for the next snapshot. They are in flight, or have timed out during the current snapshot.
     waiters: RefCell<Vec<oneshot::Sender<Taken<H>>>>,
@@ -71,7 +71,7 @@ pub(crate) struct SnapshotReads<H: Host> {
 }
 
 /// A snapshot of all keys. Dropping it releases its views.
-pub(crate) struct Snapshot<H: Host> {
+pub(crate) struct Snapshot<H: LocalShards + RequestSender> {
     host: H,
     reply: v1::MomentReply,
     _release: oneshot::Sender<()>,
@@ -79,7 +79,7 @@ pub(crate) struct Snapshot<H: Host> {
 
 type Taken<H> = Result<Rc<Snapshot<H>>, Failure>;
 
-impl<H: Host> SnapshotReads<H> {
+impl<H: LocalShards + RequestSender> SnapshotReads<H> {
     pub(super) fn new(host: H) -> Self {
         Self {
             host,
@@ -210,7 +210,7 @@ impl<H: Host> SnapshotReads<H> {
     }
 }
 
-impl<H: Host> Snapshot<H> {
+impl<H: LocalShards + RequestSender> Snapshot<H> {
     pub(crate) fn reply(&self) -> &v1::MomentReply {
         &self.reply
     }

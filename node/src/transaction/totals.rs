@@ -36,7 +36,7 @@ use krita_runtime::join_all;
 use prost::Message as _;
 
 use crate::transaction::attempt::{Attempt, AttemptResult};
-use crate::transaction::host::{Host, HostExt as _, timeout_ms};
+use crate::transaction::host::{CoordinatorHost, timeout_ms};
 use crate::transaction::lock_manager::conflict;
 use crate::transaction::prepare::{AttemptError, Request};
 use crate::transaction::read_only::{Source, at_one_instant};
@@ -53,7 +53,7 @@ pub(super) struct Found {
 }
 
 /// Runs one attempt of a request for a total.
-pub(super) async fn run_with_total<H: Host>(attempt: Attempt<'_, H>) -> AttemptResult {
+pub(super) async fn run_with_total<H: CoordinatorHost>(attempt: Attempt<'_, H>) -> AttemptResult {
     let request = attempt.request;
     let Total { cells, move_to } = request.transaction.counters.total().expect("the caller has checked");
     match move_to {
@@ -78,7 +78,9 @@ pub(super) fn scanned_counters(transaction: &Transaction) -> impl Iterator<Item 
 }
 
 /// Fails while one of the [`scanned_counters`] may have partly expired. Once it is gone, the check of its range fails.
-pub(super) async fn confirm_scans_are_whole<H: Host>(attempt: &Attempt<'_, H>) -> Result<(), AttemptError> {
+pub(super) async fn confirm_scans_are_whole<H: CoordinatorHost>(
+    attempt: &Attempt<'_, H>,
+) -> Result<(), AttemptError> {
     if attempt.deduplicate()?.is_some() {
         return Ok(());
     }
@@ -94,7 +96,7 @@ pub(super) async fn confirm_scans_are_whole<H: Host>(attempt: &Attempt<'_, H>) -
 }
 
 /// Fails if other cells may have expired before `found` was read. The clocks of the shards are assumed to agree.
-async fn confirm_whole<H: Host>(
+async fn confirm_whole<H: CoordinatorHost>(
     attempt: &Attempt<'_, H>,
     cells: &Cells,
     found: &Found,
@@ -111,7 +113,7 @@ async fn confirm_whole<H: Host>(
     }
 }
 
-async fn read_total<H: Host>(attempt: &Attempt<'_, H>, cells: &Cells) -> AttemptResult {
+async fn read_total<H: CoordinatorHost>(attempt: &Attempt<'_, H>, cells: &Cells) -> AttemptResult {
     let Attempt { host, request, .. } = *attempt;
     request.stages.enter("read");
     let read = async |source: &Source<H>| read_cells(host, request, cells, source).await;
@@ -122,7 +124,7 @@ async fn read_total<H: Host>(attempt: &Attempt<'_, H>, cells: &Cells) -> Attempt
     Ok(vec![result_with(counter::format(found.total)), result_with(check.into())])
 }
 
-async fn move_total<H: Host>(attempt: Attempt<'_, H>, cells: &Cells, to: &Bytes) -> AttemptResult {
+async fn move_total<H: CoordinatorHost>(attempt: Attempt<'_, H>, cells: &Cells, to: &Bytes) -> AttemptResult {
     let Attempt { host, outages, request, id, ring, .. } = attempt;
     let Request { shard, ref transaction, .. } = *request;
     let (session, anchor) = (transaction.request, transaction.position);
@@ -171,7 +173,7 @@ async fn move_total<H: Host>(attempt: Attempt<'_, H>, cells: &Cells, to: &Bytes)
 }
 
 /// Takes advisory locks on the range of the cells, on all of its shards at once.
-async fn lock_cells<H: Host>(
+async fn lock_cells<H: CoordinatorHost>(
     attempt: &Attempt<'_, H>,
     cells: &Cells,
     parts: &[(ShardNumber, HashRange)],
@@ -205,7 +207,7 @@ async fn lock_cells<H: Host>(
 }
 
 /// Reads all cells.
-pub(super) async fn read_cells<H: Host>(
+pub(super) async fn read_cells<H: CoordinatorHost>(
     host: &H,
     request: &Request,
     cells: &Cells,

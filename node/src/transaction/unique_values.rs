@@ -29,7 +29,7 @@ use krita_runtime::Instant;
 
 use crate::transaction::claimant::{Claiming, Verdict, claim};
 use crate::transaction::gets::get_all;
-use crate::transaction::host::{Host, HostExt as _, timeout_ms};
+use crate::transaction::host::{LocalShards, UniqueChecks, timeout_ms};
 use crate::transaction::prepare::{AttemptError, Part, Request, position_of};
 use crate::transaction::wire::STEP_TIMEOUT;
 
@@ -63,7 +63,7 @@ pub(super) fn has_values_per_tag<'a>(
 
 /// Waits for the proposed finishes that will fence the keys of these puts, and would void a clearance that begins now.
 pub(super) async fn await_fences<'a>(
-    host: &impl Host,
+    host: &impl LocalShards,
     shard: ShardNumber,
     operations: impl Iterator<Item = &'a KeyOperation>,
     deadline: Instant,
@@ -81,7 +81,7 @@ pub(super) async fn await_fences<'a>(
 
 /// Claims values, and returns the version to commit above. `position` finds a demand's operation in the request.
 async fn claim_for(
-    host: &impl Host,
+    host: &impl UniqueChecks,
     request: &Request,
     demands: &Demands,
     position: impl Fn(usize) -> usize,
@@ -107,7 +107,11 @@ fn setback(failure: Failure) -> AttemptError {
 
 impl UniqueValues {
     /// Finds the values that need claims. A participant that enforces a newer index rejects the attempt.
-    pub(super) async fn of(host: &impl Host, request: &Request, ring: &ShardRing) -> Result<Self, Failure> {
+    pub(super) async fn of(
+        host: &impl UniqueChecks,
+        request: &Request,
+        ring: &ShardRing,
+    ) -> Result<Self, Failure> {
         let enforced = host.with_shard(request.shard, |shard| {
             shard.machine().unique().is_active().then(|| shard.machine().enforced())
         })?;
@@ -135,14 +139,18 @@ impl UniqueValues {
     }
 
     /// Claims the values, and returns the version to commit above. The participants must have prepared.
-    pub(super) async fn claim(&self, host: &impl Host, request: &Request) -> Result<u64, AttemptError> {
+    pub(super) async fn claim(
+        &self,
+        host: &impl UniqueChecks,
+        request: &Request,
+    ) -> Result<u64, AttemptError> {
         claim_for(host, request, &self.demands, |position| position).await
     }
 
     /// Like [`Self::claim`], if the coordinator has not locked its `own` keys. Also returns the decision's clearance.
     pub(super) async fn claim_unlocked(
         &self,
-        host: &impl Host,
+        host: &impl UniqueChecks,
         request: &Request,
         own: &Part,
         mut clearance: Clearance,
@@ -172,7 +180,7 @@ impl UniqueValues {
     }
 
     async fn under(
-        host: &impl Host,
+        host: &impl UniqueChecks,
         request: &Request,
         ring: &ShardRing,
         enforced: &Enforced,
@@ -213,7 +221,7 @@ impl UniqueValues {
     /// the key has had the value without interruption. If the read fails, all values are claimed.
     async fn keep_unchanged(
         &mut self,
-        host: &impl Host,
+        host: &impl UniqueChecks,
         request: &Request,
         ring: &ShardRing,
         enforced: &Enforced,

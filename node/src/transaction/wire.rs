@@ -20,7 +20,7 @@ use krita_proto::v1::transaction_step::Step;
 use krita_runtime::{TaskClass, join_all};
 use prost::Message as _;
 
-use crate::transaction::host::{Host, timeout_ms};
+use crate::transaction::host::{RequestSender, StepTransport, timeout_ms};
 
 /// How long a shard may take for one step.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -57,7 +57,7 @@ pub(crate) fn step_message_for_part(
 
 /// Sends a step to its shard's leader, on any node, as a request of its own.
 pub(crate) async fn send_step(
-    host: &impl Host,
+    host: &impl StepTransport,
     step: v1::TransactionStep,
 ) -> Result<v1::TransactionStepReply, Failure> {
     tracing::trace!(name: events::TRANSACTION_STEP_SENT, shard = step.shard, "sending a transaction step");
@@ -72,7 +72,7 @@ pub(super) fn decode_reply(body: Bytes) -> StepResult {
 
 /// Like [`send_step`], for one of the steps that a task sends to many shards at once.
 pub(crate) async fn fan_out_step(
-    host: &impl Host,
+    host: &impl RequestSender,
     step: v1::TransactionStep,
 ) -> Result<v1::TransactionStepReply, Failure> {
     tracing::trace!(name: events::TRANSACTION_STEP_SENT, shard = step.shard, "sending a transaction step");
@@ -81,7 +81,7 @@ pub(crate) async fn fan_out_step(
 
 /// Like [`send`], for one of the requests that a task sends to many shards at once.
 pub(super) async fn fan_out<M: RequestMessage>(
-    host: &impl Host,
+    host: &impl RequestSender,
     request: M,
     tenant: Tenant,
 ) -> Result<M::Reply, Failure> {
@@ -91,7 +91,7 @@ pub(super) async fn fan_out<M: RequestMessage>(
 
 /// Sends a request to its shard's leader on behalf of a tenant.
 pub(crate) async fn send<M: RequestMessage>(
-    host: &impl Host,
+    host: &impl RequestSender,
     request: M,
     tenant: Tenant,
 ) -> Result<M::Reply, Failure> {
@@ -167,7 +167,12 @@ pub(super) fn range_to_wire(scanned: &ScannedRange) -> v1::OperationCheckRange {
 }
 
 /// Releases the owner's advisory locks on the shard of a hash range, in the background. If that fails, they expire.
-pub(crate) fn release_locks(host: &impl Host, ring: &ShardRing, owner: v1::LockOwner, part: HashRange) {
+pub(crate) fn release_locks(
+    host: &impl RequestSender,
+    ring: &ShardRing,
+    owner: v1::LockOwner,
+    part: HashRange,
+) {
     let release = v1::Batch {
         shard: SliceNumber::at(part.first(), ring.slice_count()).0,
         hash_range: Some(HashRange::at(part.first()).to_wire()),
@@ -182,7 +187,7 @@ pub(crate) fn release_locks(host: &impl Host, ring: &ShardRing, owner: v1::LockO
 }
 
 /// Releases a snapshot's views on the nodes that hold them, in a new task. A view that is missed expires by itself.
-pub(crate) fn close_snapshot<H: Host>(host: &H, snapshot: &v1::MomentReply) {
+pub(crate) fn close_snapshot<H: RequestSender>(host: &H, snapshot: &v1::MomentReply) {
     let Ok(slice_count) = host.ring().map(|ring| ring.slice_count()) else { return };
     let plain = snapshot.held_by.iter().zip(1..=slice_count).filter(|_| snapshot.parts.is_empty());
     let plain = plain.map(|(holder, slice)| (HashRange::of_slice(slice, slice_count), *holder));

@@ -31,7 +31,7 @@ use krita_proto::sharding::ShardNumber;
 use krita_runtime::Instant;
 
 use crate::transaction::claimant::{Claiming, Verdict, claim};
-use crate::transaction::{Host, shard_left};
+use crate::transaction::{UniqueChecks, shard_left};
 use crate::unique::view::{KeyView, led_machine};
 
 /// Whether the write puts or patches a key that a unique index covers.
@@ -90,7 +90,7 @@ impl UniqueChecker {
     /// The caller holds the keys, and `memory` for the patched values.
     pub(crate) async fn check(
         &self,
-        host: &impl Host,
+        host: &impl UniqueChecks,
         (shard, write): (ShardNumber, &Write),
         attempt: Attempt,
         claiming: Claiming,
@@ -131,7 +131,7 @@ impl UniqueChecker {
         }
     }
 
-    /// See [`Host::check_per_tag`].
+    /// See [`UniqueChecks::check_per_tag`].
     pub(crate) async fn check_per_tag(
         &self,
         shard: ShardNumber,
@@ -150,7 +150,7 @@ impl UniqueChecker {
         }
     }
 
-    /// See [`Host::rivals`].
+    /// See [`UniqueChecks::rivals`].
     pub(crate) async fn rivals(
         &self,
         shard: ShardNumber,

@@ -17,7 +17,7 @@ use std::rc::Rc;
 use krita_node_replica::context::Handles;
 use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
 
-use crate::transaction::Host;
+use crate::transaction::UniqueChecks;
 
 mod checker;
 mod earlier;
@@ -55,7 +55,7 @@ impl Unique {
     }
 
     /// Starts the background work that is due. Reads nothing from disk, and proposes nothing.
-    pub(crate) fn tick(&self, host: &impl Host) {
+    pub(crate) fn tick(&self, host: &impl UniqueChecks) {
         self.verifier.tick(host);
         self.sweeper.tick(host);
     }

@@ -27,7 +27,7 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::ClaimStanding;
 use krita_runtime::{Instant, Rate, Runtime, TaskClass};
 
-use crate::transaction::Host;
+use crate::transaction::UniqueChecks;
 use crate::transaction::claimant::{challenge, fenced};
 use crate::unique::sweep_budget::SweepBudget;
 use crate::unique::view::{led_machine, pin, read_claims};
@@ -78,7 +78,7 @@ impl ClaimSweeper {
     }
 
     /// Starts a pass if one is due, and the cluster may have claims.
-    pub(super) fn tick(self: &Rc<Self>, host: &impl Host) {
+    pub(super) fn tick(self: &Rc<Self>, host: &impl UniqueChecks) {
         if self.due.get().is_none_or(|due| self.runtime.now() < due)
             || self.meta.state().as_ref().is_none_or(|state| state.indexes().last_id() == IndexId(0))
         {
@@ -109,7 +109,7 @@ sweeper.positions.borrow_mut().insert(leader.shard(), position);
     /// Removes every obsolete claim of a shard, for an erasure. Stops as soon as `check` fails.
     pub(crate) async fn sweep_all(
         &self,
-        host: &impl Host,
+        host: &impl UniqueChecks,
         leader: &LeaderTerm,
         check: impl Fn() -> Result<(), Failure>,
     ) -> Result<(), Failure> {
@@ -143,7 +143,7 @@ sweeper.positions.borrow_mut().insert(leader.shard(), position);
     /// Sweeps the shard's own claims in a circle from `position`, which it advances.
     async fn sweep(
         &self,
-        host: &impl Host,
+        host: &impl UniqueChecks,
         leader: &LeaderTerm,
         position: &mut Bytes,
     ) -> Result<(), Failure> {
@@ -176,7 +176,7 @@ sweeper.positions.borrow_mut().insert(leader.shard(), position);
     }
 
     /// Picks a random claim. If many others share its position, sweeps those while that finds garbage.
-    async fn sweep_large_tag(&self, host: &impl Host, leader: &LeaderTerm) -> Result<(), Failure> {
+    async fn sweep_large_tag(&self, host: &impl UniqueChecks, leader: &LeaderTerm) -> Result<(), Failure> {
         let (store, shard) = leader.inspect(|replica| (replica.store().clone(), replica.engine_shard()))?;
         let sample = store.random_space_key(shard, CLAIMS).unwrap_or_default();
         let Some(position) = sample.first_chunk::<8>() else { return Ok(()) };
@@ -197,7 +197,7 @@ sweeper.positions.borrow_mut().insert(leader.shard(), position);
     /// Sweeps at least one page, and advances `start`. Returns true if it has reached `end` within the budget.
     async fn sweep_range(
         &self,
-        host: &impl Host,
+        host: &impl UniqueChecks,
         leader: &LeaderTerm,
         start: &mut Bytes,
         end: Option<&[u8]>,
@@ -218,7 +218,7 @@ sweeper.positions.borrow_mut().insert(leader.shard(), position);
     /// Sweeps one page of claims. Returns where the next page starts, or `None` at the end.
     async fn sweep_page(
         &self,
-        host: &impl Host,
+        host: &impl UniqueChecks,
         leader: &LeaderTerm,
         start: &[u8],
         end: Option<&[u8]>,
@@ -240,7 +240,7 @@ sweeper.positions.borrow_mut().insert(leader.shard(), position);
     /// Removes those of the claims that are obsolete. Returns their number, and the claims that remain undecided.
     async fn remove_obsolete(
         &self,
-        host: &impl Host,
+        host: &impl UniqueChecks,
         leader: &LeaderTerm,
         claims: Vec<Claim>,
     ) -> Result<(usize, Vec<Claim>), Failure> {

@@ -24,7 +24,7 @@ use krita_proto::keys::successor;
 use krita_proto::ordering::CollectTree as _;
 use krita_runtime::{Runtime, TaskClass, join_all};
 
-use crate::transaction::Host;
+use crate::transaction::UniqueChecks;
 use crate::transaction::claimant::{Verdict, claim};
 use crate::unique::view::{KeyView, READS_AT_ONCE, led_machine};
 
@@ -81,7 +81,7 @@ impl Verifier {
     }
 
     /// Starts a task for each shard that has work.
-    pub(super) fn tick(self: &Rc<Self>, host: &impl Host) {
+    pub(super) fn tick(self: &Rc<Self>, host: &impl UniqueChecks) {
         let leaders = self
             .tasks
             .begin(&self.replicas, |replica| self.job(replica).map(|_| self.leader.term_of(replica)));
@@ -111,7 +111,7 @@ impl Verifier {
         })
     }
 
-    async fn run(&self, host: &impl Host, leader: &LeaderTerm) {
+    async fn run(&self, host: &impl UniqueChecks, leader: &LeaderTerm) {
         while !self.lifecycle.is_ending() {
             let Ok(Some(job)) = leader.inspect(|replica| self.job(replica)) else { break };
             let result = self.execute(host, leader, job).await;
@@ -131,7 +131,7 @@ impl Verifier {
         self.tasks.finish(leader.shard());
     }
 
-    async fn execute(&self, host: &impl Host, leader: &LeaderTerm, job: Job) -> Result<(), Failure> {
+    async fn execute(&self, host: &impl UniqueChecks, leader: &LeaderTerm, job: Job) -> Result<(), Failure> {
         let mut claimed_bytes = 0;
         let step = match job {
             Job::Enforce(step) => step,
@@ -220,7 +220,7 @@ impl Verifier {
     /// Claims the batch's values. Returns examples if that fails because of the data.
     async fn find_duplicates(
         &self,
-        host: &impl Host,
+        host: &impl UniqueChecks,
         leader: &LeaderTerm,
         batch: &Batch,
     ) -> Result<Vec<Duplicate>, Failure> {

@@ -45,7 +45,7 @@ use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Backoff, Instant, Runtime, TaskClass, jitter};
 
 use crate::transaction::claimant::Claiming;
-use crate::transaction::{Adds, Guard, Host, LockManager, TransactionService};
+use crate::transaction::{Adds, Guard, LockManager, ResolverHost, UniqueChecks};
 use crate::unique::{Setback, needs_check};
 use crate::writes::conditions::{self, Mismatch};
 use crate::writes::deduplicator::{Registration, is_throttled_retry};
@@ -63,7 +63,7 @@ const IMMEDIATE_RETRIES_MAX: u32 = 16;
 const CONFLICT: &str =
     "conflict with other writes of the same keys or unique values; this attempt was not applied";
 
-pub(crate) struct Pipeline<H: Host> {
+pub(crate) struct Pipeline<H: ResolverHost + UniqueChecks> {
     runtime: Runtime,
     replicas: Rc<ReplicaSet>,
     leader: LeaderHandle,
@@ -91,7 +91,7 @@ pub(crate) struct Request {
 pub(super) struct New(());
 
 /// No older request and no transaction has the write's keys.
-pub(super) struct Locked<H: Host> {
+pub(super) struct Locked<H: ResolverHost + UniqueChecks> {
     /// A copy of the request, in which stage 3 replaces the conditions.
     write: Write,
     /// `None` if the keys were free and there is nothing to resolve, so that the write is proposed without a wait.
@@ -99,7 +99,7 @@ pub(super) struct Locked<H: Host> {
 }
 
 /// The write's entry depends only on versions, which the state machine can check.
-pub(super) struct Resolved<H: Host> {
+pub(super) struct Resolved<H: ResolverHost + UniqueChecks> {
     locked: Locked<H>,
     /// The entry, if it is not the write itself.
     attempt: Option<Attempt>,
@@ -124,19 +124,20 @@ pub(crate) fn claim_of(body: &[u8]) -> KeyClaim {
     }
 }
 
-impl<H: Host> Pipeline<H> {
+impl<H: ResolverHost + UniqueChecks> Pipeline<H> {
     pub(crate) fn new(
         handles: &Handles<'_>,
         stages: Rc<Stages>,
-        transactions: &TransactionService<H>,
+        host: H,
+        locks: Rc<LockManager<H>>,
     ) -> Rc<Self> {
         Rc::new(Self {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),
             leader: LeaderHandle::new(handles),
             stages,
-            locks: transactions.locks.clone(),
-            host: transactions.host.clone(),
+            locks,
+            host,
         })
     }
 
@@ -527,7 +528,7 @@ impl Request {
     }
 }
 
-impl<H: Host> Resolved<H> {
+impl<H: ResolverHost + UniqueChecks> Resolved<H> {
     /// The operations of the entry.
     pub(super) fn operations(&self) -> &[KeyOperation] {
         self.attempt.as_ref().map_or(&self.locked.write.operations, |attempt| &attempt.operations)

@@ -97,11 +97,15 @@ impl Leader {
             Executor::new(runtime.clone(), running, authorizer, auditor.into(), metrics, memory.clone());
         let router = RouterHandle::new(runtime, executor.into());
         let links = LeaderLinks::new(&handles, shard.replication.node_removal.clone());
-        let transactions =
-            TransactionService::new(Host::new(&handles, stages.clone(), router.clone(), links));
+        let transactions = TransactionService::new(
+            Host::new(&handles, stages.clone(), router.clone(), links),
+            handles.memory,
+        );
         let unique = Unique::new(&handles, shard.replication.disk_space.clone(), &stages.unique);
-        let pipeline = Pipeline::new(&handles, stages.clone(), &transactions);
-        let parts = PartExecutor::new(&handles, memory, stages.clone(), pipeline.clone(), &transactions);
+        let pipeline =
+            Pipeline::new(&handles, stages.clone(), transactions.host.clone(), transactions.locks.clone());
+        let snapshot_reads = transactions.snapshot_reads.clone();
+        let parts = PartExecutor::new(&handles, memory, stages.clone(), pipeline.clone(), snapshot_reads);
         let claims_sent = RefCell::default();
         let leader = Rc::new(Self { shard, stages, claims_sent, transactions, unique, pipeline, parts });
         let weak = Rc::downgrade(&leader);

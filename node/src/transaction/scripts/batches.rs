@@ -13,7 +13,7 @@ use krita_runtime::sim::{Simulation, SimulationOptions};
 use super::fake_cluster::FakeCluster;
 use super::{Client, operation};
 use crate::transaction::finisher::Finisher;
-use crate::transaction::host::{Host as _, HostExt as _};
+use crate::transaction::host::{Environment as _, LocalShards as _};
 use crate::transaction::outbox::Outbox;
 use crate::transaction::wire::{STEP_TIMEOUT, send, send_step, step_message};
 

@@ -40,9 +40,12 @@ use krita_runtime::{Instant, Runtime, TaskClass};
 use prost::Message as _;
 
 use crate::transaction::claimant::Claiming;
-use crate::transaction::host::{HostExt as _, outcome_of};
+use crate::transaction::host::{
+    CoordinatorHost, Environment, LocalShards, ParticipantHost, RangeReads, RequestSender, ResolverHost,
+    StepTransport, UniqueChecks, outcome_of,
+};
 use crate::transaction::wire::send;
-use crate::transaction::{Address, Host, Proposal, Shard, ShardReader, TransactionService, settle_write};
+use crate::transaction::{Address, Proposal, Shard, ShardReader, TransactionService, settle_write};
 
 mod transfers;
 
@@ -127,7 +130,9 @@ impl FakeCluster {
         for number in 1..=SHARD_COUNT {
             let shard = cluster.shard(number);
             shard.state.borrow_mut().number = number;
-            let service = shard.service.get_or_init(|| TransactionService::new(cluster.host(number)));
+            let service = shard
+                .service
+                .get_or_init(|| TransactionService::new(cluster.host(number), &MemoryBudget::new(0)));
             cluster.runtime.spawn(TaskClass::Foreground, "resolver", service.resolver.clone().run());
         }
         cluster.every(COMMIT_TIME, Self::commit);
@@ -326,23 +331,13 @@ impl ReplySink for Reply {
     }
 }
 
-impl Host for FakeHost {
-    type Registration = ();
-
+impl Environment for FakeHost {
     fn runtime(&self) -> &Runtime {
         &self.runtime
     }
 
     fn metrics(&self) -> &CoreMetrics {
         &self.metrics
-    }
-
-    fn try_reserve_patched(&self, bytes: usize) -> Option<Reservation> {
-        MemoryBudget::new(0).try_reserve(Lane::TransactionPatches, bytes)
-    }
-
-    fn try_reserve_locks(&self, bytes: usize) -> Option<Reservation> {
-        MemoryBudget::new(0).try_reserve(Lane::Locks, bytes)
     }
 
     fn feature(&self) -> u32 {
@@ -360,17 +355,11 @@ impl Host for FakeHost {
     fn clock_ms(&self) -> u64 {
         START_MS + self.now().since(Instant::default()).as_millis() as u64
     }
+}
 
-    fn is_ending(&self) -> bool {
-        false
-    }
-
+impl LocalShards for FakeHost {
     fn inspect<T>(&self, shard: ShardNumber, inspect: impl FnOnce(&dyn Shard) -> T) -> Option<T> {
         (shard == ShardNumber(self.number)).then(|| inspect(&*self.cluster().shard(shard.0).state.borrow()))
-    }
-
-    fn for_each_shard(&self, inspect: impl FnMut(&dyn Shard)) {
-        self.inspect(ShardNumber(self.number), inspect);
     }
 
     fn propose(
@@ -392,87 +381,15 @@ impl Host for FakeHost {
         Ok(())
     }
 
-    fn register(&self, _: ShardNumber, _: &Transaction) {}
-
-    async fn outcome(&self, _: ShardNumber, _: &Transaction, _: Instant) -> Result<Option<Outcome>, Failure> {
-        Ok(None)
-    }
-
-    async fn refuse(
-        &self,
-        _: ShardNumber,
-        _: &Transaction,
-        failure: Failure,
-        _: Instant,
-    ) -> Result<Outcome, Failure> {
-        Err(failure)
-    }
-
-    fn check<'a>(&self, _: ShardNumber, _: Origin<'_>, _: impl Operations<'a>) -> Result<(), Failure> {
-        Ok(())
-    }
-
-    fn admit(&self, _: ShardNumber, _: Origin<'_>, _: &[KeyOperation]) -> Result<Admitted, Failure> {
-        Ok(ADMITTED)
-    }
-
     async fn barrier(&self, shard: ShardNumber, _: Instant) -> Result<(), Failure> {
         match self.cluster().shard(shard.0).is_behind.get() {
             true => Err(Failure::deadline()),
             false => Ok(()),
         }
     }
+}
 
-    async fn resolve_conditions(
-        &self,
-        _: ShardNumber,
-        operations: Vec<KeyOperation>,
-        _: Instant,
-    ) -> Result<Vec<KeyOperation>, Failure> {
-        Ok(operations)
-    }
-
-    /// These shards have no views, so the scripts cover the paths that take locks.
-    fn reader(&self) -> Option<&ShardReader> {
-        None
-    }
-
-    async fn query_here(&self, _: v1::QueryShards) -> Result<v1::QueryShardsReply, Failure> {
-        Err(Failure::invalid("the scripts have no queries"))
-    }
-
-    async fn query(&self, _: &v1::Query) -> Result<v1::QueryReply, Failure> {
-        Err(Failure::invalid("the scripts have no queries"))
-    }
-
-    async fn check_per_tag(
-        &self,
-        _: ShardNumber,
-        _: &[KeyOperation],
-        _: Claiming,
-    ) -> Result<(Clearance, Demands), Failure> {
-        unreachable!("the scripts create no index")
-    }
-
-    async fn rivals(&self, _: ShardNumber, _: &Demands, _: u64) -> Result<Vec<Claim>, Failure> {
-        unreachable!("the scripts create no index")
-    }
-
-    async fn digest_ranges(
-        &self,
-        shard: ShardNumber,
-        _: &TransactionId,
-        part: HashRange,
-        ranges: &[ScannedRange],
-    ) -> Result<Vec<RangeDigest>, Failure> {
-        let digest_of = |scanned: &ScannedRange| {
-            let mut items = self.cluster().stored(shard.0, &scanned.range);
-            items.retain(|item| part.contains(ring_position(&item.key)));
-            digest(&items)
-        };
-        Ok(ranges.iter().map(digest_of).collect())
-    }
-
+impl RequestSender for FakeHost {
     async fn send(&self, kind: FrameKind, body: Bytes, _: Tenant) -> Result<Bytes, Failure> {
         let cluster = self.cluster();
         let request =
@@ -500,6 +417,16 @@ impl Host for FakeHost {
         }
     }
 
+    async fn get(&self, batch: &v1::Batch) -> Result<v1::BatchReply, Failure> {
+        send(self, batch.clone(), Tenant::default()).await
+    }
+
+    async fn query(&self, _: &v1::Query) -> Result<v1::QueryReply, Failure> {
+        Err(Failure::invalid("the scripts have no queries"))
+    }
+}
+
+impl StepTransport for FakeHost {
     async fn send_step(&self, shard: ShardNumber, body: Bytes, _: Duration) -> Result<Bytes, Failure> {
         self.cluster().shard(shard.0).requests.update(|requests| requests + 1);
         self.send(FrameKind::TransactionStep, body, Tenant::default()).await
@@ -539,9 +466,99 @@ impl Host for FakeHost {
             async move { cluster.service(number).end_round() },
         );
     }
+}
 
-    async fn get(&self, batch: &v1::Batch) -> Result<v1::BatchReply, Failure> {
-        send(self, batch.clone(), Tenant::default()).await
+impl RangeReads for FakeHost {
+    /// These shards have no views, so the scripts cover the paths that take locks.
+    fn reader(&self) -> Option<&ShardReader> {
+        None
+    }
+
+    async fn query_here(&self, _: v1::QueryShards) -> Result<v1::QueryShardsReply, Failure> {
+        Err(Failure::invalid("the scripts have no queries"))
+    }
+
+    async fn digest_ranges(
+        &self,
+        shard: ShardNumber,
+        _: &TransactionId,
+        part: HashRange,
+        ranges: &[ScannedRange],
+    ) -> Result<Vec<RangeDigest>, Failure> {
+        let digest_of = |scanned: &ScannedRange| {
+            let mut items = self.cluster().stored(shard.0, &scanned.range);
+            items.retain(|item| part.contains(ring_position(&item.key)));
+            digest(&items)
+        };
+        Ok(ranges.iter().map(digest_of).collect())
+    }
+}
+
+impl UniqueChecks for FakeHost {
+    async fn check_per_tag(
+        &self,
+        _: ShardNumber,
+        _: &[KeyOperation],
+        _: Claiming,
+    ) -> Result<(Clearance, Demands), Failure> {
+        unreachable!("the scripts create no index")
+    }
+
+    async fn rivals(&self, _: ShardNumber, _: &Demands, _: u64) -> Result<Vec<Claim>, Failure> {
+        unreachable!("the scripts create no index")
+    }
+}
+
+impl ResolverHost for FakeHost {
+    fn is_ending(&self) -> bool {
+        false
+    }
+
+    fn for_each_shard(&self, inspect: impl FnMut(&dyn Shard)) {
+        self.inspect(ShardNumber(self.number), inspect);
+    }
+}
+
+impl ParticipantHost for FakeHost {
+    fn check<'a>(&self, _: ShardNumber, _: Origin<'_>, _: impl Operations<'a>) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    fn admit(&self, _: ShardNumber, _: Origin<'_>, _: &[KeyOperation]) -> Result<Admitted, Failure> {
+        Ok(ADMITTED)
+    }
+
+    async fn resolve_conditions(
+        &self,
+        _: ShardNumber,
+        operations: Vec<KeyOperation>,
+        _: Instant,
+    ) -> Result<Vec<KeyOperation>, Failure> {
+        Ok(operations)
+    }
+}
+
+impl CoordinatorHost for FakeHost {
+    type Registration = ();
+
+    fn register(&self, _: ShardNumber, _: &Transaction) {}
+
+    async fn outcome(&self, _: ShardNumber, _: &Transaction, _: Instant) -> Result<Option<Outcome>, Failure> {
+        Ok(None)
+    }
+
+    async fn refuse(
+        &self,
+        _: ShardNumber,
+        _: &Transaction,
+        failure: Failure,
+        _: Instant,
+    ) -> Result<Outcome, Failure> {
+        Err(failure)
+    }
+
+    fn try_reserve_patched(&self, bytes: usize) -> Option<Reservation> {
+        MemoryBudget::new(0).try_reserve(Lane::TransactionPatches, bytes)
     }
 }
 

@@ -46,7 +46,7 @@ use krita_proto::v1::operation::Operation as Wire;
 use krita_runtime::TaskClass;
 use krita_runtime::sim::{Simulation, SimulationOptions};
 
-use crate::transaction::host::Host as _;
+use crate::transaction::host::Environment as _;
 use crate::transaction::wire::{STEP_TIMEOUT, send, step_message, step_message_for_part};
 
 mod batches;

@@ -27,7 +27,7 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
-use crate::transaction::{Host, SnapshotReads, TransactionService};
+use crate::transaction::{ResolverHost, SnapshotReads, UniqueChecks};
 use crate::unique::needs_check;
 use crate::writes::Stages;
 use crate::writes::deduplicator::{Registration, is_throttled_retry};
@@ -46,7 +46,7 @@ const PATCHED_BYTES_PER_TURN: usize = 32 << 10;
 const PART_BYTES_MAX: usize = 96;
 
 /// Executes one core's batches that have parts, or only gets.
-pub(crate) struct PartExecutor<H: Host> {
+pub(crate) struct PartExecutor<H: ResolverHost + UniqueChecks> {
     runtime: Runtime,
     replicas: Rc<ReplicaSet>,
     leader: LeaderHandle,
@@ -63,19 +63,19 @@ struct Part {
 }
 
 /// The parts that will share an entry.
-struct Shared<H: Host> {
+struct Shared<H: ResolverHost + UniqueChecks> {
     parts: Vec<(Part, Resolved<H>)>,
     /// Their size in the entry; at most `Size::MAX.bytes`.
     bytes: usize,
 }
 
-impl<H: Host> PartExecutor<H> {
+impl<H: ResolverHost + UniqueChecks> PartExecutor<H> {
     pub(crate) fn new(
         handles: &Handles<'_>,
         memory: MemoryBudget,
         stages: Rc<Stages>,
         pipeline: Rc<Pipeline<H>>,
-        transactions: &TransactionService<H>,
+        snapshots: Rc<SnapshotReads<H>>,
     ) -> Rc<Self> {
         Rc::new(Self {
             runtime: handles.runtime.clone(),
@@ -84,7 +84,7 @@ impl<H: Host> PartExecutor<H> {
             memory,
             stages,
             pipeline,
-            snapshots: transactions.snapshot_reads.clone(),
+            snapshots,
         })
     }
 

@@ -22,7 +22,7 @@ use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass, timeout};
 use prost::Message as _;
 
-use crate::transaction::Host;
+use crate::transaction::RequestSender;
 
 /// The longest time for which a slow request delays the next one.
 const DELAY_MAX: Duration = Duration::from_millis(50);
@@ -36,7 +36,7 @@ pub(crate) trait ClaimRouter: Clone + 'static {
     async fn send_claims(&self, body: Bytes) -> Result<Bytes, Failure>;
 }
 
-impl<H: Host> ClaimRouter for H {
+impl<H: RequestSender> ClaimRouter for H {
     fn shard_for_shared_claim(&self, position: u64) -> Option<ShardNumber> {
         Some(self.ring().ok()?.shard_at(position))
     }

@@ -20,7 +20,7 @@ use krita_proto::v1;
 use krita_runtime::Instant;
 
 use super::{IdempotencyRecords, closed, not_recorded};
-use crate::transaction::Host;
+use crate::transaction::RequestSender;
 
 #[cfg(test)]
 mod tests;
@@ -37,7 +37,7 @@ impl IdempotencyRecords {
     /// Claims a key on the shard that stores its claim, which any node may lead.
     pub(crate) async fn claim_anywhere(
         &self,
-        host: &impl Host,
+        host: &impl RequestSender,
         receipt: Receipt,
         deadline: Instant,
     ) -> Result<(), Failure> {
