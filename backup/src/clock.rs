@@ -9,13 +9,20 @@ use krita_proto::ordering::SortCold as _;
 use krita_toolkit::unix_time;
 use kritaclient::blocking::Client;
 
-use crate::archive::format_time;
 use crate::steps::cluster_status;
 use crate::storage::{Error, ErrorKind};
 use crate::{BackupError, Observer};
 
 /// Clocks agree if they differ by at most this much, which includes the latency of reading one.
 pub(super) const SKEW_MS_MAX: u64 = 5_000;
+
+/// The last time that RFC 3339 can express.
+const TIME_MS_MAX: u64 = 253_402_300_799_999;
+
+/// Formats milliseconds since 1970 as in RFC 3339, in UTC.
+pub fn format_time(time_ms: u64) -> String {
+    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(time_ms.min(TIME_MS_MAX))).to_string()
+}
 
 /// The local clock, in milliseconds since 1970.
 pub(super) fn local_ms() -> u64 {

@@ -16,7 +16,6 @@ use crate::change_log::ChangeLog;
 use crate::clock::ClusterClock;
 use crate::copying::{Copying, PageSource};
 use crate::draft::{self, Draft};
-use crate::inspect::{Summary, Verifier};
 use crate::listing::{DAMAGED, backups_in, has_backup_name, mark_damaged, require_location};
 use crate::live::{AllChanges, SuccessiveSnapshots};
 use crate::manifest::{Manifest, ShardCopy, has_all};
@@ -24,6 +23,8 @@ use crate::merged::Merged;
 use crate::metadata::{Metadata, NO_BACKUP_PERMISSION};
 use crate::steps::cluster_status;
 use crate::storage::{self, ErrorKind, Folder, Lock};
+use crate::summary::Summary;
+use crate::verifier::Verifier;
 use crate::versions::Versions;
 use crate::{BackupError, Observer, Progress, Total, idempotency, steps};
 

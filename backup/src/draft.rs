@@ -18,8 +18,9 @@ use std::time::{Duration, Instant, SystemTime};
 use krita_proto::ordering::CollectTree as _;
 
 use crate::listing::{MARKER, UNFINISHED, free_name};
-use crate::manifest::{CATALOG, MANIFEST, Manifest, PART, SUMS, ShardCopy, corrupt, has_all};
+use crate::manifest::{MANIFEST, Manifest, SUMS, ShardCopy, corrupt, has_all};
 use crate::metadata::Metadata;
+use crate::part::{CATALOG, PART};
 use crate::storage::{Error, ErrorKind, Folder, Lock};
 
 /// The minimum interval between periodic writes, which grows by as much again for every `PARTS_PER_INTERVAL` parts.

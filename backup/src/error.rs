@@ -36,3 +36,7 @@ impl BackupError {
         self
     }
 }
+
+pub(crate) fn refused<T>(reason: impl Into<String>) -> Result<T, BackupError> {
+    Err(BackupError::Refused(reason.into()))
+}

@@ -41,18 +41,20 @@ mod restore;
 pub mod standby;
 mod steps;
 mod storage;
+mod summary;
+mod verifier;
 mod versions;
 
 use std::io;
 
 pub use archive::archiver::{Schedule, archive_continuously, disable_archiving, keep_archiving};
 pub use archive::doubt::OnDoubt;
+pub use archive::point::{Point, Window};
 pub use archive::prune::{PruneOptions, Pruned, prune, retention_start_ms};
-pub use archive::{Point, Window, format_time};
-pub use clock::confirmed_time_ms;
+pub use clock::{confirmed_time_ms, format_time};
 pub use create::{CreateOptions, create};
 pub use error::BackupError;
-pub use inspect::{Listed, Summary, UNFINISHED, Verdict, list, verify};
+pub use inspect::{Verdict, list, verify};
 pub use krita_toolkit::chunks::OnTimeout;
 use manifest::Manifest;
 pub use metadata::Counts as MetadataCounts;
@@ -65,6 +67,8 @@ pub use restore::source::{Choice, choose};
 pub use restore::time::{At, parse_time_ms};
 pub use restore::{Mode, RestoreOptions, Restored, Risk, restore_all};
 pub use storage::{Error as StorageError, ErrorKind as StorageErrorKind, Folder, Keys, Location};
+pub use summary::{Listed, Summary};
+pub use verifier::UNFINISHED;
 
 /// The number of shards that are restored concurrently.
 const SHARDS_AT_ONCE: usize = 8;

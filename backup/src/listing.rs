@@ -7,8 +7,9 @@ use std::{fs, io};
 use krita_proto::ordering::CollectTree as _;
 
 use crate::clock::{Dated, local_ms, newest};
-use crate::manifest::{MANIFEST, Manifest, PART, SUMS, has_all};
+use crate::manifest::{MANIFEST, Manifest, SUMS, has_all};
 use crate::parse_time_ms;
+use crate::part::PART;
 use crate::storage::{Error, ErrorKind, Folder};
 
 /// The suffix of a local backup's directory until the backup is complete.

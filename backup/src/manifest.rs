@@ -28,10 +28,6 @@ const REDACTED_FORMAT: u32 = 4;
 pub(super) const MANIFEST: &str = "manifest.json";
 pub(super) const SUMS: &str = "SHA256SUMS";
 
-/// The prefixes of the file names of parts and of their catalogs.
-pub(super) const PART: &str = "shard-";
-pub(super) const CATALOG: &str = "catalog-";
-
 /// The contents of `manifest.json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct Manifest {

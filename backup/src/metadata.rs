@@ -9,6 +9,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use krita_proto::ordering::CollectTree as _;
+use krita_proto::restore::Lineage;
 use krita_proto::v1::{self, cluster_change::Change};
 use kritaclient::Error;
 use kritaclient::admin::{HASH_TAGS, SettingRow, all_settings};
@@ -16,7 +17,6 @@ use kritaclient::blocking::Client;
 use serde::{Deserialize, Serialize};
 
 use crate::BackupError;
-use crate::standby::Lineage;
 
 mod mirror;
 

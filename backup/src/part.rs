@@ -28,8 +28,11 @@ use bytes::Bytes;
 use kritaclient::value_checksum;
 use serde::{Deserialize, Serialize};
 
-use crate::manifest::{CATALOG, PART};
 use crate::storage::{Audience, Error, Folder, Reader, StoredFile, Writer, unique_id};
+
+/// The prefixes of the file names of parts and of their catalogs.
+pub(super) const PART: &str = "shard-";
+pub(super) const CATALOG: &str = "catalog-";
 
 const MARK: &[u8; 8] = b"krita-b3";
 const CATALOG_MARK: &[u8; 8] = b"krita-c1";

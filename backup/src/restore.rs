@@ -45,7 +45,7 @@ use kritaclient::admin::all_settings;
 use kritaclient::blocking::Client;
 use kritaclient::{Error, ScanOptions, is_queue_key, v1};
 
-use crate::archive::VERSIONS_PER_MS;
+use crate::archive::point::VERSIONS_PER_MS;
 use crate::idempotency::{self, Importer};
 use crate::metadata::{Counts, Metadata, NOT_ADMIN, Plan};
 use crate::part::Record;

@@ -12,11 +12,11 @@ use kritaclient::{Error, v1};
 
 use super::audit::Auditor;
 use super::doubt::Doubt;
+use super::point::{AHEAD_MS_MAX, Point, VERSIONS_PER_MS, is_far_ahead};
 use super::recorder::Recorder;
-use super::recovery::is_far_ahead;
 use super::source::{Cluster, Source};
 use super::timeline::{Base, DESCRIPTION, Description, Timeline};
-use super::{Archive, FOLDER, Point, VERSIONS_PER_MS, leases};
+use super::{Archive, FOLDER, leases};
 use crate::BackupError;
 use crate::change_log::Change;
 use crate::clock::{SKEW_MS_MAX, skew};
@@ -40,9 +40,6 @@ const CHUNK_BYTES: usize = 8 << 20;
 
 /// A chunk has whole versions. One version only exceeds this size if it touches many large values.
 const VERSION_BYTES_MAX: usize = 512 << 20;
-
-/// While continuous backup is on, a write's version is less than this far ahead of its time.
-pub(super) const AHEAD_MS_MAX: u64 = 1_000;
 
 /// How often the archiver checks that its timeline still exists.
 const FIND_INTERVAL_MS: u64 = 10_000;

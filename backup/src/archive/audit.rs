@@ -10,9 +10,9 @@ use std::collections::BTreeSet;
 use super::doubt::Doubt;
 use super::recovery::{Chain, Recovery};
 use super::timeline::{Base, Timeline, read_checked, write_checked};
-use crate::inspect::{Verifier, read_if_all_exist};
 use crate::listing::DAMAGED;
 use crate::storage::{Error, ErrorKind};
+use crate::verifier::{Verifier, read_if_all_exist};
 
 const LIST_INTERVAL_MS: u64 = 10_000;
 const LIST_MS_PER_FILE: u64 = 5;

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::{Point, VERSIONS_PER_MS, names_in};
+use super::point::{Point, VERSIONS_PER_MS};
 use crate::manifest::corrupt;
 use crate::part::{PartReader, Record};
 use crate::storage::{Audience, Entry, Error, Folder, StoredFile, sha256_of};
@@ -166,6 +166,12 @@ pub(super) fn read_named(folder: &Folder, stored: &StoredFile) -> Result<Bytes, 
         true => folder.keys().decrypt(&bytes, folder.child(&stored.file)).map(Bytes::from),
         false => Ok(bytes),
     }
+}
+
+/// The names in a folder, which need not exist, in order.
+pub(super) fn names_in(folder: &Folder) -> Result<Vec<String>, Error> {
+    let entries = Error::unless_missing(folder.list())?.unwrap_or_default();
+    Ok(entries.into_iter().map(|entry| entry.name).collect())
 }
 
 fn folders_in(timeline: &Folder) -> Result<Vec<u64>, Error> {

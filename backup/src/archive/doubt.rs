@@ -8,9 +8,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::recovery::is_far_ahead;
-use super::{Point, format_time};
-use crate::clock::skew;
+use super::point::{Point, is_far_ahead};
+use crate::clock::{format_time, skew};
 
 /// A running archiver stores points more often than this.
 const OUTAGE_MS_MIN: u64 = 8_000;

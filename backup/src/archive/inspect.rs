@@ -1,12 +1,14 @@
 //! The archive's part of `backup list` and `backup verify`.
 
 use super::doubt::Doubt;
+use super::point::{Point, Window};
 use super::recovery::Chain;
 use super::timeline::Timeline;
-use super::{Archive, Point, Window, chunk};
+use super::{Archive, chunk};
 use crate::Total;
-use crate::inspect::{Listed, read_if_all_exist};
 use crate::storage::{Error, ErrorKind, in_parallel};
+use crate::summary::Listed;
+use crate::verifier::{as_problem, read_if_all_exist};
 
 /// The most problems that are reported for one timeline.
 const PROBLEMS_MAX: usize = 100;
@@ -119,5 +121,5 @@ fn problems_of(timeline: &Timeline) -> Result<Vec<Error>, Error> {
 
 /// Returns the error if it concerns the file or its key, and fails if it concerns the storage.
 fn problem_of<T>(result: Result<T, Error>) -> Result<Option<Error>, Error> {
-    result.err().map(crate::inspect::as_problem).transpose()
+    result.err().map(as_problem).transpose()
 }

@@ -6,6 +6,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
+//! | [`point`] | points and windows |
 //! | [`chunk`] | the files of changes |
 //! | [`timeline`] | the other files of a timeline |
 //! | [`doubt`] | the periods in which a clock was wrong |
@@ -39,6 +40,7 @@ mod chunk;
 pub(super) mod doubt;
 pub(super) mod inspect;
 pub(super) mod leases;
+pub(super) mod point;
 pub(super) mod prune;
 mod recorder;
 mod recovery;
@@ -49,51 +51,19 @@ pub(super) mod tests;
 mod timeline;
 
 use std::collections::BTreeSet;
-use std::fmt;
-use std::time::{Duration, UNIX_EPOCH};
 
 use krita_proto::ordering::CollectTree as _;
-use serde::{Deserialize, Serialize};
 
+use crate::clock::format_time;
 use crate::metadata::Metadata;
 use crate::storage::{Error, ErrorKind, Folder};
+use chunk::names_in;
 use doubt::OnDoubt;
+use point::{Point, Window};
 pub(super) use recovery::Recovery;
 pub(super) use tail::Tail;
+pub(super) use timeline::FOLDER;
 use timeline::Timeline;
-
-/// The subfolder of a location that has the timelines.
-pub(super) const FOLDER: &str = "continuous";
-
-/// A version is a time in microseconds, unless its shard's clock is ahead.
-pub(super) const VERSIONS_PER_MS: u64 = 1_000;
-
-/// The last time that RFC 3339 can express.
-const TIME_MS_MAX: u64 = 253_402_300_799_999;
-
-/// A state of the cluster: all changes up to a version, at a time.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
-pub struct Point {
-    /// The last version that the state contains.
-    pub version: u64,
-    /// The cluster's time, in milliseconds since 1970.
-    pub time_ms: u64,
-}
-
-/// The points of one timeline that can be restored, including both ends.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Window {
-    /// The timeline's name.
-    pub timeline: String,
-    /// The cluster that it follows.
-    pub cluster_name: String,
-    /// The earliest point.
-    pub from: Point,
-    /// The latest point.
-    pub to: Point,
-    /// Whether a restore needs a private key.
-    pub is_encrypted: bool,
-}
 
 /// The restorable points that are nearest to a point outside every window.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -218,21 +188,4 @@ impl Archive {
         let shortened = self.timelines.iter().filter_map(|it| Some((it.folder.name(), it.problems.last()?)));
         self.unreadable.iter().map(|(name, error)| (name.clone(), error)).chain(shortened)
     }
-}
-
-impl fmt::Display for Point {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        format_time(self.time_ms).fmt(out)
-    }
-}
-
-/// Formats milliseconds since 1970 as in RFC 3339, in UTC.
-pub fn format_time(time_ms: u64) -> String {
-    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(time_ms.min(TIME_MS_MAX))).to_string()
-}
-
-/// The names in a folder, which need not exist, in order.
-fn names_in(folder: &Folder) -> Result<Vec<String>, Error> {
-    let entries = Error::unless_missing(folder.list())?.unwrap_or_default();
-    Ok(entries.into_iter().map(|entry| entry.name).collect())
 }

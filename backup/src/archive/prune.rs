@@ -12,14 +12,16 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use krita_proto::ordering::{CollectTree as _, SortCold as _};
 
+use super::chunk::{self, names_in};
+use super::point::Point;
 use super::timeline::{DESCRIPTION, Timeline};
-use super::{Archive, Point, Recovery, chunk, names_in};
+use super::{Archive, Recovery};
 use crate::create::LOCK;
 use crate::draft;
-use crate::inspect::Verifier;
 use crate::listing::{DELETING, backups_in, being_deleted, has_backup_name, require_location};
 use crate::manifest::{Manifest, SUMS};
 use crate::storage::{Error, ErrorKind, Folder, Lock};
+use crate::verifier::Verifier;
 use crate::{BackupError, Observer};
 
 const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);

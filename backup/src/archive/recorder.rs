@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use super::Point;
 use super::chunk::Chunk;
+use super::point::Point;
 use super::timeline::{Head, Timeline};
 use crate::part::{Record, encode_part};
 use crate::storage::Error;

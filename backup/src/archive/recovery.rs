@@ -1,10 +1,9 @@
 //! Reads the state at one point of a window: a base, overridden by the last archived change of each key.
 
-use super::archiver::AHEAD_MS_MAX;
 use super::chunk::{self, Chunk, Chunks};
 use super::doubt::Doubt;
+use super::point::{AHEAD_MS_MAX, FAR_AHEAD_MS, Point, VERSIONS_PER_MS, Window, is_far_ahead};
 use super::timeline::{Base, Head, Timeline};
-use super::{Point, VERSIONS_PER_MS, Window};
 use crate::Total;
 use crate::manifest::corrupt;
 use crate::metadata::Metadata;
@@ -14,10 +13,6 @@ use crate::storage::{Error, ErrorKind, Folder, StoredFile, in_parallel};
 /// The chunks that are fetched together end with the one that reaches either limit.
 const BATCH_CHUNKS_MAX: usize = 32;
 const BATCH_BYTES_MAX: u64 = 8 << 20;
-
-/// Versions normally track time within a second. If a chunk's version is this far ahead of its time, as after a forced
-/// recovery, only the times of the chunks relate the two.
-const FAR_AHEAD_MS: u64 = 3_000;
 
 /// One restorable state.
 #[derive(Clone)]
@@ -153,11 +148,6 @@ impl Recovery {
         }
         Ok(())
     }
-}
-
-/// Whether a point's version says nothing about its time.
-pub(super) fn is_far_ahead(point: Point) -> bool {
-    point.version / VERSIONS_PER_MS > point.time_ms.saturating_add(FAR_AHEAD_MS)
 }
 
 /// A stream of changes, which holds one batch of chunks in memory.

@@ -9,8 +9,8 @@ use kritaclient::blocking::{Client, Watch};
 use kritaclient::v1::cluster_change::Change as ClusterChange;
 use kritaclient::{Error, ErrorCode, WatchFrom, WatchOptions, v1};
 
-use super::Point;
 use super::audit::{Audit, Extent};
+use super::point::Point;
 use crate::BackupError;
 use crate::change_log::Change;
 use crate::create::create;

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use super::{Archive, FOLDER, Recovery, names_in, timeline};
+use super::Archive;
+use super::chunk::names_in;
+use super::recovery::Recovery;
+use super::timeline::{self, FOLDER};
 use crate::metadata::Metadata;
 use crate::storage::{Error, Folder, StoredFile};
 

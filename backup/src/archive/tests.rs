@@ -6,7 +6,7 @@ mod following;
 
 use std::cell::RefCell;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use krita_proto::v1::HeldLease;
 use kritaclient::{Error as ClusterError, ErrorCode, v1};
@@ -14,6 +14,7 @@ use kritaclient::{Error as ClusterError, ErrorCode, v1};
 use super::archiver::{Archiver, lock};
 use super::audit::{Audit, Extent};
 use super::chunk::{Chunk, Chunks};
+use super::point::VERSIONS_PER_MS;
 use super::source::{Page, Source};
 use super::*;
 use crate::BackupError;

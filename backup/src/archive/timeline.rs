@@ -8,11 +8,15 @@ use std::collections::BTreeSet;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::chunk::{self, names_in};
 use super::doubt::Doubt;
-use super::{FOLDER, Point, VERSIONS_PER_MS, Window, chunk, names_in};
+use super::point::{Point, VERSIONS_PER_MS, Window};
 use crate::manifest::corrupt;
 use crate::metadata::Metadata;
 use crate::storage::{Entry, Error, ErrorKind, Folder, StoredFile, sha256_of, unique_id};
+
+/// The subfolder of a location that has the timelines.
+pub(crate) const FOLDER: &str = "continuous";
 
 /// The format version that this release writes.
 const FORMAT: u32 = 1;

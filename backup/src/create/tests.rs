@@ -1,11 +1,11 @@
 //! Tests what a backup starts from after crashes, takeovers and changes of keys, in directories and in buckets.
 
 use super::*;
-use crate::inspect::verified_for_restore;
 use crate::manifest::{MANIFEST, SUMS, Span};
 use crate::part::{PartWriter, Record};
 use crate::storage::Keys;
 use crate::storage::tests::{Scratch, in_memory, key_pair, reopened};
+use crate::verifier::verified_for_restore;
 
 const CLUSTER: &str = "1";
 

@@ -10,9 +10,8 @@ use kritaclient::blocking::Client;
 use super::state::{State, Times};
 use super::time::parse_time_ms;
 use super::{RestoreOptions, Restored, nothing_restored};
-use crate::archive::{Archive, Outside, Recovery, format_time};
-use crate::clock::{Dated, SKEW_MS_MAX, local_ms, newest};
-use crate::inspect::verified_for_restore;
+use crate::archive::{Archive, Outside, Recovery};
+use crate::clock::{Dated, SKEW_MS_MAX, format_time, local_ms, newest};
 use crate::listing::{backup_to_restore, backups_in, has_backup_name, is_backup, resolve_links};
 use crate::manifest::Manifest;
 use crate::merged::Merged;
@@ -20,6 +19,7 @@ use crate::metadata::Metadata;
 use crate::part::Record;
 use crate::steps::cluster_status;
 use crate::storage::{Error, Folder};
+use crate::verifier::verified_for_restore;
 use crate::{BackupError, Observer, OnDoubt, Total, idempotency};
 
 /// What a restore reads. All its files have been verified.

@@ -8,10 +8,10 @@
 //! A recovery shows in the Raft term of its shard. It also requires that the lost nodes are retired, so one read of
 //! shard 0 usually proves that there was none.
 
+use kritaclient::blocking::Client;
 use kritaclient::v1::{self, shard_order::Action};
 use serde::{Deserialize, Serialize};
 
-use super::record::StandbyRecord;
 use crate::BackupError;
 use crate::storage::{in_parallel, sha256_of};
 
@@ -35,19 +35,28 @@ pub(super) struct Census {
 }
 
 impl Census {
-    /// Takes a census of the record's cluster. Does not change the record.
-    pub(super) fn take(record: &StandbyRecord<'_>) -> Result<Self, BackupError> {
-        let state = record.client().read_cluster(false)?;
+    /// Takes the census that follows `last`. `fence` commits the current epoch on every shard.
+    pub(super) fn take(
+        client: &Client,
+        last: Option<&Self>,
+        fence: impl FnOnce() -> Result<(), BackupError>,
+    ) -> Result<Self, BackupError> {
+        let state = client.read_cluster(false)?;
         let retired_nodes = state.members.iter().filter(|member| member.state == RETIRED).count();
         let departed_nodes = retired_nodes + state.tombstones.len();
         let stages = state.shards.iter().flat_map(|shard| [shard.replica_ids.is_empty(), shard.owns_nothing]);
         let shards_digest = sha256_of(&Vec::from_iter(stages.map(u8::from)));
-        let (recoveries, role_recoveries) = match &record.progress.census {
+        let (recoveries, role_recoveries) = match last {
             Some(last) if last.departed_nodes == departed_nodes && last.shards_digest == shards_digest => {
                 (last.recoveries, last.role_recoveries)
             }
             Some(_) | None if departed_nodes == 0 => (0, 0),
-            Some(_) | None => count_recoveries(record, &state.shards)?,
+            Some(_) | None => {
+                // A shard that commits the fence has a quorum without the departed nodes. So no recovery from their
+                // loss can follow the count.
+                fence()?;
+                count_recoveries(client, &state.shards)?
+            }
         };
         Ok(Self { departed_nodes, shards_digest, recoveries, role_recoveries })
     }
@@ -68,17 +77,13 @@ impl Census {
 }
 
 /// Returns the recoveries of all shards, and those of shard 0.
-fn count_recoveries(record: &StandbyRecord<'_>, shards: &[v1::MetaShard]) -> Result<(u64, u64), BackupError> {
-    // A shard that commits the fence has a quorum without the departed nodes. So no recovery from their loss can follow
-    // the count.
-    record.fence()?;
+fn count_recoveries(client: &Client, shards: &[v1::MetaShard]) -> Result<(u64, u64), BackupError> {
     let counted = (0..).zip(shards).filter_map(|(number, shard)| {
         (number == 0 || !shard.replica_ids.is_empty() && !shard.owns_nothing).then_some(number)
     });
     let counts = in_parallel(counted.collect(), |shard| -> Result<u64, BackupError> {
         let action = Some(Action::Look(v1::ShardLook::default()));
-        let view =
-            record.client().send_shard_command(v1::ShardOrder { shard, action, ..Default::default() })?;
+        let view = client.send_shard_command(v1::ShardOrder { shard, action, ..Default::default() })?;
         Ok(view.term / TERMS_PER_RECOVERY)
     })?;
     Ok((counts.iter().sum(), counts.first().copied().unwrap_or(0)))

@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 use kritaclient::blocking::Client;
 use kritaclient::v1::cluster_change::Change;
 
-use super::census::Census;
 use super::follower::Follower;
 use super::machine::lineage::Survey;
 use super::machine::role::{Context, DISPLACED, Marker, Role};
 use super::machine::{Flow, Process, Rollback, Side, Sites};
 use super::record::{self, StandbyRecord, Stored};
 use super::source::MarkerFile;
-use super::{ClusterMode, POLL_INTERVAL, load, mirror, refused, source};
+use super::{ClusterMode, POLL_INTERVAL, load, mirror, source};
 use crate::archive::{Archive, Tail};
+use crate::error::refused;
 use crate::steps::cluster_status;
 use crate::storage::unique_id;
 use crate::{BackupError, Folder, Observer};
@@ -209,7 +209,7 @@ impl Sites for Driver<'_> {
         self.in_cluster(Side::Own, |client| {
             let record = StandbyRecord::read(client)?;
             let last = record.progress.census.as_ref();
-            let census = Census::take(&record)?;
+            let census = record.census()?;
             if census.shows_lost_role_since(last) {
                 return Ok(Some(Rollback::Role));
             }

@@ -14,10 +14,11 @@ use super::load::{in_chunks, load};
 use super::machine::Rollback;
 use super::mirror::{self, Mirror};
 use super::record::StandbyRecord;
+use super::source;
 use super::writes::{end_watches, write_whole};
-use super::{refused, source};
 use crate::BackupError;
 use crate::archive::{Archive, Recovery, Tail, leases};
+use crate::error::refused;
 use crate::idempotency::Importer;
 use crate::storage::{self, Folder};
 

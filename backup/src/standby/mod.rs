@@ -39,12 +39,12 @@ use std::time::Duration;
 
 pub(crate) use archiving::while_not_standby;
 pub use driver::while_waiting;
+use krita_proto::restore::Lineage;
 pub use krita_proto::v1::ClusterMode;
 use krita_proto::v1::MetaSnapshot;
 use kritaclient::blocking::Client;
 pub(crate) use machine::Lifetime;
 pub use machine::lineage::{ConsentCode, OnDivergence};
-pub(crate) use record::Lineage;
 use record::StandbyRecord;
 pub use switch::{
     Promotion, Switch, advice, demote, follow, force_undo_demotion, keep_following, primary_is_running,
@@ -115,8 +115,4 @@ pub(crate) fn promoted_from(client: &Client) -> Result<Option<Lineage>, BackupEr
 pub(crate) fn promotion_version(client: &Client) -> Result<Option<u64>, BackupError> {
     let state = read_state(client)?;
     Ok(StandbyRecord::decode(client, state)?.role().promotion_version())
-}
-
-fn refused<T>(reason: impl Into<String>) -> Result<T, BackupError> {
-    Err(BackupError::Refused(reason.into()))
 }

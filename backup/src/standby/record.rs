@@ -6,70 +6,19 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-pub(crate) use krita_proto::restore::Lineage;
 use krita_proto::v1::{self, ClusterMode, backup_step::Step};
 use kritaclient::Error;
 use kritaclient::blocking::Client;
-use serde::{Deserialize, Serialize};
 
-use super::batches::Position;
 use super::census::Census;
 use super::machine::Rollback;
-use super::machine::role::{Handover, Lease, Role};
-use super::refused;
+use super::machine::role::{Progress, Role};
 use crate::BackupError;
+use crate::error::refused;
 use crate::steps::{cluster_status, in_lanes, position_of, read_state};
 
 /// How often a change is tried. A running follower may change the record between a read and a write.
 const UPDATE_ATTEMPTS: u32 = 20;
-
-/// The part of the record that only `kritactl` writes. The nodes read `promoted_from`.
-#[derive(Clone, PartialEq, Eq, Hash, Default, Debug, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct Progress {
-    /// Identifies the command that has last taken over.
-    pub(super) owner: String,
-    pub(super) location: String,
-    pub(super) source_cluster_id: String,
-    pub(super) timeline: String,
-    /// The changes of the timeline that are applied; `None` until a load is complete.
-    pub(super) position: Option<Position>,
-    /// The end of a batch that may be applied, in whole or without its idempotency records.
-    pub(super) pending: Option<Position>,
-    /// Whether the standby has all indexes of its primary. The follower sometimes drops the unique ones.
-    pub(super) has_indexes: bool,
-    /// The unique indexes that the primary does not enforce, so that a promotion need not either.
-    pub(super) unenforced_indexes: Vec<String>,
-    /// Whether `standby repair` has requested a load.
-    pub(super) wants_repair: bool,
-    /// Whether the follower's service already had `--discard-data` while the cluster was a primary or was following.
-    pub(super) has_leftover_flag: bool,
-    /// Set while the last follower without `--keep-running` had `--discard-data`: the time of the only demotion that
-    /// the flag covers, or 0 for none. A service manager may restart such a follower too.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) flag_used_for_ms: Option<u64>,
-    /// The forced recoveries that `is_rolled_back` accounts for.
-    pub(super) census: Option<Census>,
-    /// Whether a recovery or an unfinished load may have left other data than at `position`. Only a load repairs that.
-    pub(super) is_rolled_back: bool,
-    /// For a demoted cluster: no write has a higher version.
-    pub(super) final_version: Option<u64>,
-    /// For a demoted cluster: the id of the standby that a planned switch promotes in its place.
-    pub(super) successor: Option<String>,
-    /// Has no meaning without a `successor`; read it with [`Role::handover`].
-    pub(super) handover_stage: Handover,
-    pub(super) promoted_from: Option<Lineage>,
-    /// No version from before that promotion is higher, whichever cluster has issued it.
-    pub(super) inherited_version: u64,
-    /// For a demoted cluster: the time of the promotion that has replaced it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) superseded_ms: Option<u64>,
-    /// An operator has kept this cluster as the primary in spite of the promotions up to this time.
-    pub(super) overruled_ms: u64,
-    /// `None` unless the owner applies the archive, and is of a release that has leases.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) lease: Option<Lease>,
-}
 
 /// The record as a process has last read or written it. Its threads share it, so that their writes do not conflict.
 #[derive(Clone, Default)]
@@ -245,9 +194,14 @@ impl<'a> StandbyRecord<'a> {
         fence(self.client, self.epoch)
     }
 
+    /// Takes a census of the cluster. Does not change the record.
+    pub(super) fn census(&self) -> Result<Census, BackupError> {
+        Census::take(self.client, self.progress.census.as_ref(), || self.fence().map(drop))
+    }
+
     /// Takes a census, and records whether the position is still true.
     pub(super) fn detect_rollback(&mut self, checked: Option<Rollback>) -> Result<(), BackupError> {
-        let census = Census::take(self)?;
+        let census = self.census()?;
         if self.progress.census.as_ref() == Some(&census) {
             return Ok(());
         }

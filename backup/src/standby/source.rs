@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use super::machine::lineage::{Site, Survey};
 use super::machine::role::Marker;
 use super::record::StandbyRecord;
-use super::refused;
 use crate::archive::{self, Archive, Recovery, Tail};
+use crate::error::refused;
 use crate::manifest::Manifest;
 use crate::{BackupError, Folder};
 

@@ -10,7 +10,7 @@ use super::lineage::{Choice, Consent, OnDivergence, Site, Survey};
 use super::role::{Context, DISPLACED, Holder, Marker, Role};
 use super::{Flow, Lifetime, Process, Rollback, Side, Sites};
 use crate::BackupError;
-use crate::standby::refused;
+use crate::error::refused;
 
 /// How long a displaced follower waits for a command that may not be a promotion.
 const DISPLACED_MS_MAX: u64 = 30_000;
@@ -321,8 +321,9 @@ fn wait(note: impl Into<String>) -> (Step, Flow<()>) {
 
 #[cfg(test)]
 mod tests {
+    use krita_proto::restore::Lineage;
+
     use super::*;
-    use crate::standby::Lineage;
 
     fn context(now_ms: u64) -> Context<'static> {
         Context { actor: "follower", location: "", cluster_id: "west", now_ms }

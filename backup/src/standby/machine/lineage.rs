@@ -13,12 +13,11 @@
 use std::fmt;
 use std::str::FromStr;
 
+use krita_proto::restore::Lineage;
 use krita_proto::v1::ClusterMode;
 
-use super::Lifetime;
-use super::role::{Handover, Marker, Role};
-use crate::standby::record::Lineage;
-use crate::standby::refused;
+use super::role::{Handover, Lifetime, Marker, Role};
+use crate::error::refused;
 use crate::storage::sha256_of;
 use crate::{BackupError, format_time};
 
@@ -300,7 +299,7 @@ mod tests {
     use super::Relation::{Continues, Forks, Precedes, Unrelated};
     use super::*;
     use crate::standby::batches::Position;
-    use crate::standby::record::Progress;
+    use crate::standby::machine::role::Progress;
 
     const NOW_MS: u64 = 1_000;
 

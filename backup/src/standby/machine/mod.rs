@@ -34,6 +34,7 @@ pub(super) mod promotion;
 pub(super) mod role;
 
 use lineage::Survey;
+pub(crate) use role::Lifetime;
 use role::{Context, Marker, Role};
 
 use crate::BackupError;
@@ -56,15 +57,6 @@ pub(super) enum Flow<T> {
     /// After a pause that grows with each failure.
     Retry(BackupError),
     Done(T),
-}
-
-/// When a follower or an archiver ends.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(crate) enum Lifetime {
-    /// When its cluster changes its role, or if it cannot begin.
-    OneRole,
-    /// Only after an error that no change of roles can fix.
-    Service,
 }
 
 /// One of the clusters that a process can reach.

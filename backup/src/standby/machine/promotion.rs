@@ -6,15 +6,15 @@
 //!
 //! A forced promotion advances the versions a minute beyond both the archive and the clock, past the lost writes.
 
+use krita_proto::restore::Lineage;
 use krita_proto::v1::ClusterMode;
 
 use super::demotion::Demotion;
 use super::lineage::{Consent, Site};
 use super::role::{Context, DISPLACED, Holder, Marker, Role};
 use super::{Flow, Process, Rollback, Side, Sites};
-use crate::archive::VERSIONS_PER_MS;
-use crate::standby::record::Lineage;
-use crate::standby::refused;
+use crate::archive::point::VERSIONS_PER_MS;
+use crate::error::refused;
 use crate::{BackupError, format_time};
 
 /// A planned switch does not demote the primary while the standby is further behind.

@@ -2,12 +2,14 @@
 //!
 //! Each transition checks its own precondition, and is stored by compare-and-swap. So of two that conflict, one fails.
 
+use krita_proto::restore::Lineage;
 use krita_proto::v1::ClusterMode;
 use serde::{Deserialize, Serialize};
 
 use crate::BackupError;
-use crate::standby::record::{Lineage, Progress};
-use crate::standby::refused;
+use crate::error::refused;
+use crate::standby::batches::Position;
+use crate::standby::census::Census;
 
 /// How long followers wait for a command that has stopped renewing its lease.
 const LEASE_MS: u64 = 10_000;
@@ -23,6 +25,63 @@ pub(in crate::standby) struct Role {
     /// The time of the demotion, or of a standby's data.
     pub as_of_ms: u64,
     pub progress: Progress,
+}
+
+/// The part of the record that only `kritactl` writes. The nodes read `promoted_from`.
+#[derive(Clone, PartialEq, Eq, Hash, Default, Debug, Serialize, Deserialize)]
+#[serde(default)]
+pub(in crate::standby) struct Progress {
+    /// Identifies the command that has last taken over.
+    pub owner: String,
+    pub location: String,
+    pub source_cluster_id: String,
+    pub timeline: String,
+    /// The changes of the timeline that are applied; `None` until a load is complete.
+    pub position: Option<Position>,
+    /// The end of a batch that may be applied, in whole or without its idempotency records.
+    pub pending: Option<Position>,
+    /// Whether the standby has all indexes of its primary. The follower sometimes drops the unique ones.
+    pub has_indexes: bool,
+    /// The unique indexes that the primary does not enforce, so that a promotion need not either.
+    pub unenforced_indexes: Vec<String>,
+    /// Whether `standby repair` has requested a load.
+    pub wants_repair: bool,
+    /// Whether the follower's service already had `--discard-data` while the cluster was a primary or was following.
+    pub has_leftover_flag: bool,
+    /// Set while the last follower without `--keep-running` had `--discard-data`: the time of the only demotion that
+    /// the flag covers, or 0 for none. A service manager may restart such a follower too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub flag_used_for_ms: Option<u64>,
+    /// The forced recoveries that `is_rolled_back` accounts for.
+    pub census: Option<Census>,
+    /// Whether a recovery or an unfinished load may have left other data than at `position`. Only a load repairs that.
+    pub is_rolled_back: bool,
+    /// For a demoted cluster: no write has a higher version.
+    pub final_version: Option<u64>,
+    /// For a demoted cluster: the id of the standby that a planned switch promotes in its place.
+    pub successor: Option<String>,
+    /// Has no meaning without a `successor`; read it with [`Role::handover`].
+    pub handover_stage: Handover,
+    pub promoted_from: Option<Lineage>,
+    /// No version from before that promotion is higher, whichever cluster has issued it.
+    pub inherited_version: u64,
+    /// For a demoted cluster: the time of the promotion that has replaced it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub superseded_ms: Option<u64>,
+    /// An operator has kept this cluster as the primary in spite of the promotions up to this time.
+    pub overruled_ms: u64,
+    /// `None` unless the owner applies the archive, and is of a release that has leases.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lease: Option<Lease>,
+}
+
+/// When a follower or an archiver ends.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub(crate) enum Lifetime {
+    /// When its cluster changes its role, or if it cannot begin.
+    OneRole,
+    /// Only after an error that no change of roles can fix.
+    Service,
 }
 
 /// Who reads or changes a role, where and when.

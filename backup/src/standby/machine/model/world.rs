@@ -3,9 +3,11 @@
 //! A write is one bit. Time and the epochs advance only when a mode changes, which keeps the world finite. That makes
 //! more epochs equal than they really are, so the machine's checks of epochs are weaker here, never stronger.
 
+use krita_proto::restore::Lineage;
 use krita_proto::v1::ClusterMode;
 
 use super::{Bug, Rule};
+use crate::error::refused;
 use crate::standby::batches::Position;
 use crate::standby::machine::demotion::{Demotion, Guard, Undo};
 use crate::standby::machine::following::{self, Following};
@@ -13,8 +15,6 @@ use crate::standby::machine::lineage::{self, Consent, Survey};
 use crate::standby::machine::promotion::{Kind, Promoting, Step};
 use crate::standby::machine::role::{Context, DISPLACED, Handover, Holder, Marker, Role};
 use crate::standby::machine::{Flow, Lifetime, Process, Rollback, Side, Sites};
-use crate::standby::record::Lineage;
-use crate::standby::refused;
 use crate::{BackupError, Observer};
 
 pub(super) const NAMES: [&str; 2] = ["east", "west"];
