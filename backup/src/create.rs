@@ -16,7 +16,9 @@ use crate::change_log::ChangeLog;
 use crate::clock::ClusterClock;
 use crate::copying::{Copying, PageSource};
 use crate::draft::{self, Draft};
-use crate::listing::{DAMAGED, backups_in, has_backup_name, mark_damaged, require_location};
+use crate::listing::{
+    DAMAGED, backups_in, has_backup_name, has_encrypted_files, mark_damaged, require_location,
+};
 use crate::live::{AllChanges, SuccessiveSnapshots};
 use crate::manifest::{Manifest, ShardCopy, has_all};
 use crate::merged::Merged;
@@ -128,19 +130,26 @@ fn starting_point(
         }
     }
     complete.sort_cold_by_key(Folder::name);
-    let read = |backup: Folder| Ok(of_cluster(Manifest::read(&backup))?.map(|stored| (backup, stored)));
-    let last: Result<_, storage::Error> =
-        complete.into_iter().rev().find_map(|it| read(it).transpose()).transpose();
-    let last = last?;
-    // A job that has lost its flags must not publish the data.
-    if let Some((backup, _)) =
-        last.as_ref().filter(|(_, last)| last.is_encrypted() && !folder.keys().encrypts())
+    let mut last = None;
+    while last.is_none()
+        && let Some(backup) = complete.pop()
     {
-        let advice = "pass --recipient or --recipients-file, or use another location for unencrypted backups";
-        return Err(storage::Error::new(
-            ErrorKind::Key,
-            format!("the last backup, {backup}, is encrypted; {advice}"),
-        ));
+        let read = Manifest::read(&backup);
+        let is_readable = read.is_ok();
+        let stored = of_cluster(read)?;
+        // A job that has lost its flags must not publish the data, not even after the loss of a manifest.
+        if !folder.keys().encrypts()
+            && (stored.as_ref().is_some_and(Manifest::is_encrypted)
+                || !is_readable && has_encrypted_files(&backup)?)
+        {
+            let advice =
+                "pass --recipient or --recipients-file, or use another location for unencrypted backups";
+            return Err(storage::Error::new(
+                ErrorKind::Key,
+                format!("the last backup, {backup}, is encrypted; {advice}"),
+            ));
+        }
+        last = stored.map(|stored| (backup, stored));
     }
     for (backup, stored) in interrupted {
         match resumable(&backup, stored.clone(), is_full)? {

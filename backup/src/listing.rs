@@ -10,7 +10,7 @@ use crate::clock::{Dated, local_ms, newest};
 use crate::manifest::{MANIFEST, Manifest, SUMS, has_all};
 use crate::parse_time_ms;
 use crate::part::PART;
-use crate::storage::{Error, ErrorKind, Folder};
+use crate::storage::{ENCRYPTED, Error, ErrorKind, Folder};
 
 /// The suffix of a local backup's directory until the backup is complete.
 pub(super) const UNFINISHED: &str = ".part";
@@ -98,6 +98,12 @@ pub(super) fn is_backup(folder: &Folder) -> Result<bool, Error> {
     Ok(entries
         .iter()
         .any(|entry| entry.name == MANIFEST || entry.name == SUMS || entry.name.starts_with(PART)))
+}
+
+/// Whether a backup is encrypted, for one whose manifest cannot say so.
+pub(super) fn has_encrypted_files(backup: &Folder) -> Result<bool, Error> {
+    let entries = Error::unless_missing(backup.list())?.unwrap_or_default();
+    Ok(entries.iter().any(|entry| entry.name.ends_with(ENCRYPTED)))
 }
 
 /// Whether the name has the form that `backup create` generates.

@@ -20,7 +20,7 @@ use super::{Archive, FOLDER, leases};
 use crate::BackupError;
 use crate::change_log::Change;
 use crate::clock::{SKEW_MS_MAX, skew};
-use crate::listing::{backups_in, mark_damaged, require_location};
+use crate::listing::{backups_in, has_encrypted_files, mark_damaged, require_location};
 use crate::manifest::Manifest;
 use crate::metadata::Metadata;
 use crate::requirements::{check_location, check_start};
@@ -119,10 +119,15 @@ pub(super) fn lock(location: &Folder) -> Result<Lock, BackupError> {
 
 /// Whether the last timeline or the last backup of a location is encrypted.
 fn is_encrypted(location: &Folder) -> Result<bool, storage::Error> {
-    let last = backups_in(location)?.complete.pop();
-    let last = last.map(|backup| storage::Error::unless_unusable(Manifest::read(&backup))).transpose()?;
-    Ok(last.flatten().is_some_and(|manifest| manifest.is_encrypted())
-        || Archive::open(location)?.timelines.last().is_some_and(Timeline::is_encrypted))
+    for backup in backups_in(location)?.complete.iter().rev() {
+        match storage::Error::unless_unusable(Manifest::read(backup))? {
+            Some(manifest) if manifest.is_encrypted() => return Ok(true),
+            Some(_) => break,
+            None if has_encrypted_files(backup)? => return Ok(true),
+            None => {}
+        }
+    }
+    Ok(Archive::open(location)?.timelines.last().is_some_and(Timeline::is_encrypted))
 }
 
 pub(super) struct Archiver<S> {

@@ -10,10 +10,9 @@ use bytes::Bytes;
 use super::point::{Point, VERSIONS_PER_MS};
 use crate::manifest::corrupt;
 use crate::part::{PartReader, Record};
-use crate::storage::{Audience, Entry, Error, Folder, StoredFile, sha256_of};
+use crate::storage::{Audience, ENCRYPTED, Entry, Error, Folder, StoredFile, sha256_of};
 
 const CHANGES: &str = "changes";
-const ENCRYPTED: &str = ".age";
 
 /// The chunks are grouped in folders of one hour of versions, so that no listing is large.
 const VERSIONS_PER_FOLDER: u64 = 3_600_000 * VERSIONS_PER_MS;

@@ -115,6 +115,11 @@ impl Archive {
         self.timelines.iter().rev().filter(|it| it.window().is_some()).map(|it| &*it.description.cluster_id)
     }
 
+    /// The time up to which the newest timeline has changes, or 0.
+    pub(super) fn last_head_ms(&self) -> u64 {
+        self.timelines.last().map_or(0, |it| it.head.end.time_ms)
+    }
+
     /// The windows, oldest first.
     pub(super) fn windows(&self) -> Vec<Window> {
         self.timelines.iter().filter_map(Timeline::window).collect()

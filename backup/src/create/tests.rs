@@ -140,6 +140,12 @@ fn encrypted_backup_is_incremental_only_with_the_same_recipients_and_catalog_key
 
     let unencrypted = starting_point(&bucket, CLUSTER, true, &bucket.lock(LOCK, "test").unwrap());
     assert_eq!(unencrypted.err().map(|error| error.kind()), Some(ErrorKind::Key));
+
+    for backup in backups_in(&bucket).unwrap().complete {
+        backup.replace(MANIFEST, "corrupt".into()).unwrap();
+    }
+    let without_manifests = starting_point(&bucket, CLUSTER, true, &bucket.lock(LOCK, "test").unwrap());
+    assert_eq!(without_manifests.err().map(|error| error.kind()), Some(ErrorKind::Key));
 }
 
 #[test]

@@ -12,7 +12,7 @@ use super::machine::following::Following;
 use super::machine::lineage::OnDivergence;
 use super::machine::promotion::{Kind, Promoting, UNFINISHED};
 use super::record::StandbyRecord;
-use super::source::tail_of;
+use super::source::latest_of;
 use crate::archive::{Archive, Tail};
 use crate::steps::cluster_status;
 use crate::{BackupError, Folder, Observer};
@@ -25,6 +25,8 @@ const SILENCE_MS: u64 = 8_000;
 
 /// How far the end of a lost primary's archive may be ahead of the standby's clock.
 const CLOCK_SKEW_MS: u64 = 2_000;
+
+const LOCATION_ADVICE: &str = "; if the location is lost, promote with --accept-data-loss --offline";
 
 /// How a standby gets the last changes of its primary.
 #[derive(Clone, Copy)]
@@ -81,23 +83,31 @@ pub fn keep_following(
 }
 
 /// Whether the archive proves that the standby's primary has run after this call began. If the archive has grown just
-/// before, that takes up to ten seconds. An unreadable archive proves nothing, and the promotion reports it.
+/// before, that takes up to ten seconds. Fails if the archive cannot be read, which says nothing about the primary.
 pub fn primary_is_running(client: &Client, location: &Folder) -> Result<bool, BackupError> {
-    let source_id = StandbyRecord::read(client)?.role().progress.source_cluster_id;
+    let role = StandbyRecord::read(client)?.role();
+    if !role.is_standby() {
+        return Ok(false);
+    }
     let (began_ms, began) = (cluster_status(client)?.log_time_ms, Instant::now());
-    let Ok(archive) = Archive::open(location) else { return Ok(false) };
-    let Ok(mut tail) = tail_of(location, archive, &source_id) else { return Ok(false) };
     loop {
-        let end_ms = tail.recovery().point().time_ms;
+        // The time comes first, so that a slow read does not count as silence.
+        let now_ms = began_ms + began.elapsed().as_millis() as u64;
+        let end_ms = archived_until_ms(location, &role.progress.source_cluster_id)
+            .map_err(|failure| failure.with_outcome(LOCATION_ADVICE.trim_start_matches("; ")))?;
         let is_running = end_ms > began_ms + CLOCK_SKEW_MS;
-        if is_running || began_ms + began.elapsed().as_millis() as u64 > end_ms + SILENCE_MS {
+        if is_running || now_ms > end_ms + SILENCE_MS {
             return Ok(is_running);
         }
         sleep(Tail::POLL_INTERVAL);
-        if tail.poll().is_err() {
-            return Ok(false);
-        }
     }
+}
+
+/// The time of a cluster's last archived change, also in a new timeline that has no base yet.
+fn archived_until_ms(location: &Folder, cluster_id: &str) -> Result<u64, BackupError> {
+    let archive = Archive::open(location)?.of_cluster(cluster_id);
+    let head_ms = archive.last_head_ms();
+    Ok(latest_of(location, archive, cluster_id)?.point().time_ms.max(head_ms))
 }
 
 /// Makes a standby a primary, and returns the time of its data in milliseconds since 1970. After a failure, it can be
@@ -109,11 +119,10 @@ pub fn promote(client: &Client, promotion: Promotion<'_>) -> Result<u64, BackupE
         Switch::Forced(location) => (Kind::Forced, Some(location), None),
         Switch::Offline => (Kind::Offline, None, None),
     };
-    let location_advice = "; if the location is lost, promote with --accept-data-loss --offline";
     let late =
         location.map(|it| format!("{it} lacks the primary's last writes; check its archiver; {UNFINISHED}"));
     let timeout = late.as_deref().map(|late| (ARCHIVE_TIMEOUT, late));
-    Setup { own: client, peer, location, observer, location_advice, timeout }
+    Setup { own: client, peer, location, observer, location_advice: LOCATION_ADVICE, timeout }
         .run(Promoting::new(kind, allow_incomplete))
 }
 
@@ -126,4 +135,22 @@ pub fn advice(client: &Client) -> Result<Vec<String>, BackupError> {
         lines.insert(0, "no follower is running, so this standby is falling behind".to_owned());
     }
     Ok(lines)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::Keys;
+    use crate::storage::tests::Scratch;
+
+    #[test]
+    fn location_without_a_readable_archive_is_no_sign_of_a_stopped_primary() {
+        let scratch = Scratch::new();
+        let location = scratch.folder(Keys::default());
+        let timeline = location.child(crate::archive::FOLDER).child("000001-a");
+        assert!(archived_until_ms(&location, "a").is_err());
+        timeline.create().unwrap();
+        timeline.replace("timeline.json", "corrupt".into()).unwrap();
+        assert!(archived_until_ms(&location, "a").is_err());
+    }
 }

@@ -14,7 +14,7 @@ use super::directory::{self, NewFile};
 use super::{Audience, Error, ErrorKind, Folder, Place, join};
 
 /// The suffix of an encrypted file's name.
-const ENCRYPTED: &str = ".age";
+pub(crate) const ENCRYPTED: &str = ".age";
 
 /// How much a reader fetches at once. It gets the large size while all large buffers together stay within
 /// `LARGE_BUFFERS_BYTES_MAX`, and the small size otherwise.

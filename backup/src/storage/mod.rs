@@ -47,7 +47,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use crate::Observer;
 use directory::Volume;
 pub use error::{Error, ErrorKind};
-pub(super) use file::{Reader, StoredFile, Writer, sha256_of};
+pub(super) use file::{ENCRYPTED, Reader, StoredFile, Writer, sha256_of};
 pub(super) use keys::Audience;
 pub use keys::Keys;
 pub use location::Location;
