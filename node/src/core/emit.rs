@@ -42,7 +42,7 @@ impl Core {
         // Use two loops, so that the code of each stays in the CPU's instruction cache.
         for shard in &dirty {
             if let Some(replica) = serving.replicas.get_mut(*shard) {
-                replica.clear_dirty();
+                replica.is_dirty = false;
             }
             if let Some((replica, log)) = emitting(serving, *shard) {
                 self.take_readies(now, replica, log);

@@ -232,8 +232,8 @@ impl Core {
         let stages = Stages::new(&handles, replication.disk_space.clone());
         let queue_host = QueueHost { replicas: replicas.clone(), router: router.clone() };
         let queues = Queues::new(&handles, stages.admission.clone(), queue_host);
-        let host = TransactionHost::new(&handles, stages.clone(), router.clone(), leader_links.clone())
-            .with_queues(queues.service.clone());
+        let jobs = Some(queues.service.clone());
+        let host = TransactionHost::new(&handles, stages.clone(), router.clone(), leader_links.clone(), jobs);
         let lock_relay = LockRelay::new(host.clone(), router.clone());
         let transactions = TransactionService::new(host, handles.memory);
         let unique = Unique::new(&handles, replication.disk_space.clone(), &stages.unique);

@@ -79,6 +79,7 @@ impl TransactionHost {
         stages: Rc<Stages>,
         router: Rc<RouterHandle>,
         links: Rc<LeaderLinks>,
+        queues: Option<Rc<QueueService<QueueHost>>>,
     ) -> Self {
         Self {
             runtime: handles.runtime.clone(),
@@ -93,13 +94,8 @@ impl TransactionHost {
             router,
             step_links: Rc::new(StepLinks::new(handles, links.clone())),
             links,
-            queues: None,
+            queues,
         }
-    }
-
-    /// Lets the coordinators place jobs on their own shards.
-    pub(super) fn with_queues(self, queues: Rc<QueueService<QueueHost>>) -> Self {
-        Self { queues: Some(queues), ..self }
     }
 
     /// Decodes a request, lets `adjust` change it, and routes it.
@@ -467,11 +463,9 @@ impl Shard for DataShard<'_> {
         self.replica.blocked.has_starving_scan(operations, now)
     }
 
-    fn is_draining(&self, locks: NewLocks<'_>, now: Instant) -> bool {
-        self.replica.transfer.is_draining(locks, now)
-    }
-
-    fn has_ending_lease(&self, operations: &[KeyOperation], ranges: &[KeyRange], now: Instant) -> bool {
+    fn refuses_locks(&self, operations: &[KeyOperation], ranges: &[KeyRange], now: Instant) -> bool {
+        let locks = if ranges.is_empty() { NewLocks::Keys(operations) } else { NewLocks::Span };
         self.replica.state().deadlines().has_ending_lease(operations, ranges, now)
+            || self.replica.transfer.is_draining(locks, now)
     }
 }

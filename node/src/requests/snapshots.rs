@@ -76,7 +76,7 @@ pub(super) fn serve_hot_get(
 pub(super) fn meets_adds(replica: &Replica, scan: &Scan) -> bool {
     replica.machine().has_locks()
         && (!scan.of_moment || scan.applied_index == 0)
-        && replica.has_adds_within(&scan.range())
+        && replica.led_machine().is_some_and(|it| it.escrow().adds_within(&scan.range()).next().is_some())
         && !replica.source().views.has(replica.shard(), scan)
 }
 

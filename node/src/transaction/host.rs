@@ -22,7 +22,6 @@ use krita_node_machine::unique::{Claim, Demands};
 use krita_node_machine::{Machine, Outcome, command};
 use krita_node_replica::admission::{Operations, Origin};
 use krita_node_replica::replica::proposer::Admitted;
-use krita_node_replica::replica::transfer::NewLocks;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
@@ -77,13 +76,9 @@ pub(crate) trait Shard {
     /// Whether a scan over one of these keys has waited for so long that no new lock may be granted there.
     fn has_starving_scan(&self, operations: &[KeyOperation], now: Instant) -> bool;
 
-    /// Whether these keys or ranges include an overdue lease that waits for its sweep. Such a lease must not be locked
-    /// again.
-    fn has_ending_lease(&self, operations: &[KeyOperation], ranges: &[KeyRange], now: Instant) -> bool;
-
-    /// Whether a split or a merge is waiting for the existing locks of this kind to end. If so, no new one may be
-    /// granted.
-    fn is_draining(&self, locks: NewLocks<'_>, now: Instant) -> bool;
+    /// Whether no new lock may be granted on these keys and ranges: they include an overdue lease that waits for its
+    /// sweep, or a split or a merge waits for the existing locks to end.
+    fn refuses_locks(&self, operations: &[KeyOperation], ranges: &[KeyRange], now: Instant) -> bool;
 }
 
 /// Receives the outcome of a proposed step. The sender is dropped if the replica is closed first.

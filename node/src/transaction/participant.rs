@@ -21,7 +21,6 @@ use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId}
 use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::unique::Demands;
 use krita_node_replica::admission::Origin;
-use krita_node_replica::replica::transfer::NewLocks;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -354,13 +353,13 @@ impl<H: ParticipantHost> Participant<H> {
         if !self.host.admits(shard, transaction) {
             return Err(too_many_transactions());
         }
-        if self.would_starve_scan(shard, operations) {
+        let now = self.host.now();
+        if self.host.inspect(shard, |shard| shard.has_starving_scan(operations, now)) == Some(true) {
             return Ok(Some(conflict()));
         }
         self.host.check(shard, Origin::Participant, operations.iter())?;
-        let locks = if ranges.is_empty() { NewLocks::Keys(operations) } else { NewLocks::Span };
-        Ok((self.would_prolong_lease(shard, operations, ranges) || self.would_delay_transfer(shard, locks))
-            .then(conflict))
+        let refuses = self.host.inspect(shard, |shard| shard.refuses_locks(operations, ranges, now));
+        Ok((refuses == Some(true)).then(conflict))
     }
 
     /// Limits a clearance to the indexes that the shard enforces. Returns whether it must check values per hash tag.
@@ -464,26 +463,6 @@ impl<H: ParticipantHost> Participant<H> {
             Outcome::Settled(Decision::Abort) => Ok(step_reply(TransactionState::GivenUp, 0)),
             _ => Err(too_many_transactions()),
         }
-    }
-
-    fn would_prolong_lease(
-        &self,
-        shard: ShardNumber,
-        operations: &[KeyOperation],
-        ranges: &[KeyRange],
-    ) -> bool {
-        let now = self.host.now();
-        self.host.inspect(shard, |shard| shard.has_ending_lease(operations, ranges, now)) == Some(true)
-    }
-
-    fn would_delay_transfer(&self, shard: ShardNumber, locks: NewLocks<'_>) -> bool {
-        let now = self.host.now();
-        self.host.inspect(shard, |shard| shard.is_draining(locks, now)) == Some(true)
-    }
-
-    fn would_starve_scan(&self, shard: ShardNumber, operations: &[KeyOperation]) -> bool {
-        let now = self.host.now();
-        self.host.inspect(shard, |shard| shard.has_starving_scan(operations, now)) == Some(true)
     }
 }
 

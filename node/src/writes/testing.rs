@@ -98,7 +98,7 @@ impl Leader {
         let router = RouterHandle::new(runtime, executor.into());
         let links = LeaderLinks::new(&handles, shard.replication.node_removal.clone());
         let transactions = TransactionService::new(
-            Host::new(&handles, stages.clone(), router.clone(), links),
+            Host::new(&handles, stages.clone(), router.clone(), links, None),
             handles.memory,
         );
         let unique = Unique::new(&handles, shard.replication.disk_space.clone(), &stages.unique);

@@ -109,7 +109,7 @@ impl TestContext {
                     for replica in
                         serving.replicas.values_mut().filter(|replica| replica.shard() != ShardNumber(0))
                     {
-                        replica.clear_dirty();
+                        replica.is_dirty = false;
                         replica.raft_mut().tick(raft_time(runtime.now()));
                         while let Some(mut ready) = replica.ready(runtime.now()) {
                             replication.group_commit.append(replica, &mut serving.logs[0], &mut ready);

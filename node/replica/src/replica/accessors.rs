@@ -95,9 +95,4 @@ impl Replica {
     pub(crate) fn hashes_mut(&mut self) -> &mut crate::replica::hashes::Hashes {
         &mut self.state.hashes
     }
-
-    /// Records that the core has taken the replica off its list of dirty replicas.
-    pub fn clear_dirty(&mut self) {
-        self.is_dirty = false;
-    }
 }

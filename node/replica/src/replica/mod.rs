@@ -121,7 +121,7 @@ pub struct Replica {
     pub log: LogWrites,
     startup: Startup,
     /// The replica is on the core's list of replicas that may have output.
-    pub(crate) is_dirty: bool,
+    pub is_dirty: bool,
 }
 
 /// The parts of a new replica.

@@ -10,7 +10,6 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_runtime::Instant;
 
-use crate::replica::Replica;
 use crate::replica::expiry::{Postponed, ReadTime};
 use crate::replica::linearizable::LinearizableReads;
 use crate::replica::reads::{
@@ -28,13 +27,6 @@ pub struct RangeRead {
 
 /// Yields the view of a [`RangeRead`].
 pub type PendingView = oneshot::Receiver<Result<ShardView, Failure>>;
-
-impl Replica {
-    /// Whether this replica leads, and a key of the range has an add in escrow.
-    pub fn has_adds_within(&self, range: &KeyRange) -> bool {
-        self.led_machine().is_some_and(|machine| machine.escrow().adds_within(range).next().is_some())
-    }
-}
 
 impl LinearizableReads<'_> {
     /// Pins the range as a linearizable read. The caller must mark the replica dirty unless the view is ready at once.

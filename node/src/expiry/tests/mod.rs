@@ -171,7 +171,7 @@ impl Fixture {
         let serving = guard.as_mut().expect("the core serves");
         let (replica, log) = (serving.replicas.get_mut(SHARD).expect("it exists"), &mut serving.logs[0]);
         self.context.replicas.take_dirty();
-        replica.clear_dirty();
+        replica.is_dirty = false;
         replica.expire(now);
         replica.raft_mut().tick(raft_time(now));
         loop {

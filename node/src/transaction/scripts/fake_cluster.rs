@@ -29,7 +29,6 @@ use krita_node_replica::admission::{Operations, Origin};
 use krita_node_replica::context::testing::ADMITTED;
 use krita_node_replica::peers::PeerCore;
 use krita_node_replica::replica::proposer::Admitted;
-use krita_node_replica::replica::transfer::NewLocks;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::RangeDigest;
@@ -612,11 +611,7 @@ impl Shard for ShardState {
         self.reads.iter().any(|read| read.contains(key))
     }
 
-    fn is_draining(&self, _: NewLocks<'_>, _: Instant) -> bool {
-        false
-    }
-
-    fn has_ending_lease(&self, _: &[KeyOperation], _: &[KeyRange], _: Instant) -> bool {
+    fn refuses_locks(&self, _: &[KeyOperation], _: &[KeyRange], _: Instant) -> bool {
         false
     }
 
