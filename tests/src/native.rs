@@ -55,6 +55,7 @@ impl Native {
             token: cluster.token().to_owned(),
             core: None,
             client_name: "test".to_owned(),
+            guarded: false,
         };
         Self { address: cluster.address(node), greeting, tls: Arc::new(tls) }
     }

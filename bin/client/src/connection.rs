@@ -243,6 +243,7 @@ impl ConnectionArguments {
             token_file: self.token_file(Path::new("")).filter(|_| known.token.is_some()),
             known,
             is_traced: self.trace,
+            is_unguarded: false,
             traceparent,
             // The variable belongs to the trace in TRACEPARENT.
             tracestate: std::env::var("TRACESTATE").ok().filter(|_| self.traceparent.is_none()),
@@ -256,6 +257,7 @@ pub struct Target {
     known: Profile,
     token_file: Option<PathBuf>,
     is_traced: bool,
+    is_unguarded: bool,
     traceparent: Option<String>,
     tracestate: Option<String>,
     client: OnceCell<Client>,
@@ -273,10 +275,17 @@ impl Target {
             known,
             token_file,
             is_traced: false,
+            is_unguarded: true,
             traceparent: None,
             tracestate: None,
             client: OnceCell::new(),
         })
+    }
+
+    /// See [`Options::unguarded`].
+    #[must_use]
+    pub fn unguarded(self) -> Self {
+        Self { is_unguarded: true, ..self }
     }
 
     /// The address of the node that the user named, or else of the profile's first node.
@@ -311,6 +320,7 @@ impl Target {
             options = following;
         }
         options.client_name = concat!("kritaclient-commands ", env!("CARGO_PKG_VERSION")).to_owned();
+        options.unguarded = self.is_unguarded;
         if self.is_traced {
             options = options.trace(note::say);
         }

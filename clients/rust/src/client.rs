@@ -483,7 +483,8 @@ impl Client {
     }
 
     /// Changes the cluster metadata: sets a setting, starts or cancels a job, or chooses a leader. After an error
-    /// nothing has changed, except after [`Error::UnknownOutcome`], when retrying is safe.
+    /// nothing has changed, except after [`Error::UnknownOutcome`], when retrying is safe. A setting that puts data at
+    /// risk needs [`Options::unguarded`].
     pub async fn change_cluster(&self, change: v1::cluster_change::Change) -> Result<v1::ClusterChangeReply> {
         self.cluster.change_cluster(change, self.default_timeout()).await
     }

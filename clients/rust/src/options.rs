@@ -42,6 +42,9 @@ pub struct Options {
     pub retry: RetryPolicy,
     /// The client's name and version, for the server's log.
     pub client_name: String,
+    /// For an operator's tool: lets the client write the keys of queues, access the incomplete data of a restore, and
+    /// change settings that put data at risk. Nodes refuse all that by default.
+    pub unguarded: bool,
     /// The token's file, and the token that it had at first.
     token_file: Option<(PathBuf, String)>,
     /// The cluster to which the client is bound from the start.
@@ -87,6 +90,7 @@ impl Options {
             connect_timeout: Duration::from_secs(2),
             retry: RetryPolicy::default(),
             client_name: concat!("kritaclient-rust ", env!("CARGO_PKG_VERSION")).to_owned(),
+            unguarded: false,
             #[cfg(feature = "tokio")]
             tracer: None,
             #[cfg(feature = "tokio")]

@@ -192,6 +192,7 @@ pub(crate) struct Connector {
     cluster_name: String,
     token: Arc<TokenSource>,
     client_name: String,
+    guarded: bool,
     connect_timeout: Duration,
     resolver: Resolver,
     tls: Option<TlsConnector>,
@@ -209,6 +210,7 @@ impl Connector {
             cluster_name: options.cluster_name.clone(),
             token: Arc::new(TokenSource::new(options)),
             client_name: options.client_name.clone(),
+            guarded: !options.unguarded,
             connect_timeout: options.connect_timeout,
             resolver: Resolver::new(options.connect_timeout),
             trace_source: options.trace_source.clone(),
@@ -256,6 +258,7 @@ impl Connector {
             token: token.to_owned(),
             core,
             client_name: self.client_name.clone(),
+            guarded: self.guarded,
         };
         let mut connection = Connection::new(&greeting).with_floor(self.floor.clone());
         let greeted = greet(&mut stream, &mut connection, address, self.tls.is_some()).await;
@@ -709,6 +712,7 @@ mod tests {
             token: String::new(),
             core: None,
             client_name: "test".to_owned(),
+            guarded: false,
         };
         let mut connection = Connection::new(&greeting);
         connection.outgoing().clear();

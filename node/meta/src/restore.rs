@@ -21,6 +21,11 @@ impl RestoreRecord {
         self.unfinished().map(|it| if it.keys_only { Rights::WRITE } else { Rights::ADMINISTER })
     }
 
+    /// Whether a restore has yet to write all keys.
+    pub fn lacks_keys(&self) -> bool {
+        self.0.is_some_and(|it| it.phase == Phase::Keys as u32)
+    }
+
     /// What makes every node unhealthy.
     pub fn problem(&self) -> Option<String> {
         self.unfinished()

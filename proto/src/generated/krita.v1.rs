@@ -62,6 +62,10 @@ pub struct Hello {
     /// log, 4 and 8 = the auditing of writes and of reads. The receiver rejects a node that lacks a required one.
     #[prost(uint32, tag = "9")]
     pub missing_safeguards: u32,
+    /// Every client but an operator's tool should set this. The node then refuses plain writes to the keys of queues,
+    /// access to the incomplete data of a restore or a standby, and the changes of settings that need consent.
+    #[prost(bool, tag = "10")]
+    pub guarded: bool,
 }
 /// Consecutive positions of the hash ring. Both ends are inclusive.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -258,8 +258,13 @@ pub fn membership_examples() -> Vec<Vec<u8>> {
 
 /// Feeds a server's bytes to a client that has sent a few requests.
 pub fn server(input: &[u8]) {
-    let greeting =
-        Greeting { cluster_name: "demo".into(), token: String::new(), core: None, client_name: "any".into() };
+    let greeting = Greeting {
+        cluster_name: "demo".into(),
+        token: String::new(),
+        core: None,
+        client_name: "any".into(),
+        guarded: false,
+    };
     let mut connection = Connection::new(&greeting);
     let mut has_sent = false;
     for piece in input.chunks(4096) {

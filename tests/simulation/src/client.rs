@@ -429,6 +429,7 @@ impl Lane {
                     token: String::new(),
                     core: target.core,
                     client_name: "simulation".to_owned(),
+                    guarded: false,
                 };
                 let opened =
                     Link::open(&self.runtime, &target.address, &greeting, limit.min(CONNECT_TIMEOUT)).await;
@@ -575,6 +576,7 @@ pub(crate) async fn node_status(
                 token: String::new(),
                 core: None,
                 client_name: "observer".to_owned(),
+                guarded: false,
             };
             Link::open(runtime, address, &greeting, limit).await.ok()?.0
         }

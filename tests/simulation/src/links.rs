@@ -217,6 +217,7 @@ async fn open(runtime: &krita_runtime::Runtime, address: &str, core: u16) -> Lin
         token: String::new(),
         core: Some(core),
         client_name: "links".to_owned(),
+        guarded: false,
     };
     let opened = Link::open(runtime, address, &greeting, REQUEST_TIMEOUT).await;
     opened.unwrap_or_else(|error| panic!("{address}: {error}")).0

@@ -173,6 +173,7 @@ pub(super) async fn call_any_node(runtime: &Runtime, addresses: &[String], reque
                 token: String::new(),
                 core: None,
                 client_name: "admin".to_owned(),
+                guarded: false,
             };
             let Ok((mut link, _)) = Link::open(runtime, address, &greeting, CALL).await else { continue };
             if let Ok(response) = link.call(runtime, request, CALL).await {

@@ -575,5 +575,6 @@ fn greeting() -> Greeting {
         token: String::new(),
         core: None,
         client_name: "operator".to_owned(),
+        guarded: false,
     }
 }

@@ -70,6 +70,7 @@ impl NodeClient {
             token: String::new(),
             core: None,
             client_name: "alone".to_owned(),
+            guarded: false,
         };
         Link::open(runtime, address, &greeting, LIMIT).await.ok().map(|(link, _)| link)
     }

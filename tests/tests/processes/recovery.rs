@@ -48,7 +48,10 @@ impl Drop for Daemon {
 
 impl Site {
     fn of(cluster: Cluster) -> Self {
-        let client = Client::connect(cluster.client_options().timeout(WAIT_MAX)).unwrap();
+        let mut options = cluster.client_options().timeout(WAIT_MAX);
+        // The checks also read a standby that is loading.
+        options.unguarded = true;
+        let client = Client::connect(options).unwrap();
         Self { client, location: cluster.profile().join("backups").display().to_string(), cluster }
     }
 

@@ -461,6 +461,7 @@ fn greeting(settings: &ClientSettings, core: Option<u16>) -> Greeting {
         token: settings.token.secret(),
         core,
         client_name: concat!("krita-bench ", env!("CARGO_PKG_VERSION")).to_owned(),
+        guarded: true,
     }
 }
 

@@ -47,7 +47,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 
 use crate::confirm::Consent;
-use crate::connection::{ConnectionArguments, PROFILE_HELP};
+use crate::connection::{ConnectionArguments, PROFILE_HELP, Target};
 use crate::documents;
 use crate::failure::{EXIT_CODES, Failure, Result};
 use crate::output::{Output, Printer};
@@ -596,7 +596,7 @@ pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result {
 }
 
 fn run_command(arguments: &Arguments, print: &mut Printer<'_>) -> Result {
-    let target = || arguments.connection.target();
+    let target = || arguments.connection.target().map(Target::unguarded);
     match &arguments.command {
         Command::Status => cluster::status(&target()?, print),
         Command::Doctor { config, data_directory, security } => {

@@ -67,6 +67,10 @@ pub fn run(arguments: &Arguments, print: &mut Printer<'_>) -> Result {
         Command::Proto { directory } => proto::write(directory, print),
         Command::Shell => shell::run(&arguments.connection.target()?, print),
         Command::Lock(lock) => lock::run(lock, &arguments.connection.target()?),
+        // This clears an unfinished restore.
+        Command::Delete(delete) if delete.key.is_none() => {
+            delete::range(delete, &arguments.connection.target()?.unguarded(), print)
+        }
         command => execute(command, &arguments.connection.target()?, print),
     }
 }

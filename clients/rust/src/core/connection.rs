@@ -34,6 +34,8 @@ pub struct Greeting {
     pub core: Option<u16>,
     /// The client's name and version, for the server's log.
     pub client_name: String,
+    /// See [`v1::Hello::guarded`].
+    pub guarded: bool,
 }
 
 /// A message from the server.
@@ -107,6 +109,7 @@ impl Connection {
             wanted_core_plus_one: greeting.core.map_or(0, |core| u32::from(core) + 1),
             client: greeting.client_name.clone(),
             client_level: krita_proto::ring::CLIENT_LEVEL_HASH_TAGS,
+            guarded: greeting.guarded,
             ..Default::default()
         };
         let mut outgoing = BytesMut::new();
@@ -253,6 +256,7 @@ mod tests {
             token: "t".to_owned(),
             core: Some(0),
             client_name: "test".to_owned(),
+            guarded: false,
         }
     }
 

@@ -26,7 +26,8 @@ use krita_proto::v1;
 use crate::access::checks::{check_access, check_everywhere, check_operation};
 use crate::access::jwt::{self, JwtCache, Match};
 use crate::access::rules::Rules;
-use crate::access::{Caller, JwtCaller, restore};
+use crate::access::{Caller, Guard, JwtCaller, guards, restore};
+use crate::message::Message;
 use crate::operation::{KeyAccess, OperationKind};
 use crate::request::{ShardOperation, ShardRequest};
 
@@ -217,6 +218,18 @@ impl Authorizer {
                     }
                 })
             }
+        }
+    }
+
+    /// Refuses what only an operator's tool may do, whatever the token. Call it after the request is authorized.
+    pub fn guard(&self, guard: Guard, message: &Message) -> Result<(), Failure> {
+        let state = self.state.borrow();
+        match (guard, message, state.as_deref()) {
+            (Guard::Off, ..) => Ok(()),
+            (Guard::All, Message::ClusterChange(request), Some(state)) => {
+                guards::check_setting(state, request.change.as_ref())
+            }
+            (Guard::Keys | Guard::All, _, state) => guards::check_keys(state, message),
         }
     }
 
@@ -445,7 +458,6 @@ mod tests {
 
     use super::*;
     use crate::access::testing::{shard_request, state_with_tokens, with_rate};
-    use crate::message::Message;
 
     const DENIED: Result<(), ErrorCode> = Err(ErrorCode::PermissionDenied);
 

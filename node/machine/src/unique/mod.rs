@@ -21,6 +21,9 @@
 //! fences, and treats every key as fenced before those, as it does at a take-over. Shards may start to enforce an index
 //! at different times, because every key is either verified or written with a clearance.
 //!
+//! A failed verification only ends the claiming of earlier keys, and every write is still checked. So once all shards
+//! have passed, the index holds even if the target of a later transfer verifies its keys again, and fails.
+//!
 //! A claim is removed only if its key was fenced after it, its write has failed, or a later claim of that key has
 //! fenced all claims in between. The next writer challenges the claim of a crashed one, so no timeout is needed.
 //!

@@ -329,6 +329,21 @@ fn verification_ignores_stale_steps_and_pauses_while_a_range_is_sealed() {
 }
 
 #[test]
+fn passed_index_cannot_fail_and_a_failed_one_still_checks_writes() {
+    for has_passed in [true, false] {
+        let mut shard = Shard::enforcing(Machine::new());
+        let Verification::Running { round, .. } = shard.verification() else { panic!("it starts") };
+        if has_passed {
+            shard.pass();
+        }
+        let duplicates = vec![Duplicate::new(b"user/1", b"user/2")];
+        shard.unique(UniqueStep::Fail { id: ID, round, duplicates });
+        assert_eq!(shard.verification() == Verification::Passed, has_passed);
+        assert_eq!(shard.plain(RequestId::default(), put("user/3", ANN)), Outcome::LostRace);
+    }
+}
+
+#[test]
 fn unique_values_depend_on_the_index_and_on_every_field() {
     let values = |id, json: &str| UniqueValue::all([&definition(id, "shop, tags[]")], b"", json.as_bytes());
     let both = values(ID, r#"{"shop": 1, "tags": ["a", "b", "a"]}"#).unwrap();

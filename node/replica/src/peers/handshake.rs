@@ -21,6 +21,7 @@ pub(super) fn hello(
         remembered,
         client_level: 0,
         missing_safeguards: 0,
+        guarded: false,
     }
 }
 

@@ -67,6 +67,7 @@ impl Pool {
             token: self.token.to_owned(),
             core,
             client_name: "simulation".to_owned(),
+            guarded: false,
         };
         self.runtime.spawn(TaskClass::Foreground, "pooled-link", async move {
             match Link::open(&runtime, &address, &greeting, CONNECT_TIMEOUT).await {

@@ -282,6 +282,7 @@ pub(super) async fn connect(runtime: &Runtime, to: Endpoint) -> Option<Link> {
         token: String::new(),
         core: Some(to.core.0),
         client_name: "counts".to_owned(),
+        guarded: false,
     };
     Link::open(runtime, &address(to.host), &greeting, TIMEOUT).await.ok().map(|(link, _)| link)
 }

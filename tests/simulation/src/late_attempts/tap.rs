@@ -133,6 +133,7 @@ impl Tap {
             token: String::new(),
             core: None,
             client_name: "tap".to_owned(),
+            guarded: false,
         };
         let opened = Link::open(&self.runtime, address, &greeting, limit).await;
         opened.map(|(link, _)| link).map_err(Attempt::NotSent)
