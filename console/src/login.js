@@ -1,6 +1,6 @@
 // Finds out who the user is, and asks for a token if the node needs one.
 
-/** @import { Identity } from '../api.js' */
+/** @import { Identity } from './lib/wire.js' */
 
 import { setToken } from './lib/api.js';
 import { h, patch, replace } from './lib/dom.js';

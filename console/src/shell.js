@@ -1,6 +1,6 @@
 // The frame around all pages: navigation, the state of the connection, and the routing of URLs to pages.
 
-/** @import { Identity } from '../api.js' */
+/** @import { Identity } from './lib/wire.js' */
 
 import { hasToken } from './lib/api.js';
 import { h, patch, replace } from './lib/dom.js';

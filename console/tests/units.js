@@ -85,14 +85,19 @@ test('durations are parsed strictly', () => {
 
 test('a restarted node does not erase its share of the known history', () => {
   const metrics = (/** @type {number[]} */ at_ms, /** @type {number[]} */ nodes) =>
-    /** @type {import('../api.js').Metrics} */ ({ time_ms: 20, at_ms, nodes, stored_bytes: nodes.map((n) => 100 * n) });
+    /** @type {import('../src/lib/wire.js').Metrics} */ ({
+      time_ms: 20,
+      at_ms,
+      nodes,
+      stored_bytes: nodes.map((n) => 100 * n),
+    });
   const merged = mergeMetrics(metrics([5, 10], [3, 1]), metrics([5, 10, 15], [2, 2, 3]), ['stored_bytes']);
   assert.deepEqual(merged, metrics([5, 10, 15], [3, 2, 3]));
 });
 
 test('the history of a node that has been down for hours is kept', () => {
   const metrics = (/** @type {number[]} */ at_ms) =>
-    /** @type {import('../api.js').Metrics} */ ({ time_ms: 9e7, at_ms, nodes: at_ms.map(() => 1) });
+    /** @type {import('../src/lib/wire.js').Metrics} */ ({ time_ms: 9e7, at_ms, nodes: at_ms.map(() => 1) });
   assert.deepEqual(mergeMetrics(metrics([5, 3_600_000]), metrics([3_600_005]), []).at_ms, [3_600_000, 3_600_005]);
 });
 

@@ -68,7 +68,7 @@ export async function send(method, target, options = {}) {
 }
 
 /**
- * Like `send`, but returns the JSON body. `api.ts` describes the bodies.
+ * Like `send`, but returns the JSON body. `wire.ts` names the bodies.
  * @template T @param {string} method @param {string} target @param {RequestOptions} [options] @returns {Promise<T>}
  */
 export async function call(method, target, options) {

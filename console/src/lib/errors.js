@@ -12,7 +12,7 @@ export class ConnectionError extends Error {
 
 /** The node returned an error. */
 export class ApiError extends Error {
-  /** @param {import('../../api.js').ErrorDetail} detail */
+  /** @param {import('./wire.js').ErrorDetail} detail */
   constructor(detail) {
     super(detail.message);
     /** The stable name, such as `CONDITION_FAILED`. */

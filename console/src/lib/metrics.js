@@ -1,6 +1,6 @@
 // Combines the responses of `/v1/cluster/metrics` into one history.
 
-/** @import { MetricName, Metrics } from '../../api.js' */
+/** @import { MetricName, Metrics } from './wire.js' */
 
 const HISTORY_MS = 3_600_000;
 

@@ -1,6 +1,6 @@
 // Interprets what queries and indexes exchange with the node: lists of fields, explanations and aggregates.
 
-/** @import { AggregateGroup, Explanation } from '../../api.js' */
+/** @import { AggregateGroup, Explanation } from './wire.js' */
 /** @import { Bytes } from './bytes.js' */
 
 import { fromText } from './bytes.js';

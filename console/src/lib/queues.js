@@ -1,6 +1,6 @@
 // The names and settings of queues, and the requests that take several replies to complete.
 
-/** @import { QueueChange, QueueSettings } from '../../api.js' */
+/** @import { QueueChange, QueueSettings } from './wire.js' */
 
 import { fromText, parseKey, showKey, toText } from './bytes.js';
 import { InputError } from './errors.js';

@@ -1,6 +1,6 @@
 // What all pages share: the caller's permissions, the connection's state, and the cluster's overview.
 
-/** @import { Identity, Overview, Permission } from '../../api.js' */
+/** @import { Identity, Overview, Permission } from './wire.js' */
 /** @import { Bytes } from './bytes.js' */
 
 import { call } from './api.js';

@@ -1,6 +1,6 @@
 // Problems with their remedies, contended and hot keys, costly queries, and slow requests with the time of each stage.
 
-/** @import { Activity, ContendedKey, SlowRequest } from '../../api.js' */
+/** @import { Activity, ContendedKey, SlowRequest } from '../lib/wire.js' */
 
 import { call } from '../lib/api.js';
 import { showKeyBase64 } from '../lib/bytes.js';

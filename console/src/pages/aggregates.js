@@ -1,6 +1,6 @@
 // The aggregates of the query page: counts, sums, extremes and averages of the matches, by group.
 
-/** @import { AggregateGroup, Aggregates, QueryPage } from '../../api.js' */
+/** @import { AggregateGroup, Aggregates, QueryPage } from '../lib/wire.js' */
 /** @import { AggregatePart } from '../lib/queries.js' */
 /** @import { PageContext } from '../lib/session.js' */
 /** @import { Column } from '../widgets/table.js' */

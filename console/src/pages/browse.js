@@ -1,6 +1,6 @@
 // Lists the keys with a prefix, a page at a time.
 
-/** @import { ScanPage } from '../../api.js' */
+/** @import { ScanPage } from '../lib/wire.js' */
 
 import { call } from '../lib/api.js';
 import { showKey, toBase64Url } from '../lib/bytes.js';

@@ -1,6 +1,6 @@
 // The charts of the cluster or of one node. They load the last hour once, and then only new points.
 
-/** @import { MetricName, Metrics } from '../../api.js' */
+/** @import { MetricName, Metrics } from '../lib/wire.js' */
 /** @import { PageContext } from '../lib/session.js' */
 /** @import { Scale } from '../widgets/chart.js' */
 

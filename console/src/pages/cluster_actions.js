@@ -1,6 +1,6 @@
 // The actions that change the cluster's layout. Each shows its dry run first.
 
-/** @import { Job, Member, Outcome, Shard } from '../../api.js' */
+/** @import { Job, Member, Outcome, Shard } from '../lib/wire.js' */
 /** @import { RequestOptions } from '../lib/api.js' */
 /** @import { Session } from '../lib/session.js' */
 

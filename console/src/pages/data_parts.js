@@ -1,6 +1,6 @@
 // What the pages for browsing, querying and tailing share: the prefix field, the table of items, and paging.
 
-/** @import { Item, Permission } from '../../api.js' */
+/** @import { Item, Permission } from '../lib/wire.js' */
 /** @import { Bytes } from '../lib/bytes.js' */
 /** @import { PageContext, Session } from '../lib/session.js' */
 

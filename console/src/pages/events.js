@@ -1,6 +1,6 @@
 // The timeline of what has happened to the cluster, newest first.
 
-/** @import { ClusterEvent, Events } from '../../api.js' */
+/** @import { ClusterEvent, Events } from '../lib/wire.js' */
 /** @import { PageContext } from '../lib/session.js' */
 
 import { call } from '../lib/api.js';

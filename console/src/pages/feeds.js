@@ -1,6 +1,6 @@
 // Feeds: prefixes whose changes are always recorded, and retained longer.
 
-/** @import { Feed } from '../../api.js' */
+/** @import { Feed } from '../lib/wire.js' */
 /** @import { Bytes } from '../lib/bytes.js' */
 /** @import { PageContext, Session } from '../lib/session.js' */
 

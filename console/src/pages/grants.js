@@ -1,6 +1,6 @@
 // Shows and edits the permissions of roles and tokens.
 
-/** @import { Grant, Permission } from '../../api.js' */
+/** @import { Grant, Permission } from '../lib/wire.js' */
 /** @import { Session } from '../lib/session.js' */
 
 import { fromBase64, showKey, toBase64 } from '../lib/bytes.js';

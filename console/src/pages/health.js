@@ -1,6 +1,6 @@
 // The cluster's health: the sentence, what is wrong, and what to do.
 
-/** @import { Health, Overview } from '../../api.js' */
+/** @import { Health, Overview } from '../lib/wire.js' */
 
 import { h } from '../lib/dom.js';
 import { duration, label, plural } from '../lib/format.js';

@@ -1,6 +1,6 @@
 // Secondary indexes, with the progress of their builds.
 
-/** @import { Index } from '../../api.js' */
+/** @import { Index } from '../lib/wire.js' */
 /** @import { PageContext, Session } from '../lib/session.js' */
 
 import { path } from '../lib/api.js';

@@ -1,6 +1,6 @@
 // Background jobs: replica moves, splits, merges, drains and decommissions.
 
-/** @import { Job } from '../../api.js' */
+/** @import { Job } from '../lib/wire.js' */
 /** @import { PageContext, Session } from '../lib/session.js' */
 
 import { h } from '../lib/dom.js';
@@ -106,7 +106,7 @@ function explanation(job) {
   return (job.failure || reason) && detail(sentence(job.failure || `reason: ${reason}`));
 }
 
-/** @param {import('../../api.js').Transfer} transfer */
+/** @param {import('../lib/wire.js').Transfer} transfer */
 function transferTask({ kind, source, target }) {
   if (kind === 'split') return `Split shard ${source} into shards ${source} and ${target}`;
   return kind === 'merge' ? `Merge shard ${source} into ${target}` : `Shift part of shard ${source} to ${target}`;

@@ -56,7 +56,7 @@ export async function readKey(key, signal) {
  * @param {Bytes} key @param {import('../lib/api.js').RequestOptions} options
  */
 async function holdsLock(key, options) {
-  /** @type {import('../../api.js').Item} */
+  /** @type {import('../lib/wire.js').Item} */
   const item = await call('GET', target(key), { ...options, headers: { Accept: 'application/json' } });
   return item.deadline?.lease ?? false;
 }

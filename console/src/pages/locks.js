@@ -1,6 +1,6 @@
 // The locks that transactions hold, and those that applications have acquired.
 
-/** @import { Item, Lock, Locks, ScanPage } from '../../api.js' */
+/** @import { Item, Lock, Locks, ScanPage } from '../lib/wire.js' */
 /** @import { PageContext } from '../lib/session.js' */
 
 import { call } from '../lib/api.js';

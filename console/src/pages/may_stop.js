@@ -1,6 +1,6 @@
 // The check before maintenance: whether every shard stays available without a node.
 
-/** @import { MayStop } from '../../api.js' */
+/** @import { MayStop } from '../lib/wire.js' */
 
 import { call, path } from '../lib/api.js';
 import { command } from '../lib/command.js';

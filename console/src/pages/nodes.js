@@ -1,6 +1,6 @@
 // The list of members, and the page of one member.
 
-/** @import { Member, Overview } from '../../api.js' */
+/** @import { Member, Overview } from '../lib/wire.js' */
 /** @import { PageContext } from '../lib/session.js' */
 
 import { h, patch } from '../lib/dom.js';

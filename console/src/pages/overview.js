@@ -1,6 +1,6 @@
 // The start page: the cluster's health, its key metrics and its charts.
 
-/** @import { Overview } from '../../api.js' */
+/** @import { Overview } from '../lib/wire.js' */
 
 import { h } from '../lib/dom.js';
 import { UNKNOWN, bytes, count, dateTime, duration } from '../lib/format.js';

@@ -1,6 +1,6 @@
 // Runs a query on the JSON values of a prefix, or counts or aggregates its matches.
 
-/** @import { QueryPage } from '../../api.js' */
+/** @import { QueryPage } from '../lib/wire.js' */
 /** @import { PageContext, Session } from '../lib/session.js' */
 
 import { call, send } from '../lib/api.js';

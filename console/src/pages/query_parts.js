@@ -1,6 +1,6 @@
 // What queries, counts, aggregates and tails share: the selection of values, its help, and the explanation.
 
-/** @import { Explanation } from '../../api.js' */
+/** @import { Explanation } from '../lib/wire.js' */
 /** @import { Bytes } from '../lib/bytes.js' */
 /** @import { Session } from '../lib/session.js' */
 
@@ -60,10 +60,12 @@ export function examinedText({ explain: { index, examined }, readMs }) {
  */
 export function explanation(session, { plan, suggested_index: suggested, type_mismatch: mismatch }, { hasMatches }) {
   return [
-    mismatch !== undefined && !hasMatches && notice('warning', h('strong', {}, 'Type mismatch. '), sentence(mismatch)),
-    plan !== undefined &&
+    typeof mismatch === 'string' &&
+      !hasMatches &&
+      notice('warning', h('strong', {}, 'Type mismatch. '), sentence(mismatch)),
+    typeof plan === 'string' &&
       h('div', {}, h('div', { class: 'caption' }, 'Plan'), h('p', { class: 'prose' }, sentence(plan))),
-    suggested !== undefined && suggestion(session, suggested),
+    typeof suggested === 'string' && suggestion(session, suggested),
   ];
 }
 

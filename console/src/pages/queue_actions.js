@@ -1,6 +1,6 @@
 // The dialogs that change a queue: send, redrive, purge, delete and settings.
 
-/** @import { Queue, QueueChange } from '../../api.js' */
+/** @import { Queue, QueueChange } from '../lib/wire.js' */
 /** @import { Option, Word } from '../lib/command.js' */
 
 import { call, path } from '../lib/api.js';

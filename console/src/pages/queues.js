@@ -1,6 +1,6 @@
 // The list of queues, and one queue's page with its jobs, dead letters and settings.
 
-/** @import { JobState, Queue, QueueJob } from '../../api.js' */
+/** @import { JobState, Queue, QueueJob } from '../lib/wire.js' */
 /** @import { Child } from '../lib/dom.js' */
 /** @import { PageContext } from '../lib/session.js' */
 

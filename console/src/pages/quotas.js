@@ -1,6 +1,6 @@
 // The limits of tenants, with their usage: storage quotas on prefixes, and request rates of tokens.
 
-/** @import { Quota, Rate } from '../../api.js' */
+/** @import { Quota, Rate } from '../lib/wire.js' */
 /** @import { Bytes } from '../lib/bytes.js' */
 /** @import { Poll } from '../lib/poll.js' */
 /** @import { PageContext } from '../lib/session.js' */

@@ -1,6 +1,6 @@
 // Roles: named sets of permissions that tokens share.
 
-/** @import { Grant, Role } from '../../api.js' */
+/** @import { Grant, Role } from '../lib/wire.js' */
 /** @import { PageContext, Session } from '../lib/session.js' */
 
 import { path } from '../lib/api.js';

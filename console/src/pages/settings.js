@@ -1,6 +1,6 @@
 // The cluster settings, and the dialog that changes one.
 
-/** @import { Setting } from '../../api.js' */
+/** @import { Setting } from '../lib/wire.js' */
 
 import { call, path } from '../lib/api.js';
 import { command } from '../lib/command.js';

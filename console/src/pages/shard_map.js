@@ -4,7 +4,7 @@
 // A matrix of nodes and shards would need 4,096 columns. Here the squares shrink and wrap instead, and all squares of
 // one shade are a single path, so that even the largest cluster takes a few hundred elements.
 
-/** @import { Member, Shard } from '../../api.js' */
+/** @import { Member, Shard } from '../lib/wire.js' */
 
 import { h, svg } from '../lib/dom.js';
 import { count } from '../lib/format.js';

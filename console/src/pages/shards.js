@@ -1,6 +1,6 @@
 // The shards: their picture, and a table that can be filtered and sorted.
 
-/** @import { Member, Shard, Shards } from '../../api.js' */
+/** @import { Member, Shard, Shards } from '../lib/wire.js' */
 /** @import { PageContext } from '../lib/session.js' */
 
 import { call } from '../lib/api.js';

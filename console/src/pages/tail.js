@@ -1,6 +1,6 @@
 // Shows the changes to a prefix as they happen. After a pause or a lost connection, it continues without a gap.
 
-/** @import { Change } from '../../api.js' */
+/** @import { Change } from '../lib/wire.js' */
 /** @import { Bytes } from '../lib/bytes.js' */
 
 import { events, send } from '../lib/api.js';

@@ -1,6 +1,6 @@
 // Access tokens. A secret is shown once. It is stored only if it replaces the one with which this tab is logged in.
 
-/** @import { Role, Token } from '../../api.js' */
+/** @import { Role, Token } from '../lib/wire.js' */
 /** @import { Poll } from '../lib/poll.js' */
 /** @import { PageContext, Session } from '../lib/session.js' */
 

@@ -1,6 +1,6 @@
 // What the cluster is waiting for, for how long, and what the operator can do.
 
-/** @import { Wait } from '../../api.js' */
+/** @import { Wait } from '../lib/wire.js' */
 
 import { h } from '../lib/dom.js';
 import { duration, plural } from '../lib/format.js';

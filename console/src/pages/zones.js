@@ -1,6 +1,6 @@
 // The round trips between nodes, and the zones that should lead.
 
-/** @import { Zones } from '../../api.js' */
+/** @import { Zones } from '../lib/wire.js' */
 
 import { call } from '../lib/api.js';
 import { h, patch } from '../lib/dom.js';

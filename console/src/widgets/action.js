@@ -1,7 +1,7 @@
 // The dialog in which every change is made. It shows the form, the dry run, the confirmation by name and the
 // equivalent command, and enables its button only when all of them allow it.
 
-/** @import { Plan } from '../../api.js' */
+/** @import { Plan } from '../lib/wire.js' */
 /** @import { Child } from '../lib/dom.js' */
 
 import { h, patch, replace } from '../lib/dom.js';

@@ -1,0 +1,50 @@
+// Names for the REST bodies that the console reads, and for their parts. All come from the OpenAPI document.
+
+import type { components } from '../../../clients/typescript/src/wire.js';
+
+type Wire = components['schemas'];
+
+export type Activity = Wire['Activity'];
+export type AggregateGroup = Wire['AggregateGroup'];
+export type Aggregates = Wire['Aggregates'];
+export type Change = Wire['Change'];
+export type ClusterEvent = Wire['ClusterEvent'];
+export type ContendedKey = Activity['contended_keys'][number];
+export type ErrorDetail = Wire['ErrorDetail'];
+export type Events = Wire['ClusterEvents'];
+export type Explanation = Omit<Wire['Explanation'], 'shards_scanned'>;
+export type Feed = Wire['Feed'];
+export type Grant = Omit<Wire['Granted'], 'prefix'>;
+export type Health = Overview['health']['status'];
+export type Identity = Wire['Identity'];
+export type Index = Wire['Index'];
+export type Item = Wire['Item'];
+export type Job = Wire['Job'];
+export type JobState = keyof Queue['counts'];
+export type Lock = Wire['Lock'];
+export type Locks = Wire['Locks'];
+export type MayStop = Wire['MayStop'];
+export type Member = Overview['members'][number];
+export type MetricName = Exclude<keyof Wire['RecentMetrics'], `${string}_ms` | `${string}nodes`>;
+export type Metrics = Omit<Wire['RecentMetrics'], MetricName> & Record<MetricName, (number | null)[]>;
+export type Outcome = Wire['Change2'];
+export type Overview = Wire['ClusterOverview'];
+export type Permission = Grant['rights'][number];
+export type Plan = Wire['Plan'] & Pick<Outcome, 'warnings'>;
+export type QueryPage = Omit<Wire['QueryPage'], 'explain'> & { explain: Explanation };
+export type Queue = Wire['Queue'];
+export type QueueChange = Wire['QueueChanged'];
+export type QueueJob = Wire['QueueJob'];
+export type QueueSettings = Omit<Wire['QueueSettings'], 'cursor'>;
+export type Quota = Wire['Quota'];
+export type Rate = Wire['Rates']['rates'][number];
+export type Role = Wire['Roles']['roles'][number];
+export type ScanPage = Wire['Page'];
+export type Setting = Wire['Settings']['settings'][number];
+export type Shard = Shards['shards'][number];
+export type Shards = Wire['ShardReports'];
+export type SlowRequest = Activity['slow_requests'][number];
+export type Token = Wire['Tokens']['tokens'][number];
+export type Transfer = NonNullable<Job['transfer']>;
+export type Wait = Wire['ClusterWait'];
+export type Zones = Wire['Zones'];
