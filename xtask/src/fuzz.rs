@@ -50,7 +50,7 @@ pub(crate) fn run(root: &Path, options: &Options) -> bool {
         // Disable the sanitizer. It halves the speed, and finds nothing in safe Rust, which is nearly all of the code.
         command
             .current_dir(root)
-            .args(["run", "--sanitizer", "none", name])
+            .args(["run", "--fuzz-dir", "tests/fuzz/libfuzzer", "--sanitizer", "none", name])
             .arg(&grown)
             .arg(corpus.join(name));
         command.arg("--").arg(format!("-max_total_time={seconds}"));

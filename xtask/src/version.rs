@@ -28,7 +28,7 @@ const PLACES: [(&str, &str); 9] = [
 ];
 
 /// The workspaces whose lock files list Krita's crates.
-const WORKSPACES: [&str; 3] = [".", "benches/peers", "fuzz"];
+const WORKSPACES: [&str; 3] = [".", "benches/peers", "tests/fuzz/libfuzzer"];
 
 /// Sets the version. On failure, prints the reason and returns false.
 pub(crate) fn run(root: &Path, version: &str) -> bool {

@@ -154,7 +154,7 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 32] = [
         ],
         "it tests the parsers of all crates",
     ),
-    ("fuzz", &["fuzz"], "it only passes the fuzz targets to libFuzzer"),
+    ("tests/fuzz/libfuzzer", &["fuzz"], "it only passes the fuzz targets to libFuzzer"),
     ("proto/generator", &[], "it generates code for the other crates"),
     ("xtask", &[], "it builds the rest, so it cannot need it"),
 ];
