@@ -1,5 +1,5 @@
-//! `cargo xtask book`: builds the manual with mdBook, and generates the API references beside it. `book/` has the
-//! site's settings and scripts. The CLI reference is a page of the manual, which a test generates and keeps current.
+//! `cargo xtask book`: builds the manual with mdBook, and generates the API references beside it. `docs/book/` has
+//! the site's settings and scripts. A test generates the CLI reference, which is a page of the manual.
 
 #![allow(clippy::disallowed_methods, reason = "it runs real programs")]
 
@@ -33,14 +33,21 @@ fn build(root: &Path, options: &Options) -> Result<(), String> {
         .map_err(|error| format!("{error}; the site needs mdBook 0.5 and Node.js"))?;
     if !options.pages_only {
         let api = site.join("api");
-        succeed(&mut tool(root, "npm", &["ci", "--no-audit", "--no-fund"]))?;
-        succeed(tool(root, "npx", &["--no", "--", "typedoc", "--out"]).arg(api.join("typescript")))?;
+        typescript(root, &target.join("book-node"), &api.join("typescript"))?;
         python(root, &target.join("book-python"), &api.join("python"))?;
         rust(root, &target, &api.join("rust"))?;
         rest(root, options.kritad.as_deref(), &api.join("rest"))?;
     }
     println!("open {}", site.join("index.html").display());
     Ok(())
+}
+
+/// Installs the tools outside `docs/`, all of which mdBook copies into the site.
+fn typescript(root: &Path, tools: &Path, output: &Path) -> Result<(), String> {
+    std::fs::create_dir_all(tools).map_err(|error| format!("{}: {error}", tools.display()))?;
+    succeed(tool(root, "cp", &[".npmrc", "package.json", "package-lock.json"]).arg(tools))?;
+    succeed(tool(root, "npm", &["ci", "--no-audit", "--no-fund"]).current_dir(tools))?;
+    succeed(tool(root, tools.join("node_modules/.bin/typedoc"), &["--out"]).arg(output))
 }
 
 fn python(root: &Path, environment: &Path, output: &Path) -> Result<(), String> {
@@ -66,12 +73,12 @@ fn rest(root: &Path, kritad: Option<&Path>, output: &Path) -> Result<(), String>
     let mut server = kritad
         .map_or_else(|| cargo(root, &["run", "--package", "krita", "--bin", "kritad", "--"]), Command::new);
     server.args(["demo", "--temporary", "--", "node"]);
-    succeed(server.arg(root.join("book/rest_reference.js")).arg(output))
+    succeed(server.arg(root.join("docs/book/rest_reference.js")).arg(output))
 }
 
-/// A command that runs in `book/`.
+/// A command that runs in `docs/book/`.
 fn tool(root: &Path, program: impl AsRef<OsStr>, arguments: &[&str]) -> Command {
     let mut command = Command::new(program);
-    command.args(arguments).current_dir(root.join("book"));
+    command.args(arguments).current_dir(root.join("docs/book"));
     command
 }

@@ -232,7 +232,11 @@ pub(crate) fn triple(architecture: &str) -> String {
 /// Copies the manual with its directory structure, so that its relative links still work.
 fn copy_manual(root: &Path, folder: &Path) -> Result<(), String> {
     fs::create_dir_all(folder).map_err(|error| format!("cannot make {}: {error}", folder.display()))?;
-    succeed(Command::new("cp").args(["--recursive", "--parents"]).args(MANUAL).arg(folder).current_dir(root))
+    succeed(
+        Command::new("cp").args(["--recursive", "--parents"]).args(MANUAL).arg(folder).current_dir(root),
+    )?;
+    let site_scripts = folder.join("docs/book");
+    fs::remove_dir_all(&site_scripts).map_err(|error| format!("{}: {error}", site_scripts.display()))
 }
 
 /// Builds a Debian package from the release directory, and returns its file name.

@@ -27,7 +27,7 @@ const chapters = (items) => items.flatMap(({ Chapter }) => (Chapter ? [Chapter, 
 if (process.argv[2] !== 'supports') {
   const [, book] = await json(process.stdin);
   for (const chapter of chapters(book.items)) adapt(chapter, `docs/${chapter.source_path}`);
-  const content = readFileSync('../CHANGELOG.md', 'utf8');
+  const content = readFileSync('../../CHANGELOG.md', 'utf8');
   const changelog = { name: 'Changelog', content, path: 'changelog.md', sub_items: [], parent_names: [] };
   adapt(changelog, 'CHANGELOG.md');
   book.items.push('Separator', { Chapter: changelog });

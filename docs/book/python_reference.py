@@ -6,7 +6,7 @@ from unittest.mock import MagicMock
 
 import pdoc
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "clients/python/python"))
+sys.path.insert(0, str(Path(__file__).parents[2] / "clients/python/python"))
 # The extension module is private, so a stand-in saves compiling it.
 sys.modules["kritaclient._native"] = MagicMock()
 
