@@ -4,7 +4,7 @@
 #![allow(clippy::disallowed_methods, reason = "this program measures the real machine")]
 
 #[allow(dead_code, reason = "krita-bench uses the rest")]
-#[path = "../../../bin/bench/src/accounts.rs"]
+#[path = "../../load/src/accounts.rs"]
 mod accounts;
 mod checkout;
 mod driver;
@@ -13,11 +13,11 @@ mod payments;
 mod postgresql;
 mod queries;
 #[allow(dead_code, reason = "krita-bench uses the rest")]
-#[path = "../../../bin/bench/src/shop/mod.rs"]
+#[path = "../../load/src/shop/mod.rs"]
 mod shop;
 mod terminals;
 #[allow(dead_code, reason = "krita-bench uses the rest")]
-#[path = "../../../bin/bench/src/tpcc/mod.rs"]
+#[path = "../../load/src/tpcc/mod.rs"]
 mod tpcc;
 
 use std::path::PathBuf;

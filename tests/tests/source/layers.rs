@@ -126,7 +126,7 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 32] = [
         "a thin main: the work is in the libraries",
     ),
     (
-        "bin/bench",
+        "benches/load",
         &["cli", "client", "features", "net", "proto", "runtime", "version"],
         "the load generator is only a client",
     ),
@@ -282,8 +282,7 @@ fn only_the_runtime_crate_refers_to_glommio() {
     for file in files(&[".rs"]) {
         let path = &file.path;
         let in_glommio = path == "runtime/src/glommio.rs" || path.starts_with("runtime/src/glommio/");
-        let is_main =
-            ["bin/server/", "bin/bench/", "tests/", "benches/"].iter().any(|it| path.starts_with(it));
+        let is_main = ["bin/server/", "tests/", "benches/"].iter().any(|it| path.starts_with(it));
         for (number, line) in file.product_code() {
             let through_seam = line.contains("krita_runtime::glommio");
             let declares = path == "runtime/src/lib.rs" && line.trim() == "pub mod glommio;";

@@ -23,7 +23,7 @@ const MAY_SLEEP: [(&str, &str); 33] = [
     ),
     ("tests/tests/processes/security_drill.rs", "a workload that paces its requests"),
     ("bin/client/src/control/erase.rs", "a command that polls the progress of an erasure"),
-    ("bin/bench/src/targets/token.rs", "its thread polls the token's file"),
+    ("benches/load/src/targets/token.rs", "its thread polls the token's file"),
     ("bin/server/src/jwt/loader.rs", "its thread limits the rate of requests to a provider"),
     ("bin/server/src/layout.rs", "it tries a busy port once more, because a killed node releases it late"),
     ("backup/src/archive/source.rs", "the archiver paces its reads and its retries"),

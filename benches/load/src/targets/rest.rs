@@ -302,6 +302,7 @@ impl KritaRest {
                                  lowest_unacknowledged,
                                  register_until_ms,
                                  coordinate_by_key,
+                                 ..
                              }| {
             let id = format!(
                 "session={session:x}, sequence={sequence}, lowest_unacknowledged={lowest_unacknowledged}, \
