@@ -1,5 +1,5 @@
 //! The admin console in headless Chromium, on a real cluster of three nodes with TLS. The scenarios are in
-//! `console/tests/end_to_end.js`.
+//! `node/console/tests/end_to_end.js`.
 
 #![allow(clippy::disallowed_methods, reason = "this test drives real processes")]
 
@@ -17,7 +17,7 @@ fn console_works_end_to_end() {
     if !is_installed("chromium") {
         return println!("SKIP: chromium is not on PATH");
     }
-    let Some(console) = with_tools("console") else { return };
+    let Some(console) = with_tools("node/console") else { return };
     // The audit file's path is relative to each node's own directory.
     let mut cluster = Cluster::start_empty_with(3, 3, 8, &[("KRITA_AUDIT_FILE", "audit.log")]);
     let audit_log = cluster.data_directory(1).with_file_name("audit.log");

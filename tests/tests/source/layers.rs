@@ -113,7 +113,7 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 32] = [
         "commands over the client library, the codecs of files, the checks of the host, and what makes certificates",
     ),
     ("bin/server", &["client", "net", "node", "proto", "runtime", "toolkit"], "share code through toolkit"),
-    ("console", &[], "it only holds files, and changes to them must not recompile the server"),
+    ("node/console", &[], "it only holds files, and changes to them must not recompile the server"),
     ("bin/version", &[], "it changes with each commit, so only programs may depend on it"),
     (
         "bin/krita",

@@ -1,6 +1,6 @@
 // Names for the REST bodies that the console reads, and for their parts. All come from the OpenAPI document.
 
-import type { components } from '../../../clients/typescript/src/wire.js';
+import type { components } from '../../../../clients/typescript/src/wire.js';
 
 type Wire = components['schemas'];
 

@@ -89,7 +89,7 @@ await logIn(page, ADMIN_TOKEN);
 
 /** @param {string} name */
 const save = (name) =>
-  page.screenshot({ path: fileURLToPath(new URL(`../../docs/images/console_${name}.png`, import.meta.url)) });
+  page.screenshot({ path: fileURLToPath(new URL(`../../../docs/images/console_${name}.png`, import.meta.url)) });
 
 await sleep(WARM_UP_MS);
 await save('overview');
