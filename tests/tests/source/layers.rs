@@ -105,7 +105,7 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 32] = [
         &["client", "cli", "features"],
         "the Python package is the Rust client and its command, in Python's terms",
     ),
-    ("toolkit", &["client", "net", "proto"], "the server, the CLI and backups all depend on it"),
+    ("bin/toolkit", &["client", "net", "proto"], "the server, the CLI and backups all depend on it"),
     ("backup", &["client", "proto", "toolkit"], "backups are a library, and only a client of the cluster"),
     (
         "bin/client",
@@ -201,7 +201,8 @@ fn crates_depend_only_on_lower_layers() {
         for (section, name) in dependencies(manifest) {
             let Some(ours) = name.strip_prefix("krita-") else { continue };
             // A crate names itself to enable its features in its own tests.
-            let is_for_tests = (ours == "features" || ours == folder) && section == "dev-dependencies";
+            let is_for_tests = (ours == "features" || ours == folder.trim_start_matches("bin/"))
+                && section == "dev-dependencies";
             if !allowed.contains(&ours) && !is_for_tests {
                 findings.push(format!("{folder}/Cargo.toml: [{section}] names {name}: {reason}"));
             }
@@ -337,7 +338,7 @@ fn product_code_does_not_call_the_operating_system() {
     let mut findings = Vec::new();
     for file in files(&[".rs"]) {
         let path = &file.path;
-        let outside_nodes = ["backup/", "bin/", "clients/", "toolkit/", "tests/", "xtask/", "benches/"];
+        let outside_nodes = ["backup/", "bin/", "clients/", "tests/", "xtask/", "benches/"];
         if outside_nodes
             .iter()
             .chain(&["proto/generator/", "runtime/src/glommio", "runtime/src/host"])

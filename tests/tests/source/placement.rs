@@ -16,9 +16,8 @@ const IGNORE_TAGS: [&str; 7] = [
 
 #[test]
 fn product_code_does_not_ignore_hash_tags() {
-    let is_product = |path: &str| {
-        ["node/", "backup/", "bin/", "clients/", "toolkit/"].iter().any(|folder| path.starts_with(folder))
-    };
+    let is_product =
+        |path: &str| ["node/", "backup/", "bin/", "clients/"].iter().any(|folder| path.starts_with(folder));
     let mut misuses = Vec::new();
     for file in files(&[".rs"]).iter().filter(|file| is_product(&file.path) && !file.is_test()) {
         for (number, line) in file.product_code() {

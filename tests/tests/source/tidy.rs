@@ -59,8 +59,8 @@ const MAY_SLEEP: [(&str, &str); 33] = [
     ("tests/tests/processes/point_in_time.rs", "it paces a workload that must span real time"),
     ("tests/tests/processes/recovery.rs", "it slows a bounded poll that starts a process each time"),
     ("tests/tests/processes/recovery/shop.rs", "it paces a workload that must span real time"),
-    ("toolkit/src/chunks.rs", "it waits for the delay that an overloaded node suggests"),
-    ("toolkit/src/key_source.rs", "it polls the command that prints a key, within a bound"),
+    ("bin/toolkit/src/chunks.rs", "it waits for the delay that an overloaded node suggests"),
+    ("bin/toolkit/src/key_source.rs", "it polls the command that prints a key, within a bound"),
     ("xtask/src/planted.rs", "it polls a test with a planted bug, which may hang, within a bound"),
 ];
 
