@@ -29,7 +29,7 @@ def unknown_members(stored: object, decoded: Any, path: str = "value") -> Iterat
     if getattr(decoded, "__pydantic_root_model__", False):
         decoded = decoded.root
     if isinstance(decoded, Set) and isinstance(stored, list) and any(isinstance(it, (dict, list)) for it in stored):
-        from ._hints import build  # noqa: PLC0415 (that module imports this one)
+        from ._hints import build
 
         # A set has lost the order that pairs its elements with the stored ones, so they are built again as a list.
         with contextlib.suppress(DecodeError, TypeError):
@@ -54,7 +54,7 @@ def _hint_of(value: object) -> Any:  # noqa: ANN401
     if not isinstance(value, (tuple, Set)):
         return type(value)
     hints = tuple(map(_hint_of, value))
-    return GenericAlias(tuple, hints) if isinstance(value, tuple) else GenericAlias(list, Union[hints or Any])  # noqa: UP007
+    return GenericAlias(tuple, hints) if isinstance(value, tuple) else GenericAlias(list, Union[hints or Any])
 
 
 def differences(written: Any, read: Any, hint: object, path: str = "value") -> Iterator[str]:  # noqa: ANN401
