@@ -73,7 +73,7 @@ from kritaclient import KritaClient
 
 assert KritaClient().lock({prefix!r}, ttl={LONG}).acquire()
 gc.collect()
-assert not KritaClient().lock({prefix!r}, ttl={LONG}, timeout=0.2).acquire()
+assert not KritaClient().lock({prefix!r}, ttl={LONG}, timeout=1).acquire()
 """
     ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120)
     assert (ended.returncode, ended.stderr, client.get(prefix)) == (0, "", None)

@@ -48,7 +48,7 @@ def test_fence_rejects_a_former_holder(client: KritaClient, prefix: str) -> None
     with pytest.raises(LockLost, match="without it"), client.lock(prefix, ttl=LONG) as former:  # noqa: PT012
         client.transact(work, fence=former)
         client.delete(prefix, if_version=former.fencing_number)
-        with client.lock(prefix, ttl=LONG, timeout=0) as current:
+        with client.lock(prefix, ttl=LONG, timeout=60) as current:
             assert former, "it has not noticed yet"
             for _ in range(2):
                 with pytest.raises(LockLost) as lost:

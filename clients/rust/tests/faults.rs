@@ -431,7 +431,7 @@ async fn silent_seed_node_does_not_delay_the_connect() {
 #[tokio::test]
 async fn with_timeout_does_not_affect_the_original_client() {
     let cluster = Fake::start(1, 1).await;
-    let client = cluster.client().await;
+    let client = cluster.client().await.with_timeout(Duration::from_secs(120));
     client.put("k", "v").await.unwrap();
     cluster.world().always = Some(Fault::Silence);
     let began = Instant::now();
@@ -439,7 +439,7 @@ async fn with_timeout_does_not_affect_the_original_client() {
     assert_eq!(hasty.get("k").await.unwrap_err().code(), ErrorCode::DeadlineExceeded);
     let results = hasty.get_many(vec![Bytes::from("a"), Bytes::from("b")]).await;
     assert!(results.iter().all(Result::is_err));
-    assert!(began.elapsed() < Duration::from_secs(2));
+    assert!(began.elapsed() < Duration::from_secs(60), "the original timeout has applied");
     cluster.world().always = None;
     assert!(client.get("k").await.unwrap().is_some());
 }

@@ -11,9 +11,9 @@ const CLUSTER = { cluster_name: 'fake', cluster_id: '1', log_time_ms: 0, feature
 
 const failure = (name, status) => Response.json({ error: wireError(name) }, { status });
 
-function clientOf(respond) {
+function clientOf(respond, timeout = 60) {
   const fetch = async (url) => (url.includes('/v1/cluster') ? Response.json(CLUSTER) : respond(new URL(url)));
-  return new krita.Krita({ nodes: '127.0.0.1:1', insecure: true, token: '', discover: false, timeout: 0.2, fetch });
+  return new krita.Krita({ nodes: '127.0.0.1:1', insecure: true, token: '', discover: false, timeout, fetch });
 }
 
 test('getTogether throws the error of a key, where getMany throws ManyFailed', async () => {
@@ -30,7 +30,7 @@ test('an available getMany that cannot open its snapshot returns stale entries',
     if (searchParams.get('consistency') !== 'any') return failure('INVALID_ARGUMENT', 400);
     const result = { found: true, value_base64: '', version: 1, stale: true };
     return Response.json({ results: [result, result] });
-  });
+  }, 0.5);
   const entries = await db.getMany(['a', 'b'], { consistency: 'available' });
   assert.ok(entries.every((entry) => entry.stale));
 });

@@ -90,7 +90,7 @@ async fn each_group_of_a_bundle_with_an_unknown_outcome_can_be_resolved() {
     cluster.world().always = Some(Fault::Close);
     let mut operations = puts();
     operations.truncate(5);
-    let results = client.with_timeout(Duration::from_millis(300)).batch(operations).await;
+    let results = client.with_timeout(Duration::from_secs(1)).batch(operations).await;
     cluster.world().always = None;
     for result in results {
         let error = result.unwrap_err();

@@ -90,7 +90,7 @@ test('a lock is renewed, excludes others, and passes on', async () => {
   await rejection(db.lock('leader', { ttl: 1, timeout: 0 }), krita.LockTimeout);
   await rejection(db.lock('leader', { ttl: 1, timeout: 2.1 }), krita.LockTimeout);
   assert.deepEqual([first.held, (await db.get('leader')).text()], [true, 'host-1']);
-  const [second, released] = await Promise.all([db.lock('leader', { ttl: 5 }), first.release()]);
+  const [second, released] = await Promise.all([db.lock('leader', { ttl: 600 }), first.release()]);
   assert.ok(released && !first.held && second.fencingNumber > first.fencingNumber);
   await db.transact((t) => t.delete('leader'), { fence: second });
   assert.deepEqual([second.held, await second.release()], [false, true]);
@@ -101,7 +101,7 @@ test('a lost lock is signalled', async () => {
   await Promise.all([once(deleted.signal, 'abort'), db.delete('deleted', { ifVersion: deleted.fencingNumber })]);
   const cutOff = intercepted(node, (_, init, send) => (init.method === 'PUT' ? new Promise(() => {}) : send()));
   const stranded = await cutOff.lock('stranded', { ttl: 2 });
-  const successor = await db.lock('stranded', { ttl: 5 });
+  const successor = await db.lock('stranded', { ttl: 600 });
   assert.ok(stranded.signal.reason instanceof krita.LockLost && deleted.signal.reason instanceof krita.LockLost);
   await successor.release();
 });

@@ -52,8 +52,13 @@ class DeadlineTest {
         Krita db = cluster.connect(builder);
         Future<Long> patient = Background.POOL.submit(() -> db.put("k", "v"));
         isHanging.join();
-        assertThrows(UnavailableException.class, () -> db.withTimeout(SHORT).get("k"));
-        assertThrows(UnavailableException.class, () -> db.withTimeout(SHORT).put("k", "v"));
+        // On a busy machine, a call can time out before it is sent.
+        while (cluster.headers("Authorization").size() < 2) {
+            assertThrows(UnavailableException.class, () -> db.withTimeout(SHORT).get("k"));
+        }
+        while (cluster.headers("Authorization").size() < 3) {
+            assertThrows(UnavailableException.class, () -> db.withTimeout(SHORT).put("k", "v"));
+        }
         secondToken.complete("t.2");
         assertEquals(7, patient.get());
         assertEquals("Bearer t.2", cluster.headers("Authorization").get(3));

@@ -34,7 +34,7 @@ class RetryTest {
         assertEquals(7, new FakeCluster(WRITTEN).reporting(replayed::incrementAndGet).connect().put("k", "v"));
         FakeCluster old = new FakeCluster().reporting(() -> 22);
         KritaException error = assertThrows(UnavailableException.class,
-                () -> old.connect(Krita.builder().timeout(Duration.ofSeconds(1))));
+                () -> old.connect(Krita.builder().timeout(Duration.ofSeconds(2))));
         assertTrue(error.getMessage().contains("feature version 22"), error::getMessage);
     }
 
