@@ -2,7 +2,7 @@
 //! skips.
 
 use std::fs::{self, File, OpenOptions, Permissions};
-use std::io;
+use std::io::{self, Write as _};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -38,6 +38,23 @@ pub(super) fn import_reports_duplicate_keys(world: &World) {
     assert_eq!(world.client(&["get", "twice/FR"]).expect(OK).text(), "2");
     let refused = world.client(&[&import[..], &["--last-wins"]].concat()).expect(FAILED);
     assert!(refused.stderr.contains("\"twice/FR\" exists"), "{refused:?}");
+
+    // A repeated key replaces the import's own row, but not what another client has written since.
+    let mut import = world.command("kritaclient", &piped);
+    let mut import =
+        import.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let row =
+        |key: u32, value: &str| json!({ "key": format!("raced/{key}"), "value": value }).to_string() + "\n";
+    // The last row starts the second chunk.
+    let rows: String = (0..=4_096).map(|key| row(key, "first")).collect();
+    import.stdin.as_mut().unwrap().write_all(rows.as_bytes()).unwrap();
+    wait_until("a chunk is written", WAIT_MAX, || (world.count("raced/") == 4_096).then_some(())).unwrap();
+    world.client(&["put", "raced/1", "other"]).expect(OK);
+    import.stdin.take().unwrap().write_all((row(0, "last") + &row(1, "last")).as_bytes()).unwrap();
+    let refused = import.wait_with_output().unwrap();
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("\"raced/1\" exists"), "{refused:?}");
+    assert_eq!(world.client(&["get", "raced/1"]).expect(OK).text(), "other");
+    world.client(&["delete", "--prefix", "raced/", "--yes"]).expect(OK);
 }
 
 pub(super) fn import_succeeds_when_stderr_is_full(world: &World) {
