@@ -20,7 +20,6 @@ pub mod events;
 pub mod expiry;
 pub mod feature;
 pub mod frame;
-pub mod header;
 pub mod insights;
 pub mod io_status;
 pub mod keys;

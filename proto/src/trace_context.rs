@@ -1,21 +1,18 @@
 //! The [W3C trace context](https://www.w3.org/TR/trace-context/) of a request: as the headers `traceparent` and
 //! `tracestate`, and in the native protocol.
 //!
-//! A native request carries its context as `Header.trace_context`, before the fields of its message. So a node finds
-//! the context with one comparison, and an earlier release skips it. Only the contexts of sampled traces are sent.
+//! A native request carries its context as `Header.trace_context`, before the fields of its message, where release
+//! 0.4.0 expects it. Only the contexts of sampled traces are sent.
 
 use std::sync::Arc;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use prost::Message as _;
-use prost::encoding::decode_varint;
 
-use crate::{frame, header, v1};
+use crate::{frame, v1};
 
 /// The longest `tracestate` that is passed on, as the W3C recommends.
 pub const STATE_BYTES_MAX: usize = 512;
-
-const ID_BYTES: usize = 24;
 
 /// A span of a sampled trace. The spans of a request that carries this context become its children.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -57,27 +54,23 @@ impl TraceContext {
         Self { state: kept.filter(|text| !text.is_empty()).map(Arc::from), ..self }
     }
 
-    /// Reads the field from the front of an encoded message.
+    /// Reads the value of `Header.trace_context`. Returns `None` if it is empty or invalid.
     #[inline]
-    pub fn of_message(message: &[u8]) -> Option<Self> {
-        let (trace_id, rest) = Self::split_field(message)?.0.split_first_chunk()?;
+    pub fn from_wire(value: &[u8]) -> Option<Self> {
+        let (trace_id, rest) = value.split_first_chunk()?;
         let (span_id, state) = rest.split_first_chunk()?;
         Some(Self::new(*trace_id, *span_id)?.with_state(str::from_utf8(state).unwrap_or_default()))
     }
 
-    /// Divides an encoded message that begins with the field into the field's value and the rest.
-    #[inline]
-    pub fn split_field(message: &[u8]) -> Option<(&[u8], &[u8])> {
-        let mut rest = message.strip_prefix(&header::TRACE_CONTEXT)?;
-        let length = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
-        rest.split_at_checked(length).filter(|_| length <= ID_BYTES + STATE_BYTES_MAX)
+    /// The value of `Header.trace_context`.
+    pub fn to_wire(&self) -> Bytes {
+        let state = self.state.as_deref().unwrap_or_default();
+        [&self.trace_id[..], &self.span_id, state.as_bytes()].concat().into()
     }
 
     /// The encoded field, which must precede the message.
     pub fn field(&self) -> Vec<u8> {
-        let state = self.state.as_deref().unwrap_or_default();
-        let trace_context = [&self.trace_id[..], &self.span_id, state.as_bytes()].concat().into();
-        v1::Header { trace_context, ..Default::default() }.encode_to_vec()
+        v1::Header { trace_context: self.to_wire(), ..Default::default() }.encode_to_vec()
     }
 
     /// Adds the field to the last frame in `outgoing`, which begins at `start`. The caller checks that the frame stays
@@ -149,9 +142,8 @@ mod tests {
 
     #[test]
     fn truncated_field_is_no_context() {
-        let field = CONTEXT.with_state("a=1").field();
-        assert!((0..field.len()).all(|end| TraceContext::of_message(&field[..end]).is_none()));
-        assert_eq!(TraceContext::of_message(&[&header::TRACE_CONTEXT[..], &[3, 1, 1, 1]].concat()), None);
+        let value = CONTEXT.to_wire();
+        assert!((0..value.len()).all(|end| TraceContext::from_wire(&value[..end]).is_none()));
     }
 
     #[test]
@@ -168,7 +160,8 @@ mod tests {
         reader.feed(&outgoing);
         for context in [None].into_iter().chain(contexts.map(Some)) {
             let frame = reader.next_frame().unwrap().unwrap();
-            assert_eq!((TraceContext::of_message(&frame.body), frame.decode()), (context, Ok(get.clone())));
+            let value = v1::Header::decode(frame.body.clone()).unwrap().trace_context;
+            assert_eq!((TraceContext::from_wire(&value), frame.decode()), (context, Ok(get.clone())));
         }
     }
 }

@@ -6,8 +6,8 @@
 
 use bytes::{Buf as _, Bytes};
 
-use crate::header::VERSION_FLOOR;
-use crate::trace_context::TraceContext;
+/// The encoded tag of the field.
+const TAG: [u8; 2] = [0xe1, 0x3e];
 
 /// The size of the encoded field.
 pub const FIELD_BYTES: usize = 10;
@@ -16,24 +16,15 @@ pub const FIELD_BYTES: usize = 10;
 #[inline]
 pub fn field(version: u64) -> [u8; FIELD_BYTES] {
     let [a, b, c, d, e, f, g, h] = version.to_le_bytes();
-    [VERSION_FLOOR[0], VERSION_FLOOR[1], a, b, c, d, e, f, g, h]
+    [TAG[0], TAG[1], a, b, c, d, e, f, g, h]
 }
 
-/// Returns the version in an encoded message. Removes the field if it comes first, which spares the decoder some work.
+/// Removes the field from the front of a reply, and returns its version.
 #[inline]
-pub fn take(message: &mut Bytes) -> Option<u64> {
-    // The tag of a trace context has the same second byte, so one comparison excludes both fields.
-    if !matches!(**message, [_, second, ..] if second == VERSION_FLOOR[1]) {
-        return None;
-    }
-    let Some(version) = at_front(message) else { return at_front(TraceContext::split_field(message)?.1) };
-    message.advance(FIELD_BYTES);
+pub fn take(reply: &mut Bytes) -> Option<u64> {
+    let version = u64::from_le_bytes(*reply.strip_prefix(&TAG)?.first_chunk()?);
+    reply.advance(FIELD_BYTES);
     Some(version)
-}
-
-#[inline]
-fn at_front(message: &[u8]) -> Option<u64> {
-    message.strip_prefix(&VERSION_FLOOR)?.first_chunk().copied().map(u64::from_le_bytes)
 }
 
 #[cfg(test)]
@@ -45,15 +36,11 @@ mod tests {
 
     #[test]
     fn field_is_found_and_decoders_skip_it() {
-        let put = v1::Put { key: "a".into(), ..Default::default() };
-        let trace = TraceContext { trace_id: [1; 16], span_id: [2; 8], state: None };
-        for front in [Vec::new(), trace.field()] {
-            let mut body = Bytes::from([&front[..], &field(7), &put.encode_to_vec()].concat());
-            assert_eq!(v1::Put::decode(body.clone()).as_ref(), Ok(&put));
-            assert_eq!(take(&mut body), Some(7));
-            assert!(body.starts_with(&front) && v1::Put::decode(body).as_ref() == Ok(&put));
-        }
-        assert_eq!(prost::encoding::decode_key(&mut &field(7)[..]).unwrap().0, 1004);
+        let reply = v1::WriteReply { version: 3, ..Default::default() };
+        let mut body = Bytes::from([&field(7)[..], &reply.encode_to_vec()].concat());
+        assert_eq!(v1::WriteReply::decode(body.clone()).as_ref(), Ok(&reply));
+        assert_eq!((take(&mut body), body), (Some(7), reply.encode_to_vec().into()));
+        assert_eq!(field(7)[..], v1::Header { version_floor: Some(7), ..Default::default() }.encode_to_vec());
     }
 
     #[test]

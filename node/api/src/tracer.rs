@@ -1,9 +1,8 @@
 //! Records the spans of requests that carry a trace context. A tracer belongs to one core.
 //!
-//! A front end begins a [`Span`] for the request, and writes that span's context into the encoded message. The context
-//! therefore reaches the shard's leader on any core or node, and no other structure has to carry it. The leader adds a
-//! child span with the stages that the request's [`Responder`] measures anyway. Transactions, queries and long polls
-//! report their stages to a [`StageRecorder`] instead.
+//! A front end begins a [`Span`] for the request, and sets that span's context in the request, which takes it to the
+//! shard's leader on any core or node. The leader adds a child span with the stages that the request's [`Responder`]
+//! measures anyway. Transactions, queries and long polls report their stages to a [`StageRecorder`] instead.
 
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
@@ -16,15 +15,13 @@ use krita_node_base::budget::{Budget, Share};
 use krita_node_base::spans::{STAGES_MAX, SpanQueue, SpanRecord, Subject};
 use krita_node_base::tenant::Tenant;
 use krita_proto::error::ErrorCode;
-use krita_proto::frame::{BODY_BYTES_MAX, Frame, FrameKind};
+use krita_proto::frame::FrameKind;
 use krita_proto::trace_context::TraceContext;
 use krita_proto::v1;
 use krita_runtime::{Instant, Notify, Runtime};
 use prost::Message as _;
 
-use crate::access::Caller;
 use crate::metrics::{CoreMetrics, KEY_BYTES_KEPT, is_redirect, is_served};
-use crate::request::receipt::split_receipt;
 use crate::request::{ShardOperation, ShardRequest};
 use crate::responder::{ReplySink, Responder};
 use crate::timeline::Timeline;
@@ -62,21 +59,6 @@ impl Tracer {
         self.queue.admit(tenant, now).then(|| self.span(parent, name, Subject::Request { front_end }, now))
     }
 
-    /// Begins the span of a native request if it carries a context, and replaces that context with the span's.
-    pub fn begin_frame(
-        self: &Rc<Self>,
-        front_end: &'static str,
-        caller: &Caller,
-        frame: &mut Frame,
-    ) -> Option<Span> {
-        let parent = context_of(&frame.body)?;
-        let tenant =
-            if matches!(caller, Caller::Node) { Tenant::of_forwarded(&frame.body) } else { caller.tenant() };
-        let span = self.begin(parent, tenant, front_end, frame.kind.name().into())?;
-        frame.body = with_context(&frame.body, &span.record.borrow().context);
-        Some(span)
-    }
-
     /// Begins the span in which this core, as the shard's leader, executes a request that has
     /// [`has_span`](ShardRequest::has_span) set. It ends with the response.
     #[cold]
@@ -88,11 +70,11 @@ impl Tracer {
     ) {
         // A request that is dispatched again keeps this span.
         request.has_span = false;
-        let Some(parent) = context_of(&request.body) else { return };
+        let Some(parent) = request.trace.as_deref().cloned() else { return };
         let key = only_key(&request.operation).filter(|_| self.queue.names_keys());
         let key = key.map(|key| String::from_utf8_lossy(&key[..key.len().min(KEY_BYTES_KEPT)]).into_owned());
         let began =
-            responder.report_stages(|| metrics.follow(request.kind)).unwrap_or_else(|| self.runtime.now());
+            responder.report_stages(|| metrics.follow(request.kind())).unwrap_or_else(|| self.runtime.now());
         let span =
             self.span(parent, "execute".into(), Subject::Shard { number: request.shard.0, key }, began);
         responder.wrap_sink(|sink| span.end_with_response(sink));
@@ -132,16 +114,11 @@ pub struct Span {
 }
 
 impl Span {
-    /// Makes this span the parent of a request's spans, and returns whether it did. This copies the request's body.
+    /// Makes this span the parent of a request's spans, and returns whether it did.
     pub fn adopt(&self, request: &mut ShardRequest) -> bool {
         let Some(context) = self.context_for_child() else { return false };
-        let body = with_context(&request.body, &context);
-        // The request may have to be forwarded.
-        let fits = body.len() <= BODY_BYTES_MAX;
-        if fits {
-            (request.body, request.has_span) = (body, true);
-        }
-        fits
+        (request.trace, request.has_span) = (Some(Box::new(context)), true);
+        true
     }
 
     /// Begins a child span for one page or poll that this core executes. Returns `sink`, wrapped to end that span.
@@ -219,19 +196,6 @@ impl fmt::Debug for Span {
     }
 }
 
-/// The trace context of an encoded request.
-pub(crate) fn context_of(body: &[u8]) -> Option<TraceContext> {
-    TraceContext::of_message(split_receipt(body).1)
-}
-
-/// Returns an encoded request with this trace context. A receipt stays in front, where every release expects it. A
-/// context is never just removed, because that could move a client's forged receipt to the front.
-pub(crate) fn with_context(body: &[u8], context: &TraceContext) -> Bytes {
-    let (receipt, message) = split_receipt(body);
-    let message = TraceContext::split_field(message).map_or(message, |(_, rest)| rest);
-    [receipt, &context.field(), message].concat().into()
-}
-
 fn only_key(operation: &ShardOperation) -> Option<&Bytes> {
     if let ShardOperation::Write(write) = operation
         && let [only] = &write.operations[..]
@@ -303,12 +267,10 @@ mod tests {
     use std::time::Duration;
 
     use krita_node_base::failure::Failure;
-    use krita_node_machine::command::receipt::{RECEIPT_BYTES, Receipt};
 
     use super::*;
     use crate::access::testing::shard_request;
     use crate::context::testing::{Responses, run};
-    use crate::request::receipt::{is_unclaimed, prepend, prepend_unclaimed, receipt_of};
 
     const CLIENT: TraceContext = TraceContext { trace_id: [1; 16], span_id: [2; 8], state: None };
 
@@ -373,26 +335,5 @@ mod tests {
             let adopted = (0..2 * SHARD_REQUESTS_MAX).filter(|_| span.adopt(&mut shard_request(&get())));
             assert_eq!(adopted.count(), SHARD_REQUESTS_MAX as usize);
         });
-    }
-
-    #[test]
-    fn context_neither_hides_a_receipt_nor_reveals_one() {
-        let receipt = Receipt::decode(&[7; RECEIPT_BYTES]).unwrap();
-        let with_receipt = prepend(&receipt, &get().encode_to_vec());
-        let forged = [&CLIENT.field()[..], &with_receipt].concat();
-        let own = TraceContext { span_id: [3; 8], ..CLIENT }.with_state("a=1");
-        for (body, expected) in [(&with_receipt[..], Some(receipt)), (&forged[..], None)] {
-            let body = with_context(body, &own);
-            assert_eq!((receipt_of(&body), context_of(&body)), (expected, Some(own.clone())));
-            assert_eq!(v1::Get::decode(body), Ok(get()));
-        }
-    }
-
-    #[test]
-    fn context_does_not_hide_that_a_key_is_unclaimed() {
-        let receipt = Receipt::decode(&[7; RECEIPT_BYTES]).unwrap();
-        let body = with_context(&prepend_unclaimed(&receipt, &get().encode_to_vec()), &CLIENT);
-        assert_eq!((is_unclaimed(&body), context_of(&body)), (true, Some(CLIENT)));
-        assert_eq!(v1::Get::decode(body), Ok(get()));
     }
 }

@@ -13,7 +13,8 @@ use krita_node_base::failure::Failure;
 use krita_node_replica::context::bundler::{Links, Response};
 use krita_node_replica::context::fan_out::{Destination, Topology};
 use krita_node_replica::context::{Handles, ReplicaSet};
-use krita_node_replica::peers::{Peers, relay};
+use krita_node_replica::peers::Peers;
+use krita_node_replica::peers::requests::encode_for_core;
 use krita_proto::frame::{FrameKind, RequestMessage};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -58,7 +59,7 @@ impl ShardCores {
     ) -> Result<Q::Reply, Failure> {
         let remote = self.peers.core_of_shard(to.node, to.shard).filter(|_| !self.is_local(to.node));
         let Some(core) = remote else { return self.request_alone(to, request, local, limit).await };
-        let response = self.core()?.bundler.send(to, Q::KIND, relay::encode(core, &request).into(), limit);
+        let response = self.core()?.bundler.send(to, Q::KIND, encode_for_core(core, &request).into(), limit);
         let reply = response.await.and_then(|frame| match frame.kind {
             FrameKind::Error => Err(RequestError::Refused(Box::new(frame.decode()?))),
             _ => Ok(frame.decode()?),

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_node_api::access::Caller;
+use krita_node_api::header::Request;
 use krita_engine::StateNow;
 use krita_net::Reservation;
 use krita_node_api::context::messages::NodeRequest;
@@ -15,7 +17,6 @@ use krita_node_api::queue::placement::Destination;
 use krita_node_api::request::transaction::{ScannedRange, Transaction};
 use krita_node_api::request::{ClientRequest, KeyOperation, KeyOperationExt as _, ShardRequest};
 use krita_node_base::failure::Failure;
-use krita_node_base::tenant::Tenant;
 use krita_node_frontend::executor::decode_failure;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;
@@ -37,6 +38,7 @@ use krita_proto::routing::RangeDigest;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
+use prost::Message as _;
 
 use crate::core::leader_links::{Envelope, LeaderLinks, Start};
 use crate::core::queue_host::QueueHost;
@@ -98,18 +100,10 @@ impl TransactionHost {
         }
     }
 
-    /// Decodes a request, lets `adjust` change it, and routes it.
-    async fn execute_request(
-        &self,
-        kind: FrameKind,
-        body: Bytes,
-        tenant: Tenant,
-        adjust: impl FnOnce(ShardRequest) -> ShardRequest,
-    ) -> Result<Bytes, Failure> {
-        let request = self.replicas.decode(kind, &body, false, TIMEOUT_DEFAULT);
-        let mut request = adjust(request.expect("transactions send only requests for shards")?);
-        request.set_tenant(tenant);
-        match self.router.answer_to(request).await? {
+    async fn execute(&self, request: Request, fans_out: bool) -> Result<Bytes, Failure> {
+        let valid = self.replicas.validate(&request, TIMEOUT_DEFAULT).expect("it is a request for a shard")?;
+        drop(request);
+        match self.router.answer_to(ShardRequest { fans_out, ..valid }).await? {
             (FrameKind::Error, body) => Err(decode_failure(&body)),
             (_, body) => Ok(body),
         }
@@ -182,22 +176,12 @@ impl LocalShards for TransactionHost {
 }
 
 impl RequestSender for TransactionHost {
-    fn send(
-        &self,
-        kind: FrameKind,
-        body: Bytes,
-        tenant: Tenant,
-    ) -> impl Future<Output = Result<Bytes, Failure>> {
-        self.execute_request(kind, body, tenant, |request| request)
+    fn send(&self, request: Request) -> impl Future<Output = Result<Bytes, Failure>> {
+        self.execute(request, false)
     }
 
-    fn fan_out(
-        &self,
-        kind: FrameKind,
-        body: Bytes,
-        tenant: Tenant,
-    ) -> impl Future<Output = Result<Bytes, Failure>> {
-        self.execute_request(kind, body, tenant, |request| ShardRequest { fans_out: true, ..request })
+    fn fan_out(&self, request: Request) -> impl Future<Output = Result<Bytes, Failure>> {
+        self.execute(request, true)
     }
 
     async fn get(&self, batch: &v1::Batch) -> Result<v1::BatchReply, Failure> {
@@ -210,12 +194,12 @@ impl RequestSender for TransactionHost {
 }
 
 impl StepTransport for TransactionHost {
-    async fn send_step(&self, shard: ShardNumber, body: Bytes, timeout: Duration) -> Result<Bytes, Failure> {
-        let kind = FrameKind::TransactionStep;
-        // The router would also get there, but this way needs neither a decoded request nor a task.
+    async fn send_step(&self, step: v1::TransactionStep, timeout: Duration) -> Result<Bytes, Failure> {
+        let (shard, kind) = (ShardNumber(step.shard), FrameKind::TransactionStep);
+        // The router would also get there, but this way needs neither a validated request nor a task.
         if let Some(node) = self.links.remote_leader(shard) {
             let envelope = Envelope { shard, kind, timeout, changes_data: false };
-            let reply = self.links.forward(Start::Leader(node), envelope, |_| body.clone()).await?;
+            let reply = self.links.forward(Start::Leader(node), envelope, |_| step.encode_to_vec().into()).await?;
             return if reply.kind == FrameKind::Error {
                 Err(decode_failure(&reply.body))
             } else {
@@ -223,7 +207,7 @@ impl StepTransport for TransactionHost {
             };
         }
         // Boxed, so that it does not enlarge the future of the common case.
-        Box::pin(self.send(kind, body, Tenant::default())).await
+        Box::pin(self.send(Request::new(Caller::Node, step))).await
     }
 
     fn leader_address(&self, shard: ShardNumber, hint: Option<u32>) -> Option<Address> {

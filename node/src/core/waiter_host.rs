@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_node_api::header::Request;
 use krita_node_api::context::RunningConfig;
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::request::{ShardRequest, Write};
@@ -11,7 +12,6 @@ use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_replica::context::{LogClock, ReplicaSet};
 use krita_node_replica::replica::subscriptions::Subscription;
-use krita_proto::frame::FrameKind;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Notify, Runtime};
@@ -53,9 +53,9 @@ impl Host for WaiterHost {
         self.clock.now_ms()
     }
 
-    fn decode(&self, kind: FrameKind, body: &Bytes) -> Result<ShardRequest, Failure> {
+    fn validate(&self, round: &Request) -> Result<ShardRequest, Failure> {
         // The message has a timeout, so the default is not used.
-        self.replicas.decode(kind, body, false, Duration::ZERO).expect("a round is a request to a shard")
+        self.replicas.validate(round, Duration::ZERO).expect("a round is a request to a shard")
     }
 
     fn is_on_other_core(&self, shard: ShardNumber) -> bool {

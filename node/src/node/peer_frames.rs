@@ -11,13 +11,14 @@ use krita_node_base::failure::Failure;
 use krita_node_base::wire;
 use krita_node_frontend::backend::{Backend as _, PeerHandler, unexpected_frame};
 use krita_node_meta::identity::NodeUuid;
-use krita_node_replica::peers::{PeerCore, relay};
+use krita_node_replica::peers::PeerCore;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{BODY_BYTES_MAX, Frame, FrameKind, FrameMessage, PROTOCOL_VERSION};
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
 use krita_raft::Body;
 use krita_runtime::CoreId;
+use prost::Message as _;
 
 use crate::core::Core;
 use crate::requests::backend::CoreBackend;
@@ -135,7 +136,8 @@ impl PeerHandler for CoreBackend {
         frame: Frame,
         responder: Responder,
     ) {
-        if let (Some(to), Some(node_number)) = (relay::core_of(&frame.body), node_number)
+        let core = v1::Header::decode(frame.body.clone()).ok().and_then(|header| u16::try_from(header.core?).ok());
+        if let (Some(to), Some(node_number)) = (core.map(CoreId), node_number)
             && to != self.runtime.core()
             && to.0 < self.mesh.cores()
         {

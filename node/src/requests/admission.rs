@@ -204,13 +204,13 @@ fn describe(replicas: &ReplicaSet, request: &ShardRequest) -> Option<Work> {
         tenant: request.tenant,
         lane: Lane { shard: request.shard, kind },
         units,
-        bytes: request.body.len(),
+        bytes: request.bytes,
         has_begun,
     };
     let read = if request.consistency == v1::Consistency::Any { Kind::StaleRead } else { Kind::Read };
-    let write = if request.body.len() >= LARGE_ENTRY_BYTES { Kind::LargeWrite } else { Kind::Write };
+    let write = if request.bytes >= LARGE_ENTRY_BYTES { Kind::LargeWrite } else { Kind::Write };
     // The node's own request is a step of admitted work. A large one may also have been forwarded without its token.
-    if request.tenant == Tenant::default() && !(request.forwarded && request.body.len() > UNMETERED_BYTES) {
+    if request.tenant == Tenant::default() && !(request.forwarded && request.bytes > UNMETERED_BYTES) {
         return None;
     }
     Some(match &request.operation {

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use krita_node_api::header::Request;
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::metrics::TracedCore;
 use krita_node_api::request::long_poll::LongPoll;
@@ -15,7 +15,6 @@ use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_frontend::backend::Backend;
 use krita_node_frontend::range_request::RangeRequest;
-use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
@@ -72,14 +71,8 @@ impl Backend for CoreBackend {
     }
 
     #[inline]
-    fn decode(
-        &self,
-        kind: FrameKind,
-        body: &Bytes,
-        forwarded: bool,
-        timeout_default: Duration,
-    ) -> Option<Result<ShardRequest, Failure>> {
-        self.replicas.decode(kind, body, forwarded, timeout_default)
+    fn validate(&self, request: &Request, timeout_default: Duration) -> Option<Result<ShardRequest, Failure>> {
+        self.replicas.validate(request, timeout_default)
     }
 
     fn not_serving(&self) -> Failure {

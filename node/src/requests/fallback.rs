@@ -52,16 +52,16 @@ impl Core {
         });
     }
 
-    async fn confirmed_or_any(self: &Rc<Self>, request: ShardRequest) -> Result<(FrameKind, Bytes), Failure> {
+    async fn confirmed_or_any(self: &Rc<Self>, mut request: ShardRequest) -> Result<(FrameKind, Bytes), Failure> {
         let began = self.runtime.now();
         let (deadline, until) = (began + request.timeout, began + request.timeout * 3 / 4);
         // A slow leader may use the whole time until `until`. Only the search for a leader may end earlier.
         let search_until = until.min(began + self.leader_search_max());
-        let mut confirmed = request.with_consistency(v1::Consistency::Linearizable)?;
+        request.set_consistency(v1::Consistency::Linearizable);
         let failure = loop {
             let left = until.since(self.runtime.now());
             let failure =
-                match self.router.answer_to(ShardRequest { timeout: left, ..confirmed.clone() }).await {
+                match self.router.answer_to(ShardRequest { timeout: left, ..request.clone() }).await {
                     Ok((FrameKind::Error, body)) => decode_failure(&body),
                     Ok(answer) => return Ok(answer),
                     Err(failure) => failure,
@@ -73,14 +73,12 @@ impl Core {
                 break failure;
             }
             self.runtime.sleep(RETRY_INTERVAL).await;
-            if let Some(decoded) = self.replicas.decode(confirmed.kind, &confirmed.body, false, left) {
-                confirmed.reroute(&decoded?);
-            }
+            request.reroute(self.replicas.cluster().ok_or_else(|| self.replicas.not_serving())?.ring())?;
         };
-        self.record_fallback(confirmed.shard, &failure);
+        self.record_fallback(request.shard, &failure);
         let left = deadline.since(self.runtime.now()).max(RETRY_INTERVAL);
-        let any = confirmed.with_consistency(v1::Consistency::Any)?;
-        self.router.answer_to(ShardRequest { timeout: left, ..any }).await
+        request.set_consistency(v1::Consistency::Any);
+        self.router.answer_to(ShardRequest { timeout: left, ..request }).await
     }
 
     /// The time limit for finding a leader. It is short during an outage, or a scan of many shards would never end.

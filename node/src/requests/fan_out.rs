@@ -38,7 +38,7 @@ pub(super) fn dispatch(core: &Rc<Core>, request: ShardRequest, responder: Respon
     let deadline = core.runtime.now() + request.timeout;
     // Queue the request now, and not in its task, so that the whole fan-out is queued before a bundle leaves.
     let remote = (!core.shard_cores.is_local(to.node))
-        .then(|| core.bundler.send(to, request.kind, request.forwarded_body(), limit(&request)));
+        .then(|| core.bundler.send(to, request.kind(), core.encode(&request), limit(&request)));
     let owned = core.clone();
     core.runtime.spawn(TaskClass::Foreground, "fan-out", async move {
         let attempt = match remote {

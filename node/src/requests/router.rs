@@ -6,6 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_net::memory::UNMETERED_BYTES;
+use krita_net::Lane;
 use krita_node_api::context::messages::{CoreMessage, RequestFromCore};
 use krita_node_api::request::backup::BackupRequest;
 use krita_node_api::request::{ShardOperation, ShardRequest, Write};
@@ -18,7 +20,6 @@ use krita_node_base::tenant::Tenant;
 use krita_node_meta::ShardNumber;
 use krita_node_replica::admission::check_cancel;
 use krita_node_replica::replica::Replica;
-use krita_node_replica::replica::proposer::KeyClaim;
 use krita_node_replica::replica::reads::{self, PendingRead, Read};
 use krita_node_replica::replica::unconfirmed::Unconfirmed;
 use krita_proto::error::ErrorCode;
@@ -122,7 +123,7 @@ impl Core {
         let mut responder = Responder::new(sink, ticket, request.changes_data());
         if request.is_traced {
             let place = super::backend::trace_place(self);
-            responder = responder.measured(self.metrics.follow(request.kind)).traced(place);
+            responder = responder.measured(self.metrics.follow(request.kind())).traced(place);
         }
         admission::admit(self, Arrival::OtherCore, request, responder);
     }
@@ -229,6 +230,7 @@ impl Core {
         if request.spans_shards && (request.parts.is_none() || request.proves) {
             return super::writes::serve_divided(self.clone(), replica, request, deadline, responder);
         }
+        let claim = request.claim();
         match request.operation {
             ShardOperation::Get { key } if self.transactions.snapshot_reads.is_hot(replica, &key) => {
                 super::snapshots::serve_hot_get(self.clone(), replica, key, deadline, responder);
@@ -252,18 +254,14 @@ impl Core {
                 self.part_executor.spawn(replica, batch, request.parts, deadline, responder);
             }
             ShardOperation::Write(mut write) => {
-                let claim = write
-                    .receipt
-                    .as_ref()
-                    .map_or(KeyClaim::Done, |_| crate::writes::pipeline::claim_of(&request.body));
-                // A delayed release is routed again without its body, which says whether its key is claimed.
+                // A delayed release is routed again without its header, which says whether its key is claimed.
                 if !replica.subscriptions.is_empty() && write.receipt.is_none() {
                     match self.waiters.parking.intercept_release(shard, write, request.timeout, responder) {
                         Some(returned) => (write, responder) = returned,
                         None => return,
                     }
                 }
-                self.pipeline.submit(replica, write, claim, deadline, responder);
+                self.pipeline.submit(replica, write, claim.into(), deadline, responder);
             }
             ShardOperation::Round(_) => {
                 super::writes::serve_round(self.clone(), replica, request, deadline, responder)
@@ -460,6 +458,16 @@ impl Core {
         self.forward(Start::Voters, request, responder);
     }
 
+    /// Encodes a request for another node. A large copy is charged to the budget, but never rejected, because its
+    /// request has been admitted.
+    pub(super) fn encode(&self, request: &ShardRequest) -> Bytes {
+        let body = request.encode();
+        if body.len() <= UNMETERED_BYTES {
+            return body;
+        }
+        self.memory.charge(Lane::of_request(body.len()), body.len()).attach(body)
+    }
+
     /// Forwards the request to the node that leads the shard.
     pub(super) fn forward(self: &Rc<Self>, start: Start, mut request: ShardRequest, responder: Responder) {
         let core = self.clone();
@@ -468,13 +476,13 @@ impl Core {
                 Ok(slot) => slot,
                 Err(failure) => return responder.fail(&failure),
             };
-            let ShardRequest { shard, kind, timeout, .. } = request;
+            let (shard, kind, timeout) = (request.shard, request.kind(), request.timeout);
             let (changes_data, deadline) = (request.changes_data(), core.runtime.now() + timeout);
             let patience = Patience::of(&request, &responder);
             let response = {
                 let body = |timeout| {
                     request.timeout = timeout;
-                    request.forwarded_body()
+                    core.encode(&request)
                 };
                 let sent =
                     core.leader_links.forward(start, Envelope { shard, kind, timeout, changes_data }, body);
@@ -572,9 +580,8 @@ fn no_such_shard(request: &ShardRequest, next: ShardNumber, is_behind: bool) -> 
 
 #[cfg(test)]
 mod tests {
+    use krita_node_api::access::testing::shard_request;
     use krita_node_api::context::testing::{LeavingCaller, run};
-    use krita_proto::sharding::ShardRing;
-    use prost::Message as _;
 
     use super::*;
 
@@ -582,9 +589,7 @@ mod tests {
     fn forwarded_write_ends_early_only_if_its_client_has_gone() {
         run(async |context| {
             let second = Duration::from_secs(1);
-            let body = v1::Put { key: "a".into(), ..Default::default() }.encode_to_vec().into();
-            let decoded = ShardRequest::decode(FrameKind::Put, &body, false, &ShardRing::plain(1), second);
-            let mut request = decoded.unwrap().unwrap();
+            let mut request = shard_request(&v1::Put { key: "a".into(), ..Default::default() });
             for (tenant, has_left, ends) in
                 [(Tenant::ADMIN, true, true), (Tenant::ADMIN, false, false), (Tenant::default(), true, false)]
             {
@@ -600,12 +605,8 @@ mod tests {
 
     #[test]
     fn missing_shard_is_invalid_only_if_the_client_has_named_it() {
-        let decode = |kind, body: Vec<u8>| {
-            let ring = ShardRing::plain(1);
-            ShardRequest::decode(kind, &body.into(), false, &ring, Duration::from_secs(1)).unwrap().unwrap()
-        };
-        let put = decode(FrameKind::Put, v1::Put { key: "a".into(), ..Default::default() }.encode_to_vec());
-        let verify = decode(FrameKind::Verify, v1::Verify { shard: 1, ..Default::default() }.encode_to_vec());
+        let put = shard_request(&v1::Put { key: "a".into(), ..Default::default() });
+        let verify = shard_request(&v1::Verify { shard: 1, ..Default::default() });
         // Shard 1 is not known yet, or has been removed.
         for next in [1, 2].map(ShardNumber) {
             assert!(no_such_shard(&put, next, false).is_transient());

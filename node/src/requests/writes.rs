@@ -2,17 +2,15 @@
 
 use std::rc::Rc;
 
-use bytes::Bytes;
+use krita_node_api::header::Request;
 use krita_node_api::rejection::refusal_of;
 use krita_node_api::request::long_poll::Round;
 use krita_node_api::request::{ShardOperation, ShardRequest};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
-use krita_node_base::tenant::Tenant;
 use krita_node_machine::Outcome;
 use krita_node_replica::replica::Replica;
 use krita_node_replica::replica::reads::read_failure;
-use krita_proto::frame::FrameKind;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, TaskClass};
@@ -107,8 +105,8 @@ async fn check_restored_grant(
 }
 
 impl Router for Rc<Core> {
-    async fn transact(&self, body: Bytes) -> Result<(), Failure> {
-        self.transactions.host.send(FrameKind::Transact, body, Tenant::default()).await.map(drop)
+    async fn transact(&self, request: Request) -> Result<(), Failure> {
+        self.transactions.host.send(request).await.map(drop)
     }
 
     fn redispatch(&self, request: ShardRequest, responder: Responder) {

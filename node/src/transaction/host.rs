@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use krita_node_api::header::Request;
 use krita_net::Reservation;
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::queue::layout::Layout;
@@ -14,7 +15,6 @@ use krita_node_api::rejection::refusal_on;
 use krita_node_api::request::transaction::{ScannedRange, Transaction};
 use krita_node_api::request::{ClientRequest, KeyOperation};
 use krita_node_base::failure::Failure;
-use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::transactions::Transactions;
@@ -23,7 +23,6 @@ use krita_node_machine::{Machine, Outcome, command};
 use krita_node_replica::admission::{Operations, Origin};
 use krita_node_replica::replica::proposer::Admitted;
 use krita_proto::error::ErrorCode;
-use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::RangeDigest;
 use krita_proto::sharding::{ShardNumber, ShardRing};
@@ -177,12 +176,12 @@ pub(crate) trait LocalShards: Environment {
 
 /// Sends requests to the leaders of their shards.
 pub(crate) trait RequestSender: Environment {
-    /// Sends an encoded request to the leader of its shard, on any node, and returns the encoded response.
-    async fn send(&self, kind: FrameKind, body: Bytes, tenant: Tenant) -> Result<Bytes, Failure>;
+    /// Sends a request to the leader of its shard, on any node, and returns the encoded response.
+    async fn send(&self, request: Request) -> Result<Bytes, Failure>;
 
     /// Like [`Self::send`], for one of many requests that a task starts together. Those for one node share a bundle.
-    async fn fan_out(&self, kind: FrameKind, body: Bytes, tenant: Tenant) -> Result<Bytes, Failure> {
-        self.send(kind, body, tenant).await
+    async fn fan_out(&self, request: Request) -> Result<Bytes, Failure> {
+        self.send(request).await
     }
 
     /// Reads keys as a client would.
@@ -194,8 +193,8 @@ pub(crate) trait RequestSender: Environment {
 
 /// Carries the steps of two-phase commit to other cores.
 pub(crate) trait StepTransport: Environment {
-    /// Like [`RequestSender::send`], for an encoded `TransactionStep` with this shard and timeout.
-    async fn send_step(&self, shard: ShardNumber, body: Bytes, timeout: Duration) -> Result<Bytes, Failure>;
+    /// Like [`RequestSender::send`], for a step. `timeout` is the time that is left for it.
+    async fn send_step(&self, step: v1::TransactionStep, timeout: Duration) -> Result<Bytes, Failure>;
 
     /// The core that seems to lead the shard; `None` if none is known, or a batch cannot reach it. `hint` is the node
     /// that another has named as the leader.

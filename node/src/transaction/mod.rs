@@ -127,8 +127,8 @@ impl<H: CoordinatorHost> TransactionService<H> {
     /// Executes the steps of a batch, and completes those that it responds to. The replicas must not be borrowed.
     pub(crate) fn receive(&self, from: Address, batch: v1::StepBatch) {
         batch.responses.into_iter().for_each(|response| self.outbox.on_response(response));
-        for v1::NumberedStep { number, body } in batch.steps {
-            self.participant.receive(outbox::Caller { address: from, number }, body);
+        for v1::NumberedStep { number, step } in batch.steps {
+            self.participant.receive(outbox::Caller { address: from, number }, step.unwrap_or_default());
         }
     }
 

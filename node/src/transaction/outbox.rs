@@ -17,7 +17,6 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
@@ -78,7 +77,7 @@ pub(super) struct Outbox<H: StepTransport> {
 
 struct Unanswered {
     shard: ShardNumber,
-    body: Bytes,
+    message: v1::TransactionStep,
     /// `None` once the step is a request, which ends by itself.
     batched_to: Option<Address>,
     sent_at: Instant,
@@ -104,21 +103,20 @@ impl<H: StepTransport> Outbox<H> {
     /// Sends a step to its shard's leader. `on_response` is called once, and never within this call.
     pub(super) fn send(
         self: &Rc<Self>,
-        step: &v1::TransactionStep,
+        step: v1::TransactionStep,
         on_response: impl FnOnce(StepResult) + 'static,
     ) {
         tracing::trace!(name: events::TRANSACTION_STEP_SENT, shard = step.shard, "sending a transaction step");
-        let (shard, body) = (ShardNumber(step.shard), Bytes::from(step.encode_to_vec()));
+        let (shard, bytes) = (ShardNumber(step.shard), step.encoded_len());
         let (number, sent_at) = (self.next_number.replace(self.next_number.get() + 1), self.host.now());
-        let batched_to = self.leader_of(shard).filter(|_| body.len() <= STEP_BYTES_MAX);
+        let batched_to = self.leader_of(shard).filter(|_| bytes <= STEP_BYTES_MAX);
         let deadline = sent_at + Duration::from_millis(step.timeout_ms.into());
         let on_response = Box::new(on_response);
-        let unanswered = Unanswered { shard, body: body.clone(), batched_to, sent_at, deadline, on_response };
+        let batched = batched_to.map(|to| (to, v1::NumberedStep { number, step: Some(step.clone()) }));
+        let unanswered = Unanswered { shard, message: step, batched_to, sent_at, deadline, on_response };
         self.unanswered.borrow_mut().insert(number, unanswered);
-        match batched_to {
-            Some(to) => {
-                self.queue(to, body.len(), true, |it| it.steps.push(v1::NumberedStep { number, body }))
-            }
+        match batched {
+            Some((to, step)) => self.queue(to, bytes, true, |it| it.steps.push(step)),
             None => self.send_as_request(number),
         }
     }
@@ -126,7 +124,7 @@ impl<H: StepTransport> Outbox<H> {
     /// Like [`Self::send`], for a task that waits for the response.
     pub(super) async fn call(self: &Rc<Self>, step: v1::TransactionStep) -> StepResult {
         let (sender, response) = oneshot::channel();
-        self.send(&step, |result| drop(sender.send(result)));
+        self.send(step, |result| drop(sender.send(result)));
         response.await.expect("every step gets a response")
     }
 
@@ -240,12 +238,12 @@ impl<H: StepTransport> Outbox<H> {
         let mut unanswered = self.unanswered.borrow_mut();
         let Some(step) = unanswered.get_mut(&number) else { return };
         step.batched_to = None;
-        let (outbox, shard, body) = (self.clone(), step.shard, step.body.clone());
+        let (outbox, shard, message) = (self.clone(), step.shard, step.message.clone());
         let timeout = step.deadline.since(self.host.now());
         self.host.runtime().spawn(TaskClass::Foreground, "send-step", async move {
             let result = match timeout.is_zero() {
                 true => Err(Failure::unavailable(format!("shard {shard} did not respond in time"))),
-                false => outbox.host.send_step(shard, body, timeout).await.and_then(decode_reply),
+                false => outbox.host.send_step(message, timeout).await.and_then(decode_reply),
             };
             outbox.complete(number, result);
         });

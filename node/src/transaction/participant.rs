@@ -12,7 +12,7 @@ use bytes::Bytes;
 use krita_node_api::request::transaction::{
     IfUndecided, ScannedRange, StepAction, StepRequest, step_from_wire,
 };
-use krita_node_api::request::{ClientRequest, KeyOperation, KeyOperationExt as _, malformed};
+use krita_node_api::request::{ClientRequest, KeyOperation, KeyOperationExt as _};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
@@ -115,17 +115,15 @@ impl<H: ParticipantHost> Participant<H> {
         responder.result(self.step(shard, request, deadline).await);
     }
 
-    /// Starts an encoded step from a batch. The caller always gets a response.
-    pub(super) fn receive(self: &Rc<Self>, caller: Caller, body: Bytes) {
-        let decoded = v1::TransactionStep::decode(body).map_err(malformed).and_then(|message| {
-            let timeout = STEP_TIMEOUT.min(Duration::from_millis(message.timeout_ms.into()));
-            Ok((ShardNumber(message.shard), self.host.now() + timeout, step_from_wire(message)?))
-        });
-        let (shard, deadline, request) = match decoded {
-            Ok((shard, ..)) if self.host.inspect(shard, |it| it.is_leader()) != Some(true) => {
+    /// Starts a step from a batch. The caller always gets a response.
+    pub(super) fn receive(self: &Rc<Self>, caller: Caller, message: v1::TransactionStep) {
+        let shard = ShardNumber(message.shard);
+        let deadline = self.host.now() + STEP_TIMEOUT.min(Duration::from_millis(message.timeout_ms.into()));
+        let request = match step_from_wire(message) {
+            Ok(_) if self.host.inspect(shard, |it| it.is_leader()) != Some(true) => {
                 return self.outbox.respond(caller, Err(self.outbox.not_leader(shard)));
             }
-            Ok(decoded) => decoded,
+            Ok(request) => request,
             Err(failure) => return self.outbox.respond(caller, Err(failure)),
         };
         let transaction = request.transaction;

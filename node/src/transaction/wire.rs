@@ -1,8 +1,11 @@
-//! Builds and sends the messages of two-phase commit. [`krita_node_api::request`] decodes them.
+//! Builds and sends the messages of two-phase commit. [`krita_node_api::request`] validates them.
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_node_api::message::Message;
+use krita_node_api::access::Caller;
+use krita_node_api::header::{Header, Request};
 use krita_node_api::request::transaction::{ScannedRange, id_to_wire};
 use krita_node_api::request::{Action, Condition, KeyOperation};
 use krita_node_base::events;
@@ -61,8 +64,8 @@ pub(crate) async fn send_step(
     step: v1::TransactionStep,
 ) -> Result<v1::TransactionStepReply, Failure> {
     tracing::trace!(name: events::TRANSACTION_STEP_SENT, shard = step.shard, "sending a transaction step");
-    let (shard, timeout) = (ShardNumber(step.shard), Duration::from_millis(step.timeout_ms.into()));
-    decode_reply(host.send_step(shard, step.encode_to_vec().into(), timeout).await?)
+    let timeout = Duration::from_millis(step.timeout_ms.into());
+    decode_reply(host.send_step(step, timeout).await?)
 }
 
 pub(super) fn decode_reply(body: Bytes) -> StepResult {
@@ -80,23 +83,27 @@ pub(crate) async fn fan_out_step(
 }
 
 /// Like [`send`], for one of the requests that a task sends to many shards at once.
-pub(super) async fn fan_out<M: RequestMessage>(
+pub(super) async fn fan_out<M: RequestMessage + Into<Message>>(
     host: &impl RequestSender,
     request: M,
     tenant: Tenant,
 ) -> Result<M::Reply, Failure> {
-    let response = host.fan_out(M::KIND, request.encode_to_vec().into(), tenant).await?;
+    let response = host.fan_out(on_behalf(tenant, request)).await?;
     M::Reply::decode(response).map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))
 }
 
 /// Sends a request to its shard's leader on behalf of a tenant.
-pub(crate) async fn send<M: RequestMessage>(
+pub(crate) async fn send<M: RequestMessage + Into<Message>>(
     host: &impl RequestSender,
     request: M,
     tenant: Tenant,
 ) -> Result<M::Reply, Failure> {
-    let response = host.send(M::KIND, request.encode_to_vec().into(), tenant).await?;
+    let response = host.send(on_behalf(tenant, request)).await?;
     M::Reply::decode(response).map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))
+}
+
+fn on_behalf(tenant: Tenant, message: impl Into<Message>) -> Request {
+    Request { header: Header { tenant, ..Header::new(Caller::Node) }, message: message.into() }
 }
 
 pub(super) fn step_reply(state: TransactionState, version: u64) -> v1::TransactionStepReply {
@@ -105,23 +112,9 @@ pub(super) fn step_reply(state: TransactionState, version: u64) -> v1::Transacti
 
 /// Converts an operation back to the form in which its client sent it.
 pub(super) fn operation_to_wire(operation: &KeyOperation) -> v1::Operation {
-    use v1::condition::Condition as WireCondition;
     use v1::operation::Operation as Wire;
     let KeyOperation { key, action, condition } = operation.clone();
-    let condition = condition.map(|condition| {
-        let condition = match condition {
-            Condition::Version(version) | Condition::Unchanged(version) => WireCondition::IfVersion(version),
-            Condition::Value(value) => WireCondition::IfValue(value),
-            Condition::NotVersion(version) => {
-                WireCondition::IfVersionNotIn(v1::VersionList { versions: vec![version] })
-            }
-            Condition::Present => WireCondition::IfVersionNotIn(v1::VersionList { versions: vec![0] }),
-            Condition::VersionIn(_) | Condition::VersionNotIn(_) => {
-                unreachable!("a transaction has no lists of versions")
-            }
-        };
-        v1::Condition { condition: Some(condition) }
-    });
+    let condition = condition.as_ref().map(Condition::to_wire);
     let operation = match action {
         Action::Put(value) => Wire::Put(v1::OperationPut { key, value, condition }),
         Action::Delete => Wire::Delete(v1::OperationDelete { key, condition }),

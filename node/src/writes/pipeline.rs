@@ -28,7 +28,6 @@ use futures_channel::oneshot;
 use krita_net::Reservation;
 use krita_node_api::metrics::count;
 use krita_node_api::metrics::idempotency::Claim;
-use krita_node_api::request::receipt::{is_unclaimed, is_waived};
 use krita_node_api::request::{KeyOperation, KeyOperationExt as _, Write};
 use krita_node_api::responder::{Interest, Responder, check_time_to_commit};
 use krita_node_base::events;
@@ -112,16 +111,6 @@ pub(super) enum Stop {
     Refuse(Failure),
     /// Another attempt may succeed. If there is no time for one, the write is refused with this failure.
     Retry(Failure),
-}
-
-/// What the leader must do about the idempotency key of an encoded write.
-#[inline]
-pub(crate) fn claim_of(body: &[u8]) -> KeyClaim {
-    match (is_unclaimed(body), is_waived(body)) {
-        (true, _) => KeyClaim::Pending,
-        (_, true) => KeyClaim::Waived,
-        (false, false) => KeyClaim::Done,
-    }
 }
 
 impl<H: ResolverHost + UniqueChecks> Pipeline<H> {

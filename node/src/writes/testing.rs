@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_node_api::header::Request;
 use krita_engine::{BacklogCause, Budgets};
 use krita_net::MemoryBudget;
 use krita_node_api::access::testing::state_with_tokens;
@@ -121,8 +122,8 @@ impl Leader {
         pending
     }
 
-    pub(crate) fn request(self: &Rc<Self>, kind: FrameKind, body: &Bytes, timeout: Duration) -> Pending {
-        let request = self.shard.context.replicas.decode(kind, body, false, timeout).unwrap().unwrap();
+    pub(crate) fn request(self: &Rc<Self>, request: &Request, timeout: Duration) -> Pending {
+        let request = self.shard.context.replicas.validate(request, timeout).unwrap().unwrap();
         let (responder, pending) = self.shard.responder();
         self.clone().send_to_shard(request, responder);
         pending
@@ -154,14 +155,13 @@ impl Leader {
     async fn serve(self: Rc<Self>, request: ShardRequest, responder: Responder) {
         let deadline = self.shard.stamp().now + request.timeout;
         let TransactionService { coordinator, participant, read_for_update, locks, .. } = &self.transactions;
-        let responder = responder.until(deadline);
+        let (responder, claim) = (responder.until(deadline), request.claim().into());
         match request.operation {
             ShardOperation::Write(batch) if request.parts.is_some() || !batch.changes_data() => {
                 self.shard
                     .replica(|replica| self.parts.spawn(replica, batch, request.parts, deadline, responder));
             }
             ShardOperation::Write(write) => {
-                let claim = super::pipeline::claim_of(&request.body);
                 self.shard
                     .replica(|replica| self.pipeline.submit(replica, write, claim, deadline, responder));
             }

@@ -7,7 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_engine::Headroom;
 use krita_json::{IndexFields, Path, TermKind};
-use krita_node_api::request::receipt::{prepend, prepend_unclaimed, prepend_waived};
+use krita_node_api::access::Caller;
+use krita_node_api::header::{Receipts, Request};
 use krita_node_api::request::{Action, Identity, Write, request_id};
 use krita_node_base::clock::{Clock, Readings};
 use krita_node_machine::command::index::IndexStep;
@@ -81,7 +82,7 @@ enum Earlier {
 struct Case {
     envelope: Envelope,
     key: Bytes,
-    body: Bytes,
+    request: Request,
     identity: Identity,
 }
 
@@ -105,7 +106,7 @@ fn refusal_agrees_with_every_earlier_copy() {
 fn retry_waits_for_its_earlier_copy_and_returns_that_outcome() {
     run(async |leader| {
         let put = v1::Put { key: "k".into(), request_id: Some(leader.id(1)), ..Default::default() };
-        let send = || leader.request(FrameKind::Put, &put.encode_to_vec().into(), TIMEOUT);
+        let send = || leader.request(&Request::new(Caller::Node, put.clone()), TIMEOUT);
         leader.shard.log.set(Log::Stalled);
         let first = send();
         leader.shard.pass(100).await;
@@ -126,7 +127,7 @@ fn retries_add_nothing_to_a_throttled_log() {
         let entries = || shard.replica(|replica| replica.raft().status().last.0);
         for (number, envelope) in [(1, Envelope::Single), (2, Envelope::Part)] {
             let case = Case::new(&leader, number, envelope, Kind::Put, Id::Session);
-            let decoded = shard.context.replicas.decode(case.frame_kind(), &case.body, false, TIMEOUT);
+            let decoded = shard.context.replicas.validate(&case.request, TIMEOUT);
             let request = decoded.unwrap().unwrap();
             let is_retry = || shard.replica(|replica| has_only_throttled_retries(replica, &request));
             let before = entries();
@@ -353,28 +354,24 @@ impl Case {
             Identity::of((id != Id::Session).then_some(&receipt), request_id(&session), anchor).unwrap();
         let (operations, request_id) =
             (vec![v1::Operation { operation }], (id == Id::Session).then_some(session));
-        let body = match envelope {
-            Envelope::Single => v1::Batch { operations, request_id, ..Default::default() }.encode_to_vec(),
+        let mut request = match envelope {
+            Envelope::Single => Request::new(Caller::Node, v1::Batch { operations, request_id, ..Default::default() }),
             Envelope::Transaction => {
-                v1::Transact { shard: 1, operations, request_id, ..Default::default() }.encode_to_vec()
+                Request::new(Caller::Node, v1::Transact { shard: 1, operations, request_id, ..Default::default() })
             }
             Envelope::Part => {
                 let mut batch = v1::Batch::default();
                 batch.push_part(operations).request_id = request_id;
-                batch.encode_to_vec()
+                Request::new(Caller::Node, batch)
             }
         };
-        let body = match id {
-            Id::Session => body.into(),
-            Id::ClaimedKey => prepend(&receipt, &body),
-            Id::WaivedKey => prepend_waived(&receipt, &body),
-            Id::UnclaimedKey => prepend_unclaimed(&receipt, &body),
+        request.header.identity = match id {
+            Id::Session => None,
+            Id::ClaimedKey => Some(Receipts::one(receipt, v1::IdempotencyClaim::Claimed)),
+            Id::WaivedKey => Some(Receipts::one(receipt, v1::IdempotencyClaim::Waived)),
+            Id::UnclaimedKey => Some(Receipts::one(receipt, v1::IdempotencyClaim::Unclaimed)),
         };
-        Self { envelope, key: key_in(1, number), body, identity }
-    }
-
-    fn frame_kind(&self) -> FrameKind {
-        if self.envelope == Envelope::Transaction { FrameKind::Transact } else { FrameKind::Batch }
+        Self { envelope, key: key_in(1, number), request, identity }
     }
 
     fn register(&self, leader: &Leader) -> Vec<Registration> {
@@ -382,14 +379,14 @@ impl Case {
             .shard
             .context
             .replicas
-            .decode(self.frame_kind(), &self.body, false, TIMEOUT)
+            .validate(&self.request, TIMEOUT)
             .unwrap()
             .unwrap();
         leader.shard.replica(|replica| leader.stages.deduplicator.register_request(replica, &request))
     }
 
     fn send(&self, leader: &Rc<Leader>, timeout: Duration) -> Pending {
-        leader.request(self.frame_kind(), &self.body, timeout)
+        leader.request(&self.request, timeout)
     }
 
     async fn error(&self, pending: Pending) -> Option<ErrorCode> {

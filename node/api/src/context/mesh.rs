@@ -192,14 +192,12 @@ impl CoreMesh {
 #[cfg(test)]
 mod tests {
     use krita_proto::frame::FrameKind;
-    use krita_proto::sharding::ShardRing;
     use krita_proto::v1;
-    use prost::Message as _;
 
     use super::*;
+    use crate::access::testing::shard_request;
     use crate::context::messages::RequestFromCore;
     use crate::context::testing;
-    use crate::request::ShardRequest;
 
     fn reply(ticket: u64) -> CoreMessage {
         CoreMessage::Reply { ticket, kind: FrameKind::GetReply, body: bytes::Bytes::new() }
@@ -224,15 +222,8 @@ mod tests {
             while context.mesh.try_send(CoreId(1), CoreMessage::Finish).is_ok() {}
             let responses = Rc::new(testing::Responses::default());
             let ticket = context.mesh.issue_ticket(responses.responder()).unwrap();
-            let get = v1::Get { key: "a".into(), ..Default::default() }.encode_to_vec().into();
-            let request = ShardRequest::decode(
-                FrameKind::Get,
-                &get,
-                false,
-                &ShardRing::plain(1),
-                Duration::from_secs(1),
-            );
-            let request = RequestFromCore { from: CoreId(0), ticket, request: request.unwrap().unwrap() };
+            let request = shard_request(&v1::Get { key: "a".into(), ..Default::default() });
+            let request = RequestFromCore { from: CoreId(0), ticket, request };
             context.mesh.send_in_round(CoreId(1), CoreMessage::Request(Box::new(request)));
             context.mesh.send_in_round(CoreId(1), reply(7));
             context.runtime.sleep(Duration::from_millis(100)).await;

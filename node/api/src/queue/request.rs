@@ -7,22 +7,20 @@ use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_meta::Rights;
 use krita_node_meta::permissions::Permissions;
-use krita_proto::frame::FrameKind;
 use krita_proto::queue::{
     JOBS_MAX, PARTITIONS, START_CURSOR, check_id, check_name, check_partition, check_visibility,
     partition_prefix, queue_prefix,
 };
-use krita_proto::routing::TIMEOUT_MS_MAX;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_proto::v1::change_queue::Change;
 use krita_proto::v1::queue_partition::Action;
-use prost::Message as _;
 
+use crate::message::Message;
 use crate::access::{Authorizer, Caller};
 use crate::operation::{KeyAccess, OperationKind};
 use crate::queue::{invalid, require_hash_tags};
-use crate::request::{Checked, Decoded, Route, ShardOperation, malformed};
+use crate::request::{Checked, Decoded, Route, ShardOperation, timeout_of};
 
 /// The number of queues or jobs in a page whose request sets no limit.
 const PAGE_DEFAULT: usize = 100;
@@ -75,12 +73,11 @@ impl Visibility {
 }
 
 impl QueueRequest {
-    /// Decodes, validates and authorizes an encoded `ListQueues`, `PeekJobs`, `GetJob` or `ChangeQueue`.
+    /// Validates and authorizes a `ListQueues`, `PeekJobs`, `GetJob` or `ChangeQueue`.
     pub fn authorize(
         authorizer: &Authorizer,
         caller: &Caller,
-        kind: FrameKind,
-        body: &Bytes,
+        message: &Message,
         timeout_default: Duration,
     ) -> Result<Self, Failure> {
         let authorized = |kind, name: &[u8]| -> Result<String, Failure> {
@@ -92,12 +89,11 @@ impl QueueRequest {
             )?;
             Ok(queue.to_owned())
         };
-        let (command, timeout_ms) = match kind {
-            FrameKind::ListQueues => {
-                let list = v1::ListQueues::decode(body.clone()).map_err(malformed)?;
+        let (command, timeout_ms) = match message {
+            Message::ListQueues(list) => {
                 let command = match list.queue.is_empty() {
                     true => QueueCommand::List {
-                        after: list.cursor,
+                        after: list.cursor.clone(),
                         queues_max: page_size(list.queues_max),
                         visibility: Visibility(authorizer.permissions(caller)?),
                     },
@@ -107,24 +103,21 @@ impl QueueRequest {
                 };
                 (command, list.timeout_ms)
             }
-            FrameKind::PeekJobs => {
-                let peek = v1::PeekJobs::decode(body.clone()).map_err(malformed)?;
+            Message::PeekJobs(peek) => {
                 let state = v1::QueueJobState::try_from(peek.state).map_err(|_| unsupported("state"))?;
                 let (queue, jobs_max) =
                     (authorized(OperationKind::PeekJobs, &peek.queue)?, page_size(peek.jobs_max));
-                (QueueCommand::Peek { queue, state, jobs_max, cursor: peek.cursor }, peek.timeout_ms)
+                (QueueCommand::Peek { queue, state, jobs_max, cursor: peek.cursor.clone() }, peek.timeout_ms)
             }
-            FrameKind::GetJob => {
-                let get = v1::GetJob::decode(body.clone()).map_err(malformed)?;
+            Message::GetJob(get) => {
                 check_id(&get.id).map_err(invalid)?;
                 let queue = authorized(OperationKind::GetJob, &get.queue)?;
-                (QueueCommand::Get { queue, id: get.id }, get.timeout_ms)
+                (QueueCommand::Get { queue, id: get.id.clone() }, get.timeout_ms)
             }
-            FrameKind::ChangeQueue => {
-                let request = v1::ChangeQueue::decode(body.clone()).map_err(malformed)?;
-                check_change(&request)?;
+            Message::ChangeQueue(request) => {
+                check_change(request)?;
                 let queue = authorized(OperationKind::ChangeQueue, &request.queue)?;
-                let command = match request.change {
+                let command = match request.change.clone() {
                     Some(change) if request.cursor_first && request.cursor.is_empty() => {
                         QueueCommand::Change { queue, change, cursor: START_CURSOR.to_owned() }
                     }
@@ -135,18 +128,14 @@ impl QueueRequest {
                              upgrade the client",
                         ));
                     }
-                    Some(change) => QueueCommand::Change { queue, change, cursor: request.cursor },
+                    Some(change) => QueueCommand::Change { queue, change, cursor: request.cursor.clone() },
                     None => QueueCommand::Withdraw { queue, receive_id: request.withdraw },
                 };
                 (command, request.timeout_ms)
             }
-            other => return Err(Failure::invalid(format!("{other} is not a request for a queue"))),
+            other => return Err(Failure::invalid(format!("{} is not a request for a queue", other.kind()))),
         };
-        let timeout = match timeout_ms {
-            0 => timeout_default,
-            milliseconds => Duration::from_millis(milliseconds.min(TIMEOUT_MS_MAX).into()),
-        };
-        Ok(Self { command, timeout })
+        Ok(Self { command, timeout: timeout_of(timeout_ms, timeout_default) })
     }
 
     /// Whether a lost response leaves the outcome unknown.
@@ -155,9 +144,8 @@ impl QueueRequest {
     }
 }
 
-/// Decodes a `ReceiveJobs`, and fills in its defaults. Also returns the prefix on which it needs permission.
-pub(crate) fn decode_receive(body: &[u8]) -> Result<(v1::ReceiveJobs, Bytes), Failure> {
-    let mut receive = v1::ReceiveJobs::decode(body).map_err(malformed)?;
+/// Validates a `ReceiveJobs`, and fills in its defaults. Also returns the prefix on which it needs permission.
+pub(crate) fn check_receive(mut receive: v1::ReceiveJobs) -> Result<(v1::ReceiveJobs, Bytes), Failure> {
     receive.visibility_ms = check_visibility(receive.visibility_ms).map_err(invalid)?;
     receive.jobs_max = receive.jobs_max.clamp(1, JOBS_MAX as u32);
     receive.prefetch = receive.prefetch.min(receive.jobs_max - 1);
@@ -165,9 +153,8 @@ pub(crate) fn decode_receive(body: &[u8]) -> Result<(v1::ReceiveJobs, Bytes), Fa
     Ok((receive, prefix))
 }
 
-/// Decodes a node's `QueuePartition`, and routes it to the owner of its partition.
-pub(crate) fn decode_partition(body: &Bytes, ring: &ShardRing) -> Decoded {
-    let mut request = v1::QueuePartition::decode(body.clone()).map_err(malformed)?;
+/// Validates a node's `QueuePartition`, and routes it to the owner of its partition.
+pub(crate) fn check_for_partition(mut request: Box<v1::QueuePartition>, ring: &ShardRing) -> Decoded {
     check_name(request.queue.as_bytes()).map_err(invalid)?;
     // Only a node that has seen hash tags turned on sends this, so this node's map is about to follow.
     require_hash_tags(ring.placement()).map_err(|failure| Failure::not_ready(failure.message))?;
@@ -191,7 +178,7 @@ pub(crate) fn decode_partition(body: &Bytes, ring: &ShardRing) -> Decoded {
     }
     let route = Route::of_key(ring, &partition_prefix(&request.queue, request.partition));
     let timeout_ms = request.timeout_ms;
-    Ok(Checked::new(route, ShardOperation::Queue(Box::new(request)), timeout_ms))
+    Ok(Checked::new(route, ShardOperation::Queue(request), timeout_ms))
 }
 
 fn check_change(request: &v1::ChangeQueue) -> Result<(), Failure> {
@@ -230,11 +217,11 @@ fn unsupported(what: &str) -> Failure {
 mod tests {
     use krita_node_base::auth::TokenDigest;
     use krita_proto::error::ErrorCode;
-    use krita_proto::frame::FrameMessage;
     use krita_proto::placement::KeyPlacement;
 
     use super::*;
-    use crate::access::testing::{encode, state_with_tokens};
+    use crate::access::testing::state_with_tokens;
+    use crate::header::Request;
     use crate::request::ShardRequest;
     use crate::request::long_poll::LongPoll;
 
@@ -247,11 +234,11 @@ mod tests {
         authorizer
     }
 
-    fn authorize<M: FrameMessage>(token: &str, request: &M) -> Result<QueueCommand, ErrorCode> {
+    fn authorize<M: Clone + Into<Message>>(token: &str, request: &M) -> Result<QueueCommand, ErrorCode> {
         let authorizer = authorizer();
         let caller = authorizer.authenticate(token).unwrap();
         let authorized =
-            QueueRequest::authorize(&authorizer, &caller, M::KIND, &encode(request), Duration::ZERO);
+            QueueRequest::authorize(&authorizer, &caller, &request.clone().into(), Duration::ZERO);
         authorized.map(|request| request.command).map_err(|failure| failure.code)
     }
 
@@ -306,10 +293,10 @@ mod tests {
         let may = |token, edit: JobEdit| {
             let operation = Some(edit.to_operation("mail".into(), format!("0-{}-1", get.id)));
             let operations = vec![v1::Operation { operation }];
-            let body = encode(&v1::Transact { shard: 1, operations, ..Default::default() });
-            let request = ShardRequest::decode(FrameKind::Transact, &body, false, &ring, Duration::ZERO);
+            let transact = v1::Transact { shard: 1, operations, ..Default::default() };
+            let request = ShardRequest::of_node(transact, &ring, Duration::ZERO);
             authorizer
-                .authorize(&authorizer.authenticate(token).unwrap(), &mut request.unwrap().unwrap())
+                .authorize(&authorizer.authenticate(token).unwrap(), &mut request.unwrap())
                 .is_ok()
         };
         let edits = [JobEdit::Check, JobEdit::Cancel, JobEdit::Reschedule(0)];
@@ -323,15 +310,15 @@ mod tests {
         let may_send = |token, queue: &'static str| {
             let send = v1::OperationSend { queue: queue.into(), id: "0".repeat(32), ..Default::default() };
             let operations = vec![v1::Operation { operation: Some(v1::operation::Operation::Send(send)) }];
-            let body = encode(&v1::Transact { shard: 1, operations, ..Default::default() });
-            let request = ShardRequest::decode(FrameKind::Transact, &body, false, &ring, Duration::ZERO);
+            let transact = v1::Transact { shard: 1, operations, ..Default::default() };
+            let request = ShardRequest::of_node(transact, &ring, Duration::ZERO);
             authorizer
-                .authorize(&authorizer.authenticate(token).unwrap(), &mut request.unwrap().unwrap())
+                .authorize(&authorizer.authenticate(token).unwrap(), &mut request.unwrap())
                 .is_ok()
         };
         assert!(may_send("writer", "mail") && !may_send("writer", "other") && !may_send("reader", "mail"));
-        let body = encode(&v1::ReceiveJobs { queue: "mail".into(), ..Default::default() });
-        let receive = LongPoll::decode(FrameKind::ReceiveJobs, &body, Duration::ZERO).unwrap();
+        let request = Request::new(Caller::Node, v1::ReceiveJobs { queue: "mail".into(), ..Default::default() });
+        let receive = LongPoll::validate(&request, Duration::ZERO).unwrap();
         for token in ["reader", "writer"] {
             assert!(
                 authorizer

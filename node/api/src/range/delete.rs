@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use krita_engine::Direction;
 use krita_node_base::cursor_key::CursorKey;
 use krita_node_base::failure::Failure;
@@ -10,7 +9,6 @@ use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::queue::START_CURSOR;
 use krita_proto::range_delete::{KEEP_QUEUES, WITH_QUEUES, covers_queue};
-use krita_proto::routing::TIMEOUT_MS_MAX;
 use krita_proto::v1;
 use prost::Message as _;
 
@@ -18,7 +16,7 @@ use crate::access::{Authorizer, Caller};
 use crate::operation::{KeyAccess, OperationKind};
 use crate::range::position::CursorCodec;
 use crate::range::query::key_range;
-use crate::request::malformed;
+use crate::request::timeout_of;
 
 /// A cursor is this letter, the bound in decimal, a hyphen, a tag that says what becomes of queues, and the cursor of
 /// the query that lists the keys. The last is empty at the start of the range, so that a first page can be repeated.
@@ -60,21 +58,20 @@ pub struct RangeDelete {
 }
 
 impl RangeDelete {
-    /// Decodes, validates and authorizes an encoded `DeleteRange`.
+    /// Validates and authorizes a `DeleteRange`.
     pub fn authorize(
         authorizer: &Authorizer,
         caller: &Caller,
-        body: &Bytes,
+        request: &v1::DeleteRange,
         timeout_default: Duration,
     ) -> Result<Self, Failure> {
-        let request = v1::DeleteRange::decode(body.clone()).map_err(malformed)?;
-        let v1::DeleteRange { start, end, prefix, all, timeout_ms, keep_queues, delete_queues, .. } = request;
+        let v1::DeleteRange { ref start, ref end, ref prefix, all, keep_queues, delete_queues, .. } = *request;
         if start.is_empty() && end.is_empty() && prefix.is_empty() && !all {
             return Err(Failure::invalid(
                 "a range delete must have a prefix, a start or an end; set `all` to delete every key",
             ));
         }
-        let range = key_range(&start, &end, &prefix)?;
+        let range = key_range(start, end, prefix)?;
         // Also require the permission for a query, because the count and the cursor reveal keys.
         for kind in [OperationKind::DeleteRange, OperationKind::Query] {
             authorizer.authorize_access(caller, KeyAccess::range(kind, &range.start, &range.end))?;
@@ -95,10 +92,6 @@ impl RangeDelete {
                  delete_queues and the cursor",
             ));
         }
-        let timeout = match timeout_ms {
-            0 => timeout_default,
-            milliseconds => Duration::from_millis(milliseconds.min(TIMEOUT_MS_MAX).into()),
-        };
         Ok(Self {
             range,
             position: position.to_owned(),
@@ -107,7 +100,7 @@ impl RangeDelete {
             queues,
             tenant: caller.tenant(),
             caller: authorizer.name_of(caller),
-            timeout,
+            timeout: timeout_of(request.timeout_ms, timeout_default),
         })
     }
 
@@ -156,7 +149,7 @@ mod tests {
     use krita_proto::error::ErrorCode;
 
     use super::*;
-    use crate::access::testing::{encode, shard_request, state_with_tokens};
+    use crate::access::testing::{shard_request, state_with_tokens};
     use crate::range::position::Position;
     use crate::range::query::ClientQuery;
 
@@ -168,7 +161,7 @@ mod tests {
             ("owner", "shop/", Rights::ADMINISTER),
         ]));
         let caller = authorizer.authenticate(token).unwrap();
-        let request = RangeDelete::authorize(&authorizer, &caller, &encode(&request), Duration::ZERO);
+        let request = RangeDelete::authorize(&authorizer, &caller, &request, Duration::ZERO);
         request.map(|request| request.range).map_err(|failure| failure.code)
     }
 
@@ -195,7 +188,7 @@ mod tests {
     }
 
     fn decode(request: &v1::DeleteRange) -> Option<RangeDelete> {
-        RangeDelete::authorize(&Authorizer::new(None, || 0), &Caller::Node, &encode(request), Duration::ZERO)
+        RangeDelete::authorize(&Authorizer::new(None, || 0), &Caller::Node, request, Duration::ZERO)
             .ok()
     }
 
@@ -244,9 +237,9 @@ mod tests {
         let range = decode(&prefix("a")).unwrap().range;
         let position = Position::Ascending("ab".into());
         let cursor = listing_cursors(&range).encode(&position);
-        let body = encode(&v1::Query { start: range.start, end: range.end, cursor, ..Default::default() });
+        let wire = v1::Query { start: range.start, end: range.end, cursor, ..Default::default() };
         let query =
-            ClientQuery::authorize(&Authorizer::new(None, || 0), &Caller::Node, &body, Duration::ZERO);
+            ClientQuery::authorize(&Authorizer::new(None, || 0), &Caller::Node, &wire, Duration::ZERO);
         assert_eq!(query.unwrap().start, position);
     }
 

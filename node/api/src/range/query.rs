@@ -14,7 +14,7 @@ use krita_node_meta::Rights;
 use krita_node_meta::permissions::Permissions;
 use krita_proto::keys::prefix_end;
 use krita_proto::routing::{
-    EXCEPT_KEYS_BYTES_MAX, KEY_BYTES_MAX, SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX, TIMEOUT_MS_MAX,
+    EXCEPT_KEYS_BYTES_MAX, KEY_BYTES_MAX, SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX,
 };
 use krita_proto::v1::{self, QueryOutput};
 use prost::Message as _;
@@ -23,7 +23,7 @@ use crate::access::{Authorizer, Caller};
 use crate::operation::{KeyAccess, OperationKind};
 use crate::range::count_cursor;
 use crate::range::position::{CursorCodec, Position};
-use crate::request::{check_range, consistency, malformed};
+use crate::request::{check_range, consistency, timeout_of};
 
 /// The items of a page whose request sets no limit: in total, and the bounds for each shard.
 const PAGE_ITEMS_DEFAULT: usize = 2_048;
@@ -113,19 +113,18 @@ pub fn key_range(start: &Bytes, end: &Bytes, prefix: &Bytes) -> Result<KeyRange,
 }
 
 impl ClientQuery {
-    /// Decodes, validates and authorizes an encoded `Query`.
+    /// Validates and authorizes a `Query`.
     pub fn authorize(
         authorizer: &Authorizer,
         caller: &Caller,
-        body: &Bytes,
+        wire: &v1::Query,
         timeout_default: Duration,
     ) -> Result<Self, Failure> {
-        let mut wire = v1::Query::decode(body.clone()).map_err(malformed)?;
         if wire.transaction != 0 && !matches!(caller, Caller::Node) {
             return Err(Failure::invalid("a client must not set the transaction of a query"));
         }
-        let query = Query::from_wire(&wire)?;
-        let for_check = wire.for_check.then(|| repeatable(&wire));
+        let query = Query::from_wire(wire)?;
+        let for_check = wire.for_check.then(|| repeatable(wire));
         let KeyRange { start, end } = &query.range;
         authorizer.authorize_access(caller, KeyAccess::range(OperationKind::Query, start, end))?;
         if wire.without_index && query.order_by.is_some() {
@@ -135,7 +134,7 @@ impl ClientQuery {
         }
         let index_use = match (wire.without_index, wire.index.is_empty()) {
             (false, true) => IndexUse::Allowed,
-            (false, false) => IndexUse::Named(std::mem::take(&mut wire.index)),
+            (false, false) => IndexUse::Named(wire.index.clone()),
             (true, true) => IndexUse::Forbidden,
             (true, false) => {
                 return Err(Failure::invalid(
@@ -147,7 +146,7 @@ impl ClientQuery {
             start: start.clone(),
             end: end.clone(),
             filter: query.filter.as_ref().map(Filter::to_wire),
-            order_by: wire.order_by.take(),
+            order_by: wire.order_by.clone(),
             reverse: wire.reverse,
             ..Default::default()
         };
@@ -177,26 +176,23 @@ impl ClientQuery {
             snapshot: None,
             is_snapshot_from_cursor: in_cursor.is_some(),
             for_shards: v1::Query {
-                select: wire.select,
+                select: wire.select.clone(),
                 output: wire.output,
                 check_types: wire.check_types,
-                aggregation: wire.aggregation,
-                except_keys: wire.except_keys,
+                aggregation: wire.aggregation.clone(),
+                except_keys: wire.except_keys.clone(),
                 except_locks: wire.except_locks,
                 transaction: wire.transaction,
                 ..identity
             },
             for_check,
             tenant: caller.tenant(),
-            timeout: match wire.timeout_ms {
-                0 => timeout_default,
-                milliseconds => Duration::from_millis(milliseconds.min(TIMEOUT_MS_MAX).into()),
-            },
+            timeout: timeout_of(wire.timeout_ms, timeout_default),
             index_use,
             permissions: authorizer.permissions(caller)?,
             query: Rc::new(query),
         };
-        if let Some(snapshot) = wire.snapshot.or(in_cursor.filter(|_| request.needs_one_instant())) {
+        if let Some(snapshot) = wire.snapshot.clone().or(in_cursor.filter(|_| request.needs_one_instant())) {
             request.set_snapshot(snapshot);
         }
         Ok(request)

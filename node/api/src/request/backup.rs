@@ -1,15 +1,13 @@
-//! Decodes the requests of backups, restores and standby clusters.
+//! Validates the requests of backups, restores and standby clusters.
 
-use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_machine::receipts::{RECORD_KEY_BYTES, Record, RecordKey};
 use krita_node_meta::change::MetaChange;
 use krita_proto::restore::{STEP_RECORD_BYTES_MAX, STEP_RECORDS_MAX};
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1::{self, backup_step::Step};
-use prost::Message as _;
 
-use super::{Checked, Decoded, Route, ShardOperation, malformed};
+use super::{Checked, Decoded, Route, ShardOperation};
 
 /// A validated `BackupStep`.
 #[derive(Clone, Debug)]
@@ -38,8 +36,7 @@ pub enum ShardStep {
     },
 }
 
-pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
-    let message = v1::BackupStep::decode(body.clone()).map_err(malformed)?;
+pub(super) fn check(message: v1::BackupStep, ring: &ShardRing) -> Decoded {
     let epoch = message.standby_epoch;
     let request =
         match message.step.ok_or_else(|| Failure::invalid("the step is not supported by this node"))? {

@@ -1,15 +1,13 @@
-//! Decodes the requests between nodes that enforce unique indexes.
+//! Validates the requests between nodes that enforce unique indexes.
 
-use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::unique::STEP_CLAIMS_MAX;
 use krita_node_machine::unique::Claim;
 use krita_node_machine::versions::CLOCK_MAX;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::{self, ClaimAction};
-use prost::Message as _;
 
-use crate::request::{Checked, Decoded, Route, ShardOperation, malformed};
+use crate::request::{Checked, Decoded, Route, ShardOperation};
 
 /// A request to a shard's leader about 1 to [`STEP_CLAIMS_MAX`] claims on unique values.
 #[derive(Clone, Debug)]
@@ -22,9 +20,7 @@ pub enum ClaimRequest {
     Release(Vec<Claim>, u64),
 }
 
-/// Decodes a `ClaimStep`.
-pub(super) fn decode(body: &Bytes) -> Decoded {
-    let message = v1::ClaimStep::decode(body.clone()).map_err(malformed)?;
+pub(super) fn check(message: &v1::ClaimStep) -> Decoded {
     let route = Route::to_shard(ShardNumber(message.shard))?;
     let claims: Option<Vec<Claim>> = message.claims.iter().map(Claim::decode).collect();
     let claims = claims.filter(|claims| (1..=STEP_CLAIMS_MAX).contains(&claims.len()));

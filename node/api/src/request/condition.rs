@@ -51,6 +51,21 @@ impl Condition {
         }
     }
 
+    /// The condition for another node. One that only a coordinator sets becomes its plain equivalent.
+    pub fn to_wire(&self) -> v1::Condition {
+        use v1::condition::Condition as Wire;
+        let list = |versions: &[u64]| v1::VersionList { versions: versions.to_vec() };
+        let condition = match self {
+            Self::Version(version) | Self::Unchanged(version) => Wire::IfVersion(*version),
+            Self::NotVersion(version) => Wire::IfVersionNotIn(list(&[*version])),
+            Self::Value(value) => Wire::IfValue(value.clone()),
+            Self::VersionIn(versions) => Wire::IfVersionIn(list(versions)),
+            Self::VersionNotIn(versions) => Wire::IfVersionNotIn(list(versions)),
+            Self::Present => Wire::IfVersionNotIn(list(&[0])),
+        };
+        v1::Condition { condition: Some(condition) }
+    }
+
     /// Whether the leader must read the key to reduce this condition to one on a single version.
     pub(crate) fn is_unresolved(&self) -> bool {
         match self {

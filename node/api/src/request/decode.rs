@@ -1,8 +1,9 @@
-//! Decodes and validates the requests to one shard, on the core that receives them. [`super::route`] finds the shard.
+//! Validates the requests to one shard, on the core that receives them. [`super::route`] finds the shard.
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_node_machine::command::receipt::Receipt;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
@@ -10,7 +11,7 @@ use krita_node_meta::change::ChangeRequest;
 use krita_node_meta::order::Order;
 use krita_node_meta::recovery::Recovery;
 use krita_proto::counter::Addition;
-use krita_proto::frame::FrameKind;
+use krita_proto::frame::{Flags, Frame, FrameKind};
 use krita_proto::lookups::LOOKUP_KEYS_MAX;
 use krita_proto::routing::{
     BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, KEY_BYTES_MAX, SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX, TIMEOUT_MS_MAX,
@@ -19,123 +20,135 @@ use krita_proto::routing::{
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
-use prost::Message as _;
 
 use super::{
     Action, Condition, KeyOperation, Route, Scan, Settle, ShardOperation, ShardRequest, SnapshotRequest,
-    Write,
+    Source, Write,
 };
+use crate::message::Message;
+use crate::header::{MESSAGE_BYTES_MAX, Receipts, Request};
+use crate::access::Caller;
+use crate::request::index::{self, IndexRequest};
 use crate::request::parts::Parts;
-use crate::request::receipt::{self, receipt_of};
-use crate::request::{KeyOperationExt as _, expiry, index, lock, long_poll, patch, transaction, transfer};
-use crate::tracer::{context_of, with_context};
+use crate::request::transfer::TransferRequest;
+use crate::request::{KeyOperationExt as _, expiry, lock, long_poll, patch, transaction};
 
 impl ShardRequest {
     /// Whether frames of this kind are requests to one shard.
     #[cold]
     pub fn has_kind(kind: FrameKind) -> bool {
-        Self::decode(kind, &Bytes::new(), false, &ShardRing::plain(1), Duration::ZERO).is_some()
+        let frame = Frame { kind, flags: Flags::NONE, correlation: 0, body: Bytes::new() };
+        let request = Request::decode(&frame, &Caller::Node).and_then(Result::ok);
+        request.is_some_and(|it| check(&it.message, None, &ShardRing::plain(1), Duration::ZERO).is_some())
     }
 
-    /// Decodes a request, and routes it by `ring`. Returns `None` if frames of this kind are not shard requests.
-    pub fn decode(
-        kind: FrameKind,
-        body: &Bytes,
-        forwarded: bool,
-        ring: &ShardRing,
-        timeout_default: Duration,
-    ) -> Option<Result<Self, Failure>> {
-        let decoded = match kind {
-            FrameKind::Put => decode_put(body, ring),
-            FrameKind::Delete => decode_delete(body, ring),
-            FrameKind::Get => decode_get(body, ring),
-            FrameKind::Batch => decode_batch(body, ring),
-            FrameKind::Scan => decode_scan(body, ring),
-            FrameKind::Verify => decode_verify(body),
-            FrameKind::BackupStep => super::backup::decode(body, ring),
-            FrameKind::QuotaUsage => decode_quota_usage(body),
-            FrameKind::IndexProgress | FrameKind::VerifyIndex => index::decode(kind, body),
-            FrameKind::ClaimStep => super::claims::decode(body),
-            FrameKind::Transfer => transfer::decode(body),
-            FrameKind::QueuePartition => crate::queue::request::decode_partition(body, ring),
-            FrameKind::ShardOrder => decode_order(body),
-            FrameKind::ClusterRead => decode_meta_read(body),
-            FrameKind::ClusterChange => match index::with_tag_field(body) {
-                Some(body) => return Self::decode(kind, &body, forwarded, ring, timeout_default),
-                None => decode_meta_change(body),
-            },
-            FrameKind::Transact => transaction::decode(body, ring),
-            FrameKind::TransactionStep => transaction::decode_step(body),
-            FrameKind::Settle => decode_settle(body, ring),
-            FrameKind::Moment => decode_snapshot(body, ring),
-            FrameKind::Wait | FrameKind::Acquire => {
-                long_poll::decode_round(kind, body, ring, timeout_default)
-            }
-            _ => return None,
-        };
-        let timeout = |timeout_ms: u32| match timeout_ms {
-            0 => timeout_default,
-            milliseconds => Duration::from_millis(u64::from(milliseconds.min(TIMEOUT_MS_MAX))),
-        };
-        let request =
-            decoded.map(|Checked { route, operation, parts, timeout_ms, consistency, proves, is_traced }| {
-                Self {
-                    shard: route.shard,
-                    slice: route.slice,
-                    spans_shards: route.spans_shards,
-                    operation,
-                    parts,
-                    kind,
-                    body: body.clone(),
-                    forwarded,
-                    fans_out: false,
-                    timeout: timeout(timeout_ms),
-                    stated_timeout: timeout(timeout_ms),
-                    consistency,
-                    proves,
-                    is_traced,
-                    has_span: false,
-                    tenant: Tenant::default(),
-                }
-            });
-        match request {
-            // The body changes too, because the node that it is forwarded to may be of 0.4.0.
-            Ok(request) if request.consistency == v1::Consistency::PerKey => {
-                Some(request.with_consistency(v1::Consistency::Linearizable))
-            }
-            request => Some(request),
+    /// Validates a request, and routes it by `ring`. Returns `None` if no single shard serves its message.
+    pub fn validate(request: &Request, ring: &ShardRing, timeout_default: Duration) -> Option<Result<Self, Failure>> {
+        let Request { header, message } = request;
+        // The leader may be of 0.4.0, and must get the same form.
+        let rewritten = if let Message::ClusterChange(change) = message { index::stored_form(change) } else { None };
+        let rewritten = rewritten.map(Message::ClusterChange);
+        let message = rewritten.as_ref().unwrap_or(message);
+        let checked = check(message, header.identity.as_deref(), ring, timeout_default)?;
+        let bytes = message.encoded_len();
+        if bytes > MESSAGE_BYTES_MAX {
+            let reason = format!("a request must be at most {MESSAGE_BYTES_MAX} bytes, not {bytes}");
+            return Some(Err(Failure::invalid(reason)));
         }
+        Some(checked.map(|Checked { route, operation, parts, timeout_ms, consistency, proves, is_traced }| {
+            let timeout = timeout_of(timeout_ms, timeout_default);
+            let mut request = Self {
+                shard: route.shard,
+                slice: route.slice,
+                spans_shards: route.spans_shards,
+                operation,
+                parts,
+                source: Source::of(message),
+                bytes,
+                identity: header.identity.clone(),
+                trace: header.trace.clone(),
+                forwarded: header.forwarded,
+                fans_out: false,
+                timeout: header.limit.map_or(timeout, |limit| limit.min(timeout)),
+                consistency: match consistency {
+                    v1::Consistency::PerKey => v1::Consistency::Linearizable,
+                    other => other,
+                },
+                proves,
+                is_traced,
+                has_span: false,
+                tenant: Tenant::default(),
+            };
+            request.set_tenant(header.tenant);
+            request
+        }))
     }
 
-    /// Returns this read request with its consistency level changed to `wanted`. A stale read has no proof.
-    pub fn with_consistency(mut self, wanted: v1::Consistency) -> Result<Self, Failure> {
-        self.proves &= wanted != v1::Consistency::Any;
-        let (body, consistency, prove) = (self.body.clone(), wanted as i32, self.proves);
-        let body = match self.kind {
-            FrameKind::Get => {
-                v1::Get { consistency, ..v1::Get::decode(body).map_err(malformed)? }.encode_to_vec()
-            }
-            FrameKind::Scan => {
-                v1::Scan { consistency, prove, ..v1::Scan::decode(body).map_err(malformed)? }.encode_to_vec()
-            }
-            FrameKind::Batch => {
-                v1::Batch { consistency, prove, ..v1::Batch::decode(body).map_err(malformed)? }
-                    .encode_to_vec()
-            }
-            other => return Err(Failure::invalid(format!("{other} requests have no consistency option"))),
-        };
-        self.body = match context_of(&self.body) {
-            Some(context) => with_context(&body, &context),
-            None => body.into(),
-        };
-        self.consistency = wanted;
-        Ok(self)
+    /// Validates a request of the node itself, which must be for one shard.
+    pub fn of_node(message: impl Into<Message>, ring: &ShardRing, timeout_default: Duration) -> Result<Self, Failure> {
+        Self::validate(&Request::new(Caller::Node, message), ring, timeout_default).expect("it is a request to one shard")
     }
+}
+
+/// The timeout that a message states, where 0 means the default.
+#[inline]
+pub fn timeout_of(timeout_ms: u32, default: Duration) -> Duration {
+    if timeout_ms == 0 { default } else { Duration::from_millis(timeout_ms.min(TIMEOUT_MS_MAX).into()) }
+}
+
+/// Returns `None` if no single shard serves the message.
+pub(super) fn check(
+    message: &Message,
+    identity: Option<&Receipts>,
+    ring: &ShardRing,
+    timeout_default: Duration,
+) -> Option<Decoded> {
+    let receipts = identity.map_or(&[][..], |identity| &identity.receipts[..]);
+    let receipt = receipts.first();
+    let to_shard = |shard, operation, timeout_ms| {
+        Route::to_shard(ShardNumber(shard)).map(|route| Checked::new(route, operation, timeout_ms))
+    };
+    Some(match message {
+        Message::Put(put) => check_put(put, receipt, ring),
+        Message::Delete(delete) => check_delete(delete, receipt, ring),
+        Message::Get(get) => check_get(get, ring),
+        Message::Batch(batch) => check_batch(batch, receipts, ring),
+        Message::Scan(scan) => check_scan(scan, ring),
+        Message::Transact(transact) => transaction::check(v1::Transact::clone(transact), identity, ring),
+        Message::TransactionStep(step) => transaction::step_from_wire(v1::TransactionStep::clone(step))
+            .and_then(|request| to_shard(step.shard, ShardOperation::Step(Box::new(request)), step.timeout_ms)),
+        Message::Settle(settle) => check_settle(settle, receipt.copied(), ring),
+        Message::Moment(snapshot) => check_snapshot(snapshot, ring),
+        Message::Wait(_) | Message::Acquire(_) => long_poll::check_round(message, receipt.copied(), ring, timeout_default),
+        Message::QueuePartition(request) => crate::queue::request::check_for_partition(request.clone(), ring),
+        Message::BackupStep(step) => super::backup::check(v1::BackupStep::clone(step), ring),
+        Message::ClaimStep(step) => super::claims::check(step),
+        Message::Verify(verify) => to_shard(verify.shard, ShardOperation::Verify, verify.timeout_ms),
+        Message::QuotaUsage(usage) => to_shard(usage.shard, ShardOperation::QuotaUsage, usage.timeout_ms),
+        Message::IndexProgress(progress) => {
+            to_shard(progress.shard, ShardOperation::Index(Box::new(IndexRequest::Progress)), progress.timeout_ms)
+        }
+        Message::VerifyIndex(verify) => check_range(&verify.start, &[]).and_then(|()| {
+            let request = IndexRequest::Verify { name: verify.name.clone(), start: verify.start.clone() };
+            to_shard(verify.shard, ShardOperation::Index(Box::new(request)), verify.timeout_ms)
+        }),
+        Message::Transfer(transfer) => {
+            let request = TransferRequest::from_wire(transfer.action.clone());
+            to_shard(transfer.shard, ShardOperation::Transfer(Box::new(request)), transfer.timeout_ms)
+        }
+        Message::ShardOrder(order) => check_order(order),
+        Message::ClusterRead(read) => {
+            Ok(Checked::new(Route::META, ShardOperation::MetaRead { read: read.clone() }, read.timeout_ms))
+        }
+        Message::ClusterChange(change) => ChangeRequest::from_wire(v1::ClusterChange::clone(change))
+            .map(|request| Checked::new(Route::META, ShardOperation::MetaChange(Box::new(request)), change.timeout_ms)),
+        _ => return None,
+    })
 }
 
 /// The validated contents of a request's message.
 pub struct Checked {
-    route: Route,
+    pub(super) route: Route,
     operation: ShardOperation,
     parts: Option<Box<Parts>>,
     timeout_ms: u32,
@@ -163,39 +176,33 @@ pub fn consistency(number: i32) -> Result<v1::Consistency, Failure> {
         .map_err(|_| Failure::invalid(format!("consistency level {number} is not supported by this node")))
 }
 
-fn decode_put(body: &Bytes, ring: &ShardRing) -> Decoded {
-    let put = v1::Put::decode(body.clone()).map_err(malformed)?;
+fn check_put(put: &v1::Put, receipt: Option<&Receipt>, ring: &ShardRing) -> Decoded {
     check_key(&put.key)?;
     check_value(&put.value)?;
-    let route = Route::of_key(ring, &put.key);
-    let operation =
-        KeyOperation { key: put.key, action: Action::Put(put.value), condition: condition(put.condition)? };
-    let checked = Checked::new(route, single(operation, put.request_id, body), put.timeout_ms);
-    Ok(Checked { is_traced: put.trace, ..checked })
+    let condition = condition(put.condition.clone())?;
+    let operation = KeyOperation { key: put.key.clone(), action: Action::Put(put.value.clone()), condition };
+    let operation = single(operation, put.request_id, receipt);
+    Ok(Checked::new(Route::of_key(ring, &put.key), operation, put.timeout_ms).traced(put.trace))
 }
 
-fn decode_delete(body: &Bytes, ring: &ShardRing) -> Decoded {
-    let delete = v1::Delete::decode(body.clone()).map_err(malformed)?;
+fn check_delete(delete: &v1::Delete, receipt: Option<&Receipt>, ring: &ShardRing) -> Decoded {
     check_key(&delete.key)?;
-    let route = Route::of_key(ring, &delete.key);
-    let operation =
-        KeyOperation { key: delete.key, action: Action::Delete, condition: condition(delete.condition)? };
-    let checked = Checked::new(route, single(operation, delete.request_id, body), delete.timeout_ms);
-    Ok(Checked { is_traced: delete.trace, ..checked })
+    let condition = condition(delete.condition.clone())?;
+    let operation = KeyOperation { key: delete.key.clone(), action: Action::Delete, condition };
+    let operation = single(operation, delete.request_id, receipt);
+    Ok(Checked::new(Route::of_key(ring, &delete.key), operation, delete.timeout_ms).traced(delete.trace))
 }
 
-fn decode_get(body: &Bytes, ring: &ShardRing) -> Decoded {
-    let get = v1::Get::decode(body.clone()).map_err(malformed)?;
+fn check_get(get: &v1::Get, ring: &ShardRing) -> Decoded {
     check_key(&get.key)?;
     let (route, consistency) = (Route::of_key(ring, &get.key), consistency(get.consistency)?);
-    let operation = ShardOperation::Get { key: get.key };
+    let operation = ShardOperation::Get { key: get.key.clone() };
     Ok(Checked { consistency, is_traced: get.trace, ..Checked::new(route, operation, get.timeout_ms) })
 }
 
-fn decode_batch(body: &Bytes, ring: &ShardRing) -> Decoded {
-    let mut batch = v1::Batch::decode(body.clone()).map_err(malformed)?;
-    let receipt = receipt_of(body);
-    let parts = Parts::take(&mut batch, receipt.as_ref())?;
+fn check_batch(batch: &v1::Batch, receipts: &[Receipt], ring: &ShardRing) -> Decoded {
+    let receipt = receipts.first().copied();
+    let parts = Parts::of(batch, receipt.as_ref())?;
     if batch.prove {
         let is_get = |it: &v1::Operation| {
             matches!(
@@ -210,11 +217,13 @@ fn decode_batch(body: &Bytes, ring: &ShardRing) -> Decoded {
             ));
         }
     }
-    if let Some(lock) = batch.lock.take() {
-        return lock::decode(batch, lock, ring);
+    if let Some(lock) = &batch.lock {
+        return lock::check(batch, lock, ring);
     }
-    if let Some(receipt) = receipt.filter(|_| batch.operations.is_empty()) {
-        return Ok(receipt::claims(receipt, body, ring, batch.timeout_ms));
+    // Such a batch claims the idempotency keys, on the shard that owns the first claim.
+    if let Some(first) = receipt.filter(|_| batch.operations.is_empty()) {
+        let route = Route::at(ring, first.claim_position());
+        return Ok(Checked::new(route, ShardOperation::Claim(receipts.into()), batch.timeout_ms));
     }
     if batch.operations.is_empty() || batch.operations.len() > BATCH_OPERATIONS_MAX {
         return Err(Failure::invalid(format!(
@@ -224,8 +233,8 @@ fn decode_batch(body: &Bytes, ring: &ShardRing) -> Decoded {
     }
     let mut entry_bytes = 0;
     let mut operations = Vec::with_capacity(batch.operations.len());
-    for wire in batch.operations {
-        let operation = match wire.operation {
+    for wire in &batch.operations {
+        let operation = match wire.operation.clone() {
             // The condition only says that the get needs no value. The sender compares the version.
             Some(Kind::Check(v1::OperationCheck { key, .. })) if batch.prove => {
                 check_key(&key)?;
@@ -321,8 +330,7 @@ pub(super) fn key_operation(wire: v1::Operation) -> Result<KeyOperation, Failure
     Ok(operation)
 }
 
-fn decode_scan(body: &Bytes, ring: &ShardRing) -> Decoded {
-    let scan = v1::Scan::decode(body.clone()).map_err(malformed)?;
+fn check_scan(scan: &v1::Scan, ring: &ShardRing) -> Decoded {
     let part = Route::part(ring, SliceNumber(scan.shard), scan.hash_range.as_ref())?;
     // A snapshot's view stays on the shard that pinned it, even if the hash range has since been divided among several
     // shards.
@@ -357,12 +365,12 @@ fn decode_scan(body: &Bytes, ring: &ShardRing) -> Decoded {
     let page = Scan {
         part,
         names_part: scan.hash_range.is_some(),
-        start: scan.start,
-        end: scan.end,
+        start: scan.start.clone(),
+        end: scan.end.clone(),
         items_max,
         bytes_max: (scan.bytes_max != 0).then_some(scan.bytes_max as usize),
         keys_only: scan.keys_only,
-        keys: scan.keys,
+        keys: scan.keys.clone(),
         scan_id: scan.scan_id,
         applied_index: scan.applied_index,
         keep: scan.keep,
@@ -377,13 +385,12 @@ fn decode_scan(body: &Bytes, ring: &ShardRing) -> Decoded {
     Ok(Checked { consistency, proves: scan.prove, ..checked })
 }
 
-fn decode_snapshot(body: &Bytes, ring: &ShardRing) -> Decoded {
-    let snapshot = v1::Moment::decode(body.clone()).map_err(malformed)?;
+fn check_snapshot(snapshot: &v1::Moment, ring: &ShardRing) -> Decoded {
     let route = Route::in_slice(ring, SliceNumber(snapshot.shard), None)?.0;
     check_range(&snapshot.start, &snapshot.end)?;
+    let range = KeyRange { start: snapshot.start.clone(), end: snapshot.end.clone() };
     // An unknown coverage becomes the whole ring, which includes every other.
-    let coverage = snapshot.coverage();
-    let request = SnapshotRequest { range: KeyRange { start: snapshot.start, end: snapshot.end }, coverage };
+    let request = SnapshotRequest { range, coverage: snapshot.coverage() };
     Ok(Checked::new(route, ShardOperation::Snapshot(Box::new(request)), snapshot.timeout_ms))
 }
 
@@ -394,13 +401,11 @@ pub fn check_range(start: &[u8], end: &[u8]) -> Result<(), Failure> {
     }
 }
 
-fn decode_settle(body: &Bytes, ring: &ShardRing) -> Decoded {
-    let settle = v1::Settle::decode(body.clone()).map_err(malformed)?;
-    let receipt = receipt_of(body);
+fn check_settle(settle: &v1::Settle, receipt: Option<Receipt>, ring: &ShardRing) -> Decoded {
     if settle.shard == 0 {
         check_key(&settle.key)?;
     }
-    let position = settle_position(&settle, ring)?;
+    let position = settle_position(settle, ring)?;
     let route = Route::at(ring, position);
     let request_id = settle.request_id.unwrap_or_default();
     if request_id.session == 0 && receipt.is_none() {
@@ -410,7 +415,7 @@ fn decode_settle(body: &Bytes, ring: &ShardRing) -> Decoded {
     let operation = ShardOperation::Settle(Settle {
         request_id,
         receipt,
-        key: settle.key,
+        key: settle.key.clone(),
         position,
         age,
         divides: settle.divide,
@@ -432,33 +437,19 @@ fn settle_position(settle: &v1::Settle, ring: &ShardRing) -> Result<u64, Failure
     }
 }
 
-fn decode_order(body: &Bytes) -> Decoded {
-    let order = v1::ShardOrder::decode(body.clone()).map_err(malformed)?;
+fn check_order(order: &v1::ShardOrder) -> Decoded {
     let operation = match &order.action {
         Some(v1::shard_order::Action::Recover(recovery)) => {
             ShardOperation::Recover(Box::new(Recovery::from_wire(ShardNumber(order.shard), recovery)?))
         }
-        _ => ShardOperation::Order(Order::from_wire(&order)?),
+        _ => ShardOperation::Order(Order::from_wire(order)?),
     };
     // Shard 0 is allowed here, because the meta group changes its members like any other Raft group.
     Ok(Checked::new(Route::to_group(ShardNumber(order.shard)), operation, order.timeout_ms))
 }
 
-fn decode_meta_read(body: &Bytes) -> Decoded {
-    let read = v1::ClusterRead::decode(body.clone()).map_err(malformed)?;
-    let timeout_ms = read.timeout_ms;
-    Ok(Checked::new(Route::META, ShardOperation::MetaRead { read: Box::new(read) }, timeout_ms))
-}
-
-fn decode_meta_change(body: &Bytes) -> Decoded {
-    let change = v1::ClusterChange::decode(body.clone()).map_err(malformed)?;
-    let timeout_ms = change.timeout_ms;
-    let operation = ShardOperation::MetaChange(Box::new(ChangeRequest::from_wire(change)?));
-    Ok(Checked::new(Route::META, operation, timeout_ms))
-}
-
-fn single(operation: KeyOperation, request_id: Option<v1::RequestId>, body: &[u8]) -> ShardOperation {
-    let (request_id, receipt) = (request_id.unwrap_or_default(), receipt_of(body).map(Box::new));
+fn single(operation: KeyOperation, request_id: Option<v1::RequestId>, receipt: Option<&Receipt>) -> ShardOperation {
+    let (request_id, receipt) = (request_id.unwrap_or_default(), receipt.copied().map(Box::new));
     ShardOperation::Write(Write {
         operations: vec![operation],
         request_id,
@@ -520,15 +511,4 @@ pub fn check_distinct(operations: &[KeyOperation]) -> Result<(), Failure> {
 
 pub fn malformed(error: prost::DecodeError) -> Failure {
     Failure::invalid(format!("cannot decode the request: {error}"))
-}
-
-fn decode_quota_usage(body: &Bytes) -> Decoded {
-    let v1::QuotaUsage { shard, timeout_ms } = v1::QuotaUsage::decode(body.clone()).map_err(malformed)?;
-    Ok(Checked::new(Route::to_shard(ShardNumber(shard))?, ShardOperation::QuotaUsage, timeout_ms))
-}
-
-/// Decodes the request to compare a shard's replicas.
-fn decode_verify(body: &Bytes) -> Decoded {
-    let verify = v1::Verify::decode(body.clone()).map_err(malformed)?;
-    Ok(Checked::new(Route::to_shard(ShardNumber(verify.shard))?, ShardOperation::Verify, verify.timeout_ms))
 }

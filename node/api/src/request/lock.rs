@@ -1,4 +1,4 @@
-//! Decodes and validates a read for update: a batch of gets with a `lock` field.
+//! Validates a read for update: a batch of gets with a `lock` field.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -86,7 +86,7 @@ fn queries_of(filters: &[v1::Operation], ranges: &[KeyRange]) -> Result<Vec<Byte
     Ok(queries)
 }
 
-pub(super) fn decode(mut batch: v1::Batch, lock: v1::LockRequest, ring: &ShardRing) -> Decoded {
+pub(super) fn check(batch: &v1::Batch, lock: &v1::LockRequest, ring: &ShardRing) -> Decoded {
     if batch.consistency != v1::Consistency::Linearizable as i32 {
         return Err(Failure::invalid("a read for update must use linearizable consistency"));
     }
@@ -106,9 +106,10 @@ pub(super) fn decode(mut batch: v1::Batch, lock: v1::LockRequest, ring: &ShardRi
         is_release: lock.release,
     };
     if !lock.release {
-        let filters = take_filters(&mut batch.operations)?;
-        request.keys = keys_of(batch.operations, ring, part)?;
-        request.ranges = ranges_of(lock.ranges)?;
+        let mut operations = batch.operations.clone();
+        let filters = take_filters(&mut operations)?;
+        request.keys = keys_of(operations, ring, part)?;
+        request.ranges = ranges_of(lock.ranges.clone())?;
         request.queries = queries_of(&filters, &request.ranges)?;
         if request.keys.is_empty() && request.ranges.is_empty() {
             return Err(Failure::invalid("a read for update must have at least one key or range"));

@@ -1,4 +1,4 @@
-//! Long polls: the requests that may wait for up to a minute before they are answered. They are plain data, decoded and
+//! Long polls: the requests that may wait for up to a minute before they are answered. They are plain data,
 //! validated by the core that receives them.
 
 use std::time::Duration;
@@ -17,15 +17,15 @@ use krita_proto::ring::HashRange;
 use krita_proto::routing::{KEY_BYTES_MAX, TIMEOUT_MS_MAX, WAIT_MS_MAX};
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
-use prost::Message as _;
 
+use crate::message::Message;
+use crate::header::Request;
 use crate::metrics::{CoreMetrics, Limit};
 use crate::operation::{KeyAccess, OperationKind};
-use crate::queue::request::decode_receive;
-use crate::request::receipt::receipt_of;
+use crate::queue::request::check_receive;
 use crate::request::{
     Action, Checked, Condition, Decoded, KeyOperation, Route, Scan, ShardOperation, ShardRequest, Write,
-    check_key, check_range, malformed,
+    check_key, check_range,
 };
 
 /// How many long polls one core accepts from its clients, if its memory allows that many.
@@ -63,33 +63,36 @@ impl LongPoll {
         matches!(kind, FrameKind::Wait | FrameKind::Acquire | FrameKind::Watch | FrameKind::ReceiveJobs)
     }
 
-    /// Decodes a frame. The result shares no memory with `body`, which may be part of a large receive buffer.
-    pub fn decode(kind: FrameKind, body: &[u8], timeout_default: Duration) -> Result<Self, Failure> {
+    /// The result shares no memory with `request`, which may be part of a large receive buffer.
+    pub fn validate(request: &Request, timeout_default: Duration) -> Result<Self, Failure> {
+        Self::of(&request.message, request.header.receipt(), timeout_default)
+    }
+
+    fn of(message: &Message, receipt: Option<Receipt>, timeout_default: Duration) -> Result<Self, Failure> {
+        let (kind, bytes) = (message.kind(), message.encoded_len());
         let bytes_max = BODY_BYTES_MAX + if kind == FrameKind::Watch { FILTER_BYTES_MAX } else { 0 };
-        if body.len() > bytes_max {
-            return Err(Failure::invalid(format!(
-                "a {kind} request must be at most {bytes_max} bytes, not {}",
-                body.len()
-            )));
+        if bytes > bytes_max {
+            return Err(Failure::invalid(format!("a {kind} request must be at most {bytes_max} bytes, not {bytes}")));
         }
-        let mut poll = match kind {
-            FrameKind::Wait => Self::Wait(v1::Wait::decode(body).map_err(malformed)?),
-            FrameKind::Acquire => {
-                Self::Acquire(v1::Acquire::decode(body).map_err(malformed)?, receipt_of(body))
+        let copy = Bytes::copy_from_slice;
+        let mut poll = match message {
+            Message::Wait(wait) => Self::Wait(v1::Wait { key: copy(&wait.key), ..**wait }),
+            Message::Acquire(acquire) => {
+                Self::Acquire(v1::Acquire { key: copy(&acquire.key), value: copy(&acquire.value), ..**acquire }, receipt)
             }
-            FrameKind::Watch => {
-                let watch = v1::Watch::decode(body).map_err(malformed)?;
+            Message::Watch(watch) => {
                 // The records are those of every token, so the watcher must be allowed to read all keys.
                 let is_archiver = watch.start.is_empty() && watch.end.is_empty() && watch.idempotency_records;
+                let watch = v1::Watch { start: copy(&watch.start), end: copy(&watch.end), ..v1::Watch::clone(watch) };
                 Self::Watch(watch, if is_archiver { Receipts::Deliver } else { Receipts::Omit })
             }
-            FrameKind::ReceiveJobs => {
-                let (receive, prefix) = decode_receive(body)?;
+            Message::ReceiveJobs(receive) => {
+                let (receive, prefix) = check_receive(v1::ReceiveJobs { queue: copy(&receive.queue), ..**receive })?;
                 Self::Receive(receive, prefix)
             }
-            other => return Err(Failure::invalid(format!("{other} is not a long poll"))),
+            _ => return Err(Failure::invalid(format!("{kind} is not a long poll"))),
         };
-        poll.validate()?;
+        poll.check()?;
         let (wait_ms, timeout_ms) = poll.times_mut();
         *wait_ms = WAIT_MS_MAX.min(*wait_ms);
         if *timeout_ms == 0 {
@@ -113,13 +116,13 @@ impl LongPoll {
         }
     }
 
-    /// Returns the poll's frame kind and its encoded message.
-    pub fn encode(&self) -> (FrameKind, Bytes) {
+    /// The poll's message, with its defaults filled in.
+    pub fn message(&self) -> Message {
         match self {
-            Self::Wait(wait) => (FrameKind::Wait, wait.encode_to_vec().into()),
-            Self::Acquire(acquire, _) => (FrameKind::Acquire, acquire.encode_to_vec().into()),
-            Self::Receive(receive, _) => (FrameKind::ReceiveJobs, receive.encode_to_vec().into()),
-            Self::Watch(watch, _) => (FrameKind::Watch, watch.encode_to_vec().into()),
+            Self::Wait(wait) => wait.clone().into(),
+            Self::Acquire(acquire, _) => acquire.clone().into(),
+            Self::Receive(receive, _) => receive.clone().into(),
+            Self::Watch(watch, _) => watch.clone().into(),
         }
     }
 
@@ -154,7 +157,7 @@ impl LongPoll {
         (wait_ms, timeout_ms)
     }
 
-    fn validate(&self) -> Result<(), Failure> {
+    fn check(&self) -> Result<(), Failure> {
         match self {
             Self::Wait(wait) => check_key(&wait.key),
             Self::Receive(..) => Ok(()),
@@ -181,13 +184,13 @@ pub enum Round {
     Grant(v1::Acquire, Option<Receipt>),
 }
 
-pub(super) fn decode_round(
-    kind: FrameKind,
-    body: &[u8],
+pub(super) fn check_round(
+    message: &Message,
+    receipt: Option<Receipt>,
     ring: &ShardRing,
     timeout_default: Duration,
 ) -> Decoded {
-    let poll = LongPoll::decode(kind, body, timeout_default)?;
+    let poll = LongPoll::of(message, receipt, timeout_default)?;
     let (route, timeout_ms) = (Route::of_key(ring, poll.access().key), to_milliseconds(poll.duration_max()));
     let round = match poll {
         LongPoll::Wait(wait) => Round::Wait(wait),

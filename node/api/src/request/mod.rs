@@ -1,5 +1,5 @@
-//! Requests to one shard. They are decoded and validated once, when they enter the node, and the rest of the node
-//! assumes that they are valid.
+//! Requests to one shard. They are validated once, when they enter the node, and the rest of the node assumes that
+//! they are valid.
 
 pub mod backup;
 pub mod claims;
@@ -14,9 +14,8 @@ pub mod long_poll;
 pub mod once;
 pub mod parts;
 pub mod patch;
-pub mod receipt;
 mod route;
-mod tenant;
+mod source;
 pub mod transaction;
 pub mod transfer;
 
@@ -24,17 +23,19 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_proto::frame::FrameKind;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::value_checksum;
 use krita_proto::sharding::{ShardNumber, SliceNumber};
+use krita_proto::trace_context::TraceContext;
 use krita_proto::v1;
 
 pub use self::decode::{Checked, Decoded, batch_operation, check_distinct};
-pub use self::decode::{check_key, check_range, consistency, malformed};
+pub use self::decode::{check_key, check_range, consistency, malformed, timeout_of};
 pub use self::key_operation::KeyOperationExt;
 pub use self::route::Route;
+pub use self::source::Source;
+use crate::header::Receipts;
 use crate::request::claims::ClaimRequest;
 pub use crate::request::condition::Condition;
 use crate::request::index::IndexRequest;
@@ -54,10 +55,10 @@ use krita_node_meta::change::ChangeRequest;
 use krita_node_meta::order::Order;
 use krita_node_meta::recovery::Recovery;
 
-/// A validated request for one shard, with its encoded frame for forwarding. It is cheap to send to another core.
+/// A validated request for one shard. It is cheap to send to another core.
 #[derive(Clone, Debug)]
 pub struct ShardRequest {
-    /// The shard that should serve the request, according to the shard map of the core that decoded it.
+    /// The shard that should serve the request, according to the shard map of the core that validated it.
     pub shard: ShardNumber,
     /// The slice that the reply names, or [`SliceNumber::NONE`] if the request names its shard by number.
     pub slice: SliceNumber,
@@ -66,23 +67,24 @@ pub struct ShardRequest {
     pub operation: ShardOperation,
     /// Set if `operation` is a batch whose parts succeed or fail independently.
     pub parts: Option<Box<Parts>>,
-    pub kind: FrameKind,
-    pub body: Bytes,
+    pub source: Source,
+    /// The encoded size of the message.
+    pub bytes: usize,
+    pub identity: Option<Box<Receipts>>,
+    pub trace: Option<Box<TraceContext>>,
     /// True if another node forwarded the request. It is then not forwarded again.
     pub forwarded: bool,
     /// True if this core sends such a request to many shards at once. Those for one node then share a bundle.
     pub fans_out: bool,
     /// The time that is left. Whatever holds the request back reduces it.
     pub timeout: Duration,
-    /// The timeout with which `body` was decoded.
-    pub stated_timeout: Duration,
     /// The consistency that a read requires. One shard reads `PerKey` as `Linearizable`, so it is never that.
     pub consistency: v1::Consistency,
     /// Whether the response to a scan or a batch of gets must include a proof; see [`krita_proto::marks`].
     pub proves: bool,
     /// Whether the response must include a trace of the request's latency.
     pub is_traced: bool,
-    /// True if this node has begun a span for the request. `body` then has the context of that span.
+    /// True if this node has begun a span for the request. `trace` is then the context of that span.
     pub has_span: bool,
     /// The token against whose quota the request counts.
     pub tenant: Tenant,
@@ -361,9 +363,25 @@ impl Scan {
 }
 
 impl ShardRequest {
-    /// Copies the route from `decoded`, which is the same request decoded with a newer map.
-    pub fn reroute(&mut self, decoded: &Self) {
-        (self.shard, self.slice, self.spans_shards) = (decoded.shard, decoded.slice, decoded.spans_shards);
+    /// Attributes the request to a tenant.
+    #[inline]
+    pub fn set_tenant(&mut self, tenant: Tenant) {
+        self.tenant = tenant;
+        if let ShardOperation::Scan(scan) = &mut self.operation {
+            scan.tenant = tenant;
+        }
+    }
+
+    /// Changes the consistency of a read. A stale read has no proof.
+    pub fn set_consistency(&mut self, wanted: v1::Consistency) {
+        self.proves &= wanted != v1::Consistency::Any;
+        self.consistency = wanted;
+    }
+
+    /// Who claims the request's idempotency key, if it has one.
+    #[inline]
+    pub fn claim(&self) -> v1::IdempotencyClaim {
+        self.identity.as_ref().map_or(v1::IdempotencyClaim::Claimed, |identity| identity.claim)
     }
 
     /// If the request reads or releases a snapshot, returns the node that holds the snapshot's view.

@@ -19,15 +19,15 @@ pub struct Parts {
 }
 
 impl Parts {
-    /// Takes the parts out of a batch, and validates them. `receipt` is that of the request.
-    pub(super) fn take(
-        batch: &mut v1::Batch,
+    /// Validates the parts of a batch. `receipt` is that of the request.
+    pub(super) fn of(
+        batch: &v1::Batch,
         receipt: Option<&Receipt>,
     ) -> Result<Option<Box<Self>>, Failure> {
         if batch.parts.is_empty() {
             return Ok(None);
         }
-        let parts = std::mem::take(&mut batch.parts);
+        let parts = &batch.parts;
         if batch.shard != ANY_SLICE
             || batch.request_id.is_some()
             || batch.lock.is_some()
@@ -53,7 +53,7 @@ impl Parts {
         if !parts.iter().all(|part| is_allowed(&part.receipt_id)) {
             return Err(Failure::invalid("receipt_id is reserved for nodes: remove it"));
         }
-        Ok(Some(Box::new(Self { parts, value_bytes_max: batch.value_bytes_max })))
+        Ok(Some(Box::new(Self { parts: parts.clone(), value_bytes_max: batch.value_bytes_max })))
     }
 
     /// The most bytes of values that the sender accepts in the reply; 0 = no limit.
@@ -81,16 +81,14 @@ impl Parts {
 mod tests {
     use std::time::Duration;
 
-    use bytes::Bytes;
     use krita_node_machine::command::receipt::TokenTag;
     use krita_proto::error::ErrorCode;
-    use krita_proto::frame::FrameKind;
     use krita_proto::sharding::ShardRing;
     use krita_proto::v1::operation::Operation as Kind;
-    use prost::Message as _;
 
     use super::*;
-    use crate::request::receipt::prepend;
+    use crate::access::Caller;
+    use crate::header::Request;
     use crate::request::{ShardOperation, ShardRequest};
 
     const RECEIPT: Receipt =
@@ -108,10 +106,8 @@ mod tests {
     }
 
     fn split(batch: &v1::Batch, receipt: Option<Receipt>) -> Result<Vec<Write>, ErrorCode> {
-        let body = batch.encode_to_vec();
-        let body = receipt.map_or_else(|| Bytes::from(body.clone()), |receipt| prepend(&receipt, &body));
-        let request =
-            ShardRequest::decode(FrameKind::Batch, &body, false, &ShardRing::plain(4), Duration::ZERO);
+        let request = Request::new(Caller::Node, batch.clone()).with_receipt(receipt);
+        let request = ShardRequest::validate(&request, &ShardRing::plain(4), Duration::ZERO);
         let request = request.unwrap().map_err(|failure| failure.code)?;
         let ShardOperation::Write(whole) = request.operation else { panic!("not a batch") };
         Ok(request.parts.expect("the batch has parts").split(whole))

@@ -1,4 +1,4 @@
-//! Decodes and validates the requests of cross-shard transactions: a client's commit, and the steps between shards.
+//! Validates the requests of cross-shard transactions: a client's commit, and the steps between shards.
 
 use bytes::Bytes;
 use krita_node_base::failure::Failure;
@@ -13,18 +13,18 @@ use krita_proto::routing::{
     BATCH_OPERATIONS_MAX, RangeDigest, TRANSACTION_BYTES_MAX, TRANSACTION_RANGE_KEYS_MAX,
     TRANSACTION_RANGES_MAX,
 };
-use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
+use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 use prost::Message as _;
 
+use crate::header::Receipts;
 use crate::queue::operations::{EXISTS, translate};
 use crate::request::counters::{Counters, check_cell_write};
 use crate::request::decode::key_operation;
 use crate::request::once::Once;
-use crate::request::receipt::{is_waived, receipt_of};
 use crate::request::{
     Action, Checked, ClientRequest, Condition, Decoded, KeyOperation, KeyOperationExt as _, Route,
-    ShardOperation, check_distinct, check_range, malformed,
+    ShardOperation, check_distinct, check_range,
 };
 
 /// Operations on the keys of any shards, which apply atomically.
@@ -145,8 +145,7 @@ pub enum IfUndecided {
     Abort,
 }
 
-pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
-    let mut message = v1::Transact::decode(body.clone()).map_err(malformed)?;
+pub(super) fn check(mut message: v1::Transact, identity: Option<&Receipts>, ring: &ShardRing) -> Decoded {
     // The digest must not depend on the cells, and the remaining empty operations are the spread adds.
     let once = Once::take(&mut message)?;
     let counters = Counters::take(&mut message, ring.placement())?;
@@ -212,7 +211,8 @@ pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
     }
     let request = ClientRequest::new(&message.request_id.unwrap_or_default(), operations.iter())
         .within(HashRange::at(position));
-    let receipt = receipt_of(body).filter(|_| operations.iter().any(KeyOperation::is_write));
+    let receipt = identity.and_then(|identity| identity.receipts.first().copied());
+    let receipt = receipt.filter(|_| operations.iter().any(KeyOperation::is_write));
     let request = ClientRequest { receipt, ..request };
     let operations = indexes.into_iter().zip(operations).collect();
     let lock_owner = message.lock_owner.filter(|owner| owner.began_ms != 0 && owner.id != 0);
@@ -223,7 +223,7 @@ pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
         position,
         lock_owner,
         standby_epoch: message.standby_epoch,
-        waives_claim: is_waived(body),
+        waives_claim: identity.is_some_and(|identity| identity.claim == v1::IdempotencyClaim::Waived),
         from_snapshot: message.from_snapshot,
         counters,
         once,
@@ -234,12 +234,6 @@ pub(super) fn decode(body: &Bytes, ring: &ShardRing) -> Decoded {
     transaction.choose_cells(ring, route.shard);
     let operation = ShardOperation::Transact(Box::new(transaction));
     Ok(Checked::new(route, operation, message.timeout_ms).traced(message.trace))
-}
-
-pub(super) fn decode_step(body: &Bytes) -> Decoded {
-    let message = v1::TransactionStep::decode(body.clone()).map_err(malformed)?;
-    let (route, timeout_ms) = (Route::to_shard(ShardNumber(message.shard))?, message.timeout_ms);
-    Ok(Checked::new(route, ShardOperation::Step(Box::new(step_from_wire(message)?)), timeout_ms))
 }
 
 /// Validates a step.

@@ -1,12 +1,8 @@
-//! Decodes the requests to a shard's leader about a split or a merge.
+//! The requests to a shard's leader about a split or a merge.
 
 use bytes::Bytes;
 use krita_node_machine::command::transfer::TransferId;
-use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use prost::Message as _;
-
-use crate::request::{Checked, Decoded, Route, ShardOperation, malformed};
 
 /// A request to a shard's leader about a transfer. `peer.proto` describes each variant.
 #[derive(Clone, Debug)]
@@ -29,11 +25,4 @@ impl TransferRequest {
             Some(v1::transfer::Action::Seed(chunk)) => Self::Seed(chunk),
         }
     }
-}
-
-/// Decodes a `Transfer`.
-pub(super) fn decode(body: &Bytes) -> Decoded {
-    let v1::Transfer { shard, timeout_ms, action } = v1::Transfer::decode(body.clone()).map_err(malformed)?;
-    let operation = ShardOperation::Transfer(Box::new(TransferRequest::from_wire(action)));
-    Ok(Checked::new(Route::to_shard(ShardNumber(shard))?, operation, timeout_ms))
 }

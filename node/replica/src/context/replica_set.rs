@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use krita_node_api::header::Request;
 use krita_node_api::request::ShardRequest;
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_api::topology::replica_registry::ReplicaRegistry;
@@ -286,20 +287,12 @@ impl ReplicaSet {
         Failure::not_ready(format!("this node is not ready: {}", self.status().state))
     }
 
-    /// Calls [`ShardRequest::decode`] with this core's ring. Fails if the core does not serve.
+    /// Calls [`ShardRequest::validate`] with this core's ring. Fails if the core does not serve.
     #[inline]
-    pub fn decode(
-        &self,
-        kind: FrameKind,
-        body: &Bytes,
-        forwarded: bool,
-        timeout_default: Duration,
-    ) -> Option<Result<ShardRequest, Failure>> {
+    pub fn validate(&self, request: &Request, timeout_default: Duration) -> Option<Result<ShardRequest, Failure>> {
         match self.serving().as_ref() {
-            Some(serving) => {
-                ShardRequest::decode(kind, body, forwarded, serving.cluster.ring(), timeout_default)
-            }
-            None => ShardRequest::has_kind(kind).then(|| Err(self.not_serving())),
+            Some(serving) => ShardRequest::validate(request, serving.cluster.ring(), timeout_default),
+            None => ShardRequest::has_kind(request.message.kind()).then(|| Err(self.not_serving())),
         }
     }
 }

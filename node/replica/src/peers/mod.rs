@@ -4,7 +4,7 @@
 //! keep-alives on it. For requests it needs only one link per node, because that node's mesh reaches the right core.
 //! Such a link opens on demand, is silent, and closes when it is idle.
 //!
-//! - `bursts`: sends and receives Raft messages. `requests`: chooses the link for a request. `relay`: names its core.
+//! - `bursts`: sends and receives Raft messages. `requests`: chooses the link for a request.
 //! - `upkeep`: decides which links exist. `keep_alive`: how often they send. `connecting`: opens them.
 //! - `links`, `express`, `direct`: the open links. `usage`: their descriptors and metrics.
 //! - `contacts`: the latest burst of each peer core. `reachability`: whether a node is up, also without a link to it.
@@ -57,8 +57,7 @@ pub mod log_memory;
 mod members;
 mod peer_clock;
 mod reachability;
-pub mod relay;
-mod requests;
+pub mod requests;
 mod supervisor;
 mod upkeep;
 mod usage;

@@ -13,11 +13,12 @@ use krita_proto::frame::{Frame, FrameKind, RequestMessage};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::TaskClass;
+use prost::Message;
 
 use crate::peers::directory::Directory;
 use crate::peers::express::LONG_BYTES;
 use crate::peers::links::Link;
-use crate::peers::{PeerCore, Peers, State, relay};
+use crate::peers::{PeerCore, Peers, State};
 
 /// The way of one request.
 struct Route {
@@ -56,7 +57,7 @@ impl Peers {
         let deadline = self.runtime.now() + limit;
         let response = match relay_to {
             None => link.connection.request(request, deadline).await,
-            Some(core) => link.connection.request_encoded::<Q>(&relay::encode(core, request), deadline).await,
+            Some(core) => link.connection.request_encoded::<Q>(&encode_for_core(core, request), deadline).await,
         };
         self.versions().observe(link.connection.reported_version());
         response
@@ -175,6 +176,16 @@ impl State {
     }
 }
 
+/// Encodes a request that `core` must serve, wherever it enters the node. Release 0.4.0 expects that field first. A
+/// request for a shard's leader needs none, because every core routes it.
+pub fn encode_for_core(core: u16, request: &impl Message) -> Vec<u8> {
+    let header = v1::Header { core: Some(core.into()), ..Default::default() };
+    let mut body = Vec::with_capacity(header.encoded_len() + request.encoded_len());
+    header.encode_raw(&mut body);
+    request.encode_raw(&mut body);
+    body
+}
+
 /// The first of the `kept` cores at or after `preferred`, wrapping around; `preferred` if there is none. Always taking
 /// the lowest would make core 0 serve all cores that keep a link to it.
 fn nearest(preferred: PeerCore, kept: impl Iterator<Item = PeerCore>) -> PeerCore {
@@ -184,6 +195,12 @@ fn nearest(preferred: PeerCore, kept: impl Iterator<Item = PeerCore>) -> PeerCor
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn relayed_request_has_the_released_encoding() {
+        let request = v1::FetchValue { shard: 7, ..Default::default() };
+        assert_eq!(encode_for_core(300, &request), [&b"\x95\x3f\x2c\x01\0\0"[..], &request.encode_to_vec()[..]].concat());
+    }
 
     #[test]
     fn cores_with_the_same_kept_links_enter_a_node_at_different_cores() {

@@ -6,6 +6,7 @@
 use std::cell::Cell;
 
 use futures_channel::oneshot;
+use krita_proto::v1::IdempotencyClaim;
 use krita_engine::Store;
 use krita_node_api::request::{Action, ClientRequest, Condition, Identity, KeyOperation, Write, request_id};
 use krita_node_api::responder::Responder;
@@ -51,6 +52,17 @@ pub enum KeyClaim {
     Pending,
     /// The client does not need a claim. The leader must check the token's limit on records.
     Waived,
+}
+
+impl From<IdempotencyClaim> for KeyClaim {
+    #[inline]
+    fn from(claim: IdempotencyClaim) -> Self {
+        match claim {
+            IdempotencyClaim::Claimed => Self::Done,
+            IdempotencyClaim::Unclaimed => Self::Pending,
+            IdempotencyClaim::Waived => Self::Waived,
+        }
+    }
 }
 
 impl Admitted {

@@ -29,6 +29,7 @@ use std::rc::{Rc, Weak};
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use krita_node_api::header::Request;
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::request::{ShardRequest, Write};
 use krita_node_api::responder::{ReplySink, Responder};
@@ -79,8 +80,8 @@ pub(crate) trait Host: Clone + 'static {
     /// The log clock, in milliseconds.
     fn clock_ms(&self) -> u64;
 
-    /// Decodes a round, and routes it by the core's current map.
-    fn decode(&self, kind: FrameKind, body: &Bytes) -> Result<ShardRequest, Failure>;
+    /// Validates a round, and routes it by the core's current map.
+    fn validate(&self, round: &Request) -> Result<ShardRequest, Failure>;
 
     /// Whether another core of this node receives the requests for the shard.
     fn is_on_other_core(&self, shard: ShardNumber) -> bool;

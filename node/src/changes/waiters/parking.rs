@@ -10,13 +10,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{Either, select};
 use krita_node_api::request::long_poll::{LONG_POLL_LIMITS, Round, reject};
-use krita_node_api::request::{Scan, ShardOperation, ShardRequest, Write};
+use krita_node_api::request::{Scan, ShardOperation, ShardRequest, Source, Write};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::quota::{Quota, QuotaSlot};
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::receipt::Receipt;
-use krita_proto::frame::FrameKind;
 use krita_proto::sharding::{ShardNumber, SliceNumber};
 use krita_proto::v1;
 use krita_runtime::{Instant, Notify, timeout};
@@ -87,7 +86,7 @@ impl<H: Host> Parking<H> {
             !self.releases.holds(key) && self.queues.announce_release(key, *version)
         };
         let Some((key, _)) = write.as_release().filter(is_awaited) else { return Some((write, responder)) };
-        let request = local_request(shard, ShardOperation::Write(write), FrameKind::Delete, timeout);
+        let request = local_request(shard, ShardOperation::Write(write), timeout);
         self.releases.hold(key, request, responder);
         None
     }
@@ -214,7 +213,7 @@ impl<H: Host> Parking<H> {
             return Err(abandoned());
         }
         let request =
-            local_request(waiter.shard, ShardOperation::Write(write), FrameKind::Put, waiter.timeout);
+            local_request(waiter.shard, ShardOperation::Write(write), waiter.timeout);
         drop(registration);
         let v1::WriteReply { version, served_by, .. } =
             Exchange::begin(&self.host, request, &waiter.responder, None).response().await?;
@@ -235,7 +234,7 @@ impl<H: Host> Parking<H> {
     async fn read(&self, waiter: &Waiter) -> Result<KeyState, Failure> {
         let scan =
             ShardOperation::Scan(Box::new(Scan::of_key(&waiter.key, self.host.placement(waiter.shard))));
-        let request = local_request(waiter.shard, scan, FrameKind::Scan, waiter.timeout);
+        let request = local_request(waiter.shard, scan, waiter.timeout);
         let exchange = Exchange::begin(&self.host, request, &waiter.responder, None);
         // The replica enforces the timeout itself, unless its disk hangs.
         let reply = timeout(self.host.runtime(), 2 * waiter.timeout, exchange.response()).await;
@@ -262,11 +261,10 @@ impl<H: Host> Parking<H> {
     }
 }
 
-/// A request for this core's replica. It is never forwarded, so it needs no body.
+/// A request for this core's replica. It is never forwarded, so it needs no message.
 fn local_request(
     shard: ShardNumber,
     operation: ShardOperation,
-    kind: FrameKind,
     timeout: Duration,
 ) -> ShardRequest {
     ShardRequest {
@@ -275,13 +273,14 @@ fn local_request(
         spans_shards: false,
         operation,
         parts: None,
-        kind,
-        body: Bytes::new(),
+        source: Source::default(),
+        bytes: 0,
+        identity: None,
+        trace: None,
         forwarded: true,
         fans_out: false,
         proves: false,
         timeout,
-        stated_timeout: timeout,
         consistency: v1::Consistency::Linearizable,
         is_traced: false,
         has_span: false,

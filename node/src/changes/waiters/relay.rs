@@ -5,9 +5,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
+use krita_node_api::message::Message;
+use krita_node_api::header::Request;
+use krita_node_api::access::Caller;
 use krita_node_api::request::ShardRequest;
 use krita_node_api::request::long_poll::{LONG_POLL_LIMITS, reject, to_milliseconds};
-use krita_node_api::request::receipt::prepend;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::quota::{Quota, QuotaSlot};
@@ -136,7 +138,7 @@ impl<H: Host> Relay<H> {
 
     /// Executes a request on the key's shard. Errors that an election causes are retried briefly, and redirects
     /// until the deadline.
-    async fn round<M: RequestMessage>(
+    async fn round<M: RequestMessage + Into<Message>>(
         &self,
         poll: &Poll,
         message: impl Fn() -> M,
@@ -144,7 +146,7 @@ impl<H: Host> Relay<H> {
         let runtime = self.host.runtime();
         let mut retry_until = None;
         loop {
-            let failure = match self.attempt(poll, &message()).await {
+            let failure = match self.attempt(poll, message()).await {
                 Err(failure) if failure.is_transient() && poll.client.is_wanted() => failure,
                 result => return result,
             };
@@ -160,15 +162,12 @@ impl<H: Host> Relay<H> {
         }
     }
 
-    async fn attempt<M: RequestMessage>(&self, poll: &Poll, message: &M) -> Result<M::Reply, Failure> {
+    async fn attempt<M: RequestMessage + Into<Message>>(&self, poll: &Poll, message: M) -> Result<M::Reply, Failure> {
         if !poll.client.is_wanted() {
             return Err(abandoned());
         }
-        let body = match &poll.receipt {
-            Some(receipt) => prepend(receipt, &message.encode_to_vec()),
-            None => message.encode_to_vec().into(),
-        };
-        let request = ShardRequest { tenant: poll.tenant, ..self.host.decode(M::KIND, &body)? };
+        let round = Request::new(Caller::Node, message).with_receipt(poll.receipt);
+        let request = ShardRequest { tenant: poll.tenant, ..self.host.validate(&round)? };
         let slot = (request.may_park() && self.host.is_on_other_core(request.shard))
             .then(|| self.on_other_cores.take_within(poll.tenant, self.host.relayed_rounds_max()))
             .transpose()

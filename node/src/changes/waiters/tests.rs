@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use krita_node_api::header::Request;
 use krita_engine::Change;
 use krita_node_api::access::testing::shard_request;
 use krita_node_api::request::{ShardOperation, Write};
@@ -110,8 +111,8 @@ impl Host for FakeHost {
         1
     }
 
-    fn decode(&self, kind: FrameKind, body: &Bytes) -> Result<ShardRequest, Failure> {
-        ShardRequest::decode(kind, body, false, &ShardRing::plain(1), Duration::ZERO).unwrap()
+    fn validate(&self, round: &Request) -> Result<ShardRequest, Failure> {
+        ShardRequest::validate(round, &ShardRing::plain(1), Duration::ZERO).unwrap()
     }
 
     fn is_on_other_core(&self, _: ShardNumber) -> bool {
@@ -158,7 +159,7 @@ impl FakeShard {
                 self.log.borrow_mut().push_back((write, responder));
                 self.runtime.spawn(TaskClass::Foreground, "commit", self.clone().commit());
             }
-        } else if request.kind == FrameKind::Get {
+        } else if request.kind() == FrameKind::Get {
             responder.message(&v1::GetReply { found: version != 0, version, ..Default::default() });
         } else {
             self.reads.update(|reads| reads + 1);

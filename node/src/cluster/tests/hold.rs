@@ -4,12 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use krita_node_api::message::Message;
+use krita_node_api::header::Request;
+use krita_node_api::access::Caller;
 use krita_node_api::request::ShardRequest;
 use krita_node_meta::testing::raise_feature;
 use krita_node_meta::{META_SHARD, MetaState, ShardNumber};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::FEATURE_PREVIOUS;
-use krita_proto::frame::FrameMessage;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 
@@ -26,9 +28,9 @@ fn is_active(fixture: &Fixture, shard: ShardNumber) -> bool {
     allowed[0]
 }
 
-fn decode<M: FrameMessage>(fixture: &Fixture, message: &M) -> ShardRequest {
-    let body = prost::Message::encode_to_vec(message).into();
-    fixture.replicas.decode(M::KIND, &body, false, Duration::from_secs(1)).unwrap().unwrap()
+fn decode<M: Clone + Into<Message>>(fixture: &Fixture, message: &M) -> ShardRequest {
+    let request = Request::new(Caller::Node, message.clone());
+    fixture.replicas.validate(&request, Duration::from_secs(1)).unwrap().unwrap()
 }
 
 #[test]

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use krita_node_api::message::Message;
 use krita_engine::ShardId;
 use krita_node_api::request::{
     Action, ClientRequest, Condition, KeyOperation, ShardOperation, ShardRequest, Write,
@@ -145,15 +146,8 @@ pub(crate) fn at_version(version: u64, operation: KeyOperation) -> KeyOperation 
     KeyOperation { condition: Some(Condition::Version(version)), ..operation }
 }
 
-pub(crate) fn decode<M: FrameMessage>(request: &M) -> Result<ShardOperation, Failure> {
-    let request = ShardRequest::decode(
-        M::KIND,
-        &request.encode_to_vec().into(),
-        false,
-        &ShardRing::plain(SHARD.0),
-        TIMEOUT,
-    );
-    request.expect("it is a request for a shard").map(|request| request.operation)
+pub(crate) fn decode<M: Clone + Into<Message>>(request: &M) -> Result<ShardOperation, Failure> {
+    ShardRequest::of_node(request.clone(), &ShardRing::plain(SHARD.0), TIMEOUT).map(|request| request.operation)
 }
 
 fn keys_of(page: &v1::ScanReply) -> Vec<&str> {

@@ -73,7 +73,7 @@ impl Fixture {
         query: &v1::Query,
         reserved: Result<(), Failure>,
     ) -> Result<v1::QueryReply, Failure> {
-        let query = ClientQuery::authorize(&self.authorizer, &Caller::Node, &encode(query), TIMEOUT)?;
+        let query = ClientQuery::authorize(&self.authorizer, &Caller::Node, query, TIMEOUT)?;
         let (deadline, stages) = (self.context.runtime.now() + query.timeout(), Default::default());
         let call = Call { deadline, stages: &stages, on_wait: &|| () };
         self.reader.page(&query, call, async move |_: &v1::QueryReply| reserved).await

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_json::{Filter, Path};
 use krita_net::MemoryBudget;
-use krita_node_api::access::testing::{encode, state_with_tokens};
+use krita_node_api::access::testing::state_with_tokens;
 use krita_node_api::access::{Authorizer, Caller};
 use krita_node_api::range::query::ClientQuery;
 use krita_node_api::request::ClientRequest;
@@ -255,7 +255,7 @@ impl Fixture {
     }
 
     async fn page_as(&self, caller: &Caller, query: &v1::Query) -> Result<v1::QueryReply, Failure> {
-        let query = ClientQuery::authorize(&self.authorizer, caller, &encode(query), TIMEOUT)?;
+        let query = ClientQuery::authorize(&self.authorizer, caller, query, TIMEOUT)?;
         let (deadline, stages) = (self.context.runtime.now() + query.timeout(), Default::default());
         let call = Call { deadline, stages: &stages, on_wait: &|| () };
         self.coordinator.page(&query, Rules::default(), call).await.map_err(NoPage::into_failure)

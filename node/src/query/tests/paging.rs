@@ -144,7 +144,7 @@ fn length_of_a_page_is_predicted_from_earlier_queries_of_its_shape() {
     run(async |fixture| {
         fixture.fill(2_100, |number| format!(r#"{{"a":{number}}}"#)).await;
         let predict = |query| {
-            let page = ClientQuery::authorize(&fixture.authorizer, &Caller::Node, &encode(&query), TIMEOUT);
+            let page = ClientQuery::authorize(&fixture.authorizer, &Caller::Node, &query, TIMEOUT);
             fixture.coordinator.predict(&page.unwrap())
         };
         let narrow = |prefix: &'static str| v1::Query { prefix: prefix.into(), ..filtered("a = 1") };

@@ -126,9 +126,7 @@ impl Requests for Router {
 
     async fn execute<M: RequestMessage>(&self, request: M) -> Result<M::Reply, Failure> {
         self.requests.update(|count| count + 1);
-        let (ring, body) = (self.ring()?, Bytes::from(request.encode_to_vec()));
-        let request =
-            ShardRequest::decode(M::KIND, &body, false, &ring, TIMEOUT).expect("it is for a shard")?;
+        let request = ShardRequest::of_node(request, &*self.ring()?, TIMEOUT)?;
         let deadline = self.shard.context.runtime.now() + request.timeout;
         let reply = match request.operation {
             ShardOperation::Queue(asked) if self.frozen.get() == Some(asked.partition) => {
@@ -218,10 +216,10 @@ fn nack(job: &v1::QueueJob, action: v1::NackAction) -> Kind {
 /// A request as its coordinator gets it.
 fn decode(operations: Vec<Kind>) -> Transaction {
     let operations = operations.into_iter().map(|it| v1::Operation { operation: Some(it) }).collect();
-    let request = v1::Transact { shard: 1, operations, ..Default::default() }.encode_to_vec().into();
+    let request = v1::Transact { shard: 1, operations, ..Default::default() };
     let ring = ShardRing::plain(1).with_placement(KeyPlacement::HashTag);
     let request =
-        ShardRequest::decode(FrameKind::Transact, &request, false, &ring, TIMEOUT).unwrap().unwrap();
+        ShardRequest::of_node(request, &ring, TIMEOUT).unwrap();
     let ShardOperation::Transact(transaction) = request.operation else { unreachable!() };
     *transaction
 }

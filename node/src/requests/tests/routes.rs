@@ -2,24 +2,23 @@
 
 use std::time::Duration;
 
-use krita_node_api::access::testing::encode;
+use krita_node_api::message::Message;
 use krita_node_api::request::ShardRequest;
 use krita_proto::error::ErrorCode;
-use krita_proto::frame::FrameMessage;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation;
 
 use super::*;
 
-fn decode<M: FrameMessage>(message: &M) -> Result<ShardRequest, ErrorCode> {
+fn decode<M: Clone + Into<Message>>(message: &M) -> Result<ShardRequest, ErrorCode> {
     let ring = ShardRing::new(4, vec![(0, ShardNumber(7)), (eighth(6).first(), ShardNumber(5))]).unwrap();
-    let request = ShardRequest::decode(M::KIND, &encode(message), false, &ring, Duration::from_secs(1));
-    request.unwrap().map_err(|failure| failure.code)
+    let request = ShardRequest::of_node(message.clone(), &ring, Duration::from_secs(1));
+    request.map_err(|failure| failure.code)
 }
 
 /// Returns the shard and the slice to which a message is routed.
-fn route<M: FrameMessage>(message: &M) -> Result<(u32, u32), ErrorCode> {
+fn route<M: Clone + Into<Message>>(message: &M) -> Result<(u32, u32), ErrorCode> {
     decode(message).map(|request| (request.shard.0, request.slice.0))
 }
 
@@ -67,9 +66,9 @@ fn batch_in_a_divided_slice_is_routed_by_its_first_written_key() {
 
 #[test]
 fn per_key_read_is_forwarded_as_linearizable() {
-    let get = v1::Get { key: key(1), ..Default::default() };
+    let get = v1::Get { key: key(1), timeout_ms: 9, ..Default::default() };
     let request = decode(&v1::Get { consistency: v1::Consistency::PerKey.into(), ..get.clone() }).unwrap();
-    assert_eq!((request.consistency, request.body), (v1::Consistency::Linearizable, encode(&get)));
+    assert_eq!((request.consistency, request.message()), (v1::Consistency::Linearizable, get.into()));
 }
 
 #[test]
@@ -84,11 +83,12 @@ fn only_confirmed_reads_of_the_current_state_have_proofs() {
     assert!(!decode(&check(None)).unwrap().changes_data());
     assert_eq!(route(&check(Some(v1::Condition::default()))), Err(ErrorCode::InvalidArgument));
     assert_eq!(route(&v1::Batch { prove: false, ..check(None) }), Err(ErrorCode::InvalidArgument));
-    let scan = v1::Scan { shard: 1, prove: true, ..Default::default() };
+    let scan = v1::Scan { shard: 1, prove: true, timeout_ms: 9, ..Default::default() };
     assert_eq!(route(&v1::Scan { of_moment: true, ..scan.clone() }), Err(ErrorCode::InvalidArgument));
-    let stale = decode(&scan).unwrap().with_consistency(v1::Consistency::Any).unwrap();
+    let mut stale = decode(&scan).unwrap();
+    stale.set_consistency(v1::Consistency::Any);
     let forwarded = v1::Scan { consistency: v1::Consistency::Any.into(), prove: false, ..scan };
-    assert_eq!((stale.proves, stale.body), (false, encode(&forwarded)));
+    assert_eq!((stale.proves, stale.message()), (false, forwarded.into()));
 }
 
 #[test]

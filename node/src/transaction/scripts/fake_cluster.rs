@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use krita_node_api::access::Caller;
+use krita_node_api::header::Request;
 use krita_engine::Change;
 use krita_net::{Lane, MemoryBudget, Reservation};
 use krita_node_api::metrics::CoreMetrics;
@@ -389,10 +391,10 @@ impl LocalShards for FakeHost {
 }
 
 impl RequestSender for FakeHost {
-    async fn send(&self, kind: FrameKind, body: Bytes, _: Tenant) -> Result<Bytes, Failure> {
+    async fn send(&self, request: Request) -> Result<Bytes, Failure> {
         let cluster = self.cluster();
         let request =
-            ShardRequest::decode(kind, &body, false, &*self.ring()?, Duration::from_secs(10)).unwrap()?;
+            ShardRequest::validate(&request, &*self.ring()?, Duration::from_secs(10)).unwrap()?;
         let (from, to) = (self.number, request.shard);
         let check_link = || match from != 0
             && from != to.0
@@ -426,9 +428,9 @@ impl RequestSender for FakeHost {
 }
 
 impl StepTransport for FakeHost {
-    async fn send_step(&self, shard: ShardNumber, body: Bytes, _: Duration) -> Result<Bytes, Failure> {
-        self.cluster().shard(shard.0).requests.update(|requests| requests + 1);
-        self.send(FrameKind::TransactionStep, body, Tenant::default()).await
+    async fn send_step(&self, step: v1::TransactionStep, _: Duration) -> Result<Bytes, Failure> {
+        self.cluster().shard(step.shard).requests.update(|requests| requests + 1);
+        self.send(Request::new(Caller::Node, step)).await
     }
 
     fn leader_address(&self, shard: ShardNumber, hint: Option<u32>) -> Option<Address> {

@@ -34,6 +34,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_node_api::message::Message;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::WriteCommand;
@@ -293,7 +294,7 @@ impl Script {
     }
 
     /// Sends a request, and records the response when it arrives.
-    fn request<M: RequestMessage + 'static>(
+    fn request<M: RequestMessage + Into<Message>>(
         &self,
         name: &str,
         request: M,

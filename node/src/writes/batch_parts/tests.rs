@@ -1,14 +1,13 @@
 //! Batches with parts on a real replica of shard 1, a plain shard that owns the first of two slices.
 
 use bytes::Bytes;
+use krita_node_api::access::Caller;
+use krita_node_api::header::Request;
 use krita_node_api::request::Action;
-use krita_node_api::request::receipt::prepend;
 use krita_node_machine::command::receipt::Receipt;
 use krita_proto::error::ErrorCode;
-use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
-use prost::Message as _;
 
 use super::*;
 use crate::expiry::tests::{TIMEOUT, operation};
@@ -49,10 +48,9 @@ async fn execute(
     for kinds in parts {
         batch.push_part(kinds.into_iter().map(|kind| v1::Operation { operation: Some(kind) }));
     }
-    let body = batch.encode_to_vec();
-    let body = receipt.map_or_else(|| Bytes::from(body.clone()), |receipt| prepend(&receipt, &body));
+    let request = Request::new(Caller::Node, batch).with_receipt(receipt);
     let applied = || leader.shard.replica(|replica| replica.applied().0);
-    let (before, pending) = (applied(), leader.request(FrameKind::Batch, &body, timeout));
+    let (before, pending) = (applied(), leader.request(&request, timeout));
     let reply = pending.result().await.expect("a batch with parts does not fail as a whole");
     (reply, applied() - before)
 }

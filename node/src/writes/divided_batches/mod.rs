@@ -10,11 +10,11 @@
 
 use std::rc::Rc;
 
-use bytes::Bytes;
+use krita_node_api::access::Caller;
+use krita_node_api::header::Request;
 use krita_node_api::request::KeyOperationExt as _;
 use krita_node_api::request::long_poll::to_milliseconds;
-use krita_node_api::request::receipt::prepend;
-use krita_node_api::request::{Action, KeyOperation, ShardOperation, ShardRequest, Write, malformed};
+use krita_node_api::request::{Action, KeyOperation, ShardOperation, ShardRequest, Write};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
@@ -24,7 +24,6 @@ use krita_proto::routing::TRANSACTION_BYTES_MAX;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
-use prost::Message as _;
 
 use crate::writes::Stages;
 
@@ -33,8 +32,8 @@ mod tests;
 
 /// The request router, as [`DividedBatches`] sees it.
 pub(crate) trait Router {
-    /// Executes an encoded `Transact`.
-    async fn transact(&self, body: Bytes) -> Result<(), Failure>;
+    /// Executes a `Transact`.
+    async fn transact(&self, request: Request) -> Result<(), Failure>;
 
     /// Routes a request again.
     fn redispatch(&self, request: ShardRequest, responder: Responder);
@@ -123,16 +122,12 @@ impl DividedBatches {
         let transact = v1::Transact {
             shard: request.slice.0,
             position: Some(write.anchor(self.replicas.placement(request.shard))),
-            operations: v1::Batch::decode(request.body.clone()).map_err(malformed)?.operations,
+            operations: request.message().operations().to_vec(),
             request_id: Some(write.request_id),
             timeout_ms: to_milliseconds(deadline.since(self.runtime.now())).max(1),
             ..Default::default()
         };
-        let body = match write.receipt.as_deref() {
-            Some(receipt) => prepend(receipt, &transact.encode_to_vec()),
-            None => transact.encode_to_vec().into(),
-        };
-        router.transact(body).await?;
+        router.transact(Request::new(Caller::Node, transact).with_receipt(write.receipt.as_deref().copied())).await?;
         let lost =
             || Failure::unknown_outcome("the batch was applied, but its results are on another node: retry");
         self.remembered(request.shard, write).await.ok().flatten().ok_or_else(lost)

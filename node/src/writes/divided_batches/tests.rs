@@ -2,13 +2,13 @@
 
 use std::cell::RefCell;
 
+use bytes::Bytes;
+use krita_node_api::message::Message;
 use krita_node_api::rejection::is_divided;
-use krita_node_api::request::receipt::receipt_of;
 use krita_node_machine::command::receipt::Receipt;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::transfer::{TransferAction, TransferId, TransferStep};
 use krita_proto::error::ErrorCode;
-use krita_proto::frame::FrameKind;
 use krita_proto::routing::ring_position;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1::operation::Operation as Kind;
@@ -21,13 +21,13 @@ use crate::writes::testing::stages;
 /// Records each request, and fails it.
 #[derive(Default)]
 struct FakeRouter {
-    transactions: RefCell<Vec<Bytes>>,
+    transactions: RefCell<Vec<Request>>,
     redispatched: RefCell<Vec<ShardRequest>>,
 }
 
 impl Router for FakeRouter {
-    async fn transact(&self, body: Bytes) -> Result<(), Failure> {
-        self.transactions.borrow_mut().push(body);
+    async fn transact(&self, request: Request) -> Result<(), Failure> {
+        self.transactions.borrow_mut().push(request);
         Err(Failure::deadline())
     }
 
@@ -53,9 +53,8 @@ fn delete(quarter: u32) -> Kind {
 
 fn batch(kinds: [Kind; 2], receipt: Option<Receipt>) -> ShardRequest {
     let operations = kinds.map(|kind| v1::Operation { operation: Some(kind) }).to_vec();
-    let body = v1::Batch { shard: 1, operations, ..Default::default() }.encode_to_vec();
-    let body = receipt.map_or_else(|| body.clone().into(), |receipt| prepend(&receipt, &body));
-    let request = ShardRequest::decode(FrameKind::Batch, &body, false, &ShardRing::plain(1), TIMEOUT);
+    let request = Request::new(Caller::Node, v1::Batch { shard: 1, operations, ..Default::default() });
+    let request = ShardRequest::validate(&request.with_receipt(receipt), &ShardRing::plain(1), TIMEOUT);
     ShardRequest { spans_shards: true, ..request.unwrap().unwrap() }
 }
 
@@ -88,9 +87,10 @@ fn puts_run_as_a_transaction_with_the_same_receipt_and_anchor() {
     run(async |fixture| {
         let (router, receipt) = (FakeRouter::default(), Some(receipt(1, 1, 60_000)));
         execute(&fixture, &router, batch([put(2), put(3)], receipt)).await.unwrap_err();
-        let body = router.transactions.take().remove(0);
-        assert_eq!(receipt_of(&body), receipt);
-        assert_eq!(v1::Transact::decode(body).unwrap().position, Some(HashRange::of_key(&key_in(2)).first()));
+        let Request { header, message } = router.transactions.take().remove(0);
+        let Message::Transact(transact) = message else { panic!("not a transaction") };
+        assert_eq!(header.receipt(), receipt);
+        assert_eq!(transact.position, Some(HashRange::of_key(&key_in(2)).first()));
     });
 }
 

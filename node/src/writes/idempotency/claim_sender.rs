@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_node_api::request::receipt::encode_claims;
+use krita_node_api::request::long_poll::to_milliseconds;
+use krita_node_api::header::{Receipts, Request};
+use krita_node_api::access::Caller;
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
-use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::receipt::{CLAIMS_MAX, Receipt};
-use krita_proto::frame::FrameKind;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass, timeout};
@@ -32,8 +32,11 @@ pub(crate) trait ClaimRouter: Clone + 'static {
     /// The shard that owns a ring position; `None` if claims cannot share a request now.
     fn shard_for_shared_claim(&self, position: u64) -> Option<ShardNumber>;
 
-    /// Executes a request from [`encode_claims`] once, and returns the encoded reply.
-    async fn send_claims(&self, body: Bytes) -> Result<Bytes, Failure>;
+    /// Executes a batch that claims the keys of its receipts once, and returns the encoded reply.
+    ///
+    /// For one receipt, the response is a success or the reason why the key cannot be claimed. For several, the reply
+    /// has a result for each, with `existed` set if its key is now claimed. The sender must claim any other key alone.
+    async fn send_claims(&self, request: Request) -> Result<Bytes, Failure>;
 }
 
 impl<H: RequestSender> ClaimRouter for H {
@@ -41,8 +44,8 @@ impl<H: RequestSender> ClaimRouter for H {
         Some(self.ring().ok()?.shard_at(position))
     }
 
-    async fn send_claims(&self, body: Bytes) -> Result<Bytes, Failure> {
-        self.send(FrameKind::Batch, body, Tenant::default()).await
+    async fn send_claims(&self, request: Request) -> Result<Bytes, Failure> {
+        self.send(request).await
     }
 }
 
@@ -152,7 +155,10 @@ impl ClaimSender {
         if left.is_zero() {
             return Err(Failure::deadline());
         }
-        router.send_claims(encode_claims(receipts, left)).await
+        let mut request = Request::new(Caller::Node, v1::Batch { timeout_ms: to_milliseconds(left), ..Default::default() });
+        let claim = v1::IdempotencyClaim::Claimed;
+        request.header.identity = Some(Box::new(Receipts { receipts: receipts.to_vec(), claim }));
+        router.send_claims(request).await
     }
 }
 
@@ -182,8 +188,8 @@ mod tests {
             Some(ShardNumber(1))
         }
 
-        async fn send_claims(&self, body: Bytes) -> Result<Bytes, Failure> {
-            let count = body.len() / krita_node_api::request::receipt::prepend(&receipt(0, 1, 1), &[]).len();
+        async fn send_claims(&self, request: Request) -> Result<Bytes, Failure> {
+            let count = request.header.identity.unwrap().receipts.len();
             self.2.borrow_mut().push(count);
             self.0.sleep(self.1).await;
             let results = vec![v1::OperationResult { existed: true, ..Default::default() }; count];

@@ -115,8 +115,8 @@ impl FakeCluster {
         body: &v1::DeleteRange,
         timeout: Duration,
     ) -> Result<v1::DeleteRangeReply, ErrorCode> {
-        let (authorizer, body) = (Authorizer::new(None, || 0), body.encode_to_vec().into());
-        let request = RangeDelete::authorize(&authorizer, &Caller::Node, &body, timeout).unwrap();
+        let authorizer = Authorizer::new(None, || 0);
+        let request = RangeDelete::authorize(&authorizer, &Caller::Node, body, timeout).unwrap();
         let interest = self.interest.borrow().clone();
         self.deleter.delete_page(self, &request, timeout, &interest).await.map_err(|failure| failure.code)
     }

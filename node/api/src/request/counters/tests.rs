@@ -5,12 +5,11 @@ use std::time::Duration;
 use krita_node_base::auth::TokenDigest;
 use krita_node_meta::Rights;
 use krita_proto::error::ErrorCode;
-use krita_proto::frame::FrameKind;
 use krita_proto::ring::slice_at;
 
 use super::*;
 use crate::access::Authorizer;
-use crate::access::testing::{encode, state_with_tokens};
+use crate::access::testing::state_with_tokens;
 use crate::request::{ShardOperation, ShardRequest};
 
 fn tagged(slice_count: u32) -> ShardRing {
@@ -30,7 +29,7 @@ fn total(name: &'static str, to: Option<&'static str>) -> v1::Transact {
 }
 
 fn request(message: &v1::Transact, ring: &ShardRing) -> Result<ShardRequest, Failure> {
-    ShardRequest::decode(FrameKind::Transact, &encode(message), false, ring, Duration::from_secs(1)).unwrap()
+    ShardRequest::of_node(message.clone(), ring, Duration::from_secs(1))
 }
 
 /// Returns the cell of a request's only add, and the request's digest.

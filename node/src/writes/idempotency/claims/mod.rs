@@ -44,7 +44,7 @@ impl IdempotencyRecords {
         self.sender.claim(host, receipt, deadline).await
     }
 
-    /// Serves a request that `krita_node_api::request::receipt::encode_claims` has encoded.
+    /// Serves a batch without operations, which claims the keys of its receipts.
     pub(crate) async fn serve_claims(
         &self,
         shard: ShardNumber,
