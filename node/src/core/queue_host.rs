@@ -3,6 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use krita_node_api::message::Message;
 use krita_node_base::failure::Failure;
 use krita_node_replica::context::ReplicaSet;
 use krita_proto::frame::RequestMessage;
@@ -22,7 +23,10 @@ impl Requests for QueueHost {
         Ok(self.replicas.cluster().ok_or_else(|| self.replicas.not_serving())?.ring().clone())
     }
 
-    async fn execute<M: RequestMessage>(&self, request: M) -> Result<M::Reply, Failure> {
+    async fn execute<M: RequestMessage + Clone + Into<Message>>(
+        &self,
+        request: M,
+    ) -> Result<M::Reply, Failure> {
         self.router.ask(&request).await
     }
 }

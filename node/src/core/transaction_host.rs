@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_api::access::Caller;
-use krita_node_api::header::Request;
 use krita_engine::StateNow;
 use krita_net::Reservation;
+use krita_node_api::access::Caller;
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::context::{Lifecycle, MetaView};
+use krita_node_api::header::Request;
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::queue::layout::Layout;
 use krita_node_api::queue::placement::Destination;
@@ -101,7 +101,8 @@ impl TransactionHost {
     }
 
     async fn execute(&self, request: Request, fans_out: bool) -> Result<Bytes, Failure> {
-        let valid = self.replicas.validate(&request, TIMEOUT_DEFAULT).expect("it is a request for a shard")?;
+        let valid =
+            self.replicas.validate(&request, TIMEOUT_DEFAULT).expect("it is a request for a shard")?;
         drop(request);
         match self.router.answer_to(ShardRequest { fans_out, ..valid }).await? {
             (FrameKind::Error, body) => Err(decode_failure(&body)),
@@ -199,7 +200,8 @@ impl StepTransport for TransactionHost {
         // The router would also get there, but this way needs neither a validated request nor a task.
         if let Some(node) = self.links.remote_leader(shard) {
             let envelope = Envelope { shard, kind, timeout, changes_data: false };
-            let reply = self.links.forward(Start::Leader(node), envelope, |_| step.encode_to_vec().into()).await?;
+            let reply =
+                self.links.forward(Start::Leader(node), envelope, |_| step.encode_to_vec().into()).await?;
             return if reply.kind == FrameKind::Error {
                 Err(decode_failure(&reply.body))
             } else {

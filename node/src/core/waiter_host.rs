@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_api::header::Request;
 use krita_node_api::context::RunningConfig;
+use krita_node_api::header::Request;
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::request::{ShardRequest, Write};
 use krita_node_api::responder::Responder;

@@ -136,7 +136,8 @@ impl PeerHandler for CoreBackend {
         frame: Frame,
         responder: Responder,
     ) {
-        let core = v1::Header::decode(frame.body.clone()).ok().and_then(|header| u16::try_from(header.core?).ok());
+        let core =
+            v1::Header::decode(frame.body.clone()).ok().and_then(|header| u16::try_from(header.core?).ok());
         if let (Some(to), Some(node_number)) = (core.map(CoreId), node_number)
             && to != self.runtime.core()
             && to.0 < self.mesh.cores()

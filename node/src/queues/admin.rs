@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use krita_node_api::message::Message;
 use krita_node_api::metrics::queues::Backlog;
 use krita_node_api::queue::invalid;
 use krita_node_api::queue::layout::{Area, Layout, REGISTRY};
@@ -617,7 +618,7 @@ impl<Q: Requests> Administrator<Q> {
 
     /// Executes the request that `build` returns for a timeout, again after each error that an election or a transfer
     /// causes.
-    async fn retry<M: RequestMessage>(
+    async fn retry<M: RequestMessage + Clone + Into<Message>>(
         &self,
         deadline: Instant,
         build: impl Fn(u32) -> Result<M, Failure>,

@@ -62,6 +62,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
+use krita_node_api::message::Message;
 use krita_node_base::failure::Failure;
 use krita_node_config::CoreCounts;
 use krita_node_replica::admission::Admission;
@@ -101,7 +102,10 @@ pub(crate) trait Requests: 'static {
     fn ring(&self) -> Result<Arc<ShardRing>, Failure>;
 
     /// Executes a request once, with the node's own permissions.
-    async fn execute<M: RequestMessage>(&self, request: M) -> Result<M::Reply, Failure>;
+    async fn execute<M: RequestMessage + Clone + Into<Message>>(
+        &self,
+        request: M,
+    ) -> Result<M::Reply, Failure>;
 }
 
 /// The queue components of one core.

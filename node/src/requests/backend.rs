@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use krita_node_api::header::Request;
 use krita_node_api::context::messages::NodeRequest;
+use krita_node_api::header::Request;
 use krita_node_api::metrics::TracedCore;
 use krita_node_api::request::long_poll::LongPoll;
 use krita_node_api::request::{ShardOperation, ShardRequest};
@@ -71,7 +71,11 @@ impl Backend for CoreBackend {
     }
 
     #[inline]
-    fn validate(&self, request: &Request, timeout_default: Duration) -> Option<Result<ShardRequest, Failure>> {
+    fn validate(
+        &self,
+        request: &Request,
+        timeout_default: Duration,
+    ) -> Option<Result<ShardRequest, Failure>> {
         self.replicas.validate(request, timeout_default)
     }
 

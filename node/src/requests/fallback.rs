@@ -52,7 +52,10 @@ impl Core {
         });
     }
 
-    async fn confirmed_or_any(self: &Rc<Self>, mut request: ShardRequest) -> Result<(FrameKind, Bytes), Failure> {
+    async fn confirmed_or_any(
+        self: &Rc<Self>,
+        mut request: ShardRequest,
+    ) -> Result<(FrameKind, Bytes), Failure> {
         let began = self.runtime.now();
         let (deadline, until) = (began + request.timeout, began + request.timeout * 3 / 4);
         // A slow leader may use the whole time until `until`. Only the search for a leader may end earlier.
@@ -60,12 +63,12 @@ impl Core {
         request.set_consistency(v1::Consistency::Linearizable);
         let failure = loop {
             let left = until.since(self.runtime.now());
-            let failure =
-                match self.router.answer_to(ShardRequest { timeout: left, ..request.clone() }).await {
-                    Ok((FrameKind::Error, body)) => decode_failure(&body),
-                    Ok(answer) => return Ok(answer),
-                    Err(failure) => failure,
-                };
+            let failure = match self.router.answer_to(ShardRequest { timeout: left, ..request.clone() }).await
+            {
+                Ok((FrameKind::Error, body)) => decode_failure(&body),
+                Ok(answer) => return Ok(answer),
+                Err(failure) => failure,
+            };
             if !failure.is_transient() && failure.code != ErrorCode::DeadlineExceeded {
                 return Err(failure);
             }

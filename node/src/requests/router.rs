@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_net::memory::UNMETERED_BYTES;
 use krita_net::Lane;
+use krita_net::memory::UNMETERED_BYTES;
 use krita_node_api::context::messages::{CoreMessage, RequestFromCore};
 use krita_node_api::request::backup::BackupRequest;
 use krita_node_api::request::{ShardOperation, ShardRequest, Write};

@@ -75,7 +75,7 @@ impl<H: LocalShards + StepTransport> Finisher<H> {
                 continue;
             }
             let deliveries = self.deliveries.clone();
-            self.outbox.send(&decision_message(shard, &id, decision), move |response| {
+            self.outbox.send(decision_message(shard, &id, decision), move |response| {
                 let has_finished = response.is_ok_and(|reply| reply.state() == TransactionState::Finished);
                 deliveries.borrow_mut().record(id, has_finished);
             });

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_node_api::header::Request;
 use krita_net::Reservation;
+use krita_node_api::header::Request;
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::queue::layout::Layout;
 use krita_node_api::queue::placement::Destination;

@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use krita_node_api::request::transaction::{
     IfUndecided, ScannedRange, StepAction, StepRequest, step_from_wire,
 };
@@ -26,7 +25,6 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_runtime::{Instant, TaskClass};
-use prost::Message as _;
 
 use crate::transaction::claimant::{Claiming, Verdict, claim};
 use crate::transaction::finisher::Finisher;

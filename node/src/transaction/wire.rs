@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_api::message::Message;
 use krita_node_api::access::Caller;
 use krita_node_api::header::{Header, Request};
+use krita_node_api::message::Message;
 use krita_node_api::request::transaction::{ScannedRange, id_to_wire};
 use krita_node_api::request::{Action, Condition, KeyOperation};
 use krita_node_base::events;

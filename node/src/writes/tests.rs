@@ -20,10 +20,8 @@ use krita_node_replica::peers::free_space::FreeSpace;
 use krita_node_replica::replica::proposer::KeyClaim;
 use krita_node_replica::replica::reads::Read;
 use krita_proto::error::ErrorCode;
-use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation;
-use prost::Message as _;
 
 use crate::expiry::tests::{HOUR_MS, Log, Pending, SHARD, TIMEOUT, operation};
 use crate::writes::deduplicator::{Registration, has_only_throttled_retries};
@@ -355,10 +353,13 @@ impl Case {
         let (operations, request_id) =
             (vec![v1::Operation { operation }], (id == Id::Session).then_some(session));
         let mut request = match envelope {
-            Envelope::Single => Request::new(Caller::Node, v1::Batch { operations, request_id, ..Default::default() }),
-            Envelope::Transaction => {
-                Request::new(Caller::Node, v1::Transact { shard: 1, operations, request_id, ..Default::default() })
+            Envelope::Single => {
+                Request::new(Caller::Node, v1::Batch { operations, request_id, ..Default::default() })
             }
+            Envelope::Transaction => Request::new(
+                Caller::Node,
+                v1::Transact { shard: 1, operations, request_id, ..Default::default() },
+            ),
             Envelope::Part => {
                 let mut batch = v1::Batch::default();
                 batch.push_part(operations).request_id = request_id;
@@ -375,13 +376,7 @@ impl Case {
     }
 
     fn register(&self, leader: &Leader) -> Vec<Registration> {
-        let request = leader
-            .shard
-            .context
-            .replicas
-            .validate(&self.request, TIMEOUT)
-            .unwrap()
-            .unwrap();
+        let request = leader.shard.context.replicas.validate(&self.request, TIMEOUT).unwrap().unwrap();
         leader.shard.replica(|replica| leader.stages.deduplicator.register_request(replica, &request))
     }
 

@@ -6749,9 +6749,8 @@ pub struct NumberedStep {
     /// Chosen by the sending core, and not reused after its restart.
     #[prost(fixed64, tag = "1")]
     pub number: u64,
-    /// An encoded TransactionStep.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub body: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "2")]
+    pub step: ::core::option::Option<TransactionStep>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StepResponse {

@@ -16,8 +16,8 @@ use krita_proto::v1;
 use krita_proto::v1::change_queue::Change;
 use krita_proto::v1::queue_partition::Action;
 
-use crate::message::Message;
 use crate::access::{Authorizer, Caller};
+use crate::message::Message;
 use crate::operation::{KeyAccess, OperationKind};
 use crate::queue::{invalid, require_hash_tags};
 use crate::request::{Checked, Decoded, Route, ShardOperation, timeout_of};
@@ -295,9 +295,7 @@ mod tests {
             let operations = vec![v1::Operation { operation }];
             let transact = v1::Transact { shard: 1, operations, ..Default::default() };
             let request = ShardRequest::of_node(transact, &ring, Duration::ZERO);
-            authorizer
-                .authorize(&authorizer.authenticate(token).unwrap(), &mut request.unwrap())
-                .is_ok()
+            authorizer.authorize(&authorizer.authenticate(token).unwrap(), &mut request.unwrap()).is_ok()
         };
         let edits = [JobEdit::Check, JobEdit::Cancel, JobEdit::Reschedule(0)];
         assert_eq!(edits.map(|edit| may("reader", edit)), [true, false, false]);
@@ -312,12 +310,11 @@ mod tests {
             let operations = vec![v1::Operation { operation: Some(v1::operation::Operation::Send(send)) }];
             let transact = v1::Transact { shard: 1, operations, ..Default::default() };
             let request = ShardRequest::of_node(transact, &ring, Duration::ZERO);
-            authorizer
-                .authorize(&authorizer.authenticate(token).unwrap(), &mut request.unwrap())
-                .is_ok()
+            authorizer.authorize(&authorizer.authenticate(token).unwrap(), &mut request.unwrap()).is_ok()
         };
         assert!(may_send("writer", "mail") && !may_send("writer", "other") && !may_send("reader", "mail"));
-        let request = Request::new(Caller::Node, v1::ReceiveJobs { queue: "mail".into(), ..Default::default() });
+        let request =
+            Request::new(Caller::Node, v1::ReceiveJobs { queue: "mail".into(), ..Default::default() });
         let receive = LongPoll::validate(&request, Duration::ZERO).unwrap();
         for token in ["reader", "writer"] {
             assert!(

@@ -65,7 +65,8 @@ impl RangeDelete {
         request: &v1::DeleteRange,
         timeout_default: Duration,
     ) -> Result<Self, Failure> {
-        let v1::DeleteRange { ref start, ref end, ref prefix, all, keep_queues, delete_queues, .. } = *request;
+        let v1::DeleteRange { ref start, ref end, ref prefix, all, keep_queues, delete_queues, .. } =
+            *request;
         if start.is_empty() && end.is_empty() && prefix.is_empty() && !all {
             return Err(Failure::invalid(
                 "a range delete must have a prefix, a start or an end; set `all` to delete every key",
@@ -188,8 +189,7 @@ mod tests {
     }
 
     fn decode(request: &v1::DeleteRange) -> Option<RangeDelete> {
-        RangeDelete::authorize(&Authorizer::new(None, || 0), &Caller::Node, request, Duration::ZERO)
-            .ok()
+        RangeDelete::authorize(&Authorizer::new(None, || 0), &Caller::Node, request, Duration::ZERO).ok()
     }
 
     #[test]

@@ -13,9 +13,7 @@ use krita_node_machine::command::step::KeyRange;
 use krita_node_meta::Rights;
 use krita_node_meta::permissions::Permissions;
 use krita_proto::keys::prefix_end;
-use krita_proto::routing::{
-    EXCEPT_KEYS_BYTES_MAX, KEY_BYTES_MAX, SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX,
-};
+use krita_proto::routing::{EXCEPT_KEYS_BYTES_MAX, KEY_BYTES_MAX, SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX};
 use krita_proto::v1::{self, QueryOutput};
 use prost::Message as _;
 

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_machine::command::receipt::Receipt;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
+use krita_node_machine::command::receipt::Receipt;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_meta::change::ChangeRequest;
 use krita_node_meta::order::Order;
@@ -25,9 +25,9 @@ use super::{
     Action, Condition, KeyOperation, Route, Scan, Settle, ShardOperation, ShardRequest, SnapshotRequest,
     Source, Write,
 };
-use crate::message::Message;
-use crate::header::{MESSAGE_BYTES_MAX, Receipts, Request};
 use crate::access::Caller;
+use crate::header::{MESSAGE_BYTES_MAX, Receipts, Request};
+use crate::message::Message;
 use crate::request::index::{self, IndexRequest};
 use crate::request::parts::Parts;
 use crate::request::transfer::TransferRequest;
@@ -43,50 +43,62 @@ impl ShardRequest {
     }
 
     /// Validates a request, and routes it by `ring`. Returns `None` if no single shard serves its message.
-    pub fn validate(request: &Request, ring: &ShardRing, timeout_default: Duration) -> Option<Result<Self, Failure>> {
+    pub fn validate(
+        request: &Request,
+        ring: &ShardRing,
+        timeout_default: Duration,
+    ) -> Option<Result<Self, Failure>> {
         let Request { header, message } = request;
         // The leader may be of 0.4.0, and must get the same form.
-        let rewritten = if let Message::ClusterChange(change) = message { index::stored_form(change) } else { None };
+        let rewritten =
+            if let Message::ClusterChange(change) = message { index::stored_form(change) } else { None };
         let rewritten = rewritten.map(Message::ClusterChange);
         let message = rewritten.as_ref().unwrap_or(message);
         let checked = check(message, header.identity.as_deref(), ring, timeout_default)?;
         let bytes = message.encoded_len();
-        if bytes > MESSAGE_BYTES_MAX {
+        if bytes > MESSAGE_BYTES_MAX && checked.is_ok() {
             let reason = format!("a request must be at most {MESSAGE_BYTES_MAX} bytes, not {bytes}");
             return Some(Err(Failure::invalid(reason)));
         }
-        Some(checked.map(|Checked { route, operation, parts, timeout_ms, consistency, proves, is_traced }| {
-            let timeout = timeout_of(timeout_ms, timeout_default);
-            let mut request = Self {
-                shard: route.shard,
-                slice: route.slice,
-                spans_shards: route.spans_shards,
-                operation,
-                parts,
-                source: Source::of(message),
-                bytes,
-                identity: header.identity.clone(),
-                trace: header.trace.clone(),
-                forwarded: header.forwarded,
-                fans_out: false,
-                timeout: header.limit.map_or(timeout, |limit| limit.min(timeout)),
-                consistency: match consistency {
-                    v1::Consistency::PerKey => v1::Consistency::Linearizable,
-                    other => other,
-                },
-                proves,
-                is_traced,
-                has_span: false,
-                tenant: Tenant::default(),
-            };
-            request.set_tenant(header.tenant);
-            request
-        }))
+        Some(checked.map(
+            |Checked { route, operation, parts, timeout_ms, consistency, proves, is_traced }| {
+                let timeout = timeout_of(timeout_ms, timeout_default);
+                let mut request = Self {
+                    shard: route.shard,
+                    slice: route.slice,
+                    spans_shards: route.spans_shards,
+                    operation,
+                    parts,
+                    source: Source::of(message),
+                    bytes,
+                    identity: header.identity.clone(),
+                    trace: header.trace.clone(),
+                    forwarded: header.forwarded,
+                    fans_out: false,
+                    timeout: header.limit.map_or(timeout, |limit| limit.min(timeout)),
+                    consistency: match consistency {
+                        v1::Consistency::PerKey => v1::Consistency::Linearizable,
+                        other => other,
+                    },
+                    proves,
+                    is_traced,
+                    has_span: false,
+                    tenant: Tenant::default(),
+                };
+                request.set_tenant(header.tenant);
+                request
+            },
+        ))
     }
 
     /// Validates a request of the node itself, which must be for one shard.
-    pub fn of_node(message: impl Into<Message>, ring: &ShardRing, timeout_default: Duration) -> Result<Self, Failure> {
-        Self::validate(&Request::new(Caller::Node, message), ring, timeout_default).expect("it is a request to one shard")
+    pub fn of_node(
+        message: impl Into<Message>,
+        ring: &ShardRing,
+        timeout_default: Duration,
+    ) -> Result<Self, Failure> {
+        Self::validate(&Request::new(Caller::Node, message), ring, timeout_default)
+            .expect("it is a request to one shard")
     }
 }
 
@@ -116,18 +128,24 @@ pub(super) fn check(
         Message::Scan(scan) => check_scan(scan, ring),
         Message::Transact(transact) => transaction::check(v1::Transact::clone(transact), identity, ring),
         Message::TransactionStep(step) => transaction::step_from_wire(v1::TransactionStep::clone(step))
-            .and_then(|request| to_shard(step.shard, ShardOperation::Step(Box::new(request)), step.timeout_ms)),
+            .and_then(|request| {
+                to_shard(step.shard, ShardOperation::Step(Box::new(request)), step.timeout_ms)
+            }),
         Message::Settle(settle) => check_settle(settle, receipt.copied(), ring),
         Message::Moment(snapshot) => check_snapshot(snapshot, ring),
-        Message::Wait(_) | Message::Acquire(_) => long_poll::check_round(message, receipt.copied(), ring, timeout_default),
+        Message::Wait(_) | Message::Acquire(_) => {
+            long_poll::check_round(message, receipt.copied(), ring, timeout_default)
+        }
         Message::QueuePartition(request) => crate::queue::request::check_for_partition(request.clone(), ring),
         Message::BackupStep(step) => super::backup::check(v1::BackupStep::clone(step), ring),
         Message::ClaimStep(step) => super::claims::check(step),
         Message::Verify(verify) => to_shard(verify.shard, ShardOperation::Verify, verify.timeout_ms),
         Message::QuotaUsage(usage) => to_shard(usage.shard, ShardOperation::QuotaUsage, usage.timeout_ms),
-        Message::IndexProgress(progress) => {
-            to_shard(progress.shard, ShardOperation::Index(Box::new(IndexRequest::Progress)), progress.timeout_ms)
-        }
+        Message::IndexProgress(progress) => to_shard(
+            progress.shard,
+            ShardOperation::Index(Box::new(IndexRequest::Progress)),
+            progress.timeout_ms,
+        ),
         Message::VerifyIndex(verify) => check_range(&verify.start, &[]).and_then(|()| {
             let request = IndexRequest::Verify { name: verify.name.clone(), start: verify.start.clone() };
             to_shard(verify.shard, ShardOperation::Index(Box::new(request)), verify.timeout_ms)
@@ -140,8 +158,11 @@ pub(super) fn check(
         Message::ClusterRead(read) => {
             Ok(Checked::new(Route::META, ShardOperation::MetaRead { read: read.clone() }, read.timeout_ms))
         }
-        Message::ClusterChange(change) => ChangeRequest::from_wire(v1::ClusterChange::clone(change))
-            .map(|request| Checked::new(Route::META, ShardOperation::MetaChange(Box::new(request)), change.timeout_ms)),
+        Message::ClusterChange(change) => {
+            ChangeRequest::from_wire(v1::ClusterChange::clone(change)).map(|request| {
+                Checked::new(Route::META, ShardOperation::MetaChange(Box::new(request)), change.timeout_ms)
+            })
+        }
         _ => return None,
     })
 }
@@ -448,7 +469,11 @@ fn check_order(order: &v1::ShardOrder) -> Decoded {
     Ok(Checked::new(Route::to_group(ShardNumber(order.shard)), operation, order.timeout_ms))
 }
 
-fn single(operation: KeyOperation, request_id: Option<v1::RequestId>, receipt: Option<&Receipt>) -> ShardOperation {
+fn single(
+    operation: KeyOperation,
+    request_id: Option<v1::RequestId>,
+    receipt: Option<&Receipt>,
+) -> ShardOperation {
     let (request_id, receipt) = (request_id.unwrap_or_default(), receipt.copied().map(Box::new));
     ShardOperation::Write(Write {
         operations: vec![operation],

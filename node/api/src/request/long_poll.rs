@@ -18,8 +18,8 @@ use krita_proto::routing::{KEY_BYTES_MAX, TIMEOUT_MS_MAX, WAIT_MS_MAX};
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 
-use crate::message::Message;
 use crate::header::Request;
+use crate::message::Message;
 use crate::metrics::{CoreMetrics, Limit};
 use crate::operation::{KeyAccess, OperationKind};
 use crate::queue::request::check_receive;
@@ -72,22 +72,27 @@ impl LongPoll {
         let (kind, bytes) = (message.kind(), message.encoded_len());
         let bytes_max = BODY_BYTES_MAX + if kind == FrameKind::Watch { FILTER_BYTES_MAX } else { 0 };
         if bytes > bytes_max {
-            return Err(Failure::invalid(format!("a {kind} request must be at most {bytes_max} bytes, not {bytes}")));
+            return Err(Failure::invalid(format!(
+                "a {kind} request must be at most {bytes_max} bytes, not {bytes}"
+            )));
         }
         let copy = Bytes::copy_from_slice;
         let mut poll = match message {
             Message::Wait(wait) => Self::Wait(v1::Wait { key: copy(&wait.key), ..**wait }),
-            Message::Acquire(acquire) => {
-                Self::Acquire(v1::Acquire { key: copy(&acquire.key), value: copy(&acquire.value), ..**acquire }, receipt)
-            }
+            Message::Acquire(acquire) => Self::Acquire(
+                v1::Acquire { key: copy(&acquire.key), value: copy(&acquire.value), ..**acquire },
+                receipt,
+            ),
             Message::Watch(watch) => {
                 // The records are those of every token, so the watcher must be allowed to read all keys.
                 let is_archiver = watch.start.is_empty() && watch.end.is_empty() && watch.idempotency_records;
-                let watch = v1::Watch { start: copy(&watch.start), end: copy(&watch.end), ..v1::Watch::clone(watch) };
+                let watch =
+                    v1::Watch { start: copy(&watch.start), end: copy(&watch.end), ..v1::Watch::clone(watch) };
                 Self::Watch(watch, if is_archiver { Receipts::Deliver } else { Receipts::Omit })
             }
             Message::ReceiveJobs(receive) => {
-                let (receive, prefix) = check_receive(v1::ReceiveJobs { queue: copy(&receive.queue), ..**receive })?;
+                let (receive, prefix) =
+                    check_receive(v1::ReceiveJobs { queue: copy(&receive.queue), ..**receive })?;
                 Self::Receive(receive, prefix)
             }
             _ => return Err(Failure::invalid(format!("{kind} is not a long poll"))),

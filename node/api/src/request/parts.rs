@@ -20,10 +20,7 @@ pub struct Parts {
 
 impl Parts {
     /// Validates the parts of a batch. `receipt` is that of the request.
-    pub(super) fn of(
-        batch: &v1::Batch,
-        receipt: Option<&Receipt>,
-    ) -> Result<Option<Box<Self>>, Failure> {
+    pub(super) fn of(batch: &v1::Batch, receipt: Option<&Receipt>) -> Result<Option<Box<Self>>, Failure> {
         if batch.parts.is_empty() {
             return Ok(None);
         }

@@ -33,7 +33,9 @@ impl ShardRequest {
             (Some(message), _) => message.kind(),
             (None, ShardOperation::Get { .. }) => FrameKind::Get,
             (None, ShardOperation::Scan(_)) => FrameKind::Scan,
-            (None, ShardOperation::Write(write)) if write.operations[0].action.value().is_some() => FrameKind::Put,
+            (None, ShardOperation::Write(write)) if write.operations[0].action.value().is_some() => {
+                FrameKind::Put
+            }
             (None, _) => FrameKind::Delete,
         }
     }
@@ -79,7 +81,9 @@ impl ShardRequest {
     fn derive_message(&self) -> Message {
         let trace = self.is_traced;
         let write = match &self.operation {
-            ShardOperation::Get { key } => return v1::Get { key: key.clone(), trace, ..Default::default() }.into(),
+            ShardOperation::Get { key } => {
+                return v1::Get { key: key.clone(), trace, ..Default::default() }.into();
+            }
             ShardOperation::Write(write) => write,
             _ => unreachable!("a request for a replica of its own core is never forwarded"),
         };
@@ -87,7 +91,9 @@ impl ShardRequest {
         let (key, condition) = (operation.key.clone(), operation.condition.as_ref().map(Condition::to_wire));
         let request_id = Some(write.request_id).filter(|id| *id != v1::RequestId::default());
         match &operation.action {
-            Action::Put(value) => v1::Put { key, value: value.clone(), condition, request_id, timeout_ms: 0, trace }.into(),
+            Action::Put(value) => {
+                v1::Put { key, value: value.clone(), condition, request_id, timeout_ms: 0, trace }.into()
+            }
             Action::Delete => v1::Delete { key, condition, request_id, timeout_ms: 0, trace }.into(),
             _ => unreachable!("any other write keeps its message"),
         }
@@ -122,8 +128,10 @@ mod tests {
             Wire::IfVersionNotIn(list(&[1, 2])),
         ] {
             let (condition, request_id) = (Some(v1::Condition { condition: Some(condition) }), Some(id));
-            let delete = v1::Delete { key: key.clone(), condition: condition.clone(), request_id, timeout_ms, trace };
-            let put = v1::Put { key: key.clone(), value: "b".into(), condition, request_id, timeout_ms, trace };
+            let delete =
+                v1::Delete { key: key.clone(), condition: condition.clone(), request_id, timeout_ms, trace };
+            let put =
+                v1::Put { key: key.clone(), value: "b".into(), condition, request_id, timeout_ms, trace };
             messages.extend([Message::from(delete), put.into()]);
         }
         for message in messages {
@@ -139,7 +147,10 @@ mod tests {
         for (limit_ms, timeout_ms) in [(3_000, 2_000), (700, 700), (0, 1)] {
             request.header.limit = Some(Duration::from_millis(limit_ms));
             let valid = ShardRequest::validate(&request, &ShardRing::plain(1), Duration::ZERO);
-            assert_eq!(valid.unwrap().unwrap().encode(), v1::Put { timeout_ms, ..put.clone() }.encode_to_vec());
+            assert_eq!(
+                valid.unwrap().unwrap().encode(),
+                v1::Put { timeout_ms, ..put.clone() }.encode_to_vec()
+            );
         }
     }
 
@@ -152,7 +163,8 @@ mod tests {
             let delete = v1::OperationDelete { key: number.to_string().into(), condition };
             v1::Operation { operation: Some(v1::operation::Operation::Delete(delete)) }
         };
-        let batch = v1::Batch { shard: 1, operations: (0..count).map(delete).collect(), ..Default::default() };
+        let batch =
+            v1::Batch { shard: 1, operations: (0..count).map(delete).collect(), ..Default::default() };
         let failure = ShardRequest::of_node(batch, &ShardRing::plain(1), Duration::ZERO).unwrap_err();
         assert!(failure.message.starts_with("a request must be at most"), "{failure:?}");
     }

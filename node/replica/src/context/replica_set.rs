@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_node_api::header::Request;
 use krita_node_api::request::ShardRequest;
@@ -17,7 +16,6 @@ use krita_node_api::topology::replica_registry::ReplicaRegistry;
 use krita_node_base::by_shard::ByShard;
 use krita_node_base::failure::Failure;
 use krita_node_meta::identity::NodeUuid;
-use krita_proto::frame::FrameKind;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
@@ -289,7 +287,11 @@ impl ReplicaSet {
 
     /// Calls [`ShardRequest::validate`] with this core's ring. Fails if the core does not serve.
     #[inline]
-    pub fn validate(&self, request: &Request, timeout_default: Duration) -> Option<Result<ShardRequest, Failure>> {
+    pub fn validate(
+        &self,
+        request: &Request,
+        timeout_default: Duration,
+    ) -> Option<Result<ShardRequest, Failure>> {
         match self.serving().as_ref() {
             Some(serving) => ShardRequest::validate(request, serving.cluster.ring(), timeout_default),
             None => ShardRequest::has_kind(request.message.kind()).then(|| Err(self.not_serving())),

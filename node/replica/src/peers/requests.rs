@@ -57,7 +57,9 @@ impl Peers {
         let deadline = self.runtime.now() + limit;
         let response = match relay_to {
             None => link.connection.request(request, deadline).await,
-            Some(core) => link.connection.request_encoded::<Q>(&encode_for_core(core, request), deadline).await,
+            Some(core) => {
+                link.connection.request_encoded::<Q>(&encode_for_core(core, request), deadline).await
+            }
         };
         self.versions().observe(link.connection.reported_version());
         response
@@ -199,7 +201,10 @@ mod tests {
     #[test]
     fn relayed_request_has_the_released_encoding() {
         let request = v1::FetchValue { shard: 7, ..Default::default() };
-        assert_eq!(encode_for_core(300, &request), [&b"\x95\x3f\x2c\x01\0\0"[..], &request.encode_to_vec()[..]].concat());
+        assert_eq!(
+            encode_for_core(300, &request),
+            [&b"\x95\x3f\x2c\x01\0\0"[..], &request.encode_to_vec()[..]].concat()
+        );
     }
 
     #[test]

@@ -6,7 +6,6 @@
 use std::cell::Cell;
 
 use futures_channel::oneshot;
-use krita_proto::v1::IdempotencyClaim;
 use krita_engine::Store;
 use krita_node_api::request::{Action, ClientRequest, Condition, Identity, KeyOperation, Write, request_id};
 use krita_node_api::responder::Responder;
@@ -21,6 +20,7 @@ use krita_node_machine::{Outcome, command};
 use krita_node_meta as meta;
 use krita_node_meta::replicated::entry_of;
 use krita_proto::feature::Feature;
+use krita_proto::v1::IdempotencyClaim;
 use krita_raft::{Index, ProposeError, Term};
 use krita_runtime::Instant;
 

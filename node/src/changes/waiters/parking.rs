@@ -212,8 +212,7 @@ impl<H: Host> Parking<H> {
         if !waiter.responder.is_wanted() {
             return Err(abandoned());
         }
-        let request =
-            local_request(waiter.shard, ShardOperation::Write(write), waiter.timeout);
+        let request = local_request(waiter.shard, ShardOperation::Write(write), waiter.timeout);
         drop(registration);
         let v1::WriteReply { version, served_by, .. } =
             Exchange::begin(&self.host, request, &waiter.responder, None).response().await?;
@@ -262,11 +261,7 @@ impl<H: Host> Parking<H> {
 }
 
 /// A request for this core's replica. It is never forwarded, so it needs no message.
-fn local_request(
-    shard: ShardNumber,
-    operation: ShardOperation,
-    timeout: Duration,
-) -> ShardRequest {
+fn local_request(shard: ShardNumber, operation: ShardOperation, timeout: Duration) -> ShardRequest {
     ShardRequest {
         shard,
         slice: SliceNumber::NONE,

@@ -5,9 +5,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use krita_node_api::message::Message;
-use krita_node_api::header::Request;
 use krita_node_api::access::Caller;
+use krita_node_api::header::Request;
+use krita_node_api::message::Message;
 use krita_node_api::request::ShardRequest;
 use krita_node_api::request::long_poll::{LONG_POLL_LIMITS, reject, to_milliseconds};
 use krita_node_api::responder::Responder;
@@ -162,7 +162,11 @@ impl<H: Host> Relay<H> {
         }
     }
 
-    async fn attempt<M: RequestMessage + Into<Message>>(&self, poll: &Poll, message: M) -> Result<M::Reply, Failure> {
+    async fn attempt<M: RequestMessage + Into<Message>>(
+        &self,
+        poll: &Poll,
+        message: M,
+    ) -> Result<M::Reply, Failure> {
         if !poll.client.is_wanted() {
             return Err(abandoned());
         }

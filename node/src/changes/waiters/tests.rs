@@ -4,9 +4,9 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use krita_node_api::header::Request;
 use krita_engine::Change;
 use krita_node_api::access::testing::shard_request;
+use krita_node_api::header::Request;
 use krita_node_api::request::{ShardOperation, Write};
 use krita_node_base::tenant::Tenant;
 use krita_node_replica::replica::subscriptions::Subscriptions;

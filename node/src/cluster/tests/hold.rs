@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use krita_node_api::message::Message;
-use krita_node_api::header::Request;
 use krita_node_api::access::Caller;
+use krita_node_api::header::Request;
+use krita_node_api::message::Message;
 use krita_node_api::request::ShardRequest;
 use krita_node_meta::testing::raise_feature;
 use krita_node_meta::{META_SHARD, MetaState, ShardNumber};

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_node_api::message::Message;
 use krita_engine::ShardId;
+use krita_node_api::message::Message;
 use krita_node_api::request::{
     Action, ClientRequest, Condition, KeyOperation, ShardOperation, ShardRequest, Write,
 };
@@ -147,7 +147,8 @@ pub(crate) fn at_version(version: u64, operation: KeyOperation) -> KeyOperation 
 }
 
 pub(crate) fn decode<M: Clone + Into<Message>>(request: &M) -> Result<ShardOperation, Failure> {
-    ShardRequest::of_node(request.clone(), &ShardRing::plain(SHARD.0), TIMEOUT).map(|request| request.operation)
+    ShardRequest::of_node(request.clone(), &ShardRing::plain(SHARD.0), TIMEOUT)
+        .map(|request| request.operation)
 }
 
 fn keys_of(page: &v1::ScanReply) -> Vec<&str> {

@@ -231,8 +231,7 @@ fn token_with_a_part_of_the_prefix_learns_nothing_about_other_keys() {
                 break;
             }
             query.cursor = page.cursor;
-            let next =
-                ClientQuery::authorize(&fixture.authorizer, &caller, &query, TIMEOUT).unwrap();
+            let next = ClientQuery::authorize(&fixture.authorizer, &caller, &query, TIMEOUT).unwrap();
             let sort_key = next.start.to_wire();
             // Among the matches without a term, a marker of one byte precedes the key.
             let key = krita_json::Term::split(&sort_key).map_or(&sort_key[1..], |(_, key)| key);

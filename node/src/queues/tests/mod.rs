@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join;
+use krita_node_api::message::Message;
 use krita_node_api::queue::layout::{Area, Layout, parse};
 use krita_node_api::queue::operations::job_lost;
 use krita_node_api::rejection::refusal_of;
@@ -124,7 +125,10 @@ impl Requests for Router {
         Ok(Arc::new(ShardRing::plain(1).with_placement(KeyPlacement::HashTag)))
     }
 
-    async fn execute<M: RequestMessage>(&self, request: M) -> Result<M::Reply, Failure> {
+    async fn execute<M: RequestMessage + Clone + Into<Message>>(
+        &self,
+        request: M,
+    ) -> Result<M::Reply, Failure> {
         self.requests.update(|count| count + 1);
         let request = ShardRequest::of_node(request, &*self.ring()?, TIMEOUT)?;
         let deadline = self.shard.context.runtime.now() + request.timeout;
@@ -218,8 +222,7 @@ fn decode(operations: Vec<Kind>) -> Transaction {
     let operations = operations.into_iter().map(|it| v1::Operation { operation: Some(it) }).collect();
     let request = v1::Transact { shard: 1, operations, ..Default::default() };
     let ring = ShardRing::plain(1).with_placement(KeyPlacement::HashTag);
-    let request =
-        ShardRequest::of_node(request, &ring, TIMEOUT).unwrap();
+    let request = ShardRequest::of_node(request, &ring, TIMEOUT).unwrap();
     let ShardOperation::Transact(transaction) = request.operation else { unreachable!() };
     *transaction
 }

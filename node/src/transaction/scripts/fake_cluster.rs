@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_node_api::access::Caller;
-use krita_node_api::header::Request;
 use krita_engine::Change;
 use krita_net::{Lane, MemoryBudget, Reservation};
+use krita_node_api::access::Caller;
+use krita_node_api::header::Request;
 use krita_node_api::metrics::CoreMetrics;
 use krita_node_api::request::transaction::ScannedRange;
 use krita_node_api::request::transaction::Transaction;
@@ -393,8 +393,7 @@ impl LocalShards for FakeHost {
 impl RequestSender for FakeHost {
     async fn send(&self, request: Request) -> Result<Bytes, Failure> {
         let cluster = self.cluster();
-        let request =
-            ShardRequest::validate(&request, &*self.ring()?, Duration::from_secs(10)).unwrap()?;
+        let request = ShardRequest::validate(&request, &*self.ring()?, Duration::from_secs(10)).unwrap()?;
         let (from, to) = (self.number, request.shard);
         let check_link = || match from != 0
             && from != to.0

@@ -127,7 +127,9 @@ impl DividedBatches {
             timeout_ms: to_milliseconds(deadline.since(self.runtime.now())).max(1),
             ..Default::default()
         };
-        router.transact(Request::new(Caller::Node, transact).with_receipt(write.receipt.as_deref().copied())).await?;
+        router
+            .transact(Request::new(Caller::Node, transact).with_receipt(write.receipt.as_deref().copied()))
+            .await?;
         let lost =
             || Failure::unknown_outcome("the batch was applied, but its results are on another node: retry");
         self.remembered(request.shard, write).await.ok().flatten().ok_or_else(lost)

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_node_api::request::long_poll::to_milliseconds;
-use krita_node_api::header::{Receipts, Request};
 use krita_node_api::access::Caller;
+use krita_node_api::header::{Receipts, Request};
+use krita_node_api::request::long_poll::to_milliseconds;
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::receipt::{CLAIMS_MAX, Receipt};
@@ -155,7 +155,8 @@ impl ClaimSender {
         if left.is_zero() {
             return Err(Failure::deadline());
         }
-        let mut request = Request::new(Caller::Node, v1::Batch { timeout_ms: to_milliseconds(left), ..Default::default() });
+        let mut request =
+            Request::new(Caller::Node, v1::Batch { timeout_ms: to_milliseconds(left), ..Default::default() });
         let claim = v1::IdempotencyClaim::Claimed;
         request.header.identity = Some(Box::new(Receipts { receipts: receipts.to_vec(), claim }));
         router.send_claims(request).await

@@ -14,7 +14,6 @@ use krita_proto::queue_keys::QueueKey;
 use krita_proto::ring::slice_of;
 use krita_proto::routing::RangeDigest;
 use krita_runtime::Runtime;
-use prost::Message as _;
 
 use super::*;
 
