@@ -16,12 +16,15 @@ use krita_proto::v1;
 use prost::Message as _;
 use prost::encoding::{DecodeContext, decode_key};
 
-use crate::access::Caller;
+use crate::access::{Caller, Guard};
 use crate::message::Message;
 use crate::request::malformed;
 
-/// The largest message that still fits a frame with the header and the timeout that a forwarding node adds.
-pub(crate) const MESSAGE_BYTES_MAX: usize = BODY_BYTES_MAX - 1024;
+/// The most that a forwarding node adds to a message: the header's fields, and the time left.
+pub const ADDED_BYTES_MAX: usize = 1024;
+
+/// The largest message that can still be forwarded in a frame.
+pub(crate) const MESSAGE_BYTES_MAX: usize = BODY_BYTES_MAX - ADDED_BYTES_MAX;
 
 // The numbers of the fields of `v1::Header` that a request can have.
 const TENANT: u32 = 1000;
@@ -41,6 +44,7 @@ pub struct Request {
 #[derive(Clone, Debug)]
 pub struct Header {
     pub caller: Caller,
+    pub guard: Guard,
     /// The token that the request counts against: the caller's, or the one that a forwarding node has named.
     pub tenant: Tenant,
     /// The transport's limit on the wait. The message's own `timeout_ms` may be shorter.
@@ -73,6 +77,7 @@ impl Header {
     pub fn new(caller: Caller) -> Self {
         let tenant = caller.tenant();
         Self {
+            guard: if matches!(caller, Caller::Node) { Guard::Off } else { Guard::Keys },
             caller,
             tenant,
             limit: None,
@@ -307,7 +312,7 @@ mod tests {
         let context = CONTEXT.with_state(&"a".repeat(STATE_BYTES_MAX));
         let message = v1::Put { timeout_ms: u32::MAX, ..Default::default() }.into();
         let body = encode(&message, Tenant::ADMIN, Some(&waived()), Some(&context));
-        assert!(FLOOR.len() + body.len() <= BODY_BYTES_MAX - MESSAGE_BYTES_MAX);
+        assert!(FLOOR.len() + body.len() <= ADDED_BYTES_MAX);
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use krita_engine::LARGE_ENTRY_BYTES;
 use krita_net::memory::UNMETERED_BYTES;
+use krita_node_api::header::ADDED_BYTES_MAX;
 use krita_node_api::queue::layout::{self, Area};
 use krita_node_api::range::position::Position;
 use krita_node_api::request::long_poll::{Round, to_milliseconds};
@@ -210,7 +211,8 @@ fn describe(replicas: &ReplicaSet, request: &ShardRequest) -> Option<Work> {
     let read = if request.consistency == v1::Consistency::Any { Kind::StaleRead } else { Kind::Read };
     let write = if request.bytes >= LARGE_ENTRY_BYTES { Kind::LargeWrite } else { Kind::Write };
     // The node's own request is a step of admitted work. A large one may also have been forwarded without its token.
-    if request.tenant == Tenant::default() && !(request.forwarded && request.bytes > UNMETERED_BYTES) {
+    let is_large = request.bytes > UNMETERED_BYTES - ADDED_BYTES_MAX;
+    if request.tenant == Tenant::default() && !(request.forwarded && is_large) {
         return None;
     }
     Some(match &request.operation {

@@ -56,7 +56,7 @@ impl ShardRequest {
         let message = rewritten.as_ref().unwrap_or(message);
         let checked = check(message, header.identity.as_deref(), ring, timeout_default)?;
         let bytes = message.encoded_len();
-        if bytes > MESSAGE_BYTES_MAX && checked.is_ok() {
+        if bytes > MESSAGE_BYTES_MAX && !header.forwarded && checked.is_ok() {
             let reason = format!("a request must be at most {MESSAGE_BYTES_MAX} bytes, not {bytes}");
             return Some(Err(Failure::invalid(reason)));
         }
