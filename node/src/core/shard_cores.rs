@@ -54,7 +54,7 @@ impl ShardCores {
         &self,
         to: Destination,
         request: Q,
-        local: fn(Box<Q>) -> NodeRequest,
+        local: impl FnOnce(Box<Q>) -> NodeRequest,
         limit: Duration,
     ) -> Result<Q::Reply, Failure> {
         let remote = self.peers.core_of_shard(to.node, to.shard).filter(|_| !self.is_local(to.node));
@@ -72,7 +72,7 @@ impl ShardCores {
         &self,
         Destination { node, shard }: Destination,
         request: Q,
-        local: fn(Box<Q>) -> NodeRequest,
+        local: impl FnOnce(Box<Q>) -> NodeRequest,
         limit: Duration,
     ) -> Result<Q::Reply, Failure> {
         if self.is_local(node) {

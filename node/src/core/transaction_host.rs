@@ -231,7 +231,7 @@ impl RangeReads for TransactionHost {
     }
 
     async fn query_here(&self, request: v1::QueryShards) -> Result<v1::QueryShardsReply, Failure> {
-        let request = NodeRequest::QueryShards(Box::new(request));
+        let request = NodeRequest::QueryShards(Box::new(request), None);
         self.router.ask_core(self.runtime.core(), request, TIMEOUT_DEFAULT).await
     }
 

@@ -187,7 +187,7 @@ impl PeerHandler for CoreBackend {
             }
             (FrameKind::QueryShards, Some(_)) => {
                 decode_then(frame, responder, |query, responder| {
-                    self.query_service.on_request(query, responder)
+                    self.query_service.on_request(query, None, responder)
                 });
             }
             (FrameKind::QueryNode, Some(_)) => {

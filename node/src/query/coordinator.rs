@@ -434,7 +434,7 @@ impl<H: Host> Page<'_, H> {
 
     fn prepared(&self) -> Prepared {
         let reads = self.candidates.iter().map(|candidate| candidate.read.clone()).collect();
-        Prepared { query: self.request.query.clone(), reads }
+        Prepared { query: self.request.query.clone(), reads, starts_at_once: true }
     }
 
     /// The response of a source that has one part.

@@ -4,7 +4,7 @@
 //! fails, the page starts again without it, and the coordinator decides where to read that shard.
 
 use std::collections::BTreeSet;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use krita_net::memory::UNMETERED_BYTES;
@@ -124,7 +124,7 @@ impl<H: Host> NodeReader<H> {
         };
         let prepared = match prepared {
             Some(prepared) => prepared,
-            None => Prepared { query: Rc::new(Query::from_wire(&for_shards)?), reads: Vec::new() },
+            None => Prepared::unplanned(Arc::new(Query::from_wire(&for_shards)?)),
         };
         let direction = prepared.query.direction;
         let after = Position::from_wire(direction, wire.after).unwrap_or(Position::Start);
@@ -170,7 +170,8 @@ impl<H: Host> NodeReader<H> {
         while let Some(round) = merge.next_round() {
             let (mut failed, is_first) = (Vec::new(), proofs.is_empty());
             // Only one round starts in this task, because further rounds must yield to other tasks.
-            let prepared = (is_first && parts.len() == request.parts.len()).then_some(&request.prepared);
+            let starts_at_once = is_first && parts.len() == request.parts.len();
+            let prepared = &Prepared { starts_at_once, ..request.prepared.clone() };
             for (source, result) in self.send(request, parts, &round, &reports, prepared).await {
                 let part = parts[source as usize - 1];
                 match result {
@@ -222,7 +223,7 @@ impl<H: Host> NodeReader<H> {
         parts: &[u32],
         round: &Round,
         reports: &Reports,
-        prepared: Option<&Prepared>,
+        prepared: &Prepared,
     ) -> Vec<(u32, Result<v1::ShardPage, Failure>)> {
         let part = |(source, after): &(u32, Position)| {
             let number = parts[*source as usize - 1] as usize;

@@ -23,13 +23,13 @@ pub(crate) trait Host: Topology {
     /// This core's service, if the destination is one of its replicas.
     fn local_service(&self, to: Destination) -> Option<Rc<QueryService>>;
 
-    /// Sends a request to the core that owns the request's first shard on the given node, which may be this node. If
-    /// that is this core, `prepared` lets the read start in the caller's task.
+    /// Sends a request to the core that owns the request's first shard on the given node, which may be this node.
+    /// Only this node uses `prepared`.
     async fn send(
         &self,
         to: Destination,
         request: v1::QueryShards,
-        prepared: Option<&Prepared>,
+        prepared: &Prepared,
         limit: Duration,
     ) -> Result<v1::QueryShardsReply, Failure>;
 
@@ -94,7 +94,7 @@ impl Reads<'_> {
         &self,
         host: &impl Host,
         parts: Vec<ShardPart>,
-        prepared: Option<&Prepared>,
+        prepared: &Prepared,
     ) -> Vec<(u32, Result<v1::ShardPage, Failure>)> {
         let routed = parts
             .into_iter()
@@ -123,7 +123,7 @@ impl Reads<'_> {
         &self,
         host: &impl Host,
         Batch { node, positions: parts }: Batch<ShardPart>,
-        prepared: Option<&Prepared>,
+        prepared: &Prepared,
     ) -> Vec<(u32, Result<v1::ShardPage, Failure>)> {
         let (sources, positions): (Vec<_>, Vec<_>) =
             parts.into_iter().map(|part| (part.source, part.position)).unzip();

@@ -3,6 +3,7 @@
 
 use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -68,18 +69,26 @@ pub(crate) struct QueryService {
     peer_requests: PeerRequests,
 }
 
-/// What the shard's own core has already parsed and planned. The query in its request then needs only
+/// What this node has already parsed and planned. The query in its request then needs only
 /// the consistency, `prove`, the timeout and the snapshot.
 #[derive(Clone)]
 pub(crate) struct Prepared {
-    pub(super) query: Rc<Query>,
+    pub(crate) query: Arc<Query>,
     /// How the query reads each index, for [`Spelling::Any`].
     pub(super) reads: Vec<Rc<IndexRead>>,
+    /// Whether a read of the caller's own core starts in the caller's task.
+    pub(super) starts_at_once: bool,
+}
+
+impl Prepared {
+    pub(super) fn unplanned(query: Arc<Query>) -> Self {
+        Self { query, reads: Vec::new(), starts_at_once: false }
+    }
 }
 
 /// A validated request, without its shards.
 struct Request {
-    query: Rc<Query>,
+    query: Arc<Query>,
     /// It replaces that of `query`, which may be the client's.
     consistency: v1::Consistency,
     /// Whether each part needs a proof. A snapshot, a stale read and a transaction's check have none.
@@ -138,28 +147,33 @@ impl QueryService {
     }
 
     /// Starts a task that answers the request.
-    pub(crate) fn on_request(self: &Rc<Self>, wire: v1::QueryShards, responder: Responder) {
+    pub(crate) fn on_request(
+        self: &Rc<Self>,
+        wire: v1::QueryShards,
+        parsed: Option<Arc<Query>>,
+        responder: Responder,
+    ) {
         let share = match self.peer_requests.admit() {
             Ok(share) => share,
             Err(failure) => return responder.fail(&failure),
         };
         let service = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "query-shards", async move {
-            let reply = service.serve(&wire, None, responder.interest()).await;
+            let reply = service.serve(&wire, parsed.map(Prepared::unplanned), responder.interest()).await;
             drop(share);
             responder.result(reply);
         });
     }
 
-    /// Answers a request from this core within `limit`, without encoding the items. The first slice of a prepared
-    /// request runs in the caller's task, so the caller must not repeat such requests without yielding.
+    /// Answers a request from this core within `limit`, without encoding the items. A caller must not repeat
+    /// requests that start at once without yielding.
     pub(crate) async fn serve_local(
         self: &Rc<Self>,
         wire: v1::QueryShards,
         prepared: Option<Prepared>,
         limit: Duration,
     ) -> Result<v1::QueryShardsReply, Failure> {
-        let starts_at_once = prepared.is_some();
+        let starts_at_once = prepared.as_ref().is_some_and(|prepared| prepared.starts_at_once);
         let (interest, _waiting) = Interest::scoped();
         let service = self.clone();
         let mut read = async move { service.serve(&wire, prepared, interest).await }.boxed_local();
@@ -202,8 +216,8 @@ impl QueryService {
             )));
         };
         let (query, prepared_reads) = match prepared {
-            Some(Prepared { query, reads }) => (query, reads),
-            None => (Rc::new(Query::from_wire(asked)?), Vec::new()),
+            Some(Prepared { query, reads, .. }) => (query, reads),
+            None => (Arc::new(Query::from_wire(asked)?), Vec::new()),
         };
         let timeout = Duration::from_millis(asked.timeout_ms.min(TIMEOUT_MS_MAX).into());
         let plan = wire.plan.clone().unwrap_or_else(|| v1::QueryPlan {

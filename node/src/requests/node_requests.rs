@@ -141,7 +141,7 @@ fn serve(core: &Rc<Core>, request: NodeRequest, responder: Responder) {
         }
         NodeRequest::CoreStatus { shards } => responder.message(&cluster.status.core_status(shards)),
         NodeRequest::ReadHistory(read) => core.history.service.on_request(*read, responder),
-        NodeRequest::QueryShards(query) => core.query_service.on_request(*query, responder),
+        NodeRequest::QueryShards(query, parsed) => core.query_service.on_request(*query, parsed, responder),
         NodeRequest::CutShards(cut) => core.cut_service.on_request(*cut, responder),
         NodeRequest::CoreLeaders => responder.message(&cluster.status.core_leaders()),
         NodeRequest::CoreMetrics { shards } => {

@@ -90,12 +90,15 @@ impl Host for ShardCores {
         &self,
         to: Destination,
         request: v1::QueryShards,
-        prepared: Option<&Prepared>,
+        prepared: &Prepared,
         limit: Duration,
     ) -> Result<v1::QueryShardsReply, Failure> {
         match self.local_service(to) {
-            Some(service) => service.serve_local(request, prepared.cloned(), limit).await,
-            None => Box::pin(self.request(to, request, NodeRequest::QueryShards, limit)).await,
+            Some(service) => service.serve_local(request, Some(prepared.clone()), limit).await,
+            None => {
+                let local = |request| NodeRequest::QueryShards(request, Some(prepared.query.clone()));
+                Box::pin(self.request(to, request, local, limit)).await
+            }
         }
     }
 

@@ -15,6 +15,7 @@ use krita_proto::v1;
 use krita_runtime::{CoreId, Handoff};
 
 use crate::metrics::last_samples::LastSamples;
+use crate::range::query::Query;
 use crate::request::ShardRequest;
 use crate::topology::cluster::Cluster;
 use crate::topology::peer_summary::PeerSummary;
@@ -203,8 +204,8 @@ pub enum NodeRequest {
     CoreLeaders,
     /// Reads the history of shards that one core leads.
     ReadHistory(Box<v1::ReadHistory>),
-    /// Reads a part of a query from the shards of one core.
-    QueryShards(Box<v1::QueryShards>),
+    /// Reads a part of a query from the shards of one core. The sender may have parsed the query.
+    QueryShards(Box<v1::QueryShards>, Option<Arc<Query>>),
     /// Executes one round of a snapshot's cut on the shards of one core.
     CutShards(Box<v1::CutShards>),
 }

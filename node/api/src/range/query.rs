@@ -1,7 +1,8 @@
-//! Validates a query on each core that receives it. The core with the client's connection also authorizes the query,
-//! and decodes its cursor.
+//! Validates a query once on each node that receives it. The core with the client's connection also authorizes the
+//! query, and decodes its cursor.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,7 +32,7 @@ const SHARD_ITEMS_DEFAULT_MAX: usize = 512;
 /// An authorized request for one page of a query.
 #[derive(Clone)]
 pub struct ClientQuery {
-    pub query: Rc<Query>,
+    pub query: Arc<Query>,
     cursor: CursorCodec,
     /// The terms by which the previous page was sorted, if the next one must use the same.
     pub(super) cursor_terms: Option<TermKind>,
@@ -60,7 +61,7 @@ pub struct ClientQuery {
 }
 
 /// The parts of a query that are the same for every page.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Query {
     /// The key range, which may be empty.
     pub range: KeyRange,
@@ -188,7 +189,7 @@ impl ClientQuery {
             timeout: timeout_of(wire.timeout_ms, timeout_default),
             index_use,
             permissions: authorizer.permissions(caller)?,
-            query: Rc::new(query),
+            query: Arc::new(query),
         };
         if let Some(snapshot) = wire.snapshot.clone().or(in_cursor.filter(|_| request.needs_one_instant())) {
             request.set_snapshot(snapshot);

@@ -323,7 +323,7 @@ impl Host for Rc<Network> {
         &self,
         to: Destination,
         request: v1::QueryShards,
-        _: Option<&Prepared>,
+        prepared: &Prepared,
         _: Duration,
     ) -> Result<v1::QueryShardsReply, Failure> {
         self.runtime.sleep(self.latency.get()).await;
@@ -333,7 +333,8 @@ impl Host for Rc<Network> {
             return Err(Failure::unavailable("cannot reach the node"));
         }
         let (sender, reply) = oneshot::channel();
-        self.service.on_request(request, Responder::new(Rc::new(Sink(Cell::new(Some(sender)))), 0, false));
+        let responder = Responder::new(Rc::new(Sink(Cell::new(Some(sender)))), 0, false);
+        self.service.on_request(request, Some(prepared.query.clone()), responder);
         Ok(v1::QueryShardsReply::decode(reply.await.expect("the service answers")).expect("a valid message"))
     }
 

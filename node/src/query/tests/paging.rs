@@ -1,5 +1,6 @@
 //! Validation, cursors, and the bounds on the work and the size of a page.
 
+use krita_node_api::range::query::Query;
 use krita_proto::routing::PAGE_BYTES_MAX;
 
 use super::*;
@@ -120,6 +121,7 @@ fn shard_omits_a_value_larger_than_its_share_of_the_page() {
     run(async |fixture| {
         fixture.write(1, [put("d/1", "1"), put("d/2", "1".repeat(600)), put("d/3", "1")]).await;
         for query in [all(), filtered("not exists a")] {
+            let prepared = Prepared::unplanned(Query::from_wire(&query).unwrap().into());
             let request = v1::QueryShards {
                 query: Some(v1::Query { timeout_ms: 1_000, ..query }),
                 positions: vec![v1::QueryPosition { shard: 1, ..Default::default() }],
@@ -130,7 +132,7 @@ fn shard_omits_a_value_larger_than_its_share_of_the_page() {
             };
             let reply = fixture
                 .network
-                .send(Destination { node: 1, shard: ShardNumber(1) }, request, None, SECOND)
+                .send(Destination { node: 1, shard: ShardNumber(1) }, request, &prepared, SECOND)
                 .await;
             let part = reply.unwrap().shards.remove(0);
             let items: Vec<_> = part.items.iter().map(|item| (item.value.len(), item.omitted)).collect();
