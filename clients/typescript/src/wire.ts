@@ -272,7 +272,6 @@ export interface components {
             read_only?: boolean;
             restored_from?: string;
             shards: number;
-            slices: number;
         };
         ClusterEvent: {
             at_ms: number;

@@ -18,7 +18,6 @@ import {
   range,
   rejection,
   run,
-  scaled,
   startNode,
   until,
   wireError,
@@ -50,33 +49,32 @@ test('a shared batch that is repeated does not overwrite later writes', async ()
   assert.equal((await db.get('shared/0')).text(), 'later');
 });
 
-test('resolve reports an unknown outcome, and blocks a late copy', () =>
-  scaled(async (scale) => {
-    for (const arrives of [true, false]) {
-      const late = [];
-      const flaky = intercepted(node, (_, init, send) => {
-        if (!isWrite(init) || isCancel(init)) return send();
-        // Without its deadline, only the record can stop a late copy.
-        const headers = Object.entries(init.headers).filter(([name]) => name !== 'krita-attempt-deadline');
-        late.push((changes) => send({ ...changes, headers: Object.fromEntries(headers) }));
-        return arrives ? loseResponse(send) : Promise.reject(new Error('the request was delayed'));
-      });
-      await flaky.connect();
-      const [key, options] = [`unknown/${scale}/${arrives}`, { timeout: scale }];
-      const calls = [flaky.add(key, 1, options), flaky.transact((t) => t.add(`${key}/t`), options)];
-      for (const error of await Promise.all(calls.map((call) => rejection(call, krita.OutcomeUnknown)))) {
-        assert.ok(!(error instanceof krita.NotApplied));
-        assert.equal(await flaky.resolve(error), arrives);
-        await rejection(db.resolve(error), krita.RequestError);
-      }
-      for (const send of late) await (await send({ signal: undefined })).arrayBuffer();
-      const expected = arrives ? '1' : undefined;
-      assert.deepEqual(
-        (await db.getMany([key, `${key}/t`])).map((entry) => entry?.text()),
-        [expected, expected],
-      );
+test('resolve reports an unknown outcome, and blocks a late copy', async () => {
+  for (const arrives of [true, false]) {
+    const late = [];
+    const flaky = intercepted(node, (_, init, send) => {
+      if (!isWrite(init) || isCancel(init)) return send();
+      // Without its deadline, only the record can stop a late copy.
+      const headers = Object.entries(init.headers).filter(([name]) => name !== 'krita-attempt-deadline');
+      late.push((changes) => send({ ...changes, headers: Object.fromEntries(headers) }));
+      return arrives ? loseResponse(send) : Promise.reject(new Error('the request was delayed'));
+    });
+    await flaky.connect();
+    const [key, options] = [`unknown/${arrives}`, { timeout: 1 }];
+    const calls = [flaky.add(key, 1, options), flaky.transact((t) => t.add(`${key}/t`), options)];
+    for (const error of await Promise.all(calls.map((call) => rejection(call, krita.OutcomeUnknown)))) {
+      assert.ok(!(error instanceof krita.NotApplied));
+      assert.equal(await flaky.resolve(error), arrives);
+      await rejection(db.resolve(error), krita.RequestError);
     }
-  }));
+    for (const send of late) await (await send({ signal: undefined })).arrayBuffer();
+    const expected = arrives ? '1' : undefined;
+    assert.deepEqual(
+      (await db.getMany([key, `${key}/t`])).map((entry) => entry?.text()),
+      [expected, expected],
+    );
+  }
+});
 
 test('a loop fails when its snapshot ends, and a call with one result starts again', async () => {
   const keys = range(3).map((index) => `ending/${index}`);
@@ -137,10 +135,7 @@ test('another cluster that takes over the address gets neither a retry nor a lat
       headers: { ...init.headers, authorization: headers.authorization },
     });
   });
-  // On a busy machine, the timeout can pass before the write is sent.
-  const add = () => rejection(client.add('switched', 1, { timeout: 1 }), krita.KritaError);
-  const error = await until(() => add().then((error) => isSwitched && error));
-  assert.ok(error instanceof krita.OutcomeUnknown, error);
+  await rejection(client.add('switched', 1, { timeout: 2 }), krita.OutcomeUnknown);
   await rejection(client.add('switched', 10, { timeout: 1 }), krita.UnavailableError);
   assert.equal(await intercepted(standby, (_, __, send) => send()).get('switched'), undefined);
 });
@@ -276,8 +271,8 @@ test('a shared write is resolved on a slice that a shard boundary divides', asyn
   const { results } = await rest('POST', '/v1/batch', { operations: candidates.map((key) => ({ get: { key } })) });
   const keys = candidates.filter((_, index) => results[index].shard === 1);
   await rest('PUT', '/v1/cluster/settings/balance_cores?yes=true', { value: 1 });
-  const { slices } = await rest('GET', '/v1/cluster');
-  const job = await db.admin.splitShard(1, { position: 2n ** 63n / BigInt(slices) });
+  // The node has four slices, and shard 1 owns the first.
+  const job = await db.admin.splitShard(1, { position: 2n ** 61n });
   await until(async () => (await rest('GET', `/v1/jobs/${job}`)).state === 'done');
 
   const controller = new AbortController();
@@ -301,31 +296,29 @@ test('shared puts succeed on a link that is slower than their first attempt', LO
   await Promise.all([slow.put('far/a', ''), slow.put('far/b', '')]);
 });
 
-test('a response that arrives while the process is paused is used', () =>
-  scaled(async (scale) => {
-    const client = intercepted(node, async (_, init, send) => {
-      const response = await send();
-      if (isWrite(init)) {
-        Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1050 * scale);
-        await sleep(1);
-      }
-      return response;
-    });
-    await client.connect();
-    assert.equal(await client.add(`paused/${scale}`, 1, { timeout: 0.5 * scale }), 1n);
-  }));
+test('a response that arrives while the process is paused is used', async () => {
+  const client = intercepted(node, async (_, init, send) => {
+    const response = await send();
+    if (isWrite(init)) {
+      Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1050);
+      await sleep(1);
+    }
+    return response;
+  });
+  await client.connect();
+  assert.equal(await client.add('paused', 1, { timeout: 0.5 }), 1n);
+});
 
-test('putMany stops sending in an outage', () =>
-  scaled(async (scale) => {
-    const [down, sent] = [{ error: wireError('UNAVAILABLE', { message: 'no leader' }) }, new Set()];
-    const client = intercepted(node, (_, init, send) =>
-      isWrite(init) ? (sent.add(init.body), Response.json(down, { status: 503 })) : send(),
-    );
-    await client.connect();
-    const pairs = range(9000).map((index) => [`outage/${index}`, '']);
-    const { results } = await rejection(client.putMany(pairs, { timeout: 0.1 * scale }), krita.ManyFailed);
-    assert.deepEqual([sent.size, results.filter((error) => error.retryable).length], [4, 9000]);
-  }));
+test('putMany stops sending in an outage', async () => {
+  const [down, sent] = [{ error: wireError('UNAVAILABLE', { message: 'no leader' }) }, new Set()];
+  const client = intercepted(node, (_, init, send) =>
+    isWrite(init) ? (sent.add(init.body), Response.json(down, { status: 503 })) : send(),
+  );
+  await client.connect();
+  const pairs = range(9000).map((index) => [`outage/${index}`, '']);
+  const { results } = await rejection(client.putMany(pairs, { timeout: 0.1 }), krita.ManyFailed);
+  assert.deepEqual([sent.size, results.filter((error) => error.retryable).length], [4, 9000]);
+});
 
 test('a failed bound is reported only if the reads that led to it still hold', async () => {
   await db.putMany({ price: '10', wallet: '10' });
@@ -488,14 +481,13 @@ test("a retry locks a query's matches", async () => {
   assert.deepEqual([...new Set(filters)], ['open = 1']);
 });
 
-test('an old cluster is refused, but the restart of a node is awaited', () =>
-  scaled(async (scale) => {
-    const reporting = (versions) =>
-      intercepted(node, async (url, _, send) => {
-        if (!url.endsWith('/v1/cluster')) return send();
-        return Response.json({ ...(await (await send()).json()), feature_version: versions.shift() ?? 22 });
-      });
-    assert.equal(await reporting([17, 17, 23]).get('absent'), undefined);
-    const error = await rejection(reporting([]).put('absent', '', { timeout: 0.5 * scale }), krita.UnavailableError);
-    assert.match(error.message, /feature version 23/);
-  }));
+test('an old cluster is refused, but the restart of a node is awaited', async () => {
+  const reporting = (versions) =>
+    intercepted(node, async (url, _, send) => {
+      if (!url.endsWith('/v1/cluster')) return send();
+      return Response.json({ ...(await (await send()).json()), feature_version: versions.shift() ?? 22 });
+    });
+  assert.equal(await reporting([17, 17, 23]).get('absent'), undefined);
+  const error = await rejection(reporting([]).put('absent', '', { timeout: 1 }), krita.UnavailableError);
+  assert.match(error.message, /feature version 23/);
+});

@@ -11,11 +11,9 @@ use krita_node_base::failure::Failure;
 use krita_node_base::governor::{Ending, Permit};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, FrameMessage};
-use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Notify, Runtime, timeout};
-use prost::Message;
-use prost::encoding::message as field;
+use prost::Message as _;
 
 use crate::metrics::{Measured, Milestones, TracedCore};
 use crate::timeline::Timeline;
@@ -92,9 +90,6 @@ pub struct Responder {
     deadline: Option<Instant>,
     /// Counts the response, if this core measures the request.
     measured: Option<Measured>,
-    /// The slice number that replaces the shard number in the reply's `served_by.shard`. [`SliceNumber::NONE`] leaves
-    /// the field unchanged.
-    slice: SliceNumber,
     /// The most bytes of values that the caller accepts; 0 = no limit.
     value_bytes_max: u32,
     permit: Option<Permit>,
@@ -112,7 +107,6 @@ impl Responder {
             changes_data,
             deadline: None,
             measured: None,
-            slice: SliceNumber::NONE,
             value_bytes_max: 0,
             permit: None,
             timeline: None,
@@ -146,15 +140,6 @@ impl Responder {
     #[must_use]
     pub fn until(mut self, deadline: Instant) -> Self {
         self.deadline = Some(deadline);
-        self
-    }
-
-    /// Makes the reply, or the leader hint of an error, contain the request's slice number instead of the shard number.
-    /// Clients look up leaders by slice.
-    #[inline]
-    #[must_use]
-    pub fn for_slice(mut self, slice: SliceNumber) -> Self {
-        self.slice = slice;
         self
     }
 
@@ -294,11 +279,7 @@ impl Responder {
 
     /// Like [`Self::message`]. Returns false if the caller gets an error instead, because memory is short.
     pub fn try_message<M: FrameMessage>(mut self, message: &M) -> bool {
-        let body = match served_by_field(M::KIND).filter(|_| self.slice != SliceNumber::NONE) {
-            Some(number) => with_slice(message, number, self.slice),
-            None => message.encode_to_vec(),
-        };
-        self.respond(M::KIND, Bytes::from(body)) == M::KIND
+        self.respond(M::KIND, Bytes::from(message.encode_to_vec())) == M::KIND
     }
 
     /// Responds with an encoded message.
@@ -370,32 +351,8 @@ impl Responder {
         if let Some(range) = self.lost_range.as_ref().filter(|_| failure.code == ErrorCode::Corruption) {
             error.message.push_str(range);
         }
-        if let Some(hint) = error.hint.as_mut().filter(|_| self.slice != SliceNumber::NONE) {
-            hint.shard = self.slice.0;
-        }
         self.message(&error);
     }
-}
-
-/// Returns the protobuf field number of `served_by`, for replies to requests that name a slice.
-#[inline]
-fn served_by_field(kind: FrameKind) -> Option<u32> {
-    match kind {
-        FrameKind::TransactReply => Some(1),
-        FrameKind::BatchReply => Some(2),
-        FrameKind::WriteReply | FrameKind::SettleReply | FrameKind::ScanReply => Some(3),
-        FrameKind::GetReply | FrameKind::AcquireReply | FrameKind::MomentReply => Some(4),
-        _ => None,
-    }
-}
-
-/// Encodes a reply, followed by a second `served_by` with only the slice. Protobuf decoders merge the two.
-fn with_slice(message: &impl Message, number: u32, slice: SliceNumber) -> Vec<u8> {
-    let served_by = v1::ServedBy { shard: slice.0, ..Default::default() };
-    let mut body = Vec::with_capacity(message.encoded_len() + field::encoded_len(number, &served_by));
-    message.encode_raw(&mut body);
-    field::encode(number, &served_by, &mut body);
-    body
 }
 
 /// Appends a trace step to an encoded response. Protobuf allows fields in any order, and concatenates repeated ones.
@@ -425,24 +382,7 @@ impl Drop for Responder {
 
 #[cfg(test)]
 mod tests {
-    use std::cell::RefCell;
-
     use super::*;
-
-    const OF_SHARD: v1::ServedBy =
-        v1::ServedBy { shard: 9, node_number: 2, core: 1, epoch: 5, shard_number: 9 };
-
-    impl ReplySink for RefCell<Bytes> {
-        fn reply(&self, _: u64, _: FrameKind, body: Bytes) {
-            self.replace(body);
-        }
-    }
-
-    fn received<M: FrameMessage>(respond: impl FnOnce(Responder)) -> M {
-        let sink = Rc::new(RefCell::new(Bytes::new()));
-        respond(Responder::new(sink.clone(), 0, false).for_slice(SliceNumber(3)));
-        M::decode(sink.take()).unwrap()
-    }
 
     #[test]
     fn sender_learns_that_its_message_was_replaced_by_an_error() {
@@ -458,29 +398,5 @@ mod tests {
             Responder::new(Rc::new(Full), 0, false).try_message(&reply)
         };
         assert_eq!([1, SMALL_RESPONSE_BYTES].map(is_sent), [true, false]);
-    }
-
-    #[test]
-    fn replies_and_leader_hints_contain_the_slice_number_instead_of_the_shard_number() {
-        let expected = Some(v1::ServedBy { shard: 3, ..OF_SHARD });
-        macro_rules! check {
-            ($($reply:ident),*) => {$(
-                let reply = v1::$reply { served_by: Some(OF_SHARD), ..Default::default() };
-                let decoded: v1::$reply = received(|responder| responder.message(&reply));
-                assert_eq!(decoded, v1::$reply { served_by: expected, ..reply });
-            )*};
-        }
-        check!(
-            TransactReply,
-            BatchReply,
-            WriteReply,
-            SettleReply,
-            ScanReply,
-            GetReply,
-            AcquireReply,
-            MomentReply
-        );
-        let failure = Failure::not_owner().with_hint(Some(OF_SHARD));
-        assert_eq!(received::<v1::Error>(|responder| responder.fail(&failure)).hint, expected);
     }
 }

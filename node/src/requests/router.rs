@@ -137,9 +137,6 @@ impl Core {
         {
             return self.take_hop(hop, request, responder);
         }
-        if request.slice != request.shard.plain_slice() && request.slice != SliceNumber::NONE {
-            responder = responder.for_slice(request.slice);
-        }
         if let Some(parts) = &request.parts {
             responder = responder.with_value_bytes_max(parts.value_bytes_max());
         }

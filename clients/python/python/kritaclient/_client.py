@@ -380,7 +380,7 @@ class Scan(Iterator[Item]):
 
     @property
     def versions(self) -> dict[int, ShardVersion]:
-        """The log position at which each fixed part of the hash ring is being read, by its number.
+        """The log position at which each shard is being read, by its number.
 
         Pages are prefetched, so an entry may describe items that have not been returned yet.
         """

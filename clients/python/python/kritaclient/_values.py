@@ -381,7 +381,7 @@ class Shard:
 
 
 class ShardVersion(NamedTuple):
-    """The log position at which a scan reads one fixed part of the hash ring."""
+    """The log position at which a scan reads one shard."""
 
     #: The index of the shard's last log entry that the items reflect.
     applied_index: int

@@ -88,14 +88,14 @@ impl Merge {
         &self.versions
     }
 
-    /// Returns the log position of each slice. If a slice has several parts, it reports a part that has continued on
+    /// Returns the log position of each shard. If a shard has several parts, it reports a part that has continued on
     /// newer data, or else the part with the lowest position.
-    pub fn slice_versions(&self, slice_count: u32) -> BTreeMap<u32, ShardVersion> {
+    pub fn shard_versions(&self, ring: &Ring) -> BTreeMap<u32, ShardVersion> {
         let rank = |version: &ShardVersion| (!version.is_newer, version.applied_index);
-        let mut by_slice = BTreeMap::new();
+        let mut by_shard = BTreeMap::new();
         for (part, version) in &self.versions {
-            for slice in self.hash_range(*part).slices(slice_count) {
-                let known = by_slice.entry(slice).or_insert_with(|| version.clone());
+            for (shard, _) in ring.parts(self.hash_range(*part)) {
+                let known = by_shard.entry(shard).or_insert_with(|| version.clone());
                 let is_stale = known.is_stale || version.is_stale;
                 if rank(version) < rank(known) {
                     *known = version.clone();
@@ -103,7 +103,7 @@ impl Merge {
                 known.is_stale = is_stale;
             }
         }
-        by_slice
+        by_shard
     }
 
     /// The number of buffered items.

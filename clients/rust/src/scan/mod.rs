@@ -50,7 +50,7 @@ pub struct Scan {
     slice_count: u32,
     /// How many parts of the scan may have returned stale items, counted when the scan ended.
     stale_parts: usize,
-    /// A cache of the versions by slice. Each new page resets it.
+    /// A cache of the versions by shard. Each new page resets it.
     versions: OnceLock<BTreeMap<u32, ShardVersion>>,
     /// Created by the first call of `next`, so that starting a scan needs no shard map.
     merge: Option<Merge>,
@@ -139,12 +139,14 @@ impl Scan {
         }
     }
 
-    /// Returns the log position at which each ring part is being read, if its shard has responded. Pages are
-    /// prefetched, so an entry may describe items that [`Scan::next`] has not returned yet: it applies from the key
+    /// Returns the log position at which each shard is being read, if it has responded. Pages are prefetched, so an
+    /// entry may describe items that [`Scan::next`] has not returned yet: it applies from the key
     /// [`ShardVersion::start`].
     pub fn versions(&self) -> &BTreeMap<u32, ShardVersion> {
-        let of_merge = |merge: &Merge| merge.slice_versions(self.slice_count);
-        self.versions.get_or_init(|| self.merge.as_ref().map(of_merge).unwrap_or_default())
+        self.versions.get_or_init(|| {
+            let known = self.merge.as_ref().zip(self.cluster.ring());
+            known.map(|(merge, ring)| merge.shard_versions(&ring)).unwrap_or_default()
+        })
     }
 
     /// Returns the number of shards whose items may be stale, because no quorum confirmed the read.
@@ -160,8 +162,8 @@ impl Scan {
     fn end_merge(&mut self) {
         self.stale_parts = self.stale_shard_count();
         self.fetching = JoinSet::new();
-        if let Some(merge) = self.merge.take() {
-            self.versions = merge.slice_versions(self.slice_count).into();
+        if let Some((merge, ring)) = self.merge.take().zip(self.cluster.ring()) {
+            self.versions = merge.shard_versions(&ring).into();
         }
     }
 

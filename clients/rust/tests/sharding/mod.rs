@@ -27,7 +27,7 @@ async fn before_split() -> (Fake, Client) {
 }
 
 #[tokio::test]
-async fn scan_reads_each_shard_once_and_reports_versions_by_slice() {
+async fn scan_reads_each_shard_once_and_reports_versions_by_shard() {
     let cluster = Fake::start(1, 64).await;
     cluster.world().ring = Ring::new(64, vec![(0, 1), (1 << 62, 7), (1 << 63, 3)]);
     let client = cluster.client().await;
@@ -37,7 +37,7 @@ async fn scan_reads_each_shard_once_and_reports_versions_by_slice() {
         assert_eq!(scan.next().await.unwrap().unwrap().key, *key);
     }
     assert!(scan.next().await.is_none());
-    assert_eq!(scan.versions().len(), 64);
+    assert_eq!(scan.versions().keys().copied().collect::<Vec<_>>(), [1, 3, 7]);
     assert_eq!(cluster.world().scan_ids.len(), 3);
     let shards = client.shards().await.unwrap();
     assert_eq!(shards.iter().map(|shard| shard.number).collect::<Vec<_>>(), [1, 7, 3]);

@@ -64,7 +64,7 @@ pub(crate) async fn cluster(gateway: &Rc<Gateway>) -> RestResult {
     let status = gateway.execute_as_node(&v1::ClusterStatus {}).await?;
     let hash_tags = idempotency::tag_phase(gateway) == TagPhase::On;
     let lineage = lineage(gateway.meta());
-    Ok(response::ok(&Cluster::from_wire(&status, &lineage, gateway.slice_count()?, hash_tags)))
+    Ok(response::ok(&Cluster::from_wire(&status, &lineage, hash_tags)))
 }
 
 /// `GET /v1/shards`.

@@ -145,7 +145,7 @@ pub(super) async fn batch(
     let (ring, deadline) = (gateway.ring()?, gateway.deadline(request.timeout_ms, None));
     let results = snapshot.get(gateway, &call.caller, &keys, deadline).await?;
     let outcomes = keys.iter().zip(results).map(|(key, result)| v1::KeyOutcome {
-        shard: ring.slice_of(key).0,
+        shard: ring.shard_of(key).0,
         outcome: Some(v1::key_outcome::Outcome::Result(result)),
         stale_at: 0,
     });

@@ -41,7 +41,7 @@ pub fn retry_and_settle_follow_a_merge() {
         merge(node, 2, 1, 1).await;
         let retry = call!(node, Put -> Write, put);
         let served_by = retry.served_by.expect("a reply names its server");
-        assert_eq!((retry.version, served_by.shard, served_by.shard_number), (first.version, 2, 1));
+        assert_eq!((retry.version, served_by.shard, served_by.shard_number), (first.version, 1, 1));
         let settled =
             call!(node, Settle -> Settle, v1::Settle { shard: 2, request_id, ..Default::default() });
         assert_eq!((settled.applied, settled.version), (true, first.version));

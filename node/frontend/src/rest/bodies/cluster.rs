@@ -15,8 +15,6 @@ pub(crate) struct Cluster<'a> {
     log_time_ms: u64,
     /// How many entries /v1/shards has.
     shards: u32,
-    /// The number of equal parts of the ring, which the hash formula needs. It never changes.
-    slices: u32,
     /// The feature version that all nodes support. Absent before release 0.4.0.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "u32")]
@@ -52,7 +50,6 @@ impl<'a> Cluster<'a> {
     pub(crate) fn from_wire(
         status: &'a v1::ClusterStatusReply,
         lineage: &v1::Lineage,
-        slices: u32,
         hash_tags: bool,
     ) -> Self {
         let predecessor = |id: &[u8]| (!id.is_empty()).then(|| hex::encode(id));
@@ -67,7 +64,6 @@ impl<'a> Cluster<'a> {
             epoch: status.epoch,
             log_time_ms: status.log_time_ms,
             shards: u32::try_from(status.places().count()).expect("shard numbers have 32 bits"),
-            slices,
             feature_version: Some(status.feature_version),
             hash_tags: Some(hash_tags),
             read_only: lineage.read_only.then_some(true),
