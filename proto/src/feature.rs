@@ -34,7 +34,7 @@ macro_rules! features {
 // Never change the version of a released feature. Add a new feature at the end, with a version that no release has
 // used.
 features! {
-    /// After a plain batch with an idempotency key has failed on a shard, every node sends its writes separately.
+    /// After a plain batch with a retry key or a request ID has failed on a shard, nodes send its writes separately.
     SeparateFailures = 24,
     /// Every leader compares the bound of a purge with the commits of jobs, so a range delete can delete queues.
     PurgesByCommit = 24,

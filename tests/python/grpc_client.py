@@ -294,7 +294,7 @@ def test_a_batch_over_all_shards():
     fresh = operation(put=data_pb2.OperationPut(key=b"grpc/fresh", value=b"yes"))
     good, bad = batch(STUB, [fresh, failing])
     assert (bad.error.code, bad.error.operation) == (5, 1), bad
-    assert good.shard == bad.shard or good.result.version > 0, good
+    assert good.result.version > 0, good
     code, _, _ = refused(lambda: STUB.Batch(service_pb2.KeyBatch(operations=[fresh, fresh]), metadata=AUTHORIZED))
     assert code == grpc.StatusCode.INVALID_ARGUMENT, code
 

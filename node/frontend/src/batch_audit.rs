@@ -7,6 +7,7 @@ use krita_node_api::access::{Auditor, Caller, events};
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
+use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
 
@@ -21,8 +22,13 @@ pub(super) struct AuditedBatch<'a> {
 }
 
 impl<'a> AuditedBatch<'a> {
-    pub(super) fn new(auditor: &'a Auditor, caller: &'a Caller, operations: &'a [v1::Operation]) -> Self {
-        Self { auditor, caller, operations, outcomes: Outcomes::new(operations.len()) }
+    pub(super) fn new(
+        auditor: &'a Auditor,
+        caller: &'a Caller,
+        ring: &ShardRing,
+        operations: &'a [v1::Operation],
+    ) -> Self {
+        Self { auditor, caller, operations, outcomes: Outcomes::new(ring, operations) }
     }
 
     /// Audits the batch, and returns its response.
@@ -32,7 +38,7 @@ impl<'a> AuditedBatch<'a> {
 
     /// Writes the audit records and returns the response. It consumes the outcomes, so a second call records nothing.
     fn record(&mut self) -> v1::KeyBatchReply {
-        let reply = std::mem::replace(&mut self.outcomes, Outcomes::new(0)).into_reply();
+        let reply = std::mem::take(&mut self.outcomes).into_reply();
         if !self.auditor.records_all(FrameKind::Batch) {
             return reply;
         }

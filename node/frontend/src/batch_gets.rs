@@ -7,8 +7,6 @@
 //! The transaction fails as a whole, for example if one key is in doubt. The core then repeats the steps once, and
 //! begins with a plain read, which waits for locks and therefore finds the keys that cannot be read.
 
-use std::cell::RefCell;
-
 use krita_node_api::access::Caller;
 use krita_node_api::metrics::ReadBy;
 use krita_node_api::request::long_poll::to_milliseconds;
@@ -16,19 +14,12 @@ use krita_node_base::failure::Failure;
 use krita_proto::marks::ATTEMPTS_MAX;
 use krita_proto::v1;
 
+use crate::batch_operations::key_of;
 use crate::batch_outcomes::Outcomes;
-use crate::batching::{key_of, send_parts};
+use crate::batch_rounds::{Answers, send_parts};
 use crate::deadline::Deadline;
 use crate::executor::Scope;
 use crate::gateway::Gateway;
-
-/// The shards' answers to one attempt.
-#[derive(Default)]
-pub(super) struct Answers {
-    /// Whether the requests ask for proofs.
-    pub(super) prove: bool,
-    pub(super) proofs: RefCell<Vec<Option<v1::ReadProof>>>,
-}
 
 /// Stores an outcome for each get. The results show one point in time, unless one of them is stale.
 pub(super) async fn read(
@@ -47,7 +38,6 @@ pub(super) async fn read(
     let quarters = |count: u32| Deadline::within(clock, deadline.left(clock).unwrap_or_default() * count / 4);
     let falls_back =
         request.consistency() == v1::Consistency::Available || gateway.backend().reads_fall_back();
-    let slice_of = |position: usize| ring.slice_of(key_of(&request.operations[position]));
     for is_repeated in [false, true] {
         let mut positions = Vec::new();
         for number in 0..ATTEMPTS_MAX {
@@ -75,10 +65,7 @@ pub(super) async fn read(
         let gets = positions.iter().map(|position| request.operations[*position].clone()).collect();
         match read_snapshot(gateway, caller, gets, if is_repeated { deadline } else { quarters(2) }).await {
             Ok(results) => {
-                for (position, result) in positions.into_iter().zip(results) {
-                    let reply = v1::BatchReply { results: vec![result], ..Default::default() };
-                    outcomes.insert_reply(slice_of(position), &[position], reply);
-                }
+                outcomes.insert_results(&positions, results, 0);
                 break;
             }
             Err(_) if falls_back => {
@@ -86,9 +73,7 @@ pub(super) async fn read(
                 let stale = v1::KeyBatch { consistency: v1::Consistency::Any.into(), ..request.clone() };
                 return send_parts(gateway, caller, &stale, deadline, outcomes, &Answers::default()).await;
             }
-            Err(failure) if is_repeated => {
-                positions.into_iter().for_each(|at| outcomes.insert_error(slice_of(at), &[at], &failure));
-            }
+            Err(failure) if is_repeated => outcomes.insert_error(&positions, &failure),
             Err(_) => {}
         }
     }

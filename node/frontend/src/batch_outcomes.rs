@@ -3,7 +3,7 @@
 use krita_node_base::failure::Failure;
 use krita_proto::counter::COUNTER_BYTES_MAX;
 use krita_proto::routing::ENTRY_BYTES_MAX;
-use krita_proto::sharding::SliceNumber;
+use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
 use prost::Message as _;
@@ -15,21 +15,32 @@ use crate::batch_sender::PartReply;
 const OUTCOME_BYTES: usize = 120;
 
 /// Collects the outcomes of a batch's parts in the order of the request, within the size limit of a response.
+#[derive(Default)]
 pub(super) struct Outcomes {
     outcomes: Vec<v1::KeyOutcome>,
     bytes: usize,
 }
 
+/// Returns an empty outcome for each operation, which names the shard of its key; 0 if it has no key.
+pub(crate) fn pending_outcomes(ring: &ShardRing, operations: &[v1::Operation]) -> Vec<v1::KeyOutcome> {
+    let shards = operations.iter().map(|operation| operation.key().map_or(0, |key| ring.shard_of(key).0));
+    shards.map(|shard| v1::KeyOutcome { shard, outcome: None, stale_at: 0 }).collect()
+}
+
 impl Outcomes {
-    pub(super) fn new(operations: usize) -> Self {
-        Self { outcomes: vec![v1::KeyOutcome::default(); operations], bytes: OUTCOME_BYTES * operations }
+    pub(super) fn new(ring: &ShardRing, operations: &[v1::Operation]) -> Self {
+        Self { outcomes: pending_outcomes(ring, operations), bytes: OUTCOME_BYTES * operations.len() }
     }
 
-    /// Stores the results of a part. A value that does not fit is replaced by an error. A counter always fits, so an
-    /// add that was applied is never reported as failed.
-    pub(super) fn insert_reply(&mut self, slice: SliceNumber, positions: &[usize], reply: v1::BatchReply) {
-        let stale_at = if reply.stale { reply.applied_index } else { 0 };
-        for (position, result) in positions.iter().zip(reply.results) {
+    /// Stores the results of the operations at `positions`. A value that does not fit is replaced by an error. A
+    /// counter always fits, so an add that was applied is never reported as failed.
+    pub(super) fn insert_results(
+        &mut self,
+        positions: &[usize],
+        results: Vec<v1::OperationResult>,
+        stale_at: u64,
+    ) {
+        for (position, result) in positions.iter().zip(results) {
             let bytes = self.bytes + result.encoded_len();
             let outcome = if bytes > ENTRY_BYTES_MAX && result.value.len() > COUNTER_BYTES_MAX {
                 Outcome::Error(value_does_not_fit().to_wire())
@@ -37,24 +48,29 @@ impl Outcomes {
                 self.bytes = bytes;
                 Outcome::Result(result)
             };
-            self.outcomes[*position] = v1::KeyOutcome { shard: slice.0, outcome: Some(outcome), stale_at };
+            let stored = &mut self.outcomes[*position];
+            (stored.outcome, stored.stale_at) = (Some(outcome), stale_at);
         }
     }
 
     /// Stores the results of a part, and an error for each value that the shard has omitted.
     pub(super) fn insert_part(&mut self, part: &Part, PartReply { reply, omitted }: PartReply) {
-        self.insert_reply(part.slice, &part.positions, reply);
+        self.insert_results(
+            &part.positions,
+            reply.results,
+            if reply.stale { reply.applied_index } else { 0 },
+        );
         for index in omitted {
-            self.insert_error(part.slice, &[part.positions[index as usize]], &value_does_not_fit());
+            self.insert_error(&[part.positions[index as usize]], &value_does_not_fit());
         }
     }
 
     /// Stores the same error for every operation of a part.
-    pub(super) fn insert_error(&mut self, slice: SliceNumber, positions: &[usize], failure: &Failure) {
+    pub(super) fn insert_error(&mut self, positions: &[usize], failure: &Failure) {
         let outcome = Some(Outcome::Error(failure.to_wire()));
         for position in positions {
-            self.outcomes[*position] =
-                v1::KeyOutcome { shard: slice.0, outcome: outcome.clone(), stale_at: 0 };
+            let stored = &mut self.outcomes[*position];
+            (stored.outcome, stored.stale_at) = (outcome.clone(), 0);
         }
     }
 
@@ -62,7 +78,7 @@ impl Outcomes {
     pub(super) fn fail_part(&mut self, part: &Part, failure: Failure) {
         let position = part.positions.get(failure.operation as usize).copied().unwrap_or(0);
         let operation = u32::try_from(position).unwrap_or(u32::MAX);
-        self.insert_error(part.slice, &part.positions, &Failure { operation, ..failure });
+        self.insert_error(&part.positions, &Failure { operation, ..failure });
     }
 
     pub(super) fn has_outcome(&self, position: usize) -> bool {
@@ -107,8 +123,8 @@ mod tests {
             result(counter::format(i64::MIN)),
             result(vec![0; 100].into()),
         ];
-        let mut outcomes = Outcomes::new(3);
-        outcomes.insert_reply(SliceNumber(1), &[0, 1, 2], v1::BatchReply { results, ..Default::default() });
+        let mut outcomes = Outcomes::new(&ShardRing::plain(1), &vec![v1::Operation::default(); 3]);
+        outcomes.insert_results(&[0, 1, 2], results, 0);
         let is_result = |outcome: &v1::KeyOutcome| matches!(outcome.outcome, Some(Outcome::Result(_)));
         assert_eq!(
             outcomes.into_reply().outcomes.iter().map(is_result).collect::<Vec<_>>(),

@@ -2,8 +2,8 @@
 //! I/O; `batch_sender` sends the parts.
 //!
 //! A shard records a request id or a receipt once per slice, so the writes of a slice stay in one part, even if a
-//! shard boundary divides them. Gets record nothing, so they can be sent separately. If the shard that owns the anchor
-//! cannot execute the writes together, and the batch has an idempotency key, that shard records the batch as divided.
+//! shard boundary divides them. Gets record nothing, so they can be sent separately. If one of the writes fails, or the
+//! shard that owns the anchor cannot execute them together, that shard records that they are never applied together.
 //! Each write is then sent alone, with its own receipt.
 
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 
-use crate::batching::{is_get, key_of};
+use crate::batch_operations::{is_get, key_of};
 
 /// The parts of one batch.
 pub(super) struct Plan<'a> {
@@ -30,7 +30,7 @@ pub(super) enum Identity {
     IdempotencyKey,
 }
 
-/// What follows a recorded failure of a slice's writes. The receipt stores this, so that every retry does the same.
+/// What follows a recorded failure of a slice's writes. A receipt stores this, so that every retry does the same.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Failures {
     /// All of them have failed. Below feature version 24, a node reports that none will ever be applied.
@@ -108,17 +108,20 @@ impl<'a> Plan<'a> {
     }
 
     /// Decides how to continue after a part has failed with `RANGE_MOVED`.
-    pub(super) fn after_move(&self, part: &Part, failure: &Failure) -> Next {
+    pub(super) fn after_move(&self, part: &Part, failure: &Failure, failures: Failures) -> Next {
         let (gets, writes) = self.separate_gets(part);
         match (part.record, self.identity) {
             // Send the writes separately only after the shard has recorded the batch as divided. Otherwise a concurrent
             // retry of the batch could still apply them together.
             (Record::OfBatch, Identity::IdempotencyKey) if is_divided(failure) => {
-                let alone =
-                    |position| Part { slice: part.slice, positions: vec![position], record: Record::OfWrite };
-                Next::Send(writes.into_iter().map(alone).chain(gets).collect())
+                Next::Send(alone(part, writes, Record::OfWrite).chain(gets).collect())
             }
-            (Record::OfBatch, Identity::RequestId) if gets.is_none() || is_divided(failure) => Next::Divide,
+            // Below feature version 24, another attempt may have divided the writes, or this one has to.
+            (Record::OfBatch, Identity::RequestId)
+                if is_divided(failure) || (gets.is_none() && failures == Failures::Together) =>
+            {
+                gets.map_or(Next::Divide, |gets| Next::Send(vec![Part { positions: writes, ..*part }, gets]))
+            }
             (Record::None | Record::OfBatch | Record::OfWrite, _) => Next::Refit,
         }
     }
@@ -126,8 +129,8 @@ impl<'a> Plan<'a> {
     /// Returns the parts to send after `part` has failed, so that one operation does not fail the others. The failure
     /// stands for an operation that is in none of them.
     ///
-    /// With an idempotency key, the shard has recorded the failure, so no copy of the part is ever applied, and every
-    /// retry continues here. A request id has only one outcome per slice, so its writes fail together.
+    /// If the batch has an identity, the shard has recorded the failure, so no copy of the part is ever applied, and
+    /// every retry continues here.
     pub(super) fn after_failure(&self, part: &Part, failure: &Failure, failures: Failures) -> Vec<Part> {
         let is_recorded = failure.lock_held
             || matches!(
@@ -141,24 +144,20 @@ impl<'a> Plan<'a> {
                     | ErrorCode::UniqueViolation
             );
         let is_refused = matches!(failure.code, ErrorCode::InvalidArgument | ErrorCode::QuotaExceeded);
-        let record = match (part.record, self.identity) {
-            (Record::None, _) if is_recorded || is_refused => Some(Record::None),
-            (Record::OfBatch, Identity::IdempotencyKey) if is_recorded && failures == Failures::Separate => {
-                Some(Record::OfWrite)
-            }
-            (Record::OfBatch, _) if is_recorded => None,
-            (Record::None | Record::OfBatch | Record::OfWrite, _) => return Vec::new(),
+        let record = match part.record {
+            Record::None if is_recorded || is_refused => Some(Record::None),
+            // Another node may have separated the writes, which only their own receipts show.
+            Record::OfBatch if is_recorded && self.identity == Identity::RequestId => Some(Record::OfWrite),
+            Record::OfBatch if is_recorded => (failures == Failures::Separate).then_some(Record::OfWrite),
+            Record::None | Record::OfBatch | Record::OfWrite => return Vec::new(),
         };
         let (gets, writes) = self.separate_gets(part);
         // A retry may have other gets in this part, so only the number of writes may decide what happens to them.
-        let alone = match (record, writes.len()) {
-            (_, 0) => return Vec::new(),
-            (None, _) | (_, 1) => Vec::new(),
-            (Some(record), _) => {
-                writes.into_iter().map(|at| Part { slice: part.slice, positions: vec![at], record }).collect()
-            }
-        };
-        alone.into_iter().chain(gets).collect()
+        match (record, writes.len()) {
+            (_, 0) => Vec::new(),
+            (None, _) | (_, 1) => Vec::from_iter(gets),
+            (Some(record), _) => alone(part, writes, record).chain(gets).collect(),
+        }
     }
 
     /// Splits a part into a new part with its gets, and the positions of its writes.
@@ -190,6 +189,11 @@ impl<'a> Plan<'a> {
         }
         groups
     }
+}
+
+/// Returns a part for each of these writes of `part`.
+fn alone(part: &Part, writes: Vec<usize>, record: Record) -> impl Iterator<Item = Part> {
+    writes.into_iter().map(move |position| Part { slice: part.slice, positions: vec![position], record })
 }
 
 #[cfg(test)]
@@ -246,8 +250,13 @@ mod tests {
         let operations = operations();
         let (plan, whole) =
             (Plan::new(&operations, Identity::IdempotencyKey), part(&[0, 1, 2], Record::OfBatch));
-        assert!(matches!(plan.after_move(&whole, &Failure::range_moved(HashRange::ALL)), Next::Refit));
-        let Next::Send(parts) = plan.after_move(&whole, &was_divided()) else { panic!("nothing is sent") };
+        assert!(matches!(
+            plan.after_move(&whole, &Failure::range_moved(HashRange::ALL), Failures::Separate),
+            Next::Refit
+        ));
+        let Next::Send(parts) = plan.after_move(&whole, &was_divided(), Failures::Separate) else {
+            panic!("nothing is sent")
+        };
         assert_eq!(
             parts,
             [part(&[0], Record::OfWrite), part(&[2], Record::OfWrite), part(&[1], Record::None)]
@@ -272,10 +281,20 @@ mod tests {
     #[test]
     fn writes_with_a_request_id_are_divided_after_range_moved() {
         let (operations, moved) = (operations(), Failure::range_moved(HashRange::ALL));
-        let next = |positions: &[usize]| {
-            Plan::new(&operations, Identity::RequestId).after_move(&part(positions, Record::OfBatch), &moved)
+        let plan = Plan::new(&operations, Identity::RequestId);
+        let next = |positions: &[usize], failure: &Failure, failures| {
+            plan.after_move(&part(positions, Record::OfBatch), failure, failures)
         };
-        assert!(matches!(next(&[0, 1, 2]), Next::Refit), "the gets may be the cause");
-        assert!(matches!(next(&[0, 2]), Next::Divide));
+        assert!(
+            matches!(next(&[0, 1, 2], &moved, Failures::Together), Next::Refit),
+            "the gets may be the cause"
+        );
+        assert!(matches!(next(&[0, 2], &moved, Failures::Together), Next::Divide));
+        assert!(matches!(next(&[0, 2], &moved, Failures::Separate), Next::Refit));
+        assert!(matches!(next(&[0, 2], &was_divided(), Failures::Separate), Next::Divide));
+        let Next::Send(parts) = next(&[0, 1, 2], &was_divided(), Failures::Separate) else {
+            panic!("not sent")
+        };
+        assert_eq!(parts, [part(&[0, 2], Record::OfBatch), part(&[1], Record::None)]);
     }
 }

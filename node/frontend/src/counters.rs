@@ -1,21 +1,17 @@
-//! The requests of gRPC and REST for spread counters. Each is a transaction, so this module only chooses its
-//! coordinator. A counter is on no particular shard, so any shard serves, but a retry must reach the same one.
+//! The requests of gRPC and REST for spread counters. Each is a transaction.
 
 use std::time::Duration;
 
-use krita_node_api::access::{Caller, Idempotency};
+use krita_node_api::access::Caller;
 use krita_node_base::failure::Failure;
 use krita_proto::counter;
 use krita_proto::error::ErrorCode;
-use krita_proto::placement::{KeyPlacement, hash_tag};
-use krita_proto::queue::for_coordinator;
-use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
 use prost::Message as _;
 
+use crate::batch_coordinator::{Circumstances, atomic_id, choose};
+use crate::batching;
 use crate::gateway::Gateway;
-use crate::settling::{atomic_id, session_slice};
-use crate::{batching, idempotency};
 
 /// Adds to a spread counter. `limit` is the time limit of the transport.
 pub(crate) async fn add_spread(
@@ -63,35 +59,6 @@ pub(crate) async fn move_total(
     Ok(v1::KeyMoveTotalReply { moved })
 }
 
-/// Returns the operation by which to route an atomic batch that has only spread adds, and sends that follow their
-/// coordinator. Unless a counter has a hash tag, its key is made up, so that such batches use all shards.
-pub(super) fn anchor(
-    gateway: &Gateway,
-    caller: &Caller,
-    request_id: Option<&v1::RequestId>,
-    operations: &[v1::Operation],
-    adds: &[v1::OperationAddSpread],
-) -> Option<v1::Operation> {
-    if adds.is_empty() || for_coordinator(operations).ok()?.iter().any(|it| it.operation.is_some()) {
-        return None;
-    }
-    let pinned = adds.iter().map(|add| &add.key).find(|name| hash_tag(name).is_some());
-    let key =
-        pinned.cloned().unwrap_or_else(|| stable_number(gateway, caller, request_id).to_string().into());
-    let delete = v1::operation::Operation::Delete(v1::OperationDelete { key, condition: None });
-    Some(v1::Operation { operation: Some(delete) })
-}
-
-/// A number that differs between callers, and is the same for every retry. It places records, so it must never change.
-fn stable_number(gateway: &Gateway, caller: &Caller, request_id: Option<&v1::RequestId>) -> u64 {
-    match (caller.idempotency(), request_id) {
-        (Some(Idempotency::Key(id, ..)), _) => KeyPlacement::WholeKey.position(&id.0),
-        (Some(Idempotency::Claimed(receipt)), _) => KeyPlacement::WholeKey.position(&receipt.id.0),
-        (None, Some(id)) => id.session,
-        (None, None) => gateway.runtime().random_u64(),
-    }
-}
-
 /// Returns the total, and the results that follow it.
 async fn execute(
     gateway: &Gateway,
@@ -101,27 +68,10 @@ async fn execute(
     timeout_ms: u32,
     limit: Option<Duration>,
 ) -> Result<(i64, Vec<v1::OperationResult>), Failure> {
-    let ring = gateway.ring()?;
-    let slices = idempotency::restored_slices(gateway, caller).map_or(ring.slice_count(), |it| it.count);
-    let start_of = |slice: SliceNumber| slice.range(slices).first();
-    // As for an atomic batch, a settle looks in the session's slice, and a restored record is in its former slice.
-    let position = match request_id {
-        Some(id) => start_of(session_slice(&id, slices)),
-        None if hash_tag(&total.key).is_some() => ring.position(&total.key),
-        None => start_of(SliceNumber::at(stable_number(gateway, caller, None), slices)),
-    };
-    let slice = SliceNumber::at(position, ring.slice_count());
-    // The start of a slice is omitted, because the digest of an idempotency key omits it after a restore.
-    let is_default = slices == ring.slice_count() && position == start_of(slice);
-    let position = (!is_default).then_some(position);
-    let request = v1::Transact {
-        shard: slice.0,
-        position,
-        request_id,
-        timeout_ms,
-        total: Some(total),
-        ..Default::default()
-    };
+    let (ring, circumstances) = (gateway.ring()?, Circumstances::of(gateway, caller));
+    let mut request = v1::Transact { request_id, timeout_ms, total: Some(total), ..Default::default() };
+    (request.shard, request.position) =
+        choose(&request, &circumstances, &ring, || gateway.runtime().random_u64())?;
     let mut results = gateway.execute_within(caller, &request, limit).await?.results.into_iter();
     let total = results.next().and_then(|result| counter::parse(&result.value)).ok_or_else(missing_result)?;
     Ok((total, results.collect()))
@@ -135,8 +85,9 @@ fn missing_result() -> Failure {
 mod tests {
     use std::collections::BTreeSet;
 
+    use krita_proto::placement::KeyPlacement;
     use krita_proto::queue::PARTITIONS;
-    use krita_proto::sharding::ShardRing;
+    use krita_proto::sharding::{ShardRing, SliceNumber};
     use krita_proto::v1::operation::Operation as Kind;
 
     use super::*;

@@ -4,7 +4,6 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _};
@@ -15,12 +14,12 @@ use krita_node_base::failure::Failure;
 use krita_proto::batch::Part;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
-use krita_proto::sharding::{ShardRing, SliceNumber};
+use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 
 use crate::backend::Backend;
+use crate::batch_operations::key_of;
 use crate::batch_outcomes::Outcomes;
-use crate::batching::{divide, key_of};
 use crate::deadline::Deadline;
 use crate::executor::Scope;
 use crate::gateway::Gateway;
@@ -47,14 +46,14 @@ pub(super) async fn read_for_update(
     scope: Scope<'_>,
 ) -> Result<v1::KeyBatchReply, Failure> {
     let v1::KeyBatch { operations, timeout_ms, .. } = request;
-    let (deadline, get_count) = (gateway.deadline(timeout_ms, limit), operations.len());
-    let mut outcomes = Outcomes::new(get_count);
+    let (deadline, ring) = (gateway.deadline(timeout_ms, limit), gateway.ring()?);
+    let mut outcomes = Outcomes::new(&ring, &operations);
     let permitted =
         keep_permitted(gateway, caller, &operations, &mut lock.ranges, &mut filters, &mut outcomes);
     let filters = &filters;
-    let plan = Plan { gets: &operations, ranges: lock.ranges.clone(), ring: gateway.ring()? };
+    let plan = Plan { gets: &operations, ranges: lock.ranges.clone(), slice_count: ring.slice_count() };
     // The parts are in reverse order, so that `pop` yields the next one.
-    let mut parts = plan.parts(&plan.ring, HashRange::ALL, &permitted.gets);
+    let mut parts = plan.parts(&ring, HashRange::ALL, &permitted.gets);
     parts.reverse();
     parts.sort_by_key(|(_, part)| part.operations.iter().any(is_exclusive));
     let mut lock_owner = None;
@@ -81,7 +80,7 @@ pub(super) async fn read_for_update(
                 lock_owner = reply.lock_owner.or(lock_owner);
                 lock.owner = lock_owner.or(lock.owner);
                 requested.owner = lock_owner.unwrap_or(requested.owner);
-                outcomes.insert_reply(SliceNumber(batch.shard), &positions, reply);
+                outcomes.insert_results(&positions, reply.results, 0);
                 if lock_owner.is_some() && early.is_empty() && parts.len() > 1 {
                     let batches = parts.iter().map(|(range, part)| {
                         let (operations, lock) = (part.operations.clone(), Some(lock.clone()));
@@ -102,13 +101,7 @@ pub(super) async fn read_for_update(
                 let mut remaining = positions;
                 for (range, part) in parts {
                     match early.remove(&range) {
-                        Some(Ok(reply)) => {
-                            outcomes.insert_reply(
-                                SliceNumber(plan.batch(range).shard),
-                                &part.positions,
-                                reply,
-                            );
-                        }
+                        Some(Ok(reply)) => outcomes.insert_results(&part.positions, reply.results, 0),
                         Some(Err(_)) | None => remaining.extend(part.positions),
                     }
                 }
@@ -118,13 +111,13 @@ pub(super) async fn read_for_update(
                     }
                     return Err(failure);
                 }
-                outcomes.insert_error(SliceNumber(batch.shard), &remaining, &failure);
+                outcomes.insert_error(&remaining, &failure);
                 break;
             }
         }
     }
     requested.parts.clear();
-    Ok(v1::KeyBatchReply { lock_owner, ..plan.reply(outcomes) })
+    Ok(v1::KeyBatchReply { lock_owner, ..outcomes.into_reply() })
 }
 
 /// The positions in a request of the locks to take.
@@ -173,7 +166,7 @@ fn keep_permitted(
         match position.checked_sub(gets.len()) {
             None => {
                 let failure = Failure { operation: position as u32, ..failure };
-                outcomes.insert_error(SliceNumber::NONE, &[position], &failure);
+                outcomes.insert_error(&[position], &failure);
             }
             Some(index) => {
                 let range = ranges.remove(index);
@@ -214,11 +207,12 @@ pub(super) async fn release(
     limit: Option<Duration>,
 ) -> Result<v1::KeyBatchReply, Failure> {
     let v1::KeyBatch { operations, timeout_ms, .. } = request;
-    let deadline = gateway.deadline(timeout_ms, limit);
-    let mut outcomes = Outcomes::new(operations.len());
+    let (deadline, ring) = (gateway.deadline(timeout_ms, limit), gateway.ring()?);
+    let mut outcomes = Outcomes::new(&ring, &operations);
     let release = v1::LockRequest { owner: lock.owner, release: true, ..Default::default() };
-    let plan = Plan { gets: &operations, ranges: lock.ranges.clone(), ring: gateway.ring()? };
-    let (mut parts, mut unreported) = (plan.all(&*gateway.ring()?), None);
+    let plan = Plan { gets: &operations, ranges: lock.ranges.clone(), slice_count: ring.slice_count() };
+    let mut parts = plan.parts(&ring, HashRange::ALL, &Vec::from_iter(0..operations.len()));
+    let mut unreported = None;
     while !parts.is_empty() {
         let releases = std::mem::take(&mut parts).into_iter().map(async |(range, part)| {
             let batch = v1::Batch { timeout_ms, lock: Some(release.clone()), ..plan.batch(range) };
@@ -226,26 +220,22 @@ pub(super) async fn release(
                 Ok(_) => Ok(None),
                 Err(failure) => gateway.ring_after(failure, deadline).await.map(Some),
             };
-            (SliceNumber(batch.shard), range, part.positions, moved)
+            (range, part.positions, moved)
         });
         let mut results = stream::iter(releases).buffer_unordered(PARTS_AT_ONCE);
-        while let Some((slice, range, positions, moved)) = results.next().await {
+        while let Some((range, positions, moved)) = results.next().await {
             match moved {
                 Ok(None) => {
                     let results = vec![v1::OperationResult::default(); positions.len()];
-                    outcomes.insert_reply(
-                        slice,
-                        &positions,
-                        v1::BatchReply { results, ..Default::default() },
-                    );
+                    outcomes.insert_results(&positions, results, 0);
                 }
                 Ok(Some(ring)) => parts.extend(plan.parts(&ring, range, &positions)),
                 Err(failure) if positions.is_empty() => unreported = Some(failure),
-                Err(failure) => outcomes.insert_error(slice, &positions, &failure),
+                Err(failure) => outcomes.insert_error(&positions, &failure),
             }
         }
     }
-    unreported.map_or_else(|| Ok(plan.reply(outcomes)), Err)
+    unreported.map_or_else(|| Ok(outcomes.into_reply()), Err)
 }
 
 async fn execute(
@@ -282,15 +272,10 @@ struct Plan<'a> {
     gets: &'a [v1::Operation],
     /// Each shard that can have a key of these ranges gets a part, even one without gets.
     ranges: Vec<v1::LockRange>,
-    /// The ring when the request began, for naming slices.
-    ring: Arc<ShardRing>,
+    slice_count: u32,
 }
 
 impl Plan<'_> {
-    fn all(&self, ring: &ShardRing) -> Vec<(HashRange, Part<v1::Operation>)> {
-        self.parts(ring, HashRange::ALL, &(0..self.gets.len()).collect::<Vec<_>>())
-    }
-
     /// Divides a hash range into one part per shard, in ring order, and distributes the gets at `positions` among them.
     fn parts(
         &self,
@@ -298,7 +283,16 @@ impl Plan<'_> {
         range: HashRange,
         positions: &[usize],
     ) -> Vec<(HashRange, Part<v1::Operation>)> {
-        let mut parts = divide(ring, range, positions, self.gets);
+        let empty = |(_, range): (ShardNumber, HashRange)| {
+            (range, Part { positions: Vec::new(), operations: Vec::new() })
+        };
+        let mut parts: Vec<_> = ring.parts(range).map(empty).collect();
+        for position in positions {
+            let at = ring.position(key_of(&self.gets[*position]));
+            let index = parts.partition_point(|(range, _)| range.last() < at);
+            parts[index].1.positions.push(*position);
+            parts[index].1.operations.push(self.gets[*position].clone());
+        }
         let of_ranges = self.ranges.iter().map(|range| ring.placement().positions(&range.start, &range.end));
         let of_ranges: Vec<HashRange> = of_ranges.collect();
         parts.retain(|(owned, part)| {
@@ -309,17 +303,8 @@ impl Plan<'_> {
 
     /// An empty batch for a part.
     fn batch(&self, range: HashRange) -> v1::Batch {
-        let slice = SliceNumber::at(range.first(), self.ring.slice_count());
+        let slice = SliceNumber::at(range.first(), self.slice_count);
         v1::Batch { shard: slice.0, hash_range: Some(range.to_wire()), ..Default::default() }
-    }
-
-    /// The response, in which each outcome names the slice of its key.
-    fn reply(&self, outcomes: Outcomes) -> v1::KeyBatchReply {
-        let mut reply = outcomes.into_reply();
-        for (outcome, get) in reply.outcomes.iter_mut().zip(self.gets) {
-            outcome.shard = self.ring.slice_of(key_of(get)).0;
-        }
-        reply
     }
 }
 

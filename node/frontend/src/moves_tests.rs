@@ -11,8 +11,9 @@ use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
 use krita_proto::v1::operation::Operation;
 
+use crate::batch_coordinator::{atomic_id, session_slice};
 use crate::batching::batch;
-use crate::settling::{atomic_id, session_slice, settle};
+use crate::settling::settle;
 use crate::testing::{SHARD_COUNT, TestServer, key_on, run};
 
 const ID: v1::RequestId = v1::RequestId {
@@ -21,6 +22,7 @@ const ID: v1::RequestId = v1::RequestId {
     lowest_unacknowledged: 1,
     register_until_ms: 9,
     coordinate_by_key: false,
+    separable: false,
 };
 
 fn one_shard() -> Option<ShardRing> {
@@ -85,7 +87,7 @@ fn batch_keeps_one_part_per_slice_after_a_merge() {
 }
 
 #[test]
-fn failed_condition_in_a_bundle_fails_only_its_slice_and_names_its_position_in_the_batch() {
+fn failed_condition_in_a_bundle_fails_only_its_operation_and_names_its_position_in_the_batch() {
     run("", async |server| {
         server.load_newest_metadata();
         server.backend.set_ring(one_shard());
@@ -96,7 +98,7 @@ fn failed_condition_in_a_bundle_fails_only_its_slice_and_names_its_position_in_t
         let request = v1::KeyBatch { operations: vec![put(key_on(2)), put(key_on(1))], ..Default::default() };
         let outcomes = batch(&server.gateway(), &server.admin(), request, None).await.unwrap().outcomes;
         assert_eq!(server.backend.shards(), [9]);
-        assert_eq!((outcomes[0].shard, outcomes[1].shard), (2, 1));
+        assert_eq!((outcomes[0].shard, outcomes[1].shard), (9, 9));
         assert!(matches!(outcomes[0].outcome, Some(Outcome::Result(_))));
         assert!(matches!(&outcomes[1].outcome, Some(Outcome::Error(error)) if error.operation == 1));
     });
@@ -137,6 +139,44 @@ fn request_id_is_never_used_for_two_parts_of_a_slice() {
     });
 }
 
+/// Sends two puts of one slice with a request ID. Returns whether each succeeded.
+async fn puts_of_one_slice(server: &TestServer) -> Vec<bool> {
+    let slice = HashRange::of_slice(1, SHARD_COUNT);
+    let keys = (0..1_000).map(|number: u32| Bytes::from(format!("shop/{number}")));
+    let operations = keys.filter(|key| slice.contains(ring_position(key))).take(2).map(put).collect();
+    let request = v1::KeyBatch { operations, request_id: Some(ID), ..Default::default() };
+    let reply = batch(&server.gateway(), &server.admin(), request, None).await.unwrap();
+    reply.outcomes.iter().map(|it| matches!(it.outcome, Some(Outcome::Result(_)))).collect()
+}
+
+#[test]
+fn failed_condition_under_a_request_id_fails_only_its_operation() {
+    run("", async |server| {
+        server.load_newest_metadata();
+        let failed = Failure::new(ErrorCode::ConditionFailed, "").to_wire();
+        for _attempt in 0..2 {
+            server.backend.respond(&failed);
+            let done = v1::BatchPartReply { results: written(1).results, ..Default::default() };
+            let parts = vec![done, v1::BatchPartReply { error: Some(failed.clone()), ..Default::default() }];
+            server.backend.respond(&v1::BatchReply { parts, ..Default::default() });
+            assert_eq!(puts_of_one_slice(&server).await, [true, false]);
+        }
+        let sent = server.backend.messages::<v1::Batch>();
+        assert_eq!(sent[0].request_id, Some(v1::RequestId { separable: true, ..ID }));
+        assert_ne!(sent[1].parts[0].receipt_id, sent[1].parts[1].receipt_id);
+        assert_eq!(sent[1].parts, sent[3].parts, "a retry has the same receipts");
+
+        server.backend.respond(&v1::SettleReply { failed: true, ..Default::default() });
+        server.backend.respond(&v1::SettleReply { applied: true, ..Default::default() });
+        let request = v1::Settle { key: key_on(1), request_id: Some(ID), ..Default::default() };
+        assert!(
+            settle(&server.gateway(), &server.admin(), request, Some(false), None).await.unwrap().applied
+        );
+        let receipt = server.backend.receipts().pop().flatten().unwrap();
+        assert_eq!(receipt.id.0[..], sent[1].parts[0].receipt_id[..]);
+    });
+}
+
 #[test]
 fn settle_of_an_atomic_batch_goes_to_its_coordinator_shard() {
     run("", async |server| {
@@ -155,7 +195,7 @@ fn settle_of_an_atomic_batch_goes_to_its_coordinator_shard() {
 }
 
 #[test]
-fn settle_in_a_divided_slice_must_name_a_key() {
+fn settle_must_name_a_key() {
     run("", async |server| {
         server.backend.set_ring(split_at(100));
         let request = v1::Settle { shard: 1, request_id: Some(ID), ..Default::default() };

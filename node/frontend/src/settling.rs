@@ -7,7 +7,8 @@
 //! its slice, or at its hash tag if it is inside one and has no jobs or spread adds.
 //!
 //! A plain batch records the writes of a slice at the first key that it writes there. The client may name another, so
-//! "not applied" is certain only after every shard that owns a part of the slice has confirmed it.
+//! "not applied" is certain only after every shard that owns a part of the slice has confirmed it. If the batch
+//! has failed there, its writes may have been sent again alone, so the result is that of the named key's write.
 
 use std::time::Duration;
 
@@ -16,33 +17,30 @@ use krita_node_api::access::Caller;
 use krita_node_api::request::check_key;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
-use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
 
-use crate::batching::PARTS_AT_ONCE;
+use crate::anchors::Anchor;
+use crate::batch_coordinator::{atomic_id, session_slice};
+use crate::batch_operations::PARTS_AT_ONCE;
+use crate::batch_rounds::receipt_of_id;
 use crate::deadline::Deadline;
 use crate::divided_writes::settling::follow_marker;
 use crate::gateway::Gateway;
+use crate::idempotency::for_one_write;
 
-/// A constant that is mixed into the session id of an atomic batch, so that it differs from the sessions of other
-/// writes.
-const ATOMIC: u64 = 0x6b72_6974_615f_7478;
-
-/// Returns the request id under which shards record an atomic batch. It differs from the client's id because an
-/// ordinary batch uses one id in many slices, and the record of one such part must not be mistaken for a transaction.
-pub(super) fn atomic_id(id: v1::RequestId) -> v1::RequestId {
-    let session = id.session ^ ATOMIC;
-    v1::RequestId { session: if session == 0 { ATOMIC } else { session }, ..id }
+/// Returns whether an atomic batch with an anchor was applied. Only the anchor's shard has a record of it.
+pub(super) async fn settle_anchored(
+    gateway: &Gateway,
+    caller: &Caller,
+    request: v1::Settle,
+    anchor: &Anchor,
+) -> Result<v1::SettleReply, Failure> {
+    let request_id = request.request_id.map(atomic_id);
+    gateway.execute(caller, &v1::Settle { position: Some(anchor.position()), request_id, ..request }).await
 }
 
-/// The slice that coordinates an atomic batch with this id by default. It depends only on the session.
-pub(super) fn session_slice(id: &v1::RequestId, slice_count: u32) -> SliceNumber {
-    // The bytes of a session are not a key, so braces in them have no meaning.
-    SliceNumber(KeyPlacement::WholeKey.slice_of(&id.session.to_be_bytes(), slice_count))
-}
-
-/// Returns whether a write was applied; if not, it never will be. The request names a shard or a key of the write.
+/// Returns whether a write was applied; if not, it never will be. The request names a key of the write.
 /// `atomic` says whether the write was an atomic batch, and is `None` if the client did not say.
 pub(super) async fn settle(
     gateway: &Gateway,
@@ -51,20 +49,13 @@ pub(super) async fn settle(
     atomic: Option<bool>,
     limit: Option<Duration>,
 ) -> Result<v1::SettleReply, Failure> {
-    let slice_count = gateway.slice_count()?;
-    let id = request.request_id.unwrap_or_default();
-    if request.shard != 0 || id.session == 0 || atomic == Some(false) {
-        return settle_plain(gateway, caller, &request, limit).await.map_err(|failure| {
-            match failure.code == ErrorCode::RangeMoved {
-                true => Failure::invalid(
-                    "cannot settle without a key: the request may have written to several shards; set key to the \
-                     first key that it wrote in this part of the ring",
-                ),
-                false => failure,
-            }
-        });
-    }
     check_key(&request.key)?;
+    // A client knows only real shards, which do not locate a session.
+    let request = v1::Settle { shard: 0, position: None, divide: false, ..request };
+    let (id, slice_count) = (request.request_id.unwrap_or_default(), gateway.slice_count()?);
+    if id.session == 0 || atomic == Some(false) {
+        return settle_plain(gateway, caller, &request, limit).await;
+    }
     let deadline = gateway.deadline(request.timeout_ms, limit);
     let of_batch = v1::Settle { request_id: Some(atomic_id(id)), ..request.clone() };
     if atomic == Some(true) {
@@ -94,11 +85,24 @@ async fn settle_plain(
 ) -> Result<v1::SettleReply, Failure> {
     let deadline = gateway.deadline(request.timeout_ms, limit);
     let mut at_anchor = gateway.execute_within(caller, request, limit).await;
-    let is_found = is_conclusive(&at_anchor) || at_anchor.as_ref().is_ok_and(|reply| reply.divided);
-    if !is_found && request.position.is_none() {
+    if !is_conclusive(&at_anchor) && !at_anchor.as_ref().is_ok_and(has_record) {
         at_anchor = Box::pin(search_slice(gateway, request, at_anchor, deadline)).await;
     }
-    Box::pin(follow_marker(gateway, request, at_anchor?)).await
+    let at_anchor = at_anchor?;
+    if !at_anchor.failed {
+        return Box::pin(follow_marker(gateway, request, at_anchor)).await;
+    }
+    // This also keeps a delayed copy of the batch from applying the key's write.
+    let separated =
+        caller.with_idempotency(receipt_of_id(gateway, caller, request.request_id.unwrap_or_default()));
+    let (caller, left) = (for_one_write(&separated, &request.key), deadline.left(gateway.runtime())?);
+    let of_write = v1::Settle { request_id: None, ..request.clone() };
+    Box::pin(gateway.execute_within(&caller, &of_write, Some(left))).await
+}
+
+/// Whether the shard had an outcome for the write before it was settled.
+fn has_record(reply: &v1::SettleReply) -> bool {
+    reply.applied || reply.failed || reply.divided
 }
 
 /// Looks for the record of a write on every shard of its slice. `outcome` is the response for the request's own key,
@@ -110,7 +114,7 @@ async fn search_slice(
     deadline: Deadline,
 ) -> Result<v1::SettleReply, Failure> {
     let ring = gateway.ring()?;
-    let slice = if request.shard == 0 { ring.slice_of(&request.key) } else { SliceNumber(request.shard) };
+    let slice = ring.slice_of(&request.key);
     let parts: Vec<_> = ring.parts(slice.range(ring.slice_count())).map(|(_, part)| part).collect();
     for part in parts {
         // This node's ring may be outdated. A shard's range is contiguous, so it owns a part if it serves both ends.
@@ -119,7 +123,7 @@ async fn search_slice(
             let request = v1::Settle { shard: slice.0, position: Some(position), ..request.clone() };
             let left = deadline.left(gateway.runtime())?;
             match gateway.execute_within(&Caller::Node, &request, Some(left)).await {
-                Ok(reply) if reply.applied || reply.divided => return Ok(reply),
+                Ok(reply) if has_record(&reply) => return Ok(reply),
                 Ok(reply) => owners.push(reply.served_by.map(|served_by| served_by.shard_number)),
                 Err(failure) if is_unknown(&failure) => outcome = Err(failure),
                 Err(failure) => return Err(failure),
@@ -186,6 +190,7 @@ fn is_unknown(failure: &Failure) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use krita_proto::placement::KeyPlacement;
     use krita_proto::ring::slice_of;
     use krita_proto::sharding::{ShardNumber, ShardRing};
 
@@ -198,6 +203,7 @@ mod tests {
         lowest_unacknowledged: 1,
         register_until_ms: 9,
         coordinate_by_key: true,
+        separable: false,
     };
 
     /// Settles an atomic batch against scripted shard responses. Each response says whether the shard applied the
@@ -255,13 +261,6 @@ mod tests {
         for (responses, expected) in cases {
             run("", async move |server| assert_eq!(settle_divided(&server, &responses).await, expected));
         }
-    }
-
-    #[test]
-    fn atomic_batch_is_recorded_under_a_different_id_than_a_plain_batch() {
-        assert_eq!(atomic_id(ID).sequence, 1);
-        assert_ne!(atomic_id(ID).session, ID.session);
-        assert_ne!(atomic_id(v1::RequestId { session: ATOMIC, ..ID }).session, 0);
     }
 
     #[test]

@@ -82,18 +82,21 @@ async fn outcome(
     if is_uncertain && !matches!(outcome, Outcome::Applied(_)) {
         return Err(Failure::not_owner());
     }
-    let divided = matches!(outcome, Outcome::ConditionFailed { operation: FailedOperation::Divided, .. });
-    let reply =
-        |applied, version| Ok(v1::SettleReply { applied, version, served_by: Some(served_by), divided });
+    let reply = v1::SettleReply { served_by: Some(served_by), ..Default::default() };
     match &outcome {
         Outcome::Applied(results) => {
-            reply(true, results.iter().map(|result| result.version).max().unwrap_or(0))
+            let version = results.iter().map(|result| result.version).max().unwrap_or(0);
+            Ok(v1::SettleReply { applied: true, version, ..reply })
+        }
+        Outcome::ConditionFailed { operation: FailedOperation::Settled, .. } => Ok(reply),
+        Outcome::ConditionFailed { operation: FailedOperation::Divided, .. } => {
+            Ok(v1::SettleReply { divided: true, ..reply })
         }
         Outcome::ConditionFailed { .. }
         | Outcome::AddFailed { .. }
         | Outcome::PatchFailed { .. }
-        | Outcome::UniqueViolation { .. } => reply(false, 0),
-        Outcome::SessionUnknown if never_registered && !settle.divides => reply(false, 0),
+        | Outcome::UniqueViolation { .. } => Ok(v1::SettleReply { failed: true, ..reply }),
+        Outcome::SessionUnknown if never_registered && !settle.divides => Ok(reply),
         _ => Err(host.refusal(shard, &outcome)),
     }
 }

@@ -192,6 +192,10 @@ pub struct RequestId {
     /// request id. By default, the session determines the coordinator. If this is set, Settle must check all shards.
     #[prost(bool, tag = "5")]
     pub coordinate_by_key: bool,
+    /// Set by nodes, from feature version 24: if these writes of a plain batch fail, each is sent again alone. So a shard
+    /// that cannot execute them together records a failure.
+    #[prost(bool, tag = "6")]
+    pub separable: bool,
 }
 /// A precondition of a write. If it does not hold, the write fails with CONDITION_FAILED and nothing is applied.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1032,7 +1036,7 @@ pub struct TransactReply {
 /// Resolves a write with an unknown outcome. If the write has not been applied yet, it never will be.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Settle {
-    /// The slice of the write's session; 0 = the slice of `key`.
+    /// The slice of the write's session; 0 = the slice of `key`. gRPC requires `key`, and ignores this and `position`.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
     #[prost(bytes = "bytes", tag = "2")]
@@ -1067,6 +1071,9 @@ pub struct SettleReply {
     /// the parts, and never return this to the sender of such a write.
     #[prost(bool, tag = "4")]
     pub divided: bool,
+    /// The write was executed, and has failed, for example because of a condition.
+    #[prost(bool, tag = "5")]
+    pub failed: bool,
 }
 /// One result per operation, in order.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2051,8 +2058,8 @@ pub struct ServedBy {
     pub core: u32,
     #[prost(uint64, tag = "4")]
     pub epoch: u64,
-    /// The number of the shard that served the request (the field `shard` holds the slice); 0 = the node is of an earlier
-    /// release.
+    /// The number of the shard that served the request. `shard` is the same, but a node of release 0.4.0 puts the slice
+    /// there.
     #[prost(uint32, tag = "5")]
     pub shard_number: u32,
 }
@@ -7975,7 +7982,7 @@ pub struct KeyBatchReply {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyOutcome {
-    /// The key's slice. Operations of one slice succeed or fail together, unless two shards share that slice.
+    /// The shard that owned the key when the request began; 0 for a range check or a spread add.
     #[prost(uint32, tag = "1")]
     pub shard: u32,
     /// For a get that no quorum confirmed: the index of the last entry in the shard's log that it reflects. Otherwise

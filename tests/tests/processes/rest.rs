@@ -219,6 +219,25 @@ fn a_retry_applies_once(nodes: &[Rest]) {
     assert_error(&pay(&nodes[1], 6), 400, "INVALID_ARGUMENT");
     nodes.iter().for_each(|node| drop(pay(node, 5).expect(200)));
     assert_eq!(nodes[2].get("/v1/kv/thrice").expect(200).body, b"5");
+
+    // Some of these adds share their session's outcome with the put, whose condition fails.
+    let id = id.replace("sequence=2", "sequence=3");
+    let headers = [("Content-Type", "application/json"), ("Krita-Request-Id", &*id)];
+    let add =
+        |number| json!({ "add": { "key": format!("alone/{number}"), "delta": 1, "return_value": true } });
+    let mut operations: Vec<_> = (0..60).map(add).collect();
+    operations.push(json!({ "put": { "key": "once", "value": "", "if_absent": true } }));
+    let body = json!({ "operations": operations }).to_string();
+    for node in nodes {
+        let reply = node.call("POST", "/v1/batch", &headers, body.as_bytes()).expect(424).json();
+        assert!((0..60).all(|at| reply["results"][at]["sum"] == 1), "{reply}");
+        assert_eq!(reply["results"][60]["error"]["name"], "CONDITION_FAILED");
+    }
+    for key in (0..60).map(|number| format!("alone/{number}")).chain(["once".to_owned()]) {
+        let target = format!("/v1/settle?key={key}&atomic=false");
+        let settled = nodes[1].call("POST", &target, &[("Krita-Request-Id", &id)], b"").expect(200).json();
+        assert_eq!(settled["applied"], key != "once", "{key}");
+    }
 }
 
 /// A client can settle an atomic batch by any of its keys, and reordering the keys does not apply it twice.
@@ -542,7 +561,6 @@ fn cluster_shards_and_nodes_are_listed(nodes: &[Rest]) {
     let shards = nodes[1].get("/v1/shards").expect(200).json();
     let shards = shards["shards"].as_array().expect("shards");
     assert_eq!(json!(shards.len()), cluster["shards"]);
-    assert_eq!(cluster["slices"], cluster["shards"], "each shard of this cluster is one slice");
     assert!(shards.iter().all(|shard| shard["nodes"].as_array().map(Vec::len) == Some(3)));
     // Poll, because a leader may be changing.
     let all_serve = || {

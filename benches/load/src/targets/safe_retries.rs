@@ -58,6 +58,7 @@ impl SafeRetries {
             // Every write may register the session, because any write can be the session's first on its shard.
             register_until_ms: log_time_ms + learned_at.elapsed().as_millis() as u64 + REGISTRATION_MS,
             coordinate_by_key: true,
+            separable: false,
         };
         let mut is_unknown = false;
         loop {

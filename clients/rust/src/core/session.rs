@@ -228,6 +228,7 @@ impl Sessions {
         let current = self.current(ticket);
         v1::RequestId {
             coordinate_by_key: false,
+            separable: false,
             session: ticket.session,
             sequence: ticket.sequence,
             lowest_unacknowledged: current

@@ -28,6 +28,7 @@ use super::{
 use crate::access::Caller;
 use crate::header::{MESSAGE_BYTES_MAX, Receipts, Request};
 use crate::message::Message;
+use crate::rejection::shown;
 use crate::request::index::{self, IndexRequest};
 use crate::request::parts::Parts;
 use crate::request::transfer::TransferRequest;
@@ -271,7 +272,7 @@ fn check_batch(batch: &v1::Batch, receipts: &[Receipt], ring: &ShardRing) -> Dec
             "a batch must be at most {ENTRY_BYTES_MAX} bytes, not {entry_bytes}"
         )));
     }
-    check_distinct(&operations)?;
+    check_distinct(operations.iter().map(|operation| &operation.key))?;
     let write = Write {
         receipt: receipt.filter(|_| operations.iter().any(KeyOperation::is_write)).map(Box::new),
         operations,
@@ -525,13 +526,14 @@ fn check_value(value: &[u8]) -> Result<(), Failure> {
     Ok(())
 }
 
-pub fn check_distinct(operations: &[KeyOperation]) -> Result<(), Failure> {
-    let mut keys: Vec<&[u8]> = operations.iter().map(|operation| &operation.key[..]).collect();
+pub fn check_distinct<'a>(keys: impl Iterator<Item = &'a Bytes>) -> Result<(), Failure> {
+    let mut keys: Vec<&Bytes> = keys.collect();
     keys.sort_unstable();
-    match keys.windows(2).any(|pair| pair[0] == pair[1]) {
-        true => Err(Failure::invalid("a batch must not contain the same key twice")),
-        false => Ok(()),
-    }
+    let Some(pair) = keys.windows(2).find(|pair| pair[0] == pair[1]) else { return Ok(()) };
+    Err(Failure::invalid(format!(
+        "a batch must not contain the same key twice, but repeats {}",
+        shown(pair[0])
+    )))
 }
 
 pub fn malformed(error: prost::DecodeError) -> Failure {

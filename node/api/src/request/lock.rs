@@ -1,6 +1,5 @@
 //! Validates a read for update: a batch of gets with a `lock` field.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +11,7 @@ use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 use prost::Message as _;
 
-use crate::request::{Checked, Decoded, Route, ShardOperation, check_key, check_range};
+use crate::request::{Checked, Decoded, Route, ShardOperation, check_distinct, check_key, check_range};
 
 /// The default and the maximum time for which an advisory lock is held.
 const LEASE_DEFAULT: Duration = Duration::from_secs(1);
@@ -138,7 +137,7 @@ fn keys_of(
             "a read for update must have at most {BATCH_OPERATIONS_MAX} keys, not {count}"
         )));
     }
-    let mut seen = BTreeSet::new();
+    check_distinct(operations.iter().filter_map(v1::Operation::key))?;
     let decode = |operation: v1::Operation| {
         let Some(v1::operation::Operation::Get(get)) = operation.operation else {
             return Err(Failure::invalid("a read for update must contain only gets"));
@@ -147,9 +146,6 @@ fn keys_of(
         if !part.contains(ring.position(&get.key)) {
             Route::check_placement(ring, part, &get.key)?;
             return Err(Failure::invalid("every key of a read for update must belong to its shard"));
-        }
-        if !seen.insert(get.key.clone()) {
-            return Err(Failure::invalid("a batch must not contain the same key twice"));
         }
         Ok((get.key, if get.shared { KeyLockMode::Shared } else { KeyLockMode::Exclusive }))
     };

@@ -184,7 +184,7 @@ pub(super) fn check(mut message: v1::Transact, identity: Option<&Receipts>, ring
                 "the transaction has too many operations: each job counts as up to four",
             ));
         }
-        check_distinct(&operations)?;
+        check_distinct(operations.iter().map(|operation| &operation.key))?;
     }
     let gets = operations.iter().filter(|operation| matches!(operation.action, Action::Get)).count();
     if gets != 0 && gets != count {
@@ -348,7 +348,7 @@ fn operations_of(
             "a transaction cannot have a list of versions or a conditional add: use if_version on a put or a check",
         ));
     }
-    check_distinct(&operations)?;
+    check_distinct(operations.iter().map(|operation| &operation.key))?;
     Ok(operations)
 }
 

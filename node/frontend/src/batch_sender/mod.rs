@@ -23,8 +23,8 @@ use krita_proto::v1;
 use krita_runtime::Runtime;
 use prost::Message as _;
 
+use crate::batch_operations::{PARTS_AT_ONCE, is_get, key_of};
 use crate::batch_plan::{Part, Record};
-use crate::batching::{PARTS_AT_ONCE, is_get, key_of};
 use crate::deadline::Deadline;
 use crate::idempotency;
 
@@ -42,7 +42,9 @@ pub(super) struct Sender<'a, S> {
     pub(super) clock: &'a Runtime,
     pub(super) deadline: Deadline,
     pub(super) batch: &'a v1::KeyBatch,
-    /// The client, with the receipt if the batch has claimed an idempotency key.
+    /// The ID of the parts that are recorded as the batch.
+    pub(super) request_id: Option<v1::RequestId>,
+    /// The client, with the receipt if the parts have one.
     pub(super) caller: &'a Caller,
     /// The cluster's setting `read_fallback`.
     pub(super) falls_back: bool,
@@ -201,7 +203,7 @@ where
     }
 
     fn request_id(&self, part: &Part) -> Option<v1::RequestId> {
-        self.batch.request_id.filter(|_| part.record == Record::OfBatch)
+        self.request_id.filter(|_| part.record == Record::OfBatch)
     }
 
     /// Returns the result of each part of a request, or `None` for a part that must be sent again alone. Such a part

@@ -81,6 +81,7 @@ fn send(
             clock: &runtime,
             deadline,
             batch: &batch,
+            request_id: batch.request_id,
             caller: &Caller::Node,
             falls_back: false,
             send,

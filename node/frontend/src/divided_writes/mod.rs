@@ -1,5 +1,5 @@
 //! Applies a REST or gRPC batch at most once although its slice is divided, so that its one request id must cover
-//! several shards.
+//! several shards. Only clusters below feature version 24 begin such a write; `batch_plan` separates the others.
 //!
 //! The sender retries and settles the writes at their anchor. They first leave a **marker** there, which
 //! records the request id as divided. Their [parts](plan) then go to the real shards, under [derived ids](sessions). A
@@ -22,18 +22,16 @@ use std::collections::BTreeMap;
 
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use krita_node_api::access::Caller;
-use krita_node_api::access::events::of_batch;
-use krita_node_api::request::{KeyOperation, batch_operation, check_distinct};
+use krita_node_api::request::batch_operation;
 use krita_node_api::storage_quotas;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
-use krita_proto::routing::BATCH_OPERATIONS_MAX;
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 
 use self::plan::Part;
 use self::sessions::PartSession;
-use crate::batching::{self, PARTS_AT_ONCE, is_get, key_of};
+use crate::batch_operations::{PARTS_AT_ONCE, key_of};
 use crate::deadline::Deadline;
 use crate::executor::Scope;
 use crate::gateway::Gateway;
@@ -47,99 +45,66 @@ struct Attempt<'a> {
     caller: &'a Caller,
     ring: &'a ShardRing,
     operations: &'a [v1::Operation],
+    id: v1::RequestId,
     deadline: Deadline,
     /// The position at which the sender expects the session.
     anchor: u64,
 }
 
-/// Executes a batch that has a write.
+/// Applies the writes of one slice of an authorized batch, and returns their results.
 pub(crate) async fn apply(
     gateway: &Gateway,
     caller: &Caller,
-    batch: v1::Batch,
-) -> Result<v1::BatchReply, Failure> {
-    let operations = &batch.operations[..];
-    let decoded = validate(operations)?;
-    let allowed = gateway.authorizer().authorize_batch(caller, operations);
-    gateway.auditor().record_if_denied(caller, || of_batch(operations), allowed)?;
-    let (ring, log_time_ms) = (gateway.ring()?, gateway.management().log_time_ms());
-    let deadline = gateway.deadline(batch.timeout_ms, None);
-    let first_write = operations.iter().find(|operation| !is_get(operation)).expect("the batch has a write");
-    let anchor = ring.position(key_of(first_write));
-    let attempt = Attempt { gateway, caller, ring: &ring, operations, deadline, anchor };
-    let id = batch.request_id.filter(|id| id.session != 0);
-    let parts = plan::parts(ring.placement(), operations);
-    let cannot_register = |id: v1::RequestId| id.register_until_ms < log_time_ms + REGISTRATION_LEFT_MIN_MS;
-    if parts.len() > 1 && id.is_some_and(cannot_register) {
-        let message = "cannot continue this session; this attempt was not applied: open a new session";
-        return Err(Failure { log_time_ms, ..Failure::unknown_outcome(message) });
-    }
-    // Otherwise a quota could reject one part after another has been applied.
-    if parts.len() > 1
-        && let Some(quota) = storage_quotas::exceeded(gateway.meta(), decoded.iter())
-        && !attempt.has_begun(id).await?
-    {
-        let mut failure = storage_quotas::failure(&quota);
-        if id.is_some() {
-            failure.message.push_str("; a retry needs a new request ID");
-        }
-        return Err(failure);
-    }
-
-    let mut results = vec![v1::OperationResult::default(); operations.len()];
-    let mut store = |indexes: &[usize], found: Vec<v1::OperationResult>| {
-        indexes.iter().zip(found).for_each(|(index, result)| results[*index] = result);
-    };
-    let gets: Vec<usize> = (0..operations.len()).filter(|index| is_get(&operations[*index])).collect();
-    let read =
-        v1::Batch { operations: attempt.select(&gets), timeout_ms: batch.timeout_ms, ..Default::default() };
-    store(&gets, batching::get_together(gateway, caller, read).await?.results);
-    for (indexes, found) in attempt.write(&parts, id).await? {
-        store(&indexes, found);
-    }
-    Ok(v1::BatchReply { results, ..Default::default() })
-}
-
-/// Rejects what a single shard would reject, before any part is applied.
-fn validate(operations: &[v1::Operation]) -> Result<Vec<KeyOperation>, Failure> {
-    if operations.len() > BATCH_OPERATIONS_MAX {
-        let count = operations.len();
-        return Err(Failure::invalid(format!(
-            "a batch must have 1 to {BATCH_OPERATIONS_MAX} operations, not {count}"
-        )));
-    }
+    operations: &[v1::Operation],
+    id: v1::RequestId,
+    deadline: Deadline,
+) -> Result<Vec<v1::OperationResult>, Failure> {
+    // Reject what a single shard would reject, before any part is applied.
     let decoded = operations.iter().cloned().map(batch_operation).collect::<Result<Vec<_>, _>>()?;
-    check_distinct(&decoded).map(|()| decoded)
+    let (ring, log_time_ms) = (gateway.ring()?, gateway.management().log_time_ms());
+    let anchor = ring.position(key_of(&operations[0]));
+    let attempt = Attempt { gateway, caller, ring: &ring, operations, id, deadline, anchor };
+    let parts = plan::parts(ring.placement(), operations);
+    if parts.len() > 1 {
+        if id.register_until_ms < log_time_ms + REGISTRATION_LEFT_MIN_MS {
+            let message = "cannot continue this session; this attempt was not applied: open a new session";
+            return Err(Failure { log_time_ms, ..Failure::unknown_outcome(message) });
+        }
+        // A quota could reject one part after another has been applied. So unless an earlier attempt has begun the
+        // write, this one settles it, and no attempt ever will.
+        let quota = storage_quotas::exceeded(gateway.meta(), decoded.iter());
+        let at_anchor = attempt.settle(quota.is_none()).await?;
+        if at_anchor.divided {
+            let mut results = vec![v1::OperationResult::default(); operations.len()];
+            for (indexes, found) in attempt.write(&parts).await? {
+                indexes.into_iter().zip(found).for_each(|(index, result)| results[index] = result);
+            }
+            return Ok(results);
+        }
+        if at_anchor.failed {
+            return Err(Failure::unknown_outcome(
+                "another attempt of the batch was executed meanwhile: retry",
+            ));
+        }
+        if let Some(quota) = quota.filter(|_| !at_anchor.applied) {
+            let mut failure = storage_quotas::failure(&quota);
+            failure.message.push_str("; a retry needs a new request ID");
+            return Err(failure);
+        }
+    }
+    // If the id already has an outcome at the anchor, the shard repeats it.
+    attempt.send(&Vec::from_iter(0..operations.len()), id).await
 }
 
 impl Attempt<'_> {
-    /// Applies all parts, and returns the indexes and the results of each.
-    async fn write(
-        &self,
-        parts: &[Part],
-        id: Option<v1::RequestId>,
-    ) -> Result<Vec<(Vec<usize>, Vec<v1::OperationResult>)>, Failure> {
+    /// Applies several parts, and returns the indexes and the results of each.
+    async fn write(&self, parts: &[Part]) -> Result<Vec<(Vec<usize>, Vec<v1::OperationResult>)>, Failure> {
         let marker_slice = SliceNumber::at(self.anchor, self.ring.slice_count());
         let send = async |part: &Part, session: PartSession| {
-            let id = id.map(|id| session.request_id(id, marker_slice));
-            Ok((part.indexes.clone(), self.send(&part.indexes, id).await?))
+            let results = self.send(&part.indexes, session.request_id(self.id, marker_slice)).await?;
+            Ok::<_, Failure>((part.indexes.clone(), results))
         };
-        let is_whole = match id {
-            _ if parts.len() == 1 => true,
-            Some(id) => !self.settle(v1::Settle { divide: true, ..self.marker(id) }).await?.divided,
-            None => false,
-        };
-        if is_whole {
-            // If the id already has an outcome at the anchor, the shard repeats it.
-            let writes: Vec<usize> =
-                (0..self.operations.len()).filter(|at| !is_get(&self.operations[*at])).collect();
-            let results = self.send(&writes, id).await?;
-            return Ok(vec![(writes, results)]);
-        }
-        let (last, earlier) = parts.split_last().expect("the batch has a write");
-        let Some((first, middle)) = earlier.split_first() else {
-            return Ok(vec![send(last, PartSession::Last).await?]);
-        };
+        let [first, middle @ .., last] = parts else { unreachable!("a single part is not divided") };
         let mut applied = vec![send(first, PartSession::First).await?];
 
         let mut ranks: BTreeMap<SliceNumber, u64> = BTreeMap::new();
@@ -155,34 +120,22 @@ impl Attempt<'_> {
         Ok(applied)
     }
 
-    /// Whether an earlier attempt has applied the write or left its marker. If not, no attempt ever will.
-    async fn has_begun(&self, id: Option<v1::RequestId>) -> Result<bool, Failure> {
-        let Some(id) = id else { return Ok(false) };
-        self.settle(self.marker(id)).await.map(|reply| reply.applied || reply.divided)
-    }
-
-    /// The request that settles the id at the anchor. With `divide`, it records the id as divided, unless it already
-    /// has another outcome.
-    fn marker(&self, id: v1::RequestId) -> v1::Settle {
-        v1::Settle {
+    /// Settles the id at the anchor. With `divide`, it records the id as divided, unless it has another outcome.
+    async fn settle(&self, divide: bool) -> Result<v1::SettleReply, Failure> {
+        let settle = v1::Settle {
             shard: SliceNumber::at(self.anchor, self.ring.slice_count()).0,
             position: Some(self.anchor),
-            request_id: Some(id),
+            request_id: Some(self.id),
+            divide,
             ..Default::default()
-        }
-    }
-
-    async fn settle(&self, settle: v1::Settle) -> Result<v1::SettleReply, Failure> {
+        };
         let left = self.deadline.left(self.gateway.runtime())?;
         self.gateway.execute_part(&Caller::Node, &settle, Some(left), Scope::Part).await
     }
 
-    async fn send(
-        &self,
-        indexes: &[usize],
-        request_id: Option<v1::RequestId>,
-    ) -> Result<Vec<v1::OperationResult>, Failure> {
-        let batch = v1::Batch { operations: self.select(indexes), request_id, ..Default::default() };
+    async fn send(&self, indexes: &[usize], id: v1::RequestId) -> Result<Vec<v1::OperationResult>, Failure> {
+        let operations = indexes.iter().map(|index| self.operations[*index].clone()).collect();
+        let batch = v1::Batch { operations, request_id: Some(id), ..Default::default() };
         let left = self.deadline.left(self.gateway.runtime())?;
         match self.gateway.execute_part(self.caller, &batch, Some(left), Scope::Part).await {
             Ok(reply) => Ok(reply.results),
@@ -194,10 +147,6 @@ impl Attempt<'_> {
                 Err(Failure { operation: index as u32, hint: None, ..failure })
             }
         }
-    }
-
-    fn select(&self, indexes: &[usize]) -> Vec<v1::Operation> {
-        indexes.iter().map(|index| self.operations[*index].clone()).collect()
     }
 
     /// The slice of a part's anchor, which has its session.

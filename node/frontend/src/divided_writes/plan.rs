@@ -12,7 +12,7 @@ use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
 use prost::Message as _;
 
-use crate::batching::{is_get, key_of};
+use crate::batch_operations::key_of;
 
 /// The maximum size of a part with several positions. It leaves a margin for the log's encoding.
 const PART_BYTES_MAX: usize = TRANSACTION_BYTES_MAX / 2;
@@ -29,10 +29,10 @@ pub(super) struct Part {
     pub(super) is_conditional: bool,
 }
 
-/// Returns the parts, the conditional ones first. Gets are in no part.
+/// Returns the parts, the conditional ones first.
 pub(super) fn parts(placement: KeyPlacement, operations: &[v1::Operation]) -> Vec<Part> {
     let mut by_position: BTreeMap<u64, Vec<usize>> = BTreeMap::new();
-    for (index, operation) in operations.iter().enumerate().filter(|(_, operation)| !is_get(operation)) {
+    for (index, operation) in operations.iter().enumerate() {
         by_position.entry(placement.position(key_of(operation))).or_default().push(index);
     }
     let part = |indexes: Vec<usize>| Part {

@@ -1,8 +1,7 @@
-//! Settles a write that may have been divided. The client names the slice that it has computed, and not always a
-//! position.
+//! Settles a write that may have been divided. The client names one of its keys.
 //!
-//! If that slice has the write's marker, the parts can be anywhere. Every slice is then asked for the last part, and
-//! for the first.
+//! If that key's slice has the write's marker, the parts can be anywhere. Every slice is then asked for the last part,
+//! and for the first.
 
 use std::sync::Arc;
 
@@ -15,7 +14,7 @@ use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 
 use super::sessions::PartSession;
-use crate::batching::PARTS_AT_ONCE;
+use crate::batch_operations::PARTS_AT_ONCE;
 use crate::deadline::Deadline;
 use crate::executor::Scope;
 use crate::gateway::Gateway;
@@ -41,14 +40,14 @@ pub(crate) async fn follow_marker(
     if !at_anchor.divided {
         return Ok(at_anchor);
     }
-    let (search, id) = (Search::new(gateway, request)?, request.request_id.unwrap_or_default());
-    let marker_slice = match (request.shard, request.position) {
-        (0, None) => search.ring.slice_of(&request.key),
-        (0, Some(position)) => SliceNumber::at(position, search.ring.slice_count()),
-        (slice, _) => SliceNumber(slice),
+    let search = Search {
+        gateway,
+        request,
+        ring: gateway.ring()?,
+        deadline: gateway.deadline(request.timeout_ms, None),
     };
-    let slices: Vec<SliceNumber> = SliceNumber::all(search.ring.slice_count()).collect();
-    let find = async |part: PartSession| search.settle_in(&slices, part.request_id(id, marker_slice)).await;
+    let (id, marker_slice) = (request.request_id.unwrap_or_default(), search.ring.slice_of(&request.key));
+    let find = async |part: PartSession| search.settle(part.request_id(id, marker_slice)).await;
     let last = find(PartSession::Last).await?;
     if !last.applied && find(PartSession::First).await?.applied {
         return Err(Failure::unknown_outcome(
@@ -58,31 +57,23 @@ pub(crate) async fn follow_marker(
     Ok(last)
 }
 
-impl<'a> Search<'a> {
-    fn new(gateway: &'a Gateway, request: &'a v1::Settle) -> Result<Self, Failure> {
-        Ok(Self {
-            gateway,
-            request,
-            ring: gateway.ring()?,
-            deadline: gateway.deadline(request.timeout_ms, None),
-        })
-    }
-
-    /// Settles a request id on every shard of these slices.
-    async fn settle_in(&self, slices: &[SliceNumber], id: v1::RequestId) -> Result<v1::SettleReply, Failure> {
-        let so_far = self.ask_all(slices, id).await?;
+impl Search<'_> {
+    /// Settles a request id in every slice.
+    async fn settle(&self, id: v1::RequestId) -> Result<v1::SettleReply, Failure> {
+        let so_far = self.ask_all(id).await?;
         if so_far.applied || so_far.divided {
             return Ok(so_far);
         }
         // No shard has applied the write, but a delayed copy may have a restored registration limit. Register the
         // session, so that every shard records the refusal.
         let register_until_ms = self.gateway.management().log_time_ms() + REGISTRATION_MS;
-        self.ask_all(slices, v1::RequestId { register_until_ms, ..id }).await
+        self.ask_all(v1::RequestId { register_until_ms, ..id }).await
     }
 
     /// Returns the reply of a shard that has recorded the write. If there is none, every shard must have responded.
-    async fn ask_all(&self, slices: &[SliceNumber], id: v1::RequestId) -> Result<v1::SettleReply, Failure> {
-        let parts = slices.iter().flat_map(|slice| self.ring.parts(slice.range(self.ring.slice_count())));
+    async fn ask_all(&self, id: v1::RequestId) -> Result<v1::SettleReply, Failure> {
+        let slices = SliceNumber::all(self.ring.slice_count());
+        let parts = slices.flat_map(|slice| self.ring.parts(slice.range(self.ring.slice_count())));
         let requests = parts.map(|(_, part)| async move {
             let settle = v1::Settle {
                 shard: SliceNumber::at(part.first(), self.ring.slice_count()).0,

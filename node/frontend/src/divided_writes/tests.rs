@@ -21,6 +21,7 @@ const ID: v1::RequestId = v1::RequestId {
     lowest_unacknowledged: 1,
     register_until_ms: LOG_TIME_MS + 20_000,
     coordinate_by_key: false,
+    separable: false,
 };
 
 fn tagged_ring() -> ShardRing {
@@ -49,11 +50,13 @@ fn succeed(server: &TestServer) {
     server.backend.respond(&v1::BatchReply { results: vec![Default::default()], ..Default::default() });
 }
 
-async fn delete_two_tags(server: &TestServer, id: v1::RequestId) -> Result<v1::BatchReply, Failure> {
+async fn delete_two_tags(
+    server: &TestServer,
+    id: v1::RequestId,
+) -> Result<Vec<v1::OperationResult>, Failure> {
     server.backend.set_ring(Some(tagged_ring()));
-    let operations = vec![delete("{ann}"), delete("{bob}")];
-    let batch = v1::Batch { operations, request_id: Some(id), ..Default::default() };
-    super::apply(&server.gateway(), &server.admin(), batch).await
+    let (gateway, operations) = (server.gateway(), [delete("{ann}"), delete("{bob}")]);
+    super::apply(&gateway, &server.admin(), &operations, id, gateway.deadline(0, None)).await
 }
 
 #[test]
@@ -86,7 +89,7 @@ fn write_leaves_a_marker_and_then_applies_its_parts_under_derived_ids() {
     run("", async |server| {
         server.backend.respond(&v1::SettleReply { divided: true, ..Default::default() });
         (0..2).for_each(|_| succeed(&server));
-        assert_eq!(delete_two_tags(&server, ID).await.unwrap().results.len(), 2);
+        assert_eq!(delete_two_tags(&server, ID).await.unwrap().len(), 2);
         assert_eq!(server.backend.executed(), [FrameKind::Settle, FrameKind::Batch, FrameKind::Batch]);
         assert_eq!(server.backend.messages::<v1::Settle>()[0].request_id, Some(ID));
         let marker_slice = SliceNumber(server.backend.messages::<v1::Settle>()[0].shard);
@@ -123,7 +126,7 @@ fn write_with_several_parts_needs_a_session_that_can_register() {
 fn settle_searches_other_slices_only_if_it_finds_a_marker() {
     run("", async |server| {
         let gateway = server.gateway();
-        let request = v1::Settle { shard: 1, request_id: Some(ID), ..Default::default() };
+        let request = v1::Settle { key: "k".into(), request_id: Some(ID), ..Default::default() };
         assert!(
             !settling::follow_marker(&gateway, &request, v1::SettleReply::default()).await.unwrap().applied
         );

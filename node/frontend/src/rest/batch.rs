@@ -1,13 +1,11 @@
 //! `/v1/batch`: several operations in one request, each with its own result. `batching` splits them by shard and
 //! executes them.
 
-use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_net::http::{Done, StatusCode};
 use krita_node_base::failure::Failure;
-use krita_proto::routing::KEY_BYTES_MAX;
 use krita_proto::v1::key_outcome::Outcome;
 use krita_proto::{counter, v1};
 
@@ -30,7 +28,7 @@ pub(crate) async fn batch(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut Req
     let anchor = body.take_anchor()?;
     let request_id = request_id.map(|id| id.check(anchor.is_some())).transpose()?;
     let request = v1::KeyBatch { request_id, timeout_ms, consistency, ..body.into_wire()? };
-    let operations = Operations::validate(&request)?;
+    let operations = Operations::of(&request);
     let reply = match snapshots::named(gateway, call)? {
         Some(snapshot) => snapshots::batch(gateway, call, snapshot, request).await?,
         None => {
@@ -61,19 +59,7 @@ pub(super) fn status(is_complete: bool) -> StatusCode {
 pub(super) struct Operations(Vec<(ResultKind, Option<Bytes>)>);
 
 impl Operations {
-    /// Validates the keys before any shard executes its part, so that a malformed request changes nothing.
-    pub(super) fn validate(request: &v1::KeyBatch) -> Result<Self, RestError> {
-        let mut keys = BTreeSet::new();
-        for (position, operation) in request.operations.iter().enumerate() {
-            let Some(key) = operation.key() else { continue };
-            if key.is_empty() || key.len() > KEY_BYTES_MAX {
-                let message = format!("a key must be 1 to {KEY_BYTES_MAX} bytes, not {}", key.len());
-                return Err(RestError::invalid_at(position, message));
-            }
-            if !keys.insert(key) {
-                return Err(RestError::invalid_at(position, "a batch must not contain the same key twice"));
-            }
-        }
+    pub(super) fn of(request: &v1::KeyBatch) -> Self {
         let mut counters = request.spread_adds.iter().map(|add| add.key.clone());
         let marker_at =
             |at: u32| request.once.as_ref().filter(|it| it.position == at).map(|it| it.key.clone());
@@ -81,7 +67,7 @@ impl Operations {
             None => (ResultKind::Committed, marker_at(at).or_else(|| counters.next())),
             Some(_) => (ResultKind::of(operation, request.atomic), operation.key().cloned()),
         };
-        Ok(Self((0..).zip(&request.operations).map(summary).collect()))
+        Self((0..).zip(&request.operations).map(summary).collect())
     }
 
     /// The error for a failure of the request or of one shard's part.
@@ -181,7 +167,7 @@ mod tests {
     use crate::rest::bodies;
 
     fn parse(text: &str) -> Result<Operations, RestError> {
-        Operations::validate(&bodies::parse::<BatchBody>(text.as_bytes(), "")?.into_wire()?)
+        Ok(Operations::of(&bodies::parse::<BatchBody>(text.as_bytes(), "")?.into_wire()?))
     }
 
     /// The response to two adds, to the keys `a` and `b`.
@@ -199,17 +185,6 @@ mod tests {
             value: sum.into(),
             deadline: None,
         }))
-    }
-
-    #[test]
-    fn error_for_an_invalid_operation_gives_its_position_in_the_batch() {
-        let message = |text: &str| parse(text).err().unwrap().failure.message;
-        assert!(message(r#"{"operations": []}"#).contains("1 to 10000"));
-        let twice = r#"{"operations": [{"get": {"key": "a"}}, {"delete": {"key_base64": "YQ=="}}]}"#;
-        assert!(message(twice).starts_with("operation 1: a batch must not contain the same key twice"));
-        let empty = r#"{"operations": [{"get": {"key": ""}}]}"#;
-        assert!(message(empty).starts_with("operation 0: a key must be 1"));
-        assert!(parse(r#"{"operations": [{"get": {"key": "a"}, "put": {}}]}"#).is_err());
     }
 
     #[test]

@@ -147,11 +147,10 @@ pub(crate) async fn settle(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult
         position: None,
         divide: false,
     };
-    let request = match anchor {
-        Some(key) => Anchor::new(key)?.direct(request, gateway.slice_count()?),
-        None => request,
+    let settled = match anchor {
+        Some(key) => settling::settle_anchored(gateway, &call.caller, request, &Anchor::new(key)?).await?,
+        None => settling::settle(gateway, &call.caller, request, atomic, None).await?,
     };
-    let settled = settling::settle(gateway, &call.caller, request, atomic, None).await?;
     // An atomic batch has no single version: its keys may have different ones.
     let version = (settled.version > 0).then_some(settled.version);
     Ok(response::ok(&Settled { applied: settled.applied, version }))

@@ -23,7 +23,7 @@ pub(super) async fn lock(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut Requ
         timeout_ms,
         ..parse_json::<LockBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire()?
     };
-    let operations = Operations::validate(&request)?;
+    let operations = Operations::of(&request);
     let reply = batching::batch(gateway, &call.caller, request, None).await;
     let reply = reply.map_err(|failure| operations.error(failure))?;
     let reads = operations.results(&reply.outcomes);
@@ -38,7 +38,6 @@ pub(super) async fn release(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut R
         timeout_ms,
         ..parse_json::<ReleaseBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire()?
     };
-    Operations::validate(&request)?;
     let reply = batching::batch(gateway, &call.caller, request, None).await?;
     let complete = !reply.outcomes.iter().any(|outcome| matches!(outcome.outcome, Some(Outcome::Error(_))));
     Ok(response::json(batch::status(complete), &Released { complete }))

@@ -42,6 +42,8 @@ use crate::{attempts, idempotency};
 
 mod access;
 mod access_routes;
+#[cfg(test)]
+mod anchor_tests;
 mod batch;
 mod bodies;
 mod changes;

@@ -5,8 +5,8 @@
 //! A retry gets the outcome of its earlier copy. A new batch of puts and adds runs as a transaction with the same
 //! request id or receipt, because its sender may have no other ids with which to send the parts separately. Any other
 //! batch fails with `RANGE_MOVED`: a transaction's outcome does not record whether deleted keys existed. With a
-//! receipt, that failure is recorded, so that its sender can apply the writes one by one: no copy of the batch is
-//! applied later, even after a merge.
+//! receipt or a separable request id, a failure is recorded, so that its sender can apply the writes one by one: no
+//! copy of the batch is applied later, even after a merge.
 
 use std::rc::Rc;
 
@@ -105,7 +105,8 @@ impl DividedBatches {
         }
         // Do not record the failure of a batch with gets: its sender retries without the gets, and the writes may then
         // still run as a transaction.
-        if write.receipt.is_some() && write.operations.iter().all(KeyOperation::is_write) {
+        let is_separable = write.receipt.is_some() || write.request_id.separable;
+        if is_separable && write.operations.iter().all(KeyOperation::is_write) {
             return self.stages.records.record_divided(shard, write, deadline).await.map(Some);
         }
         let slice_count = self.replicas.cluster().ok_or_else(|| self.replicas.not_serving())?.slice_count();

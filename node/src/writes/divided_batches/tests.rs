@@ -137,6 +137,28 @@ fn batch_recorded_as_divided_is_not_applied_even_after_a_merge() {
 }
 
 #[test]
+fn batch_with_a_separable_id_fails_for_good_even_after_a_merge() {
+    run(async |fixture| {
+        let mut request = batch([put(1), delete(3)], None);
+        let ShardOperation::Write(write) = &mut request.operation else { panic!("not a batch") };
+        let register_until_ms = fixture.now_ms() + 10_000;
+        write.request_id = v1::RequestId {
+            session: 7,
+            sequence: 1,
+            register_until_ms,
+            separable: true,
+            ..Default::default()
+        };
+        let write = write.clone();
+        let failure = execute(&fixture, &FakeRouter::default(), request).await.unwrap_err();
+        assert_eq!(failure.code, ErrorCode::ConditionFailed);
+        own(&fixture, 2, HashRange::ALL).await;
+        let delayed = fixture.propose(write).result::<v1::BatchReply>().await;
+        assert_eq!(Failure::from_wire(delayed.unwrap_err()).code, ErrorCode::ConditionFailed);
+    });
+}
+
+#[test]
 fn batch_with_a_get_on_another_shard_is_not_recorded_as_divided() {
     run(async |fixture| {
         let get = Kind::Get(v1::OperationGet { key: key_in(3), shared: false });

@@ -156,7 +156,11 @@ impl IdempotencyRecords {
         write: &Write,
         deadline: Instant,
     ) -> Result<Outcome, Failure> {
-        let step = Step::Refuse { operation: FailedOperation::Divided, current_version: 0 };
+        // In a session, `Divided` is the marker of writes under derived IDs. After any failure, the sender of a
+        // separable ID sends each write alone, and reports only those outcomes.
+        let operation =
+            if write.request_id.separable { FailedOperation::Index(0) } else { FailedOperation::Divided };
+        let step = Step::Refuse { operation, current_version: 0 };
         self.commit(shard, write.request(self.replicas.placement(shard)), step, deadline)
             .await
             .map_err(not_recorded)

@@ -72,10 +72,6 @@ impl BatchBody {
 
     pub(crate) fn into_wire(self) -> Result<v1::KeyBatch, RestError> {
         let count = self.operations.len();
-        if count == 0 || count > BATCH_OPERATIONS_MAX {
-            let message = format!("a batch must have 1 to {BATCH_OPERATIONS_MAX} operations, not {count}");
-            return Err(RestError::invalid(message));
-        }
         let mut batch = v1::KeyBatch { operations: Vec::with_capacity(count), ..Default::default() };
         for (position, operation) in self.operations.into_iter().enumerate() {
             let operation = operation.into_wire(&mut batch);
@@ -486,7 +482,7 @@ pub(crate) enum OperationResult<'a> {
     },
     // A write or a check in an atomic batch.
     Committed {
-        /// The fixed part of the ring that contains the key, not a shard number; 0 for a range check or a spread add.
+        /// The shard that owns the key; 0 for a range check or a spread add.
         shard: u32,
     },
 }
@@ -508,7 +504,7 @@ impl<'a> OperationResult<'a> {
     }
 }
 
-// The number of a key's slice. The API calls it a shard, which it is until shards split or merge.
+// The shard that owned the key when the request began.
 #[derive(Serialize, JsonSchema)]
 #[schemars(inline)]
 pub(crate) struct Shard(#[schemars(range(min = 1))] pub(crate) u32);

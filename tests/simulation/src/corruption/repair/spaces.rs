@@ -232,6 +232,7 @@ impl Client {
             lowest_unacknowledged: 1,
             register_until_ms: status.log_time_ms + 10_000,
             coordinate_by_key: false,
+            separable: false,
         });
         let put = v1::Put { key: key_on("session", 1, SLICES, 0), request_id, ..Default::default() };
         let version = self.put_in_session(put.clone()).await;
