@@ -20,7 +20,7 @@ use crate::access::{Authorizer, Caller};
 use crate::message::Message;
 use crate::operation::{KeyAccess, OperationKind};
 use crate::queue::{invalid, require_hash_tags};
-use crate::request::{Checked, Decoded, Route, ShardOperation, timeout_of};
+use crate::request::{Decoded, Route, ShardOperation, ShardRequest, timeout_of};
 
 /// The number of queues or jobs in a page whose request sets no limit.
 const PAGE_DEFAULT: usize = 100;
@@ -178,7 +178,7 @@ pub(crate) fn check_for_partition(mut request: Box<v1::QueuePartition>, ring: &S
     }
     let route = Route::of_key(ring, &partition_prefix(&request.queue, request.partition));
     let timeout_ms = request.timeout_ms;
-    Ok(Checked::new(route, ShardOperation::Queue(request), timeout_ms))
+    Ok(ShardRequest::new(route, ShardOperation::Queue(request), timeout_ms))
 }
 
 fn check_change(request: &v1::ChangeQueue) -> Result<(), Failure> {
@@ -222,7 +222,6 @@ mod tests {
     use super::*;
     use crate::access::testing::state_with_tokens;
     use crate::header::Request;
-    use crate::request::ShardRequest;
     use crate::request::long_poll::LongPoll;
 
     fn authorizer() -> Authorizer {

@@ -7,7 +7,7 @@ use krita_proto::restore::{STEP_RECORD_BYTES_MAX, STEP_RECORDS_MAX};
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1::{self, backup_step::Step};
 
-use super::{Checked, Decoded, Route, ShardOperation};
+use super::{Decoded, Route, ShardOperation, ShardRequest};
 
 /// A validated `BackupStep`.
 #[derive(Clone, Debug)]
@@ -67,7 +67,7 @@ pub(super) fn check(message: v1::BackupStep, ring: &ShardRing) -> Decoded {
         BackupRequest::State(_) => Route::META,
         BackupRequest::Shard(start, _) => Route::at(ring, start.position()),
     };
-    Ok(Checked::new(route, ShardOperation::Backup(Box::new(request)), message.timeout_ms))
+    Ok(ShardRequest::new(route, ShardOperation::Backup(Box::new(request)), message.timeout_ms))
 }
 
 fn key_of(key: &[u8]) -> Result<RecordKey, Failure> {

@@ -7,7 +7,7 @@ use krita_node_machine::versions::CLOCK_MAX;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::{self, ClaimAction};
 
-use crate::request::{Checked, Decoded, Route, ShardOperation};
+use crate::request::{Decoded, Route, ShardOperation, ShardRequest};
 
 /// A request to a shard's leader about 1 to [`STEP_CLAIMS_MAX`] claims on unique values.
 #[derive(Clone, Debug)]
@@ -33,5 +33,5 @@ pub(super) fn check(message: &v1::ClaimStep) -> Decoded {
         ClaimAction::Release => ClaimRequest::Release(claims, message.above_version.min(CLOCK_MAX)),
         ClaimAction::Unspecified => return Err(Failure::invalid("the action is not supported by this node")),
     };
-    Ok(Checked::new(route, ShardOperation::UniqueClaims(Box::new(request)), message.timeout_ms))
+    Ok(ShardRequest::new(route, ShardOperation::UniqueClaims(Box::new(request)), message.timeout_ms))
 }

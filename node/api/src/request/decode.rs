@@ -55,41 +55,51 @@ impl ShardRequest {
             if let Message::ClusterChange(change) = message { index::stored_form(change) } else { None };
         let rewritten = rewritten.map(Message::ClusterChange);
         let message = rewritten.as_ref().unwrap_or(message);
-        let checked = check(message, header.identity.as_deref(), ring, timeout_default)?;
-        let bytes = message.encoded_len();
-        if bytes > MESSAGE_BYTES_MAX && !header.forwarded && checked.is_ok() {
-            let reason = format!("a request must be at most {MESSAGE_BYTES_MAX} bytes, not {bytes}");
-            return Some(Err(Failure::invalid(reason)));
+        Some(check(message, header.identity.as_deref(), ring, timeout_default)?.and_then(|mut request| {
+            request.bytes = message.encoded_len();
+            if request.bytes > MESSAGE_BYTES_MAX && !header.forwarded {
+                let reason =
+                    format!("a request must be at most {MESSAGE_BYTES_MAX} bytes, not {}", request.bytes);
+                return Err(Failure::invalid(reason));
+            }
+            if request.timeout.is_zero() {
+                request.timeout = timeout_default;
+            }
+            request.timeout = request.timeout.min(header.limit.unwrap_or(Duration::MAX));
+            if request.consistency == v1::Consistency::PerKey {
+                request.consistency = v1::Consistency::Linearizable;
+            }
+            request.source = Source::of(message);
+            request.identity.clone_from(&header.identity);
+            request.trace.clone_from(&header.trace);
+            request.forwarded = header.forwarded;
+            request.set_tenant(header.tenant);
+            Ok(request)
+        }))
+    }
+
+    /// A request without a header or a message, which cannot be forwarded.
+    #[inline]
+    pub fn new(route: Route, operation: ShardOperation, timeout_ms: u32) -> Self {
+        Self {
+            shard: route.shard,
+            slice: route.slice,
+            spans_shards: route.spans_shards,
+            operation,
+            parts: None,
+            source: Source::default(),
+            bytes: 0,
+            identity: None,
+            trace: None,
+            forwarded: false,
+            fans_out: false,
+            timeout: timeout_of(timeout_ms, Duration::ZERO),
+            consistency: v1::Consistency::Linearizable,
+            proves: false,
+            is_traced: false,
+            has_span: false,
+            tenant: Tenant::default(),
         }
-        Some(checked.map(
-            |Checked { route, operation, parts, timeout_ms, consistency, proves, is_traced }| {
-                let timeout = timeout_of(timeout_ms, timeout_default);
-                let mut request = Self {
-                    shard: route.shard,
-                    slice: route.slice,
-                    spans_shards: route.spans_shards,
-                    operation,
-                    parts,
-                    source: Source::of(message),
-                    bytes,
-                    identity: header.identity.clone(),
-                    trace: header.trace.clone(),
-                    forwarded: header.forwarded,
-                    fans_out: false,
-                    timeout: header.limit.map_or(timeout, |limit| limit.min(timeout)),
-                    consistency: match consistency {
-                        v1::Consistency::PerKey => v1::Consistency::Linearizable,
-                        other => other,
-                    },
-                    proves,
-                    is_traced,
-                    has_span: false,
-                    tenant: Tenant::default(),
-                };
-                request.set_tenant(header.tenant);
-                request
-            },
-        ))
     }
 
     /// Validates a request of the node itself, which must be for one shard.
@@ -119,7 +129,7 @@ pub(super) fn check(
     let receipts = identity.map_or(&[][..], |identity| &identity.receipts[..]);
     let receipt = receipts.first();
     let to_shard = |shard, operation, timeout_ms| {
-        Route::to_shard(ShardNumber(shard)).map(|route| Checked::new(route, operation, timeout_ms))
+        Route::to_shard(ShardNumber(shard)).map(|route| ShardRequest::new(route, operation, timeout_ms))
     };
     Some(match message {
         Message::Put(put) => check_put(put, receipt, ring),
@@ -156,41 +166,26 @@ pub(super) fn check(
             to_shard(transfer.shard, ShardOperation::Transfer(Box::new(request)), transfer.timeout_ms)
         }
         Message::ShardOrder(order) => check_order(order),
-        Message::ClusterRead(read) => {
-            Ok(Checked::new(Route::META, ShardOperation::MetaRead { read: read.clone() }, read.timeout_ms))
-        }
+        Message::ClusterRead(read) => Ok(ShardRequest::new(
+            Route::META,
+            ShardOperation::MetaRead { read: read.clone() },
+            read.timeout_ms,
+        )),
         Message::ClusterChange(change) => {
             ChangeRequest::from_wire(v1::ClusterChange::clone(change)).map(|request| {
-                Checked::new(Route::META, ShardOperation::MetaChange(Box::new(request)), change.timeout_ms)
+                ShardRequest::new(
+                    Route::META,
+                    ShardOperation::MetaChange(Box::new(request)),
+                    change.timeout_ms,
+                )
             })
         }
         _ => return None,
     })
 }
 
-/// The validated contents of a request's message.
-pub struct Checked {
-    pub(super) route: Route,
-    operation: ShardOperation,
-    parts: Option<Box<Parts>>,
-    timeout_ms: u32,
-    consistency: v1::Consistency,
-    proves: bool,
-    is_traced: bool,
-}
-
-impl Checked {
-    pub fn traced(self, is_traced: bool) -> Self {
-        Self { is_traced, ..self }
-    }
-
-    pub fn new(route: Route, operation: ShardOperation, timeout_ms: u32) -> Self {
-        let consistency = v1::Consistency::Linearizable;
-        Self { route, operation, parts: None, timeout_ms, consistency, proves: false, is_traced: false }
-    }
-}
-
-pub type Decoded = Result<Checked, Failure>;
+/// A validated message. [`ShardRequest::validate`] adds its header.
+pub type Decoded = Result<ShardRequest, Failure>;
 
 /// Rejects unknown consistency levels, which a newer client may send, instead of treating them as the default.
 pub fn consistency(number: i32) -> Result<v1::Consistency, Failure> {
@@ -204,7 +199,10 @@ fn check_put(put: &v1::Put, receipt: Option<&Receipt>, ring: &ShardRing) -> Deco
     let condition = condition(put.condition.clone())?;
     let operation = KeyOperation { key: put.key.clone(), action: Action::Put(put.value.clone()), condition };
     let operation = single(operation, put.request_id, receipt);
-    Ok(Checked::new(Route::of_key(ring, &put.key), operation, put.timeout_ms).traced(put.trace))
+    Ok(ShardRequest {
+        is_traced: put.trace,
+        ..ShardRequest::new(Route::of_key(ring, &put.key), operation, put.timeout_ms)
+    })
 }
 
 fn check_delete(delete: &v1::Delete, receipt: Option<&Receipt>, ring: &ShardRing) -> Decoded {
@@ -212,14 +210,21 @@ fn check_delete(delete: &v1::Delete, receipt: Option<&Receipt>, ring: &ShardRing
     let condition = condition(delete.condition.clone())?;
     let operation = KeyOperation { key: delete.key.clone(), action: Action::Delete, condition };
     let operation = single(operation, delete.request_id, receipt);
-    Ok(Checked::new(Route::of_key(ring, &delete.key), operation, delete.timeout_ms).traced(delete.trace))
+    Ok(ShardRequest {
+        is_traced: delete.trace,
+        ..ShardRequest::new(Route::of_key(ring, &delete.key), operation, delete.timeout_ms)
+    })
 }
 
 fn check_get(get: &v1::Get, ring: &ShardRing) -> Decoded {
     check_key(&get.key)?;
     let (route, consistency) = (Route::of_key(ring, &get.key), consistency(get.consistency)?);
     let operation = ShardOperation::Get { key: get.key.clone() };
-    Ok(Checked { consistency, is_traced: get.trace, ..Checked::new(route, operation, get.timeout_ms) })
+    Ok(ShardRequest {
+        consistency,
+        is_traced: get.trace,
+        ..ShardRequest::new(route, operation, get.timeout_ms)
+    })
 }
 
 fn check_batch(batch: &v1::Batch, receipts: &[Receipt], ring: &ShardRing) -> Decoded {
@@ -245,7 +250,7 @@ fn check_batch(batch: &v1::Batch, receipts: &[Receipt], ring: &ShardRing) -> Dec
     // Such a batch claims the idempotency keys, on the shard that owns the first claim.
     if let Some(first) = receipt.filter(|_| batch.operations.is_empty()) {
         let route = Route::at(ring, first.claim_position());
-        return Ok(Checked::new(route, ShardOperation::Claim(receipts.into()), batch.timeout_ms));
+        return Ok(ShardRequest::new(route, ShardOperation::Claim(receipts.into()), batch.timeout_ms));
     }
     if batch.operations.is_empty() || batch.operations.len() > BATCH_OPERATIONS_MAX {
         return Err(Failure::invalid(format!(
@@ -286,12 +291,12 @@ fn check_batch(batch: &v1::Batch, receipts: &[Receipt], ring: &ShardRing) -> Dec
     }
     let route = Route::of_batch(ring, SliceNumber(batch.shard), &write)?;
     let operation = ShardOperation::Write(write);
-    Ok(Checked {
+    Ok(ShardRequest {
         parts,
         consistency,
         proves: batch.prove,
         is_traced: batch.trace,
-        ..Checked::new(route, operation, batch.timeout_ms)
+        ..ShardRequest::new(route, operation, batch.timeout_ms)
     })
 }
 
@@ -403,8 +408,8 @@ fn check_scan(scan: &v1::Scan, ring: &ShardRing) -> Decoded {
         cores_searched: 0,
         tenant: Tenant::default(),
     };
-    let checked = Checked::new(route, ShardOperation::Scan(Box::new(page)), scan.timeout_ms);
-    Ok(Checked { consistency, proves: scan.prove, ..checked })
+    let checked = ShardRequest::new(route, ShardOperation::Scan(Box::new(page)), scan.timeout_ms);
+    Ok(ShardRequest { consistency, proves: scan.prove, ..checked })
 }
 
 fn check_snapshot(snapshot: &v1::Moment, ring: &ShardRing) -> Decoded {
@@ -413,7 +418,7 @@ fn check_snapshot(snapshot: &v1::Moment, ring: &ShardRing) -> Decoded {
     let range = KeyRange { start: snapshot.start.clone(), end: snapshot.end.clone() };
     // An unknown coverage becomes the whole ring, which includes every other.
     let request = SnapshotRequest { range, coverage: snapshot.coverage() };
-    Ok(Checked::new(route, ShardOperation::Snapshot(Box::new(request)), snapshot.timeout_ms))
+    Ok(ShardRequest::new(route, ShardOperation::Snapshot(Box::new(request)), snapshot.timeout_ms))
 }
 
 pub fn check_range(start: &[u8], end: &[u8]) -> Result<(), Failure> {
@@ -442,7 +447,7 @@ fn check_settle(settle: &v1::Settle, receipt: Option<Receipt>, ring: &ShardRing)
         age,
         divides: settle.divide,
     });
-    Ok(Checked::new(route, operation, settle.timeout_ms))
+    Ok(ShardRequest::new(route, operation, settle.timeout_ms))
 }
 
 /// Returns the anchor of the write to settle. Fails rather than guess, because a shard that never saw the write would
@@ -467,7 +472,7 @@ fn check_order(order: &v1::ShardOrder) -> Decoded {
         _ => ShardOperation::Order(Order::from_wire(order)?),
     };
     // Shard 0 is allowed here, because the meta group changes its members like any other Raft group.
-    Ok(Checked::new(Route::to_group(ShardNumber(order.shard)), operation, order.timeout_ms))
+    Ok(ShardRequest::new(Route::to_group(ShardNumber(order.shard)), operation, order.timeout_ms))
 }
 
 fn single(

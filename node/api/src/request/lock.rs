@@ -11,7 +11,7 @@ use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 use prost::Message as _;
 
-use crate::request::{Checked, Decoded, Route, ShardOperation, check_distinct, check_key, check_range};
+use crate::request::{Decoded, Route, ShardOperation, ShardRequest, check_distinct, check_key, check_range};
 
 /// The default and the maximum time for which an advisory lock is held.
 const LEASE_DEFAULT: Duration = Duration::from_secs(1);
@@ -123,7 +123,7 @@ pub(super) fn check(batch: &v1::Batch, lock: &v1::LockRequest, ring: &ShardRing)
     }
     let route = Route::of_part(ring, request.part)?;
     let operation = ShardOperation::Lock(Box::new(request));
-    Ok(Checked::new(route, operation, batch.timeout_ms).traced(batch.trace))
+    Ok(ShardRequest { is_traced: batch.trace, ..ShardRequest::new(route, operation, batch.timeout_ms) })
 }
 
 fn keys_of(

@@ -24,8 +24,8 @@ use crate::metrics::{CoreMetrics, Limit};
 use crate::operation::{KeyAccess, OperationKind};
 use crate::queue::request::check_receive;
 use crate::request::{
-    Action, Checked, Condition, Decoded, KeyOperation, Route, Scan, ShardOperation, ShardRequest, Write,
-    check_key, check_range,
+    Action, Condition, Decoded, KeyOperation, Route, Scan, ShardOperation, ShardRequest, Write, check_key,
+    check_range,
 };
 
 /// How many long polls one core accepts from its clients, if its memory allows that many.
@@ -203,7 +203,7 @@ pub(super) fn check_round(
         LongPoll::Acquire(acquire, _) => Round::Queue(acquire),
         LongPoll::Watch(..) | LongPoll::Receive(..) => unreachable!("it is not a request to one shard"),
     };
-    Ok(Checked::new(route, ShardOperation::Round(Box::new(round)), timeout_ms))
+    Ok(ShardRequest::new(route, ShardOperation::Round(Box::new(round)), timeout_ms))
 }
 
 impl ShardRequest {

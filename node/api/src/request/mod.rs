@@ -30,7 +30,7 @@ use krita_proto::sharding::{ShardNumber, SliceNumber};
 use krita_proto::trace_context::TraceContext;
 use krita_proto::v1;
 
-pub use self::decode::{Checked, Decoded, batch_operation, check_distinct};
+pub use self::decode::{Decoded, batch_operation, check_distinct};
 pub use self::decode::{check_key, check_range, consistency, malformed, timeout_of};
 pub use self::key_operation::KeyOperationExt;
 pub use self::route::Route;

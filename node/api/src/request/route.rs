@@ -22,7 +22,7 @@ impl Route {
     pub(super) const META: Self = Self::to_group(META_SHARD);
 
     /// Routes to a data shard or the meta group, by number. The router checks that it exists.
-    pub(super) const fn to_group(shard: ShardNumber) -> Self {
+    pub const fn to_group(shard: ShardNumber) -> Self {
         Self { shard, slice: SliceNumber::NONE, spans_shards: false }
     }
 

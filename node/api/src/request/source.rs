@@ -11,7 +11,7 @@ use krita_proto::frame::FrameKind;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 
-use super::{Action, Condition, Route, ShardOperation, ShardRequest, decode};
+use super::{Action, Condition, ShardOperation, ShardRequest, decode};
 use crate::header;
 use crate::message::Message;
 
@@ -73,7 +73,7 @@ impl ShardRequest {
     /// Routes the request again, by a newer map.
     pub fn reroute(&mut self, ring: &ShardRing) -> Result<(), Failure> {
         let checked = decode::check(&self.message(), self.identity.as_deref(), ring, Duration::ZERO);
-        let Route { shard, slice, spans_shards } = checked.expect("it is a request to one shard")?.route;
+        let Self { shard, slice, spans_shards, .. } = checked.expect("it is a request to one shard")?;
         (self.shard, self.slice, self.spans_shards) = (shard, slice, spans_shards);
         Ok(())
     }

@@ -23,8 +23,8 @@ use crate::request::counters::{Counters, check_cell_write};
 use crate::request::decode::key_operation;
 use crate::request::once::Once;
 use crate::request::{
-    Action, Checked, ClientRequest, Condition, Decoded, KeyOperation, KeyOperationExt as _, Route,
-    ShardOperation, check_distinct, check_range,
+    Action, ClientRequest, Condition, Decoded, KeyOperation, KeyOperationExt as _, Route, ShardOperation,
+    ShardRequest, check_distinct, check_range,
 };
 
 /// Operations on the keys of any shards, which apply atomically.
@@ -233,7 +233,7 @@ pub(super) fn check(mut message: v1::Transact, identity: Option<&Receipts>, ring
     }
     transaction.choose_cells(ring, route.shard);
     let operation = ShardOperation::Transact(Box::new(transaction));
-    Ok(Checked::new(route, operation, message.timeout_ms).traced(message.trace))
+    Ok(ShardRequest { is_traced: message.trace, ..ShardRequest::new(route, operation, message.timeout_ms) })
 }
 
 /// Validates a step.

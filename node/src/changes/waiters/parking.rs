@@ -10,13 +10,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{Either, select};
 use krita_node_api::request::long_poll::{LONG_POLL_LIMITS, Round, reject};
-use krita_node_api::request::{Scan, ShardOperation, ShardRequest, Source, Write};
+use krita_node_api::request::{Route, Scan, ShardOperation, ShardRequest, Write};
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::quota::{Quota, QuotaSlot};
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::command::receipt::Receipt;
-use krita_proto::sharding::{ShardNumber, SliceNumber};
+use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Notify, timeout};
 
@@ -262,23 +262,5 @@ impl<H: Host> Parking<H> {
 
 /// A request for this core's replica. It is never forwarded, so it needs no message.
 fn local_request(shard: ShardNumber, operation: ShardOperation, timeout: Duration) -> ShardRequest {
-    ShardRequest {
-        shard,
-        slice: SliceNumber::NONE,
-        spans_shards: false,
-        operation,
-        parts: None,
-        source: Source::default(),
-        bytes: 0,
-        identity: None,
-        trace: None,
-        forwarded: true,
-        fans_out: false,
-        proves: false,
-        timeout,
-        consistency: v1::Consistency::Linearizable,
-        is_traced: false,
-        has_span: false,
-        tenant: Tenant::default(),
-    }
+    ShardRequest { forwarded: true, timeout, ..ShardRequest::new(Route::to_group(shard), operation, 0) }
 }
