@@ -30,16 +30,22 @@ pub(super) fn validate(request: &v1::KeyBatch) -> Result<(), Failure> {
             "a batch must have 1 to {BATCH_OPERATIONS_MAX} operations, but has {count}"
         ));
     }
+    let is_check = |operation: &v1::Operation| matches!(operation.operation, Some(Kind::Check(_)));
+    let is_range = |operation: &v1::Operation| matches!(operation.operation, Some(Kind::CheckRange(_)));
+    let features = [
+        (!request.spread_adds.is_empty(), "a spread add"),
+        (lock_owner.is_some() || !coordinator_key.is_empty(), "a lock owner or a coordinator key"),
+        (operations.iter().any(v1::Operation::is_on_job), "an operation on a job"),
+        (operations.iter().any(is_check), "a check"),
+        (operations.iter().any(is_range), "a range check"),
+    ];
+    if let Some((_, feature)) = features.iter().find(|(is_used, _)| *is_used && !atomic) {
+        return invalid(&format!("{feature} is only allowed in an atomic batch; set atomic to true"));
+    }
     match (operations.iter().filter(|it| it.operation.is_none()).count(), request.spread_adds.len()) {
-        (0, 0) => {}
+        (empty, adds) if empty == adds => {}
         (_, 0) => return invalid("an operation in the batch is empty or not supported by this node"),
-        _ if !atomic => {
-            return invalid("a spread add is only allowed in an atomic batch; set atomic to true");
-        }
-        (empty, adds) if empty != adds => {
-            return invalid("a batch must have one empty operation for each spread add");
-        }
-        _ => {}
+        _ => return invalid("a batch must have one empty operation for each spread add"),
     }
     if let Some(lock) = lock {
         if *atomic || !operations.iter().all(is_get) {
@@ -52,24 +58,8 @@ pub(super) fn validate(request: &v1::KeyBatch) -> Result<(), Failure> {
             return invalid("a release must name the owner of the locks");
         }
     }
-    if !atomic && (lock_owner.is_some() || !coordinator_key.is_empty()) {
-        return invalid(
-            "a lock owner or a coordinator key is only allowed in an atomic batch; set atomic to true",
-        );
-    }
-    if !atomic && operations.iter().any(v1::Operation::is_on_job) {
-        return invalid("an operation on a job is only allowed in an atomic batch; set atomic to true");
-    }
-    let is_check = |operation: &v1::Operation| matches!(operation.operation, Some(Kind::Check(_)));
-    if !atomic && operations.iter().any(is_check) {
-        return invalid("a check is only allowed in an atomic batch; set atomic to true");
-    }
-    let mut keys = operations.iter().map(v1::Operation::key);
-    if !atomic && keys.clone().any(|key| key.is_none()) {
-        return invalid("a range check is only allowed in an atomic batch; set atomic to true");
-    }
     if !coordinator_key.is_empty() {
-        if !keys.any(|key| key == Some(coordinator_key)) {
+        if !operations.iter().any(|operation| operation.key() == Some(coordinator_key)) {
             return invalid("coordinator_key must be one of the batch's keys");
         }
         if request.request_id.is_some_and(|id| id.session != 0 && !id.coordinate_by_key) {

@@ -12,7 +12,6 @@
 
 use std::time::Duration;
 
-use futures_util::stream::{self, StreamExt as _};
 use krita_node_api::access::Caller;
 use krita_node_api::request::check_key;
 use krita_node_base::failure::Failure;
@@ -22,10 +21,9 @@ use krita_proto::v1;
 
 use crate::anchors::Anchor;
 use crate::batch_coordinator::{atomic_id, session_slice};
-use crate::batch_operations::PARTS_AT_ONCE;
 use crate::batch_rounds::receipt_of_id;
 use crate::deadline::Deadline;
-use crate::divided_writes::settling::follow_marker;
+use crate::divided_writes::settling::{find_record, follow_marker};
 use crate::gateway::Gateway;
 use crate::idempotency::for_one_write;
 
@@ -164,16 +162,9 @@ async fn settle_atomic(
     for anchors in [likely, others] {
         // The first request has already authorized and audited the client, so the remaining ones are sent as the node.
         let settles = anchors.into_iter().map(|anchor| settle_at(&Caller::Node, anchor));
-        let mut results = stream::iter(settles).buffer_unordered(PARTS_AT_ONCE);
-        while let Some(result) = results.next().await {
-            match result {
-                Ok(reply) if reply.applied => return Ok(reply),
-                Ok(_) => {}
-                // A shard whose request failed may still know the outcome, so report its error in preference to an
-                // unknown outcome.
-                Err(failure) if outcome.is_ok() || !is_unknown(&failure) => outcome = Err(failure),
-                Err(_) => {}
-            }
+        outcome = find_record(settles, outcome).await;
+        if outcome.as_ref().is_ok_and(|reply| reply.applied) {
+            break;
         }
     }
     outcome

@@ -22,11 +22,6 @@ pub struct Merge {
 }
 
 impl Merge {
-    /// Starts a merge of slices 1 to `slice_count` at the key `start`.
-    pub fn new(slice_count: u32, start: &Bytes) -> Self {
-        Self::of_parts((1..=slice_count).map(|slice| HashRange::of_slice(slice, slice_count)), start)
-    }
-
     /// Starts a merge of disjoint hash ranges at the key `start`.
     pub fn of_parts(parts: impl IntoIterator<Item = HashRange>, start: &Bytes) -> Self {
         let options = MergeOptions { start: start.clone(), ..MergeOptions::default() };
@@ -117,6 +112,10 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    fn merge_of(slice_count: u32, start: &Bytes) -> Merge {
+        Merge::of_parts((1..=slice_count).map(|slice| HashRange::of_slice(slice, slice_count)), start)
+    }
+
     fn item(key: &[u8]) -> v1::ScanItem {
         v1::ScanItem {
             key: Bytes::copy_from_slice(key),
@@ -146,7 +145,7 @@ mod tests {
             let shards: Vec<Vec<_>> = shards.into_iter().map(|keys| keys.into_iter().collect()).collect();
             let mut expected: Vec<_> = shards.iter().flatten().filter(|key| **key >= start).cloned().collect();
             expected.sort();
-            let mut merge = Merge::new(shards.len() as u32, &Bytes::from(start));
+            let mut merge = merge_of(shards.len() as u32, &Bytes::from(start));
             let mut got = Vec::new();
             loop {
                 match merge.next_item() {
@@ -168,7 +167,7 @@ mod tests {
 
     #[test]
     fn invalid_page_is_rejected() {
-        let mut merge = Merge::new(1, &Bytes::from("m"));
+        let mut merge = merge_of(1, &Bytes::from("m"));
         let reply = |keys: &[&[u8]], more| v1::ScanReply {
             items: keys.iter().map(|key| item(key)).collect(),
             more,
@@ -191,7 +190,7 @@ mod tests {
 
     #[test]
     fn merge_reports_the_key_at_which_a_shard_switched_to_newer_data() {
-        let mut merge = Merge::new(1, &Bytes::new());
+        let mut merge = merge_of(1, &Bytes::new());
         let page = |key: &[u8], applied_index| v1::ScanReply {
             items: vec![item(key)],
             more: true,

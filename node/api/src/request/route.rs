@@ -79,9 +79,7 @@ impl Route {
             let of_key = Self::of_key(ring, &operation.key);
             if is_of_one_slice && of_key.slice != slice {
                 Self::check_placement(ring, slice.range(ring.slice_count()), &operation.key)?;
-                return Err(Failure::invalid(format!(
-                    "a key in the batch is not in part {slice} of the ring"
-                )));
+                return Err(Failure::invalid(format!("a key of the batch is not in ring part {slice}")));
             }
             route.spans_shards |= of_key.shard != route.shard;
         }
@@ -120,8 +118,6 @@ fn check_slice(ring: &ShardRing, slice: SliceNumber) -> Result<(), Failure> {
     let count = ring.slice_count();
     match slice.exists(count) {
         true => Ok(()),
-        false => Err(Failure::invalid(format!(
-            "the ring has no part {slice}: its parts are numbered 1 to {count}"
-        ))),
+        false => Err(Failure::invalid(format!("ring part {slice} must be from 1 to {count}"))),
     }
 }

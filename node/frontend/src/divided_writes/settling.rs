@@ -85,23 +85,31 @@ impl Search<'_> {
             let left = self.deadline.left(self.gateway.runtime())?;
             self.gateway.execute_part(&Caller::Node, &settle, Some(left), Scope::Part).await
         });
-        let mut replies = stream::iter(requests).buffer_unordered(PARTS_AT_ONCE);
-        let mut outcome = Ok(v1::SettleReply::default());
-        while let Some(reply) = replies.next().await {
-            match reply {
-                Ok(reply) if reply.applied || reply.divided => return Ok(reply),
-                Ok(_) => {}
-                // A shard whose request failed may still know the outcome, so prefer its error to an unknown outcome.
-                Err(failure) if outcome.is_ok() || failure.code != ErrorCode::UnknownOutcome => {
-                    outcome = Err(Failure { hint: None, ..failure });
-                }
-                Err(_) => {}
-            }
-        }
+        let outcome = find_record(requests, Ok(v1::SettleReply::default())).await?;
         // A shard that was split meanwhile may have passed the record on to one that was not asked.
-        if outcome.is_ok() && *self.gateway.ring()? != *self.ring {
+        if !outcome.applied && !outcome.divided && *self.gateway.ring()? != *self.ring {
             return Err(Failure::unavailable("a hash range has moved to another shard; retry"));
         }
-        outcome
+        Ok(outcome)
     }
+}
+
+/// Runs settle requests until one finds that the write was applied or divided. Otherwise it returns a shard's error, or
+/// else the outcome so far.
+pub(crate) async fn find_record(
+    requests: impl Iterator<Item: Future<Output = Result<v1::SettleReply, Failure>>>,
+    mut outcome: Result<v1::SettleReply, Failure>,
+) -> Result<v1::SettleReply, Failure> {
+    let mut replies = stream::iter(requests).buffer_unordered(PARTS_AT_ONCE);
+    while let Some(reply) = replies.next().await {
+        match reply {
+            Ok(reply) if reply.applied || reply.divided => return Ok(reply),
+            // A shard whose request failed may still know the outcome, so prefer its error to an unknown outcome.
+            Err(failure) if outcome.is_ok() || failure.code != ErrorCode::UnknownOutcome => {
+                outcome = Err(Failure { hint: None, ..failure });
+            }
+            Ok(_) | Err(_) => {}
+        }
+    }
+    outcome
 }
