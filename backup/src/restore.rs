@@ -302,7 +302,7 @@ impl Writer<'_> {
             )));
         }
         let counters = counters.into_inner().unwrap_or_else(PoisonError::into_inner);
-        replace(client, counters.iter(), options.on_timeout)?;
+        replace(client, counters.iter(), true, options.on_timeout)?;
         note_expired(totals.expired, source.observer());
         Ok(())
     }

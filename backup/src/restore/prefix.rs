@@ -314,7 +314,7 @@ impl<'a> PrefixRestore<'a> {
         })?;
         let mut with_counters = *counts;
         let replaced = differences(&wanted.counters, &live, self.policy(), &mut with_counters);
-        replace(self.client, replaced.into_iter(), self.options.on_timeout)?;
+        replace(self.client, replaced.into_iter(), true, self.options.on_timeout)?;
         *counts = with_counters;
         Ok(postponed.finish(&cluster, self.options.on_timeout, counts)?)
     }

@@ -86,9 +86,11 @@ impl Counters {
 }
 
 /// Gives each counter exactly these cells, atomically. It is safe to repeat, and needs read permission too.
+/// Without `overwrite`, it fails on a counter that exists with other cells.
 pub fn replace<'a>(
     client: &Client,
     counters: impl Iterator<Item = (&'a Bytes, &'a Counter)> + Send,
+    overwrite: bool,
     on_timeout: OnTimeout,
 ) -> Result<(), Error> {
     // The first error takes the place of the remaining counters, and so stops all threads.
@@ -99,7 +101,7 @@ pub fn replace<'a>(
         for _ in 0..THREADS {
             scope.spawn(|| {
                 while let Some((prefix, counter)) = next() {
-                    if let Err(error) = replace_one(client, prefix, counter, on_timeout) {
+                    if let Err(error) = replace_one(client, prefix, counter, overwrite, on_timeout) {
                         *lock() = Err(error);
                     }
                 }
@@ -113,14 +115,21 @@ fn replace_one(
     client: &Client,
     prefix: &Bytes,
     counter: &Counter,
+    overwrite: bool,
     on_timeout: OnTimeout,
 ) -> Result<(), Error> {
     let attempt = || {
         client.transact(|transaction| {
-            for (key, value) in transaction.scan(ScanOptions::prefix(prefix.clone()))? {
-                if is_cell(&key, &value) {
-                    transaction.delete(key);
-                }
+            let mut stored = transaction.scan(ScanOptions::prefix(prefix.clone()))?;
+            stored.retain(|(key, value)| is_cell(key, value));
+            // The commit validates the scan, so this also sees a counter that another client creates meanwhile.
+            if !overwrite && would_lose(&stored, counter) {
+                let message =
+                    format!("the counter \"{}\" exists: replace it with --overwrite", shown(prefix));
+                return Err(Error::new(ErrorCode::ConditionFailed, message));
+            }
+            for (key, _) in stored {
+                transaction.delete(key);
             }
             for (key, (value, deadline_ms)) in counter {
                 transaction.put_expiring(key.clone(), value.clone(), expiry_at(*deadline_ms));
@@ -138,6 +147,12 @@ fn replace_one(
         }
     }
     attempt()
+}
+
+/// Whether the `stored` cells, in key order, exist and differ from those of `counter`.
+pub fn would_lose(stored: &[(Bytes, Bytes)], counter: &Counter) -> bool {
+    let cells = counter.iter().map(|(key, (value, _))| (key, value));
+    !stored.is_empty() && stored.iter().map(|(key, value)| (key, value)).ne(cells)
 }
 
 /// Whether a spread add could have written this key and value.
@@ -162,6 +177,15 @@ mod tests {
         let cells = [("a{~".into(), ("3".into(), 9)), ("a{~1}".into(), ("-4".into(), 9))];
         assert_eq!(counters.get(b"a{~"), &Counter::from(cells));
         assert_eq!(counters.iter().count(), 2);
+    }
+
+    #[test]
+    fn only_an_absent_or_equal_counter_loses_nothing() {
+        let counter = Counter::from([("a{~1}".into(), ("1".into(), 0))]);
+        let loses =
+            |key: &'static str, value: &'static str| would_lose(&[(key.into(), value.into())], &counter);
+        assert!(!would_lose(&[], &counter) && !loses("a{~1}", "1"));
+        assert!(loses("a{~1}", "2") && loses("a{~2}", "1"));
     }
 
     #[test]

@@ -427,7 +427,7 @@ impl<'c> Import<'c> {
         if !self.overwrite {
             overwrites::check_counters(self.client, &self.counters, self.keys)?;
         }
-        counters::replace(self.client, self.counters.iter(), self.on_timeout).map_err(|error| {
+        counters::replace(self.client, self.counters.iter(), self.overwrite, self.on_timeout).map_err(|error| {
             let done = "all keys were imported except for some spread counters, which also need read permission; \
                         rerun with --resume to continue (from stdin, start over)";
             Failure::Interrupted { error, done: done.to_owned() }

@@ -6,7 +6,7 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use bytes::Bytes;
 use krita_toolkit::chunks::{CHUNK_BYTES, CHUNK_KEYS};
-use krita_toolkit::counters::{self, Counter, Counters};
+use krita_toolkit::counters::{self, Counters};
 use kritaclient::blocking::Client;
 use kritaclient::{Error, ReadOptions, ScanOptions};
 
@@ -67,18 +67,14 @@ pub(super) fn digest(key: &Bytes, state: &(Bytes, u64)) -> u64 {
 /// Fails if a spread counter exists with other cells. `imported` keys have been written.
 pub(super) fn check_counters(client: &Client, counters: &Counters, imported: u64) -> Result {
     for (prefix, counter) in counters.iter() {
-        let mut stored = Counter::new();
+        let mut stored = Vec::new();
         for item in client.scan(ScanOptions::prefix(prefix.clone())) {
             let item = item.map_err(unreadable)?;
             if counters::is_cell(&item.key, &item.value) {
-                stored.insert(item.key, (item.value, 0));
+                stored.push((item.key, item.value));
             }
         }
-        let is_same = stored
-            .iter()
-            .map(|(key, cell)| (key, &cell.0))
-            .eq(counter.iter().map(|(key, cell)| (key, &cell.0)));
-        refuse((!stored.is_empty() && !is_same).then_some(prefix), imported)?;
+        refuse(counters::would_lose(&stored, counter).then_some(prefix), imported)?;
     }
     Ok(())
 }
