@@ -47,7 +47,8 @@ macro_rules! messages {
                 }
             }
 
-            pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+            /// Appends the fields of the message, without those of a header.
+            pub fn encode(&self, out: &mut Vec<u8>) {
                 match self {
                     $(Self::$name(message) => message.encode_raw(out),)*
                 }

@@ -26,9 +26,9 @@ use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, timeout};
 
-use crate::Handles;
-use crate::backend::Backend;
-use crate::executor::Executor;
+use crate::chain::{NEW_KEY_INTERVAL, NEW_KEY_WAIT_MAX};
+use crate::gateway::Gateway;
+use crate::handles::Handles;
 
 /// The buffers and header tables of an HTTP/2 connection, which h2 keeps until the connection closes.
 const HTTP2_BUFFER_BYTES: u64 = 64 << 10;
@@ -47,11 +47,6 @@ const DELAY_MAX: Duration = Duration::from_secs(1);
 const NEW_TOKEN_WAIT_MAX: Duration = Duration::from_millis(750);
 const NEW_TOKEN_INTERVAL: Duration = Duration::from_millis(25);
 
-/// The maximum wait for the node to fetch an issuer's new key, and the interval between checks for it. A client
-/// must learn of a rejection within its connect timeout, which is 2 s by default.
-const NEW_KEY_WAIT_MAX: Duration = Duration::from_millis(1400);
-const NEW_KEY_INTERVAL: Duration = Duration::from_millis(100);
-
 /// The timeout of the read that shows whether this core lacks a JWT's token.
 const METADATA_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -64,8 +59,7 @@ pub(super) struct Admission {
     node: Rc<LocalNode>,
     running: Rc<RunningConfig>,
     authorizer: Rc<Authorizer>,
-    executor: Rc<Executor>,
-    backend: Box<dyn Backend>,
+    gateway: Rc<Gateway>,
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
     /// When this core may read the cluster's metadata again.
@@ -77,14 +71,13 @@ pub(super) struct Admission {
 }
 
 impl Admission {
-    pub(super) fn new(handles: &Handles<'_>, backend: impl Backend + 'static) -> Self {
+    pub(super) fn new(handles: &Handles<'_>, gateway: Rc<Gateway>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             node: handles.node.clone(),
             running: handles.running.clone(),
             authorizer: handles.authorizer.clone(),
-            executor: handles.executor.clone(),
-            backend: Box::new(backend),
+            gateway,
             meta: handles.meta.clone(),
             metrics: handles.metrics.clone(),
             next_read_at: Cell::new(handles.runtime.now()),
@@ -188,22 +181,6 @@ impl Admission {
             }
         }
         result
-    }
-
-    /// Waits briefly while the node cannot tell whether an admitted caller's JWT is still valid. Returns whether it had
-    /// to wait, and can tell now.
-    pub(super) async fn await_keys(&self, caller: &Caller) -> bool {
-        let is_in_doubt =
-            || self.authorizer.permissions(caller).is_err_and(|it| it.code == ErrorCode::NotReady);
-        let (until, mut has_waited) = (self.runtime.now() + NEW_KEY_WAIT_MAX, false);
-        while is_in_doubt() {
-            if self.runtime.now() >= until {
-                return false;
-            }
-            self.runtime.sleep(NEW_KEY_INTERVAL).await;
-            has_waited = true;
-        }
-        has_waited
     }
 
     /// Counts that a client has reached a limit, and logs it, rate-limited.
@@ -319,7 +296,7 @@ impl Admission {
             self.next_read_at.set(now + NEW_KEY_INTERVAL);
             let timeout_ms = METADATA_TIMEOUT.as_millis() as u32;
             let read = v1::ClusterRead { without_shards: true, timeout_ms, ..Default::default() };
-            let reading = self.executor.execute(&*self.backend, &Caller::Node, &read);
+            let reading = self.gateway.execute_as_node(&read);
             if let Ok(Ok(reply)) = timeout(&self.runtime, METADATA_TIMEOUT, reading).await {
                 self.last_read.update(|last| last.max(reply.state.map(|state| (now, state.applied_index))));
             }
@@ -391,7 +368,7 @@ mod tests {
     #[test]
     fn nodes_can_still_connect_when_the_client_limit_is_reached() {
         run("connections_max: 16", async |server| {
-            let admission = Admission::new(&server.handles(), server.backend.clone());
+            let admission = server.admission();
             let client = || admission.admit_client(admission.admit_connection(None)?, None);
             let clients: Vec<ConnectionSlot> = std::iter::from_fn(client).take(100).collect();
             assert_eq!((clients.len(), server.metrics.connections_refused.get()), (16, 1));
@@ -405,7 +382,7 @@ mod tests {
             [("", [4096, 819, 4096]), ("connections_max: 10000", [10_000, 2000, 10_000])]
         {
             run(&format!("memory_bytes: 512MiB\n{setting}"), async move |server| {
-                let admission = Admission::new(&server.handles(), server.backend.clone());
+                let admission = server.admission();
                 let admitted = [HttpVersion::One, HttpVersion::Two, HttpVersion::One].map(|version| {
                     let client =
                         || admission.admit_http_client(admission.admit_connection(None)?, None, version);
@@ -419,7 +396,7 @@ mod tests {
     #[test]
     fn connections_are_limited_per_address() {
         run("connections_per_address_max: 1", async |server| {
-            let admission = Admission::new(&server.handles(), server.backend.clone());
+            let admission = server.admission();
             let first = admission.admit_address(address(1)).unwrap();
             assert_eq!(admission.admit_address(address(1)).err().unwrap().code, ErrorCode::Overloaded);
             assert!(admission.admit_address(address(2)).is_ok());
@@ -431,7 +408,7 @@ mod tests {
     #[test]
     fn handshakes_are_limited_per_address() {
         run("handshakes_per_address_max: 2", async |server| {
-            let admission = Admission::new(&server.handles(), server.backend.clone());
+            let admission = server.admission();
             assert_eq!(
                 [1, 1, 1, 2].map(|host| admission.admit_handshake(address(host))),
                 [true, true, false, true]
@@ -442,7 +419,7 @@ mod tests {
     #[test]
     fn repeated_invalid_tokens_delay_rejections_but_not_valid_logins() {
         run("", async |server| {
-            let admission = Admission::new(&server.handles(), server.backend.clone());
+            let admission = server.admission();
             let is_delayed = async |token| {
                 let began = server.runtime().now();
                 let _result = admission.authenticate(token, address(1)).await;
@@ -461,8 +438,7 @@ mod tests {
     #[test]
     fn authentication_waits_for_a_newly_created_token() {
         run("", async |server| {
-            let (admission, token) =
-                (Admission::new(&server.handles(), server.backend.clone()), Token::generate(&[7; 32]));
+            let (admission, token) = (server.admission(), Token::generate(&[7; 32]));
             let create = async {
                 server.runtime().sleep(NEW_TOKEN_WAIT_MAX / 2).await;
                 server.authorizer.replace_admin(Some(token.digest()));
@@ -475,7 +451,7 @@ mod tests {
     #[test]
     fn jwt_without_a_token_is_denied_only_by_current_metadata() {
         run("", async |server| {
-            let admission = Admission::new(&server.handles(), server.backend.clone());
+            let admission = server.admission();
             FakeVerifier::install(&server.authorizer);
             server.load_newest_metadata();
             let own = server.handles().meta.applied_index();
@@ -494,7 +470,7 @@ mod tests {
     #[test]
     fn jwts_that_wait_for_their_token_share_one_read() {
         run("", async |server| {
-            let admission = Admission::new(&server.handles(), server.backend.clone());
+            let admission = server.admission();
             FakeVerifier::install(&server.authorizer);
             server.backend.respond(&metadata(1));
             let create = async {

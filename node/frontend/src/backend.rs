@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use krita_net::{ConnectOptions, RequestError};
 use krita_node_api::context::messages::NodeRequest;
+use krita_node_api::header::Request;
 use krita_node_api::metrics::TracedCore;
 use krita_node_api::readiness::Readiness;
 use krita_node_api::request::ShardRequest;
@@ -15,15 +16,17 @@ use krita_node_api::responder::Responder;
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
-use krita_proto::frame::{Frame, FrameKind, RequestMessage};
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::{Frame, FrameKind, FrameMessage, RequestMessage};
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
+use prost::Message as _;
 
 use crate::range_request::RangeRequest;
 
-/// Executes requests that have been authorized. No method blocks: the response goes to the [`Responder`], at once or
-/// later.
+/// Executes the requests that the chain has admitted. No method blocks: the response goes to the [`Responder`], at once
+/// or later.
 pub trait Backend {
     /// Which shard owns which hash range, as far as this core knows. `None`: the core does not serve yet.
     fn ring(&self) -> Option<Arc<ShardRing>>;
@@ -34,15 +37,13 @@ pub trait Backend {
     /// Whether a shard has been without a quorum for longer than a failover takes.
     fn is_lost(&self, shard: ShardNumber) -> bool;
 
-    /// Decodes a request with [`ShardRequest::decode`] and the core's current ring. Fails if the core does not serve
-    /// yet.
-    fn decode(
-        &self,
-        kind: FrameKind,
-        body: &Bytes,
-        forwarded: bool,
-        timeout_default: Duration,
-    ) -> Option<Result<ShardRequest, Failure>>;
+    /// Validates a request with [`ShardRequest::validate`] and the core's current ring. Fails if the core does not
+    /// serve yet.
+    fn validate(&self, request: &Request, timeout_default: Duration)
+    -> Option<Result<ShardRequest, Failure>>;
+
+    /// Another handle of this backend, for a task.
+    fn boxed(&self) -> Box<dyn Backend>;
 
     /// The error for a request that arrives while the core does not serve.
     fn not_serving(&self) -> Failure;
@@ -174,4 +175,19 @@ pub trait PeerHandler {
 /// Returns the error for a frame whose kind is not allowed on the connection that it arrived on.
 pub fn unexpected_frame(kind: FrameKind) -> Failure {
     Failure::invalid(format!("{kind} is not a request that this connection may send"))
+}
+
+/// Decodes a successful response of this node.
+pub(crate) fn decode_reply<M: FrameMessage>(body: Bytes) -> Result<M, Failure> {
+    M::decode(body).map_err(|error| {
+        Failure::new(ErrorCode::Internal, format!("cannot decode the node's own response: {error}"))
+    })
+}
+
+/// Decodes the body of an `Error` frame.
+pub fn decode_failure(body: &Bytes) -> Failure {
+    match v1::Error::decode(body.clone()) {
+        Ok(error) => Failure::from_wire(error),
+        Err(error) => Failure::new(ErrorCode::Internal, format!("cannot decode an error response: {error}")),
+    }
 }

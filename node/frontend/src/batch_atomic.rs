@@ -15,7 +15,7 @@ use twox_hash::XxHash3_64;
 use crate::anchors::Anchor;
 use crate::batch_coordinator::{Circumstances, atomic_id, choose};
 use crate::batch_outcomes::pending_outcomes;
-use crate::executor::Scope;
+use crate::chain::Scope;
 use crate::gateway::Gateway;
 
 /// Executes a validated atomic batch.

@@ -3,19 +3,19 @@
 
 use std::collections::BTreeMap;
 
-use krita_node_api::access::{Auditor, Caller, events};
+use krita_node_api::access::{Auditor, Caller};
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
-use krita_proto::frame::FrameKind;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
 
 use crate::batch_outcomes::Outcomes;
+use crate::chain::Chain;
 
 /// The outcomes of a batch in progress. They are audited even if the client disconnects first.
 pub(super) struct AuditedBatch<'a> {
-    auditor: &'a Auditor,
+    chain: &'a Chain,
     caller: &'a Caller,
     operations: &'a [v1::Operation],
     pub(super) outcomes: Outcomes,
@@ -23,12 +23,12 @@ pub(super) struct AuditedBatch<'a> {
 
 impl<'a> AuditedBatch<'a> {
     pub(super) fn new(
-        auditor: &'a Auditor,
+        chain: &'a Chain,
         caller: &'a Caller,
         ring: &ShardRing,
         operations: &'a [v1::Operation],
     ) -> Self {
-        Self { auditor, caller, operations, outcomes: Outcomes::new(ring, operations) }
+        Self { chain, caller, operations, outcomes: Outcomes::new(ring, operations) }
     }
 
     /// Audits the batch, and returns its response.
@@ -39,7 +39,7 @@ impl<'a> AuditedBatch<'a> {
     /// Writes the audit records and returns the response. It consumes the outcomes, so a second call records nothing.
     fn record(&mut self) -> v1::KeyBatchReply {
         let reply = std::mem::take(&mut self.outcomes).into_reply();
-        if !self.auditor.records_all(FrameKind::Batch) {
+        if !self.chain.audits_batches() {
             return reply;
         }
         let mut by_error: BTreeMap<Option<u32>, Vec<v1::Operation>> = BTreeMap::new();
@@ -55,7 +55,7 @@ impl<'a> AuditedBatch<'a> {
             let failure = error.map(|code| Failure::new(ErrorCode::from_number(code), ""));
             // Skip denials: a denied part was already audited separately, with the reason.
             if !failure.as_ref().is_some_and(Auditor::is_denial) {
-                self.auditor.record(self.caller, events::describe_batch(&operations), failure.as_ref());
+                self.chain.record_batch(self.caller, &operations, failure.as_ref());
             }
         }
         reply

@@ -43,7 +43,7 @@ impl Circumstances {
             Idempotency::Key(id, ..) => *id,
             Idempotency::Claimed(receipt) => receipt.id,
         });
-        let restored_slices = idempotency::restored_slices(gateway, caller).map(|slices| slices.count);
+        let restored_slices = idempotency::restored_slices(gateway.meta(), caller).map(|slices| slices.count);
         Self { retry_key, restored_slices, ..Self::default() }
     }
 }

@@ -17,8 +17,8 @@ use krita_proto::v1;
 use crate::batch_operations::key_of;
 use crate::batch_outcomes::Outcomes;
 use crate::batch_rounds::{Answers, send_parts};
+use crate::chain::Scope;
 use crate::deadline::Deadline;
-use crate::executor::Scope;
 use crate::gateway::Gateway;
 
 /// Stores an outcome for each get. The results show one point in time, unless one of them is stale.
@@ -36,8 +36,7 @@ pub(super) async fn read(
         .all(|key| ring.slice_of(key) == ring.slice_of(first) && ring.shard_of(key) == ring.shard_of(first));
     // A step that waits for an unavailable shard or a lock must leave time for the next.
     let quarters = |count: u32| Deadline::within(clock, deadline.left(clock).unwrap_or_default() * count / 4);
-    let falls_back =
-        request.consistency() == v1::Consistency::Available || gateway.backend().reads_fall_back();
+    let falls_back = request.consistency() == v1::Consistency::Available || gateway.reads_fall_back();
     for is_repeated in [false, true] {
         let mut positions = Vec::new();
         for number in 0..ATTEMPTS_MAX {

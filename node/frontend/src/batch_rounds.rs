@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use krita_node_api::access::{Caller, Idempotency};
 use krita_node_base::failure::Failure;
-use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
+use krita_node_machine::command::receipt::{Receipt, ReceiptId};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::v1;
@@ -14,8 +14,8 @@ use krita_proto::v1;
 use crate::batch_outcomes::Outcomes;
 use crate::batch_plan::{Failures, Identity, Next, Part, Plan, Record};
 use crate::batch_sender::{PartReply, Sender};
+use crate::chain::Scope;
 use crate::deadline::Deadline;
-use crate::executor::Scope;
 use crate::gateway::Gateway;
 use crate::{divided_writes, idempotency};
 
@@ -48,7 +48,7 @@ pub(super) async fn send_parts(
         (None, None) => Identity::None,
     };
     let plan = Plan::new(&request.operations, identity);
-    let mut parts = match idempotency::restored_slices(gateway, caller) {
+    let mut parts = match idempotency::restored_slices(gateway.meta(), caller) {
         Some(slices) => plan.parts_by(&ring, |key| slices.of_key(key)),
         None => plan.parts(&ring),
     };
@@ -83,7 +83,7 @@ pub(super) async fn send_parts(
                 batch: request,
                 request_id: request_id.map(|id| v1::RequestId { separable, ..id }),
                 caller: &caller,
-                falls_back: gateway.backend().reads_fall_back(),
+                falls_back: gateway.reads_fall_back(),
                 send: |caller: Caller, mut batch: v1::Batch, left: Duration| async move {
                     if batch.consistency != consistency {
                         gateway.count_fallback_read();
@@ -146,6 +146,6 @@ pub(crate) fn receipt_of_id(gateway: &Gateway, caller: &Caller, id: v1::RequestI
         id: ReceiptId(((u128::from(id.session) << 64) | u128::from(id.sequence)).to_le_bytes()),
         digest: 1,
         retain_ms: SEPARATED_RETAIN_MS,
-        token: TokenTag::of(&gateway.authorizer().name_of(caller)),
+        token: gateway.chain().tag_of(caller),
     })
 }

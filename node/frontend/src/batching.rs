@@ -11,7 +11,6 @@
 use std::time::Duration;
 
 use krita_node_api::access::Caller;
-use krita_node_api::access::events::of_batch;
 use krita_node_api::metrics::{RequestMeter, is_served};
 use krita_node_api::request::lock::take_filters;
 use krita_node_base::failure::Failure;
@@ -27,7 +26,7 @@ use crate::batch_atomic::transact;
 use crate::batch_audit::AuditedBatch;
 use crate::batch_operations::{is_get, validate};
 use crate::batch_rounds::{Answers, send_parts};
-use crate::executor::Scope;
+use crate::chain::Scope;
 use crate::gateway::Gateway;
 use crate::{batch_gets, idempotency, locking};
 
@@ -89,17 +88,12 @@ async fn execute_batch(
 ) -> Result<v1::KeyBatchReply, Failure> {
     let ring = gateway.ring()?;
     let filters = if request.lock.is_some() { take_filters(&mut request.operations)? } else { Vec::new() };
-    if let Err(rejection) =
-        gateway.throttle().admit_batch(caller, &request.operations, request.lock.as_ref(), &ring)
-    {
-        return Err(Box::pin(gateway.throttle().reject(rejection)).await);
-    }
+    gateway.chain().admit_batch(caller, &request.operations, request.lock.as_ref(), &ring).await?;
     validate(&request)?;
     // A release needs no authorization here, because its keys only select shards. For a lock, each shard checks the
     // additional permissions.
     if !request.lock.as_ref().is_some_and(|lock| lock.release) {
-        let allowed = gateway.authorizer().authorize_batch(caller, &request.operations);
-        gateway.auditor().record_if_denied(caller, || of_batch(&request.operations), allowed)?;
+        gateway.chain().authorize_batch(caller, &request.operations)?;
     }
     match request.lock.take() {
         Some(lock) if lock.release => locking::release(gateway, caller, request, lock, limit).await,
@@ -214,9 +208,9 @@ async fn execute_plain(
     }
     let v1::KeyBatch { ref operations, request_id, timeout_ms, .. } = request;
     let deadline = gateway.deadline(timeout_ms, limit);
-    let mut audited = AuditedBatch::new(gateway.auditor(), caller, &*gateway.ring()?, operations);
+    let mut audited = AuditedBatch::new(gateway.chain(), caller, &*gateway.ring()?, operations);
     let outcomes = &mut audited.outcomes;
-    let claimed = idempotency::claim_batch(gateway, caller, operations, request_id, deadline).await;
+    let claimed = gateway.claim_batch(caller, operations, request_id, deadline).await;
     let caller = &claimed
         .inspect_err(|failure| outcomes.insert_error(&Vec::from_iter(0..operations.len()), failure))?;
     match needs_one_instant {

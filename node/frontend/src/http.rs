@@ -8,15 +8,17 @@ use krita_net::http::{
     Backlog, Done, HeaderMap, HttpConnection, HttpEnd, HttpOptions, HttpServer, HttpService, IncomingBody,
     Method, OutgoingBody, Request, Response, Uri, header,
 };
-use krita_node_api::access::Origin;
 use krita_node_base::failure::Failure;
-use krita_node_base::governor::Resource;
+use krita_node_base::governor::{Governor, Resource};
 use krita_node_base::tenant::Tenant;
 use krita_runtime::{Runtime, timeout};
 
-use crate::gateway::{Gateway, token};
+use crate::handles::Handles;
+use crate::headers::DEADLINE_HEADER;
+use crate::http_auth::Authenticator;
+use crate::rest::Rest;
 use crate::rest::cors::Page;
-use crate::{attempts, grpc, rest};
+use crate::{grpc, rest};
 
 /// How long a core that shuts down waits for its last HTTP connections.
 const CLOSE_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -28,9 +30,10 @@ pub struct HttpFrontEnd {
 }
 
 impl HttpFrontEnd {
-    pub(super) fn new(gateway: Rc<Gateway>) -> Self {
-        let (runtime, memory) = (gateway.runtime().clone(), gateway.memory().clone());
-        let server = HttpServer::new(runtime.clone(), Service::new(gateway), HttpOptions::default(), memory);
+    pub(super) fn new(handles: &Handles<'_>, authenticator: Rc<Authenticator>) -> Self {
+        let (runtime, service) = (handles.runtime.clone(), Service::new(handles, authenticator));
+        let server =
+            HttpServer::new(runtime.clone(), service, HttpOptions::default(), handles.memory.clone());
         Self { runtime, server }
     }
 
@@ -59,30 +62,25 @@ impl HttpFrontEnd {
     }
 }
 
-/// The origin of an HTTP request.
-pub(super) fn origin(body: &IncomingBody) -> Origin {
-    let peer = body.peer();
-    Origin { address: peer.address, front_end: "http", is_surplus: peer.is_surplus }
-}
-
 struct Service {
-    gateway: Rc<Gateway>,
+    rest: Rc<Rest>,
+    governor: Rc<Governor>,
 }
 
 impl HttpService for Service {
     fn call(&self, request: Request<IncomingBody>) -> impl Future<Output = Response<OutgoingBody>> + 'static {
-        let gateway = self.gateway.clone();
+        let shared = self.rest.clone();
         async move {
             match grpc::is_grpc(request.headers().get(header::CONTENT_TYPE)) {
-                true => grpc::serve(gateway, request).await,
+                true => grpc::serve(&shared.authenticator, request).await,
                 // Box the REST future, which is much larger, so that gRPC calls do not copy it.
-                false => Box::pin(rest::serve(gateway, request)).await,
+                false => Box::pin(rest::serve(&shared, request)).await,
             }
         }
     }
 
     fn pushes_back(&self, owner: u64, backlog: Backlog) -> bool {
-        let governor = self.gateway.governor();
+        let governor = &self.governor;
         // The admin token has no owner of its own, like a client without a valid token.
         let is_known = owner != krita_net::memory::NO_OWNER;
         let tenant = if is_known { Tenant::from_wire(owner) } else { Tenant::ADMIN };
@@ -109,11 +107,10 @@ impl HttpService for Service {
     fn owner_to_delay(&self, request: &Request<IncomingBody>) -> Option<u64> {
         // A client that abandons an attempt at a deadline needs a prompt rejection instead. Krita's clients do, and
         // lower their own limits by it.
-        if attempts::has_deadline(request.headers()) {
+        if request.headers().contains_key(DEADLINE_HEADER) {
             return None;
         }
-        let caller = self.gateway.authorizer().authenticate(token(request.headers()).unwrap_or_default());
-        caller.ok().map(|caller| caller.memory_owner())
+        self.rest.authenticator.memory_owner(request.headers())
     }
 
     fn is_long_poll(&self, method: &Method, path: &str) -> bool {
@@ -125,7 +122,7 @@ impl HttpService for Service {
             "cannot accept the request: the core has too many open HTTP/2 streams; end some, or spread them over \
              more nodes",
         );
-        self.refuse(failure, headers, self.gateway.cors().page(uri, headers))
+        self.refuse(failure, headers, self.rest.cors.page(uri, headers))
     }
 
     fn overloaded(&self, dropped: &Response<OutgoingBody>) -> Response<OutgoingBody> {
@@ -139,8 +136,8 @@ impl HttpService for Service {
 }
 
 impl Service {
-    fn new(gateway: Rc<Gateway>) -> Self {
-        Self { gateway }
+    fn new(handles: &Handles<'_>, authenticator: Rc<Authenticator>) -> Self {
+        Self { rest: Rc::new(Rest::new(handles, authenticator)), governor: handles.governor.clone() }
     }
 
     /// Returns an error response. `headers`, from the request or from a response, determine whether it is gRPC or REST.
@@ -149,7 +146,7 @@ impl Service {
             return grpc::refused(failure);
         }
         let mut response = rest::refused(failure);
-        self.gateway.cors().add_headers(page, response.headers_mut());
+        self.rest.cors.add_headers(page, response.headers_mut());
         response
     }
 }
@@ -161,7 +158,12 @@ mod tests {
     use krita_proto::v1;
 
     use super::*;
-    use crate::testing::{ADMIN_TOKEN, READER_TOKEN, run};
+    use crate::testing::{ADMIN_TOKEN, READER_TOKEN, TestServer, run};
+
+    fn service(server: &TestServer) -> Service {
+        let (handles, gateway) = (server.handles(), Rc::new(server.gateway()));
+        Service::new(&handles, Authenticator::new(&handles, gateway, Rc::new(server.admission())))
+    }
 
     #[test]
     fn long_polls_of_one_token_cannot_occupy_every_stream() {
@@ -172,7 +174,7 @@ mod tests {
     #[test]
     fn only_waits_acquires_and_watches_are_long_polls() {
         run("", async |server| {
-            let service = Service::new(Rc::new(server.gateway()));
+            let service = service(&server);
             let is_long_poll = |request: &str| {
                 let (method, path) = request.split_once(' ').unwrap();
                 service.is_long_poll(&method.parse().unwrap(), path)
@@ -212,8 +214,8 @@ mod tests {
     #[test]
     fn long_backlog_of_a_connection_is_reported_only_for_a_token() {
         run("", async |server| {
-            let service = Service::new(Rc::new(server.gateway()));
-            let pressure = || service.gateway.governor().statistics().pressure.map(|it| it.resource);
+            let service = service(&server);
+            let pressure = || service.governor.statistics().pressure.map(|it| it.resource);
             assert!(!service.pushes_back(Tenant::from_wire(7).owner(), Backlog::Short));
             assert!(service.pushes_back(krita_net::memory::NO_OWNER, Backlog::Long));
             assert_eq!(pressure(), None);
@@ -225,7 +227,7 @@ mod tests {
     #[test]
     fn overload_errors_have_cors_headers_for_an_allowed_origin() {
         run("cors_origins: [https://shop.example]\n", async |server| {
-            let service = Service::new(Rc::new(server.gateway()));
+            let service = service(&server);
             let request = HeaderMap::from_iter([(header::ORIGIN, "https://shop.example".parse().unwrap())]);
             let rejected = service.too_many_streams(&Uri::from_static("/v1/watch"), &request);
             for response in [service.overloaded(&rejected), rejected] {

@@ -1,14 +1,13 @@
 //! The front ends: the native protocol, gRPC and REST. Every core serves all of them on the node's one port.
 //!
 //! ```text
-//! listener ─┬─▶ native ────────────────────────────────────┬─▶ Backend
-//!           └─▶ http ─▶ grpc, rest ─▶ gateway ─▶ executor ─┘
+//! listener ─┬─▶ native ────────────────────────┬─▶ chain ─▶ Backend
+//!           └─▶ http ─▶ grpc, rest ─▶ gateway ─┘
 //! ```
 //!
-//! A front end authenticates its clients (`admission`), authorizes and audits each request (`access`), and passes it to
-//! a [`Backend`](backend::Backend). It knows nothing about replicas or routing, so its tests use a fake backend.
-//! Requests that wait for a change take a path of their own, through `long_polls`. `monitoring` combines the status
-//! of all members.
+//! A protocol authenticates its clients, decodes their requests and encodes the replies. The [`chain`] limits,
+//! authorizes, deduplicates and audits each request, and passes it to a [`Backend`](backend::Backend). Neither knows
+//! about replicas or routing, so the tests use a fake backend. `monitoring` combines the status of all members.
 
 #![allow(missing_docs, reason = "only the node uses it, so items whose names suffice have no comment")]
 
@@ -28,24 +27,26 @@ mod batch_rounds;
 mod batch_sender;
 mod batching;
 mod bundles;
+pub mod chain;
 mod counters;
 #[cfg(test)]
 mod counting_tests;
 mod deadline;
 mod divided_writes;
-pub mod executor;
 mod gateway;
 mod grpc;
+pub mod handles;
+mod headers;
 mod host_check;
 pub mod http;
+mod http_auth;
 mod idempotency;
 mod in_flight;
-mod index_listing;
+mod index_builds;
 mod lineage;
 pub mod listener;
-mod lock_listing;
 mod locking;
-pub mod long_polls;
+mod long_polls;
 mod monitoring;
 #[cfg(test)]
 mod moves_tests;
@@ -59,7 +60,6 @@ mod routing;
 mod scanning;
 mod settling;
 mod snapshots;
-mod survey;
 #[cfg(test)]
 mod testing;
 mod throttle;
@@ -67,30 +67,3 @@ mod unfinished;
 mod version_floors;
 mod watch_memory;
 mod watching;
-
-use std::rc::Rc;
-
-use krita_net::{MemoryBudget, TlsConfig};
-use krita_node_api::access::{Auditor, Authorizer};
-use krita_node_api::context::{CoreMesh, Lifecycle, LocalNode, MetaView, RunningConfig};
-use krita_node_api::metrics::CoreMetrics;
-use krita_node_base::governor::Governor;
-use krita_runtime::Runtime;
-
-/// The constructor arguments of a core's front ends. Each of them clones the handles that it needs.
-pub struct Handles<'a> {
-    pub runtime: &'a Runtime,
-    pub node: &'a Rc<LocalNode>,
-    pub lifecycle: &'a Rc<Lifecycle>,
-    pub running: &'a Rc<RunningConfig>,
-    pub meta: &'a Rc<MetaView>,
-    pub mesh: &'a Rc<CoreMesh>,
-    pub authorizer: &'a Rc<Authorizer>,
-    pub auditor: &'a Rc<Auditor>,
-    pub executor: &'a Rc<executor::Executor>,
-    pub long_polls: &'a Rc<long_polls::LongPolls>,
-    pub metrics: &'a Rc<CoreMetrics>,
-    pub governor: &'a Rc<Governor>,
-    pub memory: &'a MemoryBudget,
-    pub tls: Option<&'a TlsConfig>,
-}

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_net::{AcceptFailure, AcceptOptions, Accepted, TlsConfig, accept};
-use krita_node_api::access::{Auditor, Caller};
 use krita_node_api::context::messages::CoreMessage;
 use krita_node_api::context::{CoreMesh, Lifecycle};
 use krita_node_api::metrics;
@@ -16,13 +15,14 @@ use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_runtime::{Runtime, Stream, TaskClass, timeout};
 
-use crate::Handles;
 use crate::admission::Admission;
 use crate::backend::{Backend, Management, PeerHandler};
+use crate::chain::{Chain, Submitter};
 use crate::gateway::Gateway;
+use crate::handles::Handles;
 use crate::http::HttpFrontEnd;
+use crate::http_auth::Authenticator;
 use crate::native::NativeFrontEnd;
-use crate::survey::Listers;
 
 /// How long an HTTP connection stays open if its address has too many connections, so that the client can read the
 /// error.
@@ -38,32 +38,30 @@ pub struct Listener<B> {
     mesh: Rc<CoreMesh>,
     tls: Option<TlsConfig>,
     admission: Rc<Admission>,
-    auditor: Rc<Auditor>,
+    chain: Rc<Chain>,
     metrics: Rc<CoreMetrics>,
-    native: NativeFrontEnd<B>,
+    native: NativeFrontEnd<B, B>,
     http: Rc<HttpFrontEnd>,
 }
 
 impl<B: Backend + Management + PeerHandler + Clone + 'static> Listener<B> {
     pub fn new(handles: &Handles<'_>, backend: B) -> Rc<Self> {
-        let admission = Rc::new(Admission::new(handles, backend.clone()));
-        let listers = Rc::new(Listers::new(handles, backend.clone()));
-        let gateway = Rc::new(Gateway::new(handles, admission.clone(), listers.clone(), backend.clone()));
+        let gateway = Rc::new(Gateway::new(handles.chain.clone(), backend.clone()));
+        let admission = Rc::new(Admission::new(handles, gateway.clone()));
+        let (submitter, floors) =
+            (Submitter::new(handles.chain.clone(), backend.clone()), gateway.floors().clone());
         Rc::new(Self {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
             mesh: handles.mesh.clone(),
             tls: handles.tls.cloned(),
-            auditor: handles.auditor.clone(),
+            chain: handles.chain.clone(),
             metrics: handles.metrics.clone(),
-            native: NativeFrontEnd::new(
+            native: NativeFrontEnd::new(handles, admission.clone(), floors, submitter, backend),
+            http: Rc::new(HttpFrontEnd::new(
                 handles,
-                admission.clone(),
-                listers,
-                gateway.floors().clone(),
-                backend,
-            ),
-            http: Rc::new(HttpFrontEnd::new(gateway)),
+                Authenticator::new(handles, gateway, admission.clone()),
+            )),
             admission,
         })
     }
@@ -136,13 +134,7 @@ impl<B: Backend + Management + PeerHandler + Clone + 'static> Listener<B> {
             Err(error) => {
                 if matches!(error.failure, AcceptFailure::NotANode) {
                     let failure = Failure::new(ErrorCode::PermissionDenied, error.failure.to_string());
-                    self.auditor.record_denied_connection(
-                        Caller::Anonymous,
-                        error.peer,
-                        "connect as a node",
-                        "",
-                        &failure,
-                    );
+                    self.chain.record_rejected_connection(None, error.peer, &failure);
                 }
                 self.admission.report_failed_handshake(&error);
             }

@@ -17,11 +17,10 @@ use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 
-use crate::backend::Backend;
 use crate::batch_operations::key_of;
 use crate::batch_outcomes::Outcomes;
+use crate::chain::Scope;
 use crate::deadline::Deadline;
-use crate::executor::Scope;
 use crate::gateway::Gateway;
 
 /// The most requests in flight for one batch. Those for one node share a bundle.
@@ -63,7 +62,7 @@ pub(super) async fn read_for_update(
         // The leader could choose the id, but a request can be canceled only by an id that is known here.
         owner.id = gateway.runtime().random_u64().max(1);
     }
-    let mut requested = Requested { backend: gateway.backend(), owner: *owner, parts: BTreeSet::new() };
+    let mut requested = Requested { gateway, owner: *owner, parts: BTreeSet::new() };
     // The responses of the parts that were sent ahead of their turn.
     let mut early = BTreeMap::new();
     while let Some((range, Part { positions, operations })) = parts.pop() {
@@ -146,7 +145,7 @@ fn keep_permitted(
         KeyAccess::range_lock(&range.start, &range.end, filters.iter().any(|filter| narrows(filter, range)))
     });
     let denial = |(position, access)| {
-        let failure = gateway.authorizer().authorize_access(caller, access).err()?;
+        let failure = gateway.chain().authorize_access(caller, access).err()?;
         (failure.code == ErrorCode::PermissionDenied).then_some((position, failure))
     };
     let mut denials: BTreeMap<usize, Failure> = BTreeMap::new();
@@ -159,7 +158,7 @@ fn keep_permitted(
         (0..count).filter(|at| !denials.contains_key(at)).partition(|at| *at < gets.len());
     if let Some(first) = denials.values().next() {
         let denied: Vec<_> = denials.keys().filter_map(|position| gets.get(*position).cloned()).collect();
-        gateway.auditor().record_denial(caller, || of_batch(&denied), first);
+        gateway.chain().record_denial(caller, || of_batch(&denied), first);
     }
     // In descending order, so that a removal does not shift the later ones.
     for (position, failure) in denials.into_iter().rev() {
@@ -184,14 +183,14 @@ fn is_exclusive(operation: &v1::Operation) -> bool {
 /// The parts in which a request holds or awaits locks that its client does not know of. They are released on drop,
 /// because the HTTP server drops a handler whose client has canceled or disconnected.
 struct Requested<'a> {
-    backend: &'a dyn Backend,
+    gateway: &'a Gateway,
     owner: v1::LockOwner,
     parts: BTreeSet<HashRange>,
 }
 
 impl Drop for Requested<'_> {
     fn drop(&mut self) {
-        self.parts.iter().for_each(|part| self.backend.release_locks(self.owner, *part));
+        self.parts.iter().for_each(|part| self.gateway.release_locks(self.owner, *part));
     }
 }
 

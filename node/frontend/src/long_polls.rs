@@ -1,9 +1,9 @@
 //! The long polls of one core's clients (`Wait`, `Acquire` and `Watch`), whatever their front end.
 //!
 //! A long poll is idle most of the time, so it does not count as a request in flight, and appears neither in the
-//! latency metrics nor among the slow requests. It has its own limits and metrics. It is authorized when it arrives,
-//! every second while it waits, and again before its response is sent. It ends early if its client disconnects or loses
-//! its permission, or if the node shuts down.
+//! latency metrics nor among the slow requests. It has its own limits and metrics. The chain has authorized it, but it
+//! is authorized again every second while it waits, and before its response is sent. It ends early if its client
+//! disconnects or loses its permission, or if the node shuts down.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -11,11 +11,9 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_channel::oneshot;
 use krita_node_api::access::{Auditor, Authorizer, Caller};
 use krita_node_api::context::{Lifecycle, RunningConfig};
 use krita_node_api::metrics::CoreMetrics;
-use krita_node_api::operation::OperationKind;
 use krita_node_api::request::long_poll::{LONG_POLL_LIMITS, LongPoll, reject};
 use krita_node_api::responder::{ReplySink, Responder};
 use krita_node_api::tracer::StageRecorder;
@@ -26,9 +24,7 @@ use krita_proto::frame::FrameKind;
 use krita_runtime::{Instant, Notify, Runtime, TaskClass};
 use prost::Message as _;
 
-use crate::attempts;
-use crate::backend::Backend;
-use crate::executor::decode_failure;
+use crate::backend::{Backend, decode_failure};
 
 /// How often the open polls are checked for revoked permissions, disconnected clients and expired deadlines.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,8 +35,8 @@ const SHUTDOWN_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// A poll stops waiting this long before the deadline of its transport, so that its response arrives in time.
 const TRANSPORT_MARGIN: Duration = Duration::from_millis(250);
 
-/// Admits and supervises the long polls of one core.
-pub struct LongPolls {
+/// Limits and supervises the long polls of one core.
+pub(crate) struct LongPolls {
     runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
     running: Rc<RunningConfig>,
@@ -54,17 +50,8 @@ pub struct LongPolls {
     is_supervising: Cell<bool>,
 }
 
-/// A long poll as a front end has received it.
-pub(super) struct Received<'a> {
-    pub(super) caller: Caller,
-    pub(super) kind: FrameKind,
-    pub(super) body: &'a Bytes,
-    /// How long the client waits for the response, if its transport has a deadline.
-    pub(super) limit: Option<Duration>,
-}
-
 impl LongPolls {
-    pub fn new(
+    pub(crate) fn new(
         runtime: Runtime,
         lifecycle: Rc<Lifecycle>,
         running: Rc<RunningConfig>,
@@ -86,32 +73,35 @@ impl LongPolls {
         })
     }
 
-    /// Authorizes, executes and audits a long poll, and sends the response to `sink` under `ticket`. Returns the poll's
-    /// sequence number, or `None` if it was rejected.
-    pub(super) fn begin(
+    /// Executes and audits an authorized long poll, whose client waits no longer than `limit`, and sends the response
+    /// to `sink` under `ticket`. Returns the poll's sequence number, or `None` if it was rejected.
+    pub(crate) fn begin<B: Backend + ?Sized>(
         self: &Rc<Self>,
-        backend: &dyn Backend,
-        received: Received<'_>,
+        backend: &B,
+        caller: Caller,
+        mut poll: LongPoll,
+        limit: Option<Duration>,
         sink: Rc<dyn ReplySink>,
         ticket: u64,
     ) -> Option<u64> {
-        let operation = OperationKind::of_frame(received.kind).expect("a long poll is a client request");
-        self.metrics.long_polls.begin(operation);
-        let (poll, slot) = match self.admit(backend, &received) {
-            Ok(admitted) => admitted,
+        if let Some(limit) = limit {
+            poll.limit_wait(limit.saturating_sub(TRANSPORT_MARGIN));
+        }
+        self.metrics.long_polls.begin(poll.access().kind);
+        let slot = match self.take_slot(&caller) {
+            Ok(slot) => slot,
             Err(failure) => {
-                self.metrics.long_polls.end(operation, Some(failure.code));
-                self.auditor.record_request(&received.caller, received.kind, received.body, Err(&failure));
+                self.record_end(&caller, &poll, Err(&failure));
                 Responder::new(sink, ticket, false).fail(&failure);
                 return None;
             }
         };
         self.last_number.update(|number| number + 1);
-        let (tenant, deadline) = (received.caller.tenant(), self.runtime.now() + poll.duration_max());
+        let (tenant, deadline) = (caller.tenant(), self.runtime.now() + poll.duration_max());
         let open = Rc::new(OpenPoll {
             polls: self.clone(),
             number: self.last_number.get(),
-            caller: received.caller,
+            caller,
             poll: poll.clone(),
             deadline,
             sink,
@@ -129,45 +119,24 @@ impl LongPolls {
         Some(number)
     }
 
-    /// Starts a long poll like [`Self::begin`], and awaits the response. Dropping the future abandons the poll.
-    pub(super) async fn execute(
-        self: &Rc<Self>,
-        backend: &dyn Backend,
-        received: Received<'_>,
-    ) -> Result<Bytes, Failure> {
-        let (sender, receiver) = oneshot::channel();
-        let mut sink: Rc<dyn ReplySink> = Rc::new(TaskSink(RefCell::new(Some(sender))));
-        if let Some(span) = received.caller.span() {
-            sink = span.trace_part(sink);
-        }
-        let number = self.begin(backend, received, sink, 0);
-        let mut awaited = Awaited { polls: self, number, receiver };
-        match (&mut awaited.receiver).await.expect("a responder responds even when it is dropped") {
-            (FrameKind::Error, body) => Err(decode_failure(&body)),
-            (_, body) => Ok(body),
-        }
+    /// Returns a guard for the task that awaits a poll.
+    pub(crate) fn check_on_drop(&self, number: u64) -> Awaited<'_> {
+        Awaited { polls: self, number }
     }
 
-    fn admit(
-        &self,
-        backend: &dyn Backend,
-        received: &Received<'_>,
-    ) -> Result<(LongPoll, QuotaSlot), Failure> {
-        if backend.ring().is_none() {
-            return Err(backend.not_serving());
-        }
-        let mut poll = LongPoll::decode(received.kind, received.body, self.running.request_timeout())?;
-        let left = attempts::admit_message(backend, received.kind, received.body)?;
-        if let Some(limit) = received.limit.into_iter().chain(left).min() {
-            poll.limit_wait(limit.saturating_sub(TRANSPORT_MARGIN));
-        }
-        self.authorizer.authorize_receipt(&received.caller, received.body)?;
-        self.authorizer.authorize_access(&received.caller, poll.access())?;
+    fn take_slot(&self, caller: &Caller) -> Result<QuotaSlot, Failure> {
         if self.is_stopping() {
             return Err(shutting_down());
         }
-        let slot = self.quota.take_within(received.caller.tenant(), self.running.counts().long_polls);
-        Ok((poll, slot.map_err(|exceeded| reject(&self.metrics, exceeded, "one core serves"))?))
+        let slot = self.quota.take_within(caller.tenant(), self.running.counts().long_polls);
+        slot.map_err(|exceeded| reject(&self.metrics, exceeded, "one core serves"))
+    }
+
+    fn record_end(&self, caller: &Caller, poll: &LongPoll, outcome: Result<&Bytes, &Failure>) {
+        self.metrics.long_polls.end(poll.access().kind, outcome.err().map(|failure| failure.code));
+        if outcome.is_err() || poll.changes_data() || self.auditor.records_reads() {
+            self.auditor.record_request(caller, &poll.message(), outcome);
+        }
     }
 
     /// Periodically ends the polls that must stop waiting. Runs while any poll is open.
@@ -247,13 +216,8 @@ impl OpenPoll {
         if self.slot.take().is_none() {
             return;
         }
-        let polls = &self.polls;
-        polls.open.borrow_mut().remove(&self.number);
-        polls.metrics.long_polls.end(self.poll.access().kind, failure.map(|failure| failure.code));
-        if failure.is_some() || self.poll.changes_data() || polls.auditor.records_reads() {
-            let (kind, request) = self.poll.encode();
-            polls.auditor.record_request(&self.caller, kind, &request, failure.map_or(Ok(&body), Err));
-        }
+        self.polls.open.borrow_mut().remove(&self.number);
+        self.polls.record_end(&self.caller, &self.poll, failure.map_or(Ok(&body), Err));
         self.sink.reply(self.ticket, kind, body);
     }
 
@@ -298,35 +262,17 @@ impl ReplySink for OpenPoll {
 
 /// Abandons a task's poll as soon as the task is cancelled, so that cancelled polls do not fill the quota until the
 /// next check.
-struct Awaited<'a> {
+pub(crate) struct Awaited<'a> {
     polls: &'a LongPolls,
-    number: Option<u64>,
-    receiver: oneshot::Receiver<(FrameKind, Bytes)>,
+    number: u64,
 }
 
 impl Drop for Awaited<'_> {
     fn drop(&mut self) {
-        self.receiver.close();
-        let poll = self.number.and_then(|number| self.polls.open.borrow().get(&number)?.upgrade());
+        let poll = self.polls.open.borrow().get(&self.number).and_then(Weak::upgrade);
         if let Some(poll) = poll {
             poll.check();
         }
-    }
-}
-
-/// Delivers a response to a task that may stop waiting for it.
-struct TaskSink(RefCell<Option<oneshot::Sender<(FrameKind, Bytes)>>>);
-
-impl ReplySink for TaskSink {
-    fn reply(&self, _ticket: u64, kind: FrameKind, body: Bytes) {
-        if let Some(sender) = self.0.take() {
-            // An error means that the task has stopped waiting.
-            let _ = sender.send((kind, body));
-        }
-    }
-
-    fn is_open(&self) -> bool {
-        self.0.borrow().as_ref().is_some_and(|sender| !sender.is_canceled())
     }
 }
 

@@ -1,26 +1,20 @@
 //! The native front end of one core: accepts or rejects a connection's hello, then serves its frames. Clients and other
-//! nodes share the protocol. Requests go to the [`Backend`], and frames that only nodes send to the [`PeerHandler`].
-//!
-//! Every put and get passes through [`NativeFrontEnd::on_frame`], which allocates nothing for a small request.
+//! nodes share the protocol. Requests are decoded and submitted to the chain, and frames that only nodes send go to the
+//! [`PeerHandler`].
 
 use std::cell::Cell;
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::Arc;
 
-use bytes::Bytes;
 use krita_net::{FrameReceiver, Incoming, MemoryBudget, ReceiveError, Received, Reservation, tunnel};
-use krita_node_api::access::{Auditor, Authorizer, Caller};
-use krita_node_api::context::messages::NodeRequest;
-use krita_node_api::context::{Lifecycle, LocalNode, MetaView, RunningConfig};
-use krita_node_api::metrics::{CoreMetrics, FrontEnd, Limit, Measured};
+use krita_node_api::access::{Caller, Guard};
+use krita_node_api::context::{Lifecycle, LocalNode, MetaView};
+use krita_node_api::header::Request;
+use krita_node_api::metrics::Limit;
 use krita_node_api::request::ShardRequest;
-use krita_node_api::request::long_poll::LongPoll;
-use krita_node_api::responder::{ReplySink, Responder};
-use krita_node_api::tracer::Tracer;
+use krita_node_api::responder::Responder;
 use krita_node_base::addresses::ConnectionSlot;
 use krita_node_base::failure::Failure;
-use krita_node_base::rates::{Limiter, Rejection};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{Frame, FrameKind};
 use krita_proto::ring::CLIENT_LEVEL_HASH_TAGS;
@@ -32,15 +26,11 @@ use self::session::{Peer, Session};
 use crate::admission::Admission;
 use crate::backend::{Backend, PeerHandler, unexpected_frame};
 use crate::bundles::{Bundles, Sender};
-use crate::executor::decode_failure;
-use crate::in_flight::{ConnectionSink, InFlight, LargeSink, LongPollSink, REQUEST_BYTES};
-use crate::long_polls::LongPolls;
-use crate::observed_sink::observe_response;
-use crate::range_request::RangeRequest;
-use crate::survey::Listers;
-use crate::throttle::{Throttle, Unread};
+use crate::chain::{Chain, Connection as _, Submitter};
+use crate::handles::Handles;
+use crate::in_flight::{ConnectionSink, InFlight};
+use crate::throttle::Unread;
 use crate::version_floors::Floors;
-use crate::{Handles, attempts, long_polls};
 
 mod session;
 
@@ -51,51 +41,42 @@ const FRAMES_PER_TURN: u32 = 64;
 /// the governor cannot see it.
 const PEER_FRAMES_PER_TURN: u32 = 1_024;
 
-/// Serves native connections. It is generic over the backend, so that a request costs no dynamic call.
-pub(super) struct NativeFrontEnd<B> {
+/// The request in a frame. `None` if the frame is not for the chain.
+type Decoded = Option<Result<Request, Failure>>;
+
+/// Serves native connections. It is generic, so that a request costs no dynamic call.
+pub(super) struct NativeFrontEnd<B, P> {
     runtime: Runtime,
     node: Rc<LocalNode>,
     lifecycle: Rc<Lifecycle>,
-    running: Rc<RunningConfig>,
     meta: Rc<MetaView>,
-    admission: Rc<Admission>,
-    authorizer: Rc<Authorizer>,
-    auditor: Rc<Auditor>,
-    metrics: Rc<CoreMetrics>,
-    tracer: Rc<Tracer>,
     memory: MemoryBudget,
-    listers: Rc<Listers>,
-    long_polls: Rc<LongPolls>,
+    admission: Rc<Admission>,
     floors: Rc<Floors>,
-    throttle: Throttle,
-    backend: B,
+    chain: Rc<Chain>,
+    submitter: Submitter<B>,
+    peers: P,
 }
 
-impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
+impl<B: Backend, P: PeerHandler> NativeFrontEnd<B, P> {
     pub(super) fn new(
         handles: &Handles<'_>,
         admission: Rc<Admission>,
-        listers: Rc<Listers>,
         floors: Rc<Floors>,
-        backend: B,
+        submitter: Submitter<B>,
+        peers: P,
     ) -> Self {
         Self {
             runtime: handles.runtime.clone(),
-            lifecycle: handles.lifecycle.clone(),
-            running: handles.running.clone(),
-            meta: handles.meta.clone(),
-            admission,
-            authorizer: handles.authorizer.clone(),
-            auditor: handles.auditor.clone(),
-            metrics: handles.metrics.clone(),
-            tracer: Tracer::new(handles.runtime, &handles.node.input().spans),
-            memory: handles.memory.clone(),
-            listers,
-            long_polls: handles.long_polls.clone(),
-            floors,
             node: handles.node.clone(),
-            throttle: Throttle::new(handles),
-            backend,
+            lifecycle: handles.lifecycle.clone(),
+            meta: handles.meta.clone(),
+            memory: handles.memory.clone(),
+            admission,
+            floors,
+            chain: handles.chain.clone(),
+            submitter,
+            peers,
         }
     }
 
@@ -107,7 +88,7 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
         // reserved for nodes.
         let slot = match peer {
             Some(peer) => {
-                self.backend.on_peer_hello(peer);
+                self.peers.on_peer_hello(peer);
                 Some(slot)
             }
             None => self.admission.admit_client(slot, address),
@@ -118,8 +99,7 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
             Err(failure) => {
                 let peer = address.map(tracing::field::display);
                 tracing::warn!(peer, client = hello.client, "refused: {}", failure.message);
-                let caller = self.authorizer.rejected(&hello.token);
-                self.auditor.record_denied_connection(caller, address, "connect", &hello.client, &failure);
+                self.chain.record_rejected_connection(Some(&hello), address, &failure);
                 return connection.refuse(&failure.to_wire()).await;
             }
         };
@@ -127,15 +107,15 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
             Ok(address_slot) => address_slot,
             Err(failure) => return connection.refuse(&failure.to_wire()).await,
         };
-        let is_early = self.backend.ring().is_none();
+        let is_early = !self.submitter.is_serving();
         // Nodes do not count against the connection limit.
         let _slot = peer.is_none().then_some(slot);
         if let (Some(peer), Some(remembered)) = (peer, &hello.remembered) {
-            self.backend.on_remembered_logs(peer, remembered);
+            self.peers.on_remembered_logs(peer, remembered);
         }
         let lineage = peer.is_none().then(|| crate::lineage::lineage(&self.meta));
         if connection
-            .accept(correlation, &v1::HelloReply { lineage, ..self.backend.hello_reply(peer) })
+            .accept(correlation, &v1::HelloReply { lineage, ..self.peers.hello_reply(peer) })
             .is_err()
         {
             return;
@@ -148,17 +128,17 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
             Rc::new(ConnectionSink { runtime: self.runtime.clone(), in_flight: in_flight.clone(), is_node });
         let peer = peer.map(|peer| Peer { identity: peer.clone(), number: Cell::new(None), is_early });
         let bundles = Bundles::new(in_flight.clone(), memory.clone());
+        let guard = if hello.guarded { Guard::All } else { Guard::Off };
         let session = Session {
             sender,
             in_flight,
             reserved: Cell::new(None),
-            charge: Cell::new(None),
             sink,
             bundles,
             caller,
+            guard,
             address,
             peer,
-            span: Cell::new(None),
         };
         self.serve_frames(receiver, session, memory).await;
     }
@@ -172,7 +152,7 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
                 requirement
                     .check(&peer.node_id, Safeguards(hello.missing_safeguards))
                     .map_err(Failure::not_ready)?;
-                self.backend.validate_peer(peer).map(|()| Caller::Node)
+                self.peers.validate_peer(peer).map(|()| Caller::Node)
             }
             // Such a client would compute wrong positions for keys with hash tags.
             None if hello.client_level < CLIENT_LEVEL_HASH_TAGS => Err(Failure::new(
@@ -186,7 +166,7 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
     async fn serve_frames(&self, mut receiver: FrameReceiver, mut session: Session, memory: MemoryBudget) {
         let (mut frames, caller, rejection) = (0, session.caller.clone(), Cell::new(None));
         let admit = |kind, bytes| {
-            let admitted = self.throttle.admit_unread(&caller, Unread::of_frame(kind), bytes);
+            let admitted = self.chain.admit_unread(&caller, Unread::of_frame(kind), bytes);
             admitted.map_err(|it| rejection.set(Some(it))).is_ok()
         };
         // Pipelined writes often have the same floor, and an invalid one must not cost each of them a poll.
@@ -200,39 +180,41 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
             receiver.reserve_buffers(&memory);
         }
         while !self.lifecycle.is_ending() {
-            let mut received = receiver.receive_if(&memory, &admit).await;
-            if let Ok(Received::Frame(frame, _)) = &mut received
-                && (session.peer.is_none() || frame.flags.has_node_floor())
-                && let Some(floor) = version_floor::take(&mut frame.body)
-                && (session.peer.is_none() || self.member_number(&session).is_some())
-                && std::mem::replace(&mut last_floor, floor) != floor
-            {
-                match session.peer {
-                    Some(_) => self.floors.versions().raise_floor(floor),
-                    None => self.floors.admit(floor).await,
-                }
-            }
-            match received {
-                Ok(Received::Frame(frame, reservation)) if frame.kind == FrameKind::Bundle => {
-                    // Boxed, so that the task of every connection does not carry this future.
-                    Box::pin(self.on_bundle(&mut session, frame, reservation)).await;
-                }
-                Ok(Received::Frame(frame, _)) if frame.kind == FrameKind::Tunnel => {
-                    return Box::pin(self.serve_tunnel(&session, &frame, receiver)).await;
-                }
-                Ok(Received::Frame(frame, None)) => self.on_frame(&session, frame),
-                Ok(Received::Frame(frame, reservation)) => {
-                    session.reserved.set(reservation);
-                    self.on_frame(&session, frame);
-                    session.reserved.take();
+            match receiver.receive_if(&memory, &admit).await {
+                Ok(Received::Frame(mut frame, reservation)) => {
+                    let request = decode(&session, &frame);
+                    if let Some(floor) = floor_of(&session, &mut frame, &request)
+                        && (session.peer.is_none() || self.member_number(&session).is_some())
+                        && std::mem::replace(&mut last_floor, floor) != floor
+                    {
+                        match session.peer {
+                            Some(_) => self.floors.versions().raise_floor(floor),
+                            None => self.floors.admit(floor).await,
+                        }
+                    }
+                    match frame.kind {
+                        // Boxed, so that the task of every connection does not carry these futures.
+                        FrameKind::Bundle => Box::pin(self.on_bundle(&mut session, frame, reservation)).await,
+                        FrameKind::Tunnel => {
+                            return Box::pin(self.serve_tunnel(&session, &frame, receiver)).await;
+                        }
+                        _ => {
+                            session.reserved.set(reservation);
+                            self.on_frame(&session, frame, request);
+                            session.reserved.take();
+                        }
+                    }
                 }
                 Ok(Received::Rejected { kind, correlation }) => match rejection.take() {
-                    Some(rejection) => self.reject_for_rate(&session, kind, correlation, *rejection),
+                    Some(it) => {
+                        self.chain.reject_for_rate(&session, session.plain_sink(), kind, correlation, *it);
+                    }
                     None => self.reject_for_memory(&session, kind, correlation),
                 },
                 Err(ReceiveError::Frame(error)) => match error.recoverable() {
                     Some(correlation) => {
-                        session.plain_responder(correlation).fail(&Failure::invalid(error.to_string()));
+                        let failure = Failure::invalid(error.to_string());
+                        Responder::new(session.plain_sink(), correlation, false).fail(&failure);
                         continue;
                     }
                     None => {
@@ -244,7 +226,7 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
                 Err(error) => {
                     if let ReceiveError::NotANode(kind) = error {
                         let failure = Failure::new(ErrorCode::PermissionDenied, error.to_string());
-                        self.audit_denial(&session, kind, &Bytes::new(), &failure);
+                        self.chain.record_denied_frame(&session, kind, &failure);
                     }
                     tracing::debug!(%error, "connection ended");
                     return;
@@ -270,120 +252,76 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
     async fn serve_tunnel(&self, session: &Session, request: &Frame, receiver: FrameReceiver) {
         let Some(peer) = &session.peer else { return };
         let locate =
-            |node, core| self.member_number(session).and_then(|_| self.backend.locate_member(node, core));
+            |node, core| self.member_number(session).and_then(|_| self.peers.locate_member(node, core));
         tunnel::serve(&self.runtime, request, &peer.identity, (receiver, &session.sender), locate).await;
     }
 
-    fn on_frame(&self, session: &Session, mut frame: Frame) {
-        if frame.kind == FrameKind::RaftBurst {
-            return self.on_raft_burst(session, frame);
-        }
-        if frame.kind == FrameKind::StepBatch {
-            if let Some(node_number) = self.member_number(session) {
-                self.backend.on_step_batch(node_number, frame);
-            }
-            return;
-        }
-        if let (FrameKind::Gossip, Some(peer)) = (frame.kind, &session.peer) {
-            return self.backend.on_gossip(&peer.identity, frame);
-        }
-        if frame.kind == FrameKind::CancelRequest {
-            if let Ok(cancel) = frame.decode::<v1::CancelRequest>() {
-                session.in_flight.cancel(cancel.correlation);
-            }
-            return;
-        }
-        if let (None, Err(failure)) = (&session.peer, self.auditor.admit(frame.kind, &frame.body)) {
-            return session.plain_responder(frame.correlation).fail(&failure);
-        }
-        let has_span = self.tracer.is_enabled() && self.begin_span(session, &mut frame);
-        if self
-            .throttle
-            .limiter(&session.caller)
-            .is_some_and(|limiter| !self.admit(session, &limiter, &frame))
-        {
-            return;
-        }
-        if LongPoll::has_kind(frame.kind) && session.peer.is_none() {
-            return self.on_long_poll(session, &frame);
-        }
-        // A forwarded request keeps its deadline, so this also covers a delay between nodes.
-        if let Err(late) = attempts::admit_message(&self.backend, frame.kind, &frame.body) {
-            return self.responder(session, &frame, false).fail(&late);
-        }
-        let decoded = self.backend.decode(
-            frame.kind,
-            &frame.body,
-            frame.flags.is_forwarded(),
-            self.running.request_timeout(),
-        );
-        let measured_responder = |changes_data| {
-            let responder = self.responder(session, &frame, changes_data);
-            responder.measured(self.measure(session, &frame))
-        };
-        let is_peer = session.peer.is_some();
-        match decoded {
-            Some(Ok(request)) if !is_peer && request.is_between_nodes() => {
-                let failure = Failure::new(ErrorCode::PermissionDenied, "only nodes may send this request");
-                self.audit_denial(session, frame.kind, &frame.body, &failure);
-                self.responder(session, &frame, false).fail(&failure);
-            }
-            Some(Ok(request)) if is_peer && !(request.forwarded && self.member_number(session).is_some()) => {
-                measured_responder(false).fail(&not_forwarded_by_member(&request));
-            }
-            // A peer's connection has no backpressure, so requests beyond the connection's limits are rejected.
-            Some(Ok(_)) if is_peer && session.in_flight.is_full() => {
-                let failure =
-                    Failure::shed("the forwarding node has too many requests in progress; retry later");
-                measured_responder(false).fail(&failure);
-            }
-            Some(Ok(mut request)) => {
-                match session.peer {
-                    Some(_) => request.set_forwarded_tenant(),
-                    None => request.set_tenant(session.caller.tenant()),
-                }
-                request.has_span = has_span;
-                let location = if request.is_traced { self.backend.trace_place() } else { None };
-                let responder = measured_responder(request.changes_data()).traced(location);
-                match self.authorizer.authorize(&session.caller, &mut request) {
-                    Ok(()) => self.backend.execute(request, responder),
-                    Err(failure) => {
-                        self.audit_denial(session, frame.kind, &frame.body, &failure);
-                        responder.fail(&failure);
-                    }
-                }
-            }
-            Some(Err(failure)) => measured_responder(false).fail(&failure),
-            None if !is_peer => self.on_unrouted_request(session, frame),
-            None => self.on_node_request(session, frame),
+    #[inline]
+    fn on_frame(&self, session: &Session, frame: Frame, request: Decoded) {
+        let (kind, bytes, ticket) = (frame.kind, frame.body.len(), frame.correlation);
+        match request {
+            Some(Ok(request)) => match self.admit_from_peer(session, &frame) {
+                Ok(()) => self.submitter.submit(session, request, bytes, ticket),
+                Err(failure) => self.chain.refuse(session, kind, ticket, &failure),
+            },
+            Some(Err(failure)) => self.chain.refuse_malformed(session, (kind, bytes), ticket, failure),
+            None => self.on_other_frame(session, frame),
         }
     }
 
-    /// Begins the frame's span if it carries a trace context, and returns whether it did.
-    #[inline(never)]
-    fn begin_span(&self, session: &Session, frame: &mut Frame) -> bool {
-        let front_end = if session.peer.is_some() { "peer" } else { "native" };
-        let span = self.tracer.begin_frame(front_end, &session.caller, frame).map(Box::new);
-        let has_span = span.is_some();
-        session.span.set(span);
-        has_span
+    /// Rejects a peer's request to a shard, unless a member has forwarded it and the connection can take it.
+    #[inline]
+    fn admit_from_peer(&self, session: &Session, frame: &Frame) -> Result<(), Failure> {
+        if session.peer.is_none() || !ShardRequest::has_kind(frame.kind) {
+            Ok(())
+        } else if !frame.flags.is_forwarded() {
+            let reason = "a connection between nodes may only carry requests forwarded by a cluster member";
+            Err(Failure::new(ErrorCode::PermissionDenied, reason))
+        } else if self.member_number(session).is_none() {
+            // This node may not yet know a member that has just joined.
+            Err(Failure::not_ready("the forwarding node is not known as a cluster member yet; retry"))
+        } else if session.in_flight.is_full() {
+            // A peer's connection has no backpressure.
+            Err(Failure::shed("the forwarding node has too many requests in progress; retry later"))
+        } else {
+            Ok(())
+        }
     }
 
-    /// Charges a frame to its token's rate, or rejects it. Returns whether the frame may be executed.
-    #[cold]
-    fn admit(&self, session: &Session, limiter: &Arc<Limiter>, frame: &Frame) -> bool {
-        let Some(ring) = self.backend.ring() else { return true };
-        self.throttle
-            .admit_frame(limiter, frame.kind, &frame.body, &ring)
-            .map(|charge| session.charge.set(charge))
-            .map_err(|rejection| self.reject_for_rate(session, frame.kind, frame.correlation, *rejection))
-            .is_ok()
+    fn on_other_frame(&self, session: &Session, frame: Frame) {
+        let (kind, bytes, ticket) = (frame.kind, frame.body.len(), frame.correlation);
+        match (kind, &session.peer) {
+            (FrameKind::RaftBurst, _) => self.on_raft_burst(session, frame),
+            (FrameKind::StepBatch, _) => {
+                if let Some(node_number) = self.member_number(session) {
+                    self.peers.on_step_batch(node_number, frame);
+                }
+            }
+            (FrameKind::Gossip, Some(peer)) => self.peers.on_gossip(&peer.identity, frame),
+            (FrameKind::CancelRequest, _) => {
+                if let Ok(cancel) = frame.decode::<v1::CancelRequest>() {
+                    session.in_flight.cancel(cancel.correlation);
+                }
+            }
+            (_, Some(peer)) => {
+                let responder = Responder::new(session.sink(kind, bytes), ticket, false);
+                self.peers.on_peer_request(&peer.identity, self.member_number(session), frame, responder);
+            }
+            (_, None) => {
+                let failure = match kind {
+                    FrameKind::Form => Failure::invalid("only nodes may form a cluster"),
+                    FrameKind::Join => Failure::invalid("only nodes may join a cluster"),
+                    _ => unexpected_frame(kind),
+                };
+                self.chain.refuse_malformed(session, (kind, bytes), ticket, failure);
+            }
+        }
     }
 
     /// Handles each request of a bundle as if it had arrived in a frame of its own.
     async fn on_bundle(&self, session: &mut Session, frame: Frame, reservation: Option<Reservation>) {
         session.reserved.set(reservation);
-        let responder = self.responder(session, &frame, false);
+        let responder = Responder::new(session.sink(frame.kind, frame.body.len()), frame.correlation, false);
         session.reserved.take();
         let sender = if session.peer.is_some() { Sender::Node } else { Sender::Client };
         let Some((gathering, requests)) = session.bundles.on_frame(&self.runtime, sender, &frame, responder)
@@ -391,8 +329,9 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
             return;
         };
         let connection_sink = std::mem::replace(&mut session.sink, gathering);
-        for (count, request) in (1u32..).zip(requests) {
-            self.on_frame(session, request);
+        for (count, part) in (1u32..).zip(requests) {
+            let request = decode(session, &part);
+            self.on_frame(session, part, request);
             if count.is_multiple_of(FRAMES_PER_TURN) {
                 self.runtime.pause().await;
             }
@@ -400,194 +339,56 @@ impl<B: Backend + PeerHandler> NativeFrontEnd<B> {
         session.sink = connection_sink;
     }
 
-    /// Handles a client's request that no single shard serves.
-    fn on_unrouted_request(&self, session: &Session, frame: Frame) {
-        let (kind, timeout_default) = (frame.kind, self.running.request_timeout());
-        let authorized =
-            RangeRequest::authorize(&self.authorizer, &session.caller, kind, &frame.body, timeout_default);
-        let Some(authorized) = authorized else { return self.on_node_request(session, frame) };
-        let measured = self.measure(session, &frame);
-        let changes_data = authorized.as_ref().is_ok_and(RangeRequest::changes_data);
-        let responder = self.responder(session, &frame, changes_data).measured(measured);
-        match authorized {
-            Ok(request) => {
-                let timeout = request.timeout();
-                self.backend.execute_on_range(request, timeout, responder);
-            }
-            Err(failure) => {
-                self.audit_denial(session, kind, &frame.body, &failure);
-                responder.fail(&failure);
-            }
-        }
-    }
-
-    fn on_long_poll(&self, session: &Session, frame: &Frame) {
-        let (caller, kind, body) = (session.audited_caller(), frame.kind, &frame.body);
-        let mut sink: Rc<dyn ReplySink> =
-            Rc::new(LongPollSink { inner: session.frame_sink(), in_flight: session.in_flight.clone() });
-        if let Some(span) = session.span.take() {
-            sink = span.end_with_response(sink);
-        }
-        let received = long_polls::Received { caller, kind, body, limit: None };
-        self.long_polls.begin(&self.backend, received, sink, frame.correlation);
-    }
-
-    /// Handles a request that concerns the node instead of a shard.
-    fn on_node_request(&self, session: &Session, frame: Frame) {
-        let responder = self.responder(session, &frame, false);
-        if let Err(failure) = self.authorizer.authorize_node_request(&session.caller, frame.kind) {
-            self.audit_denial(session, frame.kind, &frame.body, &failure);
-            return responder.fail(&failure);
-        }
-        let request = match (frame.kind, &session.peer) {
-            (FrameKind::ClusterStatus, _) => return self.backend.cluster_status(responder),
-            (FrameKind::NodeStatus, _) => frame.decode().map(|request| NodeRequest::NodeStatus {
-                request,
-                sees_keys: self.authorizer.sees_all_keys(&session.caller),
-            }),
-            (FrameKind::Scrub, _) => Ok(NodeRequest::Scrub),
-            (_, Some(peer)) => {
-                let number = self.member_number(session);
-                return self.backend.on_peer_request(&peer.identity, number, frame, responder);
-            }
-            (FrameKind::ListLocks, None) => {
-                let (listers, caller) = (self.listers.clone(), session.caller.clone());
-                return self.runtime.spawn(TaskClass::Foreground, "list-locks", async move {
-                    responder.result(listers.locks.list(&caller, &frame.body, None).await);
-                });
-            }
-            (FrameKind::ListIndexes, None) => {
-                let (listers, caller) = (self.listers.clone(), session.caller.clone());
-                return self.runtime.spawn(TaskClass::Foreground, "list-indexes", async move {
-                    responder.result(listers.indexes.list(&caller, &frame.body, None).await);
-                });
-            }
-            (FrameKind::NodeOrder, None) => frame.decode().map(|order| NodeRequest::Order(Box::new(order))),
-            (FrameKind::Form, None) => {
-                return responder.fail(&Failure::invalid("only nodes may form a cluster"));
-            }
-            (FrameKind::Join, None) => {
-                return responder.fail(&Failure::invalid("only nodes may join a cluster"));
-            }
-            (kind, None) => return responder.fail(&unexpected_frame(kind)),
-        };
-        match request {
-            Ok(request) => self.backend.execute_on_node(request, responder),
-            Err(error) => responder.fail(&Failure::invalid(error.to_string())),
-        }
-    }
-
     fn on_raft_burst(&self, session: &Session, frame: Frame) {
         let Some(node_number) = self.member_number(session) else { return };
         if session.peer.as_ref().is_some_and(|peer| peer.is_early) {
             return session.sender.close("this node has finished starting; reconnect to get its shard map");
         }
-        self.backend.on_raft_burst(node_number, frame);
+        self.peers.on_raft_burst(node_number, frame);
     }
 
     /// Rejects a request whose body was skipped because it did not fit into the memory budget.
     fn reject_for_memory(&self, session: &Session, kind: FrameKind, correlation: u64) {
         self.admission.report_limit(Limit::Memory, session.address);
-        let responder = session.plain_responder(correlation);
-        responder.measured(self.metrics.begin(session.front_end(), kind, &Bytes::new())).fail(
-            &Failure::shed(
-                "cannot accept the request: the node's memory for requests in flight is full; retry later",
-            ),
-        );
-    }
-
-    /// Rejects a request whose token has exceeded its rate. The rejection is not delayed if that could hold up the
-    /// connection's other requests, such as the renewal of a lease.
-    fn reject_for_rate(&self, session: &Session, kind: FrameKind, correlation: u64, rejection: Rejection) {
-        let (delay, metrics) = (rejection.delay, self.metrics.clone());
-        let mut sink = session.sink.clone();
-        if let Some(span) = session.span.take() {
-            sink = span.end_with_response(sink);
-        }
-        session.in_flight.begin();
-        let responder = Responder::new(sink, correlation, false);
-        let respond = move |failure: Failure| {
-            responder.measured(metrics.begin(FrontEnd::Native, kind, &Bytes::new())).fail(&failure);
-        };
-        if delay.is_zero() || session.in_flight.is_crowded() {
-            return respond(rejection.undelayed_failure());
-        }
-        let runtime = self.runtime.clone();
-        self.runtime.spawn(TaskClass::Foreground, "rate-limited", async move {
-            runtime.sleep(delay).await;
-            respond(rejection.failure());
-        });
-    }
-
-    #[inline]
-    fn measure(&self, session: &Session, frame: &Frame) -> Option<Measured> {
-        Some(self.metrics.begin(session.front_end(), frame.kind, &frame.body)?.by(session.caller.tenant()))
-    }
-
-    /// Creates the responder for a frame. The responder holds the memory reservation of a large request, and audits the
-    /// outcome if required.
-    fn responder(&self, session: &Session, frame: &Frame, changes_data: bool) -> Responder {
-        let (bytes, is_client) = (frame.body.len(), session.peer.is_none());
-        let mut sink = session.frame_sink();
-        if !is_client && (LongPoll::has_kind(frame.kind) || frame.kind == FrameKind::QueuePartition) {
-            // The leader has its own limit on long polls. Do not count them as open requests, because they could fill
-            // the connection's limit and cause the peer's other forwarded requests to be rejected.
-            sink = Rc::new(LongPollSink { inner: sink, in_flight: session.in_flight.clone() });
-        } else {
-            session.in_flight.begin();
-        }
-        if bytes >= REQUEST_BYTES {
-            // A peer's bytes do not count towards the connection's limit, or its large forwarded requests could cause
-            // its transaction steps to be rejected.
-            let held_bytes = if is_client { bytes } else { 0 };
-            sink = LargeSink::new(sink, &session.in_flight, held_bytes, session.reserved.take());
-        }
-        if is_client && self.auditor.covers(frame.kind, &frame.body) {
-            // Build the audit event now, so that the request's values need not stay in memory until the response.
-            let described = self.auditor.describe(frame.kind, &frame.body);
-            let (auditor, caller) = (self.auditor.clone(), session.audited_caller());
-            let request_kind = frame.kind;
-            sink = observe_response(sink, move |kind, body| {
-                let failure = (kind == FrameKind::Error).then(|| decode_failure(body));
-                auditor.record_response(
-                    &caller,
-                    request_kind,
-                    described,
-                    failure.as_ref().map_or(Ok(body), Err),
-                );
-            });
-        }
-        if let Some(span) = session.span.take() {
-            sink = span.end_with_response(sink);
-        }
-        Responder::new(sink, frame.correlation, changes_data)
-    }
-
-    /// Audits a denied request, unless its response will be audited.
-    fn audit_denial(&self, session: &Session, kind: FrameKind, body: &Bytes, failure: &Failure) {
-        if !self.auditor.covers(kind, body) {
-            self.auditor.record_request(&session.audited_caller(), kind, body, Err(failure));
-        }
+        let reason =
+            "cannot accept the request: the node's memory for requests in flight is full; retry later";
+        self.chain.refuse(session, kind, correlation, &Failure::shed(reason));
     }
 
     /// The number of the node at the other end, if it is a member.
     fn member_number(&self, session: &Session) -> Option<u32> {
         let peer = session.peer.as_ref()?;
-        let number = self.backend.member_number(&peer.identity, peer.number.get())?;
+        let number = self.peers.member_number(&peer.identity, peer.number.get())?;
         peer.number.set(Some(number));
         Some(number)
     }
 }
 
-/// Returns the error for a peer's request that is not marked as forwarded, or whose sender is not a known member. The
-/// second error is retryable, because this node may not yet know a member that has just joined.
-fn not_forwarded_by_member(request: &ShardRequest) -> Failure {
-    match request.forwarded {
-        true => Failure::not_ready("the forwarding node is not known as a cluster member yet; retry"),
-        false => {
-            let reason = "a connection between nodes may only carry requests forwarded by a cluster member";
-            Failure::new(ErrorCode::PermissionDenied, reason)
+/// Decodes a frame that is for the chain. The requests of a bundle are decoded one by one, and the [`PeerHandler`]
+/// serves a peer's other requests.
+#[inline]
+fn decode(session: &Session, frame: &Frame) -> Decoded {
+    let is_for_chain = match frame.kind {
+        FrameKind::Bundle => false,
+        FrameKind::ClusterStatus | FrameKind::NodeStatus | FrameKind::Scrub => true,
+        kind => session.peer.is_none() || ShardRequest::has_kind(kind),
+    };
+    let mut decoded = if is_for_chain { Request::decode(frame, &session.caller) } else { None };
+    if let Some(Ok(request)) = &mut decoded {
+        request.header.guard = session.guard;
+    }
+    decoded
+}
+
+/// The version floor of a frame: a client's, or a node's own.
+#[inline]
+fn floor_of(session: &Session, frame: &mut Frame, request: &Decoded) -> Option<u64> {
+    match request {
+        Some(request) => request.as_ref().ok()?.header.version_floor,
+        None if session.peer.is_none() || frame.flags.has_node_floor() => {
+            version_floor::take(&mut frame.body)
         }
+        None => None,
     }
 }
 
@@ -597,6 +398,8 @@ mod tests {
     use krita_proto::frame::{Flags, FrameMessage};
 
     use super::*;
+    use crate::backend::decode_failure;
+    use crate::in_flight::REQUEST_BYTES;
     use crate::testing::{ADMIN_TOKEN, MEMBER, READER_TOKEN, run};
 
     fn client(token: &str) -> v1::Hello {
@@ -633,6 +436,22 @@ mod tests {
             assert_eq!(request(&mut connection, Flags::NONE, &put()).await, Ok(FrameKind::WriteReply));
             assert_eq!(server.backend.executed(), [FrameKind::Put]);
             assert_eq!(server.records.take(), ["admin native put OK"]);
+        });
+    }
+
+    #[test]
+    fn only_an_unguarded_connection_may_write_the_key_of_a_job() {
+        run("", async |server| {
+            server.backend.respond(&v1::WriteReply::default());
+            let key = [&krita_proto::queue::partition_prefix("mail", 0)[..], b"ready/1.kq"].concat();
+            let put = v1::Put { key: key.into(), ..Default::default() };
+            for (guarded, outcome) in
+                [(true, Err(ErrorCode::InvalidArgument)), (false, Ok(FrameKind::WriteReply))]
+            {
+                let mut connection =
+                    server.connect(v1::Hello { guarded, ..client(ADMIN_TOKEN) }).await.unwrap();
+                assert_eq!(request(&mut connection, Flags::NONE, &put).await, outcome);
+            }
         });
     }
 

@@ -9,7 +9,7 @@ use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 
-use crate::executor::{RETRY_INTERVAL, Scope};
+use crate::chain::{RETRY_INTERVAL, Scope};
 use crate::gateway::Gateway;
 use crate::snapshots;
 
@@ -89,7 +89,7 @@ impl QueryLoop {
 
     fn close(&mut self) {
         if let (true, Some(snapshot)) = (std::mem::take(&mut self.owns_snapshot), &self.query.snapshot) {
-            self.gateway.backend().close_snapshot(snapshot);
+            self.gateway.close_snapshot(snapshot);
         }
     }
 }

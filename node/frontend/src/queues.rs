@@ -45,9 +45,7 @@ pub(super) async fn update(
     check_count(request.operations.len())?;
     // Otherwise the rate could reject one partition after another has been updated.
     let ring = gateway.ring()?;
-    if let Err(rejection) = gateway.throttle().admit_batch(caller, &request.operations, None, &ring) {
-        return Err(gateway.throttle().reject(rejection).await);
-    }
+    gateway.chain().admit_batch(caller, &request.operations, None, &ring).await?;
     let mut parts: BTreeMap<u32, Vec<(u32, v1::Operation)>> = BTreeMap::new();
     for (position, operation) in (0..).zip(request.operations) {
         let of_receipt =

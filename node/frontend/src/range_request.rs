@@ -4,13 +4,12 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use krita_node_api::access::{Authorizer, Caller};
+use krita_node_api::message::Message;
 use krita_node_api::queue::request::QueueRequest;
 use krita_node_api::range::delete::RangeDelete;
 use krita_node_api::range::query::ClientQuery;
 use krita_node_base::failure::Failure;
-use krita_proto::frame::FrameKind;
 
 /// An authorized request for one page.
 #[derive(Clone)]
@@ -21,30 +20,31 @@ pub enum RangeRequest {
 }
 
 impl RangeRequest {
-    /// Decodes, validates and authorizes a request. `None`: requests of this kind are not for a range.
+    /// Validates and authorizes a request. `None`: requests of this kind are not for a range.
     pub(super) fn authorize(
         authorizer: &Authorizer,
         caller: &Caller,
-        kind: FrameKind,
-        body: &Bytes,
+        message: &Message,
         timeout_default: Duration,
     ) -> Option<Result<Self, Failure>> {
-        match kind {
-            FrameKind::Query => Some(
-                ClientQuery::authorize(authorizer, caller, body, timeout_default)
+        match message {
+            Message::Query(query) => Some(
+                ClientQuery::authorize(authorizer, caller, query, timeout_default)
                     .map(Rc::new)
                     .map(Self::Query),
             ),
-            FrameKind::DeleteRange => Some(
-                RangeDelete::authorize(authorizer, caller, body, timeout_default)
+            Message::DeleteRange(delete) => Some(
+                RangeDelete::authorize(authorizer, caller, delete, timeout_default)
                     .map(Rc::new)
                     .map(Self::Delete),
             ),
-            FrameKind::ListQueues | FrameKind::PeekJobs | FrameKind::GetJob | FrameKind::ChangeQueue => Some(
-                QueueRequest::authorize(authorizer, caller, kind, body, timeout_default)
-                    .map(Rc::new)
-                    .map(Self::Queue),
-            ),
+            Message::ListQueues(_) | Message::PeekJobs(_) | Message::GetJob(_) | Message::ChangeQueue(_) => {
+                Some(
+                    QueueRequest::authorize(authorizer, caller, message, timeout_default)
+                        .map(Rc::new)
+                        .map(Self::Queue),
+                )
+            }
             _ => None,
         }
     }

@@ -6,14 +6,11 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use bytes::Bytes;
 use krita_net::http::{HeaderMap, HeaderName, HeaderValue};
 use krita_node_api::access::Caller;
 use krita_node_base::failure::Failure;
-use krita_proto::frame::FrameKind;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use prost::Message as _;
 
 use crate::gateway::Gateway;
 
@@ -75,19 +72,6 @@ impl Routing {
              hash_tags={hash_tags}"
         );
         HeaderValue::try_from(hint).ok()
-    }
-}
-
-/// The leader that a reply names. `kind` is that of the request. Any replica may serve a stale read, so it names none.
-pub(super) fn leader_in(kind: FrameKind, reply: Bytes) -> Option<v1::ServedBy> {
-    match kind {
-        FrameKind::Get => v1::GetReply::decode(reply).ok().filter(|reply| !reply.stale)?.served_by,
-        FrameKind::Put | FrameKind::Delete => v1::WriteReply::decode(reply).ok()?.served_by,
-        FrameKind::Batch => v1::BatchReply::decode(reply).ok().filter(|reply| !reply.stale)?.served_by,
-        FrameKind::Transact => v1::TransactReply::decode(reply).ok()?.served_by,
-        FrameKind::Scan => v1::ScanReply::decode(reply).ok().filter(|reply| !reply.stale)?.served_by,
-        FrameKind::Acquire => v1::AcquireReply::decode(reply).ok()?.served_by,
-        _ => None,
     }
 }
 

@@ -16,11 +16,12 @@ use krita_node_api::access::testing::{Records, audit_log, encode, state_with_tok
 use krita_node_api::access::{Auditor, Authorizer, Caller, Origin};
 use krita_node_api::context::messages::NodeRequest;
 use krita_node_api::context::testing::{TestContext, run_with_config};
+use krita_node_api::header::Request;
+use krita_node_api::message::Message;
 use krita_node_api::metrics::{CoreMetrics, TracedCore};
 use krita_node_api::readiness::Readiness;
 use krita_node_api::request::ShardRequest;
 use krita_node_api::request::long_poll::LongPoll;
-use krita_node_api::request::receipt::{is_unclaimed, receipt_of};
 use krita_node_api::responder::Responder;
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_base::auth::TokenDigest;
@@ -35,15 +36,13 @@ use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass, WallTime};
 
-use crate::Handles;
 use crate::admission::Admission;
 use crate::backend::{Backend, Management, MemberReply, PeerHandler};
-use crate::executor::Executor;
+use crate::chain::{Chain, Dependencies};
 use crate::gateway::Gateway;
+use crate::handles::Handles;
 use crate::listener::Listener;
-use crate::long_polls::LongPolls;
 use crate::range_request::RangeRequest;
-use crate::survey::Listers;
 
 pub(super) const ADMIN_TOKEN: &str = "admin";
 
@@ -67,11 +66,9 @@ pub(super) struct TestServer {
     pub(super) backend: Rc<FakeBackend>,
     pub(super) records: Records,
     pub(super) authorizer: Rc<Authorizer>,
-    pub(super) executor: Rc<Executor>,
+    pub(super) chain: Rc<Chain>,
     pub(super) metrics: Rc<CoreMetrics>,
     context: TestContext,
-    long_polls: Rc<LongPolls>,
-    auditor: Rc<Auditor>,
     memory: MemoryBudget,
     governor: Rc<Governor>,
     address: String,
@@ -95,37 +92,30 @@ pub(super) fn run(settings: &str, test: impl AsyncFnOnce(TestServer) + 'static) 
         let clock = runtime.clone();
         let (metrics, memory) =
             (CoreMetrics::new(move || clock.now()), MemoryBudget::new(config.core_memory(1).in_flight));
-        let executor = Executor::new(
-            runtime.clone(),
-            context.running.clone(),
-            authorizer.clone(),
-            auditor.clone(),
-            metrics.clone(),
-            memory.clone(),
-        );
-        let long_polls = LongPolls::new(
-            runtime.clone(),
-            context.lifecycle.clone(),
-            context.running.clone(),
-            authorizer.clone(),
-            auditor.clone(),
-            metrics.clone(),
-        );
+        let chain = Chain::new(&Dependencies {
+            runtime: &runtime,
+            node: &context.node,
+            lifecycle: &context.lifecycle,
+            running: &context.running,
+            meta: &context.meta,
+            authorizer: &authorizer,
+            auditor: &auditor,
+            metrics: &metrics,
+            memory: &memory,
+        });
         let socket = runtime.listen(config.bind_address).await.unwrap();
         let server = TestServer {
             backend: Rc::new(FakeBackend {
                 ring: RefCell::new(Some(Arc::new(ShardRing::plain(SHARD_COUNT)))),
                 ..FakeBackend::default()
             }),
-            executor: Rc::new(executor),
+            chain,
             governor: Governor::new(runtime.clone(), 1_024),
             address: config.bind_address.to_string(),
             records,
-            long_polls,
             authorizer,
             metrics,
             context,
-            auditor,
             memory,
         };
         let listener = Listener::new(&server.handles(), server.backend.clone());
@@ -147,7 +137,7 @@ impl TestServer {
 
     pub(super) fn handles(&self) -> Handles<'_> {
         let TestContext { runtime, node, lifecycle, running, meta, mesh, .. } = &self.context;
-        let Self { authorizer, auditor, executor, long_polls, metrics, memory, .. } = self;
+        let Self { authorizer, chain, metrics, memory, .. } = self;
         Handles {
             governor: &self.governor,
             runtime,
@@ -157,9 +147,7 @@ impl TestServer {
             meta,
             mesh,
             authorizer,
-            auditor,
-            executor,
-            long_polls,
+            chain,
             metrics,
             memory,
             tls: None,
@@ -167,10 +155,11 @@ impl TestServer {
     }
 
     pub(super) fn gateway(&self) -> Gateway {
-        let handles = self.handles();
-        let listers = Rc::new(Listers::new(&handles, self.backend.clone()));
-        let admission = Rc::new(Admission::new(&handles, self.backend.clone()));
-        Gateway::new(&handles, admission, listers, self.backend.clone())
+        Gateway::new(self.chain.clone(), self.backend.clone())
+    }
+
+    pub(super) fn admission(&self) -> Admission {
+        Admission::new(&self.handles(), Rc::new(self.gateway()))
     }
 
     /// Forms a cluster with two data shards, in which this node is node 1. The other nodes do not run.
@@ -239,9 +228,11 @@ pub(super) struct FakeBackend {
     cluster: RefCell<Option<Arc<Cluster>>>,
     responses: RefCell<VecDeque<(FrameKind, Bytes)>>,
     requests: RefCell<Vec<ShardRequest>>,
-    long_polls: RefCell<Vec<(FrameKind, Bytes)>>,
+    long_polls: RefCell<Vec<Message>>,
     queries: RefCell<Vec<v1::Query>>,
     pending: RefCell<Vec<Responder>>,
+    /// The number of requests of all kinds so far.
+    pub(super) reached: Cell<usize>,
 }
 
 impl FakeBackend {
@@ -262,31 +253,31 @@ impl FakeBackend {
 
     /// The kinds of the shard requests so far.
     pub(super) fn executed(&self) -> Vec<FrameKind> {
-        self.requests.borrow().iter().map(|request| request.kind).collect()
+        self.requests.borrow().iter().map(ShardRequest::kind).collect()
     }
 
     /// The receipts of the shard requests so far.
     pub(super) fn receipts(&self) -> Vec<Option<Receipt>> {
-        self.requests.borrow().iter().map(|request| receipt_of(&request.body)).collect()
+        self.requests.borrow().iter().map(|request| Some(request.identity.as_ref()?.receipts[0])).collect()
     }
 
     /// Whether each shard request so far has left the claim of its idempotency key to the leader.
     pub(super) fn unclaimed(&self) -> Vec<bool> {
-        self.requests.borrow().iter().map(|request| is_unclaimed(&request.body)).collect()
+        self.requests
+            .borrow()
+            .iter()
+            .map(|request| request.claim() == v1::IdempotencyClaim::Unclaimed)
+            .collect()
     }
 
     /// The shard requests of one kind so far.
     pub(super) fn messages<M: FrameMessage>(&self) -> Vec<M> {
-        let requests = self.requests.borrow();
-        let of_kind = requests.iter().filter(|request| request.kind == M::KIND);
-        of_kind.map(|request| M::decode(request.body.clone()).unwrap()).collect()
+        self.requests.borrow().iter().filter_map(|request| of_kind(&request.message())).collect()
     }
 
     /// The long polls of one kind so far.
     pub(super) fn long_polls<M: FrameMessage>(&self) -> Vec<M> {
-        let polls = self.long_polls.borrow();
-        let of_kind = polls.iter().filter(|(kind, _)| *kind == M::KIND);
-        of_kind.map(|(_, body)| M::decode(body.clone()).unwrap()).collect()
+        self.long_polls.borrow().iter().filter_map(of_kind).collect()
     }
 
     /// Returns the queries received so far. In them and in scripted replies, a cursor is just the last key of the
@@ -305,11 +296,18 @@ impl FakeBackend {
     }
 
     fn reply(&self, responder: Responder) {
+        self.reached.update(|count| count + 1);
         match self.responses.borrow_mut().pop_front() {
             Some((kind, body)) => responder.body(kind, body),
             None => self.pending.borrow_mut().push(responder),
         }
     }
+}
+
+fn of_kind<M: FrameMessage>(message: &Message) -> Option<M> {
+    let mut body = Vec::new();
+    message.encode(&mut body);
+    (message.kind() == M::KIND).then(|| M::decode(&body[..]).unwrap())
 }
 
 impl Backend for Rc<FakeBackend> {
@@ -325,17 +323,19 @@ impl Backend for Rc<FakeBackend> {
         self.ring.borrow().clone()
     }
 
-    fn decode(
+    fn validate(
         &self,
-        kind: FrameKind,
-        body: &Bytes,
-        forwarded: bool,
+        request: &Request,
         timeout_default: Duration,
     ) -> Option<Result<ShardRequest, Failure>> {
         match self.ring() {
-            Some(ring) => ShardRequest::decode(kind, body, forwarded, &ring, timeout_default),
-            None => ShardRequest::has_kind(kind).then(|| Err(self.not_serving())),
+            Some(ring) => ShardRequest::validate(request, &ring, timeout_default),
+            None => ShardRequest::has_kind(request.message.kind()).then(|| Err(self.not_serving())),
         }
+    }
+
+    fn boxed(&self) -> Box<dyn Backend> {
+        Box::new(self.clone())
     }
 
     fn not_serving(&self) -> Failure {
@@ -348,7 +348,7 @@ impl Backend for Rc<FakeBackend> {
     }
 
     fn execute_long_poll(&self, poll: LongPoll, _: Tenant, responder: Responder) {
-        self.long_polls.borrow_mut().push(poll.encode());
+        self.long_polls.borrow_mut().push(poll.message());
         self.reply(responder);
     }
 

@@ -10,20 +10,12 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use krita_net::http::{HeaderMap, HeaderName, HeaderValue};
 use krita_node_api::context::LocalNode;
-use krita_node_base::failure::Failure;
 use krita_node_base::versions::NodeVersions;
 use krita_node_machine::versions::{VERSIONS_PER_MS, version_at};
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::backend::Management;
-
-/// The header (or gRPC metadata) with the client's floor. The response to such a request has the next floor in it.
-const HEADER: HeaderName = HeaderName::from_static("krita-version-floor");
-
-/// The length of the highest version.
-const DIGITS_MAX: usize = 16;
 
 /// How far another node's log time may be ahead before its versions need a poll.
 const SKEW_MS: u64 = 5;
@@ -47,15 +39,6 @@ pub(super) struct Floors {
     /// The floors that wait for the next poll, at most one per connection or stream. Dropping a sender ends its wait.
     waiting: RefCell<Vec<(u64, oneshot::Sender<()>)>>,
     is_polling: Cell<bool>,
-}
-
-/// Parses the floor of a REST or gRPC request.
-#[inline]
-pub(super) fn requested(headers: &HeaderMap) -> Result<Option<u64>, Failure> {
-    let Some(value) = headers.get(HEADER) else { return Ok(None) };
-    let is_valid = |text: &&str| text.len() <= DIGITS_MAX && text.bytes().all(|byte| byte.is_ascii_digit());
-    let floor = value.to_str().ok().filter(is_valid).and_then(|text| text.parse().ok());
-    floor.map(Some).ok_or_else(|| Failure::invalid("the Krita-Version-Floor header must be a version or 0"))
 }
 
 impl Floors {
@@ -86,11 +69,6 @@ impl Floors {
         }
         let _ = polled.await;
         self.versions().raise_floor(floor.min(self.versions().latest()));
-    }
-
-    /// Adds the client's next floor to a response.
-    pub(super) fn report(&self, headers: &mut HeaderMap) {
-        headers.insert(HEADER, HeaderValue::from(self.versions().latest()));
     }
 
     #[inline]

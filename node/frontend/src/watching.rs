@@ -15,7 +15,6 @@ use krita_net::connection::FRAME_BYTES_PER_SECOND_MIN;
 use krita_net::http::{BodySender, ReaderGone};
 use krita_node_api::access::Caller;
 use krita_node_base::failure::Failure;
-use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use prost::Message as _;
 
@@ -116,8 +115,8 @@ impl WatchStream {
         let request = v1::Watch { wait_ms: 0, ..request };
         let mut until = None;
         if request.until_now {
-            let now = v1::Watch { from: None, ..request.clone() }.encode_to_vec().into();
-            let reply = gateway.execute_encoded(&caller, FrameKind::Watch, now, None).await?;
+            let now = v1::Watch { from: None, ..request.clone() }.into();
+            let reply = gateway.execute_encoded(&caller, now, None).await?;
             until = Some(Progress::of(&reply).resolved_version);
         }
         let stage = Stage::Initial;
@@ -179,14 +178,13 @@ impl Poller {
                 (Some(reduced), 0) => reduced,
                 (Some(reduced), requested) => reduced.min(requested),
             };
-            let request = v1::Watch { changes_max, ..self.request.clone() }.encode_to_vec().into();
-            let reply =
-                match self.gateway.execute_encoded(&self.caller, FrameKind::Watch, request, None).await {
-                    Ok(reply) => reply,
-                    // A stream outlasts a reload of its JWT's keys, because not every client reconnects.
-                    Err(_) if self.gateway.admission().await_keys(&self.caller).await => continue,
-                    Err(failure) => return Err(failure),
-                };
+            let request = v1::Watch { changes_max, ..self.request.clone() }.into();
+            let reply = match self.gateway.execute_encoded(&self.caller, request, None).await {
+                Ok(reply) => reply,
+                // A stream outlasts a reload of its JWT's keys, because not every client reconnects.
+                Err(_) if self.gateway.chain().await_keys(&self.caller).await => continue,
+                Err(failure) => return Err(failure),
+            };
             if let Some(chunk) = self.accept(reply) {
                 return Ok(chunk);
             }
@@ -263,8 +261,10 @@ mod tests {
     fn watch_sends_small_replies_while_other_watches_hold_the_memory() {
         run("", async |server| {
             let gateway = Rc::new(server.gateway());
-            let held =
-                gateway.memory().charge(Lane::SmallResponses, gateway.memory().statistics().limit_bytes / 2);
+            let held = gateway
+                .chain()
+                .memory
+                .charge(Lane::SmallResponses, gateway.chain().memory.statistics().limit_bytes / 2);
             [100, 6, 6, 6, 100].into_iter().for_each(|changes| server.backend.respond(&reply(changes)));
             let stream = WatchStream::open(gateway, server.admin(), v1::Watch::default(), |reply, _| reply);
             let mut poller = stream.await.unwrap().poller;
@@ -313,11 +313,13 @@ mod tests {
             let mut sending = pin!(send(&gateway, NO_OWNER, &mut sender, reserved));
             assert!(timeout(runtime, 60 * PAUSE_MAX, &mut sending).await.is_err());
 
-            let held =
-                gateway.memory().charge(Lane::SmallResponses, gateway.memory().statistics().limit_bytes);
+            let held = gateway
+                .chain()
+                .memory
+                .charge(Lane::SmallResponses, gateway.chain().memory.statistics().limit_bytes);
             assert!(memory.reserve(NO_OWNER, chunk, 1, runtime.now()).is_none());
             assert_eq!(sending.await, Err(ReaderGone));
-            assert_eq!(gateway.memory().used_bytes(Lane::SmallResponses), held.bytes());
+            assert_eq!(gateway.chain().memory.used_bytes(Lane::SmallResponses), held.bytes());
         });
     }
 }

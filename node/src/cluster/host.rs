@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use krita_engine::{LogError, ShardId, Store};
 use krita_node_api::context::messages::{NodeRequest, Serve};
+use krita_node_api::message::Message;
 use krita_node_base::audit::AuditEvent;
 use krita_node_base::failure::Failure;
 use krita_node_meta::{Command, Effect, META_SHARD, MetaState, Outcome};
@@ -75,7 +76,10 @@ pub(crate) trait MetaGroup {
 /// Sends requests to the leader of a shard on any node, with the node's own permissions and without retries.
 pub(crate) trait ShardRequests {
     /// Sends a request of the native protocol, whose `timeout_ms` bounds the wait.
-    async fn send_request<M: RequestMessage>(&self, request: &M) -> Result<M::Reply, Failure>;
+    async fn send_request<M: RequestMessage + Clone + Into<Message>>(
+        &self,
+        request: &M,
+    ) -> Result<M::Reply, Failure>;
 
     /// Makes every later version in a data shard greater than `floor`. Fails unless the shard owns the hash range.
     async fn advance_versions(

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use krita_engine::{LogError, ShardId, Store};
 use krita_net::MemoryBudget;
+use krita_node_api::message::Message;
 use krita_node_base::audit::AuditEvent;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::TransactionId;
@@ -139,7 +140,10 @@ impl MetaGroup for Rc<Core> {
 }
 
 impl ShardRequests for Rc<Core> {
-    async fn send_request<M: RequestMessage>(&self, request: &M) -> Result<M::Reply, Failure> {
+    async fn send_request<M: RequestMessage + Clone + Into<Message>>(
+        &self,
+        request: &M,
+    ) -> Result<M::Reply, Failure> {
         self.router.ask(request).await
     }
 

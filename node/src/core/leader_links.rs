@@ -18,7 +18,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::{Either, Shared, select};
 use krita_net::RequestError;
 use krita_node_base::failure::Failure;
-use krita_node_frontend::executor::decode_failure;
+use krita_node_frontend::backend::decode_failure;
 use krita_node_replica::context::leader_table::{LeaderTable, Reported};
 use krita_node_replica::context::{Handles, ReplicaSet};
 use krita_node_replica::peers::Peers;

@@ -26,7 +26,7 @@ use krita_node_api::tracer::Tracer;
 use krita_node_base::failure::NodeFailure;
 use krita_node_base::governor::Governor;
 use krita_node_config::input::NodeInput;
-use krita_node_frontend::executor::Executor;
+use krita_node_frontend::chain::{Chain, Dependencies};
 use krita_node_frontend::http::HttpFrontEnd;
 use krita_node_meta::identity::Identity;
 use krita_node_replica::context::bundler::Bundler;
@@ -133,7 +133,7 @@ pub(crate) struct Core {
     pub(crate) authorizer: Rc<Authorizer>,
     pub(crate) auditor: Rc<Auditor>,
     pub(crate) tracer: Rc<Tracer>,
-    pub(crate) executor: Rc<Executor>,
+    pub(crate) chain: Rc<Chain>,
     pub(crate) peers: Rc<Peers>,
     pub(crate) cluster: ClusterServices,
     counters: Rc<Counters>,
@@ -199,14 +199,17 @@ impl Core {
             meta.clone(),
             move || wall_clock.wall_clock(),
         ));
-        let executor = Rc::new(Executor::new(
-            runtime.clone(),
-            running.clone(),
-            authorizer.clone(),
-            auditor.clone(),
-            metrics.clone(),
-            memory.clone(),
-        ));
+        let chain = Chain::new(&Dependencies {
+            runtime: &runtime,
+            node: &node,
+            lifecycle: &lifecycle,
+            running: &running,
+            meta: &meta,
+            authorizer: &authorizer,
+            auditor: &auditor,
+            metrics: &metrics,
+            memory: &memory,
+        });
         let mesh = Rc::new(CoreMesh::new(runtime.clone(), mesh, lifecycle.clone()));
         let handles = Handles {
             runtime: &runtime,
@@ -224,7 +227,7 @@ impl Core {
             counters: &counters,
             memory: &memory,
         };
-        let router = RouterHandle::new(runtime.clone(), executor.clone());
+        let router = RouterHandle::new(runtime.clone(), chain.clone());
         let replication = Replication::new(&handles, opener.clone());
         let repair = Repair::new(&handles, &replication);
         let sweeper = Rc::new(Sweeper::new(&handles));
@@ -310,7 +313,7 @@ impl Core {
             authorizer,
             auditor,
             tracer,
-            executor,
+            chain,
             peers,
             cluster,
             counters,

@@ -7,17 +7,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_node_api::access::Caller;
 use krita_node_api::context::messages::NodeRequest;
+use krita_node_api::message::Message;
 use krita_node_api::request::ShardRequest;
 use krita_node_api::responder::{ReplySink, Responder};
 use krita_node_base::failure::Failure;
-use krita_node_frontend::backend::Backend;
-use krita_node_frontend::executor::{Executor, decode_failure};
+use krita_node_frontend::backend::{Backend, decode_failure};
+use krita_node_frontend::chain::Chain;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, RequestMessage};
 use krita_runtime::{CoreId, Runtime, timeout};
-use prost::Message;
 
 pub(crate) trait Router {
     /// Passes the request to the core that owns its shard, or to another node.
@@ -32,7 +31,7 @@ pub(crate) trait Router {
 
 pub(crate) struct RouterHandle {
     runtime: Runtime,
-    executor: Rc<Executor>,
+    chain: Rc<Chain>,
     /// Weak, because the router owns the components that hold this handle.
     router: OnceCell<Weak<dyn Router>>,
 }
@@ -41,8 +40,8 @@ pub(crate) struct RouterHandle {
 struct LocalSink(RefCell<Option<oneshot::Sender<(FrameKind, Bytes)>>>);
 
 impl RouterHandle {
-    pub(crate) fn new(runtime: Runtime, executor: Rc<Executor>) -> Rc<Self> {
-        Rc::new(Self { runtime, executor, router: OnceCell::new() })
+    pub(crate) fn new(runtime: Runtime, chain: Rc<Chain>) -> Rc<Self> {
+        Rc::new(Self { runtime, chain, router: OnceCell::new() })
     }
 
     pub(crate) fn connect(&self, router: &Rc<impl Router + 'static>) {
@@ -52,13 +51,16 @@ impl RouterHandle {
     /// Executes a request once, as a native client with all permissions would. Its `timeout_ms` bounds the wait.
     ///
     /// If the future is dropped, a write may still be applied.
-    pub(crate) async fn ask<M: RequestMessage>(&self, request: &M) -> Result<M::Reply, Failure> {
-        self.executor.execute(&*self.router()?.backend(), &Caller::Node, request).await
+    pub(crate) async fn ask<M: RequestMessage + Clone + Into<Message>>(
+        &self,
+        request: &M,
+    ) -> Result<M::Reply, Failure> {
+        self.chain.ask(&*self.router()?.backend(), request).await
     }
 
     /// Sends a decoded request, and returns the kind and the body of its response.
     pub(crate) async fn answer_to(&self, request: ShardRequest) -> Result<(FrameKind, Bytes), Failure> {
-        self.executor.await_dispatch(request, |request, responder| self.send(request, responder)).await
+        self.chain.await_dispatch(request, |request, responder| self.send(request, responder)).await
     }
 
     pub(crate) fn send(&self, request: ShardRequest, responder: Responder) {
@@ -69,7 +71,7 @@ impl RouterHandle {
     }
 
     /// Sends a request to a core, which may be this one, and waits for its response.
-    pub(crate) async fn ask_core<M: Message + Default>(
+    pub(crate) async fn ask_core<M: prost::Message + Default>(
         &self,
         core: CoreId,
         request: NodeRequest,

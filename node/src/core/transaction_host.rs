@@ -17,7 +17,7 @@ use krita_node_api::queue::placement::Destination;
 use krita_node_api::request::transaction::{ScannedRange, Transaction};
 use krita_node_api::request::{ClientRequest, KeyOperation, KeyOperationExt as _, ShardRequest};
 use krita_node_base::failure::Failure;
-use krita_node_frontend::executor::decode_failure;
+use krita_node_frontend::backend::decode_failure;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::expiry::Queue;

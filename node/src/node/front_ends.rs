@@ -9,10 +9,9 @@ use futures_util::future::LocalBoxFuture;
 use krita_node_api::readiness::Readiness;
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_base::failure::Failure;
-use krita_node_frontend::Handles;
 use krita_node_frontend::backend::{Management, MemberReply};
+use krita_node_frontend::handles::Handles;
 use krita_node_frontend::listener::Listener;
-use krita_node_frontend::long_polls::LongPolls;
 use krita_proto::v1;
 use krita_runtime::TaskClass;
 
@@ -28,14 +27,6 @@ pub(super) type FrontEnds = Rc<Listener<CoreBackend>>;
 
 /// Builds the front ends, and starts the task that reserves file descriptors so that clients cannot use them up.
 pub(super) fn start(core: &Rc<Core>) -> FrontEnds {
-    let long_polls = LongPolls::new(
-        core.runtime.clone(),
-        core.lifecycle.clone(),
-        core.running.clone(),
-        core.authorizer.clone(),
-        core.auditor.clone(),
-        core.metrics.clone(),
-    );
     let handles = Handles {
         runtime: &core.runtime,
         node: &core.node,
@@ -44,9 +35,7 @@ pub(super) fn start(core: &Rc<Core>) -> FrontEnds {
         meta: &core.meta,
         mesh: &core.mesh,
         authorizer: &core.authorizer,
-        auditor: &core.auditor,
-        executor: &core.executor,
-        long_polls: &long_polls,
+        chain: &core.chain,
         metrics: &core.metrics,
         governor: &core.governor,
         memory: &core.memory,

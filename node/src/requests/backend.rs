@@ -79,6 +79,10 @@ impl Backend for CoreBackend {
         self.replicas.validate(request, timeout_default)
     }
 
+    fn boxed(&self) -> Box<dyn Backend> {
+        Box::new(self.clone())
+    }
+
     fn not_serving(&self) -> Failure {
         self.replicas.not_serving()
     }

@@ -9,7 +9,7 @@ use krita_node_api::metrics;
 use krita_node_api::request::ShardRequest;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
-use krita_node_frontend::executor::decode_failure;
+use krita_node_frontend::backend::decode_failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::sharding::ShardNumber;

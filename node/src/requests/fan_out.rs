@@ -10,7 +10,7 @@ use krita_net::RequestError;
 use krita_node_api::request::ShardRequest;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
-use krita_node_frontend::executor::decode_failure;
+use krita_node_frontend::backend::decode_failure;
 use krita_node_replica::context::fan_out::{Destination, Topology as _};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;

@@ -5,7 +5,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::{Either, select};
-use krita_node_api::access::Caller;
 use krita_node_api::request::long_poll::Receipts;
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
@@ -61,7 +60,7 @@ impl ShardScanner for Rc<Core> {
         let part = request.hash_range.as_ref().and_then(HashRange::from_wire);
         match part.is_some_and(|part| part.first() == part.last()) {
             true => self.router.ask(&request).await,
-            false => self.executor.fan_out(&CoreBackend(self.clone()), &Caller::Node, &request).await,
+            false => self.chain.fan_out(&CoreBackend(self.clone()), request).await,
         }
     }
 }

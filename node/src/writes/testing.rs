@@ -16,7 +16,7 @@ use krita_node_api::request::{Action, KeyOperation, ShardOperation, ShardRequest
 use krita_node_api::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_frontend::backend::Backend;
-use krita_node_frontend::executor::Executor;
+use krita_node_frontend::chain::{Chain, Dependencies};
 use krita_node_meta::MetaState;
 use krita_node_replica::replica::proposer::KeyClaim;
 use krita_proto::sharding::ShardRing;
@@ -91,11 +91,18 @@ impl Leader {
             Auditor::new(input.audit.clone(), &input.config.audit, authorizer.clone(), meta, move || {
                 runtime.wall_clock()
             });
-        let (runtime, running, metrics) =
-            (handles.runtime.clone(), handles.running.clone(), handles.metrics.clone());
-        let executor =
-            Executor::new(runtime.clone(), running, authorizer, auditor.into(), metrics, memory.clone());
-        let router = RouterHandle::new(runtime, executor.into());
+        let chain = Chain::new(&Dependencies {
+            runtime: handles.runtime,
+            node: handles.node,
+            lifecycle: handles.lifecycle,
+            running: handles.running,
+            meta: handles.meta,
+            authorizer: &authorizer,
+            auditor: &Rc::new(auditor),
+            metrics: handles.metrics,
+            memory: &memory,
+        });
+        let router = RouterHandle::new(handles.runtime.clone(), chain);
         let links = LeaderLinks::new(&handles, shard.replication.node_removal.clone());
         let transactions = TransactionService::new(
             Host::new(&handles, stages.clone(), router.clone(), links, None),

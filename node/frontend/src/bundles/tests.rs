@@ -5,7 +5,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameMessage;
 
 use super::*;
-use crate::executor::decode_failure;
+use crate::backend::decode_failure;
 use crate::testing::{ADMIN_TOKEN, READER_TOKEN, TestServer, run};
 
 async fn connect(server: &TestServer, token: &str) -> Connection {

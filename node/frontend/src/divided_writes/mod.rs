@@ -32,8 +32,8 @@ use krita_proto::v1;
 use self::plan::Part;
 use self::sessions::PartSession;
 use crate::batch_operations::{PARTS_AT_ONCE, key_of};
+use crate::chain::Scope;
 use crate::deadline::Deadline;
-use crate::executor::Scope;
 use crate::gateway::Gateway;
 
 /// A write with several parts starts only if its sessions can register for at least this long, in milliseconds.

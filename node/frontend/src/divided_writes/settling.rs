@@ -15,8 +15,8 @@ use krita_proto::v1;
 
 use super::sessions::PartSession;
 use crate::batch_operations::PARTS_AT_ONCE;
+use crate::chain::Scope;
 use crate::deadline::Deadline;
-use crate::executor::Scope;
 use crate::gateway::Gateway;
 
 /// How long a settle request may register a session, in milliseconds of log time.

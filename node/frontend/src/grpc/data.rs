@@ -4,18 +4,18 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use bytes::Bytes;
 use krita_net::http::{BodySender, Done, HeaderValue, OutgoingBody, Response};
+use krita_node_api::message::Message;
 use krita_node_base::failure::Failure;
-use krita_proto::frame::{BODY_BYTES_MAX, FrameKind};
+use krita_proto::frame::BODY_BYTES_MAX;
 use krita_proto::queue_keys::without_queues;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
 use krita_runtime::{TaskClass, timeout};
-use prost::Message as _;
 
 use super::cursor::remaining;
-use super::framing::{self, decode_request, frame, framed, read_request, unary};
+use super::framing::{decode_request, frame, framed, parse, read_request, unary};
 use super::status::Status;
-use super::{Call, RequestBody};
+use super::{Call, RequestBody, with_body};
 use crate::scanning::cursor::RangeChecksum;
 use crate::scanning::{Page, Scanner};
 use crate::snapshots::Snapshot;
@@ -25,15 +25,21 @@ use crate::{aggregating, batching, settling};
 /// The default number of items in a message of a scan.
 const PAGE_ITEMS_DEFAULT: usize = 500;
 
-/// Serves a method whose messages are those of the native protocol, and passes them through unchanged.
+/// Decodes the request of a method for [`native`].
+pub(super) fn decode<M: prost::Message + Default + Into<Message>>(body: Bytes) -> Result<Message, Status> {
+    parse::<M>(body).map(Into::into)
+}
+
+/// Serves a method whose messages are those of the native protocol. It is not generic, so that all such methods share
+/// its code.
 pub(super) async fn native(
     call: &Call,
-    kind: FrameKind,
+    decode: fn(Bytes) -> Result<Message, Status>,
     body: &mut RequestBody,
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let request = read_request(call, body, BODY_BYTES_MAX).await?;
-    let reply = call.gateway.execute_encoded(&caller, kind, request, call.left()).await?;
+    let message = decode(read_request(call, body, BODY_BYTES_MAX).await?)?;
+    let reply = call.gateway.execute_encoded(&caller, message, call.left()).await?;
     Ok(unary(framed(&reply)))
 }
 
@@ -145,9 +151,8 @@ pub(super) async fn batch(call: &Call, body: &mut RequestBody) -> Result<Respons
     let all = request.operations.iter_mut().chain(request.once.iter_mut().flat_map(|it| &mut it.writes));
     all.filter_map(|it| it.operation.as_mut()).for_each(Kind::require_patched_key);
     let only_reads = request.operations.iter().all(|it| matches!(it.operation, Some(Kind::Get(_))));
-    call.gateway.authorizer().begin_batch(&caller);
-    let reads_outcomes =
-        request.lock.is_some() || call.headers.contains_key(crate::attempts::DEADLINE_HEADER);
+    call.gateway.chain().begin_batch(&caller);
+    let reads_outcomes = request.lock.is_some() || call.headers.contains_key(crate::headers::DEADLINE_HEADER);
     let reply = batching::batch(&call.gateway, &caller, request, call.left()).await?;
     let failed = if reads_outcomes { None } else { Status::response_to_failed_batch(&reply) };
     let mut response = failed.unwrap_or_else(|| unary(frame(&reply)));
@@ -163,8 +168,7 @@ pub(super) async fn query(call: &Call, body: &mut RequestBody) -> Result<Respons
     let query: v1::Query = decode_request(call, body, BODY_BYTES_MAX).await?;
     // Without a filter, this is also gRPC's reverse scan, from which an export must get the jobs.
     let query = if query.output() == v1::QueryOutput::Count { without_queues(query) } else { query };
-    let query = query.encode_to_vec().into();
-    Ok(unary(framed(&call.gateway.execute_encoded(&caller, FrameKind::Query, query, call.left()).await?)))
+    Ok(unary(framed(&call.gateway.execute_encoded(&caller, query.into(), call.left()).await?)))
 }
 
 /// Deletes one page of a range. The response's metadata also names the deleted queues.
@@ -249,7 +253,7 @@ pub(super) async fn scan(call: Call, body: &mut RequestBody) -> Result<Response<
     let (sender, body) = OutgoingBody::channel();
     let runtime = stream.call.gateway.runtime().clone();
     runtime.spawn(TaskClass::Foreground, "grpc-scan", stream.send_all(first, sender));
-    Ok(framing::with_body(body))
+    Ok(with_body(body))
 }
 
 impl ScanStream {

@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use krita_net::http::{
-    BodyError, HeaderMap, HeaderName, HeaderValue, IncomingBody, MemoryOwner, OutgoingBody, Response,
-    StatusCode, header,
+    BodyError, HeaderMap, HeaderName, HeaderValue, IncomingBody, MemoryOwner, OutgoingBody, Response, header,
 };
 use krita_net::{Lane, MemoryBudget};
 use krita_node_base::failure::Failure;
@@ -18,7 +17,7 @@ use krita_runtime::Runtime;
 use prost::Message;
 
 use super::status::Status;
-use super::{CONTENT_TYPE, Call, RequestBody};
+use super::{CONTENT_TYPE, Call, RequestBody, with_body};
 
 /// The size of the flag and the length.
 const PREFIX_BYTES: usize = 5;
@@ -153,7 +152,7 @@ pub(super) async fn read_request(
         body.discard();
     }
     if let Some(rejection) = rejection.take() {
-        return Err(Box::pin(call.gateway.throttle().reject(rejection)).await.into());
+        return Err(Box::pin(call.gateway.chain().delay(rejection)).await.into());
     }
     let mut received = collected.map_err(body_failure)?;
     let prefix = Prefix::of(&received, bytes_max)?;
@@ -169,7 +168,10 @@ pub(super) async fn decode_request<M: Message + Default>(
     body: &mut RequestBody,
     bytes_max: usize,
 ) -> Result<M, Status> {
-    let message = read_request(call, body, bytes_max).await?;
+    parse(read_request(call, body, bytes_max).await?)
+}
+
+pub(super) fn parse<M: Message + Default>(message: Bytes) -> Result<M, Status> {
     M::decode(message).map_err(|error| Failure::invalid(format!("cannot decode the request: {error}")).into())
 }
 
@@ -295,14 +297,6 @@ fn put_prefix(framed: &mut BytesMut, length: usize) {
 /// A successful response with one message.
 pub(super) fn unary(framed: Bytes) -> Response<OutgoingBody> {
     with_body(OutgoingBody::with_trailers(framed, Status::ok_trailers()))
-}
-
-/// A response whose body carries the messages and the status.
-pub(super) fn with_body(body: OutgoingBody) -> Response<OutgoingBody> {
-    let mut response = Response::new(body);
-    *response.status_mut() = StatusCode::OK;
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE));
-    response
 }
 
 #[cfg(test)]

@@ -10,9 +10,9 @@ use krita_proto::grpc_health::health_check_response::ServingStatus;
 use krita_proto::grpc_health::{HealthCheckRequest, HealthCheckResponse};
 use krita_runtime::{TaskClass, timeout};
 
-use super::framing::{decode_request, frame, unary, with_body};
+use super::framing::{decode_request, frame, unary};
 use super::status::Status;
-use super::{Call, KRITA_SERVICE, RequestBody};
+use super::{Call, KRITA_SERVICE, RequestBody, with_body};
 
 /// How often a watch checks whether the node is shutting down.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);

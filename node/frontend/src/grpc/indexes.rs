@@ -11,8 +11,8 @@ use krita_proto::v1::cluster_change::Change;
 use super::framing::{decode_request, frame, unary};
 use super::status::Status;
 use super::{Call, RequestBody};
-use crate::attempts;
-use crate::index_listing::await_unique;
+use crate::headers;
+use crate::index_builds::await_unique;
 
 /// `CreateIndex`.
 pub(super) async fn create(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
@@ -46,7 +46,7 @@ pub(super) async fn remove(call: &Call, body: &mut RequestBody) -> Result<Respon
     let listed = call.gateway.execute_within(&caller, &request, call.left()).await?.indexes;
     // Compare the names, because a request with an empty name lists all indexes.
     let Some(v1::IndexInfo { prefix, .. }) = listed.into_iter().find(|index| index.name == name) else {
-        if call.gateway.recall_change(attempts::change_id(&call.headers)?).await?.is_some() {
+        if call.gateway.recall_change(headers::change_id(&call.headers)?).await?.is_some() {
             return Ok(done());
         }
         let message = format!("there is no index {name:?}, or this token may not read its prefix");
@@ -63,7 +63,7 @@ async fn execute(
     timeout_ms: u32,
 ) -> Result<Response<OutgoingBody>, Status> {
     let request =
-        v1::ClusterChange { change: Some(change), timeout_ms, id: attempts::change_id(&call.headers)? };
+        v1::ClusterChange { change: Some(change), timeout_ms, id: headers::change_id(&call.headers)? };
     call.gateway.execute_within(caller, &request, call.left()).await?;
     Ok(done())
 }

@@ -1,7 +1,7 @@
 //! The gRPC front end: `krita.v1.Krita`, health checking and reflection, over HTTP/2. Every core serves it.
 //!
-//! Most methods use the messages of the native protocol, so `data` passes their requests and responses through
-//! unchanged. Batches and scans across shards have their own messages, which `batching` and `scanning` execute.
+//! Most methods use the messages of the native protocol, so `data` only decodes their requests. Batches and scans
+//! across shards have their own messages, which `batching` and `scanning` execute.
 //! `framing` handles the message prefix and the headers, and `status` encodes errors.
 //!
 //! Requests may be compressed with gzip, which some clients do by default. Responses are never compressed. This module
@@ -31,17 +31,18 @@ use krita_node_api::access::{Caller, Origin};
 use krita_node_base::audit::AuditEvent;
 use krita_node_base::failure::Failure;
 use krita_node_base::rates::Rejection;
-use krita_proto::frame::FrameKind;
+use krita_proto::v1;
 use krita_runtime::Instant;
 
+use self::data::decode;
 use self::framing::Encoding;
 use self::status::Status;
 use crate::admission::too_many_connections;
 use crate::gateway::Gateway;
-use crate::http::origin;
+use crate::headers::{self, DEADLINE_HEADER};
+use crate::http_auth::{Authenticator, origin};
 use crate::routing::Routing;
 use crate::throttle::Unread;
-use crate::{attempts, idempotency};
 
 /// The name of Krita's own service.
 const KRITA_SERVICE: &str = "krita.v1.Krita";
@@ -59,12 +60,13 @@ type RequestBody = Option<IncomingBody>;
 /// The context of one call: everything except its messages.
 struct Call {
     gateway: Rc<Gateway>,
+    authenticator: Rc<Authenticator>,
     headers: HeaderMap,
     uri: Uri,
     origin: Origin,
     memory_owner: MemoryOwner,
-    /// The client, once it is authenticated, if its token has a rate.
-    limited: OnceCell<Caller>,
+    /// The client, once it is authenticated.
+    caller: OnceCell<Caller>,
     encoding: Encoding,
     /// When the caller stops waiting.
     deadline: Option<Instant>,
@@ -79,14 +81,16 @@ impl Call {
         if self.origin.is_surplus {
             return Err(too_many_connections().into());
         }
-        let admitted = self.gateway.authenticate(&self.headers, self.origin).await.inspect_err(|failure| {
-            let caller = self
-                .gateway
-                .authorizer()
-                .rejected(crate::gateway::token(&self.headers).unwrap_or_default())
-                .at(self.origin);
-            self.gateway.auditor().record_denial(&caller, || AuditEvent::new(self.uri.path(), ""), failure);
-        });
+        let admitted =
+            self.authenticator.authenticate(&self.headers, self.origin).await.inspect_err(|failure| {
+                let (token, event) = (headers::token(&self.headers), || AuditEvent::new(self.uri.path(), ""));
+                self.gateway.chain().record_rejected_token(
+                    token.unwrap_or_default(),
+                    self.origin,
+                    event,
+                    failure,
+                );
+            });
         let mut caller = admitted?.at(self.origin);
         if let Some(routing) = &self.routing {
             routing.attach_to(&mut caller);
@@ -95,22 +99,20 @@ impl Call {
             self.gateway.floors().admit(floor).await;
         }
         let method = || self.uri.path().trim_start_matches('/').to_owned().into();
-        self.gateway.begin_span(&mut caller, &self.headers, "grpc", method);
+        self.authenticator.begin_span(&mut caller, &self.headers, "grpc", method);
         self.memory_owner.set(caller.memory_owner());
-        if self.gateway.authorizer().rate_of(&caller).is_some() {
-            self.limited.get_or_init(|| caller.clone());
-        }
-        Ok(idempotency::attach_key(&self.gateway, caller, &self.headers)?)
+        self.caller.get_or_init(|| caller.clone());
+        Ok(headers::attach_key(&self.gateway, caller, &self.headers)?)
     }
 
     /// Applies the token's rate to a message of which only the size is known.
     fn admit_unread(&self, bytes: usize) -> Result<(), Box<Rejection>> {
-        let Some(caller) = self.limited.get() else { return Ok(()) };
+        let Some(caller) = self.caller.get() else { return Ok(()) };
         let content = match self.uri.path() {
             "/krita.v1.Krita/Batch" | "/krita.v1.Krita/UpdateJobs" => Unread::MaybeEssential,
             _ => Unread::Ordinary,
         };
-        self.gateway.throttle().admit_unread(caller, content, bytes)
+        self.gateway.chain().admit_unread(caller, content, bytes)
     }
 
     /// The time until the deadline, minus a margin for the response to arrive. Without the margin, the client's library
@@ -154,7 +156,11 @@ pub(crate) fn refused(failure: Failure) -> Response<OutgoingBody> {
 }
 
 /// Serves one gRPC request.
-pub(crate) async fn serve(gateway: Rc<Gateway>, request: Request<IncomingBody>) -> Response<OutgoingBody> {
+pub(crate) async fn serve(
+    authenticator: &Rc<Authenticator>,
+    request: Request<IncomingBody>,
+) -> Response<OutgoingBody> {
+    let gateway = &authenticator.gateway;
     let (head, body) = request.into_parts();
     // A client that does not use POST over HTTP/2 cannot read a gRPC status, so it gets an HTTP status.
     if head.version != Version::HTTP_2 {
@@ -165,23 +171,24 @@ pub(crate) async fn serve(gateway: Rc<Gateway>, request: Request<IncomingBody>) 
         response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("POST"));
         return response;
     }
-    let (mut floor, wants_time) = (None, attempts::wants_time(&head.headers));
+    let (mut floor, wants_time) = (None, head.headers.contains_key(DEADLINE_HEADER));
     let (origin, memory_owner, mut body) = (origin(&body), body.memory_owner(), Some(body));
     let outcome = async {
         framing::require_protobuf(&head.headers)?;
         let encoding = Encoding::of(&head.headers)?;
-        let left = attempts::admit_request(gateway.backend(), &head.headers)?;
+        let left = headers::time_left(gateway, &head.headers)?;
         let timeout = framing::timeout(&head.headers)?.into_iter().chain(left).min();
         let deadline = timeout.map(|timeout| gateway.runtime().now() + timeout);
         let routing = Routing::requested(&head.headers)?;
-        floor = crate::version_floors::requested(&head.headers)?.map(|floor| Rc::new(Cell::new(Some(floor))));
+        floor = headers::version_floor(&head.headers)?.map(|floor| Rc::new(Cell::new(Some(floor))));
         let call = Call {
             gateway: gateway.clone(),
+            authenticator: authenticator.clone(),
             headers: head.headers,
             uri: head.uri,
             origin,
             memory_owner,
-            limited: OnceCell::new(),
+            caller: OnceCell::new(),
             encoding,
             deadline,
             routing: routing.clone(),
@@ -189,7 +196,7 @@ pub(crate) async fn serve(gateway: Rc<Gateway>, request: Request<IncomingBody>) 
         };
         let mut response = dispatch(call, &mut body).await?;
         if let Some(routing) = routing {
-            routing.add_hint(&gateway, response.headers_mut());
+            routing.add_hint(gateway, response.headers_mut());
         }
         Ok(response)
     };
@@ -198,10 +205,10 @@ pub(crate) async fn serve(gateway: Rc<Gateway>, request: Request<IncomingBody>) 
         unread.discard();
     }
     if floor.is_some_and(|floor| floor.get().is_none()) {
-        gateway.floors().report(response.headers_mut());
+        headers::report_floor(gateway, response.headers_mut());
     }
     if wants_time {
-        attempts::report_time(gateway.backend(), response.headers_mut());
+        headers::report_time(gateway, response.headers_mut());
     }
     response
 }
@@ -210,22 +217,22 @@ async fn dispatch(call: Call, body: &mut RequestBody) -> Result<Response<Outgoin
     // The combined future is as large as the largest handler's, and every call copies it, so the large handlers are
     // boxed.
     match call.uri.path() {
-        "/krita.v1.Krita/Put" => data::native(&call, FrameKind::Put, body).await,
-        "/krita.v1.Krita/Get" => data::native(&call, FrameKind::Get, body).await,
-        "/krita.v1.Krita/Delete" => data::native(&call, FrameKind::Delete, body).await,
+        "/krita.v1.Krita/Put" => data::native(&call, decode::<v1::Put>, body).await,
+        "/krita.v1.Krita/Get" => data::native(&call, decode::<v1::Get>, body).await,
+        "/krita.v1.Krita/Delete" => data::native(&call, decode::<v1::Delete>, body).await,
         "/krita.v1.Krita/Add" => data::add(&call, body).await,
         "/krita.v1.Krita/AddSpread" => Box::pin(counters::add_spread(&call, body)).await,
         "/krita.v1.Krita/GetTotal" => Box::pin(counters::get_total(&call, body)).await,
         "/krita.v1.Krita/MoveTotal" => Box::pin(counters::move_total(&call, body)).await,
         "/krita.v1.Krita/PutExpiring" => data::put_expiring(&call, body).await,
         "/krita.v1.Krita/Touch" => data::touch(&call, body).await,
-        "/krita.v1.Krita/Acquire" => data::native(&call, FrameKind::Acquire, body).await,
+        "/krita.v1.Krita/Acquire" => data::native(&call, decode::<v1::Acquire>, body).await,
         "/krita.v1.Krita/Renew" => data::renew(&call, body).await,
-        "/krita.v1.Krita/Wait" => data::native(&call, FrameKind::Wait, body).await,
-        "/krita.v1.Krita/ListLocks" => data::native(&call, FrameKind::ListLocks, body).await,
+        "/krita.v1.Krita/Wait" => data::native(&call, decode::<v1::Wait>, body).await,
+        "/krita.v1.Krita/ListLocks" => data::native(&call, decode::<v1::ListLocks>, body).await,
         "/krita.v1.Krita/Settle" => Box::pin(data::settle(&call, body)).await,
-        "/krita.v1.Krita/Status" => data::native(&call, FrameKind::ClusterStatus, body).await,
-        "/krita.v1.Krita/NodeStatus" => data::native(&call, FrameKind::NodeStatus, body).await,
+        "/krita.v1.Krita/Status" => data::native(&call, decode::<v1::ClusterStatus>, body).await,
+        "/krita.v1.Krita/NodeStatus" => data::native(&call, decode::<v1::NodeStatus>, body).await,
         "/krita.v1.Krita/Batch" => Box::pin(data::batch(&call, body)).await,
         "/krita.v1.Krita/Scan" => Box::pin(data::scan(call, body)).await,
         "/krita.v1.Krita/Query" => Box::pin(data::query(&call, body)).await,
@@ -233,16 +240,16 @@ async fn dispatch(call: Call, body: &mut RequestBody) -> Result<Response<Outgoin
         "/krita.v1.Krita/DeleteRange" => Box::pin(data::delete_range(&call, body)).await,
         "/krita.v1.Krita/Patch" => data::patch(&call, body).await,
         "/krita.v1.Krita/PatchExtended" => data::patch_extended(&call, body).await,
-        "/krita.v1.Krita/ListIndexes" => data::native(&call, FrameKind::ListIndexes, body).await,
+        "/krita.v1.Krita/ListIndexes" => data::native(&call, decode::<v1::ListIndexes>, body).await,
         "/krita.v1.Krita/CreateIndex" => Box::pin(indexes::create(&call, body)).await,
         "/krita.v1.Krita/DropIndex" => Box::pin(indexes::remove(&call, body)).await,
         "/krita.v1.Krita/SendJobs" => Box::pin(queues::send(&call, body)).await,
-        "/krita.v1.Krita/ReceiveJobs" => data::native(&call, FrameKind::ReceiveJobs, body).await,
+        "/krita.v1.Krita/ReceiveJobs" => data::native(&call, decode::<v1::ReceiveJobs>, body).await,
         "/krita.v1.Krita/UpdateJobs" => Box::pin(queues::update(&call, body)).await,
-        "/krita.v1.Krita/ListQueues" => data::native(&call, FrameKind::ListQueues, body).await,
-        "/krita.v1.Krita/GetJob" => data::native(&call, FrameKind::GetJob, body).await,
+        "/krita.v1.Krita/ListQueues" => data::native(&call, decode::<v1::ListQueues>, body).await,
+        "/krita.v1.Krita/GetJob" => data::native(&call, decode::<v1::GetJob>, body).await,
         "/krita.v1.Krita/ChangeJob" => Box::pin(queues::change_job(&call, body)).await,
-        "/krita.v1.Krita/PeekJobs" => data::native(&call, FrameKind::PeekJobs, body).await,
+        "/krita.v1.Krita/PeekJobs" => data::native(&call, decode::<v1::PeekJobs>, body).await,
         "/krita.v1.Krita/ChangeQueue" => Box::pin(data::change_queue(&call, body)).await,
         "/krita.v1.Krita/OpenSnapshot" => Box::pin(snapshots::open(&call, body)).await,
         "/krita.v1.Krita/GetSnapshot" => Box::pin(snapshots::get(&call, body)).await,
@@ -255,6 +262,13 @@ async fn dispatch(call: Call, body: &mut RequestBody) -> Result<Response<Outgoin
         | "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo" => reflection::serve(call, body),
         other => Err(Status::unimplemented(format!("unknown method {other:?}"))),
     }
+}
+
+/// A response whose body carries the messages and the status.
+fn with_body(body: OutgoingBody) -> Response<OutgoingBody> {
+    let mut response = Response::new(body);
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE));
+    response
 }
 
 fn plain(status: StatusCode) -> Response<OutgoingBody> {

@@ -8,7 +8,7 @@ use krita_proto::v1;
 use super::framing::{decode_request, frame, unary};
 use super::status::Status;
 use super::{Call, RequestBody};
-use crate::attempts::DEADLINE_HEADER;
+use crate::headers::DEADLINE_HEADER;
 use crate::queues;
 
 /// `SendJobs`.

@@ -14,9 +14,9 @@ use krita_proto::grpc_reflection::{
 use krita_runtime::{Runtime, TaskClass};
 use prost::Message as _;
 
-use super::framing::{Messages, frame, with_body};
+use super::framing::{Messages, frame};
 use super::status::Status;
-use super::{Call, RequestBody};
+use super::{Call, RequestBody, with_body};
 
 /// The maximum size of one request.
 const REQUEST_BYTES_MAX: usize = 4 * 1024;

@@ -15,7 +15,7 @@ use krita_proto::v1;
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 use prost::Message as _;
 
-use super::framing;
+use super::with_body;
 use crate::unfinished::Reporting;
 
 const STATUS: HeaderName = HeaderName::from_static("grpc-status");
@@ -150,7 +150,7 @@ impl Status {
 
     /// The complete response to a call that failed before it sent a message.
     pub(super) fn trailers_only(&self) -> Response<OutgoingBody> {
-        let mut response = framing::with_body(OutgoingBody::empty());
+        let mut response = with_body(OutgoingBody::empty());
         response.headers_mut().extend(self.trailers());
         response
     }

@@ -5,9 +5,9 @@ use krita_node_base::failure::Failure;
 use krita_proto::v1;
 use krita_runtime::{TaskClass, timeout};
 
-use super::framing::{self, decode_request, framed};
+use super::framing::{decode_request, framed};
 use super::status::Status;
-use super::{Call, RequestBody};
+use super::{Call, RequestBody, with_body};
 use crate::watching::{End, WatchStream};
 
 /// The maximum size of a request. It is enough for the longest bounds, cursor and filter.
@@ -26,7 +26,7 @@ pub(super) async fn watch(call: Call, body: &mut RequestBody) -> Result<Response
         "grpc-watch-keys",
         forward(call, stream, sender),
     );
-    Ok(framing::with_body(body))
+    Ok(with_body(body))
 }
 
 async fn forward(call: Call, stream: WatchStream, mut sender: BodySender) {

@@ -1,7 +1,6 @@
 //! Tests of the requests that the front ends send to the fake backend for a write with an idempotency key.
 
-use krita_net::http::HeaderValue;
-use krita_node_api::access::testing::encode;
+use bytes::Bytes;
 use krita_node_api::rejection::{condition_failed, refusal_of};
 use krita_node_machine::Outcome;
 use krita_proto::error::ErrorCode;
@@ -33,17 +32,17 @@ fn only_a_single_operation_leaves_its_claim_to_the_leader() {
             IdempotencyScope::Token,
             None,
         ));
-        let batch = |operations, parts| encode(&v1::Batch { operations, parts, ..Default::default() });
+        let batch = |operations, parts| Message::from(v1::Batch { operations, parts, ..Default::default() });
         let part = v1::BatchPart { operations: 1, ..Default::default() };
         let requests = [
-            (FrameKind::Put, encode(&v1::Put { key: "a".into(), ..Default::default() })),
-            (FrameKind::Batch, batch(vec![put_on(1)], Vec::new())),
-            (FrameKind::Batch, batch(vec![put_on(1), put_on(2)], Vec::new())),
-            (FrameKind::Batch, batch(vec![put_on(1)], vec![part])),
+            v1::Put { key: "a".into(), ..Default::default() }.into(),
+            batch(vec![put_on(1)], Vec::new()),
+            batch(vec![put_on(1), put_on(2)], Vec::new()),
+            batch(vec![put_on(1)], vec![part]),
         ];
         (0..6).for_each(|_| server.backend.respond(&v1::BatchReply::default()));
-        for (kind, body) in requests {
-            server.gateway().execute_encoded(&caller, kind, body, None).await.unwrap();
+        for message in requests {
+            server.gateway().execute_encoded(&caller, message, None).await.unwrap();
         }
         assert_eq!(server.backend.unclaimed(), [true, true, false, false, false, false]);
     });
@@ -113,9 +112,9 @@ fn write_is_not_sent_if_claiming_its_idempotency_key_fails() {
         server.load_newest_metadata();
         server.backend.respond(&refusal_of(&Outcome::KeyReused, 0).to_wire());
         let key = Idempotency::Key(id_of("admin", "k"), TokenTag(1), IdempotencyScope::Token, None);
-        let body = encode(&v1::Batch { operations: vec![put_on(1), put_on(2)], ..Default::default() });
+        let batch = v1::Batch { operations: vec![put_on(1), put_on(2)], ..Default::default() };
         let caller = server.admin().with_idempotency(key);
-        let result = server.gateway().execute_encoded(&caller, FrameKind::Batch, body, None).await;
+        let result = server.gateway().execute(&caller, &batch).await;
         assert_eq!(result.unwrap_err().code, ErrorCode::InvalidArgument);
         assert_eq!(server.backend.executed(), [FrameKind::Batch], "only the claim");
     });
@@ -217,47 +216,21 @@ fn replay_of_a_failed_batch_returns_its_first_outcome_at_any_feature_version() {
 }
 
 #[test]
-fn a_client_cannot_attach_a_receipt_itself() {
-    run("", async |server| {
-        let receipt = Receipt { id: id_of("token:other", "k"), digest: 1, retain_ms: 1, token: TokenTag(1) };
-        let put = encode(&v1::Put { key: "a".into(), ..Default::default() });
-        let acquire = encode(&v1::Acquire { key: "a".into(), ttl_ms: 1_000, ..Default::default() });
-        for (kind, body) in
-            [(FrameKind::Put, put), (FrameKind::Acquire, acquire), (FrameKind::Batch, Bytes::new())]
-        {
-            let result =
-                server.gateway().execute_encoded(&server.admin(), kind, prepend(&receipt, &body), None).await;
-            assert_eq!(result.unwrap_err().code, ErrorCode::InvalidArgument, "{kind}");
-        }
-    });
-}
-
-#[test]
-fn idempotency_keys_are_scoped_to_their_token_and_limited_in_length() {
+fn idempotency_keys_are_scoped_to_their_token() {
     assert_ne!(id_of("token:a", "k"), id_of("token:b", "k"));
-    let parse = |values: &[&str]| {
-        let header = |value: &&str| (KEY_HEADER, HeaderValue::from_str(value).unwrap());
-        key_of(&values.iter().map(header).collect::<HeaderMap>()).ok().map(str::to_owned)
-    };
-    assert_eq!([parse(&["k"]), parse(&["\"k\""])], [Some("k".to_owned()), Some("k".to_owned())]);
-    assert!(parse(&[&"k".repeat(KEY_BYTES_MAX)]).is_some());
-    assert_eq!(
-        [parse(&[""]), parse(&["k", "k"]), parse(&[&"k".repeat(KEY_BYTES_MAX + 1)])],
-        [None, None, None]
-    );
 }
 
 #[test]
 fn request_digest_ignores_the_wait_time_and_the_lock_owner() {
-    let digest = |kind, body| summarize(kind, &body, None).unwrap().map(|summary| summary.digest);
+    let digest = |message: Message| summarize(&message, None).unwrap().map(|summary| summary.digest);
     let acquire =
-        |wait_ms| encode(&v1::Acquire { wait_ms, ticket: u64::from(wait_ms), ..Default::default() });
-    assert_eq!(digest(FrameKind::Acquire, acquire(1)), digest(FrameKind::Acquire, acquire(2)));
-    let transact =
-        |lock_owner| encode(&v1::Transact { operations: vec![put_on(1)], lock_owner, ..Default::default() });
-    let owner = Some(v1::LockOwner { began_ms: 1, id: 1 });
-    assert_eq!(digest(FrameKind::Transact, transact(None)), digest(FrameKind::Transact, transact(owner)));
-    assert_eq!(digest(FrameKind::Get, Bytes::new()), None);
+        |wait_ms| digest(v1::Acquire { wait_ms, ticket: u64::from(wait_ms), ..Default::default() }.into());
+    assert_eq!(acquire(1), acquire(2));
+    let transact = |lock_owner| {
+        digest(v1::Transact { operations: vec![put_on(1)], lock_owner, ..Default::default() }.into())
+    };
+    assert_eq!(transact(None), transact(Some(v1::LockOwner { began_ms: 1, id: 1 })));
+    assert_eq!(digest(v1::Get::default().into()), None);
 }
 
 /// Clusters store these values. If one changed, a retry across the upgrade would be applied twice, or rejected.
@@ -270,23 +243,14 @@ fn stored_ids_and_digests_never_change() {
         let add = v1::OperationAdd { key: "sum".into(), delta: -5, ..Default::default() };
         let operations =
             [Kind::Put(put), Kind::Add(add)].map(|kind| v1::Operation { operation: Some(kind) }).to_vec();
-        let requests = [
-            (
-                FrameKind::Put,
-                encode(&v1::Put { key: key.clone(), value, timeout_ms: 7, ..Default::default() }),
-            ),
-            (FrameKind::Delete, encode(&v1::Delete { key: key.clone(), ..Default::default() })),
-            (FrameKind::Acquire, encode(&v1::Acquire { key, ttl_ms: 9_000, ..Default::default() })),
-            (
-                FrameKind::Batch,
-                encode(&v1::Batch { shard: 3, operations: operations.clone(), ..Default::default() }),
-            ),
-            (
-                FrameKind::Transact,
-                encode(&v1::Transact { operations: operations.clone(), ..Default::default() }),
-            ),
+        let messages: [Message; 5] = [
+            v1::Put { key: key.clone(), value, timeout_ms: 7, ..Default::default() }.into(),
+            v1::Delete { key: key.clone(), ..Default::default() }.into(),
+            v1::Acquire { key, ttl_ms: 9_000, ..Default::default() }.into(),
+            v1::Batch { shard: 3, operations: operations.clone(), ..Default::default() }.into(),
+            v1::Transact { operations: operations.clone(), ..Default::default() }.into(),
         ];
-        let digests = requests.map(|(kind, body)| summarize(kind, &body, None).unwrap().unwrap().digest);
+        let digests = messages.map(|message| summarize(&message, None).unwrap().unwrap().digest);
         assert_eq!(
             digests,
             [
@@ -306,8 +270,7 @@ fn stored_ids_and_digests_never_change() {
             None,
         ));
         server.backend.respond(&v1::BatchReply::default());
-        let batch =
-            claim_batch(&gateway, &caller, &operations, None, gateway.deadline(0, None)).await.unwrap();
+        let batch = gateway.claim_batch(&caller, &operations, None, gateway.deadline(0, None)).await.unwrap();
         let [batch, write] =
             [batch.clone(), for_one_write(&batch, b"key")].map(|caller| match caller.idempotency() {
                 Some(Idempotency::Claimed(receipt)) => *receipt,
@@ -324,8 +287,8 @@ fn stored_ids_and_digests_never_change() {
 #[test]
 fn retry_of_a_write_to_a_tagged_key_has_another_digest_once_hash_tags_are_on() {
     let digests = |key: &'static str| {
-        let body = v1::Put { key: key.into(), ..Default::default() }.encode_to_vec().into();
-        let summary = summarize(FrameKind::Put, &body, None).unwrap().unwrap();
+        let message = v1::Put { key: key.into(), ..Default::default() }.into();
+        let summary = summarize(&message, None).unwrap().unwrap();
         [TagPhase::Off, TagPhase::Fencing, TagPhase::On].map(|phase| placed_digest(&summary, phase).ok())
     };
     let ([off, fencing, on], plain) = (digests("cart/{ann}"), digests("cart/ann"));
@@ -379,7 +342,7 @@ fn scope_key_claims_for_batches_jobs_and_leases_even_with_braces() {
     run("", async |server| {
         server.load_newest_metadata();
         let (gateway, key) = (server.gateway(), Bytes::from_static(b"{a}"));
-        assert!(tag_phase(&gateway) != TagPhase::On);
+        assert!(tag_phase(gateway.meta()) != TagPhase::On);
         let [put, send] = [
             Kind::Put(v1::OperationPut { key: key.clone(), ..Default::default() }),
             Kind::Send(v1::OperationSend::default()),
@@ -387,12 +350,10 @@ fn scope_key_claims_for_batches_jobs_and_leases_even_with_braces() {
         .map(|kind| v1::Operation { operation: Some(kind) });
         let transact = v1::Transact { operations: vec![put.clone(), send], ..Default::default() };
         let acquire = v1::Acquire { key, ..Default::default() };
-        for (kind, body) in
-            [(FrameKind::Transact, transact.encode_to_vec()), (FrameKind::Acquire, acquire.encode_to_vec())]
-        {
-            let summary = summarize(kind, &body.into(), None).unwrap().unwrap();
-            assert!(!waives_claim(&gateway, IdempotencyScope::Key, &summary).unwrap());
-            assert!(waives_claim(&gateway, IdempotencyScope::Unique, &summary).is_err());
+        for message in [Message::from(transact), acquire.into()] {
+            let summary = summarize(&message, None).unwrap().unwrap();
+            assert!(!waives_claim(gateway.meta(), IdempotencyScope::Key, &summary).unwrap());
+            assert!(waives_claim(gateway.meta(), IdempotencyScope::Unique, &summary).is_err());
         }
 
         let key = Idempotency::Key(id_of("admin", "k"), TokenTag(1), IdempotencyScope::Key, None);
@@ -400,7 +361,7 @@ fn scope_key_claims_for_batches_jobs_and_leases_even_with_braces() {
         let round = for_round(&caller, 0);
         assert!(matches!(round.idempotency(), Some(Idempotency::Key(_, _, IdempotencyScope::Token, _))));
         server.backend.respond(&v1::BatchReply::default());
-        claim_batch(&gateway, &caller, &[put], None, gateway.deadline(0, None)).await.unwrap();
+        gateway.claim_batch(&caller, &[put], None, gateway.deadline(0, None)).await.unwrap();
         assert_eq!(server.backend.executed(), [FrameKind::Batch]);
     });
 }

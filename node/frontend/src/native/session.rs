@@ -5,16 +5,15 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 
 use krita_net::{FrameSender, Reservation};
-use krita_node_api::access::{Caller, Origin};
-use krita_node_api::metrics::FrontEnd;
-use krita_node_api::responder::{ReplySink, Responder};
-use krita_node_api::tracer::Span;
-use krita_node_base::rates::Charge;
+use krita_node_api::access::{Caller, Guard, Origin};
+use krita_node_api::request::long_poll::LongPoll;
+use krita_node_api::responder::ReplySink;
+use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 
 use crate::bundles::Bundles;
-use crate::in_flight::InFlight;
-use crate::throttle::charge_response;
+use crate::chain::Connection;
+use crate::in_flight::{InFlight, LargeSink, LongPollSink, REQUEST_BYTES};
 
 /// The state of one accepted connection.
 pub(super) struct Session {
@@ -22,19 +21,16 @@ pub(super) struct Session {
     pub(super) in_flight: Rc<InFlight>,
     /// The memory reservation of the frame that is being handled. It is moved to the frame's request.
     pub(super) reserved: Cell<Option<Reservation>>,
-    /// The charge of the frame that is being handled, if its token has a rate. It is moved to the frame's sink.
-    pub(super) charge: Cell<Option<Charge>>,
     /// The connection's sink or, while the requests of a bundle are started, that of the bundle.
     pub(super) sink: Rc<dyn ReplySink>,
     pub(super) bundles: Rc<Bundles>,
     /// The authenticated sender. For a peer it is [`Caller::Node`], because the peer has already authorized the
     /// requests that it forwards.
     pub(super) caller: Caller,
+    pub(super) guard: Guard,
     pub(super) address: Option<SocketAddr>,
     /// Set if the other end is a node.
     pub(super) peer: Option<Peer>,
-    /// The span of the current frame, if it is traced. It is moved to the frame's responder.
-    pub(super) span: Cell<Option<Box<Span>>>,
 }
 
 /// The node at the other end of a connection.
@@ -47,27 +43,42 @@ pub(super) struct Peer {
     pub(super) is_early: bool,
 }
 
-impl Session {
-    pub(super) fn front_end(&self) -> FrontEnd {
-        if self.peer.is_some() { FrontEnd::Peer } else { FrontEnd::Native }
+impl Connection for Session {
+    fn caller(&self) -> &Caller {
+        &self.caller
     }
 
-    pub(super) fn audited_caller(&self) -> Caller {
-        self.caller.clone().at(Origin::native(self.address))
-    }
-
-    /// The sink for the response to the frame that is being handled.
     #[inline]
-    pub(super) fn frame_sink(&self) -> Rc<dyn ReplySink> {
-        match self.charge.take() {
-            None => self.sink.clone(),
-            Some(charge) => charge_response(self.sink.clone(), charge),
-        }
+    fn origin(&self) -> Origin {
+        Origin::native(self.address)
     }
 
-    /// A responder for a frame that is rejected without being decoded.
-    pub(super) fn plain_responder(&self, correlation: u64) -> Responder {
+    #[inline]
+    fn sink(&self, kind: FrameKind, bytes: usize) -> Rc<dyn ReplySink> {
+        let is_client = self.peer.is_none();
+        // Long polls have their own limits. As open requests, they could fill the connection's limit, and cause its
+        // other requests to be held up or rejected.
+        let may_wait = LongPoll::has_kind(kind) || kind == FrameKind::QueuePartition;
+        let sink: Rc<dyn ReplySink> = match may_wait {
+            true => Rc::new(LongPollSink { inner: self.sink.clone(), in_flight: self.in_flight.clone() }),
+            false => self.plain_sink(),
+        };
+        // A client's long poll keeps a copy of what it needs, and not the frame.
+        if bytes < REQUEST_BYTES || (may_wait && is_client) {
+            return sink;
+        }
+        // A peer's bytes do not count towards the connection's limit, or its large forwarded requests could cause its
+        // transaction steps to be rejected.
+        LargeSink::new(sink, &self.in_flight, if is_client { bytes } else { 0 }, self.reserved.take())
+    }
+
+    #[inline]
+    fn plain_sink(&self) -> Rc<dyn ReplySink> {
         self.in_flight.begin();
-        Responder::new(self.sink.clone(), correlation, false)
+        self.sink.clone()
+    }
+
+    fn is_crowded(&self) -> bool {
+        self.in_flight.is_crowded()
     }
 }

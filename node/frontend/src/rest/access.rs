@@ -17,7 +17,7 @@ use crate::gateway::Gateway;
 
 /// `GET /v1/whoami`.
 pub(crate) fn who_am_i(gateway: &Gateway, call: &Call<'_>) -> Response<OutgoingBody> {
-    let principal = gateway.authorizer().principal(&call.caller);
+    let principal = gateway.chain().principal(&call.caller);
     // The role does not depend on the time.
     let role = gateway.management().cluster().map(|cluster| cluster.state.protection(0).role);
     response::ok(&Identity::new(principal.as_ref(), gateway.node().config(), role))

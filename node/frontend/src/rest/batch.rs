@@ -32,14 +32,14 @@ pub(crate) async fn batch(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut Req
     let reply = match snapshots::named(gateway, call)? {
         Some(snapshot) => snapshots::batch(gateway, call, snapshot, request).await?,
         None => {
-            gateway.authorizer().begin_batch(&call.caller);
+            gateway.chain().begin_batch(&call.caller);
             let reply = batching::anchored_batch(gateway, &call.caller, request, anchor.as_ref(), None).await;
             reply.map_err(|failure| operations.error(failure))?
         }
     };
     let results = operations.results(&reply.outcomes);
     // The clients send this header, and read the results only from a 2xx response.
-    let code = match results.complete || call.headers.contains_key(crate::attempts::DEADLINE_HEADER) {
+    let code = match results.complete || call.headers.contains_key(crate::headers::DEADLINE_HEADER) {
         true => status(results.complete),
         false => StatusCode::FAILED_DEPENDENCY,
     };

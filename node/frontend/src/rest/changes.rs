@@ -9,7 +9,7 @@ use krita_net::http::StatusCode;
 use krita_node_base::audit::AuditEvent;
 use krita_node_base::failure::Failure;
 use krita_node_meta::planner::admission;
-use krita_node_meta::{Member, NodeNumber, Rights};
+use krita_node_meta::{Member, NodeNumber};
 use krita_proto::admin::{SettingRow, find_member, is_active};
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
@@ -26,8 +26,8 @@ use super::dry_run::{self, Action};
 use super::error::RestError;
 use super::kv::parse_json;
 use super::{Call, RequestBody, RestResult, response};
-use crate::attempts;
 use crate::gateway::Gateway;
+use crate::headers;
 use crate::monitoring::overview;
 use crate::monitoring::overview::Overview;
 
@@ -110,14 +110,12 @@ pub(crate) async fn rebalance(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestRes
 
 /// `GET /v1/cluster/settings`.
 pub(crate) async fn settings(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
-    let cluster = || gateway.management().cluster().ok_or_else(|| gateway.backend().not_serving());
     if !call.query.switch("local")? {
         let state = state(gateway, call).await?;
-        return Ok(response::ok(&Settings::from_wire(&state, cluster()?.genesis.settings())));
+        return Ok(response::ok(&Settings::from_wire(&state, gateway.cluster()?.genesis.settings())));
     }
-    let allowed = gateway.authorizer().authorize_everywhere(&call.caller, Rights::MONITOR);
-    gateway.auditor().record_if_denied(&call.caller, || AuditEvent::new("cluster settings", ""), allowed)?;
-    let cluster = cluster()?;
+    gateway.chain().authorize_monitor(&call.caller, || AuditEvent::new("cluster settings", ""))?;
+    let cluster = gateway.cluster()?;
     let settings = Settings::from_wire(&cluster.state.to_message(), cluster.genesis.settings());
     let mut response = response::ok(&settings);
     response::mark_stale(response.headers_mut(), cluster.state.applied_index());
@@ -229,13 +227,13 @@ pub(crate) async fn send_change(
     call: &Call<'_>,
     change: Change,
 ) -> Result<v1::ClusterChangeReply, Failure> {
-    let id = attempts::change_id(call.headers)?;
+    let id = headers::change_id(call.headers)?;
     gateway.execute(&call.caller, &v1::ClusterChange { change: Some(change), timeout_ms: 0, id }).await
 }
 
 /// Replaces the "not found" of a removal with the response to the attempt that has removed the object.
 pub(super) async fn recall_removal(gateway: &Gateway, call: &Call<'_>, error: RestError) -> RestResult {
-    let id = attempts::change_id(call.headers)?.filter(|_| error.is_not_found());
+    let id = headers::change_id(call.headers)?.filter(|_| error.is_not_found());
     let reply = gateway.recall_change(id).await?.ok_or(error)?;
     Ok(response::ok(&Changed::from_wire(&reply)))
 }

@@ -4,19 +4,17 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_channel::oneshot;
 use krita_net::RequestError;
 use krita_node_api::access::events::of_compaction;
 use krita_node_base::failure::Failure;
 use krita_node_meta::ShardNumber;
 use krita_proto::error::ErrorCode;
-use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
-use krita_runtime::TaskClass;
 
 use super::bodies::admin::Compaction;
 use super::changes::not_found;
+use super::error::RestError;
 use super::management_routes::{CHANGE_ERRORS, CLIENT_LEVEL, NODE, SHARD_MAX};
 use super::routes::{Access, Endpoint, Kind, Operation, Parameter, ResponseSpec};
 use super::{Call, RestResult, response};
@@ -75,45 +73,40 @@ pub(super) async fn show(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
 
 async fn serve(gateway: &Rc<Gateway>, call: &Call<'_>, request: v1::NodeCompact) -> RestResult {
     let named = call.named()?;
-    let described = || of_compaction(&request, Some(&named));
-    gateway.auditor().record_if_denied(
-        &call.caller,
-        || described().event,
-        gateway.authorizer().authorize_node_request(&call.caller, FrameKind::NodeOrder),
-    )?;
-    let order = v1::NodeOrder { order: Some(v1::node_order::Order::Compact(request)) };
-    gateway.auditor().admit(FrameKind::NodeOrder, &prost::Message::encode_to_vec(&order).into())?;
-    let cluster = gateway.management().cluster();
-    let cluster = cluster.ok_or_else(|| gateway.backend().not_serving())?;
+    let order = v1::NodeOrder { order: Some(Order::Compact(request)) };
+    let described = of_compaction(&request, Some(&named));
+    let start = || compaction(gateway.clone(), &named, request);
+    let (node, status) = gateway.chain().command(&call.caller, order.into(), described, start).await?;
+    if let Some(shard) = request.shard.filter(|_| status.shards_total == 0) {
+        return Err(not_found(format!("{node} has no replica of shard {shard}; see /v1/shards")));
+    }
+    Ok(response::ok(&Compaction::from_wire(&node, &status)))
+}
+
+/// Finds the node, and returns the work, which yields the node's name and its status.
+fn compaction(
+    gateway: Rc<Gateway>,
+    named: &str,
+    request: v1::NodeCompact,
+) -> Result<impl Future<Output = Result<(String, v1::CompactionStatus), Failure>> + use<>, RestError> {
+    let cluster = gateway.cluster()?;
     let by_name =
         cluster.members().filter(|member| member.node_id == named).max_by_key(|member| member.number);
     let member = by_name.or_else(|| cluster.members().find(|member| named.parse() == Ok(member.number)));
     let member = member.ok_or_else(|| not_found(format!("no node is named {named:?}; see /v1/cluster")))?;
-    let (node, is_local) = (member.node_id, member.number == cluster.node_number);
+    let (node, number, is_local) = (member.node_id, member.number, member.number == cluster.node_number);
     if let Some(shard) =
         request.shard.filter(|shard| cluster.state.map().shard(ShardNumber(*shard)).is_none())
     {
         return Err(not_found(format!("there is no shard {shard}; see /v1/shards")));
     }
-    // Run the request in a separate task, so that it is audited even if the client disconnects.
-    let (task, caller, name, described) = (gateway.clone(), call.caller.clone(), node.clone(), described());
-    let (sender, receiver) = oneshot::channel();
-    gateway.runtime().spawn(TaskClass::Foreground, "compact", async move {
-        let outcome = match is_local {
-            true => task.management().compact(request).await,
-            false => forward(&task, member.number, &name, request).await,
+    Ok(async move {
+        let status = match is_local {
+            true => gateway.management().compact(request).await?,
+            false => forward(&gateway, number, &node, request).await?,
         };
-        if task.auditor().records_all(FrameKind::NodeOrder) {
-            task.auditor().record(&caller, described, outcome.as_ref().err());
-        }
-        // An error means that the client has disconnected.
-        let _ = sender.send(outcome);
-    });
-    let status = receiver.await.map_err(|_| Failure::unavailable("the node is shutting down"))??;
-    if let Some(shard) = request.shard.filter(|_| status.shards_total == 0) {
-        return Err(not_found(format!("{node} has no replica of shard {shard}; see /v1/shards")));
-    }
-    Ok(response::ok(&Compaction::from_wire(&node, &status)))
+        Ok((node, status))
+    })
 }
 
 async fn forward(

@@ -8,9 +8,7 @@ use krita_proto::v1::condition::Condition as Kind;
 
 use super::error::RestError;
 use super::response::JSON;
-
-/// The header that carries a request id; see [`request_id`].
-pub(crate) const REQUEST_ID_HEADER: &str = "krita-request-id";
+use crate::headers::REQUEST_ID_HEADER;
 
 /// Parses the condition of a write (RFC 9110, sections 13.1.1 and 13.1.2). A condition on a single version becomes
 /// `if_version`, which every feature version supports.

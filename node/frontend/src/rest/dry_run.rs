@@ -41,7 +41,7 @@ pub(super) async fn outcome(
     }
     let trial = Change::Trial(v1::ClusterTrial { change: Some(action.clone()) });
     let warnings = send_change(gateway, call, trial).await?.findings;
-    let cluster = gateway.management().cluster().ok_or_else(|| gateway.backend().not_serving())?;
+    let cluster = gateway.cluster()?;
     Ok(Changed::dry_run(steps(&cluster.state, action)).with_warnings(warnings))
 }
 

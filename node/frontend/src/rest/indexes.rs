@@ -12,7 +12,7 @@ use super::management_routes::{CLUSTER, DRAIN, FIND_ERRORS};
 use super::routes::{Content, Endpoint, Kind, Operation, Parameter, ResponseSpec, Route, TIMEOUT};
 use super::{Call, RequestBody, RestResult, response};
 use crate::gateway::Gateway;
-use crate::index_listing::await_unique;
+use crate::index_builds::await_unique;
 
 pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/indexes", operations: &[LIST, CREATE] },

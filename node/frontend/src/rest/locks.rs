@@ -13,8 +13,8 @@ use super::kv::{JSON_BODY_BYTES_MAX, parse_json};
 use super::management_routes::SHARD_MAX;
 use super::{Call, RequestBody, RestResult, response};
 use crate::batching;
+use crate::chain::lock_listing::ROWS_MAX;
 use crate::gateway::Gateway;
-use crate::lock_listing::ROWS_MAX;
 
 /// `POST /v1/locks`.
 pub(super) async fn lock(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut RequestBody) -> RestResult {

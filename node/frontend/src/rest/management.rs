@@ -61,15 +61,15 @@ impl MemberReport {
 
 /// `GET /v1/cluster`.
 pub(crate) async fn cluster(gateway: &Rc<Gateway>) -> RestResult {
-    let status = gateway.execute_as_node(&v1::ClusterStatus {}).await?;
-    let hash_tags = idempotency::tag_phase(gateway) == TagPhase::On;
+    let status = gateway.cluster_status().await?;
+    let hash_tags = idempotency::tag_phase(gateway.meta()) == TagPhase::On;
     let lineage = lineage(gateway.meta());
     Ok(response::ok(&Cluster::from_wire(&status, &lineage, hash_tags)))
 }
 
 /// `GET /v1/shards`.
 pub(crate) async fn shards(gateway: &Rc<Gateway>) -> RestResult {
-    let mut status = gateway.execute_as_node(&v1::ClusterStatus {}).await?;
+    let mut status = gateway.cluster_status().await?;
     fill_in_leaders(gateway, &mut status).await;
     Ok(response::ok(&Shards::from_wire(&status)))
 }

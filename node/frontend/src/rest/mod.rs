@@ -28,17 +28,21 @@ use krita_proto::error::ErrorCode;
 use krita_proto::frame::BODY_BYTES_MAX;
 use krita_proto::v1::cluster_change::Change;
 
+use self::console::Console;
+use self::cors::Cors;
 use self::dry_run::Action;
 use self::error::RestError;
 use self::query::{Plus, Query, percent_decode};
 use self::queue_routes::QueueEndpoint;
 use self::routes::{Access, Endpoint, Matched, Operation};
 use crate::admission::too_many_connections;
-use crate::gateway::{Gateway, TOKEN_HEADER};
-use crate::http::origin;
+use crate::handles::Handles;
+use crate::headers::{
+    DEADLINE_HEADER, TOKEN_HEADER, attach_key, report_floor, report_time, time_left, token, version_floor,
+};
+use crate::http_auth::{Authenticator, origin};
 use crate::routing::Routing;
 use crate::throttle::Unread;
-use crate::{attempts, idempotency};
 
 mod access;
 mod access_routes;
@@ -48,8 +52,8 @@ mod batch;
 mod bodies;
 mod changes;
 mod compaction;
-pub(crate) mod conditions;
-pub(super) mod console;
+mod conditions;
+mod console;
 mod contention_routes;
 pub(super) mod cors;
 mod counters;
@@ -91,6 +95,20 @@ type RestResult = Result<Response<OutgoingBody>, RestError>;
 
 /// The body of a request, until a handler takes it.
 type RequestBody = Option<IncomingBody>;
+
+/// What the REST requests of one core share.
+pub(crate) struct Rest {
+    pub(crate) authenticator: Rc<Authenticator>,
+    pub(crate) cors: Cors,
+    console: Console,
+}
+
+impl Rest {
+    pub(crate) fn new(handles: &Handles<'_>, authenticator: Rc<Authenticator>) -> Self {
+        let console = Console::new(handles.node.input().build.console, handles.running.clone());
+        Self { authenticator, cors: Cors::new(handles.running.clone()), console }
+    }
+}
 
 /// An authenticated request with a well-formed query.
 pub(crate) struct Call<'a> {
@@ -141,27 +159,28 @@ const DRAINED_BYTES_MAX: u64 = BODY_BYTES_MAX as u64;
 const DRAINED_UNAUTHENTICATED_BYTES_MAX: u64 = 64 * 1024;
 
 /// Serves one request that is not gRPC.
-pub(crate) async fn serve(gateway: Rc<Gateway>, request: Request<IncomingBody>) -> Response<OutgoingBody> {
+pub(crate) async fn serve(rest: &Rest, request: Request<IncomingBody>) -> Response<OutgoingBody> {
+    let gateway = &rest.authenticator.gateway;
     let (head, body) = request.into_parts();
     let origin = origin(&body);
     let mut body = Some(body);
-    let page = gateway.cors().page(&head.uri, &head.headers);
+    let page = rest.cors.page(&head.uri, &head.headers);
     let request = RequestHead { method: &head.method, uri: &head.uri, headers: &head.headers, origin, page };
     let (mut routing, mut floor) = (None, None);
-    let mut response = match handle(&gateway, request, &mut body, &mut routing, &mut floor).await {
+    let mut response = match handle(rest, request, &mut body, &mut routing, &mut floor).await {
         Ok(response) => response,
         Err(error) => watch::reconnect_later(request, &error).unwrap_or_else(|| error.response()),
     };
     if let Some(routing) = routing {
-        routing.add_hint(&gateway, response.headers_mut());
+        routing.add_hint(gateway, response.headers_mut());
     }
     if floor.is_some() {
-        gateway.floors().report(response.headers_mut());
+        report_floor(gateway, response.headers_mut());
     }
-    if attempts::wants_time(&head.headers) {
-        attempts::report_time(gateway.backend(), response.headers_mut());
+    if head.headers.contains_key(DEADLINE_HEADER) {
+        report_time(gateway, response.headers_mut());
     }
-    gateway.cors().add_headers(page, response.headers_mut());
+    rest.cors.add_headers(page, response.headers_mut());
     if head.method == Method::HEAD {
         // The response to HEAD must have no body, and the HTTP/2 server does not remove it by itself.
         *response.body_mut() = OutgoingBody::empty();
@@ -252,32 +271,28 @@ impl RequestHead<'_> {
 
 /// Sets `routing` if the request asks for a hint, and `floor` if it has one. An error response answers them too.
 async fn handle(
-    gateway: &Rc<Gateway>,
+    rest: &Rest,
     request: RequestHead<'_>,
     body: &mut RequestBody,
     routing: &mut Option<Routing>,
     floor: &mut Option<u64>,
 ) -> RestResult {
     let RequestHead { method, uri, headers, origin, page } = request;
-    if let Err(failure) = gateway.check_host(uri, headers, origin) {
-        let anonymous = Caller::Anonymous.at(origin);
-        return gateway
-            .auditor()
-            .record_if_denied(&anonymous, || request.event(), Err(failure))
-            .map_err(RestError::origin);
-    }
+    let (authenticator, gateway) = (&rest.authenticator, &rest.authenticator.gateway);
+    let chain = gateway.chain();
+    let deny_origin = |failure: Failure| {
+        chain.record_denial(&Caller::Anonymous.at(origin), || request.event(), &failure);
+        RestError::origin(failure)
+    };
+    authenticator.check_host(uri, headers, origin).map_err(deny_origin)?;
     if let Some(path) = console::file_path(uri.path()) {
         return match origin.is_surplus {
             true => Err(too_many_connections().into()),
-            false => gateway.console().serve(method, path, headers),
+            false => rest.console.serve(method, path, headers),
         };
     }
-    let anonymous = Caller::Anonymous.at(origin);
     if cors::is_preflight(method, headers) {
-        gateway
-            .auditor()
-            .record_if_denied(&anonymous, || request.event(), page.authorize(method))
-            .map_err(RestError::origin)?;
+        page.authorize(method).map_err(deny_origin)?;
         return Ok(cors::preflight_response(headers));
     }
     let Matched { operation, path_text } = routes::find(uri.path(), method.as_str())?;
@@ -285,25 +300,20 @@ async fn handle(
     if origin.is_surplus && operation.access != Access::Open {
         return Err(too_many_connections().into());
     }
-    gateway
-        .auditor()
-        .record_if_denied(&anonymous, || request.event(), page.authorize(method))
-        .map_err(RestError::origin)?;
-    let admitted = admit(gateway, operation, headers, origin).await.inspect_err(|failure| {
-        let caller =
-            gateway.authorizer().rejected(crate::gateway::token(headers).unwrap_or_default()).at(origin);
-        gateway.auditor().record_denial(&caller, || request.event(), failure);
+    page.authorize(method).map_err(deny_origin)?;
+    let admitted = admit(authenticator, operation, headers, origin).await.inspect_err(|failure| {
+        chain.record_rejected_token(token(headers).unwrap_or_default(), origin, || request.event(), failure);
     });
     let mut caller = admitted?.at(origin);
     // A client without a token must not be able to create spans, or to exchange floors.
     if operation.access != Access::Open {
-        gateway.begin_span(&mut caller, headers, "rest", || operation.id.into());
-        *floor = crate::version_floors::requested(headers)?;
+        authenticator.begin_span(&mut caller, headers, "rest", || operation.id.into());
+        *floor = version_floor(headers)?;
     }
     if let Some(floor) = *floor {
         gateway.floors().admit(floor).await;
     }
-    let limit = attempts::admit_request(gateway.backend(), headers)?;
+    let limit = time_left(gateway, headers)?;
     *routing = Routing::requested(headers)?;
     if let Some(routing) = routing {
         routing.attach_to(&mut caller);
@@ -319,15 +329,14 @@ async fn handle(
             }
             _ => Unread::Ordinary,
         };
-        if let Err(rejection) = gateway.throttle().admit_unread(&caller, content, bytes) {
-            return Err(Box::pin(gateway.throttle().reject(rejection)).await.into());
+        if let Err(rejection) = chain.admit_unread(&caller, content, bytes) {
+            return Err(Box::pin(chain.delay(rejection)).await.into());
         }
     }
-    let monitors = gateway.authorizer().authorize_everywhere(&caller, Rights::MONITOR);
-    let may_monitor = monitors.is_ok();
     if operation.access == Access::Monitor {
-        gateway.auditor().record_if_denied(&caller, || request.event(), monitors)?;
+        chain.authorize_monitor(&caller, || request.event())?;
     }
+    let may_monitor = chain.may_everywhere(&caller, Rights::MONITOR);
     if !operation.body.is_empty() {
         conditions::require_no_coding(headers)?;
     }
@@ -335,7 +344,7 @@ async fn handle(
     unused::reject_headers(headers, operation)?;
     unused::reject_body(body, operation).await?;
     let caller = match operation.has_header(routes::IDEMPOTENCY_KEY.name) {
-        true => idempotency::attach_key(gateway, caller, headers)?,
+        true => attach_key(gateway, caller, headers)?,
         false => caller,
     };
     let call = Call { headers, query, path_text, caller, may_monitor, limit };
@@ -431,12 +440,12 @@ async fn handle(
 /// Authenticates the client. An open route accepts a request without a token. An invalid token is an error on every
 /// route, so that a misconfigured probe reports an authentication error instead of an unhealthy node.
 async fn admit(
-    gateway: &Gateway,
+    authenticator: &Authenticator,
     operation: &Operation,
     headers: &HeaderMap,
     origin: Origin,
 ) -> Result<Caller, Failure> {
-    let failure = match gateway.authenticate(headers, origin).await {
+    let failure = match authenticator.authenticate(headers, origin).await {
         Ok(caller) => return Ok(caller),
         Err(failure) => failure,
     };

@@ -4,9 +4,9 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_net::http::{OutgoingBody, Response};
-use krita_node_api::operation::{KeyAccess, OperationKind};
 use krita_node_api::topology::cluster::Cluster;
 use krita_node_machine::versions::VERSION_MAX;
+use krita_node_meta::Rights;
 use krita_proto::events::{EVENTS_MAX, EventFilter, parse_kind};
 use krita_proto::v1;
 
@@ -23,13 +23,15 @@ use crate::monitoring::{may_stop, metrics, overview, survey};
 
 /// Responds to a caller that has the monitor permission.
 pub(super) async fn serve(gateway: &Rc<Gateway>, call: &Call<'_>, report: Report) -> RestResult {
-    let cluster = || gateway.management().cluster().ok_or_else(|| gateway.backend().not_serving());
+    let cluster = || gateway.cluster();
     match report {
         Report::Overview => {
             let (overview, name) = (overview(gateway).await, &gateway.node().config().cluster_name);
             Ok(response::ok(&ClusterOverview::new(name, &overview)))
         }
-        Report::Events => events(call, &*cluster()?, gateway.authorizer().sees_all_keys(&call.caller)),
+        Report::Events => {
+            events(call, &*cluster()?, gateway.chain().may_everywhere(&call.caller, Rights::READ))
+        }
         Report::Metrics => metrics(gateway, call, &*cluster()?).await,
         Report::Shards => {
             let cluster = cluster()?;
@@ -85,11 +87,8 @@ async fn may_stop(gateway: &Gateway, call: &Call<'_>, cluster: &Cluster) -> Rest
 
 async fn activity(gateway: &Gateway, call: &Call<'_>, cluster: &Cluster) -> Response<OutgoingBody> {
     let survey = survey(gateway, cluster.members(), with_shards()).await;
-    let authorizer = gateway.authorizer();
     // A truncated key is a prefix of the real key, so a caller that may read the prefix may also read the key.
-    let may_read = |key: &Bytes| {
-        authorizer.authorize_access(&call.caller, KeyAccess::key(OperationKind::Get, key)).is_ok()
-    };
+    let may_read = |key: &Bytes| gateway.chain().may_read(&call.caller, key);
     let activity = Activity::new(&survey, cluster.ring(), may_read);
     response::ok(&activity)
 }

@@ -163,7 +163,7 @@ async fn update(gateway: &Gateway, call: &Call<'_>, updates: Vec<Kind>) -> RestR
     if is_single && !lost.is_empty() {
         return Err(job_lost().into());
     }
-    let is_error = !lost.is_empty() && !call.headers.contains_key(crate::attempts::DEADLINE_HEADER);
+    let is_error = !lost.is_empty() && !call.headers.contains_key(crate::headers::DEADLINE_HEADER);
     let mut response = done(&QueueJobsUpdated { lost });
     *response.status_mut() = if is_error { StatusCode::FAILED_DEPENDENCY } else { StatusCode::OK };
     Ok(response)

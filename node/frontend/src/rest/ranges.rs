@@ -18,7 +18,7 @@ use super::error::RestError;
 use super::kv::parse_json;
 use super::{Call, response, snapshots};
 use crate::aggregating;
-use crate::executor::Scope;
+use crate::chain::Scope;
 use crate::gateway::Gateway;
 use crate::snapshots::automatic_token;
 use crate::unfinished::Reporting;

@@ -16,7 +16,7 @@ use super::{
     access_routes, contention_routes, documents, feeds, indexes, management_routes, monitoring_routes,
     queue_routes, quotas, range_routes, watch_routes,
 };
-use crate::idempotency;
+use crate::headers;
 
 /// Selects the handler of an operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -316,7 +316,7 @@ const IF_NONE_MATCH_GET: Parameter = Parameter {
 const ENTITY_TAGS: &str = r#"^(\*|((W/)?"[^"]*" *)?(, *((W/)?"[^"]*" *)?)*)$"#;
 pub(super) const IDEMPOTENCY_KEY: Parameter = Parameter::header(
     "Idempotency-Key",
-    Kind::Text { min: 1, max: idempotency::KEY_BYTES_MAX },
+    Kind::Text { min: 1, max: headers::KEY_BYTES_MAX },
     "A unique string, such as a UUID. The request is applied once, and every retry with the same key gets \
                   the first response, on any node, for 24 hours by default.",
 );
@@ -331,7 +331,7 @@ pub(super) const IDEMPOTENCY_SCOPE: Parameter = Parameter {
 /// A parameter of every operation that takes [`IDEMPOTENCY_KEY`].
 pub(super) const IDEMPOTENCY_TTL: Parameter = Parameter::header(
     "Krita-Idempotency-TTL",
-    Kind::Number { min: idempotency::TTL_SECONDS_MIN, max: idempotency::TTL_SECONDS_MAX },
+    Kind::Number { min: headers::TTL_SECONDS_MIN, max: headers::TTL_SECONDS_MAX },
     "For how many seconds the Idempotency-Key is remembered, instead of the setting idempotency_retain_ms.",
 );
 /// Likewise.

@@ -10,7 +10,8 @@ use super::RequestBody;
 use super::error::RestError;
 use super::kv::collect;
 use super::routes::{Access, Endpoint, Location, Operation};
-use crate::idempotency::{KEY_HEADER, not_for_range_deletes};
+use crate::headers::KEY_HEADER;
+use crate::idempotency::not_for_range_deletes;
 
 /// The conditional headers, which decide whether a write is applied. The request id header is not rejected like these,
 /// because programs and gateways attach one to every request.

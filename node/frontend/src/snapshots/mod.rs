@@ -27,8 +27,8 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_meta::identity::ClusterId;
 
+use crate::chain::Scope;
 use crate::deadline::Deadline;
-use crate::executor::Scope;
 use crate::gateway::Gateway;
 
 /// The maximum number of shard requests in flight while reading keys from a snapshot.
@@ -265,6 +265,6 @@ impl Snapshot {
 }
 
 fn cluster_id(gateway: &Gateway) -> Result<ClusterId, Failure> {
-    let cluster = gateway.management().cluster().ok_or_else(|| gateway.backend().not_serving())?;
+    let cluster = gateway.cluster()?;
     Ok(cluster.record.cluster_id)
 }

@@ -13,22 +13,20 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use bytes::Bytes;
 use krita_net::memory::UNMETERED_BYTES;
 use krita_node_api::access::{Authorizer, Caller};
 use krita_node_api::context::{LocalNode, MetaView};
-use krita_node_api::message::Message;
+use krita_node_api::header::Request;
 use krita_node_api::responder::ReplySink;
 use krita_node_base::failure::Failure;
-use krita_node_base::rates::{Charge, Class, Cost, Limiter, Rejection};
+use krita_node_base::rates::{Charge, Class, Limiter, Rejection};
 use krita_proto::frame::FrameKind;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
-use crate::Handles;
 use crate::observed_sink::observe_response;
 
 /// The pages of a REST or gRPC request wait for the rate once it has cost this much. Below that, a short scan does not
@@ -71,41 +69,51 @@ struct Cached {
     limiter: Weak<Limiter>,
 }
 
-/// A message of a REST or gRPC request.
-pub(super) struct Part<'a> {
-    pub(super) caller: &'a Caller,
-    pub(super) message: &'a Message,
-    /// The time limit of the message. A wait for the rate shortens it.
-    pub(super) limit: &'a mut Option<Duration>,
-}
-
 impl Throttle {
-    pub(super) fn new(handles: &Handles<'_>) -> Self {
-        Self {
-            runtime: handles.runtime.clone(),
-            node: handles.node.clone(),
-            meta: handles.meta.clone(),
-            authorizer: handles.authorizer.clone(),
-            limiters: RefCell::default(),
-        }
+    pub(super) fn new(
+        runtime: Runtime,
+        node: Rc<LocalNode>,
+        meta: Rc<MetaView>,
+        authorizer: Rc<Authorizer>,
+    ) -> Self {
+        Self { runtime, node, meta, authorizer, limiters: RefCell::default() }
     }
 
     /// The limiter of the caller's token, if that has a rate.
     #[inline]
-    pub(super) fn limiter(&self, caller: &Caller) -> Option<Arc<Limiter>> {
+    fn limiter(&self, caller: &Caller) -> Option<Arc<Limiter>> {
         let (token, rate) = self.authorizer.rate_of(caller)?;
         Some(self.limiter_of(token, rate))
     }
 
-    /// Admits and charges a native frame. Pass the charge to [`charge_response`].
-    pub(super) fn admit_frame(
+    /// Admits and charges a message. Pass the charge to [`finish`] or [`charge_response`].
+    #[inline]
+    pub(super) fn charge(
+        &self,
+        request: &Request,
+        ring: impl FnOnce() -> Option<Arc<ShardRing>>,
+    ) -> Result<Option<Charge>, Box<Rejection>> {
+        match self.limiter(&request.header.caller).and_then(|limiter| Some((limiter, ring()?))) {
+            Some((limiter, ring)) => self.charge_limited(&limiter, request, &ring),
+            None => Ok(None),
+        }
+    }
+
+    #[cold]
+    fn charge_limited(
         &self,
         limiter: &Arc<Limiter>,
-        message: &Message,
+        Request { header, message }: &Request,
         ring: &ShardRing,
     ) -> Result<Option<Charge>, Box<Rejection>> {
         let Some(cost) = cost::of_request(message, ring) else { return Ok(None) };
-        limiter.admit(cost, self.runtime.now()).map(|()| Some(limiter.charge(cost)))
+        let (kind, spent) = (message.kind(), header.caller.units_spent());
+        let is_page = kind == FrameKind::Scan || cost.class == Class::Query;
+        if spent == 0 || kind == FrameKind::Watch || (is_page && spent >= UNPACED_UNITS) {
+            limiter.admit(cost, self.runtime.now())?;
+        }
+        header.caller.spend(cost.units);
+        Ok(Some(limiter.charge(cost)))
     }
 
     /// Admits and charges a malformed frame, which costs as much as a put of its size.
@@ -147,65 +155,6 @@ impl Throttle {
         Ok(())
     }
 
-    /// Admits and charges a message of a REST or gRPC request. Pass the charge to [`finish_part`].
-    pub(super) async fn admit_part(
-        &self,
-        limiter: Arc<Limiter>,
-        part: Part<'_>,
-        ring: Arc<ShardRing>,
-    ) -> Result<Option<Charge>, Failure> {
-        let Part { caller, message, limit } = part;
-        let kind = message.kind();
-        let Some(cost) = cost::of_request(message, &ring) else { return Ok(None) };
-        let is_page = kind == FrameKind::Scan || cost.class == Class::Query;
-        if caller.units_spent() == 0 {
-            if let Err(rejection) = limiter.admit(cost, self.runtime.now()) {
-                return Err(self.reject(rejection).await);
-            }
-        } else if kind == FrameKind::Watch || (is_page && caller.units_spent() >= UNPACED_UNITS) {
-            drop(limiter);
-            return self.await_rate(caller, cost, limit).await;
-        }
-        caller.spend(cost.units);
-        Ok(Some(limiter.charge(cost)))
-    }
-
-    /// Returns the error of a rejection once its delay has passed.
-    pub(super) async fn reject(&self, rejection: Box<Rejection>) -> Failure {
-        if !rejection.delay.is_zero() {
-            self.runtime.sleep(rejection.delay).await;
-        }
-        rejection.failure()
-    }
-
-    /// Waits until a page is admitted, but leaves it half of its time limit.
-    async fn await_rate(
-        &self,
-        caller: &Caller,
-        cost: Cost,
-        limit: &mut Option<Duration>,
-    ) -> Result<Option<Charge>, Failure> {
-        let began = self.runtime.now();
-        let charge = loop {
-            let now = self.runtime.now();
-            // Look the limiter up each time, because the rate may be changed or deleted meanwhile.
-            let rejection = match self.limiter(caller) {
-                None => break None,
-                Some(limiter) => match limiter.admit(cost, now) {
-                    Ok(()) => break Some(limiter.charge(cost)),
-                    Err(rejection) => rejection,
-                },
-            };
-            let wait = rejection.delay + Duration::from_millis(rejection.retry_after_ms.into());
-            if limit.is_some_and(|limit| now.since(began) + wait > limit / 2) {
-                return Err(self.reject(rejection).await);
-            }
-            self.runtime.sleep(wait).await;
-        };
-        *limit = limit.map(|limit| limit.saturating_sub(self.runtime.now().since(began)));
-        Ok(charge)
-    }
-
     fn limiter_of(&self, token: Rc<str>, rate: u32) -> Arc<Limiter> {
         let mut cache = self.limiters.borrow_mut();
         let cached = cache.get(&token).filter(|cached| cached.rate == rate);
@@ -220,11 +169,12 @@ impl Throttle {
     }
 }
 
-/// Charges the rest of the cost of a REST or gRPC message of this kind.
-pub(super) fn finish_part(charge: Charge, caller: &Caller, kind: FrameKind, result: &Result<Bytes, Failure>) {
-    match result {
+/// Charges the rest of a request's cost.
+pub(super) fn finish(charge: Charge, request: &Request, outcome: Result<&Bytes, &Failure>) {
+    match outcome {
         Ok(body) => {
-            caller.spend(cost::finish(charge, kind.reply().expect("only requests are charged"), body))
+            let kind = request.message.kind().reply().expect("only requests are charged");
+            request.header.caller.spend(cost::finish(charge, kind, body));
         }
         Err(failure) => cost::fail(charge, failure.code),
     }

@@ -2,7 +2,9 @@
 
 use krita_node_api::access::Origin;
 use krita_node_api::access::testing::{state_with_tokens, with_rate};
+use krita_node_api::message::Message;
 use krita_node_base::auth::TokenDigest;
+use krita_node_base::rates::Cost;
 use krita_node_meta::Rights;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::Flags;
@@ -106,7 +108,9 @@ fn watch_pays_for_the_changes_that_its_filter_leaves_out() {
 /// Leaves the token with a debt of a minute, on a cluster that supports queues.
 fn exhaust(server: &TestServer) {
     server.backend.set_ring(Some(ShardRing::plain(SHARD_COUNT).with_placement(KeyPlacement::HashTag)));
-    let limiter = server.gateway().throttle().limiter(&limit(server, 10)).unwrap();
+    let it = server.handles();
+    let throttle = Throttle::new(it.runtime.clone(), it.node.clone(), it.meta.clone(), it.authorizer.clone());
+    let limiter = throttle.limiter(&limit(server, 10)).unwrap();
     limiter.charge(Cost { units: 1_000, class: Class::Ordinary }).finish(0);
 }
 

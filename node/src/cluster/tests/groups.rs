@@ -18,7 +18,10 @@ const NEW: u32 = 3;
 struct Leader(Option<u64>);
 
 impl ShardRequests for Leader {
-    async fn send_request<M: RequestMessage>(&self, _: &M) -> Result<M::Reply, Failure> {
+    async fn send_request<M: RequestMessage + Clone + Into<krita_node_api::message::Message>>(
+        &self,
+        _: &M,
+    ) -> Result<M::Reply, Failure> {
         let applied_index = self.0.ok_or_else(|| Failure::unavailable("no leader"))?;
         let state = Some(v1::MetaSnapshot { applied_index, ..Default::default() });
         Ok(Message::decode(&v1::ClusterReadReply { state, ..Default::default() }.encode_to_vec()[..])

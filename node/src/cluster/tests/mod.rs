@@ -202,7 +202,10 @@ impl Splits for Rc<FakeHost> {
 }
 
 impl ShardRequests for Rc<FakeHost> {
-    async fn send_request<M: RequestMessage>(&self, request: &M) -> Result<M::Reply, Failure> {
+    async fn send_request<M: RequestMessage + Clone + Into<krita_node_api::message::Message>>(
+        &self,
+        request: &M,
+    ) -> Result<M::Reply, Failure> {
         self.requests.borrow_mut().push(request.encode_to_vec());
         Err(Failure::unavailable("no leader"))
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::{Deadline, ShardId};
+use krita_node_api::message::Message;
 use krita_node_api::request::ClientRequest;
 use krita_node_api::request::transfer::TransferRequest;
 use krita_node_base::failure::Failure;
@@ -348,7 +349,10 @@ impl Fixture {
 }
 
 impl ShardRequests for Rc<Fixture> {
-    async fn send_request<M: RequestMessage>(&self, request: &M) -> Result<M::Reply, Failure> {
+    async fn send_request<M: RequestMessage + Clone + Into<Message>>(
+        &self,
+        request: &M,
+    ) -> Result<M::Reply, Failure> {
         let v1::Transfer { shard, timeout_ms, action } =
             v1::Transfer::decode(&request.encode_to_vec()[..]).unwrap();
         let request = TransferRequest::from_wire(action);

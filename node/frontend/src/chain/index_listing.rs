@@ -7,21 +7,17 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use krita_json::{IndexKind, declared_fields};
-use krita_node_api::access::{Authorizer, Caller};
+use krita_node_api::access::Caller;
 use krita_node_base::failure::Failure;
 use krita_node_meta::Rights;
-use krita_proto::error::ErrorCode;
 use krita_proto::ordering::{CollectTree as _, SortCold as _};
 use krita_proto::ring::HashRange;
-use krita_proto::routing::TIMEOUT_MS_MAX;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use prost::Message as _;
 
-use crate::Handles;
+use super::Chain;
+use super::survey::Survey;
 use crate::backend::Backend;
-use crate::gateway::Gateway;
-use crate::survey::Surveyor;
 
 /// The maximum number of listings in progress on one core.
 const LISTINGS_MAX: usize = 16;
@@ -29,99 +25,46 @@ const LISTINGS_MAX: usize = 16;
 /// The most examples of duplicates in the listing of one index.
 const DUPLICATES_MAX: usize = 10;
 
-/// The pause between two checks of a build.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Lists the secondary indexes of the cluster.
-pub(super) struct IndexLister {
-    surveyor: Surveyor,
-    authorizer: Rc<Authorizer>,
-}
-
-impl IndexLister {
-    pub(super) fn new(handles: &Handles<'_>, backend: impl Backend + 'static) -> Self {
-        Self {
-            surveyor: Surveyor::new(handles, backend, LISTINGS_MAX),
-            authorizer: handles.authorizer.clone(),
-        }
-    }
-
-    /// Executes an encoded `ListIndexes`, for a client that waits no longer than `limit`. The result reflects every
-    /// index creation or drop that was acknowledged before the request.
-    pub(super) async fn list(
-        &self,
-        caller: &Caller,
-        body: &[u8],
-        limit: Option<Duration>,
-    ) -> Result<v1::ListIndexesReply, Failure> {
-        let request = v1::ListIndexes::decode(body)
-            .map_err(|error| Failure::invalid(format!("cannot decode the request: {error}")))?;
-        let is_visible = self.authorizer.index_visibility(caller)?;
-        let permissions = self.authorizer.permissions(caller)?;
-        let is_readable = |key: &[u8]| permissions.as_ref().is_none_or(|it| it.may(Rights::READ, key));
-        let survey = self.surveyor.begin(request.timeout_ms, limit)?;
-        let read = |timeout_ms| v1::ClusterRead { without_shards: true, timeout_ms, ..Default::default() };
-        let mut indexes = survey.send(Duration::MAX, read).await?.state.unwrap_or_default().indexes;
-        indexes.retain(|index| {
-            (request.name.is_empty() || index.name == request.name) && is_visible(&index.prefix)
-        });
-        indexes.sort_cold_by(|first, second| first.name.cmp(&second.name));
-        // Return early if there are no indexes. This also ensures that nodes of releases without indexes never receive
-        // a progress request.
-        if indexes.is_empty() {
-            return Ok(v1::ListIndexesReply::default());
-        }
-        let owners = survey.ring().shards().map(|(shard, _)| shard).collect_tree();
-        let progress = survey.send_to_shards(owners, indexes.len(), |shard, timeout_ms| v1::IndexProgress {
-            shard: shard.0,
-            timeout_ms,
-        });
-        let mut shards: Vec<_> = progress.collect().await;
-        shards.sort_unstable_by_key(|(shard, _)| *shard);
-        let ranges: BTreeMap<ShardNumber, HashRange> = survey.ring().shards().collect_tree();
-        for (shard, reply) in &mut shards {
-            if let (Some(reply), Some(range)) = (reply, ranges.get(&*shard)) {
-                require_range(reply, *range);
-            }
-        }
-        Ok(v1::ListIndexesReply {
-            indexes: indexes.into_iter().map(|index| summarize(index, &shards, is_readable)).collect(),
-        })
-    }
-}
-
-/// Waits until a unique index holds, for `timeout_ms` or else for the maximum timeout, but no longer than `limit`.
-pub(crate) async fn await_unique(
-    gateway: &Gateway,
+/// Lists the secondary indexes of the cluster, for a client that waits no longer than `limit`. The result reflects
+/// every index creation or drop that was acknowledged before the request.
+pub(super) async fn list(
+    chain: &Rc<Chain>,
+    backend: &dyn Backend,
     caller: &Caller,
-    name: String,
-    timeout_ms: u32,
+    request: &v1::ListIndexes,
     limit: Option<Duration>,
-) -> Result<(), Failure> {
-    let deadline = gateway.deadline(if timeout_ms == 0 { TIMEOUT_MS_MAX } else { timeout_ms }, limit);
-    let request = v1::ListIndexes { name, timeout_ms: 0 };
-    let name = &request.name;
-    while let Ok(left) = deadline.left(gateway.runtime()) {
-        let index = gateway.execute_within(caller, &request, Some(left)).await?.indexes.pop();
-        let index = index.ok_or_else(|| Failure::invalid(format!("the index {name} has been dropped")))?;
-        if index.failed {
-            let example =
-                index.duplicates.first().map(|it| format!(", such as \"{}\"", it.key.escape_ascii()));
-            let message = format!(
-                "cannot build the unique index {name}: existing keys violate it{}; its listing has examples; drop \
-                 it, correct the data, and create it again",
-                example.unwrap_or_default()
-            );
-            return Err(Failure::new(ErrorCode::UniqueViolation, message));
-        }
-        if index.ready {
-            return Ok(());
-        }
-        gateway.runtime().sleep(POLL_INTERVAL.min(left)).await;
+) -> Result<v1::ListIndexesReply, Failure> {
+    let is_visible = chain.authorizer.index_visibility(caller)?;
+    let permissions = chain.authorizer.permissions(caller)?;
+    let is_readable = |key: &[u8]| permissions.as_ref().is_none_or(|it| it.may(Rights::READ, key));
+    let deadline = chain.deadline(request.timeout_ms, limit);
+    let survey = Survey::begin(chain, backend, deadline, &chain.index_listings, LISTINGS_MAX)?;
+    let read = |timeout_ms| v1::ClusterRead { without_shards: true, timeout_ms, ..Default::default() };
+    let mut indexes = survey.send(Duration::MAX, read).await?.state.unwrap_or_default().indexes;
+    indexes
+        .retain(|index| (request.name.is_empty() || index.name == request.name) && is_visible(&index.prefix));
+    indexes.sort_cold_by(|first, second| first.name.cmp(&second.name));
+    // Return early if there are no indexes. This also ensures that nodes of releases without indexes never receive
+    // a progress request.
+    if indexes.is_empty() {
+        return Ok(v1::ListIndexesReply::default());
     }
-    let message =
-        format!("the unique index {name} does not hold yet; repeat the request to wait for its build");
-    Err(Failure::new(ErrorCode::DeadlineExceeded, message))
+    let owners = survey.ring().shards().map(|(shard, _)| shard).collect_tree();
+    let progress = survey.send_to_shards(owners, indexes.len(), |shard, timeout_ms| v1::IndexProgress {
+        shard: shard.0,
+        timeout_ms,
+    });
+    let mut shards: Vec<_> = progress.collect().await;
+    shards.sort_unstable_by_key(|(shard, _)| *shard);
+    let ranges: BTreeMap<ShardNumber, HashRange> = survey.ring().shards().collect_tree();
+    for (shard, reply) in &mut shards {
+        if let (Some(reply), Some(range)) = (reply, ranges.get(&*shard)) {
+            require_range(reply, *range);
+        }
+    }
+    Ok(v1::ListIndexesReply {
+        indexes: indexes.into_iter().map(|index| summarize(index, &shards, is_readable)).collect(),
+    })
 }
 
 /// Marks a unique index as not ready if the shard has verified less than `range`. The rest has moved to another shard,
@@ -215,7 +158,6 @@ mod tests {
             }
             server.backend.respond(&v1::IndexProgressReply::default());
             let reader = server.authorizer.authenticate(READER_TOKEN).unwrap();
-            let lister = IndexLister::new(&server.handles(), server.backend.clone());
             let expected = v1::IndexInfo {
                 name: "orders".into(),
                 prefix: "shop/orders/".into(),
@@ -232,7 +174,8 @@ mod tests {
                 progress_per_mille: 400,
                 per_tag: false,
             };
-            assert_eq!(lister.list(&reader, &[], None).await.unwrap().indexes, [expected]);
+            let reply = server.gateway().execute(&reader, &v1::ListIndexes::default()).await;
+            assert_eq!(reply.unwrap().indexes, [expected]);
         });
     }
 

@@ -6,77 +6,56 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use krita_node_api::access::{Authorizer, Caller};
-use krita_node_api::operation::{KeyAccess, OperationKind};
+use krita_node_api::access::Caller;
 use krita_node_base::failure::Failure;
 use krita_proto::ordering::SortCold as _;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use prost::Message as _;
 
-use crate::Handles;
+use super::Chain;
+use super::survey::Survey;
 use crate::backend::Backend;
-use crate::survey::Surveyor;
 
 /// The number of rows if the request has no limit.
 const ROWS_DEFAULT: u32 = 100;
 
 /// The maximum number of rows in a response, and in the reply of one shard.
-pub(super) const ROWS_MAX: u32 = 1_000;
+pub(crate) const ROWS_MAX: u32 = 1_000;
 
 /// The maximum number of listings in progress on one core.
 const LISTINGS_MAX: usize = 4;
 
-/// Lists the locks of the whole cluster.
-pub(super) struct LockLister {
-    surveyor: Surveyor,
-    authorizer: Rc<Authorizer>,
-}
-
-impl LockLister {
-    pub(super) fn new(handles: &Handles<'_>, backend: impl Backend + 'static) -> Self {
-        Self {
-            surveyor: Surveyor::new(handles, backend, LISTINGS_MAX),
-            authorizer: handles.authorizer.clone(),
-        }
+/// Lists the locks of the whole cluster, for a client that waits no longer than `limit`. Shards that do not respond are
+/// named in the response.
+pub(super) async fn list(
+    chain: &Rc<Chain>,
+    backend: &dyn Backend,
+    caller: &Caller,
+    request: &v1::ListLocks,
+    limit: Option<Duration>,
+) -> Result<v1::ListLocksReply, Failure> {
+    let deadline = chain.deadline(request.timeout_ms, limit);
+    let survey = Survey::begin(chain, backend, deadline, &chain.lock_listings, LISTINGS_MAX)?;
+    let shards = survey.all_shards();
+    if let Some(shard) = request.involving_shard.map(ShardNumber).filter(|shard| !shards.contains(shard)) {
+        return Err(Failure::invalid(format!(
+            "there is no shard {shard}: `kritactl shard list` shows the shards"
+        )));
     }
-
-    /// Executes an encoded `ListLocks` that has been authorized, for a client that waits no longer than `limit`. Shards
-    /// that do not respond are named in the response.
-    pub(super) async fn list(
-        &self,
-        caller: &Caller,
-        body: &[u8],
-        limit: Option<Duration>,
-    ) -> Result<v1::ListLocksReply, Failure> {
-        let request = v1::ListLocks::decode(body)
-            .map_err(|error| Failure::invalid(format!("cannot decode the request: {error}")))?;
-        let survey = self.surveyor.begin(request.timeout_ms, limit)?;
-        let shards = survey.all_shards();
-        if let Some(shard) = request.involving_shard.map(ShardNumber).filter(|shard| !shards.contains(shard))
-        {
-            return Err(Failure::invalid(format!(
-                "there is no shard {shard}: `kritactl shard list` shows the shards"
-            )));
-        }
-        let mut listing = Listing::new(&request);
-        let rows = listing.rows_per_shard();
-        let mut results = survey.send_to_shards(shards, rows as usize, |shard, timeout_ms| {
-            let step = Some(v1::transaction_step::Step::ListLocks(rows));
-            v1::TransactionStep { shard: shard.0, step, timeout_ms, ..Default::default() }
-        });
-        while let Some((shard, reply)) = results.next().await {
-            listing.add(shard, reply.map(|reply| reply.locks));
-        }
-        let may_read = |key: &_| {
-            self.authorizer.authorize_access(caller, KeyAccess::key(OperationKind::Get, key)).is_ok()
-        };
-        let mut reply = listing.finish();
-        for lock in &mut reply.locks {
-            lock.key = lock.key.take().filter(may_read);
-        }
-        Ok(reply)
+    let mut listing = Listing::new(request);
+    let rows = listing.rows_per_shard();
+    let mut results = survey.send_to_shards(shards, rows as usize, |shard, timeout_ms| {
+        let step = Some(v1::transaction_step::Step::ListLocks(rows));
+        v1::TransactionStep { shard: shard.0, step, timeout_ms, ..Default::default() }
+    });
+    while let Some((shard, reply)) = results.next().await {
+        listing.add(shard, reply.map(|reply| reply.locks));
     }
+    let mut reply = listing.finish();
+    for lock in &mut reply.locks {
+        lock.key = lock.key.take().filter(|key| chain.may_read(caller, key));
+    }
+    Ok(reply)
 }
 
 /// The oldest locks of the shards that have responded so far.
@@ -171,8 +150,8 @@ mod tests {
                 server.backend.respond(&v1::TransactionStepReply { locks, ..Default::default() });
             }
             let reader = server.authorizer.authenticate(READER_TOKEN).unwrap();
-            let lister = LockLister::new(&server.handles(), server.backend.clone());
-            let reply = lister.list(&reader, &[], None).await.unwrap();
+            let request = v1::ListLocks::default();
+            let reply = list(&server.chain, &server.backend, &reader, &request, None).await.unwrap();
             let keys: Vec<_> = reply.locks.into_iter().map(|lock| lock.key).collect();
             assert_eq!((keys, reply.unreachable_shards), (vec![Some("shop/1".into()), None], vec![3, 4]));
         });
@@ -181,9 +160,8 @@ mod tests {
     #[test]
     fn number_of_concurrent_lock_listings_is_limited() {
         run("", async |server| {
-            let (lister, admin) =
-                (LockLister::new(&server.handles(), server.backend.clone()), server.admin());
-            let results = join_all((0..=LISTINGS_MAX).map(|_| lister.list(&admin, &[], None))).await;
+            let (gateway, admin, request) = (server.gateway(), server.admin(), v1::ListLocks::default());
+            let results = join_all((0..=LISTINGS_MAX).map(|_| gateway.execute(&admin, &request))).await;
             let errors: Vec<_> = results.into_iter().filter_map(|result| Some(result.err()?.code)).collect();
             assert_eq!(errors, [ErrorCode::Overloaded]);
         });

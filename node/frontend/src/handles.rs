@@ -1,0 +1,29 @@
+//! What the protocols of a core are built from.
+
+use std::rc::Rc;
+
+use krita_net::{MemoryBudget, TlsConfig};
+use krita_node_api::access::Authorizer;
+use krita_node_api::context::{CoreMesh, Lifecycle, LocalNode, MetaView, RunningConfig};
+use krita_node_api::metrics::CoreMetrics;
+use krita_node_base::governor::Governor;
+use krita_runtime::Runtime;
+
+use crate::chain::Chain;
+
+/// The constructor arguments of a core's front ends. Each of them clones the handles that it needs.
+pub struct Handles<'a> {
+    pub runtime: &'a Runtime,
+    pub node: &'a Rc<LocalNode>,
+    pub lifecycle: &'a Rc<Lifecycle>,
+    pub running: &'a Rc<RunningConfig>,
+    pub meta: &'a Rc<MetaView>,
+    pub mesh: &'a Rc<CoreMesh>,
+    /// Only for authentication. The chain authorizes.
+    pub authorizer: &'a Rc<Authorizer>,
+    pub chain: &'a Rc<Chain>,
+    pub metrics: &'a Rc<CoreMetrics>,
+    pub governor: &'a Rc<Governor>,
+    pub memory: &'a MemoryBudget,
+    pub tls: Option<&'a TlsConfig>,
+}
