@@ -56,6 +56,8 @@ pub struct Header {
     pub trace: Option<Box<TraceContext>>,
     /// True if another node has forwarded the request. It is then not forwarded again.
     pub forwarded: bool,
+    /// The size of the native frame's body, including the fields that the codec has skipped.
+    pub frame_bytes: Option<usize>,
 }
 
 /// The receipt of a write's idempotency key. A batch without operations claims keys, and can have several.
@@ -85,6 +87,7 @@ impl Header {
             version_floor: None,
             trace: None,
             forwarded: false,
+            frame_bytes: None,
         }
     }
 
@@ -130,6 +133,7 @@ impl Request {
             header.version_floor = fields.version_floor;
             header.trace = TraceContext::from_wire(&fields.trace_context).map(Box::new);
             header.forwarded = frame.flags.is_forwarded();
+            header.frame_bytes = Some(frame.body.len());
             Ok(Self { header, message })
         }))
     }

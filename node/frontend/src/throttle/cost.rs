@@ -2,6 +2,7 @@
 //! request, and the rest from its response. Only the requests of tokens with a rate are priced.
 
 use bytes::Bytes;
+use krita_node_api::header::Request;
 use krita_node_api::message::Message;
 use krita_node_api::operation::{KeyAccess, OperationKind};
 use krita_node_base::rates::{Charge, Class, Cost};
@@ -33,7 +34,7 @@ struct Examined {
 }
 
 /// The initial cost of a request. `None`: rates do not apply to its kind, which concerns the cluster and not its data.
-pub(super) fn of_request(message: &Message, ring: &ShardRing) -> Option<Cost> {
+pub(super) fn of_request(Request { header, message }: &Request, ring: &ShardRing) -> Option<Cost> {
     let accesses = message.accesses();
     let of_keys = || accesses.iter().map(|access| units_of(access, ring)).sum::<u64>();
     let (units, class) = match message {
@@ -63,7 +64,8 @@ pub(super) fn of_request(message: &Message, ring: &ShardRing) -> Option<Cost> {
         _ if accesses.iter().next().is_some() => (of_keys(), Class::Ordinary),
         _ => return None,
     };
-    Some(Cost { units: units + of_bytes(message.encoded_len()), class })
+    let bytes = header.frame_bytes.unwrap_or_else(|| message.encoded_len());
+    Some(Cost { units: units + of_bytes(bytes), class })
 }
 
 /// The cost of a request of which only the size is known.

@@ -103,10 +103,11 @@ impl Throttle {
     fn charge_limited(
         &self,
         limiter: &Arc<Limiter>,
-        Request { header, message }: &Request,
+        request: &Request,
         ring: &ShardRing,
     ) -> Result<Option<Charge>, Box<Rejection>> {
-        let Some(cost) = cost::of_request(message, ring) else { return Ok(None) };
+        let Some(cost) = cost::of_request(request, ring) else { return Ok(None) };
+        let Request { header, message } = request;
         let (kind, spent) = (message.kind(), header.caller.units_spent());
         let is_page = kind == FrameKind::Scan || cost.class == Class::Query;
         if spent == 0 || kind == FrameKind::Watch || (is_page && spent >= UNPACED_UNITS) {

@@ -27,7 +27,8 @@ fn batch(kinds: impl IntoIterator<Item = Kind>) -> v1::Batch {
 }
 
 fn price<M: Clone + Into<Message>>(request: &M) -> Option<(u64, Class)> {
-    cost::of_request(&request.clone().into(), &ShardRing::plain(4)).map(|cost| (cost.units, cost.class))
+    cost::of_request(&Request::new(Caller::Node, request.clone()), &ShardRing::plain(4))
+        .map(|cost| (cost.units, cost.class))
 }
 
 #[test]
@@ -50,6 +51,9 @@ fn requests_are_priced_by_keys_bytes_and_shards() {
     let initial = v1::Watch { from: Some(v1::watch::From::Initial(true)), ..watch("b") };
     assert_eq!(price(&initial), Some((4, Class::InitialWatch)));
     assert_eq!(price(&v1::ClusterStatus {}), None);
+    let mut padded = Request::new(Caller::Node, v1::Get::default());
+    padded.header.frame_bytes = Some(1 << 20);
+    assert_eq!(cost::of_request(&padded, &ShardRing::plain(4)).unwrap().units, 257);
 }
 
 #[test]
