@@ -64,8 +64,8 @@ pub(super) async fn send_parts(
         false => [Failures::Together, Failures::Separate],
     };
     for failures in modes {
-        let (caller, mut of_other_mode) = (idempotency::for_parts(caller, failures), Vec::new());
-        let separable = failures == Failures::Separate;
+        let (separable, mut of_other_mode) = (failures == Failures::Separate, Vec::new());
+        let caller = if separable { idempotency::for_separable_parts(caller) } else { caller.clone() };
         while !parts.is_empty() {
             // A request's receipt applies to all of its parts, so separated writes wait until no part has the ID.
             let has_id = request_id.is_some() && parts.iter().any(|part| part.record == Record::OfBatch);

@@ -63,7 +63,7 @@ pub(super) async fn anchored_batch(
     let kind = if request.atomic { FrameKind::Transact } else { FrameKind::Batch };
     let mut meter = gateway.meter(caller, kind, request.operations.iter().filter_map(v1::Operation::key));
     meter.set_only_reads(!idempotency::has_writes(&request.operations) && request.spread_adds.is_empty());
-    let reply = meter.observe(execute_batch(gateway, caller, request, anchor, limit, Some(&meter)).await)?;
+    let reply = meter.observe(execute_batch(gateway, caller, request, anchor, limit, &meter).await)?;
     meter.set_error(worst_error(&reply));
     Ok(reply)
 }
@@ -84,7 +84,7 @@ async fn execute_batch(
     mut request: v1::KeyBatch,
     anchor: Option<&Anchor>,
     limit: Option<Duration>,
-    meter: Option<&RequestMeter>,
+    meter: &RequestMeter,
 ) -> Result<v1::KeyBatchReply, Failure> {
     let ring = gateway.ring()?;
     let filters = if request.lock.is_some() { take_filters(&mut request.operations)? } else { Vec::new() };
@@ -98,43 +98,14 @@ async fn execute_batch(
     match request.lock.take() {
         Some(lock) if lock.release => locking::release(gateway, caller, request, lock, limit).await,
         Some(lock) => {
-            let scope = meter.map_or(Scope::Part, Scope::PartOf);
-            locking::read_for_update(gateway, caller, request, lock, filters, limit, scope).await
+            locking::read_for_update(gateway, caller, request, lock, filters, limit, Scope::PartOf(meter))
+                .await
         }
         None if request.atomic => {
-            let scope = meter.map_or(Scope::MainPart, Scope::Whole);
-            transact(gateway, caller, request, anchor, limit, scope).await
+            transact(gateway, caller, request, anchor, limit, Scope::Whole(meter)).await
         }
         None => execute_plain(gateway, caller, request, limit).await,
     }
-}
-
-/// Executes a native batch of gets on any shards, atomically unless it may be stale. Locks are advisory, so a
-/// read for update is a plain read, which the reply reports by its missing owner.
-pub(super) async fn get_together(
-    gateway: &Gateway,
-    caller: &Caller,
-    batch: v1::Batch,
-) -> Result<v1::BatchReply, Failure> {
-    let v1::Batch { operations, timeout_ms, consistency, lock, .. } = batch;
-    let mut reply = v1::BatchReply::default();
-    if operations.is_empty() || lock.is_some_and(|lock| lock.release) {
-        return Ok(reply);
-    }
-    let atomic = operations.len() > 1 && consistency == v1::Consistency::Linearizable as i32;
-    let request = v1::KeyBatch { operations, timeout_ms, consistency, atomic, ..Default::default() };
-    for v1::KeyOutcome { outcome, stale_at, .. } in
-        Box::pin(execute_batch(gateway, caller, request, None, None, None)).await?.outcomes
-    {
-        match outcome {
-            Some(Outcome::Result(result)) => reply.results.push(result),
-            Some(Outcome::Error(error)) => return Err(Failure { hint: None, ..Failure::from_wire(error) }),
-            None => return Err(Failure::unavailable("a shard did not return a key; retry")),
-        }
-        (reply.stale, reply.applied_index) =
-            (reply.stale || stale_at != 0, reply.applied_index.max(stale_at));
-    }
-    Ok(reply)
 }
 
 /// Executes a single add. Returns the sum, if `return_value` is set, and the key's new version.

@@ -20,8 +20,6 @@ use krita_proto::v1::operation::Operation as Kind;
 use ring::digest::{SHA256, digest};
 use twox_hash::XxHash3_64;
 
-use crate::batch_plan::Failures;
-
 #[cfg(test)]
 mod tests;
 
@@ -133,15 +131,11 @@ pub(super) fn identify_batch(
     Ok(Some((receipt, !is_waived || is_limited)))
 }
 
-/// Returns the caller for the parts of a claimed batch. The digest of their receipt includes the mode, and that of the
-/// claim does not. Digests are stored, so the derivation must never change.
-pub(super) fn for_parts(caller: &Caller, failures: Failures) -> Caller {
-    match (caller.idempotency(), failures) {
-        (Some(Idempotency::Claimed(receipt)), Failures::Separate) => {
-            caller.with_idempotency(Idempotency::Claimed(Receipt { digest: receipt.digest ^ 1, ..*receipt }))
-        }
-        (_, Failures::Separate | Failures::Together) => caller.clone(),
-    }
+/// Returns the caller for the parts of a claimed batch whose writes may be separated. The digest of their receipt shows
+/// that, and the digest of the claim does not. Digests are stored, so the derivation must never change.
+pub(super) fn for_separable_parts(caller: &Caller) -> Caller {
+    let Some(Idempotency::Claimed(receipt)) = caller.idempotency() else { return caller.clone() };
+    caller.with_idempotency(Idempotency::Claimed(Receipt { digest: receipt.digest ^ 1, ..*receipt }))
 }
 
 /// Returns the caller for one write of a claimed batch whose writes are applied separately.
