@@ -9,8 +9,8 @@ use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use prost::Message as _;
 
-use crate::batch_coordinator::{Circumstances, atomic_id, choose};
-use crate::batching;
+use crate::batches;
+use crate::batches::coordinator::{Circumstances, atomic_id, choose};
 use crate::gateway::Gateway;
 
 /// Adds to a spread counter. `limit` is the time limit of the transport.
@@ -29,7 +29,7 @@ pub(crate) async fn add_spread(
         timeout_ms,
         ..Default::default()
     };
-    batching::batch(gateway, caller, batch, limit).await.map(|_| v1::KeyAddSpreadReply {})
+    batches::batch(gateway, caller, batch, limit).await.map(|_| v1::KeyAddSpreadReply {})
 }
 
 /// Reads the total of a spread counter.
@@ -110,7 +110,7 @@ mod tests {
             request_id: id(session),
             ..Default::default()
         };
-        batching::batch(&server.gateway(), &server.admin(), batch, None).await.unwrap();
+        batches::batch(&server.gateway(), &server.admin(), batch, None).await.unwrap();
         let sent = server.backend.messages::<v1::Transact>().pop().unwrap();
         sent.position.unwrap_or_else(|| SliceNumber(sent.shard).range(64).first())
     }

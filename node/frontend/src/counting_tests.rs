@@ -6,7 +6,7 @@ use krita_node_api::metrics::table::Id;
 use krita_node_base::failure::Failure;
 use krita_proto::v1;
 
-use crate::batching;
+use crate::batches;
 use crate::testing::{ADMIN_TOKEN, SHARD_COUNT, TestServer, key_on, run};
 
 /// The series of `krita_requests_total` that are not 0.
@@ -85,11 +85,11 @@ fn retried_request_is_counted_once_as_a_success() {
 fn a_batch_has_one_audit_record_for_each_outcome() {
     run("", async |server| {
         (0..SHARD_COUNT).for_each(|_| server.backend.respond(&part_reply()));
-        batching::batch(&server.gateway(), &server.admin(), batch(), None).await.unwrap();
+        batches::batch(&server.gateway(), &server.admin(), batch(), None).await.unwrap();
         assert_eq!(server.records.take(), ["admin native batch OK"]);
         server.backend.respond(&Failure::shed("full").to_wire());
         (1..SHARD_COUNT).for_each(|_| server.backend.respond(&part_reply()));
-        batching::batch(&server.gateway(), &server.admin(), batch(), None).await.unwrap();
+        batches::batch(&server.gateway(), &server.admin(), batch(), None).await.unwrap();
         assert_eq!(server.records.take(), ["admin native batch OK", "admin native batch OVERLOADED"]);
         assert_eq!(counted(&server), ["batch http OK 1", "batch http OVERLOADED 1"]);
     });
@@ -99,7 +99,7 @@ fn a_batch_has_one_audit_record_for_each_outcome() {
 fn an_abandoned_request_counts_once() {
     run("", async |server| {
         let (gateway, admin) = (server.gateway(), server.admin());
-        assert!(batching::batch(&gateway, &admin, batch(), None).now_or_never().is_none());
+        assert!(batches::batch(&gateway, &admin, batch(), None).now_or_never().is_none());
         let get = v1::Get { key: "a".into(), ..Default::default() };
         assert!(gateway.execute(&admin, &get).now_or_never().is_none());
         drop(server.backend.take_parked());

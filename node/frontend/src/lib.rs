@@ -13,26 +13,15 @@
 
 mod admission;
 mod aggregating;
-mod anchors;
 mod attempts;
 pub mod backend;
-mod batch_atomic;
-mod batch_audit;
-mod batch_coordinator;
-mod batch_gets;
-mod batch_operations;
-mod batch_outcomes;
-mod batch_plan;
-mod batch_rounds;
-mod batch_sender;
-mod batching;
+mod batches;
 mod bundles;
 pub mod chain;
 mod counters;
 #[cfg(test)]
 mod counting_tests;
 mod deadline;
-mod divided_writes;
 mod gateway;
 mod grpc;
 pub mod handles;
@@ -45,7 +34,6 @@ mod in_flight;
 mod index_builds;
 mod lineage;
 pub mod listener;
-mod locking;
 mod long_polls;
 mod monitoring;
 #[cfg(test)]

@@ -11,8 +11,8 @@ use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
 use krita_proto::v1::operation::Operation;
 
-use crate::batch_coordinator::{atomic_id, session_slice};
-use crate::batching::batch;
+use crate::batches::batch;
+use crate::batches::coordinator::{atomic_id, session_slice};
 use crate::settling::settle;
 use crate::testing::{SHARD_COUNT, TestServer, key_on, run};
 

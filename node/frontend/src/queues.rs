@@ -16,7 +16,7 @@ use krita_runtime::join_all;
 
 use crate::deadline::Deadline;
 use crate::gateway::Gateway;
-use crate::{batching, idempotency};
+use crate::{batches, idempotency};
 
 /// Sends jobs in one transaction.
 pub(super) async fn send(
@@ -166,7 +166,7 @@ async fn commit(
     limit: Option<Duration>,
 ) -> Result<v1::KeyBatchReply, Failure> {
     let batch = v1::KeyBatch { operations, timeout_ms, atomic: true, ..Default::default() };
-    Box::pin(batching::batch(gateway, caller, batch, limit)).await
+    Box::pin(batches::batch(gateway, caller, batch, limit)).await
 }
 
 fn check_count(count: usize) -> Result<(), Failure> {
@@ -201,11 +201,12 @@ mod tests {
                     atomic: true,
                     ..Default::default()
                 };
-                replies.push(batching::batch(&server.gateway(), &server.admin(), batch, None).await.unwrap());
+                replies.push(batches::batch(&server.gateway(), &server.admin(), batch, None).await.unwrap());
             }
             let sent = server.backend.messages::<v1::Transact>();
             assert!(sent[0] == sent[1] && replies[0] == replies[1] && replies[1] != replies[2]);
-            let id = committed_result(&sent[0].operations[1]);
+            let Some(Kind::Send(job)) = &sent[0].operations[1].operation else { panic!("{sent:?}") };
+            let id = v1::OperationResult { value: job.id.clone().into(), ..Default::default() };
             assert_eq!(
                 (id.value.len(), &replies[0].outcomes[1].outcome),
                 (32, &Some(Outcome::Result(id.clone())))

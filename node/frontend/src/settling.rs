@@ -19,11 +19,11 @@ use krita_proto::error::ErrorCode;
 use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
 
-use crate::anchors::Anchor;
-use crate::batch_coordinator::{atomic_id, session_slice};
-use crate::batch_rounds::receipt_of_id;
+use crate::batches::anchors::Anchor;
+use crate::batches::coordinator::{atomic_id, session_slice};
+use crate::batches::divided::settling::{find_record, follow_marker};
+use crate::batches::rounds::receipt_of_id;
 use crate::deadline::Deadline;
-use crate::divided_writes::settling::{find_record, follow_marker};
 use crate::gateway::Gateway;
 use crate::idempotency::for_one_write;
 
@@ -316,7 +316,7 @@ mod tests {
                 let operations = vec![delete("a/{ann}"), delete(other_key)];
                 let request_id = Some(v1::RequestId { coordinate_by_key, ..ID });
                 let batch = v1::KeyBatch { operations, atomic: true, request_id, ..Default::default() };
-                crate::batching::batch(&gateway, &admin, batch, None).await.unwrap();
+                crate::batches::batch(&gateway, &admin, batch, None).await.unwrap();
             }
             let sent = server.backend.messages::<v1::Transact>();
             assert_eq!(sent.iter().map(|sent| sent.position).collect::<Vec<_>>(), [position, None, None]);

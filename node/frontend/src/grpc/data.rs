@@ -20,7 +20,7 @@ use crate::scanning::cursor::RangeChecksum;
 use crate::scanning::{Page, Scanner};
 use crate::snapshots::Snapshot;
 use crate::unfinished::Reporting;
-use crate::{aggregating, batching, settling};
+use crate::{aggregating, batches, settling};
 
 /// The default number of items in a message of a scan.
 const PAGE_ITEMS_DEFAULT: usize = 500;
@@ -50,7 +50,7 @@ pub(super) async fn add(call: &Call, body: &mut RequestBody) -> Result<Response<
         decode_request(call, body, BODY_BYTES_MAX).await?;
     let add = v1::OperationAdd { key, delta, at_least, at_most, return_value: true, ttl_ms, condition: None };
     let (sum, version) =
-        batching::add(&call.gateway, &caller, add, request_id, timeout_ms, call.left()).await?;
+        batches::add(&call.gateway, &caller, add, request_id, timeout_ms, call.left()).await?;
     let value = sum.expect("the sum was requested");
     let mut response = unary(frame(&v1::KeyAddReply { value, version }));
     response.extensions_mut().insert(Done);
@@ -132,7 +132,7 @@ async fn write<M: prost::Message + Default>(
         into_parts(decode_request(call, body, BODY_BYTES_MAX).await?);
     operation.require_patched_key();
     let reply =
-        batching::write(&call.gateway, &caller, operation, request_id, timeout_ms, call.left()).await?;
+        batches::write(&call.gateway, &caller, operation, request_id, timeout_ms, call.left()).await?;
     Ok(unary(frame(&reply)))
 }
 
@@ -153,7 +153,7 @@ pub(super) async fn batch(call: &Call, body: &mut RequestBody) -> Result<Respons
     let only_reads = request.operations.iter().all(|it| matches!(it.operation, Some(Kind::Get(_))));
     call.gateway.chain().begin_batch(&caller);
     let reads_outcomes = request.lock.is_some() || call.headers.contains_key(crate::headers::DEADLINE_HEADER);
-    let reply = batching::batch(&call.gateway, &caller, request, call.left()).await?;
+    let reply = batches::batch(&call.gateway, &caller, request, call.left()).await?;
     let failed = if reads_outcomes { None } else { Status::response_to_failed_batch(&reply) };
     let mut response = failed.unwrap_or_else(|| unary(frame(&reply)));
     if !only_reads {

@@ -1,7 +1,7 @@
 //! The gRPC front end: `krita.v1.Krita`, health checking and reflection, over HTTP/2. Every core serves it.
 //!
 //! Most methods use the messages of the native protocol, so `data` only decodes their requests. Batches and scans
-//! across shards have their own messages, which `batching` and `scanning` execute.
+//! across shards have their own messages, which `batches` and `scanning` execute.
 //! `framing` handles the message prefix and the headers, and `status` encodes errors.
 //!
 //! Requests may be compressed with gzip, which some clients do by default. Responses are never compressed. This module

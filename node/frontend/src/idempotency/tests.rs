@@ -7,7 +7,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardRing;
 
 use super::*;
-use crate::batching::batch;
+use crate::batches::batch;
 use crate::testing::{ADMIN_TOKEN, READER_TOKEN, TestServer, key_on, run};
 
 async fn status(server: &TestServer, request: &str, token: &str, more_headers: &str) -> u16 {

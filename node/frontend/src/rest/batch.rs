@@ -1,4 +1,4 @@
-//! `/v1/batch`: several operations in one request, each with its own result. `batching` splits them by shard and
+//! `/v1/batch`: several operations in one request, each with its own result. `batches` splits them by shard and
 //! executes them.
 
 use std::rc::Rc;
@@ -15,7 +15,7 @@ use super::bodies::kv::Version;
 use super::error::RestError;
 use super::kv::{JSON_BODY_BYTES_MAX, parse_json, require_json};
 use super::{Call, RequestBody, RestResult, conditions, response, snapshots};
-use crate::batching;
+use crate::batches;
 use crate::gateway::Gateway;
 
 /// `POST /v1/batch`.
@@ -33,7 +33,7 @@ pub(crate) async fn batch(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut Req
         Some(snapshot) => snapshots::batch(gateway, call, snapshot, request).await?,
         None => {
             gateway.chain().begin_batch(&call.caller);
-            let reply = batching::anchored_batch(gateway, &call.caller, request, anchor.as_ref(), None).await;
+            let reply = batches::anchored_batch(gateway, &call.caller, request, anchor.as_ref(), None).await;
             reply.map_err(|failure| operations.error(failure))?
         }
     };

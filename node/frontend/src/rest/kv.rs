@@ -21,9 +21,9 @@ use super::conditions::{self, ReadConditions, ReadVerdict};
 use super::error::RestError;
 use super::response::{self, BYTES, JSON};
 use super::{Call, RequestBody, RestResult, bodies, documents, durations, snapshots};
-use crate::anchors::Anchor;
+use crate::batches::anchors::Anchor;
 use crate::gateway::Gateway;
-use crate::{batching, settling};
+use crate::{batches, settling};
 
 /// The maximum size of a JSON body. It is limited because parsing blocks the core.
 pub(crate) const JSON_BODY_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -234,7 +234,7 @@ pub(super) async fn execute_operation(
     request_id: Option<v1::RequestId>,
 ) -> Result<v1::WriteReply, RestError> {
     let timeout_ms = call.query.timeout_ms()?;
-    let reply = batching::write(gateway, &call.caller, operation, request_id, timeout_ms, None).await;
+    let reply = batches::write(gateway, &call.caller, operation, request_id, timeout_ms, None).await;
     reply.map_err(|failure| call.key_error(failure))
 }
 
@@ -267,7 +267,7 @@ pub(crate) async fn add(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut Reque
     let condition = conditions::write_condition(call.headers)?;
     let add = parse_json::<AddBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire(key)?;
     let add = v1::OperationAdd { ttl_ms, condition, ..add };
-    let reply = batching::add(gateway, &call.caller, add, request_id, timeout_ms, None).await;
+    let reply = batches::add(gateway, &call.caller, add, request_id, timeout_ms, None).await;
     let (sum, version) = reply.map_err(|failure| call.key_error(failure))?;
     let mut response =
         response::ok(&Added { sum, sum_text: sum.and_then(sum_text), version: Version(version) });

@@ -12,7 +12,7 @@ use super::bodies::locks::{LockBody, LockToken, Locked, Locks, ReleaseBody, Rele
 use super::kv::{JSON_BODY_BYTES_MAX, parse_json};
 use super::management_routes::SHARD_MAX;
 use super::{Call, RequestBody, RestResult, response};
-use crate::batching;
+use crate::batches;
 use crate::chain::lock_listing::ROWS_MAX;
 use crate::gateway::Gateway;
 
@@ -24,7 +24,7 @@ pub(super) async fn lock(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut Requ
         ..parse_json::<LockBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire()?
     };
     let operations = Operations::of(&request);
-    let reply = batching::batch(gateway, &call.caller, request, None).await;
+    let reply = batches::batch(gateway, &call.caller, request, None).await;
     let reply = reply.map_err(|failure| operations.error(failure))?;
     let reads = operations.results(&reply.outcomes);
     let lock_token = reply.lock_owner.map(LockToken::from_wire);
@@ -38,7 +38,7 @@ pub(super) async fn release(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut R
         timeout_ms,
         ..parse_json::<ReleaseBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire()?
     };
-    let reply = batching::batch(gateway, &call.caller, request, None).await?;
+    let reply = batches::batch(gateway, &call.caller, request, None).await?;
     let complete = !reply.outcomes.iter().any(|outcome| matches!(outcome.outcome, Some(Outcome::Error(_))));
     Ok(response::json(batch::status(complete), &Released { complete }))
 }

@@ -28,7 +28,7 @@ use super::queues::{BatchAck, BatchExtend, BatchNack, BatchSend};
 use super::rules;
 use super::scan::CheckedRange;
 use super::verbatim::Verbatim;
-use crate::anchors::Anchor;
+use crate::batches::anchors::Anchor;
 use crate::rest::durations;
 use crate::rest::error::RestError;
 

@@ -14,7 +14,7 @@ use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 
 use super::sessions::PartSession;
-use crate::batch_operations::PARTS_AT_ONCE;
+use crate::batches::operations::PARTS_AT_ONCE;
 use crate::chain::Scope;
 use crate::deadline::Deadline;
 use crate::gateway::Gateway;

@@ -17,8 +17,8 @@ use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 
-use crate::batch_operations::key_of;
-use crate::batch_outcomes::Outcomes;
+use crate::batches::operations::key_of;
+use crate::batches::outcomes::Outcomes;
 use crate::chain::Scope;
 use crate::deadline::Deadline;
 use crate::gateway::Gateway;
@@ -323,7 +323,7 @@ mod tests {
     use krita_proto::v1::operation::Operation;
 
     use super::*;
-    use crate::batching::batch;
+    use crate::batches::batch;
     use crate::testing::{TestServer, key_on, run};
 
     const OWNER: v1::LockOwner = v1::LockOwner { began_ms: 5, id: 7 };

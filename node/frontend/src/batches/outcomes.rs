@@ -8,8 +8,8 @@ use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
 use prost::Message as _;
 
-use crate::batch_plan::Part;
-use crate::batch_sender::PartReply;
+use crate::batches::plan::Part;
+use crate::batches::sender::PartReply;
 
 /// The bytes that a response reserves for each outcome: enough for a result without a value, a counter, or an error.
 const OUTCOME_BYTES: usize = 120;

@@ -14,9 +14,9 @@ use krita_node_base::failure::Failure;
 use krita_proto::marks::ATTEMPTS_MAX;
 use krita_proto::v1;
 
-use crate::batch_operations::key_of;
-use crate::batch_outcomes::Outcomes;
-use crate::batch_rounds::{Answers, send_parts};
+use crate::batches::operations::key_of;
+use crate::batches::outcomes::Outcomes;
+use crate::batches::rounds::{Answers, send_parts};
 use crate::chain::Scope;
 use crate::deadline::Deadline;
 use crate::gateway::Gateway;
@@ -102,7 +102,7 @@ mod tests {
     use krita_proto::v1::key_outcome::Outcome;
 
     use super::*;
-    use crate::batching::batch;
+    use crate::batches::batch;
     use crate::testing::{TestServer, key_on, run};
 
     fn gets(slices: &[u32], consistency: v1::Consistency) -> v1::KeyBatch {

@@ -10,7 +10,7 @@ use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
 
-use crate::batch_outcomes::Outcomes;
+use crate::batches::outcomes::Outcomes;
 use crate::chain::Chain;
 
 /// The outcomes of a batch in progress. They are audited even if the client disconnects first.

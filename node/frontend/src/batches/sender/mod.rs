@@ -1,8 +1,8 @@
-//! Sends the parts of a non-atomic REST or gRPC batch (`batch_plan`) to their shards, on the core that received it.
+//! Sends the parts of a non-atomic REST or gRPC batch (`plan`) to their shards, on the core that received it.
 //!
 //! The parts of one shard are bundled in one request. A shard executes and records a part in the same way whether it
 //! arrives alone or in a bundle, so bundling needs no stable grouping. A part whose bundle could not execute it is sent
-//! again alone. Here, a bundle is a `Batch` with parts, not the `Bundle` message that `crate::bundles` serves.
+//! again alone. Here, a bundle is a `Batch` with parts, not the native `Bundle` message.
 //!
 //! A response can be as large as a log entry, so each request with gets reserves memory for its values. If there are
 //! too many requests for that, each gets a share, and the shard enforces it.
@@ -23,8 +23,8 @@ use krita_proto::v1;
 use krita_runtime::Runtime;
 use prost::Message as _;
 
-use crate::batch_operations::{PARTS_AT_ONCE, is_get, key_of};
-use crate::batch_plan::{Part, Record};
+use crate::batches::operations::{PARTS_AT_ONCE, is_get, key_of};
+use crate::batches::plan::{Part, Record};
 use crate::deadline::Deadline;
 use crate::idempotency;
 

@@ -7,7 +7,7 @@ use krita_proto::v1::operation::Operation as Kind;
 use krita_runtime::sim::{Simulation, SimulationOptions};
 
 use super::*;
-use crate::batch_plan::{Identity, Plan};
+use crate::batches::plan::{Identity, Plan};
 
 const SLICES: u32 = 64;
 const LATENCY: Duration = Duration::from_millis(10);

@@ -12,7 +12,7 @@ use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
 use prost::Message as _;
 
-use crate::batch_operations::key_of;
+use crate::batches::operations::key_of;
 
 /// The maximum size of a part with several positions. It leaves a margin for the log's encoding.
 const PART_BYTES_MAX: usize = TRANSACTION_BYTES_MAX / 2;

@@ -1,5 +1,5 @@
 //! Applies a REST or gRPC batch at most once although its slice is divided, so that its one request id must cover
-//! several shards. Only clusters below feature version 24 begin such a write; `batch_plan` separates the others.
+//! several shards. Only clusters below feature version 24 begin such a write; the others are sent alone.
 //!
 //! The sender retries and settles the writes at their anchor. They first leave a **marker** there, which
 //! records the request id as divided. Their [parts](plan) then go to the real shards, under [derived ids](sessions). A
@@ -31,7 +31,7 @@ use krita_proto::v1;
 
 use self::plan::Part;
 use self::sessions::PartSession;
-use crate::batch_operations::{PARTS_AT_ONCE, key_of};
+use crate::batches::operations::{PARTS_AT_ONCE, key_of};
 use crate::chain::Scope;
 use crate::deadline::Deadline;
 use crate::gateway::Gateway;

@@ -11,13 +11,14 @@ use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::v1;
 
-use crate::batch_outcomes::Outcomes;
-use crate::batch_plan::{Failures, Identity, Next, Part, Plan, Record};
-use crate::batch_sender::{PartReply, Sender};
+use crate::batches::divided;
+use crate::batches::outcomes::Outcomes;
+use crate::batches::plan::{Failures, Identity, Next, Part, Plan, Record};
+use crate::batches::sender::{PartReply, Sender};
 use crate::chain::Scope;
 use crate::deadline::Deadline;
 use crate::gateway::Gateway;
-use crate::{divided_writes, idempotency};
+use crate::idempotency;
 
 /// How long a shard stores the outcome of a write that was separated from a batch with a request ID. It far exceeds the
 /// 10 minutes for which that ID may be retried.
@@ -118,7 +119,7 @@ pub(super) async fn send_parts(
                 let writes: Vec<_> =
                     part.positions.iter().map(|at| request.operations[*at].clone()).collect();
                 let id = request_id.expect("only a part with a request ID is divided");
-                match Box::pin(divided_writes::apply(gateway, &caller, &writes, id, deadline)).await {
+                match Box::pin(divided::apply(gateway, &caller, &writes, id, deadline)).await {
                     Ok(results) => outcomes.insert_results(&part.positions, results, 0),
                     Err(failure) => outcomes.fail_part(&part, failure),
                 }

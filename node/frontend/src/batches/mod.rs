@@ -2,11 +2,25 @@
 //!
 //! | Batch | Modules |
 //! |---|---|
-//! | Any | `operations` validates it, and `outcomes` collects its reply |
+//! | Any | `operations` validates it, `outcomes` collects its reply, and `audit` records a plain one |
 //! | Atomic | `atomic` sends one transaction to the shard that `coordinator` chooses, or to one of the `anchors` |
 //! | With `lock` | `locking` reads for update |
 //! | Plain | `plan` divides it, `sender` sends the parts of each shard in one request, and `rounds` repeats both |
 //! | Plain, of only gets | `gets` makes it show one point in time |
+//! | Plain, below feature version 24 | `divided` applies writes under one request ID to several shards |
+
+pub(crate) mod anchors;
+mod atomic;
+mod audit;
+pub(crate) mod coordinator;
+pub(crate) mod divided;
+mod gets;
+mod locking;
+mod operations;
+mod outcomes;
+mod plan;
+pub(crate) mod rounds;
+mod sender;
 
 use std::time::Duration;
 
@@ -21,14 +35,14 @@ use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
 use krita_proto::v1::operation::Operation as Kind;
 
-use crate::anchors::Anchor;
-use crate::batch_atomic::transact;
-use crate::batch_audit::AuditedBatch;
-use crate::batch_operations::{is_get, validate};
-use crate::batch_rounds::{Answers, send_parts};
+use self::anchors::Anchor;
+use self::atomic::transact;
+use self::audit::AuditedBatch;
+use self::operations::{is_get, validate};
+use self::rounds::{Answers, send_parts};
 use crate::chain::Scope;
 use crate::gateway::Gateway;
-use crate::{batch_gets, idempotency, locking};
+use crate::idempotency;
 
 /// Executes a batch. `limit` is the transport's timeout for the whole batch; the request's `timeout_ms` also applies.
 ///
@@ -185,7 +199,7 @@ async fn execute_plain(
     let caller = &claimed
         .inspect_err(|failure| outcomes.insert_error(&Vec::from_iter(0..operations.len()), failure))?;
     match needs_one_instant {
-        true => Box::pin(batch_gets::read(gateway, caller, &request, deadline, outcomes)).await?,
+        true => Box::pin(gets::read(gateway, caller, &request, deadline, outcomes)).await?,
         false => send_parts(gateway, caller, &request, deadline, outcomes, &Answers::default()).await?,
     }
     Ok(audited.into_reply())
@@ -194,7 +208,7 @@ async fn execute_plain(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::batch_coordinator::{atomic_id, session_slice};
+    use crate::batches::coordinator::{atomic_id, session_slice};
     use crate::testing::{READER_TOKEN, SHARD_COUNT, key_on, run};
 
     fn operation(kind: Kind) -> v1::Operation {

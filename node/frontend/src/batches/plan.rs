@@ -1,5 +1,5 @@
 //! Divides a non-atomic REST or gRPC batch into parts, each of which succeeds or fails alone. This module does no
-//! I/O; `batch_sender` sends the parts.
+//! I/O; `sender` sends the parts.
 //!
 //! A shard records a request id or a receipt once per slice, so the writes of a slice stay in one part, even if a
 //! shard boundary divides them. Gets record nothing, so they can be sent separately. If one of the writes fails, or the
@@ -14,7 +14,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 
-use crate::batch_operations::{is_get, key_of};
+use crate::batches::operations::{is_get, key_of};
 
 /// The parts of one batch.
 pub(super) struct Plan<'a> {
@@ -67,7 +67,7 @@ pub(super) enum Next {
     Send(Vec<Part>),
     /// Wait for a newer ring, and then divide the part again with [`Plan::fit`].
     Refit,
-    /// Apply the part through `divided_writes`.
+    /// Apply the part through `batches::divided`.
     Divide,
 }
 

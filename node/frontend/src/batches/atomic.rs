@@ -12,9 +12,9 @@ use krita_proto::v1::operation::Operation as Kind;
 use prost::Message as _;
 use twox_hash::XxHash3_64;
 
-use crate::anchors::Anchor;
-use crate::batch_coordinator::{Circumstances, atomic_id, choose};
-use crate::batch_outcomes::pending_outcomes;
+use crate::batches::anchors::Anchor;
+use crate::batches::coordinator::{Circumstances, atomic_id, choose};
+use crate::batches::outcomes::pending_outcomes;
 use crate::chain::Scope;
 use crate::gateway::Gateway;
 
