@@ -284,6 +284,46 @@ fn stored_ids_and_digests_never_change() {
     });
 }
 
+/// The digests are from the log of a 0.4.0 node with four shards, which served these requests in this order.
+#[test]
+fn every_kind_of_write_has_the_digest_that_the_last_release_stored() {
+    let writes: [(&str, &str, u64); 11] = [
+        ("PUT /v1/kv/a", r#"{"value":"1"}"#, 0xef34_55de_046d_72cc),
+        ("PUT /v1/kv/a?ttl=9s", r#"{"value":"1"}"#, 0x3f78_a6a2_29ca_dd79),
+        ("PUT /v1/json/d", r#"{"a":1}"#, 0x4a9f_d388_7f2f_0ad1),
+        ("PATCH /v1/json/d", r#"{"b":2}"#, 0x2b8f_5f72_1a74_9b6a),
+        ("POST /v1/add/n", r#"{"delta":5}"#, 0x3bd3_5dc0_454a_2b22),
+        ("POST /v1/touch/a?ttl=9s", "", 0xf683_5474_a9a2_013a),
+        ("POST /v1/leases/l?ttl=9s", "", 0xaf6e_bb67_fac2_319e),
+        ("DELETE /v1/kv/a", "", 0x3ac5_96e1_f8f5_de9f),
+        (
+            "POST /v1/batch",
+            r#"{"operations":[{"put":{"key":"a","value":"1"}},{"delete":{"key":"b"}}]}"#,
+            0x88e6_d003_6411_d72b,
+        ),
+        (
+            "POST /v1/batch",
+            r#"{"atomic":true,"operations":[{"put":{"key":"a","value":"1"}},{"delete":{"key":"b"}}]}"#,
+            0x686e_eca4_7ab1_dcef,
+        ),
+        ("POST /v1/queues/q/jobs", r#"{"jobs":[{"value":"1"}]}"#, 0xb721_36b2_29cb_5d5d),
+    ];
+    run("", async move |server| {
+        server.load_newest_metadata();
+        server.backend.set_ring(Some(ShardRing::plain(4).with_placement(KeyPlacement::HashTag)));
+        for (number, (request, body, digest)) in writes.into_iter().enumerate() {
+            // The first message has the receipt, whether it is the claim or the write.
+            server.backend.respond(&Failure::invalid("enough").to_wire());
+            let json = if body.is_empty() { "" } else { "content-type: application/json\r\n" };
+            let key = format!("token: {ADMIN_TOKEN}\r\nidempotency-key: k{number}\r\n");
+            let headers = format!("{key}{json}content-length: {}\r\n", body.len());
+            let response = server.http_with_body(request, &headers, body).await;
+            let sent = server.backend.receipts().get(number).copied().flatten();
+            assert_eq!(sent.map(|receipt| receipt.digest), Some(digest), "{request}: {response}");
+        }
+    });
+}
+
 #[test]
 fn retry_of_a_write_to_a_tagged_key_has_another_digest_once_hash_tags_are_on() {
     let digests = |key: &'static str| {
