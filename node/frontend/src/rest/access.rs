@@ -10,7 +10,8 @@ use krita_proto::v1::cluster_change::Change;
 use super::bodies::access::{
     Identity, RateBody, Rates, RoleBody, Roles, RotationBody, Secret, TokenBody, Tokens,
 };
-use super::changes::{apply_change, not_found, parse, read, send_change, state};
+use super::changes::{apply_change, not_found, parse, read, state};
+use super::dry_run::send_change;
 use super::error::RestError;
 use super::{Call, RequestBody, RestResult, response};
 use crate::gateway::Gateway;

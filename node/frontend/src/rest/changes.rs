@@ -22,7 +22,7 @@ use super::bodies::admin::{
     Changed, Job, Jobs, MergeBody, MoveBody, Plan, SettingBody, SettingValue, Settings, SplitBody,
     TransferLeaderBody, Zones,
 };
-use super::dry_run::{self, Action};
+use super::dry_run::{self, Action, send_change};
 use super::error::RestError;
 use super::kv::parse_json;
 use super::{Call, RequestBody, RestResult, response};
@@ -220,15 +220,6 @@ pub(crate) async fn read(gateway: &Gateway, call: &Call<'_>) -> Result<v1::Clust
 pub(crate) async fn state(gateway: &Rc<Gateway>, call: &Call<'_>) -> Result<MetaSnapshot, RestError> {
     let missing = || Failure::unavailable("the response from shard 0 has no cluster metadata");
     Ok(read(gateway, call).await?.state.ok_or_else(missing)?)
-}
-
-pub(crate) async fn send_change(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-    change: Change,
-) -> Result<v1::ClusterChangeReply, Failure> {
-    let id = headers::change_id(call.headers)?;
-    gateway.execute(&call.caller, &v1::ClusterChange { change: Some(change), timeout_ms: 0, id }).await
 }
 
 /// Replaces the "not found" of a removal with the response to the attempt that has removed the object.

@@ -15,50 +15,12 @@ use krita_proto::v1::node_order::Order;
 use super::bodies::admin::Compaction;
 use super::changes::not_found;
 use super::error::RestError;
-use super::management_routes::{CHANGE_ERRORS, CLIENT_LEVEL, NODE, SHARD_MAX};
-use super::routes::{Access, Endpoint, Kind, Operation, Parameter, ResponseSpec};
+use super::management_routes::SHARD_MAX;
 use super::{Call, RestResult, response};
 use crate::gateway::Gateway;
 
 /// The timeout for another node's response. That node responds without waiting for the compaction to finish.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
-
-pub(super) const START: Operation = Operation {
-    endpoint: Endpoint::StartCompaction,
-    method: "POST",
-    id: "compactNode",
-    summary: "Start a compaction of a node",
-    description: "Frees the disk space of deleted and overwritten keys on a node, in the background. Returns \
-                  immediately; poll with GET. If a compaction is running, the shards are added to it. Requires the \
-                  admin permission on all keys.",
-    access: Access::Token,
-    parameters: &[
-        NODE,
-        Parameter::query(
-            "shard",
-            Kind::Number { min: 0, max: SHARD_MAX },
-            "Compact only the node's replica of this shard.",
-        ),
-        CLIENT_LEVEL,
-    ],
-    body: &[],
-    responses: &[ResponseSpec::json::<Compaction<'_>>(
-        200,
-        "The progress of the node's current or last compaction.",
-    )],
-    errors: CHANGE_ERRORS,
-};
-
-pub(super) const SHOW: Operation = Operation {
-    endpoint: Endpoint::GetCompaction,
-    method: "GET",
-    id: "getCompaction",
-    summary: "Show the progress of a node's compaction",
-    description: "Reports the current or last manual compaction since the node started, with the disk space before and \
-                  after. Requires the admin permission on all keys.",
-    parameters: &[NODE],
-    ..START
-};
 
 /// `POST /v1/nodes/{node}/compact`.
 pub(super) async fn start(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {

@@ -1,11 +1,8 @@
 //! The routes of `/v1/json/{key}`, which store and return a JSON document unchanged, and the routes for merge patches.
 //! They access the same keys as `/v1/kv/{key}`, where a JSON body is instead an envelope around the value.
 
-use bytes::Bytes;
 use krita_json::Increments;
 use krita_net::http::StatusCode;
-use krita_node_base::failure::Failure;
-use krita_proto::error::ErrorCode;
 use krita_proto::routing::PATCH_BYTES_MAX;
 use krita_proto::v1;
 use schemars::SchemaGenerator;
@@ -14,11 +11,11 @@ use serde_json::Value;
 use super::error::RestError;
 use super::expiry_routes::TTL;
 use super::kv::{self, Form, JSON_BODY_BYTES_MAX, PutOptions};
-use super::response::{self, JSON};
+use super::kv_routes::{DELETE_KEY, GET_KEY, NOT_MODIFIED, PUT_KEY};
+use super::response::JSON;
 use super::routes::{
-    Content, DELETE_KEY, Endpoint, GET_KEY, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, IF_MATCH, IF_NONE_MATCH_PUT,
-    KEY, KEY_ENCODING, Kind, NOT_MODIFIED, Operation, PUT_KEY, Parameter, REQUEST_ID, ResponseSpec, Route,
-    TIMEOUT,
+    Content, Endpoint, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, IF_MATCH, IF_NONE_MATCH_PUT, KEY, KEY_ENCODING,
+    Kind, Operation, Parameter, REQUEST_ID, ResponseSpec, Route, TIMEOUT,
 };
 use super::{Call, RequestBody, RestResult, conditions};
 use crate::gateway::Gateway;
@@ -113,18 +110,6 @@ pub(super) const PATCH: Operation = Operation {
 pub(super) async fn get(gateway: &Gateway, call: &Call<'_>) -> RestResult {
     conditions::negotiate(call.headers, &[JSON])?;
     kv::read(gateway, call, Form::Document).await
-}
-
-/// Returns a response with a stored value as its JSON document.
-pub(super) fn response(value: Bytes) -> RestResult {
-    if value.len() > JSON_BODY_BYTES_MAX {
-        let message = format!("a value of {} bytes is too large for JSON: read it from /v1/kv", value.len());
-        return Err(RestError::with_status(StatusCode::NOT_ACCEPTABLE, message));
-    }
-    if !krita_json::is_json(&value) {
-        return Err(Failure::new(ErrorCode::NotJson, "the value is not JSON: read it from /v1/kv").into());
-    }
-    Ok(response::bytes(StatusCode::OK, JSON, value))
 }
 
 /// `PUT /v1/json/{key}`.

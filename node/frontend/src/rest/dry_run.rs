@@ -5,6 +5,7 @@
 
 use std::rc::Rc;
 
+use krita_node_base::failure::Failure;
 use krita_node_meta::change::real_change;
 use krita_node_meta::resharding::Resharding;
 use krita_node_meta::{JobKind, JobNumber, MemberState, MetaState, NodeNumber, Setting, resharding};
@@ -13,11 +14,11 @@ use krita_proto::v1::cluster_change::Change;
 pub(super) use krita_proto::v1::cluster_trial::Change as Action;
 
 use super::bodies::admin::Changed;
-use super::changes::send_change;
 use super::error::RestError;
 use super::routes::{Kind, Parameter};
 use super::{Call, RestResult, response};
 use crate::gateway::Gateway;
+use crate::headers::change_id;
 
 pub(super) const DRY_RUN: Parameter = Parameter::query(
     "dry_run",
@@ -136,12 +137,22 @@ fn name(state: &MetaState, node: NodeNumber) -> String {
     state.member(node).map_or_else(|| format!("node {}", node.0), |member| member.node.node_id.clone())
 }
 
+pub(crate) async fn send_change(
+    gateway: &Rc<Gateway>,
+    call: &Call<'_>,
+    change: Change,
+) -> Result<v1::ClusterChangeReply, Failure> {
+    let id = change_id(call.headers)?;
+    gateway.execute(&call.caller, &v1::ClusterChange { change: Some(change), timeout_ms: 0, id }).await
+}
+
 #[cfg(test)]
 mod tests {
     use krita_node_meta::testing::formed;
 
     use super::*;
-    use crate::rest::routes::{Operation, routes};
+    use crate::rest::route_table::routes;
+    use crate::rest::routes::Operation;
     use crate::testing::{ADMIN_TOKEN, run};
 
     #[test]

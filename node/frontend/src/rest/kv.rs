@@ -20,7 +20,7 @@ use super::bodies::kv::{Deleted, Item, PutBody, Settled, Version, Written};
 use super::conditions::{self, ReadConditions, ReadVerdict};
 use super::error::RestError;
 use super::response::{self, BYTES, JSON};
-use super::{Call, RequestBody, RestResult, bodies, documents, durations, snapshots};
+use super::{Call, RequestBody, RestResult, bodies, durations, snapshots};
 use crate::batches::anchors::Anchor;
 use crate::gateway::Gateway;
 use crate::{batches, settling};
@@ -110,7 +110,7 @@ fn read_response(key: &[u8], reply: v1::GetReply, verdict: ReadVerdict, form: Fo
         ReadVerdict::Proceed => match form {
             Form::Bytes => response::bytes(StatusCode::OK, BYTES, value),
             Form::Envelope => response::ok(&Item::new(key, Some(&value), version).with_deadline(deadline)),
-            Form::Document => documents::response(value)?,
+            Form::Document => document(value)?,
         },
     };
     let headers = response.headers_mut();
@@ -316,4 +316,16 @@ pub(crate) fn require_json(headers: &HeaderMap) -> Result<(), RestError> {
             Err(RestError::with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, message))
         }
     }
+}
+
+/// Returns a response with a stored value as its JSON document.
+fn document(value: Bytes) -> RestResult {
+    if value.len() > JSON_BODY_BYTES_MAX {
+        let message = format!("a value of {} bytes is too large for JSON: read it from /v1/kv", value.len());
+        return Err(RestError::with_status(StatusCode::NOT_ACCEPTABLE, message));
+    }
+    if !krita_json::is_json(&value) {
+        return Err(Failure::new(ErrorCode::NotJson, "the value is not JSON: read it from /v1/kv").into());
+    }
+    Ok(response::bytes(StatusCode::OK, JSON, value))
 }

@@ -8,7 +8,8 @@ use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
 
 use super::batch::{self, Operations};
-use super::bodies::locks::{LockBody, LockToken, Locked, Locks, ReleaseBody, Released};
+use super::bodies::lock_token::LockToken;
+use super::bodies::locks::{LockBody, Locked, Locks, ReleaseBody, Released};
 use super::kv::{JSON_BODY_BYTES_MAX, parse_json};
 use super::management_routes::SHARD_MAX;
 use super::{Call, RequestBody, RestResult, response};

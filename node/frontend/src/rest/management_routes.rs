@@ -4,19 +4,17 @@ use krita_node_meta::MAP_SHARDS_MAX;
 use krita_proto::admin::SETTINGS;
 
 use super::bodies::admin::{
-    Changed, Job, Jobs, MergeBody, MoveBody, Plan, SettingBody, Settings, SplitBody, TransferLeaderBody,
-    Zones,
+    Changed, Compaction, Job, Jobs, MergeBody, MoveBody, Plan, SettingBody, Settings, SplitBody,
+    TransferLeaderBody, Zones,
 };
 use super::bodies::cluster::{Cluster, Nodes, Shards};
-use super::compaction;
 use super::dry_run::DRY_RUN;
 use super::routes::{
     Access, Content, Endpoint, Kind, Operation, Parameter, READ_ERRORS, ResponseSpec, Route,
 };
 
 /// The error statuses of an admin command. 404 means that the resource in the path does not exist.
-pub(super) const CHANGE_ERRORS: &[u16] =
-    &[400, 401, 403, 404, 408, 412, 413, 415, 421, 429, 431, 500, 503, 504, 520];
+const CHANGE_ERRORS: &[u16] = &[400, 401, 403, 404, 408, 412, 413, 415, 421, 429, 431, 500, 503, 504, 520];
 pub(super) const FIND_ERRORS: &[u16] = &[400, 401, 403, 404, 421, 429, 431, 500, 503, 504];
 
 /// The highest shard number that a parameter accepts.
@@ -33,7 +31,7 @@ pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/nodes/{node}/decommission", operations: &[DECOMMISSION] },
     Route { path: "/v1/nodes/{node}/call-back", operations: &[CALL_BACK] },
     Route { path: "/v1/nodes/{node}/retire", operations: &[RETIRE] },
-    Route { path: "/v1/nodes/{node}/compact", operations: &[compaction::SHOW, compaction::START] },
+    Route { path: "/v1/nodes/{node}/compact", operations: &[COMPACTION, COMPACT] },
     Route { path: "/v1/shards", operations: &[SHARDS] },
     Route { path: "/v1/shards/{shard}/move", operations: &[MOVE] },
     Route { path: "/v1/shards/{shard}/transfer-leader", operations: &[TRANSFER_LEADER] },
@@ -45,7 +43,7 @@ pub(super) const ROUTES: &[Route] = &[
 
 pub(super) const NODE: Parameter =
     Parameter::path("node", Kind::Text { min: 1, max: 128 }, "The node's node_id or node number.");
-pub(super) const CLIENT_LEVEL: Parameter =
+const CLIENT_LEVEL: Parameter =
     Parameter::query("client_level", Kind::Number { min: 1, max: 2 }, "Has no effect.");
 const SHARD: Parameter = Parameter::path("shard", Kind::Number { min: 0, max: SHARD_MAX }, "Shard number.");
 const JOB: Parameter = Parameter::path("job", Kind::Number { min: 1, max: u32::MAX }, "Job number.");
@@ -277,4 +275,41 @@ const CANCEL_JOB: Operation = Operation {
     description: "The change is rolled back, or completed if it is too late to roll it back.",
     parameters: &[JOB, DRY_RUN],
     ..DRAIN
+};
+
+const COMPACT: Operation = Operation {
+    endpoint: Endpoint::StartCompaction,
+    method: "POST",
+    id: "compactNode",
+    summary: "Start a compaction of a node",
+    description: "Frees the disk space of deleted and overwritten keys on a node, in the background. Returns \
+                  immediately; poll with GET. If a compaction is running, the shards are added to it. Requires the \
+                  admin permission on all keys.",
+    access: Access::Token,
+    parameters: &[
+        NODE,
+        Parameter::query(
+            "shard",
+            Kind::Number { min: 0, max: SHARD_MAX },
+            "Compact only the node's replica of this shard.",
+        ),
+        CLIENT_LEVEL,
+    ],
+    body: &[],
+    responses: &[ResponseSpec::json::<Compaction<'_>>(
+        200,
+        "The progress of the node's current or last compaction.",
+    )],
+    errors: CHANGE_ERRORS,
+};
+
+const COMPACTION: Operation = Operation {
+    endpoint: Endpoint::GetCompaction,
+    method: "GET",
+    id: "getCompaction",
+    summary: "Show the progress of a node's compaction",
+    description: "Reports the current or last manual compaction since the node started, with the disk space before and \
+                  after. Requires the admin permission on all keys.",
+    parameters: &[NODE],
+    ..COMPACT
 };

@@ -1,6 +1,6 @@
 //! The REST front end: `/v1/...` and the health probes. Every core serves it.
 //!
-//! A request is matched against the table in `routes` and authenticated, and its query is validated against the same
+//! A request is matched against `route_table` and authenticated, and its query is validated against the same
 //! table. A handler then translates it into the message that a native client would send (`Gateway::execute`). Limits,
 //! routing, conditions and deduplication are therefore the same for all protocols. The modules here only translate:
 //!
@@ -33,8 +33,8 @@ use self::cors::Cors;
 use self::dry_run::Action;
 use self::error::RestError;
 use self::query::{Plus, Query, percent_decode};
-use self::queue_routes::QueueEndpoint;
-use self::routes::{Access, Endpoint, Matched, Operation};
+use self::route_table::Matched;
+use self::routes::{Access, Endpoint, Operation, QueueEndpoint};
 use crate::admission::too_many_connections;
 use crate::handles::Handles;
 use crate::headers::{
@@ -66,6 +66,7 @@ mod feeds;
 mod health;
 mod indexes;
 mod kv;
+mod kv_routes;
 mod leases;
 mod locks;
 mod management;
@@ -83,6 +84,7 @@ mod quotas;
 mod range_routes;
 mod ranges;
 mod response;
+mod route_table;
 mod routes;
 mod scan;
 mod snapshots;
@@ -239,7 +241,7 @@ pub(crate) fn is_new_work(method: &Method, path: &str) -> bool {
         Add, AddSpread, Aggregate, Batch, Count, DeleteKey, GetDocument, GetKey, GetTotal, PatchKey,
         PutDocument, PutKey, Query, Queue, Scan,
     };
-    routes::find(path, method.as_str()).is_ok_and(|found| {
+    route_table::find(path, method.as_str()).is_ok_and(|found| {
         let endpoint = found.operation.endpoint;
         matches!(endpoint, GetKey | GetDocument | GetTotal | Scan | Query | Count | Aggregate)
             || matches!(endpoint, PutKey | PutDocument | PatchKey | DeleteKey | Add | AddSpread | Batch)
@@ -295,7 +297,7 @@ async fn handle(
         page.authorize(method).map_err(deny_origin)?;
         return Ok(cors::preflight_response(headers));
     }
-    let Matched { operation, path_text } = routes::find(uri.path(), method.as_str())?;
+    let Matched { operation, path_text } = route_table::find(uri.path(), method.as_str())?;
     // Open routes, such as health probes, are served even beyond the connection limit.
     if origin.is_surplus && operation.access != Access::Open {
         return Err(too_many_connections().into());

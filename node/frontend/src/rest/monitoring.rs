@@ -16,7 +16,7 @@ use super::bodies::monitoring::{MayStop, RecentMetrics, ShardReports};
 use super::bodies::overview::ClusterOverview;
 use super::changes::number_of;
 use super::error::RestError;
-use super::monitoring_routes::Report;
+use super::routes::Report;
 use super::{Call, RestResult, response};
 use crate::gateway::Gateway;
 use crate::monitoring::{may_stop, metrics, overview, survey};

@@ -8,18 +8,7 @@ use super::bodies::events::ClusterEvents;
 use super::bodies::monitoring::{MayStop, RecentMetrics, ShardReports};
 use super::bodies::overview::ClusterOverview;
 use super::management_routes::{CLUSTER, FIND_ERRORS, NODE};
-use super::routes::{Access, Endpoint, Kind, Location, Operation, Parameter, ResponseSpec, Route};
-
-/// A report that needs the monitor permission, but no quorum.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Report {
-    Overview,
-    Events,
-    Metrics,
-    Shards,
-    Activity,
-    MayStop,
-}
+use super::routes::{Access, Endpoint, Kind, Location, Operation, Parameter, Report, ResponseSpec, Route};
 
 pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/whoami", operations: &[WHO_AM_I] },

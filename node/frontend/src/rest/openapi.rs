@@ -4,15 +4,16 @@ use krita_net::http::{OutgoingBody, Response};
 use krita_node_machine::versions::VERSION_MAX;
 use schemars::generate::SchemaSettings;
 use schemars::transform::RecursiveTransform;
-use schemars::{JsonSchema, Schema, SchemaGenerator};
-use serde::{Serialize, Serializer};
+use schemars::{Schema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
+use super::bodies::document::Document;
 use super::bodies::error::ErrorBody;
 use super::response::{self, BYTES};
+use super::route_table::routes;
 use super::routes::{
     Access, Content, IDEMPOTENCY_CANCEL, IDEMPOTENCY_KEY, IDEMPOTENCY_TTL, Kind, Location, Operation,
-    Parameter, ResponseSpec, routes,
+    Parameter, ResponseSpec,
 };
 
 /// A parameter of every operation that takes an application's token.
@@ -37,28 +38,6 @@ const CHANGE_ID: Parameter = Parameter::header(
     "The current time in milliseconds, a hyphen and a random number. Requests with the same ID are applied at most \
      once.",
 );
-
-#[derive(JsonSchema)]
-#[schemars(rename = "Anything")]
-pub(crate) struct Document(#[schemars(with = "Map<String, Value>")] Value);
-
-impl Serialize for Document {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        BytesFirst(&self.0).serialize(serializer)
-    }
-}
-
-/// Serializes a JSON value with raw bytes listed as the first media type. Generated clients send no `Accept` header,
-/// and expect the first type.
-struct BytesFirst<'a>(&'a Value);
-
-impl Serialize for BytesFirst<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Value::Object(object) = self.0 else { return self.0.serialize(serializer) };
-        let (bytes, others): (Vec<_>, Vec<_>) = object.iter().partition(|(name, _)| name.as_str() == BYTES);
-        serializer.collect_map(bytes.into_iter().chain(others).map(|(name, value)| (name, BytesFirst(value))))
-    }
-}
 
 /// `GET /v1/openapi.json`.
 pub(crate) fn serve() -> Response<OutgoingBody> {

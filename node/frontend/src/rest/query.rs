@@ -201,7 +201,8 @@ pub(crate) fn percent_decode(text: &str, plus: Plus) -> Result<Vec<u8>, RestErro
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rest::routes::{Endpoint, operation_of};
+    use crate::rest::route_table::operation_of;
+    use crate::rest::routes::Endpoint;
 
     fn parse(text: &str) -> Result<Query, RestError> {
         Query::parse(Some(text), operation_of(Endpoint::Scan))

@@ -10,30 +10,9 @@ use super::bodies::queues::{
 };
 use super::durations::DURATION_PATTERN;
 use super::routes::{
-    Access, Content, Endpoint, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, Kind, Operation, Parameter, READ_ERRORS,
-    ResponseSpec, Route, TIMEOUT,
+    Access, Content, Endpoint, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, Kind, Operation, Parameter, QueueEndpoint,
+    READ_ERRORS, ResponseSpec, Route, TIMEOUT,
 };
-
-/// Selects the handler of an operation on queues.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum QueueEndpoint {
-    List,
-    Show,
-    Configure,
-    Delete,
-    Send,
-    Peek,
-    Purge,
-    Receive,
-    Ack,
-    Nack,
-    Extend,
-    Redrive,
-    Get,
-    Cancel,
-    Reschedule,
-    Withdraw,
-}
 
 pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/queues", operations: &[LIST] },

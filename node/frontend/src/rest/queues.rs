@@ -20,7 +20,7 @@ use super::bodies::queues::{
 };
 use super::error::RestError;
 use super::kv::{JSON_BODY_BYTES_MAX, parse_json};
-use super::queue_routes::QueueEndpoint;
+use super::routes::QueueEndpoint;
 use super::{Call, RequestBody, RestResult, response};
 use crate::gateway::Gateway;
 use crate::queues;

@@ -9,10 +9,8 @@ use super::bodies::scan::Page;
 use super::response::NDJSON;
 use super::routes::{
     Access, CONSISTENCY, Content, Endpoint, KEY_ENCODING, KEY_TEXT_MAX, Kind, Location, Operation, Parameter,
-    ResponseSpec, Route, TIMEOUT,
+    ResponseSpec, Route, SNAPSHOT, SNAPSHOT_OR_AUTO, TIMEOUT,
 };
-use super::scan::{CURSOR_PATTERN, CURSOR_TEXT_MIN};
-use super::snapshots::{SNAPSHOT, SNAPSHOT_OR_AUTO};
 
 pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/scan", operations: &[SCAN] },
@@ -170,3 +168,8 @@ const DELETE: Operation = Operation {
     errors: &[400, 401, 403, 421, 429, 431, 500, 503, 504, 520],
     ..SCAN
 };
+
+/// The regular expression for a cursor. Its version determines the first character and the top two bits of the second.
+pub(crate) const CURSOR_PATTERN: &str = "^A[g-v][A-Za-z0-9_-]+$";
+pub(crate) const CURSOR_TEXT_MIN: usize = ((1 + 4 + 8 + 1) * 8_usize).div_ceil(6);
+const _: () = assert!(crate::scanning::cursor::VERSION == 2, "the pattern begins with the version");

@@ -21,11 +21,6 @@ use crate::gateway::Gateway;
 use crate::scanning::cursor::{self, RangeChecksum};
 use crate::scanning::{self, Delivery, Page, Scan, Scanner};
 
-/// The regular expression for a cursor. Its version determines the first character and the top two bits of the second.
-pub(crate) const CURSOR_PATTERN: &str = "^A[g-v][A-Za-z0-9_-]+$";
-pub(crate) const CURSOR_TEXT_MIN: usize = ((1 + 4 + 8 + 1) * 8_usize).div_ceil(6);
-const _: () = assert!(cursor::VERSION == 2, "the pattern begins with the version");
-
 /// The key range and the direction of a scan.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Range {
@@ -167,7 +162,9 @@ mod tests {
     use krita_proto::routing::KEY_BYTES_MAX;
 
     use super::*;
-    use crate::rest::routes::{Endpoint, operation_of};
+    use crate::rest::range_routes::{CURSOR_PATTERN, CURSOR_TEXT_MIN};
+    use crate::rest::route_table::operation_of;
+    use crate::rest::routes::Endpoint;
 
     fn range(query: &str) -> Result<Range, RestError> {
         Range::of(&Query::parse(Some(query), operation_of(Endpoint::Scan)).unwrap())

@@ -7,29 +7,15 @@ use super::bodies::snapshots::OpenedSnapshot;
 use super::error::RestError;
 use super::range_routes::{END, PREFIX, START};
 use super::routes::{
-    Access, Endpoint, KEY_ENCODING, Kind, Operation, Parameter, READ_ERRORS, ResponseSpec, Route, TIMEOUT,
+    Access, Endpoint, KEY_ENCODING, Kind, Operation, Parameter, READ_ERRORS, ResponseSpec, Route, SNAPSHOT,
+    TIMEOUT,
 };
 use super::{Call, RestResult, conditions, response};
 use crate::gateway::Gateway;
 use crate::snapshots;
-use crate::snapshots::{Snapshot, TOKEN_CHARS_MAX};
+use crate::snapshots::Snapshot;
 
 pub(super) const ROUTES: &[Route] = &[Route { path: "/v1/snapshots", operations: &[OPEN, CLOSE] }];
-
-pub(super) const SNAPSHOT: Parameter = Parameter::query(
-    "snapshot",
-    Kind::Text { min: 1, max: TOKEN_CHARS_MAX },
-    "Read from the snapshot with this token, from POST /v1/snapshots. A range is narrowed to the snapshot's, and a \
-     batch may contain only gets.",
-);
-
-/// The same parameter on the routes that return pages of items.
-pub(super) const SNAPSHOT_OR_AUTO: Parameter = Parameter {
-    description: "With auto, all pages show one point in time: if a response has the field snapshot, pass that token \
-                  from then on. Each page extends the snapshot's life, and the last one closes it. With a token from \
-                  POST /v1/snapshots, read from that snapshot. The range is narrowed to the snapshot's.",
-    ..SNAPSHOT
-};
 
 const COMPLETE: Parameter = Parameter::query(
     "complete",

@@ -78,7 +78,7 @@ mod tests {
     use krita_net::http::HeaderValue;
 
     use super::*;
-    use crate::rest::routes::operation_of;
+    use crate::rest::route_table::operation_of;
 
     fn is_accepted(endpoint: Endpoint, header: &'static str) -> bool {
         let headers =

@@ -21,12 +21,10 @@ use super::bodies::watch::{Change, WatchEvent, WatchProgress};
 use super::error::RestError;
 use super::query::Query;
 use super::response::{self, EVENT_STREAM};
+use super::watch_routes::LAST_EVENT_ID;
 use super::{Call, RequestHead, RestResult, conditions, watch_routes};
 use crate::gateway::Gateway;
 use crate::watching::{End, PROGRESS_MS_MIN, Stage, WatchStream};
-
-/// The header in which an `EventSource` sends the last id when it reconnects.
-pub(super) const LAST_EVENT_ID: &str = "Last-Event-ID";
 
 /// The minimum delay that an `EventSource` is told to wait before it reconnects, if the node could not start its
 /// stream.
@@ -177,7 +175,8 @@ mod tests {
     use krita_proto::error::{ERRORS, ErrorCode};
 
     use super::*;
-    use crate::rest::routes::{Endpoint, operation_of};
+    use crate::rest::route_table::operation_of;
+    use crate::rest::routes::Endpoint;
     use crate::testing::{READER_TOKEN, run};
 
     fn parse(query: &str, headers: &HeaderMap) -> Result<v1::Watch, RestError> {

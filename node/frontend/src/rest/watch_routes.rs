@@ -10,7 +10,6 @@ use super::routes::{
     Access, Content, Endpoint, KEY_ENCODING, KEY_TEXT_MAX, Kind, Location, Operation, Parameter,
     ResponseSpec, Route, TIMEOUT,
 };
-use super::watch::LAST_EVENT_ID;
 use crate::watching::PROGRESS_MS_MIN;
 
 pub(super) const PATH: &str = "/v1/watch";
@@ -99,3 +98,6 @@ const WATCH: Operation = Operation {
     }],
     errors: &[400, 401, 403, 406, 410, 421, 429, 431, 500, 503, 504],
 };
+
+/// The header in which an `EventSource` sends the last id when it reconnects.
+pub(super) const LAST_EVENT_ID: &str = "Last-Event-ID";

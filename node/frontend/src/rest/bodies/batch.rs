@@ -16,12 +16,13 @@ use serde_json::{Value, json};
 
 use super::condition::{Conditions, Field};
 use super::counter::{BatchAdd, BatchAddSpread};
-use super::encoding::{self, Base64, EncodedValue};
+use super::decoding;
+use super::encoding::{Base64, EncodedValue};
 use super::error::ErrorDetail;
-use super::expiry::{BatchTouch, Deadline, Ttl};
+use super::expiry::{BatchTouch, Ttl};
 use super::jobs::{BatchJob, BatchReschedule};
-use super::kv::Version;
-use super::locks::LockToken;
+use super::kv::{Deadline, Version};
+use super::lock_token::LockToken;
 use super::object::Object;
 use super::patch::{BatchPatch, json_text};
 use super::queues::{BatchAck, BatchExtend, BatchNack, BatchSend};
@@ -67,7 +68,7 @@ impl BatchBody {
                 "a batch with anchor_key must be atomic, and have no coordinator_key",
             ));
         }
-        Ok(Some(Anchor::new(encoding::decode_or_empty("anchor_key", text, base64)?)?))
+        Ok(Some(Anchor::new(decoding::decode_or_empty("anchor_key", text, base64)?)?))
     }
 
     pub(crate) fn into_wire(self) -> Result<v1::KeyBatch, RestError> {
@@ -82,7 +83,7 @@ impl BatchBody {
         Ok(v1::KeyBatch {
             atomic: self.atomic,
             lock_owner: self.lock_token.map(LockToken::into_wire).transpose()?,
-            coordinator_key: encoding::decode_or_empty(
+            coordinator_key: decoding::decode_or_empty(
                 "coordinator_key",
                 self.coordinator_key,
                 self.coordinator_key_base64,
@@ -217,7 +218,7 @@ impl OperationBody {
                 Kind::Check(v1::OperationCheck { key, condition })
             }
             Self::Get(BatchGet { key, key_base64 }) => {
-                Kind::Get(v1::OperationGet { key: encoding::decode("key", key, key_base64)?, shared: false })
+                Kind::Get(v1::OperationGet { key: decoding::decode("key", key, key_base64)?, shared: false })
             }
             Self::CheckRange(range) => Kind::CheckRange(range.into_wire()?),
             Self::Add(add) => Kind::Add(add.into_wire()?),
@@ -273,8 +274,8 @@ impl OperationBody {
 impl BatchPut {
     fn into_wire(self) -> Result<Kind, RestError> {
         let Self { if_absent, if_version, if_value, if_value_base64, .. } = self;
-        let key = encoding::decode("key", self.key, self.key_base64)?;
-        let value = encoding::value_or_json(self.value, self.value_base64, json_text(self.json))?;
+        let key = decoding::decode("key", self.key, self.key_base64)?;
+        let value = decoding::value_or_json(self.value, self.value_base64, json_text(self.json))?;
         let condition = Conditions { if_absent, if_version, if_value, if_value_base64 }.into_wire()?;
         Ok(match durations::expiry(self.ttl.value("ttl")?.map(Ttl::into_ms).transpose()?, self.keep_ttl)? {
             None => Kind::Put(v1::OperationPut { key, value, condition }),
@@ -296,7 +297,7 @@ impl BatchOnce {
         Ok(v1::OperationOnce {
             position,
             writes: writes.collect::<Result<_, _>>()?,
-            key: encoding::decode("key", self.key, self.key_base64)?,
+            key: decoding::decode("key", self.key, self.key_base64)?,
             ttl_ms: self.ttl.value("ttl")?.map(Ttl::into_ms).transpose()?,
             request: self.request.value("request")?.map(Verbatim::into_bytes).unwrap_or_default(),
             result: json_text(self.result).unwrap_or_default(),
@@ -309,7 +310,7 @@ impl ConditionalKey {
     fn into_parts(self) -> Result<(Bytes, Option<v1::Condition>), RestError> {
         let Self { key, key_base64, if_absent, if_version, if_value, if_value_base64 } = self;
         let conditions = Conditions { if_absent, if_version, if_value, if_value_base64 };
-        Ok((encoding::decode("key", key, key_base64)?, conditions.into_wire()?))
+        Ok((decoding::decode("key", key, key_base64)?, conditions.into_wire()?))
     }
 }
 

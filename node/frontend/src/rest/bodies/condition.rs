@@ -7,7 +7,8 @@ use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
-use super::encoding::{self, Base64};
+use super::decoding;
+use super::encoding::Base64;
 use crate::rest::error::RestError;
 
 // An optional field that restricts a request. Null is an error, because it usually comes from an unset variable.
@@ -44,7 +45,7 @@ pub(super) fn bound(
     text: Field<String>,
     base64: Field<Base64<String>>,
 ) -> Result<Bytes, RestError> {
-    encoding::decode_or_empty(name, text.value(name)?, base64.value(name)?)
+    decoding::decode_or_empty(name, text.value(name)?, base64.value(name)?)
 }
 
 /// The condition fields of one request.
@@ -71,7 +72,7 @@ impl Conditions {
                 return Err(RestError::invalid("if_version cannot be combined with if_value"));
             }
             Some(version) => Kind::IfVersion(version),
-            None if has_value => Kind::IfValue(encoding::decode("if_value", value, value_base64)?),
+            None if has_value => Kind::IfValue(decoding::decode("if_value", value, value_base64)?),
             None => return Ok(None),
         };
         Ok(Some(v1::Condition { condition: Some(condition) }))

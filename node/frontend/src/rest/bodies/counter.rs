@@ -6,7 +6,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::condition::Field;
-use super::encoding::{self, Base64};
+use super::decoding;
+use super::encoding::Base64;
 use super::expiry::Ttl;
 use super::kv::Version;
 use super::rules;
@@ -66,7 +67,7 @@ pub(crate) struct BatchAdd {
 impl BatchAdd {
     pub(super) fn into_wire(self) -> Result<v1::OperationAdd, RestError> {
         Ok(v1::OperationAdd {
-            key: encoding::decode("key", self.key, self.key_base64)?,
+            key: decoding::decode("key", self.key, self.key_base64)?,
             delta: self.delta,
             at_least: self.at_least.value("at_least")?,
             at_most: self.at_most.value("at_most")?,
@@ -115,7 +116,7 @@ pub(crate) struct BatchAddSpread {
 impl BatchAddSpread {
     pub(super) fn into_wire(self) -> Result<v1::OperationAddSpread, RestError> {
         Ok(v1::OperationAddSpread {
-            key: encoding::decode("key", self.key, self.key_base64)?,
+            key: decoding::decode("key", self.key, self.key_base64)?,
             delta: self.delta,
             ttl_ms: self.ttl.value("ttl")?.map(Ttl::into_ms).transpose()?,
         })
@@ -144,7 +145,7 @@ pub(crate) struct MoveTotalBody {
 
 impl MoveTotalBody {
     pub(crate) fn into_key(self) -> Result<Bytes, RestError> {
-        encoding::decode("to", self.to, self.to_base64)
+        decoding::decode("to", self.to, self.to_base64)
     }
 }
 

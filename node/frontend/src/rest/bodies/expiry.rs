@@ -5,7 +5,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::condition::{Conditions, Field};
-use super::encoding::{self, Base64};
+use super::decoding;
+use super::encoding::Base64;
 use super::kv::Version;
 use super::rules;
 use crate::rest::durations;
@@ -34,25 +35,6 @@ impl Ttl {
     }
 }
 
-/// When a key expires.
-#[derive(Serialize, JsonSchema)]
-#[schemars(deny_unknown_fields)]
-pub(crate) struct Deadline {
-    /// Milliseconds since the Unix epoch, by the cluster's clock.
-    at_ms: u64,
-    /// Milliseconds that were left when the key was read.
-    remaining_ms: u64,
-    /// Whether the key is a lease.
-    lease: bool,
-}
-
-impl Deadline {
-    pub(super) fn from_wire(deadline: v1::Deadline) -> Self {
-        let v1::Deadline { at_ms, remaining_ms, lease } = deadline;
-        Self { at_ms, remaining_ms, lease }
-    }
-}
-
 #[derive(Deserialize, JsonSchema, Debug)]
 #[serde(deny_unknown_fields)]
 #[schemars(inline, transform = rules::key, transform = rules::condition, transform = rules::touch)]
@@ -77,7 +59,7 @@ impl BatchTouch {
     pub(super) fn into_wire(self) -> Result<v1::OperationTouch, RestError> {
         let Self { key, key_base64, ttl, persist, if_version, if_value, if_value_base64 } = self;
         durations::check_touch(v1::OperationTouch {
-            key: encoding::decode("key", key, key_base64)?,
+            key: decoding::decode("key", key, key_base64)?,
             ttl_ms: ttl.map(Ttl::into_ms).transpose()?,
             persist,
             condition: Conditions { if_absent: false, if_version, if_value, if_value_base64 }.into_wire()?,

@@ -5,6 +5,7 @@ use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::decoding;
 use super::encoding::{self, Base64};
 use super::filter::FieldBody;
 use super::rules;
@@ -33,7 +34,7 @@ pub(crate) struct IndexBody {
 
 impl IndexBody {
     pub(crate) fn into_wire(self) -> Result<v1::MetaIndex, RestError> {
-        let prefix = encoding::decode("prefix", self.prefix, self.prefix_base64)?;
+        let prefix = decoding::decode("prefix", self.prefix, self.prefix_base64)?;
         let fields = match (self.field, self.fields) {
             // The TypeScript client of 0.4.0 sends a nested path as a list, so only this harmful case is refused.
             (Some(FieldBody::Names(names)), None) if names.len() > 1 && self.unique == Some(true) => {

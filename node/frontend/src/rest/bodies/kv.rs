@@ -6,8 +6,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::condition::{Conditions, Field};
+use super::decoding;
 use super::encoding::{self, Base64, EncodedValue};
-use super::expiry::Deadline;
 use super::rules;
 use crate::rest::error::RestError;
 
@@ -69,7 +69,7 @@ impl PutBody {
     pub(crate) fn into_parts(self) -> Result<(Bytes, Option<v1::Condition>), RestError> {
         let Self { value, value_base64, if_version, if_value, if_value_base64 } = self;
         let conditions = Conditions { if_absent: false, if_version, if_value, if_value_base64 };
-        Ok((encoding::decode("value", value, value_base64)?, conditions.into_wire()?))
+        Ok((decoding::decode("value", value, value_base64)?, conditions.into_wire()?))
     }
 }
 
@@ -92,6 +92,25 @@ pub(crate) struct Settled {
     /// Whether the write was applied. If false, it never will be.
     pub applied: bool,
     pub version: Option<u64>,
+}
+
+/// When a key expires.
+#[derive(Serialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
+pub(crate) struct Deadline {
+    /// Milliseconds since the Unix epoch, by the cluster's clock.
+    at_ms: u64,
+    /// Milliseconds that were left when the key was read.
+    remaining_ms: u64,
+    /// Whether the key is a lease.
+    lease: bool,
+}
+
+impl Deadline {
+    pub(super) fn from_wire(deadline: v1::Deadline) -> Self {
+        let v1::Deadline { at_ms, remaining_ms, lease } = deadline;
+        Self { at_ms, remaining_ms, lease }
+    }
 }
 
 #[cfg(test)]

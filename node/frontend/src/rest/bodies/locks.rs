@@ -7,36 +7,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::batch::BatchResults;
-use super::encoding::{self, Base64, EncodedKey};
+use super::decoding;
+use super::encoding::{Base64, EncodedKey};
 use super::filter::Where;
+use super::lock_token::LockToken;
 use super::object::Object;
 use super::rules;
 use crate::rest::error::RestError;
-
-/// An opaque string that identifies the holder of for-update locks.
-// The owner's `began_ms` and `id`, big-endian, in hexadecimal.
-#[derive(Serialize, Deserialize, JsonSchema, Debug)]
-#[serde(transparent)]
-#[schemars(inline)]
-pub(crate) struct LockToken(#[schemars(pattern("^[0-9a-f]{32}$"))] String);
-
-impl LockToken {
-    pub(crate) fn from_wire(owner: v1::LockOwner) -> Self {
-        Self(hex::encode([owner.began_ms.to_be_bytes(), owner.id.to_be_bytes()].as_flattened()))
-    }
-
-    pub(super) fn into_wire(self) -> Result<v1::LockOwner, RestError> {
-        let mut parts = [[0; 8]; 2];
-        let decoded = hex::decode_to_slice(&self.0, parts.as_flattened_mut());
-        let [began_ms, id] = parts.map(u64::from_be_bytes);
-        match decoded.is_ok() && began_ms != 0 && id != 0 {
-            true => Ok(v1::LockOwner { began_ms, id }),
-            false => {
-                Err(RestError::invalid("invalid lock token: pass it exactly as POST /v1/locks returned it"))
-            }
-        }
-    }
-}
 
 /// The keys and ranges to lock. There must be at least one.
 #[derive(Deserialize, JsonSchema)]
@@ -129,12 +106,12 @@ fn lock_batch(
     }
     let mut operations = Vec::with_capacity(keys.len());
     for Object(KeyToLock { key, key_base64, shared }) in keys {
-        let get = v1::OperationGet { key: encoding::decode("key", key, key_base64)?, shared };
+        let get = v1::OperationGet { key: decoding::decode("key", key, key_base64)?, shared };
         operations.push(v1::Operation { operation: Some(v1::operation::Operation::Get(get)) });
     }
     for Object(range) in ranges {
-        let start = encoding::decode_or_empty("start", range.start, range.start_base64)?;
-        let end = encoding::decode_or_empty("end", range.end, range.end_base64)?;
+        let start = decoding::decode_or_empty("start", range.start, range.start_base64)?;
+        let end = decoding::decode_or_empty("end", range.end, range.end_base64)?;
         lock.ranges.push(v1::LockRange { start: start.clone(), end: end.clone() });
         if let Some(filter) = range.r#where {
             let query = v1::Query { filter: Some(filter.into_filter()?.to_wire()), ..Default::default() };

@@ -8,7 +8,8 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::condition::{Conditions, Field};
-use super::encoding::{self, Base64};
+use super::decoding;
+use super::encoding::Base64;
 use super::expiry::Ttl;
 use super::rules;
 use super::verbatim::Verbatim;
@@ -84,7 +85,7 @@ impl BatchPatch {
             return Err(RestError::invalid("if_exists cannot be combined with other conditions"));
         }
         Ok(v1::OperationPatchExtended {
-            key: encoding::decode("key", self.key, self.key_base64)?,
+            key: decoding::decode("key", self.key, self.key_base64)?,
             patch,
             condition,
             if_exists,

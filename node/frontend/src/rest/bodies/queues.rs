@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::condition::Field;
-use super::encoding::{self, Base64, EncodedValue};
+use super::decoding;
+use super::encoding::{Base64, EncodedValue};
 use super::error::ErrorDetail;
 use super::patch::json_text;
 use super::rules;
@@ -160,7 +161,7 @@ impl NewQueueJob {
     fn into_wire(self, queue: Bytes) -> Result<v1::OperationSend, RestError> {
         Ok(v1::OperationSend {
             queue,
-            body: encoding::value_or_json(self.value, self.value_base64, json_text(self.json))?,
+            body: decoding::value_or_json(self.value, self.value_base64, json_text(self.json))?,
             id: String::new(),
             delay_ms: match (delay_ms(self.delay.value("delay")?)?, self.at_ms.value("at_ms")?) {
                 (Some(_), Some(_)) => {

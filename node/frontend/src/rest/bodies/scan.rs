@@ -6,7 +6,8 @@ use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::encoding::{self, Base64};
+use super::decoding;
+use super::encoding::Base64;
 use super::error::ErrorDetail;
 use super::kv::Item;
 use super::rules;
@@ -113,9 +114,9 @@ impl CheckedRange {
 
     pub(super) fn into_wire(self) -> Result<v1::OperationCheckRange, RestError> {
         Ok(v1::OperationCheckRange {
-            start: encoding::decode_or_empty("start", self.start, self.start_base64)?,
-            end: encoding::decode_or_empty("end", self.end, self.end_base64)?,
-            query: encoding::decode_or_empty("query", None, self.query)?,
+            start: decoding::decode_or_empty("start", self.start, self.start_base64)?,
+            end: decoding::decode_or_empty("end", self.end, self.end_base64)?,
+            query: decoding::decode_or_empty("query", None, self.query)?,
             keys: self.keys,
             digest: hex::FromHex::from_hex(&self.digest).map(u64::from_be_bytes).map_err(|_| {
                 RestError::invalid("digest must be the 16 hexadecimal digits that the scan returned")
