@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use crate::core::Core;
+use crate::shared_state::Core;
 use crate::raft::{Raft, Role};
 use crate::random::Random;
 use crate::types::{Payload, ReplicaId, Time};

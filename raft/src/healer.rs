@@ -1,7 +1,7 @@
 //! The leader's part in healing suspects: which responses it trusts, and how much of the log a suspect must have.
 //! `suspect.rs` has the safety argument.
 
-use crate::core::Core;
+use crate::shared_state::Core;
 use crate::leader::Leader;
 use crate::status::ReplicationMode;
 use crate::suspect::{Heal, Marks, SuspectMark};

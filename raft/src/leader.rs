@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
-use crate::core::Core;
+use crate::shared_state::Core;
 use crate::message::{AppendResult, Body};
 use crate::progress::Progress;
 use crate::ready::{LogLoad, ProposeError, ReadError, ReadOutcome};

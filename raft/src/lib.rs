@@ -127,7 +127,7 @@ mod catch_up;
 mod catch_up_by_snapshot;
 mod config;
 mod configuration;
-mod core;
+mod shared_state;
 mod election;
 mod failover;
 mod flow;

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::catch_up::CatchUp;
-use crate::core::Core;
+use crate::shared_state::Core;
 use crate::flow::Credit;
 use crate::healer::SuspectProgress;
 use crate::status::ReplicationMode;

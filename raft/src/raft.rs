@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::config::{Config, ConfigError, Restored, Timing};
 use crate::configuration::Configuration;
-use crate::core::Core;
+use crate::shared_state::Core;
 use crate::follower::Append;
 use crate::leader::{Leader, Quiescence, Standing};
 use crate::log::{Log, LogStart};

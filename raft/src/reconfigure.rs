@@ -40,7 +40,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use crate::configuration::Configuration;
-use crate::core::Core;
+use crate::shared_state::Core;
 use crate::leader::{Leader, Standing};
 use crate::progress::{Departing, Progress};
 use crate::raft::{Raft, Role};

@@ -42,7 +42,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::core::Core;
+use crate::shared_state::Core;
 use crate::message::Body;
 use crate::raft::Raft;
 use crate::ready::Change;

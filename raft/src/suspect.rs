@@ -131,7 +131,7 @@
 
 use std::fmt;
 
-use crate::core::Core;
+use crate::shared_state::Core;
 use crate::message::Body;
 use crate::raft::Raft;
 use crate::ready::Change;

@@ -17,7 +17,7 @@ use krita_proto::routing::RangeDigest;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use kritaclient::Filter;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 /// The keys of a group by number: 0 and 1 can have the token, 2 and 3 are the counters, and then comes the stamp.
 const STAMP: usize = 4;

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use krita_proto::frame::ALPN;
 use krita_proto::routing::CORE_DOMAIN;
-use kritaclient::core::connection::{Connection, Event, Greeting};
-use kritaclient::core::message::{Request, Response, ServerError};
+use kritaclient::protocol::connection::{Connection, Event, Greeting};
+use kritaclient::protocol::message::{Request, Response, ServerError};
 use rustls_pki_types::ServerName;
 use rustls_pki_types::pem::PemObject;
 

@@ -123,7 +123,7 @@ impl Queue {
     /// Validates the name.
     #[new]
     fn new(py: Python<'_>, handle: Py<Handle>, name: String) -> PyResult<Self> {
-        kritaclient::core::queue::checked_name(&name).map_err(|error| failure(py, &error))?;
+        kritaclient::protocol::queue::checked_name(&name).map_err(|error| failure(py, &error))?;
         Ok(Self { handle, name })
     }
 

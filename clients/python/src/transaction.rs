@@ -4,7 +4,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kritaclient::core::transaction::{FunctionOutcome, Intent};
+use kritaclient::protocol::transaction::{FunctionOutcome, Intent};
 use kritaclient::{ScanOptions, TransactionAttempt, TransactionStep};
 use pyo3::exceptions::{PyRuntimeError, PyValueError};
 use pyo3::prelude::*;

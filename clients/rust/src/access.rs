@@ -9,7 +9,7 @@ use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 
 use crate::cluster::unexpected;
-use crate::core::message::{Request, Response};
+use crate::protocol::message::{Request, Response};
 use crate::{Client, Result};
 
 /// The permissions of a new token. The server rejects a token with no permissions.

@@ -13,10 +13,10 @@ use tokio::time::Instant;
 use crate::client::events::Events;
 use crate::cluster::routing::Recipient;
 use crate::cluster::{Cluster, Delivery, NodeFailure, more_actionable, server_timeout_ms, unexpected};
-use crate::core::call::CallKind;
-use crate::core::message::{Request, Response};
-use crate::core::retry::milliseconds;
-use crate::core::topology::Target;
+use crate::protocol::call::CallKind;
+use crate::protocol::message::{Request, Response};
+use crate::protocol::retry::milliseconds;
+use crate::protocol::topology::Target;
 use crate::error::{Error, Result};
 
 /// Fails if a status comes from a node other than `member` of this cluster. Identity fields that are missing on either

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use krita_proto::expiry::check_ttl;
 use krita_proto::v1;
 
-use crate::core::batch::detached;
-use crate::core::retry::milliseconds;
+use crate::protocol::batch::detached;
+use crate::protocol::retry::milliseconds;
 use crate::error::{Error, Result};
 use crate::types::{Condition, Entry, Read, ScanItem};
 

@@ -13,7 +13,7 @@ mod aggregate;
 mod codec;
 mod consistency;
 #[doc(hidden)]
-pub mod core;
+pub mod protocol;
 mod error;
 mod expiry;
 mod finite;
@@ -93,12 +93,12 @@ pub use client::indexes::{Index, IndexCheck, IndexDefinition};
 #[cfg(feature = "tokio")]
 pub use client::query::QueryResults;
 pub use codec::{Codec, CodecError, Json, Protobuf, encode_json};
-pub use core::lock::LockOptions;
-pub use core::parts::SnapshotPart;
-pub use core::query::RangeDelete;
-pub use core::queue::{Job, JobStatus, JobUpdate, Nack, NewJob, ReceiveOptions, Schedule};
-pub use core::retry::RetryPolicy;
-pub use core::topology::Shard;
+pub use protocol::lock::LockOptions;
+pub use protocol::parts::SnapshotPart;
+pub use protocol::query::RangeDelete;
+pub use protocol::queue::{Job, JobStatus, JobUpdate, Nack, NewJob, ReceiveOptions, Schedule};
+pub use protocol::retry::RetryPolicy;
+pub use protocol::topology::Shard;
 pub use error::{Detail, Error, Result, WriteId};
 pub use expiry::{Deadline, ExpiringPut, Expiry, Record, RecordRead, Touch};
 /// Filters, paths and merge patches, as the nodes evaluate them.

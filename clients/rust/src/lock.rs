@@ -1,4 +1,4 @@
-//! Distributed locks on tokio. The state machine is in [`crate::core::lock`].
+//! Distributed locks on tokio. The state machine is in [`crate::protocol::lock`].
 //!
 //! One task acquires a lock. It does not depend on the caller's future, so a grant that arrives after the caller was
 //! canceled or timed out is released instead of being left to expire. Further tasks renew and release the lock.
@@ -13,9 +13,9 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::{AbortHandle, JoinHandle};
 
 use crate::client::Client;
-use crate::core::Timestamp;
-use crate::core::lock::{AcquireStep, Acquisition, Lease, LeaseStep, LockOptions, LockRequest};
-use crate::core::message::{Request, Response};
+use crate::protocol::Timestamp;
+use crate::protocol::lock::{AcquireStep, Acquisition, Lease, LeaseStep, LockOptions, LockRequest};
+use crate::protocol::message::{Request, Response};
 use crate::error::{Error, Result};
 use crate::lifetime::{Lifetime, joined, shutting_down};
 use crate::waiter::Outage;
@@ -374,7 +374,7 @@ fn now() -> Timestamp {
     let time = clock_gettime(ClockId::Boottime);
     #[cfg(target_os = "macos")]
     let time = clock_gettime(ClockId::Monotonic);
-    Timestamp(crate::core::retry::milliseconds(Duration::new(time.tv_sec as u64, time.tv_nsec as u32)))
+    Timestamp(crate::protocol::retry::milliseconds(Duration::new(time.tv_sec as u64, time.tv_nsec as u32)))
 }
 
 /// Reads the standard monotonic clock. On Windows it keeps running while the machine is suspended.
@@ -382,5 +382,5 @@ fn now() -> Timestamp {
 fn now() -> Timestamp {
     static ORIGIN: std::sync::LazyLock<std::time::Instant> =
         std::sync::LazyLock::new(std::time::Instant::now);
-    Timestamp(crate::core::retry::milliseconds(ORIGIN.elapsed()))
+    Timestamp(crate::protocol::retry::milliseconds(ORIGIN.elapsed()))
 }

@@ -4,7 +4,7 @@ use std::net::Ipv6Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::core::retry::RetryPolicy;
+use crate::protocol::retry::RetryPolicy;
 use crate::error::{Error, Result};
 use crate::node_file::{read_pem, read_token};
 use crate::profile::Profile;

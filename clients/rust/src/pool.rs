@@ -10,7 +10,7 @@ use std::time::Duration;
 use krita_proto::error::ErrorCode;
 use tokio::time::Instant;
 
-use crate::core::retry::RetryPolicy;
+use crate::protocol::retry::RetryPolicy;
 use crate::error::{Error, Result};
 use crate::lifetime::joined;
 use crate::random::unpredictable;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::core::Timestamp;
+use crate::protocol::Timestamp;
 
 /// How often the client probes an unreachable address while it has requests for that node.
 const PROBE_INTERVAL_MS: u64 = 1_000;

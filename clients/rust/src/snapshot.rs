@@ -15,10 +15,10 @@ use tokio::runtime::Handle;
 
 use crate::client::Client;
 use crate::cluster::{Cluster, in_parallel, unexpected};
-use crate::core::call::CallKind;
-use crate::core::message::{Request, Response, check_key};
-use crate::core::parts::{SnapshotPart, SnapshotViews};
-use crate::core::topology::Topology;
+use crate::protocol::call::CallKind;
+use crate::protocol::message::{Request, Response, check_key};
+use crate::protocol::parts::{SnapshotPart, SnapshotViews};
+use crate::protocol::topology::Topology;
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 use crate::lifetime::{Resource, joined};

@@ -19,8 +19,8 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use self::limit::Limit;
-use crate::core::connection::IN_FLIGHT_MAX;
-use crate::core::topology::Target;
+use crate::protocol::connection::IN_FLIGHT_MAX;
+use crate::protocol::topology::Target;
 
 /// The slots of a connection that only urgent requests may use.
 const URGENT_SLOTS: usize = 128;

@@ -269,7 +269,7 @@ impl AddSpread {
     }
 
     pub(crate) fn to_wire(&self) -> crate::Result<v1::OperationAddSpread> {
-        crate::core::transaction::cells_of(&self.key)?;
+        crate::protocol::transaction::cells_of(&self.key)?;
         let ttl_ms = self.ttl.map(ttl_ms).transpose()?;
         Ok(v1::OperationAddSpread { key: self.key.clone(), delta: self.delta, ttl_ms })
     }

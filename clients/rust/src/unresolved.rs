@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use krita_proto::v1;
 
-use crate::core::Timestamp;
-use crate::core::retry::milliseconds;
+use crate::protocol::Timestamp;
+use crate::protocol::retry::milliseconds;
 use crate::error::{Detail, WriteId};
 
 /// The maximum number of recorded writes. The oldest are evicted first.

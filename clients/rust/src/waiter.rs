@@ -6,7 +6,7 @@ use bytes::Bytes;
 use krita_proto::error::ErrorCode;
 
 use crate::client::Client;
-use crate::core::wait_limit::{PAUSE_MS, RESPONSE_GRACE_MS, WaitLimit};
+use crate::protocol::wait_limit::{PAUSE_MS, RESPONSE_GRACE_MS, WaitLimit};
 use crate::error::{Error, Result};
 
 /// The time limit and the retries of one waiting call.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{Leader, Quiescence};
-use crate::core::Core;
+use crate::shared_state::Core;
 use crate::message::Body;
 use crate::types::{Payload, ReplicaId};
 

@@ -9,8 +9,8 @@ use krita_proto::frame::{self, BODY_BYTES_MAX, Flags, FrameKind, FrameReader, HE
 use krita_proto::v1;
 use krita_raft::{Config, Configuration, Index, Membership, Raft, ReplicaId, Restored, Term, Time};
 use krita_runtime::Instant;
-use kritaclient::core::connection::{Connection, Greeting};
-use kritaclient::core::message::Request;
+use kritaclient::protocol::connection::{Connection, Greeting};
+use kritaclient::protocol::message::Request;
 use prost::Message;
 
 const SECOND: u64 = 1_000_000_000;

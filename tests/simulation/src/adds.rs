@@ -8,8 +8,8 @@ use krita_proto::counter::{self, Addition};
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use kritaclient::ErrorCode;
-use kritaclient::core::call::Attempt;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::Attempt;
+use kritaclient::protocol::message::{Request, Response};
 
 use super::single_node::{LIMIT, NodeClient};
 use super::wrong_clock::{SingleNode, first_request_id, key, put, settle};

@@ -13,8 +13,8 @@ use futures_util::io::{AsyncReadExt, AsyncWriteExt};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 use krita_runtime::sim::{Latency, Random, Simulation, SimulationOptions};
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
 
 use super::cluster::CLUSTER_NAME;
 use super::growth::{COLD_BYTES, COLD_KEYS, LoadedCluster, SHARDS, put};

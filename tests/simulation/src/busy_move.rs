@@ -10,7 +10,7 @@ use krita_proto::admin::{SettingRow, node_of_replica};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::sim::{Random, Simulation};
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use super::client::Lane;
 use super::cluster::CLUSTER_NAME;

@@ -9,7 +9,7 @@ use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use krita_runtime::TaskClass;
 use krita_tests::data::key_on;
-use kritaclient::core::message::Request;
+use kritaclient::protocol::message::Request;
 
 use super::single_node::LIMIT;
 use super::wrong_clock::{SHARDS, SingleNode, transact};

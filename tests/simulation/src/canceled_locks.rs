@@ -9,7 +9,7 @@ use krita_proto::v1::operation::Operation as Wire;
 use krita_runtime::sim::{Random, Simulation};
 use krita_runtime::{Runtime, timeout};
 use krita_tests::data::key_on;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use crate::cluster::Cluster;
 use crate::grpc::GrpcClient;

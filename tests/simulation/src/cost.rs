@@ -15,8 +15,8 @@ use krita_runtime::sim::{
     DiskOptions, HostId, Latency, NetworkOptions, Random, Simulation, SimulationOptions,
 };
 use kritaclient::RetryPolicy;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
 use prost::Message as _;
 
 use super::client::{ClientOptions, Lane, Shared};

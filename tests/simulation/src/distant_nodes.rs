@@ -6,9 +6,9 @@ use krita_proto::v1;
 use krita_runtime::Runtime;
 use krita_runtime::sim::{Latency, Random, Simulation};
 use kritaclient::RetryPolicy;
-use kritaclient::core::Timestamp;
-use kritaclient::core::call::{Call, CallKind};
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::Timestamp;
+use kritaclient::protocol::call::{Call, CallKind};
+use kritaclient::protocol::message::{Request, Response};
 
 use super::cluster::Cluster;
 use super::plan::Plan;

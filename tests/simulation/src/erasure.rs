@@ -10,7 +10,7 @@ use krita_proto::v1;
 use krita_runtime::sim::{HostId, Random, Simulation};
 use krita_runtime::{Runtime, TaskClass};
 use krita_tests::markers::{marker, markers_in};
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use crate::cluster::Cluster;
 use crate::plan::Plan;

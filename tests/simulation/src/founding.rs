@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 use krita_runtime::sim::{Random, Simulation};
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use crate::cluster::Cluster;
 use crate::plan::Plan;

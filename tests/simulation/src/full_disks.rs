@@ -8,7 +8,7 @@ use krita_proto::v1;
 use krita_runtime::sim::Random;
 use krita_tests::data::key_on;
 use krita_tests::seeds;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use crate::sharding::scripts::call;
 use crate::trace::{self, EventLog};

@@ -14,8 +14,8 @@ use krita_proto::admin::node_of_replica;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::sim::{HostId, Random, Simulation};
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
 use kritaclient::{Error, RetryPolicy};
 
 use super::client::{ClientOptions, Lane, Shared};

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use krita_proto::v1;
 use krita_runtime::sim::{Latency, Random, Simulation, SimulationOptions};
 use kritaclient::Error;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::Request;
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::Request;
 
 use super::client::Lane;
 use super::growth::{CLIENTS, LoadedCluster, SHARDS, put};

@@ -7,8 +7,8 @@ use krita_proto::v1;
 use krita_proto::v1::MemberRole;
 use krita_proto::v1::shard_order::Action;
 use krita_tests::data;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::Request;
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::Request;
 
 use super::Run;
 use super::missed_removal::{add_learner, retry_command, script};

@@ -8,7 +8,7 @@ use krita_proto::v1;
 use krita_proto::v1::operation::Operation;
 use krita_runtime::Runtime;
 use krita_runtime::sim::{Random, Simulation};
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use super::cluster::Cluster;
 use super::plan::Plan;

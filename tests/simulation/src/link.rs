@@ -11,9 +11,9 @@ use futures_channel::{mpsc, oneshot};
 use futures_util::StreamExt as _;
 use futures_util::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use krita_runtime::{Runtime, Stream, timeout};
-use kritaclient::core::call::Attempt;
-use kritaclient::core::connection::{Connection, ConnectionError, Event, Greeting};
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::Attempt;
+use kritaclient::protocol::connection::{Connection, ConnectionError, Event, Greeting};
+use kritaclient::protocol::message::{Request, Response};
 use kritaclient::{Error, ErrorCode};
 
 /// A request for [`Link::pipeline`], and the channel for its outcome.

@@ -11,8 +11,8 @@ use krita_proto::keys::successor;
 use krita_proto::v1;
 use krita_runtime::CoreId;
 use krita_runtime::sim::{CrashOptions, Endpoint, HostId, Random, Simulation, Socket, Tap};
-use kritaclient::core::connection::Greeting;
-use kritaclient::core::message::Request;
+use kritaclient::protocol::connection::Greeting;
+use kritaclient::protocol::message::Request;
 
 use crate::background::sum_of_metric;
 use crate::client::node_status;

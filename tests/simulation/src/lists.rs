@@ -10,8 +10,8 @@ use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use krita_tests::serializability::{self, Outcome, Transaction};
 use kritaclient::Error;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
 
 use super::money::{condition, scan, transact};
 use super::workload::Worker;

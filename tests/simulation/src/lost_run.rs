@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_proto::v1;
 use krita_runtime::sim::{HostId, Random, ReadFault, Simulation};
-use kritaclient::core::message::Request;
+use kritaclient::protocol::message::Request;
 
 use super::cluster::Cluster;
 use super::plan::Plan;

@@ -9,8 +9,8 @@ use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Runtime;
 use krita_runtime::sim::{HostId, Random, Simulation};
-use kritaclient::core::connection::Greeting;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::connection::Greeting;
+use kritaclient::protocol::message::{Request, Response};
 
 use super::client::node_status;
 use super::cluster::{CLUSTER_NAME, Cluster};

@@ -10,7 +10,7 @@ use krita_proto::v1;
 use krita_proto::v1::shard_order::Action;
 use krita_proto::v1::{MemberRole, OrderOutcome};
 use krita_tests::data::key_on;
-use kritaclient::core::message::Request;
+use kritaclient::protocol::message::Request;
 
 use super::moves::{Mover, PAUSE, swap};
 use super::single_node::NodeClient;

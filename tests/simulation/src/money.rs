@@ -21,9 +21,9 @@ use krita_proto::ring::HashRange;
 use krita_proto::routing::RangeDigest;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
-use kritaclient::core::parts::SnapshotViews;
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
+use kritaclient::protocol::parts::SnapshotViews;
 use kritaclient::{Error, ErrorCode};
 
 use super::lists::{self, Lists};

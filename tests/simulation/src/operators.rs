@@ -14,9 +14,9 @@ use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::shard_order::Action as Order;
 use krita_runtime::sim::Random;
-use kritaclient::core::call::Attempt;
-use kritaclient::core::connection::Greeting;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::Attempt;
+use kritaclient::protocol::connection::Greeting;
+use kritaclient::protocol::message::{Request, Response};
 
 use super::cluster::CLUSTER_NAME;
 use super::link::Link;

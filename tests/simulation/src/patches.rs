@@ -4,7 +4,7 @@ use bytes::Bytes;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use kritaclient::ErrorCode;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use super::adds::{PAUSE, begin, call, operations, transaction};
 use super::single_node::NodeClient;

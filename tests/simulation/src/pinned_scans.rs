@@ -8,8 +8,8 @@ use bytes::Bytes;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
 use kritaclient::ErrorCode;
-use kritaclient::core::call::Attempt;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::Attempt;
+use kritaclient::protocol::message::{Request, Response};
 
 use super::link::Link;
 use super::single_node::{LIMIT, NodeClient, with_one_node};

@@ -11,8 +11,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_proto::v1;
 use krita_runtime::sim::Simulation;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
 use kritaclient::{Error, RetryPolicy};
 
 use super::client::{ClientOptions, Lane, Shared};

@@ -11,7 +11,7 @@ use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::operation::Operation;
 use krita_runtime::Runtime;
 use krita_runtime::sim::{HostId, Random, Simulation};
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use crate::adds::{operations, transaction};
 use crate::cluster::Cluster;

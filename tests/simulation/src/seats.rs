@@ -7,8 +7,8 @@ use std::fmt;
 use bytes::Bytes;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
 use kritaclient::{Aggregation, Error, parse_filter, parse_path};
 
 use super::money::transact;

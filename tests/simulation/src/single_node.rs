@@ -6,8 +6,8 @@ use bytes::Bytes;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 use krita_runtime::sim::{Random, Simulation};
-use kritaclient::core::connection::Greeting;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::connection::Greeting;
+use kritaclient::protocol::message::{Request, Response};
 
 use super::cluster::{CLUSTER_NAME, Cluster};
 use super::link::Link;

@@ -10,8 +10,8 @@ use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use krita_runtime::sim::{DiskControl, Random, Simulation};
 use krita_runtime::{Runtime, TaskClass};
-use kritaclient::core::call::Attempt;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::Attempt;
+use kritaclient::protocol::message::{Request, Response};
 
 use super::cluster::Cluster;
 use super::plan::Plan;

@@ -12,9 +12,9 @@ use krita_proto::ring::HashRange;
 use krita_proto::v1::{self, SnapshotCoverage};
 use krita_runtime::sim::{HostId, Latency, Random, Simulation};
 use krita_tests::data::key_on;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
-use kritaclient::core::parts::SnapshotViews;
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
+use kritaclient::protocol::parts::SnapshotViews;
 use kritaclient::{Error, ErrorCode, RetryPolicy};
 
 use crate::client::{ClientOptions, Lane, Shared};

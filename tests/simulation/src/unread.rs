@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::v1;
-use kritaclient::core::message::Request;
+use kritaclient::protocol::message::Request;
 
 use super::background::scrape;
 use super::single_node::{NodeClient, with_one_node};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use krita_proto::v1;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use super::single_node::{LIMIT, NodeClient};
 use super::wrong_clock::{SHARDS, SingleNode, key, put, transact};

@@ -18,7 +18,7 @@ use krita_proto::v1::watch::From;
 use krita_runtime::Runtime;
 use krita_runtime::sim::{HostId, Random, Simulation};
 use krita_tests::data::key_on;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use crate::cluster::Cluster;
 use crate::plan::Plan;

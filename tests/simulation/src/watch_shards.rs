@@ -10,7 +10,7 @@ use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::watch::From;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use crate::sharding::scripts::{await_shards, call, change};
 use crate::single_node::NodeClient;

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use krita_proto::v1;
 use krita_runtime::sim::Simulation;
 use kritaclient::Error;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
 
 use super::client::Lane;
 use super::money;

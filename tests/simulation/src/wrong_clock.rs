@@ -9,8 +9,8 @@ use krita_runtime::Runtime;
 use krita_runtime::sim::{DiskControl, HostId, Random, Simulation};
 use krita_tests::data::key_on;
 use kritaclient::ErrorCode;
-use kritaclient::core::call::Attempt;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::Attempt;
+use kritaclient::protocol::message::{Request, Response};
 
 use super::cluster::Cluster;
 use super::plan::Plan;

@@ -6,7 +6,7 @@ use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Runtime;
 use krita_runtime::sim::{HostId, Latency, Random, Simulation};
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use super::cluster::Cluster;
 use super::plan::Plan;

@@ -14,7 +14,7 @@ use krita_tests::atomic_reads::{AtomicReads, Database};
 use krita_tests::native::{Native, NativeConnection};
 use krita_tests::process::{Cluster, StopOnDrop};
 use kritaclient::ErrorCode;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 /// The clients of the workload.
 pub(crate) struct Readers {

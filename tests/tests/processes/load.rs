@@ -12,7 +12,7 @@ use krita_proto::v1;
 use krita_tests::native::{Native, NativeConnection};
 use krita_tests::process::{Cluster, StopOnDrop, TestDirectory, wait_until};
 use kritaclient::blocking::Client;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 /// Connections that are held open against one node.
 const CONNECTIONS: u64 = 1000;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::uri::PathAndQuery;
 use krita_proto::v1;
-use kritaclient::core::message::ServerError;
+use kritaclient::protocol::message::ServerError;
 use kritaclient::{JobUpdate, NewJob};
 use prost::Message as _;
 use tonic::client::Grpc;

@@ -19,8 +19,8 @@ use krita_proto::routing::{CORE_DOMAIN, server_name_for_core};
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass, timeout};
 use kritaclient::RetryPolicy;
-use kritaclient::core::connection::{Connection, Event, Greeting};
-use kritaclient::core::message::{Request, Response, ServerError};
+use kritaclient::protocol::connection::{Connection, Event, Greeting};
+use kritaclient::protocol::message::{Request, Response, ServerError};
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 

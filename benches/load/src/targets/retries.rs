@@ -2,9 +2,9 @@
 //! benchmark behaves like an application: a leader handover adds latency, and only a request that finally fails counts
 //! as an error.
 
-use kritaclient::core::Timestamp;
-use kritaclient::core::call::{Attempt, Call, CallKind, Next, Retry};
-use kritaclient::core::message::{Response, ServerError};
+use kritaclient::protocol::Timestamp;
+use kritaclient::protocol::call::{Attempt, Call, CallKind, Next, Retry};
+use kritaclient::protocol::message::{Response, ServerError};
 use kritaclient::{Error, ErrorCode, RetryPolicy};
 
 use super::native::timeout_ms;

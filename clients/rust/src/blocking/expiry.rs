@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{Client, Scan, Snapshot, Threads, Transaction, may_block};
-use crate::core::lock::LockOptions;
+use crate::protocol::lock::LockOptions;
 use crate::error::{Error, Result};
 use crate::expiry::{Expiry, Record, RecordRead, Touch};
 use crate::lock::Fence;

@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::{Client, Snapshot, Threads, Transaction};
 use crate::aggregate::Aggregates;
 use crate::client::indexes::{Index, IndexCheck, IndexDefinition};
-use crate::core::query::RangeDelete;
+use crate::protocol::query::RangeDelete;
 use crate::error::Result;
 use crate::expiry::Record;
 use crate::query::{Explanation, Query, QueryPage};

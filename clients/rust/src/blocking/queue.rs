@@ -10,7 +10,7 @@ use serde::Serialize;
 use krita_proto::v1;
 
 use super::{Client, Threads, Transaction};
-use crate::core::queue::{Job, JobStatus, JobUpdate, Nack, NewJob, ReceiveOptions, Schedule};
+use crate::protocol::queue::{Job, JobStatus, JobUpdate, Nack, NewJob, ReceiveOptions, Schedule};
 use crate::error::Result;
 use crate::queue::{HandlerError, QueueTransaction, WorkOptions};
 

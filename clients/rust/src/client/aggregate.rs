@@ -9,7 +9,7 @@ use super::Client;
 use super::query::fetch;
 use crate::aggregate::{Aggregates, merge_page, validate};
 use crate::cluster::Cluster;
-use crate::core::query::Pager;
+use crate::protocol::query::Pager;
 use crate::error::Result;
 use crate::query::Query;
 use crate::snapshot::Snapshot;

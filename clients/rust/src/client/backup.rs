@@ -4,8 +4,8 @@ use krita_proto::ring::slice_at;
 use krita_proto::v1::{self, backup_step::Step};
 
 use crate::cluster::unexpected;
-use crate::core::call::CallKind;
-use crate::core::message::{Request, Response};
+use crate::protocol::call::CallKind;
+use crate::protocol::message::{Request, Response};
 use crate::{Client, KeyPlacement, Result};
 
 impl Client {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::Client;
-use crate::core::batch::{Plannable, plan_chunks_in, touched};
+use crate::protocol::batch::{Plannable, plan_chunks_in, touched};
 use crate::error::Result;
 use crate::expiry::{ExpiringPut, Expiry, Record, RecordRead, Touch};
 use crate::types::{BatchOperation, Operation, ReadOptions, WriteOptions, Written};

@@ -26,9 +26,9 @@ use tokio::time::Instant;
 use super::Client;
 use super::batches::{Answers, Mode, Results};
 use crate::cluster::unexpected;
-use crate::core::batch::{Bundle, Group, bundles};
-use crate::core::message::Response;
-use crate::core::transaction::Exchange;
+use crate::protocol::batch::{Bundle, Group, bundles};
+use crate::protocol::message::Response;
+use crate::protocol::transaction::Exchange;
 use crate::error::{Error, Result};
 use crate::types::{Consistency, ScanOptions};
 

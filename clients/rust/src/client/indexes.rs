@@ -11,8 +11,8 @@ use krita_proto::v1::cluster_change::Change;
 
 use super::Client;
 use crate::cluster::{Cluster, in_parallel, unexpected};
-use crate::core::call::CallKind;
-use crate::core::message::{Request, Response};
+use crate::protocol::call::CallKind;
+use crate::protocol::message::{Request, Response};
 use crate::error::{Detail, Error, Result};
 use crate::waiter::Waiter;
 

@@ -1,4 +1,4 @@
-//! Queries, reverse scans, counts and range deletes on tokio. The paging logic is in [`crate::core::query`].
+//! Queries, reverse scans, counts and range deletes on tokio. The paging logic is in [`crate::protocol::query`].
 
 use std::collections::BTreeSet;
 use std::collections::VecDeque;
@@ -15,8 +15,8 @@ use tokio::time::Instant;
 
 use super::Client;
 use crate::cluster::{Cluster, unexpected};
-use crate::core::message::{Request, Response};
-use crate::core::query::{Pager, RangeDelete};
+use crate::protocol::message::{Request, Response};
+use crate::protocol::query::{Pager, RangeDelete};
 use crate::error::{Error, Result};
 use crate::expiry::Record;
 use crate::query::{Explanation, Query, QueryPage};

@@ -5,8 +5,8 @@ use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 
 use super::Client;
-use crate::core::call::CallKind;
-use crate::core::topology::Shard;
+use crate::protocol::call::CallKind;
+use crate::protocol::topology::Shard;
 use crate::error::{Error, Result};
 
 impl Client {

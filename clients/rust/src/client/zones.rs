@@ -5,7 +5,7 @@ use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::cluster_trial::Change as Trial;
 
 use super::Client;
-use crate::core::message::{Request, Response};
+use crate::protocol::message::{Request, Response};
 use crate::error::Result;
 
 impl Client {

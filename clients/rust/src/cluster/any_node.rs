@@ -6,9 +6,9 @@ use krita_proto::frame::FrameKind;
 use krita_proto::ring::slice_at;
 
 use super::Cluster;
-use crate::core::call::CallKind;
-use crate::core::message::{Request, Response};
-use crate::core::topology::Topology;
+use crate::protocol::call::CallKind;
+use crate::protocol::message::{Request, Response};
+use crate::protocol::topology::Topology;
 use crate::error::Result;
 
 impl Cluster {

@@ -14,8 +14,8 @@ use tokio::time::Instant;
 
 use super::Cluster;
 use super::routing::Recipient;
-use crate::core::session::Sessions;
-use crate::core::topology::{Target, Topology};
+use crate::protocol::session::Sessions;
+use crate::protocol::topology::{Target, Topology};
 use crate::error::{Error, Result};
 use crate::unresolved::UnresolvedWrites;
 

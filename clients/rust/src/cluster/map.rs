@@ -11,10 +11,10 @@ use tokio::time::Instant;
 
 use super::routing::Recipient;
 use super::{Cluster, more_actionable, unexpected};
-use crate::core::Timestamp;
-use crate::core::message::{Request, Response};
-use crate::core::retry::milliseconds;
-use crate::core::topology::{Target, Topology, TopologyError};
+use crate::protocol::Timestamp;
+use crate::protocol::message::{Request, Response};
+use crate::protocol::retry::milliseconds;
+use crate::protocol::topology::{Target, Topology, TopologyError};
 use crate::error::{Error, Result};
 use crate::options::Options;
 

@@ -10,10 +10,10 @@ use tokio::time::Instant;
 
 use super::{Cluster, State};
 use crate::ErrorCode;
-use crate::core::Timestamp;
-use crate::core::call::{Attempt, Call};
-use crate::core::message::Request;
-use crate::core::topology::Target;
+use crate::protocol::Timestamp;
+use crate::protocol::call::{Attempt, Call};
+use crate::protocol::message::Request;
+use crate::protocol::topology::Target;
 
 const SAMPLES: usize = 8;
 

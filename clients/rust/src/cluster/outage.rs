@@ -8,9 +8,9 @@ use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 
 use super::Cluster;
-use crate::core::call::{Attempt, Call, Retry};
-use crate::core::message::Request;
-use crate::core::topology::Topology;
+use crate::protocol::call::{Attempt, Call, Retry};
+use crate::protocol::message::Request;
+use crate::protocol::topology::Topology;
 use crate::error::{Error, Result};
 use crate::throttle::Load;
 
@@ -116,7 +116,7 @@ fn lost_shard(map: &Topology, slice: u32, request: &Request) -> Option<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::Timestamp;
+    use crate::protocol::Timestamp;
 
     /// Nodes 1 and 2 of five are dead. Shard 1 needs them, and shard 2 does not.
     fn map() -> Topology {

@@ -13,9 +13,9 @@ use krita_proto::error::ErrorCode;
 use krita_proto::ordering::SortCold as _;
 
 use super::Cluster;
-use crate::core::call::Attempt;
-use crate::core::message::{Request, Response};
-use crate::core::topology::Target;
+use crate::protocol::call::Attempt;
+use crate::protocol::message::{Request, Response};
+use crate::protocol::topology::Target;
 use crate::error::{Error, Result};
 use crate::reachability::Plan;
 use crate::staggered::first_success;

@@ -6,11 +6,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Cluster;
-use crate::core::batch::Bundle;
-use crate::core::call::{Call, CallKind};
-use crate::core::message::Request;
-use crate::core::routing::{Operations, Route};
-use crate::core::session::{SessionScope, Ticket};
+use crate::protocol::batch::Bundle;
+use crate::protocol::call::{Call, CallKind};
+use crate::protocol::message::Request;
+use crate::protocol::routing::{Operations, Route};
+use crate::protocol::session::{SessionScope, Ticket};
 use crate::error::Result;
 use crate::random::unpredictable;
 

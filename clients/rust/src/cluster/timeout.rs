@@ -1,9 +1,9 @@
 //! Chooses the timeout of one attempt of a call.
 
 use super::Cluster;
-use crate::core::Timestamp;
-use crate::core::call::Call;
-use crate::core::message::Request;
+use crate::protocol::Timestamp;
+use crate::protocol::call::Call;
+use crate::protocol::message::Request;
 
 /// The minimum timeout for the first replica that a read tries, if any replica may serve the read. If there is enough
 /// time, half of it is reserved for a second replica.

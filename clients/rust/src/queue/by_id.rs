@@ -5,9 +5,9 @@ use krita_proto::v1;
 
 use super::Queue;
 use crate::cluster::unexpected;
-use crate::core::message::{Request, Response};
-use crate::core::queue::{JobStatus, Schedule, checked_name, invalid};
-use crate::core::transaction::FunctionOutcome;
+use crate::protocol::message::{Request, Response};
+use crate::protocol::queue::{JobStatus, Schedule, checked_name, invalid};
+use crate::protocol::transaction::FunctionOutcome;
 use crate::error::Result;
 use crate::transaction::{Transaction, TransactionAttempt};
 

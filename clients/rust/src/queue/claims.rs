@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use krita_proto::v1::operation::Operation as Wire;
 use tokio::sync::Notify;
 
-use crate::core::message::Request;
+use crate::protocol::message::Request;
 
 /// The claims of the running handlers, by receipt.
 #[derive(Default)]

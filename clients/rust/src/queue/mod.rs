@@ -1,4 +1,4 @@
-//! The async API for queues. The requests are built in [`crate::core::queue`], and [`receiver`] waits for jobs.
+//! The async API for queues. The requests are built in [`crate::protocol::queue`], and [`receiver`] waits for jobs.
 
 mod activity;
 mod by_id;
@@ -22,11 +22,9 @@ pub use self::receiver::{Claimed, Receiver};
 pub use self::worker::{Shutdown, WorkOptions};
 use crate::client::Client;
 use crate::cluster::unexpected;
-use crate::core::message::{Request, Response};
-use crate::core::queue::{
-    Job, JobIds, JobUpdate, Nack, NewJob, ReceiveOptions, Updates, checked_name, commit,
-};
-use crate::core::retry::milliseconds;
+use crate::protocol::message::{Request, Response};
+use crate::protocol::queue::{Job, JobIds, JobUpdate, Nack, NewJob, ReceiveOptions, Updates, checked_name, commit};
+use crate::protocol::retry::milliseconds;
 use crate::error::Result;
 use crate::transaction::{Transaction, TransactionAttempt};
 

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use super::activity::{Activity, Delivery, Subject};
 use super::{HandlerError, Queue};
 use crate::client::Client;
-use crate::core::queue::{Job, JobUpdate, LostFlag, Nack, ReceiveOptions};
+use crate::protocol::queue::{Job, JobUpdate, LostFlag, Nack, ReceiveOptions};
 use crate::error::{Error, Result};
 
 /// The pause before a failed ack or nack is repeated.

@@ -14,8 +14,8 @@ use krita_proto::v1::{self, SnapshotCoverage};
 
 use super::{Selection, add_page, page_of, parts_of};
 use crate::cluster::Cluster;
-use crate::core::merge::{Fetch, Merge, Merged};
-use crate::core::parts::page_in;
+use crate::protocol::merge::{Fetch, Merge, Merged};
+use crate::protocol::parts::page_in;
 use crate::error::{Error, Result};
 use crate::snapshot::PinnedViews;
 use crate::types::Consistency;

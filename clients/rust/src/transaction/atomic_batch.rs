@@ -4,8 +4,8 @@ use bytes::Bytes;
 use krita_proto::v1;
 
 use crate::client::Client;
-use crate::core::queue::{JobUpdate, NewJob};
-use crate::core::transaction::Commit;
+use crate::protocol::queue::{JobUpdate, NewJob};
+use crate::protocol::transaction::Commit;
 use crate::error::Result;
 use crate::types::{BatchOperation, ScannedRange};
 

@@ -9,8 +9,8 @@ use futures_util::future::{join_all, join4};
 use krita_proto::ordering::CollectTree as _;
 
 use super::driver::TransactionAttempt;
-use crate::core::message::check_key;
-use crate::core::transaction::{Attempt, Intent, RangeRead, Source};
+use crate::protocol::message::check_key;
+use crate::protocol::transaction::{Attempt, Intent, RangeRead, Source};
 use crate::error::Result;
 use crate::expiry::Record;
 use crate::types::{Patch, ScanOptions};

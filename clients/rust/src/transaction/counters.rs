@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{Transaction, TransactionAttempt};
 use crate::client::Client;
-use crate::core::transaction::{Exchange, cells_of, sum_of, total_of};
+use crate::protocol::transaction::{Exchange, cells_of, sum_of, total_of};
 use crate::error::Result;
 use crate::types::{AddSpread, ScanOptions};
 

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use super::{AtomicBatch, Transaction, TransactionAttempt};
 use crate::client::Client;
 use crate::codec::{decode_json, encode_json};
-use crate::core::batch::Plannable as _;
+use crate::protocol::batch::Plannable as _;
 use crate::error::{Error, Result};
 use crate::expiry::ttl_ms;
 use crate::types::BatchOperation;

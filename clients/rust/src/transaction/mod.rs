@@ -1,4 +1,4 @@
-//! The async API for transactions and atomic requests. The state machine is in [`crate::core::transaction`].
+//! The async API for transactions and atomic requests. The state machine is in [`crate::protocol::transaction`].
 
 mod atomic_batch;
 mod batch;
@@ -22,7 +22,7 @@ pub use self::idempotency::{IdempotencyKey, Marker, Once};
 use crate::aggregate::Aggregates;
 use crate::client::Client;
 use crate::codec::encode_json;
-use crate::core::transaction::{FunctionOutcome, Intent};
+use crate::protocol::transaction::{FunctionOutcome, Intent};
 use crate::error::{Error, Result};
 use crate::expiry::{Expiry, Record, RecordRead};
 use crate::lock::Fence;

@@ -10,8 +10,8 @@ use krita_proto::keys::{prefix_end, successor};
 use krita_proto::routing::CHANGE_VALUE_BYTES_MAX;
 use krita_proto::v1;
 
-use crate::core::batch::detached;
-use crate::core::retry::milliseconds;
+use crate::protocol::batch::detached;
+use crate::protocol::retry::milliseconds;
 use crate::error::{Error, Result};
 use crate::expiry::Deadline;
 

@@ -417,7 +417,7 @@ impl World {
     ) -> v1::WriteReply {
         let id = id.expect("every write carries an id");
         assert!(id.session != 0 && id.sequence >= id.lowest_unacknowledged && id.lowest_unacknowledged > 0);
-        assert!(id.sequence - id.lowest_unacknowledged < kritaclient::core::session::WINDOW);
+        assert!(id.sequence - id.lowest_unacknowledged < kritaclient::protocol::session::WINDOW);
         self.request_ids.push(id);
         if let Some(first) = self.answers.get(&(id.session, id.sequence)) {
             return first.clone();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kritaclient::Error;
-use kritaclient::core::connection::IN_FLIGHT_MAX;
+use kritaclient::protocol::connection::IN_FLIGHT_MAX;
 
 use crate::fake::{Fake, Fault};
 

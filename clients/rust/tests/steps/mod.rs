@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use krita_proto::frame::FrameKind;
-use kritaclient::core::transaction::FunctionOutcome;
+use kritaclient::protocol::transaction::FunctionOutcome;
 use kritaclient::{Patch, ScanOptions, TransactionAttempt, TransactionStep};
 
 use crate::fake::{Fake, Fault};

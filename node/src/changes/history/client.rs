@@ -14,7 +14,7 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::{self, HistoryMode};
 use krita_runtime::{Instant, join_all, timeout};
 
-use crate::changes::history::api::{History, HistoryError, RANGES_MAX, RangeAfter};
+use crate::changes::history::interface::{History, HistoryError, RANGES_MAX, RangeAfter};
 use crate::changes::history::large_values;
 use crate::changes::history::page::{part_from_wire, position_to_wire};
 use crate::changes::history::reader::Reader;

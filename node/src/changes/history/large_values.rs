@@ -9,7 +9,7 @@ use krita_proto::ring::HashRange;
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_proto::v1::{self, HistoryMode};
 
-use crate::changes::history::api::HistoryError;
+use crate::changes::history::interface::HistoryError;
 use crate::changes::history::page::{position_from_wire, position_to_wire};
 use crate::changes::history::router::{Host, Router};
 

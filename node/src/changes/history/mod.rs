@@ -5,7 +5,7 @@
 //!
 //! | Module | Job |
 //! |---|---|
-//! | `api` | The traits that the front ends use |
+//! | `interface` | The traits that the front ends use |
 //! | `client` | Implements them: starts recordings, and creates readers |
 //! | `reader` | Polls the shards for one reader |
 //! | `merge` | Orders the changes of several shards |
@@ -33,7 +33,7 @@
 //! Old changes age out even after the last recording has stopped. Dropping them at once would raise the floor above the
 //! records that a later merge imports.
 
-pub(crate) mod api;
+pub(crate) mod interface;
 mod client;
 pub(crate) mod export;
 mod large_values;

@@ -12,7 +12,7 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
-use crate::changes::history::api::{RangeAfter, previous_bytes};
+use crate::changes::history::interface::{RangeAfter, previous_bytes};
 
 /// The most items that are read from the store before the task yields.
 const SLICE_ITEMS_MAX: usize = 512;

@@ -30,7 +30,7 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::{self, HistoryMode};
 use krita_runtime::{Instant, Notify, Runtime, TaskClass, join_all, timeout};
 
-use crate::changes::history::api::{RANGES_MAX, RangeAfter};
+use crate::changes::history::interface::{RANGES_MAX, RangeAfter};
 use crate::changes::history::page::{ShardPage, position_from_wire, position_to_wire};
 
 /// The limit on the total size of the pages in one response. Each shard may exceed it by one change.

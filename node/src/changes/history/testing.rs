@@ -28,7 +28,7 @@ use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass};
 use prost::Message as _;
 
-use crate::changes::history::api::{ChangeReader, History as _, HistoryError, Page, PageLimits, RangeAfter};
+use crate::changes::history::interface::{ChangeReader, History as _, HistoryError, Page, PageLimits, RangeAfter};
 use crate::changes::history::reader::Reader;
 use crate::changes::history::{HistoryClient, HistoryService, HistoryUpkeep, Host};
 

@@ -17,7 +17,7 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::Index;
 
-use super::api::{ChangeReader as _, History as _, HistoryError, PageLimits, RangeAfter};
+use crate::changes::history::interface::{ChangeReader as _, History as _, HistoryError, PageLimits, RangeAfter};
 use super::testing::{Fixture, LIMITS, SECOND, delete, prefix, put, run, shown};
 
 const MINUTE: Duration = Duration::from_secs(60);

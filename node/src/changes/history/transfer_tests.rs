@@ -17,7 +17,7 @@ use krita_proto::ring::HashRange;
 use krita_proto::routing::ring_position;
 use krita_proto::sharding::ShardNumber;
 
-use super::api::{History as _, RangeAfter};
+use crate::changes::history::interface::{History as _, RangeAfter};
 use super::export;
 use super::manual_transfer::{ManualTransfer, second_quarter};
 use super::testing::{Fixture, SECOND, prefix, put, run, shown};

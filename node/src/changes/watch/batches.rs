@@ -8,7 +8,7 @@ use krita_proto::v1;
 use krita_runtime::Instant;
 
 use super::range::{Scope, WatchRange};
-use crate::changes::history::api::{ChangeReader, History, HistoryError, PageLimits, RangeAfter};
+use crate::changes::history::interface::{ChangeReader, History, HistoryError, PageLimits, RangeAfter};
 
 const PAGE_LIMITS: PageLimits = PageLimits { changes_max: 4_096, bytes_max: PAGE_BYTES_MAX };
 

@@ -13,7 +13,7 @@ use krita_proto::v1;
 use super::cursor::Position;
 use super::range::WatchRange;
 use super::reply::EncodedChange;
-use crate::changes::history::api::previous_bytes;
+use crate::changes::history::interface::previous_bytes;
 
 /// The memory that a buffered change uses, without its key and value.
 const CHANGE_OVERHEAD_BYTES: usize = 384;

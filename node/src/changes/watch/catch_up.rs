@@ -15,7 +15,7 @@ use super::buffer::{Buffer, Page, PageLimit};
 use super::cursor::Position;
 use super::range::WatchRange;
 use super::tail::Tail;
-use crate::changes::history::api::History;
+use crate::changes::history::interface::History;
 
 /// How many readers are kept between polls, and for how long.
 const KEPT_MAX: usize = 4;

@@ -52,7 +52,7 @@ use krita_node_meta::identity::ClusterId;
 
 use self::tail::{Tail, VERSION_TIMEOUT};
 use self::tails::Tails;
-use crate::changes::history::api::{History, HistoryError};
+use crate::changes::history::interface::{History, HistoryError};
 
 /// The units that concurrent scans and catch-up reads share. The size of a share sets their number, so a reload can
 /// change it.

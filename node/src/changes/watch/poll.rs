@@ -31,7 +31,7 @@ use super::scan::{self, ScanPage, ScanRequest, ShardScanner};
 use super::selection::{Retained, Selection};
 use super::tail::{Tail, VERSION_TIMEOUT};
 use super::{ClusterInfo, Hub, Interrupt};
-use crate::changes::history::api::{History, HistoryError};
+use crate::changes::history::interface::{History, HistoryError};
 
 /// The default and the maximum number of changes in a reply.
 const CHANGES_DEFAULT: usize = 1_000;

@@ -18,7 +18,7 @@ use super::cursor::Position;
 use super::index::{Handle, RangeIndex};
 use super::pacing::{Pacing, Published};
 use super::range::{Scope, WatchRange};
-use crate::changes::history::api::{ChangeReader, History, HistoryError};
+use crate::changes::history::interface::{ChangeReader, History, HistoryError};
 
 /// How long shards may take to report the current version before they count as unavailable.
 pub(super) const VERSION_TIMEOUT: Duration = Duration::from_secs(2);

@@ -29,7 +29,7 @@ use prost::Message as _;
 use super::cursor::{CursorCodec, Phase, Position};
 use super::range::tests::prefix;
 use super::{ClusterInfo, Hub, ShardScanner};
-use crate::changes::history::api::{ChangeReader, History, HistoryError, Page, PageLimits, RangeAfter};
+use crate::changes::history::interface::{ChangeReader, History, HistoryError, Page, PageLimits, RangeAfter};
 
 mod filters;
 mod tags;

@@ -10,7 +10,7 @@ use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::sim::{HostId, Latency};
 use krita_tests::atomic_reads::{AtomicReads, Database};
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use crate::Counts;
 use crate::plan::Plan;

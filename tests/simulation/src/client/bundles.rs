@@ -4,10 +4,10 @@
 use krita_proto::ring::Ring;
 use krita_proto::v1;
 use kritaclient::Error;
-use kritaclient::core::batch::{Bundle, Group, PartResult, Plan, bundles};
-use kritaclient::core::call::{Attempt, Call, CallKind};
-use kritaclient::core::message::{Request, Response};
-use kritaclient::core::session::Ticket;
+use kritaclient::protocol::batch::{Bundle, Group, PartResult, Plan, bundles};
+use kritaclient::protocol::call::{Attempt, Call, CallKind};
+use kritaclient::protocol::message::{Request, Response};
+use kritaclient::protocol::session::Ticket;
 
 use super::Lane;
 

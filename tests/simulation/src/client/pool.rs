@@ -9,10 +9,10 @@ use std::time::Duration;
 use futures_channel::{mpsc, oneshot};
 use futures_util::StreamExt as _;
 use krita_runtime::{Runtime, TaskClass, timeout};
-use kritaclient::core::call::Attempt;
-use kritaclient::core::connection::Greeting;
-use kritaclient::core::message::{Request, Response};
-use kritaclient::core::topology::Target;
+use kritaclient::protocol::call::Attempt;
+use kritaclient::protocol::connection::Greeting;
+use kritaclient::protocol::message::{Request, Response};
+use kritaclient::protocol::topology::Target;
 
 use crate::cluster::CLUSTER_NAME;
 use crate::link::{Link, Pipelined};

@@ -22,8 +22,8 @@ use std::time::Duration;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use kritaclient::Path;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
 use kritaclient::json::declare_index;
 
 use crate::Counts;

@@ -14,9 +14,9 @@ use krita_proto::ring::Ring;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use kritaclient::ErrorCode;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
-use kritaclient::core::parts::page_in;
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
+use kritaclient::protocol::parts::page_in;
 
 use super::Shop;
 use super::history::Action;

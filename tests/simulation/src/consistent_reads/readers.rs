@@ -8,8 +8,8 @@ use krita_proto::keys::successor;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use krita_runtime::timeout;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
 use kritaclient::{Error, Filter, Path};
 use serde_json::json;
 

@@ -11,7 +11,7 @@ use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use krita_runtime::sim::Random;
 use kritaclient::RangeDelete;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use super::Shop;
 use super::history::{Action, Effect, NEVER};

@@ -8,12 +8,9 @@ use futures_util::future::join_all;
 use krita_proto::placement::{KeyPlacement, common_hash_tag};
 use krita_proto::ring::Ring;
 use krita_proto::v1;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
-use kritaclient::core::transaction::{
-    Attempt, Context, Exchange, FunctionOutcome, HotKeys, Intent, KeyRange, LockPlan, Source, Step,
-    Transaction,
-};
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
+use kritaclient::protocol::transaction::{Attempt, Context, Exchange, FunctionOutcome, HotKeys, Intent, KeyRange, LockPlan, Source, Step, Transaction};
 use kritaclient::{Error, Record, ScanOptions};
 
 use crate::client::Lane;

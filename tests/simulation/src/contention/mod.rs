@@ -22,9 +22,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_proto::counter::{self, Addition};
 use krita_proto::v1;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
-use kritaclient::core::transaction::{HotKeys, Intent};
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
+use kritaclient::protocol::transaction::{HotKeys, Intent};
 use kritaclient::{Add, Condition, Error, ErrorCode};
 
 use crate::placement::shard_of;

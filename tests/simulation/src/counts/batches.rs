@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::ring::Ring;
-use kritaclient::core::batch::{Plan, plan_atomic_in, plan_chunks_in};
+use kritaclient::protocol::batch::{Plan, plan_atomic_in, plan_chunks_in};
 use kritaclient::{Add, BatchOperation, Condition, ExpiringPut, Operation, Patch};
 
 use super::cluster::Cluster;

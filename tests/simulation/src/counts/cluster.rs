@@ -15,9 +15,9 @@ use krita_runtime::sim::{
 };
 use krita_runtime::{CoreId, Runtime};
 use kritaclient::RetryPolicy;
-use kritaclient::core::connection::Greeting;
-use kritaclient::core::message::{Request, Response};
-use kritaclient::core::topology::Topology;
+use kritaclient::protocol::connection::Greeting;
+use kritaclient::protocol::message::{Request, Response};
+use kritaclient::protocol::topology::Topology;
 
 use super::Size;
 use super::traffic::Traffic;

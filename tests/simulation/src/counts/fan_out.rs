@@ -8,8 +8,8 @@ use krita_proto::frame::FrameKind;
 use krita_proto::keys::prefix_end;
 use krita_proto::v1;
 use krita_runtime::sim::HostId;
-use kritaclient::core::message::{Request, Response};
-use kritaclient::core::parts::page_in;
+use kritaclient::protocol::message::{Request, Response};
+use kritaclient::protocol::parts::page_in;
 use prost::Message as _;
 
 use super::cluster::{Cluster, TIMEOUT, connect};

@@ -9,8 +9,8 @@ use futures_util::future::join_all;
 use krita_proto::v1;
 use krita_runtime::sim::HostId;
 use krita_tests::costs::Costs;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
 use serde_json::json;
 
 use super::cluster::{Cluster, address};

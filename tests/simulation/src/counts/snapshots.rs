@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_proto::v1;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::Request;
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::Request;
 
 use super::UNTAGGED;
 use super::cluster::{Cluster, TIMEOUT};

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use krita_proto::v1;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use super::cluster::{Cluster, connect};
 use super::operations::{check_out, entries_of, put_all, put_operation, requests_of};

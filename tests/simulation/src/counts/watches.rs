@@ -9,7 +9,7 @@ use krita_proto::keys::prefix_end;
 use krita_proto::v1;
 use krita_runtime::Runtime;
 use krita_runtime::sim::Endpoint;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use super::cluster::{Cluster, TIMEOUT, connect};
 use super::operations::REQUESTS_AFTERMATH;

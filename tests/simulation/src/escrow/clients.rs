@@ -10,8 +10,8 @@ use krita_proto::keys::prefix_end;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use kritaclient::ErrorCode;
-use kritaclient::core::call::Attempt;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::Attempt;
+use kritaclient::protocol::message::{Request, Response};
 
 use super::ledger::{ACCOUNTS, ACCOUNTS_PREFIX, Effect, Ledger, PREFIX, Read, Seen, Write, account, receipt};
 use crate::scenario::Phase;

@@ -10,8 +10,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kritaclient::core::message::Response;
-use kritaclient::core::transaction::{Commit, Exchange, HotKeys, total_of};
+use kritaclient::protocol::message::Response;
+use kritaclient::protocol::transaction::{Commit, Exchange, HotKeys, total_of};
 use kritaclient::{Add, AddSpread, BatchOperation, Condition, Error, Operation};
 
 use crate::contention::driver::{number_of, send_on};

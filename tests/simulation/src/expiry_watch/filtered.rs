@@ -13,8 +13,8 @@ use bytes::Bytes;
 use krita_proto::v1::operation::Operation as Wire;
 use krita_proto::v1::watch::From;
 use krita_proto::v1::{self, ChangeKind};
-use kritaclient::core::call::Attempt;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::Attempt;
+use kritaclient::protocol::message::{Request, Response};
 use kritaclient::json::Increments;
 use kritaclient::{ErrorCode, Filter};
 

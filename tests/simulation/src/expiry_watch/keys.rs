@@ -11,7 +11,7 @@ use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use krita_tests::data::key_on;
 use krita_tests::expiry::keys::{self, Action, Condition, Item, Operation, Outcome, Reply, Value};
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use crate::money;
 use crate::scenario::Phase;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use krita_tests::expiry::locks::{self, Grant};
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use super::keys::WOKEN_WITHIN;
 use crate::money;

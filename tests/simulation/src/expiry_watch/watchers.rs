@@ -11,8 +11,8 @@ use krita_proto::v1::watch::From;
 use krita_tests::data::key_on;
 use krita_tests::watch::{Event, Origin, Stream};
 use kritaclient::ErrorCode;
-use kritaclient::core::call::Attempt;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::Attempt;
+use kritaclient::protocol::message::{Request, Response};
 
 use super::writers::{self, Writers};
 use crate::money;

@@ -10,7 +10,7 @@ use krita_proto::placement::KeyPlacement;
 use krita_proto::v1;
 use krita_runtime::sim::{HostId, Simulation};
 use krita_runtime::{Runtime, timeout};
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use super::{PAUSE, SLICES, plan, setting, tagged_keys};
 use crate::client::node_status;

@@ -12,8 +12,8 @@ use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Runtime;
 use krita_runtime::sim::{Random, Simulation};
-use kritaclient::core::call::Attempt;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::Attempt;
+use kritaclient::protocol::message::{Request, Response};
 
 use crate::cluster::Cluster;
 use crate::plan::Plan;

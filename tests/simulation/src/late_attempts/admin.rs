@@ -8,7 +8,7 @@ use krita_proto::v1;
 use krita_proto::v1::backup_step::Step;
 use krita_proto::v1::cluster_change::Change;
 use krita_raft::ReplicaId;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use super::world::{HOUR_MS, World};
 use super::{NODES, SHARDS};

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use krita_proto::frame::{FrameKind, KindRole};
 use krita_proto::v1;
-use kritaclient::core::message::Request;
+use kritaclient::protocol::message::Request;
 
 use self::Class::{Deadline, Exempt, Once, Read, Varies};
 

@@ -5,8 +5,8 @@ use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation;
 use krita_tests::data::key_on;
-use kritaclient::core::message::{Request, Response};
-use kritaclient::core::query::RangeDelete;
+use kritaclient::protocol::message::{Request, Response};
+use kritaclient::protocol::query::RangeDelete;
 use kritaclient::{ErrorCode, KeyPlacement};
 use prost::Message as _;
 

@@ -13,7 +13,7 @@ use krita_proto::v1;
 use krita_proto::v1::operation::Operation;
 use krita_runtime::TaskClass;
 use krita_tests::data::key_on;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use super::SHARDS;
 use super::queues::{self, Job};

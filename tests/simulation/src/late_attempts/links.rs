@@ -13,7 +13,7 @@ use krita_proto::v1::operation::Operation;
 use krita_raft::ReplicaId;
 use krita_runtime::sim::{HostId, NetworkControl};
 use krita_tests::data::key_on;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use super::SHARDS;
 use super::admin::nodes_of;

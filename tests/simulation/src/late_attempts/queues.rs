@@ -9,7 +9,7 @@ use krita_proto::v1;
 use krita_proto::v1::change_queue::Change;
 use krita_proto::v1::operation::Operation;
 use kritaclient::ErrorCode;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 use prost::Message as _;
 
 use super::tap::Fault;

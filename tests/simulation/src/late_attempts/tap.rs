@@ -11,9 +11,9 @@ use krita_proto::v1;
 use krita_runtime::Runtime;
 use krita_runtime::sim::Random;
 use kritaclient::ErrorCode;
-use kritaclient::core::call::Attempt;
-use kritaclient::core::connection::Greeting;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::Attempt;
+use kritaclient::protocol::connection::Greeting;
+use kritaclient::protocol::message::{Request, Response};
 use prost::Message as _;
 
 use super::coverage::{Class, class_of, kinds_of};

@@ -15,10 +15,10 @@ use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::operation::Operation;
 use krita_runtime::Runtime;
 use krita_runtime::sim::Random;
-use kritaclient::core::abandoned::ChangeAttempts;
-use kritaclient::core::call::{Attempt, CallKind};
-use kritaclient::core::message::{Request, Response};
-use kritaclient::core::retry::RetryPolicy;
+use kritaclient::protocol::abandoned::ChangeAttempts;
+use kritaclient::protocol::call::{Attempt, CallKind};
+use kritaclient::protocol::message::{Request, Response};
+use kritaclient::protocol::retry::RetryPolicy;
 use kritaclient::{ErrorCode, KeyPlacement};
 
 use super::SHARDS;

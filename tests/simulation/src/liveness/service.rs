@@ -10,7 +10,7 @@ use krita_proto::v1;
 use krita_raft::ReplicaId;
 use krita_tests::data::key_on;
 use krita_tests::seeds;
-use kritaclient::core::message::Request;
+use kritaclient::protocol::message::Request;
 
 use super::{ADAPTS_WITHIN, Fault, Kind};
 use crate::client::node_status;

@@ -9,8 +9,8 @@ use krita_proto::v1;
 use krita_runtime::TaskClass;
 use krita_runtime::sim::{CpuCosts, HostId};
 use krita_tests::seeds;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::Request;
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::Request;
 
 use super::cluster::{Cluster, FLOOD};
 use super::plan::Plan;

@@ -15,7 +15,7 @@ use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Runtime;
 use krita_runtime::sim::{HostId, Latency, Simulation, SimulationOptions};
 use kritaclient::RetryPolicy;
-use kritaclient::core::message::Request;
+use kritaclient::protocol::message::Request;
 
 use super::TIMEOUT;
 use super::plan::{Bottleneck, Plan};

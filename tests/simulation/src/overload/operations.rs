@@ -17,10 +17,10 @@ use krita_proto::routing::coordinator_key;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use krita_runtime::timeout;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
-use kritaclient::core::query::Pager;
-use kritaclient::core::transaction::{HotKeys, Intent};
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
+use kritaclient::protocol::query::Pager;
+use kritaclient::protocol::transaction::{HotKeys, Intent};
 use kritaclient::{Condition, Error, Filter, Query};
 
 use super::TIMEOUT;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
-use kritaclient::core::message::{Request, Response};
-use kritaclient::core::query::Pager;
+use kritaclient::protocol::message::{Request, Response};
+use kritaclient::protocol::query::Pager;
 use kritaclient::json::declare_index;
 use kritaclient::{Error, Filter, Path, Query};
 

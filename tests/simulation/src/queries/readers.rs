@@ -8,9 +8,9 @@ use std::rc::Rc;
 use bytes::Bytes;
 use krita_proto::keys::{prefix_end, successor};
 use krita_proto::v1;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
-use kritaclient::core::query::Pager;
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
+use kritaclient::protocol::query::Pager;
 use kritaclient::{Direction, Error, Query, Record};
 
 use super::history::{Found, History, Item, Read};

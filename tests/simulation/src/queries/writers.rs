@@ -8,8 +8,8 @@ use bytes::Bytes;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use kritaclient::RangeDelete;
-use kritaclient::core::call::Attempt;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::Attempt;
+use kritaclient::protocol::message::{Request, Response};
 
 use super::history::{Effect, History, Write};
 use super::model::{self, Document, EXPIRING_PREFIX, KEYS_PER_PREFIX, TEMPORARY_PREFIX};

@@ -7,7 +7,7 @@ use krita_proto::keys::{prefix_end, successor};
 use krita_proto::queue::{DELAY_MS_MAX, queue_prefix};
 use krita_proto::v1;
 use krita_proto::v1::change_queue::Change;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use super::history::{Outcome, Update};
 use super::writes::{EFFECTS, Form, effect_key};

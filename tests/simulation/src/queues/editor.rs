@@ -2,7 +2,7 @@
 
 use krita_proto::queue::{JobEdit, JobHandle, scheduled_time_ms};
 use krita_proto::v1;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use super::history::{Edit, History, Outcome, Update};
 use super::writes::{self, Form};

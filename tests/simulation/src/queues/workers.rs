@@ -7,8 +7,8 @@ use krita_proto::queue::{PARTITIONS, Receipt, scheduled_time_ms};
 use krita_proto::v1;
 use krita_proto::v1::NackAction;
 use krita_proto::v1::operation::Operation as Wire;
-use kritaclient::core::call::Attempt;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::Attempt;
+use kritaclient::protocol::message::{Request, Response};
 
 use super::history::{Delivery, Outcome, Update};
 use super::writes::{self, Form};

@@ -9,8 +9,8 @@ use krita_proto::routing::coordinator_key;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use kritaclient::Error;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::Request;
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::Request;
 
 use super::Board;
 use super::history::{Outcome, Write};

@@ -13,9 +13,9 @@ use krita_proto::{counter, v1};
 use krita_runtime::Runtime;
 use krita_runtime::sim::{HostId, Latency, Random, Simulation};
 use krita_tests::data::key_on;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::Request;
-use kritaclient::core::transaction::{Exchange, HotKeys, Intent};
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::Request;
+use kritaclient::protocol::transaction::{Exchange, HotKeys, Intent};
 use kritaclient::{Add, Condition, Error, RetryPolicy};
 
 use crate::client::{ClientOptions, Lane, Pool, Shared};

@@ -7,9 +7,9 @@ use krita_node::base::events;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
-use kritaclient::core::parts::{SnapshotViews, page_in};
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
+use kritaclient::protocol::parts::{SnapshotViews, page_in};
 use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 

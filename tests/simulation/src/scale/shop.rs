@@ -13,10 +13,10 @@ use krita_proto::queue::JobIds;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::TaskClass;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
-use kritaclient::core::queue::Updates;
-use kritaclient::core::transaction::{Attempt, HotKeys};
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
+use kritaclient::protocol::queue::Updates;
+use kritaclient::protocol::transaction::{Attempt, HotKeys};
 use kritaclient::json::IndexKind;
 use kritaclient::{Add, AddSpread, Condition, JobUpdate, NewJob, Path};
 

@@ -14,8 +14,8 @@ use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::sim::{HostId, NetworkOptions, Simulation, SimulationOptions};
 use krita_tests::data;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
 use kritaclient::{Error, RetryPolicy};
 
 use crate::client::{ClientOptions, Lane, Pool, Shared, node_status};

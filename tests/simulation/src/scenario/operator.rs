@@ -5,8 +5,8 @@ use krita_node::meta::Setting;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use kritaclient::Error;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::Request;
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::Request;
 
 use super::Phase;
 use super::client::Client;

@@ -15,8 +15,8 @@ use krita_proto::spread::SpreadTag;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
 use krita_runtime::join_all;
-use kritaclient::core::message::{Request, Response};
-use kritaclient::core::transaction::{Commit, Exchange, HotKeys, total_of};
+use kritaclient::protocol::message::{Request, Response};
+use kritaclient::protocol::transaction::{Commit, Exchange, HotKeys, total_of};
 use kritaclient::{Add, AddSpread, BatchOperation, Condition, Error, NewJob, Operation};
 use prost::Message as _;
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_proto::v1;
 use krita_tests::data::key_on;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
 
 use super::resharder::pause;
 use super::scripted::{self, SLICES, Scripted};

@@ -11,8 +11,8 @@ use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::meta_job::Kind;
 use krita_runtime::sim::Random;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
 
 use crate::Counts;
 use crate::client::Lane;

@@ -9,8 +9,8 @@ use krita_node::meta::Setting;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::sim::Random;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
 
 use super::resharder::{await_jobs, owning_shards, pause, send, set};
 use crate::Run;

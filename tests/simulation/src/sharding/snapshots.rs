@@ -6,9 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_proto::v1;
 use kritaclient::Query;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
-use kritaclient::core::query::Pager;
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
+use kritaclient::protocol::query::Pager;
 
 use super::resharder::{has_shard, pause};
 use super::scripted::{self, SLICES, Scripted, release_snapshot, take_snapshot};

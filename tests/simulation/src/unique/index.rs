@@ -7,7 +7,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 use kritaclient::json::Uniqueness;
 use kritaclient::{Error, Path};
 

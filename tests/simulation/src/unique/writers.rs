@@ -6,8 +6,8 @@ use bytes::Bytes;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 use kritaclient::Error;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::Request;
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::Request;
 
 use super::{Board, CONTESTED, FIXED, KEYS, User};
 use crate::scenario::Phase;

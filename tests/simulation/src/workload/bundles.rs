@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use krita_proto::ring::Ring;
 use krita_proto::v1::operation::Operation as Wire;
-use kritaclient::core::batch::{Bundle, Plannable, plan_atomic_in, plan_chunks_in};
+use kritaclient::protocol::batch::{Bundle, Plannable, plan_atomic_in, plan_chunks_in};
 
 use super::{Part, Worker, WriteCondition};
 

@@ -9,7 +9,7 @@ use krita_tests::clients::{go_program, tool};
 use krita_tests::native::Native;
 use krita_tests::process::{Cluster, TestDirectory};
 use krita_tests::source::root;
-use kritaclient::core::message::Request;
+use kritaclient::protocol::message::Request;
 
 use super::{cached_directory, drive, is_installed, names, pip_install, python_packages, python_stubs};
 

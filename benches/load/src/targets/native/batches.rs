@@ -6,8 +6,8 @@ use futures_util::future::join_all;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use kritaclient::Operation;
-use kritaclient::core::batch::{Bundle, Group, bundles, plan_chunks_in};
-use kritaclient::core::message::{Request as Wire, Response};
+use kritaclient::protocol::batch::{Bundle, Group, bundles, plan_chunks_in};
+use kritaclient::protocol::message::{Request as Wire, Response};
 
 use super::{Native, problem};
 use crate::target::{Caller, Problem, Reply};

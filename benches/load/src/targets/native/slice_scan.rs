@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use krita_proto::keys::prefix_end;
 use krita_proto::v1;
-use kritaclient::core::message::{Request as Wire, Response};
+use kritaclient::protocol::message::{Request as Wire, Response};
 
 use super::{Native, problem};
 use crate::target::{Caller, Problem};

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use krita_proto::routing::coordinator_key;
 use krita_proto::v1;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request as Wire, Response};
-use kritaclient::core::queue::JobIds;
-use kritaclient::core::routing::shard_for;
-use kritaclient::core::transaction::{Context, Exchange, FunctionOutcome, Intent, Source, Step, Transaction};
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request as Wire, Response};
+use kritaclient::protocol::queue::JobIds;
+use kritaclient::protocol::routing::shard_for;
+use kritaclient::protocol::transaction::{Context, Exchange, FunctionOutcome, Intent, Source, Step, Transaction};
 use kritaclient::{Add, AddSpread, Condition, Error, ErrorCode, JobUpdate, NewJob, Record};
 
 use super::{Native, Slot, add_operations, problem, timeout_ms};

@@ -13,7 +13,7 @@ use kritaclient::v1::node_order::Order;
 use serde_json::json;
 
 use super::Secrets;
-use super::api::Api;
+use super::api_server::Api;
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
 use crate::output::Printer;

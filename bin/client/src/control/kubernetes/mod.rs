@@ -3,7 +3,7 @@
 //!
 //! It never replaces a token or a CA. Each step writes one secret atomically, so a failed run can be repeated.
 
-mod api;
+mod api_server;
 pub(super) mod forming;
 
 use std::collections::BTreeSet;
@@ -59,7 +59,7 @@ trait Secrets {
 /// Creates what is missing, and prints the names of the secrets that it has written.
 pub(super) fn run(arguments: &SecretsArguments, print: &mut Printer<'_>) -> Result {
     let written =
-        api::Api::of_pod().and_then(|mut api| reconcile(&mut api, arguments)).map_err(Failure::Refused)?;
+        api_server::Api::of_pod().and_then(|mut api| reconcile(&mut api, arguments)).map_err(Failure::Refused)?;
     Ok(print.result(
         |out| written.iter().try_for_each(|name| writeln!(out, "wrote the secret {name}")),
         || json!({ "written": written }),

@@ -2,7 +2,7 @@
 
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::message::{Request, Response};
 
 use super::client::Client;
 use crate::sharding::{owning_shards, read_state, send};

@@ -13,8 +13,8 @@ use krita_proto::v1;
 use krita_proto::v1::operation::Operation;
 use krita_tests::data::key_on;
 use kritaclient::Error;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
 
 use super::scenario::{CHECKPOINT_AFTER_BYTES, SLICES, Subject};
 use super::spaces::Expected;

@@ -9,9 +9,9 @@ use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::timeout;
 use krita_tests::data::key_on;
-use kritaclient::core::call::CallKind;
-use kritaclient::core::message::{Request, Response};
-use kritaclient::core::query::Pager;
+use kritaclient::protocol::call::CallKind;
+use kritaclient::protocol::message::{Request, Response};
+use kritaclient::protocol::query::Pager;
 use kritaclient::json::Uniqueness;
 use kritaclient::{Error, Path, Query};
 
