@@ -4,7 +4,7 @@
 //! unchanged on io_uring and in the simulator. Time, tasks, sockets and files come only from the runtime. Only a core's
 //! own thread accesses its state, so there are no locks.
 //!
-//! A *component* owns its state in private fields and receives the handles of `context` that it needs. It calls upwards
+//! A *component* owns its state in private fields and receives the handles that it needs. It calls upwards
 //! through a narrow trait, so its unit tests need no cluster. `Core` holds the components of one core and implements
 //! those traits; only the last three modules know it.
 //!
@@ -14,11 +14,11 @@
 //! |---|---|
 //! | [`krita_node_base`] | Utilities: errors, budgets, tokens, log time, and the encoding of Raft messages |
 //! | [`krita_node_machine`] | A shard's state machine: commands, conditions, sessions and transaction records |
-//! | [`krita_node_meta`] | The metadata that shard 0 replicates, the planner, and the protocol that forms a cluster |
+//! | [`krita_node_metadata`] | The metadata that shard 0 replicates, the planner, and the protocol that forms a cluster |
 //! | [`krita_node_config`] | The configuration, and the other input of a node |
-//! | [`krita_node_api`] | Validated requests, responders, access control, metrics and shared handles |
+//! | [`krita_node_request`] | Validated requests, responders, access control, metrics and shared handles |
 //! | [`krita_node_frontend`] | The front ends: the native protocol, gRPC and REST |
-//! | [`krita_node_replica`] | The replicas: their logs, replication, repair and links to peers |
+//! | [`krita_node_shard`] | The replicas: their logs, replication, repair and links to peers |
 //!
 //! The same rule holds for its own modules. `tests/tests/source/node_layers.rs` enforces it.
 //!
@@ -69,7 +69,7 @@ mod unique;
 mod writes;
 
 pub use krita_engine::bytes_for_new_logs;
-pub use krita_node_api::context::messages::CoreMessage;
+pub use krita_node_request::core_messages::CoreMessage;
 pub use krita_node_base as base;
 pub use krita_node_base::addresses::Addresses;
 pub use krita_node_base::descriptors::Descriptors;
@@ -81,6 +81,6 @@ pub use krita_node_config::input::{
     Build, Certificates, ConsoleFiles, FormationGrant, NodeInput, Reload, StopSignal,
 };
 pub use krita_node_machine as machine;
-pub use krita_node_meta as meta;
-pub use krita_node_meta::{identity, planner};
+pub use krita_node_metadata as meta;
+pub use krita_node_metadata::{identity, planner};
 pub use node::{Claimed, WRONG_KEY, claim_directory, run_core, run_first_core};

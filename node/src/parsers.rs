@@ -6,13 +6,13 @@
 use bytes::{Bytes, BytesMut};
 use krita_raft::Message;
 
-use krita_node_api::topology::replica_registry::ReplicaRegistry;
+use krita_node_request::topology::replica_registry::ReplicaRegistry;
 pub use krita_node_base::wire::Payload;
 use krita_node_base::wire::{Queued, put_burst, read_burst};
-use krita_node_meta::identity::{decode_cluster, decode_identity};
-use krita_node_meta::replicated::MetaMachine;
-use krita_node_replica::peers::log_memory::LogMemory;
-use krita_node_replica::storage::ownership::Ownership;
+use krita_node_metadata::identity::{decode_cluster, decode_identity};
+use krita_node_metadata::replicated::MetaMachine;
+use krita_node_shard::peers::log_memory::LogMemory;
+use krita_node_shard::storage::ownership::Ownership;
 
 /// Decodes the Raft messages in the body of a burst. Returns an empty list if the body is malformed.
 ///

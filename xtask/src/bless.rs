@@ -38,7 +38,7 @@ enum Files {
 const WRITERS: [(Files, &str, &str); 17] = [
     (Files::Pages, "protocol", "documentation::"),
     (Files::Pages, "krita_node_config", "configuration_reference"),
-    (Files::Pages, "krita_node_api", "metrics_reference"),
+    (Files::Pages, "krita_node_request", "metrics_reference"),
     (Files::Pages, "command_lines", "reference::"),
     (Files::Golden, "scenarios", "scripts::"),
     (Files::Golden, "krita_node", "transaction::scripts::"),

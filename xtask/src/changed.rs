@@ -19,9 +19,9 @@ const GLOBAL_FILES: [&str; 5] =
 
 /// Documents that tests compare with the code, and the crates of those tests.
 const DOCUMENTS: [(&str, &str); 9] = [
-    ("docs/operate/upgrades.md", "krita-node-meta"),
-    ("docs/reference/cluster_settings.md", "krita-node-meta"),
-    ("docs/reference/metrics.md", "krita-node-api"),
+    ("docs/operate/upgrades.md", "krita-node-metadata"),
+    ("docs/reference/cluster_settings.md", "krita-node-metadata"),
+    ("docs/reference/metrics.md", "krita-node-request"),
     ("docs/reference/configuration.md", "krita-node-config"),
     ("docs/internals/disk_format.md", "krita-engine"),
     ("docs/internals/wire_protocol.md", "krita-proto"),

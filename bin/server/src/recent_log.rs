@@ -35,8 +35,8 @@ const HARMLESS_MODULES: [&str; 9] = [
     "krita_node::cluster::events",
     "krita_node::cluster::meta_leader",
     "krita_node::cluster::status_log",
-    "krita_node_replica::replica::suspect",
-    "krita_node_replica::replication::node_removal",
+    "krita_node_shard::replica::suspect",
+    "krita_node_shard::replication::node_removal",
     "krita_server::certificates",
 ];
 

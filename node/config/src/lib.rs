@@ -42,7 +42,7 @@ pub use traces::{Headers, Traces};
 
 use keys::{split_address, split_addresses};
 use krita_node_base::auth::TokenDigest;
-use krita_node_meta::FEATURE_MAX;
+use krita_node_metadata::FEATURE_MAX;
 use merge::{Merged, RawValue, merge};
 
 /// A node's complete, validated configuration.

@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use krita_net::http::HttpVersion;
 use krita_net::{AcceptError, AcceptFailure};
-use krita_node_api::access::{Authorizer, Caller};
-use krita_node_api::context::{Lifecycle, LocalNode, MetaView, RunningConfig};
-use krita_node_api::metrics;
-use krita_node_api::metrics::{CoreMetrics, Limit};
+use krita_node_request::access::{Authorizer, Caller};
+use krita_node_request::{Lifecycle, LocalNode, MetaView, RunningConfig};
+use krita_node_request::metrics;
+use krita_node_request::metrics::{CoreMetrics, Limit};
 use krita_node_base::addresses::{AddressSlot, ConnectionSlot};
 use krita_node_base::auth::Token;
 use krita_node_base::failure::Failure;
@@ -348,7 +348,7 @@ pub(super) fn too_many_connections() -> Failure {
 #[cfg(test)]
 mod tests {
     use futures_util::future::join;
-    use krita_node_api::access::testing::{FakeVerifier, state_with_jwt_tokens};
+    use krita_node_request::access::testing::{FakeVerifier, state_with_jwt_tokens};
     use krita_runtime::join_all;
 
     use super::*;

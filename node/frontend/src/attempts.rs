@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use krita_node_api::message::Message;
+use krita_node_request::message::Message;
 use krita_node_base::failure::Failure;
 
 use crate::backend::Backend;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use krita_node_api::access::Caller;
+use krita_node_request::access::Caller;
 use krita_node_base::failure::Failure;
 use krita_proto::counter;
 use krita_proto::error::ErrorCode;

@@ -1,8 +1,8 @@
 //! A REST or gRPC request counts once in the metrics, the slow requests and the audit log, with its final outcome.
 
 use futures_util::FutureExt as _;
-use krita_node_api::metrics::sample::CoreSample;
-use krita_node_api::metrics::table::Id;
+use krita_node_request::metrics::sample::CoreSample;
+use krita_node_request::metrics::table::Id;
 use krita_node_base::failure::Failure;
 use krita_proto::v1;
 

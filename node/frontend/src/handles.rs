@@ -3,9 +3,9 @@
 use std::rc::Rc;
 
 use krita_net::{MemoryBudget, TlsConfig};
-use krita_node_api::access::Authorizer;
-use krita_node_api::context::{CoreMesh, Lifecycle, LocalNode, MetaView, RunningConfig};
-use krita_node_api::metrics::CoreMetrics;
+use krita_node_request::access::Authorizer;
+use krita_node_request::{CoreMesh, Lifecycle, LocalNode, MetaView, RunningConfig};
+use krita_node_request::metrics::CoreMetrics;
 use krita_node_base::governor::Governor;
 use krita_runtime::Runtime;
 

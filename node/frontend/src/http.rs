@@ -153,7 +153,7 @@ impl Service {
 
 #[cfg(test)]
 mod tests {
-    use krita_node_api::request::long_poll::LONG_POLL_LIMITS;
+    use krita_node_request::validated::long_poll::LONG_POLL_LIMITS;
     use krita_proto::frame::FrameKind;
     use krita_proto::v1;
 

@@ -4,9 +4,9 @@ use std::borrow::Cow;
 use std::rc::Rc;
 
 use krita_net::http::{HeaderMap, HeaderName, IncomingBody, Uri};
-use krita_node_api::access::{Authorizer, Caller, Origin};
-use krita_node_api::context::RunningConfig;
-use krita_node_api::tracer::Tracer;
+use krita_node_request::access::{Authorizer, Caller, Origin};
+use krita_node_request::RunningConfig;
+use krita_node_request::tracer::Tracer;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 

@@ -2,7 +2,7 @@
 //! move only to such a successor; see "Which cluster a client uses" in `docs/develop/routing.md`.
 
 use bytes::Bytes;
-use krita_node_api::context::MetaView;
+use krita_node_request::MetaView;
 use krita_proto::restore::{Lineage, PROMOTION_SOURCE, Phase};
 use krita_proto::v1;
 

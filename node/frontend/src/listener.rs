@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_net::{AcceptFailure, AcceptOptions, Accepted, TlsConfig, accept};
-use krita_node_api::context::messages::CoreMessage;
-use krita_node_api::context::{CoreMesh, Lifecycle};
-use krita_node_api::metrics;
-use krita_node_api::metrics::CoreMetrics;
+use krita_node_request::core_messages::CoreMessage;
+use krita_node_request::{CoreMesh, Lifecycle};
+use krita_node_request::metrics;
+use krita_node_request::metrics::CoreMetrics;
 use krita_node_base::addresses::ConnectionSlot;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;

@@ -11,12 +11,12 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_api::access::{Auditor, Authorizer, Caller};
-use krita_node_api::context::{Lifecycle, RunningConfig};
-use krita_node_api::metrics::CoreMetrics;
-use krita_node_api::request::long_poll::{LONG_POLL_LIMITS, LongPoll, reject};
-use krita_node_api::responder::{ReplySink, Responder};
-use krita_node_api::tracer::StageRecorder;
+use krita_node_request::access::{Auditor, Authorizer, Caller};
+use krita_node_request::{Lifecycle, RunningConfig};
+use krita_node_request::metrics::CoreMetrics;
+use krita_node_request::validated::long_poll::{LONG_POLL_LIMITS, LongPoll, reject};
+use krita_node_request::responder::{ReplySink, Responder};
+use krita_node_request::tracer::StageRecorder;
 use krita_node_base::failure::Failure;
 use krita_node_base::quota::{Quota, QuotaSlot};
 use krita_proto::error::ErrorCode;

@@ -7,12 +7,12 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 
 use krita_net::{FrameReceiver, Incoming, MemoryBudget, ReceiveError, Received, Reservation, tunnel};
-use krita_node_api::access::{Caller, Guard};
-use krita_node_api::context::{Lifecycle, LocalNode, MetaView};
-use krita_node_api::header::Request;
-use krita_node_api::metrics::Limit;
-use krita_node_api::request::ShardRequest;
-use krita_node_api::responder::Responder;
+use krita_node_request::access::{Caller, Guard};
+use krita_node_request::{Lifecycle, LocalNode, MetaView};
+use krita_node_request::header::Request;
+use krita_node_request::metrics::Limit;
+use krita_node_request::validated::ShardRequest;
+use krita_node_request::responder::Responder;
 use krita_node_base::addresses::ConnectionSlot;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;

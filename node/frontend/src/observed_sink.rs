@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_net::{MemoryBudget, Reservation};
-use krita_node_api::responder::ReplySink;
+use krita_node_request::responder::ReplySink;
 use krita_node_base::budget::{Budget, Share};
 use krita_proto::frame::FrameKind;
 

@@ -4,11 +4,11 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::access::{Authorizer, Caller};
-use krita_node_api::message::Message;
-use krita_node_api::queue::request::QueueRequest;
-use krita_node_api::range::delete::RangeDelete;
-use krita_node_api::range::query::ClientQuery;
+use krita_node_request::access::{Authorizer, Caller};
+use krita_node_request::message::Message;
+use krita_node_request::queue::request::QueueRequest;
+use krita_node_request::range::delete::RangeDelete;
+use krita_node_request::range::query::ClientQuery;
 use krita_node_base::failure::Failure;
 
 /// An authorized request for one page.

@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use krita_net::http::{HeaderMap, HeaderName, HeaderValue};
-use krita_node_api::access::Caller;
+use krita_node_request::access::Caller;
 use krita_node_base::failure::Failure;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;

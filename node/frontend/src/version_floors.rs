@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use krita_node_api::context::LocalNode;
+use krita_node_request::LocalNode;
 use krita_node_base::versions::NodeVersions;
 use krita_node_machine::versions::{VERSIONS_PER_MS, version_at};
 use krita_runtime::{Instant, Runtime, TaskClass};

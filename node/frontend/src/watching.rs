@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::future::{Either, select};
 use krita_net::connection::FRAME_BYTES_PER_SECOND_MIN;
 use krita_net::http::{BodySender, ReaderGone};
-use krita_node_api::access::Caller;
+use krita_node_request::access::Caller;
 use krita_node_base::failure::Failure;
 use krita_proto::v1;
 use prost::Message as _;
@@ -243,7 +243,7 @@ mod tests {
     use krita_net::Lane;
     use krita_net::http::OutgoingBody;
     use krita_net::memory::NO_OWNER;
-    use krita_node_api::access::testing::{FakeVerifier, state_with_jwt_tokens};
+    use krita_node_request::access::testing::{FakeVerifier, state_with_jwt_tokens};
     use krita_node_base::jwt::JwtError;
     use krita_proto::error::ErrorCode;
     use krita_runtime::timeout;

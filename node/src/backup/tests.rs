@@ -4,13 +4,13 @@ use std::future::{pending, ready};
 
 use futures_util::future::join;
 use krita_json::Uniqueness;
-use krita_node_api::request::Action;
+use krita_node_request::validated::Action;
 use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::index::IndexStep;
 use krita_node_machine::indexes::Definition;
-use krita_node_meta::testing::apply;
-use krita_node_meta::{Command, NamedIndex};
-use krita_node_replica::replica::proposer::KeyClaim;
+use krita_node_metadata::testing::apply;
+use krita_node_metadata::{Command, NamedIndex};
+use krita_node_shard::replica::proposer::KeyClaim;
 use krita_proto::error::ErrorCode;
 
 use super::*;

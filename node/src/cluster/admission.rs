@@ -1,20 +1,20 @@
 //! The server side of `Join`. Runs on core 0 of any member.
 //!
 //! The member validates the request and forwards it to the leader of shard 0, whose state machine decides
-//! (`node/meta/src/apply_members.rs`). If the node was wiped, the same command retires its old identity, whose votes it
+//! (`node/metadata/src/apply_members.rs`). If the node was wiped, the same command retires its old identity, whose votes it
 //! has forgotten. A node that is or was a member receives this member's copy of the metadata instead; see `refresh`.
 
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::context::LocalNode;
-use krita_node_api::responder::Responder;
-use krita_node_api::topology::cluster::Cluster;
+use krita_node_request::LocalNode;
+use krita_node_request::responder::Responder;
+use krita_node_request::topology::cluster::Cluster;
 use krita_node_base::failure::Failure;
-use krita_node_meta::identity::NodeUuid;
-use krita_node_meta::wire::join_from_wire;
-use krita_node_replica::context::{Handles, ReplicaSet};
-use krita_node_replica::peers::Peers;
+use krita_node_metadata::identity::NodeUuid;
+use krita_node_metadata::wire::join_from_wire;
+use krita_node_shard::handles::{Handles, ReplicaSet};
+use krita_node_shard::peers::Peers;
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::VALUE_BYTES_MAX;
 use krita_proto::safeguards::Safeguards;

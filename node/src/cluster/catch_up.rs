@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::context::messages::NodeRequest;
-use krita_node_meta::{MemberState, MetaState, NodeNumber};
-use krita_node_replica::context::{Handles, ReplicaSet};
-use krita_node_replica::peers::Peers;
+use krita_node_request::core_messages::NodeRequest;
+use krita_node_metadata::{MemberState, MetaState, NodeNumber};
+use krita_node_shard::handles::{Handles, ReplicaSet};
+use krita_node_shard::peers::Peers;
 use krita_proto::v1;
 use krita_runtime::{CoreId, join_all};
 
@@ -108,8 +108,8 @@ fn is_current(replica: &v1::ShardStatus, target: Option<u64>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use krita_node_meta::NodeDescription;
-    use krita_node_meta::testing::{apply, formed, join, uuid};
+    use krita_node_metadata::NodeDescription;
+    use krita_node_metadata::testing::{apply, formed, join, uuid};
 
     use super::*;
 

@@ -8,11 +8,11 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use krita_engine::{LogError, ShardId, Store};
-use krita_node_api::context::Lifecycle;
-use krita_node_api::context::messages::NodeRequest;
+use krita_node_request::Lifecycle;
+use krita_node_request::core_messages::NodeRequest;
 use krita_node_base::failure::Failure;
-use krita_node_replica::context::compaction::ManualCompaction;
-use krita_node_replica::context::{Handles, ReplicaSet};
+use krita_node_shard::handles::compaction::ManualCompaction;
+use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_proto::v1;
 use krita_runtime::{CoreId, Runtime, TaskClass};
 

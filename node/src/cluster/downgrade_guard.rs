@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use krita_node_meta::identity;
-use krita_node_meta::identity::{FormatMark, Identity};
+use krita_node_metadata::identity;
+use krita_node_metadata::identity::{FormatMark, Identity};
 use krita_proto::feature::FEATURE_PREVIOUS;
 use krita_runtime::Runtime;
 

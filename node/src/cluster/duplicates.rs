@@ -12,12 +12,12 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::context::{Lifecycle, LocalNode};
+use krita_node_request::{Lifecycle, LocalNode};
 use krita_node_base::failure::NodeFailure;
-use krita_node_meta::identity::{ClusterRecord, Identity, NodeUuid};
-use krita_node_replica::context::{Handles, ReplicaSet};
-use krita_node_replica::peers::Peers;
-use krita_node_replica::replication::node_removal::REMOVED_FILE;
+use krita_node_metadata::identity::{ClusterRecord, Identity, NodeUuid};
+use krita_node_shard::handles::{Handles, ReplicaSet};
+use krita_node_shard::peers::Peers;
+use krita_node_shard::replication::node_removal::REMOVED_FILE;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass, join_all};
 
@@ -194,8 +194,8 @@ pub(super) fn was_founded_by(node: &Identity, reply: Option<&v1::IdentifyReply>)
 
 #[cfg(test)]
 mod tests {
-    use krita_node_meta::identity::ClusterId;
-    use krita_node_meta::testing::{record, uuid};
+    use krita_node_metadata::identity::ClusterId;
+    use krita_node_metadata::testing::{record, uuid};
 
     use super::*;
     use crate::cluster::tests::run;

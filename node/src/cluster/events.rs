@@ -1,8 +1,8 @@
-//! What the leader of shard 0 adds to the cluster's events (`krita_node_meta::events`): the facts that only gossip
+//! What the leader of shard 0 adds to the cluster's events (`krita_node_metadata::events`): the facts that only gossip
 //! knows, and a line in the node's log. Runs on core 0.
 
-use krita_node_api::topology::view::{Standing, View};
-use krita_node_meta::{Command, Effect, MemberState, MetaState, NodeNumber, Outcome, events};
+use krita_node_request::topology::view::{Standing, View};
+use krita_node_metadata::{Command, Effect, MemberState, MetaState, NodeNumber, Outcome, events};
 use krita_proto::events::EventKind;
 use krita_proto::v1;
 

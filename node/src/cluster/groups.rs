@@ -11,10 +11,10 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::context::Lifecycle;
-use krita_node_meta::{MetaState, NodeNumber, replica_id, shard_of};
-use krita_node_replica::context::{Handles, ReplicaSet};
-use krita_node_replica::replication::membership::ReplicaMembership;
+use krita_node_request::Lifecycle;
+use krita_node_metadata::{MetaState, NodeNumber, replica_id, shard_of};
+use krita_node_shard::handles::{Handles, ReplicaSet};
+use krita_node_shard::replication::membership::ReplicaMembership;
 use krita_proto::v1;
 use krita_raft::ReplicaId;
 use krita_runtime::Runtime;

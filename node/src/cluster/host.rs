@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use krita_engine::{LogError, ShardId, Store};
-use krita_node_api::context::messages::{NodeRequest, Serve};
-use krita_node_api::message::Message;
+use krita_node_request::core_messages::{NodeRequest, Serve};
+use krita_node_request::message::Message;
 use krita_node_base::audit::AuditEvent;
 use krita_node_base::failure::Failure;
-use krita_node_meta::{Command, Effect, META_SHARD, MetaState, Outcome};
+use krita_node_metadata::{Command, Effect, META_SHARD, MetaState, Outcome};
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
@@ -117,7 +117,7 @@ pub(crate) trait Startup {
 
 /// How the core acts on the cluster's membership.
 pub(crate) trait MembershipFollower {
-    /// Applies the state that was just stored in the core's [`krita_node_api::context::MetaView`].
+    /// Applies the state that was just stored in the core's [`krita_node_request::MetaView`].
     fn on_new_metadata(&self);
 
     /// Whether the core has learned that the cluster removed this node.

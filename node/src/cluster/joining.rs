@@ -5,11 +5,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use krita_node_api::context::LocalNode;
-use krita_node_meta::identity::{ClusterId, ClusterRecord, Joined};
-use krita_node_meta::wire::node_to_wire;
-use krita_node_meta::{MetaState, NodeDescription};
-use krita_node_replica::context::{Handles, ReplicaSet};
+use krita_node_request::LocalNode;
+use krita_node_metadata::identity::{ClusterId, ClusterRecord, Joined};
+use krita_node_metadata::wire::node_to_wire;
+use krita_node_metadata::{MetaState, NodeDescription};
+use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
@@ -130,7 +130,7 @@ fn parse_admission(reply: &v1::JoinReply, cluster_name: &str) -> Result<Admitted
 
 #[cfg(test)]
 mod tests {
-    use krita_node_meta::testing::formed;
+    use krita_node_metadata::testing::formed;
 
     use super::*;
 

@@ -5,11 +5,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_base::failure::Failure;
-use krita_node_meta::driver::ShardAction;
-use krita_node_meta::order::{self, Order};
-use krita_node_meta::{NodeNumber, ShardNumber};
-use krita_node_replica::context::{Handles, ReplicaSet};
-use krita_node_replica::peers::Peers;
+use krita_node_metadata::driver::ShardAction;
+use krita_node_metadata::order::{self, Order};
+use krita_node_metadata::{NodeNumber, ShardNumber};
+use krita_node_shard::handles::{Handles, ReplicaSet};
+use krita_node_shard::peers::Peers;
 use krita_proto::v1;
 
 use crate::cluster::host::{MetaGroup, ShardRequests};

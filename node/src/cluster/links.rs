@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use krita_net::PeerLink;
-use krita_node_api::context::LocalNode;
-use krita_node_replica::peers::Peers;
+use krita_node_request::LocalNode;
+use krita_node_shard::peers::Peers;
 
 /// The connections of one operation, which must call [`Self::stop`] when it ends.
 pub(super) struct NodeLinks {

@@ -25,7 +25,7 @@
 //! | [`groups`] | every core | creates the groups of new shards, and deletes those of removed ones |
 //! | [`compaction`] | every core | runs a manual compaction |
 //!
-//! A component takes what it needs from `context::Handles` when it is built. It reaches the rest of the node through
+//! A component takes what it needs from `handles::Handles` when it is built. It reaches the rest of the node through
 //! the traits in [`host`]. Those are arguments of its methods, because their implementation owns the component.
 
 pub(crate) mod admission;

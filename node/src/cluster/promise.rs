@@ -10,10 +10,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::lock::Mutex;
-use krita_node_api::context::RunningConfig;
+use krita_node_request::RunningConfig;
 use krita_node_base::failure::NodeFailure;
-use krita_node_replica::context::Handles;
-use krita_node_replica::peers::ELECTION_TIMEOUT_ASSUMED;
+use krita_node_shard::handles::Handles;
+use krita_node_shard::peers::ELECTION_TIMEOUT_ASSUMED;
 use krita_runtime::Runtime;
 
 const FILE: &str = "promised-ms";

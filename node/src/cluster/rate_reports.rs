@@ -4,9 +4,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::context::{Lifecycle, LocalNode};
+use krita_node_request::{Lifecycle, LocalNode};
 use krita_node_base::rates::REPORT_INTERVAL;
-use krita_node_replica::context::{Handles, ReplicaSet};
+use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Runtime;

@@ -12,11 +12,11 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use krita_node_api::context::messages::NodeRequest;
-use krita_node_api::context::{Lifecycle, MetaView};
-use krita_node_api::readiness::{Readiness, Wait};
-use krita_node_replica::context::{Handles, ReplicaSet, Serving};
-use krita_node_replica::peers::Peers;
+use krita_node_request::core_messages::NodeRequest;
+use krita_node_request::{Lifecycle, MetaView};
+use krita_node_request::readiness::{Readiness, Wait};
+use krita_node_shard::handles::{Handles, ReplicaSet, Serving};
+use krita_node_shard::peers::Peers;
 use krita_proto::condition;
 use krita_proto::feature::Feature;
 use krita_proto::ordering::CollectTree as _;

@@ -15,11 +15,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use krita_node_api::context::{LocalNode, MetaView};
-use krita_node_api::topology::cluster::Cluster;
-use krita_node_meta::{META_SHARD, MetaState, Replica, Role};
-use krita_node_replica::context::{Handles, ReplicaSet};
-use krita_node_replica::peers::Peers;
+use krita_node_request::{LocalNode, MetaView};
+use krita_node_request::topology::cluster::Cluster;
+use krita_node_metadata::{META_SHARD, MetaState, Replica, Role};
+use krita_node_shard::handles::{Handles, ReplicaSet};
+use krita_node_shard::peers::Peers;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;

@@ -9,12 +9,12 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::context::Lifecycle;
-use krita_node_api::context::messages::NodeRequest;
-use krita_node_api::metrics::history::{History, INTERVALS_MAX};
-use krita_node_api::metrics::interval::{INTERVAL_MS, UNKNOWN_BYTES};
-use krita_node_api::metrics::{CoreMetrics, interval};
-use krita_node_replica::context::{Handles, LogClock, ReplicaSet};
+use krita_node_request::Lifecycle;
+use krita_node_request::core_messages::NodeRequest;
+use krita_node_request::metrics::history::{History, INTERVALS_MAX};
+use krita_node_request::metrics::interval::{INTERVAL_MS, UNKNOWN_BYTES};
+use krita_node_request::metrics::{CoreMetrics, interval};
+use krita_node_shard::handles::{Handles, LogClock, ReplicaSet};
 use krita_proto::v1::{self, MetricsInterval, TransactionInterval};
 use krita_runtime::{CoreId, Instant, Runtime, join_all};
 

@@ -12,12 +12,12 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::context::{Lifecycle, LocalNode};
-use krita_node_meta::META_SHARD;
-use krita_node_meta::identity::{self, ClusterId, Origin};
-use krita_node_replica::context::{Handles, ReplicaSet};
-use krita_node_replica::peers::Peers;
-use krita_node_replica::replica::Replica;
+use krita_node_request::{Lifecycle, LocalNode};
+use krita_node_metadata::META_SHARD;
+use krita_node_metadata::identity::{self, ClusterId, Origin};
+use krita_node_shard::handles::{Handles, ReplicaSet};
+use krita_node_shard::peers::Peers;
+use krita_node_shard::replica::Replica;
 use krita_runtime::Runtime;
 
 use crate::cluster::joining::JoinClient;

@@ -1,11 +1,11 @@
 //! Recognizes the repeated attempts of a change of the metadata, on the leader of shard 0.
 //!
-//! The state machine refuses a second command with one id (`krita_node_meta::change_ids`). This module turns its
+//! The state machine refuses a second command with one id (`krita_node_metadata::change_ids`). This module turns its
 //! records into responses, and records the changes that have no command of their own.
 
 use krita_node_base::failure::Failure;
-use krita_node_meta::change_ids::Standing;
-use krita_node_meta::{Command, MetaState};
+use krita_node_metadata::change_ids::Standing;
+use krita_node_metadata::{Command, MetaState};
 use krita_proto::old_logs;
 use krita_proto::v1;
 

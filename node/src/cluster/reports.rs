@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::context::Lifecycle;
-use krita_node_meta::wire::node_to_wire;
-use krita_node_meta::{FEATURE_MIN, NodeDescription, NodeNumber, Version};
-use krita_node_replica::context::{Handles, ReplicaSet};
+use krita_node_request::Lifecycle;
+use krita_node_metadata::wire::node_to_wire;
+use krita_node_metadata::{FEATURE_MIN, NodeDescription, NodeNumber, Version};
+use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::Runtime;

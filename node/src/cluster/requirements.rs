@@ -12,15 +12,15 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::context::LocalNode;
+use krita_node_request::LocalNode;
 use krita_node_base::cursor_key::CursorKey;
 use krita_node_base::failure::{Failure, NodeFailure};
 use krita_node_base::safeguards::{REQUIREMENT_FILE, Requirement};
 use krita_node_config::input::NodeInput;
-use krita_node_meta::change::MetaChange;
-use krita_node_meta::{Member, MemberState, MetaState, Setting};
-use krita_node_replica::context::Handles;
-use krita_node_replica::peers::Peers;
+use krita_node_metadata::change::MetaChange;
+use krita_node_metadata::{Member, MemberState, MetaState, Setting};
+use krita_node_shard::handles::Handles;
+use krita_node_shard::peers::Peers;
 use krita_proto::safeguards::{Safeguard, Safeguards};
 use krita_proto::v1;
 use krita_runtime::{Runtime, join_all};
@@ -186,7 +186,7 @@ fn decide(
 
 #[cfg(test)]
 mod tests {
-    use krita_node_meta::testing::formed;
+    use krita_node_metadata::testing::formed;
 
     use super::*;
 

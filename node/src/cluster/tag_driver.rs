@@ -10,11 +10,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use krita_node_api::context::Lifecycle;
-use krita_node_api::rejection::shown;
+use krita_node_request::Lifecycle;
+use krita_node_request::rejection::shown;
 use krita_node_base::failure::Failure;
-use krita_node_meta::{MetaState, ShardNumber, TagPhase};
-use krita_node_replica::context::{Handles, LogClock};
+use krita_node_metadata::{MetaState, ShardNumber, TagPhase};
+use krita_node_shard::handles::{Handles, LogClock};
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1;
 use krita_proto::v1::hash_tag_report::State;
@@ -217,7 +217,7 @@ fn tagged_keys_exist(examples: BTreeSet<&[u8]>) -> Failure {
 
 #[cfg(test)]
 mod tests {
-    use krita_node_meta::testing::{apply, formed, resharding_state};
+    use krita_node_metadata::testing::{apply, formed, resharding_state};
 
     use super::*;
 

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use krita_engine::{LogError, ShardId, Store};
 use krita_net::MemoryBudget;
-use krita_node_api::message::Message;
+use krita_node_request::message::Message;
 use krita_node_base::audit::AuditEvent;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::TransactionId;
-use krita_node_meta::{Command, META_SHARD, MetaState, Outcome};
-use krita_node_replica::context::Handles;
-use krita_node_replica::context::leader_handle::LeaderTerm;
-use krita_node_replica::replica::Replica;
+use krita_node_metadata::{Command, META_SHARD, MetaState, Outcome};
+use krita_node_shard::handles::Handles;
+use krita_node_shard::handles::leader_handle::LeaderTerm;
+use krita_node_shard::replica::Replica;
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
@@ -95,7 +95,7 @@ impl MetaGroup for Rc<Core> {
     }
 
     fn least_free_bytes(&self, state: &MetaState) -> Option<u64> {
-        krita_node_meta::planner::admission::least_free_bytes(state, &self.meta.observed().free_bytes)
+        krita_node_metadata::planner::admission::least_free_bytes(state, &self.meta.observed().free_bytes)
     }
 
     fn local_state(&self) -> Option<(Arc<MetaState>, v1::ServedBy)> {

@@ -3,12 +3,12 @@
 
 use std::rc::Rc;
 
-use krita_node_meta::META_SHARD;
-use krita_node_replica::context::Serving;
-use krita_node_replica::context::log_writer::LogWriter;
-use krita_node_replica::replica::Replica;
-use krita_node_replica::replica::applying::Applied;
-use krita_node_replica::replication::group_commit::Durability;
+use krita_node_metadata::META_SHARD;
+use krita_node_shard::handles::Serving;
+use krita_node_shard::handles::log_writer::LogWriter;
+use krita_node_shard::replica::Replica;
+use krita_node_shard::replica::applying::Applied;
+use krita_node_shard::replication::group_commit::Durability;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::Instant;
 

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_api::context::RunningConfig;
-use krita_node_api::context::messages::NodeRequest;
+use krita_node_request::RunningConfig;
+use krita_node_request::core_messages::NodeRequest;
 use krita_node_base::failure::Failure;
-use krita_node_replica::context::Handles;
-use krita_node_replica::context::fan_out::{Destination, Topology};
+use krita_node_shard::handles::Handles;
+use krita_node_shard::handles::fan_out::{Destination, Topology};
 use krita_proto::ordering::SortCold as _;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing};

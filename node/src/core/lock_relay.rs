@@ -10,8 +10,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_api::request::{ShardOperation, ShardRequest};
-use krita_node_api::responder::{ReplySink, Responder};
+use krita_node_request::validated::{ShardOperation, ShardRequest};
+use krita_node_request::responder::{ReplySink, Responder};
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;

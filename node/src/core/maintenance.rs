@@ -6,8 +6,8 @@
 use std::rc::Rc;
 
 use krita_engine::BacklogCause;
-use krita_node_api::metrics::CoreMetrics;
-use krita_node_replica::context::{Handles, ReplicaSet};
+use krita_node_request::metrics::CoreMetrics;
+use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_runtime::Runtime;
 
 /// The weight of the background without a backlog, and what each level adds. The foreground has 1,000.
@@ -57,9 +57,9 @@ mod tests {
     use krita_engine::Budgets;
     use krita_node_base::governor::{Resource, Storage as _};
     use krita_node_machine::command::Action;
-    use krita_node_replica::context::LeaderHandle;
+    use krita_node_shard::handles::LeaderHandle;
 
-    use krita_node_replica::replication::catch_up_pacer::CatchUpPacer;
+    use krita_node_shard::replication::catch_up_pacer::CatchUpPacer;
 
     use super::*;
     use crate::expiry::tests::{SHARD, operation, run};

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use krita_node_api::topology::cluster::Cluster;
-use krita_node_meta::MetaState;
-use krita_node_replica::replication::metadata::MetadataObserver;
+use krita_node_request::topology::cluster::Cluster;
+use krita_node_metadata::MetaState;
+use krita_node_shard::replication::metadata::MetadataObserver;
 
 use crate::core::Core;
 

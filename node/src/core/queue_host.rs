@@ -3,9 +3,9 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use krita_node_api::message::Message;
+use krita_node_request::message::Message;
 use krita_node_base::failure::Failure;
-use krita_node_replica::context::ReplicaSet;
+use krita_node_shard::handles::ReplicaSet;
 use krita_proto::frame::RequestMessage;
 use krita_proto::sharding::ShardRing;
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_node_api::context::messages::NodeRequest;
-use krita_node_api::message::Message;
-use krita_node_api::request::ShardRequest;
-use krita_node_api::responder::{ReplySink, Responder};
+use krita_node_request::core_messages::NodeRequest;
+use krita_node_request::message::Message;
+use krita_node_request::validated::ShardRequest;
+use krita_node_request::responder::{ReplySink, Responder};
 use krita_node_base::failure::Failure;
 use krita_node_frontend::backend::{Backend, decode_failure};
 use krita_node_frontend::chain::Chain;

@@ -2,12 +2,12 @@
 
 use std::rc::Rc;
 
-use krita_node_api::context::CoreMesh;
-use krita_node_api::context::messages::CoreMessage;
-use krita_node_meta::node_of;
-use krita_node_replica::context::leader_table::Reported;
-use krita_node_replica::context::{Handles, ReplicaSet};
-use krita_node_replica::peers::{PeerCore, Peers};
+use krita_node_request::CoreMesh;
+use krita_node_request::core_messages::CoreMessage;
+use krita_node_metadata::node_of;
+use krita_node_shard::handles::leader_table::Reported;
+use krita_node_shard::handles::{Handles, ReplicaSet};
+use krita_node_shard::peers::{PeerCore, Peers};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::CoreId;

@@ -4,12 +4,12 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::context::messages::CoreMessage;
+use krita_node_request::core_messages::CoreMessage;
 use krita_node_base::governor::Resource;
 use krita_node_base::tenant::Tenant;
-use krita_node_replica::context::Serving;
-use krita_node_replica::peers::PeerCore;
-use krita_node_replica::replica::{Replica, raft_time};
+use krita_node_shard::handles::Serving;
+use krita_node_shard::peers::PeerCore;
+use krita_node_shard::replica::{Replica, raft_time};
 use krita_raft::{ReplicaId, Time};
 use krita_runtime::Instant;
 

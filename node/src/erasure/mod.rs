@@ -15,13 +15,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::Store;
-use krita_node_api::context::messages::NodeRequest;
-use krita_node_api::context::{Lifecycle, LocalNode, MetaView};
+use krita_node_request::core_messages::NodeRequest;
+use krita_node_request::{Lifecycle, LocalNode, MetaView};
 use krita_node_base::failure::Failure;
-use krita_node_replica::context::leader_handle::LeaderTerm;
-use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
-use krita_node_replica::replica::source::Counters;
-use krita_node_replica::replica::views::Views;
+use krita_node_shard::handles::leader_handle::LeaderTerm;
+use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet};
+use krita_node_shard::replica::source::Counters;
+use krita_node_shard::replica::views::Views;
 use krita_proto::v1;
 use krita_runtime::{CoreId, Instant, Runtime, TaskClass};
 

@@ -6,8 +6,8 @@
 use std::rc::Rc;
 
 use krita_node_base::failure::Failure;
-use krita_node_replica::context::{Handles, LeaderHandle};
-use krita_node_replica::replica::expiry::PostponedReads;
+use krita_node_shard::handles::{Handles, LeaderHandle};
+use krita_node_shard::replica::expiry::PostponedReads;
 
 mod sweeper;
 

@@ -12,16 +12,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::Deadline;
-use krita_node_api::context::{Lifecycle, MetaView};
-use krita_node_api::metrics::CoreMetrics;
+use krita_node_request::{Lifecycle, MetaView};
+use krita_node_request::metrics::CoreMetrics;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::{DueKey, SWEEP_KEYS_MAX, Sweep};
 use krita_node_machine::expiry::{Queue, parse_queue_item, queue_item};
-use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
-use krita_node_replica::replica::Replica;
-use krita_node_replica::replica::proposals::Stamp;
-use krita_node_replica::replica::reads::AsOf;
-use krita_node_replica::replica::source::ReadSource;
+use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet};
+use krita_node_shard::replica::Replica;
+use krita_node_shard::replica::proposals::Stamp;
+use krita_node_shard::replica::reads::AsOf;
+use krita_node_shard::replica::source::ReadSource;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Notify, Runtime, TaskClass};
 

@@ -23,16 +23,16 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::context::{Lifecycle, MetaView};
+use krita_node_request::{Lifecycle, MetaView};
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::tags::{TagAction, TagStep};
 use krita_node_machine::tags::TagCheck;
-use krita_node_meta::{MetaState, Setting, TagPhase};
-use krita_node_replica::context::leader_handle::LeaderTerm;
-use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
-use krita_node_replica::replica::Replica;
+use krita_node_metadata::{MetaState, Setting, TagPhase};
+use krita_node_shard::handles::leader_handle::LeaderTerm;
+use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
+use krita_node_shard::replica::Replica;
 use krita_proto::v1::hash_tag_report::State;
 use krita_runtime::{Instant, Runtime, TaskClass};
 

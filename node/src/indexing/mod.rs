@@ -16,11 +16,11 @@
 use std::rc::Rc;
 
 use krita_net::{Lane, Pool};
-use krita_node_api::context::{Lifecycle, MetaView};
-use krita_node_api::metrics::CoreMetrics;
-use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
-use krita_node_replica::replica::Replica;
-use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
+use krita_node_request::{Lifecycle, MetaView};
+use krita_node_request::metrics::CoreMetrics;
+use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
+use krita_node_shard::replica::Replica;
+use krita_node_shard::replication::disk_space::DiskSpaceMonitor;
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::indexing::plan::Job;

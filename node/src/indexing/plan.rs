@@ -2,7 +2,7 @@
 
 use krita_node_machine::command::index::{CLEANED_BY_CHECKPOINTS, CLEANING_ENDS, IndexStep};
 use krita_node_machine::indexes::{IndexId, Indexes};
-use krita_node_meta::IndexCatalog;
+use krita_node_metadata::IndexCatalog;
 
 /// A bounded amount of work.
 pub(super) enum Job {

@@ -17,9 +17,9 @@ use krita_node_machine::indexes::{
     Definition, IndexId, LiveIndexes, Scope, ShardIndex, Stamp, VALUE_ENTRIES_MAX,
 };
 use krita_node_machine::spaces::INDEXES;
-use krita_node_replica::replica::Replica;
-use krita_node_replica::replica::reads::read_failure;
-use krita_node_replica::replica::source::ReadSource;
+use krita_node_shard::replica::Replica;
+use krita_node_shard::replica::reads::read_failure;
+use krita_node_shard::replica::source::ReadSource;
 use krita_proto::keys::successor;
 use krita_proto::placement::KeyPlacement;
 use smallvec::SmallVec;

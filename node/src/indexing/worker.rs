@@ -9,8 +9,8 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::index::IndexStep;
 use krita_node_machine::command::step::Step;
-use krita_node_replica::context::leader_handle::LeaderTerm;
-use krita_node_replica::replica::Replica;
+use krita_node_shard::handles::leader_handle::LeaderTerm;
+use krita_node_shard::replica::Replica;
 
 use crate::indexing::plan::Job;
 use crate::indexing::view::IndexedView;

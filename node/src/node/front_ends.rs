@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
-use krita_node_api::readiness::Readiness;
-use krita_node_api::topology::cluster::Cluster;
+use krita_node_request::readiness::Readiness;
+use krita_node_request::topology::cluster::Cluster;
 use krita_node_base::failure::Failure;
 use krita_node_frontend::backend::{Management, MemberReply};
 use krita_node_frontend::handles::Handles;

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, LocalBoxStream};
-use krita_node_api::context::messages::CoreMessage;
+use krita_node_request::core_messages::CoreMessage;
 use krita_node_base::failure::NodeFailure;
 use krita_node_config::input::{NodeInput, Reload};
-use krita_node_meta::identity;
-use krita_node_meta::identity::Identity;
+use krita_node_metadata::identity;
+use krita_node_metadata::identity::Identity;
 use krita_runtime::{CoreId, Mesh, OwnedFuture, Runtime, TaskClass, is_flush_unsupported};
 
 use crate::cluster::rejoin::Rejoiner;

@@ -3,13 +3,13 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use krita_node_api::context::messages::Serve;
+use krita_node_request::core_messages::Serve;
 use krita_node_base::failure::NodeFailure;
-use krita_node_meta::META_SHARD;
-use krita_node_replica::replica::suspect::log_data_loss;
-use krita_node_replica::replication::health_monitor::HealthMonitor;
-use krita_node_replica::replication::stall_monitor::StallMonitor;
-use krita_node_replica::storage::size_sampler::sample_sizes;
+use krita_node_metadata::META_SHARD;
+use krita_node_shard::replica::suspect::log_data_loss;
+use krita_node_shard::replication::health_monitor::HealthMonitor;
+use krita_node_shard::replication::stall_monitor::StallMonitor;
+use krita_node_shard::storage::size_sampler::sample_sizes;
 use krita_proto::condition;
 use krita_proto::feature::Feature;
 use krita_runtime::TaskClass;

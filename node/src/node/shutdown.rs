@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures_util::future::select;
 use krita_node_base::failure::Failure;
-use krita_node_meta::node_of;
-use krita_node_replica::replica::raft_time;
+use krita_node_metadata::node_of;
+use krita_node_shard::replica::raft_time;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::{ReplicationMode, Term};
 use krita_runtime::Instant;

@@ -4,7 +4,7 @@
 //! page. A key is therefore aggregated exactly when it is counted.
 
 use krita_json::Groups;
-use krita_node_api::range::query::Query;
+use krita_node_request::range::query::Query;
 use krita_node_base::failure::Failure;
 use krita_proto::v1;
 

@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use krita_node_api::tracer::StageRecorder;
+use krita_node_request::tracer::StageRecorder;
 use krita_node_base::failure::Failure;
 use krita_proto::marks::Marks;
 use krita_runtime::Instant;

@@ -3,9 +3,9 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use krita_node_api::range::advice::useful_index;
-use krita_node_api::range::planning::{Candidate, Plan};
-use krita_node_api::range::query::{ClientQuery, IndexUse};
+use krita_node_request::range::advice::useful_index;
+use krita_node_request::range::planning::{Candidate, Plan};
+use krita_node_request::range::query::{ClientQuery, IndexUse};
 use krita_proto::ordering::SortCold as _;
 use krita_proto::v1;
 

@@ -3,7 +3,7 @@
 //!
 //! Any core serves a client's `Query`, one page at a time, and keeps nothing between pages. It sends one `QueryNode` to
 //! each node that leads some of the shards. That node sends `QueryShards` to its cores, and both levels merge what they
-//! receive. [`krita_node_api::range`] validates the query and encodes its cursor.
+//! receive. [`krita_node_request::range`] validates the query and encodes its cursor.
 //!
 //! | Module | Runs on | Job |
 //! |---|---|---|

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use krita_net::memory::UNMETERED_BYTES;
 use krita_net::{Lane, MemoryBudget};
-use krita_node_api::range::position::Position;
-use krita_node_api::range::query::Query;
+use krita_node_request::range::position::Position;
+use krita_node_request::range::query::Query;
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_proto::ordering::CollectTree as _;

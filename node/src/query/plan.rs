@@ -1,10 +1,10 @@
 //! Divides a page of a query into parts, which cover its keys exactly, and finds the shard of each. Plain data.
 
-use krita_node_api::topology::cluster::Cluster;
+use krita_node_request::topology::cluster::Cluster;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
-use krita_node_meta::{MAP_SHARDS_MAX, MetaState, Transfer};
-use krita_node_replica::replica::reads::snapshot_ended;
+use krita_node_metadata::{MAP_SHARDS_MAX, MetaState, Transfer};
+use krita_node_shard::replica::reads::snapshot_ended;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use krita_node_base::budget::{Budget, Share};
 use krita_node_base::failure::Failure;
-use krita_node_meta::indexes::NamedIndex;
-use krita_node_replica::context::fan_out::{self, Batch, Destination, Topology};
+use krita_node_metadata::indexes::NamedIndex;
+use krita_node_shard::handles::fan_out::{self, Batch, Destination, Topology};
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1::{self, Consistency};
 use krita_runtime::join_all;

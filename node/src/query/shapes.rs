@@ -10,8 +10,8 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
 use krita_json::Filter;
-use krita_node_api::range::position::Position;
-use krita_node_api::range::query::{ClientQuery, IndexUse};
+use krita_node_request::range::position::Position;
+use krita_node_request::range::query::{ClientQuery, IndexUse};
 use krita_runtime::Instant;
 
 /// A page is long if it examines more keys and index entries than this, apart from as many that it returns.

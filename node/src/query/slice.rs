@@ -6,7 +6,7 @@
 use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 
-use krita_node_api::responder::Interest;
+use krita_node_request::responder::Interest;
 use krita_node_base::budget::Budget;
 use krita_node_base::failure::Failure;
 use krita_runtime::{Instant, Runtime, TaskClass};
@@ -100,8 +100,8 @@ mod tests {
     use std::time::Duration;
 
     use futures_util::FutureExt as _;
-    use krita_node_api::context::testing::{LeavingCaller, run};
-    use krita_node_api::responder::Responder;
+    use krita_node_request::testing::{LeavingCaller, run};
+    use krita_node_request::responder::Responder;
 
     use super::*;
 

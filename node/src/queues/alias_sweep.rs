@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use krita_node_api::queue::layout::Area;
-use krita_node_api::request::Action;
+use krita_node_request::queue::layout::Area;
+use krita_node_request::validated::Action;
 use krita_node_base::failure::Failure;
 use krita_proto::keys::successor;
 use krita_proto::v1;

@@ -10,8 +10,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use krita_node_api::queue::layout::{Area, parse};
-use krita_node_api::request::Action;
+use krita_node_request::queue::layout::{Area, parse};
+use krita_node_request::validated::Action;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::versions::VERSIONS_PER_MS;

@@ -17,8 +17,8 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_api::queue::layout::Area;
-use krita_node_api::request::Action;
+use krita_node_request::queue::layout::Area;
+use krita_node_request::validated::Action;
 use krita_node_base::failure::Failure;
 use krita_proto::queue::PARTITIONS;
 use krita_proto::queue_restore::RESTORED_ITEM;

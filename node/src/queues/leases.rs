@@ -1,5 +1,5 @@
 //! The leases of one partition. A lease claims the plain jobs that one step delivers with one visibility timeout, and
-//! leaves them under their keys. `krita_node_api::queue::leased` has the operations on such jobs.
+//! leaves them under their keys. `krita_node_request::queue::leased` has the operations on such jobs.
 //!
 //! A lease has two keys. Its record counts the attempt, and so must outlast its timer. Neither changes afterwards: a
 //! job is leased while a record names it and its key exists. A lease without such jobs is *spent*, and the next one
@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use krita_node_api::queue::layout::{Area, LeaseClaim, SLOTS};
-use krita_node_api::request::Action;
+use krita_node_request::queue::layout::{Area, LeaseClaim, SLOTS};
+use krita_node_request::validated::Action;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::Expiry;
 use krita_node_machine::versions::VERSION_MAX;

@@ -11,8 +11,8 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use krita_node_api::queue::layout::{Area, NAME_DIGITS, parse_name};
-use krita_node_api::request::Action;
+use krita_node_request::queue::layout::{Area, NAME_DIGITS, parse_name};
+use krita_node_request::validated::Action;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::transactions::ATTEMPT_TTL_MS;

@@ -1,8 +1,8 @@
 //! The directory of a fixed partition: the local partitions whose numbers have the same remainder. Every report has
 //! it, so a request to the fixed partitions finds all others. `gate` has the other side.
 
-use krita_node_api::queue::layout::Area;
-use krita_node_api::request::Action;
+use krita_node_request::queue::layout::Area;
+use krita_node_request::validated::Action;
 use krita_proto::queue::{PARTITIONS, check_partition};
 use krita_proto::v1;
 use prost::Message as _;

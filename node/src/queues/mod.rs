@@ -62,11 +62,11 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use krita_node_api::message::Message;
+use krita_node_request::message::Message;
 use krita_node_base::failure::Failure;
 use krita_node_config::CoreCounts;
-use krita_node_replica::admission::Admission;
-use krita_node_replica::context::Handles;
+use krita_node_shard::admission::Admission;
+use krita_node_shard::handles::Handles;
 use krita_proto::frame::RequestMessage;
 use krita_proto::sharding::ShardRing;
 

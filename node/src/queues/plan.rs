@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use krita_node_api::queue::layout::{Area, PLACE_DIGITS, TIME_DIGITS, label};
-use krita_node_api::request::{Action, Condition, KeyOperation};
+use krita_node_request::queue::layout::{Area, PLACE_DIGITS, TIME_DIGITS, label};
+use krita_node_request::validated::{Action, Condition, KeyOperation};
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::Expiry;
 use krita_node_machine::command::step::KeyRange;

@@ -4,8 +4,8 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::metrics::CoreMetrics;
-use krita_node_api::metrics::queues::Backlog;
+use krita_node_request::metrics::CoreMetrics;
+use krita_node_request::metrics::queues::Backlog;
 use krita_node_base::failure::Failure;
 use krita_node_machine::versions::version_at;
 use krita_proto::queue::PARTITIONS;

@@ -6,9 +6,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _};
-use krita_node_api::context::Lifecycle;
+use krita_node_request::Lifecycle;
 use krita_node_base::failure::Failure;
-use krita_node_meta::{Command, META_SHARD, MetaState, QuotaCommand, Quotas};
+use krita_node_metadata::{Command, META_SHARD, MetaState, QuotaCommand, Quotas};
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_runtime::Runtime;

@@ -1,5 +1,5 @@
 //! Keeps the tallies of the shards that one core leads up to date: resolves their recent writes, and continues their
-//! scans. `krita_node_replica::replica::usage` has the state.
+//! scans. `krita_node_shard::replica::usage` has the state.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::{Direction, PinnedView, ScanRange, Slot};
-use krita_node_api::context::{Lifecycle, MetaView};
+use krita_node_request::{Lifecycle, MetaView};
 use krita_node_base::failure::Failure;
-use krita_node_meta::Quotas;
-use krita_node_replica::context::leader_handle::{LeaderTerm, deposed};
-use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet};
-use krita_node_replica::replica::reads::read_failure;
-use krita_node_replica::replica::usage::{Usage, Window};
+use krita_node_metadata::Quotas;
+use krita_node_shard::handles::leader_handle::{LeaderTerm, deposed};
+use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet};
+use krita_node_shard::replica::reads::read_failure;
+use krita_node_shard::replica::usage::{Usage, Window};
 use krita_proto::keys::{prefix_end, successor};
 use krita_runtime::{Instant, Runtime, TaskClass};
 

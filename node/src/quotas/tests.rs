@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_api::request::ClientRequest;
+use krita_node_request::validated::ClientRequest;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::{Action, Condition, Operation};
-use krita_node_meta::{QuotaCommand, Quotas};
-use krita_node_replica::context::LeaderHandle;
-use krita_node_replica::context::testing::{self, TestContext};
-use krita_node_replica::replica::Replica;
-use krita_node_replica::replication::Replication;
+use krita_node_metadata::{QuotaCommand, Quotas};
+use krita_node_shard::handles::LeaderHandle;
+use krita_node_shard::handles::testing::{self, TestContext};
+use krita_node_shard::replica::Replica;
+use krita_node_shard::replication::Replication;
 use krita_proto::sharding::ShardNumber;
 
 use crate::quotas::Meter;

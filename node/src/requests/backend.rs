@@ -5,12 +5,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use krita_node_api::context::messages::NodeRequest;
-use krita_node_api::header::Request;
-use krita_node_api::metrics::TracedCore;
-use krita_node_api::request::long_poll::LongPoll;
-use krita_node_api::request::{ShardOperation, ShardRequest};
-use krita_node_api::responder::Responder;
+use krita_node_request::core_messages::NodeRequest;
+use krita_node_request::header::Request;
+use krita_node_request::metrics::TracedCore;
+use krita_node_request::validated::long_poll::LongPoll;
+use krita_node_request::validated::{ShardOperation, ShardRequest};
+use krita_node_request::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_node_frontend::backend::Backend;

@@ -5,9 +5,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_api::metrics;
-use krita_node_api::request::ShardRequest;
-use krita_node_api::responder::Responder;
+use krita_node_request::metrics;
+use krita_node_request::validated::ShardRequest;
+use krita_node_request::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_frontend::backend::decode_failure;
 use krita_proto::error::ErrorCode;

@@ -7,11 +7,11 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_net::RequestError;
-use krita_node_api::request::ShardRequest;
-use krita_node_api::responder::Responder;
+use krita_node_request::validated::ShardRequest;
+use krita_node_request::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_frontend::backend::decode_failure;
-use krita_node_replica::context::fan_out::{Destination, Topology as _};
+use krita_node_shard::handles::fan_out::{Destination, Topology as _};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;

@@ -3,8 +3,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::context::messages::{CoreMessage, NodeRequest};
-use krita_node_api::responder::Responder;
+use krita_node_request::core_messages::{CoreMessage, NodeRequest};
+use krita_node_request::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_proto::frame::FrameKind;
 use krita_proto::io_status::IoStatus;

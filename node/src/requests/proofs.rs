@@ -2,14 +2,14 @@
 
 use std::rc::Rc;
 
-use krita_node_api::request::{KeyOperation, Scan};
-use krita_node_api::responder::Responder;
-use krita_node_replica::context::Prover;
-use krita_node_replica::replica::Replica;
-use krita_node_replica::replica::pages::{page_for_proof, reserve_page_memory};
-use krita_node_replica::replica::proofs::Scope;
-use krita_node_replica::replica::reads::results_of;
-use krita_node_replica::replica::source::{ReadSource, ShardView};
+use krita_node_request::validated::{KeyOperation, Scan};
+use krita_node_request::responder::Responder;
+use krita_node_shard::handles::Prover;
+use krita_node_shard::replica::Replica;
+use krita_node_shard::replica::pages::{page_for_proof, reserve_page_memory};
+use krita_node_shard::replica::proofs::Scope;
+use krita_node_shard::replica::reads::results_of;
+use krita_node_shard::replica::source::{ReadSource, ShardView};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, TaskClass};

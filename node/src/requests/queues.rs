@@ -3,9 +3,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::queue::request::QueueRequest;
-use krita_node_api::queue::require_hash_tags;
-use krita_node_api::responder::Responder;
+use krita_node_request::queue::request::QueueRequest;
+use krita_node_request::queue::require_hash_tags;
+use krita_node_request::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_proto::v1;

@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use krita_node_api::range::delete::{RangeDelete, VersionBound};
-use krita_node_api::responder::Responder;
+use krita_node_request::range::delete::{RangeDelete, VersionBound};
+use krita_node_request::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::TransactionId;
 use krita_proto::events::format_time_ms;

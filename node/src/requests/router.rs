@@ -8,20 +8,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_net::Lane;
 use krita_net::memory::UNMETERED_BYTES;
-use krita_node_api::context::messages::{CoreMessage, RequestFromCore};
-use krita_node_api::request::backup::BackupRequest;
-use krita_node_api::request::{ShardOperation, ShardRequest, Write};
-use krita_node_api::responder::{Interest, ReplySink, Responder};
-use krita_node_api::topology::cluster::Cluster;
-use krita_node_api::topology::view::View;
+use krita_node_request::core_messages::{CoreMessage, RequestFromCore};
+use krita_node_request::validated::backup::BackupRequest;
+use krita_node_request::validated::{ShardOperation, ShardRequest, Write};
+use krita_node_request::responder::{Interest, ReplySink, Responder};
+use krita_node_request::topology::cluster::Cluster;
+use krita_node_request::topology::view::View;
 use krita_node_base::failure::Failure;
 use krita_node_base::governor::Resource;
 use krita_node_base::tenant::Tenant;
-use krita_node_meta::ShardNumber;
-use krita_node_replica::admission::check_cancel;
-use krita_node_replica::replica::Replica;
-use krita_node_replica::replica::reads::{self, PendingRead, Read};
-use krita_node_replica::replica::unconfirmed::Unconfirmed;
+use krita_node_metadata::ShardNumber;
+use krita_node_shard::admission::check_cancel;
+use krita_node_shard::replica::Replica;
+use krita_node_shard::replica::reads::{self, PendingRead, Read};
+use krita_node_shard::replica::unconfirmed::Unconfirmed;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::sharding::SliceNumber;
@@ -335,7 +335,7 @@ impl Core {
                 let serve = self.transfers.clone().serve(shard, *request, deadline, responder);
                 self.runtime.spawn(TaskClass::Foreground, "transfer-step", serve);
             }
-            ShardOperation::Order(krita_node_meta::order::Order::DropLost(digest)) => {
+            ShardOperation::Order(krita_node_metadata::order::Order::DropLost(digest)) => {
                 let execute = self.repair.ranges.clone().drop_lost(shard, digest, responder);
                 self.runtime.spawn(TaskClass::Foreground, "drop-lost", execute);
             }
@@ -577,8 +577,8 @@ fn no_such_shard(request: &ShardRequest, next: ShardNumber, is_behind: bool) -> 
 
 #[cfg(test)]
 mod tests {
-    use krita_node_api::access::testing::shard_request;
-    use krita_node_api::context::testing::{LeavingCaller, run};
+    use krita_node_request::access::testing::shard_request;
+    use krita_node_request::testing::{LeavingCaller, run};
 
     use super::*;
 

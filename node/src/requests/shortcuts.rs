@@ -3,10 +3,10 @@
 
 use std::rc::Rc;
 
-use krita_node_api::request::{ShardOperation, ShardRequest};
-use krita_node_api::responder::Responder;
-use krita_node_meta::node_of;
-use krita_node_replica::context::leader_table::Reported;
+use krita_node_request::validated::{ShardOperation, ShardRequest};
+use krita_node_request::responder::Responder;
+use krita_node_metadata::node_of;
+use krita_node_shard::handles::leader_table::Reported;
 use krita_proto::v1;
 use krita_runtime::CoreId;
 

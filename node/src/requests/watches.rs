@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::{Either, select};
-use krita_node_api::request::long_poll::Receipts;
-use krita_node_api::responder::Responder;
+use krita_node_request::validated::long_poll::Receipts;
+use krita_node_request::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;

@@ -2,15 +2,15 @@
 
 use std::rc::Rc;
 
-use krita_node_api::header::Request;
-use krita_node_api::rejection::refusal_of;
-use krita_node_api::request::long_poll::Round;
-use krita_node_api::request::{ShardOperation, ShardRequest};
-use krita_node_api::responder::Responder;
+use krita_node_request::header::Request;
+use krita_node_request::rejection::refusal_of;
+use krita_node_request::validated::long_poll::Round;
+use krita_node_request::validated::{ShardOperation, ShardRequest};
+use krita_node_request::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
-use krita_node_replica::replica::Replica;
-use krita_node_replica::replica::reads::read_failure;
+use krita_node_shard::replica::Replica;
+use krita_node_shard::replica::reads::read_failure;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, TaskClass};

@@ -19,8 +19,8 @@
 //! The cells of 0.4.0 can have deadlines without a root. An add with a TTL then copies the latest one.
 
 use bytes::Bytes;
-use krita_node_api::request::transaction::{ScannedRange, Transaction};
-use krita_node_api::request::{Action, Condition, KeyOperation};
+use krita_node_request::validated::transaction::{ScannedRange, Transaction};
+use krita_node_request::validated::{Action, Condition, KeyOperation};
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::Expiry;
 use krita_proto::cells::Cells;

@@ -1,8 +1,8 @@
 //! Measures what a transaction frees, on its coordinator. Only a transaction that an exceeded quota would otherwise
-//! reject pays for these reads. [`krita_node_api::storage_quotas`] has the rule.
+//! reject pays for these reads. [`krita_node_request::storage_quotas`] has the rule.
 
 use bytes::Bytes;
-use krita_node_api::storage_quotas::Credit;
+use krita_node_request::storage_quotas::Credit;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardRing;

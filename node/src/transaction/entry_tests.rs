@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use krita_engine::INLINE_DATA_BYTES_MAX;
-use krita_node_api::request::ClientRequest;
+use krita_node_request::validated::ClientRequest;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
 use krita_node_machine::command::step::{Decision, Step, TransactionId};

@@ -1,15 +1,15 @@
 //! Adapts the operations on jobs to one attempt, on the coordinator. It stores the jobs that are sent on its own shard
-//! ([`krita_node_api::queue::placement`]), and finds out how the receipts of leased jobs are valid
-//! ([`krita_node_api::queue::leased`]). The request id, digest and receipt remain those of the client's request.
+//! ([`krita_node_request::queue::placement`]), and finds out how the receipts of leased jobs are valid
+//! ([`krita_node_request::queue::leased`]). The request id, digest and receipt remain those of the client's request.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use krita_node_api::queue::leased::LeasedUpdate;
-use krita_node_api::queue::placement::Placed;
-use krita_node_api::rejection::condition_failed;
-use krita_node_api::request::KeyOperation;
-use krita_node_api::request::transaction::Transaction;
+use krita_node_request::queue::leased::LeasedUpdate;
+use krita_node_request::queue::placement::Placed;
+use krita_node_request::rejection::condition_failed;
+use krita_node_request::validated::KeyOperation;
+use krita_node_request::validated::transaction::Transaction;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::ordering::CollectTree as _;

@@ -17,10 +17,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_api::rejection::lock_timeout;
-use krita_node_api::request::transaction::IfUndecided;
-use krita_node_api::request::{Condition, KeyOperation, Write, request_id};
-use krita_node_api::responder::Interest;
+use krita_node_request::rejection::lock_timeout;
+use krita_node_request::validated::transaction::IfUndecided;
+use krita_node_request::validated::{Condition, KeyOperation, Write, request_id};
+use krita_node_request::responder::Interest;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Machine;
 use krita_node_machine::command::predicate::Written;

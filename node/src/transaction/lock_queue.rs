@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_node_api::request::Action;
+use krita_node_request::validated::Action;
 use krita_node_machine::command::predicate::{Predicate, Written};
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::ordering::CollectTree as _;

@@ -21,7 +21,7 @@
 use std::rc::Rc;
 
 use krita_net::MemoryBudget;
-use krita_node_replica::peers::PeerCore;
+use krita_node_shard::peers::PeerCore;
 use krita_proto::v1;
 
 mod attempt;

@@ -21,7 +21,7 @@ use futures_channel::oneshot;
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_node_frontend::backend::decode_failure;
-use krita_node_replica::peers::PeerCore;
+use krita_node_shard::peers::PeerCore;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;

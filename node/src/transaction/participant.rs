@@ -8,18 +8,16 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::request::transaction::{
-    IfUndecided, ScannedRange, StepAction, StepRequest, step_from_wire,
-};
-use krita_node_api::request::{ClientRequest, KeyOperation, KeyOperationExt as _};
-use krita_node_api::responder::Responder;
+use krita_node_request::validated::transaction::{IfUndecided, ScannedRange, StepAction, StepRequest, step_from_wire};
+use krita_node_request::validated::{ClientRequest, KeyOperation, KeyOperationExt as _};
+use krita_node_request::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::unique::Demands;
-use krita_node_replica::admission::Origin;
+use krita_node_shard::admission::Origin;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;

@@ -9,10 +9,10 @@
 //! thus queue instead of invalidating each other, and the oldest always commits.
 
 use bytes::Bytes;
-use krita_node_api::rejection::condition_failed;
-use krita_node_api::request::patch::resolve as resolve_patch;
-use krita_node_api::request::transaction::Transaction;
-use krita_node_api::request::{Action, Condition, KeyOperation, KeyOperationExt as _};
+use krita_node_request::rejection::condition_failed;
+use krita_node_request::validated::patch::resolve as resolve_patch;
+use krita_node_request::validated::transaction::Transaction;
+use krita_node_request::validated::{Action, Condition, KeyOperation, KeyOperationExt as _};
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;
 use krita_proto::batch::Size;

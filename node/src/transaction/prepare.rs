@@ -6,11 +6,11 @@ use std::rc::Rc;
 
 use futures_util::future::Either;
 use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
-use krita_node_api::rejection::{condition_failed, lock_timeout};
-use krita_node_api::request::KeyOperation;
-use krita_node_api::request::transaction::Transaction;
-use krita_node_api::responder::Interest;
-use krita_node_api::tracer::StageRecorder;
+use krita_node_request::rejection::{condition_failed, lock_timeout};
+use krita_node_request::validated::KeyOperation;
+use krita_node_request::validated::transaction::Transaction;
+use krita_node_request::responder::Interest;
+use krita_node_request::tracer::StageRecorder;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::patch::PatchError;
 use krita_node_machine::command::step::TransactionId;

@@ -15,10 +15,10 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_util::future::try_join;
-use krita_node_api::metrics::ReadBy;
-use krita_node_api::rejection::condition_failed;
-use krita_node_api::request::transaction::Transaction;
-use krita_node_api::request::{Condition, KeyOperationExt as _};
+use krita_node_request::metrics::ReadBy;
+use krita_node_request::rejection::condition_failed;
+use krita_node_request::validated::transaction::Transaction;
+use krita_node_request::validated::{Condition, KeyOperationExt as _};
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;

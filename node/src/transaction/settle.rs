@@ -16,8 +16,8 @@
 
 use std::time::Duration;
 
-use krita_node_api::request::{ClientRequest, Settle, request_id};
-use krita_node_api::responder::Responder;
+use krita_node_request::validated::{ClientRequest, Settle, request_id};
+use krita_node_request::responder::Responder;
 use krita_node_base::clock::STEP_MS;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::Step;

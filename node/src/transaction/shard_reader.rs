@@ -15,11 +15,11 @@
 
 use std::rc::Rc;
 
-use krita_node_api::request::transaction::ScannedRange;
+use krita_node_request::validated::transaction::ScannedRange;
 use krita_node_machine::command::predicate::Predicate;
-use krita_node_replica::context::ReplicaSet;
-use krita_node_replica::replica::Replica;
-use krita_node_replica::replica::read_sets::{ReadSet, SetContent, SetRead, has_unapplied_write};
+use krita_node_shard::handles::ReplicaSet;
+use krita_node_shard::replica::Replica;
+use krita_node_shard::replica::read_sets::{ReadSet, SetContent, SetRead, has_unapplied_write};
 use krita_proto::ring::HashRange;
 use krita_proto::routing::RangeDigest;
 use krita_proto::sharding::ShardNumber;

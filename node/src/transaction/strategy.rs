@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use krita_node_api::request::transaction::Transaction;
+use krita_node_request::validated::transaction::Transaction;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 
 use crate::transaction::prepare::{Part, split_by_shard};

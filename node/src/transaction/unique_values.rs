@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use krita_json::Uniqueness;
-use krita_node_api::rejection::too_many_values;
-use krita_node_api::request::{Action, Condition, KeyOperation, KeyOperationExt as _};
+use krita_node_request::rejection::too_many_values;
+use krita_node_request::validated::{Action, Condition, KeyOperation, KeyOperationExt as _};
 use krita_node_base::failure::Failure;
 use krita_node_machine::Machine;
 use krita_node_machine::command::unique::Clearance;

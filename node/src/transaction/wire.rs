@@ -1,13 +1,13 @@
-//! Builds and sends the messages of two-phase commit. [`krita_node_api::request`] validates them.
+//! Builds and sends the messages of two-phase commit. [`krita_node_request::validated`] validates them.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_api::access::Caller;
-use krita_node_api::header::{Header, Request};
-use krita_node_api::message::Message;
-use krita_node_api::request::transaction::{ScannedRange, id_to_wire};
-use krita_node_api::request::{Action, Condition, KeyOperation};
+use krita_node_request::access::Caller;
+use krita_node_request::header::{Header, Request};
+use krita_node_request::message::Message;
+use krita_node_request::validated::transaction::{ScannedRange, id_to_wire};
+use krita_node_request::validated::{Action, Condition, KeyOperation};
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_node_base::tenant::Tenant;

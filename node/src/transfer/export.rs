@@ -13,8 +13,8 @@ use krita_node_machine::receipts::{
     RECORD_PAGE_BYTES_MAX, RECORD_PAGE_ITEMS_MAX, Record, RecordKey, RecordPage,
 };
 use krita_node_machine::spaces::{JOURNAL, RECEIPTS};
-use krita_node_replica::replica::reads::read_failure;
-use krita_node_replica::replica::source::ReadSource;
+use krita_node_shard::replica::reads::read_failure;
+use krita_node_shard::replica::source::ReadSource;
 use krita_proto::keys::successor;
 use krita_proto::ring::HashRange;
 

@@ -42,17 +42,17 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::context::{Lifecycle, LocalNode, MetaView};
-use krita_node_api::metrics::CoreMetrics;
+use krita_node_request::{Lifecycle, LocalNode, MetaView};
+use krita_node_request::metrics::CoreMetrics;
 use krita_node_machine::command::transfer::{Outgoing, TransferId};
 use krita_node_machine::ownership::{Ownership, Stage};
-use krita_node_replica::context::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
-use krita_node_replica::peers::Peers;
-use krita_node_replica::replica::Replica;
-use krita_node_replica::replication::Replication;
-use krita_node_replica::replication::checkpointer::Checkpointer;
-use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
-use krita_node_replica::replication::seed_receiver::SeedReceiver;
+use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
+use krita_node_shard::peers::Peers;
+use krita_node_shard::replica::Replica;
+use krita_node_shard::replication::Replication;
+use krita_node_shard::replication::checkpointer::Checkpointer;
+use krita_node_shard::replication::disk_space::DiskSpaceMonitor;
+use krita_node_shard::replication::seed_receiver::SeedReceiver;
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::cluster::host::ShardRequests;

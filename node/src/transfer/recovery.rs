@@ -19,8 +19,8 @@ use std::time::Duration;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::transfer::{TransferAction, TransferId};
 use krita_node_machine::ownership::{Ownership, Stage};
-use krita_node_meta::{MemberState, MetaState, ShardNumber};
-use krita_node_replica::replica::Replica;
+use krita_node_metadata::{MemberState, MetaState, ShardNumber};
+use krita_node_shard::replica::Replica;
 use krita_proto::ring::HashRange;
 use krita_raft::Term;
 

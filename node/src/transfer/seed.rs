@@ -9,7 +9,7 @@ use krita_node_base::failure::Failure;
 use krita_node_machine::Machine;
 use krita_node_machine::command::transfer::TransferId;
 use krita_node_machine::ownership::Stage;
-use krita_node_replica::replication::snapshot_sender::item_to_wire;
+use krita_node_shard::replication::snapshot_sender::item_to_wire;
 use krita_proto::v1;
 use krita_raft::Index;
 

@@ -12,11 +12,11 @@ use krita_node_machine::command::transfer::{ImportBatch, LeaseTtls, Outgoing, Tr
 use krita_node_machine::ownership::{Incoming, Stage};
 use krita_node_machine::sessions::SessionCursor;
 use krita_node_machine::spaces::JOURNAL;
-use krita_node_meta::TransferPhase;
-use krita_node_meta::planner::admission::{WAITING_FOR_REPLICAS, has_voters, job_without_voters};
-use krita_node_replica::context::leader_handle::deposed;
-use krita_node_replica::replica::Replica;
-use krita_node_replica::replica::transfer::Drain;
+use krita_node_metadata::TransferPhase;
+use krita_node_metadata::planner::admission::{WAITING_FOR_REPLICAS, has_voters, job_without_voters};
+use krita_node_shard::handles::leader_handle::deposed;
+use krita_node_shard::replica::Replica;
+use krita_node_shard::replica::transfer::Drain;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;

@@ -14,8 +14,8 @@
 
 use std::rc::Rc;
 
-use krita_node_replica::context::Handles;
-use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
+use krita_node_shard::handles::Handles;
+use krita_node_shard::replication::disk_space::DiskSpaceMonitor;
 
 use crate::transaction::UniqueChecks;
 
@@ -63,7 +63,7 @@ impl Unique {
 
 /// Whether an index that is unique per tag tolerates keys without a tag. A standby and a restore must copy all keys of
 /// their source, which may have stored such keys before they were rejected.
-fn admits_untagged(meta: &krita_node_api::context::MetaView) -> bool {
+fn admits_untagged(meta: &krita_node_request::MetaView) -> bool {
     meta.state()
         .as_ref()
         .is_some_and(|it| it.standby.primary_epoch().is_none() || it.restore.required_rights().is_some())

@@ -15,9 +15,9 @@ use krita_node_machine::expiry::has_expired;
 use krita_node_machine::indexes::{Definition, LiveIndexes};
 use krita_node_machine::spaces::{CLAIMS, INDEXES};
 use krita_node_machine::unique::{Claim, Demand, Demands, UniqueValue, VALUE_BYTES};
-use krita_node_replica::replica::Replica;
-use krita_node_replica::replica::reads::read_failure;
-use krita_node_replica::replica::source::ReadSource;
+use krita_node_shard::replica::Replica;
+use krita_node_shard::replica::reads::read_failure;
+use krita_node_shard::replica::source::ReadSource;
 
 /// The most values that are read concurrently.
 pub(super) const READS_AT_ONCE: usize = 16;

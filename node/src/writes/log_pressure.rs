@@ -18,9 +18,9 @@ use std::time::Duration;
 
 use krita_engine::Backlog;
 use krita_node_base::governor::{Resource, Storage};
-use krita_node_replica::context::{Handles, ReplicaSet};
-use krita_node_replica::replica::Replica;
-use krita_node_replica::replication::catch_up_pacer::CatchUpPacer;
+use krita_node_shard::handles::{Handles, ReplicaSet};
+use krita_node_shard::replica::Replica;
+use krita_node_shard::replication::catch_up_pacer::CatchUpPacer;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Rate, Runtime};
 

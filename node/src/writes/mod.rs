@@ -16,9 +16,9 @@
 use std::rc::Rc;
 
 use krita_node_base::failure::Failure;
-use krita_node_replica::admission::Admission;
-use krita_node_replica::context::Handles;
-use krita_node_replica::replication::disk_space::DiskSpaceMonitor;
+use krita_node_shard::admission::Admission;
+use krita_node_shard::handles::Handles;
+use krita_node_shard::replication::disk_space::DiskSpaceMonitor;
 
 use crate::unique::UniqueChecker;
 

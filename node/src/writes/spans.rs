@@ -1,10 +1,10 @@
 //! Finds the writes that the leader can log as a [span delete](krita_node_machine::command::span), such as the batches
 //! of a range delete. Their entries are short, and their keys need no tombstones on disk.
 
-use krita_node_api::request::{Action, Condition, KeyOperation, Write};
+use krita_node_request::validated::{Action, Condition, KeyOperation, Write};
 use krita_node_machine::command::span::{SPAN_KEYS_MAX, Span};
-use krita_node_replica::context::ReplicaSet;
-use krita_node_replica::replica::read_ahead::Listing;
+use krita_node_shard::handles::ReplicaSet;
+use krita_node_shard::replica::read_ahead::Listing;
 use krita_proto::sharding::ShardNumber;
 
 /// With fewer keys, the entry would be no shorter.
@@ -50,7 +50,7 @@ mod tests {
     use krita_node_machine::command::history::HistoryStep;
     use krita_node_machine::command::step::Step;
     use krita_node_machine::ownership::Ownership;
-    use krita_node_replica::replica::proposer::KeyClaim;
+    use krita_node_shard::replica::proposer::KeyClaim;
     use krita_proto::error::ErrorCode;
     use krita_proto::ring::HashRange;
     use krita_proto::v1;

@@ -198,15 +198,15 @@ impl<S: Subscriber> Layer<S> for Counter {
 /// with the host, core, task and time of each line.
 pub(crate) fn listen<T>(event_log: &EventLog, shown: bool, body: impl FnOnce() -> T) -> T {
     // Elections and missed removals are logged at debug level.
-    let debug = ["krita_node_replica::replica", "krita_node_replica::replication"]
+    let debug = ["krita_node_shard::replica", "krita_node_shard::replication"]
         .map(|target| (target, LevelFilter::DEBUG));
     let trace = [
         "krita_engine::derived",
-        "krita_node_replica::context::bundler",
+        "krita_node_shard::handles::bundler",
         "krita_node::query",
         "krita_node::transaction",
         "krita_node::writes",
-        "krita_node_replica::replica::applying",
+        "krita_node_shard::replica::applying",
     ]
     .map(|target| (target, LevelFilter::TRACE));
     let wanted = Targets::new().with_default(LevelFilter::INFO).with_targets(debug).with_targets(trace);

@@ -24,7 +24,7 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 32] = [
         "applying a command must not depend on clocks, Raft or peers",
     ),
     (
-        "node/meta",
+        "node/metadata",
         &["json", "node-base", "node-machine", "proto", "raft", "runtime"],
         "the metadata and the planner are pure: they use neither the store nor the network",
     ),
@@ -34,7 +34,7 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 32] = [
         "the configuration is plain data",
     ),
     (
-        "node/api",
+        "node/request",
         &[
             "engine",
             "json",
@@ -54,7 +54,7 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 32] = [
         &[
             "json",
             "net",
-            "node-api",
+            "node-request",
             "node-base",
             "node-config",
             "node-machine",
@@ -65,11 +65,11 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 32] = [
         "front ends reach replicas and storage only through their backend traits",
     ),
     (
-        "node/replica",
+        "node/shard",
         &[
             "engine",
             "net",
-            "node-api",
+            "node-request",
             "node-base",
             "node-config",
             "node-machine",
@@ -86,7 +86,7 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 32] = [
             "engine",
             "json",
             "net",
-            "node-api",
+            "node-request",
             "node-base",
             "node-config",
             "node-frontend",
@@ -133,7 +133,7 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 32] = [
     ("tests", &["client", "engine", "net", "proto", "runtime"], "these tests start real nodes as processes"),
     (
         "tests/simulation",
-        &["client", "engine", "net", "node", "node-api", "proto", "raft", "runtime", "tests"],
+        &["client", "engine", "net", "node", "node-request", "proto", "raft", "runtime", "tests"],
         "simulated clusters see everything",
     ),
     ("bin/features", &["runtime"], "it only unifies the features of third-party crates"),

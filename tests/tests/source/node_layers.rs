@@ -1,4 +1,4 @@
-//! The layers of `krita-node-replica` and `krita-node`: each folder may use only lower layers, and only the top three
+//! The layers of `krita-node-shard` and `krita-node`: each folder may use only lower layers, and only the top three
 //! may refer to `Core`.
 //!
 //! The checks read the source text: the imports of a file, and its calls to methods of `Core` and `Replica`, whose
@@ -40,7 +40,7 @@ const LAYERS: [&str; 25] = [
 /// The layers that implement `Core`. All others consist of components.
 const WIRING: [&str; 3] = ["core", "requests", "node"];
 
-const ROOTS: [&str; 2] = ["node/replica/src/", "node/src/"];
+const ROOTS: [&str; 2] = ["node/shard/src/", "node/src/"];
 
 /// Source text by path below one of the [`ROOTS`].
 type Sources = BTreeMap<String, String>;

@@ -1,6 +1,6 @@
 //! Every data operation exists in the native protocol, gRPC, REST, the Rust and Python clients, and the CLI.
 //!
-//! The operations are the rows of `node/api/src/operation.rs` and the kinds of a batch operation. A new one fails this test
+//! The operations are the rows of `node/request/src/operation.rs` and the kinds of a batch operation. A new one fails this test
 //! until [`OPERATIONS`] names it in every column, or [`NOT_DATA`] lists it.
 
 #![allow(clippy::disallowed_methods, reason = "this test looks at the real source tree")]
@@ -98,7 +98,7 @@ fn block<'a>(text: &'a str, opening: &str) -> impl Iterator<Item = &'a str> + us
 #[test]
 fn every_api_operation_is_classified_as_data_or_non_data() {
     let (table, proto) =
-        (text_under("node/api/src/operation"), text_under("proto/proto/krita/v1/data.proto"));
+        (text_under("node/request/src/operation"), text_under("proto/proto/krita/v1/data.proto"));
     let rows = block(&table, "\noperations! {\n").filter_map(|line| Some(line.split_once(':')?.0));
     let kinds = block(&proto, "message Operation {\n  oneof operation {\n");
     let kinds = kinds.filter_map(|line| Some(line.split_once(' ')?.0.trim_start_matches("Operation")));

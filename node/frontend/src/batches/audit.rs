@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use krita_node_api::access::{Auditor, Caller};
+use krita_node_request::access::{Auditor, Caller};
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardRing;

@@ -6,8 +6,8 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use krita_node_api::access::{Caller, Idempotency};
-use krita_node_api::queue;
+use krita_node_request::access::{Caller, Idempotency};
+use krita_node_request::queue;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::receipt::ReceiptId;
 use krita_proto::placement::{KeyPlacement, hash_tag};

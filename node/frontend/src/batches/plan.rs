@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use krita_node_api::rejection::is_divided;
+use krita_node_request::rejection::is_divided;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::{ShardRing, SliceNumber};
@@ -199,7 +199,7 @@ fn alone(part: &Part, writes: Vec<usize>, record: Record) -> impl Iterator<Item 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use krita_node_api::rejection::was_divided;
+    use krita_node_request::rejection::was_divided;
     use krita_proto::ring::HashRange;
     use krita_proto::routing::ring_position;
     use krita_proto::sharding::ShardNumber;

@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_net::memory::UNMETERED_BYTES;
 use krita_net::{Lane, MemoryBudget, Reservation};
-use krita_node_api::responder::{ReplySink, Responder};
+use krita_node_request::responder::{ReplySink, Responder};
 use krita_node_base::failure::Failure;
 use krita_proto::bundle::REQUESTS_MAX;
 use krita_proto::frame::{Flags, Frame, FrameKind, KindRole};

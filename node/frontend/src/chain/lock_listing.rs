@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use krita_node_api::access::Caller;
+use krita_node_request::access::Caller;
 use krita_node_base::failure::Failure;
 use krita_proto::ordering::SortCold as _;
 use krita_proto::sharding::ShardNumber;

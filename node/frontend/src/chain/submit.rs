@@ -3,12 +3,12 @@
 
 use std::rc::Rc;
 
-use krita_node_api::access::{Caller, Origin};
-use krita_node_api::header::Request;
-use krita_node_api::metrics::FrontEnd;
-use krita_node_api::operation::OperationKind;
-use krita_node_api::responder::{ReplySink, Responder};
-use krita_node_api::tracer::Span;
+use krita_node_request::access::{Caller, Origin};
+use krita_node_request::header::Request;
+use krita_node_request::metrics::FrontEnd;
+use krita_node_request::operation::OperationKind;
+use krita_node_request::responder::{ReplySink, Responder};
+use krita_node_request::tracer::Span;
 use krita_node_base::failure::Failure;
 use krita_node_base::rates::Rejection;
 use krita_proto::frame::FrameKind;

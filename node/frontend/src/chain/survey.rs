@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, Stream, StreamExt as _};
-use krita_node_api::access::Caller;
-use krita_node_api::header::Request;
-use krita_node_api::message::Message;
+use krita_node_request::access::Caller;
+use krita_node_request::header::Request;
+use krita_node_request::message::Message;
 use krita_node_base::failure::Failure;
 use krita_proto::frame::RequestMessage;
 use krita_proto::ordering::CollectTree as _;

@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use bytes::Bytes;
 use krita_net::http::{BodySender, Done, HeaderValue, OutgoingBody, Response};
-use krita_node_api::message::Message;
+use krita_node_request::message::Message;
 use krita_node_base::failure::Failure;
 use krita_proto::frame::BODY_BYTES_MAX;
 use krita_proto::queue_keys::without_queues;

@@ -27,7 +27,7 @@ use krita_net::http::{
     HeaderMap, HeaderValue, IncomingBody, MemoryOwner, Method, OutgoingBody, Request, Response, StatusCode,
     Uri, Version, header,
 };
-use krita_node_api::access::{Caller, Origin};
+use krita_node_request::access::{Caller, Origin};
 use krita_node_base::audit::AuditEvent;
 use krita_node_base::failure::Failure;
 use krita_node_base::rates::Rejection;

@@ -1,7 +1,7 @@
 //! The methods of `krita.v1.Krita` for queues that have no native message of their own.
 
 use krita_net::http::{Done, OutgoingBody, Response};
-use krita_node_api::queue::operations::job_lost;
+use krita_node_request::queue::operations::job_lost;
 use krita_proto::frame::BODY_BYTES_MAX;
 use krita_proto::v1;
 

@@ -3,14 +3,14 @@
 
 use std::mem::take;
 
-use krita_node_api::access::{Caller, Idempotency, IdempotencyScope};
-use krita_node_api::context::MetaView;
-use krita_node_api::header::{Receipts, Request};
-use krita_node_api::message::Message;
+use krita_node_request::access::{Caller, Idempotency, IdempotencyScope};
+use krita_node_request::MetaView;
+use krita_node_request::header::{Receipts, Request};
+use krita_node_request::message::Message;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
-use krita_node_meta::Setting;
-use krita_node_meta::TagPhase;
+use krita_node_metadata::Setting;
+use krita_node_metadata::TagPhase;
 use krita_proto::frame::FrameKind;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::placement::hash_tag;

@@ -1,7 +1,7 @@
 //! Tests of the requests that the front ends send to the fake backend for a write with an idempotency key.
 
 use bytes::Bytes;
-use krita_node_api::rejection::{condition_failed, refusal_of};
+use krita_node_request::rejection::{condition_failed, refusal_of};
 use krita_node_machine::Outcome;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardRing;
@@ -96,7 +96,7 @@ fn cancel_settles_the_receipt_at_the_anchor_before_the_write_is_sent() {
         );
 
         server.backend.respond(&v1::SettleReply::default());
-        server.backend.respond(&krita_node_api::rejection::was_settled().to_wire());
+        server.backend.respond(&krita_node_request::rejection::was_settled().to_wire());
         let headers = format!("token: {ADMIN_TOKEN}\r\nidempotency-key: k\r\ncontent-length: 0\r\n{cancel}");
         let response = server.http_with_headers("PUT /v1/kv/a", &headers).await;
         assert!(response.contains(r#""outcome":"never_applied""#), "{response}");

@@ -2,7 +2,7 @@
 
 use futures_util::FutureExt as _;
 use krita_net::Connection;
-use krita_node_api::access::testing::state_with_tokens;
+use krita_node_request::access::testing::state_with_tokens;
 use krita_proto::frame::{Flags, FrameMessage};
 use krita_proto::v1;
 

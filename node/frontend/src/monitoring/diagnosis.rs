@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use krita_node_meta::MemberState;
+use krita_node_metadata::MemberState;
 use krita_proto::ordering::{CollectTree as _, SortCold as _};
 use krita_proto::protection::{Description, Loss};
 use krita_proto::redundancy::MissingReplicas;

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use krita_node_api::metrics::history::{HISTORY_MS, holders};
-use krita_node_api::topology::cluster::Cluster;
+use krita_node_request::metrics::history::{HISTORY_MS, holders};
+use krita_node_request::topology::cluster::Cluster;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1;
 use krita_runtime::join_all;

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::context::testing::{TestContext, run};
+use krita_node_request::testing::{TestContext, run};
 use krita_proto::{condition, v1};
 use krita_runtime::Runtime;
 

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 
 use krita_net::{FrameSender, Reservation};
-use krita_node_api::access::{Caller, Guard, Origin};
-use krita_node_api::request::long_poll::LongPoll;
-use krita_node_api::responder::ReplySink;
+use krita_node_request::access::{Caller, Guard, Origin};
+use krita_node_request::validated::long_poll::LongPoll;
+use krita_node_request::responder::ReplySink;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 

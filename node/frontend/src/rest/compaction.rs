@@ -5,9 +5,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_net::RequestError;
-use krita_node_api::access::events::of_compaction;
+use krita_node_request::access::events::of_compaction;
 use krita_node_base::failure::Failure;
-use krita_node_meta::ShardNumber;
+use krita_node_metadata::ShardNumber;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;

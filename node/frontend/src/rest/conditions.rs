@@ -2,7 +2,7 @@
 //! id that deduplicates retries.
 
 use krita_net::http::{HeaderMap, StatusCode, header};
-use krita_node_api::request::condition::VERSION_NEVER;
+use krita_node_request::validated::condition::VERSION_NEVER;
 use krita_proto::v1;
 use krita_proto::v1::condition::Condition as Kind;
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use flate2::Compression;
 use flate2::read::GzEncoder;
 use krita_net::http::{HeaderMap, HeaderValue, Method, OutgoingBody, Response, StatusCode, header};
-use krita_node_api::context::RunningConfig;
+use krita_node_request::RunningConfig;
 use krita_node_config::input::ConsoleFiles;
 use twox_hash::XxHash3_64;
 

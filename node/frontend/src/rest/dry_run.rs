@@ -6,9 +6,9 @@
 use std::rc::Rc;
 
 use krita_node_base::failure::Failure;
-use krita_node_meta::change::real_change;
-use krita_node_meta::resharding::Resharding;
-use krita_node_meta::{JobKind, JobNumber, MemberState, MetaState, NodeNumber, Setting, resharding};
+use krita_node_metadata::change::real_change;
+use krita_node_metadata::resharding::Resharding;
+use krita_node_metadata::{JobKind, JobNumber, MemberState, MetaState, NodeNumber, Setting, resharding};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 pub(super) use krita_proto::v1::cluster_trial::Change as Action;
@@ -148,7 +148,7 @@ pub(crate) async fn send_change(
 
 #[cfg(test)]
 mod tests {
-    use krita_node_meta::testing::formed;
+    use krita_node_metadata::testing::formed;
 
     use super::*;
     use crate::rest::route_table::routes;

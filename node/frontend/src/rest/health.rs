@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use futures_util::future::join;
 use krita_net::http::{OutgoingBody, Response, StatusCode};
-use krita_node_api::readiness::Readiness;
+use krita_node_request::readiness::Readiness;
 use krita_proto::protection::{Protection, Role};
 use krita_proto::redundancy::MissingReplicas;
 

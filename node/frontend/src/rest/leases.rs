@@ -1,7 +1,7 @@
 //! `/v1/leases/{key}`: acquires, renews and releases a lease. Its version is the fencing number and the entity tag.
 
 use krita_net::http::{StatusCode, header};
-use krita_node_api::request::condition::VERSION_NEVER;
+use krita_node_request::validated::condition::VERSION_NEVER;
 use krita_node_machine::versions::VERSION_MAX;
 use krita_proto::expiry::LEASE_VALUE_BYTES_MAX;
 use krita_proto::v1;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use krita_node_meta::TagPhase;
+use krita_node_metadata::TagPhase;
 use krita_proto::ordering::{CollectTree as _, SortCold as _};
 use krita_proto::{condition, v1};
 use krita_runtime::{join_all, timeout};

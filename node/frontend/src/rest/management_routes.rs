@@ -1,6 +1,6 @@
 //! The rows of the route table that show or change the cluster: members, shards, settings and jobs.
 
-use krita_node_meta::MAP_SHARDS_MAX;
+use krita_node_metadata::MAP_SHARDS_MAX;
 use krita_proto::admin::SETTINGS;
 
 use super::bodies::admin::{

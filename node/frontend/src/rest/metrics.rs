@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_net::http::StatusCode;
-use krita_node_api::metrics::CONTENT_TYPE;
+use krita_node_request::metrics::CONTENT_TYPE;
 
 use super::error::RestError;
 use super::{Call, RestResult, response};

@@ -20,10 +20,10 @@ use krita_net::http::{
     HeaderMap, HeaderValue, IncomingBody, Method, OutgoingBody, Request, Response, StatusCode, Uri, Version,
     header,
 };
-use krita_node_api::access::{Caller, Origin};
+use krita_node_request::access::{Caller, Origin};
 use krita_node_base::audit::AuditEvent;
 use krita_node_base::failure::Failure;
-use krita_node_meta::Rights;
+use krita_node_metadata::Rights;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::BODY_BYTES_MAX;
 use krita_proto::v1::cluster_change::Change;

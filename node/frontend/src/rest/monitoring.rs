@@ -4,9 +4,9 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_net::http::{OutgoingBody, Response};
-use krita_node_api::topology::cluster::Cluster;
+use krita_node_request::topology::cluster::Cluster;
 use krita_node_machine::versions::VERSION_MAX;
-use krita_node_meta::Rights;
+use krita_node_metadata::Rights;
 use krita_proto::events::{EVENTS_MAX, EventFilter, parse_kind};
 use krita_proto::v1;
 

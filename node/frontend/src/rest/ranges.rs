@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
-use krita_node_api::range::delete::{VersionBound, split_bound};
+use krita_node_request::range::delete::{VersionBound, split_bound};
 use krita_proto::frame::FrameKind;
 use krita_proto::queue_keys::without_queues;
 use krita_proto::range_delete::add_to_report;

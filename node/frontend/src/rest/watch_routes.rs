@@ -1,6 +1,6 @@
 //! The row of the route table for watches.
 
-use krita_node_api::request::long_poll::WATCH_CURSOR_TEXT_MAX;
+use krita_node_request::validated::long_poll::WATCH_CURSOR_TEXT_MAX;
 use krita_proto::routing::WAIT_MS_MAX;
 use schemars::SchemaGenerator;
 

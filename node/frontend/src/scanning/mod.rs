@@ -11,8 +11,8 @@ mod tests;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_node_api::access::Caller;
-use krita_node_api::metrics::RequestMeter;
+use krita_node_request::access::Caller;
+use krita_node_request::metrics::RequestMeter;
 use krita_node_base::failure::Failure;
 use krita_node_base::shares::ScanSlot;
 use krita_proto::frame::FrameKind;

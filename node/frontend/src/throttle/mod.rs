@@ -16,10 +16,10 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use krita_net::memory::UNMETERED_BYTES;
-use krita_node_api::access::{Authorizer, Caller};
-use krita_node_api::context::{LocalNode, MetaView};
-use krita_node_api::header::Request;
-use krita_node_api::responder::ReplySink;
+use krita_node_request::access::{Authorizer, Caller};
+use krita_node_request::{LocalNode, MetaView};
+use krita_node_request::header::Request;
+use krita_node_request::responder::ReplySink;
 use krita_node_base::failure::Failure;
 use krita_node_base::rates::{Charge, Class, Limiter, Rejection};
 use krita_proto::frame::FrameKind;

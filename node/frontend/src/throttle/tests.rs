@@ -1,11 +1,11 @@
 //! Tests of the prices, and of the front ends with a token that has a rate.
 
-use krita_node_api::access::Origin;
-use krita_node_api::access::testing::{state_with_tokens, with_rate};
-use krita_node_api::message::Message;
+use krita_node_request::access::Origin;
+use krita_node_request::access::testing::{state_with_tokens, with_rate};
+use krita_node_request::message::Message;
 use krita_node_base::auth::TokenDigest;
 use krita_node_base::rates::Cost;
-use krita_node_meta::Rights;
+use krita_node_metadata::Rights;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::Flags;
 use krita_proto::placement::KeyPlacement;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::history::Position;
-use krita_node_replica::context::fan_out::RETRY_BACKOFF;
+use krita_node_shard::handles::fan_out::RETRY_BACKOFF;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;

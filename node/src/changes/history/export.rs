@@ -5,7 +5,7 @@ use krita_engine::PinnedView;
 use krita_node_base::failure::Failure;
 use krita_node_machine::history::{Assembler, HistoryRecord, STORED_RECORD_BYTES_MAX};
 use krita_node_machine::spaces::HISTORY;
-use krita_node_replica::replica::reads::index_failure;
+use krita_node_shard::replica::reads::index_failure;
 use krita_proto::keys::{prefix_end, successor};
 use krita_proto::placement::{KeyPlacement, PlacedRange};
 

@@ -4,7 +4,7 @@ use krita_engine::PinnedView;
 use krita_node_base::failure::Failure;
 use krita_node_machine::history::{Assembler, History, Position, is_piece, ring_position_of};
 use krita_node_machine::spaces::HISTORY;
-use krita_node_replica::replica::reads::index_failure;
+use krita_node_shard::replica::reads::index_failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::placement::PlacedRange;
 use krita_proto::ring::HashRange;

@@ -16,7 +16,7 @@ use futures_util::future::{FutureExt as _, LocalBoxFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use krita_node_base::failure::Failure;
 use krita_node_machine::versions::VERSION_MAX;
-use krita_node_replica::context::fan_out::RETRY_BACKOFF;
+use krita_node_shard::handles::fan_out::RETRY_BACKOFF;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::PAGE_BYTES_MAX;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_node_base::failure::Failure;
-use krita_node_replica::context::fan_out::{self, Batch, Destination, LeaderCache, Topology};
+use krita_node_shard::handles::fan_out::{self, Batch, Destination, LeaderCache, Topology};
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;

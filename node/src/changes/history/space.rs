@@ -6,13 +6,13 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::context::LocalNode;
+use krita_node_request::LocalNode;
 use krita_node_machine::spaces::HISTORY;
-use krita_node_meta::{MetaState, Setting, node_of};
-use krita_node_replica::context::Handles;
-use krita_node_replica::peers::Peers;
-use krita_node_replica::replica::Replica;
-use krita_node_replica::replication::disk_space::quorum_free_bytes;
+use krita_node_metadata::{MetaState, Setting, node_of};
+use krita_node_shard::handles::Handles;
+use krita_node_shard::peers::Peers;
+use krita_node_shard::replica::Replica;
+use krita_node_shard::replication::disk_space::quorum_free_bytes;
 use krita_raft::{Configuration, ReplicaId};
 use krita_runtime::Instant;
 

@@ -29,13 +29,13 @@ use std::rc::{Rc, Weak};
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_node_api::header::Request;
-use krita_node_api::metrics::CoreMetrics;
-use krita_node_api::request::{ShardRequest, Write};
-use krita_node_api::responder::{ReplySink, Responder};
+use krita_node_request::header::Request;
+use krita_node_request::metrics::CoreMetrics;
+use krita_node_request::validated::{ShardRequest, Write};
+use krita_node_request::responder::{ReplySink, Responder};
 use krita_node_base::failure::Failure;
 use krita_node_base::quota::QuotaSlot;
-use krita_node_replica::replica::subscriptions::Subscription;
+use krita_node_shard::replica::subscriptions::Subscription;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, FrameMessage};
 use krita_proto::sharding::ShardNumber;

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{Either, select};
-use krita_node_api::request::long_poll::{LONG_POLL_LIMITS, Round, reject};
-use krita_node_api::request::{Route, Scan, ShardOperation, ShardRequest, Write};
-use krita_node_api::responder::Responder;
+use krita_node_request::validated::long_poll::{LONG_POLL_LIMITS, Round, reject};
+use krita_node_request::validated::{Route, Scan, ShardOperation, ShardRequest, Write};
+use krita_node_request::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::quota::{Quota, QuotaSlot};
 use krita_node_base::tenant::Tenant;

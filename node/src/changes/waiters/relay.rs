@@ -5,12 +5,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use krita_node_api::access::Caller;
-use krita_node_api::header::Request;
-use krita_node_api::message::Message;
-use krita_node_api::request::ShardRequest;
-use krita_node_api::request::long_poll::{LONG_POLL_LIMITS, reject, to_milliseconds};
-use krita_node_api::responder::Responder;
+use krita_node_request::access::Caller;
+use krita_node_request::header::Request;
+use krita_node_request::message::Message;
+use krita_node_request::validated::ShardRequest;
+use krita_node_request::validated::long_poll::{LONG_POLL_LIMITS, reject, to_milliseconds};
+use krita_node_request::responder::Responder;
 use krita_node_base::failure::Failure;
 use krita_node_base::quota::{Quota, QuotaSlot};
 use krita_node_base::tenant::Tenant;

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use krita_engine::Change;
-use krita_node_api::access::testing::shard_request;
-use krita_node_api::header::Request;
-use krita_node_api::request::{ShardOperation, Write};
+use krita_node_request::access::testing::shard_request;
+use krita_node_request::header::Request;
+use krita_node_request::validated::{ShardOperation, Write};
 use krita_node_base::tenant::Tenant;
-use krita_node_replica::replica::subscriptions::Subscriptions;
+use krita_node_shard::replica::subscriptions::Subscriptions;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::ShardRing;
 use krita_runtime::sim::{Simulation, SimulationOptions};

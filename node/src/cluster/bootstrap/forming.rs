@@ -1,13 +1,13 @@
-//! The disk and network I/O of the formation protocol, whose decisions are in `krita_node_meta::identity::forming`.
+//! The disk and network I/O of the formation protocol, whose decisions are in `krita_node_metadata::identity::forming`.
 
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::responder::Responder;
+use krita_node_request::responder::Responder;
 use krita_node_base::failure::{Failure, NodeFailure};
-use krita_node_meta::identity;
-use krita_node_meta::identity::forming::{Forming, Request, RequestBody};
-use krita_node_meta::identity::{ClusterId, ClusterRecord, ClusterState};
+use krita_node_metadata::identity;
+use krita_node_metadata::identity::forming::{Forming, Request, RequestBody};
+use krita_node_metadata::identity::{ClusterId, ClusterRecord, ClusterState};
 use krita_proto::v1;
 use krita_runtime::{TaskClass, join_all};
 

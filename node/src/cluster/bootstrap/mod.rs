@@ -1,7 +1,7 @@
 //! Gets a starting node into its cluster, then tells all cores to serve. Runs on core 0.
 //!
 //! The node resumes what its data directory records. An empty node joins the members in its `join` setting, or forms
-//! a cluster with its `peers` (see `krita_node_meta::identity::forming`). If a peer reports that the cluster was formed
+//! a cluster with its `peers` (see `krita_node_metadata::identity::forming`). If a peer reports that the cluster was formed
 //! without this data directory, the node is late or was wiped, and joins instead. With `wait_for_order`, an empty node
 //! first waits for an operator's command.
 //!
@@ -18,17 +18,17 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use krita_node_api::context::messages::{CoreMessage, Serve};
-use krita_node_api::context::{CoreMesh, Lifecycle, LocalNode};
-use krita_node_api::topology::cluster::{Cluster, META_LOG};
-use krita_node_api::topology::{cluster, replica_registry};
+use krita_node_request::core_messages::{CoreMessage, Serve};
+use krita_node_request::{CoreMesh, Lifecycle, LocalNode};
+use krita_node_request::topology::cluster::{Cluster, META_LOG};
+use krita_node_request::topology::{cluster, replica_registry};
 use krita_node_base::failure::{Failure, NodeFailure};
-use krita_node_meta::identity::forming::{Forming, FormingOptions};
-use krita_node_meta::identity::{ClusterRecord, ClusterState, Joined, Origin};
-use krita_node_meta::{MetaState, identity};
-use krita_node_replica::context::{Handles, ReplicaSet};
-use krita_node_replica::peers::Peers;
-use krita_node_replica::storage::ownership::{self, FoundingShards};
+use krita_node_metadata::identity::forming::{Forming, FormingOptions};
+use krita_node_metadata::identity::{ClusterRecord, ClusterState, Joined, Origin};
+use krita_node_metadata::{MetaState, identity};
+use krita_node_shard::handles::{Handles, ReplicaSet};
+use krita_node_shard::peers::Peers;
+use krita_node_shard::storage::ownership::{self, FoundingShards};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};

@@ -8,8 +8,8 @@
 //! ```
 
 use krita_node_base::failure::Failure;
-use krita_node_meta::identity::Joined;
-use krita_node_meta::identity::forming::Forming;
+use krita_node_metadata::identity::Joined;
+use krita_node_metadata::identity::forming::Forming;
 use krita_proto::v1;
 
 #[derive(Default)]
@@ -97,9 +97,9 @@ impl Phase {
 
 #[cfg(test)]
 mod tests {
-    use krita_node_meta::identity::Identity;
-    use krita_node_meta::identity::forming::FormingOptions;
-    use krita_node_meta::testing::{record, uuid};
+    use krita_node_metadata::identity::Identity;
+    use krita_node_metadata::identity::forming::FormingOptions;
+    use krita_node_metadata::testing::{record, uuid};
 
     use super::*;
 

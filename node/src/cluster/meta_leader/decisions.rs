@@ -2,11 +2,9 @@
 //! step was planned.
 
 use krita_node_base::audit::AuditEvent;
-use krita_node_meta::planner::sharding::shards_wanted;
-use krita_node_meta::planner::{Step, factor};
-use krita_node_meta::{
-    Enters, MetaState, Setting, StartTransfer, TransferCause, TransferPlan, TransferReason, node_of,
-};
+use krita_node_metadata::planner::sharding::shards_wanted;
+use krita_node_metadata::planner::{Step, factor};
+use krita_node_metadata::{Enters, MetaState, Setting, StartTransfer, TransferCause, TransferPlan, TransferReason, node_of};
 
 pub(super) fn step_text(state: &MetaState, step: &Step) -> String {
     match step {

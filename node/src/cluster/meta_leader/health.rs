@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::context::MetaView;
-use krita_node_api::topology::view::Standing;
-use krita_node_meta::planner::{NodeView, factor};
-use krita_node_meta::{Command, META_SHARD, Member, MemberState, MetaState, NodeNumber, node_of};
-use krita_node_replica::context::{Handles, ReplicaSet};
-use krita_node_replica::peers::Peers;
+use krita_node_request::MetaView;
+use krita_node_request::topology::view::Standing;
+use krita_node_metadata::planner::{NodeView, factor};
+use krita_node_metadata::{Command, META_SHARD, Member, MemberState, MetaState, NodeNumber, node_of};
+use krita_node_shard::handles::{Handles, ReplicaSet};
+use krita_node_shard::peers::Peers;
 use krita_raft::{FollowerStatus, Index, ReplicationMode};
 use krita_runtime::{Instant, Runtime};
 
@@ -146,8 +146,8 @@ fn keeps_up(follower: &FollowerStatus, commit: Index) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use krita_node_meta::Version;
-    use krita_node_meta::testing::{apply, formed};
+    use krita_node_metadata::Version;
+    use krita_node_metadata::testing::{apply, formed};
 
     use super::*;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use krita_node_machine::indexes::IndexId;
-use krita_node_meta::{Command, IndexCatalog, MetaState, RebuildStep, ShardNumber};
+use krita_node_metadata::{Command, IndexCatalog, MetaState, RebuildStep, ShardNumber};
 use krita_proto::v1;
 use krita_runtime::Instant;
 

@@ -7,15 +7,13 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::context::MetaView;
+use krita_node_request::MetaView;
 use krita_node_base::failure::Failure;
-use krita_node_meta::driver::{Next, ShardOrder, ShardView, Waiting};
-use krita_node_meta::order::{Order, to_wire, view_of};
-use krita_node_meta::{
-    Command, Job, JobKind, JobNumber, META_SHARD, MetaState, NodeNumber, ShardNumber, driver, node_of,
-};
-use krita_node_replica::context::Handles;
-use krita_node_replica::peers::Peers;
+use krita_node_metadata::driver::{Next, ShardOrder, ShardView, Waiting};
+use krita_node_metadata::order::{Order, to_wire, view_of};
+use krita_node_metadata::{Command, Job, JobKind, JobNumber, META_SHARD, MetaState, NodeNumber, ShardNumber, driver, node_of};
+use krita_node_shard::handles::Handles;
+use krita_node_shard::peers::Peers;
 use krita_proto::v1::OrderOutcome;
 use krita_runtime::join_all;
 
@@ -219,9 +217,9 @@ fn full_destination(next: &Next, job: &Job, health: &Health) -> Option<NodeNumbe
 mod tests {
     use std::collections::BTreeMap;
 
-    use krita_node_meta::planner::NodeView;
-    use krita_node_meta::testing::{apply, formed};
-    use krita_node_meta::{Enters, Reason, StartChange};
+    use krita_node_metadata::planner::NodeView;
+    use krita_node_metadata::testing::{apply, formed};
+    use krita_node_metadata::{Enters, Reason, StartChange};
 
     use super::*;
 

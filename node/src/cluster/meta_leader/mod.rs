@@ -12,14 +12,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join3;
-use krita_node_api::context::{Lifecycle, MetaView};
-use krita_node_meta::planner::explain::Source;
-use krita_node_meta::planner::factor::Outages;
-use krita_node_meta::planner::waits::Waits;
-use krita_node_meta::{
-    Command, FEATURE_MAX, Member, MemberState, MetaState, NodeDescription, NodeNumber, Setting,
-};
-use krita_node_replica::context::{Handles, LogClock};
+use krita_node_request::{Lifecycle, MetaView};
+use krita_node_metadata::planner::explain::Source;
+use krita_node_metadata::planner::factor::Outages;
+use krita_node_metadata::planner::waits::Waits;
+use krita_node_metadata::{Command, FEATURE_MAX, Member, MemberState, MetaState, NodeDescription, NodeNumber, Setting};
+use krita_node_shard::handles::{Handles, LogClock};
 use krita_proto::feature::FEATURE_PREVIOUS;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::ring::CLIENT_LEVEL_HASH_RANGES;
@@ -188,7 +186,7 @@ fn slice_command(state: &MetaState) -> Option<Command> {
 
 #[cfg(test)]
 mod tests {
-    use krita_node_meta::testing::{apply, description, formed, raise_feature};
+    use krita_node_metadata::testing::{apply, description, formed, raise_feature};
 
     use super::*;
 

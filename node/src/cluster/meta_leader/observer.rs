@@ -7,16 +7,16 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::context::{LocalNode, MetaView};
-use krita_node_meta::order::{Order, to_wire};
-use krita_node_meta::planner::Observed;
-use krita_node_meta::planner::explain::Source;
-use krita_node_meta::planner::factor::Outages;
-use krita_node_meta::planner::statistics::Statistics;
-use krita_node_meta::planner::waits::Waits;
-use krita_node_meta::{META_SHARD, MetaState, NodeNumber, ShardNumber};
-use krita_node_replica::context::{Handles, LogClock, ReplicaSet};
-use krita_node_replica::peers::Peers;
+use krita_node_request::{LocalNode, MetaView};
+use krita_node_metadata::order::{Order, to_wire};
+use krita_node_metadata::planner::Observed;
+use krita_node_metadata::planner::explain::Source;
+use krita_node_metadata::planner::factor::Outages;
+use krita_node_metadata::planner::statistics::Statistics;
+use krita_node_metadata::planner::waits::Waits;
+use krita_node_metadata::{META_SHARD, MetaState, NodeNumber, ShardNumber};
+use krita_node_shard::handles::{Handles, LogClock, ReplicaSet};
+use krita_node_shard::peers::Peers;
 use krita_proto::ordering::CollectTree as _;
 use krita_runtime::{Instant, Runtime, join_all};
 
@@ -119,8 +119,8 @@ impl PollSchedule {
 
 #[cfg(test)]
 mod tests {
-    use krita_node_meta::testing::{apply, formed, raise_feature};
-    use krita_node_meta::{Command, Setting, Version};
+    use krita_node_metadata::testing::{apply, formed, raise_feature};
+    use krita_node_metadata::{Command, Setting, Version};
 
     use super::*;
 

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_api::context::{LocalNode, MetaView};
+use krita_node_request::{LocalNode, MetaView};
 use krita_node_base::failure::Failure;
-use krita_node_meta::planner::explain::Source;
-use krita_node_meta::planner::statistics::Statistics;
-use krita_node_meta::planner::{Finding, Input, Plan, Step};
-use krita_node_meta::zones::RoundTrips;
-use krita_node_meta::{META_SHARD, MetaState, NodeNumber, Reason, Setting, ShardNumber, Version, planner};
-use krita_node_replica::context::{Handles, LogClock, ReplicaSet};
-use krita_node_replica::peers::Peers;
+use krita_node_metadata::planner::explain::Source;
+use krita_node_metadata::planner::statistics::Statistics;
+use krita_node_metadata::planner::{Finding, Input, Plan, Step};
+use krita_node_metadata::zones::RoundTrips;
+use krita_node_metadata::{META_SHARD, MetaState, NodeNumber, Reason, Setting, ShardNumber, Version, planner};
+use krita_node_shard::handles::{Handles, LogClock, ReplicaSet};
+use krita_node_shard::peers::Peers;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime};
 
@@ -246,8 +246,8 @@ fn finding_text(finding: &Finding) -> String {
 
 #[cfg(test)]
 mod tests {
-    use krita_node_meta::testing::formed;
-    use krita_node_meta::{Enters, StartChange};
+    use krita_node_metadata::testing::formed;
+    use krita_node_metadata::{Enters, StartChange};
 
     use super::*;
 

@@ -3,10 +3,10 @@
 
 use std::rc::Rc;
 
-use krita_node_api::context::RunningConfig;
+use krita_node_request::RunningConfig;
 use krita_node_base::cursor_key::CursorKey;
-use krita_node_meta::{Command, MetaState, Setting, Version};
-use krita_node_replica::context::Handles;
+use krita_node_metadata::{Command, MetaState, Setting, Version};
+use krita_node_shard::handles::Handles;
 use krita_proto::feature::Feature;
 use krita_runtime::Runtime;
 

@@ -1,11 +1,9 @@
 //! Tests of creating the group of a new shard and deleting the replicas of a removed one. This is node 1 of three.
 
-use krita_node_meta::testing::{end, remove, resharding_state, split_at};
-use krita_node_meta::{
-    JobNumber, JobState, NodeNumber, Replica as MapReplica, Role, ShardNumber, replica_id,
-};
-use krita_node_replica::replica::Replica;
-use krita_node_replica::replication::Replication;
+use krita_node_metadata::testing::{end, remove, resharding_state, split_at};
+use krita_node_metadata::{JobNumber, JobState, NodeNumber, Replica as MapReplica, Role, ShardNumber, replica_id};
+use krita_node_shard::replica::Replica;
+use krita_node_shard::replication::Replication;
 use krita_raft::ReplicaId;
 
 use super::*;
@@ -18,7 +16,7 @@ const NEW: u32 = 3;
 struct Leader(Option<u64>);
 
 impl ShardRequests for Leader {
-    async fn send_request<M: RequestMessage + Clone + Into<krita_node_api::message::Message>>(
+    async fn send_request<M: RequestMessage + Clone + Into<krita_node_request::message::Message>>(
         &self,
         _: &M,
     ) -> Result<M::Reply, Failure> {

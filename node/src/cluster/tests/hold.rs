@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use krita_node_api::access::Caller;
-use krita_node_api::header::Request;
-use krita_node_api::message::Message;
-use krita_node_api::request::ShardRequest;
-use krita_node_meta::testing::raise_feature;
-use krita_node_meta::{META_SHARD, MetaState, ShardNumber};
+use krita_node_request::access::Caller;
+use krita_node_request::header::Request;
+use krita_node_request::message::Message;
+use krita_node_request::validated::ShardRequest;
+use krita_node_metadata::testing::raise_feature;
+use krita_node_metadata::{META_SHARD, MetaState, ShardNumber};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::FEATURE_PREVIOUS;
 use krita_proto::v1;
@@ -19,7 +19,7 @@ use super::{Fixture, run};
 use crate::cluster::hold::{self, Hold};
 
 fn is_active(fixture: &Fixture, shard: ShardNumber) -> bool {
-    let read = |replica: &krita_node_replica::replica::Replica| {
+    let read = |replica: &krita_node_shard::replica::Replica| {
         let lifecycle = replica.lifecycle();
         [lifecycle.may_step(), lifecycle.may_emit(), lifecycle.may_serve()]
     };

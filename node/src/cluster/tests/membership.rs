@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use krita_node_api::context::messages::CoreMessage;
-use krita_node_api::topology::cluster::Cluster;
-use krita_node_api::topology::view::Standing;
-use krita_node_meta::identity::NodeUuid;
-use krita_node_meta::testing::{apply, description};
-use krita_node_meta::wire::node_to_wire;
-use krita_node_meta::{MetaState, NodeDescription};
-use krita_node_replica::context::testing::Responses;
+use krita_node_request::core_messages::CoreMessage;
+use krita_node_request::topology::cluster::Cluster;
+use krita_node_request::topology::view::Standing;
+use krita_node_metadata::identity::NodeUuid;
+use krita_node_metadata::testing::{apply, description};
+use krita_node_metadata::wire::node_to_wire;
+use krita_node_metadata::{MetaState, NodeDescription};
+use krita_node_shard::handles::testing::Responses;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 
@@ -113,7 +113,7 @@ fn only_newer_metadata_of_the_founders_replaces_the_cache() {
         // A join for another cluster only advances the applied index.
         let mut state = MetaState::clone(&founded.state);
         for _ in 0..2 {
-            apply(&mut state, &krita_node_meta::testing::join(description(2))).unwrap_err();
+            apply(&mut state, &krita_node_metadata::testing::join(description(2))).unwrap_err();
         }
         cache(&fixture, &founded.with_state(&Arc::new(state)).unwrap(), 2).await;
         assert_eq!(cached_members(&fixture).await, Some(1));

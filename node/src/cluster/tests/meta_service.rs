@@ -4,11 +4,11 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
-use krita_node_meta::access::TokenTerms;
-use krita_node_meta::change::{ChangeRequest, MetaChange};
-use krita_node_meta::change_access::AccessChange;
-use krita_node_meta::testing::{description, raise_feature};
-use krita_node_meta::{Command, Grant, MemberState, NodeDescription, NodeNumber, Rights, Setting};
+use krita_node_metadata::access::TokenTerms;
+use krita_node_metadata::change::{ChangeRequest, MetaChange};
+use krita_node_metadata::change_access::AccessChange;
+use krita_node_metadata::testing::{description, raise_feature};
+use krita_node_metadata::{Command, Grant, MemberState, NodeDescription, NodeNumber, Rights, Setting};
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 

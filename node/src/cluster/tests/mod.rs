@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use krita_engine::{LogError, ShardId, Store};
 use krita_net::gossip::{Health, Profile, Vitals};
-use krita_node_api::context::messages::{NodeRequest, Serve};
-use krita_node_api::topology::cluster::Cluster;
-use krita_node_api::topology::view::{Sighting, Standing, View};
+use krita_node_request::core_messages::{NodeRequest, Serve};
+use krita_node_request::topology::cluster::Cluster;
+use krita_node_request::topology::view::{Sighting, Standing, View};
 use krita_node_base::audit::AuditEvent;
 use krita_node_base::failure::Failure;
-use krita_node_meta::identity::NodeUuid;
-use krita_node_meta::testing::{apply, description};
-use krita_node_meta::{Command, Join, MetaState, NodeDescription, Outcome};
-use krita_node_replica::context::testing::{self, TestContext};
+use krita_node_metadata::identity::NodeUuid;
+use krita_node_metadata::testing::{apply, description};
+use krita_node_metadata::{Command, Join, MetaState, NodeDescription, Outcome};
+use krita_node_shard::handles::testing::{self, TestContext};
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
@@ -202,7 +202,7 @@ impl Splits for Rc<FakeHost> {
 }
 
 impl ShardRequests for Rc<FakeHost> {
-    async fn send_request<M: RequestMessage + Clone + Into<krita_node_api::message::Message>>(
+    async fn send_request<M: RequestMessage + Clone + Into<krita_node_request::message::Message>>(
         &self,
         request: &M,
     ) -> Result<M::Reply, Failure> {

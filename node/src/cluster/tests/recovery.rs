@@ -2,8 +2,8 @@
 
 use std::rc::Rc;
 
-use krita_node_meta::NodeNumber;
-use krita_node_meta::recovery::Recovery;
+use krita_node_metadata::NodeNumber;
+use krita_node_metadata::recovery::Recovery;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::Index;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use krita_engine::ShardId;
 use krita_net::MemoryBudget;
-use krita_node_api::readiness::Readiness;
+use krita_node_request::readiness::Readiness;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::{condition, v1};

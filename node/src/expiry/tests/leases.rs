@@ -164,8 +164,8 @@ fn overdue_lease_cannot_be_locked_until_it_is_swept() {
 
 #[test]
 fn jump_of_log_time_does_not_shorten_the_hold_after_a_promotion() {
-    use krita_node_meta::testing::{apply, raise_feature};
-    use krita_node_meta::{Command, MetaState};
+    use krita_node_metadata::testing::{apply, raise_feature};
+    use krita_node_metadata::{Command, MetaState};
     run(async |shard| {
         let enter = |mode: v1::ClusterMode, revision| {
             let record =

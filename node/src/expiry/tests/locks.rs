@@ -1,9 +1,9 @@
 //! Keys that expire while transactions and snapshots hold locks.
 
 use krita_node_machine::versions::version_at;
-use krita_node_replica::replica::expiry::Basis;
-use krita_node_replica::replica::pages::range_digest;
-use krita_node_replica::replica::reads::AsOf;
+use krita_node_shard::replica::expiry::Basis;
+use krita_node_shard::replica::pages::range_digest;
+use krita_node_shard::replica::reads::AsOf;
 
 use super::*;
 

@@ -10,24 +10,22 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::ShardId;
-use krita_node_api::message::Message;
-use krita_node_api::request::{
-    Action, ClientRequest, Condition, KeyOperation, ShardOperation, ShardRequest, Write,
-};
-use krita_node_api::responder::{ReplySink, Responder};
+use krita_node_request::message::Message;
+use krita_node_request::validated::{Action, ClientRequest, Condition, KeyOperation, ShardOperation, ShardRequest, Write};
+use krita_node_request::responder::{ReplySink, Responder};
 use krita_node_base::clock::Clock;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId};
 use krita_node_machine::command::{Expiry, Operation};
 use krita_node_machine::expiry::Queue;
-use krita_node_meta::FEATURE_MAX;
-use krita_node_replica::context::testing::{self, ADMITTED, TestContext};
-use krita_node_replica::replica::applying::Applied;
-use krita_node_replica::replica::proposals::Stamp;
-use krita_node_replica::replica::proposer::KeyClaim;
-use krita_node_replica::replica::reads::{PendingRead, Read};
-use krita_node_replica::replica::{Replica, raft_time};
-use krita_node_replica::replication::Replication;
+use krita_node_metadata::FEATURE_MAX;
+use krita_node_shard::handles::testing::{self, ADMITTED, TestContext};
+use krita_node_shard::replica::applying::Applied;
+use krita_node_shard::replica::proposals::Stamp;
+use krita_node_shard::replica::proposer::KeyClaim;
+use krita_node_shard::replica::reads::{PendingRead, Read};
+use krita_node_shard::replica::{Replica, raft_time};
+use krita_node_shard::replication::Replication;
 use krita_proto::counter::Addition;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, FrameMessage};
@@ -63,7 +61,7 @@ pub(crate) struct Fixture {
 pub(crate) enum Log {
     Running,
     /// It stalls once this request has been proposed.
-    StallsAt(krita_node_api::request::Identity),
+    StallsAt(krita_node_request::validated::Identity),
     Stalled,
 }
 

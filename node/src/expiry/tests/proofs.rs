@@ -2,11 +2,11 @@
 
 use futures_util::future::join;
 use krita_node_machine::command::transfer::{TransferAction, TransferId, TransferStep};
-use krita_node_replica::context::Prover;
-use krita_node_replica::replica::pages::page_for_proof;
-use krita_node_replica::replica::proofs::Scope;
-use krita_node_replica::replica::reads::results_of;
-use krita_node_replica::replica::source::{ReadSource, ShardView};
+use krita_node_shard::handles::Prover;
+use krita_node_shard::replica::pages::page_for_proof;
+use krita_node_shard::replica::proofs::Scope;
+use krita_node_shard::replica::reads::results_of;
+use krita_node_shard::replica::source::{ReadSource, ShardView};
 use krita_proto::marks::ALWAYS_CHANGED;
 use krita_proto::ring::HashRange;
 

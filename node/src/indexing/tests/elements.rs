@@ -6,7 +6,7 @@ use krita_node_machine::command::index::IndexStep;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::{Condition, Operation};
 use krita_node_machine::indexes::IndexId;
-use krita_node_meta::{NamedIndex, RebuildStep};
+use krita_node_metadata::{NamedIndex, RebuildStep};
 use krita_proto::placement::KeyPlacement::WholeKey;
 use krita_proto::v1;
 

@@ -9,18 +9,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_engine::ShardId;
 use krita_json::Path;
-use krita_node_api::request::ClientRequest;
+use krita_node_request::validated::ClientRequest;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::step::{Step, TransactionId};
 use krita_node_machine::command::{Condition, Operation};
 use krita_node_machine::indexes::{Definition, IndexId, Indexes};
 use krita_node_machine::spaces::INDEXES;
-use krita_node_meta::{IndexCatalog, MetaState, NamedIndex};
-use krita_node_replica::context::testing::{self, TestContext};
-use krita_node_replica::replica::proposals::Stamp;
-use krita_node_replica::replica::{Replica, raft_time};
-use krita_node_replica::replication::Replication;
+use krita_node_metadata::{IndexCatalog, MetaState, NamedIndex};
+use krita_node_shard::handles::testing::{self, TestContext};
+use krita_node_shard::replica::proposals::Stamp;
+use krita_node_shard::replica::{Replica, raft_time};
+use krita_node_shard::replication::Replication;
 use krita_proto::feature::FEATURE_MAX;
 use krita_proto::placement::KeyPlacement::WholeKey;
 use krita_proto::sharding::ShardNumber;
@@ -208,7 +208,7 @@ impl Fixture {
     }
 
     fn set_disk(&self, headroom: krita_engine::Headroom) {
-        self.context.peers.set_own_space(krita_node_replica::peers::free_space::FreeSpace {
+        self.context.peers.set_own_space(krita_node_shard::peers::free_space::FreeSpace {
             headroom,
             free_bytes: 1 << 30,
         });

@@ -22,7 +22,7 @@ use krita_node_base::audit::{AuditEvent, AuditLog, AuditRecord};
 use krita_node_base::encryption::{NodeEncryption, SecondRead, SuppliedKeys};
 use krita_node_base::failure::NodeFailure;
 use krita_node_base::twin_files::{self, Twins};
-use krita_node_meta::identity::{self, FormatMark, Identity, IdentityError};
+use krita_node_metadata::identity::{self, FormatMark, Identity, IdentityError};
 use krita_proto::encryption_status::{EncryptionStatus, KeyStatus};
 use krita_runtime::encryption::{
     Keyring, MasterKeys, PLAINTEXT, SealedKeyring, encrypted, parse_name, stored_path,
@@ -291,7 +291,7 @@ impl<'a> KeyManager<'a> {
         // A crash may have left the temporary file of a replacement.
         let _usually_absent = self.runtime.remove_file(&path.with_extension("new")).await;
         // The node starts without this file if it is unreadable, and then writes it again.
-        let stored = self.runtime.read_small_file(&path, 2 * krita_node_meta::META_BYTES_MAX).await;
+        let stored = self.runtime.read_small_file(&path, 2 * krita_node_metadata::META_BYTES_MAX).await;
         match stored.ok().and_then(|stored| keyring.open_file(&stored)) {
             Some((number, content)) if number != keyring.current() => {
                 self.runtime.replace_small_file(&path, &keyring.seal_file(self.runtime, &content)).await

@@ -3,10 +3,10 @@
 use std::pin::pin;
 
 use futures_util::future::join;
-use krita_node_api::request::Scan;
+use krita_node_request::validated::Scan;
 use krita_node_machine::command::step::Decision;
 use krita_node_machine::command::{Action, Expiry, PutValue};
-use krita_node_replica::replica::expiry::ReadTime;
+use krita_node_shard::replica::expiry::ReadTime;
 use krita_runtime::timeout;
 
 use super::*;
@@ -63,9 +63,9 @@ fn query_waits_for_a_prepared_write_in_its_range() {
         assert_eq!(code(fixture.page(&hurried).await), Some(ErrorCode::DeadlineExceeded));
         let mut both = pin!(join(fixture.keys(filtered("a = 1")), fixture.keys(ordered("a", all()))));
         assert!(timeout(&fixture.context.runtime, SECOND, both.as_mut()).await.is_err());
-        let next = krita_node_api::request::KeyOperation {
+        let next = krita_node_request::validated::KeyOperation {
             key: "d/5".into(),
-            action: krita_node_api::request::Action::Delete,
+            action: krita_node_request::validated::Action::Delete,
             condition: None,
         };
         let now = fixture.context.runtime.now();
@@ -150,7 +150,7 @@ fn shard_without_a_quorum_is_read_only_if_stale_results_are_accepted() {
 #[test]
 fn deposed_leader_serves_no_linearizable_query() {
     run(async |fixture| {
-        let now = krita_node_replica::replica::raft_time(fixture.context.runtime.now());
+        let now = krita_node_shard::replica::raft_time(fixture.context.runtime.now());
         fixture.replica(2, |replica| replica.raft_mut().step_down(now));
         let deadline = fixture.context.runtime.now() + SECOND;
         let view = fixture.replica(2, |replica| {

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use krita_engine::Direction;
-use krita_node_api::range::position::Position;
-use krita_node_api::range::query::Query;
+use krita_node_request::range::position::Position;
+use krita_node_request::range::query::Query;
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_runtime::sim::Random;
 

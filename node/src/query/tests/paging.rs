@@ -1,6 +1,6 @@
 //! Validation, cursors, and the bounds on the work and the size of a page.
 
-use krita_node_api::range::query::Query;
+use krita_node_request::range::query::Query;
 use krita_proto::routing::PAGE_BYTES_MAX;
 
 use super::*;

@@ -2,7 +2,7 @@
 
 use krita_json::{IndexFields, TermKind, Uniqueness};
 use krita_node_machine::indexes::Scope;
-use krita_node_meta::indexes::IndexCatalog;
+use krita_node_metadata::indexes::IndexCatalog;
 
 use super::*;
 

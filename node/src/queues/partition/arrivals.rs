@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use krita_node_api::metrics::queues::JobEvent;
-use krita_node_api::queue::layout::Area;
+use krita_node_request::metrics::queues::JobEvent;
+use krita_node_request::queue::layout::Area;
 use krita_node_base::failure::Failure;
 use krita_node_machine::versions::VERSIONS_PER_MS;
 use krita_proto::queue::scheduled_time_ms;

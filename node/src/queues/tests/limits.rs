@@ -1,9 +1,9 @@
 //! Tests the claims of a partition whose steps a full disk delays.
 
 use krita_engine::Headroom;
-use krita_node_api::request::{Condition, KeyOperation};
-use krita_node_replica::admission::Origin;
-use krita_node_replica::peers::free_space::FreeSpace;
+use krita_node_request::validated::{Condition, KeyOperation};
+use krita_node_shard::admission::Origin;
+use krita_node_shard::peers::free_space::FreeSpace;
 
 use super::*;
 

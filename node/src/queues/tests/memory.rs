@@ -1,8 +1,8 @@
 //! More queues than fit the memory of a core.
 
-use krita_node_api::request::KeyOperation;
+use krita_node_request::validated::KeyOperation;
 use krita_node_config::CoreCounts;
-use krita_node_replica::admission::Origin;
+use krita_node_shard::admission::Origin;
 
 use super::by_id::id;
 use super::*;

@@ -1,6 +1,6 @@
 //! Plain jobs, which stay under one key and share a lease.
 
-use krita_node_api::queue::placement::Destination;
+use krita_node_request::queue::placement::Destination;
 
 use super::by_id::id;
 use super::*;

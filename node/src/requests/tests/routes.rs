@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use krita_node_api::message::Message;
-use krita_node_api::request::ShardRequest;
+use krita_node_request::message::Message;
+use krita_node_request::validated::ShardRequest;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;

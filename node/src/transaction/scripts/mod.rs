@@ -34,7 +34,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_api::message::Message;
+use krita_node_request::message::Message;
 use krita_node_base::tenant::Tenant;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::WriteCommand;

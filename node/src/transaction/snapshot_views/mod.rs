@@ -5,11 +5,11 @@
 
 use std::rc::Rc;
 
-use krita_node_api::request::{ShardOperation, ShardRequest};
+use krita_node_request::validated::{ShardOperation, ShardRequest};
 use krita_node_base::failure::Failure;
-use krita_node_replica::context::{Handles, ReplicaSet};
-use krita_node_replica::replica::reads::snapshot_ended;
-use krita_node_replica::replica::views::Views;
+use krita_node_shard::handles::{Handles, ReplicaSet};
+use krita_node_shard::replica::reads::snapshot_ended;
+use krita_node_shard::replica::views::Views;
 use krita_runtime::CoreId;
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! The search for a view on core 0 of node 1, which has two cores.
 
-use krita_node_api::access::testing::shard_request;
-use krita_node_replica::context::testing;
-use krita_node_replica::replica::reads::Read;
+use krita_node_request::access::testing::shard_request;
+use krita_node_shard::handles::testing;
+use krita_node_shard::replica::reads::Read;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;

@@ -5,7 +5,7 @@ use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::command::{Action, Expiry, PutValue, RequestId};
 use krita_node_machine::spaces::JOURNAL;
-use krita_node_replica::replica::receipts::record_bytes;
+use krita_node_shard::replica::receipts::record_bytes;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::routing::VALUE_BYTES_MAX;
 

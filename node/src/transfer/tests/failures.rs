@@ -2,8 +2,8 @@
 
 use krita_engine::Headroom;
 use krita_node_machine::command::transfer::{ImportBatch, TransferAction, TransferId, TransferStep};
-use krita_node_meta::planner::admission::NO_SPACE;
-use krita_node_replica::peers::free_space::FreeSpace;
+use krita_node_metadata::planner::admission::NO_SPACE;
+use krita_node_shard::peers::free_space::FreeSpace;
 use krita_proto::error::ErrorCode;
 use krita_raft::Index;
 

@@ -4,9 +4,9 @@ use futures_util::FutureExt as _;
 use krita_json::Path;
 use krita_node_machine::command::step::Decision;
 use krita_node_machine::indexes::{Definition, IndexId};
-use krita_node_meta::NamedIndex;
-use krita_node_replica::peers::free_space::FreeSpace;
-use krita_node_replica::replica::transfer::NewLocks;
+use krita_node_metadata::NamedIndex;
+use krita_node_shard::peers::free_space::FreeSpace;
+use krita_node_shard::replica::transfer::NewLocks;
 use krita_runtime::Notify;
 
 use super::*;

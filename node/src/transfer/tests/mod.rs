@@ -9,24 +9,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::{Deadline, ShardId};
-use krita_node_api::message::Message;
-use krita_node_api::request::ClientRequest;
-use krita_node_api::request::transfer::TransferRequest;
+use krita_node_request::message::Message;
+use krita_node_request::validated::ClientRequest;
+use krita_node_request::validated::transfer::TransferRequest;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::step::{Step, TransactionId};
 use krita_node_machine::command::{Condition, Operation};
 use krita_node_machine::ownership::{Ownership, Stage};
 use krita_node_machine::{Machine, Outcome};
-use krita_node_meta as meta;
-use krita_node_meta::testing::{apply, resharding_state};
-use krita_node_meta::{
-    Command, Effect, Job, JobNumber, JobState, MetaState, ShardNumber, StartTransfer, TransferPlan,
-    TransferReason,
-};
-use krita_node_replica::context::testing::{self, TestContext};
-use krita_node_replica::replica::proposals::Stamp;
-use krita_node_replica::replica::{Replica, raft_time};
-use krita_node_replica::replication::Replication;
+use krita_node_metadata as meta;
+use krita_node_metadata::testing::{apply, resharding_state};
+use krita_node_metadata::{Command, Effect, Job, JobNumber, JobState, MetaState, ShardNumber, StartTransfer, TransferPlan, TransferReason};
+use krita_node_shard::handles::testing::{self, TestContext};
+use krita_node_shard::replica::proposals::Stamp;
+use krita_node_shard::replica::{Replica, raft_time};
+use krita_node_shard::replication::Replication;
 use krita_proto::feature::FEATURE_MAX;
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;

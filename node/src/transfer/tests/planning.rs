@@ -6,8 +6,8 @@ use std::time::Duration;
 use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::transfer::{Outgoing, TransferAction, TransferId, TransferStep};
 use krita_node_machine::{KeyVersions, Machine};
-use krita_node_meta::testing::{apply, end, formed, resharding_state, set_state, split_at, version_of};
-use krita_node_meta::{Command, JobNumber, JobState, MemberState, MetaState, NodeNumber, ShardNumber};
+use krita_node_metadata::testing::{apply, end, formed, resharding_state, set_state, split_at, version_of};
+use krita_node_metadata::{Command, JobNumber, JobState, MemberState, MetaState, NodeNumber, ShardNumber};
 use krita_proto::ring::HashRange;
 
 use crate::transfer::plan::{NEW_SHARD_TIMEOUT, Next, Situation, is_unused};

@@ -1,9 +1,9 @@
 //! Batches with parts on a real replica of shard 1, a plain shard that owns the first of two slices.
 
 use bytes::Bytes;
-use krita_node_api::access::Caller;
-use krita_node_api::header::Request;
-use krita_node_api::request::Action;
+use krita_node_request::access::Caller;
+use krita_node_request::header::Request;
+use krita_node_request::validated::Action;
 use krita_node_machine::command::receipt::Receipt;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;

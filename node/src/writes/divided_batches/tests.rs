@@ -3,8 +3,8 @@
 use std::cell::RefCell;
 
 use bytes::Bytes;
-use krita_node_api::message::Message;
-use krita_node_api::rejection::is_divided;
+use krita_node_request::message::Message;
+use krita_node_request::rejection::is_divided;
 use krita_node_machine::command::receipt::Receipt;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::transfer::{TransferAction, TransferId, TransferStep};

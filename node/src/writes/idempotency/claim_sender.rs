@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_node_api::access::Caller;
-use krita_node_api::header::{Receipts, Request};
-use krita_node_api::request::long_poll::to_milliseconds;
+use krita_node_request::access::Caller;
+use krita_node_request::header::{Receipts, Request};
+use krita_node_request::validated::long_poll::to_milliseconds;
 use krita_node_base::events;
 use krita_node_base::failure::Failure;
 use krita_node_machine::command::receipt::{CLAIMS_MAX, Receipt};
@@ -173,7 +173,7 @@ fn without_hint(failure: Failure) -> Failure {
 
 #[cfg(test)]
 mod tests {
-    use krita_node_replica::context::testing::run;
+    use krita_node_shard::handles::testing::run;
     use krita_runtime::Runtime;
     use krita_runtime::join_all;
 

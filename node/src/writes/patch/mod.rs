@@ -11,10 +11,10 @@
 use std::rc::Rc;
 
 use krita_net::{Lane, Pool, Reservation};
-use krita_node_api::request::Write;
+use krita_node_request::validated::Write;
 use krita_node_base::failure::Failure;
-use krita_node_replica::context::{Handles, ReplicaSet};
-use krita_node_replica::replica::patch::Attempt;
+use krita_node_shard::handles::{Handles, ReplicaSet};
+use krita_node_shard::replica::patch::Attempt;
 use krita_proto::routing::{ENTRY_BYTES_MAX, PATCH_BYTES_MAX};
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Runtime, timeout};

@@ -3,12 +3,12 @@
 #![expect(clippy::result_large_err, reason = "tests inspect the error as it arrives")]
 
 use bytes::Bytes;
-use krita_node_api::request::{Action, KeyOperation, ShardOperation};
+use krita_node_request::validated::{Action, KeyOperation, ShardOperation};
 use krita_node_machine::command::Expiry;
 use krita_node_machine::command::patch::PatchOptions;
-use krita_node_replica::context::testing::ADMITTED;
-use krita_node_replica::replica::patch::Retry;
-use krita_node_replica::replica::proposer::KeyClaim;
+use krita_node_shard::handles::testing::ADMITTED;
+use krita_node_shard::replica::patch::Retry;
+use krita_node_shard::replica::proposer::KeyClaim;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 

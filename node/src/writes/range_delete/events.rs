@@ -6,7 +6,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
-use krita_node_api::range::delete::RangeDelete;
+use krita_node_request::range::delete::RangeDelete;
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
@@ -61,7 +61,7 @@ impl DeleteEvents {
 
 #[cfg(test)]
 mod tests {
-    use krita_node_api::range::delete::{Queues, VersionBound};
+    use krita_node_request::range::delete::{Queues, VersionBound};
     use krita_node_base::tenant::Tenant;
 
     use super::*;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use krita_node_api::range::delete::{RangeDelete, listing_cursors};
-use krita_node_api::range::position::Position;
+use krita_node_request::range::delete::{RangeDelete, listing_cursors};
+use krita_node_request::range::position::Position;
 use krita_proto::queue_keys::QueueKey;
 use krita_proto::range_delete::{MARKER_PREFIX, REPORTED_QUEUES_MAX, add_to_report, spares_markers};
 use krita_proto::v1;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_api::queue::layout::{self, Area, Layout};
+use krita_node_request::queue::layout::{self, Area, Layout};
 use krita_proto::queue::START_CURSOR;
 use krita_proto::v1;
 use krita_proto::v1::change_queue::Change;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use krita_node_api::request::{KeyOperationExt as _, batch_operation};
+use krita_node_request::validated::{KeyOperationExt as _, batch_operation};
 use krita_proto::placement::KeyPlacement;
 use krita_proto::routing::TRANSACTION_BYTES_MAX;
 use krita_proto::v1;

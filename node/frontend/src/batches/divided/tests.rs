@@ -1,7 +1,7 @@
 //! Tests of divided writes, against a fake backend.
 
 use bytes::Bytes;
-use krita_node_api::request::{KeyOperationExt as _, batch_operation};
+use krita_node_request::validated::{KeyOperationExt as _, batch_operation};
 use krita_node_base::failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;

@@ -1,7 +1,7 @@
 //! The body of `GET /v1/cluster/activity`: what `kritactl top` and `kritactl slow` show.
 
 use bytes::Bytes;
-use krita_node_api::metrics::KEY_BYTES_KEPT;
+use krita_node_request::metrics::KEY_BYTES_KEPT;
 use krita_proto::error::ErrorCode;
 use krita_proto::insights::{self, Report};
 use krita_proto::ordering::SortCold as _;

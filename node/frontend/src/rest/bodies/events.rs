@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU64;
 
-use krita_node_meta::MetaState;
+use krita_node_metadata::MetaState;
 use krita_proto::events::EventFilter;
 use krita_proto::v1;
 use schemars::JsonSchema;

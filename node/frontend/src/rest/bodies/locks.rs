@@ -225,7 +225,7 @@ impl<'a> Lock<'a> {
 
 #[cfg(test)]
 mod tests {
-    use krita_node_api::request::lock::take_filters;
+    use krita_node_request::validated::lock::take_filters;
     use serde_json::{Value, json};
 
     use super::*;

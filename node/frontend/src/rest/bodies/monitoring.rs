@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use krita_node_api::metrics::interval::{self, INTERVAL_MS, UNKNOWN_BYTES, percentile_us};
-use krita_node_api::topology::cluster::Cluster;
-use krita_node_meta::ShardNumber;
+use krita_node_request::metrics::interval::{self, INTERVAL_MS, UNKNOWN_BYTES, percentile_us};
+use krita_node_request::topology::cluster::Cluster;
+use krita_node_metadata::ShardNumber;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1;
 use schemars::JsonSchema;

@@ -4,16 +4,16 @@
 //! Both are only optimizations for a new key that meets no obstacle. Any other key is claimed alone, by
 //! [`IdempotencyRecords::claim`], so errors have one implementation.
 
-use krita_node_api::metrics::idempotency::Claim;
-use krita_node_api::rejection::refusal_of;
-use krita_node_api::request::ClientRequest;
+use krita_node_request::metrics::idempotency::Claim;
+use krita_node_request::rejection::refusal_of;
+use krita_node_request::validated::ClientRequest;
 use krita_node_base::failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::receipt::{CLAIMS_MAX, Receipt, ReceiptStep};
 use krita_node_machine::command::step::Step;
-use krita_node_meta::Setting;
-use krita_node_replica::replica::Replica;
-use krita_node_replica::replica::receipts::record_in_memory;
+use krita_node_metadata::Setting;
+use krita_node_shard::replica::Replica;
+use krita_node_shard::replica::receipts::record_in_memory;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
