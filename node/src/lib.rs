@@ -70,12 +70,13 @@ mod writes;
 
 pub use krita_engine::bytes_for_new_logs;
 pub use krita_node_request::core_messages::CoreMessage;
-pub use krita_node_base as base;
-pub use krita_node_base::addresses::Addresses;
-pub use krita_node_base::descriptors::Descriptors;
-pub use krita_node_base::encryption::NodeEncryption;
-pub use krita_node_base::failure::NodeFailure;
-pub use krita_node_base::{audit, auth, spans};
+pub use krita_node_limits::addresses::Addresses;
+pub use krita_node_limits::descriptors::Descriptors;
+pub use krita_node_security::encryption::NodeEncryption;
+pub use krita_node_failure::NodeFailure;
+pub use krita_node_security::{audit, auth, encryption, jwt, safeguards};
+pub use krita_node_telemetry::{events, recent_log, spans};
+pub use krita_node_time::clock;
 pub use krita_node_config as config;
 pub use krita_node_config::input::{
     Build, Certificates, ConsoleFiles, FormationGrant, NodeInput, Reload, StopSignal,

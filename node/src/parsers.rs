@@ -7,8 +7,8 @@ use bytes::{Bytes, BytesMut};
 use krita_raft::Message;
 
 use krita_node_request::topology::replica_registry::ReplicaRegistry;
-pub use krita_node_base::wire::Payload;
-use krita_node_base::wire::{Queued, put_burst, read_burst};
+pub use krita_node_request::raft_wire::Payload;
+use krita_node_request::raft_wire::{Queued, put_burst, read_burst};
 use krita_node_metadata::identity::{decode_cluster, decode_identity};
 use krita_node_metadata::replicated::MetaMachine;
 use krita_node_shard::peers::log_memory::LogMemory;

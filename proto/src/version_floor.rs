@@ -1,5 +1,5 @@
 //! The version floor in the native protocol. A reply reports the highest version that its node knows, and a client
-//! returns the highest report with each write, which commits above it. `krita_node_base::versions` has the design.
+//! returns the highest report with each write, which commits above it. `krita_node_time::versions` has the design.
 //!
 //! Both travel as `Header.version_floor`, before the fields of the message, so earlier releases skip them. Only a trace
 //! context may precede the field, because those releases expect it first.

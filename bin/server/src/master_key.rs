@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
-use krita_node::base::encryption::{SecondRead, SuppliedKeys};
+use krita_node::encryption::{SecondRead, SuppliedKeys};
 use krita_node::config::Encryption;
 use krita_node::{NodeInput, WRONG_KEY};
 use krita_runtime::encryption::{Keyring, MasterKeys, SealedKeyring};

@@ -10,7 +10,7 @@ use std::fmt::{self, Debug, Write as _};
 use std::ops::Range;
 use std::sync::LazyLock;
 
-use krita_node::base::recent_log::{RecentLog, Record};
+use krita_node::recent_log::{RecentLog, Record};
 use kritaclient::v1;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};

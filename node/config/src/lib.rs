@@ -41,7 +41,7 @@ pub use running::{Differences, RUNNING};
 pub use traces::{Headers, Traces};
 
 use keys::{split_address, split_addresses};
-use krita_node_base::auth::TokenDigest;
+use krita_node_security::auth::TokenDigest;
 use krita_node_metadata::FEATURE_MAX;
 use merge::{Merged, RawValue, merge};
 

@@ -1,6 +1,6 @@
 //! Admission control for connections. It limits the number and the memory of all connections, and each address's
 //! connections, handshakes and invalid tokens. Each core has an [`Admission`]; the counts are shared by the node
-//! (`krita_node_base::addresses`).
+//! (`krita_node_limits::addresses`).
 //!
 //! Other nodes are exempt from the connection limits, so that clients cannot make a shard lose its quorum. Only the
 //! limit on handshakes also applies to nodes.
@@ -16,11 +16,11 @@ use krita_node_request::access::{Authorizer, Caller};
 use krita_node_request::{Lifecycle, LocalNode, MetaView, RunningConfig};
 use krita_node_request::metrics;
 use krita_node_request::metrics::{CoreMetrics, Limit};
-use krita_node_base::addresses::{AddressSlot, ConnectionSlot};
-use krita_node_base::auth::Token;
-use krita_node_base::failure::Failure;
-use krita_node_base::jwt::{self, JwtError};
-use krita_node_base::log_throttle::LogThrottle;
+use krita_node_limits::addresses::{AddressSlot, ConnectionSlot};
+use krita_node_security::auth::Token;
+use krita_node_failure::Failure;
+use krita_node_security::jwt::{self, JwtError};
+use krita_node_telemetry::log_throttle::LogThrottle;
 use krita_node_config::CONNECTION_BYTES;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;

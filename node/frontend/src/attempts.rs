@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use krita_node_request::message::Message;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 
 use crate::backend::Backend;
 

@@ -3,7 +3,7 @@
 use futures_util::FutureExt as _;
 use krita_node_request::metrics::sample::CoreSample;
 use krita_node_request::metrics::table::Id;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::v1;
 
 use crate::batches;

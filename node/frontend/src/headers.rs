@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use krita_net::http::{HeaderMap, HeaderName, HeaderValue, header};
 use krita_node_request::access::{Caller, IdempotencyScope};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::trace_context::TraceContext;
 use krita_proto::v1;
 

@@ -9,7 +9,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use krita_net::http::{HeaderMap, Uri, header};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_config::Config;
 use krita_proto::error::ErrorCode;
 

@@ -8,9 +8,9 @@ use krita_net::http::{
     Backlog, Done, HeaderMap, HttpConnection, HttpEnd, HttpOptions, HttpServer, HttpService, IncomingBody,
     Method, OutgoingBody, Request, Response, Uri, header,
 };
-use krita_node_base::failure::Failure;
-use krita_node_base::governor::{Governor, Resource};
-use krita_node_base::tenant::Tenant;
+use krita_node_failure::Failure;
+use krita_node_limits::governor::{Governor, Resource};
+use krita_node_limits::tenant::Tenant;
 use krita_runtime::{Runtime, timeout};
 
 use crate::handles::Handles;

@@ -7,7 +7,7 @@ use krita_net::http::{HeaderMap, HeaderName, IncomingBody, Uri};
 use krita_node_request::access::{Authorizer, Caller, Origin};
 use krita_node_request::RunningConfig;
 use krita_node_request::tracer::Tracer;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::error::ErrorCode;
 
 use crate::admission::Admission;

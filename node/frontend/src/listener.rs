@@ -10,8 +10,8 @@ use krita_node_request::core_messages::CoreMessage;
 use krita_node_request::{CoreMesh, Lifecycle};
 use krita_node_request::metrics;
 use krita_node_request::metrics::CoreMetrics;
-use krita_node_base::addresses::ConnectionSlot;
-use krita_node_base::failure::Failure;
+use krita_node_limits::addresses::ConnectionSlot;
+use krita_node_failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_runtime::{Runtime, Stream, TaskClass, timeout};
 

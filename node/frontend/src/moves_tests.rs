@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::future::join;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::ring_position;

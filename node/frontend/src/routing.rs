@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use krita_net::http::{HeaderMap, HeaderName, HeaderValue};
 use krita_node_request::access::Caller;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 

@@ -6,7 +6,7 @@
 //! The cursor `start` and the field `cursor_first` declare that the caller follows cursors, as all clients do. Its
 //! replies are successes. Nodes keep no state between requests, so the cursors of other callers have a mark.
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::range_delete::KEEP_QUEUES;
 
 /// Nodes of 0.4.0 skip this prefix in the cursor of a range delete, and report a partial reply as a success. So during

@@ -1,4 +1,4 @@
-//! Validates the version floors of one core's clients, and raises the node's floor to them. `krita_node_base::versions`
+//! Validates the version floors of one core's clients, and raises the node's floor to them. `krita_node_time::versions`
 //! has the design.
 //!
 //! A floor advances the clocks of shards, so it must be a time that has passed or a version that the cluster has
@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_channel::oneshot;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use krita_node_request::LocalNode;
-use krita_node_base::versions::NodeVersions;
+use krita_node_time::versions::NodeVersions;
 use krita_node_machine::versions::{VERSIONS_PER_MS, version_at};
 use krita_runtime::{Instant, Runtime, TaskClass};
 

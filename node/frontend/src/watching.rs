@@ -14,7 +14,7 @@ use futures_util::future::{Either, select};
 use krita_net::connection::FRAME_BYTES_PER_SECOND_MIN;
 use krita_net::http::{BodySender, ReaderGone};
 use krita_node_request::access::Caller;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::v1;
 use prost::Message as _;
 
@@ -244,7 +244,7 @@ mod tests {
     use krita_net::http::OutgoingBody;
     use krita_net::memory::NO_OWNER;
     use krita_node_request::access::testing::{FakeVerifier, state_with_jwt_tokens};
-    use krita_node_base::jwt::JwtError;
+    use krita_node_security::jwt::JwtError;
     use krita_proto::error::ErrorCode;
     use krita_runtime::timeout;
 

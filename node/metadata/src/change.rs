@@ -1,6 +1,6 @@
 //! The cluster changes that an admin or a node can request, and their translation into commands.
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::versions::CLOCK_MAX;
 use krita_proto::error::ErrorCode;
 use krita_proto::placement::KeyPlacement;

@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU64;
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::admin::RIGHTS;
 use krita_proto::error::ErrorCode;
 use krita_proto::ordering::SortCold as _;

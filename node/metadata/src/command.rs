@@ -5,7 +5,7 @@
 //! applies them.
 
 use bytes::Bytes;
-use krita_node_base::cursor_key::CursorKey;
+use krita_node_security::cursor_key::CursorKey;
 use krita_node_machine::indexes::IndexId;
 use krita_proto::old_logs;
 use krita_proto::v1;

@@ -3,7 +3,7 @@
 //! This module only stores the declarations. The leader of each data shard reads them, and starts the recordings.
 
 use bytes::Bytes;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::KEY_BYTES_MAX;
 use krita_proto::v1;

@@ -4,7 +4,7 @@
 //! [`TagPhase::Off`]. The leader of each data shard follows the phase. Shard 0's log orders the end of an attempt, so a
 //! shard that sees it end without success can safely lift its fence. No split or merge starts during an attempt.
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::placement::KeyPlacement;
 
 use crate::command::Command;

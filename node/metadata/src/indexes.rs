@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use krita_json::{IndexFields, IndexKind, TermKind, declared_fields};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::indexes::{
     Definition, FIELDS_BYTES_MAX, INDEXES_MAX, IndexId, PREFIX_BYTES_MAX, Scope, TEXT_INDEXES_MAX,
 };

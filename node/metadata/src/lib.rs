@@ -33,8 +33,9 @@
 //! - [`events`] records what has happened to the cluster, and when jobs started and ended.
 //! - [`replicated`] adapts the state to the Raft group that replicates it.
 //!
-//! Apart from the files of [`identity`], the crate does no I/O. It reads no clock and does not know which node leads.
+//! Only [`identity`] and [`twin_files`] do I/O. The crate reads no clock and does not know which node leads.
 
+pub mod twin_files;
 pub mod access;
 mod apply_access;
 mod apply_jobs;

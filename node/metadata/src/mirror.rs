@@ -1,7 +1,7 @@
 //! Reserves a read-only cluster's roles, tokens, feeds, indexes, quotas and mirrored settings for its follower, which
 //! would silently revert any other change. The leader of shard 0 checks this before it proposes a command.
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::restore::{MIRRORED_SETTINGS, is_site_local};
 
 use crate::change::MetaChange;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::routing::TIMEOUT_MS_MAX;
 use krita_proto::v1;
 use krita_raft::ReplicaId;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_node_base::auth::TokenDigest;
+use krita_node_security::auth::TokenDigest;
 use krita_proto::keys::prefix_end;
 
 use crate::access::{Grant, Rights, TokenTerms};

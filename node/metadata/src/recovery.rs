@@ -1,6 +1,6 @@
 //! The command that forces a shard to recover from a single surviving replica.
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::v1;
 use krita_raft::{Index, ReplicaId};
 

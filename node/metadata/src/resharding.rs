@@ -1,6 +1,6 @@
 //! An operator's request to split or merge a shard: its defaults, its command, and the steps that a dry run lists.
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use krita_node_base::safeguards::Requirement;
+use krita_node_security::safeguards::Requirement;
 use krita_proto::admin::{HASH_TAGS, REQUIRE_AUDIT, REQUIRE_ENCRYPTION, SETTINGS, SettingRow};
 use krita_proto::old_logs;
 use krita_proto::safeguards::{Safeguard, Safeguards};

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use krita_node_base::cursor_key::CursorKey;
+use krita_node_security::cursor_key::CursorKey;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::v1;

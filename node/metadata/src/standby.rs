@@ -3,7 +3,7 @@
 //!
 //! `kritactl standby` replaces the record by compare-and-swap on its revision.
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::error::{DEMOTED_MESSAGE, ErrorCode, STANDBY_MESSAGE};
 use krita_proto::events::format_time_ms;
 use krita_proto::expiry::LEASE_MS_MAX;
@@ -278,7 +278,7 @@ mod tests {
             assert_eq!(Command::decode(&command.encode()).as_ref(), Ok(&command));
             assert_eq!(apply(&mut state, &command), Ok(Effect::Changed));
         }
-        let keys = [1, 2].map(|byte| krita_node_base::cursor_key::CursorKey([byte; 64]));
+        let keys = [1, 2].map(|byte| krita_node_security::cursor_key::CursorKey([byte; 64]));
         for command in keys.map(Command::SetCursorKey) {
             apply(&mut state, &Command::decode(&command.encode()).unwrap()).unwrap();
         }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use krita_node_base::cursor_key::CursorKey;
+use krita_node_security::cursor_key::CursorKey;
 use krita_proto::old_logs;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::sharding::SliceNumber;

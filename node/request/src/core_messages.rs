@@ -5,7 +5,6 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_base::wire::GroupMessage;
 use krita_node_config::input::Reload;
 use krita_node_metadata::MetaState;
 use krita_node_metadata::identity::Identity;
@@ -14,6 +13,7 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{CoreId, Handoff};
 
+use crate::raft_wire::GroupMessage;
 use crate::metrics::last_samples::LastSamples;
 use crate::range::query::Query;
 use crate::validated::ShardRequest;

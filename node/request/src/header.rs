@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use krita_net::memory::UNMETERED_BYTES;
-use krita_node_base::failure::Failure;
-use krita_node_base::tenant::Tenant;
+use krita_node_failure::Failure;
+use krita_node_limits::tenant::Tenant;
 use krita_node_machine::command::receipt::{CLAIMS_MAX, RECEIPT_BYTES, Receipt};
 use krita_proto::frame::{BODY_BYTES_MAX, Frame};
 use krita_proto::trace_context::TraceContext;
@@ -231,7 +231,7 @@ pub(crate) fn encode(
 
 #[cfg(test)]
 mod tests {
-    use krita_node_base::auth::TokenDigest;
+    use krita_node_security::auth::TokenDigest;
     use krita_proto::frame::{Flags, FrameKind, KindRole};
     use krita_proto::trace_context::STATE_BYTES_MAX;
 

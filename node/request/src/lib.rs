@@ -14,6 +14,7 @@
 //! | [`rejection`] | The errors for commands that a shard did not apply |
 //! | [`readiness`] | The result of a readiness check |
 //! | [`topology`] | The members, the shard map and the gossip view, as one node sees them |
+//! | [`raft_wire`] | The encoding of Raft messages |
 //! | [`core_messages`], [`CoreMesh`] | The messages between a node's cores, and their mesh |
 //! | [`LocalNode`], [`Lifecycle`], [`RunningConfig`], [`MetaView`] | Handles that the components of a core share |
 //! | [`access`] | Authentication, authorization and auditing |
@@ -26,6 +27,7 @@
     reason = "only the node's own crates use it, so items whose names suffice have no comment"
 )]
 
+pub mod raft_wire;
 pub mod access;
 mod lifecycle;
 mod local_node;

@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, OnceCell};
 
-use krita_node_base::failure::NodeFailure;
+use krita_node_failure::NodeFailure;
 use krita_node_config::input::StopSignal;
 use krita_runtime::Notify;
 

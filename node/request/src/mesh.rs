@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_runtime::{CoreId, Mesh, MeshFull, Notify, Runtime, TaskClass};
 
 use crate::Lifecycle;

@@ -1,6 +1,6 @@
 //! The message of a request, as every protocol decodes it. It is not validated yet.
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use prost::Message as _;

@@ -5,7 +5,7 @@ use std::cell::{Cell, Ref, RefCell, RefMut};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_metadata::planner::Observed;
 use krita_node_metadata::planner::explain::WaitBoard;
 use krita_node_metadata::{FEATURE_MIN, MetaState, Setting};

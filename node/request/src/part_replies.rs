@@ -8,7 +8,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use krita_net::memory::UNMETERED_BYTES;
 use krita_net::{Lane, MemoryBudget, Reservation};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::counter::COUNTER_BYTES_MAX;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use krita_json::IncrementError;
 use krita_json::UNIQUE_VALUES_MAX;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::patch::PatchError;
 use krita_node_machine::expiry::HELD_LEASE;
 use krita_node_machine::sessions::{REGISTER_WINDOW_MAX_MS, SEQUENCE_WINDOW};

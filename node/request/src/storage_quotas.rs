@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_metadata::Quotas;
 use krita_proto::error::ErrorCode;
 use krita_proto::ordering::CollectTree as _;

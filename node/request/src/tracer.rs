@@ -11,9 +11,9 @@ use std::rc::{Rc, Weak};
 
 use bytes::Bytes;
 use krita_net::{MemoryBudget, Reservation};
-use krita_node_base::budget::{Budget, Share};
-use krita_node_base::spans::{STAGES_MAX, SpanQueue, SpanRecord, Subject};
-use krita_node_base::tenant::Tenant;
+use krita_node_limits::budget::{Budget, Share};
+use krita_node_telemetry::spans::{STAGES_MAX, SpanQueue, SpanRecord, Subject};
+use krita_node_limits::tenant::Tenant;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::trace_context::TraceContext;
@@ -266,7 +266,7 @@ impl ReplySink for TracedSink {
 mod tests {
     use std::time::Duration;
 
-    use krita_node_base::failure::Failure;
+    use krita_node_failure::Failure;
 
     use super::*;
     use crate::access::testing::shard_request;

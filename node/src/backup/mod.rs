@@ -12,7 +12,7 @@ use krita_node_request::MetaView;
 use krita_node_request::rejection::refusal_of;
 use krita_node_request::validated::ClientRequest;
 use krita_node_request::validated::backup::ShardStep;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::receipt::ReceiptStep;
 use krita_node_machine::command::step::Step;

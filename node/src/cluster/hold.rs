@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use krita_node_request::{Lifecycle, MetaView};
 use krita_node_request::validated::{ShardOperation, ShardRequest};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_metadata::change::MetaChange;
 use krita_node_metadata::{META_SHARD, MemberState};
 use krita_node_shard::handles::{Handles, ReplicaSet};

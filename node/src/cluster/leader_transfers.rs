@@ -4,7 +4,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_metadata::driver::ShardAction;
 use krita_node_metadata::order::{self, Order};
 use krita_node_metadata::{NodeNumber, ShardNumber};

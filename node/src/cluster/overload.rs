@@ -5,9 +5,9 @@
 
 use krita_node_request::metrics::sample::CoreSample;
 use krita_node_request::metrics::table::Id;
-use krita_node_base::auth::TokenDigest;
-use krita_node_base::governor::{Pressure, Resource, Statistics};
-use krita_node_base::tenant::Tenant;
+use krita_node_security::auth::TokenDigest;
+use krita_node_limits::governor::{Pressure, Resource, Statistics};
+use krita_node_limits::tenant::Tenant;
 use krita_node_metadata::MetaState;
 use krita_proto::{v1, waits};
 

@@ -1,11 +1,11 @@
 //! Exchanges what this node's clients have used of their tokens' rates with the leader of shard 0. Runs on core 0.
-//! `krita_node_base::rates` has the algorithm.
+//! `krita_node_limits::rates` has the algorithm.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_request::{Lifecycle, LocalNode};
-use krita_node_base::rates::REPORT_INTERVAL;
+use krita_node_limits::rates::REPORT_INTERVAL;
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;

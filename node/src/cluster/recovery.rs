@@ -8,8 +8,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_base::failure::Failure;
-use krita_node_base::log_fields::listed;
+use krita_node_failure::Failure;
+use krita_node_telemetry::log_fields::listed;
 use krita_node_metadata::change::MetaChange;
 use krita_node_metadata::recovery::Recovery;
 use krita_node_metadata::{Command, MemberState, MetaState, NodeNumber, ShardNumber, node_of};

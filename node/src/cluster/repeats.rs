@@ -3,7 +3,7 @@
 //! The state machine refuses a second command with one id (`krita_node_metadata::change_ids`). This module turns its
 //! records into responses, and records the changes that have no command of their own.
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_metadata::change_ids::Standing;
 use krita_node_metadata::{Command, MetaState};
 use krita_proto::old_logs;

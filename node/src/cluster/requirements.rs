@@ -13,9 +13,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_request::LocalNode;
-use krita_node_base::cursor_key::CursorKey;
-use krita_node_base::failure::{Failure, NodeFailure};
-use krita_node_base::safeguards::{REQUIREMENT_FILE, Requirement};
+use krita_node_security::cursor_key::CursorKey;
+use krita_node_failure::{Failure, NodeFailure};
+use krita_node_security::safeguards::{REQUIREMENT_FILE, Requirement};
 use krita_node_config::input::NodeInput;
 use krita_node_metadata::change::MetaChange;
 use krita_node_metadata::{Member, MemberState, MetaState, Setting};

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 
 use crate::cluster::host::{MetaGroup, ShardRequests};
 

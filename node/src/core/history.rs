@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_node_request::RunningConfig;
 use krita_node_request::core_messages::NodeRequest;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_shard::handles::Handles;
 use krita_node_shard::handles::fan_out::{Destination, Topology};
 use krita_proto::ordering::SortCold as _;

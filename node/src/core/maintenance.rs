@@ -55,7 +55,7 @@ mod tests {
 
     use bytes::Bytes;
     use krita_engine::Budgets;
-    use krita_node_base::governor::{Resource, Storage as _};
+    use krita_node_limits::governor::{Resource, Storage as _};
     use krita_node_machine::command::Action;
     use krita_node_shard::handles::LeaderHandle;
 

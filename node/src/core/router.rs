@@ -11,7 +11,7 @@ use krita_node_request::core_messages::NodeRequest;
 use krita_node_request::message::Message;
 use krita_node_request::validated::ShardRequest;
 use krita_node_request::responder::{ReplySink, Responder};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_frontend::backend::{Backend, decode_failure};
 use krita_node_frontend::chain::Chain;
 use krita_proto::error::ErrorCode;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::future::{Either, select};
 use krita_net::RequestError;
 use krita_node_request::core_messages::NodeRequest;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_shard::handles::bundler::{Links, Response};
 use krita_node_shard::handles::fan_out::{Destination, Topology};
 use krita_node_shard::handles::{Handles, ReplicaSet};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use krita_node_request::core_messages::CoreMessage;
 use krita_node_request::metrics;
-use krita_node_base::wire::{GroupMessage, Payload};
+use krita_node_request::raft_wire::{GroupMessage, Payload};
 use krita_node_machine::command::{CommandError, WriteCommand, commands_in, is_sound_put, is_sound_step};
 use krita_node_metadata as meta;
 use krita_node_metadata::replicated::command_bytes;

@@ -16,7 +16,7 @@ use krita_node_request::queue::layout::Layout;
 use krita_node_request::queue::placement::Destination;
 use krita_node_request::validated::transaction::{ScannedRange, Transaction};
 use krita_node_request::validated::{ClientRequest, KeyOperation, KeyOperationExt as _, ShardRequest};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_frontend::backend::decode_failure;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;

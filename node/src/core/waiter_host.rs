@@ -9,7 +9,7 @@ use krita_node_request::header::Request;
 use krita_node_request::metrics::CoreMetrics;
 use krita_node_request::validated::{ShardRequest, Write};
 use krita_node_request::responder::Responder;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_shard::handles::{LogClock, ReplicaSet};
 use krita_node_shard::replica::subscriptions::Subscription;
 use krita_proto::placement::KeyPlacement;

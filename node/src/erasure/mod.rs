@@ -17,7 +17,7 @@ use std::time::Duration;
 use krita_engine::Store;
 use krita_node_request::core_messages::NodeRequest;
 use krita_node_request::{Lifecycle, LocalNode, MetaView};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_shard::handles::leader_handle::LeaderTerm;
 use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_shard::replica::source::Counters;

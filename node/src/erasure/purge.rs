@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
 use krita_engine::{ShardId, Space, Store};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::{DueKey, Sweep};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use krita_engine::{LogError, ShardId, Store};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;

@@ -5,7 +5,7 @@
 
 use std::rc::Rc;
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_shard::handles::{Handles, LeaderHandle};
 use krita_node_shard::replica::expiry::PostponedReads;
 

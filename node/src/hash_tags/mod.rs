@@ -24,7 +24,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_request::{Lifecycle, MetaView};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::tags::{TagAction, TagStep};

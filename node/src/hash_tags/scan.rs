@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_engine::{Direction, PinnedView, ScanPage, ScanRange, Slot};
 use krita_node_request::{Lifecycle, MetaView};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::Machine;
 use krita_node_machine::expiry::has_expired;
 use krita_node_machine::sessions::IDLE_MS;

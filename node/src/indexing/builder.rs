@@ -4,7 +4,7 @@
 //! index. A write is therefore either visible to the builder, or has inserted its own entry, or both.
 
 use bytes::Bytes;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::index::{BuildBatch, IndexStep};
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::{IndexId, Phase};

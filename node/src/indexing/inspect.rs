@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
 use krita_node_request::validated::index::IndexRequest;
 use krita_node_request::responder::Responder;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::command::unique::Duplicate;
 use krita_node_machine::indexes::{IndexId, Phase, ShardIndex};

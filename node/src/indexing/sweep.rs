@@ -5,8 +5,8 @@
 //! has inserted again since that check.
 
 use bytes::Bytes;
-use krita_node_base::events;
-use krita_node_base::failure::Failure;
+use krita_node_telemetry::events;
+use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::index::{CLEANED_BY_CHECKPOINTS, IndexStep};
 use krita_node_machine::command::step::KeyRange;

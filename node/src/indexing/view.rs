@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
 use krita_engine::{Direction, PinnedView, ReadError, ScanPage, Slot};
 use krita_net::Pool;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::index::STEP_ENTRIES_MAX;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::{

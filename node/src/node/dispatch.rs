@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::rc::Rc;
 
 use krita_node_request::core_messages::CoreMessage;
-use krita_node_base::failure::NodeFailure;
+use krita_node_failure::NodeFailure;
 use krita_runtime::TaskClass;
 
 use crate::core::Core;

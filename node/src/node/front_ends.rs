@@ -8,7 +8,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 use krita_node_request::readiness::Readiness;
 use krita_node_request::topology::cluster::Cluster;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_frontend::backend::{Management, MemberReply};
 use krita_node_frontend::handles::Handles;
 use krita_node_frontend::listener::Listener;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::stream::{self, LocalBoxStream};
 use krita_node_request::core_messages::CoreMessage;
-use krita_node_base::failure::NodeFailure;
+use krita_node_failure::NodeFailure;
 use krita_node_config::input::{NodeInput, Reload};
 use krita_node_metadata::identity;
 use krita_node_metadata::identity::Identity;

@@ -7,8 +7,8 @@ use krita_net::ConnectOptions;
 use krita_net::memory::UNMETERED_BYTES;
 use krita_node_request::core_messages::{CoreMessage, NodeRequest, RequestFromPeer};
 use krita_node_request::responder::Responder;
-use krita_node_base::failure::Failure;
-use krita_node_base::wire;
+use krita_node_failure::Failure;
+use krita_node_request::raft_wire;
 use krita_node_frontend::backend::{Backend as _, PeerHandler, unexpected_frame};
 use krita_node_metadata::identity::NodeUuid;
 use krita_node_shard::peers::PeerCore;
@@ -89,7 +89,7 @@ impl PeerHandler for CoreBackend {
     }
 
     fn on_raft_burst(&self, node_number: u32, frame: Frame) {
-        let (facts, mut messages) = match wire::read_burst(&frame.body) {
+        let (facts, mut messages) = match raft_wire::read_burst(&frame.body) {
             Ok(burst) => burst,
             Err(error) => {
                 return tracing::warn!(node_number, %error, "dropped a malformed batch of Raft messages");
@@ -229,7 +229,7 @@ impl PeerHandler for CoreBackend {
 
 /// Copies the last small entries of each append in a large burst. An idle shard caches them, and they would
 /// otherwise keep the whole frame allocated.
-fn detach_last_entries(messages: &mut [wire::GroupMessage], burst_bytes: usize) {
+fn detach_last_entries(messages: &mut [raft_wire::GroupMessage], burst_bytes: usize) {
     if burst_bytes <= 4 * UNMETERED_BYTES {
         return;
     }

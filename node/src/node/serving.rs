@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use krita_node_request::core_messages::Serve;
-use krita_node_base::failure::NodeFailure;
+use krita_node_failure::NodeFailure;
 use krita_node_metadata::META_SHARD;
 use krita_node_shard::replica::suspect::log_data_loss;
 use krita_node_shard::replication::health_monitor::HealthMonitor;

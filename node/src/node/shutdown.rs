@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::select;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_metadata::node_of;
 use krita_node_shard::replica::raft_time;
 use krita_proto::sharding::ShardNumber;

@@ -5,7 +5,7 @@
 
 use krita_json::Groups;
 use krita_node_request::range::query::Query;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::v1;
 
 use crate::query::merge::Merge;

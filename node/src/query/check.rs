@@ -3,7 +3,7 @@
 
 use krita_node_request::range::position::Position;
 use krita_node_request::range::query::ClientQuery;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::routing::{RangeDigest, TRANSACTION_EXAMINED_MAX};
 use krita_proto::v1;
 use prost::Message as _;

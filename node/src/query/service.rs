@@ -17,7 +17,7 @@ use krita_node_request::range::planning::IndexRead;
 use krita_node_request::range::position::Position;
 use krita_node_request::range::query::Query;
 use krita_node_request::responder::{Interest, Responder};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::{Definition, INDEXES_MAX, IndexId};
 use krita_node_shard::handles::fan_out::{BATCH_SHARDS_MAX, requested_part};

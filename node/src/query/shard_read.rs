@@ -15,7 +15,7 @@ use krita_json::Path;
 use krita_net::{Lane, Reservation};
 use krita_node_request::range::planning::IndexRead;
 use krita_node_request::range::query::Query;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::Stamp;
 use krita_node_shard::replica::reads::{Stopped, index_failure};

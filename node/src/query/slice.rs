@@ -7,8 +7,8 @@ use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 
 use krita_node_request::responder::Interest;
-use krita_node_base::budget::Budget;
-use krita_node_base::failure::Failure;
+use krita_node_limits::budget::Budget;
+use krita_node_failure::Failure;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 /// The units of work in one slice, which takes about 100 microseconds. A unit is reading and parsing [`UNIT_BYTES`], or

@@ -14,7 +14,7 @@ use krita_node_request::queue::layout::{Area, Layout, REGISTRY};
 use krita_node_request::queue::request::{QueueCommand, Visibility};
 use krita_node_request::validated::long_poll::to_milliseconds;
 use krita_node_request::responder::Responder;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::step::SHARDS_MAX;
 use krita_node_machine::versions::version_at;
 use krita_node_shard::handles::{Handles, LogClock};

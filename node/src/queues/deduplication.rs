@@ -10,7 +10,7 @@
 use bytes::Bytes;
 use krita_node_request::queue::layout::{Area, label};
 use krita_node_request::validated::Action;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::Expiry;
 use krita_proto::queue::check_id;
 use krita_proto::v1;

@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use krita_node_request::queue::layout::{Area, NAME_DIGITS, parse_name};
 use krita_node_request::validated::Action;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::transactions::ATTEMPT_TTL_MS;
 use krita_node_machine::versions::{VERSION_MAX, VERSIONS_PER_MS, version_at};

@@ -15,7 +15,7 @@ use krita_node_request::metrics::CoreMetrics;
 use krita_node_request::metrics::queues::{Backlog, JobEvent};
 use krita_node_request::queue::layout::{self, Area, Layout, REGISTRY, with_prefix};
 use krita_node_request::queue::placement::Destination;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::step::TransactionId;
 use krita_node_machine::transactions::ATTEMPT_TTL_MS;
 use krita_node_machine::versions::version_at;

@@ -13,7 +13,7 @@ use futures_channel::oneshot;
 use krita_node_request::queue::layout::Layout;
 use krita_node_request::rejection::refusal_of;
 use krita_node_request::validated::KeyOperation;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::step::{KeyRange, Step};
 use krita_node_shard::admission::{Admission, Origin};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use krita_node_request::metrics::CoreMetrics;
 use krita_node_request::metrics::queues::Backlog;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::versions::version_at;
 use krita_proto::queue::PARTITIONS;
 use krita_proto::v1;

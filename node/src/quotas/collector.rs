@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _};
 use krita_node_request::Lifecycle;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_metadata::{Command, META_SHARD, MetaState, QuotaCommand, Quotas};
 use krita_proto::ring::HashRange;
 use krita_proto::v1;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use krita_node_request::core_messages::{CoreMessage, NodeRequest};
 use krita_node_request::responder::Responder;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::frame::FrameKind;
 use krita_proto::io_status::IoStatus;
 use krita_proto::lease_status::LeaseStatus;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use krita_node_request::range::delete::{RangeDelete, VersionBound};
 use krita_node_request::responder::Responder;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::step::TransactionId;
 use krita_proto::events::format_time_ms;
 use krita_proto::ring::HashRange;

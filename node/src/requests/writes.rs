@@ -7,7 +7,7 @@ use krita_node_request::rejection::refusal_of;
 use krita_node_request::validated::long_poll::Round;
 use krita_node_request::validated::{ShardOperation, ShardRequest};
 use krita_node_request::responder::Responder;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_shard::replica::Replica;
 use krita_node_shard::replica::reads::read_failure;

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use krita_node_base::clock::milliseconds;
+use krita_node_time::clock::milliseconds;
 use krita_node_machine::versions::version_at;
 
 /// Bounds on how long a shard holds its entries if the coordinator falls silent, or waits for a shard that has.

@@ -21,7 +21,7 @@
 use bytes::Bytes;
 use krita_node_request::validated::transaction::{ScannedRange, Transaction};
 use krita_node_request::validated::{Action, Condition, KeyOperation};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::Expiry;
 use krita_proto::cells::Cells;
 use krita_proto::counter;

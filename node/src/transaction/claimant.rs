@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::stream::{self, StreamExt as _};
-use krita_node_base::failure::Failure;
-use krita_node_base::tenant::Tenant;
+use krita_node_failure::Failure;
+use krita_node_limits::tenant::Tenant;
 use krita_node_machine::command::unique::STEP_CLAIMS_MAX;
 use krita_node_machine::unique::{Claim, Conflict, Demand, Demands, UniqueValue};
 use krita_proto::error::ErrorCode;

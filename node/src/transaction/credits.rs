@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use krita_node_request::storage_quotas::Credit;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;

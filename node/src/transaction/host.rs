@@ -14,7 +14,7 @@ use krita_node_request::queue::placement::Destination;
 use krita_node_request::rejection::refusal_on;
 use krita_node_request::validated::transaction::{ScannedRange, Transaction};
 use krita_node_request::validated::{ClientRequest, KeyOperation};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::transactions::Transactions;

@@ -21,7 +21,7 @@ use krita_node_request::rejection::lock_timeout;
 use krita_node_request::validated::transaction::IfUndecided;
 use krita_node_request::validated::{Condition, KeyOperation, Write, request_id};
 use krita_node_request::responder::Interest;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::Machine;
 use krita_node_machine::command::predicate::Written;
 use krita_node_machine::command::step::{KeyRange, TransactionId};

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_base::failure::Failure;
-use krita_node_base::tenant::Tenant;
+use krita_node_failure::Failure;
+use krita_node_limits::tenant::Tenant;
 use krita_proto::error::ErrorCode;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::ring::HashRange;

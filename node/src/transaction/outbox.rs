@@ -18,8 +18,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_channel::oneshot;
-use krita_node_base::events;
-use krita_node_base::failure::Failure;
+use krita_node_telemetry::events;
+use krita_node_failure::Failure;
 use krita_node_frontend::backend::decode_failure;
 use krita_node_shard::peers::PeerCore;
 use krita_proto::error::ErrorCode;

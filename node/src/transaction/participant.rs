@@ -11,7 +11,7 @@ use std::time::Duration;
 use krita_node_request::validated::transaction::{IfUndecided, ScannedRange, StepAction, StepRequest, step_from_wire};
 use krita_node_request::validated::{ClientRequest, KeyOperation, KeyOperationExt as _};
 use krita_node_request::responder::Responder;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId};

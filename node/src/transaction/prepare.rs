@@ -11,7 +11,7 @@ use krita_node_request::validated::KeyOperation;
 use krita_node_request::validated::transaction::Transaction;
 use krita_node_request::responder::Interest;
 use krita_node_request::tracer::StageRecorder;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::patch::PatchError;
 use krita_node_machine::command::step::TransactionId;
 use krita_node_machine::command::unique::Clearance;

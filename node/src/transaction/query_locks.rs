@@ -8,7 +8,7 @@
 //! Such a prepare does not queue for its range. After three lost races, an attempt locks the whole range, and does.
 
 use krita_node_request::validated::transaction::ScannedRange;
-use krita_node_base::events;
+use krita_node_telemetry::events;
 use krita_node_machine::command::predicate::Predicate;
 use krita_node_machine::command::step::{KeyRange, TransactionId};
 use krita_node_shard::replica::read_sets::ReadSet;

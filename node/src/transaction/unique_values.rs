@@ -16,7 +16,7 @@ use bytes::Bytes;
 use krita_json::Uniqueness;
 use krita_node_request::rejection::too_many_values;
 use krita_node_request::validated::{Action, Condition, KeyOperation, KeyOperationExt as _};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::Machine;
 use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::indexes::Definition;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
 use krita_engine::{Deadline, Direction, PinnedView, ReadError, ScanPage, ScanRange, Slot};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::transfer::{ImportBatch, KeyState, LeaseTtls, TRANSFER_ITEMS_MAX};
 use krita_node_machine::ownership::journal::{JournalPosition, Journaled, parse_item};
 use krita_node_machine::receipts::{

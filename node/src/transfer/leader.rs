@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::PinnedView;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::Operation;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::transfer::{TransferAction, TransferId, TransferStep};

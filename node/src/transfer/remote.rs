@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::transfer::{TransferAction, TransferId, TransferStep};
 use krita_node_machine::command::{Operation, WriteCommand};
 use krita_node_machine::ownership::{Ownership, Stage};

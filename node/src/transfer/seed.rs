@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use krita_engine::{SnapshotSource, Space};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::Machine;
 use krita_node_machine::command::transfer::TransferId;
 use krita_node_machine::ownership::Stage;

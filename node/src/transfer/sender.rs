@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::transfer::{ImportBatch, LeaseTtls, Outgoing, TransferAction, TransferId};
 use krita_node_machine::ownership::{Incoming, Stage};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_node_request::validated::transfer::TransferRequest;
 use krita_node_request::responder::Responder;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::transfer::{TransferAction, TransferId};
 use krita_node_machine::ownership::Stage;

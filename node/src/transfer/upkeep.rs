@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use krita_engine::Slot;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::transfer::{Purge, TransferAction, TransferId};
 use krita_node_machine::ownership::{Ownership, Stage};

@@ -15,7 +15,7 @@ use krita_net::{Lane, Pool, Reservation};
 use krita_node_request::MetaView;
 use krita_node_request::rejection::too_many_values;
 use krita_node_request::validated::{Action, KeyOperation, Write};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::FailedOperation;
 use krita_node_machine::command::patch::PatchStep;
 use krita_node_machine::command::step::Step;

@@ -11,7 +11,7 @@ use krita_node_request::MetaView;
 use krita_node_request::metrics::CoreMetrics;
 use krita_node_request::validated::claims::ClaimRequest;
 use krita_node_request::validated::{Action, KeyOperation, Write};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::Operation;
 use krita_node_machine::command::step::Step;

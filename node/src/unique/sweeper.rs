@@ -13,7 +13,7 @@ use bytes::Bytes;
 use krita_engine::{Direction, ScanRange};
 use krita_node_request::{Lifecycle, MetaView};
 use krita_node_request::metrics::CoreMetrics;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::unique::{STEP_CLAIMS_MAX, UniqueStep};
 use krita_node_machine::indexes::IndexId;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_net::Pool;
 use krita_node_request::{Lifecycle, MetaView};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::step::{KeyRange, Step};
 use krita_node_machine::command::unique::{DUPLICATES_MAX, Duplicate, UniqueStep};
 use krita_node_machine::indexes::Definition;

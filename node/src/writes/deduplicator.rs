@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use krita_node_request::validated::long_poll::Round;
 use krita_node_request::validated::{ClientRequest, Identity, ShardOperation, ShardRequest, Write, request_id};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::receipt::Receipt;
 use krita_node_shard::handles::{Handles, ReplicaSet};

@@ -17,7 +17,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::Backlog;
-use krita_node_base::governor::{Resource, Storage};
+use krita_node_limits::governor::{Resource, Storage};
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_node_shard::replica::Replica;
 use krita_node_shard::replication::catch_up_pacer::CatchUpPacer;

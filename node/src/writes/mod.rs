@@ -15,7 +15,7 @@
 
 use std::rc::Rc;
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_shard::admission::Admission;
 use krita_node_shard::handles::Handles;
 use krita_node_shard::replication::disk_space::DiskSpaceMonitor;

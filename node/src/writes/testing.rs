@@ -14,7 +14,7 @@ use krita_node_request::core_messages::NodeRequest;
 use krita_node_request::header::Request;
 use krita_node_request::validated::{Action, KeyOperation, ShardOperation, ShardRequest, Write};
 use krita_node_request::responder::Responder;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_frontend::backend::Backend;
 use krita_node_frontend::chain::{Chain, Dependencies};
 use krita_node_metadata::MetaState;

@@ -10,7 +10,7 @@ use krita_json::{IndexFields, Path, TermKind};
 use krita_node_request::access::Caller;
 use krita_node_request::header::{Receipts, Request};
 use krita_node_request::validated::{Action, Identity, Write, request_id};
-use krita_node_base::clock::{Clock, Readings};
+use krita_node_time::clock::{Clock, Readings};
 use krita_node_machine::command::index::IndexStep;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::unique::UniqueStep;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use krita_node::base::events;
+use krita_node::events;
 use krita_runtime::Runtime;
 use krita_runtime::sim::{Endpoint, HostId, Socket, Tap};
 use krita_tests::stage::Stage;

@@ -1,6 +1,6 @@
 //! Applies an issuer's configuration to a JWT whose signature is valid. Pure functions.
 
-use krita_node::base::jwt::SignedJwt;
+use krita_node::jwt::SignedJwt;
 use krita_node::config::JwtIssuer;
 use serde_json::Value;
 

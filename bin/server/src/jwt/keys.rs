@@ -16,7 +16,7 @@ use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, DecodingKey, DecodingKeyKind, Validation, signature};
 use krita_node::auth::TokenDigest;
-use krita_node::base::jwt::JwtError;
+use krita_node::jwt::JwtError;
 use ring::signature::{
     self as schemes, RsaParameters, RsaPublicKeyComponents, UnparsedPublicKey, VerificationAlgorithm,
 };

@@ -7,7 +7,7 @@
 //! either.
 
 use bytes::Bytes;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::queue::{JobIds, PARTITIONS, partition_of, split_prefix};
 use krita_proto::routing::KEY_BYTES_MAX;

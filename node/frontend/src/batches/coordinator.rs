@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use krita_node_request::access::{Caller, Idempotency};
 use krita_node_request::queue;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::receipt::ReceiptId;
 use krita_proto::placement::{KeyPlacement, hash_tag};
 use krita_proto::queue::{for_coordinator, for_routing};

@@ -10,7 +10,7 @@
 use krita_node_request::access::Caller;
 use krita_node_request::metrics::ReadBy;
 use krita_node_request::validated::long_poll::to_milliseconds;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::marks::ATTEMPTS_MAX;
 use krita_proto::v1;
 

@@ -10,7 +10,7 @@ use futures_util::stream::{self, StreamExt as _};
 use krita_node_request::access::Caller;
 use krita_node_request::access::events::of_batch;
 use krita_node_request::operation::{KeyAccess, OperationKind};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::batch::Part;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;

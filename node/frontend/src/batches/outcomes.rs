@@ -1,6 +1,6 @@
 //! The outcomes of a REST or gRPC batch in progress, on the core that received it.
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::counter::COUNTER_BYTES_MAX;
 use krita_proto::routing::ENTRY_BYTES_MAX;
 use krita_proto::sharding::ShardRing;

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use krita_net::memory::UNMETERED_BYTES;
 use krita_net::{Lane, MemoryBudget, Reservation};
 use krita_node_request::responder::{ReplySink, Responder};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::bundle::REQUESTS_MAX;
 use krita_proto::frame::{Flags, Frame, FrameKind, KindRole};
 use krita_proto::v1;

@@ -7,7 +7,7 @@ use krita_node_request::access::Caller;
 use krita_node_request::header::Request;
 use krita_node_request::validated::ShardOperation;
 use krita_node_request::validated::long_poll::{LongPoll, to_milliseconds};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::receipt::Receipt;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::SliceNumber;

@@ -42,8 +42,8 @@ use krita_node_request::validated::ShardRequest;
 use krita_node_request::validated::long_poll::LongPoll;
 use krita_node_request::responder::{ReplySink, Responder};
 use krita_node_request::tracer::Tracer;
-use krita_node_base::failure::Failure;
-use krita_node_base::rates::{Charge, Rejection};
+use krita_node_failure::Failure;
+use krita_node_limits::rates::{Charge, Rejection};
 use krita_proto::error::ErrorCode;
 use krita_runtime::{Runtime, TaskClass};
 

@@ -1,7 +1,7 @@
 //! Sends every request of the operation table through both ways into the chain.
 
 use krita_node_request::access::testing::{state_with_tokens, with_rate};
-use krita_node_base::auth::TokenDigest;
+use krita_node_security::auth::TokenDigest;
 use krita_node_metadata::Rights;
 use krita_proto::frame::{Flags, FrameKind};
 use krita_proto::placement::KeyPlacement;

@@ -1,7 +1,7 @@
 //! Turns the request of a gRPC scan, with its cursor, into the range that remains.
 
 use krita_node_request::range::query::key_range;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::keys::successor;
 use krita_proto::v1;

@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD_NO_PAD;
 use bytes::Bytes;
 use krita_net::http::{BodySender, Done, HeaderValue, OutgoingBody, Response};
 use krita_node_request::message::Message;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::frame::BODY_BYTES_MAX;
 use krita_proto::queue_keys::without_queues;
 use krita_proto::v1;

@@ -11,7 +11,7 @@ use krita_net::http::{
     BodyError, HeaderMap, HeaderName, HeaderValue, IncomingBody, MemoryOwner, OutgoingBody, Response, header,
 };
 use krita_net::{Lane, MemoryBudget};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_runtime::Runtime;
 use prost::Message;

@@ -28,9 +28,9 @@ use krita_net::http::{
     Uri, Version, header,
 };
 use krita_node_request::access::{Caller, Origin};
-use krita_node_base::audit::AuditEvent;
-use krita_node_base::failure::Failure;
-use krita_node_base::rates::Rejection;
+use krita_node_security::audit::AuditEvent;
+use krita_node_failure::Failure;
+use krita_node_limits::rates::Rejection;
 use krita_proto::v1;
 use krita_runtime::Instant;
 

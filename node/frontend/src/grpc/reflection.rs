@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use krita_net::http::{BodySender, OutgoingBody, Response};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::GRPC_DESCRIPTORS;
 use krita_proto::grpc_reflection::server_reflection_request::MessageRequest;
 use krita_proto::grpc_reflection::server_reflection_response::MessageResponse;

@@ -1,7 +1,7 @@
 //! The methods of `krita.v1.Krita` that open, read and close a snapshot.
 
 use krita_net::http::{OutgoingBody, Response};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::frame::BODY_BYTES_MAX;
 use krita_proto::queue_keys::without_queues;
 use krita_proto::v1;

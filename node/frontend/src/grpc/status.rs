@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use krita_net::http::{HeaderMap, HeaderName, HeaderValue, OutgoingBody, Response};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};

@@ -1,7 +1,7 @@
 //! The method `Watch` of `krita.v1.Krita`: a stream of the native protocol's replies.
 
 use krita_net::http::{BodySender, OutgoingBody, Response};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::v1;
 use krita_runtime::{TaskClass, timeout};
 

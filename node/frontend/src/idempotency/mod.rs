@@ -7,7 +7,7 @@ use krita_node_request::access::{Caller, Idempotency, IdempotencyScope};
 use krita_node_request::MetaView;
 use krita_node_request::header::{Receipts, Request};
 use krita_node_request::message::Message;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
 use krita_node_metadata::Setting;
 use krita_node_metadata::TagPhase;

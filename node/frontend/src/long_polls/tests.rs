@@ -86,7 +86,7 @@ fn revoked_token_does_not_receive_the_response() {
 fn lock_that_is_granted_as_its_token_ends_is_reported() {
     run("", async |server| {
         let mut connection = send(&server, ADMIN_TOKEN, &acquire()).await;
-        server.authorizer.replace_admin(Some(krita_node_base::auth::TokenDigest::of("next")));
+        server.authorizer.replace_admin(Some(krita_node_security::auth::TokenDigest::of("next")));
         let responder = server.backend.take_parked().remove(0);
         assert!(!responder.is_wanted(), "no further grant may begin");
         responder.message(&v1::AcquireReply::default());

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_net::http::{Done, StatusCode};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::v1::key_outcome::Outcome;
 use krita_proto::{counter, v1};
 

@@ -6,8 +6,8 @@ use std::rc::Rc;
 
 use hex::FromHex as _;
 use krita_net::http::StatusCode;
-use krita_node_base::audit::AuditEvent;
-use krita_node_base::failure::Failure;
+use krita_node_security::audit::AuditEvent;
+use krita_node_failure::Failure;
 use krita_node_metadata::planner::admission;
 use krita_node_metadata::{Member, NodeNumber};
 use krita_proto::admin::{SettingRow, find_member, is_active};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use krita_net::RequestError;
 use krita_node_request::access::events::of_compaction;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_metadata::ShardNumber;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;

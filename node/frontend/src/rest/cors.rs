@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use krita_net::http::{HeaderMap, HeaderValue, Method, OutgoingBody, Response, Uri, header};
 use krita_node_request::RunningConfig;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::error::ErrorCode;
 
 use super::response;

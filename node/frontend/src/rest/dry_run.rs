@@ -5,7 +5,7 @@
 
 use std::rc::Rc;
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_metadata::change::real_change;
 use krita_node_metadata::resharding::Resharding;
 use krita_node_metadata::{JobKind, JobNumber, MemberState, MetaState, NodeNumber, Setting, resharding};

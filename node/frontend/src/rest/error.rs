@@ -5,7 +5,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use krita_net::http::{HeaderValue, OutgoingBody, Response, StatusCode, header};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::counter::AddError;
 use krita_proto::error::ErrorCode;
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use krita_net::http::{
     BodyError, Done, HeaderMap, HeaderValue, IncomingBody, OutgoingBody, Response, StatusCode, header,
 };
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::versions::VERSION_MAX;
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::VALUE_BYTES_MAX;

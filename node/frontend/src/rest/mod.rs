@@ -21,8 +21,8 @@ use krita_net::http::{
     header,
 };
 use krita_node_request::access::{Caller, Origin};
-use krita_node_base::audit::AuditEvent;
-use krita_node_base::failure::Failure;
+use krita_node_security::audit::AuditEvent;
+use krita_node_failure::Failure;
 use krita_node_metadata::Rights;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::BODY_BYTES_MAX;

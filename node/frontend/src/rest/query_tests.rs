@@ -1,7 +1,7 @@
 //! Tests of the routes for JSON values, ranges and indexes, over HTTP against the fake backend.
 
 use krita_json::Filter;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use serde_json::{Value, json};

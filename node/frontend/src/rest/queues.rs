@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use krita_net::http::{Done, OutgoingBody, Response, StatusCode};
 use krita_node_request::queue::operations::job_lost;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::queue::JOBS_MAX;
 use krita_proto::v1;

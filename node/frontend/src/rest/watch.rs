@@ -171,7 +171,7 @@ fn write_event(text: &mut Vec<u8>, name: &str, id: Option<&str>, data: &WatchEve
 #[cfg(test)]
 mod tests {
     use krita_net::http::HeaderName;
-    use krita_node_base::failure::Failure;
+    use krita_node_failure::Failure;
     use krita_proto::error::{ERRORS, ErrorCode};
 
     use super::*;

@@ -7,7 +7,7 @@
 //! | 8 | Zeros. A node of 0.4.0 has the ID of its pinned views here, and takes 0 for none. |
 //! | varies | The last key that was returned |
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::routing::KEY_BYTES_MAX;
 
 /// The first byte of a cursor.

@@ -1,6 +1,6 @@
 //! When scans, queries and counts over REST use an automatic snapshot, against the fake backend.
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::error::ErrorCode;
 use serde_json::{Value, json};
 

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use krita_node_request::header::Request;
 use krita_node_request::message::Message;
 use krita_node_request::operation::{KeyAccess, OperationKind};
-use krita_node_base::rates::{Charge, Class, Cost};
+use krita_node_limits::rates::{Charge, Class, Cost};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::sharding::ShardRing;

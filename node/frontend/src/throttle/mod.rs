@@ -1,4 +1,4 @@
-//! Applies the rates of tokens to the requests of one core's clients. `krita_node_base::rates` has the algorithm, and
+//! Applies the rates of tokens to the requests of one core's clients. `krita_node_limits::rates` has the algorithm, and
 //! [`cost`] the prices.
 //!
 //! A native frame is admitted or rejected as a whole. A REST or gRPC request may consist of many messages, of which
@@ -20,8 +20,8 @@ use krita_node_request::access::{Authorizer, Caller};
 use krita_node_request::{LocalNode, MetaView};
 use krita_node_request::header::Request;
 use krita_node_request::responder::ReplySink;
-use krita_node_base::failure::Failure;
-use krita_node_base::rates::{Charge, Class, Limiter, Rejection};
+use krita_node_failure::Failure;
+use krita_node_limits::rates::{Charge, Class, Limiter, Rejection};
 use krita_proto::frame::FrameKind;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;

@@ -3,8 +3,8 @@
 use krita_node_request::access::Origin;
 use krita_node_request::access::testing::{state_with_tokens, with_rate};
 use krita_node_request::message::Message;
-use krita_node_base::auth::TokenDigest;
-use krita_node_base::rates::Cost;
+use krita_node_security::auth::TokenDigest;
+use krita_node_limits::rates::Cost;
 use krita_node_metadata::Rights;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::Flags;

@@ -17,15 +17,13 @@
 //!                   1: 2 (joined), the node's number (4), then the krita.v1.ClusterRecord that others formed
 //! ```
 //!
-//! Each file is stored twice ([`krita_node_base::twin_files`]), and a corrupt copy is restored from the other. If
+//! Each file is stored twice ([`crate::twin_files`]), and a corrupt copy is restored from the other. If
 //! neither copy is usable, because it is foreign, newer or corrupt, the error names the file. This module never
 //! repairs, replaces or removes such a file: it may be the only evidence of what the node has promised.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-use krita_node_base::twin_files;
-use krita_node_base::twin_files::Twins;
 use krita_proto::feature::FEATURE_MIN;
 use krita_proto::old_logs;
 use krita_proto::placement::KeyPlacement;
@@ -33,6 +31,8 @@ use krita_proto::v1;
 use krita_runtime::Runtime;
 use prost::Message;
 
+use crate::twin_files;
+use crate::twin_files::Twins;
 use crate::placement::shards_for_cores;
 
 pub mod forming;

@@ -11,8 +11,8 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_node_base::audit::{AuditEvent, AuditLog, AuditRecord};
-use krita_node_base::failure::Failure;
+use krita_node_security::audit::{AuditEvent, AuditLog, AuditRecord};
+use krita_node_failure::Failure;
 use krita_node_config as config;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
@@ -282,7 +282,7 @@ impl Auditor {
 
 #[cfg(test)]
 mod tests {
-    use krita_node_base::auth::TokenDigest;
+    use krita_node_security::auth::TokenDigest;
     use krita_proto::frame::{Flags, Frame};
     use krita_proto::v1;
 

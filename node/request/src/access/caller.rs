@@ -4,8 +4,8 @@ use std::cell::Cell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use krita_node_base::auth::TokenDigest;
-use krita_node_base::tenant::Tenant;
+use krita_node_security::auth::TokenDigest;
+use krita_node_limits::tenant::Tenant;
 use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
 use krita_proto::v1::ServedBy;
 

@@ -1,7 +1,7 @@
 //! Checks a token's permissions for a key, a range or the whole cluster, and words the denials. The authorizer decides
 //! which of these checks a request needs.
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_metadata::Rights;
 use krita_node_metadata::permissions::Permissions;
 use krita_proto::error::ErrorCode;

@@ -2,7 +2,7 @@
 //! what it has loaded so far, and `kritactl` asks before it changes a setting. This prevents mistakes, and is no access
 //! control, since a native client says itself whether it is guarded.
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_metadata::{MetaState, Rights, Setting};
 use krita_proto::admin::SettingRow;
 use krita_proto::queue_keys::QueueKey;

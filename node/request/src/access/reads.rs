@@ -4,7 +4,7 @@
 //! failed comparison all reveal something. The record of a request that names no keys also has those that it returns.
 
 use bytes::Bytes;
-use krita_node_base::audit::Returned;
+use krita_node_security::audit::Returned;
 use krita_proto::frame::FrameKind;
 use krita_proto::keys::prefix_end;
 use krita_proto::v1;

@@ -1,6 +1,6 @@
 //! Access control during a restore of all keys: applications must neither read nor write incomplete data.
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_metadata::change::MetaChange;
 use krita_node_metadata::permissions::Permissions;
 use krita_node_metadata::{MetaState, Rights};
@@ -78,7 +78,7 @@ pub(super) fn incomplete() -> Failure {
 mod tests {
     use std::sync::Arc;
 
-    use krita_node_base::auth::TokenDigest;
+    use krita_node_security::auth::TokenDigest;
     use krita_node_metadata::testing::apply;
     use krita_node_metadata::{Command, Rights};
     use krita_proto::error::ErrorCode;

@@ -2,7 +2,7 @@
 //! `checks` compares the two. These functions keep no state.
 
 use bytes::Bytes;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::versions::is_far_ahead;
 use krita_node_metadata::change::{ChangeRequest, MetaChange};
 use krita_node_metadata::change_ids::Standing;

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hdrhistogram::Histogram;
-use krita_node_base::tenant::Tenant;
+use krita_node_limits::tenant::Tenant;
 use krita_proto::error::{ERRORS, ErrorCode};
 use krita_proto::frame::FrameKind;
 use krita_proto::stages;

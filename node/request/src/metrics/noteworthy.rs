@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_base::tenant::Tenant;
+use krita_node_limits::tenant::Tenant;
 use krita_proto::v1;
 use krita_runtime::Instant;
 

@@ -7,7 +7,7 @@ pub mod operations;
 pub mod placement;
 pub mod request;
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::queue::QueueError;
 

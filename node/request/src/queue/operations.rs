@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::queue::{JOBS_MAX, JobHandle, Receipt, check_visibility, partition_of};

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_metadata::Rights;
 use krita_node_metadata::permissions::Permissions;
 use krita_proto::queue::{
@@ -215,7 +215,7 @@ fn unsupported(what: &str) -> Failure {
 
 #[cfg(test)]
 mod tests {
-    use krita_node_base::auth::TokenDigest;
+    use krita_node_security::auth::TokenDigest;
     use krita_proto::error::ErrorCode;
     use krita_proto::placement::KeyPlacement;
 

@@ -6,7 +6,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_metadata::MAP_SHARDS_MAX;
 use krita_proto::v1;
 use prost::Message as _;

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::rc::Rc;
 
 use krita_json::{Access, IndexFields, Path, RangeOrder, Spelling, TermKind};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::{Definition, IndexId, Scope};
 use krita_node_metadata::indexes::NamedIndex;

@@ -11,7 +11,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::frame::FrameKind;
 use krita_runtime::{Instant, Runtime, timeout};
 

@@ -13,7 +13,7 @@
 //!   startup can restore that replica id.
 //! - A replica that is recorded as held but is missing has lost its Raft promises. It restarts empty, as a suspect.
 //!
-//! Each file is stored twice ([`krita_node_base::twin_files`]). The initial replicas are derived from the cluster's
+//! Each file is stored twice ([`krita_node_metadata::twin_files`]). The initial replicas are derived from the cluster's
 //! record, so a node whose replicas have never changed has no file.
 //!
 //! ```text
@@ -29,8 +29,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use krita_node_base::failure::NodeFailure;
-use krita_node_base::twin_files;
+use krita_node_failure::NodeFailure;
+use krita_node_metadata::twin_files;
 use krita_node_config::Config;
 use krita_node_metadata::{MAP_SHARDS_MAX, generation_of, shard_of};
 use krita_proto::ordering::CollectTree as _;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use krita_net::gossip::{Health, Profile, Vitals};
-use krita_node_base::clock::milliseconds;
+use krita_node_time::clock::milliseconds;
 use krita_node_metadata::identity::NodeUuid;
 use krita_proto::ordering::SortCold as _;
 use krita_proto::v1;

@@ -1,6 +1,6 @@
 //! Validates the requests between nodes that enforce unique indexes.
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::unique::STEP_CLAIMS_MAX;
 use krita_node_machine::unique::Claim;
 use krita_node_machine::versions::CLOCK_MAX;

@@ -2,7 +2,7 @@
 //! can carry.
 
 use bytes::Bytes;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::v1;
 
 /// No key ever has this version.

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_base::failure::Failure;
-use krita_node_base::tenant::Tenant;
+use krita_node_failure::Failure;
+use krita_node_limits::tenant::Tenant;
 use krita_node_machine::command::receipt::Receipt;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_metadata::change::ChangeRequest;

@@ -1,6 +1,6 @@
 //! Decodes and validates the parts of requests that set deadlines.
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::Expiry;
 use krita_proto::expiry::{TtlError, check_lease_ttl, check_ttl};
 use krita_proto::v1;

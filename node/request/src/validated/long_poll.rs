@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_json::FILTER_BYTES_MAX;
-use krita_node_base::cursor_key::CursorKey;
-use krita_node_base::failure::Failure;
-use krita_node_base::quota::{QuotaExceeded, QuotaLimits};
+use krita_node_security::cursor_key::CursorKey;
+use krita_node_failure::Failure;
+use krita_node_limits::quota::{QuotaExceeded, QuotaLimits};
 use krita_node_machine::command::Expiry;
 use krita_node_machine::command::receipt::Receipt;
 use krita_proto::expiry::{LEASE_VALUE_BYTES_MAX, check_lease_ttl};

@@ -3,7 +3,7 @@
 //! A request keeps all operations in one [`Write`], so that it is authorized, routed and read like any batch. Only the
 //! leader splits it, and only if it cannot serve it as a whole.
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::receipt::{ID_BYTES, Receipt, ReceiptId};
 use krita_proto::batch::ANY_SLICE;
 use krita_proto::routing::BATCH_PARTS_MAX;

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use krita_json::Increments;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::Expiry;
 use krita_node_machine::command::patch::{PatchError, PatchOptions};
 use krita_proto::routing::PATCH_BYTES_MAX;

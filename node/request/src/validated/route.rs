@@ -2,7 +2,7 @@
 //!
 //! The ring is only a hint: the shard itself checks that it owns what is requested.
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_metadata::META_SHARD;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::frame::FrameKind;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;

@@ -1,7 +1,7 @@
 //! Validates the requests of cross-shard transactions: a client's commit, and the steps between shards.
 
 use bytes::Bytes;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::Expiry;
 use krita_node_machine::command::predicate::Predicate;
 use krita_node_machine::command::step::{Decision, KeyRange, TransactionId};

@@ -9,7 +9,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::receipt::TokenTag;
 use krita_node_machine::receipts::Ledger;
 use krita_node_metadata::MetaState;

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use futures_util::future::{Either, select};
 use krita_net::RequestError;
-use krita_node_base::events;
+use krita_node_telemetry::events;
 use krita_proto::bundle::{self, Outstanding};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{Frame, FrameKind};
@@ -154,7 +154,7 @@ fn error_of_parts(request: &v1::Bundle, error: RequestError) -> RequestError {
 mod tests {
     use std::collections::VecDeque;
 
-    use krita_node_base::failure::Failure;
+    use krita_node_failure::Failure;
     use krita_proto::sharding::ShardNumber;
     use krita_runtime::Runtime;
 

@@ -18,8 +18,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use krita_node_base::by_shard::ByShard;
-use krita_node_base::wire::Payload;
+use krita_node_limits::by_shard::ByShard;
+use krita_node_request::raft_wire::Payload;
 use krita_node_config::CoreMemory;
 use krita_node_metadata::{META_SHARD, node_of};
 use krita_proto::sharding::ShardNumber;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use krita_node_request::MetaView;
 use krita_node_request::validated::ClientRequest;
-use krita_node_base::events;
-use krita_node_base::failure::Failure;
+use krita_node_telemetry::events;
+use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::Operation;
 use krita_node_machine::command::step::Step;

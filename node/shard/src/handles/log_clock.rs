@@ -1,10 +1,10 @@
-//! The time that one core writes into log entries. `krita_node_base::clock` has the algorithm.
+//! The time that one core writes into log entries. `krita_node_time::clock` has the algorithm.
 
 use std::cell::Cell;
 use std::rc::Rc;
 
 use krita_node_request::LocalNode;
-use krita_node_base::clock::{Clock, Readings, STEP_MS, Trust};
+use krita_node_time::clock::{Clock, Readings, STEP_MS, Trust};
 use krita_runtime::{Instant, Runtime};
 
 use crate::handles::ReplicaSet;

@@ -9,8 +9,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::{Batch, LogMark, ShardId, Store};
-use krita_node_base::wire;
-use krita_node_base::wire::Payload;
+use krita_node_request::raft_wire;
+use krita_node_request::raft_wire::Payload;
 use krita_node_machine::command::commands_in;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::sharding::ShardNumber;
@@ -229,7 +229,7 @@ impl LogWriter {
         let record = krita_engine::EntryRecord {
             index: krita_engine::Index(entry.index.0),
             term: krita_engine::Term(entry.term.0),
-            kind: wire::kind_number(entry.kind),
+            kind: raft_wire::kind_number(entry.kind),
             payload: entry.payload.0,
         };
         let lane = &mut self.lanes[lane as usize];

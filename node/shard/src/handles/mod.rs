@@ -11,7 +11,7 @@ use std::rc::Rc;
 use krita_net::MemoryBudget;
 use krita_node_request::{CoreMesh, Lifecycle, LocalNode, MetaView, RunningConfig};
 use krita_node_request::metrics::CoreMetrics;
-use krita_node_base::governor::Governor;
+use krita_node_limits::governor::Governor;
 use krita_runtime::Runtime;
 
 use crate::peers::Peers;

@@ -6,8 +6,8 @@
 use std::rc::Rc;
 
 use krita_net::PeerLink;
-use krita_node_base::wire;
-use krita_node_base::wire::{GroupMessage, Queued};
+use krita_node_request::raft_wire;
+use krita_node_request::raft_wire::{GroupMessage, Queued};
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_runtime::Instant;
@@ -154,7 +154,7 @@ impl Peers {
             node_full: self.is_node_full.get(),
         };
         // A burst that cannot be sent is dropped. Raft retransmits its messages.
-        let length = wire::burst_length(&facts, messages);
+        let length = raft_wire::burst_length(&facts, messages);
         if length >= LONG_BYTES {
             self.open_express_link(peer);
         }
@@ -162,7 +162,7 @@ impl Peers {
             self.state.borrow_mut().express.record(peer, messages);
         }
         connection
-            .send_one_way_with(FrameKind::RaftBurst, length, |out| wire::put_burst(out, &facts, messages));
+            .send_one_way_with(FrameKind::RaftBurst, length, |out| raft_wire::put_burst(out, &facts, messages));
         link.on_burst_sent(self.runtime.now());
     }
 }

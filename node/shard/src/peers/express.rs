@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use krita_net::PeerLink;
-use krita_node_base::wire::Queued;
+use krita_node_request::raft_wire::Queued;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::Instant;
 

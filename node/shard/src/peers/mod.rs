@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use krita_net::{MemoryBudget, TlsConfig};
 use krita_node_request::topology::peer_summary::PeerSummary;
-use krita_node_base::wire::Queued;
+use krita_node_request::raft_wire::Queued;
 use krita_node_config::input::NodeInput;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use krita_node_base::clock::milliseconds;
+use krita_node_time::clock::milliseconds;
 use krita_runtime::Instant;
 
 /// A reading that is at most this far behind the estimate replaces it at once.

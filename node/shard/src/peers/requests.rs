@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_net::RequestError;
-use krita_node_base::versions::NodeVersions;
+use krita_node_time::versions::NodeVersions;
 use krita_proto::frame::{Frame, FrameKind, RequestMessage};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;

@@ -4,7 +4,7 @@
 use std::rc::Rc;
 
 use krita_engine::{ShardId, Store};
-use krita_node_base::wire::Payload;
+use krita_node_request::raft_wire::Payload;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::{Index, Raft, ReplicaId};
 

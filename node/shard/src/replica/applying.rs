@@ -20,8 +20,8 @@
 //! sees the machine and the store at different entries.
 
 use krita_engine::{BULK_DELETES_MIN, Change};
-use krita_node_base::events;
-use krita_node_base::wire::Payload;
+use krita_node_telemetry::events;
+use krita_node_request::raft_wire::Payload;
 use krita_node_machine::command::index::IndexStep;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::{Commands, WriteCommand, decode_commands, is_compressed};

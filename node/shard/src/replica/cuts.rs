@@ -15,7 +15,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::{Slot, SlotContent, Space};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::Machine;
 use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId};
 use krita_node_machine::command::{Operation, Sweep, WriteCommand};

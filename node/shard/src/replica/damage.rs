@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use krita_engine::{DamagedRange, KeyRange, Space};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::{Commands, WriteCommand};

@@ -2,7 +2,7 @@
 //! `replication::snapshot_receiver` writes the chunks, and calls these steps in order.
 
 use krita_engine::CheckpointMeta;
-use krita_node_base::wire::kind_number;
+use krita_node_request::raft_wire::kind_number;
 use krita_raft::{EntryKind, Index, Position, ReplicaId, SnapshotMeta, Time};
 
 use crate::replica::Replica;

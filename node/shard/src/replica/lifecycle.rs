@@ -20,7 +20,7 @@
 //!
 //! A replica that is in several of these states may do only what all of them allow.
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_raft::ReplicaId;
 
 use crate::replica::suspect::{SuspectMark, SuspectState};

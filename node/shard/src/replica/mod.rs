@@ -22,8 +22,8 @@
 //! with and without a quorum, `SuspectMarker` takes the replica out of its quorums, and [`Health`] reports its faults.
 
 use krita_engine::CheckpointMeta;
-use krita_node_base::failure::Failure;
-use krita_node_base::wire::Payload;
+use krita_node_failure::Failure;
+use krita_node_request::raft_wire::Payload;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::{Change as RaftChange, Index, Position, Raft, Ready, ReadyNumber, Term, Time};

@@ -5,7 +5,7 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::ownership::Ownership;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;

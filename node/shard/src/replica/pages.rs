@@ -10,7 +10,7 @@ use krita_engine::{PinnedView, ReadError};
 use krita_net::Reservation;
 use krita_node_request::validated::Scan;
 use krita_node_request::responder::Responder;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::keys::successor;
 use krita_proto::placement::PlacedRange;

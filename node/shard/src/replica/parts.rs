@@ -8,7 +8,7 @@ use krita_node_request::metrics::Milestones;
 use krita_node_request::part_replies::PartReplies;
 use krita_node_request::validated::{ClientRequest, Identity, Write, request_id};
 use krita_node_request::responder::Responder;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::Operation;
 use krita_node_machine::command::parts::{Part, Parts};

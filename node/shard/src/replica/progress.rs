@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use krita_node_request::readiness::Wait;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_metadata::META_SHARD;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::Index;

@@ -12,7 +12,7 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use krita_node_request::validated::KeyOperation;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::Operation;
 use krita_node_machine::command::step::{KeyRange, TransactionId};
 use krita_node_machine::transactions::Transactions;

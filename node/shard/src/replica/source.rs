@@ -11,8 +11,8 @@ use krita_engine::{Corruption, Deadline, Index, ReadError, ShardId, Slot, Store,
 use krita_net::Pool;
 use krita_node_request::rejection::shown;
 use krita_node_request::validated::Scan;
-use krita_node_base::clock::Clock;
-use krita_node_base::failure::Failure;
+use krita_node_time::clock::Clock;
+use krita_node_failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::expiry::has_expired;
 use krita_node_machine::ownership::Ownership;

@@ -9,7 +9,7 @@
 
 use std::io;
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_metadata::META_SHARD;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use krita_engine::{Change, PinnedView};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::indexes::written;
 use krita_node_metadata::Quotas;
 use krita_proto::ordering::CollectTree as _;

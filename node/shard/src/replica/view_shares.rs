@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use krita_node_base::tenant::Tenant;
+use krita_node_limits::tenant::Tenant;
 use krita_runtime::Instant;
 
 /// A view that could be dropped to make space for a new one.
@@ -106,7 +106,7 @@ impl<M: Ord> Pinned<M> {
 mod tests {
     use std::time::Duration;
 
-    use krita_node_base::auth::TokenDigest;
+    use krita_node_security::auth::TokenDigest;
 
     use super::*;
 

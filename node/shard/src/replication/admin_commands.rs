@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_request::responder::Responder;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_metadata::driver::ShardAction;
 use krita_node_metadata::order::Order;
 use krita_node_metadata::{META_SHARD, MemberState, NodeNumber, node_of};

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_request::{Lifecycle, LocalNode, RunningConfig};
-use krita_node_base::pulses::Pulse;
+use krita_node_time::pulses::Pulse;
 use krita_runtime::{CoreId, Instant, Runtime};
 
 use crate::handles::{Handles, ReplicaSet};
@@ -129,7 +129,7 @@ impl Siblings {
 
 #[cfg(test)]
 mod tests {
-    use krita_node_base::pulses::Pulses;
+    use krita_node_time::pulses::Pulses;
 
     use super::*;
 

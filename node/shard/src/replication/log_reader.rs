@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use krita_engine::{Corruption, ReadError, ShardId, Store};
 use krita_net::{Lane, Reservation};
-use krita_node_base::wire;
-use krita_node_base::wire::Payload;
+use krita_node_request::raft_wire;
+use krita_node_request::raft_wire::Payload;
 use krita_node_metadata::META_SHARD;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::{Entry, Index, LogLoad, Term};
@@ -259,7 +259,7 @@ fn has_checkpoint_through(store: &Store, shard: ShardNumber, through: Index) -> 
 }
 
 fn raft_entry(record: krita_engine::EntryRecord) -> Result<Entry<Payload>, String> {
-    let kind = wire::kind_of(u32::from(record.kind)).ok_or_else(|| {
+    let kind = raft_wire::kind_of(u32::from(record.kind)).ok_or_else(|| {
         format!("log entry {} has kind {}, which is unknown to this version", record.index, record.kind)
     })?;
     Ok(Entry {

@@ -13,7 +13,7 @@ use std::rc::Rc;
 
 use krita_node_request::LocalNode;
 use krita_node_request::topology::cluster::Cluster;
-use krita_node_base::failure::{Failure, NodeFailure};
+use krita_node_failure::{Failure, NodeFailure};
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::handles::ReplicaSet;

@@ -17,8 +17,8 @@ use krita_engine::{
 use krita_node_request::CoreMesh;
 use krita_node_request::core_messages::CoreMessage;
 use krita_node_request::responder::Responder;
-use krita_node_base::events;
-use krita_node_base::failure::Failure;
+use krita_node_telemetry::events;
+use krita_node_failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;

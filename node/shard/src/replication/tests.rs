@@ -11,7 +11,7 @@ use krita_engine::{Headroom, ShardId, value_checksum};
 use krita_node_request::core_messages::CoreMessage;
 use krita_node_request::validated::{Action, KeyOperation, Scan};
 use krita_node_request::topology::cluster::Cluster;
-use krita_node_base::wire::{GroupMessage, Payload};
+use krita_node_request::raft_wire::{GroupMessage, Payload};
 use krita_node_machine::command::{Condition, Operation, RequestId, WriteCommand};
 use krita_node_metadata::driver::ShardAction;
 use krita_node_metadata::order::Order;
@@ -536,7 +536,7 @@ fn leader_wakes_history_reads_when_it_fails_all_requests() {
         let watch = Notify::new();
         node.replica(|replica| {
             replica.led_history().unwrap().wake_read(1, WakeOn::Change, watch.clone());
-            replica.fail_all(&krita_node_base::failure::Failure::unavailable("removed"));
+            replica.fail_all(&krita_node_failure::Failure::unavailable("removed"));
         });
         assert!(watch.notified().now_or_never().is_some(), "a watch must continue on another replica");
     });

@@ -10,9 +10,9 @@ use krita_engine::{Budgets, CheckpointMeta, LogId, NewShard, RecoveredShard, Sha
 use krita_net::{Lane, Pool};
 use krita_node_request::{LocalNode, RunningConfig};
 use krita_node_request::topology::cluster::{Cluster, META_LOG};
-use krita_node_base::by_shard::ByShard;
-use krita_node_base::failure::NodeFailure;
-use krita_node_base::wire;
+use krita_node_limits::by_shard::ByShard;
+use krita_node_failure::NodeFailure;
+use krita_node_request::raft_wire;
 use krita_node_config::Config;
 use krita_node_machine::command;
 use krita_node_metadata::{META_SHARD, shard_of};
@@ -49,7 +49,7 @@ pub(crate) fn log_options(config: &Config, log: u16, logs_total: u16) -> krita_e
     options.reserve_bytes = config.disk_reserve_bytes;
     options.regions_of = Some(regions_of);
     options.is_client_write = |kind, payload| {
-        wire::kind_of(kind.into()) == Some(EntryKind::Command) && command::has_operations(payload)
+        raft_wire::kind_of(kind.into()) == Some(EntryKind::Command) && command::has_operations(payload)
     };
     options.decode_predicate = krita_node_machine::ownership::decode_predicate;
     options.prefix_of = Some(krita_node_machine::spaces::probed_prefix);
@@ -81,7 +81,7 @@ pub fn share(bytes: u64, parts: u16) -> usize {
 
 /// Locates the values of the puts in an entry, for the engine's compaction.
 fn regions_of(kind: u8, payload: &[u8]) -> Vec<krita_engine::KeyRegion> {
-    match wire::kind_of(u32::from(kind)) {
+    match raft_wire::kind_of(u32::from(kind)) {
         Some(EntryKind::Command) => command::regions_of(payload),
         Some(EntryKind::TermStart | EntryKind::Configuration) | None => Vec::new(),
     }
@@ -206,7 +206,7 @@ impl ReplicaOpener {
                 lost_logs::fail_if_only_copy(cluster, log, &reason)?;
                 tracing::error!(
                     log,
-                    missing = krita_node_base::log_fields::listed(missing.iter().map(|shard| shard.0)),
+                    missing = krita_node_telemetry::log_fields::listed(missing.iter().map(|shard| shard.0)),
                     "{reason}; the replicas will be rebuilt from their leaders"
                 );
                 lost_logs::write_suspect_file(&self.runtime, config, log, &reason).await?;
@@ -370,7 +370,7 @@ async fn read_membership_changes(
         // A snapshot replaces the log, including its membership changes.
         return Ok(memberships);
     }
-    let kind = wire::kind_number(EntryKind::Configuration);
+    let kind = raft_wire::kind_number(EntryKind::Configuration);
     let indexes = store.entries_of_kind(recovered.shard, kind);
     for index in indexes.into_iter().filter(|index| *index > recovered.checkpoint.applied) {
         let bad = |what: &str| {

@@ -41,8 +41,9 @@ use krita_engine::{
     bytes_for_new_logs,
 };
 use krita_node_request::topology::cluster::default_log;
-use krita_node_base::failure::NodeFailure;
-use krita_node_base::{events, twin_files};
+use krita_node_failure::NodeFailure;
+use krita_node_telemetry::events;
+use krita_node_metadata::twin_files;
 use krita_node_config::Config;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::Runtime;

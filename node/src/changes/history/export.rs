@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use krita_engine::PinnedView;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::history::{Assembler, HistoryRecord, STORED_RECORD_BYTES_MAX};
 use krita_node_machine::spaces::HISTORY;
 use krita_node_shard::replica::reads::index_failure;

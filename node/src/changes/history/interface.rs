@@ -1,7 +1,7 @@
 //! The interface through which watches start recordings and read the changes of many shards in order.
 
 use bytes::Bytes;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::history::RECORD_RANGES_MAX;
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::ring::HashRange;

@@ -1,7 +1,7 @@
 //! Reads a large value from the pieces that an archived history keeps of it, on the core that serves the watch.
 
 use bytes::Bytes;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::history::{LargeValue, Position, is_piece};
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::successor;

@@ -1,7 +1,7 @@
 //! Reads one shard's changes for a set of ranges from its store, on the core that leads the shard.
 
 use krita_engine::PinnedView;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::history::{Assembler, History, Position, is_piece, ring_position_of};
 use krita_node_machine::spaces::HISTORY;
 use krita_node_shard::replica::reads::index_failure;

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures_util::future::{FutureExt as _, LocalBoxFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::versions::VERSION_MAX;
 use krita_node_shard::handles::fan_out::RETRY_BACKOFF;
 use krita_proto::error::ErrorCode;

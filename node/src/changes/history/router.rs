@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_shard::handles::fan_out::{self, Batch, Destination, LeaderCache, Topology};
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::{ShardNumber, ShardRing};

@@ -12,7 +12,7 @@ use std::time::Duration;
 use krita_engine::PinnedView;
 use krita_node_request::RunningConfig;
 use krita_node_request::responder::Responder;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::history::{History, Recordings};

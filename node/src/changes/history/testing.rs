@@ -10,7 +10,7 @@ use futures_channel::oneshot;
 use krita_engine::ShardId;
 use krita_node_request::validated::ClientRequest;
 use krita_node_request::responder::{ReplySink, Responder};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
 use krita_node_machine::command::{Condition, Operation};

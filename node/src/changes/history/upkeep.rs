@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_request::{Lifecycle, MetaView};
-use krita_node_base::failure::Failure;
-use krita_node_base::log_throttle::LogThrottle;
+use krita_node_failure::Failure;
+use krita_node_telemetry::log_throttle::LogThrottle;
 use krita_node_machine::Machine;
 use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::step::KeyRange;

@@ -32,7 +32,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_net::{Lane, MemoryBudget, Reservation};
-use krita_node_base::cursor_key::CursorKey;
+use krita_node_security::cursor_key::CursorKey;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass};
@@ -46,8 +46,8 @@ use krita_node_request::metrics;
 use krita_node_request::metrics::CoreMetrics;
 use krita_node_request::validated::long_poll::Receipts;
 use krita_node_request::tracer::StageRecorder;
-use krita_node_base::budget::{Budget, Share};
-use krita_node_base::failure::Failure;
+use krita_node_limits::budget::{Budget, Share};
+use krita_node_failure::Failure;
 use krita_node_metadata::identity::ClusterId;
 
 use self::tail::{Tail, VERSION_TIMEOUT};

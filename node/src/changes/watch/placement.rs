@@ -4,7 +4,7 @@
 //! shard. Only a watch that has passed all of the former may ignore the other shards. Its cursors say so: a version
 //! could not, because the version of an idle shard can be arbitrarily old.
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::versions::version_at;
 use krita_proto::error::ErrorCode;
 use krita_proto::placement::KeyPlacement;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_node_request::validated::long_poll::Receipts;
 use krita_node_request::tracer::StageRecorder;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::history::is_receipt;
 use krita_node_machine::versions::{VERSION_MAX, VERSIONS_PER_MS, version_at};
 use krita_proto::error::ErrorCode;

@@ -1,7 +1,7 @@
 //! The keys that a watch or a tail covers, and the part of the ring that it therefore depends on. Plain data.
 
 use bytes::Bytes;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::keys::prefix_end;
 use krita_proto::placement::{KeyPlacement, common_hash_tag};

@@ -5,7 +5,7 @@
 //! on one change alone, so a cursor needs no state for the filter, and counts the changes that were left out too.
 
 use krita_json::Filter;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::v1::{self, ChangeKind};
 
 use super::buffer::Page;

@@ -11,7 +11,7 @@ use futures_util::future::join;
 use krita_net::MemoryBudget;
 use krita_node_request::metrics::CoreMetrics;
 use krita_node_request::validated::long_poll::Receipts;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_metadata::identity::ClusterId;
 use krita_node_shard::handles::testing::run_with_config;

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
 use krita_runtime::TaskClass;

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_request::responder::Responder;
-use krita_node_base::failure::{Failure, NodeFailure};
+use krita_node_failure::{Failure, NodeFailure};
 use krita_node_metadata::identity;
 use krita_node_metadata::identity::forming::{Forming, Request, RequestBody};
 use krita_node_metadata::identity::{ClusterId, ClusterRecord, ClusterState};

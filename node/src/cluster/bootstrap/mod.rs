@@ -22,7 +22,7 @@ use krita_node_request::core_messages::{CoreMessage, Serve};
 use krita_node_request::{CoreMesh, Lifecycle, LocalNode};
 use krita_node_request::topology::cluster::{Cluster, META_LOG};
 use krita_node_request::topology::{cluster, replica_registry};
-use krita_node_base::failure::{Failure, NodeFailure};
+use krita_node_failure::{Failure, NodeFailure};
 use krita_node_metadata::identity::forming::{Forming, FormingOptions};
 use krita_node_metadata::identity::{ClusterRecord, ClusterState, Joined, Origin};
 use krita_node_metadata::{MetaState, identity};

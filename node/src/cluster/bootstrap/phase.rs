@@ -7,7 +7,7 @@
 //!    └── the data directory has joined earlier ─────────▲
 //! ```
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_metadata::identity::Joined;
 use krita_node_metadata::identity::forming::Forming;
 use krita_proto::v1;

@@ -1,7 +1,7 @@
 //! Describes the planner's steps for a dry run, the log and the audit log. `state` is always the state for which the
 //! step was planned.
 
-use krita_node_base::audit::AuditEvent;
+use krita_node_security::audit::AuditEvent;
 use krita_node_metadata::planner::sharding::shards_wanted;
 use krita_node_metadata::planner::{Step, factor};
 use krita_node_metadata::{Enters, MetaState, Setting, StartTransfer, TransferCause, TransferPlan, TransferReason, node_of};

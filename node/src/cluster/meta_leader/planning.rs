@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_request::{LocalNode, MetaView};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_metadata::planner::explain::Source;
 use krita_node_metadata::planner::statistics::Statistics;
 use krita_node_metadata::planner::{Finding, Input, Plan, Step};

@@ -1,6 +1,6 @@
 //! Grants, renewals and the end of leases.
 
-use krita_node_base::wire::Payload;
+use krita_node_request::raft_wire::Payload;
 use krita_node_machine::command::{DueKey, Sweep, WriteCommand};
 
 use super::*;

@@ -13,7 +13,7 @@ use krita_engine::ShardId;
 use krita_node_request::message::Message;
 use krita_node_request::validated::{Action, ClientRequest, Condition, KeyOperation, ShardOperation, ShardRequest, Write};
 use krita_node_request::responder::{ReplySink, Responder};
-use krita_node_base::clock::Clock;
+use krita_node_time::clock::Clock;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId};
 use krita_node_machine::command::{Expiry, Operation};

@@ -18,10 +18,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use krita_node_base::audit::{AuditEvent, AuditLog, AuditRecord};
-use krita_node_base::encryption::{NodeEncryption, SecondRead, SuppliedKeys};
-use krita_node_base::failure::NodeFailure;
-use krita_node_base::twin_files::{self, Twins};
+use krita_node_security::audit::{AuditEvent, AuditLog, AuditRecord};
+use krita_node_security::encryption::{NodeEncryption, SecondRead, SuppliedKeys};
+use krita_node_failure::NodeFailure;
+use krita_node_metadata::twin_files::{self, Twins};
 use krita_node_metadata::identity::{self, FormatMark, Identity, IdentityError};
 use krita_proto::encryption_status::{EncryptionStatus, KeyStatus};
 use krita_runtime::encryption::{

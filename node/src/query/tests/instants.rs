@@ -3,7 +3,7 @@
 use futures_util::future::join;
 use krita_node_request::metrics::ReadBy;
 use krita_node_request::validated::Scan;
-use krita_node_base::tenant::Tenant;
+use krita_node_limits::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::ring::HashRange;
 use krita_runtime::Instant;

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use krita_node_request::metrics::queues::JobEvent;
 use krita_node_request::queue::layout::Area;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::versions::VERSIONS_PER_MS;
 use krita_proto::queue::scheduled_time_ms;
 use krita_proto::queue_restore::commit_version;

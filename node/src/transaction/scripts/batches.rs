@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_base::tenant::Tenant;
+use krita_node_limits::tenant::Tenant;
 use krita_node_machine::command::step::{Decision, KeyRange, TransactionId};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;

@@ -35,7 +35,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_node_request::message::Message;
-use krita_node_base::tenant::Tenant;
+use krita_node_limits::tenant::Tenant;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId};

@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::select_all;
-use krita_node_base::failure::Failure;
-use krita_node_base::tenant::Tenant;
+use krita_node_failure::Failure;
+use krita_node_limits::tenant::Tenant;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1::{self, ErrorCause};
 use krita_runtime::{join_all, timeout};

@@ -12,7 +12,7 @@ use krita_engine::{Deadline, ShardId};
 use krita_node_request::message::Message;
 use krita_node_request::validated::ClientRequest;
 use krita_node_request::validated::transfer::TransferRequest;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::step::{Step, TransactionId};
 use krita_node_machine::command::{Condition, Operation};
 use krita_node_machine::ownership::{Ownership, Stage};

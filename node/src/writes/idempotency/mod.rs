@@ -11,7 +11,7 @@ use krita_node_request::metrics::CoreMetrics;
 use krita_node_request::metrics::idempotency::{Claim, Stored};
 use krita_node_request::rejection::refusal_of;
 use krita_node_request::validated::{ClientRequest, Write};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::receipt::{Receipt, ReceiptStep, TokenTag};
 use krita_node_machine::command::step::Step;
 use krita_node_machine::receipts::{Ledger, RecordKey};

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_request::validated::ClientRequest;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::receipt::{ReceiptStep, SWEEP_RECORDS_MAX};
 use krita_node_machine::command::step::Step;
 use krita_node_machine::receipts::{RECORD_PAGE_ITEMS_MAX, Record, RecordKey};

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use krita_node_request::validated::patch::resolve as resolve_patch;
 use krita_node_request::validated::{Action, Condition, KeyOperation, KeyOperationExt as _, Write};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::patch::{PatchStep, Rejection};
 use krita_node_machine::command::step::Step;
 use krita_node_machine::expiry::has_expired;

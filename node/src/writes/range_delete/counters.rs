@@ -8,7 +8,7 @@
 //! that share the cells' prefix with other keys, or are too many for one transaction.
 
 use futures_util::stream::{self, StreamExt as _};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_proto::cells::Cells;
 use krita_proto::error::ErrorCode;

@@ -7,7 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use krita_node_request::range::delete::RangeDelete;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 
@@ -62,7 +62,7 @@ impl DeleteEvents {
 #[cfg(test)]
 mod tests {
     use krita_node_request::range::delete::{Queues, VersionBound};
-    use krita_node_base::tenant::Tenant;
+    use krita_node_limits::tenant::Tenant;
 
     use super::*;
 

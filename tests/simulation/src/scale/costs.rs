@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node::base::events;
+use krita_node::events;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation;

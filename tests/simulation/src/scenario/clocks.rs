@@ -11,7 +11,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use krita_node::base::clock::AGREEMENT_MS;
+use krita_node::clock::AGREEMENT_MS;
 use krita_runtime::sim::{HostId, Random};
 use krita_tests::expiry::keys::Tolerance;
 

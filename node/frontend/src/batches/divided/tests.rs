@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use krita_node_request::validated::{KeyOperationExt as _, batch_operation};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::placement::KeyPlacement;

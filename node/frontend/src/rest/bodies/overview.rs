@@ -3,7 +3,7 @@
 use std::num::NonZeroU64;
 
 use krita_node_request::metrics::interval::UNKNOWN_BYTES;
-use krita_node_base::clock::milliseconds;
+use krita_node_time::clock::milliseconds;
 use krita_node_metadata::MemberState;
 use krita_proto::encryption_status::{EncryptionStatus, KeyReport, KeyStatus};
 use krita_proto::v1;

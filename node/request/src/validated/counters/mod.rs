@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::{CounterNote, Expiry};
 use krita_proto::cells::Cells;
 use krita_proto::counter::AddError;

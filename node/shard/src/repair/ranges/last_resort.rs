@@ -34,8 +34,8 @@ use std::rc::Rc;
 
 use krita_engine::{DamagedRange, EntryRecord, Space};
 use krita_node_request::responder::Responder;
-use krita_node_base::failure::Failure;
-use krita_node_base::wire::kind_of;
+use krita_node_failure::Failure;
+use krita_node_request::raft_wire::kind_of;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::{Commands, WriteCommand, decode_commands};
 use krita_node_machine::ownership::Stage;
@@ -376,7 +376,7 @@ fn digest_of(listing: &v1::ShardView) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use krita_node_base::wire::kind_number;
+    use krita_node_request::raft_wire::kind_number;
     use krita_node_machine::command::span::Span;
     use krita_node_machine::command::step::{Decision, TransactionId};
     use krita_node_machine::command::{Condition, Operation, share_entry};

@@ -51,7 +51,7 @@ use bytes::Bytes;
 use futures_util::future::{Either, select};
 use krita_engine::{DamagedRange, KeyRange, RangeCopy, ShardId, Store};
 use krita_node_request::{Lifecycle, MetaView};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_metadata::{MemberState, NodeNumber};
 use krita_proto::ordering::SortCold as _;
 use krita_proto::sharding::ShardNumber;

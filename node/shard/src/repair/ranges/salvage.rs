@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use krita_engine::{DamagedRange, KeyRange, SnapshotItem};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::v1;
 use krita_raft::Index;
 use prost::Message as _;

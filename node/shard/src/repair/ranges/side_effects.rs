@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use krita_engine::{DamagedRange, KeyRange, Space};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::command::WriteCommand;
 use krita_raft::Index;
 

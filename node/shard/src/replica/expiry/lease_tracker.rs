@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use krita_engine::{Change, Deadline};
-use krita_node_base::clock::milliseconds;
+use krita_node_time::clock::milliseconds;
 use krita_node_machine::Machine;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::transfer::{LeaseTtls, TransferAction};

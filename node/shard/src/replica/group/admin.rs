@@ -9,7 +9,7 @@
 //!   newer replica on a node, the removal of the older one is committed.
 //! - Its generation is above those of all members, so that no ID is reused.
 
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_metadata::driver::ShardAction;
 use krita_node_metadata::{NodeNumber, Role, generation_of, node_of};
 use krita_proto::ordering::CollectTree as _;

@@ -1,9 +1,9 @@
 //! The leader's part of a shard's change history: it resolves versions, proposes the entries that maintain the history,
 //! and wakes waiting reads. `krita_node::changes::history` drives it, on the replica's core.
 
-use krita_node_base::clock::LogTime;
-use krita_node_base::failure::Failure;
-use krita_node_base::wire::Payload;
+use krita_node_time::clock::LogTime;
+use krita_node_failure::Failure;
+use krita_node_request::raft_wire::Payload;
 use krita_node_machine::Machine;
 use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::step::{KeyRange, Step};
@@ -39,7 +39,7 @@ pub struct LedHistory<'a> {
     pub(super) cut_version: u64,
     pub(super) owned: &'a Owned,
     pub(super) log_time: &'a mut LogTime,
-    pub(super) clock: krita_node_base::clock::Clock,
+    pub(super) clock: krita_node_time::clock::Clock,
 }
 
 /// What a leader keeps in memory for the readers of its history. It lasts for one term.

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_channel::oneshot;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::v1;
 use krita_runtime::{Runtime, TaskClass, timeout};
 

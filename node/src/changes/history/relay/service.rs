@@ -10,7 +10,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use krita_net::{Lane, MemoryBudget, Reservation};
 use krita_node_request::RunningConfig;
 use krita_node_request::responder::Responder;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_proto::v1::{self, HistoryMode};
 use krita_runtime::{Runtime, TaskClass, timeout};
 use prost::Message as _;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_net::{Lane, MemoryBudget};
 use krita_node_request::responder::{ReplySink, Responder};
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_shard::handles::testing::{self, Responses};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;

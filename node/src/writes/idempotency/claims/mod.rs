@@ -7,7 +7,7 @@
 use krita_node_request::metrics::idempotency::Claim;
 use krita_node_request::rejection::refusal_of;
 use krita_node_request::validated::ClientRequest;
-use krita_node_base::failure::Failure;
+use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::receipt::{CLAIMS_MAX, Receipt, ReceiptStep};
 use krita_node_machine::command::step::Step;

@@ -12,8 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use krita_proto::trace_context::TraceContext;
 use krita_proto::v1;
 use krita_runtime::Instant;
-
-use crate::tenant::Tenant;
+use krita_node_limits::tenant::Tenant;
 
 /// The most records that wait for the exporter.
 const RECORDS_MAX: usize = 8192;

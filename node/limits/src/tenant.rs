@@ -3,7 +3,7 @@
 //! The node that authenticates a request attributes it to a tenant, and names the tenant in the header when it forwards
 //! the request. The field is only read on connections between nodes, so a client cannot choose its tenant.
 
-use crate::auth::TokenDigest;
+use krita_node_security::auth::TokenDigest;
 
 /// Identifies a token, with the same value on every node. The default stands for the cluster's own requests, and for
 /// requests that an older node forwarded.

@@ -64,8 +64,9 @@ impl Drop for ScanSlot {
 
 #[cfg(test)]
 mod tests {
+    use krita_node_security::auth::TokenDigest;
+
     use super::*;
-    use crate::auth::TokenDigest;
 
     fn tenant(number: usize) -> Tenant {
         Tenant::of_token(&TokenDigest::of(&number.to_string()))

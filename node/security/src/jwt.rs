@@ -5,8 +5,7 @@ use std::fmt;
 
 use krita_proto::error::ErrorCode;
 use serde_json::Value;
-
-use crate::failure::Failure;
+use krita_node_failure::Failure;
 
 /// Verifies JWTs for all cores of a node. No method waits for I/O.
 pub trait JwtVerifier: fmt::Debug + Send + Sync {

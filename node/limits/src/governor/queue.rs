@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use krita_runtime::Instant;
+use krita_node_failure::Failure;
 
 use super::Permit;
 use super::work::{Kind, Lane, Work};
-use crate::failure::Failure;
 use crate::tenant::Tenant;
 
 /// A flow that has not emptied for this long holds overload, and not a burst.

@@ -8,9 +8,9 @@ use std::time::Duration;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use krita_runtime::Instant;
+use krita_node_failure::Failure;
 
 use super::{DEBT_SECONDS_MAX, REPORT_INTERVAL, WHOLE_SHARE, lock};
-use crate::failure::Failure;
 
 /// The nodes together may spend this multiple of a positive balance before they report, so that a token whose load
 /// moves to another node is not rejected there.

@@ -46,7 +46,7 @@ pub use self::accounts::{Pressure, Statistics};
 use self::queue::{Queue, Waiter};
 use self::windows::{ADAPT_INTERVAL, CoreWindow, LaneWindow, Lanes, Place};
 pub use self::work::{Kind, Lane, Resource, Work};
-use crate::failure::Failure;
+use krita_node_failure::Failure;
 use crate::tenant::Tenant;
 
 /// How often the queue is searched for requests that have waited too long.
