@@ -37,7 +37,7 @@ use crate::cluster::recent_metrics::RecentMetrics;
 use crate::cluster::recovery::ShardRecovery;
 use crate::cluster::scrape::Scraper;
 use crate::cluster::status::StatusReporter;
-use crate::core::Core;
+use crate::core::CoreHost;
 use crate::erasure::{Eraser, ErasureHost};
 use crate::transaction::{fan_out_step, step_message_for_part};
 
@@ -89,7 +89,7 @@ impl ClusterServices {
     }
 }
 
-impl MetaGroup for Rc<Core> {
+impl MetaGroup for CoreHost {
     fn leader_state(&self) -> Option<(Term, Arc<MetaState>)> {
         self.replication.metadata.leader_state()
     }
@@ -139,7 +139,7 @@ impl MetaGroup for Rc<Core> {
     }
 }
 
-impl ShardRequests for Rc<Core> {
+impl ShardRequests for CoreHost {
     async fn send_request<M: RequestMessage + Clone + Into<Message>>(
         &self,
         request: &M,
@@ -159,21 +159,21 @@ impl ShardRequests for Rc<Core> {
     }
 }
 
-impl Splits for Rc<Core> {
+impl Splits for CoreHost {
     async fn awaits_seed(&self, state: &MetaState, shard: ShardNumber) -> bool {
         crate::transfer::awaits_seed(self, state, shard).await
     }
 }
 
-impl AuditTrail for Rc<Core> {
+impl AuditTrail for CoreHost {
     fn audit(&self, event: AuditEvent) {
         self.auditor.record_automatic(event);
     }
 }
 
-impl MembershipFollower for Rc<Core> {
+impl MembershipFollower for CoreHost {
     fn on_new_metadata(&self) {
-        self.replication.metadata.reload(&**self);
+        self.replication.metadata.reload(&***self);
     }
 
     fn is_node_removed(&self) -> bool {
@@ -181,7 +181,7 @@ impl MembershipFollower for Rc<Core> {
     }
 }
 
-impl ErasureHost for Rc<Core> {
+impl ErasureHost for CoreHost {
     async fn purge_claims(
         &self,
         leader: &LeaderTerm,
@@ -191,7 +191,7 @@ impl ErasureHost for Rc<Core> {
     }
 }
 
-impl Checkpoints for Rc<Core> {
+impl Checkpoints for CoreHost {
     async fn checkpoint_now(&self, store: &Store, shard: ShardId) -> Result<(), LogError> {
         self.replication.checkpointer.checkpoint_now(store, shard).await
     }

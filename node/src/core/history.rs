@@ -25,14 +25,14 @@ use crate::core::shard_cores::ShardCores;
 pub(crate) struct HistoryComponents {
     pub(crate) hub: Rc<Hub<HistoryClient<HistoryHost>>>,
     pub(crate) service: Rc<HistoryService>,
-    pub(crate) relay: Rc<RelayService<Rc<ShardCores>>>,
+    pub(crate) relay: Rc<RelayService<ShardCores>>,
     pub(crate) upkeep: Rc<HistoryUpkeep>,
 }
 
 /// Sends the requests of this core's readers, directly or through the relay.
 pub(crate) struct HistoryHost {
     cores: Rc<ShardCores>,
-    relay: Rc<RelayClient<Rc<ShardCores>>>,
+    relay: Rc<RelayClient<ShardCores>>,
     running: Rc<RunningConfig>,
 }
 
@@ -63,7 +63,7 @@ impl HistoryComponents {
     }
 }
 
-impl RelayLink for Rc<ShardCores> {
+impl RelayLink for ShardCores {
     async fn poll(
         &self,
         node: u32,
@@ -75,7 +75,7 @@ impl RelayLink for Rc<ShardCores> {
     }
 }
 
-impl LocalCores for Rc<ShardCores> {
+impl LocalCores for ShardCores {
     async fn read(&self, request: v1::ReadHistory, limit: Duration) -> Result<v1::ReadHistoryReply, Failure> {
         let node = self.replicas.cluster().ok_or_else(|| self.replicas.not_serving())?.node_number;
         send_directly(self, node, request, limit).await

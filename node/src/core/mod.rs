@@ -14,6 +14,7 @@
 //! task that changes a replica marks it dirty; `emit` does the rest at the end of the round.
 
 use std::cell::{Cell, RefCell};
+use std::ops::Deref;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
@@ -152,7 +153,23 @@ pub(crate) struct Core {
     pub(crate) fell_back_at: Cell<Option<krita_runtime::Instant>>,
 }
 
+/// A core as its features and its cluster components see it. It implements their traits.
+#[derive(Clone)]
+pub(crate) struct CoreHost(Rc<Core>);
+
+impl Deref for CoreHost {
+    type Target = Rc<Core>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
 impl Core {
+    pub(crate) fn host(self: &Rc<Self>) -> CoreHost {
+        CoreHost(self.clone())
+    }
+
     pub(crate) fn new(
         runtime: Runtime,
         mesh: Mesh<CoreMessage>,

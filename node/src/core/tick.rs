@@ -49,8 +49,8 @@ impl Core {
                     continue;
                 }
                 self.stages.records.tick(now);
-                self.transfers.tick(&self);
-                self.transfer_driver.tick(&self);
+                self.transfers.tick(&self.host());
+                self.transfer_driver.tick(&self.host());
                 self.maintenance.adjust(&[
                     ("expiry", self.sweeper.backlog()),
                     ("idempotency", self.stages.records.backlog()),
@@ -58,7 +58,7 @@ impl Core {
                 ]);
                 self.hash_tags.tick();
                 self.queues.service.tick(now);
-                self.cluster.metadata.tag_driver().tick(&self);
+                self.cluster.metadata.tag_driver().tick(&self.host());
             }
         }
     }

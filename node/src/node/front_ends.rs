@@ -76,19 +76,19 @@ impl Management for CoreBackend {
     }
 
     fn readiness(&self) -> LocalBoxFuture<'_, Readiness> {
-        self.cluster.readiness.check(&self.0).boxed_local()
+        async move { self.cluster.readiness.check(&self.host()).await }.boxed_local()
     }
 
     fn caught_up_readiness(&self) -> LocalBoxFuture<'_, Readiness> {
-        self.cluster.readiness.check_caught_up(&self.0).boxed_local()
+        async move { self.cluster.readiness.check_caught_up(&self.host()).await }.boxed_local()
     }
 
     fn metrics_text(&self, per_shard: bool) -> LocalBoxFuture<'_, String> {
-        self.cluster.scraper.render(&self.0, per_shard).boxed_local()
+        async move { self.cluster.scraper.render(&self.host(), per_shard).await }.boxed_local()
     }
 
     fn compact(&self, request: v1::NodeCompact) -> LocalBoxFuture<'_, Result<v1::CompactionStatus, Failure>> {
-        self.cluster.compactor.on_node(&self.0, request).boxed_local()
+        async move { self.cluster.compactor.on_node(&self.host(), request).await }.boxed_local()
     }
 
     fn member_cluster_status(&self, node_number: u32, limit: Duration) -> MemberReply<'_, v1::ClusterStatus> {

@@ -120,14 +120,14 @@ async fn start_and_run_first_core(
     core.runtime.spawn(TaskClass::Background, "reload", follow.follow_reloads(reloads));
     match core.replication.node_removal.recorded_reason().await? {
         Some(reason) => core.cluster.bootstrap.stay_removed(reason),
-        None => core.cluster.bootstrap.start(core.clone()).await?,
+        None => core.cluster.bootstrap.start(core.host()).await?,
     }
     if core.node.config().auto_join {
         core.runtime.spawn(TaskClass::Background, "rejoin", Rejoiner::new(&core.handles()).run());
     }
     on_started();
     let (status, gossip) = (core.cluster.status.clone(), core.cluster.gossip.clone());
-    let logger = StatusLogger::new(&core.handles(), status, gossip, core.clone());
+    let logger = StatusLogger::new(&core.handles(), status, gossip, core.host());
     core.runtime.spawn(TaskClass::Background, "status-log", logger.run());
     core.lifecycle.ended().await
 }

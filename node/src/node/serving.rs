@@ -24,11 +24,11 @@ use crate::cluster::rebuild_check::RebuildCheck;
 use crate::cluster::refresh::MembershipRefresher;
 use crate::cluster::reports::Reporter;
 use crate::cluster::requirements::saved_cursor_key;
-use crate::core::Core;
+use crate::core::{Core, CoreHost};
 use crate::expiry::return_postponed_reads;
 use crate::quotas::{Meter, collect_usage};
 
-impl Startup for Rc<Core> {
+impl Startup for CoreHost {
     fn start_serving(&self, serve: Arc<Serve>) {
         self.begin_serving(serve);
         let refresher = MembershipRefresher::new(&self.handles(), self.clone());
@@ -114,11 +114,11 @@ impl Core {
         self.replicas.with_replica(META_SHARD, |_| ());
         self.runtime.spawn(TaskClass::Foreground, "health", HealthMonitor::new(&self.handles()).run());
         if self.node.is_first_core() {
-            let leader = MetaLeader::new(&self.handles(), self.clone());
+            let leader = MetaLeader::new(&self.handles(), self.host());
             self.runtime.spawn(TaskClass::Foreground, "lead", leader.run());
-            let reporter = Reporter::new(&self.handles(), self.clone());
+            let reporter = Reporter::new(&self.handles(), self.host());
             self.runtime.spawn(TaskClass::Background, "describe", reporter.report_description());
-            let record = self.cluster.recent_metrics.clone().run(self.clone());
+            let record = self.cluster.recent_metrics.clone().run(self.host());
             self.runtime.spawn(TaskClass::Foreground, "recent-metrics", record);
             self.runtime.spawn(
                 TaskClass::Background,
@@ -137,7 +137,7 @@ impl Core {
     fn start_data_work(self: &Rc<Self>) {
         self.runtime.spawn(TaskClass::Background, "rebuild", self.replication.rebuilder.clone().run());
         let core = self.clone();
-        let upkeep = self.history.upkeep.clone().run(async move || is_archived(&core).await);
+        let upkeep = self.history.upkeep.clone().run(async move || is_archived(&core.host()).await);
         self.runtime.spawn(TaskClass::Foreground, "history-upkeep", upkeep);
         self.runtime.spawn(TaskClass::Background, "compare", self.repair.divergence.clone().run());
         self.runtime.spawn(
@@ -145,10 +145,10 @@ impl Core {
             "ask-membership",
             self.replication.membership.clone().query_removals(),
         );
-        let groups = ShardGroups::new(&self.handles(), self.replication.membership.clone(), self.clone());
+        let groups = ShardGroups::new(&self.handles(), self.replication.membership.clone(), self.host());
         self.runtime.spawn(TaskClass::Foreground, "shard-groups", groups.run());
         let core = self.clone();
-        let reporter = Reporter::new(&self.handles(), self.clone());
+        let reporter = Reporter::new(&self.handles(), self.host());
         let report = reporter.report_token_uses(move || core.authorizer.take_used());
         self.runtime.spawn(TaskClass::Background, "token-uses", report);
         let core = self.clone();
@@ -159,9 +159,9 @@ impl Core {
         let return_reads = return_postponed_reads(&self.handles(), self.opener.postponed_reads());
         self.runtime.spawn(TaskClass::Foreground, "postponed-reads", return_reads);
         if self.node.is_first_core() {
-            let collect = collect_usage(self.runtime.clone(), self.lifecycle.clone(), self.clone());
+            let collect = collect_usage(self.runtime.clone(), self.lifecycle.clone(), self.host());
             self.runtime.spawn(TaskClass::Foreground, "quota-usage", collect);
-            let rates = RateReporter::new(&self.handles(), self.clone());
+            let rates = RateReporter::new(&self.handles(), self.host());
             self.runtime.spawn(TaskClass::Foreground, "rate-reports", rates.run());
         }
         if let Some(serving) = self.replicas.serving().as_ref() {

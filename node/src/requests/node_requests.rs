@@ -14,7 +14,7 @@ use krita_runtime::{CoreId, TaskClass};
 use prost::Message;
 
 use crate::cluster::host::CoreRequests;
-use crate::core::Core;
+use crate::core::{Core, CoreHost};
 use crate::requests::router::MeshSink;
 
 /// How long a core has to respond to another core.
@@ -41,7 +41,7 @@ impl Core {
     pub(crate) fn answer_cluster_status(self: &Rc<Self>, responder: Responder) {
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "cluster-status", async move {
-            responder.result(core.cluster.status.cluster_status(&core).await);
+            responder.result(core.cluster.status.cluster_status(&core.host()).await);
         });
     }
 
@@ -49,12 +49,12 @@ impl Core {
     pub(crate) fn answer_compaction(self: &Rc<Self>, request: v1::NodeCompact, responder: Responder) {
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "compact", async move {
-            responder.result(core.cluster.compactor.on_node(&core, request).await.map(compaction_reply));
+            responder.result(core.cluster.compactor.on_node(&core.host(), request).await.map(compaction_reply));
         });
     }
 }
 
-impl CoreRequests for Rc<Core> {
+impl CoreRequests for CoreHost {
     async fn query_core<M: Message + Default>(&self, core: CoreId, request: NodeRequest) -> Option<M> {
         self.router.ask_core(core, request, CORE_TIMEOUT).await.ok()
     }
@@ -75,12 +75,12 @@ fn serve(core: &Rc<Core>, request: NodeRequest, responder: Responder) {
     match request {
         NodeRequest::Identify => responder.result(cluster.bootstrap.identify()),
         NodeRequest::Form { from, form } => cluster.bootstrap.answer_form(*from, *form, responder),
-        NodeRequest::Join { from, join } => cluster.admission.answer(core.clone(), &from, *join, responder),
+        NodeRequest::Join { from, join } => cluster.admission.answer(core.host(), &from, *join, responder),
         NodeRequest::Order(order) => {
             if let Some(v1::node_order::Order::Erasure(step)) = &order.order {
                 return answer_erasure(core, step.clone(), responder);
             }
-            let executed = cluster.bootstrap.execute(*order, core.clone());
+            let executed = cluster.bootstrap.execute(*order, core.host());
             responder.result(executed.map(|()| v1::NodeOrderReply::default()));
         }
         NodeRequest::NodeStatus { request, .. } if request.metrics_of_node != 0 => {
@@ -90,7 +90,7 @@ fn serve(core: &Rc<Core>, request: NodeRequest, responder: Responder) {
         NodeRequest::NodeStatus { request, sees_keys } => {
             let task = core.clone();
             core.runtime.spawn(TaskClass::Foreground, "node-status", async move {
-                let mut status = task.cluster.status.node_status(&task, request.shards).await;
+                let mut status = task.cluster.status.node_status(&task.host(), request.shards).await;
                 if request.metrics_since_ms != 0 {
                     status.metrics = task.cluster.recent_metrics.since(request.metrics_since_ms);
                 }
@@ -101,7 +101,7 @@ fn serve(core: &Rc<Core>, request: NodeRequest, responder: Responder) {
                     status.events = task.meta.state().as_ref().map(|state| state.events_after(after));
                 }
                 if let Some(v1::DiagnosticsRequest { keys }) = request.diagnostics {
-                    let metrics = task.cluster.scraper.render(&task, true).await;
+                    let metrics = task.cluster.scraper.render(&task.host(), true).await;
                     status.diagnostics = Some(task.cluster.status.diagnostics(metrics, keys && sees_keys));
                 }
                 if request.shards || request.diagnostics.is_some() {
@@ -150,9 +150,9 @@ fn serve(core: &Rc<Core>, request: NodeRequest, responder: Responder) {
         NodeRequest::EndMetricsInterval => respond_to_core(responder, &cluster.recent_metrics.end_interval()),
         NodeRequest::CoreReadiness => respond_to_core(responder, &cluster.readiness.core_report()),
         NodeRequest::CoreCompact(request) => {
-            responder.result(cluster.compactor.on_core(core, &request).map(compaction_reply));
+            responder.result(cluster.compactor.on_core(&core.host(), &request).map(compaction_reply));
         }
-        NodeRequest::CoreErasure(step) => match cluster.eraser.on_core(core, *step) {
+        NodeRequest::CoreErasure(step) => match cluster.eraser.on_core(&core.host(), *step) {
             Ok(status) => respond_to_core(responder, &status),
             Err(failure) => responder.fail(&failure),
         },
@@ -172,7 +172,7 @@ fn respond_to_core(responder: Responder, message: &impl Message) {
 fn answer_erasure(core: &Rc<Core>, step: v1::ErasureStep, responder: Responder) {
     let task = core.clone();
     core.runtime.spawn(TaskClass::Foreground, "erase", async move {
-        let status = task.cluster.eraser.on_node(&task, step).await;
+        let status = task.cluster.eraser.on_node(&task.host(), step).await;
         responder.result(status.map(|status| v1::NodeOrderReply { compaction: None, erasure: Some(status) }));
     });
 }
@@ -185,7 +185,7 @@ fn compaction_reply(status: v1::CompactionStatus) -> v1::NodeOrderReply {
 async fn scrub_all_cores(core: &Rc<Core>) -> Result<v1::ScrubReply, Failure> {
     let mut result = Ok(v1::ScrubReply {});
     for id in (0..core.mesh.cores()).map(CoreId) {
-        if core.query_core::<v1::ScrubReply>(id, NodeRequest::CoreScrub).await.is_none() {
+        if core.host().query_core::<v1::ScrubReply>(id, NodeRequest::CoreScrub).await.is_none() {
             let message = format!("cannot scrub {id}: it has not opened its logs, or did not respond");
             result = Err(Failure::not_ready(message));
         }

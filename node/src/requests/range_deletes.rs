@@ -14,7 +14,7 @@ use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::{Instant, TaskClass};
 
-use crate::core::Core;
+use crate::core::{Core, CoreHost};
 use crate::transaction::{fan_out_step, step_message_for_part};
 use crate::writes::range_delete::Requests;
 
@@ -23,7 +23,7 @@ pub(super) fn serve(core: &Rc<Core>, request: Rc<RangeDelete>, timeout: Duration
     if !core.replicas.is_serving() {
         return responder.fail(&core.replicas.not_serving());
     }
-    let owned = core.clone();
+    let owned = core.host();
     core.runtime.spawn(TaskClass::Foreground, "delete-range", async move {
         let began_ms = owned.clock.now_ms();
         let may_delete = request.bound != VersionBound::Wanted;
@@ -48,7 +48,7 @@ async fn record(core: &Core, deletion: v1::MetaRangeDeletion) {
     }
 }
 
-impl Requests for Rc<Core> {
+impl Requests for CoreHost {
     fn ring(&self) -> Arc<ShardRing> {
         self.replicas.serving_ring()
     }

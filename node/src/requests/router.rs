@@ -175,7 +175,7 @@ impl Core {
         {
             let (core, shard, recovery) = (self.clone(), replica.shard(), recovery.clone());
             let recover = async move {
-                responder.result(core.cluster.recovery.recover(&core, shard, &recovery, deadline).await);
+                responder.result(core.cluster.recovery.recover(&core.host(), shard, &recovery, deadline).await);
             };
             self.runtime.spawn(TaskClass::Foreground, "recover-shard", recover);
             return;
@@ -346,22 +346,22 @@ impl Core {
             }
             ShardOperation::MetaRead { read } => {
                 let read =
-                    async move { responder.result(core.cluster.metadata.read(&core, *read, deadline).await) };
+                    async move { responder.result(core.cluster.metadata.read(&core.host(), *read, deadline).await) };
                 self.runtime.spawn(TaskClass::Foreground, "meta-read", read);
             }
             ShardOperation::MetaChange(change) => {
                 let changed =
-                    async move { responder.result(core.cluster.metadata.change(&core, *change).await) };
+                    async move { responder.result(core.cluster.metadata.change(&core.host(), *change).await) };
                 self.runtime.spawn(TaskClass::Foreground, "meta-change", changed);
             }
             ShardOperation::Backup(request) => {
                 self.runtime.spawn(TaskClass::Foreground, "backup-step", async move {
                     responder.result(match *request {
                         BackupRequest::State(change) => {
-                            core.cluster.metadata.backup_state(&core, change, deadline).await
+                            core.cluster.metadata.backup_state(&core.host(), change, deadline).await
                         }
                         BackupRequest::Shard(start, step) => {
-                            core.backup.serve(shard, start, step, deadline, is_archived(&core)).await
+                            core.backup.serve(shard, start, step, deadline, is_archived(&core.host())).await
                         }
                     });
                 });

@@ -15,7 +15,7 @@ use krita_proto::v1;
 use krita_runtime::TaskClass;
 
 use crate::changes::watch::{ClusterInfo, ShardScanner};
-use crate::core::Core;
+use crate::core::{Core, CoreHost};
 use crate::requests::backend::CoreBackend;
 
 /// Serves an authorized request in a task of its own, until the front end abandons it.
@@ -31,7 +31,7 @@ pub(super) fn serve(core: &Rc<Core>, request: v1::Watch, receipts: Receipts, res
         tags_since_ms: cluster.state.tag_switch.since_ms,
         cursor_key,
     };
-    let owned = core.clone();
+    let owned = core.host();
     core.runtime.spawn(TaskClass::Foreground, "watch", async move {
         let stages = responder.stage_recorder();
         let result = match select(
@@ -50,7 +50,7 @@ pub(super) fn serve(core: &Rc<Core>, request: v1::Watch, receipts: Receipts, res
     });
 }
 
-impl ShardScanner for Rc<Core> {
+impl ShardScanner for CoreHost {
     fn ring(&self) -> Arc<ShardRing> {
         self.replicas.serving_ring()
     }
@@ -60,7 +60,7 @@ impl ShardScanner for Rc<Core> {
         let part = request.hash_range.as_ref().and_then(HashRange::from_wire);
         match part.is_some_and(|part| part.first() == part.last()) {
             true => self.router.ask(&request).await,
-            false => self.chain.fan_out(&CoreBackend(self.clone()), request).await,
+            false => self.chain.fan_out(&CoreBackend(Rc::clone(self)), request).await,
         }
     }
 }

@@ -15,7 +15,7 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, TaskClass};
 
-use crate::core::Core;
+use crate::core::{Core, CoreHost};
 use crate::transaction::RequestSender as _;
 use crate::writes::divided_batches::Router;
 
@@ -31,7 +31,7 @@ pub(super) fn serve_divided(
     core.runtime.clone().spawn(TaskClass::Foreground, "divided-batch", async move {
         // `execute` registers the batch again before it waits.
         drop(registrations);
-        core.divided_batches.execute(&core, request, deadline, responder).await;
+        core.divided_batches.execute(&core.host(), request, deadline, responder).await;
     });
 }
 
@@ -104,7 +104,7 @@ async fn check_restored_grant(
     }
 }
 
-impl Router for Rc<Core> {
+impl Router for CoreHost {
     async fn transact(&self, request: Request) -> Result<(), Failure> {
         self.transactions.host.send(request).await.map(drop)
     }

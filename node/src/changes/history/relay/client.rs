@@ -34,7 +34,7 @@ pub(crate) trait RelayLink: 'static {
 /// Sends one core's reads of the history to the relays of other nodes.
 pub(crate) struct RelayClient<L> {
     runtime: Runtime,
-    link: L,
+    link: Rc<L>,
     /// The session with each node.
     sessions: RefCell<BTreeMap<u32, Session>>,
     last_read: Cell<u64>,
@@ -60,7 +60,7 @@ struct Awaited<'a> {
 }
 
 impl<L: RelayLink> RelayClient<L> {
-    pub(crate) fn new(runtime: Runtime, link: L) -> Rc<Self> {
+    pub(crate) fn new(runtime: Runtime, link: Rc<L>) -> Rc<Self> {
         Rc::new(Self { runtime, link, sessions: RefCell::default(), last_read: Cell::new(0) })
     }
 

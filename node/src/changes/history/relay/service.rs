@@ -42,7 +42,7 @@ pub(crate) trait LocalCores: 'static {
 pub(crate) struct RelayService<C> {
     runtime: Runtime,
     running: Rc<RunningConfig>,
-    cores: C,
+    cores: Rc<C>,
     memory: MemoryBudget,
     sessions: RefCell<BTreeMap<SessionKey, Session>>,
 }
@@ -76,7 +76,7 @@ impl<C: LocalCores> RelayService<C> {
     pub(crate) fn new(
         runtime: Runtime,
         running: Rc<RunningConfig>,
-        cores: C,
+        cores: Rc<C>,
         memory: MemoryBudget,
     ) -> Rc<Self> {
         Rc::new(Self { runtime, running, cores, memory, sessions: RefCell::default() })

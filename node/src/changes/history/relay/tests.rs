@@ -39,7 +39,7 @@ struct Cores {
 
 struct Network {
     runtime: Runtime,
-    service: Rc<RelayService<Rc<Cores>>>,
+    service: Rc<RelayService<Cores>>,
     polls: Cell<usize>,
     open_polls: Cell<usize>,
     loses_next_response: Cell<bool>,
@@ -48,7 +48,7 @@ struct Network {
 struct World {
     cores: Rc<Cores>,
     network: Rc<Network>,
-    client: Rc<RelayClient<Rc<Network>>>,
+    client: Rc<RelayClient<Network>>,
     /// The shard of each read that has returned, with its number of changes.
     returned: Rc<RefCell<Vec<Returned>>>,
 }
@@ -63,7 +63,7 @@ impl ReplySink for Sink {
     }
 }
 
-impl LocalCores for Rc<Cores> {
+impl LocalCores for Cores {
     async fn read(&self, request: v1::ReadHistory, limit: Duration) -> Result<v1::ReadHistoryReply, Failure> {
         let (sender, page) = oneshot::channel();
         self.reads.update(|reads| reads + 1);
@@ -75,7 +75,7 @@ impl LocalCores for Rc<Cores> {
     }
 }
 
-impl RelayLink for Rc<Network> {
+impl RelayLink for Network {
     async fn poll(
         &self,
         _: u32,
