@@ -1,5 +1,5 @@
 //! The rules of queues that clients and nodes share: limits, job ids, receipts, and where a job is stored.
-//! `krita_node::queues` describes the design.
+//! `krita_node_features::queues` describes the design.
 //!
 //! A queue has [`PARTITIONS`] *fixed* partitions. It can also have a *local* partition for each [`SpreadTag`], and so
 //! on any shard. The keys of one partition share a prefix with a hash tag, so one shard owns them all. The choice of a

@@ -89,8 +89,8 @@ impl SourceFile {
             || self.path.ends_with("/tests.rs")
             || self.path.ends_with("_tests.rs")
             || self.path.ends_with("/testing.rs")
-            || self.path.starts_with("node/src/transaction/scripts/")
-            || self.path == "node/src/changes/history/manual_transfer.rs"
+            || self.path.starts_with("node/features/src/transaction/scripts/")
+            || self.path == "node/features/src/changes/history/manual_transfer.rs"
     }
 
     /// The lines (numbered from 1) before the unit tests that end the file.

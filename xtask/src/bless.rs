@@ -41,7 +41,7 @@ const WRITERS: [(Files, &str, &str); 17] = [
     (Files::Pages, "krita_node_request", "metrics_reference"),
     (Files::Pages, "command_lines", "reference::"),
     (Files::Golden, "scenarios", "scripts::"),
-    (Files::Golden, "krita_node", "transaction::scripts::"),
+    (Files::Golden, "krita_node_features", "transaction::scripts::"),
     (Files::Golden, "json", ""),
     (Files::Golden, "inputs", ""),
     (Files::Golden, "processes", "configurations::"),

@@ -1,6 +1,6 @@
 //! Storage quotas: the limit and the last measured usage of each key prefix that has one. Part of shard 0's state.
 //!
-//! Every core checks writes against its copy. `krita_node::quotas` describes how the usage is measured.
+//! Every core checks writes against its copy. `krita_node_cluster::quotas` describes how the usage is measured.
 
 use std::sync::Arc;
 

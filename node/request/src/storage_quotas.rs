@@ -1,4 +1,4 @@
-//! Decides which writes a storage quota rejects. `krita_node::quotas` describes the design.
+//! Decides which writes a storage quota rejects. `krita_node_cluster::quotas` describes the design.
 //!
 //! A rejection holds only for a new request. The caller must make sure that no earlier copy of it was applied.
 //!

@@ -6683,7 +6683,7 @@ pub struct TransactionId {
     #[prost(bool, tag = "70")]
     pub escrow: bool,
 }
-/// One step of two-phase commit, executed by a shard's leader. node/src/transaction describes the order of the
+/// One step of two-phase commit, executed by a shard's leader. node/features/src/transaction describes the order of the
 /// steps.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransactionStep {
@@ -6831,7 +6831,7 @@ pub struct RangeContent {
     #[prost(fixed64, tag = "2")]
     pub digest: u64,
 }
-/// Reads the change history of several shards that one core leads. node/src/changes/history describes the protocol.
+/// Reads the change history of several shards that one core leads. node/features/src/changes/history describes the protocol.
 /// In every mode, the request extends the recordings of its ranges.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadHistory {
@@ -7192,7 +7192,7 @@ pub struct ShardCut {
     #[prost(message, optional, tag = "4")]
     pub error: ::core::option::Option<Error>,
 }
-/// Reads a shard's usage of the storage quotas from its leader. node/src/quotas describes the protocol.
+/// Reads a shard's usage of the storage quotas from its leader. node/cluster/src/quotas describes the protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QuotaUsage {
     #[prost(uint32, tag = "1")]
@@ -7288,7 +7288,7 @@ pub struct ClaimStepReply {
     pub standings: ::prost::alloc::vec::Vec<i32>,
 }
 /// A request to the leader of a shard that is the source or the target of a split or a merge.
-/// node/src/transfer describes the protocol. Without an action, the leader only reports its state.
+/// node/cluster/src/transfer describes the protocol. Without an action, the leader only reports its state.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Transfer {
     #[prost(uint32, tag = "1")]

@@ -203,14 +203,14 @@ pub(crate) fn listen<T>(event_log: &EventLog, shown: bool, body: impl FnOnce() -
     let trace = [
         "krita_engine::derived",
         "krita_node_shard::handles::bundler",
-        "krita_node::query",
-        "krita_node::transaction",
-        "krita_node::writes",
+        "krita_node_features::query",
+        "krita_node_features::transaction",
+        "krita_node_features::writes",
         "krita_node_shard::replica::applying",
     ]
     .map(|target| (target, LevelFilter::TRACE));
     let wanted = Targets::new().with_default(LevelFilter::INFO).with_targets(debug).with_targets(trace);
-    let wanted = wanted.with_target("krita_node::indexing", LevelFilter::DEBUG);
+    let wanted = wanted.with_target("krita_node_features::indexing", LevelFilter::DEBUG);
     let counter = Counter(event_log.clone()).with_filter(wanted);
     let counting = tracing_subscriber::registry().with(counter);
     if !shown {

@@ -40,7 +40,7 @@ const LAYERS: [&str; 25] = [
 /// The layers that implement `Core`. All others consist of components.
 const WIRING: [&str; 3] = ["core", "requests", "node"];
 
-const ROOTS: [&str; 2] = ["node/shard/src/", "node/src/"];
+const ROOTS: [&str; 2] = ["node/shard/src/", "node/wiring/src/"];
 
 /// Source text by path below one of the [`ROOTS`].
 type Sources = BTreeMap<String, String>;

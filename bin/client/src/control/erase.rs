@@ -1,5 +1,5 @@
 //! `kritactl compact --erase`: drives the steps of an erasure, and reports for each node whether deleted data has left
-//! its files. `node/src/erasure` describes the protocol.
+//! its files. `node/cluster/src/erasure` describes the protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};

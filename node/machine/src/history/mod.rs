@@ -1,4 +1,4 @@
-//! The change history of one shard, as replicated state. `krita_node::changes::history` describes the design.
+//! The change history of one shard, as replicated state. `krita_node_features::changes::history` describes the design.
 //!
 //! While a key is in a **recording**, every command that changes it also inserts a record into the shard's history key
 //! space, atomically with the change. The history is complete for a range above the start of its recording and above

@@ -1,4 +1,4 @@
-//! Which hash range a shard owns, as replicated state. `krita_node::transfer` describes the design.
+//! Which hash range a shard owns, as replicated state. `krita_node_cluster::transfer` describes the design.
 //!
 //! The state machine alone knows what its shard owns; a shard map is only a hint. A command for anything else gets
 //! [`Outcome::NotOwner`](crate::Outcome::NotOwner). A shard can also store **foreign** keys: those that it is

@@ -1,5 +1,5 @@
 //! The replica's part in a batch whose parts share one log entry: it proposes the entry for
-//! `krita_node::writes::batch_parts`, and then responds to each part, or returns the part if it must be executed again.
+//! `krita_node_features::writes::batch_parts`, and then responds to each part, or returns the part if it must be executed again.
 
 use std::rc::Rc;
 

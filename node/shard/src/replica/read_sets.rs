@@ -1,5 +1,5 @@
 //! Reads what a transaction depends on without locking it, and detects later writes to it. Runs on the replica's core.
-//! `krita_node::transaction::shard_reader` has the correctness argument.
+//! `krita_node_features::transaction::shard_reader` has the correctness argument.
 //!
 //! An **observer** is a read set in the leader's memory, which the first write to that set removes. So do the end of
 //! the term, a change of ownership and the limits. Only an observer that still exists proves anything.

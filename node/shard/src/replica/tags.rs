@@ -1,4 +1,4 @@
-//! What a shard's leader has found out about hash tags in its term, and its reports about them. `krita_node::hash_tags`
+//! What a shard's leader has found out about hash tags in its term, and its reports about them. `krita_node_cluster::hash_tags`
 //! does the work, on the replica's core.
 
 use bytes::Bytes;

@@ -1,5 +1,5 @@
 //! How many bytes a shard stores under each storage quota. The leader keeps this in memory for one term, and
-//! `krita_node::quotas` drives it, on the replica's core.
+//! `krita_node_cluster::quotas` drives it, on the replica's core.
 //!
 //! A scan counts a quota's keys once. Meanwhile and afterwards, the leader records which covered keys are written. The
 //! meter looks up their earlier sizes in a view from before those writes, so applying a write never waits for a lookup.

@@ -1,4 +1,4 @@
-//! Receives the seeds of new shards on one core. `krita_node::transfer` describes the design.
+//! Receives the seeds of new shards on one core. `krita_node_cluster::transfer` describes the design.
 //!
 //! The chunks are written as runs while the replica keeps leading its empty shard. After the last, it steps down and
 //! installs them as a Raft snapshot that follows its whole log. No entry leads to that state, which is safe because

@@ -1,5 +1,5 @@
 //! The part of expiry that is local to one replica, on the replica's core: what reads see, when the next key is due,
-//! and the timers of leases. `krita_node::expiry` has the tasks that use it, and `krita_node_machine::expiry` the
+//! and the timers of leases. `krita_node_features::expiry` has the tasks that use it, and `krita_node_machine::expiry` the
 //! replicated part.
 
 use std::cell::RefCell;

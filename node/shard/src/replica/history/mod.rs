@@ -1,5 +1,5 @@
 //! The leader's part of a shard's change history: it resolves versions, proposes the entries that maintain the history,
-//! and wakes waiting reads. `krita_node::changes::history` drives it, on the replica's core.
+//! and wakes waiting reads. `krita_node_features::changes::history` drives it, on the replica's core.
 
 use krita_node_time::clock::LogTime;
 use krita_node_failure::Failure;
