@@ -41,7 +41,7 @@ const SAYS_WHY_WITHIN: Duration = Duration::from_secs(5);
 
 /// Crates that are built without optimization. They compile much faster that way, and their tests are barely slower.
 const UNOPTIMIZED: [&str; 5] =
-    ["krita-net", "krita-node", "krita-node-frontend", "krita-node-shard", "krita-raft"];
+    ["krita-net", "krita-node", "krita-node-service", "krita-node-shard", "krita-raft"];
 
 /// What to run.
 #[derive(Clone, Default, Debug)]

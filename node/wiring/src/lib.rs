@@ -17,7 +17,7 @@
 //! | [`krita_node_metadata`] | The metadata that shard 0 replicates, the planner, and the protocol that forms a cluster |
 //! | [`krita_node_config`] | The configuration, and the other input of a node |
 //! | [`krita_node_request`] | Validated requests, responders, access control, metrics and shared handles |
-//! | [`krita_node_frontend`] | The front ends: the native protocol, gRPC and REST |
+//! | [`krita_node_service`] | The front ends: the native protocol, gRPC and REST |
 //! | [`krita_node_shard`] | The replicas: their logs, replication, repair and links to peers |
 //!
 //! The same rule holds for its own modules. `tests/tests/source/node_layers.rs` enforces it.

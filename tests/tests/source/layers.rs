@@ -50,7 +50,7 @@ const MAY_DEPEND_ON: [(&str, &[&str], &str); 32] = [
         "the front ends and the node both depend on it",
     ),
     (
-        "node/frontend",
+        "node/service",
         &[
             "json",
             "net",

@@ -10,8 +10,8 @@ use krita_tests::source::{assert_none, files, names};
 /// For each column, the path of the sources that define its names, and the text before and after a name.
 const COLUMNS: [(&str, &str, &str); 6] = [
     ("proto/proto/krita/v1/", "message ", " {"),
-    ("node/frontend/src/grpc/mod.rs", "\"/krita.v1.Krita/", "\" =>"),
-    ("node/frontend/src/rest/", "id: \"", "\""),
+    ("node/protocols/src/grpc/mod.rs", "\"/krita.v1.Krita/", "\" =>"),
+    ("node/protocols/src/rest/", "id: \"", "\""),
     ("clients/rust/src/", "pub fn ", ""),
     ("clients/python/python/kritaclient/", "def ", ""),
     ("docs/reference/cli.md", "### `", ""),

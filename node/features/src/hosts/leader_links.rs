@@ -18,7 +18,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::{Either, Shared, select};
 use krita_net::RequestError;
 use krita_node_failure::Failure;
-use krita_node_frontend::backend::decode_failure;
+use krita_node_service::backend::decode_failure;
 use krita_node_shard::handles::leader_table::{LeaderTable, Reported};
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_node_shard::peers::Peers;

@@ -17,7 +17,7 @@ use krita_node_request::queue::placement::Destination;
 use krita_node_request::validated::transaction::{ScannedRange, Transaction};
 use krita_node_request::validated::{ClientRequest, KeyOperation, KeyOperationExt as _, ShardRequest};
 use krita_node_failure::Failure;
-use krita_node_frontend::backend::decode_failure;
+use krita_node_service::backend::decode_failure;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::expiry::Queue;

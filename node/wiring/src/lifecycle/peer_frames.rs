@@ -9,7 +9,7 @@ use krita_node_request::core_messages::{CoreMessage, NodeRequest, RequestFromPee
 use krita_node_request::responder::Responder;
 use krita_node_failure::Failure;
 use krita_node_request::raft_wire;
-use krita_node_frontend::backend::{Backend as _, PeerHandler, unexpected_frame};
+use krita_node_service::backend::{Backend as _, PeerHandler, unexpected_frame};
 use krita_node_metadata::identity::NodeUuid;
 use krita_node_shard::peers::PeerCore;
 use krita_proto::error::ErrorCode;

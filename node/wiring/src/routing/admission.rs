@@ -18,7 +18,7 @@ use krita_node_request::responder::Responder;
 use krita_node_failure::Failure;
 use krita_node_limits::governor::{Kind, Lane, Work};
 use krita_node_limits::tenant::Tenant;
-use krita_node_frontend::range_request::RangeRequest;
+use krita_node_service::range_request::RangeRequest;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_metadata::META_SHARD;
 use krita_node_shard::handles::ReplicaSet;

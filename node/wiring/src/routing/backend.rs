@@ -13,8 +13,8 @@ use krita_node_request::validated::{ShardOperation, ShardRequest};
 use krita_node_request::responder::Responder;
 use krita_node_failure::Failure;
 use krita_node_limits::tenant::Tenant;
-use krita_node_frontend::backend::Backend;
-use krita_node_frontend::range_request::RangeRequest;
+use krita_node_service::backend::Backend;
+use krita_node_service::range_request::RangeRequest;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
@@ -25,7 +25,7 @@ use krita_node_features::hosts::router_handle::Router;
 use crate::event_loop::Core;
 use crate::routing::admission::{self, Arrival};
 
-/// A core as its front ends see it. It implements the traits of [`krita_node_frontend::backend`].
+/// A core as its front ends see it. It implements the traits of [`krita_node_service::backend`].
 #[derive(Clone)]
 pub(crate) struct CoreBackend(pub(crate) Rc<Core>);
 

@@ -9,7 +9,7 @@ use krita_node_request::metrics;
 use krita_node_request::validated::ShardRequest;
 use krita_node_request::responder::Responder;
 use krita_node_failure::Failure;
-use krita_node_frontend::backend::decode_failure;
+use krita_node_service::backend::decode_failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::sharding::ShardNumber;

@@ -10,7 +10,7 @@ use krita_net::RequestError;
 use krita_node_request::validated::ShardRequest;
 use krita_node_request::responder::Responder;
 use krita_node_failure::Failure;
-use krita_node_frontend::backend::decode_failure;
+use krita_node_service::backend::decode_failure;
 use krita_node_shard::handles::fan_out::{Destination, Topology as _};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;

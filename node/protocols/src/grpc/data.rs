@@ -1,0 +1,325 @@
+//! The methods of `krita.v1.Krita`.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
+use bytes::Bytes;
+use krita_net::http::{BodySender, Done, HeaderValue, OutgoingBody, Response};
+use krita_node_request::message::Message;
+use krita_node_failure::Failure;
+use krita_proto::frame::BODY_BYTES_MAX;
+use krita_proto::queue_keys::without_queues;
+use krita_proto::v1;
+use krita_proto::v1::operation::Operation as Kind;
+use krita_runtime::{TaskClass, timeout};
+use krita_node_service::scanning::cursor::RangeChecksum;
+use krita_node_service::scanning::{Page, Scanner};
+use krita_node_service::snapshots::Snapshot;
+use krita_node_service::{aggregating, batches, settling};
+
+use super::cursor::remaining;
+use super::framing::{decode_request, frame, framed, parse, read_request, unary};
+use super::status::Status;
+use super::{Call, RequestBody, with_body};
+use crate::unfinished::Reporting;
+
+/// The default number of items in a message of a scan.
+const PAGE_ITEMS_DEFAULT: usize = 500;
+
+/// Decodes the request of a method for [`native`].
+pub(super) fn decode<M: prost::Message + Default + Into<Message>>(body: Bytes) -> Result<Message, Status> {
+    parse::<M>(body).map(Into::into)
+}
+
+/// Serves a method whose messages are those of the native protocol. It is not generic, so that all such methods share
+/// its code.
+pub(super) async fn native(
+    call: &Call,
+    decode: fn(Bytes) -> Result<Message, Status>,
+    body: &mut RequestBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let message = decode(read_request(call, body, BODY_BYTES_MAX).await?)?;
+    let reply = call.gateway.execute_encoded(&caller, message, call.left()).await?;
+    Ok(unary(framed(&reply)))
+}
+
+/// Adds to a counter and returns the sum.
+pub(super) async fn add(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let v1::KeyAdd { key, delta, at_least, at_most, request_id, timeout_ms, ttl_ms } =
+        decode_request(call, body, BODY_BYTES_MAX).await?;
+    let add = v1::OperationAdd { key, delta, at_least, at_most, return_value: true, ttl_ms, condition: None };
+    let (sum, version) =
+        batches::add(&call.gateway, &caller, add, request_id, timeout_ms, call.left()).await?;
+    let value = sum.expect("the sum was requested");
+    let mut response = unary(frame(&v1::KeyAddReply { value, version }));
+    response.extensions_mut().insert(Done);
+    Ok(response)
+}
+
+/// Writes a key that expires.
+pub(super) async fn put_expiring(
+    call: &Call,
+    body: &mut RequestBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    write(call, body, |v1::KeyPutExpiring { key, value, condition, expiry, request_id, timeout_ms }| {
+        (
+            Kind::PutExpiring(v1::OperationPutExpiring { key, value, condition, expiry }),
+            request_id,
+            timeout_ms,
+        )
+    })
+    .await
+}
+
+/// Changes the deadline of a key.
+pub(super) async fn touch(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
+    write(call, body, |v1::KeyTouch { key, ttl_ms, persist, condition, request_id, timeout_ms }| {
+        (Kind::Touch(v1::OperationTouch { key, ttl_ms, persist, condition }), request_id, timeout_ms)
+    })
+    .await
+}
+
+/// Applies a JSON merge patch.
+pub(super) async fn patch(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
+    write(call, body, |v1::KeyPatch { key, patch, condition, request_id, timeout_ms }| {
+        (Kind::Patch(v1::OperationPatch { key, patch, condition }), request_id, timeout_ms)
+    })
+    .await
+}
+
+/// Applies a patch with a TTL or increments.
+pub(super) async fn patch_extended(
+    call: &Call,
+    body: &mut RequestBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    write(call, body, |request: v1::KeyPatchExtended| {
+        let v1::KeyPatchExtended {
+            key,
+            patch,
+            condition,
+            if_exists,
+            create,
+            ttl_ms,
+            increments,
+            request_id,
+            timeout_ms,
+        } = request;
+        let patch =
+            v1::OperationPatchExtended { key, patch, condition, if_exists, ttl_ms, increments, create };
+        (Kind::PatchExtended(patch), request_id, timeout_ms)
+    })
+    .await
+}
+
+/// Extends a lease.
+pub(super) async fn renew(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
+    write(call, body, |v1::KeyRenew { key, version, ttl_ms, timeout_ms }| {
+        (Kind::Renew(v1::OperationRenew { key, version, ttl_ms }), None, timeout_ms)
+    })
+    .await
+}
+
+/// Serves a method whose request is a single write. `into_parts` splits the request into its operation, request id and
+/// timeout.
+async fn write<M: prost::Message + Default>(
+    call: &Call,
+    body: &mut RequestBody,
+    into_parts: impl FnOnce(M) -> (Kind, Option<v1::RequestId>, u32),
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let (mut operation, request_id, timeout_ms) =
+        into_parts(decode_request(call, body, BODY_BYTES_MAX).await?);
+    operation.require_patched_key();
+    let reply =
+        batches::write(&call.gateway, &caller, operation, request_id, timeout_ms, call.left()).await?;
+    Ok(unary(frame(&reply)))
+}
+
+/// Resolves the unknown outcome of a write.
+pub(super) async fn settle(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let request = decode_request::<v1::Settle>(call, body, BODY_BYTES_MAX).await?;
+    let reply = settling::settle(&call.gateway, &caller, request, None, call.left()).await?;
+    Ok(unary(frame(&reply)))
+}
+
+/// Executes a batch of operations on any keys.
+pub(super) async fn batch(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let mut request = decode_request::<v1::KeyBatch>(call, body, BODY_BYTES_MAX).await?;
+    let all = request.operations.iter_mut().chain(request.once.iter_mut().flat_map(|it| &mut it.writes));
+    all.filter_map(|it| it.operation.as_mut()).for_each(Kind::require_patched_key);
+    let only_reads = request.operations.iter().all(|it| matches!(it.operation, Some(Kind::Get(_))));
+    call.gateway.chain().begin_batch(&caller);
+    let reads_outcomes = request.lock.is_some() || call.headers.contains_key(crate::headers::DEADLINE_HEADER);
+    let reply = batches::batch(&call.gateway, &caller, request, call.left()).await?;
+    let failed = if reads_outcomes { None } else { Status::response_to_failed_batch(&reply) };
+    let mut response = failed.unwrap_or_else(|| unary(frame(&reply)));
+    if !only_reads {
+        response.extensions_mut().insert(Done);
+    }
+    Ok(response)
+}
+
+/// Reads one page of a query.
+pub(super) async fn query(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let query: v1::Query = decode_request(call, body, BODY_BYTES_MAX).await?;
+    // Without a filter, this is also gRPC's reverse scan, from which an export must get the jobs.
+    let query = if query.output() == v1::QueryOutput::Count { without_queues(query) } else { query };
+    Ok(unary(framed(&call.gateway.execute_encoded(&caller, query.into(), call.left()).await?)))
+}
+
+/// Deletes one page of a range. The response's metadata also names the deleted queues.
+pub(super) async fn delete_range(
+    call: &Call,
+    body: &mut RequestBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let mut request = decode_request::<v1::DeleteRange>(call, body, BODY_BYTES_MAX).await?;
+    // Protobuf cannot tell an omitted bound from an empty variable.
+    if request.prefix.is_empty() && request.start.is_empty() != request.end.is_empty() && !request.all {
+        return Err(
+            Failure::invalid("start and end must not be empty: to leave a side open, set `all`").into()
+        );
+    }
+    let reporting = Reporting::of_request(&mut request.cursor);
+    let reply = call.gateway.execute_within(&caller, &request, call.left()).await?;
+    if !request.cursor_first {
+        Status::check_finished(reporting, reply.cursor.clone())?;
+    }
+    let mut response = unary(frame(&reply));
+    for queue in reply.queues {
+        let name = HeaderValue::try_from(STANDARD_NO_PAD.encode(queue)).expect("base64 is ASCII");
+        response.headers_mut().append("krita-deleted-queue-bin", name);
+    }
+    Ok(response)
+}
+
+/// Changes a queue.
+pub(super) async fn change_queue(
+    call: &Call,
+    body: &mut RequestBody,
+) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let mut request = decode_request::<v1::ChangeQueue>(call, body, BODY_BYTES_MAX).await?;
+    let reporting = Reporting::of_request(&mut request.cursor);
+    let follows_cursors = request.cursor_first;
+    request.cursor_first |= !matches!(request.change, Some(v1::change_queue::Change::Configure(_)));
+    let reply = call.gateway.execute_within(&caller, &request, call.left()).await?;
+    if !follows_cursors {
+        Status::check_finished(reporting, reply.cursor.clone())?;
+    }
+    Ok(unary(frame(&reply)))
+}
+
+/// Aggregates a whole range.
+pub(super) async fn aggregate(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let request = decode_request::<v1::AggregateQuery>(call, body, BODY_BYTES_MAX).await?;
+    let mut query = request.query.unwrap_or_default();
+    if query.snapshot.is_some() {
+        return Err(Failure::invalid("query.snapshot must not be set: the token names the snapshot").into());
+    }
+    if !request.snapshot.is_empty() {
+        query = Snapshot::from_token(&call.gateway, &request.snapshot)?.bind(query);
+    }
+    Ok(unary(frame(&aggregating::aggregate(&call.gateway, &caller, query, call.left()).await?)))
+}
+
+/// The state of a scan whose pages are being streamed.
+struct ScanStream {
+    call: Call,
+    scanner: Scanner,
+    checksum: RangeChecksum,
+    /// The most items in a message. The scanner reads larger pages, which need fewer queries.
+    items_max: usize,
+    /// The start of the next page, and the end of the range.
+    bounds: (Bytes, Bytes),
+}
+
+/// Streams the keys of a range from all shards, in order.
+pub(super) async fn scan(call: Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let request = decode_request::<v1::KeyScan>(&call, body, BODY_BYTES_MAX).await?;
+    let (scan, checksum) = remaining(&request)?;
+    let items_max = if request.page_items == 0 { PAGE_ITEMS_DEFAULT } else { request.page_items as usize };
+    let bounds = (scan.query.start.clone(), scan.query.end.clone());
+    let scanner = Scanner::new(&call.gateway, caller, scan)?;
+    let mut stream = Box::new(ScanStream { call, scanner, checksum, items_max, bounds });
+    // The first page is read before the response starts, so that a rejected scan gets a trailers-only response.
+    let first = stream.next().await?;
+    let (sender, body) = OutgoingBody::channel();
+    let runtime = stream.call.gateway.runtime().clone();
+    runtime.spawn(TaskClass::Foreground, "grpc-scan", stream.send_all(first, sender));
+    Ok(with_body(body))
+}
+
+impl ScanStream {
+    async fn next(&mut self) -> Result<Page, Status> {
+        let runtime = self.call.gateway.runtime().clone();
+        let left = self.call.left();
+        let next = self.scanner.next_page();
+        let page = match left {
+            // Dropping this future is safe: it does no file I/O, because the shards' own tasks read the pages.
+            Some(left) => timeout(&runtime, left, next).await.unwrap_or_else(|_| Err(Failure::deadline()))?,
+            None => next.await?,
+        };
+        Ok(page)
+    }
+
+    /// Sends all pages, and then the status. Stops early if the client has disconnected, which closes the snapshot.
+    async fn send_all(mut self: Box<Self>, mut page: Page, mut sender: BodySender) {
+        let trailers = 'pages: loop {
+            let is_last = !page.more || self.scanner.is_at_limit();
+            for part in page.divide(self.items_max) {
+                let message = frame(&self.reply(part));
+                match self.send(&mut sender, message).await {
+                    SendOutcome::Delivered => {}
+                    SendOutcome::ClientGone => return,
+                    SendOutcome::TimedOut => break 'pages Status::from(Failure::deadline()).trailers(),
+                }
+            }
+            if is_last {
+                break Status::ok_trailers();
+            }
+            page = match self.next().await {
+                Ok(page) => page,
+                Err(status) => break status.trailers(),
+            };
+        };
+        sender.finish(Some(trailers));
+    }
+
+    fn reply(&mut self, page: Page) -> v1::KeyScanReply {
+        let check_range = page.check_range(&self.bounds.0, &self.bounds.1);
+        self.bounds.0 = check_range.end.clone();
+        let cursor = page.resumes_after().map(|last| self.checksum.cursor_after(last)).unwrap_or_default();
+        let versions = vec![self.scanner.version().clone()];
+        v1::KeyScanReply {
+            items: page.items,
+            cursor: cursor.into(),
+            versions,
+            check_range: Some(check_range),
+        }
+    }
+
+    async fn send(&self, sender: &mut BodySender, message: bytes::Bytes) -> SendOutcome {
+        let sent = match self.call.left() {
+            Some(left) => timeout(self.call.gateway.runtime(), left, sender.send(message)).await,
+            None => Ok(sender.send(message).await),
+        };
+        match sent {
+            Ok(Ok(())) => SendOutcome::Delivered,
+            Ok(Err(_)) => SendOutcome::ClientGone,
+            Err(_) => SendOutcome::TimedOut,
+        }
+    }
+}
+
+enum SendOutcome {
+    Delivered,
+    ClientGone,
+    TimedOut,
+}

@@ -1,0 +1,52 @@
+//! The handlers for spread counters. `contention_routes` has their routes.
+
+use krita_net::http::{Done, OutgoingBody, Response};
+use krita_proto::v1;
+use krita_node_service::counters;
+use krita_node_service::gateway::Gateway;
+
+use super::bodies::counter::{AddSpreadBody, MoveTotalBody, Moved, Total, sum_text};
+use super::bodies::scan::CheckedRange;
+use super::kv::{JSON_BODY_BYTES_MAX, parse_json};
+use super::{Call, RequestBody, RestResult, conditions, response};
+
+/// `POST /v1/add-spread/{key}`.
+pub(super) async fn add_spread(gateway: &Gateway, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
+    let request = v1::KeyAddSpread {
+        request_id: conditions::request_id(call.headers)?,
+        timeout_ms: call.query.timeout_ms()?,
+        key: call.key()?,
+        ttl_ms: call.query.ttl_ms()?,
+        delta: parse_json::<AddSpreadBody>(call, body, JSON_BODY_BYTES_MAX).await?.delta,
+    };
+    let reply = counters::add_spread(gateway, &call.caller, request, None).await;
+    reply.map_err(|failure| call.key_error(failure))?;
+    Ok(done(response::no_content()))
+}
+
+/// `GET /v1/total/{key}`.
+pub(super) async fn get_total(gateway: &Gateway, call: &Call<'_>) -> RestResult {
+    let request = v1::KeyGetTotal { key: call.key()?, timeout_ms: call.query.timeout_ms()? };
+    let reply = counters::get_total(gateway, &call.caller, request, None).await;
+    let v1::KeyGetTotalReply { total, check_range } = reply.map_err(|failure| call.key_error(failure))?;
+    let check_range = CheckedRange::from_wire(&check_range.unwrap_or_default());
+    Ok(response::ok(&Total { total, total_text: sum_text(total), check_range }))
+}
+
+/// `POST /v1/move-total/{key}`.
+pub(super) async fn move_total(gateway: &Gateway, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
+    let request = v1::KeyMoveTotal {
+        request_id: conditions::request_id(call.headers)?,
+        timeout_ms: call.query.timeout_ms()?,
+        key: call.key()?,
+        to: parse_json::<MoveTotalBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_key()?,
+    };
+    let reply = counters::move_total(gateway, &call.caller, request, None).await;
+    let moved = reply.map_err(|failure| call.key_error(failure))?.moved;
+    Ok(done(response::ok(&Moved { moved, moved_text: sum_text(moved) })))
+}
+
+fn done(mut response: Response<OutgoingBody>) -> Response<OutgoingBody> {
+    response.extensions_mut().insert(Done);
+    response
+}
