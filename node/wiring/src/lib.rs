@@ -12,13 +12,20 @@
 //!
 //! | Crate | Contents |
 //! |---|---|
-//! | [`krita_node_base`] | Utilities: errors, budgets, tokens, log time, and the encoding of Raft messages |
-//! | [`krita_node_machine`] | A shard's state machine: commands, conditions, sessions and transaction records |
-//! | [`krita_node_metadata`] | The metadata that shard 0 replicates, the planner, and the protocol that forms a cluster |
-//! | [`krita_node_config`] | The configuration, and the other input of a node |
-//! | [`krita_node_request`] | Validated requests, responders, access control, metrics and shared handles |
-//! | [`krita_node_service`] | The front ends: the native protocol, gRPC and REST |
-//! | [`krita_node_shard`] | The replicas: their logs, replication, repair and links to peers |
+//! | `failure` | The failure of a request, or of a whole node |
+//! | `security` | Tokens, audit records, encryption keys and safeguards |
+//! | `limits` | Admission control, rates, budgets and the shares of tokens |
+//! | `telemetry` | Spans, recent log records and the helpers of log lines |
+//! | `time` | Log time, the versions that order writes, and the pulses of cores |
+//! | `machine` | A shard's state machine: commands, conditions, sessions and transaction records |
+//! | `metadata` | The metadata that shard 0 replicates, the planner, and the protocol that forms a cluster |
+//! | `config` | The configuration, and the other input of a node |
+//! | `request` | The typed request: its validation, permissions, metrics and response |
+//! | `service` | The chain of checks, and batches, scans and locks across shards |
+//! | `protocols` | The listener and the codecs: the native protocol, gRPC and REST |
+//! | `shard` | The replicas: their logs, replication, repair and links to peers |
+//! | `features` | The write pipeline, transactions, snapshots, watches, queries, indexes, expiry and queues |
+//! | `cluster` | Bootstrap, gossip, the metadata service, splits and merges, erasure and quotas |
 //!
 //! The same rule holds for its own modules. `tests/tests/source/node_layers.rs` enforces it.
 //!

@@ -10,95 +10,28 @@ use std::collections::BTreeMap;
 use krita_tests::source::{SourceFile, assert_none, files, names};
 
 /// Each crate, the workspace crates that it may depend on, and the reason for excluding the others.
-const MAY_DEPEND_ON: [(&str, &[&str], &str); 32] = [
+const MAY_DEPEND_ON: [(&str, &[&str], &str); 39] = [
     ("proto", &[], "every client and server depends on it"),
     ("json", &["proto"], "nodes and clients must agree on what a filter and a patch mean"),
     ("runtime", &[], "it abstracts the operating system, and knows nothing about Krita"),
     ("raft", &[], "consensus is replayed and tested on its own"),
     ("engine", &["runtime"], "storage knows shards and records, but no elections and no peers"),
     ("net", &["proto", "runtime"], "connections know frames, but neither storage nor consensus"),
-    ("node/base", &["proto", "raft", "runtime"], "utilities know nothing about shards or requests"),
-    (
-        "node/machine",
-        &["engine", "json", "proto"],
-        "applying a command must not depend on clocks, Raft or peers",
-    ),
-    (
-        "node/metadata",
-        &["json", "node-base", "node-machine", "proto", "raft", "runtime"],
-        "the metadata and the planner are pure: they use neither the store nor the network",
-    ),
-    (
-        "node/config",
-        &["engine", "node-base", "node-meta", "proto", "runtime"],
-        "the configuration is plain data",
-    ),
-    (
-        "node/request",
-        &[
-            "engine",
-            "json",
-            "net",
-            "node-base",
-            "node-config",
-            "node-machine",
-            "node-meta",
-            "proto",
-            "raft",
-            "runtime",
-        ],
-        "the front ends and the node both depend on it",
-    ),
-    (
-        "node/service",
-        &[
-            "json",
-            "net",
-            "node-request",
-            "node-base",
-            "node-config",
-            "node-machine",
-            "node-meta",
-            "proto",
-            "runtime",
-        ],
-        "front ends reach replicas and storage only through their backend traits",
-    ),
-    (
-        "node/shard",
-        &[
-            "engine",
-            "net",
-            "node-request",
-            "node-base",
-            "node-config",
-            "node-machine",
-            "node-meta",
-            "proto",
-            "raft",
-            "runtime",
-        ],
-        "replicas know neither front ends nor routing",
-    ),
-    (
-        "node",
-        &[
-            "engine",
-            "json",
-            "net",
-            "node-request",
-            "node-base",
-            "node-config",
-            "node-frontend",
-            "node-machine",
-            "node-meta",
-            "node-replica",
-            "proto",
-            "raft",
-            "runtime",
-        ],
-        "a node combines all parts of the server, and needs no client",
-    ),
+    ("node/failure", &["proto"], "every part of a node reports failures"),
+    ("node/security", &["node-failure", "proto", "runtime"], "credentials know nothing about shards or requests"),
+    ("node/limits", &["node-failure", "node-security", "proto", "runtime"], "limits count work, and know nothing about its contents"),
+    ("node/telemetry", &["node-limits", "proto", "runtime"], "any part of a node may report"),
+    ("node/time", &["runtime"], "time knows nothing about shards or requests"),
+    ("node/machine", &["engine", "json", "proto"], "applying a command must not depend on clocks, Raft or peers"),
+    ("node/metadata", &["json", "node-failure", "node-machine", "node-security", "proto", "raft", "runtime"], "the metadata and the planner are pure: they use neither the store nor the network"),
+    ("node/config", &["engine", "node-limits", "node-metadata", "node-security", "node-telemetry", "node-time", "proto", "runtime"], "the configuration is plain data"),
+    ("node/request", &["engine", "json", "net", "node-config", "node-failure", "node-limits", "node-machine", "node-metadata", "node-security", "node-telemetry", "node-time", "proto", "raft", "runtime"], "the protocols and the shards both depend on it"),
+    ("node/service", &["json", "net", "node-failure", "node-limits", "node-machine", "node-metadata", "node-request", "node-security", "node-time", "proto", "runtime"], "it reaches replicas and storage only through its backend traits"),
+    ("node/protocols", &["json", "net", "node-config", "node-failure", "node-limits", "node-machine", "node-metadata", "node-request", "node-security", "node-service", "node-telemetry", "node-time", "proto", "runtime"], "a protocol only decodes and encodes"),
+    ("node/shard", &["engine", "net", "node-config", "node-failure", "node-limits", "node-machine", "node-metadata", "node-request", "node-security", "node-telemetry", "node-time", "proto", "raft", "runtime"], "replicas know neither protocols nor routing"),
+    ("node/features", &["engine", "json", "net", "node-config", "node-failure", "node-limits", "node-machine", "node-metadata", "node-request", "node-security", "node-service", "node-shard", "node-telemetry", "node-time", "proto", "raft", "runtime"], "features know neither protocols nor the router"),
+    ("node/cluster", &["engine", "json", "net", "node-config", "node-failure", "node-features", "node-limits", "node-machine", "node-metadata", "node-request", "node-security", "node-shard", "node-telemetry", "node-time", "proto", "raft", "runtime"], "it reaches the router only through its host traits"),
+    ("node/wiring", &["engine", "net", "node-cluster", "node-config", "node-failure", "node-features", "node-limits", "node-machine", "node-metadata", "node-protocols", "node-request", "node-security", "node-service", "node-shard", "node-telemetry", "node-time", "proto", "raft", "runtime"], "a node combines all parts of the server, and needs no client"),
     ("clients/rust", &["json", "proto"], "clients run anywhere: they speak the protocol, and see no server"),
     (
         "clients/python",
@@ -211,6 +144,22 @@ fn crates_depend_only_on_lower_layers() {
     for folder in manifests.keys().filter(|folder| !folder.starts_with("benches")) {
         if !MAY_DEPEND_ON.iter().any(|(known, ..)| known == folder) {
             findings.push(format!("{folder}: a new crate; add its row to tests/tests/source/layers.rs"));
+        }
+    }
+    assert_none(&findings);
+}
+
+#[test]
+fn crates_and_modules_are_named_for_their_contents() {
+    const VAGUE: [&str; 4] = ["api", "base", "context", "core"];
+    let mut findings = Vec::new();
+    for file in files(&[".rs"]) {
+        let declared = file.text.lines().filter_map(|line| {
+            let (before, rest) = line.trim_start().split_once("mod ")?;
+            rest.split([';', ' ']).next().filter(|_| before.is_empty() || before.starts_with("pub"))
+        });
+        for name in file.path.split(['/', '.']).chain(declared).filter(|name| VAGUE.contains(name)) {
+            findings.push(format!("{}: `{name}` says nothing: name it for what it holds", file.path));
         }
     }
     assert_none(&findings);

@@ -1,5 +1,5 @@
-//! The layers of `krita-node-shard` and `krita-node`: each folder may use only lower layers, and only the top three
-//! may refer to `Core`.
+//! The layers of the shard, features, cluster and wiring crates: each folder may use only lower layers, and only the
+//! top three may refer to `Core`.
 //!
 //! The checks read the source text: the imports of a file, and its calls to methods of `Core` and `Replica`, whose
 //! `impl` blocks can be in several folders.
@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use krita_tests::source::{SourceFile, assert_none, files};
 
 /// The layers, from the lowest to the highest. The `lib.rs` of each crate describes them.
-const LAYERS: [&str; 25] = [
+const LAYERS: [&str; 26] = [
     "peers",
     "replica",
-    "context",
+    "handles",
     "storage",
     "replication",
     "repair",
@@ -26,21 +26,22 @@ const LAYERS: [&str; 25] = [
     "writes",
     "indexing",
     "queues",
+    "hosts",
     "cluster",
     "erasure",
     "transfer",
     "hash_tags",
     "quotas",
     "backup",
-    "core",
-    "requests",
-    "node",
+    "event_loop",
+    "routing",
+    "lifecycle",
 ];
 
 /// The layers that implement `Core`. All others consist of components.
-const WIRING: [&str; 3] = ["core", "requests", "node"];
+const WIRING: [&str; 3] = ["event_loop", "routing", "lifecycle"];
 
-const ROOTS: [&str; 2] = ["node/shard/src/", "node/wiring/src/"];
+const ROOTS: [&str; 4] = ["node/shard/src/", "node/features/src/", "node/cluster/src/", "node/wiring/src/"];
 
 /// Source text by path below one of the [`ROOTS`].
 type Sources = BTreeMap<String, String>;
@@ -87,10 +88,10 @@ fn parser_detects_deliberate_layering_violations() {
     let block = |method: &str| format!("\nimpl<R: Runtime> Core<R> {{\n    fn {method}\n}}");
     let sources = Sources::from([
         ("peers/a.rs".to_owned(), "use crate::cluster::Gossip;\nuse crate::{query, peers};".to_owned()),
-        ("core/b.rs".to_owned(), block("low(&self) { self.high() }")),
-        ("node/c.rs".to_owned(), block("high(&self) { crate::peers::a(self.low()) }")),
+        ("event_loop/b.rs".to_owned(), block("low(&self) { self.high() }")),
+        ("lifecycle/c.rs".to_owned(), block("high(&self) { crate::peers::a(self.low()) }")),
     ]);
-    let expected = [("peers/a.rs", "crate::{...}"), ("peers/a.rs", "cluster::Gossip"), ("core/b.rs", "high")];
+    let expected = [("peers/a.rs", "crate::{...}"), ("peers/a.rs", "cluster::Gossip"), ("event_loop/b.rs", "high")];
     assert_eq!(upward_uses(&sources), expected.map(|(path, name)| (path.to_owned(), name.to_owned())).into());
     assert!(names_core("core: Rc<Core<R>>,"));
     assert!(!names_core("mesh: CoreMesh<R>, request: RequestFromCore<R>,"));
@@ -102,6 +103,9 @@ const IMPL_HEADERS: [&str; 2] = ["impl<R: Runtime> Core<R> {", "impl<R: Runtime>
 fn sources() -> Sources {
     let code = |file: &SourceFile| {
         let path = ROOTS.iter().find_map(|root| file.path.strip_prefix(root))?.to_owned();
+        // The components at the top of the cluster crate are one layer.
+        let is_component = file.path.starts_with("node/cluster/") && rank(folder(&path)).is_none();
+        let path = if is_component { format!("cluster/{path}") } else { path };
         let lines = file.product_code().into_iter().map(|(_, line)| line);
         (path.contains('/') && !file.is_test()).then(|| (path, lines.collect::<Vec<_>>().join("\n")))
     };
