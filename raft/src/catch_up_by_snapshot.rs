@@ -5,8 +5,8 @@
 //! committed entry. A follower that keeps appending would never meet such a snapshot, so it pauses. To the group, it is
 //! a follower whose appends are lost. It keeps its term and its vote, and acknowledges heartbeats.
 
-use crate::shared_state::Core;
 use crate::raft::Raft;
+use crate::shared_state::Core;
 use crate::types::{Index, Payload, Position};
 
 impl<P: Payload> Raft<P> {

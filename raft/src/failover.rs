@@ -7,9 +7,9 @@
 
 use std::time::Duration;
 
-use crate::shared_state::Core;
 use crate::raft::{Raft, Role};
 use crate::random::Random;
+use crate::shared_state::Core;
 use crate::types::{Payload, ReplicaId, Time};
 
 /// The voters campaign in turns, each a promise divided by this after the previous, so that the vote is not split.

@@ -1,8 +1,8 @@
 //! The leader's part in healing suspects: which responses it trusts, and how much of the log a suspect must have.
 //! `suspect.rs` has the safety argument.
 
-use crate::shared_state::Core;
 use crate::leader::Leader;
+use crate::shared_state::Core;
 use crate::status::ReplicationMode;
 use crate::suspect::{Heal, Marks, SuspectMark};
 use crate::types::{EntryKind, Index, Payload, Position, ReplicaId, Round};

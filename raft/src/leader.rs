@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
-use crate::shared_state::Core;
 use crate::message::{AppendResult, Body};
 use crate::progress::Progress;
 use crate::ready::{LogLoad, ProposeError, ReadError, ReadOutcome};
 use crate::rounds::{Reads, Rounds};
+use crate::shared_state::Core;
 use crate::status::{FollowerStatus, ReplicationMode};
 use crate::types::{Entry, EntryKind, Index, Payload, ReadToken, ReplicaId, Round, Term, Time};
 use crate::window::QuorumLatency;

@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::catch_up::CatchUp;
-use crate::shared_state::Core;
 use crate::flow::Credit;
 use crate::healer::SuspectProgress;
+use crate::shared_state::Core;
 use crate::status::ReplicationMode;
 use crate::types::{Index, Payload, Round, Time};
 use crate::window::{QuorumLatency, Sample, Window};

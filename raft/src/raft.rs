@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use crate::config::{Config, ConfigError, Restored, Timing};
 use crate::configuration::Configuration;
-use crate::shared_state::Core;
 use crate::follower::Append;
 use crate::leader::{Leader, Quiescence, Standing};
 use crate::log::{Log, LogStart};
 use crate::membership::{Membership, Memberships};
 use crate::message::{Body, Message};
 use crate::ready::{CampaignError, ProposeError, ReadError, Ready, SnapshotMeta, TransferError};
+use crate::shared_state::Core;
 use crate::status::{RoleKind, Status};
 use crate::suspect::Suspicion;
 use crate::types::{

@@ -40,10 +40,10 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use crate::configuration::Configuration;
-use crate::shared_state::Core;
 use crate::leader::{Leader, Standing};
 use crate::progress::{Departing, Progress};
 use crate::raft::{Raft, Role};
+use crate::shared_state::Core;
 use crate::types::{EntryKind, Index, Payload, Position, ReplicaId, Term, Time};
 
 /// A requested membership change. A replica may appear in at most one of the sets.

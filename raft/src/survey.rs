@@ -42,10 +42,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::shared_state::Core;
 use crate::message::Body;
 use crate::raft::Raft;
 use crate::ready::Change;
+use crate::shared_state::Core;
 use crate::types::{Payload, Position, ReplicaId, Term};
 
 /// The progress of a survey.

@@ -131,10 +131,10 @@
 
 use std::fmt;
 
-use crate::shared_state::Core;
 use crate::message::Body;
 use crate::raft::Raft;
 use crate::ready::Change;
+use crate::shared_state::Core;
 use crate::types::{Index, Payload, ReplicaId};
 
 /// What a suspect has lost, which decides how it is healed.

@@ -40,7 +40,16 @@ const TIME_MAX: Duration = Duration::from_secs(1_200);
 const SAYS_WHY_WITHIN: Duration = Duration::from_secs(5);
 
 /// Crates that are built without optimization. They compile much faster that way, and their tests are barely slower.
-const UNOPTIMIZED: [&str; 8] = ["krita-net", "krita-node", "krita-node-cluster", "krita-node-features", "krita-node-protocols", "krita-node-service", "krita-node-shard", "krita-raft"];
+const UNOPTIMIZED: [&str; 8] = [
+    "krita-net",
+    "krita-node",
+    "krita-node-cluster",
+    "krita-node-features",
+    "krita-node-protocols",
+    "krita-node-service",
+    "krita-node-shard",
+    "krita-raft",
+];
 
 /// What to run.
 #[derive(Clone, Default, Debug)]

@@ -6,8 +6,8 @@ use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 
 use krita_net::tls::Defect;
-use krita_node::safeguards::{REQUIREMENT_FILE, Requirement};
 use krita_node::config::{self, Loaded, Sources};
+use krita_node::safeguards::{REQUIREMENT_FILE, Requirement};
 use krita_toolkit::save;
 pub(crate) use krita_toolkit::save::Secrecy;
 

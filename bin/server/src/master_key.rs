@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
-use krita_node::encryption::{SecondRead, SuppliedKeys};
 use krita_node::config::Encryption;
+use krita_node::encryption::{SecondRead, SuppliedKeys};
 use krita_node::{NodeInput, WRONG_KEY};
 use krita_runtime::encryption::{Keyring, MasterKeys, SealedKeyring};
 use krita_toolkit::key_source;

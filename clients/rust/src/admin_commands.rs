@@ -13,11 +13,11 @@ use tokio::time::Instant;
 use crate::client::events::Events;
 use crate::cluster::routing::Recipient;
 use crate::cluster::{Cluster, Delivery, NodeFailure, more_actionable, server_timeout_ms, unexpected};
+use crate::error::{Error, Result};
 use crate::protocol::call::CallKind;
 use crate::protocol::message::{Request, Response};
 use crate::protocol::retry::milliseconds;
 use crate::protocol::topology::Target;
-use crate::error::{Error, Result};
 
 /// Fails if a status comes from a node other than `member` of this cluster. Identity fields that are missing on either
 /// side are not compared: older releases report no identity, and a new node has neither a number nor a cluster.

@@ -25,13 +25,13 @@ use krita_proto::v1;
 use crate::admin_commands::ADMIN_TIMEOUT;
 use crate::cluster::map::{discover_if_idle, refresh_in_background};
 use crate::cluster::{Cluster, in_parallel, unexpected};
+use crate::error::{Detail, Error, Result};
+use crate::expiry::{Record, RecordRead};
+use crate::options::Options;
 use crate::protocol::batch::{Plannable, added, basic_outcome, batch_outcome, plan_atomic_in};
 use crate::protocol::call::{Call, CallKind};
 use crate::protocol::message::{Request, Response, check_key, check_value, condition_to_wire};
 use crate::protocol::retry::milliseconds;
-use crate::error::{Detail, Error, Result};
-use crate::expiry::{Record, RecordRead};
-use crate::options::Options;
 use crate::scan::Scan;
 use crate::staggered::HEAD_START;
 use crate::types::{

@@ -9,9 +9,9 @@ use bytes::Bytes;
 use krita_proto::expiry::check_ttl;
 use krita_proto::v1;
 
+use crate::error::{Error, Result};
 use crate::protocol::batch::detached;
 use crate::protocol::retry::milliseconds;
-use crate::error::{Error, Result};
 use crate::types::{Condition, Entry, Read, ScanItem};
 
 /// The earliest plausible deadline, in September 2001. An earlier one is probably a TTL, or in the wrong unit.

@@ -12,14 +12,14 @@ pub mod admin;
 mod aggregate;
 mod codec;
 mod consistency;
-#[doc(hidden)]
-pub mod protocol;
 mod error;
 mod expiry;
 mod finite;
 pub mod node_file;
 mod options;
 pub mod profile;
+#[doc(hidden)]
+pub mod protocol;
 mod query;
 mod types;
 pub mod v1;
@@ -93,12 +93,6 @@ pub use client::indexes::{Index, IndexCheck, IndexDefinition};
 #[cfg(feature = "tokio")]
 pub use client::query::QueryResults;
 pub use codec::{Codec, CodecError, Json, Protobuf, encode_json};
-pub use protocol::lock::LockOptions;
-pub use protocol::parts::SnapshotPart;
-pub use protocol::query::RangeDelete;
-pub use protocol::queue::{Job, JobStatus, JobUpdate, Nack, NewJob, ReceiveOptions, Schedule};
-pub use protocol::retry::RetryPolicy;
-pub use protocol::topology::Shard;
 pub use error::{Detail, Error, Result, WriteId};
 pub use expiry::{Deadline, ExpiringPut, Expiry, Record, RecordRead, Touch};
 /// Filters, paths and merge patches, as the nodes evaluate them.
@@ -121,6 +115,12 @@ pub use krita_proto::v1::ErrorCause;
 pub use lock::{Fence, Lock};
 pub use options::{Options, Security};
 pub use profile::Profile;
+pub use protocol::lock::LockOptions;
+pub use protocol::parts::SnapshotPart;
+pub use protocol::query::RangeDelete;
+pub use protocol::queue::{Job, JobStatus, JobUpdate, Nack, NewJob, ReceiveOptions, Schedule};
+pub use protocol::retry::RetryPolicy;
+pub use protocol::topology::Shard;
 pub use query::{Direction, Explanation, Query, QueryPage, parse_filter, parse_path};
 #[cfg(feature = "tokio")]
 pub use queue::{Claimed, Queue, QueueTransaction, Receiver, Shutdown, WorkOptions};

@@ -13,11 +13,11 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::{AbortHandle, JoinHandle};
 
 use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::lifetime::{Lifetime, joined, shutting_down};
 use crate::protocol::Timestamp;
 use crate::protocol::lock::{AcquireStep, Acquisition, Lease, LeaseStep, LockOptions, LockRequest};
 use crate::protocol::message::{Request, Response};
-use crate::error::{Error, Result};
-use crate::lifetime::{Lifetime, joined, shutting_down};
 use crate::waiter::Outage;
 
 /// The longest sleep of a lock holder. Timers stop while the machine is suspended, but the lease still expires.

@@ -4,10 +4,10 @@ use std::net::Ipv6Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::protocol::retry::RetryPolicy;
 use crate::error::{Error, Result};
 use crate::node_file::{read_pem, read_token};
 use crate::profile::Profile;
+use crate::protocol::retry::RetryPolicy;
 use krita_proto::error::ErrorCode;
 
 /// Whether connections use TLS.

@@ -10,9 +10,9 @@ use std::time::Duration;
 use krita_proto::error::ErrorCode;
 use tokio::time::Instant;
 
-use crate::protocol::retry::RetryPolicy;
 use crate::error::{Error, Result};
 use crate::lifetime::joined;
+use crate::protocol::retry::RetryPolicy;
 use crate::random::unpredictable;
 use crate::transport::{Connector, Link, PollSlot};
 

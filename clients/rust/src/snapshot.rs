@@ -15,13 +15,13 @@ use tokio::runtime::Handle;
 
 use crate::client::Client;
 use crate::cluster::{Cluster, in_parallel, unexpected};
+use crate::error::{Error, Result};
+use crate::expiry::Record;
+use crate::lifetime::{Resource, joined};
 use crate::protocol::call::CallKind;
 use crate::protocol::message::{Request, Response, check_key};
 use crate::protocol::parts::{SnapshotPart, SnapshotViews};
 use crate::protocol::topology::Topology;
-use crate::error::{Error, Result};
-use crate::expiry::Record;
-use crate::lifetime::{Resource, joined};
 use crate::scan::{Scan, read_pages, send_all};
 use crate::types::{Consistency, Entry, ScanOptions};
 

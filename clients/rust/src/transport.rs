@@ -25,14 +25,14 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsConnector;
 
+use crate::error::{Error, Result};
+use crate::options::{Options, Security};
 use crate::protocol::call::{Attempt, LAST_ATTEMPT_MS};
 use crate::protocol::connection::Event;
 use crate::protocol::connection::{Connection, ConnectionError, Greeting, IN_FLIGHT_MAX};
 use crate::protocol::floor::VersionFloor;
 use crate::protocol::message::{Request, Response};
 use crate::protocol::retry::milliseconds;
-use crate::error::{Error, Result};
-use crate::options::{Options, Security};
 use crate::resolver::Resolver;
 use crate::tls::tls_configuration;
 use crate::token::TokenSource;

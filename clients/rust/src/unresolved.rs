@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use krita_proto::v1;
 
+use crate::error::{Detail, WriteId};
 use crate::protocol::Timestamp;
 use crate::protocol::retry::milliseconds;
-use crate::error::{Detail, WriteId};
 
 /// The maximum number of recorded writes. The oldest are evicted first.
 const WRITES_MAX: usize = 4096;

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use krita_proto::error::ErrorCode;
 
 use crate::client::Client;
-use crate::protocol::wait_limit::{PAUSE_MS, RESPONSE_GRACE_MS, WaitLimit};
 use crate::error::{Error, Result};
+use crate::protocol::wait_limit::{PAUSE_MS, RESPONSE_GRACE_MS, WaitLimit};
 
 /// The time limit and the retries of one waiting call.
 pub(crate) struct Waiter<'a> {

@@ -7,12 +7,12 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::LocalNode;
-use krita_node_request::responder::Responder;
-use krita_node_request::topology::cluster::Cluster;
 use krita_node_failure::Failure;
 use krita_node_metadata::identity::NodeUuid;
 use krita_node_metadata::wire::join_from_wire;
+use krita_node_request::LocalNode;
+use krita_node_request::responder::Responder;
+use krita_node_request::topology::cluster::Cluster;
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_node_shard::peers::Peers;
 use krita_proto::error::ErrorCode;

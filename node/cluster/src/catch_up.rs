@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::core_messages::NodeRequest;
 use krita_node_metadata::{MemberState, MetaState, NodeNumber};
+use krita_node_request::core_messages::NodeRequest;
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_node_shard::peers::Peers;
 use krita_proto::v1;

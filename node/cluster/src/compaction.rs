@@ -8,9 +8,9 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use krita_engine::{LogError, ShardId, Store};
+use krita_node_failure::Failure;
 use krita_node_request::Lifecycle;
 use krita_node_request::core_messages::NodeRequest;
-use krita_node_failure::Failure;
 use krita_node_shard::handles::compaction::ManualCompaction;
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_proto::v1;

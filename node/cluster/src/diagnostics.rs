@@ -3,9 +3,9 @@
 //! The metadata and the configuration are copied field by field, so that a field that is added later stays out until
 //! it is known to hold no secret and no key.
 
-use krita_node_request::{LocalNode, MetaView};
 use krita_node_config::Config;
 use krita_node_metadata::MetaState;
+use krita_node_request::{LocalNode, MetaView};
 use krita_proto::v1;
 use prost::Message as _;
 

@@ -12,9 +12,9 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::{Lifecycle, LocalNode};
 use krita_node_failure::NodeFailure;
 use krita_node_metadata::identity::{ClusterRecord, Identity, NodeUuid};
+use krita_node_request::{Lifecycle, LocalNode};
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_node_shard::peers::Peers;
 use krita_node_shard::replication::node_removal::REMOVED_FILE;

@@ -1,8 +1,8 @@
 //! What the leader of shard 0 adds to the cluster's events (`krita_node_metadata::events`): the facts that only gossip
 //! knows, and a line in the node's log. Runs on core 0.
 
-use krita_node_request::topology::view::{Standing, View};
 use krita_node_metadata::{Command, Effect, MemberState, MetaState, NodeNumber, Outcome, events};
+use krita_node_request::topology::view::{Standing, View};
 use krita_proto::events::EventKind;
 use krita_proto::v1;
 
@@ -13,12 +13,7 @@ const PROCESSES_MAX: usize = 256;
 const RESTARTS_MAX: usize = 16;
 
 /// The time and the event of a command that the leader is about to propose.
-pub fn annotation(
-    state: &MetaState,
-    gossip: &View,
-    command: &Command,
-    at_ms: u64,
-) -> v1::MetaAnnotation {
+pub fn annotation(state: &MetaState, gossip: &View, command: &Command, at_ms: u64) -> v1::MetaAnnotation {
     let mut event = events::describe(state, command, at_ms);
     if let (Some(event), Command::ReportDown { number, down_since_ms: 1.., .. }) = (&mut event, command) {
         let reason = match state.member(*number).and_then(|member| gossip.standing(member.node.node_uuid)) {

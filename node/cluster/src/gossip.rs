@@ -16,16 +16,16 @@ use krita_net::gossip::{
     Cluster as GossipCluster, ClusterId, Event, Gossip, Health, Message, NodeUuid as GossipUuid, Options,
     Profile, Start, State, Vitals,
 };
+use krita_node_config::Config;
+use krita_node_failure::NodeFailure;
+use krita_node_metadata::identity::NodeUuid;
 use krita_node_request::core_messages::CoreMessage;
-use krita_node_request::{CoreMesh, Lifecycle, LocalNode, MetaView};
 use krita_node_request::topology::cluster::Cluster;
 use krita_node_request::topology::view::{Sighting, Standing, View};
-use krita_node_time::clock::milliseconds;
-use krita_node_failure::NodeFailure;
-use krita_node_config::Config;
-use krita_node_metadata::identity::NodeUuid;
+use krita_node_request::{CoreMesh, Lifecycle, LocalNode, MetaView};
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_node_shard::peers::Peers;
+use krita_node_time::clock::milliseconds;
 use krita_proto::frame::Frame;
 use krita_proto::{condition, v1};
 use krita_runtime::{Instant, Runtime, TaskClass};

@@ -11,8 +11,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::Lifecycle;
 use krita_node_metadata::{MetaState, NodeNumber, replica_id, shard_of};
+use krita_node_request::Lifecycle;
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_node_shard::replication::membership::ReplicaMembership;
 use krita_proto::v1;

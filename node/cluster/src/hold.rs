@@ -15,11 +15,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use krita_node_request::{Lifecycle, MetaView};
-use krita_node_request::validated::{ShardOperation, ShardRequest};
 use krita_node_failure::Failure;
 use krita_node_metadata::change::MetaChange;
 use krita_node_metadata::{META_SHARD, MemberState};
+use krita_node_request::validated::{ShardOperation, ShardRequest};
+use krita_node_request::{Lifecycle, MetaView};
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_proto::feature::FEATURE_PREVIOUS;
 use krita_runtime::Runtime;

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use krita_engine::{LogError, ShardId, Store};
+use krita_node_failure::Failure;
+use krita_node_metadata::{Command, Effect, META_SHARD, MetaState, Outcome};
 use krita_node_request::core_messages::{NodeRequest, Serve};
 use krita_node_request::message::Message;
 use krita_node_security::audit::AuditEvent;
-use krita_node_failure::Failure;
-use krita_node_metadata::{Command, Effect, META_SHARD, MetaState, Outcome};
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;

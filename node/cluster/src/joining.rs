@@ -5,10 +5,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use krita_node_request::LocalNode;
 use krita_node_metadata::identity::{ClusterId, ClusterRecord, Joined};
 use krita_node_metadata::wire::node_to_wire;
 use krita_node_metadata::{MetaState, NodeDescription};
+use krita_node_request::LocalNode;
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_proto::v1;
 use krita_runtime::Runtime;

@@ -41,21 +41,19 @@
 #![allow(missing_docs, reason = "only the node uses it, so items whose names suffice have no comment")]
 #![allow(async_fn_in_trait, reason = "no future leaves its core, so none needs to be `Send`")]
 
-pub mod erasure;
-pub mod transfer;
-pub mod hash_tags;
-pub mod quotas;
-pub mod backup;
 pub mod admission;
+pub mod backup;
 pub mod bootstrap;
 mod catch_up;
 pub mod compaction;
 mod diagnostics;
 mod downgrade_guard;
 pub mod duplicates;
+pub mod erasure;
 pub mod events;
 pub mod gossip;
 pub mod groups;
+pub mod hash_tags;
 pub mod hold;
 pub mod host;
 mod joining;
@@ -67,6 +65,7 @@ pub mod meta_service;
 pub mod metrics_copies;
 mod overload;
 pub mod promise;
+pub mod quotas;
 pub mod rate_reports;
 pub mod readiness;
 pub mod rebuild_check;
@@ -83,4 +82,5 @@ pub mod status_log;
 mod tag_driver;
 #[cfg(test)]
 mod tests;
+pub mod transfer;
 mod version_floor;

@@ -6,8 +6,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use krita_node_request::topology::cluster::Cluster;
 use krita_node_metadata::{Feed, META_BYTES_MAX, MetaState};
+use krita_node_request::topology::cluster::Cluster;
 use krita_runtime::Runtime;
 
 /// The name of the file in the data directory. It holds a CRC-32, then the encoded state.

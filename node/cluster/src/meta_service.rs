@@ -11,16 +11,19 @@ use std::time::Duration;
 
 use futures_util::lock::Mutex;
 use krita_net::gossip::Health;
-use krita_node_request::{MetaView, RunningConfig};
-use krita_node_request::topology::view::View;
-use krita_node_security::auth::{TOKEN_RANDOM_BYTES, Token};
 use krita_node_failure::Failure;
 use krita_node_limits::rates::Ledger;
 use krita_node_metadata::change::{ChangeRequest, MetaChange};
 use krita_node_metadata::change_access::AccessChange;
 use krita_node_metadata::permissions::Permissions;
 use krita_node_metadata::planner::admission;
-use krita_node_metadata::{Command, Effect, Grant, Member, MemberState, MetaState, NodeDescription, NodeNumber, Refusal, Rights, Setting, ShardNumber, StartTransfer, TransferKind, TransferPlan, resharding};
+use krita_node_metadata::{
+    Command, Effect, Grant, Member, MemberState, MetaState, NodeDescription, NodeNumber, Refusal, Rights,
+    Setting, ShardNumber, StartTransfer, TransferKind, TransferPlan, resharding,
+};
+use krita_node_request::topology::view::View;
+use krita_node_request::{MetaView, RunningConfig};
+use krita_node_security::auth::{TOKEN_RANDOM_BYTES, Token};
 use krita_node_shard::handles::{Handles, LogClock};
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::VALUE_BYTES_MAX;

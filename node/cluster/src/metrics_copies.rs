@@ -3,17 +3,18 @@
 //!
 //! The keeper requests the intervals that it lacks, so its own restart or a lost message needs no special handling.
 //! That costs each node two small requests per interval, at any cluster size. The replies also carry the start
-//! times of the cluster's waits, which thus reach every member; see [`krita_node_metadata::planner::explain::WaitBoard`].
+//! times of the cluster's waits, which thus reach every member; see
+//! [`krita_node_metadata::planner::explain::WaitBoard`].
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::{Lifecycle, MetaView};
+use krita_node_metadata::NodeNumber;
 use krita_node_request::metrics::history::{HISTORY_MS, History, keepers};
 use krita_node_request::metrics::interval::INTERVAL_MS;
-use krita_node_metadata::NodeNumber;
+use krita_node_request::{Lifecycle, MetaView};
 use krita_node_shard::handles::{Handles, LogClock, ReplicaSet};
 use krita_node_shard::peers::Peers;
 use krita_proto::v1;

@@ -3,12 +3,12 @@
 //! Overload is a wait and not a problem. A problem makes the node unhealthy, and a load balancer would then move the
 //! overload to the remaining nodes.
 
-use krita_node_request::metrics::sample::CoreSample;
-use krita_node_request::metrics::table::Id;
-use krita_node_security::auth::TokenDigest;
 use krita_node_limits::governor::{Pressure, Resource, Statistics};
 use krita_node_limits::tenant::Tenant;
 use krita_node_metadata::MetaState;
+use krita_node_request::metrics::sample::CoreSample;
+use krita_node_request::metrics::table::Id;
+use krita_node_security::auth::TokenDigest;
 use krita_proto::{v1, waits};
 
 /// Describes what a core of this node has run out of.

@@ -10,8 +10,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::lock::Mutex;
-use krita_node_request::RunningConfig;
 use krita_node_failure::NodeFailure;
+use krita_node_request::RunningConfig;
 use krita_node_shard::handles::Handles;
 use krita_node_shard::peers::ELECTION_TIMEOUT_ASSUMED;
 use krita_runtime::Runtime;

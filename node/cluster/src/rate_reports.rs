@@ -4,8 +4,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::{Lifecycle, LocalNode};
 use krita_node_limits::rates::REPORT_INTERVAL;
+use krita_node_request::{Lifecycle, LocalNode};
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;

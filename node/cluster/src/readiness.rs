@@ -13,8 +13,8 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use krita_node_request::core_messages::NodeRequest;
-use krita_node_request::{Lifecycle, MetaView};
 use krita_node_request::readiness::{Readiness, Wait};
+use krita_node_request::{Lifecycle, MetaView};
 use krita_node_shard::handles::{Handles, ReplicaSet, Serving};
 use krita_node_shard::peers::Peers;
 use krita_proto::condition;

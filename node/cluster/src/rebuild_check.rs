@@ -15,9 +15,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use krita_node_request::{LocalNode, MetaView};
-use krita_node_request::topology::cluster::Cluster;
 use krita_node_metadata::{META_SHARD, MetaState, Replica, Role};
+use krita_node_request::topology::cluster::Cluster;
+use krita_node_request::{LocalNode, MetaView};
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_node_shard::peers::Peers;
 use krita_proto::ordering::CollectTree as _;

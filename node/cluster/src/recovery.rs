@@ -9,13 +9,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_failure::Failure;
-use krita_node_telemetry::log_fields::listed;
 use krita_node_metadata::change::MetaChange;
 use krita_node_metadata::recovery::Recovery;
 use krita_node_metadata::{Command, MemberState, MetaState, NodeNumber, ShardNumber, node_of};
 use krita_node_shard::handles::{Handles, LogClock, ReplicaSet};
 use krita_node_shard::peers::Peers;
 use krita_node_shard::replica::{Replica, raft_time};
+use krita_node_telemetry::log_fields::listed;
 use krita_proto::v1;
 use krita_proto::v1::OrderOutcome;
 use krita_raft::{Configuration, Index, ReplicaId};

@@ -9,9 +9,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use krita_node_metadata::{META_SHARD, MetaState};
 use krita_node_request::core_messages::CoreMessage;
 use krita_node_request::{CoreMesh, Lifecycle, LocalNode, MetaView};
-use krita_node_metadata::{META_SHARD, MetaState};
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_node_shard::peers::Peers;
 use krita_runtime::Runtime;

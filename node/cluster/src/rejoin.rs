@@ -12,9 +12,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::{Lifecycle, LocalNode};
 use krita_node_metadata::META_SHARD;
 use krita_node_metadata::identity::{self, ClusterId, Origin};
+use krita_node_request::{Lifecycle, LocalNode};
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_node_shard::peers::Peers;
 use krita_node_shard::replica::Replica;

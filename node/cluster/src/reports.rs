@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::Lifecycle;
 use krita_node_metadata::wire::node_to_wire;
 use krita_node_metadata::{FEATURE_MIN, NodeDescription, NodeNumber, Version};
+use krita_node_request::Lifecycle;
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;

@@ -12,13 +12,13 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::LocalNode;
-use krita_node_security::cursor_key::CursorKey;
-use krita_node_failure::{Failure, NodeFailure};
-use krita_node_security::safeguards::{REQUIREMENT_FILE, Requirement};
 use krita_node_config::input::NodeInput;
+use krita_node_failure::{Failure, NodeFailure};
 use krita_node_metadata::change::MetaChange;
 use krita_node_metadata::{Member, MemberState, MetaState, Setting};
+use krita_node_request::LocalNode;
+use krita_node_security::cursor_key::CursorKey;
+use krita_node_security::safeguards::{REQUIREMENT_FILE, Requirement};
 use krita_node_shard::handles::Handles;
 use krita_node_shard::peers::Peers;
 use krita_proto::safeguards::{Safeguard, Safeguards};

@@ -5,22 +5,22 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::core_messages::NodeRequest;
-use krita_node_request::{Lifecycle, LocalNode, MetaView, RunningConfig};
-use krita_node_request::metrics::CoreMetrics;
-use krita_node_request::topology::cluster::Cluster;
-use krita_node_time::clock::milliseconds;
 use krita_node_failure::Failure;
 use krita_node_limits::governor::Governor;
 use krita_node_metadata::identity::Member;
 use krita_node_metadata::planner::{admission, explain, factor};
 use krita_node_metadata::{META_SHARD, MetaState, NodeNumber, ShardNumber};
+use krita_node_request::core_messages::NodeRequest;
+use krita_node_request::metrics::CoreMetrics;
+use krita_node_request::topology::cluster::Cluster;
+use krita_node_request::{Lifecycle, LocalNode, MetaView, RunningConfig};
 use krita_node_shard::handles::{Handles, LogClock, ReplicaSet, Serving};
 use krita_node_shard::peers::Peers;
 use krita_node_shard::replica::Replica;
 use krita_node_shard::replica::receipts::record_bytes;
 use krita_node_shard::replica::source::Counters;
 use krita_node_shard::replication::copies::{Copies, copies, follower_copies, under_replicated};
+use krita_node_time::clock::milliseconds;
 use krita_proto::ordering::SortCold as _;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardRing, SliceNumber};
@@ -74,10 +74,7 @@ impl StatusReporter {
     }
 
     /// The members and the leader of each shard, as far as this node knows them.
-    pub async fn cluster_status(
-        &self,
-        cores: &impl CoreRequests,
-    ) -> Result<v1::ClusterStatusReply, Failure> {
+    pub async fn cluster_status(&self, cores: &impl CoreRequests) -> Result<v1::ClusterStatusReply, Failure> {
         let cluster = self.replicas.cluster().ok_or_else(|| self.replicas.not_serving())?;
         let mut leaders: BTreeMap<u32, u32> = BTreeMap::new();
         for core in (0..self.cores).map(CoreId) {

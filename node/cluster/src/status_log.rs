@@ -3,8 +3,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::{Lifecycle, LocalNode};
 use krita_node_metadata::META_SHARD;
+use krita_node_request::{Lifecycle, LocalNode};
 use krita_node_shard::handles::Handles;
 use krita_proto::condition;
 use krita_runtime::Runtime;

@@ -10,10 +10,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use krita_node_request::Lifecycle;
-use krita_node_request::rejection::shown;
 use krita_node_failure::Failure;
 use krita_node_metadata::{MetaState, ShardNumber, TagPhase};
+use krita_node_request::Lifecycle;
+use krita_node_request::rejection::shown;
 use krita_node_shard::handles::{Handles, LogClock};
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1;

@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use krita_node_limits::addresses::Addresses;
-use krita_node_security::audit::AuditLog;
 use krita_node_limits::descriptors::Descriptors;
+use krita_node_limits::rates::Rates;
+use krita_node_security::audit::AuditLog;
 use krita_node_security::encryption::NodeEncryption;
 use krita_node_security::jwt::JwtVerifier;
-use krita_node_time::pulses::Pulses;
-use krita_node_limits::rates::Rates;
-use krita_node_telemetry::recent_log::RecentLog;
 use krita_node_security::safeguards::NodeSafeguards;
+use krita_node_telemetry::recent_log::RecentLog;
 use krita_node_telemetry::spans::SpanQueue;
+use krita_node_time::pulses::Pulses;
 use krita_node_time::versions::NodeVersions;
 
 use crate::Config;

@@ -3,9 +3,9 @@
 //! `krita.yaml`, `KRITA_*` variables and flags all supply values as text. [`Key::check`] validates them against this
 //! table, and `docs/reference/configuration.md` is generated from it.
 
-use krita_node_security::auth::TokenDigest;
 use krita_node_metadata::identity::MEMBERS_MAX;
 use krita_node_metadata::{FEATURE_MAX, FEATURE_PREVIOUS};
+use krita_node_security::auth::TokenDigest;
 use krita_proto::paths::check_local;
 use krita_proto::pinning::Pinning;
 use krita_proto::routing::{NAME_BYTES_MAX, TIMEOUT_MS_MAX};

@@ -41,8 +41,8 @@ pub use running::{Differences, RUNNING};
 pub use traces::{Headers, Traces};
 
 use keys::{split_address, split_addresses};
-use krita_node_security::auth::TokenDigest;
 use krita_node_metadata::FEATURE_MAX;
+use krita_node_security::auth::TokenDigest;
 use merge::{Merged, RawValue, merge};
 
 /// A node's complete, validated configuration.

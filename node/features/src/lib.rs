@@ -18,13 +18,13 @@
 #![allow(missing_docs, reason = "only the node uses it, so items whose names suffice have no comment")]
 #![allow(async_fn_in_trait, reason = "no future leaves its core, so none needs to be `Send`")]
 
-pub mod transaction;
-pub mod snapshots;
 pub mod changes;
-pub mod query;
 pub mod expiry;
+pub mod hosts;
+pub mod indexing;
+pub mod query;
+pub mod queues;
+pub mod snapshots;
+pub mod transaction;
 pub mod unique;
 pub mod writes;
-pub mod indexing;
-pub mod queues;
-pub mod hosts;

@@ -5,8 +5,8 @@
 //! applies them.
 
 use bytes::Bytes;
-use krita_node_security::cursor_key::CursorKey;
 use krita_node_machine::indexes::IndexId;
+use krita_node_security::cursor_key::CursorKey;
 use krita_proto::old_logs;
 use krita_proto::v1;
 use krita_raft::ReplicaId;

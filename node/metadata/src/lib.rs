@@ -35,7 +35,6 @@
 //!
 //! Only [`identity`] and [`twin_files`] do I/O. The crate reads no clock and does not know which node leads.
 
-pub mod twin_files;
 pub mod access;
 mod apply_access;
 mod apply_jobs;
@@ -78,6 +77,7 @@ mod standby;
 mod state;
 pub mod testing;
 mod transfer;
+pub mod twin_files;
 mod types;
 pub mod wire;
 pub mod zones;

@@ -5,8 +5,8 @@
 //! number, or a non-canonical encoding, stops the replica.
 
 use bytes::Bytes;
-use krita_node_security::cursor_key::CursorKey;
 use krita_node_machine::indexes::IndexId;
+use krita_node_security::cursor_key::CursorKey;
 use krita_proto::v1;
 use krita_proto::v1::meta_command::Command as Wire;
 use krita_proto::v1::meta_start_change::Enters as WireEnters;

@@ -12,22 +12,22 @@ use std::time::Duration;
 
 use krita_net::http::HttpVersion;
 use krita_net::{AcceptError, AcceptFailure};
+use krita_node_config::CONNECTION_BYTES;
+use krita_node_failure::Failure;
+use krita_node_limits::addresses::{AddressSlot, ConnectionSlot};
 use krita_node_request::access::{Authorizer, Caller};
-use krita_node_request::{Lifecycle, LocalNode, MetaView, RunningConfig};
 use krita_node_request::metrics;
 use krita_node_request::metrics::{CoreMetrics, Limit};
-use krita_node_limits::addresses::{AddressSlot, ConnectionSlot};
+use krita_node_request::{Lifecycle, LocalNode, MetaView, RunningConfig};
 use krita_node_security::auth::Token;
-use krita_node_failure::Failure;
 use krita_node_security::jwt::{self, JwtError};
-use krita_node_telemetry::log_throttle::LogThrottle;
-use krita_node_config::CONNECTION_BYTES;
-use krita_proto::error::ErrorCode;
-use krita_proto::v1;
-use krita_runtime::{Instant, Runtime, timeout};
 use krita_node_service::chain::{NEW_KEY_INTERVAL, NEW_KEY_WAIT_MAX};
 use krita_node_service::gateway::Gateway;
 use krita_node_service::handles::Handles;
+use krita_node_telemetry::log_throttle::LogThrottle;
+use krita_proto::error::ErrorCode;
+use krita_proto::v1;
+use krita_runtime::{Instant, Runtime, timeout};
 
 /// The buffers and header tables of an HTTP/2 connection, which h2 keeps until the connection closes.
 const HTTP2_BUFFER_BYTES: u64 = 64 << 10;
@@ -348,11 +348,11 @@ pub(super) fn too_many_connections() -> Failure {
 mod tests {
     use futures_util::future::join;
     use krita_node_request::access::testing::{FakeVerifier, state_with_jwt_tokens};
-    use krita_runtime::join_all;
     use krita_node_service::testing::ADMIN_TOKEN;
+    use krita_runtime::join_all;
 
-    use crate::testing::run;
     use super::*;
+    use crate::testing::run;
 
     const JWT: &str = r#"..{"iss":"i","sub":"pay","exp":1}"#;
 

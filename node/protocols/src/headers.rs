@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use krita_net::http::{HeaderMap, HeaderName, HeaderValue, header};
-use krita_node_request::access::{Caller, IdempotencyScope};
 use krita_node_failure::Failure;
+use krita_node_request::access::{Caller, IdempotencyScope};
+use krita_node_service::gateway::Gateway;
 use krita_proto::trace_context::TraceContext;
 use krita_proto::v1;
-use krita_node_service::gateway::Gateway;
 
 /// Carries a token, as an alternative to `authorization: Bearer`.
 pub(crate) const TOKEN_HEADER: HeaderName = HeaderName::from_static("token");

@@ -9,8 +9,8 @@
 use std::net::{IpAddr, SocketAddr};
 
 use krita_net::http::{HeaderMap, Uri, header};
-use krita_node_failure::Failure;
 use krita_node_config::Config;
+use krita_node_failure::Failure;
 use krita_proto::error::ErrorCode;
 
 /// The maximum number of characters of a host name that an error message quotes.
@@ -111,8 +111,8 @@ fn host_of(authority: &str) -> &str {
 mod tests {
     use krita_net::http::{HeaderName, HeaderValue};
 
-    use crate::testing::run;
     use super::*;
+    use crate::testing::run;
 
     fn headers(lines: &[&'static str]) -> HeaderMap {
         let field = |line: &&'static str| {

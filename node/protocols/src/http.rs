@@ -11,8 +11,8 @@ use krita_net::http::{
 use krita_node_failure::Failure;
 use krita_node_limits::governor::{Governor, Resource};
 use krita_node_limits::tenant::Tenant;
-use krita_runtime::{Runtime, timeout};
 use krita_node_service::handles::Handles;
+use krita_runtime::{Runtime, timeout};
 
 use crate::headers::DEADLINE_HEADER;
 use crate::http_auth::Authenticator;
@@ -154,16 +154,19 @@ impl Service {
 #[cfg(test)]
 mod tests {
     use krita_node_request::validated::long_poll::LONG_POLL_LIMITS;
+    use krita_node_service::testing::{ADMIN_TOKEN, READER_TOKEN, TestServer};
     use krita_proto::frame::FrameKind;
     use krita_proto::v1;
-    use krita_node_service::testing::{ADMIN_TOKEN, READER_TOKEN, TestServer};
 
-    use crate::testing::run;
     use super::*;
+    use crate::testing::run;
 
     fn service(server: &TestServer) -> Service {
         let (handles, gateway) = (server.handles(), Rc::new(server.gateway()));
-        Service::new(&handles, Authenticator::new(&handles, gateway, Rc::new(crate::testing::admission(&server))))
+        Service::new(
+            &handles,
+            Authenticator::new(&handles, gateway, Rc::new(crate::testing::admission(&server))),
+        )
     }
 
     #[test]

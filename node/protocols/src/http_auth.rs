@@ -4,13 +4,13 @@ use std::borrow::Cow;
 use std::rc::Rc;
 
 use krita_net::http::{HeaderMap, HeaderName, IncomingBody, Uri};
-use krita_node_request::access::{Authorizer, Caller, Origin};
-use krita_node_request::RunningConfig;
-use krita_node_request::tracer::Tracer;
 use krita_node_failure::Failure;
-use krita_proto::error::ErrorCode;
+use krita_node_request::RunningConfig;
+use krita_node_request::access::{Authorizer, Caller, Origin};
+use krita_node_request::tracer::Tracer;
 use krita_node_service::gateway::Gateway;
 use krita_node_service::handles::Handles;
+use krita_proto::error::ErrorCode;
 
 use crate::admission::Admission;
 use crate::headers::{REQUEST_ID_HEADER, token, trace_context};

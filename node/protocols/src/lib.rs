@@ -21,8 +21,8 @@ pub mod listener;
 mod native;
 mod rest;
 mod routing;
-mod unfinished;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]
 mod tests;
+mod unfinished;

@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_net::{AcceptFailure, AcceptOptions, Accepted, TlsConfig, accept};
+use krita_node_failure::Failure;
+use krita_node_limits::addresses::ConnectionSlot;
 use krita_node_request::core_messages::CoreMessage;
-use krita_node_request::{CoreMesh, Lifecycle};
 use krita_node_request::metrics;
 use krita_node_request::metrics::CoreMetrics;
-use krita_node_limits::addresses::ConnectionSlot;
-use krita_node_failure::Failure;
-use krita_proto::error::ErrorCode;
-use krita_runtime::{Runtime, Stream, TaskClass, timeout};
+use krita_node_request::{CoreMesh, Lifecycle};
 use krita_node_service::backend::{Backend, Management, PeerHandler};
 use krita_node_service::chain::{Chain, Submitter};
 use krita_node_service::gateway::Gateway;
 use krita_node_service::handles::Handles;
+use krita_proto::error::ErrorCode;
+use krita_runtime::{Runtime, Stream, TaskClass, timeout};
 
 use crate::admission::Admission;
 use crate::http::HttpFrontEnd;

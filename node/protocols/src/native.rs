@@ -7,20 +7,14 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 
 use krita_net::{FrameReceiver, Incoming, MemoryBudget, ReceiveError, Received, Reservation, tunnel};
+use krita_node_failure::Failure;
+use krita_node_limits::addresses::ConnectionSlot;
 use krita_node_request::access::{Caller, Guard};
-use krita_node_request::{Lifecycle, LocalNode, MetaView};
 use krita_node_request::header::Request;
 use krita_node_request::metrics::Limit;
-use krita_node_request::validated::ShardRequest;
 use krita_node_request::responder::Responder;
-use krita_node_limits::addresses::ConnectionSlot;
-use krita_node_failure::Failure;
-use krita_proto::error::ErrorCode;
-use krita_proto::frame::{Frame, FrameKind};
-use krita_proto::ring::CLIENT_LEVEL_HASH_TAGS;
-use krita_proto::safeguards::Safeguards;
-use krita_proto::{v1, version_floor};
-use krita_runtime::{Runtime, TaskClass};
+use krita_node_request::validated::ShardRequest;
+use krita_node_request::{Lifecycle, LocalNode, MetaView};
 use krita_node_service::backend::{Backend, PeerHandler, unexpected_frame};
 use krita_node_service::bundles::{Bundles, Sender};
 use krita_node_service::chain::{Chain, Connection as _, Submitter};
@@ -28,6 +22,12 @@ use krita_node_service::handles::Handles;
 use krita_node_service::in_flight::{ConnectionSink, InFlight};
 use krita_node_service::throttle::Unread;
 use krita_node_service::version_floors::Floors;
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::{Frame, FrameKind};
+use krita_proto::ring::CLIENT_LEVEL_HASH_TAGS;
+use krita_proto::safeguards::Safeguards;
+use krita_proto::{v1, version_floor};
+use krita_runtime::{Runtime, TaskClass};
 
 use self::session::{Peer, Session};
 use crate::admission::Admission;
@@ -395,13 +395,13 @@ fn floor_of(session: &Session, frame: &mut Frame, request: &Decoded) -> Option<u
 #[cfg(test)]
 mod tests {
     use krita_net::{ConnectError, Connection};
-    use krita_proto::frame::{Flags, FrameMessage};
     use krita_node_service::backend::decode_failure;
     use krita_node_service::in_flight::REQUEST_BYTES;
     use krita_node_service::testing::{ADMIN_TOKEN, MEMBER, READER_TOKEN};
+    use krita_proto::frame::{Flags, FrameMessage};
 
-    use crate::testing::run;
     use super::*;
+    use crate::testing::run;
 
     fn client(token: &str) -> v1::Hello {
         v1::Hello { cluster_name: "test".to_owned(), token: token.to_owned(), ..Default::default() }

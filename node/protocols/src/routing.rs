@@ -7,11 +7,11 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use krita_net::http::{HeaderMap, HeaderName, HeaderValue};
-use krita_node_request::access::Caller;
 use krita_node_failure::Failure;
+use krita_node_request::access::Caller;
+use krita_node_service::gateway::Gateway;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
-use krita_node_service::gateway::Gateway;
 
 /// The request header that asks for hints, and the response header with a hint.
 const ROUTING_HEADER: HeaderName = HeaderName::from_static("krita-routing");
@@ -78,8 +78,8 @@ impl Routing {
 mod tests {
     use krita_node_service::testing::{ADMIN_TOKEN, READER_TOKEN, TestServer};
 
-    use crate::testing::run;
     use super::*;
+    use crate::testing::run;
 
     /// Gets an absent key from node 1, core 0, and returns the hint. Shard 2 serves the read on `node` and `core`.
     async fn hint(

@@ -13,13 +13,13 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{CoreId, Handoff};
 
-use crate::raft_wire::GroupMessage;
 use crate::metrics::last_samples::LastSamples;
+use crate::raft_wire::GroupMessage;
 use crate::range::query::Query;
-use crate::validated::ShardRequest;
 use crate::topology::cluster::Cluster;
 use crate::topology::peer_summary::PeerSummary;
 use crate::topology::view::View;
+use crate::validated::ShardRequest;
 
 /// One message between cores.
 #[derive(Debug)]

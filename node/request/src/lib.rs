@@ -27,30 +27,30 @@
     reason = "only the node's own crates use it, so items whose names suffice have no comment"
 )]
 
-pub mod raft_wire;
 pub mod access;
+pub mod core_messages;
+pub mod header;
 mod lifecycle;
 mod local_node;
 mod mesh;
-pub mod core_messages;
-mod meta_view;
-mod running_config;
-pub mod testing;
-pub mod header;
 pub mod message;
+mod meta_view;
 pub mod metrics;
 pub mod operation;
 pub mod part_replies;
 pub mod queue;
+pub mod raft_wire;
 pub mod range;
 pub mod readiness;
 pub mod rejection;
-pub mod validated;
 pub mod responder;
+mod running_config;
 pub mod storage_quotas;
+pub mod testing;
 pub mod timeline;
 pub mod topology;
 pub mod tracer;
+pub mod validated;
 
 pub use lifecycle::Lifecycle;
 pub use local_node::LocalNode;

@@ -2,8 +2,8 @@
 
 use std::cell::{Cell, OnceCell};
 
-use krita_node_failure::NodeFailure;
 use krita_node_config::input::StopSignal;
+use krita_node_failure::NodeFailure;
 use krita_runtime::Notify;
 
 /// Ends a core, and tells its tasks that it has ended.

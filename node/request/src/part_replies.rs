@@ -17,8 +17,8 @@ use krita_proto::v1;
 use prost::Message as _;
 
 use crate::metrics::Milestones;
-use crate::validated::Write;
 use crate::responder::{ReplySink, Responder};
+use crate::validated::Write;
 
 /// The bytes that a reply reserves for each operation: enough for a result whose value is no longer than a counter.
 const RESULT_BYTES: usize = 80;

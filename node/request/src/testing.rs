@@ -18,11 +18,11 @@ use krita_runtime::sim::{HostId, Simulation, SimulationOptions};
 use krita_runtime::{CoreId, Mesh, Runtime, TaskClass};
 
 use crate::core_messages::CoreMessage;
-use crate::{CoreMesh, Lifecycle, LocalNode, MetaView, RunningConfig};
 use crate::metrics::CoreMetrics;
 use crate::responder::{ReplySink, Responder};
 use crate::topology::cluster;
 use crate::topology::cluster::Cluster;
+use crate::{CoreMesh, Lifecycle, LocalNode, MetaView, RunningConfig};
 
 /// The simulated time after which a test fails.
 const TEST_DURATION_MAX: Duration = Duration::from_secs(2 * 3600);

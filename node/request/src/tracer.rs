@@ -12,8 +12,8 @@ use std::rc::{Rc, Weak};
 use bytes::Bytes;
 use krita_net::{MemoryBudget, Reservation};
 use krita_node_limits::budget::{Budget, Share};
-use krita_node_telemetry::spans::{STAGES_MAX, SpanQueue, SpanRecord, Subject};
 use krita_node_limits::tenant::Tenant;
+use krita_node_telemetry::spans::{STAGES_MAX, SpanQueue, SpanRecord, Subject};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::trace_context::TraceContext;
@@ -22,9 +22,9 @@ use krita_runtime::{Instant, Notify, Runtime};
 use prost::Message as _;
 
 use crate::metrics::{CoreMetrics, KEY_BYTES_KEPT, is_redirect, is_served};
-use crate::validated::{ShardOperation, ShardRequest};
 use crate::responder::{ReplySink, Responder};
 use crate::timeline::Timeline;
+use crate::validated::{ShardOperation, ShardRequest};
 
 /// The most shard requests, pages and polls that are traced for one REST or gRPC request, such as a long scan.
 const SHARD_REQUESTS_MAX: u32 = 256;

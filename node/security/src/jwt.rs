@@ -3,9 +3,9 @@
 
 use std::fmt;
 
+use krita_node_failure::Failure;
 use krita_proto::error::ErrorCode;
 use serde_json::Value;
-use krita_node_failure::Failure;
 
 /// Verifies JWTs for all cores of a node. No method waits for I/O.
 pub trait JwtVerifier: fmt::Debug + Send + Sync {

@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_json::{Aggregation, Groups};
-use krita_node_request::access::Caller;
 use krita_node_failure::Failure;
+use krita_node_request::access::Caller;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::routing::TIMEOUT_MS_MAX;

@@ -8,8 +8,8 @@
 
 use std::time::Duration;
 
-use krita_node_request::message::Message;
 use krita_node_failure::Failure;
+use krita_node_request::message::Message;
 
 use crate::backend::Backend;
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use krita_node_request::access::Caller;
 use krita_node_failure::Failure;
+use krita_node_request::access::Caller;
 use krita_proto::counter;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;

@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_net::Lane;
+use krita_node_failure::Failure;
+use krita_node_limits::shares::{ScanMemory, ScanShares, ScanSlot};
 use krita_node_request::access::{Caller, Idempotency};
-use krita_node_request::{LocalNode, MetaView};
 use krita_node_request::header::Request;
 use krita_node_request::message::Message;
 use krita_node_request::metrics;
 use krita_node_request::metrics::{Limit, ReadBy, RequestMeter};
 use krita_node_request::topology::cluster::Cluster;
-use krita_node_failure::Failure;
-use krita_node_limits::shares::{ScanMemory, ScanShares, ScanSlot};
+use krita_node_request::{LocalNode, MetaView};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, RequestMessage};
 use krita_proto::marks::Marks;

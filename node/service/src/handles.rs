@@ -3,10 +3,10 @@
 use std::rc::Rc;
 
 use krita_net::{MemoryBudget, TlsConfig};
-use krita_node_request::access::Authorizer;
-use krita_node_request::{CoreMesh, Lifecycle, LocalNode, MetaView, RunningConfig};
-use krita_node_request::metrics::CoreMetrics;
 use krita_node_limits::governor::Governor;
+use krita_node_request::access::Authorizer;
+use krita_node_request::metrics::CoreMetrics;
+use krita_node_request::{CoreMesh, Lifecycle, LocalNode, MetaView, RunningConfig};
 use krita_runtime::Runtime;
 
 use crate::chain::Chain;

@@ -11,14 +11,14 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_request::access::{Auditor, Authorizer, Caller};
-use krita_node_request::{Lifecycle, RunningConfig};
-use krita_node_request::metrics::CoreMetrics;
-use krita_node_request::validated::long_poll::{LONG_POLL_LIMITS, LongPoll, reject};
-use krita_node_request::responder::{ReplySink, Responder};
-use krita_node_request::tracer::StageRecorder;
 use krita_node_failure::Failure;
 use krita_node_limits::quota::{Quota, QuotaSlot};
+use krita_node_request::access::{Auditor, Authorizer, Caller};
+use krita_node_request::metrics::CoreMetrics;
+use krita_node_request::responder::{ReplySink, Responder};
+use krita_node_request::tracer::StageRecorder;
+use krita_node_request::validated::long_poll::{LONG_POLL_LIMITS, LongPoll, reject};
+use krita_node_request::{Lifecycle, RunningConfig};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_runtime::{Instant, Notify, Runtime, TaskClass};
@@ -275,4 +275,3 @@ impl Drop for Awaited<'_> {
         }
     }
 }
-

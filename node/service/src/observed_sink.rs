@@ -5,8 +5,8 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_net::{MemoryBudget, Reservation};
-use krita_node_request::responder::ReplySink;
 use krita_node_limits::budget::{Budget, Share};
+use krita_node_request::responder::ReplySink;
 use krita_proto::frame::FrameKind;
 
 /// Wraps the sink of one request, so that `observer` sees the response before `inner` sends it.

@@ -4,8 +4,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::access::Caller;
 use krita_node_failure::Failure;
+use krita_node_request::access::Caller;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use krita_node_failure::Failure;
 use krita_node_request::access::Caller;
 use krita_node_request::queue::invalid;
-use krita_node_failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::queue::{JOBS_MAX, JobEdit, PARTITIONS, delay_of, delay_until, partition_of};
 use krita_proto::v1;

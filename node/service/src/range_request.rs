@@ -4,12 +4,12 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_node_failure::Failure;
 use krita_node_request::access::{Authorizer, Caller};
 use krita_node_request::message::Message;
 use krita_node_request::queue::request::QueueRequest;
 use krita_node_request::range::delete::RangeDelete;
 use krita_node_request::range::query::ClientQuery;
-use krita_node_failure::Failure;
 
 /// An authorized request for one page.
 #[derive(Clone)]

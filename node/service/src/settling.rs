@@ -12,9 +12,9 @@
 
 use std::time::Duration;
 
+use krita_node_failure::Failure;
 use krita_node_request::access::Caller;
 use krita_node_request::validated::check_key;
-use krita_node_failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;

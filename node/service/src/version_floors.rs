@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use krita_node_machine::versions::{VERSIONS_PER_MS, version_at};
 use krita_node_request::LocalNode;
 use krita_node_time::versions::NodeVersions;
-use krita_node_machine::versions::{VERSIONS_PER_MS, version_at};
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::backend::Management;
@@ -77,7 +77,7 @@ impl Floors {
     }
 
     #[inline]
-    fn try_admit(&self, floor: u64) -> bool {
+    pub fn try_admit(&self, floor: u64) -> bool {
         let is_valid = floor <= self.versions().latest() || floor <= self.limit();
         if is_valid {
             self.versions().raise_floor(floor);

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use futures_util::future::{Either, select};
 use krita_net::connection::FRAME_BYTES_PER_SECOND_MIN;
 use krita_net::http::{BodySender, ReaderGone};
-use krita_node_request::access::Caller;
 use krita_node_failure::Failure;
+use krita_node_request::access::Caller;
 use krita_proto::v1;
 use prost::Message as _;
 

@@ -9,10 +9,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use krita_node_limits::tenant::Tenant;
 use krita_proto::trace_context::TraceContext;
 use krita_proto::v1;
 use krita_runtime::Instant;
-use krita_node_limits::tenant::Tenant;
 
 /// The most records that wait for the exporter.
 const RECORDS_MAX: usize = 8192;

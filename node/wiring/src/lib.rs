@@ -46,19 +46,19 @@ pub mod parsers;
 mod routing;
 
 pub use krita_engine::bytes_for_new_logs;
-pub use krita_node_request::core_messages::CoreMessage;
-pub use krita_node_limits::addresses::Addresses;
-pub use krita_node_limits::descriptors::Descriptors;
-pub use krita_node_security::encryption::NodeEncryption;
-pub use krita_node_failure::NodeFailure;
-pub use krita_node_security::{audit, auth, encryption, jwt, safeguards};
-pub use krita_node_telemetry::{events, recent_log, spans};
-pub use krita_node_time::clock;
 pub use krita_node_config as config;
 pub use krita_node_config::input::{
     Build, Certificates, ConsoleFiles, FormationGrant, NodeInput, Reload, StopSignal,
 };
+pub use krita_node_failure::NodeFailure;
+pub use krita_node_limits::addresses::Addresses;
+pub use krita_node_limits::descriptors::Descriptors;
 pub use krita_node_machine as machine;
 pub use krita_node_metadata as meta;
 pub use krita_node_metadata::{identity, planner};
+pub use krita_node_request::core_messages::CoreMessage;
+pub use krita_node_security::encryption::NodeEncryption;
+pub use krita_node_security::{audit, auth, encryption, jwt, safeguards};
+pub use krita_node_telemetry::{events, recent_log, spans};
+pub use krita_node_time::clock;
 pub use lifecycle::{Claimed, WRONG_KEY, claim_directory, run_core, run_first_core};

@@ -6,11 +6,11 @@
 use bytes::{Bytes, BytesMut};
 use krita_raft::Message;
 
-use krita_node_request::topology::replica_registry::ReplicaRegistry;
-pub use krita_node_request::raft_wire::Payload;
-use krita_node_request::raft_wire::{Queued, put_burst, read_burst};
 use krita_node_metadata::identity::{decode_cluster, decode_identity};
 use krita_node_metadata::replicated::MetaMachine;
+pub use krita_node_request::raft_wire::Payload;
+use krita_node_request::raft_wire::{Queued, put_burst, read_burst};
+use krita_node_request::topology::replica_registry::ReplicaRegistry;
 use krita_node_shard::peers::log_memory::LogMemory;
 use krita_node_shard::storage::ownership::Ownership;
 

@@ -489,10 +489,7 @@ pub struct LockRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Operation {
-    #[prost(
-        oneof = "operation::Operation",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 60, 70, 71, 72, 73"
-    )]
+    #[prost(oneof = "operation::Operation", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 60, 70, 71, 72, 73")]
     pub operation: ::core::option::Option<operation::Operation>,
 }
 /// Nested message and enum types in `Operation`.
@@ -5455,10 +5452,7 @@ pub struct ClusterRotation {
 /// A dry run of a change; the fields are those of ClusterChange.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterTrial {
-    #[prost(
-        oneof = "cluster_trial::Change",
-        tags = "1, 2, 3, 4, 5, 90, 6, 7, 8, 9, 10, 11, 12"
-    )]
+    #[prost(oneof = "cluster_trial::Change", tags = "1, 2, 3, 4, 5, 90, 6, 7, 8, 9, 10, 11, 12")]
     pub change: ::core::option::Option<cluster_trial::Change>,
 }
 /// Nested message and enum types in `ClusterTrial`.
@@ -6181,10 +6175,7 @@ pub struct RaftMessage {
     pub suspect: ::core::option::Option<RaftSuspect>,
     #[prost(message, optional, tag = "20")]
     pub heal: ::core::option::Option<RaftHeal>,
-    #[prost(
-        oneof = "raft_message::Body",
-        tags = "5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16"
-    )]
+    #[prost(oneof = "raft_message::Body", tags = "5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16")]
     pub body: ::core::option::Option<raft_message::Body>,
 }
 /// Nested message and enum types in `RaftMessage`.
@@ -7376,17 +7367,7 @@ pub struct HashTagReport {
 }
 /// Nested message and enum types in `HashTagReport`.
 pub mod hash_tag_report {
-    #[derive(
-        Clone,
-        Copy,
-        Debug,
-        PartialEq,
-        Eq,
-        Hash,
-        PartialOrd,
-        Ord,
-        ::prost::Enumeration
-    )]
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
     #[repr(i32)]
     pub enum State {
         Off = 0,

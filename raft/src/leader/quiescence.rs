@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::{Leader, Quiescence};
-use crate::shared_state::Core;
 use crate::message::Body;
+use crate::shared_state::Core;
 use crate::types::{Payload, ReplicaId};
 
 impl Leader {

@@ -91,7 +91,8 @@ fn parser_detects_deliberate_layering_violations() {
         ("event_loop/b.rs".to_owned(), block("low(&self) { self.high() }")),
         ("lifecycle/c.rs".to_owned(), block("high(&self) { crate::peers::a(self.low()) }")),
     ]);
-    let expected = [("peers/a.rs", "crate::{...}"), ("peers/a.rs", "cluster::Gossip"), ("event_loop/b.rs", "high")];
+    let expected =
+        [("peers/a.rs", "crate::{...}"), ("peers/a.rs", "cluster::Gossip"), ("event_loop/b.rs", "high")];
     assert_eq!(upward_uses(&sources), expected.map(|(path, name)| (path.to_owned(), name.to_owned())).into());
     assert!(names_core("core: Rc<Core<R>>,"));
     assert!(!names_core("mesh: CoreMesh<R>, request: RequestFromCore<R>,"));

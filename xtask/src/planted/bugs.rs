@@ -128,9 +128,17 @@ impl Bug {
         let tests = |package: &str| self.header.caught_by.arguments.iter().any(|it| it == package);
         let (test, build) = if tests("krita-simulation") {
             (60, 420)
-        } else if ["krita-node", "krita-node-cluster", "krita-node-features", "krita-node-protocols", "krita-node-service", "krita-node-shard", "krita-server"]
-            .into_iter()
-            .any(tests)
+        } else if [
+            "krita-node",
+            "krita-node-cluster",
+            "krita-node-features",
+            "krita-node-protocols",
+            "krita-node-service",
+            "krita-node-shard",
+            "krita-server",
+        ]
+        .into_iter()
+        .any(tests)
         {
             (10, 180)
         } else {

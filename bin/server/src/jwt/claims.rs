@@ -1,7 +1,7 @@
 //! Applies an issuer's configuration to a JWT whose signature is valid. Pure functions.
 
-use krita_node::jwt::SignedJwt;
 use krita_node::config::JwtIssuer;
+use krita_node::jwt::SignedJwt;
 use serde_json::Value;
 
 /// The claims that name a holder, best first: those of OpenID Connect, of Microsoft Entra ID, and of RFC 9068.

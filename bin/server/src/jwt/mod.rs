@@ -14,8 +14,8 @@ use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use krita_node::jwt::{JwtCounts, JwtError, JwtVerifier, SignedJwt, time_ms};
 use krita_node::config::JwtIssuer;
+use krita_node::jwt::{JwtCounts, JwtError, JwtVerifier, SignedJwt, time_ms};
 use serde_json::Value;
 
 use self::keys::KeySet;

@@ -6,10 +6,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{Client, Scan, Snapshot, Threads, Transaction, may_block};
-use crate::protocol::lock::LockOptions;
 use crate::error::{Error, Result};
 use crate::expiry::{Expiry, Record, RecordRead, Touch};
 use crate::lock::Fence;
+use crate::protocol::lock::LockOptions;
 use crate::types::{Condition, ReadOptions, WriteOptions, Written};
 
 /// The synchronous version of [`crate::Lock`]. The client's background thread renews it.

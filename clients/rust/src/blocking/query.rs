@@ -10,9 +10,9 @@ use serde::Serialize;
 use super::{Client, Snapshot, Threads, Transaction};
 use crate::aggregate::Aggregates;
 use crate::client::indexes::{Index, IndexCheck, IndexDefinition};
-use crate::protocol::query::RangeDelete;
 use crate::error::Result;
 use crate::expiry::Record;
+use crate::protocol::query::RangeDelete;
 use crate::query::{Explanation, Query, QueryPage};
 use crate::types::{Patch, ScanItem, ScanOptions, WriteOptions, Written};
 

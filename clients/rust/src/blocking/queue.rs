@@ -10,8 +10,8 @@ use serde::Serialize;
 use krita_proto::v1;
 
 use super::{Client, Threads, Transaction};
-use crate::protocol::queue::{Job, JobStatus, JobUpdate, Nack, NewJob, ReceiveOptions, Schedule};
 use crate::error::Result;
+use crate::protocol::queue::{Job, JobStatus, JobUpdate, Nack, NewJob, ReceiveOptions, Schedule};
 use crate::queue::{HandlerError, QueueTransaction, WorkOptions};
 
 impl Client {

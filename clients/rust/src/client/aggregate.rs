@@ -9,8 +9,8 @@ use super::Client;
 use super::query::fetch;
 use crate::aggregate::{Aggregates, merge_page, validate};
 use crate::cluster::Cluster;
-use crate::protocol::query::Pager;
 use crate::error::Result;
+use crate::protocol::query::Pager;
 use crate::query::Query;
 use crate::snapshot::Snapshot;
 

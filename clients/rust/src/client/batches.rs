@@ -9,11 +9,11 @@ use krita_proto::v1;
 use super::{Client, REQUESTS_IN_FLIGHT_MAX};
 use crate::cluster::bundles::PartCall;
 use crate::cluster::{in_parallel, unexpected};
+use crate::error::{Error, Result};
 use crate::protocol::batch::{Bundle, Group, Plan, bundles, bundles_at_once};
 use crate::protocol::call::{Call, CallKind};
 use crate::protocol::message::{Request, Response};
 use crate::protocol::topology::Topology;
-use crate::error::{Error, Result};
 use crate::types::{Consistency, ReadOptions};
 
 /// An operation's result. For a get that no quorum confirmed, it includes the version of the shard.

@@ -5,9 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::Client;
-use crate::protocol::batch::{Plannable, plan_chunks_in, touched};
 use crate::error::Result;
 use crate::expiry::{ExpiringPut, Expiry, Record, RecordRead, Touch};
+use crate::protocol::batch::{Plannable, plan_chunks_in, touched};
 use crate::types::{BatchOperation, Operation, ReadOptions, WriteOptions, Written};
 
 impl Client {

@@ -26,10 +26,10 @@ use tokio::time::Instant;
 use super::Client;
 use super::batches::{Answers, Mode, Results};
 use crate::cluster::unexpected;
+use crate::error::{Error, Result};
 use crate::protocol::batch::{Bundle, Group, bundles};
 use crate::protocol::message::Response;
 use crate::protocol::transaction::Exchange;
-use crate::error::{Error, Result};
 use crate::types::{Consistency, ScanOptions};
 
 /// The pause before a read replaces a snapshot that has lost a view.

@@ -11,9 +11,9 @@ use krita_proto::v1::cluster_change::Change;
 
 use super::Client;
 use crate::cluster::{Cluster, in_parallel, unexpected};
+use crate::error::{Detail, Error, Result};
 use crate::protocol::call::CallKind;
 use crate::protocol::message::{Request, Response};
-use crate::error::{Detail, Error, Result};
 use crate::waiter::Waiter;
 
 /// The initial and the maximum pause between two checks of an index build.

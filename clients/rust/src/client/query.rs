@@ -15,10 +15,10 @@ use tokio::time::Instant;
 
 use super::Client;
 use crate::cluster::{Cluster, unexpected};
-use crate::protocol::message::{Request, Response};
-use crate::protocol::query::{Pager, RangeDelete};
 use crate::error::{Error, Result};
 use crate::expiry::Record;
+use crate::protocol::message::{Request, Response};
+use crate::protocol::query::{Pager, RangeDelete};
 use crate::query::{Explanation, Query, QueryPage};
 use crate::snapshot::{PinnedViews, Snapshot};
 use crate::types::{ScanItem, ScanOptions};

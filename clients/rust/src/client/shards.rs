@@ -5,9 +5,9 @@ use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 
 use super::Client;
+use crate::error::{Error, Result};
 use crate::protocol::call::CallKind;
 use crate::protocol::topology::Shard;
-use crate::error::{Error, Result};
 
 impl Client {
     /// Returns the shards that own keys, in the order of the ring. They change when shards split or merge, and their

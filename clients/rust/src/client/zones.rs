@@ -5,8 +5,8 @@ use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::cluster_trial::Change as Trial;
 
 use super::Client;
-use crate::protocol::message::{Request, Response};
 use crate::error::Result;
+use crate::protocol::message::{Request, Response};
 
 impl Client {
     /// Returns `leader_zones` and the round trips between nodes.

@@ -5,10 +5,10 @@ use krita_proto::v1;
 
 use super::Cluster;
 use super::tickets::Tickets;
+use crate::error::{Error, Result};
 use crate::protocol::call::{Attempt, Call};
 use crate::protocol::message::{Request, Response};
 use crate::protocol::topology::Target;
-use crate::error::{Error, Result};
 use crate::throttle::{Candidate, Class, LaneKey, Load, Permit};
 
 impl Cluster {

@@ -6,10 +6,10 @@ use krita_proto::frame::FrameKind;
 use krita_proto::ring::slice_at;
 
 use super::Cluster;
+use crate::error::Result;
 use crate::protocol::call::CallKind;
 use crate::protocol::message::{Request, Response};
 use crate::protocol::topology::Topology;
-use crate::error::Result;
 
 impl Cluster {
     /// Sends a request that is safe to repeat to the leader of a random shard, which spreads the load over nodes and

@@ -8,10 +8,10 @@ use krita_proto::v1;
 
 use super::Cluster;
 use super::tickets::{OpenTicket, Tickets};
+use crate::error::Result;
 use crate::protocol::batch::{Bundle, PartResult};
 use crate::protocol::call::{Attempt, Call};
 use crate::protocol::message::{Request, Response};
-use crate::error::Result;
 use crate::throttle::Load;
 use crate::unresolved::Clocks;
 

@@ -17,12 +17,12 @@ use tokio::time::Instant;
 use super::admission::{is_urgent, load_of};
 use super::tickets::Tickets;
 use super::{Cluster, in_parallel, server_timeout_ms};
+use crate::error::Result;
 use crate::protocol::Timestamp;
 use crate::protocol::call::{Attempt, Call, CallKind};
 use crate::protocol::message::{Request, Response, ServerError};
 use crate::protocol::topology::Target;
 use crate::protocol::transaction::Exchange;
-use crate::error::Result;
 use crate::throttle::{Candidate, Class, LaneKey, Load};
 use crate::transport::AttemptTimeout;
 

@@ -14,9 +14,9 @@ use tokio::time::Instant;
 
 use super::Cluster;
 use super::routing::Recipient;
+use crate::error::{Error, Result};
 use crate::protocol::session::Sessions;
 use crate::protocol::topology::{Target, Topology};
-use crate::error::{Error, Result};
 use crate::unresolved::UnresolvedWrites;
 
 /// How long a survey waits for an address.

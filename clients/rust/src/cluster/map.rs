@@ -11,12 +11,12 @@ use tokio::time::Instant;
 
 use super::routing::Recipient;
 use super::{Cluster, more_actionable, unexpected};
+use crate::error::{Error, Result};
+use crate::options::Options;
 use crate::protocol::Timestamp;
 use crate::protocol::message::{Request, Response};
 use crate::protocol::retry::milliseconds;
 use crate::protocol::topology::{Target, Topology, TopologyError};
-use crate::error::{Error, Result};
-use crate::options::Options;
 
 /// The timeout of a cluster status request to one node.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);

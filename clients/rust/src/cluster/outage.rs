@@ -8,10 +8,10 @@ use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 
 use super::Cluster;
+use crate::error::{Error, Result};
 use crate::protocol::call::{Attempt, Call, Retry};
 use crate::protocol::message::Request;
 use crate::protocol::topology::Topology;
-use crate::error::{Error, Result};
 use crate::throttle::Load;
 
 /// A transaction, as its requests see it.

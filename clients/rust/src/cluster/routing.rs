@@ -13,10 +13,10 @@ use krita_proto::error::ErrorCode;
 use krita_proto::ordering::SortCold as _;
 
 use super::Cluster;
+use crate::error::{Error, Result};
 use crate::protocol::call::Attempt;
 use crate::protocol::message::{Request, Response};
 use crate::protocol::topology::Target;
-use crate::error::{Error, Result};
 use crate::reachability::Plan;
 use crate::staggered::first_success;
 use crate::transport::{AttemptTimeout, Link};

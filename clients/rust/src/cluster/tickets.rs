@@ -6,12 +6,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Cluster;
+use crate::error::Result;
 use crate::protocol::batch::Bundle;
 use crate::protocol::call::{Call, CallKind};
 use crate::protocol::message::Request;
 use crate::protocol::routing::{Operations, Route};
 use crate::protocol::session::{SessionScope, Ticket};
-use crate::error::Result;
 use crate::random::unpredictable;
 
 /// The interval at which a waiting write checks for a free slot in its session's window.

@@ -10,10 +10,10 @@ use krita_proto::routing::{BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX};
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 
-use crate::protocol::call::CallKind;
-use crate::protocol::message::{check_key, check_value, condition_to_wire};
 use crate::error::{Error, Result};
 use crate::expiry::{ExpiringPut, Record, Touch, ttl_ms};
+use crate::protocol::call::CallKind;
+use crate::protocol::message::{check_key, check_value, condition_to_wire};
 use crate::types::{
     Add, Added, BatchOperation, BatchOutcome, Entry, Operation, OperationOutcome, Patch, Written,
 };

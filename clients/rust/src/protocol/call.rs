@@ -9,11 +9,11 @@ use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use krita_proto::v1::ErrorOutcome;
 
+use crate::error::{Detail, Error};
 use crate::protocol::Timestamp;
 use crate::protocol::abandoned::{self, Remedy};
 use crate::protocol::message::{Request, Response, ServerError};
 use crate::protocol::retry::{RetryPolicy, milliseconds};
-use crate::error::{Detail, Error};
 
 /// The number of consecutive redirects that are followed without a backoff. Further redirects suggest that the nodes
 /// disagree about the leader, so the client waits before it follows them.

@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use crate::protocol::Timestamp;
 use crate::expiry::rounded_up_ms;
+use crate::protocol::Timestamp;
 
 /// The minimum timeout of a request. The last long poll is answered only at the limit, so the call may exceed the limit
 /// by this much.

@@ -5,10 +5,10 @@ use krita_proto::v1;
 
 use super::Queue;
 use crate::cluster::unexpected;
+use crate::error::Result;
 use crate::protocol::message::{Request, Response};
 use crate::protocol::queue::{JobStatus, Schedule, checked_name, invalid};
 use crate::protocol::transaction::FunctionOutcome;
-use crate::error::Result;
 use crate::transaction::{Transaction, TransactionAttempt};
 
 impl Queue {

@@ -22,10 +22,12 @@ pub use self::receiver::{Claimed, Receiver};
 pub use self::worker::{Shutdown, WorkOptions};
 use crate::client::Client;
 use crate::cluster::unexpected;
-use crate::protocol::message::{Request, Response};
-use crate::protocol::queue::{Job, JobIds, JobUpdate, Nack, NewJob, ReceiveOptions, Updates, checked_name, commit};
-use crate::protocol::retry::milliseconds;
 use crate::error::Result;
+use crate::protocol::message::{Request, Response};
+use crate::protocol::queue::{
+    Job, JobIds, JobUpdate, Nack, NewJob, ReceiveOptions, Updates, checked_name, commit,
+};
+use crate::protocol::retry::milliseconds;
 use crate::transaction::{Transaction, TransactionAttempt};
 
 impl Client {

@@ -21,13 +21,13 @@ use tokio::time::Instant;
 use super::Queue;
 use crate::client::Client;
 use crate::cluster::unexpected;
+use crate::error::{Error, Result};
+use crate::lifetime::{Resource, shutting_down};
 use crate::protocol::call::CallKind;
 use crate::protocol::message::{Request, Response};
 use crate::protocol::queue::{Job, JobUpdate, Nack, ReceiveOptions};
 use crate::protocol::retry::milliseconds;
 use crate::protocol::topology::Topology;
-use crate::error::{Error, Result};
-use crate::lifetime::{Resource, shutting_down};
 use crate::waiter::Waiter;
 
 /// The longest wait of one long poll. It bounds how long a worker stays on an unresponsive node, and how long a poll

@@ -22,8 +22,8 @@ use tokio::time::Instant;
 use super::activity::{Activity, Delivery, Subject};
 use super::{HandlerError, Queue};
 use crate::client::Client;
-use crate::protocol::queue::{Job, JobUpdate, LostFlag, Nack, ReceiveOptions};
 use crate::error::{Error, Result};
+use crate::protocol::queue::{Job, JobUpdate, LostFlag, Nack, ReceiveOptions};
 
 /// The pause before a failed ack or nack is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);

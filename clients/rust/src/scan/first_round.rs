@@ -14,9 +14,9 @@ use krita_proto::v1::{self, SnapshotCoverage};
 
 use super::{Selection, add_page, page_of, parts_of};
 use crate::cluster::Cluster;
+use crate::error::{Error, Result};
 use crate::protocol::merge::{Fetch, Merge, Merged};
 use crate::protocol::parts::page_in;
-use crate::error::{Error, Result};
 use crate::snapshot::PinnedViews;
 use crate::types::Consistency;
 

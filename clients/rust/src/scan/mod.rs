@@ -27,13 +27,13 @@ use self::first_round::Outcome;
 use crate::cluster::fan_out::Part;
 use crate::cluster::outage::inherit_holder;
 use crate::cluster::{Cluster, unexpected};
+use crate::error::{Error, Result};
+use crate::expiry::Record;
+use crate::lifetime::joined;
 use crate::protocol::call::CallKind;
 use crate::protocol::merge::{Fetch, Merge, Merged};
 use crate::protocol::message::{Request, Response};
 use crate::protocol::parts::{join_pages, page_in};
-use crate::error::{Error, Result};
-use crate::expiry::Record;
-use crate::lifetime::joined;
 use crate::snapshot::{PinnedViews, name_opt_out};
 use crate::types::{Consistency, ScanItem, ScanOptions, ShardVersion};
 

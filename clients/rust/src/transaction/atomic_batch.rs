@@ -4,9 +4,9 @@ use bytes::Bytes;
 use krita_proto::v1;
 
 use crate::client::Client;
+use crate::error::Result;
 use crate::protocol::queue::{JobUpdate, NewJob};
 use crate::protocol::transaction::Commit;
-use crate::error::Result;
 use crate::types::{BatchOperation, ScannedRange};
 
 /// Writes, checks and operations on jobs, for [`Client::commit_atomic`]. An error's operation index counts them in the

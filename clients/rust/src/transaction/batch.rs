@@ -9,10 +9,10 @@ use futures_util::future::{join_all, join4};
 use krita_proto::ordering::CollectTree as _;
 
 use super::driver::TransactionAttempt;
-use crate::protocol::message::check_key;
-use crate::protocol::transaction::{Attempt, Intent, RangeRead, Source};
 use crate::error::Result;
 use crate::expiry::Record;
+use crate::protocol::message::check_key;
+use crate::protocol::transaction::{Attempt, Intent, RangeRead, Source};
 use crate::types::{Patch, ScanOptions};
 
 /// The most scans of one batch that run at a time.

@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use super::{Transaction, TransactionAttempt};
 use crate::client::Client;
-use crate::protocol::transaction::{Exchange, cells_of, sum_of, total_of};
 use crate::error::Result;
+use crate::protocol::transaction::{Exchange, cells_of, sum_of, total_of};
 use crate::types::{AddSpread, ScanOptions};
 
 impl Client {

@@ -15,13 +15,16 @@ use crate::aggregate::Aggregates;
 use crate::client::Client;
 use crate::client::query::{self, QueryResults};
 use crate::cluster::outage::{LockHolder, on_behalf_of};
-use crate::protocol::call::CallKind;
-use crate::protocol::message::Response;
-use crate::protocol::queue::{JobStatus, JobUpdate, NewJob, Schedule, invalid};
-use crate::protocol::transaction::{Attempt, Context, Exchange, FunctionOutcome, Intent, KeyRange, LockPlan, QueryKind, QueryRead, RangeRead, Source, Step, Transaction};
 use crate::error::{Error, Result};
 use crate::expiry::{Expiry, Record};
 use crate::lock::Fence;
+use crate::protocol::call::CallKind;
+use crate::protocol::message::Response;
+use crate::protocol::queue::{JobStatus, JobUpdate, NewJob, Schedule, invalid};
+use crate::protocol::transaction::{
+    Attempt, Context, Exchange, FunctionOutcome, Intent, KeyRange, LockPlan, QueryKind, QueryRead, RangeRead,
+    Source, Step, Transaction,
+};
 use crate::query::{Direction, Query};
 use crate::queue::wall_time_ms;
 use crate::scan::Scan;

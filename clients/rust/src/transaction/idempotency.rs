@@ -13,9 +13,9 @@ use serde::de::DeserializeOwned;
 use super::{AtomicBatch, Transaction, TransactionAttempt};
 use crate::client::Client;
 use crate::codec::{decode_json, encode_json};
-use crate::protocol::batch::Plannable as _;
 use crate::error::{Error, Result};
 use crate::expiry::ttl_ms;
+use crate::protocol::batch::Plannable as _;
 use crate::types::BatchOperation;
 
 const KEY_BYTES_MAX: usize = 255;

@@ -22,10 +22,10 @@ pub use self::idempotency::{IdempotencyKey, Marker, Once};
 use crate::aggregate::Aggregates;
 use crate::client::Client;
 use crate::codec::encode_json;
-use crate::protocol::transaction::{FunctionOutcome, Intent};
 use crate::error::{Error, Result};
 use crate::expiry::{Expiry, Record, RecordRead};
 use crate::lock::Fence;
+use crate::protocol::transaction::{FunctionOutcome, Intent};
 use crate::query::{Direction, Query};
 use crate::types::{
     Add, BatchOperation, Condition, Entry, Operation, Patch, ReadOptions, ScanOptions, ScannedRange,

@@ -24,13 +24,13 @@ use tokio::time::Instant;
 pub use self::types::{Change, ChangeKind, Pause, WatchFrom, WatchOptions, WatchPage};
 use crate::client::Client;
 use crate::cluster::{Cluster, unexpected};
+use crate::error::{Error, Result};
+use crate::expiry::Record;
+use crate::lifetime::joined;
 use crate::protocol::call::CallKind;
 use crate::protocol::message::{Request, Response, check_key};
 use crate::protocol::retry::milliseconds;
 use crate::protocol::routing::position_of_watch;
-use crate::error::{Error, Result};
-use crate::expiry::Record;
-use crate::lifetime::joined;
 use crate::random::unpredictable;
 use crate::waiter::{Waiter, advised_pause};
 

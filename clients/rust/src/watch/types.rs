@@ -10,10 +10,10 @@ use krita_proto::keys::{prefix_end, successor};
 use krita_proto::routing::CHANGE_VALUE_BYTES_MAX;
 use krita_proto::v1;
 
-use crate::protocol::batch::detached;
-use crate::protocol::retry::milliseconds;
 use crate::error::{Error, Result};
 use crate::expiry::Deadline;
+use crate::protocol::batch::detached;
+use crate::protocol::retry::milliseconds;
 
 const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(10);
 

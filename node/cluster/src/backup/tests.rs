@@ -4,16 +4,16 @@ use std::future::{pending, ready};
 
 use futures_util::future::join;
 use krita_json::Uniqueness;
-use krita_node_request::validated::Action;
+use krita_node_features::expiry::testing::{Pending, SHARD, TIMEOUT, operation};
+use krita_node_features::writes::testing::{Leader, batch_of, key_in, run};
 use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::index::IndexStep;
 use krita_node_machine::indexes::Definition;
 use krita_node_metadata::testing::apply;
 use krita_node_metadata::{Command, NamedIndex};
+use krita_node_request::validated::Action;
 use krita_node_shard::replica::proposer::KeyClaim;
 use krita_proto::error::ErrorCode;
-use krita_node_features::expiry::testing::{Pending, SHARD, TIMEOUT, operation};
-use krita_node_features::writes::testing::{Leader, batch_of, key_in, run};
 
 use super::*;
 

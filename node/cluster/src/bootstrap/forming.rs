@@ -3,11 +3,11 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::responder::Responder;
 use krita_node_failure::{Failure, NodeFailure};
 use krita_node_metadata::identity;
 use krita_node_metadata::identity::forming::{Forming, Request, RequestBody};
 use krita_node_metadata::identity::{ClusterId, ClusterRecord, ClusterState};
+use krita_node_request::responder::Responder;
 use krita_proto::v1;
 use krita_runtime::{TaskClass, join_all};
 

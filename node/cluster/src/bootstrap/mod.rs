@@ -1,9 +1,9 @@
 //! Gets a starting node into its cluster, then tells all cores to serve. Runs on core 0.
 //!
 //! The node resumes what its data directory records. An empty node joins the members in its `join` setting, or forms
-//! a cluster with its `peers` (see `krita_node_metadata::identity::forming`). If a peer reports that the cluster was formed
-//! without this data directory, the node is late or was wiped, and joins instead. With `wait_for_order`, an empty node
-//! first waits for an operator's command.
+//! a cluster with its `peers` (see `krita_node_metadata::identity::forming`). If a peer reports that the cluster was
+//! formed without this data directory, the node is late or was wiped, and joins instead. With `wait_for_order`, an
+//! empty node first waits for an operator's command.
 //!
 //! An empty data directory may be a missing volume, so a node forms a cluster only with the grant from `kritad init`,
 //! or on command. Without either, it searches for its cluster. Every node uses up its grant after it has stored its
@@ -18,14 +18,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use krita_node_request::core_messages::{CoreMessage, Serve};
-use krita_node_request::{CoreMesh, Lifecycle, LocalNode};
-use krita_node_request::topology::cluster::{Cluster, META_LOG};
-use krita_node_request::topology::{cluster, replica_registry};
 use krita_node_failure::{Failure, NodeFailure};
 use krita_node_metadata::identity::forming::{Forming, FormingOptions};
 use krita_node_metadata::identity::{ClusterRecord, ClusterState, Joined, Origin};
 use krita_node_metadata::{MetaState, identity};
+use krita_node_request::core_messages::{CoreMessage, Serve};
+use krita_node_request::topology::cluster::{Cluster, META_LOG};
+use krita_node_request::topology::{cluster, replica_registry};
+use krita_node_request::{CoreMesh, Lifecycle, LocalNode};
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_node_shard::peers::Peers;
 use krita_node_shard::storage::ownership::{self, FoundingShards};

@@ -15,9 +15,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::Store;
+use krita_node_failure::Failure;
 use krita_node_request::core_messages::NodeRequest;
 use krita_node_request::{Lifecycle, LocalNode, MetaView};
-use krita_node_failure::Failure;
 use krita_node_shard::handles::leader_handle::LeaderTerm;
 use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_shard::replica::source::Counters;

@@ -9,9 +9,9 @@ use krita_proto::ordering::CollectTree as _;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 
+use crate::erasure::Eraser;
 use crate::host::Checkpoints;
 use crate::member_cache;
-use crate::erasure::Eraser;
 
 /// How long snapshots may hold up an erasure. A scan that is being read usually ends sooner.
 const SCAN_GRACE: Duration = Duration::from_secs(2);

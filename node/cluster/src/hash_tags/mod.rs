@@ -23,13 +23,13 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::{Lifecycle, MetaView};
 use krita_node_failure::Failure;
 use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::tags::{TagAction, TagStep};
 use krita_node_machine::tags::TagCheck;
 use krita_node_metadata::{MetaState, Setting, TagPhase};
+use krita_node_request::{Lifecycle, MetaView};
 use krita_node_shard::handles::leader_handle::LeaderTerm;
 use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
 use krita_node_shard::replica::Replica;

@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::{Direction, PinnedView, ScanPage, ScanRange, Slot};
-use krita_node_request::{Lifecycle, MetaView};
 use krita_node_failure::Failure;
+use krita_node_features::changes::history::export;
 use krita_node_machine::Machine;
 use krita_node_machine::expiry::has_expired;
 use krita_node_machine::sessions::IDLE_MS;
+use krita_node_request::{Lifecycle, MetaView};
 use krita_node_shard::handles::leader_handle::{LeaderTerm, deposed};
 use krita_node_shard::replica::Replica;
 use krita_node_shard::replica::key_sample::ByteSampler;
@@ -21,7 +22,6 @@ use krita_proto::keys::successor;
 use krita_proto::placement::{KeyPlacement, hash_tag};
 use krita_proto::ring::HashRange;
 use krita_runtime::{Instant, Runtime};
-use krita_node_features::changes::history::export;
 
 use crate::hash_tags::RETRY_INTERVAL;
 

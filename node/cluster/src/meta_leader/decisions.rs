@@ -1,10 +1,12 @@
 //! Describes the planner's steps for a dry run, the log and the audit log. `state` is always the state for which the
 //! step was planned.
 
-use krita_node_security::audit::AuditEvent;
 use krita_node_metadata::planner::sharding::shards_wanted;
 use krita_node_metadata::planner::{Step, factor};
-use krita_node_metadata::{Enters, MetaState, Setting, StartTransfer, TransferCause, TransferPlan, TransferReason, node_of};
+use krita_node_metadata::{
+    Enters, MetaState, Setting, StartTransfer, TransferCause, TransferPlan, TransferReason, node_of,
+};
+use krita_node_security::audit::AuditEvent;
 
 pub(super) fn step_text(state: &MetaState, step: &Step) -> String {
     match step {

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::MetaView;
-use krita_node_request::topology::view::Standing;
 use krita_node_metadata::planner::{NodeView, factor};
 use krita_node_metadata::{Command, META_SHARD, Member, MemberState, MetaState, NodeNumber, node_of};
+use krita_node_request::MetaView;
+use krita_node_request::topology::view::Standing;
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_node_shard::peers::Peers;
 use krita_raft::{FollowerStatus, Index, ReplicationMode};

@@ -7,11 +7,13 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::MetaView;
 use krita_node_failure::Failure;
 use krita_node_metadata::driver::{Next, ShardOrder, ShardView, Waiting};
 use krita_node_metadata::order::{Order, to_wire, view_of};
-use krita_node_metadata::{Command, Job, JobKind, JobNumber, META_SHARD, MetaState, NodeNumber, ShardNumber, driver, node_of};
+use krita_node_metadata::{
+    Command, Job, JobKind, JobNumber, META_SHARD, MetaState, NodeNumber, ShardNumber, driver, node_of,
+};
+use krita_node_request::MetaView;
 use krita_node_shard::handles::Handles;
 use krita_node_shard::peers::Peers;
 use krita_proto::v1::OrderOutcome;

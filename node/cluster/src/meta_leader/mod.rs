@@ -12,11 +12,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::join3;
-use krita_node_request::{Lifecycle, MetaView};
 use krita_node_metadata::planner::explain::Source;
 use krita_node_metadata::planner::factor::Outages;
 use krita_node_metadata::planner::waits::Waits;
-use krita_node_metadata::{Command, FEATURE_MAX, Member, MemberState, MetaState, NodeDescription, NodeNumber, Setting};
+use krita_node_metadata::{
+    Command, FEATURE_MAX, Member, MemberState, MetaState, NodeDescription, NodeNumber, Setting,
+};
+use krita_node_request::{Lifecycle, MetaView};
 use krita_node_shard::handles::{Handles, LogClock};
 use krita_proto::feature::FEATURE_PREVIOUS;
 use krita_proto::ordering::CollectTree as _;

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::{LocalNode, MetaView};
 use krita_node_metadata::order::{Order, to_wire};
 use krita_node_metadata::planner::Observed;
 use krita_node_metadata::planner::explain::Source;
@@ -15,6 +14,7 @@ use krita_node_metadata::planner::factor::Outages;
 use krita_node_metadata::planner::statistics::Statistics;
 use krita_node_metadata::planner::waits::Waits;
 use krita_node_metadata::{META_SHARD, MetaState, NodeNumber, ShardNumber};
+use krita_node_request::{LocalNode, MetaView};
 use krita_node_shard::handles::{Handles, LogClock, ReplicaSet};
 use krita_node_shard::peers::Peers;
 use krita_proto::ordering::CollectTree as _;

@@ -5,13 +5,15 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::{LocalNode, MetaView};
 use krita_node_failure::Failure;
 use krita_node_metadata::planner::explain::Source;
 use krita_node_metadata::planner::statistics::Statistics;
 use krita_node_metadata::planner::{Finding, Input, Plan, Step};
 use krita_node_metadata::zones::RoundTrips;
-use krita_node_metadata::{META_SHARD, MetaState, NodeNumber, Reason, Setting, ShardNumber, Version, planner};
+use krita_node_metadata::{
+    META_SHARD, MetaState, NodeNumber, Reason, Setting, ShardNumber, Version, planner,
+};
+use krita_node_request::{LocalNode, MetaView};
 use krita_node_shard::handles::{Handles, LogClock, ReplicaSet};
 use krita_node_shard::peers::Peers;
 use krita_proto::v1;

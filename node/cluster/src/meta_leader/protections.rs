@@ -3,9 +3,9 @@
 
 use std::rc::Rc;
 
+use krita_node_metadata::{Command, MetaState, Setting, Version};
 use krita_node_request::RunningConfig;
 use krita_node_security::cursor_key::CursorKey;
-use krita_node_metadata::{Command, MetaState, Setting, Version};
 use krita_node_shard::handles::Handles;
 use krita_proto::feature::Feature;
 use krita_runtime::Runtime;

@@ -6,9 +6,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _};
-use krita_node_request::Lifecycle;
 use krita_node_failure::Failure;
 use krita_node_metadata::{Command, META_SHARD, MetaState, QuotaCommand, Quotas};
+use krita_node_request::Lifecycle;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_runtime::Runtime;
@@ -27,11 +27,7 @@ const POLLS_AT_ONCE: usize = 128;
 type Report = (HashRange, Option<v1::QuotaUsageReply>);
 
 /// Runs until the node stops.
-pub async fn collect_usage(
-    runtime: Runtime,
-    lifecycle: Rc<Lifecycle>,
-    host: impl MetaGroup + ShardRequests,
-) {
+pub async fn collect_usage(runtime: Runtime, lifecycle: Rc<Lifecycle>, host: impl MetaGroup + ShardRequests) {
     let (mut previous, mut shards) = (Quotas::default(), 0);
     while !lifecycle.is_ending() && !lifecycle.is_stopping() {
         runtime.sleep(INTERVAL_MIN.max(INTERVAL_PER_SHARD * shards)).await;

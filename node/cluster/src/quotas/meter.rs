@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::{Direction, PinnedView, ScanRange, Slot};
-use krita_node_request::{Lifecycle, MetaView};
 use krita_node_failure::Failure;
 use krita_node_metadata::Quotas;
+use krita_node_request::{Lifecycle, MetaView};
 use krita_node_shard::handles::leader_handle::{LeaderTerm, deposed};
 use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_shard::replica::reads::read_failure;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_request::validated::ClientRequest;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::{Action, Condition, Operation};
 use krita_node_metadata::{QuotaCommand, Quotas};
+use krita_node_request::validated::ClientRequest;
 use krita_node_shard::handles::LeaderHandle;
 use krita_node_shard::handles::testing::{self, TestContext};
 use krita_node_shard::replica::Replica;

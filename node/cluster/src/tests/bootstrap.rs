@@ -2,9 +2,9 @@
 
 use std::rc::Rc;
 
-use krita_node_request::core_messages::CoreMessage;
 use krita_node_metadata::identity;
 use krita_node_metadata::identity::{ClusterRecord, Joined, NodeUuid, Origin};
+use krita_node_request::core_messages::CoreMessage;
 use krita_node_shard::handles::testing::Responses;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;

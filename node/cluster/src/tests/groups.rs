@@ -1,7 +1,9 @@
 //! Tests of creating the group of a new shard and deleting the replicas of a removed one. This is node 1 of three.
 
 use krita_node_metadata::testing::{end, remove, resharding_state, split_at};
-use krita_node_metadata::{JobNumber, JobState, NodeNumber, Replica as MapReplica, Role, ShardNumber, replica_id};
+use krita_node_metadata::{
+    JobNumber, JobState, NodeNumber, Replica as MapReplica, Role, ShardNumber, replica_id,
+};
 use krita_node_shard::replica::Replica;
 use krita_node_shard::replication::Replication;
 use krita_raft::ReplicaId;

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use krita_node_metadata::testing::raise_feature;
+use krita_node_metadata::{META_SHARD, MetaState, ShardNumber};
 use krita_node_request::access::Caller;
 use krita_node_request::header::Request;
 use krita_node_request::message::Message;
 use krita_node_request::validated::ShardRequest;
-use krita_node_metadata::testing::raise_feature;
-use krita_node_metadata::{META_SHARD, MetaState, ShardNumber};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::FEATURE_PREVIOUS;
 use krita_proto::v1;

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use krita_node_request::core_messages::CoreMessage;
-use krita_node_request::topology::cluster::Cluster;
-use krita_node_request::topology::view::Standing;
 use krita_node_metadata::identity::NodeUuid;
 use krita_node_metadata::testing::{apply, description};
 use krita_node_metadata::wire::node_to_wire;
 use krita_node_metadata::{MetaState, NodeDescription};
+use krita_node_request::core_messages::CoreMessage;
+use krita_node_request::topology::cluster::Cluster;
+use krita_node_request::topology::view::Standing;
 use krita_node_shard::handles::testing::Responses;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;

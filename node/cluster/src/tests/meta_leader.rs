@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use krita_node_metadata::identity::NodeUuid;
 use krita_node_metadata::testing::{description, raise_feature};
-use krita_node_metadata::{Command, JobKind, META_SHARD, NamedIndex, NodeDescription, NodeNumber, Setting, Version, node_of};
+use krita_node_metadata::{
+    Command, JobKind, META_SHARD, NamedIndex, NodeDescription, NodeNumber, Setting, Version, node_of,
+};
 use krita_proto::v1;
 
 use super::{Fixture, run};

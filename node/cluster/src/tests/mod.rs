@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use krita_engine::{LogError, ShardId, Store};
 use krita_net::gossip::{Health, Profile, Vitals};
-use krita_node_request::core_messages::{NodeRequest, Serve};
-use krita_node_request::topology::cluster::Cluster;
-use krita_node_request::topology::view::{Sighting, Standing, View};
-use krita_node_security::audit::AuditEvent;
 use krita_node_failure::Failure;
 use krita_node_metadata::identity::NodeUuid;
 use krita_node_metadata::testing::{apply, description};
 use krita_node_metadata::{Command, Join, MetaState, NodeDescription, Outcome};
+use krita_node_request::core_messages::{NodeRequest, Serve};
+use krita_node_request::topology::cluster::Cluster;
+use krita_node_request::topology::view::{Sighting, Standing, View};
+use krita_node_security::audit::AuditEvent;
 use krita_node_shard::handles::testing::{self, TestContext};
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;

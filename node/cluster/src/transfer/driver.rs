@@ -11,11 +11,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join, select};
-use krita_node_request::Lifecycle;
 use krita_node_failure::Failure;
 use krita_node_machine::command::transfer::{TransferAction, TransferId};
 use krita_node_machine::ownership::Stage;
-use krita_node_metadata::{Command, Job, JobKind, JobNumber, JobState, META_SHARD, MetaState, Shard, ShardNumber, Transfer, TransferPhase};
+use krita_node_metadata::{
+    Command, Job, JobKind, JobNumber, JobState, META_SHARD, MetaState, Shard, ShardNumber, Transfer,
+    TransferPhase,
+};
+use krita_node_request::Lifecycle;
 use krita_node_shard::handles::{Handles, LogClock};
 use krita_runtime::{Instant, Runtime, TaskClass};
 

@@ -7,6 +7,8 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
 use krita_engine::{Deadline, Direction, PinnedView, ReadError, ScanPage, ScanRange, Slot};
 use krita_node_failure::Failure;
+use krita_node_features::changes::history::export as history;
+use krita_node_features::unique::read_claims;
 use krita_node_machine::command::transfer::{ImportBatch, KeyState, LeaseTtls, TRANSFER_ITEMS_MAX};
 use krita_node_machine::ownership::journal::{JournalPosition, Journaled, parse_item};
 use krita_node_machine::receipts::{
@@ -17,8 +19,6 @@ use krita_node_shard::replica::reads::read_failure;
 use krita_node_shard::replica::source::ReadSource;
 use krita_proto::keys::successor;
 use krita_proto::ring::HashRange;
-use krita_node_features::changes::history::export as history;
-use krita_node_features::unique::read_claims;
 
 use crate::transfer::cursor::Part;
 

@@ -42,10 +42,10 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::{Lifecycle, LocalNode, MetaView};
-use krita_node_request::metrics::CoreMetrics;
 use krita_node_machine::command::transfer::{Outgoing, TransferId};
 use krita_node_machine::ownership::{Ownership, Stage};
+use krita_node_request::metrics::CoreMetrics;
+use krita_node_request::{Lifecycle, LocalNode, MetaView};
 use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
 use krita_node_shard::peers::Peers;
 use krita_node_shard::replica::Replica;

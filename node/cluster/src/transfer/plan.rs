@@ -8,7 +8,9 @@ use std::time::Duration;
 use krita_node_machine::command::transfer::{Outgoing, TransferAction, TransferId};
 use krita_node_machine::ownership::Stage;
 use krita_node_metadata::planner::admission::{NO_SPACE, has_nodes, has_voters, needed_bytes};
-use krita_node_metadata::{Job, JobKind, JobState, MemberState, MetaState, ShardNumber, Transfer, TransferKind, TransferPhase};
+use krita_node_metadata::{
+    Job, JobKind, JobState, MemberState, MetaState, ShardNumber, Transfer, TransferKind, TransferPhase,
+};
 
 use crate::transfer::recovery::is_erased;
 use crate::transfer::remote::Report;

@@ -5,8 +5,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_request::validated::transfer::TransferRequest;
-use krita_node_request::responder::Responder;
 use krita_node_failure::Failure;
 use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::transfer::{TransferAction, TransferId};
@@ -14,6 +12,8 @@ use krita_node_machine::ownership::Stage;
 use krita_node_machine::spaces::{CLAIMS, HISTORY};
 use krita_node_machine::{Machine, Outcome};
 use krita_node_metadata::node_of;
+use krita_node_request::responder::Responder;
+use krita_node_request::validated::transfer::TransferRequest;
 use krita_node_shard::handles::leader_handle::deposed;
 use krita_node_shard::replica::Replica;
 use krita_node_shard::replica::receipts::record_bytes;

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::Deadline;
-use krita_node_request::{Lifecycle, MetaView};
-use krita_node_request::metrics::CoreMetrics;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::{DueKey, SWEEP_KEYS_MAX, Sweep};
 use krita_node_machine::expiry::{Queue, parse_queue_item, queue_item};
+use krita_node_request::metrics::CoreMetrics;
+use krita_node_request::{Lifecycle, MetaView};
 use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_shard::replica::Replica;
 use krita_node_shard::replica::proposals::Stamp;

@@ -10,15 +10,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::ShardId;
-use krita_node_request::message::Message;
-use krita_node_request::validated::{Action, ClientRequest, Condition, KeyOperation, ShardOperation, ShardRequest, Write};
-use krita_node_request::responder::{ReplySink, Responder};
-use krita_node_time::clock::Clock;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::step::{Decision, Step, TransactionId};
 use krita_node_machine::command::{Expiry, Operation};
 use krita_node_machine::expiry::Queue;
 use krita_node_metadata::FEATURE_MAX;
+use krita_node_request::message::Message;
+use krita_node_request::responder::{ReplySink, Responder};
+use krita_node_request::validated::{
+    Action, ClientRequest, Condition, KeyOperation, ShardOperation, ShardRequest, Write,
+};
 use krita_node_shard::handles::testing::{self, ADMITTED, TestContext};
 use krita_node_shard::replica::applying::Applied;
 use krita_node_shard::replica::proposals::Stamp;
@@ -26,6 +27,7 @@ use krita_node_shard::replica::proposer::KeyClaim;
 use krita_node_shard::replica::reads::{PendingRead, Read};
 use krita_node_shard::replica::{Replica, raft_time};
 use krita_node_shard::replication::Replication;
+use krita_node_time::clock::Clock;
 use krita_proto::counter::Addition;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, FrameMessage};
@@ -33,7 +35,6 @@ use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::{TaskClass, timeout};
 use prost::Message as _;
-
 
 use super::*;
 

@@ -3,8 +3,8 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use krita_node_request::message::Message;
 use krita_node_failure::Failure;
+use krita_node_request::message::Message;
 use krita_node_shard::handles::ReplicaSet;
 use krita_proto::frame::RequestMessage;
 use krita_proto::sharding::ShardRing;

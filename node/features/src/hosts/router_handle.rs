@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use krita_node_failure::Failure;
 use krita_node_request::core_messages::NodeRequest;
 use krita_node_request::message::Message;
-use krita_node_request::validated::ShardRequest;
 use krita_node_request::responder::{ReplySink, Responder};
-use krita_node_failure::Failure;
+use krita_node_request::validated::ShardRequest;
 use krita_node_service::backend::{Backend, decode_failure};
 use krita_node_service::chain::Chain;
 use krita_proto::error::ErrorCode;

@@ -2,9 +2,9 @@
 
 use std::rc::Rc;
 
+use krita_node_metadata::node_of;
 use krita_node_request::CoreMesh;
 use krita_node_request::core_messages::CoreMessage;
-use krita_node_metadata::node_of;
 use krita_node_shard::handles::leader_table::Reported;
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_node_shard::peers::{PeerCore, Peers};

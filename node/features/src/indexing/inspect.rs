@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
-use krita_node_request::validated::index::IndexRequest;
-use krita_node_request::responder::Responder;
 use krita_node_failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::command::unique::Duplicate;
 use krita_node_machine::indexes::{IndexId, Phase, ShardIndex};
 use krita_node_machine::ownership::Ownership;
 use krita_node_machine::unique::Verification;
+use krita_node_request::responder::Responder;
+use krita_node_request::validated::index::IndexRequest;
 use krita_node_shard::replica::Replica;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;

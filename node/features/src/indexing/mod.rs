@@ -16,8 +16,8 @@
 use std::rc::Rc;
 
 use krita_net::{Lane, Pool};
-use krita_node_request::{Lifecycle, MetaView};
 use krita_node_request::metrics::CoreMetrics;
+use krita_node_request::{Lifecycle, MetaView};
 use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
 use krita_node_shard::replica::Replica;
 use krita_node_shard::replication::disk_space::DiskSpaceMonitor;

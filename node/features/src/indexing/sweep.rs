@@ -5,12 +5,12 @@
 //! has inserted again since that check.
 
 use bytes::Bytes;
-use krita_node_telemetry::events;
 use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::index::{CLEANED_BY_CHECKPOINTS, IndexStep};
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::LiveIndexes;
+use krita_node_telemetry::events;
 use krita_proto::error::ErrorCode;
 
 use crate::indexing::view::{IndexedView, PAGE_ITEMS_MAX};

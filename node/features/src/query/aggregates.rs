@@ -4,8 +4,8 @@
 //! page. A key is therefore aggregated exactly when it is counted.
 
 use krita_json::Groups;
-use krita_node_request::range::query::Query;
 use krita_node_failure::Failure;
+use krita_node_request::range::query::Query;
 use krita_proto::v1;
 
 use crate::query::merge::Merge;

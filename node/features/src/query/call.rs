@@ -4,8 +4,8 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use krita_node_request::tracer::StageRecorder;
 use krita_node_failure::Failure;
+use krita_node_request::tracer::StageRecorder;
 use krita_proto::marks::Marks;
 use krita_runtime::Instant;
 

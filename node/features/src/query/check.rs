@@ -1,9 +1,9 @@
 //! Completes a page that a transaction reads: summarizes its result, so that the commit can run the query again and
 //! compare. Plain data.
 
+use krita_node_failure::Failure;
 use krita_node_request::range::position::Position;
 use krita_node_request::range::query::ClientQuery;
-use krita_node_failure::Failure;
 use krita_proto::routing::{RangeDigest, TRANSACTION_EXAMINED_MAX};
 use krita_proto::v1;
 use prost::Message as _;

@@ -15,14 +15,14 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 use krita_net::{Lane, MemoryBudget};
-use krita_node_request::MetaView;
-use krita_node_request::metrics::{CoreMetrics, Limit, ReadBy};
-use krita_node_request::range::count_cursor;
-use krita_node_request::range::query::ClientQuery;
 use krita_node_failure::Failure;
 use krita_node_limits::shares::{ScanMemory, ScanShares, ScanSlot};
 use krita_node_limits::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
+use krita_node_request::MetaView;
+use krita_node_request::metrics::{CoreMetrics, Limit, ReadBy};
+use krita_node_request::range::count_cursor;
+use krita_node_request::range::query::ClientQuery;
 use krita_node_shard::handles::Handles;
 use krita_node_shard::handles::fan_out::RETRY_BACKOFF;
 use krita_proto::error::ErrorCode;

@@ -10,12 +10,12 @@ use std::rc::Rc;
 
 use krita_net::memory::UNMETERED_BYTES;
 use krita_net::{Lane, MemoryBudget};
+use krita_node_failure::Failure;
 use krita_node_request::MetaView;
 use krita_node_request::metrics::CoreMetrics;
 use krita_node_request::range::planning::{Candidate, Plan};
 use krita_node_request::range::position::Position;
 use krita_node_request::range::query::ClientQuery;
-use krita_node_failure::Failure;
 use krita_node_shard::handles::fan_out::{self, Destination, LeaderCache, RETRY_BACKOFF};
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_node_shard::replica::reads::snapshot_ended;

@@ -6,8 +6,8 @@ use std::cell::OnceCell;
 use bytes::BytesMut;
 use krita_engine::SlotRef;
 use krita_json::{Aggregator, OrderedFilter, TermKind, term_of};
-use krita_node_request::range::query::Query;
 use krita_node_failure::Failure;
+use krita_node_request::range::query::Query;
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_proto::v1::{self, QueryOutput};
 

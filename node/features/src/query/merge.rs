@@ -18,9 +18,9 @@ use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
 use krita_engine::Direction;
+use krita_node_failure::Failure;
 use krita_node_request::range::position::Position;
 use krita_node_request::range::query::Query;
-use krita_node_failure::Failure;
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_proto::v1::{self, QueryOutput};
 use prost::Message as _;

@@ -64,5 +64,5 @@ pub use call::Call;
 pub use consistent::{ConsistentReader, Snapshots};
 pub use node_reader::NodeReader;
 pub use rounds::Host;
-pub use service::{QueryService, Prepared};
+pub use service::{Prepared, QueryService};
 pub use shapes::Length;

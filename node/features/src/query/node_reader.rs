@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use krita_net::memory::UNMETERED_BYTES;
 use krita_net::{Lane, MemoryBudget};
+use krita_node_failure::Failure;
 use krita_node_request::range::position::Position;
 use krita_node_request::range::query::Query;
 use krita_node_telemetry::events;
-use krita_node_failure::Failure;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::routing::{SCAN_ITEMS_MAX, TIMEOUT_MS_MAX};
 use krita_proto::sharding::ShardNumber;
@@ -77,11 +77,7 @@ impl<H: Host> NodeReader<H> {
     }
 
     /// Like [`Self::read`], but fails if other nodes have too many requests in progress.
-    pub async fn read_for_peer(
-        &self,
-        node: u32,
-        wire: v1::QueryNode,
-    ) -> Result<v1::QueryNodeReply, Failure> {
+    pub async fn read_for_peer(&self, node: u32, wire: v1::QueryNode) -> Result<v1::QueryNodeReply, Failure> {
         let _share = self.peer_requests.admit()?;
         self.read(node, wire, None).await
     }

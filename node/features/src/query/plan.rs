@@ -1,9 +1,9 @@
 //! Divides a page of a query into parts, which cover its keys exactly, and finds the shard of each. Plain data.
 
-use krita_node_request::topology::cluster::Cluster;
 use krita_node_failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_metadata::{MAP_SHARDS_MAX, MetaState, Transfer};
+use krita_node_request::topology::cluster::Cluster;
 use krita_node_shard::replica::reads::snapshot_ended;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;

@@ -8,10 +8,10 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 use krita_engine::Direction;
 use krita_json::TermKind;
-use krita_node_request::range::position::Position;
-use krita_node_request::range::query::Query;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::Stamp;
+use krita_node_request::range::position::Position;
+use krita_node_request::range::query::Query;
 use krita_proto::keys::successor;
 
 /// The memory that a nominated key takes, besides its bytes.

@@ -14,9 +14,9 @@
 //! few keys per shard and round.
 
 use krita_json::{RangeOrder, TermKind};
+use krita_node_machine::command::step::KeyRange;
 use krita_node_request::range::planning::{IndexRead, MERGED_RANGES_MAX};
 use krita_node_request::range::query::Query;
-use krita_node_machine::command::step::KeyRange;
 use krita_proto::placement::common_hash_tag;
 use krita_proto::v1;
 

@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use krita_node_limits::budget::{Budget, Share};
 use krita_node_failure::Failure;
+use krita_node_limits::budget::{Budget, Share};
 use krita_node_metadata::indexes::NamedIndex;
 use krita_node_shard::handles::fan_out::{self, Batch, Destination, Topology};
 use krita_proto::sharding::{ShardNumber, ShardRing};

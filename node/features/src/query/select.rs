@@ -7,11 +7,11 @@
 use bytes::Bytes;
 use krita_engine::Direction;
 use krita_json::{OrderedFilter, Path, TermKind};
+use krita_node_failure::Failure;
+use krita_node_machine::command::step::KeyRange;
 use krita_node_request::range::advice::useful_index;
 use krita_node_request::range::position::Position;
 use krita_node_request::range::query::{ClientQuery, Query};
-use krita_node_failure::Failure;
-use krita_node_machine::command::step::KeyRange;
 use krita_node_shard::replica::reads::{Stopped, index_failure};
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::SCAN_ITEMS_DEFAULT;

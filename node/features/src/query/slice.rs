@@ -6,9 +6,9 @@
 use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 
-use krita_node_request::responder::Interest;
-use krita_node_limits::budget::Budget;
 use krita_node_failure::Failure;
+use krita_node_limits::budget::Budget;
+use krita_node_request::responder::Interest;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 /// The units of work in one slice, which takes about 100 microseconds. A unit is reading and parsing [`UNIT_BYTES`], or
@@ -100,8 +100,8 @@ mod tests {
     use std::time::Duration;
 
     use futures_util::FutureExt as _;
-    use krita_node_request::testing::{LeavingCaller, run};
     use krita_node_request::responder::Responder;
+    use krita_node_request::testing::{LeavingCaller, run};
 
     use super::*;
 

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use krita_engine::{Direction, HeldEntry, Space};
 use krita_json::{OrderedFilter, Path, TermKind};
 use krita_net::Reservation;
-use krita_node_request::range::planning::IndexRead;
-use krita_node_request::range::query::Query;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::spaces::INDEXES;
+use krita_node_request::range::planning::IndexRead;
+use krita_node_request::range::query::Query;
 use krita_node_shard::replica::reads::Stopped;
 use krita_runtime::Instant;
 

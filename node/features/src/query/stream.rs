@@ -10,10 +10,10 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::{Buf as _, Bytes};
 use krita_engine::{Direction, Space};
 use krita_json::{IndexFields, Path, RangeOrder, Term, TermRange};
-use krita_node_request::range::planning::IndexRead;
-use krita_node_request::range::position::Position;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::spaces::INDEXES;
+use krita_node_request::range::planning::IndexRead;
+use krita_node_request::range::position::Position;
 use krita_node_shard::replica::reads::Stopped;
 use krita_proto::keys::prefix_end;
 

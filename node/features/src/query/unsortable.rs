@@ -12,10 +12,10 @@
 use bytes::Bytes;
 use krita_engine::Direction;
 use krita_json::{RangeOrder, TermRange};
+use krita_node_machine::command::step::KeyRange;
 use krita_node_request::range::planning::IndexRead;
 use krita_node_request::range::position::Position;
 use krita_node_request::range::query::Query;
-use krita_node_machine::command::step::KeyRange;
 use krita_node_shard::replica::reads::Stopped;
 use krita_proto::queue_keys::QueueKey;
 use krita_proto::v1;

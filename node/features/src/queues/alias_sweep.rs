@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use krita_node_failure::Failure;
 use krita_node_request::queue::layout::Area;
 use krita_node_request::validated::Action;
-use krita_node_failure::Failure;
 use krita_proto::keys::successor;
 use krita_proto::v1;
 

@@ -10,11 +10,11 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use krita_node_request::queue::layout::{Area, parse};
-use krita_node_request::validated::Action;
 use krita_node_failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::versions::VERSIONS_PER_MS;
+use krita_node_request::queue::layout::{Area, parse};
+use krita_node_request::validated::Action;
 use krita_proto::keys::successor;
 use krita_proto::queue::JobHandle;
 use krita_proto::routing::KEY_BYTES_MAX;

@@ -8,10 +8,10 @@
 //! A leader of an earlier release ignores aliases, and cannot invalidate one, so they need no feature version.
 
 use bytes::Bytes;
-use krita_node_request::queue::layout::{Area, label};
-use krita_node_request::validated::Action;
 use krita_node_failure::Failure;
 use krita_node_machine::command::Expiry;
+use krita_node_request::queue::layout::{Area, label};
+use krita_node_request::validated::Action;
 use krita_proto::queue::check_id;
 use krita_proto::v1;
 

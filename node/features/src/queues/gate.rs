@@ -17,9 +17,9 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_node_failure::Failure;
 use krita_node_request::queue::layout::Area;
 use krita_node_request::validated::Action;
-use krita_node_failure::Failure;
 use krita_proto::queue::PARTITIONS;
 use krita_proto::queue_restore::RESTORED_ITEM;
 use krita_proto::v1;

@@ -8,11 +8,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use krita_node_request::queue::layout::{Area, LeaseClaim, SLOTS};
-use krita_node_request::validated::Action;
 use krita_node_failure::Failure;
 use krita_node_machine::command::Expiry;
 use krita_node_machine::versions::VERSION_MAX;
+use krita_node_request::queue::layout::{Area, LeaseClaim, SLOTS};
+use krita_node_request::validated::Action;
 use krita_proto::v1;
 use prost::Message as _;
 

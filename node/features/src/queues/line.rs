@@ -11,12 +11,12 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use krita_node_request::queue::layout::{Area, NAME_DIGITS, parse_name};
-use krita_node_request::validated::Action;
 use krita_node_failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::transactions::ATTEMPT_TTL_MS;
 use krita_node_machine::versions::{VERSION_MAX, VERSIONS_PER_MS, version_at};
+use krita_node_request::queue::layout::{Area, NAME_DIGITS, parse_name};
+use krita_node_request::validated::Action;
 use krita_proto::v1;
 use prost::Message as _;
 

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use krita_node_failure::Failure;
 use krita_node_request::metrics::queues::Backlog;
 use krita_node_request::queue::layout::{Area, Layout, ParsedKey, parse_name};
-use krita_node_failure::Failure;
 use krita_node_shard::replica::queues::KeyChange;
 use krita_proto::queue_restore::commit_version;
 use krita_proto::v1;

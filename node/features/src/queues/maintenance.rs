@@ -10,9 +10,9 @@
 
 use std::collections::BTreeSet;
 
+use krita_node_failure::Failure;
 use krita_node_request::queue::layout::{Area, PLACE_DIGITS, label, parse_name};
 use krita_node_request::validated::Action;
-use krita_node_failure::Failure;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::queue_restore::RESTORED_ITEM;
 use krita_proto::v1;

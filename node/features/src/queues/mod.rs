@@ -62,9 +62,9 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use krita_node_request::message::Message;
-use krita_node_failure::Failure;
 use krita_node_config::CoreCounts;
+use krita_node_failure::Failure;
+use krita_node_request::message::Message;
 use krita_node_shard::admission::Admission;
 use krita_node_shard::handles::Handles;
 use krita_proto::frame::RequestMessage;

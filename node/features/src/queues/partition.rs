@@ -2,11 +2,11 @@
 //! is dropped after any failure, and loaded again from the keys.
 
 use bytes::Bytes;
+use krita_node_failure::Failure;
+use krita_node_machine::versions::VERSIONS_PER_MS;
 use krita_node_request::metrics::queues::{JobEvent, QueueMetrics};
 use krita_node_request::queue::layout::{Area, LeaseClaim, NAME_DIGITS, TIME_DIGITS, parse_name};
 use krita_node_request::validated::Action;
-use krita_node_failure::Failure;
-use krita_node_machine::versions::VERSIONS_PER_MS;
 use krita_proto::queue::{JOBS_MAX, Receipt, scheduled_time_ms};
 use krita_proto::v1;
 

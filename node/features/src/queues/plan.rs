@@ -7,12 +7,12 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use krita_node_request::queue::layout::{Area, PLACE_DIGITS, TIME_DIGITS, label};
-use krita_node_request::validated::{Action, Condition, KeyOperation};
 use krita_node_failure::Failure;
 use krita_node_machine::command::Expiry;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::versions::{VERSION_MAX, version_at};
+use krita_node_request::queue::layout::{Area, PLACE_DIGITS, TIME_DIGITS, label};
+use krita_node_request::validated::{Action, Condition, KeyOperation};
 use krita_proto::queue::is_hex;
 use krita_proto::v1;
 use prost::Message as _;

@@ -19,10 +19,10 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::{AbortHandle, abortable, select};
 use futures_util::lock::Mutex;
-use krita_node_request::responder::Responder;
 use krita_node_failure::Failure;
 use krita_node_limits::quota::{Quota, QuotaLimits, QuotaSlot};
 use krita_node_limits::tenant::Tenant;
+use krita_node_request::responder::Responder;
 use krita_node_shard::handles::{Handles, LogClock};
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::queue::PARTITIONS;
@@ -269,12 +269,7 @@ impl<Q: Requests> Receivers<Q> {
     }
 
     /// Serves a valid, authorized request whose defaults are filled in.
-    pub async fn receive(
-        self: Rc<Self>,
-        request: v1::ReceiveJobs,
-        tenant: Tenant,
-        mut responder: Responder,
-    ) {
+    pub async fn receive(self: Rc<Self>, request: v1::ReceiveJobs, tenant: Tenant, mut responder: Responder) {
         let queue = match self.queue(&String::from_utf8_lossy(&request.queue), tenant) {
             Ok(queue) => queue,
             Err(failure) => return responder.fail(&failure),

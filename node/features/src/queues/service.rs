@@ -11,14 +11,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_node_request::metrics::CoreMetrics;
-use krita_node_request::metrics::queues::{Backlog, JobEvent};
-use krita_node_request::queue::layout::{self, Area, Layout, REGISTRY, with_prefix};
-use krita_node_request::queue::placement::Destination;
 use krita_node_failure::Failure;
 use krita_node_machine::command::step::TransactionId;
 use krita_node_machine::transactions::ATTEMPT_TTL_MS;
 use krita_node_machine::versions::version_at;
+use krita_node_request::metrics::CoreMetrics;
+use krita_node_request::metrics::queues::{Backlog, JobEvent};
+use krita_node_request::queue::layout::{self, Area, Layout, REGISTRY, with_prefix};
+use krita_node_request::queue::placement::Destination;
 use krita_node_shard::admission::Admission;
 use krita_node_shard::handles::leader_handle::deposed;
 use krita_node_shard::handles::{Handles, LeaderHandle, LogClock, ReplicaSet};

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_node_request::queue::layout::Layout;
-use krita_node_request::rejection::refusal_of;
-use krita_node_request::validated::KeyOperation;
 use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::step::{KeyRange, Step};
+use krita_node_request::queue::layout::Layout;
+use krita_node_request::rejection::refusal_of;
+use krita_node_request::validated::KeyOperation;
 use krita_node_shard::admission::{Admission, Origin};
 use krita_node_shard::handles::leader_handle::{LeaderTerm, deposed};
 use krita_node_shard::replica::reads::{self, AsOf, PendingRead, Read};

@@ -4,10 +4,10 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::metrics::CoreMetrics;
-use krita_node_request::metrics::queues::Backlog;
 use krita_node_failure::Failure;
 use krita_node_machine::versions::version_at;
+use krita_node_request::metrics::CoreMetrics;
+use krita_node_request::metrics::queues::Backlog;
 use krita_proto::queue::PARTITIONS;
 use krita_proto::v1;
 use krita_proto::v1::queue_partition::Action;

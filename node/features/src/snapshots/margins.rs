@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use krita_node_time::clock::milliseconds;
 use krita_node_machine::versions::version_at;
+use krita_node_time::clock::milliseconds;
 
 /// Bounds on how long a shard holds its entries if the coordinator falls silent, or waits for a shard that has.
 const HOLD_MIN: Duration = Duration::from_millis(50);

@@ -63,5 +63,5 @@ mod service;
 #[cfg(test)]
 mod tests;
 
-pub use coordinator::{SnapshotCoordinator, Job, Host};
+pub use coordinator::{Host, Job, SnapshotCoordinator};
 pub use service::CutService;

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_util::future::join;
-use krita_node_request::metrics::{CoreMetrics, count};
-use krita_node_request::validated::{Route, Scan};
-use krita_node_request::responder::Responder;
 use krita_node_failure::Failure;
 use krita_node_limits::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::versions::VERSIONS_PER_MS;
+use krita_node_request::metrics::{CoreMetrics, count};
+use krita_node_request::responder::Responder;
+use krita_node_request::validated::{Route, Scan};
 use krita_node_shard::handles::fan_out::BATCH_SHARDS_MAX;
 use krita_node_shard::handles::leader_handle::deposed;
 use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet};

@@ -11,8 +11,6 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::{Direction, ScanRange, ShardId};
 use krita_json::Path;
-use krita_node_request::validated::{ClientRequest, Scan, SnapshotRequest};
-use krita_node_request::responder::{ReplySink, Responder};
 use krita_node_failure::Failure;
 use krita_node_limits::tenant::Tenant;
 use krita_node_machine::Outcome;
@@ -22,6 +20,8 @@ use krita_node_machine::command::{Action, Condition, Expiry, Operation, PutValue
 use krita_node_machine::indexes::{Definition, IndexId};
 use krita_node_machine::versions::version_at;
 use krita_node_metadata::{FEATURE_MAX, MetaState};
+use krita_node_request::responder::{ReplySink, Responder};
+use krita_node_request::validated::{ClientRequest, Scan, SnapshotRequest};
 use krita_node_shard::handles::LeaderHandle;
 use krita_node_shard::handles::fan_out::{Destination, Topology};
 use krita_node_shard::handles::testing::{self, TestContext};

@@ -19,10 +19,10 @@
 //! The cells of 0.4.0 can have deadlines without a root. An add with a TTL then copies the latest one.
 
 use bytes::Bytes;
-use krita_node_request::validated::transaction::{ScannedRange, Transaction};
-use krita_node_request::validated::{Action, Condition, KeyOperation};
 use krita_node_failure::Failure;
 use krita_node_machine::command::Expiry;
+use krita_node_request::validated::transaction::{ScannedRange, Transaction};
+use krita_node_request::validated::{Action, Condition, KeyOperation};
 use krita_proto::cells::Cells;
 use krita_proto::counter;
 use krita_proto::error::ErrorCode;

@@ -2,8 +2,8 @@
 //! reject pays for these reads. [`krita_node_request::storage_quotas`] has the rule.
 
 use bytes::Bytes;
-use krita_node_request::storage_quotas::Credit;
 use krita_node_failure::Failure;
+use krita_node_request::storage_quotas::Credit;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;

@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use krita_engine::INLINE_DATA_BYTES_MAX;
-use krita_node_request::validated::ClientRequest;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
 use krita_node_machine::command::step::{Decision, Step, TransactionId};
 use krita_node_machine::command::{Action, Condition, Operation};
 use krita_node_machine::versions::version_at;
+use krita_node_request::validated::ClientRequest;
 use krita_proto::counter::Addition;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::rc::Rc;
 
-use krita_node_request::validated::ClientRequest;
 use krita_node_failure::Failure;
 use krita_node_machine::command::step::{Decision, SHARDS_MAX, Step, TransactionId};
+use krita_node_request::validated::ClientRequest;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;

@@ -5,12 +5,12 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use krita_node_failure::Failure;
 use krita_node_request::queue::leased::LeasedUpdate;
 use krita_node_request::queue::placement::Placed;
 use krita_node_request::rejection::condition_failed;
 use krita_node_request::validated::KeyOperation;
 use krita_node_request::validated::transaction::Transaction;
-use krita_node_failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1;

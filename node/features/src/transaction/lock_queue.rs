@@ -17,9 +17,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_node_request::validated::Action;
 use krita_node_machine::command::predicate::{Predicate, Written};
 use krita_node_machine::command::step::KeyRange;
+use krita_node_request::validated::Action;
 use krita_proto::ordering::CollectTree as _;
 use krita_runtime::{Instant, Notify};
 

@@ -65,8 +65,11 @@ mod unique_values;
 mod wire;
 
 pub(crate) use coordinator::Coordinator;
+pub(crate) use host::{
+    CoordinatorHost, LocalShards, ParticipantHost, Proposal, RangeReads, ResolverHost, Shard, StepTransport,
+    UniqueChecks, part_moved, shard_left, timeout_ms,
+};
 pub use host::{Environment, RequestSender};
-pub(crate) use host::{CoordinatorHost, LocalShards, ParticipantHost, Proposal, RangeReads, ResolverHost, Shard, StepTransport, UniqueChecks, part_moved, shard_left, timeout_ms};
 pub(crate) use lock_manager::{Adds, Guard, LockManager};
 pub use outbox::Address;
 pub(crate) use participant::Participant;
@@ -76,7 +79,7 @@ pub use settle::settle_write;
 pub(crate) use shard_reader::ShardReader;
 pub use snapshot_reads::Snapshot;
 pub(crate) use snapshot_reads::SnapshotReads;
-pub use wire::{step_message_for_part, fan_out_step, release_locks, close_snapshot, send};
+pub use wire::{close_snapshot, fan_out_step, release_locks, send, step_message_for_part};
 
 /// The transaction components of one core, connected to each other.
 pub struct TransactionService<H: CoordinatorHost> {

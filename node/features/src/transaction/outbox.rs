@@ -18,10 +18,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_channel::oneshot;
-use krita_node_telemetry::events;
 use krita_node_failure::Failure;
 use krita_node_service::backend::decode_failure;
 use krita_node_shard::peers::PeerCore;
+use krita_node_telemetry::events;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;

@@ -8,15 +8,17 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::validated::transaction::{IfUndecided, ScannedRange, StepAction, StepRequest, step_from_wire};
-use krita_node_request::validated::{ClientRequest, KeyOperation, KeyOperationExt as _};
-use krita_node_request::responder::Responder;
 use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId};
 use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::unique::Demands;
+use krita_node_request::responder::Responder;
+use krita_node_request::validated::transaction::{
+    IfUndecided, ScannedRange, StepAction, StepRequest, step_from_wire,
+};
+use krita_node_request::validated::{ClientRequest, KeyOperation, KeyOperationExt as _};
 use krita_node_shard::admission::Origin;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;

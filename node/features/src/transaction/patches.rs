@@ -9,12 +9,12 @@
 //! thus queue instead of invalidating each other, and the oldest always commits.
 
 use bytes::Bytes;
+use krita_node_failure::Failure;
+use krita_node_limits::tenant::Tenant;
 use krita_node_request::rejection::condition_failed;
 use krita_node_request::validated::patch::resolve as resolve_patch;
 use krita_node_request::validated::transaction::Transaction;
 use krita_node_request::validated::{Action, Condition, KeyOperation, KeyOperationExt as _};
-use krita_node_failure::Failure;
-use krita_node_limits::tenant::Tenant;
 use krita_proto::batch::Size;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;

@@ -6,10 +6,10 @@
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use krita_node_failure::Failure;
 use krita_node_request::rejection::condition_failed;
 use krita_node_request::validated::malformed;
 use krita_node_request::validated::transaction::ScannedRange;
-use krita_node_failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::RangeDigest;
 use krita_proto::v1::{self, QueryOutput};

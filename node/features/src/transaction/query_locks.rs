@@ -7,11 +7,11 @@
 //!
 //! Such a prepare does not queue for its range. After three lost races, an attempt locks the whole range, and does.
 
-use krita_node_request::validated::transaction::ScannedRange;
-use krita_node_telemetry::events;
 use krita_node_machine::command::predicate::Predicate;
 use krita_node_machine::command::step::{KeyRange, TransactionId};
+use krita_node_request::validated::transaction::ScannedRange;
 use krita_node_shard::replica::read_sets::ReadSet;
+use krita_node_telemetry::events;
 use krita_proto::keys::prefix_end;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;

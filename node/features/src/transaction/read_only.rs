@@ -15,13 +15,13 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_util::future::try_join;
+use krita_node_failure::Failure;
+use krita_node_limits::tenant::Tenant;
 use krita_node_request::metrics::ReadBy;
 use krita_node_request::rejection::condition_failed;
 use krita_node_request::validated::transaction::Transaction;
 use krita_node_request::validated::{Condition, KeyOperationExt as _};
 use krita_node_telemetry::events;
-use krita_node_failure::Failure;
-use krita_node_limits::tenant::Tenant;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::marks::ATTEMPTS_MAX;

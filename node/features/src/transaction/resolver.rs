@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::validated::transaction::IfUndecided;
 use krita_node_machine::command::step::{Decision, TransactionId};
+use krita_node_request::validated::transaction::IfUndecided;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;

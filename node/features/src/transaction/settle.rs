@@ -16,13 +16,13 @@
 
 use std::time::Duration;
 
-use krita_node_request::validated::{ClientRequest, Settle, request_id};
-use krita_node_request::responder::Responder;
-use krita_node_time::clock::STEP_MS;
 use krita_node_failure::Failure;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::sessions::{IDLE_MS, REGISTER_WINDOW_MAX_MS};
 use krita_node_machine::{FailedOperation, Outcome};
+use krita_node_request::responder::Responder;
+use krita_node_request::validated::{ClientRequest, Settle, request_id};
+use krita_node_time::clock::STEP_MS;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;

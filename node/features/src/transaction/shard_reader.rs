@@ -15,8 +15,8 @@
 
 use std::rc::Rc;
 
-use krita_node_request::validated::transaction::ScannedRange;
 use krita_node_machine::command::predicate::Predicate;
+use krita_node_request::validated::transaction::ScannedRange;
 use krita_node_shard::handles::ReplicaSet;
 use krita_node_shard::replica::Replica;
 use krita_node_shard::replica::read_sets::{ReadSet, SetContent, SetRead, has_unapplied_write};

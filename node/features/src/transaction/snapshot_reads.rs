@@ -17,15 +17,15 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
-use krita_node_request::validated::{KeyOperation, KeyOperationExt as _};
-use krita_node_telemetry::events;
 use krita_node_failure::Failure;
 use krita_node_limits::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
+use krita_node_request::validated::{KeyOperation, KeyOperationExt as _};
 use krita_node_shard::handles::ReplicaSet;
 use krita_node_shard::handles::fan_out::RETRY_BACKOFF;
 use krita_node_shard::replica::Replica;
 use krita_node_shard::replica::source::ShardView;
+use krita_node_telemetry::events;
 use krita_proto::feature::Feature;
 use krita_proto::lookups::{LOOKUP_KEYS_MAX, Lookup};
 use krita_proto::placement::KeyPlacement;

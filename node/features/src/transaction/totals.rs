@@ -15,16 +15,16 @@
 //! A transaction that reads a snapshot is not validated, so the [views](crate::snapshots) refuse such a scan instead.
 
 use bytes::Bytes;
-use krita_node_request::validated::counters::Total;
-use krita_node_request::validated::transaction::{ScannedRange, Transaction};
-use krita_node_request::validated::{Action, KeyOperation, KeyOperationExt as _};
-use krita_node_time::clock::AGREEMENT_MS;
 use krita_node_failure::Failure;
 use krita_node_limits::tenant::Tenant;
 use krita_node_machine::OperationOutcome;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::versions::version_at;
+use krita_node_request::validated::counters::Total;
+use krita_node_request::validated::transaction::{ScannedRange, Transaction};
+use krita_node_request::validated::{Action, KeyOperation, KeyOperationExt as _};
 use krita_node_shard::admission::Origin;
+use krita_node_time::clock::AGREEMENT_MS;
 use krita_proto::cells::{self, CELLS_MAX, Cells};
 use krita_proto::counter::{self, AddError, Addition};
 use krita_proto::error::ErrorCode;

@@ -14,13 +14,13 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use krita_json::Uniqueness;
-use krita_node_request::rejection::too_many_values;
-use krita_node_request::validated::{Action, Condition, KeyOperation, KeyOperationExt as _};
 use krita_node_failure::Failure;
 use krita_node_machine::Machine;
 use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::indexes::Definition;
 use krita_node_machine::unique::{Demands, Enforced, UniqueValue};
+use krita_node_request::rejection::too_many_values;
+use krita_node_request::validated::{Action, Condition, KeyOperation, KeyOperationExt as _};
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::TRANSACTION_BYTES_MAX;
 use krita_proto::sharding::{ShardNumber, ShardRing};

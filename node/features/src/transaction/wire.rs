@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_node_failure::Failure;
+use krita_node_limits::tenant::Tenant;
+use krita_node_machine::command::Expiry;
+use krita_node_machine::command::step::{KeyRange, TransactionId};
 use krita_node_request::access::Caller;
 use krita_node_request::header::{Header, Request};
 use krita_node_request::message::Message;
 use krita_node_request::validated::transaction::{ScannedRange, id_to_wire};
 use krita_node_request::validated::{Action, Condition, KeyOperation};
 use krita_node_telemetry::events;
-use krita_node_failure::Failure;
-use krita_node_limits::tenant::Tenant;
-use krita_node_machine::command::Expiry;
-use krita_node_machine::command::step::{KeyRange, TransactionId};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
@@ -160,12 +160,7 @@ pub(super) fn range_to_wire(scanned: &ScannedRange) -> v1::OperationCheckRange {
 }
 
 /// Releases the owner's advisory locks on the shard of a hash range, in the background. If that fails, they expire.
-pub fn release_locks(
-    host: &impl RequestSender,
-    ring: &ShardRing,
-    owner: v1::LockOwner,
-    part: HashRange,
-) {
+pub fn release_locks(host: &impl RequestSender, ring: &ShardRing, owner: v1::LockOwner, part: HashRange) {
     let release = v1::Batch {
         shard: SliceNumber::at(part.first(), ring.slice_count()).0,
         hash_range: Some(HashRange::at(part.first()).to_wire()),

@@ -41,11 +41,7 @@ pub struct Unique {
 }
 
 impl Unique {
-    pub fn new(
-        handles: &Handles<'_>,
-        disk_space: Rc<DiskSpaceMonitor>,
-        checker: &UniqueChecker,
-    ) -> Self {
+    pub fn new(handles: &Handles<'_>, disk_space: Rc<DiskSpaceMonitor>, checker: &UniqueChecker) -> Self {
         let reading = checker.reading.clone();
         Self {
             service: ClaimService::new(handles, disk_space, reading.clone()),

@@ -11,14 +11,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::{Direction, ScanRange};
-use krita_node_request::{Lifecycle, MetaView};
-use krita_node_request::metrics::CoreMetrics;
 use krita_node_failure::Failure;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::unique::{STEP_CLAIMS_MAX, UniqueStep};
 use krita_node_machine::indexes::IndexId;
 use krita_node_machine::spaces::CLAIMS;
 use krita_node_machine::unique::Claim;
+use krita_node_request::metrics::CoreMetrics;
+use krita_node_request::{Lifecycle, MetaView};
 use krita_node_shard::handles::leader_handle::LeaderTerm;
 use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet};
 use krita_proto::keys::successor;

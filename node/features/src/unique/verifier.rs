@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_net::Pool;
-use krita_node_request::{Lifecycle, MetaView};
 use krita_node_failure::Failure;
 use krita_node_machine::command::step::{KeyRange, Step};
 use krita_node_machine::command::unique::{DUPLICATES_MAX, Duplicate, UniqueStep};
 use krita_node_machine::indexes::Definition;
 use krita_node_machine::ownership::Stage;
 use krita_node_machine::unique::{Conflict, Demands, Verification};
+use krita_node_request::{Lifecycle, MetaView};
 use krita_node_shard::handles::leader_handle::LeaderTerm;
 use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet, ShardTasks};
 use krita_node_shard::replica::Replica;

@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
+use krita_node_failure::Failure;
 use krita_node_request::validated::condition::VERSION_NEVER;
 use krita_node_request::validated::{Condition, KeyOperation, KeyOperationExt as _};
-use krita_node_failure::Failure;
 use krita_node_shard::handles::ReplicaSet;
 use krita_node_shard::replica::reads::value_of;
 use krita_proto::error::ErrorCode;

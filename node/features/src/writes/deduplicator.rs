@@ -20,11 +20,13 @@ use std::collections::btree_map::Entry;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::validated::long_poll::Round;
-use krita_node_request::validated::{ClientRequest, Identity, ShardOperation, ShardRequest, Write, request_id};
 use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::receipt::Receipt;
+use krita_node_request::validated::long_poll::Round;
+use krita_node_request::validated::{
+    ClientRequest, Identity, ShardOperation, ShardRequest, Write, request_id,
+};
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_node_shard::replica::Replica;
 use krita_proto::error::ErrorCode;

@@ -26,20 +26,20 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 use krita_net::Reservation;
-use krita_node_request::metrics::count;
-use krita_node_request::metrics::idempotency::Claim;
-use krita_node_request::validated::{KeyOperation, KeyOperationExt as _, Write};
-use krita_node_request::responder::{Interest, Responder, check_time_to_commit};
-use krita_node_telemetry::events;
 use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::step::Step;
+use krita_node_request::metrics::count;
+use krita_node_request::metrics::idempotency::Claim;
+use krita_node_request::responder::{Interest, Responder, check_time_to_commit};
+use krita_node_request::validated::{KeyOperation, KeyOperationExt as _, Write};
 use krita_node_shard::admission::Origin;
 use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_shard::replica::Replica;
 use krita_node_shard::replica::parts::ResolvedPart;
 use krita_node_shard::replica::patch::{Attempt, Retry};
 use krita_node_shard::replica::proposer::{Admitted, KeyClaim};
+use krita_node_telemetry::events;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Backoff, Instant, Runtime, TaskClass, jitter};
 
@@ -114,12 +114,7 @@ pub(super) enum Stop {
 }
 
 impl<H: ResolverHost + UniqueChecks> Pipeline<H> {
-    pub fn new(
-        handles: &Handles<'_>,
-        stages: Rc<Stages>,
-        host: H,
-        locks: Rc<LockManager<H>>,
-    ) -> Rc<Self> {
+    pub fn new(handles: &Handles<'_>, stages: Rc<Stages>, host: H, locks: Rc<LockManager<H>>) -> Rc<Self> {
         Rc::new(Self {
             runtime: handles.runtime.clone(),
             replicas: handles.replicas.clone(),

@@ -1,8 +1,8 @@
 //! Finds the writes that the leader can log as a [span delete](krita_node_machine::command::span), such as the batches
 //! of a range delete. Their entries are short, and their keys need no tombstones on disk.
 
-use krita_node_request::validated::{Action, Condition, KeyOperation, Write};
 use krita_node_machine::command::span::{SPAN_KEYS_MAX, Span};
+use krita_node_request::validated::{Action, Condition, KeyOperation, Write};
 use krita_node_shard::handles::ReplicaSet;
 use krita_node_shard::replica::read_ahead::Listing;
 use krita_proto::sharding::ShardNumber;

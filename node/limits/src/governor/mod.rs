@@ -46,8 +46,8 @@ pub use self::accounts::{Pressure, Statistics};
 use self::queue::{Queue, Waiter};
 use self::windows::{ADAPT_INTERVAL, CoreWindow, LaneWindow, Lanes, Place};
 pub use self::work::{Kind, Lane, Resource, Work};
-use krita_node_failure::Failure;
 use crate::tenant::Tenant;
+use krita_node_failure::Failure;
 
 /// How often the queue is searched for requests that have waited too long.
 const SHED_INTERVAL: Duration = Duration::from_millis(20);

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use krita_runtime::Instant;
 use krita_node_failure::Failure;
+use krita_runtime::Instant;
 
 use super::Permit;
 use super::work::{Kind, Lane, Work};

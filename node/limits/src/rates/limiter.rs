@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use krita_node_failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use krita_runtime::Instant;
-use krita_node_failure::Failure;
 
 use super::{DEBT_SECONDS_MAX, REPORT_INTERVAL, WHOLE_SHARE, lock};
 

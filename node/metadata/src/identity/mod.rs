@@ -31,9 +31,9 @@ use krita_proto::v1;
 use krita_runtime::Runtime;
 use prost::Message;
 
+use crate::placement::shards_for_cores;
 use crate::twin_files;
 use crate::twin_files::Twins;
-use crate::placement::shards_for_cores;
 
 pub mod forming;
 mod uuid;

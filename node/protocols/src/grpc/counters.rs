@@ -1,8 +1,8 @@
 //! The methods of `krita.v1.Krita` for spread counters.
 
 use krita_net::http::{Done, OutgoingBody, Response};
-use krita_proto::frame::BODY_BYTES_MAX;
 use krita_node_service::counters;
+use krita_proto::frame::BODY_BYTES_MAX;
 
 use super::framing::{decode_request, frame, unary};
 use super::status::Status;

@@ -1,12 +1,12 @@
 //! Turns the request of a gRPC scan, with its cursor, into the range that remains.
 
-use krita_node_request::range::query::key_range;
 use krita_node_failure::Failure;
 use krita_node_machine::command::step::KeyRange;
-use krita_proto::keys::successor;
-use krita_proto::v1;
+use krita_node_request::range::query::key_range;
 use krita_node_service::scanning::cursor::RangeChecksum;
 use krita_node_service::scanning::{self, Delivery, Scan};
+use krita_proto::keys::successor;
+use krita_proto::v1;
 
 /// Returns the scan to run, and the checksum for its cursors.
 pub(super) fn remaining(scan: &v1::KeyScan) -> Result<(Scan, RangeChecksum), Failure> {

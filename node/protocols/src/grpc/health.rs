@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use krita_net::http::{BodySender, OutgoingBody, Response};
-use krita_node_request::readiness::Readiness;
 use krita_node_failure::Failure;
+use krita_node_request::readiness::Readiness;
 use krita_proto::grpc_health::health_check_response::ServingStatus;
 use krita_proto::grpc_health::{HealthCheckRequest, HealthCheckResponse};
 use krita_runtime::{TaskClass, timeout};

@@ -2,12 +2,12 @@
 
 use krita_json::{IndexKind, Path, TAG_FIELD};
 use krita_net::http::{Done, OutgoingBody, Response};
-use krita_node_request::access::Caller;
 use krita_node_failure::Failure;
+use krita_node_request::access::Caller;
+use krita_node_service::index_builds::await_unique;
 use krita_proto::frame::BODY_BYTES_MAX;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
-use krita_node_service::index_builds::await_unique;
 
 use super::framing::{decode_request, frame, unary};
 use super::status::Status;

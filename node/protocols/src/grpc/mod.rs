@@ -27,14 +27,14 @@ use krita_net::http::{
     HeaderMap, HeaderValue, IncomingBody, MemoryOwner, Method, OutgoingBody, Request, Response, StatusCode,
     Uri, Version, header,
 };
-use krita_node_request::access::{Caller, Origin};
-use krita_node_security::audit::AuditEvent;
 use krita_node_failure::Failure;
 use krita_node_limits::rates::Rejection;
-use krita_proto::v1;
-use krita_runtime::Instant;
+use krita_node_request::access::{Caller, Origin};
+use krita_node_security::audit::AuditEvent;
 use krita_node_service::gateway::Gateway;
 use krita_node_service::throttle::Unread;
+use krita_proto::v1;
+use krita_runtime::Instant;
 
 use self::data::decode;
 use self::framing::Encoding;

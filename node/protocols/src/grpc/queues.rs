@@ -2,9 +2,9 @@
 
 use krita_net::http::{Done, OutgoingBody, Response};
 use krita_node_request::queue::operations::job_lost;
+use krita_node_service::queues;
 use krita_proto::frame::BODY_BYTES_MAX;
 use krita_proto::v1;
-use krita_node_service::queues;
 
 use super::framing::{decode_request, frame, unary};
 use super::status::Status;

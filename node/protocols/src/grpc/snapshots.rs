@@ -2,11 +2,11 @@
 
 use krita_net::http::{OutgoingBody, Response};
 use krita_node_failure::Failure;
+use krita_node_service::snapshots;
+use krita_node_service::snapshots::Snapshot;
 use krita_proto::frame::BODY_BYTES_MAX;
 use krita_proto::queue_keys::without_queues;
 use krita_proto::v1;
-use krita_node_service::snapshots;
-use krita_node_service::snapshots::Snapshot;
 
 use super::framing::{decode_request, frame, unary};
 use super::status::Status;

@@ -2,9 +2,9 @@
 
 use krita_net::http::{BodySender, OutgoingBody, Response};
 use krita_node_failure::Failure;
+use krita_node_service::watching::{End, WatchStream};
 use krita_proto::v1;
 use krita_runtime::{TaskClass, timeout};
-use krita_node_service::watching::{End, WatchStream};
 
 use super::framing::{decode_request, framed};
 use super::status::Status;

@@ -6,13 +6,13 @@ use std::rc::Rc;
 
 use krita_net::{FrameSender, Reservation};
 use krita_node_request::access::{Caller, Guard, Origin};
-use krita_node_request::validated::long_poll::LongPoll;
 use krita_node_request::responder::ReplySink;
-use krita_proto::frame::FrameKind;
-use krita_proto::v1;
+use krita_node_request::validated::long_poll::LongPoll;
 use krita_node_service::bundles::Bundles;
 use krita_node_service::chain::Connection;
 use krita_node_service::in_flight::{InFlight, LargeSink, LongPollSink, REQUEST_BYTES};
+use krita_proto::frame::FrameKind;
+use krita_proto::v1;
 
 /// The state of one accepted connection.
 pub(super) struct Session {

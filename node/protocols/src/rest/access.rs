@@ -4,9 +4,9 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_net::http::{OutgoingBody, Response};
+use krita_node_service::gateway::Gateway;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
-use krita_node_service::gateway::Gateway;
 
 use super::bodies::access::{
     Identity, RateBody, Rates, RoleBody, Roles, RotationBody, Secret, TokenBody, Tokens,

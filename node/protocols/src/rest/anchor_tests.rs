@@ -1,5 +1,6 @@
 //! Tests of atomic batches with an `anchor_key`, against a fake backend.
 
+use krita_node_service::testing::{ADMIN_TOKEN, SHARD_COUNT, TestServer};
 use krita_proto::placement::KeyPlacement;
 use krita_proto::queue::{PARTITIONS, partition_of, partition_prefix};
 use krita_proto::routing::ring_position;
@@ -7,7 +8,6 @@ use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
 use serde_json::{Value, json};
-use krita_node_service::testing::{ADMIN_TOKEN, SHARD_COUNT, TestServer};
 
 use crate::testing::run;
 

@@ -6,10 +6,10 @@ use std::rc::Rc;
 use bytes::Bytes;
 use krita_net::http::{Done, StatusCode};
 use krita_node_failure::Failure;
-use krita_proto::v1::key_outcome::Outcome;
-use krita_proto::{counter, v1};
 use krita_node_service::batches;
 use krita_node_service::gateway::Gateway;
+use krita_proto::v1::key_outcome::Outcome;
+use krita_proto::{counter, v1};
 
 use super::bodies::batch::{BatchBody, BatchResults, OperationResult, Shard};
 use super::bodies::counter::sum_text;

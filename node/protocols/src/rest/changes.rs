@@ -6,10 +6,13 @@ use std::rc::Rc;
 
 use hex::FromHex as _;
 use krita_net::http::StatusCode;
-use krita_node_security::audit::AuditEvent;
 use krita_node_failure::Failure;
 use krita_node_metadata::planner::admission;
 use krita_node_metadata::{Member, NodeNumber};
+use krita_node_security::audit::AuditEvent;
+use krita_node_service::gateway::Gateway;
+use krita_node_service::monitoring::overview;
+use krita_node_service::monitoring::overview::Overview;
 use krita_proto::admin::{SettingRow, find_member, is_active};
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
@@ -17,9 +20,6 @@ use krita_proto::v1::MetaSnapshot;
 use krita_proto::v1::cluster_change::Change;
 use krita_proto::zones::LEADER_ZONES;
 use serde::de::DeserializeOwned;
-use krita_node_service::gateway::Gateway;
-use krita_node_service::monitoring::overview;
-use krita_node_service::monitoring::overview::Overview;
 
 use super::bodies::admin::{
     Changed, Job, Jobs, MergeBody, MoveBody, Plan, SettingBody, SettingValue, Settings, SplitBody,

@@ -5,13 +5,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_net::RequestError;
-use krita_node_request::access::events::of_compaction;
 use krita_node_failure::Failure;
 use krita_node_metadata::ShardNumber;
+use krita_node_request::access::events::of_compaction;
+use krita_node_service::gateway::Gateway;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
-use krita_node_service::gateway::Gateway;
 
 use super::bodies::admin::Compaction;
 use super::changes::not_found;

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use flate2::Compression;
 use flate2::read::GzEncoder;
 use krita_net::http::{HeaderMap, HeaderValue, Method, OutgoingBody, Response, StatusCode, header};
-use krita_node_request::RunningConfig;
 use krita_node_config::input::ConsoleFiles;
+use krita_node_request::RunningConfig;
 use twox_hash::XxHash3_64;
 
 use super::error::RestError;
@@ -139,8 +139,8 @@ fn gzip(content: &[u8]) -> Bytes {
 mod tests {
     use flate2::read::GzDecoder;
 
-    use crate::testing::run;
     use super::*;
+    use crate::testing::run;
 
     fn script() -> File {
         File { path: "main.js", content: b"export {};", gzip: OnceCell::new() }

@@ -7,8 +7,8 @@
 use std::rc::Rc;
 
 use krita_net::http::{HeaderMap, HeaderValue, Method, OutgoingBody, Response, Uri, header};
-use krita_node_request::RunningConfig;
 use krita_node_failure::Failure;
+use krita_node_request::RunningConfig;
 use krita_proto::error::ErrorCode;
 
 use super::response;
@@ -121,8 +121,8 @@ pub(super) fn preflight_response(request: &HeaderMap) -> Response<OutgoingBody> 
 
 #[cfg(test)]
 mod tests {
-    use krita_proto::v1;
     use krita_node_service::testing::ADMIN_TOKEN;
+    use krita_proto::v1;
 
     use crate::testing::run;
 

@@ -1,9 +1,9 @@
 //! The handlers for spread counters. `contention_routes` has their routes.
 
 use krita_net::http::{Done, OutgoingBody, Response};
-use krita_proto::v1;
 use krita_node_service::counters;
 use krita_node_service::gateway::Gateway;
+use krita_proto::v1;
 
 use super::bodies::counter::{AddSpreadBody, MoveTotalBody, Moved, Total, sum_text};
 use super::bodies::scan::CheckedRange;

@@ -3,11 +3,11 @@
 
 use krita_json::Increments;
 use krita_net::http::StatusCode;
+use krita_node_service::gateway::Gateway;
 use krita_proto::routing::PATCH_BYTES_MAX;
 use krita_proto::v1;
 use schemars::SchemaGenerator;
 use serde_json::Value;
-use krita_node_service::gateway::Gateway;
 
 use super::error::RestError;
 use super::expiry_routes::TTL;

@@ -17,8 +17,8 @@ use super::bodies::admin::Changed;
 use super::error::RestError;
 use super::routes::{Kind, Parameter};
 use super::{Call, RestResult, response};
-use krita_node_service::gateway::Gateway;
 use crate::headers::change_id;
+use krita_node_service::gateway::Gateway;
 
 pub(super) const DRY_RUN: Parameter = Parameter::query(
     "dry_run",
@@ -151,10 +151,10 @@ mod tests {
     use krita_node_metadata::testing::formed;
     use krita_node_service::testing::ADMIN_TOKEN;
 
-    use crate::testing::run;
     use super::*;
     use crate::rest::route_table::routes;
     use crate::rest::routes::Operation;
+    use crate::testing::run;
 
     #[test]
     fn dry_run_only_asks_the_leader_to_validate_the_change() {

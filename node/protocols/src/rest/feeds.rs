@@ -3,9 +3,9 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
+use krita_node_service::gateway::Gateway;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
-use krita_node_service::gateway::Gateway;
 
 use super::bodies::feeds::{FeedBody, Feeds};
 use super::changes::{apply_change, not_found, parse, state};

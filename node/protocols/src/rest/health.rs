@@ -6,9 +6,9 @@ use std::rc::Rc;
 use futures_util::future::join;
 use krita_net::http::{OutgoingBody, Response, StatusCode};
 use krita_node_request::readiness::Readiness;
+use krita_node_service::gateway::Gateway;
 use krita_proto::protection::{Protection, Role};
 use krita_proto::redundancy::MissingReplicas;
-use krita_node_service::gateway::Gateway;
 
 use super::bodies::cluster::{Gossip, Member};
 use super::bodies::health::{Check, Health, Process, ShardCounts};

@@ -2,9 +2,9 @@
 
 use std::rc::Rc;
 
-use krita_proto::v1;
 use krita_node_service::gateway::Gateway;
 use krita_node_service::index_builds::await_unique;
+use krita_proto::v1;
 
 use super::bodies::indexes::{Index, IndexBody, Indexes};
 use super::changes::{not_found, parse};

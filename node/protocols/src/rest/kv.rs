@@ -9,14 +9,14 @@ use krita_net::http::{
 };
 use krita_node_failure::Failure;
 use krita_node_machine::versions::VERSION_MAX;
+use krita_node_service::batches::anchors::Anchor;
+use krita_node_service::gateway::Gateway;
+use krita_node_service::{batches, settling};
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::VALUE_BYTES_MAX;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation;
 use serde::de::DeserializeOwned;
-use krita_node_service::batches::anchors::Anchor;
-use krita_node_service::gateway::Gateway;
-use krita_node_service::{batches, settling};
 
 use super::bodies::counter::{AddBody, Added, sum_text};
 use super::bodies::kv::{Deleted, Item, PutBody, Settled, Version, Written};

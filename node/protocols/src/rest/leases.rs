@@ -1,13 +1,13 @@
 //! `/v1/leases/{key}`: acquires, renews and releases a lease. Its version is the fencing number and the entity tag.
 
 use krita_net::http::{StatusCode, header};
-use krita_node_request::validated::condition::VERSION_NEVER;
 use krita_node_machine::versions::VERSION_MAX;
+use krita_node_request::validated::condition::VERSION_NEVER;
+use krita_node_service::gateway::Gateway;
 use krita_proto::expiry::LEASE_VALUE_BYTES_MAX;
 use krita_proto::v1;
 use krita_proto::v1::condition::Condition;
 use krita_proto::v1::operation::Operation;
-use krita_node_service::gateway::Gateway;
 
 use super::bodies::expiry::{LeaseBusy, LeaseGranted};
 use super::bodies::kv::Version;

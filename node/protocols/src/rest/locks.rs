@@ -4,11 +4,11 @@
 
 use std::rc::Rc;
 
-use krita_proto::v1;
-use krita_proto::v1::key_outcome::Outcome;
 use krita_node_service::batches;
 use krita_node_service::chain::lock_listing::ROWS_MAX;
 use krita_node_service::gateway::Gateway;
+use krita_proto::v1;
+use krita_proto::v1::key_outcome::Outcome;
 
 use super::batch::{self, Operations};
 use super::bodies::lock_token::LockToken;

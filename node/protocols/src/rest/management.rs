@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use krita_node_metadata::TagPhase;
-use krita_proto::ordering::{CollectTree as _, SortCold as _};
-use krita_proto::{condition, v1};
-use krita_runtime::{join_all, timeout};
 use krita_node_service::gateway::Gateway;
 use krita_node_service::idempotency;
 use krita_node_service::monitoring::{MEMBER_TIMEOUT, member_status, own_status};
+use krita_proto::ordering::{CollectTree as _, SortCold as _};
+use krita_proto::{condition, v1};
+use krita_runtime::{join_all, timeout};
 
 use super::bodies::cluster::{Cluster, Gossip, Member, MemberDetails, MemberStatus, Nodes, Shards};
 use super::{RestResult, response};

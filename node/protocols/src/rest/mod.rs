@@ -20,15 +20,15 @@ use krita_net::http::{
     HeaderMap, HeaderValue, IncomingBody, Method, OutgoingBody, Request, Response, StatusCode, Uri, Version,
     header,
 };
-use krita_node_request::access::{Caller, Origin};
-use krita_node_security::audit::AuditEvent;
 use krita_node_failure::Failure;
 use krita_node_metadata::Rights;
+use krita_node_request::access::{Caller, Origin};
+use krita_node_security::audit::AuditEvent;
+use krita_node_service::handles::Handles;
+use krita_node_service::throttle::Unread;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::BODY_BYTES_MAX;
 use krita_proto::v1::cluster_change::Change;
-use krita_node_service::handles::Handles;
-use krita_node_service::throttle::Unread;
 
 use self::console::Console;
 use self::cors::Cors;

@@ -4,13 +4,13 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_net::http::{OutgoingBody, Response};
-use krita_node_request::topology::cluster::Cluster;
 use krita_node_machine::versions::VERSION_MAX;
 use krita_node_metadata::Rights;
-use krita_proto::events::{EVENTS_MAX, EventFilter, parse_kind};
-use krita_proto::v1;
+use krita_node_request::topology::cluster::Cluster;
 use krita_node_service::gateway::Gateway;
 use krita_node_service::monitoring::{may_stop, metrics, overview, survey};
+use krita_proto::events::{EVENTS_MAX, EventFilter, parse_kind};
+use krita_proto::v1;
 
 use super::bodies::activity::Activity;
 use super::bodies::events::ClusterEvents;
@@ -100,11 +100,11 @@ fn with_shards() -> v1::NodeStatus {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
     use krita_node_service::testing::{ADMIN_TOKEN, LOG_TIME_MS, MONITOR_TOKEN, READER_TOKEN, TestServer};
+    use serde_json::{Value, json};
 
-    use crate::testing::run;
     use super::*;
+    use crate::testing::run;
 
     async fn get(server: &TestServer, path: &str, token: &str) -> Value {
         let response = server.http(&format!("GET {path}"), token).await;

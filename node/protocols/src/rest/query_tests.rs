@@ -2,10 +2,10 @@
 
 use krita_json::Filter;
 use krita_node_failure::Failure;
+use krita_node_service::testing::{ADMIN_TOKEN, READER_TOKEN, TestServer};
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use serde_json::{Value, json};
-use krita_node_service::testing::{ADMIN_TOKEN, READER_TOKEN, TestServer};
 
 use crate::testing::run;
 

@@ -2,8 +2,10 @@
 
 use bytes::Bytes;
 use krita_net::http::{Done, OutgoingBody, Response, StatusCode};
-use krita_node_request::queue::operations::job_lost;
 use krita_node_failure::Failure;
+use krita_node_request::queue::operations::job_lost;
+use krita_node_service::gateway::Gateway;
+use krita_node_service::queues;
 use krita_proto::error::ErrorCode;
 use krita_proto::queue::JOBS_MAX;
 use krita_proto::v1;
@@ -11,8 +13,6 @@ use krita_proto::v1::change_job::Change as JobChange;
 use krita_proto::v1::change_queue::Change;
 use krita_proto::v1::operation::Operation as Kind;
 use serde::Serialize;
-use krita_node_service::gateway::Gateway;
-use krita_node_service::queues;
 
 use super::bodies::jobs::{QueueJobChanged, QueueJobFound, QueueRescheduleBody};
 use super::bodies::queues::{

@@ -2,9 +2,9 @@
 
 use std::rc::Rc;
 
+use krita_node_service::gateway::Gateway;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
-use krita_node_service::gateway::Gateway;
 
 use super::bodies::quotas::{QuotaBody, Quotas};
 use super::changes::{apply_change, not_found, parse};

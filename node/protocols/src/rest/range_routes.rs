@@ -172,4 +172,5 @@ const DELETE: Operation = Operation {
 /// The regular expression for a cursor. Its version determines the first character and the top two bits of the second.
 pub(crate) const CURSOR_PATTERN: &str = "^A[g-v][A-Za-z0-9_-]+$";
 pub(crate) const CURSOR_TEXT_MIN: usize = ((1 + 4 + 8 + 1) * 8_usize).div_ceil(6);
-const _: () = assert!(krita_node_service::scanning::cursor::VERSION == 2, "the pattern begins with the version");
+const _: () =
+    assert!(krita_node_service::scanning::cursor::VERSION == 2, "the pattern begins with the version");

@@ -7,14 +7,14 @@ use std::rc::Rc;
 
 use krita_net::http::{IncomingBody, OutgoingBody, Response, StatusCode};
 use krita_node_request::range::delete::{VersionBound, split_bound};
-use krita_proto::frame::FrameKind;
-use krita_proto::queue_keys::without_queues;
-use krita_proto::range_delete::add_to_report;
-use krita_proto::v1;
 use krita_node_service::aggregating;
 use krita_node_service::chain::Scope;
 use krita_node_service::gateway::Gateway;
 use krita_node_service::snapshots::automatic_token;
+use krita_proto::frame::FrameKind;
+use krita_proto::queue_keys::without_queues;
+use krita_proto::range_delete::add_to_report;
+use krita_proto::v1;
 
 use super::bodies::aggregate::AggregateBody;
 use super::bodies::query::{Count, QueryBody, QueryItem, QueryPage, RangeDeleted};

@@ -1,8 +1,8 @@
 //! The types in which routes are described, and the parameters that many routes share. `route_table` lists the routes.
 
+use krita_node_service::snapshots::TOKEN_CHARS_MAX;
 use krita_proto::routing::{KEY_BYTES_MAX, TIMEOUT_MS_MAX};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
-use krita_node_service::snapshots::TOKEN_CHARS_MAX;
 
 use super::response::JSON;
 use crate::headers;

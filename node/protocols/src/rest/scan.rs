@@ -6,13 +6,13 @@ use std::rc::Rc;
 use base64::Engine as _;
 use bytes::Bytes;
 use krita_net::http::{BodySender, OutgoingBody, ReaderGone, StatusCode};
+use krita_node_service::gateway::Gateway;
+use krita_node_service::scanning::cursor::{self, RangeChecksum};
+use krita_node_service::scanning::{self, Delivery, Page, Scan, Scanner};
 use krita_proto::keys::successor;
 use krita_proto::routing::{SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX};
 use krita_proto::v1;
 use krita_runtime::TaskClass;
-use krita_node_service::gateway::Gateway;
-use krita_node_service::scanning::cursor::{self, RangeChecksum};
-use krita_node_service::scanning::{self, Delivery, Page, Scan, Scanner};
 
 use super::bodies::kv::Item;
 use super::bodies::scan::{CheckedRange, EndLine, ShardVersion, StreamEnd};

@@ -1,10 +1,10 @@
 //! The routes of `/v1/snapshots`, and the `snapshot` parameter of the read routes.
 
 use bytes::Bytes;
-use krita_proto::v1;
 use krita_node_service::gateway::Gateway;
 use krita_node_service::snapshots;
 use krita_node_service::snapshots::Snapshot;
+use krita_proto::v1;
 
 use super::bodies::snapshots::OpenedSnapshot;
 use super::error::RestError;

@@ -9,14 +9,14 @@ use krita_net::http::{
     BodySender, HeaderMap, HeaderValue, Method, OutgoingBody, Response, StatusCode, header,
 };
 use krita_node_machine::versions::VERSION_MAX;
+use krita_node_service::gateway::Gateway;
+use krita_node_service::watching::{End, PROGRESS_MS_MIN, Stage, WatchStream};
 use krita_proto::keys::successor;
 use krita_proto::routing::WAIT_MS_MAX;
 use krita_proto::v1;
 use krita_proto::v1::watch::From;
 use krita_runtime::TaskClass;
 use prost::Message as _;
-use krita_node_service::gateway::Gateway;
-use krita_node_service::watching::{End, PROGRESS_MS_MIN, Stage, WatchStream};
 
 use super::bodies::error::ErrorBody;
 use super::bodies::watch::{Change, WatchEvent, WatchProgress};
@@ -172,13 +172,13 @@ fn write_event(text: &mut Vec<u8>, name: &str, id: Option<&str>, data: &WatchEve
 mod tests {
     use krita_net::http::HeaderName;
     use krita_node_failure::Failure;
-    use krita_proto::error::{ERRORS, ErrorCode};
     use krita_node_service::testing::READER_TOKEN;
+    use krita_proto::error::{ERRORS, ErrorCode};
 
-    use crate::testing::run;
     use super::*;
     use crate::rest::route_table::operation_of;
     use crate::rest::routes::Endpoint;
+    use crate::testing::run;
 
     fn parse(query: &str, headers: &HeaderMap) -> Result<v1::Watch, RestError> {
         request(&Query::parse(Some(query), operation_of(Endpoint::Watch))?, headers)

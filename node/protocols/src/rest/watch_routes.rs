@@ -1,9 +1,9 @@
 //! The row of the route table for watches.
 
 use krita_node_request::validated::long_poll::WATCH_CURSOR_TEXT_MAX;
+use krita_node_service::watching::PROGRESS_MS_MIN;
 use krita_proto::routing::WAIT_MS_MAX;
 use schemars::SchemaGenerator;
-use krita_node_service::watching::PROGRESS_MS_MIN;
 
 use super::bodies::watch::WatchEvent;
 use super::response::EVENT_STREAM;

@@ -1,17 +1,17 @@
 //! Sends bundles to the native front end, with a fake backend.
 
 use krita_net::Connection;
+use krita_net::Lane;
+use krita_net::memory::UNMETERED_BYTES;
+use krita_node_service::backend::decode_failure;
+use krita_node_service::bundles::{REPLY_BYTES_MAX, TICKET_TTL};
+use krita_node_service::testing::{ADMIN_TOKEN, READER_TOKEN, TestServer};
+use krita_proto::bundle::REQUESTS_MAX;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameMessage;
-use krita_net::memory::UNMETERED_BYTES;
-use krita_net::Lane;
-use krita_proto::bundle::REQUESTS_MAX;
 use krita_proto::frame::{Flags, FrameKind};
 use krita_proto::v1;
 use prost::Message as _;
-use krita_node_service::bundles::{TICKET_TTL, REPLY_BYTES_MAX};
-use krita_node_service::backend::decode_failure;
-use krita_node_service::testing::{ADMIN_TOKEN, READER_TOKEN, TestServer};
 
 use crate::testing::run;
 

@@ -1,22 +1,22 @@
 //! Sends every request of the operation table through both ways into the chain.
 
-use krita_node_request::access::testing::{state_with_tokens, with_rate};
-use krita_node_security::auth::TokenDigest;
-use krita_node_metadata::Rights;
-use krita_proto::frame::{Flags, FrameKind};
-use krita_proto::placement::KeyPlacement;
-use krita_proto::sharding::ShardRing;
-use krita_proto::v1;
 use bytes::Bytes;
+use krita_node_failure::Failure;
+use krita_node_metadata::Rights;
+use krita_node_request::access::testing::{state_with_tokens, with_rate};
 use krita_node_request::access::{Caller, Origin};
 use krita_node_request::header::Request;
 use krita_node_request::message::Message;
 use krita_node_request::operation::OperationKind;
-use krita_node_failure::Failure;
-use krita_proto::error::ErrorCode;
+use krita_node_security::auth::TokenDigest;
 use krita_node_service::backend::Backend as _;
 use krita_node_service::backend::decode_failure;
 use krita_node_service::testing::{READER_TOKEN, SHARD_COUNT, TestServer};
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::{Flags, FrameKind};
+use krita_proto::placement::KeyPlacement;
+use krita_proto::sharding::ShardRing;
+use krita_proto::v1;
 
 use crate::testing::run;
 

@@ -1,12 +1,12 @@
 //! A REST or gRPC request counts once in the metrics, the slow requests and the audit log, with its final outcome.
 
 use futures_util::FutureExt as _;
+use krita_node_failure::Failure;
 use krita_node_request::metrics::sample::CoreSample;
 use krita_node_request::metrics::table::Id;
-use krita_node_failure::Failure;
-use krita_proto::v1;
 use krita_node_service::batches;
 use krita_node_service::testing::{ADMIN_TOKEN, SHARD_COUNT, TestServer, key_on};
+use krita_proto::v1;
 
 use crate::testing::run;
 

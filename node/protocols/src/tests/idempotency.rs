@@ -1,22 +1,24 @@
 //! Tests of the requests that the front ends send to the fake backend for a write with an idempotency key.
 
 use bytes::Bytes;
-use krita_node_request::rejection::{condition_failed, refusal_of};
-use krita_node_machine::Outcome;
-use krita_proto::error::ErrorCode;
-use krita_proto::sharding::ShardRing;
-use krita_node_request::access::{Idempotency, IdempotencyScope};
-use krita_node_request::message::Message;
 use krita_node_failure::Failure;
+use krita_node_machine::Outcome;
 use krita_node_machine::command::receipt::{Receipt, TokenTag};
 use krita_node_metadata::TagPhase;
+use krita_node_request::access::{Idempotency, IdempotencyScope};
+use krita_node_request::message::Message;
+use krita_node_request::rejection::{condition_failed, refusal_of};
+use krita_node_service::batches::batch;
+use krita_node_service::idempotency::{
+    digest_of, for_one_write, for_round, id_of, placed_digest, summarize, tag_phase, waives_claim,
+};
+use krita_node_service::testing::{ADMIN_TOKEN, READER_TOKEN, TestServer, key_on};
+use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::placement::KeyPlacement;
+use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
-use krita_node_service::idempotency::{for_one_write, for_round, waives_claim, tag_phase, id_of, summarize, digest_of, placed_digest};
-use krita_node_service::batches::batch;
-use krita_node_service::testing::{ADMIN_TOKEN, READER_TOKEN, TestServer, key_on};
 
 use crate::testing::run;
 

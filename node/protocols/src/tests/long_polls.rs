@@ -5,14 +5,14 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use krita_net::Connection;
 use krita_node_request::access::testing::state_with_tokens;
-use krita_proto::frame::{Flags, FrameMessage};
-use krita_proto::v1;
 use krita_node_request::validated::long_poll::LONG_POLL_LIMITS;
-use krita_proto::error::ErrorCode;
-use krita_proto::frame::FrameKind;
 use krita_node_service::backend::decode_failure;
 use krita_node_service::long_polls::{CHECK_INTERVAL, SHUTDOWN_CHECK_INTERVAL};
 use krita_node_service::testing::{ADMIN_TOKEN, READER_TOKEN, TestServer};
+use krita_proto::error::ErrorCode;
+use krita_proto::frame::FrameKind;
+use krita_proto::frame::{Flags, FrameMessage};
+use krita_proto::v1;
 
 use crate::testing::run;
 

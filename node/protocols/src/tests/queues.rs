@@ -1,15 +1,15 @@
 //! Tests of the service's `queues`, through the protocols.
 
+use krita_node_failure::Failure;
+use krita_node_service::batches;
+use krita_node_service::queues::{commit, update};
+use krita_node_service::testing::{ADMIN_TOKEN, SHARD_COUNT, TestServer, key_on};
+use krita_proto::error::ErrorCode;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::ShardRing;
-use krita_node_failure::Failure;
-use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
 use krita_proto::v1::operation::Operation as Kind;
-use krita_node_service::batches;
-use krita_node_service::queues::{update, commit};
-use krita_node_service::testing::{ADMIN_TOKEN, SHARD_COUNT, TestServer, key_on};
 
 use crate::testing::run;
 
@@ -65,8 +65,7 @@ fn bulk_ack_reports_the_unknown_outcome_of_any_partition() {
     run("", async |server| {
         use_hash_tags(&server);
         let ack = |partition: u8| {
-            let ack =
-                v1::OperationAck { queue: "q".into(), receipt: format!("{partition}-{:018x}-7", 1) };
+            let ack = v1::OperationAck { queue: "q".into(), receipt: format!("{partition}-{:018x}-7", 1) };
             v1::Operation { operation: Some(Kind::Ack(ack)) }
         };
         for code in [ErrorCode::QuotaExceeded, ErrorCode::Internal] {
@@ -83,8 +82,7 @@ fn half_done_bulk_ack_has_an_unknown_outcome() {
     run("", async |server| {
         use_hash_tags(&server);
         let ack = |partition: u8| {
-            let ack =
-                v1::OperationAck { queue: "q".into(), receipt: format!("{partition}-{:018x}-7", 1) };
+            let ack = v1::OperationAck { queue: "q".into(), receipt: format!("{partition}-{:018x}-7", 1) };
             v1::Operation { operation: Some(Kind::Ack(ack)) }
         };
         server.backend.respond(&v1::TransactReply::default());
@@ -102,8 +100,7 @@ fn bulk_ack_with_a_lost_job_has_an_error_status() {
     run("", async |server| {
         use_hash_tags(&server);
         let body = format!(r#"{{"receipts":["2-{:018x}-7","2-{:018x}-7"]}}"#, 1, 2);
-        for (header, status) in [("", "HTTP/1.1 424"), ("krita-attempt-deadline: 0\r\n", "HTTP/1.1 200")]
-        {
+        for (header, status) in [("", "HTTP/1.1 424"), ("krita-attempt-deadline: 0\r\n", "HTTP/1.1 200")] {
             server.backend.respond(&Failure::new(ErrorCode::JobLost, "").to_wire());
             server.backend.respond(&v1::TransactReply::default());
             let headers = format!(
@@ -124,9 +121,7 @@ fn bulk_ack_continues_without_a_lost_job() {
             let ack = v1::OperationAck { queue: "q".into(), receipt: format!("2-{claim:018x}-7") };
             v1::Operation { operation: Some(Kind::Ack(ack)) }
         };
-        server
-            .backend
-            .respond(&Failure { operation: 1, ..Failure::new(ErrorCode::JobLost, "") }.to_wire());
+        server.backend.respond(&Failure { operation: 1, ..Failure::new(ErrorCode::JobLost, "") }.to_wire());
         server.backend.respond(&v1::TransactReply::default());
         let request = v1::UpdateJobs { operations: vec![ack(0), ack(1), ack(2)], timeout_ms: 0 };
         assert_eq!(update(&server.gateway(), &server.admin(), request, None).await.unwrap().lost, [1]);

@@ -3,11 +3,11 @@
 use std::rc::Rc;
 
 use krita_node_failure::Failure;
-use krita_proto::error::ErrorCode;
-use serde_json::{Value, json};
-use krita_proto::v1;
-use krita_node_service::scanning::{Scan, Delivery, Page, Scanner};
+use krita_node_service::scanning::{Delivery, Page, Scan, Scanner};
 use krita_node_service::testing::{ADMIN_TOKEN, SHARD_COUNT, TestServer};
+use krita_proto::error::ErrorCode;
+use krita_proto::v1;
+use serde_json::{Value, json};
 
 use crate::testing::run;
 

@@ -1,8 +1,8 @@
 //! Snapshots through REST, against the fake backend.
 
+use krita_node_service::testing::{ADMIN_TOKEN, READER_TOKEN, SHARD_COUNT, TestServer, key_on};
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
-use krita_node_service::testing::{ADMIN_TOKEN, READER_TOKEN, SHARD_COUNT, TestServer, key_on};
 
 use crate::testing::run;
 

@@ -1,23 +1,23 @@
 //! Tests of the prices, and of the front ends with a token that has a rate.
 
-use krita_node_request::access::Origin;
-use krita_node_request::access::testing::{state_with_tokens, with_rate};
-use krita_node_request::message::Message;
-use krita_node_security::auth::TokenDigest;
+use krita_node_limits::rates::Class;
 use krita_node_limits::rates::Cost;
 use krita_node_metadata::Rights;
+use krita_node_request::access::Caller;
+use krita_node_request::access::Origin;
+use krita_node_request::access::testing::{state_with_tokens, with_rate};
+use krita_node_request::header::Request;
+use krita_node_request::message::Message;
+use krita_node_security::auth::TokenDigest;
+use krita_node_service::testing::{SHARD_COUNT, TestServer};
+use krita_node_service::throttle::{Throttle, cost};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::Flags;
-use krita_proto::placement::KeyPlacement;
-use krita_proto::v1::operation::Operation as Kind;
-use krita_node_request::access::Caller;
-use krita_node_request::header::Request;
-use krita_node_limits::rates::Class;
 use krita_proto::frame::FrameKind;
+use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
-use krita_node_service::throttle::{cost, Throttle};
-use krita_node_service::testing::{SHARD_COUNT, TestServer};
+use krita_proto::v1::operation::Operation as Kind;
 
 use crate::testing::run;
 
@@ -159,7 +159,9 @@ fn bulk_update_is_admitted_or_rejected_for_all_partitions() {
         let mut results = Vec::new();
         for _ in 0..3 {
             (0..8).for_each(|_| server.backend.respond(&v1::TransactReply::default()));
-            let result = krita_node_service::queues::update(&gateway, &limit(&server, 10), request.clone(), None).await;
+            let result =
+                krita_node_service::queues::update(&gateway, &limit(&server, 10), request.clone(), None)
+                    .await;
             results.push((result.err().map(|failure| failure.code), server.backend.executed().len()));
         }
         assert_eq!(results, [(None, 8), (None, 16), (Some(ErrorCode::RateLimited), 16)]);

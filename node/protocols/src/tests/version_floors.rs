@@ -75,9 +75,8 @@ fn only_an_authenticated_client_that_sends_a_floor_gets_one() {
             ("wrong", "krita-version-floor: 0\r\n", 401, false),
         ] {
             server.backend.respond(&krita_proto::v1::GetReply::default());
-            let response = server
-                .http_with_headers("GET /v1/kv/shop/1", &format!("token: {token}\r\n{header}"))
-                .await;
+            let response =
+                server.http_with_headers("GET /v1/kv/shop/1", &format!("token: {token}\r\n{header}")).await;
             assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
             assert_eq!(response.contains("krita-version-floor: 77"), is_reported, "{response}");
         }

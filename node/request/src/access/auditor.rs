@@ -11,17 +11,17 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_node_security::audit::{AuditEvent, AuditLog, AuditRecord};
-use krita_node_failure::Failure;
 use krita_node_config as config;
+use krita_node_failure::Failure;
+use krita_node_security::audit::{AuditEvent, AuditLog, AuditRecord};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_runtime::WallTime;
 
+use crate::MetaView;
 use crate::access::events::{Described, describe};
 use crate::access::reads::AuditedPrefixes;
 use crate::access::{Authorizer, Caller, Origin};
-use crate::MetaView;
 use crate::message::Message;
 use crate::operation::{Audit, OperationKind};
 

@@ -10,15 +10,15 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use krita_node_security::auth::{TOKEN_BYTES_MAX, TokenDigest};
-use krita_node_security::cursor_key::CursorKey;
 use krita_node_failure::Failure;
-use krita_node_security::jwt::{JwtError, JwtVerifier, has_form};
 use krita_node_limits::tenant::Tenant;
 use krita_node_metadata::change::MetaChange;
 use krita_node_metadata::change_access::{AccessChange, USE_RECORD_INTERVAL_MS};
 use krita_node_metadata::permissions::{Access, KnownSecret, Permissions};
 use krita_node_metadata::{MetaState, Rights};
+use krita_node_security::auth::{TOKEN_BYTES_MAX, TokenDigest};
+use krita_node_security::cursor_key::CursorKey;
+use krita_node_security::jwt::{JwtError, JwtVerifier, has_form};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;

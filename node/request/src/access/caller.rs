@@ -4,9 +4,9 @@ use std::cell::Cell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use krita_node_security::auth::TokenDigest;
 use krita_node_limits::tenant::Tenant;
 use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
+use krita_node_security::auth::TokenDigest;
 use krita_proto::v1::ServedBy;
 
 use crate::access::JwtCaller;

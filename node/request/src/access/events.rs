@@ -1,8 +1,8 @@
 //! Turns a request into an audit event: its operation and keys, or the admin command in the words of `kritactl`. An
 //! event never contains a value or a secret. Pure functions.
 
-use krita_node_security::audit::AuditEvent;
 use krita_node_metadata::{MetaState, NodeNumber, Setting};
+use krita_node_security::audit::AuditEvent;
 use krita_proto::restore::Phase;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;

@@ -13,13 +13,13 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use krita_node_security::auth::TokenDigest;
 use krita_node_failure::Failure;
-use krita_node_security::jwt::{JwtError, JwtVerifier, SignedJwt, time_ms};
 use krita_node_metadata::change::MetaChange;
 use krita_node_metadata::change_access::AccessChange;
 use krita_node_metadata::permissions::Permissions;
 use krita_node_metadata::{MetaState, Rights, TokenTerms};
+use krita_node_security::auth::TokenDigest;
+use krita_node_security::jwt::{JwtError, JwtVerifier, SignedJwt, time_ms};
 use krita_proto::error::ErrorCode;
 use krita_proto::ordering::SortCold as _;
 use krita_proto::v1;

@@ -78,9 +78,9 @@ pub(super) fn incomplete() -> Failure {
 mod tests {
     use std::sync::Arc;
 
-    use krita_node_security::auth::TokenDigest;
     use krita_node_metadata::testing::apply;
     use krita_node_metadata::{Command, Rights};
+    use krita_node_security::auth::TokenDigest;
     use krita_proto::error::ErrorCode;
     use krita_proto::restore::Phase;
     use krita_proto::v1;

@@ -5,12 +5,12 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_security::audit::{AuditLog, AuditRecord, AuditSink};
-use krita_node_security::auth::TokenDigest;
-use krita_node_security::jwt::{JwtCounts, JwtError, JwtVerifier, SignedJwt};
 use krita_node_metadata::change_access::AccessChange;
 use krita_node_metadata::testing::{apply, formed, raise_feature};
 use krita_node_metadata::{Command, Grant, MetaState, Rights, TokenTerms, Version};
+use krita_node_security::audit::{AuditLog, AuditRecord, AuditSink};
+use krita_node_security::auth::TokenDigest;
+use krita_node_security::jwt::{JwtCounts, JwtError, JwtVerifier, SignedJwt};
 use krita_proto::frame::FrameMessage;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;

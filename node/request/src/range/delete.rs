@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use krita_engine::Direction;
-use krita_node_security::cursor_key::CursorKey;
 use krita_node_failure::Failure;
 use krita_node_limits::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
+use krita_node_security::cursor_key::CursorKey;
 use krita_proto::queue::START_CURSOR;
 use krita_proto::range_delete::{KEEP_QUEUES, WITH_QUEUES, covers_queue};
 use krita_proto::v1;
@@ -145,8 +145,8 @@ pub fn split_bound(cursor: &str) -> (VersionBound, &str) {
 
 #[cfg(test)]
 mod tests {
-    use krita_node_security::auth::TokenDigest;
     use krita_node_metadata::Rights;
+    use krita_node_security::auth::TokenDigest;
     use krita_proto::error::ErrorCode;
 
     use super::*;

@@ -21,8 +21,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use krita_engine::Direction;
 use krita_json::TERM_BYTES_MAX;
-use krita_node_security::cursor_key::CursorKey;
 use krita_node_failure::Failure;
+use krita_node_security::cursor_key::CursorKey;
 use krita_proto::routing::KEY_BYTES_MAX;
 
 const SEALED: &str = "s_";

@@ -29,9 +29,9 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use krita_node_config::Config;
 use krita_node_failure::NodeFailure;
 use krita_node_metadata::twin_files;
-use krita_node_config::Config;
 use krita_node_metadata::{MAP_SHARDS_MAX, generation_of, shard_of};
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::sharding::ShardNumber;

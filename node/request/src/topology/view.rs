@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use krita_net::gossip::{Health, Profile, Vitals};
-use krita_node_time::clock::milliseconds;
 use krita_node_metadata::identity::NodeUuid;
+use krita_node_time::clock::milliseconds;
 use krita_proto::ordering::SortCold as _;
 use krita_proto::v1;
 use krita_runtime::Instant;

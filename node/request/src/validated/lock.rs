@@ -11,7 +11,9 @@ use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 use prost::Message as _;
 
-use crate::validated::{Decoded, Route, ShardOperation, ShardRequest, check_distinct, check_key, check_range};
+use crate::validated::{
+    Decoded, Route, ShardOperation, ShardRequest, check_distinct, check_key, check_range,
+};
 
 /// The default and the maximum time for which an advisory lock is held.
 const LEASE_DEFAULT: Duration = Duration::from_secs(1);

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_json::FILTER_BYTES_MAX;
-use krita_node_security::cursor_key::CursorKey;
 use krita_node_failure::Failure;
 use krita_node_limits::quota::{QuotaExceeded, QuotaLimits};
 use krita_node_machine::command::Expiry;
 use krita_node_machine::command::receipt::Receipt;
+use krita_node_security::cursor_key::CursorKey;
 use krita_proto::expiry::{LEASE_VALUE_BYTES_MAX, check_lease_ttl};
 use krita_proto::frame::FrameKind;
 use krita_proto::placement::KeyPlacement;
@@ -23,7 +23,10 @@ use crate::message::Message;
 use crate::metrics::{CoreMetrics, Limit};
 use crate::operation::{KeyAccess, OperationKind};
 use crate::queue::request::check_receive;
-use crate::validated::{Action, Condition, Decoded, KeyOperation, Route, Scan, ShardOperation, ShardRequest, Write, check_key, check_range};
+use crate::validated::{
+    Action, Condition, Decoded, KeyOperation, Route, Scan, ShardOperation, ShardRequest, Write, check_key,
+    check_range,
+};
 
 /// How many long polls one core accepts from its clients, if its memory allows that many.
 pub const LONG_POLL_LIMITS: QuotaLimits = QuotaLimits { per_token: 16 * 1024, total: 32 * 1024 };

@@ -22,7 +22,10 @@ use crate::queue::operations::{EXISTS, translate};
 use crate::validated::counters::{Counters, check_cell_write};
 use crate::validated::decode::key_operation;
 use crate::validated::once::Once;
-use crate::validated::{Action, ClientRequest, Condition, Decoded, KeyOperation, KeyOperationExt as _, Route, ShardOperation, ShardRequest, check_distinct, check_range};
+use crate::validated::{
+    Action, ClientRequest, Condition, Decoded, KeyOperation, KeyOperationExt as _, Route, ShardOperation,
+    ShardRequest, check_distinct, check_range,
+};
 
 /// Operations on the keys of any shards, which apply atomically.
 #[derive(Clone, Debug)]

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use krita_node_failure::Failure;
 use krita_node_request::access::{Caller, Idempotency, IdempotencyScope};
 use krita_node_request::queue;
-use krita_node_failure::Failure;
 use krita_proto::queue::{JobIds, for_routing};
 use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;

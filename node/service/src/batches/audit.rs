@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use krita_node_request::access::{Auditor, Caller};
 use krita_node_failure::Failure;
+use krita_node_request::access::{Auditor, Caller};
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;

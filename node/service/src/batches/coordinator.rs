@@ -6,10 +6,10 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use krita_node_request::access::{Caller, Idempotency};
-use krita_node_request::queue;
 use krita_node_failure::Failure;
 use krita_node_machine::command::receipt::ReceiptId;
+use krita_node_request::access::{Caller, Idempotency};
+use krita_node_request::queue;
 use krita_proto::placement::{KeyPlacement, hash_tag};
 use krita_proto::queue::{for_coordinator, for_routing};
 use krita_proto::routing::{choose_coordinator, coordinator_key};

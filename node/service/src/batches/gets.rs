@@ -7,10 +7,10 @@
 //! The transaction fails as a whole, for example if one key is in doubt. The core then repeats the steps once, and
 //! begins with a plain read, which waits for locks and therefore finds the keys that cannot be read.
 
+use krita_node_failure::Failure;
 use krita_node_request::access::Caller;
 use krita_node_request::metrics::ReadBy;
 use krita_node_request::validated::long_poll::to_milliseconds;
-use krita_node_failure::Failure;
 use krita_proto::marks::ATTEMPTS_MAX;
 use krita_proto::v1;
 

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _};
+use krita_node_failure::Failure;
 use krita_node_request::access::Caller;
 use krita_node_request::access::events::of_batch;
 use krita_node_request::operation::{KeyAccess, OperationKind};
-use krita_node_failure::Failure;
 use krita_proto::batch::Part;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
@@ -316,9 +316,9 @@ fn position_in_request(position: u32, gets_of_part: &[usize], ranges: &[usize]) 
 
 #[cfg(test)]
 mod tests {
-    use krita_node_request::access::testing::state_with_tokens;
     use krita_node_metadata::testing::apply;
     use krita_node_metadata::{Command, Grant, MetaState, Rights};
+    use krita_node_request::access::testing::state_with_tokens;
     use krita_proto::v1::key_outcome::Outcome;
     use krita_proto::v1::operation::Operation;
 

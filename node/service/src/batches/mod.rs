@@ -24,10 +24,10 @@ mod sender;
 
 use std::time::Duration;
 
+use krita_node_failure::Failure;
 use krita_node_request::access::Caller;
 use krita_node_request::metrics::{RequestMeter, is_served};
 use krita_node_request::validated::lock::take_filters;
-use krita_node_failure::Failure;
 use krita_proto::counter;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;

@@ -1,7 +1,7 @@
 //! Validates a REST or gRPC batch, and inspects the operations of a valid one.
 
-use krita_node_request::validated::{check_distinct, check_key};
 use krita_node_failure::Failure;
+use krita_node_request::validated::{check_distinct, check_key};
 use krita_proto::routing::BATCH_OPERATIONS_MAX;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;

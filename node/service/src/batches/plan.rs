@@ -8,8 +8,8 @@
 
 use std::collections::BTreeMap;
 
-use krita_node_request::rejection::is_divided;
 use krita_node_failure::Failure;
+use krita_node_request::rejection::is_divided;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;

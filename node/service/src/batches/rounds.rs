@@ -4,9 +4,9 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use krita_node_request::access::{Caller, Idempotency};
 use krita_node_failure::Failure;
 use krita_node_machine::command::receipt::{Receipt, ReceiptId};
+use krita_node_request::access::{Caller, Idempotency};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
 use krita_proto::v1;

@@ -4,7 +4,6 @@
 //! task per bundle then replies: when all responses are ready, or [`LINGER`] after the first. The sender fetches the
 //! rest with a ticket, so a slow shard or a long poll delays the other requests only briefly.
 
-
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -13,8 +12,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_net::memory::UNMETERED_BYTES;
 use krita_net::{Lane, MemoryBudget, Reservation};
-use krita_node_request::responder::{ReplySink, Responder};
 use krita_node_failure::Failure;
+use krita_node_request::responder::{ReplySink, Responder};
 use krita_proto::bundle::REQUESTS_MAX;
 use krita_proto::frame::{Flags, Frame, FrameKind, KindRole};
 use krita_proto::v1;

@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use krita_node_failure::Failure;
+use krita_node_limits::rates::Rejection;
+use krita_node_machine::command::receipt::TokenTag;
+use krita_node_metadata::Rights;
 use krita_node_request::access::events::{Described, describe_batch, of_batch};
 use krita_node_request::access::{Caller, Idempotency, IdempotencyScope, Origin, Principal};
 use krita_node_request::message::Message;
 use krita_node_request::operation::{KeyAccess, OperationKind};
 use krita_node_security::audit::AuditEvent;
-use krita_node_failure::Failure;
-use krita_node_limits::rates::Rejection;
-use krita_node_machine::command::receipt::TokenTag;
-use krita_node_metadata::Rights;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::sharding::ShardRing;
@@ -33,12 +33,7 @@ pub const NEW_KEY_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Chain {
     /// Rejects a large request before its body is read, if its token could not run it now.
-    pub fn admit_unread(
-        &self,
-        caller: &Caller,
-        content: Unread,
-        bytes: usize,
-    ) -> Result<(), Box<Rejection>> {
+    pub fn admit_unread(&self, caller: &Caller, content: Unread, bytes: usize) -> Result<(), Box<Rejection>> {
         self.throttle.admit_unread(caller, content, bytes)
     }
 
@@ -159,11 +154,7 @@ impl Chain {
 
     /// Authorizes, runs and audits an admin command that may be for another member. `start` validates it, and returns
     /// its work. That runs in a task of its own, so that it is audited even if the client disconnects.
-    pub async fn command<
-        T: 'static,
-        E: From<Failure>,
-        F: Future<Output = Result<T, Failure>> + 'static,
-    >(
+    pub async fn command<T: 'static, E: From<Failure>, F: Future<Output = Result<T, Failure>> + 'static>(
         self: &Rc<Self>,
         caller: &Caller,
         message: Message,
@@ -188,12 +179,7 @@ impl Chain {
     }
 
     /// Audits a failure if it is a denial.
-    pub fn record_denial(
-        &self,
-        caller: &Caller,
-        event: impl FnOnce() -> AuditEvent,
-        failure: &Failure,
-    ) {
+    pub fn record_denial(&self, caller: &Caller, event: impl FnOnce() -> AuditEvent, failure: &Failure) {
         self.auditor.record_denial(caller, event, failure);
     }
 

@@ -9,16 +9,16 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_net::memory::UNMETERED_BYTES;
 use krita_net::{Lane, MemoryBudget, Reservation};
-use krita_node_request::access::Caller;
-use krita_node_request::header::Request;
-use krita_node_request::message::Message;
-use krita_node_request::metrics::RequestMeter;
-use krita_node_request::validated::{ShardOperation, ShardRequest};
-use krita_node_request::responder::{ReplySink, Responder};
 use krita_node_failure::Failure;
 use krita_node_limits::rates::Rejection;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_metadata::META_SHARD;
+use krita_node_request::access::Caller;
+use krita_node_request::header::Request;
+use krita_node_request::message::Message;
+use krita_node_request::metrics::RequestMeter;
+use krita_node_request::responder::{ReplySink, Responder};
+use krita_node_request::validated::{ShardOperation, ShardRequest};
 use krita_proto::frame::{FrameKind, RequestMessage};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -399,8 +399,8 @@ impl Drop for AuditGuard<'_> {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
-    use krita_node_security::auth::TokenDigest;
     use krita_node_limits::shares::ScanMemory;
+    use krita_node_security::auth::TokenDigest;
     use krita_proto::error::ErrorCode;
 
     use super::*;

@@ -3,12 +3,12 @@
 
 use std::rc::Rc;
 
+use krita_node_failure::Failure;
+use krita_node_machine::command::receipt::Receipt;
 use krita_node_request::access::Caller;
 use krita_node_request::header::Request;
 use krita_node_request::validated::ShardOperation;
 use krita_node_request::validated::long_poll::{LongPoll, to_milliseconds};
-use krita_node_failure::Failure;
-use krita_node_machine::command::receipt::Receipt;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;

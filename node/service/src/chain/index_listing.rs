@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use krita_json::{IndexKind, declared_fields};
-use krita_node_request::access::Caller;
 use krita_node_failure::Failure;
 use krita_node_metadata::Rights;
+use krita_node_request::access::Caller;
 use krita_proto::ordering::{CollectTree as _, SortCold as _};
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;

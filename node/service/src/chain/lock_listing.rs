@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use krita_node_request::access::Caller;
 use krita_node_failure::Failure;
+use krita_node_request::access::Caller;
 use krita_proto::ordering::SortCold as _;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;

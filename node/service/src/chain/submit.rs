@@ -3,14 +3,14 @@
 
 use std::rc::Rc;
 
+use krita_node_failure::Failure;
+use krita_node_limits::rates::Rejection;
 use krita_node_request::access::{Caller, Origin};
 use krita_node_request::header::Request;
 use krita_node_request::metrics::FrontEnd;
 use krita_node_request::operation::OperationKind;
 use krita_node_request::responder::{ReplySink, Responder};
 use krita_node_request::tracer::Span;
-use krita_node_failure::Failure;
-use krita_node_limits::rates::Rejection;
 use krita_proto::frame::FrameKind;
 use krita_runtime::TaskClass;
 

@@ -3,14 +3,14 @@
 
 use std::mem::take;
 
-use krita_node_request::access::{Caller, Idempotency, IdempotencyScope};
-use krita_node_request::MetaView;
-use krita_node_request::header::{Receipts, Request};
-use krita_node_request::message::Message;
 use krita_node_failure::Failure;
 use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
 use krita_node_metadata::Setting;
 use krita_node_metadata::TagPhase;
+use krita_node_request::MetaView;
+use krita_node_request::access::{Caller, Idempotency, IdempotencyScope};
+use krita_node_request::header::{Receipts, Request};
+use krita_node_request::message::Message;
 use krita_proto::frame::FrameKind;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::placement::hash_tag;
@@ -20,11 +20,10 @@ use krita_proto::v1::operation::Operation as Kind;
 use ring::digest::{SHA256, digest};
 use twox_hash::XxHash3_64;
 
-
 /// The fields of a write that its receipt and its claim depend on.
 pub struct Summary {
     /// A digest of all fields that must be identical in a retry.
-    digest: u64,
+    pub digest: u64,
     /// Whether the write names a key with a hash tag.
     has_tagged_key: bool,
     /// Whether the write is one operation, which no split can divide, so that its leader can claim the key.

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use krita_node_request::topology::cluster::Cluster;
 use krita_node_failure::Failure;
 use krita_node_metadata::META_SHARD;
+use krita_node_request::topology::cluster::Cluster;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::survey::{RECHECK_INTERVAL, StopCheck, Survey};
 use krita_proto::v1;

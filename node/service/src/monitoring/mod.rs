@@ -20,8 +20,8 @@ mod tests;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::topology::cluster::Cluster;
 use krita_node_metadata::identity::Member;
+use krita_node_request::topology::cluster::Cluster;
 use krita_proto::v1;
 use krita_runtime::{join_all, timeout};
 

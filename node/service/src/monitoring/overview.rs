@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::topology::cluster::Cluster;
 use krita_node_metadata::planner::admission;
 use krita_node_metadata::{META_SHARD, MemberState, MetaState};
+use krita_node_request::topology::cluster::Cluster;
 use krita_proto::protection::Protection;
 use krita_proto::v1::MetaSnapshot;
 use krita_proto::{condition, v1, waits};

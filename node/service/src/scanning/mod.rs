@@ -9,10 +9,10 @@ pub mod cursor;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_node_request::access::Caller;
-use krita_node_request::metrics::RequestMeter;
 use krita_node_failure::Failure;
 use krita_node_limits::shares::ScanSlot;
+use krita_node_request::access::Caller;
+use krita_node_request::metrics::RequestMeter;
 use krita_proto::frame::FrameKind;
 use krita_proto::keys::successor;
 use krita_proto::routing::{RangeDigest, SCAN_ITEMS_MAX};

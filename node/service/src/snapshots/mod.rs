@@ -19,11 +19,11 @@ use krita_proto::sharding::{ShardNumber, SliceNumber};
 use krita_proto::v1;
 
 pub use self::token::TOKEN_CHARS_MAX;
-use krita_node_request::access::Caller;
-use krita_node_request::range::query::key_range;
 use krita_node_failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_metadata::identity::ClusterId;
+use krita_node_request::access::Caller;
+use krita_node_request::range::query::key_range;
 
 use crate::chain::Scope;
 use crate::deadline::Deadline;

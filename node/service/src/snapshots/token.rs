@@ -7,10 +7,10 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use krita_node_request::range::count_cursor;
 use krita_node_failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_metadata::identity::ClusterId;
+use krita_node_request::range::count_cursor;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing};

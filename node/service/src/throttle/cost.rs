@@ -2,10 +2,10 @@
 //! request, and the rest from its response. Only the requests of tokens with a rate are priced.
 
 use bytes::Bytes;
+use krita_node_limits::rates::{Charge, Class, Cost};
 use krita_node_request::header::Request;
 use krita_node_request::message::Message;
 use krita_node_request::operation::{KeyAccess, OperationKind};
-use krita_node_limits::rates::{Charge, Class, Cost};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::sharding::ShardRing;

@@ -14,12 +14,12 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use krita_net::memory::UNMETERED_BYTES;
-use krita_node_request::access::{Authorizer, Caller};
-use krita_node_request::{LocalNode, MetaView};
-use krita_node_request::header::Request;
-use krita_node_request::responder::ReplySink;
 use krita_node_failure::Failure;
 use krita_node_limits::rates::{Charge, Class, Limiter, Rejection};
+use krita_node_request::access::{Authorizer, Caller};
+use krita_node_request::header::Request;
+use krita_node_request::responder::ReplySink;
+use krita_node_request::{LocalNode, MetaView};
 use krita_proto::frame::FrameKind;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
@@ -123,12 +123,7 @@ impl Throttle {
     }
 
     /// Rejects a large request before its body is read, if its token could not run it now.
-    pub fn admit_unread(
-        &self,
-        caller: &Caller,
-        content: Unread,
-        bytes: usize,
-    ) -> Result<(), Box<Rejection>> {
+    pub fn admit_unread(&self, caller: &Caller, content: Unread, bytes: usize) -> Result<(), Box<Rejection>> {
         let read_bytes_max = match content {
             Unread::Ordinary => UNMETERED_BYTES,
             Unread::MaybeEssential => ESSENTIAL_BYTES_MAX,

@@ -10,20 +10,20 @@ use std::iter::once;
 use std::rc::Rc;
 
 use krita_engine::{ShardId, Slot, Store};
-use krita_node_request::MetaView;
-use krita_node_request::metrics::CoreMetrics;
-use krita_node_request::metrics::idempotency::Claim;
-use krita_node_request::queue::layout::{Area, parse};
-use krita_node_request::queue::leased::is_extension;
-use krita_node_request::validated::transaction::Transaction;
-use krita_node_request::validated::{Action, Condition, KeyOperation, KeyOperationExt as _, Write};
-use krita_node_request::storage_quotas::{self, Credit};
 use krita_node_failure::Failure;
 use krita_node_limits::governor::{Governor, Resource};
 use krita_node_limits::tenant::Tenant;
 use krita_node_machine::command::Expiry;
 use krita_node_machine::command::receipt::TokenTag;
 use krita_node_metadata::Setting;
+use krita_node_request::MetaView;
+use krita_node_request::metrics::CoreMetrics;
+use krita_node_request::metrics::idempotency::Claim;
+use krita_node_request::queue::layout::{Area, parse};
+use krita_node_request::queue::leased::is_extension;
+use krita_node_request::storage_quotas::{self, Credit};
+use krita_node_request::validated::transaction::Transaction;
+use krita_node_request::validated::{Action, Condition, KeyOperation, KeyOperationExt as _, Write};
 
 use crate::handles::{Handles, ReplicaSet};
 use crate::replica::Replica;

@@ -18,10 +18,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use krita_node_limits::by_shard::ByShard;
-use krita_node_request::raft_wire::Payload;
 use krita_node_config::CoreMemory;
+use krita_node_limits::by_shard::ByShard;
 use krita_node_metadata::{META_SHARD, node_of};
+use krita_node_request::raft_wire::Payload;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::{Body, Entry, Index, Raft};
 use krita_runtime::Instant;

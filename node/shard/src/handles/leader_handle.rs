@@ -6,13 +6,13 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::MetaView;
-use krita_node_request::validated::ClientRequest;
-use krita_node_telemetry::events;
 use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::Operation;
 use krita_node_machine::command::step::Step;
+use krita_node_request::MetaView;
+use krita_node_request::validated::ClientRequest;
+use krita_node_telemetry::events;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::Term;
 use krita_runtime::{Instant, Runtime};

@@ -9,9 +9,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::{Batch, LogMark, ShardId, Store};
+use krita_node_machine::command::commands_in;
 use krita_node_request::raft_wire;
 use krita_node_request::raft_wire::Payload;
-use krita_node_machine::command::commands_in;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::{Entry, HardState, Index, Message, ReadyNumber};

@@ -9,9 +9,9 @@
 use std::rc::Rc;
 
 use krita_net::MemoryBudget;
-use krita_node_request::{CoreMesh, Lifecycle, LocalNode, MetaView, RunningConfig};
-use krita_node_request::metrics::CoreMetrics;
 use krita_node_limits::governor::Governor;
+use krita_node_request::metrics::CoreMetrics;
+use krita_node_request::{CoreMesh, Lifecycle, LocalNode, MetaView, RunningConfig};
 use krita_runtime::Runtime;
 
 use crate::peers::Peers;

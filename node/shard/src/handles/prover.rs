@@ -8,9 +8,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_channel::oneshot;
-use krita_node_request::access::admit_point_in_time;
-use krita_node_request::MetaView;
 use krita_node_failure::Failure;
+use krita_node_request::MetaView;
+use krita_node_request::access::admit_point_in_time;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;

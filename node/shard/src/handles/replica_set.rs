@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_channel::oneshot;
+use krita_node_failure::Failure;
+use krita_node_limits::by_shard::ByShard;
+use krita_node_metadata::identity::NodeUuid;
 use krita_node_request::header::Request;
-use krita_node_request::validated::ShardRequest;
 use krita_node_request::topology::cluster::Cluster;
 use krita_node_request::topology::replica_registry::ReplicaRegistry;
-use krita_node_limits::by_shard::ByShard;
-use krita_node_failure::Failure;
-use krita_node_metadata::identity::NodeUuid;
+use krita_node_request::validated::ShardRequest;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;

@@ -7,8 +7,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_net::MemoryBudget;
-use krita_node_request::testing;
 use krita_node_limits::governor::Governor;
+use krita_node_request::testing;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::Timing;
 use krita_runtime::{TaskClass, timeout};

@@ -161,8 +161,9 @@ impl Peers {
         if length >= BULK_BYTES {
             self.state.borrow_mut().express.record(peer, messages);
         }
-        connection
-            .send_one_way_with(FrameKind::RaftBurst, length, |out| raft_wire::put_burst(out, &facts, messages));
+        connection.send_one_way_with(FrameKind::RaftBurst, length, |out| {
+            raft_wire::put_burst(out, &facts, messages)
+        });
         link.on_burst_sent(self.runtime.now());
     }
 }

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use krita_node_metadata::META_SHARD;
 use krita_node_request::topology::cluster::default_log;
 use krita_node_request::topology::peer_summary::Handshake;
-use krita_node_metadata::META_SHARD;
 use krita_proto::sharding::ShardNumber;
 
 use crate::peers::PeerCore;

@@ -5,10 +5,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use krita_net::gossip::Health;
-use krita_node_request::topology::cluster::Cluster;
-use krita_node_request::topology::view::{Standing, View};
 use krita_node_metadata::NodeNumber;
 use krita_node_metadata::identity::Member;
+use krita_node_request::topology::cluster::Cluster;
+use krita_node_request::topology::view::{Standing, View};
 use krita_proto::ordering::CollectTree as _;
 
 use crate::peers::health::Zone;

@@ -25,9 +25,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use krita_net::{MemoryBudget, TlsConfig};
-use krita_node_request::topology::peer_summary::PeerSummary;
-use krita_node_request::raft_wire::Queued;
 use krita_node_config::input::NodeInput;
+use krita_node_request::raft_wire::Queued;
+use krita_node_request::topology::peer_summary::PeerSummary;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::Timing;

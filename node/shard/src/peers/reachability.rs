@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use krita_net::LinkState;
-use krita_node_request::topology::peer_summary::{Liveness, PeerNode, PeerSummary};
-use krita_node_time::clock::milliseconds;
 use krita_node_metadata::NodeNumber;
 use krita_node_metadata::identity::Member;
 use krita_node_metadata::zones::{Distance, NEAR_US_MAX, RoundTrips, zone_rank};
+use krita_node_request::topology::peer_summary::{Liveness, PeerNode, PeerSummary};
+use krita_node_time::clock::milliseconds;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;

@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_node_failure::Failure;
+use krita_node_metadata::node_of;
 use krita_node_request::Lifecycle;
 use krita_node_request::responder::Responder;
-use krita_node_failure::Failure;
 use krita_node_telemetry::log_fields::listed;
-use krita_node_metadata::node_of;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;

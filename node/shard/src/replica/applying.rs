@@ -20,13 +20,13 @@
 //! sees the machine and the store at different entries.
 
 use krita_engine::{BULK_DELETES_MIN, Change};
-use krita_node_telemetry::events;
-use krita_node_request::raft_wire::Payload;
 use krita_node_machine::command::index::IndexStep;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::{Commands, WriteCommand, decode_commands, is_compressed};
 use krita_node_machine::{Applied as Executed, EntryCursor, Machine, Outcome};
 use krita_node_metadata::replicated::decode_entry;
+use krita_node_request::raft_wire::Payload;
+use krita_node_telemetry::events;
 use krita_raft::{Entry, EntryKind, Index, Position, Term};
 
 use crate::replica::Replica;

@@ -5,13 +5,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_request::rejection::lock_timeout;
-use krita_node_request::validated::{Identity, KeyOperation};
 use krita_node_failure::Failure;
-use krita_node_request::raft_wire::Payload;
 use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::{KeyRange, TransactionId};
 use krita_node_machine::transactions::Transactions;
+use krita_node_request::raft_wire::Payload;
+use krita_node_request::rejection::lock_timeout;
+use krita_node_request::validated::{Identity, KeyOperation};
 use krita_runtime::Instant;
 
 use crate::replica::Replica;

@@ -1,5 +1,5 @@
-//! The leader's part in the cuts of snapshots. `krita_node_features::snapshots` drives it, on the replica's core, and has the
-//! protocol and its correctness argument.
+//! The leader's part in the cuts of snapshots. `krita_node_features::snapshots` drives it, on the replica's core, and
+//! has the protocol and its correctness argument.
 //!
 //! A cut divides the shard's log at a **position**: the entries up to it have versions up to the cut's, and the leader
 //! promises greater ones to all later entries. The leader pins a view when it has applied the position, and **holds**

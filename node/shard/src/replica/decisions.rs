@@ -30,10 +30,10 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 
 use bytes::Bytes;
-use krita_node_request::raft_wire::Payload;
 use krita_node_machine::Machine;
 use krita_node_machine::command::step::{Decision, Step, TransactionId};
 use krita_node_machine::command::{Action, WriteCommand, commands_in, is_compressed, writes_only_other_keys};
+use krita_node_request::raft_wire::Payload;
 use krita_proto::counter;
 use krita_raft::{EntryKind, Index, Raft, Term};
 

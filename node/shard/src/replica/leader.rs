@@ -9,9 +9,9 @@
 //! | `linearizable` | A confirmed read stays valid, and Raft itself fails the unconfirmed ones. |
 //! | `transfer` | The transfer's task clears it when that task ends; a drain lasts until its own deadline. |
 
-use krita_node_telemetry::events;
 use krita_node_failure::Failure;
 use krita_node_machine::Machine;
+use krita_node_telemetry::events;
 use krita_raft::{Index, Term};
 use krita_runtime::Instant;
 

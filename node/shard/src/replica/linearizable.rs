@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use futures_channel::oneshot;
-use krita_node_request::validated::KeyOperation;
 use krita_node_failure::Failure;
 use krita_node_machine::command::step::KeyRange;
+use krita_node_request::validated::KeyOperation;
 use krita_raft::{Index, ReadError, ReadOutcome, ReadToken};
 use krita_runtime::Instant;
 

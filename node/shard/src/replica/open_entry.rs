@@ -3,9 +3,9 @@
 //! The first step is an ordinary entry. Later ones are added to it until Raft hands it out, or another entry follows
 //! it. Every step is thus in the log from its proposal on, where all code that inspects unapplied entries finds it.
 
-use krita_node_request::raft_wire::Payload;
 use krita_node_machine::command::{WriteCommand, share_entry};
 use krita_node_machine::receipts::RecordKey;
+use krita_node_request::raft_wire::Payload;
 use krita_raft::{Index, Raft, Term};
 
 /// The most commands and operations in one entry, including omitted ones. A replica reads all their keys at once.

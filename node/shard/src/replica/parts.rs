@@ -1,18 +1,19 @@
 //! The replica's part in a batch whose parts share one log entry: it proposes the entry for
-//! `krita_node_features::writes::batch_parts`, and then responds to each part, or returns the part if it must be executed again.
+//! `krita_node_features::writes::batch_parts`, and then responds to each part, or returns the part if it must be
+//! executed again.
 
 use std::rc::Rc;
 
 use futures_channel::oneshot;
-use krita_node_request::metrics::Milestones;
-use krita_node_request::part_replies::PartReplies;
-use krita_node_request::validated::{ClientRequest, Identity, Write, request_id};
-use krita_node_request::responder::Responder;
 use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::Operation;
 use krita_node_machine::command::parts::{Part, Parts};
 use krita_node_machine::command::step::Step;
+use krita_node_request::metrics::Milestones;
+use krita_node_request::part_replies::PartReplies;
+use krita_node_request::responder::Responder;
+use krita_node_request::validated::{ClientRequest, Identity, Write, request_id};
 use krita_proto::placement::KeyPlacement;
 use krita_runtime::Instant;
 

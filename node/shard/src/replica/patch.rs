@@ -2,11 +2,11 @@
 //! proposes one attempt, and either responds to the client or returns the request for another attempt.
 
 use futures_channel::oneshot;
-use krita_node_request::validated::{ClientRequest, Identity, KeyOperation, Write};
-use krita_node_request::responder::Responder;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::unique::Clearance;
+use krita_node_request::responder::Responder;
+use krita_node_request::validated::{ClientRequest, Identity, KeyOperation, Write};
 use krita_proto::ring::HashRange;
 use krita_runtime::Instant;
 

@@ -10,9 +10,9 @@
 
 use std::time::Duration;
 
-use krita_node_request::readiness::Wait;
 use krita_node_failure::Failure;
 use krita_node_metadata::META_SHARD;
+use krita_node_request::readiness::Wait;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::Index;
 use krita_runtime::Instant;

@@ -11,11 +11,11 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 
-use krita_node_request::validated::KeyOperation;
 use krita_node_failure::Failure;
 use krita_node_machine::command::Operation;
 use krita_node_machine::command::step::{KeyRange, TransactionId};
 use krita_node_machine::transactions::Transactions;
+use krita_node_request::validated::KeyOperation;
 use krita_proto::marks::ALWAYS_CHANGED;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1;

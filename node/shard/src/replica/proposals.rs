@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_node_request::metrics::Milestones;
-use krita_node_request::validated::{Action, Condition, Identity, Write};
-use krita_node_request::responder::Responder;
 use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_metadata as meta;
+use krita_node_request::metrics::Milestones;
+use krita_node_request::responder::Responder;
+use krita_node_request::validated::{Action, Condition, Identity, Write};
 use krita_raft::{Index, Term};
 use krita_runtime::Instant;
 

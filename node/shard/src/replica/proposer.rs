@@ -7,18 +7,20 @@ use std::cell::Cell;
 
 use futures_channel::oneshot;
 use krita_engine::Store;
-use krita_node_request::validated::{Action, ClientRequest, Condition, Identity, KeyOperation, Write, request_id};
-use krita_node_request::responder::Responder;
-use krita_node_time::clock::{Clock, LogTime};
-use krita_node_telemetry::events;
 use krita_node_failure::Failure;
-use krita_node_request::raft_wire::Payload;
 use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::versions::{CLOCK_MAX, version_at};
 use krita_node_machine::{Outcome, command};
 use krita_node_metadata as meta;
 use krita_node_metadata::replicated::entry_of;
+use krita_node_request::raft_wire::Payload;
+use krita_node_request::responder::Responder;
+use krita_node_request::validated::{
+    Action, ClientRequest, Condition, Identity, KeyOperation, Write, request_id,
+};
+use krita_node_telemetry::events;
+use krita_node_time::clock::{Clock, LogTime};
 use krita_proto::feature::Feature;
 use krita_proto::v1::IdempotencyClaim;
 use krita_raft::{Index, ProposeError, Term};

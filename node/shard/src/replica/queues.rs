@@ -3,10 +3,10 @@
 
 use bytes::Bytes;
 use krita_engine::Change;
-use krita_node_request::queue::layout::SUFFIX;
 use krita_node_machine::Applied;
 use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::Step;
+use krita_node_request::queue::layout::SUFFIX;
 
 /// The most keys that are remembered until there is a listener.
 const EARLY_KEYS_MAX: usize = 1024;

@@ -5,13 +5,13 @@
 //! `decisions` explains when a get can continue before the lock ends.
 
 use bytes::Bytes;
-use krita_node_request::rejection::{name_add_key, refusal_of, refusal_on};
-use krita_node_request::validated::{KeyOperationExt as _, Write};
-use krita_node_request::responder::Responder;
 use krita_node_failure::Failure;
-use krita_node_request::raft_wire::Payload;
 use krita_node_machine as machine;
 use krita_node_machine::Outcome;
+use krita_node_request::raft_wire::Payload;
+use krita_node_request::rejection::{name_add_key, refusal_of, refusal_on};
+use krita_node_request::responder::Responder;
+use krita_node_request::validated::{KeyOperationExt as _, Write};
 use krita_proto::error::ErrorCode;
 use krita_proto::{counter, v1};
 use krita_runtime::Instant;

@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use krita_node_request::topology::cluster::Cluster;
 use krita_node_machine::command::RequestId;
 use krita_node_machine::command::step::TransactionId;
 use krita_node_machine::transactions::Transactions;
 use krita_node_machine::{MACHINE_BYTES_MAX, Machine, Outcome};
 use krita_node_metadata::replicated::{META_MACHINE_BYTES_MAX, MetaMachine};
 use krita_node_metadata::{META_SHARD, MetaState};
+use krita_node_request::topology::cluster::Cluster;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::ShardNumber;
 

@@ -7,11 +7,11 @@
 use std::rc::Rc;
 
 use krita_engine::{ShardId, Store};
-use krita_node_request::validated::ClientRequest;
-use krita_node_time::clock::LogTime;
 use krita_node_machine::history::History;
 use krita_node_machine::spaces::INDEXES;
 use krita_node_machine::{Machine, Outcome};
+use krita_node_request::validated::ClientRequest;
+use krita_node_time::clock::LogTime;
 use krita_raft::{Index, Position, Term};
 use krita_runtime::Instant;
 

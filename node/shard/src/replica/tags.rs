@@ -1,5 +1,5 @@
-//! What a shard's leader has found out about hash tags in its term, and its reports about them. `krita_node_cluster::hash_tags`
-//! does the work, on the replica's core.
+//! What a shard's leader has found out about hash tags in its term, and its reports about them.
+//! `krita_node_cluster::hash_tags` does the work, on the replica's core.
 
 use bytes::Bytes;
 use krita_node_machine::Machine;

@@ -1,5 +1,5 @@
-//! The leader's part in a split or a merge: it drains locks, and holds the progress. `krita_node_cluster::transfer` drives it,
-//! on the replica's core. All of it is in memory; safety never depends on it.
+//! The leader's part in a split or a merge: it drains locks, and holds the progress. `krita_node_cluster::transfer`
+//! drives it, on the replica's core. All of it is in memory; safety never depends on it.
 
 use krita_node_request::validated::KeyOperation;
 use krita_proto::placement::PlacedRange;

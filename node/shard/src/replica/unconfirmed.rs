@@ -7,10 +7,10 @@
 
 use std::rc::Rc;
 
-use krita_node_request::validated::{Scan, ShardOperation, ShardRequest};
-use krita_node_request::responder::Responder;
 use krita_node_failure::Failure;
 use krita_node_machine::command::step::KeyRange;
+use krita_node_request::responder::Responder;
+use krita_node_request::validated::{Scan, ShardOperation, ShardRequest};
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_runtime::Instant;

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use krita_engine::RetainedMemory;
 use krita_net::{Lane, MemoryBudget, Reservation};
-use krita_node_request::validated::Scan;
 use krita_node_failure::Failure;
 use krita_node_limits::tenant::Tenant;
+use krita_node_request::validated::Scan;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::Instant;

@@ -7,11 +7,11 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::responder::Responder;
 use krita_node_failure::Failure;
 use krita_node_metadata::driver::ShardAction;
 use krita_node_metadata::order::Order;
 use krita_node_metadata::{META_SHARD, MemberState, NodeNumber, node_of};
+use krita_node_request::responder::Responder;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_proto::v1::OrderOutcome;

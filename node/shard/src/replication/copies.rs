@@ -1,10 +1,10 @@
 //! Counts a shard's up-to-date replicas on its leader, and finds the nodes that its quorum depends on.
 
 use krita_engine::Headroom;
-use krita_node_request::topology::cluster::Cluster;
-use krita_node_request::topology::view::View;
 use krita_node_metadata::planner::factor;
 use krita_node_metadata::{META_SHARD, ShardNumber, node_of};
+use krita_node_request::topology::cluster::Cluster;
+use krita_node_request::topology::view::View;
 use krita_raft::{Configuration, FollowerStatus, ReplicaId};
 
 use crate::handles::Serving;

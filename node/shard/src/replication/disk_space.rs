@@ -12,11 +12,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::{Headroom, Store};
-use krita_node_request::{Lifecycle, LocalNode};
-use krita_node_request::validated::KeyOperation;
-use krita_node_failure::Failure;
 use krita_node_config::Config;
+use krita_node_failure::Failure;
 use krita_node_metadata::node_of;
+use krita_node_request::validated::KeyOperation;
+use krita_node_request::{Lifecycle, LocalNode};
 use krita_proto::error::ErrorCode;
 use krita_proto::ordering::CollectTree as _;
 use krita_raft::{Configuration, ReplicaId, ReplicationMode};

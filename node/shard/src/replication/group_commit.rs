@@ -7,13 +7,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::{Batch, Headroom, LogError, Store};
+use krita_node_machine::command;
+use krita_node_metadata::node_of;
 use krita_node_request::Lifecycle;
 use krita_node_request::metrics;
 use krita_node_request::metrics::CoreMetrics;
-use krita_node_telemetry::events;
 use krita_node_request::raft_wire::{GroupMessage, Payload};
-use krita_node_machine::command;
-use krita_node_metadata::node_of;
+use krita_node_telemetry::events;
 use krita_proto::v1;
 use krita_raft::{EntryKind, Message, Ready};
 use krita_runtime::{Runtime, TaskClass};

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::{Lifecycle, RunningConfig};
-use krita_node_request::topology::cluster::Cluster;
 use krita_node_metadata::{MemberState, node_of};
+use krita_node_request::topology::cluster::Cluster;
+use krita_node_request::{Lifecycle, RunningConfig};
 use krita_proto::sharding::ShardNumber;
 use krita_raft::{ReplicaId, Term};
 use krita_runtime::{Backoff, Instant, Runtime};

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use krita_engine::{Corruption, ReadError, ShardId, Store};
 use krita_net::{Lane, Reservation};
+use krita_node_metadata::META_SHARD;
 use krita_node_request::raft_wire;
 use krita_node_request::raft_wire::Payload;
-use krita_node_metadata::META_SHARD;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::{Entry, Index, LogLoad, Term};
 use krita_runtime::{Runtime, TaskClass};

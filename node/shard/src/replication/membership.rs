@@ -30,14 +30,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::LogError;
-use krita_node_request::{Lifecycle, LocalNode};
+use krita_node_failure::Failure;
+use krita_node_metadata::{JobKind, ShardNumber, node_of, shard_of};
+use krita_node_request::raft_wire::GroupMessage;
 use krita_node_request::responder::Responder;
 use krita_node_request::topology::cluster::Cluster;
 use krita_node_request::topology::replica_registry::ReplicaNote;
+use krita_node_request::{Lifecycle, LocalNode};
 use krita_node_telemetry::events;
-use krita_node_failure::Failure;
-use krita_node_request::raft_wire::GroupMessage;
-use krita_node_metadata::{JobKind, ShardNumber, node_of, shard_of};
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1;
 use krita_raft::{Body, Configuration, Membership, ReplicaId};

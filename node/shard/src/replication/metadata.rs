@@ -5,10 +5,10 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use krita_node_request::core_messages::CoreMessage;
-use krita_node_request::{CoreMesh, Lifecycle, LocalNode, MetaView};
-use krita_node_request::topology::cluster::Cluster;
 use krita_node_metadata::{META_SHARD, MetaState, Setting};
+use krita_node_request::core_messages::CoreMessage;
+use krita_node_request::topology::cluster::Cluster;
+use krita_node_request::{CoreMesh, Lifecycle, LocalNode, MetaView};
 use krita_raft::Term;
 
 use crate::handles::{Handles, ReplicaSet};

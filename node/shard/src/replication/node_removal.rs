@@ -11,9 +11,9 @@ use std::cell::OnceCell;
 use std::io;
 use std::rc::Rc;
 
+use krita_node_failure::{Failure, NodeFailure};
 use krita_node_request::LocalNode;
 use krita_node_request::topology::cluster::Cluster;
-use krita_node_failure::{Failure, NodeFailure};
 use krita_runtime::{Runtime, TaskClass};
 
 use crate::handles::ReplicaSet;

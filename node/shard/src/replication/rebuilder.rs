@@ -18,9 +18,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::{Lifecycle, LocalNode};
 use krita_node_config::Config;
 use krita_node_metadata::{META_SHARD, ShardNumber, node_of};
+use krita_node_request::{Lifecycle, LocalNode};
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1;
 use krita_raft::{Configuration, Index, ReplicaId};

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use krita_engine::{CheckpointMeta, Installer, LogError};
-use krita_node_telemetry::events;
 use krita_node_failure::Failure;
 use krita_node_machine::Machine;
 use krita_node_machine::command::transfer::TransferId;
+use krita_node_telemetry::events;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::{Index, Position, SnapshotMeta, Term};

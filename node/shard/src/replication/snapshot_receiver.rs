@@ -14,11 +14,11 @@ use bytes::{Bytes, BytesMut};
 use krita_engine::{
     CheckpointMeta, Deadline, Headroom, Installer, LogError, RunPart, ShardId, SnapshotItem, Space,
 };
+use krita_node_failure::Failure;
 use krita_node_request::CoreMesh;
 use krita_node_request::core_messages::CoreMessage;
 use krita_node_request::responder::Responder;
 use krita_node_telemetry::events;
-use krita_node_failure::Failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;

@@ -28,9 +28,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::BacklogCause;
-use krita_node_request::{Lifecycle, LocalNode};
-use krita_node_request::readiness::Wait;
 use krita_node_metadata::node_of;
+use krita_node_request::readiness::Wait;
+use krita_node_request::{Lifecycle, LocalNode};
 use krita_proto::v1;
 use krita_raft::ReplicaId;
 use krita_runtime::{Instant, OwnedFuture, Runtime, TaskClass, join_all};

@@ -19,13 +19,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use krita_engine::{CorruptState, Corruption, LogError, OpenError, RecoveredShard, Store, is_unreadable};
-use krita_node_request::topology::cluster::Cluster;
-use krita_node_failure::NodeFailure;
-use krita_node_request::raft_wire;
 use krita_node_config::Config;
 use krita_node_config::input::StopSignal;
+use krita_node_failure::NodeFailure;
 use krita_node_machine::Machine;
 use krita_node_metadata::META_SHARD;
+use krita_node_request::raft_wire;
+use krita_node_request::topology::cluster::Cluster;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_raft::{Configuration, EntryKind, Membership, ReplicaId};
 use krita_runtime::{BLOCK_SIZE, OpenOptions, Runtime};
@@ -304,7 +304,8 @@ fn is_unfinished_copy(cluster: &Cluster, state: &CorruptState) -> bool {
 /// they may still be empty.
 fn is_only_copy(state: &CorruptState) -> Option<bool> {
     let is_sole = |members: &Configuration| members.is_sole_voter(ReplicaId(state.replica.0));
-    if let Some(newest) = state.newest_after_checkpoint.get(&raft_wire::kind_number(EntryKind::Configuration)) {
+    if let Some(newest) = state.newest_after_checkpoint.get(&raft_wire::kind_number(EntryKind::Configuration))
+    {
         let newest = newest.as_deref().and_then(Configuration::decode);
         return Some(newest.as_ref().is_none_or(is_sole));
     }

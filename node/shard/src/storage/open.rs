@@ -8,14 +8,14 @@ use std::sync::Arc;
 
 use krita_engine::{Budgets, CheckpointMeta, LogId, NewShard, RecoveredShard, ShardId, Store};
 use krita_net::{Lane, Pool};
-use krita_node_request::{LocalNode, RunningConfig};
-use krita_node_request::topology::cluster::{Cluster, META_LOG};
-use krita_node_limits::by_shard::ByShard;
-use krita_node_failure::NodeFailure;
-use krita_node_request::raft_wire;
 use krita_node_config::Config;
+use krita_node_failure::NodeFailure;
+use krita_node_limits::by_shard::ByShard;
 use krita_node_machine::command;
 use krita_node_metadata::{META_SHARD, shard_of};
+use krita_node_request::raft_wire;
+use krita_node_request::topology::cluster::{Cluster, META_LOG};
+use krita_node_request::{LocalNode, RunningConfig};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::{

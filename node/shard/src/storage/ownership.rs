@@ -40,11 +40,11 @@ use krita_engine::{
     CheckpointMeta, EntryRecord, Index, OpenError, Options, RecoveredShard, ShardId, Store,
     bytes_for_new_logs,
 };
-use krita_node_request::topology::cluster::default_log;
-use krita_node_failure::NodeFailure;
-use krita_node_telemetry::events;
-use krita_node_metadata::twin_files;
 use krita_node_config::Config;
+use krita_node_failure::NodeFailure;
+use krita_node_metadata::twin_files;
+use krita_node_request::topology::cluster::default_log;
+use krita_node_telemetry::events;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::Runtime;
 

@@ -1,5 +1,5 @@
-//! Builds the components of `krita_node_cluster` for one core, and implements the traits through which they reach the rest
-//! of the node.
+//! Builds the components of `krita_node_cluster` for one core, and implements the traits through which they reach the
+//! rest of the node.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -7,11 +7,30 @@ use std::time::Duration;
 
 use krita_engine::{LogError, ShardId, Store};
 use krita_net::MemoryBudget;
-use krita_node_request::message::Message;
-use krita_node_security::audit::AuditEvent;
+use krita_node_cluster::admission::Admission;
+use krita_node_cluster::bootstrap::Bootstrap;
+use krita_node_cluster::compaction::Compactor;
+use krita_node_cluster::duplicates::DuplicateDetector;
+use krita_node_cluster::erasure::{Eraser, ErasureHost};
+use krita_node_cluster::events;
+use krita_node_cluster::gossip::GossipService;
+use krita_node_cluster::host::{
+    AuditTrail, Checkpoints, MembershipFollower, MetaGroup, ShardRequests, Splits,
+};
+use krita_node_cluster::meta_service::MetaService;
+use krita_node_cluster::metrics_copies::MetricsCopies;
+use krita_node_cluster::promise::Promises;
+use krita_node_cluster::readiness::ReadinessCheck;
+use krita_node_cluster::recent_metrics::RecentMetrics;
+use krita_node_cluster::recovery::ShardRecovery;
+use krita_node_cluster::scrape::Scraper;
+use krita_node_cluster::status::StatusReporter;
 use krita_node_failure::Failure;
+use krita_node_features::transaction::{fan_out_step, step_message_for_part};
 use krita_node_machine::command::step::TransactionId;
 use krita_node_metadata::{Command, META_SHARD, MetaState, Outcome};
+use krita_node_request::message::Message;
+use krita_node_security::audit::AuditEvent;
 use krita_node_shard::handles::Handles;
 use krita_node_shard::handles::leader_handle::LeaderTerm;
 use krita_node_shard::replica::Replica;
@@ -21,23 +40,6 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::Term;
 use krita_runtime::Instant;
-use krita_node_cluster::admission::Admission;
-use krita_node_cluster::bootstrap::Bootstrap;
-use krita_node_cluster::compaction::Compactor;
-use krita_node_cluster::duplicates::DuplicateDetector;
-use krita_node_cluster::events;
-use krita_node_cluster::gossip::GossipService;
-use krita_node_cluster::host::{AuditTrail, Checkpoints, MembershipFollower, MetaGroup, ShardRequests, Splits};
-use krita_node_cluster::meta_service::MetaService;
-use krita_node_cluster::metrics_copies::MetricsCopies;
-use krita_node_cluster::promise::Promises;
-use krita_node_cluster::readiness::ReadinessCheck;
-use krita_node_cluster::recent_metrics::RecentMetrics;
-use krita_node_cluster::recovery::ShardRecovery;
-use krita_node_cluster::scrape::Scraper;
-use krita_node_cluster::status::StatusReporter;
-use krita_node_cluster::erasure::{Eraser, ErasureHost};
-use krita_node_features::transaction::{fan_out_step, step_message_for_part};
 
 use crate::event_loop::CoreHost;
 

@@ -5,9 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_node_failure::Failure;
+use krita_node_features::changes::history::relay::{LocalCores, RelayClient, RelayLink, RelayService};
+use krita_node_features::changes::history::{HistoryClient, HistoryService, HistoryUpkeep, Host};
+use krita_node_features::changes::watch::Hub;
 use krita_node_request::RunningConfig;
 use krita_node_request::core_messages::NodeRequest;
-use krita_node_failure::Failure;
 use krita_node_shard::handles::Handles;
 use krita_node_shard::handles::fan_out::{Destination, Topology};
 use krita_proto::ordering::SortCold as _;
@@ -15,9 +18,6 @@ use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::Runtime;
-use krita_node_features::changes::history::relay::{LocalCores, RelayClient, RelayLink, RelayService};
-use krita_node_features::changes::history::{HistoryClient, HistoryService, HistoryUpkeep, Host};
-use krita_node_features::changes::watch::Hub;
 
 use crate::event_loop::Core;
 use crate::event_loop::shard_cores::ShardCores;

@@ -10,16 +10,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_request::validated::{ShardOperation, ShardRequest};
+use krita_node_features::hosts::router_handle::RouterHandle;
+use krita_node_features::hosts::transaction_host::TransactionHost;
+use krita_node_features::transaction::{Environment as _, release_locks};
 use krita_node_request::responder::{ReplySink, Responder};
+use krita_node_request::validated::{ShardOperation, ShardRequest};
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_runtime::{Instant, TaskClass};
 use prost::Message as _;
-use krita_node_features::hosts::router_handle::RouterHandle;
-use krita_node_features::hosts::transaction_host::TransactionHost;
-use krita_node_features::transaction::{Environment as _, release_locks};
 
 /// How often the connections are checked. They have no signal that many requests could wait for.
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);

@@ -55,12 +55,12 @@ mod tests {
 
     use bytes::Bytes;
     use krita_engine::Budgets;
+    use krita_node_features::expiry::testing::{SHARD, operation, run};
+    use krita_node_features::writes::log_pressure::LogPressure;
     use krita_node_limits::governor::{Resource, Storage as _};
     use krita_node_machine::command::Action;
     use krita_node_shard::handles::LeaderHandle;
     use krita_node_shard::replication::catch_up_pacer::CatchUpPacer;
-    use krita_node_features::expiry::testing::{SHARD, operation, run};
-    use krita_node_features::writes::log_pressure::LogPressure;
 
     use super::*;
 

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use krita_node_request::topology::cluster::Cluster;
 use krita_node_metadata::MetaState;
+use krita_node_request::topology::cluster::Cluster;
 use krita_node_shard::replication::metadata::MetadataObserver;
 
 use crate::event_loop::Core;

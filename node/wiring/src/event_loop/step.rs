@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use krita_node_request::core_messages::CoreMessage;
-use krita_node_request::metrics;
-use krita_node_request::raft_wire::{GroupMessage, Payload};
 use krita_node_machine::command::{CommandError, WriteCommand, commands_in, is_sound_put, is_sound_step};
 use krita_node_metadata as meta;
 use krita_node_metadata::replicated::command_bytes;
 use krita_node_metadata::{node_of, shard_of};
+use krita_node_request::core_messages::CoreMessage;
+use krita_node_request::metrics;
+use krita_node_request::raft_wire::{GroupMessage, Payload};
 use krita_node_shard::handles::Serving;
 use krita_node_shard::replica::raft_time;
 use krita_raft::{Body, EntryKind, Message};

@@ -4,9 +4,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::core_messages::CoreMessage;
 use krita_node_limits::governor::Resource;
 use krita_node_limits::tenant::Tenant;
+use krita_node_request::core_messages::CoreMessage;
 use krita_node_shard::handles::Serving;
 use krita_node_shard::peers::PeerCore;
 use krita_node_shard::replica::{Replica, raft_time};

@@ -4,20 +4,20 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use krita_node_failure::Failure;
+use krita_node_features::changes::waiters::Host;
+use krita_node_features::hosts::router_handle::RouterHandle;
+use krita_node_features::writes::Stages;
 use krita_node_request::RunningConfig;
 use krita_node_request::header::Request;
 use krita_node_request::metrics::CoreMetrics;
-use krita_node_request::validated::{ShardRequest, Write};
 use krita_node_request::responder::Responder;
-use krita_node_failure::Failure;
+use krita_node_request::validated::{ShardRequest, Write};
 use krita_node_shard::handles::{LogClock, ReplicaSet};
 use krita_node_shard::replica::subscriptions::Subscription;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Notify, Runtime};
-use krita_node_features::changes::waiters::Host;
-use krita_node_features::hosts::router_handle::RouterHandle;
-use krita_node_features::writes::Stages;
 
 /// The [`Host`] of a real core.
 #[derive(Clone)]

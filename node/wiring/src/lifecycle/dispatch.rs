@@ -3,10 +3,10 @@
 use std::io::ErrorKind;
 use std::rc::Rc;
 
-use krita_node_request::core_messages::CoreMessage;
 use krita_node_failure::NodeFailure;
-use krita_runtime::TaskClass;
 use krita_node_features::writes::log_pressure::LogPressure;
+use krita_node_request::core_messages::CoreMessage;
+use krita_runtime::TaskClass;
 
 use crate::event_loop::Core;
 use crate::lifecycle::front_ends::{self, FrontEnds};

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
+use krita_node_failure::Failure;
+use krita_node_protocols::listener::Listener;
 use krita_node_request::readiness::Readiness;
 use krita_node_request::topology::cluster::Cluster;
-use krita_node_failure::Failure;
 use krita_node_service::backend::{Management, MemberReply};
 use krita_node_service::handles::Handles;
-use krita_node_protocols::listener::Listener;
 use krita_proto::v1;
 use krita_runtime::TaskClass;
 

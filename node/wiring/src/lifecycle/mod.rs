@@ -8,15 +8,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, LocalBoxStream};
-use krita_node_request::core_messages::CoreMessage;
-use krita_node_failure::NodeFailure;
-use krita_node_config::input::{NodeInput, Reload};
-use krita_node_metadata::identity;
-use krita_node_metadata::identity::Identity;
-use krita_runtime::{CoreId, Mesh, OwnedFuture, Runtime, TaskClass, is_flush_unsupported};
 use krita_node_cluster::rejoin::Rejoiner;
 use krita_node_cluster::requirements;
 use krita_node_cluster::status_log::StatusLogger;
+use krita_node_config::input::{NodeInput, Reload};
+use krita_node_failure::NodeFailure;
+use krita_node_metadata::identity;
+use krita_node_metadata::identity::Identity;
+use krita_node_request::core_messages::CoreMessage;
+use krita_runtime::{CoreId, Mesh, OwnedFuture, Runtime, TaskClass, is_flush_unsupported};
 
 use crate::event_loop::Core;
 pub use crate::lifecycle::encryption::WRONG_KEY;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt as _};
 use krita_net::TlsConfig;
+use krita_node_config::input::{Certificates, Reload};
 use krita_node_request::core_messages::CoreMessage;
 use krita_node_security::audit::AuditEvent;
-use krita_node_config::input::{Certificates, Reload};
 use krita_node_shard::storage::open::{log_budgets, share};
 
 use crate::event_loop::Core;

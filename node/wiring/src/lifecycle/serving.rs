@@ -3,9 +3,21 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use krita_node_request::core_messages::Serve;
+use krita_node_cluster::groups::ShardGroups;
+use krita_node_cluster::hold::Hold;
+use krita_node_cluster::host::Startup;
+use krita_node_cluster::host::is_archived;
+use krita_node_cluster::meta_leader::MetaLeader;
+use krita_node_cluster::quotas::{Meter, collect_usage};
+use krita_node_cluster::rate_reports::RateReporter;
+use krita_node_cluster::rebuild_check::RebuildCheck;
+use krita_node_cluster::refresh::MembershipRefresher;
+use krita_node_cluster::reports::Reporter;
+use krita_node_cluster::requirements::saved_cursor_key;
 use krita_node_failure::NodeFailure;
+use krita_node_features::expiry::return_postponed_reads;
 use krita_node_metadata::META_SHARD;
+use krita_node_request::core_messages::Serve;
 use krita_node_shard::replica::suspect::log_data_loss;
 use krita_node_shard::replication::health_monitor::HealthMonitor;
 use krita_node_shard::replication::stall_monitor::StallMonitor;
@@ -13,18 +25,6 @@ use krita_node_shard::storage::size_sampler::sample_sizes;
 use krita_proto::condition;
 use krita_proto::feature::Feature;
 use krita_runtime::TaskClass;
-use krita_node_cluster::groups::ShardGroups;
-use krita_node_cluster::hold::Hold;
-use krita_node_cluster::host::Startup;
-use krita_node_cluster::host::is_archived;
-use krita_node_cluster::meta_leader::MetaLeader;
-use krita_node_cluster::rate_reports::RateReporter;
-use krita_node_cluster::rebuild_check::RebuildCheck;
-use krita_node_cluster::refresh::MembershipRefresher;
-use krita_node_cluster::reports::Reporter;
-use krita_node_cluster::requirements::saved_cursor_key;
-use krita_node_features::expiry::return_postponed_reads;
-use krita_node_cluster::quotas::{Meter, collect_usage};
 
 use crate::event_loop::{Core, CoreHost};
 

@@ -8,25 +8,25 @@ use std::time::Duration;
 
 use krita_engine::LARGE_ENTRY_BYTES;
 use krita_net::memory::UNMETERED_BYTES;
+use krita_node_cluster::hold;
+use krita_node_failure::Failure;
+use krita_node_features::query::Length;
+use krita_node_features::writes::deduplicator::has_only_throttled_retries;
+use krita_node_limits::governor::{Kind, Lane, Work};
+use krita_node_limits::tenant::Tenant;
+use krita_node_machine::command::step::KeyRange;
+use krita_node_metadata::META_SHARD;
 use krita_node_request::header::ADDED_BYTES_MAX;
 use krita_node_request::queue::layout::{self, Area};
 use krita_node_request::range::position::Position;
+use krita_node_request::responder::Responder;
 use krita_node_request::validated::long_poll::{Round, to_milliseconds};
 use krita_node_request::validated::transaction::Transaction;
 use krita_node_request::validated::{Action, Condition, KeyOperation, ShardOperation, ShardRequest, Write};
-use krita_node_request::responder::Responder;
-use krita_node_failure::Failure;
-use krita_node_limits::governor::{Kind, Lane, Work};
-use krita_node_limits::tenant::Tenant;
 use krita_node_service::range_request::RangeRequest;
-use krita_node_machine::command::step::KeyRange;
-use krita_node_metadata::META_SHARD;
 use krita_node_shard::handles::ReplicaSet;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
-use krita_node_cluster::hold;
-use krita_node_features::query::Length;
-use krita_node_features::writes::deduplicator::has_only_throttled_retries;
 
 use crate::event_loop::Core;
 

@@ -5,14 +5,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use krita_node_failure::Failure;
+use krita_node_features::hosts::router_handle::Router;
+use krita_node_limits::tenant::Tenant;
 use krita_node_request::core_messages::NodeRequest;
 use krita_node_request::header::Request;
 use krita_node_request::metrics::TracedCore;
+use krita_node_request::responder::Responder;
 use krita_node_request::validated::long_poll::LongPoll;
 use krita_node_request::validated::{ShardOperation, ShardRequest};
-use krita_node_request::responder::Responder;
-use krita_node_failure::Failure;
-use krita_node_limits::tenant::Tenant;
 use krita_node_service::backend::Backend;
 use krita_node_service::range_request::RangeRequest;
 use krita_proto::ring::HashRange;
@@ -20,7 +21,6 @@ use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
 use krita_runtime::{CoreId, TaskClass};
-use krita_node_features::hosts::router_handle::Router;
 
 use crate::event_loop::Core;
 use crate::routing::admission::{self, Arrival};

@@ -4,10 +4,10 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::validated::ShardRequest;
 use krita_node_request::responder::Responder;
 use krita_node_request::topology::cluster::Cluster;
 use krita_node_request::topology::view::View;
+use krita_node_request::validated::ShardRequest;
 use krita_node_shard::replica::{Replica, raft_time};
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, TaskClass};

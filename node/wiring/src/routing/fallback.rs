@@ -5,10 +5,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_request::metrics;
-use krita_node_request::validated::ShardRequest;
-use krita_node_request::responder::Responder;
 use krita_node_failure::Failure;
+use krita_node_request::metrics;
+use krita_node_request::responder::Responder;
+use krita_node_request::validated::ShardRequest;
 use krita_node_service::backend::decode_failure;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;

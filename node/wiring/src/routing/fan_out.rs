@@ -7,16 +7,16 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_net::RequestError;
-use krita_node_request::validated::ShardRequest;
-use krita_node_request::responder::Responder;
 use krita_node_failure::Failure;
+use krita_node_features::hosts::leader_links::forward_failure;
+use krita_node_request::responder::Responder;
+use krita_node_request::validated::ShardRequest;
 use krita_node_service::backend::decode_failure;
 use krita_node_shard::handles::fan_out::{Destination, Topology as _};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::v1;
 use krita_runtime::TaskClass;
-use krita_node_features::hosts::leader_links::forward_failure;
 
 use crate::event_loop::Core;
 use crate::routing::router::{Patience, limit};

@@ -3,16 +3,16 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_node_cluster::host::CoreRequests;
+use krita_node_failure::Failure;
 use krita_node_request::core_messages::{CoreMessage, NodeRequest};
 use krita_node_request::responder::Responder;
-use krita_node_failure::Failure;
 use krita_proto::frame::FrameKind;
 use krita_proto::io_status::IoStatus;
 use krita_proto::lease_status::LeaseStatus;
 use krita_proto::v1;
 use krita_runtime::{CoreId, TaskClass};
 use prost::Message;
-use krita_node_cluster::host::CoreRequests;
 
 use crate::event_loop::{Core, CoreHost};
 use crate::routing::router::MeshSink;
@@ -49,7 +49,8 @@ impl Core {
     pub(crate) fn answer_compaction(self: &Rc<Self>, request: v1::NodeCompact, responder: Responder) {
         let core = self.clone();
         self.runtime.spawn(TaskClass::Foreground, "compact", async move {
-            responder.result(core.cluster.compactor.on_node(&core.host(), request).await.map(compaction_reply));
+            responder
+                .result(core.cluster.compactor.on_node(&core.host(), request).await.map(compaction_reply));
         });
     }
 }

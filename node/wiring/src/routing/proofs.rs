@@ -2,8 +2,8 @@
 
 use std::rc::Rc;
 
-use krita_node_request::validated::{KeyOperation, Scan};
 use krita_node_request::responder::Responder;
+use krita_node_request::validated::{KeyOperation, Scan};
 use krita_node_shard::handles::Prover;
 use krita_node_shard::replica::Replica;
 use krita_node_shard::replica::pages::{page_for_proof, reserve_page_memory};

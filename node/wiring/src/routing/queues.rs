@@ -3,11 +3,11 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use krita_node_failure::Failure;
+use krita_node_limits::tenant::Tenant;
 use krita_node_request::queue::request::QueueRequest;
 use krita_node_request::queue::require_hash_tags;
 use krita_node_request::responder::Responder;
-use krita_node_failure::Failure;
-use krita_node_limits::tenant::Tenant;
 use krita_proto::v1;
 use krita_runtime::TaskClass;
 

@@ -4,17 +4,17 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use krita_node_failure::Failure;
+use krita_node_features::transaction::{fan_out_step, step_message_for_part};
+use krita_node_features::writes::range_delete::Requests;
+use krita_node_machine::command::step::TransactionId;
 use krita_node_request::range::delete::{RangeDelete, VersionBound};
 use krita_node_request::responder::Responder;
-use krita_node_failure::Failure;
-use krita_node_machine::command::step::TransactionId;
 use krita_proto::events::format_time_ms;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::{Instant, TaskClass};
-use krita_node_features::transaction::{fan_out_step, step_message_for_part};
-use krita_node_features::writes::range_delete::Requests;
 
 use crate::event_loop::{Core, CoreHost};
 

@@ -8,16 +8,22 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_net::Lane;
 use krita_net::memory::UNMETERED_BYTES;
-use krita_node_request::core_messages::{CoreMessage, RequestFromCore};
-use krita_node_request::validated::backup::BackupRequest;
-use krita_node_request::validated::{ShardOperation, ShardRequest, Write};
-use krita_node_request::responder::{Interest, ReplySink, Responder};
-use krita_node_request::topology::cluster::Cluster;
-use krita_node_request::topology::view::View;
+use krita_node_cluster::hold;
+use krita_node_cluster::host::is_archived;
 use krita_node_failure::Failure;
+use krita_node_features::hosts::leader_links::{Envelope, RESPONSE_TIME, Start};
+use krita_node_features::snapshots::Job;
+use krita_node_features::transaction::settle_write;
+use krita_node_features::transaction::snapshot_views::Hop;
 use krita_node_limits::governor::Resource;
 use krita_node_limits::tenant::Tenant;
 use krita_node_metadata::ShardNumber;
+use krita_node_request::core_messages::{CoreMessage, RequestFromCore};
+use krita_node_request::responder::{Interest, ReplySink, Responder};
+use krita_node_request::topology::cluster::Cluster;
+use krita_node_request::topology::view::View;
+use krita_node_request::validated::backup::BackupRequest;
+use krita_node_request::validated::{ShardOperation, ShardRequest, Write};
 use krita_node_shard::admission::check_cancel;
 use krita_node_shard::replica::Replica;
 use krita_node_shard::replica::reads::{self, PendingRead, Read};
@@ -27,12 +33,6 @@ use krita_proto::frame::FrameKind;
 use krita_proto::sharding::SliceNumber;
 use krita_proto::v1;
 use krita_runtime::{CoreId, Instant, Runtime, TaskClass};
-use krita_node_cluster::hold;
-use krita_node_cluster::host::is_archived;
-use krita_node_features::hosts::leader_links::{Envelope, RESPONSE_TIME, Start};
-use krita_node_features::snapshots::Job;
-use krita_node_features::transaction::settle_write;
-use krita_node_features::transaction::snapshot_views::Hop;
 
 use crate::event_loop::Core;
 use crate::routing::admission::{self, Arrival};
@@ -175,7 +175,8 @@ impl Core {
         {
             let (core, shard, recovery) = (self.clone(), replica.shard(), recovery.clone());
             let recover = async move {
-                responder.result(core.cluster.recovery.recover(&core.host(), shard, &recovery, deadline).await);
+                responder
+                    .result(core.cluster.recovery.recover(&core.host(), shard, &recovery, deadline).await);
             };
             self.runtime.spawn(TaskClass::Foreground, "recover-shard", recover);
             return;
@@ -345,13 +346,15 @@ impl Core {
                 self.runtime.spawn(TaskClass::Foreground, "order", execute);
             }
             ShardOperation::MetaRead { read } => {
-                let read =
-                    async move { responder.result(core.cluster.metadata.read(&core.host(), *read, deadline).await) };
+                let read = async move {
+                    responder.result(core.cluster.metadata.read(&core.host(), *read, deadline).await)
+                };
                 self.runtime.spawn(TaskClass::Foreground, "meta-read", read);
             }
             ShardOperation::MetaChange(change) => {
-                let changed =
-                    async move { responder.result(core.cluster.metadata.change(&core.host(), *change).await) };
+                let changed = async move {
+                    responder.result(core.cluster.metadata.change(&core.host(), *change).await)
+                };
                 self.runtime.spawn(TaskClass::Foreground, "meta-change", changed);
             }
             ShardOperation::Backup(request) => {

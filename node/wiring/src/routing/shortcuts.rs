@@ -3,13 +3,13 @@
 
 use std::rc::Rc;
 
-use krita_node_request::validated::{ShardOperation, ShardRequest};
-use krita_node_request::responder::Responder;
+use krita_node_features::hosts::leader_links::Start;
 use krita_node_metadata::node_of;
+use krita_node_request::responder::Responder;
+use krita_node_request::validated::{ShardOperation, ShardRequest};
 use krita_node_shard::handles::leader_table::Reported;
 use krita_proto::v1;
 use krita_runtime::CoreId;
-use krita_node_features::hosts::leader_links::Start;
 
 use crate::event_loop::Core;
 

@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_request::core_messages::NodeRequest;
-use krita_node_request::validated::{Action, KeyOperation, Scan, ShardOperation, ShardRequest};
-use krita_node_request::responder::Responder;
 use krita_node_failure::Failure;
+use krita_node_features::snapshots::{Host, Job};
+use krita_node_features::transaction;
 use krita_node_limits::tenant::Tenant;
+use krita_node_request::core_messages::NodeRequest;
+use krita_node_request::responder::Responder;
+use krita_node_request::validated::{Action, KeyOperation, Scan, ShardOperation, ShardRequest};
 use krita_node_shard::handles::fan_out::Destination;
 use krita_node_shard::replica::Replica;
 use krita_node_shard::replica::pages::page_of_cut;
@@ -17,8 +19,6 @@ use krita_node_shard::replica::reads::{PendingRead, Read};
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_runtime::{Instant, TaskClass};
-use krita_node_features::snapshots::{Host, Job};
-use krita_node_features::transaction;
 
 use crate::event_loop::Core;
 use crate::event_loop::shard_cores::ShardCores;

@@ -5,15 +5,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures_util::future::{Either, select};
-use krita_node_request::validated::long_poll::Receipts;
-use krita_node_request::responder::Responder;
 use krita_node_failure::Failure;
+use krita_node_features::changes::watch::{ClusterInfo, ShardScanner};
+use krita_node_request::responder::Responder;
+use krita_node_request::validated::long_poll::Receipts;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use krita_runtime::TaskClass;
-use krita_node_features::changes::watch::{ClusterInfo, ShardScanner};
 
 use crate::event_loop::{Core, CoreHost};
 use crate::routing::backend::CoreBackend;

@@ -2,20 +2,20 @@
 
 use std::rc::Rc;
 
+use krita_node_failure::Failure;
+use krita_node_features::transaction::RequestSender as _;
+use krita_node_features::writes::divided_batches::Router;
+use krita_node_machine::Outcome;
 use krita_node_request::header::Request;
 use krita_node_request::rejection::refusal_of;
+use krita_node_request::responder::Responder;
 use krita_node_request::validated::long_poll::Round;
 use krita_node_request::validated::{ShardOperation, ShardRequest};
-use krita_node_request::responder::Responder;
-use krita_node_failure::Failure;
-use krita_node_machine::Outcome;
 use krita_node_shard::replica::Replica;
 use krita_node_shard::replica::reads::read_failure;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, TaskClass};
-use krita_node_features::transaction::RequestSender as _;
-use krita_node_features::writes::divided_batches::Router;
 
 use crate::event_loop::{Core, CoreHost};
 

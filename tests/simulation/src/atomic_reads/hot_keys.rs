@@ -15,9 +15,9 @@ use krita_proto::ring::HashRange;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::operation::Operation as Wire;
+use kritaclient::json::Uniqueness;
 use kritaclient::protocol::call::CallKind;
 use kritaclient::protocol::message::{Request, Response};
-use kritaclient::json::Uniqueness;
 use kritaclient::{Error, Path};
 
 use crate::scenario::client::{Client, put, wrap};

@@ -10,9 +10,9 @@ use krita_proto::routing::coordinator_key;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::operation::Operation as Wire;
+use kritaclient::json::Uniqueness;
 use kritaclient::protocol::call::CallKind;
 use kritaclient::protocol::message::{Request, Response};
-use kritaclient::json::Uniqueness;
 use kritaclient::{Error, Path};
 
 use super::books::{BALANCE_MIN, Books, ORDERS, Order, Outcome, PREFIX, shipments_of};

@@ -22,9 +22,9 @@ use std::time::Duration;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use kritaclient::Path;
+use kritaclient::json::declare_index;
 use kritaclient::protocol::call::CallKind;
 use kritaclient::protocol::message::{Request, Response};
-use kritaclient::json::declare_index;
 
 use crate::Counts;
 use crate::atomic_reads::{await_handover, begin_merge, begin_split, delay_links, run_until};

@@ -10,7 +10,10 @@ use krita_proto::ring::Ring;
 use krita_proto::v1;
 use kritaclient::protocol::call::CallKind;
 use kritaclient::protocol::message::{Request, Response};
-use kritaclient::protocol::transaction::{Attempt, Context, Exchange, FunctionOutcome, HotKeys, Intent, KeyRange, LockPlan, Source, Step, Transaction};
+use kritaclient::protocol::transaction::{
+    Attempt, Context, Exchange, FunctionOutcome, HotKeys, Intent, KeyRange, LockPlan, Source, Step,
+    Transaction,
+};
 use kritaclient::{Error, Record, ScanOptions};
 
 use crate::client::Lane;

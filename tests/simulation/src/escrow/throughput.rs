@@ -12,10 +12,10 @@ use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::operation::Operation as Wire;
 use krita_runtime::sim::{Random, Simulation};
 use krita_tests::data::key_on;
+use kritaclient::json::declare_index;
 use kritaclient::protocol::call::CallKind;
 use kritaclient::protocol::message::{Request, Response};
 use kritaclient::protocol::transaction::{Commit, Exchange, HotKeys};
-use kritaclient::json::declare_index;
 use kritaclient::{Add, AddSpread, Filter, Path, RetryPolicy};
 
 use crate::client::{ClientOptions, Lane, Shared};

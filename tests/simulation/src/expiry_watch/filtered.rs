@@ -13,9 +13,9 @@ use bytes::Bytes;
 use krita_proto::v1::operation::Operation as Wire;
 use krita_proto::v1::watch::From;
 use krita_proto::v1::{self, ChangeKind};
+use kritaclient::json::Increments;
 use kritaclient::protocol::call::Attempt;
 use kritaclient::protocol::message::{Request, Response};
-use kritaclient::json::Increments;
 use kritaclient::{ErrorCode, Filter};
 
 use super::watchers::{Watchers, is_transient};

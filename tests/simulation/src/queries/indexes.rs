@@ -5,9 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
+use kritaclient::json::declare_index;
 use kritaclient::protocol::message::{Request, Response};
 use kritaclient::protocol::query::Pager;
-use kritaclient::json::declare_index;
 use kritaclient::{Error, Filter, Path, Query};
 
 use super::model::{Document, Field, LABELS, PREFIX, TEMPORARY_PREFIX, VALUES};

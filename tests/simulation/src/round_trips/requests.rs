@@ -11,9 +11,9 @@ use krita_proto::routing::coordinator_key;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_proto::v1::operation::Operation as Wire;
+use kritaclient::json::Uniqueness;
 use kritaclient::protocol::call::CallKind;
 use kritaclient::protocol::message::{Request, Response};
-use kritaclient::json::Uniqueness;
 use kritaclient::{Condition, Error, Path};
 
 use super::{SHARDS, TIMEOUT_MS};

@@ -13,11 +13,11 @@ use krita_proto::queue::JobIds;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::TaskClass;
+use kritaclient::json::IndexKind;
 use kritaclient::protocol::call::CallKind;
 use kritaclient::protocol::message::{Request, Response};
 use kritaclient::protocol::queue::Updates;
 use kritaclient::protocol::transaction::{Attempt, HotKeys};
-use kritaclient::json::IndexKind;
 use kritaclient::{Add, AddSpread, Condition, JobUpdate, NewJob, Path};
 
 use super::world::{SLICES, WRITE, World};

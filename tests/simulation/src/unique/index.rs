@@ -7,8 +7,8 @@ use std::rc::Rc;
 use bytes::Bytes;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
-use kritaclient::protocol::message::{Request, Response};
 use kritaclient::json::Uniqueness;
+use kritaclient::protocol::message::{Request, Response};
 use kritaclient::{Error, Path};
 
 use super::writers::{Written, put_email, read};

@@ -11,7 +11,9 @@ use kritaclient::protocol::call::CallKind;
 use kritaclient::protocol::message::{Request as Wire, Response};
 use kritaclient::protocol::queue::JobIds;
 use kritaclient::protocol::routing::shard_for;
-use kritaclient::protocol::transaction::{Context, Exchange, FunctionOutcome, Intent, Source, Step, Transaction};
+use kritaclient::protocol::transaction::{
+    Context, Exchange, FunctionOutcome, Intent, Source, Step, Transaction,
+};
 use kritaclient::{Add, AddSpread, Condition, Error, ErrorCode, JobUpdate, NewJob, Record};
 
 use super::{Native, Slot, add_operations, problem, timeout_ms};

@@ -58,8 +58,9 @@ trait Secrets {
 
 /// Creates what is missing, and prints the names of the secrets that it has written.
 pub(super) fn run(arguments: &SecretsArguments, print: &mut Printer<'_>) -> Result {
-    let written =
-        api_server::Api::of_pod().and_then(|mut api| reconcile(&mut api, arguments)).map_err(Failure::Refused)?;
+    let written = api_server::Api::of_pod()
+        .and_then(|mut api| reconcile(&mut api, arguments))
+        .map_err(Failure::Refused)?;
     Ok(print.result(
         |out| written.iter().try_for_each(|name| writeln!(out, "wrote the secret {name}")),
         || json!({ "written": written }),

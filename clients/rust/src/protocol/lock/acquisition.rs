@@ -7,11 +7,11 @@ use krita_proto::v1;
 
 use super::lease::{Lease, release, renewal};
 use super::{LockOptions, LockRequest, WRITE};
+use crate::error::{Error, Result};
+use crate::expiry::rounded_up_ms;
 use crate::protocol::Timestamp;
 use crate::protocol::message::{Request, Response, check_key};
 use crate::protocol::wait_limit::{PAUSE_MS, WaitLimit};
-use crate::error::{Error, Result};
-use crate::expiry::rounded_up_ms;
 
 /// The minimum wait of one long poll. A poll normally waits for a third of the TTL, so that a lease granted at the end
 /// of the poll is usable without a renewal. The minimum limits the rate of polls. The maximum limits how long it takes

@@ -5,10 +5,10 @@ use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Wire;
 
 use super::{LockRequest, WRITE};
+use crate::error::{Error, Result};
 use crate::protocol::Timestamp;
 use crate::protocol::call::CallKind;
 use crate::protocol::message::{Request, Response};
-use crate::error::{Error, Result};
 
 /// The holder treats its lease as one tenth shorter than the TTL, to allow for clocks that run at different rates. This
 /// matches the default of the nodes' `max_clock_drift_percent`.

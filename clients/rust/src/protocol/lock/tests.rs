@@ -4,9 +4,9 @@ use krita_proto::error::ErrorCode;
 use proptest::prelude::*;
 
 use super::*;
+use crate::error::{Error, Result};
 use crate::protocol::Timestamp;
 use crate::protocol::message::Response;
-use crate::error::{Error, Result};
 
 const TTL_MS: u64 = 6_000;
 

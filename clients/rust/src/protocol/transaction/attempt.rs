@@ -10,9 +10,9 @@ use super::jobs::JobBuffer;
 use super::query::{QueryKind, QueryRead, has_filter};
 use super::scan::{KeyRange, RangeRead, ScannedItems};
 use super::write::{PendingAdd, Write, check_condition, condition_failed};
-use crate::protocol::queue::{JobIds, JobUpdate, NewJob};
 use crate::error::{Error, Result};
 use crate::expiry::{Expiry, Record};
+use crate::protocol::queue::{JobIds, JobUpdate, NewJob};
 use crate::query::{Direction, Query};
 use crate::types::{Add, AddSpread, BatchOperation, Condition, Patch, ScanOptions, ScannedRange};
 

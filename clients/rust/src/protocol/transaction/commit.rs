@@ -17,11 +17,11 @@ use super::hot_keys::HotKeys;
 use super::locks::Locks;
 use super::scan::KeyRange;
 use super::write::condition_failed;
+use crate::error::{Error, Result};
 use crate::protocol::batch::Plannable;
 use crate::protocol::call::CallKind;
 use crate::protocol::message::{Response, check_key};
 use crate::protocol::queue::invalid;
-use crate::error::{Error, Result};
 use crate::types::{BatchOperation, ScannedRange};
 
 /// What one operation of a commit stands for, and therefore what its failure means.

@@ -4,9 +4,9 @@ use krita_proto::error::ErrorCode;
 
 use super::Transaction;
 use super::commit::{Failure, Subject};
+use crate::error::{Detail, Error};
 use crate::protocol::Timestamp;
 use crate::protocol::call::ADD_ADVICE;
-use crate::error::{Detail, Error};
 
 impl Transaction {
     /// Attributes a timeout in a lock queue to the conflicts that preceded it. Other timeouts are not contention.

@@ -12,9 +12,9 @@ use krita_proto::counter::{self, AddError};
 use krita_proto::error::ErrorCode;
 
 use super::write::Write;
-use crate::protocol::message::Response;
 use crate::error::{Error, Result};
 use crate::expiry::Record;
+use crate::protocol::message::Response;
 use crate::types::{AddSpread, BatchOperation};
 
 /// The first add of one attempt to each counter, by the key of its own cell.

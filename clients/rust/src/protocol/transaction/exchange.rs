@@ -9,12 +9,12 @@ use krita_proto::v1::operation::Operation as Wire;
 use krita_proto::v1::{CounterTotal, OperationAddSpread};
 
 use super::counters::cells_of;
+use crate::error::{Error, Result};
+use crate::expiry::Record;
 use crate::protocol::Timestamp;
 use crate::protocol::call::{Call, CallKind};
 use crate::protocol::message::{Request, Response, check_key};
 use crate::protocol::retry::RetryPolicy;
-use crate::error::{Error, Result};
-use crate::expiry::Record;
 
 /// One request of a transaction. The driver sends it like any other: with retries, always with the same anchor, and
 /// with a request id if its [kind](Exchange::kind) is a write.

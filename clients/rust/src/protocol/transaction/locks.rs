@@ -19,9 +19,9 @@ use super::commit::{Commit, Subject};
 use super::exchange::{Exchange, entries};
 use super::scan::KeyRange;
 use super::{Intent, Phase, Transaction};
-use crate::protocol::message::Response;
 use crate::error::{Error, Result};
 use crate::expiry::Record;
+use crate::protocol::message::Response;
 
 /// The duration of the first attempt's lock lease, and the maximum duration that a node grants.
 const LEASE_MS_MIN: u64 = 1_000;

@@ -72,10 +72,10 @@ use self::locks::{LockMode, Locks};
 pub use self::query::{QueryKind, QueryRead};
 pub use self::scan::{KeyRange, RangeRead};
 use self::stopwatch::Stopwatch;
+use crate::error::{Error, Result};
 use crate::protocol::Timestamp;
 use crate::protocol::call::ADD_ADVICE;
 use crate::protocol::message::{Response, check_key};
-use crate::error::{Error, Result};
 
 /// The maximum backoff between attempts that cannot lock. It starts at 2 ms, doubles, and is randomized by ±50 %.
 const BACKOFF_MS_MAX: u64 = 100;

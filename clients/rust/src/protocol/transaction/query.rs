@@ -13,9 +13,9 @@ use prost::Message as _;
 use super::scan::KeyRange;
 use super::{Context, Intent, LockPlan, Transaction};
 use crate::aggregate::{self, Aggregates};
-use crate::protocol::query::Pager;
 use crate::error::{Error, Result};
 use crate::expiry::Record;
+use crate::protocol::query::Pager;
 use crate::query::{Direction, Query};
 use crate::types::Consistency;
 

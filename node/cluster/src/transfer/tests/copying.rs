@@ -1,5 +1,6 @@
 //! What a transfer copies and purges.
 
+use krita_node_features::changes::history::export;
 use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
 use krita_node_machine::command::step::KeyRange;
@@ -8,7 +9,6 @@ use krita_node_machine::spaces::JOURNAL;
 use krita_node_shard::replica::receipts::record_bytes;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::routing::VALUE_BYTES_MAX;
-use krita_node_features::changes::history::export;
 
 use super::*;
 use crate::transfer::service::copied_bytes;

@@ -9,17 +9,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::{Deadline, ShardId};
-use krita_node_request::message::Message;
-use krita_node_request::validated::ClientRequest;
-use krita_node_request::validated::transfer::TransferRequest;
 use krita_node_failure::Failure;
+use krita_node_features::indexing::Indexer;
 use krita_node_machine::command::step::{Step, TransactionId};
 use krita_node_machine::command::{Condition, Operation};
 use krita_node_machine::ownership::{Ownership, Stage};
 use krita_node_machine::{Machine, Outcome};
 use krita_node_metadata as meta;
 use krita_node_metadata::testing::{apply, resharding_state};
-use krita_node_metadata::{Command, Effect, Job, JobNumber, JobState, MetaState, ShardNumber, StartTransfer, TransferPlan, TransferReason};
+use krita_node_metadata::{
+    Command, Effect, Job, JobNumber, JobState, MetaState, ShardNumber, StartTransfer, TransferPlan,
+    TransferReason,
+};
+use krita_node_request::message::Message;
+use krita_node_request::validated::ClientRequest;
+use krita_node_request::validated::transfer::TransferRequest;
 use krita_node_shard::handles::testing::{self, TestContext};
 use krita_node_shard::replica::proposals::Stamp;
 use krita_node_shard::replica::{Replica, raft_time};
@@ -32,7 +36,6 @@ use krita_proto::v1;
 use krita_raft::Term;
 use krita_runtime::{Instant, TaskClass};
 use prost::Message as _;
-use krita_node_features::indexing::Indexer;
 
 use crate::host::{MetaGroup, ShardRequests};
 use crate::transfer::{TransferDriver, Transfers};

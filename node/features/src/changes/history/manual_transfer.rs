@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::{Direction, PinnedView, ScanRange, ShardId, Slot, value_checksum};
-use krita_node_request::validated::ClientRequest;
 use krita_node_machine::command::Operation;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::transfer::{
@@ -12,6 +11,7 @@ use krita_node_machine::command::transfer::{
 };
 use krita_node_machine::history::Handover;
 use krita_node_machine::{Machine, Outcome};
+use krita_node_request::validated::ClientRequest;
 use krita_node_shard::handles::testing::TestContext;
 use krita_node_shard::replica::proposals::Stamp;
 use krita_proto::feature::FEATURE_MAX;

@@ -33,9 +33,9 @@
 //! Old changes age out even after the last recording has stopped. Dropping them at once would raise the floor above the
 //! records that a later merge imports.
 
-pub(crate) mod interface;
 mod client;
 pub mod export;
+pub(crate) mod interface;
 mod large_values;
 #[cfg(test)]
 pub(crate) mod manual_transfer;

@@ -24,7 +24,9 @@ use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1::{self, HistoryMode};
 use krita_runtime::{Instant, timeout};
 
-use crate::changes::history::interface::{ChangeReader, HistoryError, Page, PageLimits, RangeAfter, previous_bytes};
+use crate::changes::history::interface::{
+    ChangeReader, HistoryError, Page, PageLimits, RangeAfter, previous_bytes,
+};
 use crate::changes::history::merge::Merge;
 use crate::changes::history::page::{part_from_wire, position_from_wire, position_to_wire};
 use crate::changes::history::read_ahead::ReadAhead;

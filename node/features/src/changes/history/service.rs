@@ -10,13 +10,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_engine::PinnedView;
-use krita_node_request::RunningConfig;
-use krita_node_request::responder::Responder;
 use krita_node_failure::Failure;
 use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::history::{History, Recordings};
 use krita_node_machine::versions::{CLOCK_MAX, VERSION_MAX};
+use krita_node_request::RunningConfig;
+use krita_node_request::responder::Responder;
 use krita_node_shard::handles::fan_out::{BATCH_SHARDS_MAX, requested_part};
 use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_shard::peers::Peers;

@@ -6,9 +6,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::LocalNode;
 use krita_node_machine::spaces::HISTORY;
 use krita_node_metadata::{MetaState, Setting, node_of};
+use krita_node_request::LocalNode;
 use krita_node_shard::handles::Handles;
 use krita_node_shard::peers::Peers;
 use krita_node_shard::replica::Replica;

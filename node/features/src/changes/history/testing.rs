@@ -8,14 +8,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_engine::ShardId;
-use krita_node_request::validated::ClientRequest;
-use krita_node_request::responder::{ReplySink, Responder};
 use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::step::{KeyRange, Step, TransactionId};
 use krita_node_machine::command::{Condition, Operation};
 use krita_node_machine::history::History;
 use krita_node_metadata::{FEATURE_MAX, MetaState};
+use krita_node_request::responder::{ReplySink, Responder};
+use krita_node_request::validated::ClientRequest;
 use krita_node_shard::handles::fan_out::Topology;
 use krita_node_shard::handles::testing::{self, TestContext};
 use krita_node_shard::replica::proposals::Stamp;
@@ -28,7 +28,9 @@ use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass};
 use prost::Message as _;
 
-use crate::changes::history::interface::{ChangeReader, History as _, HistoryError, Page, PageLimits, RangeAfter};
+use crate::changes::history::interface::{
+    ChangeReader, History as _, HistoryError, Page, PageLimits, RangeAfter,
+};
 use crate::changes::history::reader::Reader;
 use crate::changes::history::{HistoryClient, HistoryService, HistoryUpkeep, Host};
 

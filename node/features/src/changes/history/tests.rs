@@ -17,8 +17,10 @@ use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::Index;
 
-use crate::changes::history::interface::{ChangeReader as _, History as _, HistoryError, PageLimits, RangeAfter};
 use super::testing::{Fixture, LIMITS, SECOND, delete, prefix, put, run, shown};
+use crate::changes::history::interface::{
+    ChangeReader as _, History as _, HistoryError, PageLimits, RangeAfter,
+};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR_MS: u64 = 3_600_000;

@@ -17,10 +17,10 @@ use krita_proto::ring::HashRange;
 use krita_proto::routing::ring_position;
 use krita_proto::sharding::ShardNumber;
 
-use crate::changes::history::interface::{History as _, RangeAfter};
 use super::export;
 use super::manual_transfer::{ManualTransfer, second_quarter};
 use super::testing::{Fixture, SECOND, prefix, put, run, shown};
+use crate::changes::history::interface::{History as _, RangeAfter};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR_MS: u64 = 3_600_000;

@@ -4,16 +4,16 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::{Lifecycle, MetaView};
 use krita_node_failure::Failure;
-use krita_node_telemetry::log_throttle::LogThrottle;
 use krita_node_machine::Machine;
 use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::history::{RECORDING_TTL_MS, Recordings, Retention};
 use krita_node_metadata::{MetaState, Setting};
+use krita_node_request::{Lifecycle, MetaView};
 use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_shard::replica::source::Counters;
+use krita_node_telemetry::log_throttle::LogThrottle;
 use krita_proto::keys::prefix_end;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Notify, Runtime, timeout};

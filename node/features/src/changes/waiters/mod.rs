@@ -29,12 +29,12 @@ use std::rc::{Rc, Weak};
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use krita_node_request::header::Request;
-use krita_node_request::metrics::CoreMetrics;
-use krita_node_request::validated::{ShardRequest, Write};
-use krita_node_request::responder::{ReplySink, Responder};
 use krita_node_failure::Failure;
 use krita_node_limits::quota::QuotaSlot;
+use krita_node_request::header::Request;
+use krita_node_request::metrics::CoreMetrics;
+use krita_node_request::responder::{ReplySink, Responder};
+use krita_node_request::validated::{ShardRequest, Write};
 use krita_node_shard::replica::subscriptions::Subscription;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, FrameMessage};

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{Either, select};
-use krita_node_request::validated::long_poll::{LONG_POLL_LIMITS, Round, reject};
-use krita_node_request::validated::{Route, Scan, ShardOperation, ShardRequest, Write};
-use krita_node_request::responder::Responder;
 use krita_node_failure::Failure;
 use krita_node_limits::quota::{Quota, QuotaSlot};
 use krita_node_limits::tenant::Tenant;
 use krita_node_machine::command::receipt::Receipt;
+use krita_node_request::responder::Responder;
+use krita_node_request::validated::long_poll::{LONG_POLL_LIMITS, Round, reject};
+use krita_node_request::validated::{Route, Scan, ShardOperation, ShardRequest, Write};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Notify, timeout};

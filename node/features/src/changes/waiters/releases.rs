@@ -7,8 +7,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_request::validated::ShardRequest;
 use krita_node_request::responder::Responder;
+use krita_node_request::validated::ShardRequest;
 use krita_runtime::TaskClass;
 
 use crate::changes::waiters::Host;

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use krita_engine::Change;
+use krita_node_limits::tenant::Tenant;
 use krita_node_request::access::testing::shard_request;
 use krita_node_request::header::Request;
 use krita_node_request::validated::{ShardOperation, Write};
-use krita_node_limits::tenant::Tenant;
 use krita_node_shard::replica::subscriptions::Subscriptions;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::ShardRing;

@@ -13,11 +13,11 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::{Buf as _, BufMut as _, Bytes};
-use krita_node_request::validated::long_poll::WATCH_CURSOR_TEXT_MAX;
-use krita_node_security::cursor_key::CursorKey;
 use krita_node_failure::Failure;
 use krita_node_machine::versions::VERSION_MAX;
 use krita_node_metadata::identity::ClusterId;
+use krita_node_request::validated::long_poll::WATCH_CURSOR_TEXT_MAX;
+use krita_node_security::cursor_key::CursorKey;
 use krita_proto::error::ErrorCode;
 
 use super::range::WatchRange;

@@ -42,13 +42,13 @@ use self::catch_up::{CatchUp, Wanted};
 use self::extensions::Extensions;
 use self::range::{Scope, WatchRange};
 pub use self::scan::ShardScanner;
+use krita_node_failure::Failure;
+use krita_node_limits::budget::{Budget, Share};
+use krita_node_metadata::identity::ClusterId;
 use krita_node_request::metrics;
 use krita_node_request::metrics::CoreMetrics;
-use krita_node_request::validated::long_poll::Receipts;
 use krita_node_request::tracer::StageRecorder;
-use krita_node_limits::budget::{Budget, Share};
-use krita_node_failure::Failure;
-use krita_node_metadata::identity::ClusterId;
+use krita_node_request::validated::long_poll::Receipts;
 
 use self::tail::{Tail, VERSION_TIMEOUT};
 use self::tails::Tails;

@@ -9,11 +9,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_request::validated::long_poll::Receipts;
-use krita_node_request::tracer::StageRecorder;
 use krita_node_failure::Failure;
 use krita_node_machine::history::is_receipt;
 use krita_node_machine::versions::{VERSION_MAX, VERSIONS_PER_MS, version_at};
+use krita_node_request::tracer::StageRecorder;
+use krita_node_request::validated::long_poll::Receipts;
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::successor;
 use krita_proto::routing::WAIT_MS_MAX;

@@ -1,7 +1,7 @@
 //! Grants, renewals and the end of leases.
 
-use krita_node_request::raft_wire::Payload;
 use krita_node_machine::command::{DueKey, Sweep, WriteCommand};
+use krita_node_request::raft_wire::Payload;
 
 use super::*;
 

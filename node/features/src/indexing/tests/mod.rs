@@ -9,7 +9,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_engine::ShardId;
 use krita_json::Path;
-use krita_node_request::validated::ClientRequest;
 use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::step::{Step, TransactionId};
@@ -17,6 +16,7 @@ use krita_node_machine::command::{Condition, Operation};
 use krita_node_machine::indexes::{Definition, IndexId, Indexes};
 use krita_node_machine::spaces::INDEXES;
 use krita_node_metadata::{IndexCatalog, MetaState, NamedIndex};
+use krita_node_request::validated::ClientRequest;
 use krita_node_shard::handles::testing::{self, TestContext};
 use krita_node_shard::replica::proposals::Stamp;
 use krita_node_shard::replica::{Replica, raft_time};
@@ -208,9 +208,8 @@ impl Fixture {
     }
 
     fn set_disk(&self, headroom: krita_engine::Headroom) {
-        self.context.peers.set_own_space(krita_node_shard::peers::free_space::FreeSpace {
-            headroom,
-            free_bytes: 1 << 30,
-        });
+        self.context
+            .peers
+            .set_own_space(krita_node_shard::peers::free_space::FreeSpace { headroom, free_bytes: 1 << 30 });
     }
 }

@@ -3,9 +3,9 @@
 use std::pin::pin;
 
 use futures_util::future::join;
-use krita_node_request::validated::Scan;
 use krita_node_machine::command::step::Decision;
 use krita_node_machine::command::{Action, Expiry, PutValue};
+use krita_node_request::validated::Scan;
 use krita_node_shard::replica::expiry::ReadTime;
 use krita_runtime::timeout;
 

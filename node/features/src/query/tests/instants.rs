@@ -1,10 +1,10 @@
 //! How a page or a loop finds its point in time: by attempts, in a shared snapshot, or in its own.
 
 use futures_util::future::join;
-use krita_node_request::metrics::ReadBy;
-use krita_node_request::validated::Scan;
 use krita_node_limits::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
+use krita_node_request::metrics::ReadBy;
+use krita_node_request::validated::Scan;
 use krita_proto::ring::HashRange;
 use krita_runtime::Instant;
 

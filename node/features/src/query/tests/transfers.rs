@@ -1,7 +1,9 @@
 //! Queries while a hash range moves between the two shards. Here, each key is written to its owner.
 
 use futures_util::future::join;
-use krita_node_metadata::{PastTransfer, ShardNumber, Transfer, TransferCause, TransferKind, TransferPhase, TransferReason};
+use krita_node_metadata::{
+    PastTransfer, ShardNumber, Transfer, TransferCause, TransferKind, TransferPhase, TransferReason,
+};
 use krita_proto::ring::HashRange;
 use krita_proto::routing::ring_position;
 

@@ -3,8 +3,8 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use krita_node_request::queue::layout::{Area, Layout, NAME_DIGITS, parse_name};
 use krita_node_failure::Failure;
+use krita_node_request::queue::layout::{Area, Layout, NAME_DIGITS, parse_name};
 use krita_proto::keys::successor;
 use krita_proto::ordering::SortCold as _;
 use krita_proto::queue::PARTITIONS;

@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 
-use krita_node_request::metrics::queues::JobEvent;
-use krita_node_request::queue::layout::Area;
 use krita_node_failure::Failure;
 use krita_node_machine::versions::VERSIONS_PER_MS;
+use krita_node_request::metrics::queues::JobEvent;
+use krita_node_request::queue::layout::Area;
 use krita_proto::queue::scheduled_time_ms;
 use krita_proto::queue_restore::commit_version;
 use krita_proto::v1;

@@ -1,9 +1,9 @@
 //! The part of a partition's step that ends claims: it removes, retries or buries each job.
 
+use krita_node_failure::Failure;
 use krita_node_request::metrics::queues::JobEvent;
 use krita_node_request::queue::layout::{Area, LeaseClaim};
 use krita_node_request::validated::Action;
-use krita_node_failure::Failure;
 use krita_proto::queue::{ERROR_BYTES_MAX, TIMED_OUT};
 use krita_proto::v1;
 use prost::Message as _;

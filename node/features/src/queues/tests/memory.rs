@@ -1,7 +1,7 @@
 //! More queues than fit the memory of a core.
 
-use krita_node_request::validated::KeyOperation;
 use krita_node_config::CoreCounts;
+use krita_node_request::validated::KeyOperation;
 use krita_node_shard::admission::Origin;
 
 use super::by_id::id;

@@ -34,11 +34,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use krita_node_request::message::Message;
 use krita_node_limits::tenant::Tenant;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::WriteCommand;
 use krita_node_machine::command::step::{Decision, KeyRange, Step, TransactionId};
+use krita_node_request::message::Message;
 use krita_proto::frame::RequestMessage;
 use krita_proto::ring::{HashRange, slice_of};
 use krita_proto::sharding::ShardNumber;

@@ -5,8 +5,8 @@
 
 use std::rc::Rc;
 
-use krita_node_request::validated::{ShardOperation, ShardRequest};
 use krita_node_failure::Failure;
+use krita_node_request::validated::{ShardOperation, ShardRequest};
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_node_shard::replica::reads::snapshot_ended;
 use krita_node_shard::replica::views::Views;

@@ -12,11 +12,11 @@ use std::rc::Rc;
 
 use futures_util::stream::{self, StreamExt as _};
 use krita_net::{MemoryBudget, Reservation};
+use krita_node_failure::Failure;
 use krita_node_request::part_replies::PartReplies;
+use krita_node_request::responder::Responder;
 use krita_node_request::validated::parts::Parts;
 use krita_node_request::validated::{KeyOperation, KeyOperationExt as _, Write};
-use krita_node_request::responder::Responder;
-use krita_node_failure::Failure;
 use krita_node_shard::admission::check_index_entries;
 use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_shard::replica::Replica;

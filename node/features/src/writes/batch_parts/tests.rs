@@ -1,10 +1,10 @@
 //! Batches with parts on a real replica of shard 1, a plain shard that owns the first of two slices.
 
 use bytes::Bytes;
+use krita_node_machine::command::receipt::Receipt;
 use krita_node_request::access::Caller;
 use krita_node_request::header::Request;
 use krita_node_request::validated::Action;
-use krita_node_machine::command::receipt::Receipt;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;

@@ -10,14 +10,14 @@
 
 use std::rc::Rc;
 
+use krita_node_failure::Failure;
+use krita_node_machine::Outcome;
 use krita_node_request::access::Caller;
 use krita_node_request::header::Request;
+use krita_node_request::responder::Responder;
 use krita_node_request::validated::KeyOperationExt as _;
 use krita_node_request::validated::long_poll::to_milliseconds;
 use krita_node_request::validated::{Action, KeyOperation, ShardOperation, ShardRequest, Write};
-use krita_node_request::responder::Responder;
-use krita_node_failure::Failure;
-use krita_node_machine::Outcome;
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_proto::ring::HashRange;
 use krita_proto::routing::TRANSACTION_BYTES_MAX;

@@ -3,11 +3,11 @@
 use std::cell::RefCell;
 
 use bytes::Bytes;
-use krita_node_request::message::Message;
-use krita_node_request::rejection::is_divided;
 use krita_node_machine::command::receipt::Receipt;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::transfer::{TransferAction, TransferId, TransferStep};
+use krita_node_request::message::Message;
+use krita_node_request::rejection::is_divided;
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::ring_position;
 use krita_proto::sharding::ShardRing;

@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
+use krita_node_failure::Failure;
+use krita_node_machine::command::receipt::{CLAIMS_MAX, Receipt};
 use krita_node_request::access::Caller;
 use krita_node_request::header::{Receipts, Request};
 use krita_node_request::validated::long_poll::to_milliseconds;
 use krita_node_telemetry::events;
-use krita_node_failure::Failure;
-use krita_node_machine::command::receipt::{CLAIMS_MAX, Receipt};
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, TaskClass, timeout};

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_request::validated::ClientRequest;
 use krita_node_failure::Failure;
 use krita_node_machine::command::receipt::{ReceiptStep, SWEEP_RECORDS_MAX};
 use krita_node_machine::command::step::Step;
 use krita_node_machine::receipts::{RECORD_PAGE_ITEMS_MAX, Record, RecordKey};
 use krita_node_metadata::Setting;
+use krita_node_request::validated::ClientRequest;
 use krita_node_shard::replica::reads::read_failure;
 use krita_node_shard::replica::receipts::read_page;
 use krita_proto::sharding::ShardNumber;

@@ -1,12 +1,12 @@
 //! Claims, retries and sweeps on a real replica.
 
 use krita_engine::Headroom;
-use krita_node_request::access::testing::state_with_tokens;
-use krita_node_request::validated::{Action, Write};
 use krita_node_machine::command::receipt::ReceiptId;
 use krita_node_machine::receipts::RECORD_PAGE_ITEMS_MAX;
 use krita_node_metadata::testing::apply;
 use krita_node_metadata::{Command, MetaState, Version};
+use krita_node_request::access::testing::state_with_tokens;
+use krita_node_request::validated::{Action, Write};
 use krita_node_shard::peers::free_space::FreeSpace;
 use krita_node_shard::replica::proposer::KeyClaim;
 use krita_proto::v1;

@@ -11,8 +11,8 @@
 use std::rc::Rc;
 
 use krita_net::{Lane, Pool, Reservation};
-use krita_node_request::validated::Write;
 use krita_node_failure::Failure;
+use krita_node_request::validated::Write;
 use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_node_shard::replica::patch::Attempt;
 use krita_proto::routing::{ENTRY_BYTES_MAX, PATCH_BYTES_MAX};

@@ -2,12 +2,12 @@
 
 use std::rc::Rc;
 
-use krita_node_request::validated::patch::resolve as resolve_patch;
-use krita_node_request::validated::{Action, Condition, KeyOperation, KeyOperationExt as _, Write};
 use krita_node_failure::Failure;
 use krita_node_machine::command::patch::{PatchStep, Rejection};
 use krita_node_machine::command::step::Step;
 use krita_node_machine::expiry::has_expired;
+use krita_node_request::validated::patch::resolve as resolve_patch;
+use krita_node_request::validated::{Action, Condition, KeyOperation, KeyOperationExt as _, Write};
 use krita_node_shard::replica::patch::Attempt;
 use krita_node_shard::replica::reads::{AsOf, value_of};
 use krita_node_shard::replica::source::ReadSource;

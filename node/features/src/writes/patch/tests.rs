@@ -3,9 +3,9 @@
 #![expect(clippy::result_large_err, reason = "tests inspect the error as it arrives")]
 
 use bytes::Bytes;
-use krita_node_request::validated::{Action, KeyOperation, ShardOperation};
 use krita_node_machine::command::Expiry;
 use krita_node_machine::command::patch::PatchOptions;
+use krita_node_request::validated::{Action, KeyOperation, ShardOperation};
 use krita_node_shard::handles::testing::ADMITTED;
 use krita_node_shard::replica::patch::Retry;
 use krita_node_shard::replica::proposer::KeyClaim;

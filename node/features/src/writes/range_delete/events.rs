@@ -6,8 +6,8 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
-use krita_node_request::range::delete::RangeDelete;
 use krita_node_failure::Failure;
+use krita_node_request::range::delete::RangeDelete;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
 
@@ -61,8 +61,8 @@ impl DeleteEvents {
 
 #[cfg(test)]
 mod tests {
-    use krita_node_request::range::delete::{Queues, VersionBound};
     use krita_node_limits::tenant::Tenant;
+    use krita_node_request::range::delete::{Queues, VersionBound};
 
     use super::*;
 

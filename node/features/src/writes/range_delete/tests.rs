@@ -2,10 +2,10 @@
 
 use std::cell::{Cell, RefCell};
 
+use krita_node_machine::command::step::KeyRange;
 use krita_node_request::access::{Authorizer, Caller};
 use krita_node_request::range::delete::listing_cursors;
 use krita_node_request::range::position::Position;
-use krita_node_machine::command::step::KeyRange;
 use krita_node_shard::handles::testing::run_with_config;
 use krita_proto::feature::FEATURE_MAX;
 use krita_proto::keys::successor;

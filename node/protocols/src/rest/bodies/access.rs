@@ -3,10 +3,10 @@
 use std::num::{NonZeroU32, NonZeroU64};
 
 use bytes::Bytes;
-use krita_node_request::access::Principal;
 use krita_node_config::Config;
 use krita_node_metadata::Rights;
 use krita_node_metadata::access::{CLAIMS_MAX, GRANTS_MAX, RATE_MAX, TOKEN_GRANTS_MAX, TOKEN_ROLES_MAX};
+use krita_node_request::access::Principal;
 use krita_proto::protection;
 use krita_proto::v1::MetaSnapshot;
 use krita_proto::{admin, v1};

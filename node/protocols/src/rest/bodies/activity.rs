@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use krita_node_request::metrics::KEY_BYTES_KEPT;
+use krita_node_service::monitoring::MemberSurvey;
 use krita_proto::error::ErrorCode;
 use krita_proto::insights::{self, Report};
 use krita_proto::ordering::SortCold as _;
@@ -9,7 +10,6 @@ use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
-use krita_node_service::monitoring::MemberSurvey;
 
 use super::encoding::EncodedKey;
 

@@ -5,6 +5,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use krita_json::RawJson;
+use krita_node_service::batches::anchors::Anchor;
 use krita_proto::queue::JobEdit;
 use krita_proto::routing::BATCH_OPERATIONS_MAX;
 use krita_proto::v1;
@@ -13,7 +14,6 @@ use schemars::{JsonSchema, Schema};
 use serde::de::{self, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
-use krita_node_service::batches::anchors::Anchor;
 
 use super::condition::{Conditions, Field};
 use super::counter::{BatchAdd, BatchAddSpread};

@@ -1,12 +1,12 @@
 //! The bodies that read, cancel and reschedule a job by its id, alone and in an atomic batch.
 
+use krita_node_service::queues::edit_of;
 use krita_proto::queue::{JobEdit, JobHandle, QUEUE_NAME_BYTES_MAX, TIMES_MS};
 use krita_proto::v1;
 use krita_proto::v1::change_job::Change;
 use krita_proto::v1::operation::Operation as Kind;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use krita_node_service::queues::edit_of;
 
 use super::queues::{Period, QueueJob, delay_ms, unless_empty};
 use super::rules;

@@ -3,15 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use krita_node_metadata::ShardNumber;
 use krita_node_request::metrics::interval::{self, INTERVAL_MS, UNKNOWN_BYTES, percentile_us};
 use krita_node_request::topology::cluster::Cluster;
-use krita_node_metadata::ShardNumber;
+use krita_node_service::monitoring::MemberSurvey;
+use krita_node_service::monitoring::metrics::CollectedMetrics;
 use krita_proto::ordering::CollectTree as _;
 use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
-use krita_node_service::monitoring::MemberSurvey;
-use krita_node_service::monitoring::metrics::CollectedMetrics;
 
 use super::cluster::HashRange;
 

@@ -2,16 +2,16 @@
 
 use std::num::NonZeroU64;
 
-use krita_node_request::metrics::interval::UNKNOWN_BYTES;
-use krita_node_time::clock::milliseconds;
 use krita_node_metadata::MemberState;
+use krita_node_request::metrics::interval::UNKNOWN_BYTES;
+use krita_node_service::monitoring::diagnosis::{Diagnosis, diagnose};
+use krita_node_service::monitoring::overview::{MemberView, Overview, ShardCounts};
+use krita_node_service::monitoring::probes::{Liveness, Report};
+use krita_node_time::clock::milliseconds;
 use krita_proto::encryption_status::{EncryptionStatus, KeyReport, KeyStatus};
 use krita_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
-use krita_node_service::monitoring::diagnosis::{Diagnosis, diagnose};
-use krita_node_service::monitoring::overview::{MemberView, Overview, ShardCounts};
-use krita_node_service::monitoring::probes::{Liveness, Report};
 
 use super::admin::Job;
 use super::waits::ClusterWait;

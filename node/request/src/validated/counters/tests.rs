@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use krita_node_security::auth::TokenDigest;
 use krita_node_metadata::Rights;
+use krita_node_security::auth::TokenDigest;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::slice_at;
 

@@ -21,10 +21,10 @@ mod tests;
 use std::collections::BTreeMap;
 
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
-use krita_node_request::access::Caller;
-use krita_node_request::validated::batch_operation;
-use krita_node_request::storage_quotas;
 use krita_node_failure::Failure;
+use krita_node_request::access::Caller;
+use krita_node_request::storage_quotas;
+use krita_node_request::validated::batch_operation;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
-use krita_node_request::access::Caller;
 use krita_node_failure::Failure;
+use krita_node_request::access::Caller;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;

@@ -1,8 +1,8 @@
 //! Tests of divided writes, against a fake backend.
 
 use bytes::Bytes;
-use krita_node_request::validated::{KeyOperationExt as _, batch_operation};
 use krita_node_failure::Failure;
+use krita_node_request::validated::{KeyOperationExt as _, batch_operation};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::placement::KeyPlacement;

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use krita_node_request::access::Caller;
 use krita_node_failure::Failure;
+use krita_node_request::access::Caller;
 use krita_proto::batch::{ANY_SLICE, Size, bundle};
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::ENTRY_BYTES_MAX;

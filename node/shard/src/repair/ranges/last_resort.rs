@@ -33,13 +33,13 @@
 use std::rc::Rc;
 
 use krita_engine::{DamagedRange, EntryRecord, Space};
-use krita_node_request::responder::Responder;
 use krita_node_failure::Failure;
-use krita_node_request::raft_wire::kind_of;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::{Commands, WriteCommand, decode_commands};
 use krita_node_machine::ownership::Stage;
 use krita_node_machine::{Machine, spaces};
+use krita_node_request::raft_wire::kind_of;
+use krita_node_request::responder::Responder;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::{EntryKind, Index};
@@ -376,10 +376,10 @@ fn digest_of(listing: &v1::ShardView) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use krita_node_request::raft_wire::kind_number;
     use krita_node_machine::command::span::Span;
     use krita_node_machine::command::step::{Decision, TransactionId};
     use krita_node_machine::command::{Condition, Operation, share_entry};
+    use krita_node_request::raft_wire::kind_number;
 
     use super::*;
     use crate::replica::key_count::tests::NoKeys;

@@ -3,8 +3,8 @@
 use std::rc::Rc;
 
 use krita_engine::KeyRange;
-use krita_node_request::responder::Responder;
 use krita_node_failure::Failure;
+use krita_node_request::responder::Responder;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
 use krita_raft::{Index, ReplicaId};

@@ -6,12 +6,12 @@
 use std::time::Duration;
 
 use krita_engine::{Change, Deadline};
-use krita_node_time::clock::milliseconds;
 use krita_node_machine::Machine;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::transfer::{LeaseTtls, TransferAction};
 use krita_node_machine::lease_clock::LeaseClock;
 use krita_node_machine::ownership::Stage;
+use krita_node_time::clock::milliseconds;
 use krita_raft::Term;
 use krita_runtime::Instant;
 

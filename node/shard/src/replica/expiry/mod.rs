@@ -1,6 +1,6 @@
 //! The part of expiry that is local to one replica, on the replica's core: what reads see, when the next key is due,
-//! and the timers of leases. `krita_node_features::expiry` has the tasks that use it, and `krita_node_machine::expiry` the
-//! replicated part.
+//! and the timers of leases. `krita_node_features::expiry` has the tasks that use it, and `krita_node_machine::expiry`
+//! the replicated part.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_engine::{Change, Deadline, Space};
-use krita_node_request::validated::{ClientRequest, KeyOperation};
 use krita_node_machine::Machine;
 use krita_node_machine::command::Sweep;
 use krita_node_machine::command::step::{KeyRange, Step};
 use krita_node_machine::command::transfer::TransferAction;
 use krita_node_machine::expiry::{Queue, parse_queue_item};
 use krita_node_machine::transactions::Transactions;
+use krita_node_request::validated::{ClientRequest, KeyOperation};
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, Notify};
 

@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use krita_node_failure::Failure;
-use krita_node_request::raft_wire::Payload;
 use krita_node_metadata::node_of;
+use krita_node_request::raft_wire::Payload;
 use krita_proto::error::ErrorCode;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;

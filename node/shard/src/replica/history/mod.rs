@@ -1,15 +1,15 @@
 //! The leader's part of a shard's change history: it resolves versions, proposes the entries that maintain the history,
 //! and wakes waiting reads. `krita_node_features::changes::history` drives it, on the replica's core.
 
-use krita_node_time::clock::LogTime;
 use krita_node_failure::Failure;
-use krita_node_request::raft_wire::Payload;
 use krita_node_machine::Machine;
 use krita_node_machine::command::history::HistoryStep;
 use krita_node_machine::command::step::{KeyRange, Step};
 use krita_node_machine::command::{RequestId, WriteCommand, log_time_of};
 use krita_node_machine::history::History;
 use krita_node_machine::versions::version_at;
+use krita_node_request::raft_wire::Payload;
+use krita_node_time::clock::LogTime;
 use krita_proto::ring::HashRange;
 use krita_raft::{EntryKind, Index, ProposeError, Raft, Term};
 use krita_runtime::{Instant, Notify};

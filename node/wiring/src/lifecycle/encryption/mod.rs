@@ -18,17 +18,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use krita_node_cluster::member_cache;
+use krita_node_failure::NodeFailure;
+use krita_node_metadata::identity::{self, FormatMark, Identity, IdentityError};
+use krita_node_metadata::twin_files::{self, Twins};
 use krita_node_security::audit::{AuditEvent, AuditLog, AuditRecord};
 use krita_node_security::encryption::{NodeEncryption, SecondRead, SuppliedKeys};
-use krita_node_failure::NodeFailure;
-use krita_node_metadata::twin_files::{self, Twins};
-use krita_node_metadata::identity::{self, FormatMark, Identity, IdentityError};
 use krita_proto::encryption_status::{EncryptionStatus, KeyStatus};
 use krita_runtime::encryption::{
     Keyring, MasterKeys, PLAINTEXT, SealedKeyring, encrypted, parse_name, stored_path,
 };
 use krita_runtime::{OpenOptions, Runtime};
-use krita_node_cluster::member_cache;
 
 /// Bounds the attempts to open a file, and the size of the keyring.
 const DATA_KEYS_MAX: usize = 64;

@@ -1,15 +1,15 @@
 //! Reads on a real replica of shard 1, which starts with the first four eighths of the ring.
 
-use krita_node_request::access::testing::shard_request;
-use krita_node_request::validated::{Action, Scan};
+use krita_node_features::expiry::testing::{Fixture, SHARD, operation, run};
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::transfer::{TransferAction, TransferId, TransferStep};
+use krita_node_request::access::testing::shard_request;
+use krita_node_request::validated::{Action, Scan};
 use krita_node_shard::replica::reads::{AsOf, Read, value_of};
 use krita_node_shard::replica::unconfirmed::Unconfirmed;
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::ring_position;
 use krita_proto::v1;
-use krita_node_features::expiry::testing::{Fixture, SHARD, operation, run};
 
 use super::*;
 

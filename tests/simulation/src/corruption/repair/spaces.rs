@@ -9,10 +9,10 @@ use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 use krita_runtime::timeout;
 use krita_tests::data::key_on;
+use kritaclient::json::Uniqueness;
 use kritaclient::protocol::call::CallKind;
 use kritaclient::protocol::message::{Request, Response};
 use kritaclient::protocol::query::Pager;
-use kritaclient::json::Uniqueness;
 use kritaclient::{Error, Path, Query};
 
 use super::client::{Client, PREFIX, TTL_MS, WRITE, compare, noise};

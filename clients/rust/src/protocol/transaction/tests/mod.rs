@@ -13,9 +13,9 @@ use krita_proto::v1::operation::Operation as Wire;
 use proptest::prelude::*;
 
 use super::*;
+use crate::expiry::Record;
 use crate::protocol::call::CallKind;
 use crate::protocol::message::Request;
-use crate::expiry::Record;
 use crate::types::{Add, Condition, ScanOptions};
 
 const TIMEOUT_MS: u64 = 10_000;

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use krita_net::{Lane, MemoryBudget, Reservation};
+use krita_node_failure::Failure;
 use krita_node_request::RunningConfig;
 use krita_node_request::responder::Responder;
-use krita_node_failure::Failure;
 use krita_proto::v1::{self, HistoryMode};
 use krita_runtime::{Runtime, TaskClass, timeout};
 use prost::Message as _;
@@ -73,12 +73,7 @@ struct Session {
 }
 
 impl<C: LocalCores> RelayService<C> {
-    pub fn new(
-        runtime: Runtime,
-        running: Rc<RunningConfig>,
-        cores: Rc<C>,
-        memory: MemoryBudget,
-    ) -> Rc<Self> {
+    pub fn new(runtime: Runtime, running: Rc<RunningConfig>, cores: Rc<C>, memory: MemoryBudget) -> Rc<Self> {
         Rc::new(Self { runtime, running, cores, memory, sessions: RefCell::default() })
     }
 

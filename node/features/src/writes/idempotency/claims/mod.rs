@@ -4,14 +4,14 @@
 //! Both are only optimizations for a new key that meets no obstacle. Any other key is claimed alone, by
 //! [`IdempotencyRecords::claim`], so errors have one implementation.
 
-use krita_node_request::metrics::idempotency::Claim;
-use krita_node_request::rejection::refusal_of;
-use krita_node_request::validated::ClientRequest;
 use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::receipt::{CLAIMS_MAX, Receipt, ReceiptStep};
 use krita_node_machine::command::step::Step;
 use krita_node_metadata::Setting;
+use krita_node_request::metrics::idempotency::Claim;
+use krita_node_request::rejection::refusal_of;
+use krita_node_request::validated::ClientRequest;
 use krita_node_shard::replica::Replica;
 use krita_node_shard::replica::receipts::record_in_memory;
 use krita_proto::ring::HashRange;

@@ -1,8 +1,8 @@
 //! Writes whose keys the leader claims, on a real replica. Its shard stores all claims, so a put carries its own.
 
-use krita_node_request::validated::{Action, Write};
 use krita_node_metadata::testing::apply;
 use krita_node_metadata::{Command, Version};
+use krita_node_request::validated::{Action, Write};
 use krita_node_shard::replica::proposer::KeyClaim;
 use krita_proto::error::ErrorCode;
 use krita_runtime::join_all;
