@@ -6,11 +6,12 @@ use std::cell::Cell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use krita_net::{FrameReceiver, Incoming, MemoryBudget, ReceiveError, Received, Reservation, tunnel};
+use krita_net::{FrameReceiver, Incoming, MemoryBudget, ReceiveError, Received, tunnel};
 use krita_node_failure::Failure;
 use krita_node_limits::addresses::ConnectionSlot;
 use krita_node_request::access::{Caller, Guard};
 use krita_node_request::header::Request;
+use krita_node_request::message::Message;
 use krita_node_request::metrics::Limit;
 use krita_node_request::responder::Responder;
 use krita_node_request::validated::ShardRequest;
@@ -192,18 +193,19 @@ impl<B: Backend, P: PeerHandler> NativeFrontEnd<B, P> {
                             None => self.floors.admit(floor).await,
                         }
                     }
-                    match frame.kind {
+                    session.reserved.set(reservation);
+                    match request {
                         // Boxed, so that the task of every connection does not carry these futures.
-                        FrameKind::Bundle => Box::pin(self.on_bundle(&mut session, frame, reservation)).await,
-                        FrameKind::Tunnel => {
+                        Some(Ok(Request { message: Message::Bundle(bundle), .. })) => {
+                            Box::pin(self.on_bundle(&mut session, &frame, *bundle)).await;
+                        }
+                        None if frame.kind == FrameKind::Tunnel => {
+                            session.reserved.take();
                             return Box::pin(self.serve_tunnel(&session, &frame, receiver)).await;
                         }
-                        _ => {
-                            session.reserved.set(reservation);
-                            self.on_frame(&session, frame, request);
-                            session.reserved.take();
-                        }
+                        request => self.on_frame(&session, frame, request),
                     }
+                    session.reserved.take();
                 }
                 Ok(Received::Rejected { kind, correlation }) => match rejection.take() {
                     Some(it) => {
@@ -319,15 +321,12 @@ impl<B: Backend, P: PeerHandler> NativeFrontEnd<B, P> {
     }
 
     /// Handles each request of a bundle as if it had arrived in a frame of its own.
-    async fn on_bundle(&self, session: &mut Session, frame: Frame, reservation: Option<Reservation>) {
-        session.reserved.set(reservation);
+    async fn on_bundle(&self, session: &mut Session, frame: &Frame, bundle: v1::Bundle) {
         let responder = Responder::new(session.sink(frame.kind, frame.body.len()), frame.correlation, false);
         session.reserved.take();
         let sender = if session.peer.is_some() { Sender::Node } else { Sender::Client };
-        let Some((gathering, requests)) = session.bundles.on_frame(&self.runtime, sender, &frame, responder)
-        else {
-            return;
-        };
+        let begun = session.bundles.on_bundle(&self.runtime, sender, bundle, frame.correlation, responder);
+        let Some((gathering, requests)) = begun else { return };
         let connection_sink = std::mem::replace(&mut session.sink, gathering);
         for (count, part) in (1u32..).zip(requests) {
             let request = decode(session, &part);
@@ -364,13 +363,11 @@ impl<B: Backend, P: PeerHandler> NativeFrontEnd<B, P> {
     }
 }
 
-/// Decodes a frame that is for the chain. The requests of a bundle are decoded one by one, and the [`PeerHandler`]
-/// serves a peer's other requests.
+/// Decodes a frame that is for the chain. The [`PeerHandler`] serves a peer's other requests.
 #[inline]
 fn decode(session: &Session, frame: &Frame) -> Decoded {
     let is_for_chain = match frame.kind {
-        FrameKind::Bundle => false,
-        FrameKind::ClusterStatus | FrameKind::NodeStatus | FrameKind::Scrub => true,
+        FrameKind::Bundle | FrameKind::ClusterStatus | FrameKind::NodeStatus | FrameKind::Scrub => true,
         kind => session.peer.is_none() || ShardRequest::has_kind(kind),
     };
     let mut decoded = if is_for_chain { Request::decode(frame, &session.caller) } else { None };
@@ -385,7 +382,7 @@ fn decode(session: &Session, frame: &Frame) -> Decoded {
 fn floor_of(session: &Session, frame: &mut Frame, request: &Decoded) -> Option<u64> {
     match request {
         Some(request) => request.as_ref().ok()?.header.version_floor,
-        None if session.peer.is_none() || frame.flags.has_node_floor() => {
+        None if session.peer.is_some() && frame.flags.has_node_floor() => {
             version_floor::take(&mut frame.body)
         }
         None => None,

@@ -76,6 +76,20 @@ fn each_request_of_a_bundle_is_authorized_and_audited_by_itself() {
 }
 
 #[test]
+fn floor_of_a_traced_bundle_counts() {
+    run("", async |server| {
+        server.backend.respond(&page("a", 1));
+        let mut connection = connect(&server, ADMIN_TOKEN).await;
+        let header =
+            v1::Header { trace_context: vec![1; 24].into(), version_floor: Some(7), ..Default::default() };
+        let body = [header.encode_to_vec(), scans(1).encode_to_vec()].concat();
+        connection.sender().send_with_version(FrameKind::Bundle, Flags::NONE, 1, 0, &body).unwrap();
+        assert_eq!(connection.receive().await.unwrap().kind, FrameKind::BundleReply);
+        assert_eq!(server.gateway().floors().versions().floor(), 7);
+    });
+}
+
+#[test]
 fn slow_request_does_not_hold_back_the_others() {
     run("", async |server| {
         server.backend.respond(&page("a", 1));

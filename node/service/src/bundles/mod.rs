@@ -81,30 +81,31 @@ impl Bundles {
         Rc::new(Self { in_flight, memory, waiting, open_requests, held_bytes })
     }
 
-    /// Handles a `Bundle` frame. For a new bundle, returns its sink and its requests. The caller must count each
-    /// request as open on the connection, and respond to it through the sink.
-    pub fn on_frame(
+    /// Handles the bundle in the frame `correlation`. For a new bundle, returns its sink and its requests. The caller
+    /// must count each request as open on the connection, and respond to it through the sink.
+    pub fn on_bundle(
         self: &Rc<Self>,
         runtime: &Runtime,
         sender: Sender,
-        frame: &Frame,
+        mut bundle: v1::Bundle,
+        correlation: u64,
         responder: Responder,
     ) -> Option<(Rc<Gathering>, Vec<Frame>)> {
-        let decoded = decode(sender, frame).and_then(|(bundle, requests)| {
+        let admitted = take_requests(sender, &mut bundle).and_then(|requests| {
             match self.open_requests.get() + requests.len() <= OPEN_REQUESTS_MAX {
-                true => Ok((bundle, requests)),
+                true => Ok(requests),
                 false => Err(Failure::shed("the connection has too many bundles in progress; retry later")),
             }
         });
-        let (bundle, requests) = match decoded {
-            Ok(decoded) => decoded,
+        let requests = match admitted {
+            Ok(requests) => requests,
             Err(failure) => {
                 responder.fail(&failure);
                 return None;
             }
         };
         if requests.is_empty() {
-            self.resume(bundle.ticket, frame.correlation, responder);
+            self.resume(bundle.ticket, correlation, responder);
             return None;
         }
         self.open_requests.update(|count| count + requests.len());
@@ -115,7 +116,7 @@ impl Bundles {
             running: Cell::new(requests.len()),
             responses: RefCell::default(),
             continuation: Cell::new(None),
-            correlation: Cell::new(frame.correlation),
+            correlation: Cell::new(correlation),
             is_abandoned: Cell::new(false),
             changed: Notify::new(),
         });
@@ -248,16 +249,14 @@ impl Drop for Gathering {
 }
 
 /// Validates a bundle, and takes its requests out of it. A bundle without requests has a ticket.
-fn decode(sender: Sender, frame: &Frame) -> Result<(v1::Bundle, Vec<Frame>), Failure> {
-    let mut bundle: v1::Bundle = frame.decode().map_err(|error| Failure::invalid(error.to_string()))?;
+fn take_requests(sender: Sender, bundle: &mut v1::Bundle) -> Result<Vec<Frame>, Failure> {
     if bundle.requests.is_empty() == (bundle.ticket == 0) || bundle.requests.len() > REQUESTS_MAX {
         return Err(Failure::invalid(format!(
             "a bundle must have either 1 to {REQUESTS_MAX} requests, or a ticket"
         )));
     }
     let parts = (0..).zip(std::mem::take(&mut bundle.requests));
-    let requests = parts.map(|(position, part)| request_of(sender, position, part));
-    Ok((bundle, requests.collect::<Result<_, _>>()?))
+    parts.map(|(position, part)| request_of(sender, position, part)).collect()
 }
 
 fn request_of(sender: Sender, position: u64, part: v1::BundlePart) -> Result<Frame, Failure> {
