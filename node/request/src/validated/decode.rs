@@ -11,7 +11,7 @@ use krita_node_metadata::change::ChangeRequest;
 use krita_node_metadata::order::Order;
 use krita_node_metadata::recovery::Recovery;
 use krita_proto::counter::Addition;
-use krita_proto::frame::{Flags, Frame, FrameKind};
+use krita_proto::frame::FrameKind;
 use krita_proto::lookups::LOOKUP_KEYS_MAX;
 use krita_proto::routing::{
     BATCH_OPERATIONS_MAX, ENTRY_BYTES_MAX, KEY_BYTES_MAX, SCAN_ITEMS_DEFAULT, SCAN_ITEMS_MAX, TIMEOUT_MS_MAX,
@@ -36,11 +36,15 @@ use crate::validated::{KeyOperationExt as _, expiry, lock, long_poll, patch, tra
 
 impl ShardRequest {
     /// Whether frames of this kind are requests to one shard.
-    #[cold]
+    #[inline]
     pub fn has_kind(kind: FrameKind) -> bool {
-        let frame = Frame { kind, flags: Flags::NONE, correlation: 0, body: Bytes::new() };
-        let request = Request::decode(&frame, &Caller::Node).and_then(Result::ok);
-        request.is_some_and(|it| check(&it.message, None, &ShardRing::plain(1), Duration::ZERO).is_some())
+        use FrameKind::*;
+        matches!(kind, Put | Delete | Get | Batch | Transact | Settle | Scan | Moment | Wait | Acquire)
+            || matches!(kind, Verify | VerifyIndex | ClusterRead | ClusterChange | ShardOrder | BackupStep)
+            || matches!(
+                kind,
+                TransactionStep | ClaimStep | QueuePartition | Transfer | IndexProgress | QuotaUsage
+            )
     }
 
     /// Validates a request, and routes it by `ring`. Returns `None` if no single shard serves its message.
@@ -56,12 +60,13 @@ impl ShardRequest {
         let rewritten = rewritten.map(Message::ClusterChange);
         let message = rewritten.as_ref().unwrap_or(message);
         Some(check(message, header.identity.as_deref(), ring, timeout_default)?.and_then(|mut request| {
-            request.bytes = message.encoded_len();
-            if request.bytes > MESSAGE_BYTES_MAX && !header.forwarded {
-                let reason =
-                    format!("a request must be at most {MESSAGE_BYTES_MAX} bytes, not {}", request.bytes);
+            let bytes = message.encoded_len();
+            if bytes > MESSAGE_BYTES_MAX && !header.forwarded {
+                let reason = format!("a request must be at most {MESSAGE_BYTES_MAX} bytes, not {bytes}");
                 return Err(Failure::invalid(reason));
             }
+            // Keys and values keep their whole frame in memory, and its size decides whether it names its tenant.
+            request.bytes = header.frame_bytes.unwrap_or(bytes);
             if request.timeout.is_zero() {
                 request.timeout = timeout_default;
             }

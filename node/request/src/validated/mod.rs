@@ -68,7 +68,7 @@ pub struct ShardRequest {
     /// Set if `operation` is a batch whose parts succeed or fail independently.
     pub parts: Option<Box<Parts>>,
     pub source: Source,
-    /// The encoded size of the message.
+    /// The size of the native frame's body, or else the encoded size of the message.
     pub bytes: usize,
     pub identity: Option<Box<Receipts>>,
     pub trace: Option<Box<TraceContext>>,

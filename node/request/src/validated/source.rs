@@ -102,6 +102,7 @@ impl ShardRequest {
 
 #[cfg(test)]
 mod tests {
+    use krita_proto::frame::{Flags, Frame};
     use krita_proto::routing::VALUE_BYTES_MAX;
     use krita_proto::v1::condition::Condition as Wire;
     use prost::Message as _;
@@ -138,6 +139,25 @@ mod tests {
             let request = shard_request(&message);
             assert_eq!((request.kind(), request.message()), (message.kind(), message));
         }
+    }
+
+    fn validate(kind: FrameKind, body: Vec<u8>) -> Option<Result<ShardRequest, Failure>> {
+        let frame = Frame { kind, flags: Flags::FORWARDED, correlation: 0, body: body.into() };
+        let request = Request::decode(&frame, &Caller::Node)?.unwrap();
+        ShardRequest::validate(&request, &ShardRing::plain(1), Duration::ZERO)
+    }
+
+    #[test]
+    fn kinds_for_one_shard_are_those_that_are_validated() {
+        for &kind in FrameKind::ALL {
+            assert_eq!(ShardRequest::has_kind(kind), validate(kind, Vec::new()).is_some(), "{kind}");
+        }
+    }
+
+    #[test]
+    fn padded_request_has_the_size_of_its_frame() {
+        let body = v1::Put { key: "a".into(), ..Default::default() }.encode_to_vec().repeat(100);
+        assert_eq!(validate(FrameKind::Put, body).unwrap().unwrap().bytes, 300);
     }
 
     #[test]
