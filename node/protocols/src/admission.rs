@@ -15,7 +15,7 @@ use krita_net::{AcceptError, AcceptFailure};
 use krita_node_config::CONNECTION_BYTES;
 use krita_node_failure::Failure;
 use krita_node_limits::addresses::{AddressSlot, ConnectionSlot};
-use krita_node_request::access::{Authorizer, Caller};
+use krita_node_request::access::Caller;
 use krita_node_request::metrics;
 use krita_node_request::metrics::{CoreMetrics, Limit};
 use krita_node_request::{Lifecycle, LocalNode, MetaView, RunningConfig};
@@ -26,7 +26,6 @@ use krita_node_service::gateway::Gateway;
 use krita_node_service::handles::Handles;
 use krita_node_telemetry::log_throttle::LogThrottle;
 use krita_proto::error::ErrorCode;
-use krita_proto::v1;
 use krita_runtime::{Instant, Runtime, timeout};
 
 /// The buffers and header tables of an HTTP/2 connection, which h2 keeps until the connection closes.
@@ -57,7 +56,6 @@ pub(super) struct Admission {
     runtime: Runtime,
     node: Rc<LocalNode>,
     running: Rc<RunningConfig>,
-    authorizer: Rc<Authorizer>,
     gateway: Rc<Gateway>,
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
@@ -75,7 +73,6 @@ impl Admission {
             runtime: handles.runtime.clone(),
             node: handles.node.clone(),
             running: handles.running.clone(),
-            authorizer: handles.authorizer.clone(),
             gateway,
             meta: handles.meta.clone(),
             metrics: handles.metrics.clone(),
@@ -170,7 +167,7 @@ impl Admission {
             failure.code == ErrorCode::Unauthenticated
                 && !token.is_empty()
                 && !is_jwt()
-                && !self.authorizer.is_genuine(token)
+                && !self.gateway.chain().is_genuine(token)
         };
         if let (Some(address), true) = (address, result.as_ref().is_err_and(is_invalid)) {
             let failures = self.node.input().addresses.fail(address, self.runtime.now());
@@ -238,11 +235,11 @@ impl Admission {
     async fn await_token(&self, token: &str) -> Result<Caller, Failure> {
         let mut until = None;
         loop {
-            match self.authorizer.authenticate(token) {
+            match self.gateway.chain().authenticate(token) {
                 Err(failure)
                     if failure.code == ErrorCode::Unauthenticated
                         && Token::has_form(token)
-                        && !self.authorizer.is_genuine(token)
+                        && !self.gateway.chain().is_genuine(token)
                         && self.runtime.now()
                             < *until.get_or_insert_with(|| self.runtime.now() + NEW_TOKEN_WAIT_MAX) =>
                 {
@@ -258,8 +255,8 @@ impl Admission {
     async fn await_jwt(&self, token: &str) -> Result<Caller, Failure> {
         let (began, mut has_current_tokens) = (self.runtime.now(), false);
         let result = loop {
-            let Some(error) = self.authorizer.jwt_error(token) else {
-                break self.authorizer.authenticate(token);
+            let Some(error) = self.gateway.chain().jwt_error(token) else {
+                break self.gateway.chain().authenticate(token);
             };
             let (error, wait_max) = match error {
                 JwtError::NoKey(_) | JwtError::KeysNotCurrent => (error, NEW_KEY_WAIT_MAX),
@@ -293,11 +290,9 @@ impl Admission {
         let now = self.runtime.now();
         if needed_index().is_none() && now >= self.next_read_at.get() {
             self.next_read_at.set(now + NEW_KEY_INTERVAL);
-            let timeout_ms = METADATA_TIMEOUT.as_millis() as u32;
-            let read = v1::ClusterRead { without_shards: true, timeout_ms, ..Default::default() };
-            let reading = self.gateway.execute_as_node(&read);
-            if let Ok(Ok(reply)) = timeout(&self.runtime, METADATA_TIMEOUT, reading).await {
-                self.last_read.update(|last| last.max(reply.state.map(|state| (now, state.applied_index))));
+            let reading = self.gateway.metadata_index(METADATA_TIMEOUT.as_millis() as u32);
+            if let Ok(Some(index)) = timeout(&self.runtime, METADATA_TIMEOUT, reading).await {
+                self.last_read.update(|last| last.max(Some((now, index))));
             }
         }
         needed_index().is_some_and(|index| self.meta.applied_index() >= index)
@@ -349,6 +344,7 @@ mod tests {
     use futures_util::future::join;
     use krita_node_request::access::testing::{FakeVerifier, state_with_jwt_tokens};
     use krita_node_service::testing::ADMIN_TOKEN;
+    use krita_proto::v1;
     use krita_runtime::join_all;
 
     use super::*;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use krita_net::http::{HeaderMap, HeaderName, IncomingBody, Uri};
 use krita_node_failure::Failure;
 use krita_node_request::RunningConfig;
-use krita_node_request::access::{Authorizer, Caller, Origin};
+use krita_node_request::access::{Caller, Origin};
 use krita_node_request::tracer::Tracer;
 use krita_node_service::gateway::Gateway;
 use krita_node_service::handles::Handles;
@@ -25,7 +25,6 @@ const CLUSTER_ID_HEADER: HeaderName = HeaderName::from_static("krita-cluster-id"
 pub(crate) struct Authenticator {
     pub(crate) gateway: Rc<Gateway>,
     admission: Rc<Admission>,
-    authorizer: Rc<Authorizer>,
     running: Rc<RunningConfig>,
     tracer: Rc<Tracer>,
 }
@@ -35,7 +34,6 @@ impl Authenticator {
         Rc::new(Self {
             gateway,
             admission,
-            authorizer: handles.authorizer.clone(),
             running: handles.running.clone(),
             tracer: Tracer::new(handles.runtime, &handles.node.input().spans),
         })
@@ -43,14 +41,14 @@ impl Authenticator {
 
     /// The owner of a request's memory, if its token is valid now.
     pub(super) fn memory_owner(&self, headers: &HeaderMap) -> Option<u64> {
-        Some(self.authorizer.authenticate(token(headers).unwrap_or_default()).ok()?.memory_owner())
+        Some(self.gateway.chain().authenticate(token(headers).unwrap_or_default()).ok()?.memory_owner())
     }
 
     /// Checks the request's host name, to prevent DNS rebinding attacks on a node that requires no token; see
     /// [`host_check`].
     #[inline]
     pub(super) fn check_host(&self, uri: &Uri, headers: &HeaderMap, origin: Origin) -> Result<(), Failure> {
-        if self.authorizer.requires_token() {
+        if self.gateway.chain().requires_token() {
             return Ok(());
         }
         let host_name = self.gateway.node().input().host_name.as_deref();

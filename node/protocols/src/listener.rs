@@ -12,7 +12,7 @@ use krita_node_request::core_messages::CoreMessage;
 use krita_node_request::metrics;
 use krita_node_request::metrics::CoreMetrics;
 use krita_node_request::{CoreMesh, Lifecycle};
-use krita_node_service::backend::{Backend, Management, PeerHandler};
+use krita_node_service::backend::{Backend, PeerHandler};
 use krita_node_service::chain::{Chain, Submitter};
 use krita_node_service::gateway::Gateway;
 use krita_node_service::handles::Handles;
@@ -32,7 +32,7 @@ const SURPLUS_LIFETIME_MAX: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The front ends of one core. The listener's own tasks keep it alive, so the backend does not have to own it.
-pub struct Listener<B> {
+pub struct Listener<B, P> {
     runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
     mesh: Rc<CoreMesh>,
@@ -40,16 +40,15 @@ pub struct Listener<B> {
     admission: Rc<Admission>,
     chain: Rc<Chain>,
     metrics: Rc<CoreMetrics>,
-    native: NativeFrontEnd<B, B>,
+    native: NativeFrontEnd<B, P>,
     http: Rc<HttpFrontEnd>,
 }
 
-impl<B: Backend + Management + PeerHandler + Clone + 'static> Listener<B> {
-    pub fn new(handles: &Handles<'_>, backend: B) -> Rc<Self> {
-        let gateway = Rc::new(Gateway::new(handles.chain.clone(), backend.clone()));
+impl<B: Backend + 'static, P: PeerHandler + 'static> Listener<B, P> {
+    /// The protocols get no backend, so their requests cannot avoid the chain.
+    pub fn new(handles: &Handles<'_>, gateway: Gateway, submitter: Submitter<B>, peers: P) -> Rc<Self> {
+        let (floors, gateway) = (gateway.floors().clone(), Rc::new(gateway));
         let admission = Rc::new(Admission::new(handles, gateway.clone()));
-        let (submitter, floors) =
-            (Submitter::new(handles.chain.clone(), backend.clone()), gateway.floors().clone());
         Rc::new(Self {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
@@ -57,7 +56,7 @@ impl<B: Backend + Management + PeerHandler + Clone + 'static> Listener<B> {
             tls: handles.tls.cloned(),
             chain: handles.chain.clone(),
             metrics: handles.metrics.clone(),
-            native: NativeFrontEnd::new(handles, admission.clone(), floors, submitter, backend),
+            native: NativeFrontEnd::new(handles, admission.clone(), floors, submitter, peers),
             http: Rc::new(HttpFrontEnd::new(
                 handles,
                 Authenticator::new(handles, gateway, admission.clone()),

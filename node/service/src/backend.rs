@@ -60,6 +60,14 @@ pub trait Backend {
     /// Executes a request that concerns this node instead of a shard.
     fn execute_on_node(&self, request: NodeRequest, responder: Responder);
 
+    /// Sends an admin command to another member.
+    fn member_command(
+        &self,
+        node_number: u32,
+        command: v1::NodeOrder,
+        limit: Duration,
+    ) -> MemberReply<'_, v1::NodeOrder>;
+
     /// Responds with the members and the shard map.
     fn cluster_status(&self, responder: Responder);
 
@@ -104,9 +112,6 @@ pub trait Management {
     /// The metrics of all cores in Prometheus's text format, optionally with a series per shard.
     fn metrics_text(&self, per_shard: bool) -> LocalBoxFuture<'_, String>;
 
-    /// Starts or polls a manual compaction of this node.
-    fn compact(&self, request: v1::NodeCompact) -> LocalBoxFuture<'_, Result<v1::CompactionStatus, Failure>>;
-
     /// Requests another member's view of the members and the shard map.
     fn member_cluster_status(&self, node_number: u32, limit: Duration) -> MemberReply<'_, v1::ClusterStatus>;
 
@@ -120,14 +125,6 @@ pub trait Management {
         request: v1::NodeStatus,
         limit: Duration,
     ) -> MemberReply<'_, v1::NodeStatus>;
-
-    /// Sends an admin command to another member.
-    fn member_command(
-        &self,
-        node_number: u32,
-        command: v1::NodeOrder,
-        limit: Duration,
-    ) -> MemberReply<'_, v1::NodeOrder>;
 }
 
 /// Handles the handshake of the native protocol, and the frames that only nodes send.

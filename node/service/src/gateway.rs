@@ -27,7 +27,7 @@ use krita_proto::v1;
 use krita_runtime::Runtime;
 use prost::Message as _;
 
-use crate::backend::{Backend, Management, decode_reply};
+use crate::backend::{Backend, Management, MemberReply, decode_reply};
 use crate::chain::{Chain, RETRY_INTERVAL, Scope};
 use crate::deadline::Deadline;
 use crate::monitoring::probes::Probes;
@@ -153,7 +153,7 @@ impl Gateway {
     }
 
     /// Executes a request once, with the node's own permissions. The handler must have authorized its client.
-    pub async fn execute_as_node<M: RequestMessage + Clone + Into<Message>>(
+    pub(crate) async fn execute_as_node<M: RequestMessage + Clone + Into<Message>>(
         &self,
         request: &M,
     ) -> Result<M::Reply, Failure> {
@@ -163,6 +163,22 @@ impl Gateway {
     /// The members and the shard map, with the leaders that this node knows. Every client may see them.
     pub async fn cluster_status(&self) -> Result<v1::ClusterStatusReply, Failure> {
         self.execute_as_node(&v1::ClusterStatus {}).await
+    }
+
+    /// The index up to which the cluster's metadata is applied, as the leader of shard 0 reports it.
+    pub async fn metadata_index(&self, timeout_ms: u32) -> Option<u64> {
+        let read = v1::ClusterRead { without_shards: true, timeout_ms, ..Default::default() };
+        Some(self.execute_as_node(&read).await.ok()?.state?.applied_index)
+    }
+
+    /// See [`Backend::member_command`].
+    pub(crate) fn member_command(
+        &self,
+        node_number: u32,
+        command: v1::NodeOrder,
+        limit: Duration,
+    ) -> MemberReply<'_, v1::NodeOrder> {
+        self.backend.member_command(node_number, command, limit)
     }
 
     /// The reply to the change with this ID, if it has been applied. The retry of a removal needs it, because it no

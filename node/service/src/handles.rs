@@ -4,7 +4,6 @@ use std::rc::Rc;
 
 use krita_net::{MemoryBudget, TlsConfig};
 use krita_node_limits::governor::Governor;
-use krita_node_request::access::Authorizer;
 use krita_node_request::metrics::CoreMetrics;
 use krita_node_request::{CoreMesh, Lifecycle, LocalNode, MetaView, RunningConfig};
 use krita_runtime::Runtime;
@@ -19,8 +18,6 @@ pub struct Handles<'a> {
     pub running: &'a Rc<RunningConfig>,
     pub meta: &'a Rc<MetaView>,
     pub mesh: &'a Rc<CoreMesh>,
-    /// Only for authentication. The chain authorizes.
-    pub authorizer: &'a Rc<Authorizer>,
     pub chain: &'a Rc<Chain>,
     pub metrics: &'a Rc<CoreMetrics>,
     pub governor: &'a Rc<Governor>,

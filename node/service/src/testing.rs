@@ -16,6 +16,7 @@ use krita_net::{
 };
 use krita_node_failure::Failure;
 use krita_node_limits::governor::Governor;
+use krita_node_limits::rates::{Class, Cost};
 use krita_node_limits::tenant::Tenant;
 use krita_node_machine::command::receipt::Receipt;
 use krita_node_metadata::Rights;
@@ -134,7 +135,7 @@ impl TestServer {
 
     pub fn handles(&self) -> Handles<'_> {
         let TestContext { runtime, node, lifecycle, running, meta, mesh, .. } = &self.context;
-        let Self { authorizer, chain, metrics, memory, .. } = self;
+        let Self { chain, metrics, memory, .. } = self;
         Handles {
             governor: &self.governor,
             runtime,
@@ -143,7 +144,6 @@ impl TestServer {
             running,
             meta,
             mesh,
-            authorizer,
             chain,
             metrics,
             memory,
@@ -163,6 +163,11 @@ impl TestServer {
     /// Gives the core the metadata of a cluster at the newest feature version.
     pub fn load_newest_metadata(&self) {
         self.context.meta.set(state_with_tokens(&[]));
+    }
+
+    /// Charges request units to a token that has a rate.
+    pub fn charge(&self, caller: &Caller, units: u64) {
+        self.chain.throttle.limiter(caller).unwrap().charge(Cost { units, class: Class::Ordinary }).finish(0);
     }
 
     /// A client with the admin token.
@@ -364,6 +369,15 @@ impl Backend for Rc<FakeBackend> {
         self.reply(responder);
     }
 
+    fn member_command(
+        &self,
+        node_number: u32,
+        _: v1::NodeOrder,
+        _: Duration,
+    ) -> MemberReply<'_, v1::NodeOrder> {
+        unreachable_member(node_number)
+    }
+
     fn trace_place(&self) -> Option<TracedCore> {
         None
     }
@@ -404,10 +418,6 @@ impl Management for Rc<FakeBackend> {
         async { String::new() }.boxed_local()
     }
 
-    fn compact(&self, _: v1::NodeCompact) -> LocalBoxFuture<'_, Result<v1::CompactionStatus, Failure>> {
-        async { Err(self.not_serving()) }.boxed_local()
-    }
-
     fn member_cluster_status(&self, node_number: u32, _: Duration) -> MemberReply<'_, v1::ClusterStatus> {
         unreachable_member(node_number)
     }
@@ -422,15 +432,6 @@ impl Management for Rc<FakeBackend> {
         _: v1::NodeStatus,
         _: Duration,
     ) -> MemberReply<'_, v1::NodeStatus> {
-        unreachable_member(node_number)
-    }
-
-    fn member_command(
-        &self,
-        node_number: u32,
-        _: v1::NodeOrder,
-        _: Duration,
-    ) -> MemberReply<'_, v1::NodeOrder> {
         unreachable_member(node_number)
     }
 }

@@ -15,9 +15,10 @@ use krita_proto::queue_keys::without_queues;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
 use krita_runtime::{TaskClass, timeout};
+use prost::DecodeError;
 
 use super::cursor::remaining;
-use super::framing::{decode_request, frame, framed, parse, read_request, unary};
+use super::framing::{decode_request, decode_with, frame, framed, unary};
 use super::status::Status;
 use super::{Call, RequestBody, with_body};
 use crate::unfinished::Reporting;
@@ -26,19 +27,21 @@ use crate::unfinished::Reporting;
 const PAGE_ITEMS_DEFAULT: usize = 500;
 
 /// Decodes the request of a method for [`native`].
-pub(super) fn decode<M: prost::Message + Default + Into<Message>>(body: Bytes) -> Result<Message, Status> {
-    parse::<M>(body).map(Into::into)
+pub(super) fn decode<M: prost::Message + Default + Into<Message>>(
+    body: Bytes,
+) -> Result<Message, DecodeError> {
+    M::decode(body).map(Into::into)
 }
 
 /// Serves a method whose messages are those of the native protocol. It is not generic, so that all such methods share
 /// its code.
 pub(super) async fn native(
     call: &Call,
-    decode: fn(Bytes) -> Result<Message, Status>,
+    decode: fn(Bytes) -> Result<Message, DecodeError>,
     body: &mut RequestBody,
 ) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;
-    let message = decode(read_request(call, body, BODY_BYTES_MAX).await?)?;
+    let message = decode_with(call, body, BODY_BYTES_MAX, decode).await?;
     let reply = call.gateway.execute_encoded(&caller, message, call.left()).await?;
     Ok(unary(framed(&reply)))
 }

@@ -113,7 +113,7 @@ fn an_abandoned_request_counts_once() {
 fn internal_requests_are_not_counted() {
     run("", async |server| {
         server.backend.respond(&v1::GetReply::default());
-        server.gateway().execute_as_node(&v1::Get { key: "a".into(), ..Default::default() }).await.unwrap();
+        server.chain.ask(&server.backend, &v1::Get { key: "a".into(), ..Default::default() }).await.unwrap();
         assert_eq!(counted(&server), [""; 0]);
     });
 }

@@ -1,7 +1,7 @@
 //! Tests of the prices, and of the front ends with a token that has a rate.
 
+use krita_node_failure::Failure;
 use krita_node_limits::rates::Class;
-use krita_node_limits::rates::Cost;
 use krita_node_metadata::Rights;
 use krita_node_request::access::Caller;
 use krita_node_request::access::Origin;
@@ -10,7 +10,7 @@ use krita_node_request::header::Request;
 use krita_node_request::message::Message;
 use krita_node_security::auth::TokenDigest;
 use krita_node_service::testing::{SHARD_COUNT, TestServer};
-use krita_node_service::throttle::{Throttle, cost};
+use krita_node_service::throttle::cost;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::Flags;
 use krita_proto::frame::FrameKind;
@@ -88,6 +88,19 @@ fn native_rejection_has_its_own_code_and_spares_the_connection() {
 }
 
 #[test]
+fn malformed_grpc_message_is_charged_and_counted() {
+    run("", async |server| {
+        for code in [ErrorCode::InvalidArgument, ErrorCode::RateLimited] {
+            let (caller, message) = (limit(&server, 10), (Some(FrameKind::Put), 1 << 20));
+            assert_eq!(server.chain.refuse_message(&caller, message, Failure::invalid("")).await.code, code);
+        }
+        let mut counted = super::counting::counted(&server);
+        counted.sort();
+        assert_eq!(counted, ["put http INVALID_ARGUMENT 1", "put http RATE_LIMITED 1"]);
+    });
+}
+
+#[test]
 fn admitted_http_request_is_never_rejected_halfway_and_its_pages_wait() {
     run("", async |server| {
         let (gateway, caller) = (server.gateway(), limit(&server, 1_000));
@@ -119,10 +132,7 @@ fn watch_pays_for_the_changes_that_its_filter_leaves_out() {
 /// Leaves the token with a debt of a minute, on a cluster that supports queues.
 fn exhaust(server: &TestServer) {
     server.backend.set_ring(Some(ShardRing::plain(SHARD_COUNT).with_placement(KeyPlacement::HashTag)));
-    let it = server.handles();
-    let throttle = Throttle::new(it.runtime.clone(), it.node.clone(), it.meta.clone(), it.authorizer.clone());
-    let limiter = throttle.limiter(&limit(server, 10)).unwrap();
-    limiter.charge(Cost { units: 1_000, class: Class::Ordinary }).finish(0);
+    server.charge(&limit(server, 10), 1_000);
 }
 
 /// Nacks of about 1 KiB each, which alternate between this many partitions.

@@ -16,6 +16,7 @@ use krita_node_request::access::{Caller, Idempotency, IdempotencyScope, Origin, 
 use krita_node_request::message::Message;
 use krita_node_request::operation::{KeyAccess, OperationKind};
 use krita_node_security::audit::AuditEvent;
+use krita_node_security::jwt::JwtError;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::sharding::ShardRing;
@@ -32,6 +33,43 @@ pub const NEW_KEY_WAIT_MAX: Duration = Duration::from_millis(1400);
 pub const NEW_KEY_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Chain {
+    /// See [`Authorizer::authenticate`](krita_node_request::access::Authorizer::authenticate).
+    pub fn authenticate(&self, token: &str) -> Result<Caller, Failure> {
+        self.authorizer.authenticate(token)
+    }
+
+    /// Whether a client without a token is rejected.
+    pub fn requires_token(&self) -> bool {
+        self.authorizer.requires_token()
+    }
+
+    /// Whether a rejected token was really issued, so that its sender is not guessing.
+    pub fn is_genuine(&self, token: &str) -> bool {
+        self.authorizer.is_genuine(token)
+    }
+
+    /// Why this core rejects a JWT now, if it does.
+    pub fn jwt_error(&self, token: &str) -> Option<JwtError> {
+        self.authorizer.jwt_error(token)
+    }
+
+    /// Charges and counts a malformed gRPC message like a native one, and returns the error for its client. `kind` is
+    /// set if the method has a native message.
+    pub async fn refuse_message(
+        &self,
+        caller: &Caller,
+        (kind, bytes): (Option<FrameKind>, usize),
+        mut failure: Failure,
+    ) -> Failure {
+        if let Err(rejection) = self.throttle.admit_undecoded(caller, bytes) {
+            failure = self.delay(rejection).await;
+        }
+        if let Some(kind) = kind {
+            self.metrics.meter(kind, std::iter::empty()).set_error(Some(failure.code));
+        }
+        failure
+    }
+
     /// Rejects a large request before its body is read, if its token could not run it now.
     pub fn admit_unread(&self, caller: &Caller, content: Unread, bytes: usize) -> Result<(), Box<Rejection>> {
         self.throttle.admit_unread(caller, content, bytes)
@@ -154,7 +192,11 @@ impl Chain {
 
     /// Authorizes, runs and audits an admin command that may be for another member. `start` validates it, and returns
     /// its work. That runs in a task of its own, so that it is audited even if the client disconnects.
-    pub async fn command<T: 'static, E: From<Failure>, F: Future<Output = Result<T, Failure>> + 'static>(
+    pub(crate) async fn command<
+        T: 'static,
+        E: From<Failure>,
+        F: Future<Output = Result<T, Failure>> + 'static,
+    >(
         self: &Rc<Self>,
         caller: &Caller,
         message: Message,

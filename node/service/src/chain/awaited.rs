@@ -93,7 +93,7 @@ impl Chain {
     }
 
     /// Runs all steps for a request, and returns its encoded reply.
-    pub async fn execute(
+    pub(crate) async fn execute(
         self: &Rc<Self>,
         backend: &dyn Backend,
         mut request: Request,

@@ -81,7 +81,7 @@ pub struct Chain {
     running: Rc<RunningConfig>,
     authorizer: Rc<Authorizer>,
     auditor: Rc<Auditor>,
-    pub throttle: Throttle,
+    pub(crate) throttle: Throttle,
     tracer: Rc<Tracer>,
     long_polls: Rc<LongPolls>,
     /// Each listing in progress holds a clone, so the reference count gives their number.

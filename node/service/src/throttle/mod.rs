@@ -52,11 +52,11 @@ impl Unread {
 }
 
 /// Finds the limiters of tokens, and admits their requests.
-pub struct Throttle {
-    pub runtime: Runtime,
-    pub node: Rc<LocalNode>,
-    pub meta: Rc<MetaView>,
-    pub authorizer: Rc<Authorizer>,
+pub(crate) struct Throttle {
+    runtime: Runtime,
+    node: Rc<LocalNode>,
+    meta: Rc<MetaView>,
+    authorizer: Rc<Authorizer>,
     /// A cache of the node's limiters by token name.
     limiters: RefCell<BTreeMap<Rc<str>, Cached>>,
 }
@@ -68,7 +68,7 @@ struct Cached {
 }
 
 impl Throttle {
-    pub fn new(
+    pub(crate) fn new(
         runtime: Runtime,
         node: Rc<LocalNode>,
         meta: Rc<MetaView>,
@@ -79,14 +79,14 @@ impl Throttle {
 
     /// The limiter of the caller's token, if that has a rate.
     #[inline]
-    pub fn limiter(&self, caller: &Caller) -> Option<Arc<Limiter>> {
+    pub(crate) fn limiter(&self, caller: &Caller) -> Option<Arc<Limiter>> {
         let (token, rate) = self.authorizer.rate_of(caller)?;
         Some(self.limiter_of(token, rate))
     }
 
     /// Admits and charges a message. Pass the charge to [`finish`] or [`charge_response`].
     #[inline]
-    pub fn charge(
+    pub(crate) fn charge(
         &self,
         request: &Request,
         ring: impl FnOnce() -> Option<Arc<ShardRing>>,
@@ -123,7 +123,12 @@ impl Throttle {
     }
 
     /// Rejects a large request before its body is read, if its token could not run it now.
-    pub fn admit_unread(&self, caller: &Caller, content: Unread, bytes: usize) -> Result<(), Box<Rejection>> {
+    pub(crate) fn admit_unread(
+        &self,
+        caller: &Caller,
+        content: Unread,
+        bytes: usize,
+    ) -> Result<(), Box<Rejection>> {
         let read_bytes_max = match content {
             Unread::Ordinary => UNMETERED_BYTES,
             Unread::MaybeEssential => ESSENTIAL_BYTES_MAX,

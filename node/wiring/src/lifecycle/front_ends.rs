@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
-use krita_node_failure::Failure;
 use krita_node_protocols::listener::Listener;
 use krita_node_request::readiness::Readiness;
 use krita_node_request::topology::cluster::Cluster;
 use krita_node_service::backend::{Management, MemberReply};
+use krita_node_service::chain::Submitter;
+use krita_node_service::gateway::Gateway;
 use krita_node_service::handles::Handles;
 use krita_proto::v1;
 use krita_runtime::TaskClass;
@@ -23,7 +24,7 @@ use crate::routing::backend::CoreBackend;
 const DESCRIPTORS_PER_CORE: u64 = 16;
 
 /// The front ends with a core as their backend.
-pub(super) type FrontEnds = Rc<Listener<CoreBackend>>;
+pub(super) type FrontEnds = Rc<Listener<CoreBackend, CoreBackend>>;
 
 /// Builds the front ends, and starts the task that reserves file descriptors so that clients cannot use them up.
 pub(super) fn start(core: &Rc<Core>) -> FrontEnds {
@@ -34,14 +35,16 @@ pub(super) fn start(core: &Rc<Core>) -> FrontEnds {
         running: &core.running,
         meta: &core.meta,
         mesh: &core.mesh,
-        authorizer: &core.authorizer,
         chain: &core.chain,
         metrics: &core.metrics,
         governor: &core.governor,
         memory: &core.memory,
         tls: core.tls.as_ref(),
     };
-    let front_ends = Listener::new(&handles, CoreBackend(core.clone()));
+    let backend = || CoreBackend(core.clone());
+    let gateway = Gateway::new(core.chain.clone(), backend());
+    let front_ends =
+        Listener::new(&handles, gateway, Submitter::new(core.chain.clone(), backend()), backend());
     core.http.replace(Rc::downgrade(front_ends.http()));
     let counted = core.clone();
     let reserve = front_ends.clone().reserve_descriptors(move || descriptors_needed(&counted));
@@ -87,10 +90,6 @@ impl Management for CoreBackend {
         async move { self.cluster.scraper.render(&self.host(), per_shard).await }.boxed_local()
     }
 
-    fn compact(&self, request: v1::NodeCompact) -> LocalBoxFuture<'_, Result<v1::CompactionStatus, Failure>> {
-        async move { self.cluster.compactor.on_node(&self.host(), request).await }.boxed_local()
-    }
-
     fn member_cluster_status(&self, node_number: u32, limit: Duration) -> MemberReply<'_, v1::ClusterStatus> {
         async move { self.peers.request_any_core(node_number, &v1::ClusterStatus {}, limit).await }
             .boxed_local()
@@ -112,14 +111,5 @@ impl Management for CoreBackend {
         limit: Duration,
     ) -> MemberReply<'_, v1::NodeStatus> {
         async move { self.peers.request_any_core(node_number, &request, limit).await }.boxed_local()
-    }
-
-    fn member_command(
-        &self,
-        node_number: u32,
-        command: v1::NodeOrder,
-        limit: Duration,
-    ) -> MemberReply<'_, v1::NodeOrder> {
-        async move { self.peers.request_any_core(node_number, &command, limit).await }.boxed_local()
     }
 }

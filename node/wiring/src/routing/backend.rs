@@ -14,7 +14,7 @@ use krita_node_request::metrics::TracedCore;
 use krita_node_request::responder::Responder;
 use krita_node_request::validated::long_poll::LongPoll;
 use krita_node_request::validated::{ShardOperation, ShardRequest};
-use krita_node_service::backend::Backend;
+use krita_node_service::backend::{Backend, MemberReply};
 use krita_node_service::range_request::RangeRequest;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing};
@@ -139,6 +139,15 @@ impl Backend for CoreBackend {
 
     fn trace_place(&self) -> Option<TracedCore> {
         trace_place(self)
+    }
+
+    fn member_command(
+        &self,
+        node_number: u32,
+        command: v1::NodeOrder,
+        limit: Duration,
+    ) -> MemberReply<'_, v1::NodeOrder> {
+        Box::pin(async move { self.peers.request_any_core(node_number, &command, limit).await })
     }
 
     fn close_snapshot(&self, snapshot: &v1::MomentReply) {
