@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use krita_node_service::chain::Submitter;
 use krita_node_service::testing::{self, TestServer};
 use krita_runtime::TaskClass;
 
@@ -13,7 +14,8 @@ pub(crate) fn run(settings: &str, test: impl AsyncFnOnce(TestServer) + 'static) 
     testing::run(settings, async move |server| {
         let address = server.handles().node.config().bind_address;
         let socket = server.runtime().listen(address).await.unwrap();
-        let listener = Listener::new(&server.handles(), server.backend.clone());
+        let submitter = Submitter::new(server.chain.clone(), server.backend.clone());
+        let listener = Listener::new(&server.handles(), server.gateway(), submitter, server.backend.clone());
         server.runtime().spawn(TaskClass::Foreground, "accept", listener.accept_connections(socket));
         test(server).await;
     });

@@ -12,6 +12,7 @@ pub mod backend;
 pub mod batches;
 pub mod bundles;
 pub mod chain;
+pub mod compaction;
 pub mod counters;
 mod deadline;
 pub mod gateway;

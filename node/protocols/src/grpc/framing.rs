@@ -12,9 +12,11 @@ use krita_net::http::{
 };
 use krita_net::{Lane, MemoryBudget};
 use krita_node_failure::Failure;
+use krita_node_request::validated::malformed;
 use krita_proto::error::ErrorCode;
+use krita_proto::frame::FrameKind;
 use krita_runtime::Runtime;
-use prost::Message;
+use prost::{DecodeError, Message};
 
 use super::status::Status;
 use super::{CONTENT_TYPE, Call, RequestBody, with_body};
@@ -126,11 +128,7 @@ impl Messages {
 }
 
 /// Reads a body that must contain exactly one message, and returns that message without decoding it.
-pub(super) async fn read_request(
-    call: &Call,
-    body: &mut RequestBody,
-    bytes_max: usize,
-) -> Result<Bytes, Status> {
+async fn read_request(call: &Call, body: &mut RequestBody, bytes_max: usize) -> Result<Bytes, Status> {
     let mut body = body.take().expect("a call reads its body once");
     let rejection = Cell::new(None);
     let admit = |bytes| {
@@ -168,11 +166,26 @@ pub(super) async fn decode_request<M: Message + Default>(
     body: &mut RequestBody,
     bytes_max: usize,
 ) -> Result<M, Status> {
-    parse(read_request(call, body, bytes_max).await?)
+    decode_with(call, body, bytes_max, M::decode).await
 }
 
-pub(super) fn parse<M: Message + Default>(message: Bytes) -> Result<M, Status> {
-    M::decode(message).map_err(|error| Failure::invalid(format!("cannot decode the request: {error}")).into())
+/// Like [`decode_request`], with a decoder. A malformed message is counted and charged.
+pub(super) async fn decode_with<T>(
+    call: &Call,
+    body: &mut RequestBody,
+    bytes_max: usize,
+    decode: fn(Bytes) -> Result<T, DecodeError>,
+) -> Result<T, Status> {
+    let message = read_request(call, body, bytes_max).await?;
+    let bytes = message.len();
+    let failure = match decode(message) {
+        Ok(request) => return Ok(request),
+        Err(error) => malformed(error),
+    };
+    let Some(caller) = call.caller.get() else { return Err(failure.into()) };
+    let method = call.uri.path().rsplit('/').next();
+    let kind = FrameKind::ALL.iter().copied().find(|kind| Some(kind.name()) == method);
+    Err(Box::pin(call.gateway.chain().refuse_message(caller, (kind, bytes), failure)).await.into())
 }
 
 /// The prefix of a message.
