@@ -90,16 +90,12 @@ struct Opened {
 }
 
 impl<H: Host + Snapshots> ConsistentReader<H> {
-    /// Returns a function that builds the reader once its host exists.
-    pub fn prepare(handles: &Handles<'_>, memory: MemoryBudget) -> impl FnOnce(H) -> Self + use<H> {
+    pub fn new(handles: &Handles<'_>, memory: MemoryBudget, host: H) -> Self {
         let (runtime, meta, metrics) =
             (handles.runtime.clone(), handles.meta.clone(), handles.metrics.clone());
-        let coordinator = Coordinator::<H>::prepare(handles, memory.clone());
+        let coordinator = Coordinator::new(handles, memory.clone(), host.clone());
         let (shares, marks, forecasts) = Default::default();
-        move |host: H| {
-            let coordinator = coordinator(host.clone());
-            Self { runtime, host, meta, metrics, memory, coordinator, shares, marks, forecasts }
-        }
+        Self { runtime, host, meta, metrics, memory, coordinator, shares, marks, forecasts }
     }
 
     /// Predicts the length of a page that is about to be admitted.

@@ -112,12 +112,11 @@ struct Response {
 }
 
 impl<H: Host> Coordinator<H> {
-    /// Returns a function that builds the coordinator once its host exists.
-    pub(super) fn prepare(handles: &Handles<'_>, memory: MemoryBudget) -> impl FnOnce(H) -> Self + use<H> {
+    pub(super) fn new(handles: &Handles<'_>, memory: MemoryBudget, host: H) -> Self {
         let (runtime, replicas) = (handles.runtime.clone(), handles.replicas.clone());
         let (meta, metrics) = (handles.meta.clone(), handles.metrics.clone());
         let (leaders, shapes) = Default::default();
-        move |host| Self { runtime, host, replicas, meta, metrics, memory, leaders, shapes }
+        Self { runtime, host, replicas, meta, metrics, memory, leaders, shapes }
     }
 
     /// Predicts the length of a page that is about to be admitted.

@@ -102,12 +102,11 @@ struct Survey {
 }
 
 impl<H: Host> SnapshotCoordinator<H> {
-    /// Returns a function that builds the coordinator once its host exists.
-    pub fn prepare(handles: &Handles<'_>) -> impl FnOnce(H) -> Rc<Self> + use<H> {
+    pub fn new(handles: &Handles<'_>, host: H) -> Rc<Self> {
         let (runtime, running, metrics) =
             (handles.runtime.clone(), handles.running.clone(), handles.metrics.clone());
         let meta = handles.meta.clone();
-        move |host| Rc::new(Self { runtime, host, running, meta, metrics, leaders: LeaderCache::default() })
+        Rc::new(Self { runtime, host, running, meta, metrics, leaders: LeaderCache::default() })
     }
 
     /// Takes a snapshot: of one position, if all keys of the range have it and the client accepts a view of only that,

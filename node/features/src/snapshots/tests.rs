@@ -129,7 +129,7 @@ fn run(test: impl AsyncFnOnce(Fixture) + 'static) {
         let (is_down, loses, rounds) = Default::default();
         let service = Rc::new(CutService::new(&context.handles()));
         let network = Rc::new(Network { service, is_down, loses, rounds });
-        let coordinator = SnapshotCoordinator::prepare(&context.handles())(network.clone());
+        let coordinator = SnapshotCoordinator::new(&context.handles(), network.clone());
         context.runtime.sleep(2 * SECOND).await;
         test(Fixture { context, network, coordinator, transactions: Cell::new(0) }).await;
     });

@@ -1,6 +1,6 @@
 //! Builds the history components of a core, and connects its readers to the other cores and the request router.
 
-use std::rc::{Rc, Weak};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +19,6 @@ use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
 use krita_runtime::Runtime;
 
-use crate::event_loop::Core;
 use crate::event_loop::shard_cores::ShardCores;
 
 pub(crate) struct HistoryComponents {
@@ -37,29 +36,16 @@ pub(crate) struct HistoryHost {
 }
 
 impl HistoryComponents {
-    /// Returns a function that builds the components once a reference to the core exists.
-    pub(super) fn prepare(handles: &Handles<'_>) -> impl FnOnce(Weak<Core>) -> Self + use<> {
+    pub(super) fn new(handles: &Handles<'_>, cores: Rc<ShardCores>) -> Self {
         let (service, upkeep) = (Rc::new(HistoryService::new(handles)), Rc::new(HistoryUpkeep::new(handles)));
-        let (runtime, metrics) = (handles.runtime.clone(), handles.metrics.clone());
-        let cores = ShardCores::prepare(handles);
-        let memory = handles.memory.clone();
-        let running = handles.running.clone();
-        move |core| {
-            let cores = Rc::new(cores(core));
-            let relay = RelayService::new(runtime.clone(), running.clone(), cores.clone(), memory.clone());
-            let host = HistoryHost {
-                relay: RelayClient::new(runtime.clone(), cores.clone()),
-                cores,
-                running: running.clone(),
-            };
-            let reads_max = move || running.counts().watch_reads();
-            Self {
-                hub: Hub::new(runtime, HistoryClient::new(host), metrics, &memory, reads_max),
-                service,
-                relay,
-                upkeep,
-            }
-        }
+        let (runtime, running) = (handles.runtime.clone(), handles.running.clone());
+        let relay =
+            RelayService::new(runtime.clone(), running.clone(), cores.clone(), handles.memory.clone());
+        let client = RelayClient::new(runtime.clone(), cores.clone());
+        let history = HistoryClient::new(HistoryHost { cores, relay: client, running: running.clone() });
+        let reads_max = move || running.counts().watch_reads();
+        let hub = Hub::new(runtime, history, handles.metrics.clone(), handles.memory, reads_max);
+        Self { hub, service, relay, upkeep }
     }
 }
 

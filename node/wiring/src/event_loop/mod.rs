@@ -171,7 +171,6 @@ impl Core {
         input: Arc<NodeInput>,
         identity: Identity,
     ) -> Result<Rc<Self>, NodeFailure> {
-        let running = Rc::new(RunningConfig::new(&input, mesh.cores()));
         let tls = match &input.certificates {
             None => None,
             Some(set) => Some(
@@ -179,6 +178,19 @@ impl Core {
                     .map_err(|error| NodeFailure(format!("cannot use the certificates: {error}")))?,
             ),
         };
+        Ok(Rc::new_cyclic(|core| Self::assemble(core, runtime, mesh, input, identity, tls)))
+    }
+
+    /// Builds the components. They may keep `core`, but cannot upgrade it yet.
+    fn assemble(
+        core: &Weak<Self>,
+        runtime: Runtime,
+        mesh: Mesh<CoreMessage>,
+        input: Arc<NodeInput>,
+        identity: Identity,
+        tls: Option<TlsConfig>,
+    ) -> Self {
+        let running = Rc::new(RunningConfig::new(&input, mesh.cores()));
         let limits = input.config.core_memory(mesh.cores());
         let memory = MemoryBudget::new(limits.in_flight);
         memory.set_pool_limit(limits.pools);
@@ -255,38 +267,38 @@ impl Core {
         let pipeline =
             Pipeline::new(&handles, stages.clone(), transactions.host.clone(), transactions.locks.clone());
         let snapshot_reads = transactions.snapshot_reads.clone();
-        let part_executor =
-            PartExecutor::new(&handles, memory.clone(), stages.clone(), pipeline.clone(), snapshot_reads);
-        let divided_batches = DividedBatches::new(&handles, stages.clone());
-        let view_finder = ViewFinder::new(&handles);
-        let backup = BackupService::new(&handles, stages.admission.clone());
-        let indexer = Rc::new(Indexer::new(&handles, replication.disk_space.clone()));
-        let transfers = Rc::new(Transfers::new(&handles, &replication));
-        let transfer_driver = Rc::new(TransferDriver::new(&handles));
-        let maintenance = MaintenanceController::new(&handles);
-        let hash_tags = Rc::new(HashTags::new(&handles));
-        let cluster = ClusterServices::new(&handles, memory.clone());
-        let history = HistoryComponents::prepare(&handles);
-        let query_service = Rc::new(QueryService::new(&handles));
-        let (query_reader, shard_cores) =
-            (ConsistentReader::prepare(&handles, memory.clone()), ShardCores::prepare(&handles));
-        let cut_service = Rc::new(CutService::new(&handles));
-        let (snapshot_coordinator, snapshot_host) =
-            (SnapshotCoordinator::prepare(&handles), ShardCores::prepare(&handles));
-        Ok(Rc::new_cyclic(|core| Self {
-            shard_cores: shard_cores(core.clone()),
-            bundler: Rc::new(Bundler::new(runtime.clone(), shard_cores(core.clone()))),
+        let shard_cores = ShardCores::new(&handles, core.clone());
+        // The fields that borrow the handles come before those that take them.
+        Self {
+            part_executor: PartExecutor::new(
+                &handles,
+                memory.clone(),
+                stages.clone(),
+                pipeline.clone(),
+                snapshot_reads,
+            ),
+            divided_batches: DividedBatches::new(&handles, stages.clone()),
+            view_finder: ViewFinder::new(&handles),
+            backup: BackupService::new(&handles, stages.admission.clone()),
+            indexer: Rc::new(Indexer::new(&handles, replication.disk_space.clone())),
+            transfers: Rc::new(Transfers::new(&handles, &replication)),
+            transfer_driver: Rc::new(TransferDriver::new(&handles)),
+            maintenance: MaintenanceController::new(&handles),
+            hash_tags: Rc::new(HashTags::new(&handles)),
+            cluster: ClusterServices::new(&handles, memory.clone()),
+            history: HistoryComponents::new(&handles, Rc::new(shard_cores.clone())),
+            query_service: Rc::new(QueryService::new(&handles)),
+            cut_service: Rc::new(CutService::new(&handles)),
+            bundler: Rc::new(Bundler::new(runtime.clone(), shard_cores.clone())),
+            node_reader: NodeReader::new(runtime.clone(), shard_cores.clone(), memory.clone()),
+            query_reader: ConsistentReader::new(&handles, memory.clone(), shard_cores.clone()),
+            snapshot_coordinator: SnapshotCoordinator::new(&handles, shard_cores.clone()),
+            range_deleter: RangeDeleter::new(runtime.clone(), metrics.clone()),
+            shard_cores,
             shard_leaders: LeaderCache::default(),
             leader_links,
             lock_relay,
-            node_reader: NodeReader::new(runtime.clone(), shard_cores(core.clone()), memory.clone()),
-            query_reader: query_reader(shard_cores(core.clone())),
-            query_service,
-            snapshot_coordinator: snapshot_coordinator(snapshot_host(core.clone())),
-            cut_service,
-            range_deleter: RangeDeleter::new(runtime.clone(), metrics.clone()),
             queues,
-            history: history(core.clone()),
             transactions,
             waiters: Waiters::new(WaiterHost {
                 runtime: runtime.clone(),
@@ -307,16 +319,7 @@ impl Core {
             sweeper,
             stages,
             pipeline,
-            divided_batches,
-            part_executor,
-            view_finder,
-            indexer,
-            backup,
             unique,
-            transfers,
-            transfer_driver,
-            maintenance,
-            hash_tags,
             runtime,
             node,
             lifecycle,
@@ -327,7 +330,6 @@ impl Core {
             tracer,
             chain,
             peers,
-            cluster,
             counters,
             metrics,
             governor,
@@ -336,43 +338,26 @@ impl Core {
             http: RefCell::default(),
             views,
             fell_back_at: Cell::new(None),
-        }))
+        }
     }
 
     /// Returns the handles for constructing the components that run as tasks.
     pub(crate) fn handles(&self) -> Handles<'_> {
-        let Self {
-            runtime,
-            node,
-            lifecycle,
-            replicas,
-            clock,
-            mesh,
-            meta,
-            running,
-            peers,
-            counters,
-            views,
-            metrics,
-            governor,
-            memory,
-            ..
-        } = self;
         Handles {
-            runtime,
-            node,
-            lifecycle,
-            replicas,
-            clock,
-            mesh,
-            meta,
-            running,
-            peers,
-            counters,
-            views,
-            metrics,
-            governor,
-            memory,
+            runtime: &self.runtime,
+            node: &self.node,
+            lifecycle: &self.lifecycle,
+            replicas: &self.replicas,
+            clock: &self.clock,
+            mesh: &self.mesh,
+            meta: &self.meta,
+            running: &self.running,
+            peers: &self.peers,
+            counters: &self.counters,
+            views: &self.views,
+            metrics: &self.metrics,
+            governor: &self.governor,
+            memory: &self.memory,
         }
     }
 }

@@ -37,11 +37,9 @@ pub(crate) struct ShardCores {
 }
 
 impl ShardCores {
-    /// Returns a function that builds this component once a reference to the core exists.
-    pub(super) fn prepare(handles: &Handles<'_>) -> impl Fn(Weak<Core>) -> Self + use<> {
+    pub(super) fn new(handles: &Handles<'_>, core: Weak<Core>) -> Self {
         let (runtime, replicas) = (handles.runtime.clone(), handles.replicas.clone());
-        let peers = handles.peers.clone();
-        move |core| Self { runtime: runtime.clone(), replicas: replicas.clone(), peers: peers.clone(), core }
+        Self { runtime, replicas, peers: handles.peers.clone(), core }
     }
 
     pub(crate) fn core(&self) -> Result<Rc<Core>, Failure> {

@@ -127,8 +127,8 @@ fn run(test: impl AsyncFnOnce(Fixture) + 'static) {
             fallbacks,
             indexes,
         });
-        let coordinator = Coordinator::prepare(&handles, MemoryBudget::new(64 << 20))(network.clone());
-        let reader = ConsistentReader::prepare(&handles, MemoryBudget::new(64 << 20))(network.clone());
+        let coordinator = Coordinator::new(&handles, MemoryBudget::new(64 << 20), network.clone());
+        let reader = ConsistentReader::new(&handles, MemoryBudget::new(64 << 20), network.clone());
         let authorizer = Authorizer::new(Some(TokenDigest::of("admin")), || 0);
         authorizer.follow(&state_with_tokens(&[("narrow", "d/1", Rights::READ)]));
         let fixture =
