@@ -3,5 +3,4 @@
 pub mod leader_links;
 pub mod queue_host;
 pub mod router_handle;
-pub(crate) mod step_links;
 pub mod transaction_host;

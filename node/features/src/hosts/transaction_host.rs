@@ -13,19 +13,21 @@ use krita_node_machine::command::unique::Clearance;
 use krita_node_machine::expiry::Queue;
 use krita_node_machine::unique::{Claim, Demands};
 use krita_node_machine::{Machine, Outcome, command};
-use krita_node_metadata::ShardNumber;
+use krita_node_metadata::{ShardNumber, node_of};
 use krita_node_request::access::Caller;
-use krita_node_request::core_messages::NodeRequest;
+use krita_node_request::core_messages::{CoreMessage, NodeRequest};
 use krita_node_request::header::Request;
 use krita_node_request::metrics::CoreMetrics;
 use krita_node_request::queue::layout::Layout;
 use krita_node_request::queue::placement::Destination;
 use krita_node_request::validated::transaction::{ScannedRange, Transaction};
 use krita_node_request::validated::{ClientRequest, KeyOperation, KeyOperationExt as _, ShardRequest};
-use krita_node_request::{Lifecycle, MetaView};
+use krita_node_request::{CoreMesh, Lifecycle, MetaView};
 use krita_node_service::backend::decode_failure;
 use krita_node_shard::admission::{Operations, Origin};
+use krita_node_shard::handles::leader_table::Reported;
 use krita_node_shard::handles::{Handles, LeaderHandle, LogClock, ReplicaSet};
+use krita_node_shard::peers::{PeerCore, Peers};
 use krita_node_shard::replica::Replica;
 use krita_node_shard::replica::expiry::Basis;
 use krita_node_shard::replica::pages::range_digest;
@@ -43,7 +45,6 @@ use prost::Message as _;
 use crate::hosts::leader_links::{Envelope, LeaderLinks, Start};
 use crate::hosts::queue_host::QueueHost;
 use crate::hosts::router_handle::RouterHandle;
-use crate::hosts::step_links::StepLinks;
 use crate::queues::QueueService;
 use crate::transaction::claimant::Claiming;
 use crate::transaction::{
@@ -71,7 +72,8 @@ pub struct TransactionHost {
     stages: Rc<Stages>,
     router: Rc<RouterHandle>,
     links: Rc<LeaderLinks>,
-    step_links: Rc<StepLinks>,
+    mesh: Rc<CoreMesh>,
+    peers: Rc<Peers>,
     queues: Option<Rc<QueueService<QueueHost>>>,
 }
 
@@ -94,7 +96,8 @@ impl TransactionHost {
             reader: Rc::new(ShardReader::new(handles.runtime.clone(), handles.replicas.clone())),
             stages,
             router,
-            step_links: Rc::new(StepLinks::new(handles, links.clone())),
+            mesh: handles.mesh.clone(),
+            peers: handles.peers.clone(),
             links,
             queues,
         }
@@ -213,11 +216,43 @@ impl StepTransport for TransactionHost {
     }
 
     fn leader_address(&self, shard: ShardNumber, hint: Option<u32>) -> Option<Address> {
-        self.step_links.leader_address(shard, hint)
+        let guard = self.replicas.serving();
+        let serving = guard.as_ref()?;
+        let owner = serving.cluster.core_of(shard)?;
+        let reported = match serving.replicas.get(shard).filter(|it| !it.lifecycle().is_removing()) {
+            Some(replica) => replica.group().leader_node().map_or(Reported::Unknown, Reported::Leader),
+            None if owner == self.runtime.core() => Reported::NoReplica,
+            None => self.links.table.get(owner, shard),
+        };
+        let node_number = match reported {
+            Reported::Leader(node) => node,
+            Reported::NoReplica => {
+                let preferred = || serving.cluster.preferred_leader(shard).map(|replica| node_of(replica).0);
+                hint.filter(|node| self.peers.is_connected(*node)).or_else(preferred)?
+            }
+            Reported::Unknown => return None,
+        };
+        if node_number == serving.cluster.node_number {
+            return Some(if owner == self.runtime.core() { Address::Here } else { Address::Core(owner) });
+        }
+        let is_usable = self.peers.is_connected(node_number) && !self.peers.is_unlikely_to_lead(node_number);
+        let core = self.peers.core_of_shard(node_number, shard).filter(|_| is_usable)?;
+        Some(Address::Peer(PeerCore { node_number, core }))
     }
 
     fn send_batch(&self, to: Address, batch: v1::StepBatch) -> Result<(), Vec<v1::NumberedStep>> {
-        self.step_links.send(to, batch)
+        let addressed = |core: u16| v1::StepBatch {
+            from_core: self.runtime.core().0.into(),
+            to_core: core.into(),
+            ..batch
+        };
+        let core = match to {
+            Address::Peer(peer) => return self.peers.send_steps(peer, addressed(peer.core)),
+            Address::Core(core) => core,
+            Address::Here => self.runtime.core(),
+        };
+        self.mesh.send(core, CoreMessage::Steps { node_number: None, batch: Box::new(addressed(core.0)) });
+        Ok(())
     }
 
     fn request_round(&self) {
