@@ -12,8 +12,8 @@ use krita_node_machine::indexes::Definition;
 use krita_node_metadata::testing::apply;
 use krita_node_metadata::{Command, NamedIndex};
 use krita_node_request::validated::Action;
-use krita_node_shard::replica::proposer::KeyClaim;
 use krita_proto::error::ErrorCode;
+use krita_proto::v1::IdempotencyClaim;
 
 use super::*;
 
@@ -40,7 +40,7 @@ async fn fence_after(leader: &Leader, changes: &[Command]) -> Result<(), ErrorCo
 }
 
 fn put(leader: &Leader) -> Pending {
-    leader.submit(batch_of(vec![operation(key_in(1, 0), Action::Put("1".into()))]), KeyClaim::Done)
+    leader.submit(batch_of(vec![operation(key_in(1, 0), Action::Put("1".into()))]), IdempotencyClaim::Claimed)
 }
 
 async fn error(pending: Pending) -> ErrorCode {

@@ -23,7 +23,6 @@ use krita_node_request::validated::{
 use krita_node_shard::handles::testing::{self, ADMITTED, TestContext};
 use krita_node_shard::replica::applying::Applied;
 use krita_node_shard::replica::proposals::Stamp;
-use krita_node_shard::replica::proposer::KeyClaim;
 use krita_node_shard::replica::reads::{PendingRead, Read};
 use krita_node_shard::replica::{Replica, raft_time};
 use krita_node_shard::replication::Replication;
@@ -33,6 +32,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, FrameMessage};
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
+use krita_proto::v1::IdempotencyClaim;
 use krita_runtime::{TaskClass, timeout};
 use prost::Message as _;
 
@@ -234,7 +234,9 @@ impl Fixture {
     pub fn propose(&self, write: Write) -> Pending {
         let ((responder, pending), stamp) = (self.responder(), self.stamp());
         let deadline = stamp.now + TIMEOUT;
-        self.replica(|it| it.proposer().propose(ADMITTED, stamp, write, KeyClaim::Done, deadline, responder));
+        self.replica(|it| {
+            it.proposer().propose(ADMITTED, stamp, write, IdempotencyClaim::Claimed, deadline, responder)
+        });
         pending
     }
 

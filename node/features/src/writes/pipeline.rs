@@ -38,9 +38,10 @@ use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_shard::replica::Replica;
 use krita_node_shard::replica::parts::ResolvedPart;
 use krita_node_shard::replica::patch::{Attempt, Retry};
-use krita_node_shard::replica::proposer::{Admitted, KeyClaim};
+use krita_node_shard::replica::proposer::Admitted;
 use krita_node_telemetry::events;
 use krita_proto::sharding::ShardNumber;
+use krita_proto::v1::IdempotencyClaim;
 use krita_runtime::{Backoff, Instant, Runtime, TaskClass, jitter};
 
 use crate::transaction::claimant::Claiming;
@@ -75,7 +76,7 @@ pub struct Pipeline<H: ResolverHost + UniqueChecks> {
 pub(crate) struct Request {
     shard: ShardNumber,
     write: Write,
-    claim: KeyClaim,
+    claim: IdempotencyClaim,
     deadline: Instant,
     registration: Option<Registration>,
     /// Whether the write is known to only free space under the exceeded quotas.
@@ -132,15 +133,15 @@ impl<H: ResolverHost + UniqueChecks> Pipeline<H> {
         self: &Rc<Self>,
         replica: &mut Replica,
         write: Write,
-        claim: KeyClaim,
+        claim: IdempotencyClaim,
         deadline: Instant,
         responder: Responder,
     ) {
         let is_ready = match claim {
-            KeyClaim::Waived => {
+            IdempotencyClaim::Waived => {
                 self.stages.records.accepts_at_once(replica, &write) && !self.needs_lock(replica, &write)
             }
-            KeyClaim::Done | KeyClaim::Pending => self.is_ready(replica, &write),
+            IdempotencyClaim::Claimed | IdempotencyClaim::Unclaimed => self.is_ready(replica, &write),
         };
         let may_be_span = spans::is_candidate(&write);
         if is_ready
@@ -149,7 +150,7 @@ impl<H: ResolverHost + UniqueChecks> Pipeline<H> {
             && let Ok(admitted) =
                 self.stages.admission.admit(replica, Origin::Write(&write), write.operations.iter())
         {
-            if claim == KeyClaim::Waived {
+            if claim == IdempotencyClaim::Waived {
                 self.host.metrics().idempotency.count_claim(Claim::New);
             }
             replica.proposer().propose(admitted, self.leader.stamp(), write, claim, deadline, responder);
@@ -277,13 +278,13 @@ impl<H: ResolverHost + UniqueChecks> Pipeline<H> {
         let outcome =
             self.stages.deduplicator.outcome(shard, write.request(placement), write.anchor(placement));
         if let Some(outcome) = outcome.await? {
-            if claim != KeyClaim::Done {
+            if claim != IdempotencyClaim::Claimed {
                 let claim = if outcome == Outcome::KeyReused { Claim::Reused } else { Claim::Repeated };
                 self.host.metrics().idempotency.count_claim(claim);
             }
             return Err(Stop::Repeat(outcome));
         }
-        if let (KeyClaim::Waived, Some(receipt)) = (claim, write.receipt.as_deref()) {
+        if let (IdempotencyClaim::Waived, Some(receipt)) = (claim, write.receipt.as_deref()) {
             let checked =
                 self.inspect(request, |it| self.stages.admission.check_waived_key(it, receipt.token))?;
             self.host.metrics().idempotency.count_claim(if checked.is_ok() {
@@ -292,9 +293,9 @@ impl<H: ResolverHost + UniqueChecks> Pipeline<H> {
                 Claim::Full
             });
             checked?;
-            request.claim = KeyClaim::Done;
+            request.claim = IdempotencyClaim::Claimed;
         }
-        if let (KeyClaim::Pending, Some(receipt)) = (claim, write.receipt.as_deref()) {
+        if let (IdempotencyClaim::Unclaimed, Some(receipt)) = (claim, write.receipt.as_deref()) {
             // The write's own entry can claim the key only if no later stage waits: the token's capacity could change.
             let carries_claim = write.operations.len() == 1
                 && records.may_claim_with_write(shard, receipt).await
@@ -303,7 +304,7 @@ impl<H: ResolverHost + UniqueChecks> Pipeline<H> {
                 // A token without capacity here must not fill other shards with claims.
                 self.inspect(request, |it| self.stages.admission.check_capacity(it, Origin::Write(write)))??;
                 records.claim_anywhere(&self.host, *receipt, deadline).await?;
-                request.claim = KeyClaim::Done;
+                request.claim = IdempotencyClaim::Claimed;
             }
         }
         Ok(New(()))
@@ -390,7 +391,7 @@ impl<H: ResolverHost + UniqueChecks> Pipeline<H> {
         admitted: Admitted,
         responder: Responder,
     ) -> Option<(Locked<H>, oneshot::Receiver<Retry>)> {
-        if claim == KeyClaim::Pending {
+        if claim == IdempotencyClaim::Unclaimed {
             assert!(locked.guard.is_none() && attempt.is_none(), "a write that waits claims its key first");
             tracing::trace!(name: events::CLAIMED_WITH_WRITE, "proposing a write with its claim");
             self.host.metrics().idempotency.count_claim(Claim::New);
@@ -482,12 +483,15 @@ impl Request {
     pub(super) fn new(
         shard: ShardNumber,
         write: Write,
-        claim: KeyClaim,
+        claim: IdempotencyClaim,
         deadline: Instant,
         registration: Option<Registration>,
     ) -> Self {
         assert!(write.changes_data(), "a batch of gets is a read");
-        assert!(claim == KeyClaim::Done || write.receipt.is_some(), "only an idempotency key is claimed");
+        assert!(
+            claim == IdempotencyClaim::Claimed || write.receipt.is_some(),
+            "only an idempotency key is claimed"
+        );
         let has_identity = write.receipt.is_some() || write.request_id.session != 0;
         assert!(registration.is_some() == has_identity, "a write that can have copies is registered");
         Self {

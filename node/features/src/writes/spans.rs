@@ -50,10 +50,10 @@ mod tests {
     use krita_node_machine::command::history::HistoryStep;
     use krita_node_machine::command::step::Step;
     use krita_node_machine::ownership::Ownership;
-    use krita_node_shard::replica::proposer::KeyClaim;
     use krita_proto::error::ErrorCode;
     use krita_proto::ring::HashRange;
     use krita_proto::v1;
+    use krita_proto::v1::IdempotencyClaim;
 
     use super::*;
     use crate::expiry::testing::{Log, Pending, SHARD, at_version, operation};
@@ -80,7 +80,7 @@ mod tests {
 
     fn delete<'a>(leader: &Leader, keys: impl IntoIterator<Item = &'a Bytes>, version: u64) -> Pending {
         let deletes = keys.into_iter().map(|key| at_version(version, operation(key.clone(), Action::Delete)));
-        leader.submit(batch_of(deletes.collect()), KeyClaim::Done)
+        leader.submit(batch_of(deletes.collect()), IdempotencyClaim::Claimed)
     }
 
     /// For each of the last entries, whether it is a span delete.
@@ -152,7 +152,7 @@ mod tests {
                     leader.shard.write(operation(keys.remove(7), Action::Delete)).await;
                 }
                 leader.shard.log.set(Log::Stalled);
-                let _put = leader.submit(batch_of(vec![put(&raced)]), KeyClaim::Done);
+                let _put = leader.submit(batch_of(vec![put(&raced)]), IdempotencyClaim::Claimed);
                 let deleting = delete(&leader, &keys, version);
                 leader.shard.pass(100).await;
                 leader.shard.log.set(Log::Running);

@@ -18,9 +18,9 @@ use krita_node_request::responder::Responder;
 use krita_node_request::validated::{Action, KeyOperation, ShardOperation, ShardRequest, Write};
 use krita_node_service::backend::Backend;
 use krita_node_service::chain::{Chain, Dependencies};
-use krita_node_shard::replica::proposer::KeyClaim;
 use krita_proto::sharding::ShardRing;
 use krita_proto::v1;
+use krita_proto::v1::IdempotencyClaim;
 use krita_runtime::{CoreId, TaskClass};
 
 use crate::expiry::testing::{Fixture, Pending, SHARD, TIMEOUT, operation};
@@ -122,7 +122,7 @@ impl Leader {
         leader
     }
 
-    pub fn submit(&self, write: Write, claim: KeyClaim) -> Pending {
+    pub fn submit(&self, write: Write, claim: IdempotencyClaim) -> Pending {
         let ((responder, pending), deadline) = (self.shard.responder(), self.shard.stamp().now + TIMEOUT);
         self.shard.replica(|replica| self.pipeline.submit(replica, write, claim, deadline, responder));
         pending
@@ -161,7 +161,7 @@ impl Leader {
     async fn serve(self: Rc<Self>, request: ShardRequest, responder: Responder) {
         let deadline = self.shard.stamp().now + request.timeout;
         let TransactionService { coordinator, participant, read_for_update, locks, .. } = &self.transactions;
-        let (responder, claim) = (responder.until(deadline), request.claim().into());
+        let (responder, claim) = (responder.until(deadline), request.claim());
         match request.operation {
             ShardOperation::Write(batch) if request.parts.is_some() || !batch.changes_data() => {
                 self.shard

@@ -16,11 +16,11 @@ use krita_node_request::access::Caller;
 use krita_node_request::header::{Receipts, Request};
 use krita_node_request::validated::{Action, Identity, Write, request_id};
 use krita_node_shard::peers::free_space::FreeSpace;
-use krita_node_shard::replica::proposer::KeyClaim;
 use krita_node_shard::replica::reads::Read;
 use krita_node_time::clock::{Clock, Readings};
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
+use krita_proto::v1::IdempotencyClaim;
 use krita_proto::v1::operation::Operation;
 
 use crate::expiry::testing::{HOUR_MS, Log, Pending, SHARD, TIMEOUT, operation};
@@ -171,7 +171,7 @@ fn refusal_is_unknown_if_the_outcome_may_have_been_dropped() {
         impose(&leader, Refusal::DiskFull);
         let evicted = v1::RequestId { session: 8, register_until_ms: 1, ..acknowledged };
         for request_id in [acknowledged, evicted] {
-            let reply = leader.submit(Write { request_id, ..batch_of(put()) }, KeyClaim::Done);
+            let reply = leader.submit(Write { request_id, ..batch_of(put()) }, IdempotencyClaim::Claimed);
             assert_eq!(
                 reply.result::<v1::BatchReply>().await.unwrap_err().error_code(),
                 ErrorCode::UnknownOutcome
@@ -188,10 +188,10 @@ fn refusal_waits_neither_for_another_part_nor_for_another_claim() {
             leader.submit(Write { receipt, ..batch_of(vec![operation(key, Action::Put("1".into()))]) }, claim)
         };
         leader.shard.log.set(Log::Stalled);
-        let mut stalled = send("a", 1, KeyClaim::Done);
+        let mut stalled = send("a", 1, IdempotencyClaim::Claimed);
         leader.shard.pass(100).await;
         let code = impose(&leader, Refusal::DiskFull);
-        for refused in [send("b", 1, KeyClaim::Done), send("c", 2, KeyClaim::Pending)] {
+        for refused in [send("b", 1, IdempotencyClaim::Claimed), send("c", 2, IdempotencyClaim::Unclaimed)] {
             assert_eq!(refused.result::<v1::BatchReply>().await.unwrap_err().error_code(), code);
         }
         assert!(stalled.is_waiting());

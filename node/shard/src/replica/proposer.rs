@@ -45,28 +45,6 @@ pub type PendingOutcome = oneshot::Receiver<Result<Outcome, Failure>>;
 #[must_use]
 pub struct Admitted(pub(crate) ());
 
-/// Whether a write's idempotency key must still be claimed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum KeyClaim {
-    /// The key is claimed, or the write has none.
-    Done,
-    /// The leader must claim the key, before or in the write's entry.
-    Pending,
-    /// The client does not need a claim. The leader must check the token's limit on records.
-    Waived,
-}
-
-impl From<IdempotencyClaim> for KeyClaim {
-    #[inline]
-    fn from(claim: IdempotencyClaim) -> Self {
-        match claim {
-            IdempotencyClaim::Claimed => Self::Done,
-            IdempotencyClaim::Unclaimed => Self::Pending,
-            IdempotencyClaim::Waived => Self::Waived,
-        }
-    }
-}
-
 impl Admitted {
     /// Converts resolved operations for the log. Gets are left out: the leader reads them after applying the entry.
     #[inline]
@@ -112,7 +90,7 @@ impl Proposer<'_> {
         admitted: Admitted,
         stamp: Stamp,
         write: Write,
-        claim: KeyClaim,
+        claim: IdempotencyClaim,
         deadline: Instant,
         responder: Responder,
     ) {
@@ -131,7 +109,7 @@ impl Proposer<'_> {
         let gets = write.operations.iter().filter(|operation| matches!(operation.action, Action::Get));
         gets.for_each(|get| self.load.count_key(&get.key));
         let (command, shape) = match build_command(admitted, write, log_time_ms, self.machine) {
-            Ok((command, shape)) if claim == KeyClaim::Pending => (command.with_claim(), shape),
+            Ok((command, shape)) if claim == IdempotencyClaim::Unclaimed => (command.with_claim(), shape),
             Ok(built) => built,
             Err(failure) => return responder.fail(&failure),
         };

@@ -259,7 +259,7 @@ impl Core {
                         None => return,
                     }
                 }
-                self.pipeline.submit(replica, write, claim.into(), deadline, responder);
+                self.pipeline.submit(replica, write, claim, deadline, responder);
             }
             ShardOperation::Round(_) => {
                 super::writes::serve_round(self.clone(), replica, request, deadline, responder)

@@ -20,11 +20,11 @@ use krita_node_request::validated::{KeyOperation, KeyOperationExt as _, Write};
 use krita_node_shard::admission::check_index_entries;
 use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_shard::replica::Replica;
-use krita_node_shard::replica::proposer::KeyClaim;
 use krita_node_shard::replica::reads::AsOf;
 use krita_proto::batch::Size;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
+use krita_proto::v1::IdempotencyClaim;
 use krita_runtime::{Instant, Runtime, TaskClass};
 
 use crate::transaction::{ResolverHost, SnapshotReads, UniqueChecks};
@@ -193,7 +193,7 @@ impl<H: ResolverHost + UniqueChecks> PartExecutor<H> {
                     return self.spawn(replica, write, None, deadline, responder);
                 }
                 let part = Part {
-                    request: Request::new(shard, write, KeyClaim::Done, deadline, registration),
+                    request: Request::new(shard, write, IdempotencyClaim::Claimed, deadline, registration),
                     responder,
                 };
                 match self.pipeline.shortcut(replica, &part.request) {

@@ -8,8 +8,8 @@ use krita_node_metadata::{Command, MetaState, Version};
 use krita_node_request::access::testing::state_with_tokens;
 use krita_node_request::validated::{Action, Write};
 use krita_node_shard::peers::free_space::FreeSpace;
-use krita_node_shard::replica::proposer::KeyClaim;
 use krita_proto::v1;
+use krita_proto::v1::IdempotencyClaim;
 
 use super::*;
 use crate::expiry::testing::{Fixture, SHARD, TIMEOUT, operation, run};
@@ -144,7 +144,7 @@ fn claimed_write_rejected_for_disk_space_is_counted_in_the_metrics() {
         let free_bytes = config.disk_reserve_bytes + config.segment_bytes + 100;
         fixture.context.peers.set_own_space(FreeSpace { headroom: Headroom::Low, free_bytes });
         records.measure(fixture.stamp().now);
-        let reply = leader.submit(put_with(receipt(0, 1, 60_000)), KeyClaim::Done);
+        let reply = leader.submit(put_with(receipt(0, 1, 60_000)), IdempotencyClaim::Claimed);
         let error = reply.result::<v1::BatchReply>().await.unwrap_err();
         assert!(error.message.contains("more disk space than is still free"), "{error:?}");
         assert_eq!(records.metrics.idempotency.claims(Claim::Full), 1);
@@ -155,8 +155,9 @@ fn claimed_write_rejected_for_disk_space_is_counted_in_the_metrics() {
 fn only_a_retry_is_answered_from_its_record() {
     testing::run(async |leader| {
         let send = async || {
-            let reply =
-                leader.submit(put_with(receipt(1, 1, 60_000)), KeyClaim::Done).result::<v1::BatchReply>();
+            let reply = leader
+                .submit(put_with(receipt(1, 1, 60_000)), IdempotencyClaim::Claimed)
+                .result::<v1::BatchReply>();
             (reply.await.unwrap().results, leader.shard.replica(|replica| replica.applied()))
         };
         assert_eq!(send().await, send().await);

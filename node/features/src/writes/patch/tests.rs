@@ -8,9 +8,9 @@ use krita_node_machine::command::patch::PatchOptions;
 use krita_node_request::validated::{Action, KeyOperation, ShardOperation};
 use krita_node_shard::handles::testing::ADMITTED;
 use krita_node_shard::replica::patch::Retry;
-use krita_node_shard::replica::proposer::KeyClaim;
 use krita_proto::error::ErrorCode;
 use krita_proto::v1;
+use krita_proto::v1::IdempotencyClaim;
 
 use super::*;
 use crate::expiry::testing::{HOUR_MS, Pending, SHARD, TIMEOUT, at_version, decode, operation};
@@ -51,7 +51,10 @@ async fn response(pending: Pending) -> Response {
 
 impl Leader {
     fn send(&self, sequence: u64, operations: Vec<KeyOperation>) -> Pending {
-        self.submit(Write { request_id: self.id(sequence), ..batch_of(operations) }, KeyClaim::Done)
+        self.submit(
+            Write { request_id: self.id(sequence), ..batch_of(operations) },
+            IdempotencyClaim::Claimed,
+        )
     }
 
     async fn execute(&self, sequence: u64, operations: Vec<KeyOperation>) -> Response {

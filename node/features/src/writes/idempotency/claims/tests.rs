@@ -3,8 +3,8 @@
 use krita_node_metadata::testing::apply;
 use krita_node_metadata::{Command, Version};
 use krita_node_request::validated::{Action, Write};
-use krita_node_shard::replica::proposer::KeyClaim;
 use krita_proto::error::ErrorCode;
+use krita_proto::v1::IdempotencyClaim;
 use krita_runtime::join_all;
 
 use super::*;
@@ -24,7 +24,7 @@ impl Leader {
             let receipt = Some(Box::new(receipt(number, digest, 60_000)));
             let write =
                 Write { receipt, is_batch: false, ..batch_of(vec![operation(key, Action::Put("1".into()))]) };
-            let reply = self.submit(write, KeyClaim::Pending).result::<v1::WriteReply>();
+            let reply = self.submit(write, IdempotencyClaim::Unclaimed).result::<v1::WriteReply>();
             async { reply.await.map(|reply| reply.version).map_err(|error| error.error_code()) }
         });
         (join_all(replies).await, applied() - before)
