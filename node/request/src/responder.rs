@@ -40,42 +40,55 @@ pub trait ReplySink {
     /// Queues one response. Never blocks; drops the response if its reader is gone.
     fn reply(&self, ticket: u64, kind: FrameKind, body: Bytes);
 
+    /// The sink that this one wraps. It serves each of the methods below that this sink does not implement.
+    fn inner(&self) -> Option<&dyn ReplySink> {
+        None
+    }
+
     /// Receives the stage durations of an attempt or a traced request, just before its response.
-    fn record_stages(&self, _stages: v1::Stages) {}
+    fn record_stages(&self, stages: v1::Stages) {
+        if let Some(inner) = self.inner() {
+            inner.record_stages(stages);
+        }
+    }
 
     /// Returns the recorder of the span that ends with the response, if the request is traced.
     fn stage_recorder(&self) -> StageRecorder {
-        StageRecorder::default()
+        self.inner().map(|inner| inner.stage_recorder()).unwrap_or_default()
     }
 
     /// Whether a response can still be delivered.
     fn is_open(&self) -> bool {
-        true
+        self.inner().is_none_or(|inner| inner.is_open())
     }
 
     /// Whether the node that sent this request has canceled it.
-    fn is_canceled(&self, _ticket: u64) -> bool {
-        false
+    fn is_canceled(&self, ticket: u64) -> bool {
+        self.inner().is_some_and(|inner| inner.is_canceled(ticket))
     }
 
     /// Returns a signal that is notified after [`Self::is_open`] has become false. `None` if the sink has no such
     /// signal.
     fn abandonment(&self) -> Option<&Notify> {
-        None
+        self.inner()?.abandonment()
     }
 
     /// Returns the connection's and the core's memory budgets for large responses. `None` if responses cannot
     /// accumulate in this sink.
     fn budgets(&self) -> Option<(&Rc<Budget>, &MemoryBudget)> {
-        None
+        self.inner()?.budgets()
     }
 
     /// Holds a response's share of the connection's and the core's budgets until the response has been sent.
-    fn hold(&self, _ticket: u64, _share: Share, _reservation: Option<Reservation>) {}
+    fn hold(&self, ticket: u64, share: Share, reservation: Option<Reservation>) {
+        if let Some(inner) = self.inner() {
+            inner.hold(ticket, share, reservation);
+        }
+    }
 
     /// Reserves memory for a response of `bytes` that is about to be sent. Returns false if it does not fit.
-    fn admit(&self, _ticket: u64, _bytes: usize) -> bool {
-        true
+    fn admit(&self, ticket: u64, bytes: usize) -> bool {
+        self.inner().is_none_or(|inner| inner.admit(ticket, bytes))
     }
 }
 

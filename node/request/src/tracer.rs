@@ -10,15 +10,13 @@ use std::fmt;
 use std::rc::{Rc, Weak};
 
 use bytes::Bytes;
-use krita_net::{MemoryBudget, Reservation};
-use krita_node_limits::budget::{Budget, Share};
 use krita_node_limits::tenant::Tenant;
 use krita_node_telemetry::spans::{STAGES_MAX, SpanQueue, SpanRecord, Subject};
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::trace_context::TraceContext;
 use krita_proto::v1;
-use krita_runtime::{Instant, Notify, Runtime};
+use krita_runtime::{Instant, Runtime};
 use prost::Message as _;
 
 use crate::metrics::{CoreMetrics, KEY_BYTES_KEPT, is_redirect, is_served};
@@ -237,28 +235,8 @@ impl ReplySink for TracedSink {
         }
     }
 
-    fn is_open(&self) -> bool {
-        self.inner.is_open()
-    }
-
-    fn is_canceled(&self, ticket: u64) -> bool {
-        self.inner.is_canceled(ticket)
-    }
-
-    fn abandonment(&self) -> Option<&Notify> {
-        self.inner.abandonment()
-    }
-
-    fn budgets(&self) -> Option<(&Rc<Budget>, &MemoryBudget)> {
-        self.inner.budgets()
-    }
-
-    fn hold(&self, ticket: u64, share: Share, reservation: Option<Reservation>) {
-        self.inner.hold(ticket, share, reservation);
-    }
-
-    fn admit(&self, ticket: u64, bytes: usize) -> bool {
-        self.inner.admit(ticket, bytes)
+    fn inner(&self) -> Option<&dyn ReplySink> {
+        Some(&*self.inner)
     }
 }
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use krita_node_failure::Failure;
-use krita_proto::routing::TIMEOUT_MS_MAX;
+use krita_node_request::validated::timeout_of;
 use krita_runtime::{Instant, Runtime};
 
 /// When the client stops waiting.
@@ -20,10 +20,7 @@ impl Deadline {
     /// Returns the deadline of a request that starts now. `timeout_ms` is the request's own timeout (0 for `default`),
     /// and `limit` is the timeout of its transport.
     pub(crate) fn of(clock: &Runtime, timeout_ms: u32, default: Duration, limit: Option<Duration>) -> Self {
-        let stated = match timeout_ms {
-            0 => default,
-            milliseconds => Duration::from_millis(u64::from(milliseconds.min(TIMEOUT_MS_MAX))),
-        };
+        let stated = timeout_of(timeout_ms, default);
         Self::within(clock, limit.map_or(stated, |limit| limit.min(stated)))
     }
 

@@ -331,24 +331,8 @@ impl ReplySink for LargeSink {
         self.inner.reply(correlation, kind, body);
     }
 
-    fn is_open(&self) -> bool {
-        self.inner.is_open()
-    }
-
-    fn is_canceled(&self, ticket: u64) -> bool {
-        self.inner.is_canceled(ticket)
-    }
-
-    fn budgets(&self) -> Option<(&Rc<Budget>, &MemoryBudget)> {
-        self.inner.budgets()
-    }
-
-    fn hold(&self, ticket: u64, share: Share, reservation: Option<Reservation>) {
-        self.inner.hold(ticket, share, reservation);
-    }
-
-    fn admit(&self, ticket: u64, bytes: usize) -> bool {
-        self.inner.admit(ticket, bytes)
+    fn inner(&self) -> Option<&dyn ReplySink> {
+        Some(&*self.inner)
     }
 }
 

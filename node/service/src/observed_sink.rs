@@ -4,8 +4,6 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_net::{MemoryBudget, Reservation};
-use krita_node_limits::budget::{Budget, Share};
 use krita_node_request::responder::ReplySink;
 use krita_proto::frame::FrameKind;
 
@@ -31,19 +29,7 @@ impl<F: FnOnce(FrameKind, &Bytes)> ReplySink for ObservedSink<F> {
         self.inner.reply(ticket, kind, body);
     }
 
-    fn is_open(&self) -> bool {
-        self.inner.is_open()
-    }
-
-    fn budgets(&self) -> Option<(&Rc<Budget>, &MemoryBudget)> {
-        self.inner.budgets()
-    }
-
-    fn hold(&self, ticket: u64, share: Share, reservation: Option<Reservation>) {
-        self.inner.hold(ticket, share, reservation);
-    }
-
-    fn admit(&self, ticket: u64, bytes: usize) -> bool {
-        self.inner.admit(ticket, bytes)
+    fn inner(&self) -> Option<&dyn ReplySink> {
+        Some(&*self.inner)
     }
 }
