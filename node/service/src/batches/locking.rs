@@ -2,19 +2,18 @@
 //! an exclusive lock, and then locks all other shards at once, with one bundle per node. The shards' leaders hold the
 //! locks; this module releases them if the client cancels its request.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::stream::{self, StreamExt as _};
 use krita_node_failure::Failure;
 use krita_node_request::access::Caller;
 use krita_node_request::access::events::of_batch;
 use krita_node_request::operation::{KeyAccess, OperationKind};
-use krita_proto::batch::Part;
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
-use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
+use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 
 use crate::batches::operations::key_of;
@@ -49,12 +48,12 @@ pub(super) async fn read_for_update(
     let mut outcomes = Outcomes::new(&ring, &operations);
     let permitted =
         keep_permitted(gateway, caller, &operations, &mut lock.ranges, &mut filters, &mut outcomes);
-    let filters = &filters;
-    let plan = Plan { gets: &operations, ranges: lock.ranges.clone(), slice_count: ring.slice_count() };
+    let ranges = lock.ranges.clone();
+    let plan = Plan { gateway, caller, gets: &operations, ranges, filters, timeout_ms, deadline };
     // The parts are in reverse order, so that `pop` yields the next one.
     let mut parts = plan.parts(&ring, HashRange::ALL, &permitted.gets);
     parts.reverse();
-    parts.sort_by_key(|(_, part)| part.operations.iter().any(is_exclusive));
+    parts.sort_by_key(|(_, positions)| positions.iter().any(|at| is_exclusive(&operations[*at])));
     let mut lock_owner = None;
     let owner = lock.owner.get_or_insert_default();
     let is_new_owner = owner.id == 0;
@@ -64,13 +63,12 @@ pub(super) async fn read_for_update(
     }
     let mut requested = Requested { gateway, owner: *owner, parts: BTreeSet::new() };
     // The responses of the parts that were sent ahead of their turn.
-    let mut early = BTreeMap::new();
-    while let Some((range, Part { positions, operations })) = parts.pop() {
-        let batch = v1::Batch { operations, timeout_ms, lock: Some(lock.clone()), ..plan.batch(range) };
+    let mut early: BTreeMap<HashRange, Result<v1::BatchReply, Failure>> = BTreeMap::new();
+    while let Some((range, positions)) = parts.pop() {
         requested.parts.insert(range);
         let response = match early.remove(&range) {
             Some(response) => response,
-            None => execute(gateway, caller, &batch, filters, deadline, scope).await,
+            None => plan.execute(range, &positions, &lock, scope).await,
         };
         let failure = match response {
             Ok(reply) => {
@@ -81,12 +79,11 @@ pub(super) async fn read_for_update(
                 requested.owner = lock_owner.unwrap_or(requested.owner);
                 outcomes.insert_results(&positions, reply.results, 0);
                 if lock_owner.is_some() && early.is_empty() && parts.len() > 1 {
-                    let batches = parts.iter().map(|(range, part)| {
-                        let (operations, lock) = (part.operations.clone(), Some(lock.clone()));
-                        (*range, v1::Batch { operations, timeout_ms, lock, ..plan.batch(*range) })
-                    });
                     requested.parts.extend(parts.iter().map(|(range, _)| *range));
-                    early = execute_all(gateway, caller, batches.collect(), filters, deadline).await;
+                    let requests = parts.iter().map(|(range, positions)| {
+                        plan.execute(*range, positions, &lock, Scope::FanOut).map(move |it| (*range, it))
+                    });
+                    early = stream::iter(requests).buffer_unordered(PARTS_AT_ONCE).collect().await;
                 }
                 continue;
             }
@@ -98,10 +95,10 @@ pub(super) async fn read_for_update(
                 let operation = position_in_request(failure.operation, &positions, &permitted.ranges);
                 let failure = Failure { operation, ..failure };
                 let mut remaining = positions;
-                for (range, part) in parts {
+                for (range, positions) in parts {
                     match early.remove(&range) {
-                        Some(Ok(reply)) => outcomes.insert_results(&part.positions, reply.results, 0),
-                        Some(Err(_)) | None => remaining.extend(part.positions),
+                        Some(Ok(reply)) => outcomes.insert_results(&positions, reply.results, 0),
+                        Some(Err(_)) | None => remaining.extend(positions),
                     }
                 }
                 if lock_owner.is_none() || remaining.is_empty() {
@@ -209,17 +206,17 @@ pub(super) async fn release(
     let (deadline, ring) = (gateway.deadline(timeout_ms, limit), gateway.ring()?);
     let mut outcomes = Outcomes::new(&ring, &operations);
     let release = v1::LockRequest { owner: lock.owner, release: true, ..Default::default() };
-    let plan = Plan { gets: &operations, ranges: lock.ranges.clone(), slice_count: ring.slice_count() };
+    let (ranges, filters) = (lock.ranges, Vec::new());
+    let plan = Plan { gateway, caller, gets: &operations, ranges, filters, timeout_ms, deadline };
     let mut parts = plan.parts(&ring, HashRange::ALL, &Vec::from_iter(0..operations.len()));
     let mut unreported = None;
     while !parts.is_empty() {
-        let releases = std::mem::take(&mut parts).into_iter().map(async |(range, part)| {
-            let batch = v1::Batch { timeout_ms, lock: Some(release.clone()), ..plan.batch(range) };
-            let moved = match execute(gateway, caller, &batch, &[], deadline, Scope::FanOut).await {
+        let releases = std::mem::take(&mut parts).into_iter().map(async |(range, positions)| {
+            let moved = match plan.execute(range, &[], &release, Scope::FanOut).await {
                 Ok(_) => Ok(None),
                 Err(failure) => gateway.ring_after(failure, deadline).await.map(Some),
             };
-            (range, part.positions, moved)
+            (range, positions, moved)
         });
         let mut results = stream::iter(releases).buffer_unordered(PARTS_AT_ONCE);
         while let Some((range, positions, moved)) = results.next().await {
@@ -237,73 +234,54 @@ pub(super) async fn release(
     unreported.map_or_else(|| Ok(outcomes.into_reply()), Err)
 }
 
-async fn execute(
-    gateway: &Gateway,
-    caller: &Caller,
-    batch: &v1::Batch,
-    filters: &[v1::Operation],
-    deadline: Deadline,
-    scope: Scope<'_>,
-) -> Result<v1::BatchReply, Failure> {
-    let mut batch = Cow::Borrowed(batch);
-    if !filters.is_empty() {
-        batch.to_mut().operations.extend_from_slice(filters);
-    }
-    gateway.execute_part(caller, &*batch, Some(deadline.left(gateway.runtime())?), scope).await
-}
-
-/// Executes the batches of many parts at once.
-async fn execute_all(
-    gateway: &Gateway,
-    caller: &Caller,
-    batches: Vec<(HashRange, v1::Batch)>,
-    filters: &[v1::Operation],
-    deadline: Deadline,
-) -> BTreeMap<HashRange, Result<v1::BatchReply, Failure>> {
-    let requests = batches.into_iter().map(|(range, batch)| async move {
-        (range, execute(gateway, caller, &batch, filters, deadline, Scope::FanOut).await)
-    });
-    stream::iter(requests).buffer_unordered(PARTS_AT_ONCE).collect().await
-}
-
-/// Divides a request into one part for each shard.
+/// Divides a request into one part for each shard, and executes the parts.
 struct Plan<'a> {
+    gateway: &'a Gateway,
+    caller: &'a Caller,
     gets: &'a [v1::Operation],
     /// Each shard that can have a key of these ranges gets a part, even one without gets.
     ranges: Vec<v1::LockRange>,
-    slice_count: u32,
+    filters: Vec<v1::Operation>,
+    timeout_ms: u32,
+    deadline: Deadline,
 }
 
 impl Plan<'_> {
     /// Divides a hash range into one part per shard, in ring order, and distributes the gets at `positions` among them.
-    fn parts(
-        &self,
-        ring: &ShardRing,
-        range: HashRange,
-        positions: &[usize],
-    ) -> Vec<(HashRange, Part<v1::Operation>)> {
-        let empty = |(_, range): (ShardNumber, HashRange)| {
-            (range, Part { positions: Vec::new(), operations: Vec::new() })
-        };
-        let mut parts: Vec<_> = ring.parts(range).map(empty).collect();
+    fn parts(&self, ring: &ShardRing, range: HashRange, positions: &[usize]) -> Vec<(HashRange, Vec<usize>)> {
+        let mut parts: Vec<(HashRange, Vec<usize>)> =
+            ring.parts(range).map(|(_, range)| (range, Vec::new())).collect();
         for position in positions {
             let at = ring.position(key_of(&self.gets[*position]));
             let index = parts.partition_point(|(range, _)| range.last() < at);
-            parts[index].1.positions.push(*position);
-            parts[index].1.operations.push(self.gets[*position].clone());
+            parts[index].1.push(*position);
         }
         let of_ranges = self.ranges.iter().map(|range| ring.placement().positions(&range.start, &range.end));
         let of_ranges: Vec<HashRange> = of_ranges.collect();
-        parts.retain(|(owned, part)| {
-            !part.positions.is_empty() || of_ranges.iter().any(|range| range.intersection(*owned).is_some())
+        parts.retain(|(owned, gets)| {
+            !gets.is_empty() || of_ranges.iter().any(|range| range.intersection(*owned).is_some())
         });
         parts
     }
 
-    /// An empty batch for a part.
-    fn batch(&self, range: HashRange) -> v1::Batch {
-        let slice = SliceNumber::at(range.first(), self.slice_count);
-        v1::Batch { shard: slice.0, hash_range: Some(range.to_wire()), ..Default::default() }
+    /// Sends the gets at `positions`, with the filters, to the shard of a part.
+    async fn execute(
+        &self,
+        range: HashRange,
+        positions: &[usize],
+        lock: &v1::LockRequest,
+        scope: Scope<'_>,
+    ) -> Result<v1::BatchReply, Failure> {
+        let batch = v1::Batch {
+            shard: SliceNumber::at(range.first(), self.gateway.slice_count()?).0,
+            hash_range: Some(range.to_wire()),
+            operations: positions.iter().map(|at| &self.gets[*at]).chain(&self.filters).cloned().collect(),
+            timeout_ms: self.timeout_ms,
+            lock: Some(lock.clone()),
+            ..Default::default()
+        };
+        let left = self.deadline.left(self.gateway.runtime())?;
+        self.gateway.execute_part(self.caller, &batch, Some(left), scope).await
     }
 }
 

@@ -14,7 +14,7 @@ use krita_proto::frame::FrameKind;
 use krita_proto::keys::successor;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::ring::HashRange;
-use krita_proto::routing::{BATCH_OPERATIONS_MAX, KEY_BYTES_MAX, TIMEOUT_MS_MAX, VALUE_BYTES_MAX};
+use krita_proto::routing::{BATCH_OPERATIONS_MAX, TIMEOUT_MS_MAX, VALUE_BYTES_MAX};
 use krita_proto::sharding::{ShardNumber, SliceNumber};
 use krita_proto::v1;
 
@@ -24,6 +24,7 @@ use krita_node_machine::command::step::KeyRange;
 use krita_node_metadata::identity::ClusterId;
 use krita_node_request::access::Caller;
 use krita_node_request::range::query::key_range;
+use krita_node_request::validated::check_key;
 
 use crate::chain::Scope;
 use crate::deadline::Deadline;
@@ -195,12 +196,7 @@ impl Snapshot {
         if !(1..=BATCH_OPERATIONS_MAX).contains(&keys.len()) {
             return Err(Failure::invalid(format!("a read must have 1 to {BATCH_OPERATIONS_MAX} keys")));
         }
-        if let Some(key) = keys.iter().find(|key| !(1..=KEY_BYTES_MAX).contains(&key.len())) {
-            return Err(Failure::invalid(format!(
-                "a key must be 1 to {KEY_BYTES_MAX} bytes, not {}",
-                key.len()
-            )));
-        }
+        keys.iter().try_for_each(|key| check_key(key))?;
         keys.iter().all(|key| self.range.contains(key)).ok_or_else(Failure::outside_snapshot)
     }
 
@@ -263,6 +259,5 @@ impl Snapshot {
 }
 
 fn cluster_id(gateway: &Gateway) -> Result<ClusterId, Failure> {
-    let cluster = gateway.cluster()?;
-    Ok(cluster.record.cluster_id)
+    Ok(gateway.cluster()?.record.cluster_id)
 }

@@ -76,8 +76,8 @@ pub(crate) async fn apply(
         let at_anchor = attempt.settle(quota.is_none()).await?;
         if at_anchor.divided {
             let mut results = vec![v1::OperationResult::default(); operations.len()];
-            for (indexes, found) in attempt.write(&parts).await? {
-                indexes.into_iter().zip(found).for_each(|(index, result)| results[index] = result);
+            for (part, found) in parts.iter().zip(attempt.write(&parts).await?) {
+                part.indexes.iter().zip(found).for_each(|(index, result)| results[*index] = result);
             }
             return Ok(results);
         }
@@ -97,12 +97,11 @@ pub(crate) async fn apply(
 }
 
 impl Attempt<'_> {
-    /// Applies several parts, and returns the indexes and the results of each.
-    async fn write(&self, parts: &[Part]) -> Result<Vec<(Vec<usize>, Vec<v1::OperationResult>)>, Failure> {
+    /// Applies several parts, and returns the results of each.
+    async fn write(&self, parts: &[Part]) -> Result<Vec<Vec<v1::OperationResult>>, Failure> {
         let marker_slice = SliceNumber::at(self.anchor, self.ring.slice_count());
         let send = async |part: &Part, session: PartSession| {
-            let results = self.send(&part.indexes, session.request_id(self.id, marker_slice)).await?;
-            Ok::<_, Failure>((part.indexes.clone(), results))
+            self.send(&part.indexes, session.request_id(self.id, marker_slice)).await
         };
         let [first, middle @ .., last] = parts else { unreachable!("a single part is not divided") };
         let mut applied = vec![send(first, PartSession::First).await?];
