@@ -11,6 +11,7 @@ use krita_node_metadata::{MetaState, NodeDescription};
 use krita_node_request::core_messages::CoreMessage;
 use krita_node_request::topology::cluster::Cluster;
 use krita_node_request::topology::view::Standing;
+use krita_node_security::cursor_key::CursorKey;
 use krita_node_shard::handles::testing::Responses;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
@@ -21,6 +22,7 @@ use crate::gossip::GossipService;
 use crate::member_cache::{self, MemberCache};
 use crate::refresh::MembershipRefresher;
 use crate::reports::{Reporter, describe};
+use crate::requirements::{RequirementFile, saved_cursor_key};
 
 /// Sends the join request of the node with this number.
 async fn request_join(fixture: &Fixture, number: u8, clock_offset_ms: u64) -> Rc<Responses> {
@@ -91,6 +93,19 @@ fn members_are_cached_once_they_are_stable() {
         assert_eq!(cached_members(&fixture).await, None);
         cache(&fixture, &fixture.grown_cluster(), 2).await;
         assert_eq!(cached_members(&fixture).await, Some(2));
+    });
+}
+
+#[test]
+fn cursor_key_is_saved_and_outlasts_the_replay_of_the_log() {
+    run(async |fixture| {
+        let (runtime, input, key) = (&fixture.runtime, fixture.node.input(), Some(CursorKey([1; 64])));
+        assert_eq!(saved_cursor_key(runtime, input).await, None);
+        // After a restart, the metadata has no key at first.
+        for known in [key, None] {
+            RequirementFile::default().update(runtime, input, known).await.unwrap();
+            assert_eq!(saved_cursor_key(runtime, input).await, key);
+        }
     });
 }
 

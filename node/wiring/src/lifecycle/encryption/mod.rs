@@ -23,6 +23,7 @@ use krita_node_failure::NodeFailure;
 use krita_node_metadata::identity::{self, FormatMark, Identity, IdentityError};
 use krita_node_metadata::twin_files::{self, Twins};
 use krita_node_security::audit::{AuditEvent, AuditLog, AuditRecord};
+use krita_node_security::cursor_key::CursorKey;
 use krita_node_security::encryption::{NodeEncryption, SecondRead, SuppliedKeys};
 use krita_proto::encryption_status::{EncryptionStatus, KeyStatus};
 use krita_runtime::encryption::{
@@ -46,9 +47,12 @@ pub const WRONG_KEY: &str = "wrong encryption key; supply the key with which the
 
 const KEYRING_ADVICE: &str = "restore the file `keyring`, or replace the node with an empty one";
 
-/// Returns the runtime that a core must use. Of the small files, only the copy of the metadata has key prefixes.
+/// The small files that are encrypted. The copy of the metadata has key prefixes, and a cursor can hold any key.
+const SECRET_FILES: &[&str] = &[member_cache::FILE, CursorKey::FILE];
+
+/// Returns the runtime that a core must use.
 pub(super) fn wrap(runtime: Runtime, shared: &NodeEncryption) -> Runtime {
-    encrypted(runtime, shared.keyring(), &[member_cache::FILE])
+    encrypted(runtime, shared.keyring(), SECRET_FILES)
 }
 
 /// Owns the keyring file of a locked data directory.
@@ -286,17 +290,18 @@ impl<'a> KeyManager<'a> {
                 self.runtime.rename(path, &stored_path(&ballast, keyring.current())).await?;
             }
         }
-        let path = self.directory.join(member_cache::FILE);
-        // A crash may have left the temporary file of a replacement.
-        let _usually_absent = self.runtime.remove_file(&path.with_extension("new")).await;
-        // The node starts without this file if it is unreadable, and then writes it again.
-        let stored = self.runtime.read_small_file(&path, 2 * krita_node_metadata::META_BYTES_MAX).await;
-        match stored.ok().and_then(|stored| keyring.open_file(&stored)) {
-            Some((number, content)) if number != keyring.current() => {
-                self.runtime.replace_small_file(&path, &keyring.seal_file(self.runtime, &content)).await
+        for path in SECRET_FILES.iter().map(|name| self.directory.join(name)) {
+            // A crash may have left the temporary file of a replacement.
+            let _usually_absent = self.runtime.remove_file(&path.with_extension("new")).await;
+            // The node starts without this file if it is unreadable, and then writes it again.
+            let stored = self.runtime.read_small_file(&path, 2 * krita_node_metadata::META_BYTES_MAX).await;
+            if let Some((number, content)) = stored.ok().and_then(|stored| keyring.open_file(&stored))
+                && number != keyring.current()
+            {
+                self.runtime.replace_small_file(&path, &keyring.seal_file(self.runtime, &content)).await?;
             }
-            Some(_) | None => Ok(()),
         }
+        Ok(())
     }
 
     /// Publishes the size of the files without the current key, and returns their keys. `lengths` is a cache.

@@ -8,7 +8,7 @@ use krita_runtime::sim::{HostId, Simulation, SimulationOptions};
 
 use super::*;
 
-const MEMBERS: &str = "/data/members";
+const SMALL_FILES: [&str; 2] = ["/data/members", "/data/cursor-key"];
 const LOG: &str = "/data/log-000";
 const MARKER: [u8; 16] = [b'm'; 16];
 
@@ -39,7 +39,9 @@ async fn start_with(
         manager.follow_offer(master, &AuditLog::default()).await;
     }
     let runtime = wrap(plain.clone(), &shared);
-    assert_eq!(runtime.read_small_file(Path::new(MEMBERS), 16).await.unwrap(), MARKER);
+    for path in SMALL_FILES {
+        assert_eq!(runtime.read_small_file(Path::new(path), 16).await.unwrap(), MARKER, "{path}");
+    }
     // The oldest run is always complete.
     let file = runtime.open(&runs(&runtime).await[0], OpenOptions::default()).await.unwrap();
     assert_eq!(file.read_at(3, 16).await.unwrap().to_vec(), MARKER);
@@ -93,7 +95,9 @@ impl World {
             runtime.sync_directory(Path::new("/")).await.unwrap();
             identity::repair_or_create(&runtime, Path::new("/data"), None, "node1").await.unwrap();
             runtime.create_directory(Path::new(LOG)).await.unwrap();
-            runtime.replace_small_file(Path::new(MEMBERS), &MARKER).await.unwrap();
+            for path in SMALL_FILES {
+                runtime.replace_small_file(Path::new(path), &MARKER).await.unwrap();
+            }
             write(&runtime, "run-0", MARKER[0]).await;
             write(&runtime, "ballast", 0).await;
         });
