@@ -104,6 +104,11 @@ impl Chain {
             Scope::Part | Scope::PartOf(_) | Scope::FanOut => Audited::Part,
         };
         // The rare futures are boxed, so that other requests do not carry them.
+        if matches!(request.message, Message::Query(_) | Message::DeleteRange(_) | Message::Watch(_))
+            && self.authorizer.cursor_key().is_err()
+        {
+            Box::pin(self.await_cursor_key(request.header.limit)).await;
+        }
         let Admitted { mut work, charge, claim_timeout_ms } = match self.admit(backend, &mut request, audited)
         {
             Ok(admitted) => admitted,
@@ -154,6 +159,15 @@ impl Chain {
         scope: Scope<'_>,
     ) -> Result<Bytes, Failure> {
         self.attempt(backend, &request, self.check(backend, &request)?, scope).await
+    }
+
+    /// Waits for a new cluster's key for cursors as for a leader, but keeps half of the time limit.
+    async fn await_cursor_key(&self, limit: Option<Duration>) {
+        let until =
+            self.runtime.now() + limit.map_or(RETRY_DURATION_MAX, |it| RETRY_DURATION_MAX.min(it / 2));
+        while self.authorizer.cursor_key().is_err() && self.runtime.now() < until {
+            self.runtime.sleep(RETRY_INTERVAL).await;
+        }
     }
 
     /// Handles a rejection by the rate. The first message of a request fails. A later page waits until it is admitted,
@@ -401,6 +415,7 @@ mod tests {
     use futures_util::FutureExt as _;
     use krita_node_limits::shares::ScanMemory;
     use krita_node_security::auth::TokenDigest;
+    use krita_node_security::cursor_key::CursorKey;
     use krita_proto::error::ErrorCode;
 
     use super::*;
@@ -417,6 +432,28 @@ mod tests {
             server.backend.respond(&Failure::unknown_outcome("lost").to_wire());
             assert_eq!(put(&server).await.unwrap_err().code, ErrorCode::UnknownOutcome);
             assert_eq!(server.backend.executed(), [FrameKind::Put]);
+        });
+    }
+
+    #[test]
+    fn query_waits_for_the_cursor_key_of_a_new_cluster() {
+        run("", async |server| {
+            let query = || {
+                let request = Request::new(server.admin(), v1::Query::default());
+                server.chain.execute(&server.backend, request, Scope::MainPart)
+            };
+            server.authorizer.start_cursors(None, true);
+            assert_eq!(query().await.unwrap_err().code, ErrorCode::NotReady);
+            server.backend.respond(&v1::QueryReply::default());
+            let create_key = async {
+                server.runtime().sleep(RETRY_INTERVAL).await;
+                server.authorizer.start_cursors(Some(CursorKey([1; 64])), true);
+            };
+            futures_util::future::join(query(), create_key).await.0.unwrap();
+
+            server.backend.set_ring(None);
+            assert_eq!(query().await.unwrap_err().code, ErrorCode::NotReady);
+            assert_eq!(server.backend.reached.get(), 1);
         });
     }
 

@@ -223,6 +223,8 @@ impl Chain {
         }
         if let Some(range) = RangeRequest::authorize(&self.authorizer, caller, message, timeout_default) {
             let range = range?;
+            // A core learns how to seal cursors when it begins to serve, so a retry must not keep an earlier request.
+            backend.ring().ok_or_else(|| backend.not_serving())?;
             let timeout = header.limit.map_or(range.timeout(), |limit| limit.min(range.timeout()));
             return Ok(Work::Range(range, timeout));
         }
