@@ -629,6 +629,8 @@ def test_streams_end_at_their_deadline():
 def test_status():
     status = STUB.Status(data_pb2.ClusterStatus(), metadata=AUTHORIZED)
     assert status.cluster_name == CLUSTER and len(status.members) == len(ADDRESSES), status
+    places = [row.place for row in status.ranges] + list(status.empty_shards)
+    assert not status.ranges or list(status.shards) == places, status
     await_value(lambda: STUBS[1].NodeStatus(data_pb2.NodeStatus(), metadata=AUTHORIZED).state, "serving")
 
 

@@ -489,7 +489,10 @@ pub struct LockRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Operation {
-    #[prost(oneof = "operation::Operation", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 60, 70, 71, 72, 73")]
+    #[prost(
+        oneof = "operation::Operation",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 60, 70, 71, 72, 73"
+    )]
     pub operation: ::core::option::Option<operation::Operation>,
 }
 /// Nested message and enum types in `Operation`.
@@ -2588,6 +2591,7 @@ pub struct ClusterStatusReply {
     #[prost(message, repeated, tag = "4")]
     pub members: ::prost::alloc::vec::Vec<Member>,
     /// One row for each slice, from slice 1: the placement of the shard that owns the slice's first position.
+    /// gRPC has one row for each shard instead.
     #[prost(message, repeated, tag = "5")]
     pub shards: ::prost::alloc::vec::Vec<ShardPlace>,
     /// This node's log time, in milliseconds since the Unix epoch.
@@ -5452,7 +5456,10 @@ pub struct ClusterRotation {
 /// A dry run of a change; the fields are those of ClusterChange.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterTrial {
-    #[prost(oneof = "cluster_trial::Change", tags = "1, 2, 3, 4, 5, 90, 6, 7, 8, 9, 10, 11, 12")]
+    #[prost(
+        oneof = "cluster_trial::Change",
+        tags = "1, 2, 3, 4, 5, 90, 6, 7, 8, 9, 10, 11, 12"
+    )]
     pub change: ::core::option::Option<cluster_trial::Change>,
 }
 /// Nested message and enum types in `ClusterTrial`.
@@ -6175,7 +6182,10 @@ pub struct RaftMessage {
     pub suspect: ::core::option::Option<RaftSuspect>,
     #[prost(message, optional, tag = "20")]
     pub heal: ::core::option::Option<RaftHeal>,
-    #[prost(oneof = "raft_message::Body", tags = "5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16")]
+    #[prost(
+        oneof = "raft_message::Body",
+        tags = "5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16"
+    )]
     pub body: ::core::option::Option<raft_message::Body>,
 }
 /// Nested message and enum types in `RaftMessage`.
@@ -7367,7 +7377,17 @@ pub struct HashTagReport {
 }
 /// Nested message and enum types in `HashTagReport`.
 pub mod hash_tag_report {
-    #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
     #[repr(i32)]
     pub enum State {
         Off = 0,

@@ -46,6 +46,16 @@ pub(super) async fn native(
     Ok(unary(framed(&reply)))
 }
 
+/// Returns the members and the shard map.
+pub(super) async fn status(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
+    let caller = call.admit().await?;
+    let request: v1::ClusterStatus = decode_request(call, body, BODY_BYTES_MAX).await?;
+    let mut reply = call.gateway.execute_within(&caller, &request, call.left()).await?;
+    // The rows are slices, by which only native clients route.
+    reply.shards = reply.places().cloned().collect();
+    Ok(unary(frame(&reply)))
+}
+
 /// Adds to a counter and returns the sum.
 pub(super) async fn add(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
     let caller = call.admit().await?;

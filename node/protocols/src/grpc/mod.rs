@@ -231,7 +231,7 @@ async fn dispatch(call: Call, body: &mut RequestBody) -> Result<Response<Outgoin
         "/krita.v1.Krita/Wait" => data::native(&call, decode::<v1::Wait>, body).await,
         "/krita.v1.Krita/ListLocks" => data::native(&call, decode::<v1::ListLocks>, body).await,
         "/krita.v1.Krita/Settle" => Box::pin(data::settle(&call, body)).await,
-        "/krita.v1.Krita/Status" => data::native(&call, decode::<v1::ClusterStatus>, body).await,
+        "/krita.v1.Krita/Status" => data::status(&call, body).await,
         "/krita.v1.Krita/NodeStatus" => data::native(&call, decode::<v1::NodeStatus>, body).await,
         "/krita.v1.Krita/Batch" => Box::pin(data::batch(&call, body)).await,
         "/krita.v1.Krita/Scan" => Box::pin(data::scan(call, body)).await,
