@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use krita_net::http::{HeaderMap, HeaderName, HeaderValue, header};
+use krita_net::http::{Done, HeaderMap, HeaderName, HeaderValue, OutgoingBody, Response, header};
 use krita_node_failure::Failure;
 use krita_node_request::access::{Caller, IdempotencyScope};
 use krita_node_service::gateway::Gateway;
@@ -73,6 +73,12 @@ pub(crate) fn time_left(gateway: &Gateway, headers: &HeaderMap) -> Result<Option
 
 pub(crate) fn report_time(gateway: &Gateway, response: &mut HeaderMap) {
     response.insert(TIME_HEADER, HeaderValue::from(gateway.management().log_time_ms()));
+}
+
+/// Marks the response to a write that was applied.
+pub(crate) fn mark_done(mut response: Response<OutgoingBody>) -> Response<OutgoingBody> {
+    response.extensions_mut().insert(Done);
+    response
 }
 
 /// Parses the floor of a request.

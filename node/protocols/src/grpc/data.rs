@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use bytes::Bytes;
-use krita_net::http::{BodySender, Done, HeaderValue, OutgoingBody, Response};
+use krita_net::http::{BodySender, HeaderValue, OutgoingBody};
 use krita_node_failure::Failure;
 use krita_node_request::message::Message;
 use krita_node_service::scanning::cursor::RangeChecksum;
@@ -14,13 +14,15 @@ use krita_proto::frame::BODY_BYTES_MAX;
 use krita_proto::queue_keys::without_queues;
 use krita_proto::v1;
 use krita_proto::v1::operation::Operation as Kind;
-use krita_runtime::{TaskClass, timeout};
+use krita_runtime::TaskClass;
 use prost::DecodeError;
 
 use super::cursor::remaining;
-use super::framing::{decode_request, decode_with, frame, framed, unary};
+use super::framing::{decode_with, frame, framed, unary};
+use super::snapshots::unbound;
 use super::status::Status;
-use super::{Call, RequestBody, with_body};
+use super::{Call, GrpcResult, RequestBody, with_body};
+use crate::headers::mark_done;
 use crate::unfinished::Reporting;
 
 /// The default number of items in a message of a scan.
@@ -39,7 +41,7 @@ pub(super) async fn native(
     call: &Call,
     decode: fn(Bytes) -> Result<Message, DecodeError>,
     body: &mut RequestBody,
-) -> Result<Response<OutgoingBody>, Status> {
+) -> GrpcResult {
     let caller = call.admit().await?;
     let message = decode_with(call, body, BODY_BYTES_MAX, decode).await?;
     let reply = call.gateway.execute_encoded(&caller, message, call.left()).await?;
@@ -47,9 +49,8 @@ pub(super) async fn native(
 }
 
 /// Returns the members and the shard map.
-pub(super) async fn status(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
-    let caller = call.admit().await?;
-    let request: v1::ClusterStatus = decode_request(call, body, BODY_BYTES_MAX).await?;
+pub(super) async fn status(call: &Call, body: &mut RequestBody) -> GrpcResult {
+    let (caller, request) = call.receive::<v1::ClusterStatus>(body).await?;
     let mut reply = call.gateway.execute_within(&caller, &request, call.left()).await?;
     // The rows are slices, by which only native clients route.
     reply.shards = reply.places().cloned().collect();
@@ -57,24 +58,18 @@ pub(super) async fn status(call: &Call, body: &mut RequestBody) -> Result<Respon
 }
 
 /// Adds to a counter and returns the sum.
-pub(super) async fn add(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
-    let caller = call.admit().await?;
-    let v1::KeyAdd { key, delta, at_least, at_most, request_id, timeout_ms, ttl_ms } =
-        decode_request(call, body, BODY_BYTES_MAX).await?;
+pub(super) async fn add(call: &Call, body: &mut RequestBody) -> GrpcResult {
+    let (caller, v1::KeyAdd { key, delta, at_least, at_most, request_id, timeout_ms, ttl_ms }) =
+        call.receive(body).await?;
     let add = v1::OperationAdd { key, delta, at_least, at_most, return_value: true, ttl_ms, condition: None };
     let (sum, version) =
         batches::add(&call.gateway, &caller, add, request_id, timeout_ms, call.left()).await?;
     let value = sum.expect("the sum was requested");
-    let mut response = unary(frame(&v1::KeyAddReply { value, version }));
-    response.extensions_mut().insert(Done);
-    Ok(response)
+    Ok(mark_done(unary(frame(&v1::KeyAddReply { value, version }))))
 }
 
 /// Writes a key that expires.
-pub(super) async fn put_expiring(
-    call: &Call,
-    body: &mut RequestBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn put_expiring(call: &Call, body: &mut RequestBody) -> GrpcResult {
     write(call, body, |v1::KeyPutExpiring { key, value, condition, expiry, request_id, timeout_ms }| {
         (
             Kind::PutExpiring(v1::OperationPutExpiring { key, value, condition, expiry }),
@@ -86,7 +81,7 @@ pub(super) async fn put_expiring(
 }
 
 /// Changes the deadline of a key.
-pub(super) async fn touch(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn touch(call: &Call, body: &mut RequestBody) -> GrpcResult {
     write(call, body, |v1::KeyTouch { key, ttl_ms, persist, condition, request_id, timeout_ms }| {
         (Kind::Touch(v1::OperationTouch { key, ttl_ms, persist, condition }), request_id, timeout_ms)
     })
@@ -94,7 +89,7 @@ pub(super) async fn touch(call: &Call, body: &mut RequestBody) -> Result<Respons
 }
 
 /// Applies a JSON merge patch.
-pub(super) async fn patch(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn patch(call: &Call, body: &mut RequestBody) -> GrpcResult {
     write(call, body, |v1::KeyPatch { key, patch, condition, request_id, timeout_ms }| {
         (Kind::Patch(v1::OperationPatch { key, patch, condition }), request_id, timeout_ms)
     })
@@ -102,31 +97,19 @@ pub(super) async fn patch(call: &Call, body: &mut RequestBody) -> Result<Respons
 }
 
 /// Applies a patch with a TTL or increments.
-pub(super) async fn patch_extended(
-    call: &Call,
-    body: &mut RequestBody,
-) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn patch_extended(call: &Call, body: &mut RequestBody) -> GrpcResult {
     write(call, body, |request: v1::KeyPatchExtended| {
-        let v1::KeyPatchExtended {
-            key,
-            patch,
-            condition,
-            if_exists,
-            create,
-            ttl_ms,
-            increments,
-            request_id,
-            timeout_ms,
-        } = request;
+        let v1::KeyPatchExtended { key, patch, condition, if_exists, create, ttl_ms, increments, .. } =
+            request;
         let patch =
             v1::OperationPatchExtended { key, patch, condition, if_exists, ttl_ms, increments, create };
-        (Kind::PatchExtended(patch), request_id, timeout_ms)
+        (Kind::PatchExtended(patch), request.request_id, request.timeout_ms)
     })
     .await
 }
 
 /// Extends a lease.
-pub(super) async fn renew(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn renew(call: &Call, body: &mut RequestBody) -> GrpcResult {
     write(call, body, |v1::KeyRenew { key, version, ttl_ms, timeout_ms }| {
         (Kind::Renew(v1::OperationRenew { key, version, ttl_ms }), None, timeout_ms)
     })
@@ -139,10 +122,9 @@ async fn write<M: prost::Message + Default>(
     call: &Call,
     body: &mut RequestBody,
     into_parts: impl FnOnce(M) -> (Kind, Option<v1::RequestId>, u32),
-) -> Result<Response<OutgoingBody>, Status> {
-    let caller = call.admit().await?;
-    let (mut operation, request_id, timeout_ms) =
-        into_parts(decode_request(call, body, BODY_BYTES_MAX).await?);
+) -> GrpcResult {
+    let (caller, request) = call.receive(body).await?;
+    let (mut operation, request_id, timeout_ms) = into_parts(request);
     operation.require_patched_key();
     let reply =
         batches::write(&call.gateway, &caller, operation, request_id, timeout_ms, call.left()).await?;
@@ -150,17 +132,15 @@ async fn write<M: prost::Message + Default>(
 }
 
 /// Resolves the unknown outcome of a write.
-pub(super) async fn settle(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
-    let caller = call.admit().await?;
-    let request = decode_request::<v1::Settle>(call, body, BODY_BYTES_MAX).await?;
+pub(super) async fn settle(call: &Call, body: &mut RequestBody) -> GrpcResult {
+    let (caller, request) = call.receive::<v1::Settle>(body).await?;
     let reply = settling::settle(&call.gateway, &caller, request, None, call.left()).await?;
     Ok(unary(frame(&reply)))
 }
 
 /// Executes a batch of operations on any keys.
-pub(super) async fn batch(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
-    let caller = call.admit().await?;
-    let mut request = decode_request::<v1::KeyBatch>(call, body, BODY_BYTES_MAX).await?;
+pub(super) async fn batch(call: &Call, body: &mut RequestBody) -> GrpcResult {
+    let (caller, mut request) = call.receive::<v1::KeyBatch>(body).await?;
     let all = request.operations.iter_mut().chain(request.once.iter_mut().flat_map(|it| &mut it.writes));
     all.filter_map(|it| it.operation.as_mut()).for_each(Kind::require_patched_key);
     let only_reads = request.operations.iter().all(|it| matches!(it.operation, Some(Kind::Get(_))));
@@ -168,29 +148,21 @@ pub(super) async fn batch(call: &Call, body: &mut RequestBody) -> Result<Respons
     let reads_outcomes = request.lock.is_some() || call.headers.contains_key(crate::headers::DEADLINE_HEADER);
     let reply = batches::batch(&call.gateway, &caller, request, call.left()).await?;
     let failed = if reads_outcomes { None } else { Status::response_to_failed_batch(&reply) };
-    let mut response = failed.unwrap_or_else(|| unary(frame(&reply)));
-    if !only_reads {
-        response.extensions_mut().insert(Done);
-    }
-    Ok(response)
+    let response = failed.unwrap_or_else(|| unary(frame(&reply)));
+    Ok(if only_reads { response } else { mark_done(response) })
 }
 
 /// Reads one page of a query.
-pub(super) async fn query(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
-    let caller = call.admit().await?;
-    let query: v1::Query = decode_request(call, body, BODY_BYTES_MAX).await?;
+pub(super) async fn query(call: &Call, body: &mut RequestBody) -> GrpcResult {
+    let (caller, query) = call.receive::<v1::Query>(body).await?;
     // Without a filter, this is also gRPC's reverse scan, from which an export must get the jobs.
     let query = if query.output() == v1::QueryOutput::Count { without_queues(query) } else { query };
     Ok(unary(framed(&call.gateway.execute_encoded(&caller, query.into(), call.left()).await?)))
 }
 
 /// Deletes one page of a range. The response's metadata also names the deleted queues.
-pub(super) async fn delete_range(
-    call: &Call,
-    body: &mut RequestBody,
-) -> Result<Response<OutgoingBody>, Status> {
-    let caller = call.admit().await?;
-    let mut request = decode_request::<v1::DeleteRange>(call, body, BODY_BYTES_MAX).await?;
+pub(super) async fn delete_range(call: &Call, body: &mut RequestBody) -> GrpcResult {
+    let (caller, mut request) = call.receive::<v1::DeleteRange>(body).await?;
     // Protobuf cannot tell an omitted bound from an empty variable.
     if request.prefix.is_empty() && request.start.is_empty() != request.end.is_empty() && !request.all {
         return Err(
@@ -211,12 +183,8 @@ pub(super) async fn delete_range(
 }
 
 /// Changes a queue.
-pub(super) async fn change_queue(
-    call: &Call,
-    body: &mut RequestBody,
-) -> Result<Response<OutgoingBody>, Status> {
-    let caller = call.admit().await?;
-    let mut request = decode_request::<v1::ChangeQueue>(call, body, BODY_BYTES_MAX).await?;
+pub(super) async fn change_queue(call: &Call, body: &mut RequestBody) -> GrpcResult {
+    let (caller, mut request) = call.receive::<v1::ChangeQueue>(body).await?;
     let reporting = Reporting::of_request(&mut request.cursor);
     let follows_cursors = request.cursor_first;
     request.cursor_first |= !matches!(request.change, Some(v1::change_queue::Change::Configure(_)));
@@ -228,13 +196,9 @@ pub(super) async fn change_queue(
 }
 
 /// Aggregates a whole range.
-pub(super) async fn aggregate(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
-    let caller = call.admit().await?;
-    let request = decode_request::<v1::AggregateQuery>(call, body, BODY_BYTES_MAX).await?;
-    let mut query = request.query.unwrap_or_default();
-    if query.snapshot.is_some() {
-        return Err(Failure::invalid("query.snapshot must not be set: the token names the snapshot").into());
-    }
+pub(super) async fn aggregate(call: &Call, body: &mut RequestBody) -> GrpcResult {
+    let (caller, request) = call.receive::<v1::AggregateQuery>(body).await?;
+    let mut query = unbound(request.query)?;
     if !request.snapshot.is_empty() {
         query = Snapshot::from_token(&call.gateway, &request.snapshot)?.bind(query);
     }
@@ -253,9 +217,8 @@ struct ScanStream {
 }
 
 /// Streams the keys of a range from all shards, in order.
-pub(super) async fn scan(call: Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
-    let caller = call.admit().await?;
-    let request = decode_request::<v1::KeyScan>(&call, body, BODY_BYTES_MAX).await?;
+pub(super) async fn scan(call: Call, body: &mut RequestBody) -> GrpcResult {
+    let (caller, request) = call.receive::<v1::KeyScan>(body).await?;
     let (scan, checksum) = remaining(&request)?;
     let items_max = if request.page_items == 0 { PAGE_ITEMS_DEFAULT } else { request.page_items as usize };
     let bounds = (scan.query.start.clone(), scan.query.end.clone());
@@ -271,15 +234,8 @@ pub(super) async fn scan(call: Call, body: &mut RequestBody) -> Result<Response<
 
 impl ScanStream {
     async fn next(&mut self) -> Result<Page, Status> {
-        let runtime = self.call.gateway.runtime().clone();
-        let left = self.call.left();
-        let next = self.scanner.next_page();
-        let page = match left {
-            // Dropping this future is safe: it does no file I/O, because the shards' own tasks read the pages.
-            Some(left) => timeout(&runtime, left, next).await.unwrap_or_else(|_| Err(Failure::deadline()))?,
-            None => next.await?,
-        };
-        Ok(page)
+        // Dropping this future is safe: it does no file I/O, because the shards' own tasks read the pages.
+        Ok(self.call.until_deadline(self.scanner.next_page()).await??)
     }
 
     /// Sends all pages, and then the status. Stops early if the client has disconnected, which closes the snapshot.
@@ -288,10 +244,10 @@ impl ScanStream {
             let is_last = !page.more || self.scanner.is_at_limit();
             for part in page.divide(self.items_max) {
                 let message = frame(&self.reply(part));
-                match self.send(&mut sender, message).await {
-                    SendOutcome::Delivered => {}
-                    SendOutcome::ClientGone => return,
-                    SendOutcome::TimedOut => break 'pages Status::from(Failure::deadline()).trailers(),
+                match self.call.until_deadline(sender.send(message)).await {
+                    Ok(Ok(())) => {}
+                    Ok(Err(_)) => return,
+                    Err(failure) => break 'pages Status::from(failure).trailers(),
                 }
             }
             if is_last {
@@ -317,22 +273,4 @@ impl ScanStream {
             check_range: Some(check_range),
         }
     }
-
-    async fn send(&self, sender: &mut BodySender, message: bytes::Bytes) -> SendOutcome {
-        let sent = match self.call.left() {
-            Some(left) => timeout(self.call.gateway.runtime(), left, sender.send(message)).await,
-            None => Ok(sender.send(message).await),
-        };
-        match sent {
-            Ok(Ok(())) => SendOutcome::Delivered,
-            Ok(Err(_)) => SendOutcome::ClientGone,
-            Err(_) => SendOutcome::TimedOut,
-        }
-    }
-}
-
-enum SendOutcome {
-    Delivered,
-    ClientGone,
-    TimedOut,
 }

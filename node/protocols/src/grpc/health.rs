@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use krita_net::http::{BodySender, OutgoingBody, Response};
+use krita_net::http::{BodySender, OutgoingBody};
 use krita_node_failure::Failure;
 use krita_node_request::readiness::Readiness;
 use krita_proto::grpc_health::health_check_response::ServingStatus;
@@ -12,7 +12,7 @@ use krita_runtime::{TaskClass, timeout};
 
 use super::framing::{decode_request, frame, unary};
 use super::status::Status;
-use super::{Call, KRITA_SERVICE, RequestBody, with_body};
+use super::{Call, GrpcResult, KRITA_SERVICE, RequestBody, with_body};
 
 /// How often a watch checks whether the node is shutting down.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
@@ -26,7 +26,7 @@ const REQUEST_BYTES_MAX: usize = 4 * 1024;
 const SERVICES: [&str; 2] = ["", KRITA_SERVICE];
 
 /// `Check`: returns the current status.
-pub(super) async fn check(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn check(call: &Call, body: &mut RequestBody) -> GrpcResult {
     let request = decode_request::<HealthCheckRequest>(call, body, REQUEST_BYTES_MAX).await?;
     if !SERVICES.contains(&request.service.as_str()) {
         return Err(Status::not_found(format!("unknown service: use \"\" or {KRITA_SERVICE}")));
@@ -36,7 +36,7 @@ pub(super) async fn check(call: &Call, body: &mut RequestBody) -> Result<Respons
 }
 
 /// `Watch`: sends the current status and each change, until the client cancels or the node shuts down.
-pub(super) async fn watch(call: Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
+pub(super) async fn watch(call: Call, body: &mut RequestBody) -> GrpcResult {
     let request = decode_request::<HealthCheckRequest>(&call, body, REQUEST_BYTES_MAX).await?;
     let is_known = SERVICES.contains(&request.service.as_str());
     let (sender, body) = OutgoingBody::channel();

@@ -1,24 +1,21 @@
 //! The methods of `krita.v1.Krita` that create and drop a secondary index. Each sends the command of `kritactl index`.
 
 use krita_json::{IndexKind, Path, TAG_FIELD};
-use krita_net::http::{Done, OutgoingBody, Response};
+use krita_net::http::{OutgoingBody, Response};
 use krita_node_failure::Failure;
 use krita_node_request::access::Caller;
 use krita_node_service::index_builds::await_unique;
-use krita_proto::frame::BODY_BYTES_MAX;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 
-use super::framing::{decode_request, frame, unary};
-use super::status::Status;
-use super::{Call, RequestBody};
-use crate::headers;
+use super::framing::{frame, unary};
+use super::{Call, GrpcResult, RequestBody};
+use crate::headers::{self, mark_done};
 
 /// `CreateIndex`.
-pub(super) async fn create(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
-    let caller = call.admit().await?;
-    let v1::IndexCreate { name, prefix, field, timeout_ms, mut fields, unique, per_tag } =
-        decode_request(call, body, BODY_BYTES_MAX).await?;
+pub(super) async fn create(call: &Call, body: &mut RequestBody) -> GrpcResult {
+    let (caller, v1::IndexCreate { name, prefix, field, timeout_ms, mut fields, unique, per_tag }) =
+        call.receive(body).await?;
     if field.is_some() && (unique || !fields.is_empty()) {
         return Err(
             Failure::invalid("`field` must not be combined with `fields` or `unique`: use `fields`").into()
@@ -38,9 +35,8 @@ pub(super) async fn create(call: &Call, body: &mut RequestBody) -> Result<Respon
 }
 
 /// `DropIndex`.
-pub(super) async fn remove(call: &Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
-    let caller = call.admit().await?;
-    let v1::IndexDrop { name, timeout_ms } = decode_request(call, body, BODY_BYTES_MAX).await?;
+pub(super) async fn remove(call: &Call, body: &mut RequestBody) -> GrpcResult {
+    let (caller, v1::IndexDrop { name, timeout_ms }) = call.receive(body).await?;
     // Look up the index first: the drop command is authorized by the index's prefix, so it must include that prefix.
     let request = v1::ListIndexes { name: name.clone(), timeout_ms };
     let listed = call.gateway.execute_within(&caller, &request, call.left()).await?.indexes;
@@ -56,12 +52,7 @@ pub(super) async fn remove(call: &Call, body: &mut RequestBody) -> Result<Respon
     execute(call, &caller, Change::DropIndex(index), timeout_ms).await
 }
 
-async fn execute(
-    call: &Call,
-    caller: &Caller,
-    change: Change,
-    timeout_ms: u32,
-) -> Result<Response<OutgoingBody>, Status> {
+async fn execute(call: &Call, caller: &Caller, change: Change, timeout_ms: u32) -> GrpcResult {
     let request =
         v1::ClusterChange { change: Some(change), timeout_ms, id: headers::change_id(&call.headers)? };
     call.gateway.execute_within(caller, &request, call.left()).await?;
@@ -69,7 +60,5 @@ async fn execute(
 }
 
 fn done() -> Response<OutgoingBody> {
-    let mut response = unary(frame(&v1::IndexChangeReply {}));
-    response.extensions_mut().insert(Done);
-    response
+    mark_done(unary(frame(&v1::IndexChangeReply {})))
 }

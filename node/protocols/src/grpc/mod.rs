@@ -33,8 +33,9 @@ use krita_node_request::access::{Caller, Origin};
 use krita_node_security::audit::AuditEvent;
 use krita_node_service::gateway::Gateway;
 use krita_node_service::throttle::Unread;
+use krita_proto::frame::BODY_BYTES_MAX;
 use krita_proto::v1;
-use krita_runtime::Instant;
+use krita_runtime::{Instant, timeout};
 
 use self::data::decode;
 use self::framing::Encoding;
@@ -56,6 +57,9 @@ const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(50);
 /// The body of a call, until its handler takes it. Dropping an unread body would reset its stream, which counts toward
 /// the core's limit on resets.
 type RequestBody = Option<IncomingBody>;
+
+/// What a handler returns.
+type GrpcResult = Result<Response<OutgoingBody>, Status>;
 
 /// The context of one call: everything except its messages.
 struct Call {
@@ -103,6 +107,23 @@ impl Call {
         self.memory_owner.set(caller.memory_owner());
         self.caller.get_or_init(|| caller.clone());
         Ok(headers::attach_key(&self.gateway, caller, &self.headers)?)
+    }
+
+    /// Admits the client, and then reads and decodes the call's only message.
+    async fn receive<M: prost::Message + Default>(
+        &self,
+        body: &mut RequestBody,
+    ) -> Result<(Caller, M), Status> {
+        let caller = self.admit().await?;
+        Ok((caller, framing::decode_request(self, body, BODY_BYTES_MAX).await?))
+    }
+
+    /// Runs `work`, and drops it at the call's deadline.
+    async fn until_deadline<T>(&self, work: impl Future<Output = T>) -> Result<T, Failure> {
+        match self.left() {
+            Some(left) => timeout(self.gateway.runtime(), left, work).await.map_err(|_| Failure::deadline()),
+            None => Ok(work.await),
+        }
     }
 
     /// Applies the token's rate to a message of which only the size is known.
@@ -213,7 +234,7 @@ pub(crate) async fn serve(
     response
 }
 
-async fn dispatch(call: Call, body: &mut RequestBody) -> Result<Response<OutgoingBody>, Status> {
+async fn dispatch(call: Call, body: &mut RequestBody) -> GrpcResult {
     // The combined future is as large as the largest handler's, and every call copies it, so the large handlers are
     // boxed.
     match call.uri.path() {

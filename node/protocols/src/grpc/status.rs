@@ -172,35 +172,26 @@ fn percent_encoded(message: &str) -> String {
 
 fn details(code: u8, failure: &Failure) -> Vec<u8> {
     let row = failure.code.row();
-    let mut metadata = BTreeMap::new();
-    metadata.insert("number".to_owned(), (failure.code as u32).to_string());
-    metadata.insert("advice".to_owned(), failure.advice().to_owned());
-    metadata.insert("retryable".to_owned(), row.retryable.to_string());
     let rule = failure.retry_rule();
-    metadata.insert("retry".to_owned(), rule.retry.to_string());
-    metadata.insert("outcome".to_owned(), rule.outcome_name().to_owned());
-    if let Some(cause) = failure.cause.name() {
-        metadata.insert("cause".to_owned(), cause.to_owned());
-    }
-    if failure.idempotency_key_reused {
-        metadata.insert("idempotency_key_reused".to_owned(), "true".to_owned());
-    }
-    if failure.lock_held {
-        metadata.insert("lock_held".to_owned(), "true".to_owned());
-    }
-    if failure.read_only {
-        metadata.insert("read_only".to_owned(), "true".to_owned());
-    }
-    if let Some(index) = &failure.unique_index {
-        metadata.insert("index".to_owned(), index.to_string());
-    }
+    let flag = |is_set: bool| is_set.then(|| "true".to_owned());
+    let entries = [
+        ("number", Some((failure.code as u32).to_string())),
+        ("advice", Some(failure.advice().to_owned())),
+        ("retryable", Some(row.retryable.to_string())),
+        ("retry", Some(rule.retry.to_string())),
+        ("outcome", Some(rule.outcome_name().to_owned())),
+        ("cause", failure.cause.name().map(str::to_owned)),
+        ("idempotency_key_reused", flag(failure.idempotency_key_reused)),
+        ("lock_held", flag(failure.lock_held)),
+        ("read_only", flag(failure.read_only)),
+        ("index", failure.unique_index.as_deref().map(str::to_owned)),
+    ];
+    let mut metadata = BTreeMap::new();
+    metadata.extend(entries.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))));
     let info = ErrorInfo { reason: row.name.to_owned(), domain: DOMAIN.to_owned(), metadata };
     // The message must fit in a header. Programs do not parse it, so truncating it is safe.
     let mut error = failure.to_wire();
-    if error.message.len() > MESSAGE_BYTES_MAX {
-        let end = (0..=MESSAGE_BYTES_MAX).rev().find(|end| error.message.is_char_boundary(*end));
-        error.message.truncate(end.unwrap_or(0));
-    }
+    error.message.truncate(error.message.floor_char_boundary(MESSAGE_BYTES_MAX));
     error.result_json.take_if(|json| json.len() > MESSAGE_BYTES_MAX);
     let message = error.message.clone();
     let mut details = vec![Any::of("krita.v1.Error", &error), Any::of("google.rpc.ErrorInfo", &info)];
