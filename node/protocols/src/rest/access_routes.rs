@@ -1,8 +1,11 @@
 //! The rows of the route table for roles and tokens.
 
+use krita_proto::v1::cluster_change::Change;
+
+use super::access;
 use super::bodies::access::{RateBody, Rates, RoleBody, Roles, RotationBody, Secret, TokenBody, Tokens};
 use super::management_routes::{CHANGED, CLUSTER, DRAIN};
-use super::routes::{Content, Endpoint, Kind, Operation, Parameter, ResponseSpec, Route};
+use super::routes::{Content, Kind, Operation, Parameter, ResponseSpec, Route};
 
 pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/roles", operations: &[GET_ROLES] },
@@ -24,7 +27,7 @@ const SECRET: &[ResponseSpec] =
     &[ResponseSpec::json::<Secret>(200, "The token's secret. It is returned only once and is not stored.")];
 
 const GET_ROLES: Operation = Operation {
-    endpoint: Endpoint::GetRoles,
+    handler: |call, _| Box::pin(access::roles(call)),
     id: "getRoles",
     summary: "List roles and their grants",
     description: "Returns the roles that the caller is allowed to manage.",
@@ -33,7 +36,7 @@ const GET_ROLES: Operation = Operation {
 };
 
 const CREATE_ROLE: Operation = Operation {
-    endpoint: Endpoint::CreateRole,
+    handler: |call, body| Box::pin(access::create_role(call, body)),
     id: "createRole",
     summary: "Create a role",
     description: "Tokens with this role get the permissions that it grants.",
@@ -44,7 +47,7 @@ const CREATE_ROLE: Operation = Operation {
 };
 
 const DELETE_ROLE: Operation = Operation {
-    endpoint: Endpoint::DeleteRole,
+    handler: |call, _| Box::pin(access::delete_role(call)),
     method: "DELETE",
     id: "deleteRole",
     summary: "Delete a role",
@@ -54,7 +57,7 @@ const DELETE_ROLE: Operation = Operation {
 };
 
 const GRANT: Operation = Operation {
-    endpoint: Endpoint::GrantToRole,
+    handler: |call, body| Box::pin(access::change_role(call, body, Change::Grant)),
     id: "grantToRole",
     summary: "Grant permissions to a role",
     description: "Takes effect within seconds for every token that has the role.",
@@ -62,7 +65,7 @@ const GRANT: Operation = Operation {
 };
 
 const REVOKE: Operation = Operation {
-    endpoint: Endpoint::RevokeFromRole,
+    handler: |call, body| Box::pin(access::change_role(call, body, Change::Revoke)),
     id: "revokeFromRole",
     summary: "Revoke permissions from a role",
     description: "Takes effect within seconds for every token that has the role.",
@@ -70,7 +73,7 @@ const REVOKE: Operation = Operation {
 };
 
 const GET_TOKENS: Operation = Operation {
-    endpoint: Endpoint::GetTokens,
+    handler: |call, _| Box::pin(access::tokens(call)),
     id: "getTokens",
     summary: "List tokens",
     description: "Returns the tokens that the caller is allowed to manage, without their secrets. last_used_ms is \
@@ -80,7 +83,7 @@ const GET_TOKENS: Operation = Operation {
 };
 
 const CREATE_TOKEN: Operation = Operation {
-    endpoint: Endpoint::CreateToken,
+    handler: |call, body| Box::pin(access::create_token(call, body)),
     id: "createToken",
     summary: "Create a token",
     description: "The token gets the permissions of its roles and of its direct grants.",
@@ -91,7 +94,7 @@ const CREATE_TOKEN: Operation = Operation {
 };
 
 const ROTATE_TOKEN: Operation = Operation {
-    endpoint: Endpoint::RotateToken,
+    handler: |call, body| Box::pin(access::rotate_token(call, body)),
     id: "rotateToken",
     summary: "Rotate a token's secret",
     description: "The previous secret stays valid for keep_ms, so that applications can switch to the new one.",
@@ -100,7 +103,7 @@ const ROTATE_TOKEN: Operation = Operation {
 };
 
 const REVOKE_TOKEN: Operation = Operation {
-    endpoint: Endpoint::RevokeToken,
+    handler: |call, _| Box::pin(access::revoke_token(call)),
     method: "DELETE",
     id: "revokeToken",
     summary: "Revoke a token",
@@ -111,7 +114,7 @@ const REVOKE_TOKEN: Operation = Operation {
 };
 
 const GET_RATES: Operation = Operation {
-    endpoint: Endpoint::GetRates,
+    handler: |call, _| Box::pin(access::rates(call)),
     id: "getRates",
     summary: "List the rates of tokens and their usage",
     description: "Returns the tokens that have a rate. An admin of some prefixes sees only those that it may manage.",
@@ -120,7 +123,7 @@ const GET_RATES: Operation = Operation {
 };
 
 const PUT_RATE: Operation = Operation {
-    endpoint: Endpoint::PutRate,
+    handler: |call, body| Box::pin(access::put_rate(call, body)),
     method: "PUT",
     id: "putRate",
     summary: "Set a token's rate",
@@ -130,7 +133,7 @@ const PUT_RATE: Operation = Operation {
 };
 
 const DELETE_RATE: Operation = Operation {
-    endpoint: Endpoint::DeleteRate,
+    handler: |call, _| Box::pin(access::set_rate(call, 0)),
     id: "deleteRate",
     summary: "Delete a token's rate",
     description: "The token is then not limited. Requires the admin permission on all keys.",

@@ -1,13 +1,10 @@
 //! `/v1/batch`: several operations in one request, each with its own result. `batches` splits them by shard and
 //! executes them.
 
-use std::rc::Rc;
-
 use bytes::Bytes;
 use krita_net::http::{Done, StatusCode};
 use krita_node_failure::Failure;
 use krita_node_service::batches;
-use krita_node_service::gateway::Gateway;
 use krita_proto::v1::key_outcome::Outcome;
 use krita_proto::{counter, v1};
 
@@ -19,7 +16,7 @@ use super::kv::{JSON_BODY_BYTES_MAX, parse_json, require_json};
 use super::{Call, RequestBody, RestResult, conditions, response, snapshots};
 
 /// `POST /v1/batch`.
-pub(crate) async fn batch(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
+pub(crate) async fn batch(call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     // Check the content type first, because a 415 takes precedence over errors in the other headers and the query.
     require_json(call.headers)?;
     let (request_id, timeout_ms) = (conditions::parse_request_id(call.headers)?, call.query.timeout_ms()?);
@@ -29,11 +26,12 @@ pub(crate) async fn batch(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut Req
     let request_id = request_id.map(|id| id.check(anchor.is_some())).transpose()?;
     let request = v1::KeyBatch { request_id, timeout_ms, consistency, ..body.into_wire()? };
     let operations = Operations::of(&request);
-    let reply = match snapshots::named(gateway, call)? {
-        Some(snapshot) => snapshots::batch(gateway, call, snapshot, request).await?,
+    let reply = match snapshots::named(call)? {
+        Some(snapshot) => snapshots::batch(call, snapshot, request).await?,
         None => {
-            gateway.chain().begin_batch(&call.caller);
-            let reply = batches::anchored_batch(gateway, &call.caller, request, anchor.as_ref(), None).await;
+            call.gateway.chain().begin_batch(&call.caller);
+            let reply =
+                batches::anchored_batch(call.gateway, &call.caller, request, anchor.as_ref(), None).await;
             reply.map_err(|failure| operations.error(failure))?
         }
     };

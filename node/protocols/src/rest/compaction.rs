@@ -1,8 +1,6 @@
 //! `/v1/nodes/{node}/compact`: starts a manual compaction of a node and reports its progress. Any node accepts the
 //! request and forwards it to the node that the path names.
 
-use std::rc::Rc;
-
 use krita_node_metadata::ShardNumber;
 use krita_node_service::compaction::compact;
 use krita_node_service::gateway::Gateway;
@@ -11,24 +9,24 @@ use krita_proto::v1;
 use super::bodies::admin::Compaction;
 use super::changes::not_found;
 use super::error::RestError;
-use super::management_routes::SHARD_MAX;
+use super::routes::SHARD_MAX;
 use super::{Call, RestResult, response};
 
 /// `POST /v1/nodes/{node}/compact`.
-pub(super) async fn start(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
+pub(super) async fn start(call: &Call<'_>) -> RestResult {
     let shard = call.query.number("shard", 0, SHARD_MAX)?;
-    serve(gateway, call, v1::NodeCompact { start: true, shard }).await
+    serve(call, v1::NodeCompact { start: true, shard }).await
 }
 
 /// `GET /v1/nodes/{node}/compact`.
-pub(super) async fn show(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
-    serve(gateway, call, v1::NodeCompact::default()).await
+pub(super) async fn show(call: &Call<'_>) -> RestResult {
+    serve(call, v1::NodeCompact::default()).await
 }
 
-async fn serve(gateway: &Rc<Gateway>, call: &Call<'_>, request: v1::NodeCompact) -> RestResult {
+async fn serve(call: &Call<'_>, request: v1::NodeCompact) -> RestResult {
     let named = call.named()?;
-    let find = || find_member(gateway, &named, request);
-    let (node, status) = compact(gateway, &call.caller, &named, request, find).await?;
+    let find = || find_member(call.gateway, &named, request);
+    let (node, status) = compact(call.gateway, &call.caller, &named, request, find).await?;
     if let Some(shard) = request.shard.filter(|_| status.shards_total == 0) {
         return Err(not_found(format!("{node} has no replica of shard {shard}; see /v1/shards")));
     }

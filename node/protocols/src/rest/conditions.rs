@@ -7,6 +7,7 @@ use krita_proto::v1;
 use krita_proto::v1::condition::Condition as Kind;
 
 use super::error::RestError;
+use super::query::decimal;
 use super::response::JSON;
 use crate::headers::REQUEST_ID_HEADER;
 
@@ -145,7 +146,7 @@ fn read_tags(mut rest: &[u8], comparison: Comparison, versions: &mut Vec<u64>) -
         // Tags are compared as strings, so a tag with a leading zero matches no version.
         let text = std::str::from_utf8(&quoted[..end]).ok().filter(|text| !text.starts_with('0'));
         if weak.is_none() || comparison == Comparison::Weak {
-            versions.extend(text.and_then(number));
+            versions.extend(text.and_then(decimal::<u64>));
         }
     }
 }
@@ -222,9 +223,9 @@ pub(crate) fn parse_request_id(headers: &HeaderMap) -> Result<Option<ParsedReque
         given.push(name);
         let number = match name {
             "session" => hexadecimal(value).map(|session| id.session = session),
-            "sequence" => number(value).map(|sequence| id.sequence = sequence),
-            "lowest_unacknowledged" => number(value).map(|lowest| id.lowest_unacknowledged = lowest),
-            "register_until_ms" => number(value).map(|until| id.register_until_ms = until),
+            "sequence" => decimal(value).map(|sequence| id.sequence = sequence),
+            "lowest_unacknowledged" => decimal(value).map(|lowest| id.lowest_unacknowledged = lowest),
+            "register_until_ms" => decimal(value).map(|until| id.register_until_ms = until),
             "coordinate_by_key" | "anchored" => {
                 let invalid = |_| {
                     RestError::invalid(format!(
@@ -249,12 +250,6 @@ pub(crate) fn parse_request_id(headers: &HeaderMap) -> Result<Option<ParsedReque
         ));
     }
     Ok(Some(ParsedRequestId(id, is_anchored)))
-}
-
-/// Parses a decimal number without a sign.
-fn number(text: &str) -> Option<u64> {
-    let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    digits.then(|| text.parse().ok()).flatten()
 }
 
 /// Parses a hexadecimal number of up to 64 bits.

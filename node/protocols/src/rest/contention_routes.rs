@@ -5,11 +5,12 @@ use krita_node_service::chain::lock_listing::ROWS_MAX;
 use super::bodies::counter::{AddBody, AddSpreadBody, Added, MoveTotalBody, Moved, Total};
 use super::bodies::locks::{LockBody, Locked, Locks, ReleaseBody, Released};
 use super::expiry_routes::TTL;
-use super::management_routes::SHARD_MAX;
 use super::routes::{
-    Access, Content, Endpoint, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, IF_MATCH, IF_NONE_MATCH_PUT, KEY,
-    KEY_ENCODING, Kind, Operation, Parameter, READ_ERRORS, REQUEST_ID, ResponseSpec, Route, TIMEOUT,
+    Access, Class, Content, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, IF_MATCH, IF_NONE_MATCH_PUT, KEY,
+    KEY_ENCODING, Kind, Operation, Parameter, READ_ERRORS, REQUEST_ID, ResponseSpec, Route, SHARD_MAX,
+    TIMEOUT,
 };
+use super::{counters, kv, locks};
 
 const ADD_ERRORS: &[u16] = &[400, 401, 403, 408, 409, 412, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
 const SPREAD_ERRORS: &[u16] = &[400, 401, 403, 408, 409, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
@@ -26,7 +27,8 @@ pub(super) const ROUTES: &[Route] = &[
 ];
 
 const ADD: Operation = Operation {
-    endpoint: Endpoint::Add,
+    handler: |call, body| Box::pin(kv::add(call, body)),
+    class: Class::NewWork,
     method: "POST",
     id: "addToKey",
     summary: "Add to a counter",
@@ -64,7 +66,8 @@ const COUNTER: Parameter = Parameter {
 };
 
 const ADD_SPREAD: Operation = Operation {
-    endpoint: Endpoint::AddSpread,
+    handler: |call, body| Box::pin(counters::add_spread(call, body)),
+    class: Class::NewWork,
     method: "POST",
     id: "addSpread",
     summary: "Add to a spread counter",
@@ -84,17 +87,13 @@ const ADD_SPREAD: Operation = Operation {
         },
     ],
     body: &[Content::json::<AddSpreadBody>()],
-    responses: &[ResponseSpec {
-        status: 204,
-        description: "The add was applied.",
-        content: &[],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::of(204, "The add was applied.", &[])],
     errors: SPREAD_ERRORS,
 };
 
 const GET_TOTAL: Operation = Operation {
-    endpoint: Endpoint::GetTotal,
+    handler: |call, _| Box::pin(counters::get_total(call)),
+    class: Class::NewWork,
     method: "GET",
     id: "getTotal",
     summary: "Read the total of a spread counter",
@@ -108,7 +107,8 @@ const GET_TOTAL: Operation = Operation {
 };
 
 const MOVE_TOTAL: Operation = Operation {
-    endpoint: Endpoint::MoveTotal,
+    handler: |call, body| Box::pin(counters::move_total(call, body)),
+    class: Class::Other,
     id: "moveTotal",
     summary: "Move the total of a spread counter",
     description: "Atomically adds the counter's total to another key, and deletes its cells. A retry never moves an \
@@ -120,7 +120,8 @@ const MOVE_TOTAL: Operation = Operation {
 };
 
 const LOCK: Operation = Operation {
-    endpoint: Endpoint::Lock,
+    handler: |call, body| Box::pin(locks::lock(call, body)),
+    class: Class::Other,
     method: "POST",
     id: "readForUpdate",
     summary: "Read keys for update",
@@ -139,7 +140,8 @@ const LOCK: Operation = Operation {
 };
 
 const RELEASE: Operation = Operation {
-    endpoint: Endpoint::ReleaseLocks,
+    handler: |call, body| Box::pin(locks::release(call, body)),
+    class: Class::Completion,
     id: "releaseLocks",
     summary: "Release locks without committing",
     description: "Releases all of the lock token's locks on the shards of the given keys, or on all shards if there is \
@@ -156,7 +158,8 @@ const RELEASE: Operation = Operation {
 };
 
 const LIST_LOCKS: Operation = Operation {
-    endpoint: Endpoint::ListLocks,
+    handler: |call, _| Box::pin(locks::list(call)),
+    class: Class::Other,
     method: "GET",
     id: "listLocks",
     summary: "List locks",

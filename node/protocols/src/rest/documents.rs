@@ -3,10 +3,8 @@
 
 use krita_json::Increments;
 use krita_net::http::StatusCode;
-use krita_node_service::gateway::Gateway;
 use krita_proto::routing::PATCH_BYTES_MAX;
 use krita_proto::v1;
-use schemars::SchemaGenerator;
 use serde_json::Value;
 
 use super::error::RestError;
@@ -15,8 +13,8 @@ use super::kv::{self, Form, JSON_BODY_BYTES_MAX, PutOptions};
 use super::kv_routes::{DELETE_KEY, GET_KEY, NOT_MODIFIED, PUT_KEY};
 use super::response::JSON;
 use super::routes::{
-    Content, Endpoint, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, IF_MATCH, IF_NONE_MATCH_PUT, KEY, KEY_ENCODING,
-    Kind, Operation, Parameter, REQUEST_ID, ResponseSpec, Route, TIMEOUT,
+    Content, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, IF_MATCH, IF_NONE_MATCH_PUT, KEY, KEY_ENCODING, Kind,
+    Operation, Parameter, REQUEST_ID, ResponseSpec, Route, TIMEOUT,
 };
 use super::{Call, RequestBody, RestResult, conditions};
 
@@ -36,21 +34,18 @@ pub(super) const ROUTES: &[Route] = &[Route {
 const DOCUMENT: Content = Content::json::<Value>();
 
 const GET: Operation = Operation {
-    endpoint: Endpoint::GetDocument,
+    handler: |call, _| Box::pin(get(call)),
     id: "getJson",
     summary: "Read a JSON value",
     description: "Returns the stored bytes as application/json, or NOT_JSON if they are something else (values up to \
                   8 MiB).",
-    responses: &[
-        ResponseSpec { status: 200, description: "The value.", content: &[DOCUMENT], has_etag: true },
-        NOT_MODIFIED,
-    ],
+    responses: &[ResponseSpec::of(200, "The value.", &[DOCUMENT]).with_etag(), NOT_MODIFIED],
     errors: &[400, 401, 403, 404, 406, 409, 410, 412, 421, 429, 431, 500, 503, 504],
     ..GET_KEY
 };
 
 const PUT: Operation = Operation {
-    endpoint: Endpoint::PutDocument,
+    handler: |call, body| Box::pin(put(call, body)),
     id: "putJson",
     summary: "Write a JSON value",
     description: "Stores the request body byte for byte, if it is JSON of up to 8 MiB.",
@@ -77,7 +72,7 @@ const INCREMENT: Parameter = Parameter::query(
 );
 
 pub(super) const PATCH: Operation = Operation {
-    endpoint: Endpoint::PatchKey,
+    handler: |call, body| Box::pin(patch(call, body)),
     method: "PATCH",
     id: "patchKey",
     summary: "Change fields of a JSON value",
@@ -98,31 +93,28 @@ pub(super) const PATCH: Operation = Operation {
         CREATE,
         INCREMENT,
     ],
-    body: &[
-        Content { media_type: MERGE_PATCH, schema: Some(SchemaGenerator::subschema_for::<Value>) },
-        DOCUMENT,
-    ],
+    body: &[Content { media_type: MERGE_PATCH, ..DOCUMENT }, DOCUMENT],
     errors: &[400, 401, 403, 408, 409, 412, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520],
     ..PUT_KEY
 };
 
 /// `GET /v1/json/{key}`.
-pub(super) async fn get(gateway: &Gateway, call: &Call<'_>) -> RestResult {
+pub(super) async fn get(call: &Call<'_>) -> RestResult {
     conditions::negotiate(call.headers, &[JSON])?;
-    kv::read(gateway, call, Form::Document).await
+    kv::read(call, Form::Document).await
 }
 
 /// `PUT /v1/json/{key}`.
-pub(super) async fn put(gateway: &Gateway, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
+pub(super) async fn put(call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     kv::require_json(call.headers)?;
     let options = PutOptions::of(call)?;
     let value = kv::collect(body, JSON_BODY_BYTES_MAX).await?;
     krita_json::validate_json(&value).map_err(|error| RestError::invalid(error.to_string()))?;
-    options.put(gateway, call, value).await
+    options.put(call, value).await
 }
 
 /// `PATCH /v1/kv/{key}` and `/v1/json/{key}`.
-pub(super) async fn patch(gateway: &Gateway, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
+pub(super) async fn patch(call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     // Reject other media types, in particular that of JSON Patch (RFC 6902). If a JSON Patch were applied as a merge
     // patch, it would replace the document.
     if !conditions::has_type(call.headers, MERGE_PATCH) && !conditions::is_json(call.headers) {
@@ -141,5 +133,5 @@ pub(super) async fn patch(gateway: &Gateway, call: &Call<'_>, body: &mut Request
         increments: increments.unwrap_or_default().to_wire(),
         patch: kv::collect(body, PATCH_BYTES_MAX).await?,
     };
-    Ok(kv::written(kv::execute_operation(gateway, call, patch.into_operation(), request_id).await?.version))
+    Ok(kv::written(kv::execute_operation(call, patch.into_operation(), request_id).await?.version))
 }

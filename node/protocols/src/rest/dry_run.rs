@@ -3,8 +3,6 @@
 //! In a dry run, the leader of shard 0 validates the command against its state and changes nothing. This node then
 //! describes the steps, from its own copy of the metadata.
 
-use std::rc::Rc;
-
 use krita_node_failure::Failure;
 use krita_node_metadata::change::real_change;
 use krita_node_metadata::resharding::Resharding;
@@ -18,7 +16,6 @@ use super::error::RestError;
 use super::routes::{Kind, Parameter};
 use super::{Call, RestResult, response};
 use crate::headers::change_id;
-use krita_node_service::gateway::Gateway;
 
 pub(super) const DRY_RUN: Parameter = Parameter::query(
     "dry_run",
@@ -27,22 +24,18 @@ pub(super) const DRY_RUN: Parameter = Parameter::query(
 );
 
 /// Executes an action, or only validates it if the request is a dry run.
-pub(super) async fn execute(gateway: &Rc<Gateway>, call: &Call<'_>, action: Action) -> RestResult {
-    Ok(response::ok(&outcome(gateway, call, action).await?))
+pub(super) async fn execute(call: &Call<'_>, action: Action) -> RestResult {
+    Ok(response::ok(&outcome(call, action).await?))
 }
 
 /// Executes or validates an action like [`execute`], but returns only the body of the response.
-pub(super) async fn outcome(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-    action: Action,
-) -> Result<Changed, RestError> {
+pub(super) async fn outcome(call: &Call<'_>, action: Action) -> Result<Changed, RestError> {
     if !call.query.switch(DRY_RUN.name)? {
-        return Ok(Changed::from_wire(&send_change(gateway, call, real_change(action)).await?));
+        return Ok(Changed::from_wire(&send_change(call, real_change(action)).await?));
     }
     let trial = Change::Trial(v1::ClusterTrial { change: Some(action.clone()) });
-    let warnings = send_change(gateway, call, trial).await?.findings;
-    let cluster = gateway.cluster()?;
+    let warnings = send_change(call, trial).await?.findings;
+    let cluster = call.gateway.cluster()?;
     Ok(Changed::dry_run(steps(&cluster.state, action)).with_warnings(warnings))
 }
 
@@ -137,13 +130,9 @@ fn name(state: &MetaState, node: NodeNumber) -> String {
     state.member(node).map_or_else(|| format!("node {}", node.0), |member| member.node.node_id.clone())
 }
 
-pub(crate) async fn send_change(
-    gateway: &Rc<Gateway>,
-    call: &Call<'_>,
-    change: Change,
-) -> Result<v1::ClusterChangeReply, Failure> {
+pub(crate) async fn send_change(call: &Call<'_>, change: Change) -> Result<v1::ClusterChangeReply, Failure> {
     let id = change_id(call.headers)?;
-    gateway.execute(&call.caller, &v1::ClusterChange { change: Some(change), timeout_ms: 0, id }).await
+    call.gateway.execute(&call.caller, &v1::ClusterChange { change: Some(change), timeout_ms: 0, id }).await
 }
 
 #[cfg(test)]

@@ -5,9 +5,10 @@ use super::bodies::kv::{Deleted, Item, Written};
 use super::durations::DURATION_PATTERN;
 use super::response::BYTES;
 use super::routes::{
-    Access, Content, Endpoint, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, IF_MATCH, IF_NONE_MATCH_PUT, KEY,
+    Access, Class, Content, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, IF_MATCH, IF_NONE_MATCH_PUT, KEY,
     KEY_ENCODING, Kind, Operation, Parameter, REQUEST_ID, ResponseSpec, Route, TIMEOUT,
 };
+use super::{kv, leases};
 
 pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/touch/{key}", operations: &[TOUCH] },
@@ -33,10 +34,6 @@ const LEASE_TTL: Parameter = Parameter {
                   24 hours.",
     ..TTL
 };
-const PATH_KEY: Parameter = Parameter {
-    description: "The key: 1 to 4,096 bytes, percent-encoded. It is the rest of the path, including slashes.",
-    ..KEY
-};
 const FENCE: Parameter = Parameter {
     is_required: true,
     kind: Kind::Pattern(r#"^"[1-9][0-9]{0,17}"$"#, 3),
@@ -49,7 +46,8 @@ const TIMEOUT_AFTER_WAIT: Parameter = Parameter {
 };
 
 const TOUCH: Operation = Operation {
-    endpoint: Endpoint::Touch,
+    handler: |call, _| Box::pin(kv::touch(call)),
+    class: Class::Other,
     method: "POST",
     id: "touchKey",
     summary: "Change a key's TTL",
@@ -57,7 +55,7 @@ const TOUCH: Operation = Operation {
                   or persist.",
     access: Access::Token,
     parameters: &[
-        PATH_KEY,
+        KEY,
         TTL,
         Parameter { name: "persist", description: "Remove the deadline.", ..KEEP_TTL },
         KEY_ENCODING,
@@ -78,7 +76,8 @@ const TOUCH: Operation = Operation {
 };
 
 const ACQUIRE: Operation = Operation {
-    endpoint: Endpoint::AcquireLease,
+    handler: |call, body| Box::pin(leases::acquire(call, body)),
+    class: Class::Other,
     method: "POST",
     id: "acquireLease",
     summary: "Acquire a lease",
@@ -87,7 +86,7 @@ const ACQUIRE: Operation = Operation {
                   sent the request. Requires the read and write permissions.",
     access: Access::Token,
     parameters: &[
-        PATH_KEY,
+        KEY,
         LEASE_TTL,
         Parameter {
             name: "wait",
@@ -115,14 +114,15 @@ const ACQUIRE: Operation = Operation {
 };
 
 const RENEW: Operation = Operation {
-    endpoint: Endpoint::RenewLease,
+    handler: |call, _| Box::pin(leases::renew(call)),
+    class: Class::Other,
     method: "PUT",
     id: "renewLease",
     summary: "Renew a lease",
     description: "Extends the lease without changing its version. The response is 412 if the lease has ended. Safe to \
                   repeat.",
     access: Access::Token,
-    parameters: &[PATH_KEY, LEASE_TTL, KEY_ENCODING, TIMEOUT, FENCE, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE],
+    parameters: &[KEY, LEASE_TTL, KEY_ENCODING, TIMEOUT, FENCE, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE],
     body: &[],
     responses: &[ResponseSpec::json::<Written>(
         200,
@@ -133,18 +133,19 @@ const RENEW: Operation = Operation {
 };
 
 const RELEASE: Operation = Operation {
-    endpoint: Endpoint::ReleaseLease,
+    handler: |call, _| Box::pin(leases::release(call)),
     method: "DELETE",
     id: "releaseLease",
     summary: "Release a lease",
     description: "Deletes the key if it has this version. The response is 412 if the lease has already ended.",
-    parameters: &[PATH_KEY, KEY_ENCODING, TIMEOUT, FENCE, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, REQUEST_ID],
+    parameters: &[KEY, KEY_ENCODING, TIMEOUT, FENCE, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, REQUEST_ID],
     responses: &[ResponseSpec::json::<Deleted>(200, "The lease was released.")],
     ..RENEW
 };
 
 const WAIT_FOR_KEY: Operation = Operation {
-    endpoint: Endpoint::WaitForKey,
+    handler: |call, _| Box::pin(kv::wait(call)),
+    class: Class::Other,
     method: "GET",
     id: "waitForKey",
     summary: "Wait for a key to change",
@@ -152,7 +153,7 @@ const WAIT_FOR_KEY: Operation = Operation {
                   The response is 404 if the key was deleted, has expired, or still does not exist after the wait.",
     access: Access::Token,
     parameters: &[
-        PATH_KEY,
+        KEY,
         Parameter {
             name: "after_version",
             kind: Kind::LargeNumber,
@@ -165,13 +166,9 @@ const WAIT_FOR_KEY: Operation = Operation {
     ],
     body: &[],
     responses: &[
-        ResponseSpec {
-            status: 200,
-            description: "The new value.",
-            content: &[Content::raw(BYTES), Content::json::<Item<'_>>()],
-            has_etag: true,
-        },
-        ResponseSpec { status: 304, description: "The key has not changed.", content: &[], has_etag: true },
+        ResponseSpec::of(200, "The new value.", &[Content::raw(BYTES), Content::json::<Item<'_>>()])
+            .with_etag(),
+        ResponseSpec::of(304, "The key has not changed.", &[]).with_etag(),
     ],
     errors: &[400, 401, 403, 404, 406, 421, 429, 431, 500, 503, 504],
 };

@@ -1,9 +1,6 @@
 //! The routes of `/v1/feeds`, which do what `kritactl feed` does.
 
-use std::rc::Rc;
-
 use bytes::Bytes;
-use krita_node_service::gateway::Gateway;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 
@@ -11,26 +8,19 @@ use super::bodies::feeds::{FeedBody, Feeds};
 use super::changes::{apply_change, not_found, parse, state};
 use super::error::RestError;
 use super::management_routes::{CHANGED, CLUSTER, DRAIN};
-use super::routes::{
-    Content, Endpoint, KEY_ENCODING, KEY_TEXT_MAX, Kind, Location, Operation, Parameter, ResponseSpec, Route,
-};
+use super::routes::{Content, KEY_ENCODING, KEY_TEXT_MAX, Kind, Operation, Parameter, ResponseSpec, Route};
 use super::{Call, RequestBody, RestResult, response};
 
 pub(super) const ROUTES: &[Route] = &[Route { path: "/v1/feeds", operations: &[LIST, PUT, DELETE] }];
 
-pub(super) const PREFIX: Parameter = Parameter {
-    name: "prefix",
-    location: Location::Query,
-    is_required: false,
-    kind: Kind::Text { min: 1, max: KEY_TEXT_MAX },
-    description: "The feed's key prefix.",
-};
+pub(super) const PREFIX: Parameter =
+    Parameter::query("prefix", Kind::Text { min: 1, max: KEY_TEXT_MAX }, "The feed's key prefix.");
 
 pub(super) const ALL: Parameter =
     Parameter::query("all", Kind::Switch, "Select all keys, in place of a prefix.");
 
 const LIST: Operation = Operation {
-    endpoint: Endpoint::GetFeeds,
+    handler: |call, _| Box::pin(list(call)),
     id: "getFeeds",
     summary: "List feeds",
     description: "Returns the feeds that the caller is allowed to manage.",
@@ -39,7 +29,7 @@ const LIST: Operation = Operation {
 };
 
 const PUT: Operation = Operation {
-    endpoint: Endpoint::PutFeed,
+    handler: |call, body| Box::pin(put(call, body)),
     method: "PUT",
     id: "putFeed",
     summary: "Create a feed, or change its retention",
@@ -52,7 +42,7 @@ const PUT: Operation = Operation {
 };
 
 const DELETE: Operation = Operation {
-    endpoint: Endpoint::DeleteFeed,
+    handler: |call, _| Box::pin(delete(call)),
     method: "DELETE",
     id: "deleteFeed",
     summary: "Delete a feed",
@@ -62,27 +52,27 @@ const DELETE: Operation = Operation {
 };
 
 /// `GET /v1/feeds`.
-pub(super) async fn list(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
-    Ok(response::ok(&Feeds::from_wire(&state(gateway, call).await?.feeds)))
+pub(super) async fn list(call: &Call<'_>) -> RestResult {
+    Ok(response::ok(&Feeds::from_wire(&state(call).await?.feeds)))
 }
 
 /// `PUT /v1/feeds`.
-pub(super) async fn put(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
+pub(super) async fn put(call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     let prefix = prefix(call)?;
     let FeedBody { retain_ms } = parse(call, body).await?;
-    let change = if exists(gateway, call, &prefix).await? { Change::UpdateFeed } else { Change::CreateFeed };
-    apply_change(gateway, call, change(v1::MetaFeed { prefix, retain_ms })).await
+    let change = if exists(call, &prefix).await? { Change::UpdateFeed } else { Change::CreateFeed };
+    apply_change(call, change(v1::MetaFeed { prefix, retain_ms })).await
 }
 
 /// `DELETE /v1/feeds`.
-pub(super) async fn delete(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
+pub(super) async fn delete(call: &Call<'_>) -> RestResult {
     let prefix = prefix(call)?;
-    if !exists(gateway, call, &prefix).await? {
+    if !exists(call, &prefix).await? {
         return Err(not_found(
             "there is no feed with this prefix, or this token may not manage it".to_owned(),
         ));
     }
-    apply_change(gateway, call, Change::DeleteFeed(prefix)).await
+    apply_change(call, Change::DeleteFeed(prefix)).await
 }
 
 pub(super) fn prefix(call: &Call<'_>) -> Result<Bytes, RestError> {
@@ -93,6 +83,6 @@ pub(super) fn prefix(call: &Call<'_>) -> Result<Bytes, RestError> {
     Ok(prefix)
 }
 
-async fn exists(gateway: &Rc<Gateway>, call: &Call<'_>, prefix: &Bytes) -> Result<bool, RestError> {
-    Ok(state(gateway, call).await?.feeds.iter().any(|feed| feed.prefix == prefix))
+async fn exists(call: &Call<'_>, prefix: &Bytes) -> Result<bool, RestError> {
+    Ok(state(call).await?.feeds.iter().any(|feed| feed.prefix == prefix))
 }

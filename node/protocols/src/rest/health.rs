@@ -1,12 +1,9 @@
 //! The HTTP health probes: liveness of the process, readiness of this node, and health of all members. Probes need no
 //! token, so they show only node names and states; addresses and problems require the monitor permission.
 
-use std::rc::Rc;
-
 use futures_util::future::join;
 use krita_net::http::{OutgoingBody, Response, StatusCode};
 use krita_node_request::readiness::Readiness;
-use krita_node_service::gateway::Gateway;
 use krita_proto::protection::{Protection, Role};
 use krita_proto::redundancy::MissingReplicas;
 
@@ -16,12 +13,12 @@ use super::management::{MemberReport, member_reports, own_report};
 use super::{Call, RestResult, response};
 
 /// `GET /livez`: succeeds whenever this core can respond.
-pub(crate) fn live(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
+pub(crate) fn live(call: &Call<'_>) -> RestResult {
     let mut body = Health { healthy: true, ..Health::default() };
     if call.query.switch("verbose")? {
-        let uptime = gateway.runtime().now().since(gateway.node().started_at());
+        let uptime = call.gateway.runtime().now().since(call.gateway.node().started_at());
         body.process = Some(Process {
-            version: gateway.node().input().build.version,
+            version: call.gateway.node().input().build.version,
             uptime_ms: uptime.as_millis() as u64,
         });
     }
@@ -29,13 +26,13 @@ pub(crate) fn live(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
 }
 
 /// `GET /readyz`: whether a load balancer should send requests to this node.
-pub(crate) async fn ready(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
+pub(crate) async fn ready(call: &Call<'_>) -> RestResult {
     let verbose = call.query.switch("verbose")?;
     let check = match call.query.switch("caught_up")? {
-        true => gateway.management().caught_up_readiness(),
-        false => gateway.management().readiness(),
+        true => call.gateway.management().caught_up_readiness(),
+        false => call.gateway.management().readiness(),
     };
-    let (readiness, own) = join(check, own_report(gateway)).await;
+    let (readiness, own) = join(check, own_report(call.gateway)).await;
     let mut body = readiness_body(readiness, &own);
     if verbose {
         body.checks = checks(&own);
@@ -45,9 +42,9 @@ pub(crate) async fn ready(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult 
 }
 
 /// `GET /healthcheck`: the same as `/readyz`, with the node's name and problems.
-pub(crate) async fn node(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
+pub(crate) async fn node(call: &Call<'_>) -> RestResult {
     let verbose = call.query.switch("verbose")?;
-    let (readiness, own) = join(gateway.management().readiness(), own_report(gateway)).await;
+    let (readiness, own) = join(call.gateway.management().readiness(), own_report(call.gateway)).await;
     let mut body = readiness_body(readiness, &own);
     body.node_id = Some(&own.node_id);
     if verbose {
@@ -65,10 +62,10 @@ fn readiness_body(readiness: Readiness, own: &MemberReport) -> Health<'_> {
 
 /// `GET /healthz`, `GET /cluster/healthcheck`: every member's state, whether shards lack replicas, and whether the
 /// site protects the data.
-pub(crate) async fn cluster(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
+pub(crate) async fn cluster(call: &Call<'_>) -> RestResult {
     let verbose = call.query.switch("verbose")?;
-    let states = member_reports(gateway).await;
-    let is_formed = gateway.management().cluster().is_some();
+    let states = member_reports(call.gateway).await;
+    let is_formed = call.gateway.management().cluster().is_some();
     let reachable = || states.iter().filter_map(|member| member.status.as_ref().ok());
     let site = Protection::of_cluster(reachable());
     let loss = site.and_then(Protection::loss);

@@ -1,8 +1,5 @@
 //! The routes of `/v1/indexes`, which do what `kritactl index` does.
 
-use std::rc::Rc;
-
-use krita_node_service::gateway::Gateway;
 use krita_node_service::index_builds::await_unique;
 use krita_proto::v1;
 
@@ -11,7 +8,7 @@ use super::changes::{not_found, parse};
 use super::dry_run::{self, Action, DRY_RUN};
 use super::error::RestError;
 use super::management_routes::{CLUSTER, DRAIN, FIND_ERRORS};
-use super::routes::{Content, Endpoint, Kind, Operation, Parameter, ResponseSpec, Route, TIMEOUT};
+use super::routes::{Content, Kind, Operation, Parameter, ResponseSpec, Route, TIMEOUT};
 use super::{Call, RequestBody, RestResult, response};
 
 pub(super) const ROUTES: &[Route] = &[
@@ -22,7 +19,7 @@ pub(super) const ROUTES: &[Route] = &[
 const NAME: Parameter = Parameter::path("index", Kind::Text { min: 1, max: 128 }, "The index's name.");
 
 const LIST: Operation = Operation {
-    endpoint: Endpoint::GetIndexes,
+    handler: |call, _| Box::pin(list(call)),
     id: "getIndexes",
     summary: "List secondary indexes",
     description: "Returns the indexes whose prefixes the caller may read, with the progress of their builds.",
@@ -32,7 +29,7 @@ const LIST: Operation = Operation {
 };
 
 const SHOW: Operation = Operation {
-    endpoint: Endpoint::GetIndex,
+    handler: |call, _| Box::pin(show(call)),
     id: "getIndex",
     summary: "Show a secondary index",
     description: "Returns the index with the progress of its build. Requires read permission on its prefix.",
@@ -43,7 +40,7 @@ const SHOW: Operation = Operation {
 };
 
 const CREATE: Operation = Operation {
-    endpoint: Endpoint::CreateIndex,
+    handler: |call, body| Box::pin(create(call, body)),
     id: "createIndex",
     summary: "Create a secondary index",
     description: "Declares an index on fields of the JSON values under a prefix, which the shards then build in the \
@@ -57,7 +54,7 @@ const CREATE: Operation = Operation {
 };
 
 const DROP: Operation = Operation {
-    endpoint: Endpoint::DropIndex,
+    handler: |call, _| Box::pin(remove(call)),
     method: "DELETE",
     id: "dropIndex",
     summary: "Drop a secondary index",
@@ -67,46 +64,45 @@ const DROP: Operation = Operation {
 };
 
 /// `GET /v1/indexes`.
-pub(super) async fn list(gateway: &Gateway, call: &Call<'_>) -> RestResult {
-    let indexes = read(gateway, call, String::new()).await?;
+pub(super) async fn list(call: &Call<'_>) -> RestResult {
+    let indexes = read(call, String::new()).await?;
     Ok(response::ok(&Indexes { indexes: indexes.iter().map(Index::from_wire).collect() }))
 }
 
 /// `GET /v1/indexes/{index}`.
-pub(super) async fn show(gateway: &Gateway, call: &Call<'_>) -> RestResult {
-    Ok(response::ok(&Index::from_wire(&find(gateway, call).await?)))
+pub(super) async fn show(call: &Call<'_>) -> RestResult {
+    Ok(response::ok(&Index::from_wire(&find(call).await?)))
 }
 
 /// `POST /v1/indexes`.
-pub(super) async fn create(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
+pub(super) async fn create(call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     let index = parse::<IndexBody>(call, body).await?.into_wire()?;
     let is_async = call.headers.get("prefer").is_some_and(|it| it == "respond-async");
     let waits = index.unique && !is_async && !call.query.switch(DRY_RUN.name)?;
     let (name, timeout_ms) = (index.name.clone(), call.query.timeout_ms()?);
-    let response = dry_run::execute(gateway, call, Action::CreateIndex(index)).await?;
+    let response = dry_run::execute(call, Action::CreateIndex(index)).await?;
     if waits {
-        await_unique(gateway, &call.caller, name, timeout_ms, call.limit).await?;
+        await_unique(call.gateway, &call.caller, name, timeout_ms, call.limit).await?;
     }
     Ok(response)
 }
 
 /// `DELETE /v1/indexes/{index}`.
-pub(super) async fn remove(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
-    let v1::IndexInfo { name, prefix, .. } = find(gateway, call).await?;
-    dry_run::execute(gateway, call, Action::DropIndex(v1::MetaIndex { name, prefix, ..Default::default() }))
-        .await
+pub(super) async fn remove(call: &Call<'_>) -> RestResult {
+    let v1::IndexInfo { name, prefix, .. } = find(call).await?;
+    dry_run::execute(call, Action::DropIndex(v1::MetaIndex { name, prefix, ..Default::default() })).await
 }
 
 /// The index that the path names.
-async fn find(gateway: &Gateway, call: &Call<'_>) -> Result<v1::IndexInfo, RestError> {
+async fn find(call: &Call<'_>) -> Result<v1::IndexInfo, RestError> {
     let name = call.named()?;
-    let index = read(gateway, call, name.clone()).await?.pop();
+    let index = read(call, name.clone()).await?.pop();
     index.ok_or_else(|| {
         not_found(format!("there is no index {name:?}, or this token may not read its prefix"))
     })
 }
 
-async fn read(gateway: &Gateway, call: &Call<'_>, name: String) -> Result<Vec<v1::IndexInfo>, RestError> {
+async fn read(call: &Call<'_>, name: String) -> Result<Vec<v1::IndexInfo>, RestError> {
     let request = v1::ListIndexes { name, timeout_ms: call.query.timeout_ms()? };
-    Ok(gateway.execute(&call.caller, &request).await?.indexes)
+    Ok(call.gateway.execute(&call.caller, &request).await?.indexes)
 }

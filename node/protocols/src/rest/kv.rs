@@ -1,16 +1,13 @@
 //! Requests for a single key: get, wait, put, touch, delete, add and settle. Each becomes the message that a native
 //! client sends.
 
-use std::rc::Rc;
-
 use bytes::Bytes;
 use krita_net::http::{
-    BodyError, Done, HeaderMap, HeaderValue, IncomingBody, OutgoingBody, Response, StatusCode, header,
+    BodyError, HeaderMap, HeaderValue, IncomingBody, OutgoingBody, Response, StatusCode, header,
 };
 use krita_node_failure::Failure;
 use krita_node_machine::versions::VERSION_MAX;
 use krita_node_service::batches::anchors::Anchor;
-use krita_node_service::gateway::Gateway;
 use krita_node_service::{batches, settling};
 use krita_proto::error::ErrorCode;
 use krita_proto::routing::VALUE_BYTES_MAX;
@@ -24,6 +21,7 @@ use super::conditions::{self, ReadConditions, ReadVerdict};
 use super::error::RestError;
 use super::response::{self, BYTES, JSON};
 use super::{Call, RequestBody, RestResult, bodies, durations, snapshots};
+use crate::headers::mark_done;
 
 /// The maximum size of a JSON body. It is limited because parsing blocks the core.
 pub(crate) const JSON_BODY_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -51,21 +49,21 @@ impl Form {
 }
 
 /// `GET` and `HEAD /v1/kv/{key}`.
-pub(crate) async fn get(gateway: &Gateway, call: &Call<'_>) -> RestResult {
-    read(gateway, call, Form::negotiate(call.headers)?).await
+pub(crate) async fn get(call: &Call<'_>) -> RestResult {
+    read(call, Form::negotiate(call.headers)?).await
 }
 
 /// Reads the key that the URL path names.
-pub(super) async fn read(gateway: &Gateway, call: &Call<'_>, form: Form) -> RestResult {
+pub(super) async fn read(call: &Call<'_>, form: Form) -> RestResult {
     let consistency = call.query.consistency()? as i32;
     let conditions = ReadConditions::of(call.headers)?;
     let key = call.key()?;
     let request =
         v1::Get { key: key.clone(), timeout_ms: call.query.timeout_ms()?, consistency, trace: false };
-    let reply = match snapshots::named(gateway, call)? {
-        None => gateway.execute(&call.caller, &request).await?,
+    let reply = match snapshots::named(call)? {
+        None => call.gateway.execute(&call.caller, &request).await?,
         // Boxed, so that other reads do not carry this large future.
-        Some(snapshot) => Box::pin(snapshots::get(gateway, call, snapshot, request)).await?,
+        Some(snapshot) => Box::pin(snapshots::get(call, snapshot, request)).await?,
     };
     // Conditions treat a missing key as version 0.
     let found_version = if reply.found { reply.version } else { 0 };
@@ -73,7 +71,7 @@ pub(super) async fn read(gateway: &Gateway, call: &Call<'_>, form: Form) -> Rest
 }
 
 /// `GET /v1/wait/{key}`.
-pub(crate) async fn wait(gateway: &Gateway, call: &Call<'_>) -> RestResult {
+pub(crate) async fn wait(call: &Call<'_>) -> RestResult {
     let form = Form::negotiate(call.headers)?;
     let request = v1::Wait {
         key: call.key()?,
@@ -81,7 +79,7 @@ pub(crate) async fn wait(gateway: &Gateway, call: &Call<'_>) -> RestResult {
         wait_ms: call.query.wait_ms()?.unwrap_or(WAIT_MS_DEFAULT),
         timeout_ms: call.query.timeout_ms()?,
     };
-    let reply = gateway.execute(&call.caller, &request).await?;
+    let reply = call.gateway.execute(&call.caller, &request).await?;
     let verdict =
         if reply.version == request.version { ReadVerdict::NotModified } else { ReadVerdict::Proceed };
     read_response(&request.key, reply, verdict, form)
@@ -127,7 +125,7 @@ fn read_response(key: &[u8], reply: v1::GetReply, verdict: ReadVerdict, form: Fo
 }
 
 /// `POST /v1/settle`.
-pub(crate) async fn settle(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
+pub(crate) async fn settle(call: &Call<'_>) -> RestResult {
     let key = call.query.key("key")?.ok_or_else(|| {
         RestError::invalid("the key query parameter is required: pass the key that was written")
     })?;
@@ -148,8 +146,10 @@ pub(crate) async fn settle(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult
         divide: false,
     };
     let settled = match anchor {
-        Some(key) => settling::settle_anchored(gateway, &call.caller, request, &Anchor::new(key)?).await?,
-        None => settling::settle(gateway, &call.caller, request, atomic, None).await?,
+        Some(key) => {
+            settling::settle_anchored(call.gateway, &call.caller, request, &Anchor::new(key)?).await?
+        }
+        None => settling::settle(call.gateway, &call.caller, request, atomic, None).await?,
     };
     // An atomic batch has no single version: its keys may have different ones.
     let version = (settled.version > 0).then_some(settled.version);
@@ -157,10 +157,10 @@ pub(crate) async fn settle(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult
 }
 
 /// `PUT /v1/kv/{key}`.
-pub(crate) async fn put(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
+pub(crate) async fn put(call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     let mut options = PutOptions::of(call)?;
     if !conditions::is_json(call.headers) {
-        return options.put(gateway, call, collect(body, VALUE_BYTES_MAX).await?).await;
+        return options.put(call, collect(body, VALUE_BYTES_MAX).await?).await;
     }
     let advice = "; to store a JSON document as the value, put it to /v1/json/{key}, or send it with Content-Type: \
                   application/octet-stream";
@@ -170,7 +170,7 @@ pub(crate) async fn put(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut Reque
         return Err(RestError::invalid("the condition must be in either the headers or the body, not both"));
     }
     options.condition = options.condition.or(condition);
-    options.put(gateway, call, value).await
+    options.put(call, value).await
 }
 
 /// The options of a put from its URL and headers. They are validated before the body is read.
@@ -201,20 +201,20 @@ impl PutOptions {
     }
 
     /// Stores the value.
-    pub(super) async fn put(self, gateway: &Gateway, call: &Call<'_>, value: Bytes) -> RestResult {
+    pub(super) async fn put(self, call: &Call<'_>, value: Bytes) -> RestResult {
         let Self { key, condition, request_id, timeout_ms, expiry } = self;
         if expiry.is_some() {
             let put = Operation::PutExpiring(v1::OperationPutExpiring { key, value, condition, expiry });
-            return Ok(written(execute_operation(gateway, call, put, request_id).await?.version));
+            return Ok(written(execute_operation(call, put, request_id).await?.version));
         }
         let request = v1::Put { key, value, condition, request_id, timeout_ms, trace: false };
-        let reply = gateway.execute(&call.caller, &request).await;
+        let reply = call.gateway.execute(&call.caller, &request).await;
         Ok(written(reply.map_err(|failure| call.key_error(failure))?.version))
     }
 }
 
 /// `POST /v1/touch/{key}`.
-pub(crate) async fn touch(gateway: &Gateway, call: &Call<'_>) -> RestResult {
+pub(crate) async fn touch(call: &Call<'_>) -> RestResult {
     let touch = durations::check_touch(v1::OperationTouch {
         key: call.key()?,
         ttl_ms: call.query.ttl_ms()?,
@@ -222,31 +222,28 @@ pub(crate) async fn touch(gateway: &Gateway, call: &Call<'_>) -> RestResult {
         condition: conditions::write_condition(call.headers)?,
     })?;
     let request_id = conditions::request_id(call.headers)?;
-    let reply = execute_operation(gateway, call, Operation::Touch(touch), request_id).await?;
+    let reply = execute_operation(call, Operation::Touch(touch), request_id).await?;
     if reply.existed { Ok(written(reply.version)) } else { Err(RestError::absent_key(None)) }
 }
 
 /// Executes one operation on the key that the URL path names.
 pub(super) async fn execute_operation(
-    gateway: &Gateway,
     call: &Call<'_>,
     operation: Operation,
     request_id: Option<v1::RequestId>,
 ) -> Result<v1::WriteReply, RestError> {
     let timeout_ms = call.query.timeout_ms()?;
-    let reply = batches::write(gateway, &call.caller, operation, request_id, timeout_ms, None).await;
+    let reply = batches::write(call.gateway, &call.caller, operation, request_id, timeout_ms, None).await;
     reply.map_err(|failure| call.key_error(failure))
 }
 
 /// Returns the response to a successful write. `version` is the key's version after the write.
 pub(super) fn written(version: u64) -> Response<OutgoingBody> {
-    let mut response = response::ok(&Written { version: Version(version) });
-    response.headers_mut().insert(header::ETAG, response::etag(version));
-    response
+    response::versioned(&Written { version: Version(version) }, version)
 }
 
 /// `DELETE /v1/kv/{key}`.
-pub(crate) async fn delete(gateway: &Gateway, call: &Call<'_>) -> RestResult {
+pub(crate) async fn delete(call: &Call<'_>) -> RestResult {
     let request = v1::Delete {
         key: call.key()?,
         condition: conditions::write_condition(call.headers)?,
@@ -254,12 +251,13 @@ pub(crate) async fn delete(gateway: &Gateway, call: &Call<'_>) -> RestResult {
         timeout_ms: call.query.timeout_ms()?,
         trace: false,
     };
-    let reply = gateway.execute(&call.caller, &request).await.map_err(|failure| call.key_error(failure))?;
+    let reply = call.gateway.execute(&call.caller, &request).await;
+    let reply = reply.map_err(|failure| call.key_error(failure))?;
     Ok(response::ok(&Deleted { existed: reply.existed, version: Version(reply.version) }))
 }
 
 /// `POST /v1/add/{key}`.
-pub(crate) async fn add(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
+pub(crate) async fn add(call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     let request_id = conditions::request_id(call.headers)?;
     let timeout_ms = call.query.timeout_ms()?;
     let key = call.key()?;
@@ -267,13 +265,10 @@ pub(crate) async fn add(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut Reque
     let condition = conditions::write_condition(call.headers)?;
     let add = parse_json::<AddBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire(key)?;
     let add = v1::OperationAdd { ttl_ms, condition, ..add };
-    let reply = batches::add(gateway, &call.caller, add, request_id, timeout_ms, None).await;
+    let reply = batches::add(call.gateway, &call.caller, add, request_id, timeout_ms, None).await;
     let (sum, version) = reply.map_err(|failure| call.key_error(failure))?;
-    let mut response =
-        response::ok(&Added { sum, sum_text: sum.and_then(sum_text), version: Version(version) });
-    response.headers_mut().insert(header::ETAG, response::etag(version));
-    response.extensions_mut().insert(Done);
-    Ok(response)
+    let added = Added { sum, sum_text: sum.and_then(sum_text), version: Version(version) };
+    Ok(mark_done(response::versioned(&added, version)))
 }
 
 /// Reads and parses a body that must be JSON.

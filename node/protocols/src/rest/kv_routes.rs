@@ -2,9 +2,10 @@
 
 use super::bodies::kv::{Deleted, Item, PutBody, Written};
 use super::expiry_routes::{KEEP_TTL, TTL};
+use super::kv;
 use super::response::BYTES;
 use super::routes::{
-    Access, CONSISTENCY, Content, ENTITY_TAGS, Endpoint, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, IF_MATCH,
+    Access, CONSISTENCY, Class, Content, ENTITY_TAGS, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, IF_MATCH,
     IF_NONE_MATCH_PUT, KEY, KEY_ENCODING, Kind, Operation, Parameter, REQUEST_ID, ResponseSpec, SNAPSHOT,
     TIMEOUT,
 };
@@ -27,15 +28,14 @@ const KEY_ERRORS: &[u16] = &[400, 401, 403, 404, 406, 410, 412, 421, 429, 431, 5
 const WRITE_ERRORS: &[u16] =
     &[400, 401, 403, 408, 409, 412, 413, 415, 421, 429, 431, 500, 503, 504, 507, 520];
 
-pub(super) const NOT_MODIFIED: ResponseSpec = ResponseSpec {
-    status: 304,
-    description: "Not modified: the key's version matches If-None-Match.",
-    content: &[],
-    has_etag: true,
-};
+const VALUE: &[Content] = &[Content::raw(BYTES), Content::json::<Item<'_>>()];
+
+pub(super) const NOT_MODIFIED: ResponseSpec =
+    ResponseSpec::of(304, "Not modified: the key's version matches If-None-Match.", &[]).with_etag();
 
 pub(super) const GET_KEY: Operation = Operation {
-    endpoint: Endpoint::GetKey,
+    handler: |call, _| Box::pin(kv::get(call)),
+    class: Class::NewWork,
     method: "GET",
     id: "getKey",
     summary: "Read a key",
@@ -45,15 +45,7 @@ pub(super) const GET_KEY: Operation = Operation {
     access: Access::Token,
     parameters: &[KEY, KEY_ENCODING, CONSISTENCY, TIMEOUT, IF_MATCH_GET, IF_NONE_MATCH_GET, SNAPSHOT],
     body: &[],
-    responses: &[
-        ResponseSpec {
-            status: 200,
-            description: "The value.",
-            content: &[Content::raw(BYTES), Content::json::<Item<'_>>()],
-            has_etag: true,
-        },
-        NOT_MODIFIED,
-    ],
+    responses: &[ResponseSpec::of(200, "The value.", VALUE).with_etag(), NOT_MODIFIED],
     errors: KEY_ERRORS,
 };
 
@@ -62,15 +54,13 @@ pub(super) const HEAD_KEY: Operation = Operation {
     id: "headKey",
     summary: "Check whether a key exists",
     description: "Same as GET, without the value.",
-    responses: &[
-        ResponseSpec { status: 200, description: "The key exists.", content: &[], has_etag: true },
-        NOT_MODIFIED,
-    ],
+    responses: &[ResponseSpec::of(200, "The key exists.", &[]).with_etag(), NOT_MODIFIED],
     ..GET_KEY
 };
 
 pub(super) const PUT_KEY: Operation = Operation {
-    endpoint: Endpoint::PutKey,
+    handler: |call, body| Box::pin(kv::put(call, body)),
+    class: Class::NewWork,
     method: "PUT",
     id: "putKey",
     summary: "Write a key",
@@ -100,7 +90,7 @@ pub(super) const PUT_KEY: Operation = Operation {
 };
 
 pub(super) const DELETE_KEY: Operation = Operation {
-    endpoint: Endpoint::DeleteKey,
+    handler: |call, _| Box::pin(kv::delete(call)),
     method: "DELETE",
     id: "deleteKey",
     summary: "Delete a key",

@@ -1,9 +1,8 @@
 //! `/v1/leases/{key}`: acquires, renews and releases a lease. Its version is the fencing number and the entity tag.
 
-use krita_net::http::{StatusCode, header};
+use krita_net::http::StatusCode;
 use krita_node_machine::versions::VERSION_MAX;
 use krita_node_request::validated::condition::VERSION_NEVER;
-use krita_node_service::gateway::Gateway;
 use krita_proto::expiry::LEASE_VALUE_BYTES_MAX;
 use krita_proto::v1;
 use krita_proto::v1::condition::Condition;
@@ -15,7 +14,7 @@ use super::error::RestError;
 use super::{Call, RequestBody, RestResult, conditions, kv, response};
 
 /// `POST /v1/leases/{key}`.
-pub(crate) async fn acquire(gateway: &Gateway, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
+pub(crate) async fn acquire(call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     let request = v1::Acquire {
         key: call.key()?,
         ttl_ms: call.query.lease_ttl_ms()?,
@@ -25,31 +24,29 @@ pub(crate) async fn acquire(gateway: &Gateway, call: &Call<'_>, body: &mut Reque
         timeout_ms: call.query.timeout_ms()?,
         value: kv::collect(body, LEASE_VALUE_BYTES_MAX).await?,
     };
-    let reply = gateway.execute_within(&call.caller, &request, call.limit).await;
+    let reply = call.gateway.execute_within(&call.caller, &request, call.limit).await;
     let reply = reply.map_err(|failure| call.key_error(failure))?;
     let v1::AcquireReply { acquired, version, ticket, .. } = reply;
     if !acquired {
         // Respond with an error status, so that a script that checks only the status does not proceed.
         return Ok(response::json(StatusCode::CONFLICT, &LeaseBusy { acquired, ticket }));
     }
-    let mut response = response::ok(&LeaseGranted { acquired, version: Version(version) });
-    response.headers_mut().insert(header::ETAG, response::etag(version));
-    Ok(response)
+    Ok(response::versioned(&LeaseGranted { acquired, version: Version(version) }, version))
 }
 
 /// `PUT /v1/leases/{key}`.
-pub(crate) async fn renew(gateway: &Gateway, call: &Call<'_>) -> RestResult {
+pub(crate) async fn renew(call: &Call<'_>) -> RestResult {
     let renew =
         v1::OperationRenew { key: call.key()?, version: fence(call)?, ttl_ms: call.query.lease_ttl_ms()? };
-    let reply = kv::execute_operation(gateway, call, Operation::Renew(renew), None).await?;
+    let reply = kv::execute_operation(call, Operation::Renew(renew), None).await?;
     Ok(kv::written(reply.version))
 }
 
 /// `DELETE /v1/leases/{key}`: releases a lease by deleting its key. The request must give the lease's version in
 /// `If-Match`.
-pub(crate) async fn release(gateway: &Gateway, call: &Call<'_>) -> RestResult {
+pub(crate) async fn release(call: &Call<'_>) -> RestResult {
     fence(call)?;
-    kv::delete(gateway, call).await
+    kv::delete(call).await
 }
 
 /// The fencing number in `If-Match`.

@@ -1,6 +1,5 @@
 //! The rows of the route table that show or change the cluster: members, shards, settings and jobs.
 
-use krita_node_metadata::MAP_SHARDS_MAX;
 use krita_proto::admin::SETTINGS;
 
 use super::bodies::admin::{
@@ -8,17 +7,15 @@ use super::bodies::admin::{
     TransferLeaderBody, Zones,
 };
 use super::bodies::cluster::{Cluster, Nodes, Shards};
-use super::dry_run::DRY_RUN;
+use super::dry_run::{Action, DRY_RUN};
 use super::routes::{
-    Access, Content, Endpoint, Kind, Operation, Parameter, READ_ERRORS, ResponseSpec, Route,
+    Access, Class, Content, Kind, Operation, Parameter, READ_ERRORS, ResponseSpec, Route, SHARD_MAX,
 };
+use super::{changes, compaction, management};
 
 /// The error statuses of an admin command. 404 means that the resource in the path does not exist.
 const CHANGE_ERRORS: &[u16] = &[400, 401, 403, 404, 408, 412, 413, 415, 421, 429, 431, 500, 503, 504, 520];
 pub(super) const FIND_ERRORS: &[u16] = &[400, 401, 403, 404, 421, 429, 431, 500, 503, 504];
-
-/// The highest shard number that a parameter accepts.
-pub(super) const SHARD_MAX: u32 = MAP_SHARDS_MAX as u32 - 1;
 
 pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/cluster", operations: &[CLUSTER] },
@@ -56,7 +53,8 @@ pub(super) const CHANGED: &[ResponseSpec] = &[ResponseSpec::json::<Changed>(
 )];
 
 pub(super) const CLUSTER: Operation = Operation {
-    endpoint: Endpoint::Cluster,
+    handler: |call, _| Box::pin(management::cluster(call.gateway)),
+    class: Class::Other,
     method: "GET",
     id: "cluster",
     summary: "Show the cluster and its members",
@@ -69,7 +67,7 @@ pub(super) const CLUSTER: Operation = Operation {
 };
 
 const NODES: Operation = Operation {
-    endpoint: Endpoint::Nodes,
+    handler: |call, _| Box::pin(management::nodes(call.gateway)),
     id: "nodes",
     summary: "Show the status of every node",
     description: "Queries every member. A member that does not respond within 1.5 s is shown as unreachable.",
@@ -79,7 +77,7 @@ const NODES: Operation = Operation {
 };
 
 const SHARDS: Operation = Operation {
-    endpoint: Endpoint::Shards,
+    handler: |call, _| Box::pin(management::shards(call.gateway)),
     id: "shards",
     summary: "List shards and their placement",
     description: "Returns each shard's hash range, the nodes that hold its replicas, and its leader if this node \
@@ -89,7 +87,8 @@ const SHARDS: Operation = Operation {
 };
 
 pub(super) const DRAIN: Operation = Operation {
-    endpoint: Endpoint::Drain,
+    handler: |call, _| Box::pin(changes::member(call, Action::Drain)),
+    class: Class::MetadataChange,
     method: "POST",
     id: "drainNode",
     summary: "Drain a node",
@@ -103,7 +102,7 @@ pub(super) const DRAIN: Operation = Operation {
 };
 
 const DECOMMISSION: Operation = Operation {
-    endpoint: Endpoint::Decommission,
+    handler: |call, _| Box::pin(changes::member(call, Action::Decommission)),
     id: "decommissionNode",
     summary: "Decommission a node",
     description: "Drains the node, then removes it from the cluster. Its data directory cannot be used again.",
@@ -111,7 +110,7 @@ const DECOMMISSION: Operation = Operation {
 };
 
 const CALL_BACK: Operation = Operation {
-    endpoint: Endpoint::CallBack,
+    handler: |call, _| Box::pin(changes::member(call, Action::CallBack)),
     id: "callNodeBack",
     summary: "Recommission a node",
     description: "Cancels a drain or a decommission so that the node takes replicas again. The node must still be a \
@@ -120,7 +119,7 @@ const CALL_BACK: Operation = Operation {
 };
 
 const RETIRE: Operation = Operation {
-    endpoint: Endpoint::Retire,
+    handler: |call, _| Box::pin(changes::retire(call)),
     id: "retireNode",
     summary: "Retire a node whose data is permanently lost",
     description: "The node must be down. The cluster rejects it from then on and rebuilds its replicas on other nodes. \
@@ -138,7 +137,7 @@ const RETIRE: Operation = Operation {
 };
 
 const MOVE: Operation = Operation {
-    endpoint: Endpoint::MoveReplica,
+    handler: |call, body| Box::pin(changes::move_replica(call, body)),
     id: "moveReplica",
     summary: "Move a replica of a shard",
     description: "Moves a replica from one node to another. With only `to`, adds a replica; with only `from`, removes \
@@ -149,7 +148,7 @@ const MOVE: Operation = Operation {
 };
 
 const TRANSFER_LEADER: Operation = Operation {
-    endpoint: Endpoint::TransferLeader,
+    handler: |call, body| Box::pin(changes::transfer_leader(call, body)),
     id: "transferLeader",
     summary: "Transfer leadership of a shard",
     description: "Makes the replica on the given node the leader. It stays the preferred leader while it is healthy.",
@@ -158,7 +157,7 @@ const TRANSFER_LEADER: Operation = Operation {
 };
 
 const SPLIT: Operation = Operation {
-    endpoint: Endpoint::SplitShard,
+    handler: |call, body| Box::pin(changes::split(call, body)),
     id: "splitShard",
     summary: "Split a shard",
     description: "Starts a job that moves the upper part of the shard's hash range to a new shard.",
@@ -168,7 +167,7 @@ const SPLIT: Operation = Operation {
 };
 
 const MERGE: Operation = Operation {
-    endpoint: Endpoint::MergeShard,
+    handler: |call, body| Box::pin(changes::merge(call, body)),
     id: "mergeShard",
     summary: "Merge a shard into an adjacent one",
     description: "Starts a job that moves the shard's hash range to an adjacent shard. The emptied shard is removed.",
@@ -177,7 +176,7 @@ const MERGE: Operation = Operation {
 };
 
 const REBALANCE: Operation = Operation {
-    endpoint: Endpoint::Rebalance,
+    handler: |call, _| Box::pin(changes::rebalance(call)),
     id: "rebalance",
     summary: "Rebalance replicas and leaders",
     description: "Plans replica moves and leadership transfers and starts them, even if the balance setting is off.",
@@ -187,7 +186,7 @@ const REBALANCE: Operation = Operation {
 };
 
 const GET_SETTINGS: Operation = Operation {
-    endpoint: Endpoint::GetSettings,
+    handler: |call, _| Box::pin(changes::settings(call)),
     id: "getSettings",
     summary: "List cluster settings",
     description: "Returns the value, default, minimum (least), maximum (most) and description of each setting.",
@@ -201,7 +200,7 @@ const GET_SETTINGS: Operation = Operation {
 };
 
 const GET_ZONES: Operation = Operation {
-    endpoint: Endpoint::GetZones,
+    handler: |call, _| Box::pin(changes::zones(call)),
     id: "getZones",
     summary: "Show leader zones and round trips",
     description: "Returns the setting leader_zones, and the round trips between nodes without the time in queues.",
@@ -222,7 +221,7 @@ const SETTING_NAMES: [&str; SETTINGS.len() + 1] = {
 };
 
 const PUT_SETTING: Operation = Operation {
-    endpoint: Endpoint::PutSetting,
+    handler: |call, body| Box::pin(changes::set(call, body)),
     method: "PUT",
     id: "putSetting",
     summary: "Change a cluster setting",
@@ -247,7 +246,7 @@ const PUT_SETTING: Operation = Operation {
 };
 
 const JOBS: Operation = Operation {
-    endpoint: Endpoint::Jobs,
+    handler: |call, _| Box::pin(changes::jobs(call)),
     id: "jobs",
     summary: "List jobs",
     description: "Returns the running jobs (replica moves, splits, merges, drains and decommissions) and the most \
@@ -257,7 +256,7 @@ const JOBS: Operation = Operation {
 };
 
 const GET_JOB: Operation = Operation {
-    endpoint: Endpoint::GetJob,
+    handler: |call, _| Box::pin(changes::job(call)),
     id: "getJob",
     summary: "Show a job",
     description: "Returns the job's kind, state and progress.",
@@ -268,7 +267,7 @@ const GET_JOB: Operation = Operation {
 };
 
 const CANCEL_JOB: Operation = Operation {
-    endpoint: Endpoint::CancelJob,
+    handler: |call, _| Box::pin(changes::cancel(call)),
     method: "DELETE",
     id: "cancelJob",
     summary: "Cancel a job",
@@ -278,14 +277,13 @@ const CANCEL_JOB: Operation = Operation {
 };
 
 const COMPACT: Operation = Operation {
-    endpoint: Endpoint::StartCompaction,
-    method: "POST",
+    handler: |call, _| Box::pin(compaction::start(call)),
+    class: Class::Other,
     id: "compactNode",
     summary: "Start a compaction of a node",
     description: "Frees the disk space of deleted and overwritten keys on a node, in the background. Returns \
                   immediately; poll with GET. If a compaction is running, the shards are added to it. Requires the \
                   admin permission on all keys.",
-    access: Access::Token,
     parameters: &[
         NODE,
         Parameter::query(
@@ -295,16 +293,15 @@ const COMPACT: Operation = Operation {
         ),
         CLIENT_LEVEL,
     ],
-    body: &[],
     responses: &[ResponseSpec::json::<Compaction<'_>>(
         200,
         "The progress of the node's current or last compaction.",
     )],
-    errors: CHANGE_ERRORS,
+    ..DRAIN
 };
 
 const COMPACTION: Operation = Operation {
-    endpoint: Endpoint::GetCompaction,
+    handler: |call, _| Box::pin(compaction::show(call)),
     method: "GET",
     id: "getCompaction",
     summary: "Show the progress of a node's compaction",

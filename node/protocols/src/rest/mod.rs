@@ -24,19 +24,18 @@ use krita_node_failure::Failure;
 use krita_node_metadata::Rights;
 use krita_node_request::access::{Caller, Origin};
 use krita_node_security::audit::AuditEvent;
+use krita_node_service::gateway::Gateway;
 use krita_node_service::handles::Handles;
 use krita_node_service::throttle::Unread;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::BODY_BYTES_MAX;
-use krita_proto::v1::cluster_change::Change;
 
 use self::console::Console;
 use self::cors::Cors;
-use self::dry_run::Action;
 use self::error::RestError;
-use self::query::{Plus, Query, percent_decode};
+use self::query::{Plus, Query, decimal, percent_decode};
 use self::route_table::Matched;
-use self::routes::{Access, Endpoint, Operation, QueueEndpoint};
+use self::routes::{Access, Class, Operation};
 use crate::admission::too_many_connections;
 use crate::headers::{
     DEADLINE_HEADER, TOKEN_HEADER, attach_key, report_floor, report_time, time_left, token, version_floor,
@@ -114,6 +113,7 @@ impl Rest {
 
 /// An authenticated request with a well-formed query.
 pub(crate) struct Call<'a> {
+    gateway: &'a Rc<Gateway>,
     pub(crate) headers: &'a HeaderMap,
     pub query: Query,
     /// The part of the path that matches the route's `{parameter}`, still percent-encoded.
@@ -146,9 +146,8 @@ impl Call<'_> {
     /// Returns the number that matches the route's `{parameter}`, such as a shard or job number.
     pub(crate) fn number(&self) -> Result<u32, RestError> {
         let named = self.named()?;
-        let is_number = !named.is_empty() && named.bytes().all(|byte| byte.is_ascii_digit());
-        let number = is_number.then(|| named.parse().ok()).flatten();
-        number.ok_or_else(|| RestError::invalid(format!("expected a number in the path, not {named:?}")))
+        decimal(&named)
+            .ok_or_else(|| RestError::invalid(format!("expected a number in the path, not {named:?}")))
     }
 }
 
@@ -237,16 +236,8 @@ pub(crate) fn is_long_poll(method: &Method, path: &str) -> bool {
 
 /// Whether the route asks for new work on data. Probes, administration, renewals, acks and releases do not.
 pub(crate) fn is_new_work(method: &Method, path: &str) -> bool {
-    use Endpoint::{
-        Add, AddSpread, Aggregate, Batch, Count, DeleteKey, GetDocument, GetKey, GetTotal, PatchKey,
-        PutDocument, PutKey, Query, Queue, Scan,
-    };
-    route_table::find(path, method.as_str()).is_ok_and(|found| {
-        let endpoint = found.operation.endpoint;
-        matches!(endpoint, GetKey | GetDocument | GetTotal | Scan | Query | Count | Aggregate)
-            || matches!(endpoint, PutKey | PutDocument | PatchKey | DeleteKey | Add | AddSpread | Batch)
-            || matches!(endpoint, Queue(QueueEndpoint::Send))
-    })
+    let found = route_table::find(path, method.as_str());
+    found.is_ok_and(|found| matches!(found.operation.class, Class::NewWork | Class::Batch))
 }
 
 /// The response to a request that is rejected before it is routed.
@@ -323,13 +314,9 @@ async fn handle(
     if let Some(body) = body {
         body.memory_owner().set(caller.memory_owner());
         let bytes = body.announced_length().unwrap_or(0).min(DRAINED_BYTES_MAX) as usize;
-        let content = match operation.endpoint {
-            Endpoint::Batch
-            | Endpoint::ReleaseLocks
-            | Endpoint::Queue(QueueEndpoint::Ack | QueueEndpoint::Nack | QueueEndpoint::Extend) => {
-                Unread::MaybeEssential
-            }
-            _ => Unread::Ordinary,
+        let content = match operation.class {
+            Class::Batch | Class::Completion => Unread::MaybeEssential,
+            Class::NewWork | Class::RangeDelete | Class::MetadataChange | Class::Other => Unread::Ordinary,
         };
         if let Err(rejection) = chain.admit_unread(&caller, content, bytes) {
             return Err(Box::pin(chain.delay(rejection)).await.into());
@@ -349,91 +336,10 @@ async fn handle(
         true => attach_key(gateway, caller, headers)?,
         false => caller,
     };
-    let call = Call { headers, query, path_text, caller, may_monitor, limit };
-    let result = match operation.endpoint {
-        Endpoint::GetKey => kv::get(gateway, &call).await,
-        Endpoint::PutKey => kv::put(gateway, &call, body).await,
-        Endpoint::DeleteKey => kv::delete(gateway, &call).await,
-        Endpoint::PatchKey => documents::patch(gateway, &call, body).await,
-        Endpoint::GetDocument => documents::get(gateway, &call).await,
-        Endpoint::PutDocument => documents::put(gateway, &call, body).await,
-        Endpoint::Query => ranges::query(gateway, &call, body).await,
-        Endpoint::Count => ranges::count(gateway, &call).await,
-        Endpoint::Aggregate => Box::pin(ranges::aggregate(gateway, &call, body)).await,
-        Endpoint::DeleteRange => ranges::delete(gateway, &call).await,
-        Endpoint::Scan => scan::scan(gateway, &call).await,
-        Endpoint::OpenSnapshot => snapshots::open(gateway, &call).await,
-        Endpoint::CloseSnapshot => snapshots::close(gateway, &call).await,
-        Endpoint::Watch => watch::watch(gateway, &call).await,
-        Endpoint::Batch => batch::batch(gateway, &call, body).await,
-        Endpoint::Settle => kv::settle(gateway, &call).await,
-        Endpoint::Add => kv::add(gateway, &call, body).await,
-        Endpoint::AddSpread => Box::pin(counters::add_spread(gateway, &call, body)).await,
-        Endpoint::GetTotal => Box::pin(counters::get_total(gateway, &call)).await,
-        Endpoint::MoveTotal => Box::pin(counters::move_total(gateway, &call, body)).await,
-        Endpoint::Lock => locks::lock(gateway, &call, body).await,
-        Endpoint::ReleaseLocks => locks::release(gateway, &call, body).await,
-        Endpoint::ListLocks => locks::list(gateway, &call).await,
-        Endpoint::Touch => kv::touch(gateway, &call).await,
-        Endpoint::AcquireLease => leases::acquire(gateway, &call, body).await,
-        Endpoint::RenewLease => leases::renew(gateway, &call).await,
-        Endpoint::ReleaseLease => leases::release(gateway, &call).await,
-        Endpoint::WaitForKey => kv::wait(gateway, &call).await,
-        Endpoint::Queue(endpoint) => Box::pin(queues::serve(gateway, &call, endpoint, body)).await,
-        Endpoint::Cluster => management::cluster(gateway).await,
-        Endpoint::Nodes => management::nodes(gateway).await,
-        Endpoint::Shards => management::shards(gateway).await,
-        Endpoint::Drain => changes::member(gateway, &call, Action::Drain).await,
-        Endpoint::Decommission => changes::member(gateway, &call, Action::Decommission).await,
-        Endpoint::CallBack => changes::member(gateway, &call, Action::CallBack).await,
-        Endpoint::Retire => changes::retire(gateway, &call).await,
-        Endpoint::StartCompaction => compaction::start(gateway, &call).await,
-        Endpoint::GetCompaction => compaction::show(gateway, &call).await,
-        Endpoint::MoveReplica => changes::move_replica(gateway, &call, body).await,
-        Endpoint::SplitShard => changes::split(gateway, &call, body).await,
-        Endpoint::MergeShard => changes::merge(gateway, &call, body).await,
-        Endpoint::TransferLeader => changes::transfer_leader(gateway, &call, body).await,
-        Endpoint::Rebalance => changes::rebalance(gateway, &call).await,
-        Endpoint::GetZones => changes::zones(gateway, &call).await,
-        Endpoint::GetSettings => changes::settings(gateway, &call).await,
-        Endpoint::PutSetting => changes::set(gateway, &call, body).await,
-        Endpoint::Jobs => changes::jobs(gateway, &call).await,
-        Endpoint::GetJob => changes::job(gateway, &call).await,
-        Endpoint::CancelJob => changes::cancel(gateway, &call).await,
-        Endpoint::Monitoring(report) => Box::pin(monitoring::serve(gateway, &call, report)).await,
-        Endpoint::WhoAmI => Ok(access::who_am_i(gateway, &call)),
-        Endpoint::GetRoles => access::roles(gateway, &call).await,
-        Endpoint::CreateRole => access::create_role(gateway, &call, body).await,
-        Endpoint::GrantToRole => access::change_role(gateway, &call, body, Change::Grant).await,
-        Endpoint::RevokeFromRole => access::change_role(gateway, &call, body, Change::Revoke).await,
-        Endpoint::DeleteRole => access::delete_role(gateway, &call).await,
-        Endpoint::GetTokens => access::tokens(gateway, &call).await,
-        Endpoint::CreateToken => access::create_token(gateway, &call, body).await,
-        Endpoint::RotateToken => access::rotate_token(gateway, &call, body).await,
-        Endpoint::RevokeToken => access::revoke_token(gateway, &call).await,
-        Endpoint::GetRates => access::rates(gateway, &call).await,
-        Endpoint::PutRate => access::put_rate(gateway, &call, body).await,
-        Endpoint::DeleteRate => access::set_rate(gateway, &call, 0).await,
-        Endpoint::GetFeeds => feeds::list(gateway, &call).await,
-        Endpoint::PutFeed => feeds::put(gateway, &call, body).await,
-        Endpoint::DeleteFeed => feeds::delete(gateway, &call).await,
-        Endpoint::GetQuotas => quotas::list(gateway, &call).await,
-        Endpoint::PutQuota => quotas::put(gateway, &call, body).await,
-        Endpoint::DeleteQuota => quotas::delete(gateway, &call).await,
-        Endpoint::GetIndexes => indexes::list(gateway, &call).await,
-        Endpoint::GetIndex => indexes::show(gateway, &call).await,
-        Endpoint::CreateIndex => indexes::create(gateway, &call, body).await,
-        Endpoint::DropIndex => indexes::remove(gateway, &call).await,
-        Endpoint::OpenApi => Ok(openapi::serve()),
-        Endpoint::Metrics => metrics::metrics(gateway, &call).await,
-        Endpoint::Live => health::live(gateway, &call),
-        Endpoint::Ready => health::ready(gateway, &call).await,
-        Endpoint::NodeHealth => health::node(gateway, &call).await,
-        Endpoint::ClusterHealth => health::cluster(gateway, &call).await,
-    };
-    match result {
-        Err(error) if operation.method == "DELETE" && operation.endpoint.changes_metadata() => {
-            Box::pin(changes::recall_removal(gateway, &call, error)).await
+    let call = Call { gateway, headers, query, path_text, caller, may_monitor, limit };
+    match (operation.handler)(&call, body).await {
+        Err(error) if operation.method == "DELETE" && operation.class == Class::MetadataChange => {
+            Box::pin(changes::recall_removal(&call, error)).await
         }
         result => result,
     }

@@ -3,10 +3,8 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use krita_net::http::{OutgoingBody, Response};
 use krita_node_machine::versions::VERSION_MAX;
 use krita_node_metadata::Rights;
-use krita_node_request::topology::cluster::Cluster;
 use krita_node_service::gateway::Gateway;
 use krita_node_service::monitoring::{may_stop, metrics, overview, survey};
 use krita_proto::events::{EVENTS_MAX, EventFilter, parse_kind};
@@ -18,32 +16,22 @@ use super::bodies::monitoring::{MayStop, RecentMetrics, ShardReports};
 use super::bodies::overview::ClusterOverview;
 use super::changes::number_of;
 use super::error::RestError;
-use super::routes::Report;
 use super::{Call, RestResult, response};
 
-/// Responds to a caller that has the monitor permission.
-pub(super) async fn serve(gateway: &Rc<Gateway>, call: &Call<'_>, report: Report) -> RestResult {
-    let cluster = || gateway.cluster();
-    match report {
-        Report::Overview => {
-            let (overview, name) = (overview(gateway).await, &gateway.node().config().cluster_name);
-            Ok(response::ok(&ClusterOverview::new(name, &overview)))
-        }
-        Report::Events => {
-            events(call, &*cluster()?, gateway.chain().may_everywhere(&call.caller, Rights::READ))
-        }
-        Report::Metrics => metrics(gateway, call, &*cluster()?).await,
-        Report::Shards => {
-            let cluster = cluster()?;
-            let survey = survey(gateway, cluster.members(), with_shards()).await;
-            Ok(response::ok(&ShardReports::new(&cluster, survey)))
-        }
-        Report::Activity => Ok(activity(gateway, call, &*cluster()?).await),
-        Report::MayStop => may_stop(gateway, call, &*cluster()?).await,
-    }
+pub(super) async fn cluster_overview(gateway: &Rc<Gateway>) -> RestResult {
+    let (overview, name) = (overview(gateway).await, &gateway.node().config().cluster_name);
+    Ok(response::ok(&ClusterOverview::new(name, &overview)))
 }
 
-fn events(call: &Call<'_>, cluster: &Cluster, sees_keys: bool) -> RestResult {
+pub(super) async fn shards(gateway: &Gateway) -> RestResult {
+    let cluster = gateway.cluster()?;
+    let survey = survey(gateway, cluster.members(), with_shards()).await;
+    Ok(response::ok(&ShardReports::new(&cluster, survey)))
+}
+
+pub(super) fn events(call: &Call<'_>) -> RestResult {
+    let cluster = call.gateway.cluster()?;
+    let sees_keys = call.gateway.chain().may_everywhere(&call.caller, Rights::READ);
     let query = &call.query;
     let kinds = query.text("kind")?.into_iter().flat_map(|kinds| kinds.split(','));
     let kinds = kinds.filter(|kind| !kind.is_empty());
@@ -66,31 +54,34 @@ fn events(call: &Call<'_>, cluster: &Cluster, sees_keys: bool) -> RestResult {
     Ok(response::ok(&ClusterEvents::new(&cluster.state, &filter, limit, sees_keys)))
 }
 
-async fn metrics(gateway: &Gateway, call: &Call<'_>, cluster: &Cluster) -> RestResult {
+pub(super) async fn metrics(call: &Call<'_>) -> RestResult {
+    let cluster = call.gateway.cluster()?;
     let since_ms = call.query.number("since_ms", 0, VERSION_MAX)?.unwrap_or(0);
     let only =
         call.query.text("node")?.map(|named| number_of(&cluster.state.to_summary(), named)).transpose()?;
-    let collected = metrics::collect(gateway, cluster, only, since_ms).await;
+    let collected = metrics::collect(call.gateway, &cluster, only, since_ms).await;
     Ok(response::ok(&RecentMetrics::new(collected)))
 }
 
-async fn may_stop(gateway: &Gateway, call: &Call<'_>, cluster: &Cluster) -> RestResult {
+pub(super) async fn may_stop(call: &Call<'_>) -> RestResult {
+    let cluster = call.gateway.cluster()?;
     let named = call.named()?;
     let node_number = number_of(&cluster.state.to_summary(), &named)?;
     let node_id =
         cluster.members().find(|member| member.number == node_number).map_or(named, |it| it.node_id);
-    let (shards, missing_nodes, restart_problem) = may_stop::check(gateway, cluster, node_number).await?;
+    let (shards, missing_nodes, restart_problem) =
+        may_stop::check(call.gateway, &cluster, node_number).await?;
     let may_stop = shards.is_empty() && restart_problem.is_none();
     let body = MayStop { node_id, node_number, may_stop, shards, missing_nodes, restart_problem };
     Ok(response::ok(&body))
 }
 
-async fn activity(gateway: &Gateway, call: &Call<'_>, cluster: &Cluster) -> Response<OutgoingBody> {
-    let survey = survey(gateway, cluster.members(), with_shards()).await;
+pub(super) async fn activity(call: &Call<'_>) -> RestResult {
+    let cluster = call.gateway.cluster()?;
+    let survey = survey(call.gateway, cluster.members(), with_shards()).await;
     // A truncated key is a prefix of the real key, so a caller that may read the prefix may also read the key.
-    let may_read = |key: &Bytes| gateway.chain().may_read(&call.caller, key);
-    let activity = Activity::new(&survey, cluster.ring(), may_read);
-    response::ok(&activity)
+    let may_read = |key: &Bytes| call.gateway.chain().may_read(&call.caller, key);
+    Ok(response::ok(&Activity::new(&survey, cluster.ring(), may_read)))
 }
 
 /// Returns a status request that also asks for the shards, the slow requests and the hot keys.

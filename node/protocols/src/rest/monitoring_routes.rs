@@ -1,5 +1,7 @@
 //! The rows of the route table for the reports that combine all members, and for the caller's identity.
 
+use std::future::ready;
+
 use krita_proto::events::{EVENTS_MAX, EventKind};
 
 use super::bodies::access::Identity;
@@ -8,7 +10,8 @@ use super::bodies::events::ClusterEvents;
 use super::bodies::monitoring::{MayStop, RecentMetrics, ShardReports};
 use super::bodies::overview::ClusterOverview;
 use super::management_routes::{CLUSTER, FIND_ERRORS, NODE};
-use super::routes::{Access, Endpoint, Kind, Location, Operation, Parameter, Report, ResponseSpec, Route};
+use super::routes::{Access, Kind, Location, Operation, Parameter, ResponseSpec, Route};
+use super::{access, monitoring};
 
 pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/whoami", operations: &[WHO_AM_I] },
@@ -21,7 +24,7 @@ pub(super) const ROUTES: &[Route] = &[
 ];
 
 const WHO_AM_I: Operation = Operation {
-    endpoint: Endpoint::WhoAmI,
+    handler: |call, _| Box::pin(ready(Ok(access::who_am_i(call)))),
     id: "whoAmI",
     summary: "Show the caller's identity and permissions",
     description: "Needs no permission and no quorum. Without a token, the kind is anonymous.",
@@ -31,7 +34,7 @@ const WHO_AM_I: Operation = Operation {
 };
 
 const OVERVIEW: Operation = Operation {
-    endpoint: Endpoint::Monitoring(Report::Overview),
+    handler: |call, _| Box::pin(monitoring::cluster_overview(call.gateway)),
     id: "clusterOverview",
     summary: "Show the cluster's health, members and jobs",
     description: "Needs no quorum, and waits at most 250 ms for other members. A member that is slower keeps its \
@@ -45,7 +48,7 @@ const OVERVIEW: Operation = Operation {
 };
 
 const EVENTS: Operation = Operation {
-    endpoint: Endpoint::Monitoring(Report::Events),
+    handler: |call, _| Box::pin(ready(monitoring::events(call))),
     id: "clusterEvents",
     summary: "List what has happened to the cluster",
     description: "Reads this node's copy of the events, so it needs no quorum. To follow them, repeat the request \
@@ -84,7 +87,7 @@ const EVENTS: Operation = Operation {
 };
 
 const METRICS: Operation = Operation {
-    endpoint: Endpoint::Monitoring(Report::Metrics),
+    handler: |call, _| Box::pin(monitoring::metrics(call)),
     id: "clusterMetrics",
     summary: "Get the last hour of the main metrics",
     description: "Returns one point per 5 s, summed over the members. The points of a member that is down or has \
@@ -108,7 +111,7 @@ const METRICS: Operation = Operation {
 };
 
 const SHARDS: Operation = Operation {
-    endpoint: Endpoint::Monitoring(Report::Shards),
+    handler: |call, _| Box::pin(monitoring::shards(call.gateway)),
     id: "clusterShards",
     summary: "List shards with their hash range, size and load",
     description: "Combines the reports of the members that respond within 1 s.",
@@ -117,7 +120,7 @@ const SHARDS: Operation = Operation {
 };
 
 const ACTIVITY: Operation = Operation {
-    endpoint: Endpoint::Monitoring(Report::Activity),
+    handler: |call, _| Box::pin(monitoring::activity(call)),
     id: "clusterActivity",
     summary: "List slow requests and hot keys",
     description: "Combines the reports of the members that respond within 1 s. Keys that the caller may not read are \
@@ -127,7 +130,7 @@ const ACTIVITY: Operation = Operation {
 };
 
 const MAY_STOP: Operation = Operation {
-    endpoint: Endpoint::Monitoring(Report::MayStop),
+    handler: |call, _| Box::pin(monitoring::may_stop(call)),
     id: "mayStopNode",
     summary: "Check whether a node can be stopped",
     description: "A node may stop if every shard has an up-to-date majority without it. The check waits about a second \

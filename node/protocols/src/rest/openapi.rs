@@ -10,10 +10,9 @@ use serde_json::{Map, Value, json};
 use super::bodies::document::Document;
 use super::bodies::error::ErrorBody;
 use super::response::{self, BYTES};
-use super::route_table::routes;
 use super::routes::{
-    Access, Content, IDEMPOTENCY_CANCEL, IDEMPOTENCY_KEY, IDEMPOTENCY_TTL, Kind, Location, Operation,
-    Parameter, ResponseSpec,
+    Access, Class, Content, IDEMPOTENCY_CANCEL, IDEMPOTENCY_KEY, IDEMPOTENCY_TTL, Kind, Location, Operation,
+    Parameter, ResponseSpec, Route,
 };
 
 /// A parameter of every operation that takes an application's token.
@@ -40,8 +39,8 @@ const CHANGE_ID: Parameter = Parameter::header(
 );
 
 /// `GET /v1/openapi.json`.
-pub(crate) fn serve() -> Response<OutgoingBody> {
-    response::ok(&Document(document()))
+pub(crate) fn serve(routes: impl Iterator<Item = &'static Route>) -> Response<OutgoingBody> {
+    response::ok(&Document(document(routes)))
 }
 
 /// Collects the schemas of the bodies. Requests and responses need separate generators: an `Option` field may be
@@ -132,10 +131,10 @@ fn remove_default(schema: &mut Schema) {
     schema.remove("default");
 }
 
-fn document() -> Value {
+fn document(routes: impl Iterator<Item = &'static Route>) -> Value {
     let mut schemas = Schemas::new();
     let mut paths = Map::new();
-    for route in routes() {
+    for route in routes {
         let mut item = Map::new();
         for operation in route.operations {
             item.insert(operation.method.to_ascii_lowercase(), operation_object(operation, &mut schemas));
@@ -174,7 +173,7 @@ fn operation_object(operation: &Operation, schemas: &mut Schemas) -> Value {
     let floor = (operation.access == Access::Token).then_some(&VERSION_FLOOR);
     let ttl = operation.has_header(IDEMPOTENCY_KEY.name).then_some(&IDEMPOTENCY_TTL);
     let deadline = (!matches!(operation.method, "GET" | "HEAD")).then_some(&ATTEMPT_DEADLINE);
-    let change_id = operation.endpoint.changes_metadata().then_some(&CHANGE_ID);
+    let change_id = (operation.class == Class::MetadataChange).then_some(&CHANGE_ID);
     let common = [floor, ttl, ttl.and(Some(&IDEMPOTENCY_CANCEL)), deadline, change_id].into_iter().flatten();
     let parameters: Vec<Value> = operation.parameters.iter().chain(common).map(parameter_object).collect();
     if !parameters.is_empty() {
@@ -307,6 +306,7 @@ fn error_object(status: u16, is_head: bool, generator: &mut SchemaGenerator) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rest::route_table::routes;
 
     /// Collects the target of every `$ref` below `value`.
     fn references(value: &Value, found: &mut Vec<String>) {
@@ -326,7 +326,7 @@ mod tests {
 
     #[test]
     fn every_reference_resolves_and_every_schema_is_used() {
-        let document = document();
+        let document = document(routes());
         let mut found = Vec::new();
         references(&document, &mut found);
         for target in &found {
@@ -356,14 +356,14 @@ mod tests {
 
     #[test]
     fn every_integer_has_a_format_that_holds_its_values() {
-        let document = document();
+        let document = document(routes());
         assert!(check_integers(&document) > 200);
         assert_eq!(document["components"]["schemas"]["Item"]["properties"]["version"]["format"], "int64");
     }
 
     #[test]
     fn openapi_document_lists_every_route_with_unique_operation_ids() {
-        let document = document();
+        let document = document(routes());
         let mut ids = Vec::new();
         for route in routes() {
             for operation in route.operations {

@@ -114,9 +114,7 @@ impl Query {
         N: FromStr + PartialOrd + Display + Copy,
     {
         let Some(text) = self.text(name)? else { return Ok(None) };
-        let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-        let number = digits.then(|| text.parse().ok()).flatten();
-        match number.filter(|number| (min..=max).contains(number)) {
+        match decimal::<N>(text).filter(|number| (min..=max).contains(number)) {
             Some(number) => Ok(Some(number)),
             None => Err(RestError::invalid(format!(
                 "{name} must be an integer from {min} to {max}, not {text:?}"
@@ -175,6 +173,11 @@ impl Query {
     }
 }
 
+/// Parses a decimal number without a sign.
+pub(super) fn decimal<N: FromStr>(text: &str) -> Option<N> {
+    text.parse().ok().filter(|_| text.bytes().all(|byte| byte.is_ascii_digit()))
+}
+
 /// What `+` means: a space in a query, and a plus sign in a path.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Plus {
@@ -202,10 +205,9 @@ pub(crate) fn percent_decode(text: &str, plus: Plus) -> Result<Vec<u8>, RestErro
 mod tests {
     use super::*;
     use crate::rest::route_table::operation_of;
-    use crate::rest::routes::Endpoint;
 
     fn parse(text: &str) -> Result<Query, RestError> {
-        Query::parse(Some(text), operation_of(Endpoint::Scan))
+        Query::parse(Some(text), operation_of("scan"))
     }
 
     fn message<T: std::fmt::Debug>(result: Result<T, RestError>) -> String {

@@ -9,9 +9,10 @@ use super::bodies::queues::{
     QueueSettings, QueueSettingsBody,
 };
 use super::durations::DURATION_PATTERN;
+use super::queues;
 use super::routes::{
-    Access, Content, Endpoint, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, Kind, Operation, Parameter, QueueEndpoint,
-    READ_ERRORS, ResponseSpec, Route, TIMEOUT,
+    Access, Class, Content, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, Kind, Operation, Parameter, READ_ERRORS,
+    ResponseSpec, Route, TIMEOUT,
 };
 
 pub(super) const ROUTES: &[Route] = &[
@@ -68,7 +69,8 @@ const UPDATE_ERRORS: &[u16] = &[400, 401, 403, 408, 409, 413, 415, 421, 429, 431
 const ERRORS_WITHOUT_BODY: &[u16] = &[400, 401, 403, 421, 429, 431, 500, 503, 504, 507, 520];
 
 const LIST: Operation = Operation {
-    endpoint: Endpoint::Queue(QueueEndpoint::List),
+    handler: |call, _| Box::pin(queues::list(call)),
+    class: Class::Other,
     method: "GET",
     id: "listQueues",
     summary: "List queues",
@@ -86,7 +88,7 @@ const LIST: Operation = Operation {
 };
 
 const SHOW: Operation = Operation {
-    endpoint: Endpoint::Queue(QueueEndpoint::Show),
+    handler: |call, _| Box::pin(queues::list(call)),
     id: "getQueue",
     summary: "Show a queue",
     description: "Returns the settings and counts. A queue that was never used is empty. Requires read permission.",
@@ -96,7 +98,7 @@ const SHOW: Operation = Operation {
 };
 
 const PEEK: Operation = Operation {
-    endpoint: Endpoint::Queue(QueueEndpoint::Peek),
+    handler: |call, _| Box::pin(queues::peek(call)),
     id: "peekJobs",
     summary: "Read jobs without claiming them",
     description: "Returns one page of the jobs in one state, roughly the oldest first. Requires read permission.",
@@ -116,7 +118,7 @@ const PEEK: Operation = Operation {
 };
 
 const CONFIGURE: Operation = Operation {
-    endpoint: Endpoint::Queue(QueueEndpoint::Configure),
+    handler: |call, body| Box::pin(queues::configure(call, body)),
     method: "PATCH",
     id: "configureQueue",
     summary: "Change the settings of a queue",
@@ -129,7 +131,7 @@ const CONFIGURE: Operation = Operation {
 };
 
 const DELETE: Operation = Operation {
-    endpoint: Endpoint::Queue(QueueEndpoint::Delete),
+    handler: |call, _| Box::pin(queues::delete(call)),
     method: "DELETE",
     id: "deleteQueue",
     summary: "Delete a queue",
@@ -148,7 +150,7 @@ const DELETE: Operation = Operation {
 };
 
 const PURGE: Operation = Operation {
-    endpoint: Endpoint::Queue(QueueEndpoint::Purge),
+    handler: |call, _| Box::pin(queues::purge(call)),
     id: "purgeQueue",
     summary: "Delete the jobs of a queue",
     description: "Deletes all jobs except dead letters, not atomically. Repeat the request with the cursor while \
@@ -163,7 +165,7 @@ const PURGE: Operation = Operation {
 };
 
 const REDRIVE: Operation = Operation {
-    endpoint: Endpoint::Queue(QueueEndpoint::Redrive),
+    handler: |call, body| Box::pin(queues::redrive(call, body)),
     method: "POST",
     id: "redriveJobs",
     summary: "Redrive dead letters",
@@ -175,7 +177,8 @@ const REDRIVE: Operation = Operation {
 };
 
 const SEND: Operation = Operation {
-    endpoint: Endpoint::Queue(QueueEndpoint::Send),
+    handler: |call, body| Box::pin(queues::send(call, body)),
+    class: Class::NewWork,
     method: "POST",
     id: "sendJobs",
     summary: "Send jobs",
@@ -189,7 +192,7 @@ const SEND: Operation = Operation {
 };
 
 const RECEIVE: Operation = Operation {
-    endpoint: Endpoint::Queue(QueueEndpoint::Receive),
+    handler: |call, _| Box::pin(queues::receive(call)),
     method: "POST",
     id: "receiveJobs",
     summary: "Receive jobs",
@@ -219,7 +222,8 @@ const RECEIVE: Operation = Operation {
 };
 
 const ACK: Operation = Operation {
-    endpoint: Endpoint::Queue(QueueEndpoint::Ack),
+    handler: |call, body| Box::pin(queues::ack(call, body)),
+    class: Class::Completion,
     id: "ackJobs",
     summary: "Acknowledge jobs",
     description: "Completes received jobs. If the request has one receipt and that is no longer valid, the response is \
@@ -238,7 +242,7 @@ const ACK: Operation = Operation {
 };
 
 const NACK: Operation = Operation {
-    endpoint: Endpoint::Queue(QueueEndpoint::Nack),
+    handler: |call, body| Box::pin(queues::nack(call, body)),
     id: "nackJobs",
     summary: "Nack jobs",
     description: "Returns received jobs to the queue, or makes them dead letters. Errors are as for an ack.",
@@ -247,7 +251,7 @@ const NACK: Operation = Operation {
 };
 
 const EXTEND: Operation = Operation {
-    endpoint: Endpoint::Queue(QueueEndpoint::Extend),
+    handler: |call, body| Box::pin(queues::extend(call, body)),
     id: "extendJobs",
     summary: "Extend the visibility timeout of jobs",
     description: "Restarts the visibility timeouts. The receipts stay the same. Errors are as for an ack.",
@@ -256,7 +260,7 @@ const EXTEND: Operation = Operation {
 };
 
 const WITHDRAW: Operation = Operation {
-    endpoint: Endpoint::Queue(QueueEndpoint::Withdraw),
+    handler: |call, _| Box::pin(queues::withdraw(call)),
     method: "POST",
     id: "withdrawReceive",
     summary: "Withdraw a receive",
@@ -268,7 +272,7 @@ const WITHDRAW: Operation = Operation {
 };
 
 const GET: Operation = Operation {
-    endpoint: Endpoint::Queue(QueueEndpoint::Get),
+    handler: |call, _| Box::pin(queues::get_job(call)),
     id: "getQueueJob",
     summary: "Read a job by its id",
     description: "Returns the job and its state, without claiming it. Requires read permission.",
@@ -279,7 +283,7 @@ const GET: Operation = Operation {
 };
 
 const CANCEL: Operation = Operation {
-    endpoint: Endpoint::Queue(QueueEndpoint::Cancel),
+    handler: |call, _| Box::pin(queues::cancel(call)),
     method: "DELETE",
     id: "cancelQueueJob",
     summary: "Cancel a job",
@@ -290,7 +294,7 @@ const CANCEL: Operation = Operation {
 };
 
 const RESCHEDULE: Operation = Operation {
-    endpoint: Endpoint::Queue(QueueEndpoint::Reschedule),
+    handler: |call, body| Box::pin(queues::reschedule(call, body)),
     method: "PATCH",
     id: "rescheduleQueueJob",
     summary: "Reschedule a job",

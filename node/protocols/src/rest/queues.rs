@@ -1,10 +1,9 @@
 //! `/v1/queues`: sends, receives and updates jobs, and inspects and changes queues.
 
 use bytes::Bytes;
-use krita_net::http::{Done, OutgoingBody, Response, StatusCode};
+use krita_net::http::{OutgoingBody, Response, StatusCode};
 use krita_node_failure::Failure;
 use krita_node_request::queue::operations::job_lost;
-use krita_node_service::gateway::Gateway;
 use krita_node_service::queues;
 use krita_proto::error::ErrorCode;
 use krita_proto::queue::JOBS_MAX;
@@ -22,78 +21,95 @@ use super::bodies::queues::{
 };
 use super::error::RestError;
 use super::kv::{JSON_BODY_BYTES_MAX, parse_json};
-use super::routes::QueueEndpoint;
 use super::{Call, RequestBody, RestResult, response};
+use crate::headers::mark_done;
 use crate::unfinished::Reporting;
 
 /// The largest body of any request but a send.
 const BODY_BYTES_MAX: usize = 256 * 1024;
 
-pub(super) async fn serve(
-    gateway: &Gateway,
-    call: &Call<'_>,
-    endpoint: QueueEndpoint,
-    body: &mut RequestBody,
-) -> RestResult {
-    let (queue, timeout_ms) = (Bytes::from(call.named()?), call.query.timeout_ms()?);
-    let purge = |scope: v1::PurgeScope| Change::Purge(v1::QueuePurge { scope: scope as i32 });
-    let change = match endpoint {
-        QueueEndpoint::List | QueueEndpoint::Show => return list(gateway, call, queue).await,
-        QueueEndpoint::Peek => return peek(gateway, call, queue).await,
-        QueueEndpoint::Receive => return receive(gateway, call, queue).await,
-        QueueEndpoint::Withdraw => return withdraw(gateway, call, queue).await,
-        QueueEndpoint::Get => {
-            let reply =
-                gateway.execute(&call.caller, &v1::GetJob { queue, id: job_id(call)?, timeout_ms }).await?;
-            return Ok(response::ok(&QueueJobFound::from_wire(&reply)));
-        }
-        QueueEndpoint::Cancel => return change_job(gateway, call, queue, JobChange::Cancel(true)).await,
-        QueueEndpoint::Reschedule => {
-            let change = parse_json::<QueueRescheduleBody>(call, body, BODY_BYTES_MAX).await?.into_wire()?;
-            return change_job(gateway, call, queue, change).await;
-        }
-        QueueEndpoint::Send => {
-            let jobs =
-                parse_json::<QueueSendBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire(&queue)?;
-            let reply = queues::send(gateway, &call.caller, v1::SendJobs { jobs, timeout_ms }, None).await?;
-            return Ok(done(&QueueJobsSent { ids: reply.ids }));
-        }
-        QueueEndpoint::Ack => {
-            let acks = parse_json::<QueueAckBody>(call, body, BODY_BYTES_MAX).await?.into_wire(&queue);
-            return update(gateway, call, acks).await;
-        }
-        QueueEndpoint::Nack => {
-            let nacks = parse_json::<QueueNackBody>(call, body, BODY_BYTES_MAX).await?.into_wire(&queue)?;
-            return update(gateway, call, nacks).await;
-        }
-        QueueEndpoint::Extend => {
-            let extensions =
-                parse_json::<QueueExtendBody>(call, body, BODY_BYTES_MAX).await?.into_wire(&queue)?;
-            return update(gateway, call, extensions).await;
-        }
-        QueueEndpoint::Configure => {
-            Change::Configure(parse_json::<QueueSettingsBody>(call, body, BODY_BYTES_MAX).await?.into_wire())
-        }
-        QueueEndpoint::Redrive => {
-            Change::Redrive(parse_json::<QueueRedriveBody>(call, body, BODY_BYTES_MAX).await?.into_wire()?)
-        }
-        QueueEndpoint::Purge if call.query.switch("dead")? => purge(v1::PurgeScope::DeadLetters),
-        QueueEndpoint::Purge => purge(v1::PurgeScope::Jobs),
-        QueueEndpoint::Delete => purge(v1::PurgeScope::Queue),
-    };
+pub(super) async fn send(call: &Call<'_>, body: &mut RequestBody) -> RestResult {
+    let (queue, timeout_ms) = target(call)?;
+    let jobs = parse_json::<QueueSendBody>(call, body, JSON_BODY_BYTES_MAX).await?.into_wire(&queue)?;
+    let reply = queues::send(call.gateway, &call.caller, v1::SendJobs { jobs, timeout_ms }, None).await?;
+    Ok(done(&QueueJobsSent { ids: reply.ids }))
+}
+
+pub(super) async fn ack(call: &Call<'_>, body: &mut RequestBody) -> RestResult {
+    let (queue, _) = target(call)?;
+    update(call, parse_json::<QueueAckBody>(call, body, BODY_BYTES_MAX).await?.into_wire(&queue)).await
+}
+
+pub(super) async fn nack(call: &Call<'_>, body: &mut RequestBody) -> RestResult {
+    let (queue, _) = target(call)?;
+    update(call, parse_json::<QueueNackBody>(call, body, BODY_BYTES_MAX).await?.into_wire(&queue)?).await
+}
+
+pub(super) async fn extend(call: &Call<'_>, body: &mut RequestBody) -> RestResult {
+    let (queue, _) = target(call)?;
+    update(call, parse_json::<QueueExtendBody>(call, body, BODY_BYTES_MAX).await?.into_wire(&queue)?).await
+}
+
+pub(super) async fn get_job(call: &Call<'_>) -> RestResult {
+    let (queue, timeout_ms) = target(call)?;
+    let reply =
+        call.gateway.execute(&call.caller, &v1::GetJob { queue, id: job_id(call)?, timeout_ms }).await?;
+    Ok(response::ok(&QueueJobFound::from_wire(&reply)))
+}
+
+pub(super) async fn cancel(call: &Call<'_>) -> RestResult {
+    change_job(call, target(call)?, JobChange::Cancel(true)).await
+}
+
+pub(super) async fn reschedule(call: &Call<'_>, body: &mut RequestBody) -> RestResult {
+    let target = target(call)?;
+    let change = parse_json::<QueueRescheduleBody>(call, body, BODY_BYTES_MAX).await?.into_wire()?;
+    change_job(call, target, change).await
+}
+
+pub(super) async fn configure(call: &Call<'_>, body: &mut RequestBody) -> RestResult {
+    let target = target(call)?;
+    let settings = parse_json::<QueueSettingsBody>(call, body, BODY_BYTES_MAX).await?.into_wire();
+    change_queue(call, target, Change::Configure(settings)).await
+}
+
+pub(super) async fn redrive(call: &Call<'_>, body: &mut RequestBody) -> RestResult {
+    let target = target(call)?;
+    let redrive = parse_json::<QueueRedriveBody>(call, body, BODY_BYTES_MAX).await?.into_wire()?;
+    change_queue(call, target, Change::Redrive(redrive)).await
+}
+
+pub(super) async fn purge(call: &Call<'_>) -> RestResult {
+    let target = target(call)?;
+    let scope = if call.query.switch("dead")? { v1::PurgeScope::DeadLetters } else { v1::PurgeScope::Jobs };
+    change_queue(call, target, Change::Purge(v1::QueuePurge { scope: scope as i32 })).await
+}
+
+pub(super) async fn delete(call: &Call<'_>) -> RestResult {
+    let purge = v1::QueuePurge { scope: v1::PurgeScope::Queue as i32 };
+    change_queue(call, target(call)?, Change::Purge(purge)).await
+}
+
+/// The queue in the path, and the request's timeout in milliseconds.
+fn target(call: &Call<'_>) -> Result<(Bytes, u32), RestError> {
+    Ok((Bytes::from(call.named()?), call.query.timeout_ms()?))
+}
+
+async fn change_queue(call: &Call<'_>, (queue, timeout_ms): (Bytes, u32), change: Change) -> RestResult {
+    let configures = matches!(change, Change::Configure(_));
     let mut request = v1::ChangeQueue {
         queue,
         change: Some(change),
         timeout_ms,
         cursor: cursor(call)?,
-        cursor_first: endpoint != QueueEndpoint::Configure,
+        cursor_first: !configures,
         ..Default::default()
     };
     let reporting = Reporting::of_request(&mut request.cursor);
-    let mut reply = gateway.execute(&call.caller, &request).await?;
+    let mut reply = call.gateway.execute(&call.caller, &request).await?;
     let error = reporting.of_reply(&mut reply.cursor).map(RestError::unfinished);
     let cursor = unless_empty(&reply.cursor).map(str::to_owned);
-    if endpoint == QueueEndpoint::Configure {
+    if configures {
         return Ok(done(&QueueSettings::from_wire(reply.settings, cursor)));
     }
     let changed = QueueChanged {
@@ -105,11 +121,11 @@ pub(super) async fn serve(
     Ok(error.map_or_else(|| done(&changed), |error| response::json(error.status(), &changed)))
 }
 
-/// Lists all queues if `queue` is empty, and otherwise shows that one.
-async fn list(gateway: &Gateway, call: &Call<'_>, queue: Bytes) -> RestResult {
-    let (queues_max, cursor, timeout_ms) = (limit(call)?, cursor(call)?, call.query.timeout_ms()?);
-    let request = v1::ListQueues { queue, queues_max, cursor, timeout_ms };
-    let reply = gateway.execute(&call.caller, &request).await?;
+/// Lists all queues if the path names none, and otherwise shows that one.
+pub(super) async fn list(call: &Call<'_>) -> RestResult {
+    let (queue, timeout_ms) = target(call)?;
+    let request = v1::ListQueues { queue, queues_max: limit(call)?, cursor: cursor(call)?, timeout_ms };
+    let reply = call.gateway.execute(&call.caller, &request).await?;
     let mut queues = reply.queues.iter().map(Queue::from_wire);
     if request.queue.is_empty() {
         let page = QueuePage { queues: queues.collect(), cursor: unless_empty(&reply.cursor) };
@@ -119,7 +135,8 @@ async fn list(gateway: &Gateway, call: &Call<'_>, queue: Bytes) -> RestResult {
     Ok(response::ok(&queue))
 }
 
-async fn peek(gateway: &Gateway, call: &Call<'_>, queue: Bytes) -> RestResult {
+pub(super) async fn peek(call: &Call<'_>) -> RestResult {
+    let (queue, timeout_ms) = target(call)?;
     let state = match call.query.text("state")? {
         None | Some("ready") => v1::QueueJobState::Ready,
         Some("delayed") => v1::QueueJobState::Delayed,
@@ -131,14 +148,20 @@ async fn peek(gateway: &Gateway, call: &Call<'_>, queue: Bytes) -> RestResult {
             return Err(RestError::invalid(message));
         }
     };
-    let (jobs_max, cursor, timeout_ms) = (limit(call)?, cursor(call)?, call.query.timeout_ms()?);
-    let request = v1::PeekJobs { queue, state: state as i32, jobs_max, cursor, timeout_ms };
-    let reply = gateway.execute(&call.caller, &request).await?;
+    let request = v1::PeekJobs {
+        queue,
+        state: state as i32,
+        jobs_max: limit(call)?,
+        cursor: cursor(call)?,
+        timeout_ms,
+    };
+    let reply = call.gateway.execute(&call.caller, &request).await?;
     let jobs = reply.jobs.iter().map(QueueJob::from_wire).collect();
     Ok(response::ok(&QueueJobPage { jobs, cursor: unless_empty(&reply.cursor) }))
 }
 
-async fn receive(gateway: &Gateway, call: &Call<'_>, queue: Bytes) -> RestResult {
+pub(super) async fn receive(call: &Call<'_>) -> RestResult {
+    let (queue, timeout_ms) = target(call)?;
     let request = v1::ReceiveJobs {
         queue,
         prefetch: call.query.number("prefetch", 0, JOBS_MAX as u32 - 1)?.unwrap_or(0),
@@ -146,19 +169,19 @@ async fn receive(gateway: &Gateway, call: &Call<'_>, queue: Bytes) -> RestResult
         jobs_max: limit(call)?,
         visibility_ms: visibility_ms(call.query.text("visibility")?)?,
         wait_ms: call.query.wait_ms()?.unwrap_or(0),
-        timeout_ms: call.query.timeout_ms()?,
+        timeout_ms,
         // The header has been checked.
         attempt_deadline_ms: 0,
     };
-    let reply = gateway.execute_within(&call.caller, &request, call.limit).await?;
+    let reply = call.gateway.execute_within(&call.caller, &request, call.limit).await?;
     Ok(response::ok(&QueueJobsReceived { jobs: reply.jobs.iter().map(QueueJob::from_wire).collect() }))
 }
 
-async fn update(gateway: &Gateway, call: &Call<'_>, updates: Vec<Kind>) -> RestResult {
+async fn update(call: &Call<'_>, updates: Vec<Kind>) -> RestResult {
     let is_single = updates.len() == 1;
     let operations = updates.into_iter().map(|update| v1::Operation { operation: Some(update) }).collect();
     let request = v1::UpdateJobs { operations, timeout_ms: call.query.timeout_ms()? };
-    let lost = queues::update(gateway, &call.caller, request, None).await?.lost;
+    let lost = queues::update(call.gateway, &call.caller, request, None).await?.lost;
     // Respond with an error status, so that a script that checks only the status does not proceed.
     if is_single && !lost.is_empty() {
         return Err(job_lost().into());
@@ -169,23 +192,18 @@ async fn update(gateway: &Gateway, call: &Call<'_>, updates: Vec<Kind>) -> RestR
     Ok(response)
 }
 
-async fn withdraw(gateway: &Gateway, call: &Call<'_>, queue: Bytes) -> RestResult {
+pub(super) async fn withdraw(call: &Call<'_>) -> RestResult {
+    let (queue, timeout_ms) = target(call)?;
     let withdraw = call.query.number("receive_id", 1, u64::MAX)?;
     let withdraw = withdraw.ok_or_else(|| RestError::invalid("the parameter receive_id is required"))?;
-    let request =
-        v1::ChangeQueue { queue, withdraw, timeout_ms: call.query.timeout_ms()?, ..Default::default() };
-    let jobs = gateway.execute(&call.caller, &request).await?.jobs;
+    let request = v1::ChangeQueue { queue, withdraw, timeout_ms, ..Default::default() };
+    let jobs = call.gateway.execute(&call.caller, &request).await?.jobs;
     Ok(done(&QueueChanged { jobs, more: false, cursor: None, error: None }))
 }
 
-async fn change_job(gateway: &Gateway, call: &Call<'_>, queue: Bytes, change: JobChange) -> RestResult {
-    let request = v1::ChangeJob {
-        queue,
-        id: job_id(call)?,
-        change: Some(change),
-        timeout_ms: call.query.timeout_ms()?,
-    };
-    let changed = Box::pin(queues::change_job(gateway, &call.caller, request, None)).await?.changed;
+async fn change_job(call: &Call<'_>, (queue, timeout_ms): (Bytes, u32), change: JobChange) -> RestResult {
+    let request = v1::ChangeJob { queue, id: job_id(call)?, change: Some(change), timeout_ms };
+    let changed = Box::pin(queues::change_job(call.gateway, &call.caller, request, None)).await?.changed;
     Ok(done(&QueueJobChanged { changed }))
 }
 
@@ -203,7 +221,5 @@ fn cursor(call: &Call<'_>) -> Result<String, RestError> {
 
 /// The response to a request that has changed data.
 fn done(body: &impl Serialize) -> Response<OutgoingBody> {
-    let mut response = response::ok(body);
-    response.extensions_mut().insert(Done);
-    response
+    mark_done(response::ok(body))
 }

@@ -1,8 +1,5 @@
 //! The routes of `/v1/quotas`, which do what `kritactl quota` does.
 
-use std::rc::Rc;
-
-use krita_node_service::gateway::Gateway;
 use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 
@@ -11,7 +8,7 @@ use super::changes::{apply_change, not_found, parse};
 use super::error::RestError;
 use super::feeds::{self, prefix};
 use super::management_routes::{CHANGED, CLUSTER, DRAIN};
-use super::routes::{Content, Endpoint, KEY_ENCODING, Operation, Parameter, ResponseSpec, Route};
+use super::routes::{Content, KEY_ENCODING, Operation, Parameter, ResponseSpec, Route};
 use super::{Call, RequestBody, RestResult, response};
 
 pub(super) const ROUTES: &[Route] = &[Route { path: "/v1/quotas", operations: &[LIST, PUT, DELETE] }];
@@ -20,7 +17,7 @@ const PREFIX: Parameter =
     Parameter { description: "The quota's key prefix, of at most 256 bytes.", ..feeds::PREFIX };
 
 const LIST: Operation = Operation {
-    endpoint: Endpoint::GetQuotas,
+    handler: |call, _| Box::pin(list(call)),
     id: "getQuotas",
     summary: "List storage quotas and their usage",
     description: "Returns the quotas that overlap the caller's permissions, or all with the monitor permission.",
@@ -29,7 +26,7 @@ const LIST: Operation = Operation {
 };
 
 const PUT: Operation = Operation {
-    endpoint: Endpoint::PutQuota,
+    handler: |call, body| Box::pin(put(call, body)),
     method: "PUT",
     id: "putQuota",
     summary: "Create a storage quota, or change its limit",
@@ -42,7 +39,7 @@ const PUT: Operation = Operation {
 };
 
 const DELETE: Operation = Operation {
-    endpoint: Endpoint::DeleteQuota,
+    handler: |call, _| Box::pin(delete(call)),
     method: "DELETE",
     id: "deleteQuota",
     summary: "Delete a storage quota",
@@ -52,27 +49,27 @@ const DELETE: Operation = Operation {
 };
 
 /// `GET /v1/quotas`.
-pub(super) async fn list(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
-    Ok(response::ok(&Quotas::from_wire(&read(gateway, call).await?)))
+pub(super) async fn list(call: &Call<'_>) -> RestResult {
+    Ok(response::ok(&Quotas::from_wire(&read(call).await?)))
 }
 
 /// `PUT /v1/quotas`.
-pub(super) async fn put(gateway: &Rc<Gateway>, call: &Call<'_>, body: &mut RequestBody) -> RestResult {
+pub(super) async fn put(call: &Call<'_>, body: &mut RequestBody) -> RestResult {
     let prefix = prefix(call)?;
     let QuotaBody { limit_bytes } = parse(call, body).await?;
-    apply_change(gateway, call, Change::SetQuota(v1::MetaSetQuota { prefix, limit_bytes })).await
+    apply_change(call, Change::SetQuota(v1::MetaSetQuota { prefix, limit_bytes })).await
 }
 
 /// `DELETE /v1/quotas`.
-pub(super) async fn delete(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
+pub(super) async fn delete(call: &Call<'_>) -> RestResult {
     let prefix = prefix(call)?;
-    if !read(gateway, call).await?.iter().any(|quota| quota.prefix == prefix) {
+    if !read(call).await?.iter().any(|quota| quota.prefix == prefix) {
         return Err(not_found("there is no quota with this prefix, or this token may not see it".to_owned()));
     }
-    apply_change(gateway, call, Change::DeleteQuota(prefix)).await
+    apply_change(call, Change::DeleteQuota(prefix)).await
 }
 
-async fn read(gateway: &Rc<Gateway>, call: &Call<'_>) -> Result<Vec<v1::MetaQuota>, RestError> {
+async fn read(call: &Call<'_>) -> Result<Vec<v1::MetaQuota>, RestError> {
     let read = v1::ClusterRead { without_shards: true, only_quotas: true, ..Default::default() };
-    Ok(gateway.execute(&call.caller, &read).await?.state.unwrap_or_default().quotas)
+    Ok(call.gateway.execute(&call.caller, &read).await?.state.unwrap_or_default().quotas)
 }

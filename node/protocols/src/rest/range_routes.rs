@@ -8,9 +8,10 @@ use super::bodies::query::{Count, QueryBody, QueryPage, RangeDeleted};
 use super::bodies::scan::Page;
 use super::response::NDJSON;
 use super::routes::{
-    Access, CONSISTENCY, Content, Endpoint, KEY_ENCODING, KEY_TEXT_MAX, Kind, Location, Operation, Parameter,
-    ResponseSpec, Route, SNAPSHOT, SNAPSHOT_OR_AUTO, TIMEOUT,
+    Access, CONSISTENCY, Class, Content, END, KEY_ENCODING, Kind, Location, Operation, PREFIX, Parameter,
+    ResponseSpec, Route, SNAPSHOT, SNAPSHOT_OR_AUTO, START, TIMEOUT,
 };
+use super::{ranges, scan};
 
 pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/scan", operations: &[SCAN] },
@@ -20,10 +21,6 @@ pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/range", operations: &[DELETE] },
 ];
 
-const BOUND: Kind = Kind::Text { min: 0, max: KEY_TEXT_MAX };
-pub(super) const PREFIX: Parameter = Parameter::query("prefix", BOUND, "Include only keys with this prefix.");
-pub(super) const START: Parameter = Parameter::query("start", BOUND, "First key of the range, inclusive.");
-pub(super) const END: Parameter = Parameter::query("end", BOUND, "End of the range, exclusive.");
 const CURSOR: Parameter = Parameter::query(
     "cursor",
     Kind::Pattern("^[A-Za-z0-9_.-]*$", 0),
@@ -41,7 +38,8 @@ const PREFER: Parameter = Parameter {
 };
 
 const SCAN: Operation = Operation {
-    endpoint: Endpoint::Scan,
+    handler: |call, _| Box::pin(scan::scan(call)),
+    class: Class::NewWork,
     method: "GET",
     id: "scan",
     summary: "Scan keys in order",
@@ -72,17 +70,17 @@ const SCAN: Operation = Operation {
         SNAPSHOT_OR_AUTO,
     ],
     body: &[],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "A page or a stream of items.",
-        content: &[Content::json::<Page<'_>>(), Content::raw(NDJSON)],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::of(
+        200,
+        "A page or a stream of items.",
+        &[Content::json::<Page<'_>>(), Content::raw(NDJSON)],
+    )],
     errors: &[400, 401, 403, 406, 410, 421, 429, 431, 500, 503, 504],
 };
 
 const QUERY: Operation = Operation {
-    endpoint: Endpoint::Query,
+    handler: |call, body| Box::pin(ranges::query(call, body)),
+    class: Class::NewWork,
     method: "POST",
     id: "query",
     summary: "Query JSON values",
@@ -98,7 +96,7 @@ const QUERY: Operation = Operation {
 };
 
 const COUNT: Operation = Operation {
-    endpoint: Endpoint::Count,
+    handler: |call, _| Box::pin(ranges::count(call)),
     id: "count",
     summary: "Count keys",
     description: "Counts the keys of a range, except those of queues. If that takes more than half of the timeout, the \
@@ -110,7 +108,7 @@ const COUNT: Operation = Operation {
 };
 
 const AGGREGATE: Operation = Operation {
-    endpoint: Endpoint::Aggregate,
+    handler: |call, body| Box::pin(ranges::aggregate(call, body)),
     id: "aggregate",
     summary: "Aggregate JSON values",
     description: "Returns exact counts, sums, minimums, maximums and averages of the JSON values in a range that match \
@@ -130,7 +128,8 @@ const AGGREGATE: Operation = Operation {
 };
 
 const DELETE: Operation = Operation {
-    endpoint: Endpoint::DeleteRange,
+    handler: |call, _| Box::pin(ranges::delete(call)),
+    class: Class::RangeDelete,
     method: "DELETE",
     id: "deleteRange",
     summary: "Delete a range of keys",

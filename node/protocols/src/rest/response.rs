@@ -31,6 +31,13 @@ pub(crate) fn ok<T: Serialize>(body: &T) -> Response<OutgoingBody> {
     json(StatusCode::OK, body)
 }
 
+/// A JSON response with status 200, and with the key's version as its entity tag.
+pub(crate) fn versioned<T: Serialize>(body: &T, version: u64) -> Response<OutgoingBody> {
+    let mut response = ok(body);
+    response.headers_mut().insert(header::ETAG, etag(version));
+    response
+}
+
 /// Builds a JSON page by inserting the items into `envelope`, whose first field must be an empty `items`. A large page
 /// is written in chunks, and the task yields between them.
 pub(crate) async fn page(
@@ -109,9 +116,5 @@ pub(crate) fn mark_stale(headers: &mut HeaderMap, applied_index: u64) {
 
 /// Formats a version as an entity tag.
 pub(crate) fn etag(version: u64) -> HeaderValue {
-    let mut tag = String::with_capacity(22);
-    tag.push('"');
-    tag.push_str(&version.to_string());
-    tag.push('"');
-    HeaderValue::from_str(&tag).expect("quoted digits are a valid header value")
+    HeaderValue::try_from(format!("\"{version}\"")).expect("quoted digits are a valid header value")
 }

@@ -1,6 +1,8 @@
 //! The route table: every path, method, parameter and response of the REST API. Dispatch, query validation and the
 //! OpenAPI document all use this table, so they cannot disagree.
 
+use std::future::ready;
+
 use super::bodies::batch::{BatchBody, BatchResults};
 use super::bodies::document::Document;
 use super::bodies::health::Health;
@@ -8,12 +10,13 @@ use super::bodies::kv::Settled;
 use super::error::RestError;
 use super::kv_routes::{DELETE_KEY, GET_KEY, HEAD_KEY, PUT_KEY};
 use super::routes::{
-    Access, CONSISTENCY, Content, Endpoint, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, KEY_ENCODING, KEY_TEXT_MAX,
+    Access, CONSISTENCY, Class, Content, IDEMPOTENCY_KEY, IDEMPOTENCY_SCOPE, KEY_ENCODING, KEY_TEXT_MAX,
     Kind, Location, Operation, Parameter, READ_ERRORS, REQUEST_ID, ResponseSpec, Route, SNAPSHOT, TIMEOUT,
 };
 use super::{
-    access_routes, contention_routes, documents, expiry_routes, feeds, indexes, management_routes,
-    monitoring_routes, queue_routes, quotas, range_routes, snapshots, watch_routes,
+    access_routes, batch, contention_routes, documents, expiry_routes, feeds, health, indexes, kv,
+    management_routes, metrics, monitoring_routes, openapi, queue_routes, quotas, range_routes, snapshots,
+    watch_routes,
 };
 
 const BATCH_ERRORS: &[u16] =
@@ -55,7 +58,8 @@ const ROUTES: &[Route] = &[
 ];
 
 const BATCH: Operation = Operation {
-    endpoint: Endpoint::Batch,
+    handler: |call, body| Box::pin(batch::batch(call, body)),
+    class: Class::Batch,
     method: "POST",
     id: "batch",
     summary: "Run a batch or a transaction",
@@ -80,7 +84,8 @@ const BATCH: Operation = Operation {
 };
 
 const SETTLE: Operation = Operation {
-    endpoint: Endpoint::Settle,
+    handler: |call, _| Box::pin(kv::settle(call)),
+    class: Class::Other,
     method: "POST",
     id: "settle",
     summary: "Resolve a write with an unknown outcome",
@@ -114,7 +119,8 @@ const SETTLE: Operation = Operation {
 };
 
 const OPEN_API: Operation = Operation {
-    endpoint: Endpoint::OpenApi,
+    handler: |_, _| Box::pin(ready(Ok(openapi::serve(routes())))),
+    class: Class::Other,
     method: "GET",
     id: "openApi",
     summary: "Get this OpenAPI document",
@@ -127,7 +133,7 @@ const OPEN_API: Operation = Operation {
 };
 
 const METRICS: Operation = Operation {
-    endpoint: Endpoint::Metrics,
+    handler: |call, _| Box::pin(metrics::metrics(call)),
     id: "metrics",
     summary: "Get this node's metrics",
     description: "Returns metrics in the Prometheus text format, version 0.0.4. In Prometheus, set the token as \
@@ -139,12 +145,7 @@ const METRICS: Operation = Operation {
         Kind::OneOf(&["shards"]),
         "Also return metrics for each shard on this node.",
     )],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "The metrics.",
-        content: &[Content::raw("text/plain")],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::of(200, "The metrics.", &[Content::raw("text/plain")])],
     errors: READ_ERRORS,
     ..OPEN_API
 };
@@ -152,16 +153,13 @@ const METRICS: Operation = Operation {
 const OPEN_ERRORS: &[u16] = &[400, 401, 421, 429, 431];
 
 const LIVE: Operation = Operation {
-    endpoint: Endpoint::Live,
-    method: "GET",
+    handler: |call, _| Box::pin(ready(health::live(call))),
     id: "live",
     summary: "Check liveness",
     description: "Checks only this process and needs no quorum. Use it as a liveness probe.",
-    access: Access::Open,
     parameters: &[VERBOSE],
-    body: &[],
     responses: &[ResponseSpec::json::<Health<'_>>(200, "The process is alive.")],
-    errors: OPEN_ERRORS,
+    ..OPEN_API
 };
 
 /// The responses of a health probe.
@@ -169,7 +167,7 @@ const HEALTH_RESPONSES: &[ResponseSpec] =
     &[ResponseSpec::json::<Health<'_>>(200, "Healthy."), ResponseSpec::json::<Health<'_>>(503, "Unhealthy.")];
 
 const READY: Operation = Operation {
-    endpoint: Endpoint::Ready,
+    handler: |call, _| Box::pin(health::ready(call)),
     id: "ready",
     summary: "Check readiness",
     description: "For load balancers. A node is ready once it has replayed its logs, accepts transactions and can \
@@ -188,7 +186,7 @@ const READY: Operation = Operation {
 };
 
 const NODE_HEALTH: Operation = Operation {
-    endpoint: Endpoint::NodeHealth,
+    handler: |call, _| Box::pin(health::node(call)),
     id: "healthcheck",
     summary: "Check this node's health",
     description: "Checks whether this node is serving, and returns its state.",
@@ -197,7 +195,7 @@ const NODE_HEALTH: Operation = Operation {
 };
 
 const HEALTHZ: Operation = Operation {
-    endpoint: Endpoint::ClusterHealth,
+    handler: |call, _| Box::pin(health::cluster(call)),
     id: "healthz",
     summary: "Check the health of every member",
     description: "Queries every member and responds within 2 s. A member that does not respond is shown as \
@@ -240,11 +238,11 @@ pub(crate) fn find<'a>(path: &'a str, method: &str) -> Result<Matched<'a>, RestE
         .ok_or_else(|| RestError::method(&route.allow()))
 }
 
-/// Returns the first operation in the route table that has this endpoint.
+/// Returns the operation with this ID.
 #[cfg(test)]
-pub(crate) fn operation_of(endpoint: Endpoint) -> &'static Operation {
+pub(crate) fn operation_of(id: &str) -> &'static Operation {
     let mut operations = routes().flat_map(|route| route.operations);
-    operations.find(|operation| operation.endpoint == endpoint).expect("every endpoint has a route")
+    operations.find(|operation| operation.id == id).expect("the route table has the operation")
 }
 
 #[cfg(test)]

@@ -1,142 +1,34 @@
 //! The types in which routes are described, and the parameters that many routes share. `route_table` lists the routes.
 
+use std::pin::Pin;
+
+use krita_node_metadata::MAP_SHARDS_MAX;
 use krita_node_service::snapshots::TOKEN_CHARS_MAX;
 use krita_proto::routing::{KEY_BYTES_MAX, TIMEOUT_MS_MAX};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 
 use super::response::JSON;
+use super::{Call, RequestBody, RestResult};
 use crate::headers;
 
-/// Selects the handler of an operation.
+/// Serves an operation. The future is boxed, so that no request carries the state of the largest handler.
+type Handler =
+    for<'a> fn(&'a Call<'a>, &'a mut RequestBody) -> Pin<Box<dyn Future<Output = RestResult> + 'a>>;
+
+/// What an operation does, as far as the steps before and after its handler depend on that.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Endpoint {
-    GetKey,
-    PutKey,
-    DeleteKey,
-    PatchKey,
-    GetDocument,
-    PutDocument,
-    Scan,
-    Query,
-    Count,
-    Aggregate,
-    DeleteRange,
-    OpenSnapshot,
-    CloseSnapshot,
-    Watch,
+pub(crate) enum Class {
+    /// Asks for new work on data.
+    NewWork,
+    /// Completes earlier work, as an ack or a release of locks does.
+    Completion,
+    /// May be either of those, which only its body shows.
     Batch,
-    Settle,
-    Add,
-    AddSpread,
-    GetTotal,
-    MoveTotal,
-    Lock,
-    ReleaseLocks,
-    ListLocks,
-    Touch,
-    AcquireLease,
-    RenewLease,
-    ReleaseLease,
-    WaitForKey,
-    Queue(QueueEndpoint),
-    Cluster,
-    Nodes,
-    Shards,
-    Drain,
-    Decommission,
-    CallBack,
-    Retire,
-    StartCompaction,
-    GetCompaction,
-    MoveReplica,
-    TransferLeader,
-    SplitShard,
-    MergeShard,
-    Rebalance,
-    GetSettings,
-    GetZones,
-    PutSetting,
-    Jobs,
-    GetJob,
-    CancelJob,
-    Monitoring(Report),
-    WhoAmI,
-    GetRoles,
-    CreateRole,
-    GrantToRole,
-    RevokeFromRole,
-    DeleteRole,
-    GetTokens,
-    CreateToken,
-    RotateToken,
-    RevokeToken,
-    GetRates,
-    PutRate,
-    DeleteRate,
-    GetFeeds,
-    PutFeed,
-    DeleteFeed,
-    GetQuotas,
-    PutQuota,
-    DeleteQuota,
-    GetIndexes,
-    GetIndex,
-    CreateIndex,
-    DropIndex,
-    OpenApi,
-    Metrics,
-    Live,
-    Ready,
-    NodeHealth,
-    ClusterHealth,
-}
-
-impl Endpoint {
-    /// Whether the handler sends a `ClusterChange`, and therefore takes a change ID.
-    pub(super) fn changes_metadata(self) -> bool {
-        use Endpoint as E;
-        matches!(self, E::Drain | E::Decommission | E::CallBack | E::Retire | E::Rebalance | E::PutSetting)
-            || matches!(
-                self,
-                E::MoveReplica | E::TransferLeader | E::SplitShard | E::MergeShard | E::CancelJob
-            )
-            || matches!(self, E::CreateRole | E::GrantToRole | E::RevokeFromRole | E::DeleteRole)
-            || matches!(self, E::CreateToken | E::RotateToken | E::RevokeToken | E::PutRate | E::DeleteRate)
-            || matches!(self, E::PutFeed | E::DeleteFeed | E::PutQuota | E::DeleteQuota)
-            || matches!(self, E::CreateIndex | E::DropIndex)
-    }
-}
-
-/// Selects the handler of an operation on queues.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum QueueEndpoint {
-    List,
-    Show,
-    Configure,
-    Delete,
-    Send,
-    Peek,
-    Purge,
-    Receive,
-    Ack,
-    Nack,
-    Extend,
-    Redrive,
-    Get,
-    Cancel,
-    Reschedule,
-    Withdraw,
-}
-
-/// A report that needs the monitor permission, but no quorum.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Report {
-    Overview,
-    Events,
-    Metrics,
-    Shards,
-    Activity,
-    MayStop,
+    /// Rejects an idempotency key.
+    RangeDelete,
+    /// Sends a `ClusterChange`, and therefore takes a change ID.
+    MetadataChange,
+    Other,
 }
 
 /// Which clients may call an operation.
@@ -240,6 +132,11 @@ impl ResponseSpec {
         Self { status, description, content: const { &[Content::json::<T>()] }, has_etag: false }
     }
 
+    /// A response whose body has one of these media types.
+    pub(super) const fn of(status: u16, description: &'static str, content: &'static [Content]) -> Self {
+        Self { status, description, content, has_etag: false }
+    }
+
     pub(super) const fn with_etag(self) -> Self {
         Self { has_etag: true, ..self }
     }
@@ -248,7 +145,8 @@ impl ResponseSpec {
 /// One operation of the REST API: an HTTP method on a path.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Operation {
-    pub(crate) endpoint: Endpoint,
+    pub(crate) handler: Handler,
+    pub(crate) class: Class,
     pub(crate) method: &'static str,
     pub id: &'static str,
     pub(crate) summary: &'static str,
@@ -378,3 +276,11 @@ pub(super) const SNAPSHOT_OR_AUTO: Parameter = Parameter {
                   POST /v1/snapshots, read from that snapshot. The range is narrowed to the snapshot's.",
     ..SNAPSHOT
 };
+
+/// The highest shard number that a parameter accepts.
+pub(super) const SHARD_MAX: u32 = MAP_SHARDS_MAX as u32 - 1;
+
+pub(super) const BOUND: Kind = Kind::Text { min: 0, max: KEY_TEXT_MAX };
+pub(super) const PREFIX: Parameter = Parameter::query("prefix", BOUND, "Include only keys with this prefix.");
+pub(super) const START: Parameter = Parameter::query("start", BOUND, "First key of the range, inclusive.");
+pub(super) const END: Parameter = Parameter::query("end", BOUND, "End of the range, exclusive.");

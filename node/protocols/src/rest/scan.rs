@@ -64,7 +64,7 @@ fn cursor_after(checksum: RangeChecksum, page: &Page) -> Option<String> {
 }
 
 /// `GET /v1/scan`.
-pub(crate) async fn scan(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
+pub(crate) async fn scan(call: &Call<'_>) -> RestResult {
     let (consistency, timeout_ms) = (call.query.consistency()? as i32, call.query.timeout_ms()?);
     let (delivery, limit_default) = match conditions::negotiate(call.headers, &[JSON, NDJSON])? {
         JSON => (Delivery::Page, SCAN_ITEMS_DEFAULT),
@@ -75,17 +75,17 @@ pub(crate) async fn scan(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
     let Range { start, end, reverse, checksum } = Range::of(&call.query)?;
     let output = scanning::output(keys_only);
     let query = v1::Query { start, end, reverse, output, consistency, timeout_ms, ..Default::default() };
-    let query = snapshots::bind(gateway, call, query)?;
+    let query = snapshots::bind(call, query)?;
     // A snapshot may have narrowed the range, and the page's `check_range` must cover only what was read.
     let (start, end) = (query.start.clone(), query.end.clone());
     let scan = Scan { query, is_resumed, limit, delivery };
-    let mut scanner = Box::new(Scanner::new(gateway, call.caller.clone(), scan)?);
+    let mut scanner = Box::new(Scanner::new(call.gateway, call.caller.clone(), scan)?);
     // The first page is read before the response starts, so that a rejected scan gets an error status.
     let first = scanner.next_page().await?;
     if delivery == Delivery::Stream {
         let (sender, body) = OutgoingBody::channel();
-        let streaming = stream(gateway.clone(), scanner, checksum, keys_only, first, sender);
-        gateway.runtime().spawn(TaskClass::Foreground, "rest-scan", streaming);
+        let streaming = stream(call.gateway.clone(), scanner, checksum, keys_only, first, sender);
+        call.gateway.runtime().spawn(TaskClass::Foreground, "rest-scan", streaming);
         return Ok(response::with_body(StatusCode::OK, NDJSON, body));
     }
     let envelope = bodies::scan::Page {
@@ -97,7 +97,7 @@ pub(crate) async fn scan(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
         snapshot: scanner.hand_over()?,
     };
     let items = first.items.iter().map(|item| item_body(item, keys_only));
-    Ok(response::page(gateway.runtime(), &envelope, items).await)
+    Ok(response::page(call.gateway.runtime(), &envelope, items).await)
 }
 
 fn item_body(item: &v1::ScanItem, keys_only: bool) -> Item<'_> {
@@ -164,10 +164,9 @@ mod tests {
     use super::*;
     use crate::rest::range_routes::{CURSOR_PATTERN, CURSOR_TEXT_MIN};
     use crate::rest::route_table::operation_of;
-    use crate::rest::routes::Endpoint;
 
     fn range(query: &str) -> Result<Range, RestError> {
-        Range::of(&Query::parse(Some(query), operation_of(Endpoint::Scan)).unwrap())
+        Range::of(&Query::parse(Some(query), operation_of("scan")).unwrap())
     }
 
     #[test]

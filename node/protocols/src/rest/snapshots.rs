@@ -1,17 +1,15 @@
 //! The routes of `/v1/snapshots`, and the `snapshot` parameter of the read routes.
 
 use bytes::Bytes;
-use krita_node_service::gateway::Gateway;
 use krita_node_service::snapshots;
 use krita_node_service::snapshots::Snapshot;
 use krita_proto::v1;
 
 use super::bodies::snapshots::OpenedSnapshot;
 use super::error::RestError;
-use super::range_routes::{END, PREFIX, START};
 use super::routes::{
-    Access, Endpoint, KEY_ENCODING, Kind, Operation, Parameter, READ_ERRORS, ResponseSpec, Route, SNAPSHOT,
-    TIMEOUT,
+    Access, Class, END, KEY_ENCODING, Kind, Operation, PREFIX, Parameter, READ_ERRORS, ResponseSpec, Route,
+    SNAPSHOT, START, TIMEOUT,
 };
 use super::{Call, RestResult, conditions, response};
 
@@ -30,7 +28,8 @@ const FOR_KEYS: Parameter = Parameter::query(
 );
 
 const OPEN: Operation = Operation {
-    endpoint: Endpoint::OpenSnapshot,
+    handler: |call, _| Box::pin(open(call)),
+    class: Class::Other,
     method: "POST",
     id: "openSnapshot",
     summary: "Open a snapshot",
@@ -44,52 +43,47 @@ const OPEN: Operation = Operation {
 };
 
 const CLOSE: Operation = Operation {
-    endpoint: Endpoint::CloseSnapshot,
+    handler: |call, _| Box::pin(close(call)),
     method: "DELETE",
     id: "closeSnapshot",
     summary: "Close a snapshot",
     description: "Frees the data that the nodes retain for the snapshot. Also succeeds if it has already ended.",
     parameters: &[Parameter { is_required: true, description: "The snapshot's token.", ..SNAPSHOT }, TIMEOUT],
-    responses: &[ResponseSpec {
-        status: 204,
-        description: "The snapshot is closed.",
-        content: &[],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::of(204, "The snapshot is closed.", &[])],
     ..OPEN
 };
 
 /// `POST /v1/snapshots`.
-pub(super) async fn open(gateway: &Gateway, call: &Call<'_>) -> RestResult {
+pub(super) async fn open(call: &Call<'_>) -> RestResult {
     let (start, end) = call.query.range()?;
     let (timeout_ms, complete) = (call.query.timeout_ms()?, call.query.switch(COMPLETE.name)?);
     let for_keys = call.query.switch(FOR_KEYS.name)?;
     let request = v1::SnapshotOpen { start, end, prefix: Bytes::new(), timeout_ms, complete, for_keys };
     let v1::SnapshotOpenReply { snapshot, ttl_ms, version, missing_shards } =
-        snapshots::open(gateway, &call.caller, request, None).await?;
+        snapshots::open(call.gateway, &call.caller, request, None).await?;
     Ok(response::ok(&OpenedSnapshot { snapshot, ttl_ms, version, missing_shards }))
 }
 
 /// `DELETE /v1/snapshots`.
-pub(super) async fn close(gateway: &Gateway, call: &Call<'_>) -> RestResult {
-    let snapshot = named(gateway, call)?
+pub(super) async fn close(call: &Call<'_>) -> RestResult {
+    let snapshot = named(call)?
         .ok_or_else(|| RestError::invalid("the snapshot query parameter is required: pass the token"))?;
-    snapshot.close(gateway, &call.caller, gateway.deadline(call.query.timeout_ms()?, None)).await;
+    snapshot.close(call.gateway, &call.caller, call.gateway.deadline(call.query.timeout_ms()?, None)).await;
     Ok(response::no_content())
 }
 
 /// The snapshot that the request names, if any.
-pub(super) fn named(gateway: &Gateway, call: &Call<'_>) -> Result<Option<Snapshot>, RestError> {
-    Ok(call.query.text(SNAPSHOT.name)?.map(|token| Snapshot::from_token(gateway, token)).transpose()?)
+pub(super) fn named(call: &Call<'_>) -> Result<Option<Snapshot>, RestError> {
+    Ok(call.query.text(SNAPSHOT.name)?.map(|token| Snapshot::from_token(call.gateway, token)).transpose()?)
 }
 
 /// Applies the request's `snapshot` parameter, and its preference `last-page`, to a query.
-pub(super) fn bind(gateway: &Gateway, call: &Call<'_>, query: v1::Query) -> Result<v1::Query, RestError> {
+pub(super) fn bind(call: &Call<'_>, query: v1::Query) -> Result<v1::Query, RestError> {
     let query = match call.query.text(SNAPSHOT.name)? {
         None => query,
         // A count keeps its snapshot in its cursor.
         Some("auto") => v1::Query { auto_snapshot: query.output() != v1::QueryOutput::Count, ..query },
-        Some(token) => Snapshot::from_token(gateway, token)?.bind(query),
+        Some(token) => Snapshot::from_token(call.gateway, token)?.bind(query),
     };
     Ok(v1::Query {
         last_page: query.auto_snapshot && conditions::prefers(call.headers, "last-page"),
@@ -99,13 +93,12 @@ pub(super) fn bind(gateway: &Gateway, call: &Call<'_>, query: v1::Query) -> Resu
 
 /// Serves a get from a snapshot.
 pub(super) async fn get(
-    gateway: &Gateway,
     call: &Call<'_>,
     snapshot: Snapshot,
     request: v1::Get,
 ) -> Result<v1::GetReply, RestError> {
-    let deadline = gateway.deadline(request.timeout_ms, None);
-    let mut results = snapshot.get(gateway, &call.caller, &[request.key], deadline).await?;
+    let deadline = call.gateway.deadline(request.timeout_ms, None);
+    let mut results = snapshot.get(call.gateway, &call.caller, &[request.key], deadline).await?;
     let v1::OperationResult { version, existed, value, deadline } =
         results.pop().expect("one result per key");
     Ok(v1::GetReply { found: existed, value, version, deadline, ..Default::default() })
@@ -113,7 +106,6 @@ pub(super) async fn get(
 
 /// Serves a batch of gets from a snapshot.
 pub(super) async fn batch(
-    gateway: &Gateway,
     call: &Call<'_>,
     snapshot: Snapshot,
     request: v1::KeyBatch,
@@ -128,8 +120,8 @@ pub(super) async fn batch(
         };
         keys.push(get.key);
     }
-    let (ring, deadline) = (gateway.ring()?, gateway.deadline(request.timeout_ms, None));
-    let results = snapshot.get(gateway, &call.caller, &keys, deadline).await?;
+    let (ring, deadline) = (call.gateway.ring()?, call.gateway.deadline(request.timeout_ms, None));
+    let results = snapshot.get(call.gateway, &call.caller, &keys, deadline).await?;
     let outcomes = keys.iter().zip(results).map(|(key, result)| v1::KeyOutcome {
         shard: ring.shard_of(key).0,
         outcome: Some(v1::key_outcome::Outcome::Result(result)),

@@ -10,7 +10,7 @@ use krita_node_service::idempotency::not_for_range_deletes;
 use super::RequestBody;
 use super::error::RestError;
 use super::kv::collect;
-use super::routes::{Access, Endpoint, Location, Operation};
+use super::routes::{Access, Class, Location, Operation};
 use crate::headers::KEY_HEADER;
 
 /// The conditional headers, which decide whether a write is applied. The request id header is not rejected like these,
@@ -37,14 +37,14 @@ pub(crate) fn reject_headers(headers: &HeaderMap, operation: &Operation) -> Resu
     if matches!(operation.method, "GET" | "HEAD") {
         return Ok(());
     }
-    if operation.endpoint == Endpoint::DeleteRange && headers.contains_key(KEY_HEADER) {
+    if operation.class == Class::RangeDelete && headers.contains_key(KEY_HEADER) {
         return Err(not_for_range_deletes().into());
     }
     let unsupported =
         CONDITION_HEADERS.into_iter().find(|name| headers.contains_key(*name) && !operation.has_header(name));
     let mistaken = || headers.keys().map(HeaderName::as_str).find(|name| MISTAKEN_HEADERS.contains(name));
     let Some(name) = unsupported.or_else(mistaken) else { return Ok(()) };
-    let advice = match operation.endpoint == Endpoint::Batch {
+    let advice = match operation.class == Class::Batch {
         true => "put if_version, if_value or if_absent on each operation in the body",
         false if operation.has_header("If-Match") => "use If-Match or If-None-Match",
         false => "remove it",
@@ -80,30 +80,30 @@ mod tests {
     use super::*;
     use crate::rest::route_table::operation_of;
 
-    fn is_accepted(endpoint: Endpoint, header: &'static str) -> bool {
+    fn is_accepted(id: &str, header: &'static str) -> bool {
         let headers =
             HeaderMap::from_iter([(HeaderName::from_static(header), HeaderValue::from_static("*"))]);
-        reject_headers(&headers, operation_of(endpoint)).is_ok()
+        reject_headers(&headers, operation_of(id)).is_ok()
     }
 
     #[test]
     fn writes_reject_headers_that_they_would_ignore() {
-        assert!(!is_accepted(Endpoint::Batch, "if-match"));
-        assert!(!is_accepted(Endpoint::ReleaseLease, "if-none-match"));
-        assert!(!is_accepted(Endpoint::DeleteRange, "idempotency-key"));
-        assert!(!is_accepted(Endpoint::PutSetting, "if-match"));
+        assert!(!is_accepted("batch", "if-match"));
+        assert!(!is_accepted("releaseLease", "if-none-match"));
+        assert!(!is_accepted("deleteRange", "idempotency-key"));
+        assert!(!is_accepted("putSetting", "if-match"));
     }
 
     #[test]
     fn supported_headers_and_headers_on_reads_are_accepted() {
-        assert!(is_accepted(Endpoint::PutKey, "if-none-match"));
-        for endpoint in [Endpoint::DeleteKey, Endpoint::PatchKey, Endpoint::Add, Endpoint::Touch] {
-            assert!(is_accepted(endpoint, "if-match") && is_accepted(endpoint, "if-none-match"));
+        assert!(is_accepted("putKey", "if-none-match"));
+        for id in ["deleteKey", "patchKey", "addToKey", "touchKey"] {
+            assert!(is_accepted(id, "if-match") && is_accepted(id, "if-none-match"));
         }
-        assert!(is_accepted(Endpoint::RotateToken, "krita-request-id"));
-        assert!(is_accepted(Endpoint::RotateToken, "idempotency-key"));
-        assert!(is_accepted(Endpoint::Settle, "krita-request-id"));
-        assert!(is_accepted(Endpoint::Scan, "if-none-match"));
+        assert!(is_accepted("rotateToken", "krita-request-id"));
+        assert!(is_accepted("rotateToken", "idempotency-key"));
+        assert!(is_accepted("settle", "krita-request-id"));
+        assert!(is_accepted("scan", "if-none-match"));
     }
 
     #[test]

@@ -2,14 +2,11 @@
 //!
 //! The data of an event is one line of JSON, so keys and values cannot break the framing. Its id is the cursor.
 
-use std::rc::Rc;
-
 use bytes::Bytes;
 use krita_net::http::{
     BodySender, HeaderMap, HeaderValue, Method, OutgoingBody, Response, StatusCode, header,
 };
 use krita_node_machine::versions::VERSION_MAX;
-use krita_node_service::gateway::Gateway;
 use krita_node_service::watching::{End, PROGRESS_MS_MIN, Stage, WatchStream};
 use krita_proto::keys::successor;
 use krita_proto::routing::WAIT_MS_MAX;
@@ -23,19 +20,23 @@ use super::bodies::watch::{Change, WatchEvent, WatchProgress};
 use super::error::RestError;
 use super::query::Query;
 use super::response::{self, EVENT_STREAM};
-use super::watch_routes::LAST_EVENT_ID;
-use super::{Call, RequestHead, RestResult, conditions, watch_routes};
+use super::{Call, RequestHead, RestResult, conditions};
+
+pub(super) const PATH: &str = "/v1/watch";
+
+/// The header in which an `EventSource` sends the last id when it reconnects.
+pub(super) const LAST_EVENT_ID: &str = "Last-Event-ID";
 
 /// The minimum delay that an `EventSource` is told to wait before it reconnects, if the node could not start its
 /// stream.
 const RECONNECT_MS_MIN: u32 = 1_000;
 
-pub(super) async fn watch(gateway: &Rc<Gateway>, call: &Call<'_>) -> RestResult {
+pub(super) async fn watch(call: &Call<'_>) -> RestResult {
     conditions::negotiate(call.headers, &[EVENT_STREAM])?;
     let request = request(&call.query, call.headers)?;
-    let stream = WatchStream::open(gateway.clone(), call.caller.clone(), request, render).await?;
+    let stream = WatchStream::open(call.gateway.clone(), call.caller.clone(), request, render).await?;
     let (sender, body) = OutgoingBody::channel();
-    gateway.runtime().spawn(TaskClass::Foreground, "rest-watch", forward(stream, sender));
+    call.gateway.runtime().spawn(TaskClass::Foreground, "rest-watch", forward(stream, sender));
     let mut response = response::with_body(StatusCode::OK, EVENT_STREAM, body);
     // Without this header, nginx buffers the events.
     response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
@@ -52,7 +53,7 @@ pub(super) fn reconnect_later(request: RequestHead<'_>, error: &RestError) -> Op
         .get(header::ACCEPT)
         .is_some_and(|types| types.as_bytes().eq_ignore_ascii_case(EVENT_STREAM.as_bytes()));
     let is_event_source = last_id.is_some() || accepts_only_events;
-    let is_watch = method == Method::GET && uri.path() == watch_routes::PATH;
+    let is_watch = method == Method::GET && uri.path() == PATH;
     if !(is_watch && is_event_source && error.failure.code.row().retryable) {
         return None;
     }
@@ -177,11 +178,10 @@ mod tests {
 
     use super::*;
     use crate::rest::route_table::operation_of;
-    use crate::rest::routes::Endpoint;
     use crate::testing::run;
 
     fn parse(query: &str, headers: &HeaderMap) -> Result<v1::Watch, RestError> {
-        request(&Query::parse(Some(query), operation_of(Endpoint::Watch))?, headers)
+        request(&Query::parse(Some(query), operation_of("watch"))?, headers)
     }
 
     #[test]

@@ -3,24 +3,24 @@
 use krita_node_request::validated::long_poll::WATCH_CURSOR_TEXT_MAX;
 use krita_node_service::watching::PROGRESS_MS_MIN;
 use krita_proto::routing::WAIT_MS_MAX;
-use schemars::SchemaGenerator;
 
 use super::bodies::watch::WatchEvent;
 use super::response::EVENT_STREAM;
 use super::routes::{
-    Access, Content, Endpoint, KEY_ENCODING, KEY_TEXT_MAX, Kind, Location, Operation, Parameter,
-    ResponseSpec, Route, TIMEOUT,
+    Access, BOUND, Class, Content, END, KEY_ENCODING, KEY_TEXT_MAX, Kind, Operation, Parameter, ResponseSpec,
+    Route, START, TIMEOUT,
 };
-
-pub(super) const PATH: &str = "/v1/watch";
+use super::watch::{self, LAST_EVENT_ID, PATH};
 
 pub(super) const ROUTES: &[Route] = &[Route { path: PATH, operations: &[WATCH] }];
 
-const BOUND: Kind = Kind::Text { min: 0, max: KEY_TEXT_MAX };
 const CURSOR: Kind = Kind::Text { min: 1, max: WATCH_CURSOR_TEXT_MAX };
 
+const EVENTS: Content = Content { media_type: EVENT_STREAM, ..Content::json::<WatchEvent<'_>>() };
+
 const WATCH: Operation = Operation {
-    endpoint: Endpoint::Watch,
+    handler: |call, _| Box::pin(watch::watch(call)),
+    class: Class::Other,
     method: "GET",
     id: "watch",
     summary: "Watch keys for changes",
@@ -32,8 +32,8 @@ const WATCH: Operation = Operation {
     access: Access::Token,
     parameters: &[
         Parameter::query("prefix", BOUND, "Watch only keys with this prefix."),
-        Parameter::query("start", BOUND, "First key of the range, inclusive."),
-        Parameter::query("end", BOUND, "End of the range, exclusive."),
+        START,
+        END,
         Parameter::query("key", Kind::Text { min: 1, max: KEY_TEXT_MAX }, "Watch only this key."),
         Parameter::query(
             "where",
@@ -77,27 +77,17 @@ const WATCH: Operation = Operation {
             description: "Timeout for each read of changes, in milliseconds. Default: the node's request_timeout_ms.",
             ..TIMEOUT
         },
-        Parameter {
-            location: Location::Header,
-            ..Parameter::query(
-                LAST_EVENT_ID,
-                CURSOR,
-                "The same as cursor. It overrides the starting point in the query.",
-            )
-        },
+        Parameter::header(
+            LAST_EVENT_ID,
+            CURSOR,
+            "The same as cursor. It overrides the starting point in the query.",
+        ),
     ],
     body: &[],
-    responses: &[ResponseSpec {
-        status: 200,
-        description: "A stream of events. The schema describes the data of one event.",
-        content: &[Content {
-            media_type: EVENT_STREAM,
-            schema: Some(SchemaGenerator::subschema_for::<WatchEvent<'_>>),
-        }],
-        has_etag: false,
-    }],
+    responses: &[ResponseSpec::of(
+        200,
+        "A stream of events. The schema describes the data of one event.",
+        &[EVENTS],
+    )],
     errors: &[400, 401, 403, 406, 410, 421, 429, 431, 500, 503, 504],
 };
-
-/// The header in which an `EventSource` sends the last id when it reconnects.
-pub(super) const LAST_EVENT_ID: &str = "Last-Event-ID";
