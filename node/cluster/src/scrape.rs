@@ -129,7 +129,6 @@ impl Scraper {
             self.sample_history(serving, &mut sample);
             self.sample_indexes(serving, &mut sample);
             self.sample_tags(serving, &mut sample);
-            self.metrics.transfers.sample(&mut sample);
             let lacking = under_replicated(&self.peers, &self.meta.gossip_view(), serving);
             sample.add(Id::ShardsUnderReplicated, &[], u64::from(lacking));
             for log in &serving.logs {
@@ -244,7 +243,6 @@ impl Scraper {
             &[],
             serving.replicas.values().map(|replica| replica.state().index_bytes()).sum(),
         );
-        self.metrics.indexes.sample(sample);
     }
 
     fn sample_tags(&self, serving: &Serving, sample: &mut CoreSample) {

@@ -13,7 +13,7 @@ use krita_node_limits::shares::{ScanMemory, ScanShares, ScanSlot};
 use krita_node_request::access::{Caller, Idempotency};
 use krita_node_request::header::Request;
 use krita_node_request::message::Message;
-use krita_node_request::metrics;
+use krita_node_request::metrics::table::Id;
 use krita_node_request::metrics::{Limit, ReadBy, RequestMeter};
 use krita_node_request::topology::cluster::Cluster;
 use krita_node_request::{LocalNode, MetaView};
@@ -258,7 +258,7 @@ impl Gateway {
 
     /// Counts a read that was sent to any replica, instead of the leader, because no leader was found in time.
     pub(super) fn count_fallback_read(&self) {
-        metrics::count(&self.chain.metrics.reads_fallen_back);
+        self.chain.metrics.add(Id::ReadsFallenBack, 1);
     }
 
     pub(super) fn count_read(&self, by: ReadBy) {

@@ -9,6 +9,7 @@ use krita_node_failure::Failure;
 use krita_node_machine::Machine;
 use krita_node_machine::command::transfer::TransferId;
 use krita_node_machine::ownership::Stage;
+use krita_node_request::metrics::table::Id;
 use krita_node_shard::replication::snapshot_sender::item_to_wire;
 use krita_proto::v1;
 use krita_raft::Index;
@@ -58,7 +59,8 @@ impl Seed {
         let keys = || items.iter().filter(|item| item.space == Space::DATA);
         let (count, bytes) =
             (keys().count() as u64, keys().map(|it| (it.key.len() + it.value.len()) as u64).sum());
-        leader.transfers.metrics.transfers.count_sent(count, bytes);
+        leader.transfers.metrics.add(Id::TransferKeys, count);
+        leader.transfers.metrics.add(Id::TransferBytes, bytes);
         self.cursor.keys += count;
         self.cursor.bytes += bytes;
         let mut chunk = v1::SeedChunk {

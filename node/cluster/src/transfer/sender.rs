@@ -14,6 +14,7 @@ use krita_node_machine::sessions::SessionCursor;
 use krita_node_machine::spaces::JOURNAL;
 use krita_node_metadata::TransferPhase;
 use krita_node_metadata::planner::admission::{WAITING_FOR_REPLICAS, has_voters, job_without_voters};
+use krita_node_request::metrics::table::Id;
 use krita_node_shard::handles::leader_handle::deposed;
 use krita_node_shard::replica::Replica;
 use krita_node_shard::replica::transfer::Drain;
@@ -341,7 +342,7 @@ impl<'a, H: ShardRequests> Sender<'a, H> {
             SealTurn::Drain(until) => until,
             SealTurn::Wait => return Ok(RETRY_INTERVAL),
             SealTurn::Failed => {
-                self.leader.transfers.metrics.transfers.count_backoff();
+                self.leader.transfers.metrics.add(Id::TransferBackoffs, 1);
                 return Ok(RETRY_INTERVAL);
             }
         };
@@ -425,7 +426,8 @@ impl<'a, H: ShardRequests> Sender<'a, H> {
         let take_over = self.leader.inspect(|_, machine| machine.take_over(imports))?.ok_or_else(deposed)?;
         self.target.commit(self.leader.slice_count()?, take_over, Vec::new()).await?;
         let pause = self.sealed_at.map_or(Duration::ZERO, |sealed_at| self.leader.now().since(sealed_at));
-        self.leader.transfers.metrics.transfers.count_handover(pause);
+        self.leader.transfers.metrics.add(Id::TransferHandovers, 1);
+        self.leader.transfers.metrics.transfers_paused.update(|paused| paused + pause);
         let (source, target) = (self.leader.shard().0, self.target.shard.0);
         let pause_ms = pause.as_millis() as u64;
         tracing::info!(source, target, range = %self.range, pause_ms, "handed over a hash range");
@@ -449,7 +451,8 @@ impl<'a, H: ShardRequests> Sender<'a, H> {
         };
         let (action, puts) = batch.finish(sequence, cursor.encode());
         self.report = Some(self.target.commit(self.leader.slice_count()?, action, puts).await?);
-        self.leader.transfers.metrics.transfers.count_sent(keys, bytes);
+        self.leader.transfers.metrics.add(Id::TransferKeys, keys);
+        self.leader.transfers.metrics.add(Id::TransferBytes, bytes);
         self.set_progress(phase, &cursor)?;
         Ok(bytes)
     }

@@ -7,6 +7,7 @@ use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::transfer::{Purge, TransferAction, TransferId};
 use krita_node_machine::ownership::{Ownership, Stage};
+use krita_node_request::metrics::table::Id;
 use krita_proto::keys::successor;
 use krita_proto::v1;
 use krita_runtime::TaskClass;
@@ -74,7 +75,7 @@ async fn purge_page(leader: &Leader) -> Result<Option<Duration>, Failure> {
     let (count, next) = (keys.len(), page.examined_to.as_deref().map(successor).unwrap_or_default());
     let purge = TransferAction::Purge(Purge { round: leftovers.round, next, keys });
     if leader.commit(id, purge).await? == Outcome::Finished {
-        leader.transfers.metrics.transfers.count_purged(count);
+        leader.transfers.metrics.add(Id::TransferKeysPurged, count as u64);
     }
     let pressure = leader.inspect(|replica, _| replica.store().garbage_pressure())?;
     Ok(Some(rest_for_garbage(log_bytes, pressure)))
@@ -92,7 +93,6 @@ async fn purge_all(leader: &Leader, id: TransferId) -> Result<(), Failure> {
     leader
         .transfers
         .metrics
-        .transfers
-        .count_purged(keys_before.saturating_sub(store.keys_estimate(shard)) as usize);
+        .add(Id::TransferKeysPurged, keys_before.saturating_sub(store.keys_estimate(shard)));
     Ok(())
 }

@@ -8,6 +8,7 @@ use krita_node_failure::Failure;
 use krita_node_machine::command::index::{BuildBatch, IndexStep};
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::{IndexId, Phase};
+use krita_node_request::metrics::table::Id;
 
 use crate::indexing::worker::Worker;
 
@@ -23,6 +24,6 @@ pub(super) async fn build(worker: &Worker, id: IndexId) -> Result<(), Failure> {
     drop(view);
     let (next, entries) = (page.next.unwrap_or_default(), page.items.into_iter().flatten().collect());
     worker.commit(IndexStep::Build(BuildBatch { id, from, next, keys, entries, spelling })).await?;
-    worker.indexer.metrics.indexes.count_built(keys.into());
+    worker.indexer.metrics.add(Id::IndexKeysBuilt, keys.into());
     worker.leader.pace(bytes).await
 }

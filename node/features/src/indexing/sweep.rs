@@ -10,6 +10,7 @@ use krita_node_machine::Outcome;
 use krita_node_machine::command::index::{CLEANED_BY_CHECKPOINTS, IndexStep};
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::indexes::LiveIndexes;
+use krita_node_request::metrics::table::Id;
 use krita_node_telemetry::events;
 use krita_proto::error::ErrorCode;
 
@@ -25,7 +26,7 @@ const CHECKS_MAX: usize = 8;
 /// Checks one page of entries of the live indexes, and removes the stale ones. After the last, it ends the sweep.
 pub(super) async fn next_page(worker: &Worker) -> Result<(), Failure> {
     let start = || {
-        worker.indexer.metrics.indexes.count_sweep();
+        worker.indexer.metrics.add(Id::IndexSweeps, 1);
         Bytes::new()
     };
     let from = worker.sweep_from.borrow_mut().get_or_insert_with(start).clone();
@@ -103,7 +104,7 @@ async fn remove(worker: &Worker, view: IndexedView, entries: Vec<Bytes>) -> Resu
     let rejected = entries.into_iter().zip(&results).filter(|(_, result)| !result.existed);
     let rejected: Vec<Bytes> = rejected.map(|(entry, _)| entry).collect();
     let removed = results.len() - rejected.len();
-    worker.indexer.metrics.indexes.count_removed(removed);
+    worker.indexer.metrics.add(Id::IndexEntriesRemoved, removed as u64);
     Ok(rejected)
 }
 

@@ -11,7 +11,8 @@ use std::time::Duration;
 use krita_node_failure::Failure;
 use krita_node_limits::tenant::Tenant;
 use krita_node_machine::versions::version_at;
-use krita_node_request::metrics::{CoreMetrics, Limit, count};
+use krita_node_request::metrics::table::Id;
+use krita_node_request::metrics::{CoreMetrics, Limit};
 use krita_node_request::validated::SnapshotRequest;
 use krita_node_request::{MetaView, RunningConfig};
 use krita_node_shard::handles::Handles;
@@ -249,7 +250,7 @@ impl<H: Host> Attempts<'_, H> {
                 Err(failed) => failed,
             };
             coordinator.cancel(scan_id, survey.members);
-            count(&coordinator.metrics.snapshots.retries);
+            coordinator.metrics.add(Id::SnapshotRetries, 1);
             failures += 1;
             let pause = jitter(RETRY_BACKOFF.delay(failures), coordinator.runtime.random_u64());
             if failure.cause == ErrorCause::Limit || pause + 4 * survey.clocks.round >= self.time_left() {
@@ -389,7 +390,7 @@ impl<H: Host> Attempts<'_, H> {
     fn describe(&self, reply: v1::MomentReply, Survey { ring, members, .. }: &Survey) -> v1::MomentReply {
         let is_partial = members.len() < ring.shard_count();
         if is_partial {
-            count(&self.coordinator.metrics.snapshots.partial);
+            self.coordinator.metrics.add(Id::SnapshotsPartial, 1);
         }
         let (mut members, mut held_by, mut parts) = (members.iter().peekable(), Vec::new(), Vec::new());
         for (shard, range) in ring.shards() {

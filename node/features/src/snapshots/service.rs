@@ -12,7 +12,8 @@ use krita_node_failure::Failure;
 use krita_node_limits::tenant::Tenant;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::versions::VERSIONS_PER_MS;
-use krita_node_request::metrics::{CoreMetrics, count};
+use krita_node_request::metrics::CoreMetrics;
+use krita_node_request::metrics::table::Id;
 use krita_node_request::responder::Responder;
 use krita_node_request::validated::{Route, Scan};
 use krita_node_shard::handles::fan_out::BATCH_SHARDS_MAX;
@@ -184,7 +185,7 @@ impl CutService {
         let is_holding =
             |replica: &mut Replica| replica.role_mut().is_some_and(|role| role.cuts.is_holding(id));
         if self.replicas.with_replica(shard, is_holding) == Some(true) {
-            count(&self.metrics.snapshots.holds_expired);
+            self.metrics.add(Id::SnapshotHoldsExpired, 1);
             self.cancel(id, shard);
         }
     }

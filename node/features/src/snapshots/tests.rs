@@ -20,6 +20,7 @@ use krita_node_machine::command::{Action, Condition, Expiry, Operation, PutValue
 use krita_node_machine::indexes::{Definition, IndexId};
 use krita_node_machine::versions::version_at;
 use krita_node_metadata::{FEATURE_MAX, MetaState};
+use krita_node_request::metrics::table::Id;
 use krita_node_request::responder::{ReplySink, Responder};
 use krita_node_request::validated::{ClientRequest, Scan, SnapshotRequest};
 use krita_node_shard::handles::LeaderHandle;
@@ -299,7 +300,7 @@ fn hold_ends_by_itself_and_the_cut_then_fails() {
         fixture.write(vec![put("a", "1")]).await;
         assert_eq!(fixture.confirm().await, Some(ErrorCode::Unavailable));
         assert_eq!(
-            (fixture.context.views.count(), fixture.context.metrics.snapshots.holds_expired.get()),
+            (fixture.context.views.count(), fixture.context.metrics.cell(Id::SnapshotHoldsExpired).get()),
             (0, 1)
         );
     });
@@ -567,7 +568,7 @@ fn unavailable_shard_is_missing_only_if_the_client_accepts_that() {
         let holders: Vec<_> = snapshot.parts.iter().map(|part| (part.shard_number, part.held_by)).collect();
         assert_eq!(holders, [(1, 1), (2, 0)]);
         assert!(fixture.network.rounds.borrow().iter().any(|request| request.members == [1]));
-        assert_eq!(fixture.context.metrics.snapshots.partial.get(), 1);
+        assert_eq!(fixture.context.metrics.cell(Id::SnapshotsPartial).get(), 1);
 
         let (began, immediate) =
             (fixture.context.runtime.now(), fixture.take(SnapshotCoverage::Immediate).await);
@@ -585,9 +586,13 @@ fn failed_attempt_is_cancelled_and_repeated() {
         assert_eq!(fixture.rounds_after_probes(), [Begin, Cancel, Begin, Confirm]);
         fixture.network.loses.set(Some(Confirm));
         fixture.take(SnapshotCoverage::Ring).await.unwrap();
-        let metrics = &fixture.context.metrics.snapshots;
+        let metrics = &fixture.context.metrics;
         assert_eq!(
-            (fixture.context.views.count(), metrics.retries.get(), metrics.holds_expired.get()),
+            (
+                fixture.context.views.count(),
+                metrics.cell(Id::SnapshotRetries).get(),
+                metrics.cell(Id::SnapshotHoldsExpired).get()
+            ),
             (4, 2, 0)
         );
     });

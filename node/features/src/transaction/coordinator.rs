@@ -14,6 +14,7 @@ use krita_node_machine::expiry::HELD_LEASE;
 use krita_node_machine::transactions::ATTEMPT_TTL_MS;
 use krita_node_machine::{FailedOperation, Outcome};
 use krita_node_request::metrics::idempotency::Claim;
+use krita_node_request::metrics::table::Id;
 use krita_node_request::metrics::transactions::AbortCause;
 use krita_node_request::rejection::{condition_failed, name_add_key, patch_failed};
 use krita_node_request::responder::Responder;
@@ -328,7 +329,7 @@ impl<H: CoordinatorHost> Coordinator<H> {
                     return self.record(request, Step::Patch(step), patch_failed(position, error)).await;
                 }
                 Err(AttemptError::Violation { position, index }) => {
-                    host.metrics().indexes.count_violation();
+                    host.metrics().add(Id::UniqueViolations, 1);
                     let operation = FailedOperation::InRequest(u16::try_from(position).unwrap_or(0));
                     let failure = host.refusal(request.shard, &Outcome::UniqueViolation { operation, index });
                     let step = UniqueStep::Refuse { operation, index, patches: Vec::new() };
@@ -350,7 +351,7 @@ impl<H: CoordinatorHost> Coordinator<H> {
                 return Err(failure);
             }
             ids.observe(&failure);
-            host.metrics().transactions.count_retry();
+            host.metrics().add(Id::TransactionRetries, 1);
             request.stages.enter("backoff");
             host.runtime().sleep(pause).await;
             request.interest.check()?;

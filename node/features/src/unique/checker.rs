@@ -20,6 +20,7 @@ use krita_node_machine::command::unique::{Clearance, UniqueStep};
 use krita_node_machine::indexes::Definition;
 use krita_node_machine::unique::{Claim, Demand, Demands, Enforced, Verification};
 use krita_node_request::MetaView;
+use krita_node_request::metrics::table::Id;
 use krita_node_request::rejection::too_many_values;
 use krita_node_request::validated::{Action, KeyOperation, Write};
 use krita_node_shard::handles::{Handles, ReplicaSet};
@@ -123,7 +124,7 @@ impl UniqueChecker {
                 Ok(Attempt { clearance: Some(Clearance { moves_values, ..clearance }), ..attempt })
             }
             Ok(Verdict::Taken(conflicts)) => {
-                host.metrics().indexes.count_violation();
+                host.metrics().add(Id::UniqueViolations, 1);
                 Ok(refusal(attempt, &conflicts[0].demand))
             }
             Err(failure) if failure.code == ErrorCode::ResourceExhausted => Err(Setback::Fail(failure)),

@@ -16,6 +16,7 @@ use krita_node_machine::indexes::Definition;
 use krita_node_machine::unique::Claim;
 use krita_node_request::MetaView;
 use krita_node_request::metrics::CoreMetrics;
+use krita_node_request::metrics::table::Id;
 use krita_node_request::validated::claims::ClaimRequest;
 use krita_node_request::validated::{Action, KeyOperation, Write};
 use krita_node_shard::handles::leader_handle::LeaderTerm;
@@ -91,7 +92,7 @@ impl ClaimService {
                 leader.change(|replica| replica.proposer().commit_above(above))?;
                 let count = claims.len();
                 leader.commit(Step::Unique(UniqueStep::Release(claims)), Vec::new(), deadline).await?;
-                self.metrics.indexes.count_claims_removed(count);
+                self.metrics.add(Id::UniqueClaimsRemoved, count as u64);
                 Ok(v1::ClaimStepReply::default())
             }
         }
@@ -112,7 +113,7 @@ impl ClaimService {
         let Outcome::Prepared { version } = leader.commit(step, Vec::new(), deadline).await? else {
             return Err(part_moved());
         };
-        self.metrics.indexes.count_claims_registered(values.len());
+        self.metrics.add(Id::UniqueClaimsRegistered, values.len() as u64);
         let view = leader.inspect(|replica| {
             // Once a range has moved, its claims may be purged here.
             let ownership = led_machine(replica)?.ownership();

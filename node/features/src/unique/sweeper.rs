@@ -18,6 +18,7 @@ use krita_node_machine::indexes::IndexId;
 use krita_node_machine::spaces::CLAIMS;
 use krita_node_machine::unique::Claim;
 use krita_node_request::metrics::CoreMetrics;
+use krita_node_request::metrics::table::Id;
 use krita_node_request::{Lifecycle, MetaView};
 use krita_node_shard::handles::leader_handle::LeaderTerm;
 use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet};
@@ -265,7 +266,7 @@ sweeper.positions.borrow_mut().insert(leader.shard(), position);
             leader.change(|replica| replica.proposer().commit_above(above))?;
             leader.commit(Step::Unique(UniqueStep::Release(obsolete)), Vec::new(), deadline).await?;
         }
-        self.metrics.indexes.count_claims_removed(removed);
+        self.metrics.add(Id::UniqueClaimsRemoved, removed as u64);
         Ok((removed, undecided))
     }
 }

@@ -29,8 +29,8 @@ use krita_net::Reservation;
 use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::step::Step;
-use krita_node_request::metrics::count;
 use krita_node_request::metrics::idempotency::Claim;
+use krita_node_request::metrics::table::Id;
 use krita_node_request::responder::{Interest, Responder, check_time_to_commit};
 use krita_node_request::validated::{KeyOperation, KeyOperationExt as _, Write};
 use krita_node_shard::admission::Origin;
@@ -191,7 +191,7 @@ impl<H: ResolverHost + UniqueChecks> Pipeline<H> {
                     // The replica returns the responder only if the entry had no effect.
                     let Ok(retry) = retry.await else { return };
                     if request.write.has_patches() {
-                        count(&self.host.metrics().patch_retries);
+                        self.host.metrics().add(Id::PatchRetries, 1);
                     }
                     // The lock manager does not know the result of a patch, so it lets that pass a predicate.
                     if attempts > 2 && matches!(retry, Retry::Locked(_)) {

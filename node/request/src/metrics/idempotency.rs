@@ -39,7 +39,6 @@ pub struct IdempotencyMetrics {
     /// The number of claims, by [`Claim`].
     claims: [Cell<u64>; CLAIMS.len()],
     stored: Cell<Stored>,
-    swept: Cell<u64>,
 }
 
 impl IdempotencyMetrics {
@@ -55,10 +54,6 @@ impl IdempotencyMetrics {
         self.stored.set(stored);
     }
 
-    pub fn count_swept(&self, records: usize) {
-        self.swept.update(|swept| swept + records as u64);
-    }
-
     pub fn sample(&self, core: &str, sample: &mut CoreSample) {
         for (claim, name) in CLAIMS {
             sample.add(Id::IdempotencyKeys, &[name], self.claims[claim as usize].get());
@@ -68,6 +63,5 @@ impl IdempotencyMetrics {
         sample.add(Id::IdempotencyBytes, &[], stored.bytes);
         sample.add_fraction(Id::IdempotencyLimitUsed, &[core, "setting"], stored.setting_fraction);
         sample.add_fraction(Id::IdempotencyLimitUsed, &[core, "disk"], stored.disk_fraction);
-        sample.add(Id::IdempotencySwept, &[], self.swept.get());
     }
 }

@@ -41,12 +41,12 @@ pub(crate) mod expiry;
 pub mod history;
 mod hot_keys;
 pub mod idempotency;
-pub(crate) mod indexes;
 pub mod interval;
 pub mod last_samples;
 mod long_polls;
 pub(crate) mod maintenance;
 mod noteworthy;
+mod plain;
 mod queries;
 pub mod queues;
 #[cfg(test)]
@@ -55,12 +55,9 @@ mod reference_tests;
 mod released_tests;
 mod request_meter;
 pub mod sample;
-mod snapshots;
 pub mod table;
 pub mod text;
 pub mod transactions;
-pub(crate) mod transfers;
-mod watches;
 
 pub use noteworthy::KEY_BYTES_KEPT;
 pub(crate) use noteworthy::{SLOW, truncated};
@@ -232,22 +229,18 @@ pub struct CoreMetrics {
     failed_handshakes: RefCell<BTreeMap<&'static str, u64>>,
     pub raft_messages_sent: Cell<u64>,
     pub raft_messages_received: Cell<u64>,
-    pub reads_fallen_back: Cell<u64>,
-    pub range_deleted_keys: Cell<u64>,
-    /// The number of times that a patch was retried because its key was locked or had changed concurrently.
-    pub patch_retries: Cell<u64>,
+    /// Indexed by [`Id`]; see [`Self::cell`].
+    plain: Vec<Cell<u64>>,
+    /// For how long the handovers of hash ranges have paused writes.
+    pub transfers_paused: Cell<Duration>,
     pub transactions: transactions::TransactionMetrics,
     pub costs: costs::Costs,
     pub expiry: expiry::ExpiryMetrics,
     pub maintenance: maintenance::MaintenanceMetrics,
     pub queues: queues::QueueMetrics,
-    pub indexes: indexes::IndexMetrics,
     pub idempotency: idempotency::IdempotencyMetrics,
-    pub transfers: transfers::TransferMetrics,
     pub long_polls: long_polls::LongPollMetrics,
-    pub watches: watches::WatchMetrics,
     pub queries: queries::QueryMetrics,
-    pub snapshots: snapshots::SnapshotMetrics,
 }
 
 /// Increments a counter.
@@ -276,21 +269,16 @@ impl CoreMetrics {
             failed_handshakes: RefCell::default(),
             raft_messages_sent: Cell::new(0),
             raft_messages_received: Cell::new(0),
-            reads_fallen_back: Cell::new(0),
-            range_deleted_keys: Cell::new(0),
-            patch_retries: Cell::new(0),
+            plain: vec![Cell::new(0); Id::ALL.len()],
+            transfers_paused: Cell::default(),
             transactions: Default::default(),
             costs: Default::default(),
             expiry: Default::default(),
             maintenance: Default::default(),
             queues: Default::default(),
-            indexes: Default::default(),
             idempotency: Default::default(),
-            transfers: Default::default(),
             long_polls: Default::default(),
-            watches: Default::default(),
             queries: Default::default(),
-            snapshots: Default::default(),
         })
     }
 
@@ -427,12 +415,11 @@ impl CoreMetrics {
         for (cause, count) in self.failed_handshakes.borrow().iter() {
             sample.add(Id::HandshakesFailed, &[cause], *count);
         }
-        self.watches.sample(sample);
-        sample.add(Id::PatchRetries, &[], self.patch_retries.get());
         self.queries.sample(sample);
-        self.snapshots.sample(sample);
-        sample.add(Id::RangeDeletedKeys, &[], self.range_deleted_keys.get());
-        sample.add(Id::ReadsFallenBack, &[], self.reads_fallen_back.get());
+        for &id in plain::PLAIN {
+            sample.add(id, &[], self.cell(id).get());
+        }
+        sample.add_fraction(Id::TransferPaused, &[], self.transfers_paused.get().as_secs_f64());
         sample.add(Id::RaftMessages, &["sent"], self.raft_messages_sent.get());
         sample.add(Id::RaftMessages, &["received"], self.raft_messages_received.get());
     }

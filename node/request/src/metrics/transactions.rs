@@ -39,7 +39,6 @@ impl AbortCause {
 pub struct TransactionMetrics {
     commits: Cell<u64>,
     aborts: [Cell<u64>; AbortCause::ALL.len()],
-    retries: Cell<u64>,
     waits_begun: Cell<u64>,
     /// The number of lock waits that have ended; at most `waits_begun`.
     waits_ended: Cell<u64>,
@@ -80,10 +79,6 @@ impl TransactionMetrics {
         }
     }
 
-    pub fn count_retry(&self) {
-        count(&self.retries);
-    }
-
     pub fn begin_lock_wait(&self) {
         count(&self.waits_begun);
         self.interval.borrow_mut().lock_waits += 1;
@@ -105,7 +100,6 @@ impl TransactionMetrics {
             sample.add(Id::TransactionAborts, &[cause.label()], self.aborts[cause as usize].get());
         }
         sample.add(Id::TransactionShards, &[], self.shards.get());
-        sample.add(Id::TransactionRetries, &[], self.retries.get());
         sample.add(Id::LockWaits, &[], self.waits_begun.get());
         sample.add_fraction(Id::LockWaitTime, &[], self.waited.get().as_secs_f64());
         sample.add(Id::LockWaiters, &[], self.waits_begun.get() - self.waits_ended.get());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_node_failure::Failure;
-use krita_node_request::metrics;
+use krita_node_request::metrics::table::Id;
 use krita_node_request::responder::Responder;
 use krita_node_request::validated::ShardRequest;
 use krita_node_service::backend::decode_failure;
@@ -92,7 +92,7 @@ impl Core {
     }
 
     pub(super) fn record_fallback(&self, shard: ShardNumber, failure: &Failure) {
-        metrics::count(&self.metrics.reads_fallen_back);
+        self.metrics.add(Id::ReadsFallenBack, 1);
         let now = self.runtime.now();
         if self.fell_back_at.get().is_none_or(|last| now.since(last) >= LOG_INTERVAL) {
             self.fell_back_at.set(Some(now));

@@ -32,6 +32,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use krita_net::{Lane, MemoryBudget, Reservation};
+use krita_node_request::metrics::table::Id;
 use krita_node_security::cursor_key::CursorKey;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -45,7 +46,6 @@ pub use self::scan::ShardScanner;
 use krita_node_failure::Failure;
 use krita_node_limits::budget::{Budget, Share};
 use krita_node_metadata::identity::ClusterId;
-use krita_node_request::metrics;
 use krita_node_request::metrics::CoreMetrics;
 use krita_node_request::tracer::StageRecorder;
 use krita_node_request::validated::long_poll::Receipts;
@@ -134,7 +134,7 @@ impl<H: History + 'static> Hub<H> {
         stages: &StageRecorder,
     ) -> Result<Bytes, Failure> {
         let reply = poll::poll(self, scanner, cluster, request, receipts, stages).await?;
-        self.metrics.watches.changes.update(|changes| changes + reply.changes.len() as u64);
+        self.metrics.add(Id::WatchChanges, reply.changes.len() as u64);
         Ok(reply.encode())
     }
 
@@ -190,19 +190,21 @@ impl<H: History + 'static> Hub<H> {
 
     /// Enforces the bounds on buffers and kept readers, and updates the gauges.
     fn limit_memory(&self) {
-        let (tails, gauges) = (self.tails.borrow(), &self.metrics.watches);
+        let tails = self.tails.borrow();
         let mut memory = self.memory.borrow_mut();
         let bytes = tails.limit_memory(memory.capacity());
         memory.set(bytes);
-        gauges.buffered_bytes.set(bytes as u64);
-        gauges.tails.set(tails.iter().count() as u64);
-        gauges.paused_tails.set(tails.iter().filter(|tail| tail.is_paused()).count() as u64);
+        self.metrics.cell(Id::WatchBufferBytes).set(bytes as u64);
+        self.metrics.cell(Id::WatchTails).set(tails.iter().count() as u64);
+        self.metrics
+            .cell(Id::WatchTailsPaused)
+            .set(tails.iter().filter(|tail| tail.is_paused()).count() as u64);
         self.catch_up.drop_unused(self.runtime.now());
     }
 
     async fn catch_up(&self, tail: &Tail, wanted: Wanted<'_>) -> Result<Page, Interrupt> {
         let _turn = self.turn_to_read(tail).await?;
-        metrics::count(&self.metrics.watches.catch_up_reads);
+        self.metrics.add(Id::WatchCatchUpReads, 1);
         self.catch_up.page(&self.runtime, &self.history, tail, wanted, (self.reads_max)()).await
     }
 

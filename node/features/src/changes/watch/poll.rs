@@ -12,6 +12,7 @@ use bytes::Bytes;
 use krita_node_failure::Failure;
 use krita_node_machine::history::is_receipt;
 use krita_node_machine::versions::{VERSION_MAX, VERSIONS_PER_MS, version_at};
+use krita_node_request::metrics::table::Id;
 use krita_node_request::tracer::StageRecorder;
 use krita_node_request::validated::long_poll::Receipts;
 use krita_proto::error::ErrorCode;
@@ -504,7 +505,7 @@ impl<H: History + 'static, S: ShardScanner> Poll<'_, H, S> {
         let examined = PageLimit { changes_max: limit.changes_max.max(CHANGES_DEFAULT), ..limit };
         let mut page = self.read(tail, from, until, examined).await?;
         let Retained { left_out, mut is_undecided } = self.selection.retain(&mut page, limit.changes_max);
-        self.hub.metrics.watches.changes_filtered.update(|count| count + left_out);
+        self.hub.metrics.add(Id::WatchChangesFiltered, left_out);
         self.left_out.update(|count| count + left_out);
         // Look ahead through the rest of the transaction, because its last selected change must be marked.
         let mut ahead = page.next;

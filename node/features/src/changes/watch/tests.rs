@@ -13,6 +13,7 @@ use krita_node_failure::Failure;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_metadata::identity::ClusterId;
 use krita_node_request::metrics::CoreMetrics;
+use krita_node_request::metrics::table::Id;
 use krita_node_request::validated::long_poll::Receipts;
 use krita_node_shard::handles::testing::run_with_config;
 use krita_proto::error::ErrorCode;
@@ -406,7 +407,7 @@ fn watchers_of_distinct_prefixes_miss_nothing_while_tails_widen() {
             assert_eq!(keys(&world.poll_during(next, || _ = world.fake.put(&key)).await), [&key]);
         });
         join_all(watchers).await;
-        assert!(world.metrics.watches.tails.get() <= 16);
+        assert!(world.metrics.cell(Id::WatchTails).get() <= 16);
     });
 }
 
@@ -420,9 +421,8 @@ fn idle_watcher_keeps_up_while_other_keys_overflow_the_buffer() {
             || (0..20).for_each(|_| _ = world.fake.commit(&[("b".into(), Some(value.clone()))].into()));
         let reply = world.poll_during(next, flood).await;
         assert_eq!((keys(&reply), reply.resolved_version), (vec![], world.fake.0.clock.get()));
-        let watches = &world.metrics.watches;
-        assert!((1..=16 << 20).contains(&watches.buffered_bytes.get()));
-        assert_eq!(watches.catch_up_reads.get(), 0);
+        assert!((1..=16 << 20).contains(&world.metrics.cell(Id::WatchBufferBytes).get()));
+        assert_eq!(world.metrics.cell(Id::WatchCatchUpReads).get(), 0);
     });
 }
 
@@ -593,7 +593,7 @@ fn large_values_of_one_version_are_delivered_without_being_buffered() {
             next = after(&next, &reply.cursor);
         }
         // With all of its values, the version would have overflowed the buffer.
-        assert_eq!(world.metrics.watches.catch_up_reads.get(), 0);
+        assert_eq!(world.metrics.cell(Id::WatchCatchUpReads).get(), 0);
     });
 }
 
@@ -639,9 +639,9 @@ fn transaction_prepared_on_another_key_does_not_pause_a_key_watch() {
 fn tail_without_watchers_stops() {
     run(async |world| {
         world.start(watch("a")).await;
-        assert_eq!(world.metrics.watches.tails.get(), 1);
+        assert_eq!(world.metrics.cell(Id::WatchTails).get(), 1);
         world.runtime.sleep(Duration::from_secs(40)).await;
-        assert_eq!(world.metrics.watches.tails.get(), 0);
+        assert_eq!(world.metrics.cell(Id::WatchTails).get(), 0);
     });
 }
 

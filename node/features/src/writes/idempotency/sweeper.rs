@@ -13,6 +13,7 @@ use krita_node_machine::command::receipt::{ReceiptStep, SWEEP_RECORDS_MAX};
 use krita_node_machine::command::step::Step;
 use krita_node_machine::receipts::{RECORD_PAGE_ITEMS_MAX, Record, RecordKey};
 use krita_node_metadata::Setting;
+use krita_node_request::metrics::table::Id;
 use krita_node_request::validated::ClientRequest;
 use krita_node_shard::replica::reads::read_failure;
 use krita_node_shard::replica::receipts::read_page;
@@ -121,7 +122,7 @@ impl IdempotencyRecords {
             let (count, deadline) = (keys.len(), self.runtime.now() + SWEEP_TIMEOUT);
             let sweep = Step::Receipt(ReceiptStep::Sweep(keys));
             self.commit(shard, ClientRequest::default(), sweep, deadline).await?;
-            self.metrics.idempotency.count_swept(count);
+            self.metrics.add(Id::IdempotencySwept, count as u64);
         }
         Ok(next)
     }

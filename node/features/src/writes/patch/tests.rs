@@ -5,6 +5,7 @@
 use bytes::Bytes;
 use krita_node_machine::command::Expiry;
 use krita_node_machine::command::patch::PatchOptions;
+use krita_node_request::metrics::table::Id;
 use krita_node_request::validated::{Action, KeyOperation, ShardOperation};
 use krita_node_shard::handles::testing::ADMITTED;
 use krita_node_shard::replica::patch::Retry;
@@ -85,7 +86,7 @@ impl Leader {
     }
 
     fn retries(&self) -> u64 {
-        self.shard.context.metrics.patch_retries.get()
+        self.shard.context.metrics.cell(Id::PatchRetries).get()
     }
 }
 

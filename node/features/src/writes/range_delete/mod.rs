@@ -37,6 +37,7 @@ use krita_node_failure::Failure;
 use krita_node_limits::quota::{Quota, QuotaExceeded, QuotaLimits};
 use krita_node_machine::command::span::SPAN_KEYS_MAX;
 use krita_node_request::metrics::CoreMetrics;
+use krita_node_request::metrics::table::Id;
 use krita_node_request::range::delete::{Queues, RangeDelete, VersionBound};
 use krita_node_request::responder::Interest;
 use krita_proto::error::ErrorCode;
@@ -168,7 +169,7 @@ impl RangeDeleter {
         let counters = self.delete_counters(requests, counters, bound, deadline);
         let (queues, (mut results, of_counters)) = join(queues, join(keys, counters)).await;
         results.extend(of_counters);
-        self.metrics.range_deleted_keys.update(|count| count + results.iter().flatten().sum::<u64>());
+        self.metrics.add(Id::RangeDeletedKeys, results.iter().flatten().sum::<u64>());
         for result in queues {
             results.extend(result.iter().filter(|reply| reply.more).map(|_| Err(Failure::deadline())));
             results.push(result.map(|reply| reply.jobs));

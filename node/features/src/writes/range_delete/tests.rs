@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 
 use krita_node_machine::command::step::KeyRange;
 use krita_node_request::access::{Authorizer, Caller};
+use krita_node_request::metrics::table::Id;
 use krita_node_request::range::delete::listing_cursors;
 use krita_node_request::range::position::Position;
 use krita_node_shard::handles::testing::run_with_config;
@@ -440,7 +441,7 @@ fn pages_delete_the_range_with_parallel_batches() {
         assert!(cluster.runtime.now().since(began) < 7 * LATENCY);
         assert_eq!(cluster.delete(&after(key(9_999))).await, Ok((2_000, String::new())));
         assert!(cluster.left().is_empty());
-        assert_eq!(cluster.deleter.metrics.range_deleted_keys.get(), 12_000);
+        assert_eq!(cluster.deleter.metrics.cell(Id::RangeDeletedKeys).get(), 12_000);
     });
 }
 
