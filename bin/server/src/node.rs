@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use krita_node::config::Config;
 use krita_node::{
-    Addresses, Build, CoreMessage, NodeEncryption, NodeInput, Reload, StopSignal, claim_directory, run_core,
-    run_first_core,
+    Addresses, Build, CoreMessage, NodeEncryption, NodeInput, Reload, StopSignal, run_core, run_first_core,
+    take_directory,
 };
 use krita_runtime::glommio::{
     NodeOptions, Preflight, Signal, Signals, exit_on_hung_core, preflight, set_address_file, signals, start,
@@ -221,18 +221,18 @@ async fn core_main(
     let directory = &input.config.data_directory;
     #[cfg(target_os = "linux")]
     if is_fresh && let Err(error) = crate::in_place::make(directory) {
-        // If the directory cannot be created, `claim_directory` reports that.
+        // If the directory cannot be created, `take_directory` reports that.
         tracing::debug!(data = %directory.display(), %error, "cannot check or disable copy-on-write");
     }
     runtime.spawn(TaskClass::Foreground, "signals", handle_signals(signals, trigger, input.stop.clone()));
-    let claimed = claim_directory(&runtime, &input).await.unwrap_or_else(|failure| exit_fatally(&failure.0));
+    let locked = take_directory(&runtime, &input).await.unwrap_or_else(|failure| exit_fatally(&failure.0));
     // Write the pid file only after claiming the data directory, so that an accidental second start cannot overwrite
     // the running node's file.
     pid_file.write().unwrap_or_else(|failure| exit_fatally(&failure.0));
     audit::record_start(&input.config, input.build.version);
     set_address_file(Some(directory.join(ADDRESS_FILE)));
     jwt::save_keys_in(Some(input.config.data_directory.clone()));
-    run_first_core(runtime, mesh, input, claimed, Box::pin(reloads.into_stream()), systemd::notify_ready)
+    run_first_core(runtime, mesh, input, locked, Box::pin(reloads.into_stream()), systemd::notify_ready)
         .await
         .unwrap_or_else(|failure| exit_fatally(&failure.0));
 }

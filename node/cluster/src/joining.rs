@@ -1,5 +1,5 @@
 //! The client side of `Join`, with which a node asks a member to admit it, or to return the current membership.
-//! Used on core 0; `admission` is the server side.
+//! Used on core 0; `join_service` is the server side.
 
 use std::rc::Rc;
 use std::sync::Arc;

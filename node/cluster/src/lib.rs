@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | `bootstrap` | core 0 | forms or joins the cluster, then starts all cores |
 //! | `duplicates` | core 0 | detects a cluster that was formed by mistake |
-//! | `admission` | core 0 | answers join requests |
+//! | `join_service` | core 0 | answers join requests |
 //! | `refresh` | core 0 | fetches the membership while shard 0 cannot supply it |
 //! | `rejoin` | core 0 | replaces the data directory of a removed member, with `auto_join` |
 //! | `gossip` | core 0 | detects failed nodes |
@@ -41,7 +41,6 @@
 #![allow(missing_docs, reason = "only the node uses it, so items whose names suffice have no comment")]
 #![allow(async_fn_in_trait, reason = "no future leaves its core, so none needs to be `Send`")]
 
-pub mod admission;
 pub mod backup;
 pub mod bootstrap;
 mod catch_up;
@@ -56,6 +55,7 @@ pub mod groups;
 pub mod hash_tags;
 pub mod hold;
 pub mod host;
+pub mod join_service;
 mod joining;
 mod leader_transfers;
 mod links;

@@ -16,7 +16,7 @@ use krita_node_limits::rates::Ledger;
 use krita_node_metadata::change::{ChangeRequest, MetaChange};
 use krita_node_metadata::change_access::AccessChange;
 use krita_node_metadata::permissions::Permissions;
-use krita_node_metadata::planner::admission;
+use krita_node_metadata::planner::preconditions;
 use krita_node_metadata::{
     Command, Effect, Grant, Member, MemberState, MetaState, NodeDescription, NodeNumber, Refusal, Rights,
     Setting, ShardNumber, StartTransfer, TransferKind, TransferPlan, resharding,
@@ -410,20 +410,21 @@ impl MetaService {
         };
         let free_bytes = match transfer.kind {
             TransferKind::Split => {
-                admission::free_bytes_for_split(&state, &transfer, &self.meta.observed().free_bytes)
+                preconditions::free_bytes_for_split(&state, &transfer, &self.meta.observed().free_bytes)
             }
             TransferKind::Merge | TransferKind::Shift => {
                 inspect(transfer.target).await.map(|reply| reply.free_bytes)
             }
         };
         let source = inspect(transfer.source).await;
-        let needed_bytes = source.map(|reply| admission::needed_bytes(&state, &transfer, reply.stored_bytes));
+        let needed_bytes =
+            source.map(|reply| preconditions::needed_bytes(&state, &transfer, reply.stored_bytes));
         match free_bytes.zip(needed_bytes).filter(|(free, needed)| free <= needed) {
             Some((free, needed)) => Err(Failure::new(
                 ErrorCode::ResourceExhausted,
                 format!(
                     "{}: it needs more than {needed} bytes beyond the reserve, and has {free}",
-                    admission::NO_SPACE
+                    preconditions::NO_SPACE
                 ),
             )),
             None => Ok(()),

@@ -20,7 +20,7 @@ use krita_node_request::{CoreMesh, LocalNode, MetaView, RunningConfig};
 use krita_node_shard::handles::{Handles, LogClock, ReplicaSet, Serving};
 use krita_node_shard::peers::Peers;
 use krita_node_shard::replica::Replica;
-use krita_node_shard::replica::receipts::record_bytes;
+use krita_node_shard::replica::idempotency_records::record_bytes;
 use krita_node_shard::replica::source::Counters;
 use krita_node_shard::replica::views::Views;
 use krita_node_shard::replication::copies::under_replicated;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use krita_node_failure::Failure;
 use krita_node_limits::governor::Governor;
 use krita_node_metadata::identity::Member;
-use krita_node_metadata::planner::{admission, explain, factor};
+use krita_node_metadata::planner::{explain, factor, preconditions};
 use krita_node_metadata::{META_SHARD, MetaState, NodeNumber, ShardNumber};
 use krita_node_request::core_messages::NodeRequest;
 use krita_node_request::metrics::CoreMetrics;
@@ -17,7 +17,7 @@ use krita_node_request::{Lifecycle, LocalNode, MetaView, RunningConfig};
 use krita_node_shard::handles::{Handles, LogClock, ReplicaSet, Serving};
 use krita_node_shard::peers::Peers;
 use krita_node_shard::replica::Replica;
-use krita_node_shard::replica::receipts::record_bytes;
+use krita_node_shard::replica::idempotency_records::record_bytes;
 use krita_node_shard::replica::source::Counters;
 use krita_node_shard::replication::copies::{Copies, copies, follower_copies, under_replicated};
 use krita_node_time::clock::milliseconds;
@@ -465,8 +465,8 @@ fn shard_status(core: CoreId, state: &MetaState, replica: &Replica, copies: Copi
 
 /// The progress of a transfer that has not started, because its target lacks replicas.
 fn waiting_transfer(state: &MetaState, replica: &Replica) -> Option<v1::TransferProgress> {
-    let job = admission::job_without_voters(state, replica.shard()).filter(|_| replica.is_leader())?;
-    let phase = admission::WAITING_FOR_REPLICAS.to_owned();
+    let job = preconditions::job_without_voters(state, replica.shard()).filter(|_| replica.is_leader())?;
+    let phase = preconditions::WAITING_FOR_REPLICAS.to_owned();
     Some(v1::TransferProgress { job: job.0, phase, ..Default::default() })
 }
 

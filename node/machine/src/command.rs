@@ -15,7 +15,7 @@
 //!                 4 (8): only for steps, which then carry the request's digest
 //!                 5 (10): like 3 for writes and 4 for steps, and it starts the shard's version clock
 //!                 6 (15): like 5, with a scope
-//!                 7 (15): like 6, with a receipt
+//!                 7 (15): like 6, with a fingerprint
 //!                 8 (20): only for writes: like 7, and it also claims the idempotency key
 //!                 9 (21): only for imports: after the log time, the command is compressed (see `compression`)
 //!                10 (23): not one command, but several steps that share an entry (see `shared`)
@@ -33,7 +33,7 @@
 //!      -     -  for a step, optionally: a note on spread counters (see `counters`)
 //!      -     -  for a step: the step (see `step`); from format 4 on, then the digest of the whole request (4 bytes)
 //!      -    16  from format 6 on: the scope, as its first and last position
-//!      -    32  from format 7 on: the receipt (see `receipt`)
+//!      -    32  from format 7 on: the fingerprint (see `fingerprint`)
 //!
 //! operation:
 //!      0     1  kind: 1 = put, 2 = delete, 3 = check, which has only a condition (only in steps);
@@ -73,6 +73,7 @@ mod compression;
 mod counters;
 pub mod digest;
 mod error;
+pub mod fingerprint;
 pub mod history;
 pub mod index;
 pub mod old_formats;
@@ -82,7 +83,6 @@ pub mod patch;
 pub mod predicate;
 mod prepared;
 mod reader;
-pub mod receipt;
 mod regions;
 mod shared;
 pub mod span;
@@ -95,12 +95,12 @@ pub mod unique;
 pub use compression::is_compressed;
 pub use counters::CounterNote;
 pub use error::CommandError;
+use fingerprint::{FINGERPRINT_BYTES, Fingerprint, allows_fingerprint, take_fingerprint};
 use old_formats::{FORMAT_EVICTS_SESSIONS, FORMAT_HAS_DIGEST, FORMAT_STEP_HAS_DIGEST, FORMAT_VERSION};
 pub use operation::{Action, Condition, Expiry, Operation, PutValue};
 pub(super) use operation::{decode_add_error, encode_add_error};
 use prepared::OMITS_PREPARED;
 pub(super) use reader::Reader;
-use receipt::{RECEIPT_BYTES, Receipt, allows_receipt, take_receipt};
 pub use regions::{
     has_operations, is_sound_put, is_sound_step, log_time_of, regions_of, stores_values,
     writes_only_other_keys,
@@ -118,11 +118,12 @@ const FORMAT_CLOCKED: u8 = 5;
 /// Like [`FORMAT_CLOCKED`], followed by a scope.
 const FORMAT_SCOPED: u8 = 6;
 
-/// Like [`FORMAT_SCOPED`], followed by a receipt.
-const FORMAT_RECEIPT: u8 = 7;
+/// Like [`FORMAT_SCOPED`], followed by a fingerprint.
+const FORMAT_FINGERPRINT: u8 = 7;
 
-/// A format only for writes, with the layout of [`FORMAT_RECEIPT`], in which the write also claims its idempotency key.
-const FORMAT_CLAIMING: u8 = 8;
+/// A format only for writes, with the layout of [`FORMAT_FINGERPRINT`], in which the write also claims its idempotency
+/// key.
+const FORMAT_BINDING: u8 = 8;
 
 /// A format that wraps an import in another format.
 const FORMAT_COMPRESSED: u8 = 9;
@@ -195,8 +196,8 @@ pub struct RequestId {
 /// One write as the log carries it. It is within all limits, and its keys are distinct.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WriteCommand {
-    /// The format version, from [`FORMAT_VERSION`] to [`FORMAT_CLAIMING`]. It determines whether `scope` and `receipt`
-    /// are set.
+    /// The format version, from [`FORMAT_VERSION`] to [`FORMAT_BINDING`]. It determines whether `scope` and
+    /// `fingerprint` are set.
     format: u8,
     log_time_ms: u64,
     request: RequestId,
@@ -208,7 +209,7 @@ pub struct WriteCommand {
     /// Only a step has one.
     counter_note: Option<CounterNote>,
     scope: Option<HashRange>,
-    receipt: Option<Box<Receipt>>,
+    fingerprint: Option<Box<Fingerprint>>,
     /// Only a step has one.
     clearance: Option<Box<Clearance>>,
     /// Whether `operations` lacks writes that the step's transaction has prepared.
@@ -296,7 +297,7 @@ impl WriteCommand {
             request_digest: 0,
             counter_note: None,
             scope: None,
-            receipt: None,
+            fingerprint: None,
             clearance: None,
             omits_prepared: false,
             protects_leases: false,
@@ -371,7 +372,7 @@ impl WriteCommand {
             + self.step.as_ref().map_or(0, |step| step.encoded_bytes())
             + if self.has_request_digest() { DIGEST_BYTES } else { 0 }
             + self.scope.map_or(0, |_| RANGE_BYTES)
-            + self.receipt.as_ref().map_or(0, |_| RECEIPT_BYTES)
+            + self.fingerprint.as_ref().map_or(0, |_| FINGERPRINT_BYTES)
     }
 
     /// Encodes the command into one allocation of the exact size.
@@ -402,7 +403,7 @@ impl WriteCommand {
         }
         if let Some(scope) = self.scope {
             put_range(&mut out, scope);
-            self.receipt.iter().for_each(|receipt| receipt.encode(&mut out));
+            self.fingerprint.iter().for_each(|fingerprint| fingerprint.encode(&mut out));
         }
         assert_eq!(out.len(), length, "the sizes were computed first");
         out.freeze()
@@ -419,7 +420,10 @@ impl WriteCommand {
         let kind = reader.u8("kind")?;
         let newest = if kind == KIND_STEP { FORMAT_STEP_HAS_DIGEST } else { FORMAT_HAS_DIGEST };
         let is_known = (FORMAT_VERSION..=newest).contains(&format)
-            || matches!((format, kind), (FORMAT_CLOCKED..=FORMAT_RECEIPT, _) | (FORMAT_CLAIMING, KIND_WRITE));
+            || matches!(
+                (format, kind),
+                (FORMAT_CLOCKED..=FORMAT_FINGERPRINT, _) | (FORMAT_BINDING, KIND_WRITE)
+            );
         if !is_known {
             return if is_compressed(payload) {
                 Self::decode_compressed(payload)
@@ -456,9 +460,9 @@ impl WriteCommand {
         let has_digest = step.is_some() && format >= FORMAT_STEP_HAS_DIGEST;
         let request_digest = if has_digest { reader.u32("digest of the request")? } else { 0 };
         let scope = if format >= FORMAT_SCOPED { Some(take_range(&mut reader)?) } else { None };
-        let receipt = match format >= FORMAT_RECEIPT {
-            true if allows_receipt(step.as_deref()) => Some(Box::new(take_receipt(&mut reader)?)),
-            true => return Err(CommandError::InvalidReceipt),
+        let fingerprint = match format >= FORMAT_FINGERPRINT {
+            true if allows_fingerprint(step.as_deref()) => Some(Box::new(take_fingerprint(&mut reader)?)),
+            true => return Err(CommandError::InvalidFingerprint),
             false => None,
         };
         let rest = payload.len() - reader.position();
@@ -474,7 +478,7 @@ impl WriteCommand {
             step,
             request_digest,
             scope,
-            receipt,
+            fingerprint,
             clearance,
             omits_prepared,
             protects_leases,

@@ -7,7 +7,7 @@
 //! hash that detects diverged replicas. Checkpoints and Raft snapshots store that state.
 //!
 //! A transaction over several shards takes several commands; see [`crate::transactions`]. For keys that
-//! expire, see [`expiry`]. For splits and merges, see [`ownership`]. For idempotency keys, see [`receipts`].
+//! expire, see [`expiry`]. For splits and merges, see [`ownership`]. For idempotency keys, see [`idempotency_records`].
 //! For the placement of keys on the ring, see [`tags`]. For unique indexes, see [`unique`].
 //! For concurrent adds of transactions, see [`escrow`].
 //!
@@ -27,12 +27,12 @@ use crate::command::{Operation, WriteCommand};
 use crate::escrow::{Escrow, Sum};
 use crate::evaluate::Evaluation;
 use crate::history::{HISTORY_BYTES_MAX, History};
+use crate::idempotency_records::{Ledger, Record, RecordKey};
 use crate::indexes::{INDEXES_BYTES_MAX, IndexId, Indexes};
 use crate::lease_clock::{LEASE_CLOCK_BYTES_MAX, LeaseClock};
 use crate::ownership::{OWNERSHIP_BYTES_MAX, Ownership, Stage, journal};
-use crate::receipts::{Ledger, Record, RecordKey};
 use crate::sections::{SECTIONS_OVERHEAD_BYTES_MAX, Sections};
-use crate::sessions::{Admission, SESSIONS_BYTES_MAX, Sessions};
+use crate::sessions::{SESSIONS_BYTES_MAX, SessionCheck, Sessions};
 use crate::tags::TagCheck;
 use crate::transactions::{CommitVersions, TRANSACTIONS_BYTES_MAX, Transactions};
 use crate::unique::UniqueIndexes;
@@ -44,13 +44,13 @@ mod evaluate;
 pub mod expiry;
 mod failed_operation;
 pub mod history;
+pub mod idempotency_records;
 pub mod indexes;
 pub mod lease_clock;
 pub mod ownership;
 mod parts;
 mod patches;
 pub mod ranks;
-pub mod receipts;
 mod sections;
 pub mod sessions;
 pub mod spaces;
@@ -86,7 +86,7 @@ pub const MACHINE_BYTES_MAX: usize = HEADER_BYTES
     + HISTORY_BYTES_MAX
     + INDEXES_BYTES_MAX
     + OWNERSHIP_BYTES_MAX
-    + receipts::SECTION_BYTES_MAX
+    + idempotency_records::SECTION_BYTES_MAX
     + tags::SECTION_BYTES_MAX
     + unique::SECTION_BYTES_MAX
     + escrow::SECTION_BYTES_MAX
@@ -158,7 +158,7 @@ pub struct Machine {
     ownership: Ownership,
     /// Whether any key of the shard has ever had a deadline.
     has_deadlines: bool,
-    /// Counts the records in [`spaces::RECEIPTS`].
+    /// Counts the records in [`spaces::IDEMPOTENCY_RECORDS`].
     ledger: Ledger,
     lease_clock: LeaseClock,
     /// The attempt to turn on hash tags that the shard takes part in.
@@ -398,8 +398,8 @@ impl Machine {
     ) -> Applied {
         let (incoming, operations) = (self.session_request(command), command.operations());
         match self.sessions.admit(incoming, self.log_time_ms, command.may_evict_sessions()) {
-            Admission::Apply => {}
-            Admission::Respond(outcome) => return outcome.alone(),
+            SessionCheck::Apply => {}
+            SessionCheck::Respond(outcome) => return outcome.alone(),
         }
         let mut applied = self.change(self.version(), expiry_time_ms, operations, versions);
         ranks::rank_failure(self.placement(), command, &mut applied.outcome);
@@ -495,7 +495,7 @@ impl Machine {
             escrow: self.escrow.encode(),
             fence: (self.fence != 0).then(|| Bytes::copy_from_slice(&self.fence.to_le_bytes())),
             ownership: self.ownership.encode(),
-            receipts: self.ledger.encode(),
+            idempotency_records: self.ledger.encode(),
             hash_tags: tags::encode(self.placement(), self.tag_check()),
         };
         let (format, clock_bytes, transactions) =
@@ -583,7 +583,7 @@ impl Machine {
             unique: UniqueIndexes::decode(sections.unique.as_ref())?,
             ownership: Ownership::decode(sections.ownership.as_ref())?.with_placement(placement),
             has_deadlines,
-            ledger: Ledger::decode(sections.receipts.as_ref())?,
+            ledger: Ledger::decode(sections.idempotency_records.as_ref())?,
             lease_clock: LeaseClock::decode(sections.expiry.as_deref().unwrap_or_default())?,
             tag_check: tag_check.map(Box::new),
             fence,

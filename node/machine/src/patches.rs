@@ -8,7 +8,7 @@
 use crate::command::patch::{PatchStep, Rejection};
 use crate::command::{Condition, Operation, WriteCommand};
 use crate::expiry::HELD_LEASE;
-use crate::sessions::Admission;
+use crate::sessions::SessionCheck;
 use crate::{Applied, FailedOperation, KeyVersions, Machine, Outcome};
 
 impl Machine {
@@ -22,7 +22,7 @@ impl Machine {
         if let Some(holder) = self.transactions.locks().conflict(operations) {
             return Outcome::Locked(holder).alone();
         }
-        if let Admission::Respond(outcome) =
+        if let SessionCheck::Respond(outcome) =
             self.sessions.admit(incoming, self.log_time_ms, command.may_evict_sessions())
         {
             return outcome.alone();

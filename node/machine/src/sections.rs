@@ -19,7 +19,7 @@ const TAG_EXPIRY: u8 = 1;
 const TAG_HISTORY: u8 = 2;
 const TAG_INDEXES: u8 = 3;
 const TAG_OWNERSHIP: u8 = 4;
-const TAG_RECEIPTS: u8 = 5;
+const TAG_IDEMPOTENCY_RECORDS: u8 = 5;
 const TAG_HASH_TAGS: u8 = 6;
 const TAG_UNIQUE: u8 = 7;
 const TAG_ESCROW: u8 = 8;
@@ -36,7 +36,7 @@ pub(super) struct Sections {
     pub(super) history: Option<Bytes>,
     pub(super) indexes: Option<Bytes>,
     pub(super) ownership: Option<Bytes>,
-    pub(super) receipts: Option<Bytes>,
+    pub(super) idempotency_records: Option<Bytes>,
     pub(super) hash_tags: Option<Bytes>,
     pub(super) unique: Option<Bytes>,
     pub(super) escrow: Option<Bytes>,
@@ -79,7 +79,7 @@ impl Sections {
                 TAG_HISTORY => &mut sections.history,
                 TAG_INDEXES => &mut sections.indexes,
                 TAG_OWNERSHIP => &mut sections.ownership,
-                TAG_RECEIPTS => &mut sections.receipts,
+                TAG_IDEMPOTENCY_RECORDS => &mut sections.idempotency_records,
                 TAG_HASH_TAGS => &mut sections.hash_tags,
                 TAG_UNIQUE => &mut sections.unique,
                 TAG_ESCROW => &mut sections.escrow,
@@ -97,7 +97,7 @@ impl Sections {
             (TAG_HISTORY, &self.history),
             (TAG_INDEXES, &self.indexes),
             (TAG_OWNERSHIP, &self.ownership),
-            (TAG_RECEIPTS, &self.receipts),
+            (TAG_IDEMPOTENCY_RECORDS, &self.idempotency_records),
             (TAG_HASH_TAGS, &self.hash_tags),
             (TAG_UNIQUE, &self.unique),
             (TAG_ESCROW, &self.escrow),

@@ -159,7 +159,7 @@ impl SessionRequest {
 
 /// What to do with a command.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Admission {
+pub enum SessionCheck {
     /// The command is new: apply it, then pass its outcome to [`Sessions::remember`].
     Apply,
     /// Return this outcome, and apply nothing.
@@ -221,7 +221,7 @@ impl Sessions {
 
     /// Decides whether to apply a command at log time `now_ms`, and registers its session if necessary. If `may_evict`
     /// is set, a full table evicts idle sessions.
-    pub fn admit(&mut self, incoming: SessionRequest, now_ms: u64, may_evict: bool) -> Admission {
+    pub fn admit(&mut self, incoming: SessionRequest, now_ms: u64, may_evict: bool) -> SessionCheck {
         if !self.is_unsliced() {
             self.clean_up(incoming, now_ms);
         }

@@ -13,7 +13,7 @@ pub const INDEXES: Space = Space(4);
 /// The changes to a range that is being transferred, in log order.
 pub const JOURNAL: Space = Space(5);
 /// The idempotency records, in the order of the ring.
-pub const RECEIPTS: Space = Space(6);
+pub const IDEMPOTENCY_RECORDS: Space = Space(6);
 /// The claims on the values of unique indexes, in the order of the ring.
 pub const CLAIMS: Space = Space(7);
 

@@ -8,7 +8,7 @@ use krita_proto::sharding::ShardNumber;
 
 use crate::command::step::{Decision, KeyRange, Step, TransactionId};
 use crate::command::{Action, Expiry, Operation, PutValue, WriteCommand};
-use crate::sessions::Admission;
+use crate::sessions::SessionCheck;
 use crate::transactions::LockTime;
 use crate::{Applied, Changes, KeyVersions, Machine, Outcome};
 
@@ -54,7 +54,7 @@ impl Machine {
                 self.import_records(step, versions, &mut applied);
                 applied
             }
-            Step::Receipt(step) => self.apply_receipt_step(step, command, versions),
+            Step::Fingerprint(step) => self.apply_idempotency_step(step, command, versions),
             Step::Queue => self.write(command, versions),
             // If the keys were unchanged, the replica would have applied the original write instead.
             Step::DeleteSpan(_) => Outcome::LostRace.alone(),
@@ -139,11 +139,11 @@ impl Machine {
     fn refuse(&mut self, command: &WriteCommand, failure: Outcome) -> Outcome {
         let incoming = self.session_request(command);
         match self.sessions.admit(incoming, self.log_time_ms, command.may_evict_sessions()) {
-            Admission::Apply => {
+            SessionCheck::Apply => {
                 self.sessions.remember(incoming, 0, &failure);
                 failure
             }
-            Admission::Respond(outcome) => outcome,
+            SessionCheck::Respond(outcome) => outcome,
         }
     }
 

@@ -298,7 +298,7 @@ mod tests {
     #[test]
     fn default_record_limit_allows_5000_idempotent_writes_per_second_per_shard() {
         let (_, _, longest_ms) = Setting::IdempotencyRetainMs.bounds();
-        assert!(u32::try_from(longest_ms).is_ok(), "a receipt stores the retention in 32 bits");
+        assert!(u32::try_from(longest_ms).is_ok(), "a fingerprint stores the retention in 32 bits");
         assert!(Settings::default().get(Setting::IdempotencyRecordsMax) > 2 * 5_000 * (longest_ms / 1_000));
     }
 

@@ -165,7 +165,7 @@ mod tests {
         let (handles, gateway) = (server.handles(), Rc::new(server.gateway()));
         Service::new(
             &handles,
-            Authenticator::new(&handles, gateway, Rc::new(crate::testing::admission(&server))),
+            Authenticator::new(&handles, gateway, Rc::new(crate::testing::connection_gate(server))),
         )
     }
 

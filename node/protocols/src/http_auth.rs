@@ -12,7 +12,7 @@ use krita_node_service::gateway::Gateway;
 use krita_node_service::handles::Handles;
 use krita_proto::error::ErrorCode;
 
-use crate::admission::Admission;
+use crate::connection_gate::ConnectionGate;
 use crate::headers::{REQUEST_ID_HEADER, token, trace_context};
 use crate::host_check;
 
@@ -24,16 +24,20 @@ const CLUSTER_ID_HEADER: HeaderName = HeaderName::from_static("krita-cluster-id"
 
 pub(crate) struct Authenticator {
     pub(crate) gateway: Rc<Gateway>,
-    admission: Rc<Admission>,
+    connection_gate: Rc<ConnectionGate>,
     running: Rc<RunningConfig>,
     tracer: Rc<Tracer>,
 }
 
 impl Authenticator {
-    pub(super) fn new(handles: &Handles<'_>, gateway: Rc<Gateway>, admission: Rc<Admission>) -> Rc<Self> {
+    pub(super) fn new(
+        handles: &Handles<'_>,
+        gateway: Rc<Gateway>,
+        connection_gate: Rc<ConnectionGate>,
+    ) -> Rc<Self> {
         Rc::new(Self {
             gateway,
-            admission,
+            connection_gate,
             running: handles.running.clone(),
             tracer: Tracer::new(handles.runtime, &handles.node.input().spans),
         })
@@ -58,11 +62,11 @@ impl Authenticator {
     /// Authenticates a request. The token is in `authorization: Bearer` or `token`.
     pub(super) async fn authenticate(&self, headers: &HeaderMap, origin: Origin) -> Result<Caller, Failure> {
         if let Some(name) = headers.get(CLUSTER_HEADER) {
-            self.admission.check_cluster_name(name.as_bytes())?;
+            self.connection_gate.check_cluster_name(name.as_bytes())?;
         }
         // This comes first, because a client would blame its token for the rejection by another cluster.
         self.check_cluster_id(headers)?;
-        self.admission.authenticate(token(headers).unwrap_or_default(), origin.address).await
+        self.connection_gate.authenticate(token(headers).unwrap_or_default(), origin.address).await
     }
 
     /// A standby or a restored cluster can have the name, address, certificates and tokens of another, but not its ID.

@@ -10,7 +10,7 @@
 
 #![allow(missing_docs, reason = "only the node uses it, so items whose names suffice have no comment")]
 
-mod admission;
+mod connection_gate;
 mod grpc;
 mod headers;
 mod host_check;

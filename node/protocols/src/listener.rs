@@ -19,7 +19,7 @@ use krita_node_service::handles::Handles;
 use krita_proto::error::ErrorCode;
 use krita_runtime::{Runtime, Stream, TaskClass, timeout};
 
-use crate::admission::Admission;
+use crate::connection_gate::ConnectionGate;
 use crate::http::HttpFrontEnd;
 use crate::http_auth::Authenticator;
 use crate::native::NativeFrontEnd;
@@ -37,7 +37,7 @@ pub struct Listener<B, P> {
     lifecycle: Rc<Lifecycle>,
     mesh: Rc<CoreMesh>,
     tls: Option<TlsConfig>,
-    admission: Rc<Admission>,
+    connection_gate: Rc<ConnectionGate>,
     chain: Rc<Chain>,
     metrics: Rc<CoreMetrics>,
     native: NativeFrontEnd<B, P>,
@@ -48,7 +48,7 @@ impl<B: Backend + 'static, P: PeerHandler + 'static> Listener<B, P> {
     /// The protocols get no backend, so their requests cannot avoid the chain.
     pub fn new(handles: &Handles<'_>, gateway: Gateway, submitter: Submitter<B>, peers: P) -> Rc<Self> {
         let (floors, gateway) = (gateway.floors().clone(), Rc::new(gateway));
-        let admission = Rc::new(Admission::new(handles, gateway.clone()));
+        let connection_gate = Rc::new(ConnectionGate::new(handles, gateway.clone()));
         Rc::new(Self {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
@@ -56,12 +56,12 @@ impl<B: Backend + 'static, P: PeerHandler + 'static> Listener<B, P> {
             tls: handles.tls.cloned(),
             chain: handles.chain.clone(),
             metrics: handles.metrics.clone(),
-            native: NativeFrontEnd::new(handles, admission.clone(), floors, submitter, peers),
+            native: NativeFrontEnd::new(handles, connection_gate.clone(), floors, submitter, peers),
             http: Rc::new(HttpFrontEnd::new(
                 handles,
-                Authenticator::new(handles, gateway, admission.clone()),
+                Authenticator::new(handles, gateway, connection_gate.clone()),
             )),
-            admission,
+            connection_gate,
         })
     }
 
@@ -72,7 +72,7 @@ impl<B: Backend + 'static, P: PeerHandler + 'static> Listener<B, P> {
 
     /// Reserves `needed()` file descriptors, so that client connections cannot use them up. Runs until the core ends.
     pub async fn reserve_descriptors(self: Rc<Self>, needed: impl Fn() -> u64) {
-        self.admission.reserve_descriptors(&self.lifecycle, needed).await;
+        self.connection_gate.reserve_descriptors(&self.lifecycle, needed).await;
     }
 
     /// Accepts connections until the core ends.
@@ -90,9 +90,9 @@ impl<B: Backend + 'static, P: PeerHandler + 'static> Listener<B, P> {
 
     /// Serves a connection in a task of its own. `received` holds the bytes that another core has read from it.
     pub fn spawn_connection(self: &Rc<Self>, stream: Stream, received: Bytes) {
-        let Some(slot) = self.admission.admit_connection(stream.peer_address()) else { return };
+        let Some(slot) = self.connection_gate.admit_connection(stream.peer_address()) else { return };
         // A connection that another core handed over was already counted against the handshake limit there.
-        if received.is_empty() && !self.admission.admit_handshake(stream.peer_address()) {
+        if received.is_empty() && !self.connection_gate.admit_handshake(stream.peer_address()) {
             return;
         }
         self.metrics.connections_open.update(|open| open + 1);
@@ -111,10 +111,11 @@ impl<B: Backend + 'static, P: PeerHandler + 'static> Listener<B, P> {
         match accepted {
             Ok(Accepted::Here(incoming)) => self.native.serve(*incoming, slot).await,
             Ok(Accepted::Http(mut connection)) => {
-                let Some(_slot) = self.admission.admit_http_client(slot, address, connection.version) else {
+                let Some(_slot) = self.connection_gate.admit_http_client(slot, address, connection.version)
+                else {
                     return;
                 };
-                match self.admission.admit_address(address) {
+                match self.connection_gate.admit_address(address) {
                     Ok(_address_slot) => self.http.serve(*connection).await,
                     Err(_) => {
                         connection.is_surplus = true;
@@ -135,7 +136,7 @@ impl<B: Backend + 'static, P: PeerHandler + 'static> Listener<B, P> {
                     let failure = Failure::new(ErrorCode::PermissionDenied, error.failure.to_string());
                     self.chain.record_rejected_connection(None, error.peer, &failure);
                 }
-                self.admission.report_failed_handshake(&error);
+                self.connection_gate.report_failed_handshake(&error);
             }
         }
     }

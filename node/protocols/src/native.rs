@@ -31,7 +31,7 @@ use krita_proto::{v1, version_floor};
 use krita_runtime::{Runtime, TaskClass};
 
 use self::session::{Peer, Session};
-use crate::admission::Admission;
+use crate::connection_gate::ConnectionGate;
 
 mod session;
 
@@ -52,7 +52,7 @@ pub(super) struct NativeFrontEnd<B, P> {
     lifecycle: Rc<Lifecycle>,
     meta: Rc<MetaView>,
     memory: MemoryBudget,
-    admission: Rc<Admission>,
+    connection_gate: Rc<ConnectionGate>,
     floors: Rc<Floors>,
     chain: Rc<Chain>,
     submitter: Submitter<B>,
@@ -62,7 +62,7 @@ pub(super) struct NativeFrontEnd<B, P> {
 impl<B: Backend, P: PeerHandler> NativeFrontEnd<B, P> {
     pub(super) fn new(
         handles: &Handles<'_>,
-        admission: Rc<Admission>,
+        connection_gate: Rc<ConnectionGate>,
         floors: Rc<Floors>,
         submitter: Submitter<B>,
         peers: P,
@@ -73,7 +73,7 @@ impl<B: Backend, P: PeerHandler> NativeFrontEnd<B, P> {
             lifecycle: handles.lifecycle.clone(),
             meta: handles.meta.clone(),
             memory: handles.memory.clone(),
-            admission,
+            connection_gate,
             floors,
             chain: handles.chain.clone(),
             submitter,
@@ -92,7 +92,7 @@ impl<B: Backend, P: PeerHandler> NativeFrontEnd<B, P> {
                 self.peers.on_peer_hello(peer);
                 Some(slot)
             }
-            None => self.admission.admit_client(slot, address),
+            None => self.connection_gate.admit_client(slot, address),
         };
         let Some(slot) = slot else { return };
         let caller = match self.authenticate(&hello, address).await {
@@ -104,10 +104,11 @@ impl<B: Backend, P: PeerHandler> NativeFrontEnd<B, P> {
                 return connection.refuse(&failure.to_wire()).await;
             }
         };
-        let _address_slot = match peer.map_or_else(|| self.admission.admit_address(address), |_| Ok(None)) {
-            Ok(address_slot) => address_slot,
-            Err(failure) => return connection.refuse(&failure.to_wire()).await,
-        };
+        let _address_slot =
+            match peer.map_or_else(|| self.connection_gate.admit_address(address), |_| Ok(None)) {
+                Ok(address_slot) => address_slot,
+                Err(failure) => return connection.refuse(&failure.to_wire()).await,
+            };
         let is_early = !self.submitter.is_serving();
         // Nodes do not count against the connection limit.
         let _slot = peer.is_none().then_some(slot);
@@ -145,7 +146,7 @@ impl<B: Backend, P: PeerHandler> NativeFrontEnd<B, P> {
     }
 
     async fn authenticate(&self, hello: &v1::Hello, address: Option<SocketAddr>) -> Result<Caller, Failure> {
-        self.admission.check_cluster_name(hello.cluster_name.as_bytes())?;
+        self.connection_gate.check_cluster_name(hello.cluster_name.as_bytes())?;
         match &hello.node {
             // `net::accept` has verified a node's certificate.
             Some(peer) => {
@@ -160,7 +161,7 @@ impl<B: Backend, P: PeerHandler> NativeFrontEnd<B, P> {
                 ErrorCode::WrongCluster,
                 "cannot serve a client that does not support hash tags (client level 3): upgrade the client",
             )),
-            None => self.admission.authenticate(&hello.token, address).await,
+            None => self.connection_gate.authenticate(&hello.token, address).await,
         }
     }
 
@@ -348,7 +349,7 @@ impl<B: Backend, P: PeerHandler> NativeFrontEnd<B, P> {
 
     /// Rejects a request whose body was skipped because it did not fit into the memory budget.
     fn reject_for_memory(&self, session: &Session, kind: FrameKind, correlation: u64) {
-        self.admission.report_limit(Limit::Memory, session.address);
+        self.connection_gate.report_limit(Limit::Memory, session.address);
         let reason =
             "cannot accept the request: the node's memory for requests in flight is full; retry later";
         self.chain.refuse(session, kind, correlation, &Failure::shed(reason));

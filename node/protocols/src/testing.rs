@@ -6,7 +6,7 @@ use krita_node_service::chain::Submitter;
 use krita_node_service::testing::{self, TestServer};
 use krita_runtime::TaskClass;
 
-use crate::admission::Admission;
+use crate::connection_gate::ConnectionGate;
 use crate::listener::Listener;
 
 /// Runs a test against a listening node. `settings` holds additional lines of the configuration file.
@@ -21,6 +21,6 @@ pub(crate) fn run(settings: &str, test: impl AsyncFnOnce(TestServer) + 'static) 
     });
 }
 
-pub(crate) fn admission(server: &TestServer) -> Admission {
-    Admission::new(&server.handles(), Rc::new(server.gateway()))
+pub(crate) fn connection_gate(server: &TestServer) -> ConnectionGate {
+    ConnectionGate::new(&server.handles(), Rc::new(server.gateway()))
 }

@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use krita_net::memory::UNMETERED_BYTES;
 use krita_node_failure::Failure;
 use krita_node_limits::tenant::Tenant;
-use krita_node_machine::command::receipt::{CLAIMS_MAX, RECEIPT_BYTES, Receipt};
+use krita_node_machine::command::fingerprint::{BINDINGS_MAX, FINGERPRINT_BYTES, Fingerprint};
 use krita_proto::frame::{BODY_BYTES_MAX, Frame};
 use krita_proto::trace_context::TraceContext;
 use krita_proto::v1;
@@ -49,8 +49,8 @@ pub struct Header {
     pub tenant: Tenant,
     /// The transport's limit on the wait. The message's own `timeout_ms` may be shorter.
     pub limit: Option<Duration>,
-    /// The receipts of an idempotency key, and who claims it. Only nodes set it.
-    pub identity: Option<Box<Receipts>>,
+    /// The fingerprints of an idempotency key, and who binds it. Only nodes set it.
+    pub identity: Option<Box<Fingerprints>>,
     /// A client's floor, which is not validated yet, or a node's own.
     pub version_floor: Option<u64>,
     pub trace: Option<Box<TraceContext>>,
@@ -60,17 +60,17 @@ pub struct Header {
     pub frame_bytes: Option<usize>,
 }
 
-/// The receipt of a write's idempotency key. A batch without operations claims keys, and can have several.
+/// The fingerprint of a write's idempotency key. A batch without operations binds keys, and can have several.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Receipts {
-    pub receipts: Vec<Receipt>,
-    pub claim: v1::IdempotencyClaim,
+pub struct Fingerprints {
+    pub fingerprints: Vec<Fingerprint>,
+    pub binding: v1::IdempotencyClaim,
 }
 
-impl Receipts {
-    /// The identity of a request with one receipt.
-    pub fn one(receipt: Receipt, claim: v1::IdempotencyClaim) -> Box<Self> {
-        Box::new(Self { receipts: vec![receipt], claim })
+impl Fingerprints {
+    /// The identity of a request with one fingerprint.
+    pub fn one(fingerprint: Fingerprint, binding: v1::IdempotencyClaim) -> Box<Self> {
+        Box::new(Self { fingerprints: vec![fingerprint], binding })
     }
 }
 
@@ -91,10 +91,10 @@ impl Header {
         }
     }
 
-    /// The first receipt.
+    /// The first fingerprint.
     #[inline]
-    pub fn receipt(&self) -> Option<Receipt> {
-        self.identity.as_ref()?.receipts.first().copied()
+    pub fn fingerprint(&self) -> Option<Fingerprint> {
+        self.identity.as_ref()?.fingerprints.first().copied()
     }
 }
 
@@ -103,15 +103,16 @@ impl Request {
         Self { header: Header::new(caller), message: message.into() }
     }
 
-    /// Attaches the receipt of an idempotency key that has been claimed.
+    /// Attaches the fingerprint of an idempotency key that has been bound.
     #[must_use]
-    pub fn with_receipt(mut self, receipt: Option<Receipt>) -> Self {
-        self.header.identity = receipt.map(|receipt| Receipts::one(receipt, v1::IdempotencyClaim::Claimed));
+    pub fn with_fingerprint(mut self, fingerprint: Option<Fingerprint>) -> Self {
+        self.header.identity =
+            fingerprint.map(|fingerprint| Fingerprints::one(fingerprint, v1::IdempotencyClaim::Claimed));
         self
     }
 
-    /// Decodes a frame in one pass. Refuses a client's receipts, and ignores a client's tenant. Returns `None` if the
-    /// frame's kind is no variant of [`Message`].
+    /// Decodes a frame in one pass. Refuses a client's fingerprints, and ignores a client's tenant. Returns `None` if
+    /// the frame's kind is no variant of [`Message`].
     #[inline]
     pub fn decode(frame: &Frame, caller: &Caller) -> Option<Result<Self, Failure>> {
         let is_node = matches!(caller, Caller::Node);
@@ -150,8 +151,8 @@ pub(crate) struct Decoder {
 impl Decoder {
     pub(crate) fn read<M: prost::Message + Default + Into<Message>>(&mut self) -> Result<Message, Failure> {
         let (mut message, body) = (M::default(), &mut self.body);
-        // A node of 0.4.0 forwards the bytes of its client unchecked, after its own floor, receipts and claim. So those
-        // fields count only before any other.
+        // A node of 0.4.0 forwards the bytes of its client unchecked, after its own floor, fingerprints and binding. So
+        // those fields count only before any other.
         let mut is_from_node = self.is_node;
         while !body.is_empty() {
             let (tag, wire_type) = decode_key(body).map_err(malformed)?;
@@ -177,10 +178,12 @@ impl Decoder {
 }
 
 #[cold]
-fn identity_of(fields: &v1::Header) -> Result<Box<Receipts>, Failure> {
-    let receipts: Option<_> = fields.receipts.iter().take(CLAIMS_MAX).map(|it| Receipt::decode(it)).collect();
-    let receipts = receipts.ok_or_else(|| Failure::invalid("a receipt of the request is too short"))?;
-    Ok(Box::new(Receipts { receipts, claim: fields.claim() }))
+fn identity_of(fields: &v1::Header) -> Result<Box<Fingerprints>, Failure> {
+    let fingerprints: Option<_> =
+        fields.receipts.iter().take(BINDINGS_MAX).map(|it| Fingerprint::decode(it)).collect();
+    let fingerprints =
+        fingerprints.ok_or_else(|| Failure::invalid("a fingerprint of the request is too short"))?;
+    Ok(Box::new(Fingerprints { fingerprints, binding: fields.claim() }))
 }
 
 /// Whether a forwarding node names the tenant in a body of this size. Where a node of 0.4.0 does not, the field can be
@@ -198,23 +201,23 @@ fn has_tenant(message: &Message, bytes: usize) -> bool {
     }
 }
 
-/// Encodes a request for another node. Release 0.4.0 expects the receipts, the claim and the trace context before the
-/// message, in this order. The link prepends the node's floor.
+/// Encodes a request for another node. Release 0.4.0 expects the fingerprints, the binding and the trace context before
+/// the message, in this order. The link prepends the node's floor.
 pub(crate) fn encode(
     message: &Message,
     tenant: Tenant,
-    identity: Option<&Receipts>,
+    identity: Option<&Fingerprints>,
     trace: Option<&TraceContext>,
 ) -> Bytes {
     let none = v1::Header::default;
-    let to_wire = |receipt: &Receipt| {
-        let mut out = BytesMut::with_capacity(RECEIPT_BYTES);
-        receipt.encode(&mut out);
+    let to_wire = |fingerprint: &Fingerprint| {
+        let mut out = BytesMut::with_capacity(FINGERPRINT_BYTES);
+        fingerprint.encode(&mut out);
         out.freeze()
     };
     let identity = identity.map_or_else(none, |identity| v1::Header {
-        receipts: identity.receipts.iter().map(to_wire).collect(),
-        claim: identity.claim.into(),
+        receipts: identity.fingerprints.iter().map(to_wire).collect(),
+        claim: identity.binding.into(),
         ..none()
     });
     let trace = v1::Header { trace_context: trace.map(TraceContext::to_wire).unwrap_or_default(), ..none() };
@@ -239,7 +242,7 @@ mod tests {
 
     // The fields as release 0.4.0 writes them.
     const FLOOR: &[u8] = b"\xe1\x3e\x07\0\0\0\0\0\0\0";
-    const RECEIPT: &[u8] = b"\xca\x3e\x20rrrrrrrrrrrrrrrrrrrrrrrrrrrrrrrr";
+    const FINGERPRINT: &[u8] = b"\xca\x3e\x20rrrrrrrrrrrrrrrrrrrrrrrrrrrrrrrr";
     const WAIVED: &[u8] = b"\xd8\x3e\x02";
     const TRACE: &[u8] = b"\xd2\x3e\x18ttttttttttttttttssssssss";
     const PUT: &[u8] = b"\x0a\x01a";
@@ -251,8 +254,11 @@ mod tests {
         v1::Put { key: "a".into(), ..Default::default() }
     }
 
-    fn waived() -> Box<Receipts> {
-        Receipts::one(Receipt::decode(&[b'r'; RECEIPT_BYTES]).unwrap(), v1::IdempotencyClaim::Waived)
+    fn waived() -> Box<Fingerprints> {
+        Fingerprints::one(
+            Fingerprint::decode(&[b'r'; FINGERPRINT_BYTES]).unwrap(),
+            v1::IdempotencyClaim::Waived,
+        )
     }
 
     fn decode(caller: &Caller, flags: Flags, fields: &[&[u8]]) -> Result<Request, Failure> {
@@ -263,7 +269,7 @@ mod tests {
     #[test]
     fn forwarded_request_has_the_released_encoding() {
         let body = encode(&put().into(), Tenant::from_wire(9), Some(&waived()), Some(&CONTEXT));
-        assert_eq!(body, [RECEIPT, WAIVED, TRACE, PUT, TENANT_9].concat());
+        assert_eq!(body, [FINGERPRINT, WAIVED, TRACE, PUT, TENANT_9].concat());
         assert_eq!(encode(&put().into(), Tenant::default(), None, None), PUT);
 
         let Request { header, message } =
@@ -285,7 +291,7 @@ mod tests {
                 (put().into(), Tenant::ADMIN, Some(7))
             );
             assert_eq!(header.trace.as_deref(), Some(&CONTEXT));
-            for forged in [RECEIPT, WAIVED] {
+            for forged in [FINGERPRINT, WAIVED] {
                 let flags = Flags::FORWARDED.with_node_floor();
                 assert!(decode(&client, flags, &[forged, fields[0]]).is_err());
                 assert!(decode(&client, flags, &[fields[0], forged]).is_err());
@@ -297,10 +303,10 @@ mod tests {
     fn client_forges_nothing_through_a_released_node() {
         let (plain, with_floor) = (Flags::FORWARDED, Flags::FORWARDED.with_node_floor());
         for (flags, fields) in [
-            (plain, [TRACE, RECEIPT, PUT]),
-            (plain, [FLOOR, RECEIPT, PUT]),
-            (plain, [RECEIPT, PUT, WAIVED]),
-            (with_floor, [FLOOR, FLOOR, RECEIPT]),
+            (plain, [TRACE, FINGERPRINT, PUT]),
+            (plain, [FLOOR, FINGERPRINT, PUT]),
+            (plain, [FINGERPRINT, PUT, WAIVED]),
+            (with_floor, [FLOOR, FLOOR, FINGERPRINT]),
         ] {
             assert!(decode(&Caller::Node, flags, &fields).is_err(), "{fields:?}");
         }

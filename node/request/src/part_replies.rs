@@ -175,7 +175,7 @@ mod tests {
     fn parts(value_bytes_max: u32, memory: &MemoryBudget) -> (Rc<Client>, [Responder; 3]) {
         let delete = KeyOperation { key: "k".into(), condition: None, action: Action::Delete };
         let (operations, request_id) = (vec![delete], v1::RequestId::default());
-        let part = Write { operations, request_id, is_batch: true, transaction: 0, receipt: None };
+        let part = Write { operations, request_id, is_batch: true, transaction: 0, fingerprint: None };
         let client = Rc::new(Client::default());
         let responder = Responder::new(client.clone(), 0, true).with_value_bytes_max(value_bytes_max);
         let (_, responders) = PartReplies::new(responder, &vec![part; 3], Default::default(), memory.clone());

@@ -135,9 +135,9 @@ impl Gateway {
         Ok(reply)
     }
 
-    /// Claims the caller's idempotency key for an authorized, non-atomic batch, unless its scope waives that. Returns
-    /// the caller with the receipt attached, for executing the batch's parts.
-    pub async fn claim_batch(
+    /// Binds the caller's idempotency key for an authorized, non-atomic batch, unless its scope waives that. Returns
+    /// the caller with the fingerprint attached, for executing the batch's parts.
+    pub async fn bind_batch(
         &self,
         caller: &Caller,
         operations: &[v1::Operation],
@@ -145,11 +145,11 @@ impl Gateway {
         deadline: Deadline,
     ) -> Result<Caller, Failure> {
         let identity = idempotency::identify_batch(self.meta(), caller, operations, request_id)?;
-        let Some((receipt, needs_claim)) = identity else { return Ok(caller.clone()) };
-        if needs_claim {
-            self.chain.claim(&*self.backend, receipt, deadline).await?;
+        let Some((fingerprint, needs_binding)) = identity else { return Ok(caller.clone()) };
+        if needs_binding {
+            self.chain.bind(&*self.backend, fingerprint, deadline).await?;
         }
-        Ok(caller.with_idempotency(Idempotency::Claimed(receipt)))
+        Ok(caller.with_idempotency(Idempotency::Bound(fingerprint)))
     }
 
     /// Executes a request once, with the node's own permissions. The handler must have authorized its client.

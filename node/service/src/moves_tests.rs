@@ -164,7 +164,7 @@ fn failed_condition_under_a_request_id_fails_only_its_operation() {
         let sent = server.backend.messages::<v1::Batch>();
         assert_eq!(sent[0].request_id, Some(v1::RequestId { separable: true, ..ID }));
         assert_ne!(sent[1].parts[0].receipt_id, sent[1].parts[1].receipt_id);
-        assert_eq!(sent[1].parts, sent[3].parts, "a retry has the same receipts");
+        assert_eq!(sent[1].parts, sent[3].parts, "a retry has the same fingerprints");
 
         server.backend.respond(&v1::SettleReply { failed: true, ..Default::default() });
         server.backend.respond(&v1::SettleReply { applied: true, ..Default::default() });
@@ -172,8 +172,8 @@ fn failed_condition_under_a_request_id_fails_only_its_operation() {
         assert!(
             settle(&server.gateway(), &server.admin(), request, Some(false), None).await.unwrap().applied
         );
-        let receipt = server.backend.receipts().pop().flatten().unwrap();
-        assert_eq!(receipt.id.0[..], sent[1].parts[0].receipt_id[..]);
+        let fingerprint = server.backend.fingerprints().pop().flatten().unwrap();
+        assert_eq!(fingerprint.id.0[..], sent[1].parts[0].receipt_id[..]);
     });
 }
 

@@ -22,7 +22,7 @@ use krita_proto::v1;
 use crate::batches::anchors::Anchor;
 use crate::batches::coordinator::{atomic_id, session_slice};
 use crate::batches::divided::settling::{find_record, follow_marker};
-use crate::batches::rounds::receipt_of_id;
+use crate::batches::rounds::fingerprint_of_id;
 use crate::deadline::Deadline;
 use crate::gateway::Gateway;
 use crate::idempotency::for_one_write;
@@ -92,7 +92,7 @@ async fn settle_plain(
     }
     // This also keeps a delayed copy of the batch from applying the key's write.
     let separated =
-        caller.with_idempotency(receipt_of_id(gateway, caller, request.request_id.unwrap_or_default()));
+        caller.with_idempotency(fingerprint_of_id(gateway, caller, request.request_id.unwrap_or_default()));
     let (caller, left) = (for_one_write(&separated, &request.key), deadline.left(gateway.runtime())?);
     let of_write = v1::Settle { request_id: None, ..request.clone() };
     Box::pin(gateway.execute_within(&caller, &of_write, Some(left))).await

@@ -18,7 +18,7 @@ use krita_node_failure::Failure;
 use krita_node_limits::governor::Governor;
 use krita_node_limits::rates::{Class, Cost};
 use krita_node_limits::tenant::Tenant;
-use krita_node_machine::command::receipt::Receipt;
+use krita_node_machine::command::fingerprint::Fingerprint;
 use krita_node_metadata::Rights;
 use krita_node_request::access::testing::{Records, audit_log, encode, state_with_tokens};
 use krita_node_request::access::{Auditor, Authorizer, Caller, Origin};
@@ -254,17 +254,21 @@ impl FakeBackend {
         self.requests.borrow().iter().map(ShardRequest::kind).collect()
     }
 
-    /// The receipts of the shard requests so far.
-    pub fn receipts(&self) -> Vec<Option<Receipt>> {
-        self.requests.borrow().iter().map(|request| Some(request.identity.as_ref()?.receipts[0])).collect()
-    }
-
-    /// Whether each shard request so far has left the claim of its idempotency key to the leader.
-    pub fn unclaimed(&self) -> Vec<bool> {
+    /// The fingerprints of the shard requests so far.
+    pub fn fingerprints(&self) -> Vec<Option<Fingerprint>> {
         self.requests
             .borrow()
             .iter()
-            .map(|request| request.claim() == v1::IdempotencyClaim::Unclaimed)
+            .map(|request| Some(request.identity.as_ref()?.fingerprints[0]))
+            .collect()
+    }
+
+    /// Whether each shard request so far has left the binding of its idempotency key to the leader.
+    pub fn unbound(&self) -> Vec<bool> {
+        self.requests
+            .borrow()
+            .iter()
+            .map(|request| request.binding() == v1::IdempotencyClaim::Unclaimed)
             .collect()
     }
 

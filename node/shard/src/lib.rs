@@ -11,15 +11,15 @@
 //! | [`storage`] | Assigns shards to logs, opens the logs and restores their replicas |
 //! | [`replication`] | Group commit, checkpoints, snapshot transfer and replica membership |
 //! | [`repair`] | Scrubbing, divergence checks and the repair of corruption |
-//! | [`admission`] | The rules that a client's operations must pass to enter a log |
+//! | [`write_rules`] | The rules that a client's operations must pass to enter a log |
 
 #![allow(missing_docs, reason = "only the node uses it, so items whose names suffice have no comment")]
 #![allow(async_fn_in_trait, reason = "no future leaves its core, so none needs to be `Send`")]
 
-pub mod admission;
 pub mod handles;
 pub mod peers;
 pub mod repair;
 pub mod replica;
 pub mod replication;
 pub mod storage;
+pub mod write_rules;

@@ -31,9 +31,9 @@ pub const CUT_REQUEST_SENT: &str = "cut_request_sent";
 /// Several requests were sent to another node as one bundle.
 pub const BUNDLE_SENT: &str = "bundle_sent";
 /// A write was proposed together with the claim of its idempotency key.
-pub const CLAIMED_WITH_WRITE: &str = "claimed_with_write";
+pub const BOUND_WITH_WRITE: &str = "bound_with_write";
 /// The claims of several idempotency keys were sent as one request.
-pub const CLAIMS_SHARED: &str = "claims_shared";
+pub const BINDINGS_SHARED: &str = "bindings_shared";
 /// A node was asked to merge a part of a query from several of its cores.
 pub const CORES_MERGED: &str = "cores_merged";
 /// A transaction's coordinator has proved its read of the leaders.

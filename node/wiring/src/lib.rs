@@ -61,4 +61,4 @@ pub use krita_node_security::encryption::NodeEncryption;
 pub use krita_node_security::{audit, auth, encryption, jwt, safeguards};
 pub use krita_node_telemetry::{events, recent_log, spans};
 pub use krita_node_time::clock;
-pub use lifecycle::{Claimed, WRONG_KEY, claim_directory, run_core, run_first_core};
+pub use lifecycle::{LockedDirectory, WRONG_KEY, run_core, run_first_core, take_directory};

@@ -5,7 +5,7 @@ use krita_json::{IndexFields, TermKind, Uniqueness};
 use krita_node::identity::{ClusterId, ClusterRecord, Member, NodeUuid};
 use krita_node::machine::command::history::HistoryStep;
 use krita_node::machine::command::index::{BuildBatch, IndexStep};
-use krita_node::machine::command::parts::{Part, Parts};
+use krita_node::machine::command::parts::{PartHeader, Parts};
 use krita_node::machine::command::patch::{PatchError, PatchStep, Rejection};
 use krita_node::machine::command::span::Span;
 use krita_node::machine::command::step::{Decision, Step, TransactionId};
@@ -114,7 +114,8 @@ fn commands() -> Vec<WriteCommand> {
     let keys = vec![DueKey { key: "ee".into(), remaining_ms: 0 }];
     let sweep = Sweep { checked_ms: 1_000, below: "z".into(), keys, ..Sweep::default() };
     let rejection = PatchStep::Reject { operation: 2, reason: Rejection::Value(PatchError::NotJson) };
-    let part = |operations, request| Part { operations, anchor: 0, request, receipt: None, patches: None };
+    let part =
+        |operations, request| PartHeader { operations, anchor: 0, request, fingerprint: None, patches: None };
     let parts = Parts(vec![part(2, RequestId { sequence: 21, ..request }), part(1, RequestId::default())]);
     let parts = WriteCommand::of_step(1_005, RequestId::default(), operations.clone(), Step::Parts(parts));
     let parts = parts.expect("within all limits").clocked();

@@ -16,7 +16,7 @@ const LAYERS: [&str; 26] = [
     "storage",
     "replication",
     "repair",
-    "admission",
+    "write_rules",
     "transaction",
     "snapshots",
     "changes",

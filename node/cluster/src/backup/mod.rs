@@ -10,19 +10,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
-use krita_node_machine::command::receipt::ReceiptStep;
+use krita_node_machine::command::fingerprint::IdempotencyStep;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::expiry::{Queue, parse_queue_item};
-use krita_node_machine::receipts::{Record, RecordKey, RecordPage};
+use krita_node_machine::idempotency_records::{Record, RecordKey, RecordPage};
 use krita_node_request::MetaView;
 use krita_node_request::rejection::refusal_of;
 use krita_node_request::validated::ClientRequest;
 use krita_node_request::validated::backup::ShardStep;
-use krita_node_shard::admission::Admission;
 use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_shard::replica::Replica;
+use krita_node_shard::replica::idempotency_records::read_page;
 use krita_node_shard::replica::reads::read_failure;
-use krita_node_shard::replica::receipts::read_page;
+use krita_node_shard::write_rules::WriteRules;
 use krita_proto::keys::successor;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
@@ -46,7 +46,7 @@ pub struct BackupService {
     replicas: Rc<ReplicaSet>,
     leader: LeaderHandle,
     meta: Rc<MetaView>,
-    admission: Rc<Admission>,
+    write_rules: Rc<WriteRules>,
 }
 
 /// The part of the ring that one request covers.
@@ -60,10 +60,10 @@ struct Span {
 }
 
 impl BackupService {
-    pub fn new(handles: &Handles<'_>, admission: Rc<Admission>) -> Self {
+    pub fn new(handles: &Handles<'_>, write_rules: Rc<WriteRules>) -> Self {
         let (runtime, replicas, meta) =
             (handles.runtime.clone(), handles.replicas.clone(), handles.meta.clone());
-        Self { runtime, replicas, leader: LeaderHandle::new(handles), meta, admission }
+        Self { runtime, replicas, leader: LeaderHandle::new(handles), meta, write_rules }
     }
 
     /// Executes a step. `is_archived` asks shard 0 whether continuous backup is enabled, and is rarely awaited.
@@ -96,7 +96,10 @@ impl BackupService {
         // In a base backup, each record must be in this page or else in the history. The archiver watches all keys
         // before it takes a base, so the shard records them even if this core has not learned of the archive.
         let omits_records = |replica: &Replica| {
-            replica.state().history().is_some_and(|it| it.recordings().contains(&[]) && !it.has_receipts())
+            replica
+                .state()
+                .history()
+                .is_some_and(|it| it.recordings().contains(&[]) && !it.has_idempotency_records())
         };
         if self.inspect(span.shard, omits_records)? && is_archived.await? {
             self.until(span.shard, span.deadline, |replica| !omits_records(replica)).await?;
@@ -165,7 +168,7 @@ impl BackupService {
                     span.shard
                 )));
             }
-            self.change(span, epoch, ReceiptStep::Delete(page.records.iter().map(Record::key).collect()))
+            self.change(span, epoch, IdempotencyStep::Delete(page.records.iter().map(Record::key).collect()))
                 .await?;
         }
         Ok(span.reply(page.next))
@@ -182,9 +185,9 @@ impl BackupService {
         records.retain(|record| span.range.contains(record.key().position()) && !record.has_expired(now_ms));
         if !records.is_empty() {
             let disk_full =
-                self.inspect(span.shard, |it| self.admission.disk_space().rejection_of_values(it))?;
+                self.inspect(span.shard, |it| self.write_rules.disk_space().rejection_of_values(it))?;
             disk_full.map_or(Ok(()), Err)?;
-            self.change(span, epoch, ReceiptStep::Restore(records)).await?;
+            self.change(span, epoch, IdempotencyStep::Restore(records)).await?;
         }
         Ok(span.reply(None))
     }
@@ -235,9 +238,9 @@ impl BackupService {
         }
     }
 
-    async fn change(&self, span: Span, epoch: u64, step: ReceiptStep) -> Result<(), Failure> {
-        self.inspect(span.shard, |replica| self.admission.check_writable(replica, epoch))??;
-        self.commit(span, Step::Receipt(step)).await
+    async fn change(&self, span: Span, epoch: u64, step: IdempotencyStep) -> Result<(), Failure> {
+        self.inspect(span.shard, |replica| self.write_rules.check_writable(replica, epoch))??;
+        self.commit(span, Step::Fingerprint(step)).await
     }
 
     async fn commit(&self, span: Span, step: Step) -> Result<(), Failure> {

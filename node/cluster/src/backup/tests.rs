@@ -32,7 +32,7 @@ async fn fence_after(leader: &Leader, changes: &[Command]) -> Result<(), ErrorCo
     leader.change_metadata(|state| {
         assert!(changes.iter().chain([&Command::Standby(record)]).all(|it| apply(state, it).is_ok()));
     });
-    let service = BackupService::new(&leader.shard.context.handles(), leader.stages.admission.clone());
+    let service = BackupService::new(&leader.shard.context.handles(), leader.stages.write_rules.clone());
     let deadline = leader.shard.stamp().now + TIMEOUT;
     let reply =
         service.serve(SHARD, RecordKey::default(), ShardStep::Fence { epoch: 5 }, deadline, pending());
@@ -88,7 +88,7 @@ fn fence_waits_until_the_shard_has_dropped_a_unique_index() {
 #[test]
 fn base_waits_until_the_history_has_records_even_with_outdated_metadata() {
     run(async |leader| {
-        let service = BackupService::new(&leader.shard.context.handles(), leader.stages.admission.clone());
+        let service = BackupService::new(&leader.shard.context.handles(), leader.stages.write_rules.clone());
         let deadline = || leader.shard.stamp().now + TIMEOUT;
         let commit = async |step| {
             let outcome = service.leader.propose(
@@ -114,7 +114,7 @@ fn base_waits_until_the_history_has_records_even_with_outdated_metadata() {
         commit(HistoryStep::Record(vec![Default::default()])).await;
         assert_eq!(export(false).await, Ok(()));
         assert_eq!(export(true).await, Err(ErrorCode::Unavailable));
-        commit(HistoryStep::ArchiveReceipts).await;
+        commit(HistoryStep::ArchiveRecords).await;
         assert_eq!(export(true).await, Ok(()));
     });
 }

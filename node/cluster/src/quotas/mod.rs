@@ -1,7 +1,7 @@
 //! Measures the usage of storage quotas.
 //!
 //! ```text
-//! applied writes ─▶ Meter, on each core ─▶ the leader's tallies ─▶ Collector ─▶ shard 0 ─▶ each core's Admission
+//! applied writes ─▶ Meter, on each core ─▶ the leader's tallies ─▶ Collector ─▶ shard 0 ─▶ each core's WriteRules
 //! ```
 //!
 //! A data shard's log and state machine know nothing about quotas. A leader checks a write against its copy of shard 0,

@@ -17,8 +17,8 @@ use krita_proto::v1;
 use krita_proto::v1::cluster_change::Change;
 
 use super::{Fixture, run};
-use crate::admission::Admission;
 use crate::gossip::GossipService;
+use crate::join_service::JoinService;
 use crate::member_cache::{self, MemberCache};
 use crate::refresh::MembershipRefresher;
 use crate::reports::{Reporter, describe};
@@ -38,8 +38,8 @@ async fn request_join(fixture: &Fixture, number: u8, clock_offset_ms: u64) -> Rc
         missing_safeguards: 0,
     };
     let responses = Rc::new(Responses::default());
-    let admission = Rc::new(Admission::new(&fixture.handles()));
-    admission.answer(fixture.host.clone(), &sender, join, responses.responder());
+    let join_service = Rc::new(JoinService::new(&fixture.handles()));
+    join_service.answer(fixture.host.clone(), &sender, join, responses.responder());
     fixture.pass_seconds(1).await;
     responses
 }

@@ -13,8 +13,8 @@
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
+use krita_node_machine::idempotency_records::RecordKey;
 use krita_node_machine::ownership::journal::JournalPosition;
-use krita_node_machine::receipts::RecordKey;
 use krita_node_machine::sessions::SessionCursor;
 use krita_raft::{Index, Term};
 use krita_runtime::ByteReader;
@@ -39,12 +39,12 @@ pub(super) struct Cursor {
     pub(super) bytes: u64,
     /// The source had sealed the range when it sent the last import.
     pub(super) is_sealed: bool,
-    pub(super) part: Part,
+    pub(super) part: Section,
 }
 
 /// What is sent next, in this order.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Part {
+pub(super) enum Section {
     /// The keys from this one on.
     Keys(Bytes),
     /// The history from this item on.
@@ -65,7 +65,7 @@ impl Cursor {
     /// all changes up to that index.
     pub(super) fn start(term: Term, applied: Index) -> Self {
         let journal = JournalPosition { index: applied.next().0, ordinal: 0 };
-        Self { term, journal, keys: 0, bytes: 0, is_sealed: false, part: Part::Keys(Bytes::new()) }
+        Self { term, journal, keys: 0, bytes: 0, is_sealed: false, part: Section::Keys(Bytes::new()) }
     }
 
     /// Whether a forced recovery has discarded entries that the cursor depends on: either changes of the source that
@@ -87,13 +87,13 @@ impl Cursor {
             out.put_slice(from);
         };
         match &self.part {
-            Part::Keys(from) => put_part(KEYS, from),
-            Part::History(from) => put_part(HISTORY, from),
-            Part::Records(from) => put_part(RECORDS, from.as_bytes()),
-            Part::Claims(from) => put_part(CLAIMS, from),
-            Part::Journal => put_part(JOURNAL, &[]),
-            Part::Sessions(from) => put_part(SESSIONS, &from.to_bytes()),
-            Part::Complete => put_part(COMPLETE, &[]),
+            Section::Keys(from) => put_part(KEYS, from),
+            Section::History(from) => put_part(HISTORY, from),
+            Section::Records(from) => put_part(RECORDS, from.as_bytes()),
+            Section::Claims(from) => put_part(CLAIMS, from),
+            Section::Journal => put_part(JOURNAL, &[]),
+            Section::Sessions(from) => put_part(SESSIONS, &from.to_bytes()),
+            Section::Complete => put_part(COMPLETE, &[]),
         }
         out.freeze()
     }
@@ -105,13 +105,13 @@ impl Cursor {
         let journal = JournalPosition { index: header.u64()?, ordinal: header.u32()? };
         let (keys, bytes, is_sealed) = (header.u64()?, header.u64()?, header.u8()? != 0);
         let part = match (header.u8()?, encoded.slice(HEADER_BYTES..)) {
-            (KEYS, from) => Part::Keys(from),
-            (HISTORY, from) => Part::History(from),
-            (RECORDS, from) => Part::Records(RecordKey::of_item(&from)?),
-            (CLAIMS, from) => Part::Claims(from),
-            (JOURNAL, _) => Part::Journal,
-            (SESSIONS, from) => Part::Sessions(SessionCursor::from_bytes(&from)?),
-            (COMPLETE, _) => Part::Complete,
+            (KEYS, from) => Section::Keys(from),
+            (HISTORY, from) => Section::History(from),
+            (RECORDS, from) => Section::Records(RecordKey::of_item(&from)?),
+            (CLAIMS, from) => Section::Claims(from),
+            (JOURNAL, _) => Section::Journal,
+            (SESSIONS, from) => Section::Sessions(SessionCursor::from_bytes(&from)?),
+            (COMPLETE, _) => Section::Complete,
             _ => return None,
         };
         Some(Self { term, journal, keys, bytes, is_sealed, part })
@@ -125,16 +125,16 @@ mod tests {
     #[test]
     fn cursor_round_trips_for_every_part_of_a_transfer() {
         let from = Bytes::from_static(b"from");
-        let sessions = Part::Sessions(SessionCursor::START);
-        let records = Part::Records(RecordKey::first_at(7));
+        let sessions = Section::Sessions(SessionCursor::START);
+        let records = Section::Records(RecordKey::first_at(7));
         for part in [
-            Part::Keys(from.clone()),
-            Part::Claims(from.clone()),
-            Part::History(from),
+            Section::Keys(from.clone()),
+            Section::Claims(from.clone()),
+            Section::History(from),
             records,
-            Part::Journal,
+            Section::Journal,
             sessions,
-            Part::Complete,
+            Section::Complete,
         ] {
             let cursor =
                 Cursor { keys: 7, bytes: 900, is_sealed: true, part, ..Cursor::start(Term(3), Index(41)) };

@@ -10,17 +10,17 @@ use krita_node_failure::Failure;
 use krita_node_features::changes::history::export as history;
 use krita_node_features::unique::read_claims;
 use krita_node_machine::command::transfer::{ImportBatch, KeyState, LeaseTtls, TRANSFER_ITEMS_MAX};
-use krita_node_machine::ownership::journal::{JournalPosition, Journaled, parse_item};
-use krita_node_machine::receipts::{
+use krita_node_machine::idempotency_records::{
     RECORD_PAGE_BYTES_MAX, RECORD_PAGE_ITEMS_MAX, Record, RecordKey, RecordPage,
 };
-use krita_node_machine::spaces::{JOURNAL, RECEIPTS};
+use krita_node_machine::ownership::journal::{JournalPosition, Journaled, parse_item};
+use krita_node_machine::spaces::{IDEMPOTENCY_RECORDS, JOURNAL};
 use krita_node_shard::replica::reads::read_failure;
 use krita_node_shard::replica::source::ReadSource;
 use krita_proto::keys::successor;
 use krita_proto::ring::HashRange;
 
-use crate::transfer::cursor::Part;
+use crate::transfer::cursor::Section;
 
 /// The most keys that one round examines. Every replica of the target applies an import without yielding.
 const PAGE_ITEMS_MAX: usize = 256;
@@ -79,7 +79,7 @@ impl Exporter {
     }
 
     /// Adds the range's next keys, including expired ones, and returns the part to send next.
-    pub(super) async fn keys(&mut self, start: &[u8]) -> Result<Part, Failure> {
+    pub(super) async fn keys(&mut self, start: &[u8]) -> Result<Section, Failure> {
         let page = page_from(&self.view, start).await?;
         let range = self.source.owned.placement().keys_in(self.range);
         let mut next = page.examined_to.as_deref().map(successor);
@@ -92,37 +92,37 @@ impl Exporter {
             selected.push((key, slot));
         }
         self.add_values(selected).await?;
-        Ok(next.map_or_else(|| Part::History(Bytes::new()), Part::Keys))
+        Ok(next.map_or_else(|| Section::History(Bytes::new()), Section::Keys))
     }
 
     /// Adds the range's next history records, and returns the part to send next.
-    pub(super) async fn history(&mut self, start: &[u8]) -> Result<Part, Failure> {
+    pub(super) async fn history(&mut self, start: &[u8]) -> Result<Section, Failure> {
         let range = self.source.owned.placement().keys_in(self.range);
         let exported = history::scan(&self.view, range, start, PAGE_BYTES_MAX).await?;
         exported.records.into_iter().for_each(|record| self.batch.history(record));
         match exported.next {
-            Some(next) => Ok(Part::History(next)),
+            Some(next) => Ok(Section::History(next)),
             None => self.records(RecordKey::first_at(self.range.first())).await,
         }
     }
 
     /// Adds the range's next idempotency records, and returns the part to send next.
-    pub(super) async fn records(&mut self, start: RecordKey) -> Result<Part, Failure> {
+    pub(super) async fn records(&mut self, start: RecordKey) -> Result<Section, Failure> {
         let end = self.range.last().checked_add(1).map(RecordKey::first_at);
         let page = record_page(&self.view, start, end.as_ref().map(RecordKey::as_bytes)).await?;
         page.records.into_iter().for_each(|record| self.batch.record(record));
         match page.next {
-            Some(next) => Ok(Part::Records(next)),
+            Some(next) => Ok(Section::Records(next)),
             None => self.claims(&self.range.first().to_be_bytes()).await,
         }
     }
 
     /// Adds the range's next claims on unique values, and returns the part to send next.
-    pub(super) async fn claims(&mut self, start: &[u8]) -> Result<Part, Failure> {
+    pub(super) async fn claims(&mut self, start: &[u8]) -> Result<Section, Failure> {
         let end = self.range.last().checked_add(1).map(u64::to_be_bytes);
         let claims = read_claims(&self.view, start, end.as_ref().map(|end| &end[..]), PAGE_ITEMS_MAX).await?;
         let last = claims.last().filter(|_| claims.len() == PAGE_ITEMS_MAX);
-        let next = last.map_or(Part::Journal, |last| Part::Claims(successor(&last.encode())));
+        let next = last.map_or(Section::Journal, |last| Section::Claims(successor(&last.encode())));
         claims.into_iter().for_each(|claim| self.batch.claim(claim));
         Ok(next)
     }
@@ -239,12 +239,12 @@ impl ByteBudget {
 
 async fn record_page(view: &PinnedView, start: RecordKey, end: Option<&[u8]>) -> Result<RecordPage, Failure> {
     let (items_max, bytes_max) = (RECORD_PAGE_ITEMS_MAX, RECORD_PAGE_BYTES_MAX);
-    let items = view.scan_space(RECEIPTS, start.as_bytes(), end, items_max, bytes_max).await;
+    let items = view.scan_space(IDEMPOTENCY_RECORDS, start.as_bytes(), end, items_max, bytes_max).await;
     Ok(RecordPage::of(&items.map_err(failure)?))
 }
 
 async fn read_record(view: &PinnedView, key: RecordKey) -> Result<Option<Record>, Failure> {
-    let Some(chunk) = view.get_space(RECEIPTS, &key.first_item()).await.map_err(failure)? else {
+    let Some(chunk) = view.get_space(IDEMPOTENCY_RECORDS, &key.first_item()).await.map_err(failure)? else {
         return Ok(None);
     };
     match Record::of_first_chunk(key, chunk) {

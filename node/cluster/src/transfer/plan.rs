@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use krita_node_machine::command::transfer::{Outgoing, TransferAction, TransferId};
 use krita_node_machine::ownership::Stage;
-use krita_node_metadata::planner::admission::{NO_SPACE, has_nodes, has_voters, needed_bytes};
+use krita_node_metadata::planner::preconditions::{NO_SPACE, has_nodes, has_voters, needed_bytes};
 use krita_node_metadata::{
     Job, JobKind, JobState, MemberState, MetaState, ShardNumber, Transfer, TransferKind, TransferPhase,
 };

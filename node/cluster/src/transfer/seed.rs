@@ -14,7 +14,7 @@ use krita_node_shard::replication::snapshot_sender::item_to_wire;
 use krita_proto::v1;
 use krita_raft::Index;
 
-use crate::transfer::cursor::{Cursor, Part};
+use crate::transfer::cursor::{Cursor, Section};
 use crate::transfer::leader::Leader;
 
 /// The most bytes of keys and values in a chunk, unless it has only one item.
@@ -45,7 +45,7 @@ impl Seed {
         };
         source.select(|space| checkpoint.seed_selection(outgoing.range, space));
         let start = Cursor::start(leader.term(), Index(source.meta().applied.0));
-        let cursor = Cursor { part: Part::History(Bytes::new()), ..start };
+        let cursor = Cursor { part: Section::History(Bytes::new()), ..start };
         Ok(Self { source, checkpoint, attempt: leader.transfers.runtime.random_u64(), chunks: 0, cursor })
     }
 

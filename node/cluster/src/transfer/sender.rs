@@ -13,7 +13,7 @@ use krita_node_machine::ownership::{Incoming, Stage};
 use krita_node_machine::sessions::SessionCursor;
 use krita_node_machine::spaces::JOURNAL;
 use krita_node_metadata::TransferPhase;
-use krita_node_metadata::planner::admission::{WAITING_FOR_REPLICAS, has_voters, job_without_voters};
+use krita_node_metadata::planner::preconditions::{WAITING_FOR_REPLICAS, has_voters, job_without_voters};
 use krita_node_request::metrics::table::Id;
 use krita_node_shard::handles::leader_handle::deposed;
 use krita_node_shard::replica::Replica;
@@ -25,7 +25,7 @@ use krita_runtime::{Instant, TaskClass};
 
 use crate::host::ShardRequests;
 use crate::transfer::RETRY_INTERVAL;
-use crate::transfer::cursor::{Cursor, Part};
+use crate::transfer::cursor::{Cursor, Section};
 use crate::transfer::export::{Exporter, JOURNAL_IMPORT_BYTES_MAX, JOURNAL_PAGES_MAX};
 use crate::transfer::leader::{Leader, STEP_TIMEOUT, pin};
 use crate::transfer::pacing::{CatchUp, SealSchedule, SealTurn, rest_after};
@@ -220,21 +220,21 @@ impl<'a, H: ShardRequests> Sender<'a, H> {
             }
         };
         match (cursor.part.clone(), stage) {
-            (Part::Keys(_) | Part::History(_) | Part::Records(_) | Part::Claims(_), _) => {
+            (Section::Keys(_) | Section::History(_) | Section::Records(_) | Section::Claims(_), _) => {
                 self.copy(incoming.imports, cursor, stage).await
             }
-            (Part::Journal, SourceStage::Offered) => self.catch_up(incoming.imports, cursor).await,
-            (Part::Journal, SourceStage::Sealed) => self.send_rest(incoming.imports, cursor).await,
-            (Part::Sessions(from), SourceStage::Sealed) => {
+            (Section::Journal, SourceStage::Offered) => self.catch_up(incoming.imports, cursor).await,
+            (Section::Journal, SourceStage::Sealed) => self.send_rest(incoming.imports, cursor).await,
+            (Section::Sessions(from), SourceStage::Sealed) => {
                 let mut batch = ImportBatch::default();
                 let part = self.add_sessions(&mut batch, from)?;
                 self.import(incoming.imports, (batch, 0), Cursor { part, ..cursor }, Phase::HandingOver)
                     .await?;
                 Ok(Duration::ZERO)
             }
-            (Part::Complete, SourceStage::Sealed) => self.hand_over(incoming.imports).await,
+            (Section::Complete, SourceStage::Sealed) => self.hand_over(incoming.imports).await,
             // The seal was applied during this round.
-            (Part::Sessions(_) | Part::Complete, SourceStage::Offered) => Ok(URGENT_INTERVAL),
+            (Section::Sessions(_) | Section::Complete, SourceStage::Offered) => Ok(URGENT_INTERVAL),
         }
     }
 
@@ -281,11 +281,11 @@ impl<'a, H: ShardRequests> Sender<'a, H> {
         }
         let (began, mut exporter) = (self.leader.now(), self.exporter()?);
         let part = match &cursor.part {
-            Part::Keys(from) => exporter.keys(from).await?,
-            Part::History(from) => exporter.history(from).await?,
-            Part::Records(from) => exporter.records(*from).await?,
-            Part::Claims(from) => exporter.claims(from).await?,
-            Part::Journal | Part::Sessions(_) | Part::Complete => unreachable!("the copy has ended"),
+            Section::Keys(from) => exporter.keys(from).await?,
+            Section::History(from) => exporter.history(from).await?,
+            Section::Records(from) => exporter.records(*from).await?,
+            Section::Claims(from) => exporter.claims(from).await?,
+            Section::Journal | Section::Sessions(_) | Section::Complete => unreachable!("the copy has ended"),
         };
         let bytes =
             self.import(sequence, exporter.finish(), Cursor { part, ..cursor }, Phase::Copying).await?;
@@ -396,8 +396,8 @@ impl<'a, H: ShardRequests> Sender<'a, H> {
         let read = exporter.journal(cursor.journal, JOURNAL_PAGES_MAX).await?;
         let (mut batch, keys) = exporter.finish();
         let part = match read.is_at_end {
-            false => Part::Journal,
-            true if batch.bytes() > JOURNAL_IMPORT_BYTES_MAX => Part::Sessions(SessionCursor::START),
+            false => Section::Journal,
+            true if batch.bytes() > JOURNAL_IMPORT_BYTES_MAX => Section::Sessions(SessionCursor::START),
             true => self.add_sessions(&mut batch, SessionCursor::START)?,
         };
         self.import(
@@ -411,13 +411,13 @@ impl<'a, H: ShardRequests> Sender<'a, H> {
     }
 
     /// Adds the next chunk of sessions, and returns the part to send next.
-    fn add_sessions(&self, batch: &mut ImportBatch, from: SessionCursor) -> Result<Part, Failure> {
+    fn add_sessions(&self, batch: &mut ImportBatch, from: SessionCursor) -> Result<Section, Failure> {
         let slices = SliceNumber::touched_by(self.range, self.leader.slice_count()?);
         let (chunk, next) = self
             .leader
             .inspect(|_, machine| machine.sessions().export(slices, from, machine.log_time_ms()))?;
         batch.sessions(chunk);
-        Ok(next.map_or(Part::Complete, Part::Sessions))
+        Ok(next.map_or(Section::Complete, Section::Sessions))
     }
 
     async fn hand_over(&mut self, imports: u64) -> Result<Duration, Failure> {

@@ -16,7 +16,7 @@ use krita_node_request::responder::Responder;
 use krita_node_request::validated::transfer::TransferRequest;
 use krita_node_shard::handles::leader_handle::deposed;
 use krita_node_shard::replica::Replica;
-use krita_node_shard::replica::receipts::record_bytes;
+use krita_node_shard::replica::idempotency_records::record_bytes;
 use krita_node_shard::replica::transfer::Drain;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;

@@ -158,7 +158,7 @@ impl Fixture {
         let serving = guard.as_mut().expect("the core serves");
         let (replica, log) = (serving.replicas.get_mut(SHARD).expect("it exists"), &mut serving.logs[0]);
         self.context.replicas.take_dirty();
-        replica.is_dirty = false;
+        replica.clear_dirty();
         replica.expire(now);
         replica.raft_mut().tick(raft_time(now));
         loop {
@@ -228,7 +228,7 @@ impl Fixture {
     }
 
     pub fn send_write(&self, request_id: v1::RequestId, operations: Vec<KeyOperation>) -> Pending {
-        self.propose(Write { operations, request_id, is_batch: true, transaction: 0, receipt: None })
+        self.propose(Write { operations, request_id, is_batch: true, transaction: 0, fingerprint: None })
     }
 
     pub fn propose(&self, write: Write) -> Pending {

@@ -24,7 +24,6 @@ use krita_node_request::validated::transaction::{ScannedRange, Transaction};
 use krita_node_request::validated::{ClientRequest, KeyOperation, KeyOperationExt as _, ShardRequest};
 use krita_node_request::{CoreMesh, Lifecycle, MetaView};
 use krita_node_service::backend::decode_failure;
-use krita_node_shard::admission::{Operations, Origin};
 use krita_node_shard::handles::leader_table::Reported;
 use krita_node_shard::handles::{Handles, LeaderHandle, LogClock, ReplicaSet};
 use krita_node_shard::peers::{PeerCore, Peers};
@@ -34,6 +33,7 @@ use krita_node_shard::replica::pages::range_digest;
 use krita_node_shard::replica::proposer::Admitted;
 use krita_node_shard::replica::reads::AsOf;
 use krita_node_shard::replica::transfer::NewLocks;
+use krita_node_shard::write_rules::{Operations, Origin};
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::RangeDigest;
@@ -337,7 +337,7 @@ impl ParticipantHost for TransactionHost {
         origin: Origin<'_>,
         operations: impl Operations<'a>,
     ) -> Result<(), Failure> {
-        let check = |replica: &Replica| self.stages.admission.check(replica, origin, operations);
+        let check = |replica: &Replica| self.stages.write_rules.check(replica, origin, operations);
         self.replicas.inspect(shard, check).ok_or_else(shard_left)?
     }
 
@@ -347,7 +347,7 @@ impl ParticipantHost for TransactionHost {
         origin: Origin<'_>,
         operations: &[KeyOperation],
     ) -> Result<Admitted, Failure> {
-        let admit = |replica: &Replica| self.stages.admission.admit(replica, origin, operations.iter());
+        let admit = |replica: &Replica| self.stages.write_rules.admit(replica, origin, operations.iter());
         self.replicas.inspect(shard, admit).ok_or_else(shard_left)?
     }
 

@@ -32,7 +32,7 @@ use crate::query::check;
 use crate::query::explain::Reports;
 use crate::query::merge::{EXAMINED_MAX, Level, Merge, Round};
 use crate::query::node_reader::PARTS_MAX;
-use crate::query::plan::{self, Part};
+use crate::query::plan::{self, PlannedRead};
 use crate::query::rounds::{Host, Reads, failure_of_request, timeout_ms};
 use crate::query::select::refuse_paging;
 use crate::query::service::Prepared;
@@ -65,7 +65,7 @@ struct Page<'a, H> {
     proofs: Option<Vec<v1::ReadProof>>,
     node_number: u32,
     /// The parts of the page's plan.
-    parts: Vec<Part>,
+    parts: Vec<PlannedRead>,
     /// The sources of the merge, which numbers them from 1. Each part belongs to exactly one.
     sources: Vec<Source>,
     /// The ID of the most promising index; 0 if there is none.
@@ -567,7 +567,7 @@ impl<H: Host> Page<'_, H> {
     }
 
     /// The node from which to read the part.
-    fn node_of(&self, part: &Part) -> u32 {
+    fn node_of(&self, part: &PlannedRead) -> u32 {
         let (Coordinator { host, leaders, .. }, node, shard) =
             (self.coordinator, self.node_number, part.shard);
         if let Some(view) = &part.view {

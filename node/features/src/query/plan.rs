@@ -12,7 +12,7 @@ use krita_proto::v1;
 
 /// A hash range that one shard reads.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Part {
+pub(super) struct PlannedRead {
     pub(super) shard: ShardNumber,
     pub(super) hash_range: HashRange,
     pub(super) view: Option<View>,
@@ -28,9 +28,9 @@ pub(super) struct View {
 }
 
 /// One part for each shard that can have a key of the range.
-pub(super) fn of_ring(ring: &ShardRing, range: &KeyRange) -> Vec<Part> {
+pub(super) fn of_ring(ring: &ShardRing, range: &KeyRange) -> Vec<PlannedRead> {
     let parts = ring.parts(ring.placement().positions(&range.start, &range.end));
-    parts.map(|(shard, hash_range)| Part { shard, hash_range, view: None }).collect()
+    parts.map(|(shard, hash_range)| PlannedRead { shard, hash_range, view: None }).collect()
 }
 
 /// Like [`of_snapshot`], but fails if the node of a view has left the cluster.
@@ -40,7 +40,7 @@ pub(super) fn of_held_snapshot(
     ring: &ShardRing,
     cluster: &Cluster,
     state: &MetaState,
-) -> Result<Vec<Part>, Failure> {
+) -> Result<Vec<PlannedRead>, Failure> {
     let past = state.recent_transfers().iter().map(|past| past.transfer);
     let transfers: Vec<_> = past.chain(state.transfers().map(|(_, transfer)| transfer)).collect();
     let parts = of_snapshot(snapshot, keys, ring, &transfers)?;
@@ -59,7 +59,7 @@ fn of_snapshot(
     keys: &KeyRange,
     ring: &ShardRing,
     transfers: &[Transfer],
-) -> Result<Vec<Part>, Failure> {
+) -> Result<Vec<PlannedRead>, Failure> {
     let parts = match snapshot.parts.is_empty() {
         true => of_slices(snapshot, ring, transfers),
         false => of_listed_parts(&snapshot.parts, ring.slice_count()),
@@ -85,7 +85,7 @@ fn of_snapshot(
     }
 }
 
-impl Part {
+impl PlannedRead {
     /// Whether the part's shard was unavailable when the snapshot was taken.
     fn is_missing(&self) -> bool {
         self.view.as_ref().is_some_and(|view| view.held_by == 0)
@@ -99,14 +99,14 @@ impl Part {
     }
 }
 
-fn of_listed_parts(listed: &[v1::SnapshotPart], slice_count: u32) -> Option<Vec<Part>> {
+fn of_listed_parts(listed: &[v1::SnapshotPart], slice_count: u32) -> Option<Vec<PlannedRead>> {
     let parts = listed.iter().map(|part| {
         let view =
             View { held_by: part.held_by, applied_index: part.applied_index, other_shards: Vec::new() };
         let hash_range = HashRange::from_wire(part.hash_range.as_ref()?)?;
-        Some(Part { shard: ShardNumber(part.shard_number), hash_range, view: Some(view) })
+        Some(PlannedRead { shard: ShardNumber(part.shard_number), hash_range, view: Some(view) })
     });
-    let parts: Vec<Part> = parts.collect::<Option<_>>()?;
+    let parts: Vec<PlannedRead> = parts.collect::<Option<_>>()?;
     // The snapshot of a range inside a hash tag.
     if matches!(&parts[..], [only] if only.hash_range.width() == 1) {
         return Some(parts);
@@ -119,7 +119,11 @@ fn of_listed_parts(listed: &[v1::SnapshotPart], slice_count: u32) -> Option<Vec<
     (is_exact && parts.len() <= MAP_SHARDS_MAX).then_some(parts)
 }
 
-fn of_slices(snapshot: &v1::MomentReply, ring: &ShardRing, transfers: &[Transfer]) -> Option<Vec<Part>> {
+fn of_slices(
+    snapshot: &v1::MomentReply,
+    ring: &ShardRing,
+    transfers: &[Transfer],
+) -> Option<Vec<PlannedRead>> {
     let slice_count = ring.slice_count();
     if [snapshot.applied_index.len(), snapshot.held_by.len()] != [slice_count as usize; 2] {
         return None;
@@ -133,7 +137,7 @@ fn of_slices(snapshot: &v1::MomentReply, ring: &ShardRing, transfers: &[Transfer
             other_shards.retain(|known| *known != other);
             other_shards.extend(Some(other).filter(|other| *other != shard));
         }
-        Part { shard, hash_range, view: Some(View { held_by, applied_index, other_shards }) }
+        PlannedRead { shard, hash_range, view: Some(View { held_by, applied_index, other_shards }) }
     });
     Some(parts.collect())
 }

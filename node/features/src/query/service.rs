@@ -108,7 +108,7 @@ struct Request {
 }
 
 /// What one shard reads for a request.
-struct Part<'a> {
+struct ShardQuery<'a> {
     request: &'a Request,
     position: &'a v1::QueryPosition,
     slice: &'a Slice<'a>,
@@ -302,7 +302,7 @@ impl QueryService {
         let hashes =
             requested_part(shard, position.hash_range.as_ref(), self.replicas.serving_ring().slice_count());
         let hashes = hashes.ok_or_else(|| Failure::invalid("a position must name a hash range"))?;
-        let part = Part { request, position, slice, hashes, keys: &keys, after: &after };
+        let part = ShardQuery { request, position, slice, hashes, keys: &keys, after: &after };
         if request.proves {
             let Self { runtime, replicas, meta, .. } = self;
             let prover =
@@ -334,7 +334,7 @@ impl QueryService {
 
     async fn read_view(
         &self,
-        &Part { request, position, slice, hashes: part, keys, after }: &Part<'_>,
+        &ShardQuery { request, position, slice, hashes: part, keys, after }: &ShardQuery<'_>,
         source: &Rc<ReadSource>,
         view: &ShardView,
     ) -> Result<v1::ShardPage, Stopped> {

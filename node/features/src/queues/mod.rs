@@ -65,8 +65,8 @@ use std::sync::Arc;
 use krita_node_config::CoreCounts;
 use krita_node_failure::Failure;
 use krita_node_request::message::Message;
-use krita_node_shard::admission::Admission;
 use krita_node_shard::handles::Handles;
+use krita_node_shard::write_rules::WriteRules;
 use krita_proto::frame::RequestMessage;
 use krita_proto::sharding::ShardRing;
 
@@ -116,10 +116,10 @@ pub struct Queues<Q> {
 }
 
 impl<Q: Requests> Queues<Q> {
-    pub fn new(handles: &Handles<'_>, admission: Rc<Admission>, requests: Q) -> Self {
+    pub fn new(handles: &Handles<'_>, write_rules: Rc<WriteRules>, requests: Q) -> Self {
         let admin = Rc::new(Administrator::new(handles, requests));
         let receivers = Rc::new(Receivers::new(handles, admin.clone()));
-        Self { receivers, service: Rc::new(QueueService::new(handles, admission, admin.clone())), admin }
+        Self { receivers, service: Rc::new(QueueService::new(handles, write_rules, admin.clone())), admin }
     }
 
     /// Applies a new memory limit.

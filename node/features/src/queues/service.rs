@@ -19,11 +19,11 @@ use krita_node_request::metrics::CoreMetrics;
 use krita_node_request::metrics::queues::{Backlog, JobEvent};
 use krita_node_request::queue::layout::{self, Area, Layout, REGISTRY, with_prefix};
 use krita_node_request::queue::placement::Destination;
-use krita_node_shard::admission::Admission;
 use krita_node_shard::handles::leader_handle::deposed;
 use krita_node_shard::handles::{Handles, LeaderHandle, LogClock, ReplicaSet};
 use krita_node_shard::replica::Replica;
 use krita_node_shard::replica::queues::KeyChange;
+use krita_node_shard::write_rules::WriteRules;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::queue::{PARTITIONS, local_partition};
 use krita_proto::ring::HashRange;
@@ -62,7 +62,7 @@ pub struct QueueService<Q> {
     leader: LeaderHandle,
     clock: Rc<LogClock>,
     metrics: Rc<CoreMetrics>,
-    admission: Rc<Admission>,
+    write_rules: Rc<WriteRules>,
     admin: Rc<Administrator<Q>>,
     shards: RefCell<BTreeMap<ShardNumber, Rc<LedShard>>>,
     pub(super) cache: Rc<Cache>,
@@ -119,7 +119,11 @@ impl Drop for Subscriber {
 }
 
 impl<Q: Requests> QueueService<Q> {
-    pub(super) fn new(handles: &Handles<'_>, admission: Rc<Admission>, admin: Rc<Administrator<Q>>) -> Self {
+    pub(super) fn new(
+        handles: &Handles<'_>,
+        write_rules: Rc<WriteRules>,
+        admin: Rc<Administrator<Q>>,
+    ) -> Self {
         Self {
             next_tick: Cell::new(handles.runtime.now()),
             runtime: handles.runtime.clone(),
@@ -127,7 +131,7 @@ impl<Q: Requests> QueueService<Q> {
             leader: LeaderHandle::new(handles),
             clock: handles.clock.clone(),
             metrics: handles.metrics.clone(),
-            admission,
+            write_rules,
             admin,
             shards: RefCell::default(),
             cache: Rc::new(Cache::new(handles.running.counts())),
@@ -311,7 +315,7 @@ impl<Q: Requests> QueueService<Q> {
             let leadership = Rc::new(Leadership {
                 term: self.leader.term_of(replica),
                 source: replica.source().clone(),
-                admission: self.admission.clone(),
+                write_rules: self.write_rules.clone(),
                 has_ended: Cell::new(false),
             });
             let shard = Rc::new(LedShard {
@@ -376,7 +380,7 @@ impl<Q: Requests> QueueService<Q> {
             }
             self.pending.borrow_mut().remove(&(number, prefix.clone()));
             let waiting = self.pending.borrow().len();
-            self.admission.set_queue_backlog(waiting >= self.cache.counts().pending_partitions);
+            self.write_rules.set_queue_backlog(waiting >= self.cache.counts().pending_partitions);
             last = Some((number, prefix));
         }
     }
@@ -430,7 +434,7 @@ impl<Q: Requests> QueueService<Q> {
                 self.runtime.spawn(TaskClass::Foreground, "pending-queues", self.clone().open_pending());
             }
             pending.entry((shard.number, layout.prefix().clone())).or_default();
-            self.admission.set_queue_backlog(pending.len() >= pending_max);
+            self.write_rules.set_queue_backlog(pending.len() >= pending_max);
         }
         mailbox
     }

@@ -16,10 +16,10 @@ use krita_node_machine::command::step::{KeyRange, Step};
 use krita_node_request::queue::layout::Layout;
 use krita_node_request::rejection::refusal_of;
 use krita_node_request::validated::KeyOperation;
-use krita_node_shard::admission::{Admission, Origin};
 use krita_node_shard::handles::leader_handle::{LeaderTerm, deposed};
 use krita_node_shard::replica::reads::{self, AsOf, PendingRead, Read};
 use krita_node_shard::replica::source::ReadSource;
+use krita_node_shard::write_rules::{Origin, WriteRules};
 use krita_proto::keys::successor;
 use krita_proto::queue::{ERROR_BYTES_MAX, JOB_BYTES_MAX, LABEL_BYTES_MAX, check_id};
 use krita_proto::v1;
@@ -39,7 +39,7 @@ pub(super) const CACHED_BYTES_MAX: usize = 1024;
 pub(super) struct Leadership {
     pub(super) term: LeaderTerm,
     pub(super) source: Rc<ReadSource>,
-    pub(super) admission: Rc<Admission>,
+    pub(super) write_rules: Rc<WriteRules>,
     pub(super) has_ended: Cell<bool>,
 }
 
@@ -113,14 +113,14 @@ impl Store {
 
     /// The error with which the shard rejects all writes, if the cluster is read-only.
     pub(super) fn read_only(&self) -> Option<Failure> {
-        let Leadership { term, admission, .. } = &*self.leadership;
-        term.inspect(|replica| admission.check_writable(replica, 0)).ok()?.err()
+        let Leadership { term, write_rules, .. } = &*self.leadership;
+        term.inspect(|replica| write_rules.check_writable(replica, 0)).ok()?.err()
     }
 
     /// The error with which the shard rejects values, if its disks are full.
     pub(super) fn lack_of_space(&self) -> Option<Failure> {
-        let Leadership { term, admission, .. } = &*self.leadership;
-        term.inspect(|replica| admission.disk_space().rejection_of_values(replica)).ok().flatten()
+        let Leadership { term, write_rules, .. } = &*self.leadership;
+        term.inspect(|replica| write_rules.disk_space().rejection_of_values(replica)).ok().flatten()
     }
 
     /// Waits until everything that was proposed is applied, including a step whose outcome was unknown.
@@ -172,9 +172,9 @@ impl Store {
     /// Applies the operations atomically, and returns their version.
     pub(super) async fn commit(&self, operations: Vec<KeyOperation>) -> Result<u64, Failure> {
         self.clocks()?;
-        let Leadership { term, admission, .. } = &*self.leadership;
+        let Leadership { term, write_rules, .. } = &*self.leadership;
         let operations = term
-            .inspect(|replica| admission.admit(replica, Origin::QueueWorker, operations.iter()))??
+            .inspect(|replica| write_rules.admit(replica, Origin::QueueWorker, operations.iter()))??
             .convert(operations);
         match term.commit(Step::Queue, operations, self.commit_deadline()).await {
             Ok(Outcome::Applied(results)) => {

@@ -79,7 +79,7 @@ pub struct Job {
 }
 
 /// A shard, and the part of the ring that the coordinator's map gives it.
-type Part = (ShardNumber, HashRange);
+type ShardRange = (ShardNumber, HashRange);
 
 /// A part, and the node that is believed to lead its shard.
 type Member = (Destination, HashRange);
@@ -90,7 +90,7 @@ struct Attempts<'a, H> {
     job: &'a Job,
     began: Instant,
     /// The parts that the snapshot will lack.
-    missing: BTreeSet<Part>,
+    missing: BTreeSet<ShardRange>,
     margins: Margins,
 }
 
@@ -269,7 +269,7 @@ impl<H: Host> Attempts<'_, H> {
         let mut may_repeat = true;
         loop {
             let (ring, began) = (self.coordinator.host.ring(), self.now());
-            let parts: Vec<Part> = ring.shards().filter(|part| !self.missing.contains(part)).collect();
+            let parts: Vec<ShardRange> = ring.shards().filter(|part| !self.missing.contains(part)).collect();
             if parts.is_empty() || began >= self.job.deadline {
                 return Err(Failure::unavailable("cannot take a snapshot: the shards are unavailable"));
             }
@@ -330,7 +330,11 @@ impl<H: Host> Attempts<'_, H> {
     }
 
     /// Probes each part once, on the node that is believed to lead its shard.
-    async fn probe(&self, parts: Vec<Part>, until: Instant) -> Vec<(Member, Result<v1::ShardCut, Failure>)> {
+    async fn probe(
+        &self,
+        parts: Vec<ShardRange>,
+        until: Instant,
+    ) -> Vec<(Member, Result<v1::ShardCut, Failure>)> {
         let SnapshotCoordinator { host, leaders, .. } = &**self.coordinator;
         let members: Vec<Member> =
             parts.into_iter().map(|(shard, range)| (leaders.leader(host, shard), range)).collect();

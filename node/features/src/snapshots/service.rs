@@ -41,7 +41,7 @@ pub struct CutService {
 }
 
 /// A shard of a request, and the part of the ring that it must own.
-type Part = (ShardNumber, HashRange);
+type ShardRange = (ShardNumber, HashRange);
 
 /// Completes once a quorum has confirmed that a replica leads.
 type Leadership = oneshot::Receiver<Result<AsOf, Failure>>;
@@ -87,7 +87,7 @@ impl CutService {
                 let tenant = Tenant::from_wire(wire.tenant);
                 let latest_log_time_ms = wire.version / VERSIONS_PER_MS;
                 self.runtime.spawn(TaskClass::Foreground, "confirm-cut", async move {
-                    let complete = |(part, released): (&Part, _)| {
+                    let complete = |(part, released): (&ShardRange, _)| {
                         let scan = Scan { tenant, ..view_of(id, part.1) };
                         service.complete(scan, part.0, released, latest_log_time_ms, deadline)
                     };
@@ -105,7 +105,7 @@ impl CutService {
         }
     }
 
-    fn decode(&self, wire: &v1::CutShards) -> Result<(CutRound, Vec<Part>), Failure> {
+    fn decode(&self, wire: &v1::CutShards) -> Result<(CutRound, Vec<ShardRange>), Failure> {
         if !self.replicas.is_serving() {
             return Err(self.replicas.not_serving());
         }
@@ -113,7 +113,7 @@ impl CutService {
         if !(1..=BATCH_SHARDS_MAX).contains(&wire.positions.len()) {
             return Err(Failure::invalid(format!("the request must have 1 to {BATCH_SHARDS_MAX} shards")));
         }
-        let part = |position: &v1::CutPosition| -> Result<Part, Failure> {
+        let part = |position: &v1::CutPosition| -> Result<ShardRange, Failure> {
             let range = position.hash_range.as_ref();
             let range = range.ok_or_else(|| Failure::invalid("a position must name a hash range"))?;
             Ok((ShardNumber(position.shard), Route::hash_range(range)?))
@@ -121,7 +121,7 @@ impl CutService {
         Ok((round, wire.positions.iter().map(part).collect::<Result<_, _>>()?))
     }
 
-    async fn probe(&self, (shard, range): Part, deadline: Instant) -> Result<v1::ShardCut, Failure> {
+    async fn probe(&self, (shard, range): ShardRange, deadline: Instant) -> Result<v1::ShardCut, Failure> {
         let leadership = self.with_replica(shard, |replica, stamp| {
             Ok(replica.reads().confirm_leadership(stamp.now, deadline))
         })?;
@@ -134,7 +134,7 @@ impl CutService {
     }
 
     /// Starts the hold. Returns the current log time, which no entry up to the position exceeds.
-    fn begin(&self, plan: &Rc<CutPlan>, (shard, range): Part) -> Result<v1::ShardCut, Failure> {
+    fn begin(&self, plan: &Rc<CutPlan>, (shard, range): ShardRange) -> Result<v1::ShardCut, Failure> {
         let clock = self.with_replica(shard, |replica, stamp| {
             replica.begin_cut(stamp, plan.clone(), range)?;
             replica.cut_clock(stamp, range)
@@ -230,7 +230,7 @@ fn view_of(id: u64, part: HashRange) -> Scan {
 }
 
 fn reply(
-    parts: &[Part],
+    parts: &[ShardRange],
     results: impl IntoIterator<Item = Result<v1::ShardCut, Failure>>,
 ) -> v1::CutShardsReply {
     let shards = parts.iter().zip(results).map(|((shard, _), result)| {

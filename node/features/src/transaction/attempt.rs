@@ -25,7 +25,7 @@ use krita_node_request::rejection::{add_failed, condition_failed, was_settled};
 use krita_node_request::responder::check_time_to_commit;
 use krita_node_request::storage_quotas::Credit;
 use krita_node_request::validated::{Action, ClientRequest, Condition, KeyOperation, KeyOperationExt as _};
-use krita_node_shard::admission::Origin;
+use krita_node_shard::write_rules::Origin;
 use krita_node_telemetry::events;
 use krita_proto::error::ErrorCode;
 use krita_proto::marks::Marks;
@@ -45,7 +45,7 @@ use crate::transaction::lock_queue::{Mode, Priority};
 use crate::transaction::outages::Outages;
 use crate::transaction::outbox::Outbox;
 use crate::transaction::prepare::{
-    AttemptError, Part, Request, is_rejection, position_of, prepare_all, rejection_in,
+    AttemptError, Request, ShardOperations, is_rejection, position_of, prepare_all, rejection_in,
 };
 use crate::transaction::query_checks::check_queries;
 use crate::transaction::query_locks::QueryLocks;
@@ -239,14 +239,18 @@ impl<H: CoordinatorHost> Attempt<'_, H> {
         }
     }
 
-    fn check(&self, own: &Part, credits: &[Credit]) -> Result<(), Failure> {
+    fn check(&self, own: &ShardOperations, credits: &[Credit]) -> Result<(), Failure> {
         let origin = Origin::Coordinator(&self.request.transaction, credits);
         self.host.check(self.request.shard, origin, own.iter().map(|(_, operation)| operation))
     }
 
     /// Checks the ranges of a transaction that involves only the coordinator's shard, without a prepare. The caller
     /// must propose the decision before it awaits anything; see [`super::shard_reader`].
-    async fn scan_in_one_entry(&self, own: &Part, unique: &UniqueValues) -> Result<Commit<H>, AttemptError> {
+    async fn scan_in_one_entry(
+        &self,
+        own: &ShardOperations,
+        unique: &UniqueValues,
+    ) -> Result<Commit<H>, AttemptError> {
         let Request { shard, ref transaction, deadline, .. } = *self.request;
         let lost_race = || {
             self.request.lost_races.update(|count| count + 1);
@@ -283,8 +287,8 @@ impl<H: CoordinatorHost> Attempt<'_, H> {
 
     fn writers(
         &self,
-        parts: &BTreeMap<ShardNumber, Part>,
-        is_writer: impl Fn(&Part) -> bool,
+        parts: &BTreeMap<ShardNumber, ShardOperations>,
+        is_writer: impl Fn(&ShardOperations) -> bool,
     ) -> Result<Vec<ShardNumber>, Failure> {
         let writers = parts.iter().filter(|(shard, part)| **shard != self.request.shard && is_writer(part));
         let writers: Vec<ShardNumber> = writers.map(|(shard, _)| *shard).collect();
@@ -299,13 +303,16 @@ impl<H: CoordinatorHost> Attempt<'_, H> {
     /// Waits for the older requests that are about to change a key whose version the coordinator's part expects. The
     /// attempt will most likely fail, and its prepares would meanwhile lock the keys of other shards again and again.
     /// A transaction with advisory locks has already waited for its turn.
-    async fn await_own_writers(&self, own: &Part) -> Result<(), AttemptError> {
+    async fn await_own_writers(&self, own: &ShardOperations) -> Result<(), AttemptError> {
         if self.request.transaction.lock_owner.is_some() {
             return Ok(());
         }
         let claimed = self.locks.with_queue(self.request.shard, |queue| {
             let expected = own.iter().filter(|(_, it)| matches!(it.condition, Some(Condition::Version(_))));
-            expected.filter(|(_, it)| queue.is_claimed(&it.key, Mode::Shared)).cloned().collect::<Part>()
+            expected
+                .filter(|(_, it)| queue.is_claimed(&it.key, Mode::Shared))
+                .cloned()
+                .collect::<ShardOperations>()
         });
         let Some(claimed) = claimed.filter(|part| !part.is_empty()) else { return Ok(()) };
         let operations: Vec<KeyOperation> = claimed.iter().map(|(_, operation)| operation.clone()).collect();
@@ -315,7 +322,11 @@ impl<H: CoordinatorHost> Attempt<'_, H> {
 
     /// Fails early if a version condition on the coordinator's shard is stale, so that no participant prepares in vain.
     /// A transaction with advisory locks prepares anyway, because that releases them.
-    fn check_own_versions(&self, own: &Part, participants: &[ShardNumber]) -> Result<(), AttemptError> {
+    fn check_own_versions(
+        &self,
+        own: &ShardOperations,
+        participants: &[ShardNumber],
+    ) -> Result<(), AttemptError> {
         if participants.is_empty() || self.request.transaction.lock_owner.is_some() {
             return Ok(());
         }
@@ -330,8 +341,8 @@ impl<H: CoordinatorHost> Attempt<'_, H> {
     /// its own operations in the deciding entry. It also queues for `ranges`.
     async fn prepare_others(
         &self,
-        parts: &BTreeMap<ShardNumber, Part>,
-        own: &Part,
+        parts: &BTreeMap<ShardNumber, ShardOperations>,
+        own: &ShardOperations,
         ranges: &[KeyRange],
         writers: Vec<ShardNumber>,
         unique: &UniqueValues,
@@ -374,7 +385,7 @@ impl<H: CoordinatorHost> Attempt<'_, H> {
 
     async fn acquire(
         &self,
-        own: &Part,
+        own: &ShardOperations,
         operations: &[KeyOperation],
         ranges: &[KeyRange],
         holding: Option<TransactionId>,
@@ -407,8 +418,8 @@ impl<H: CoordinatorHost> Attempt<'_, H> {
     /// aborted, and therefore that no lock was released early.
     async fn prepare_everywhere(
         &self,
-        parts: &BTreeMap<ShardNumber, Part>,
-        own: &Part,
+        parts: &BTreeMap<ShardNumber, ShardOperations>,
+        own: &ShardOperations,
         writers: Vec<ShardNumber>,
         unique: &UniqueValues,
     ) -> Result<Commit<H>, AttemptError> {
@@ -498,7 +509,7 @@ impl<H: CoordinatorHost> Attempt<'_, H> {
 }
 
 /// Whether the state of its keys can make a part fail.
-fn can_fail(part: &Part) -> bool {
+fn can_fail(part: &ShardOperations) -> bool {
     let is_blind = |action: &Action| action.value().is_some() || *action == Action::Delete;
     part.iter().any(|(_, operation)| operation.condition.is_some() || !is_blind(&operation.action))
 }

@@ -34,7 +34,7 @@ use crate::transaction::gets::get_all;
 use crate::transaction::host::{CoordinatorHost, timeout_ms};
 use crate::transaction::jobs::{run_with_jobs, run_without_jobs};
 use crate::transaction::lock_manager::conflict;
-use crate::transaction::prepare::{AttemptError, Part};
+use crate::transaction::prepare::{AttemptError, ShardOperations};
 use crate::transaction::read_only::Source;
 use crate::transaction::totals::{Found, read_cells};
 use crate::transaction::wire::STEP_TIMEOUT;
@@ -43,8 +43,8 @@ use crate::transaction::wire::STEP_TIMEOUT;
 #[derive(Default)]
 struct Replacement {
     /// One operation on its own cell for each add, because a recorded failure names an add by its index.
-    on_cells: Part,
-    others: Part,
+    on_cells: ShardOperations,
+    others: ShardOperations,
     ranges: Vec<(usize, ScannedRange)>,
 }
 

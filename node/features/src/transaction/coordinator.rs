@@ -13,7 +13,7 @@ use krita_node_machine::command::unique::UniqueStep;
 use krita_node_machine::expiry::HELD_LEASE;
 use krita_node_machine::transactions::ATTEMPT_TTL_MS;
 use krita_node_machine::{FailedOperation, Outcome};
-use krita_node_request::metrics::idempotency::Claim;
+use krita_node_request::metrics::idempotency::Binding;
 use krita_node_request::metrics::table::Id;
 use krita_node_request::metrics::transactions::AbortCause;
 use krita_node_request::rejection::{condition_failed, name_add_key, patch_failed};
@@ -148,15 +148,15 @@ impl<H: CoordinatorHost> Coordinator<H> {
             stages,
         };
         // Each attempt looks up the session. An idempotency record may be on disk, so it is read only once.
-        let recorded = match request.transaction.request.receipt {
+        let recorded = match request.transaction.request.fingerprint {
             Some(_) => self.host.outcome(shard, &request.transaction, deadline).await,
             None => Ok(None),
         };
-        if let (Ok(outcome), true) = (&recorded, request.transaction.waives_claim) {
-            self.host.metrics().idempotency.count_claim(match outcome {
-                None => Claim::New,
-                Some(Outcome::KeyReused) => Claim::Reused,
-                Some(_) => Claim::Repeated,
+        if let (Ok(outcome), true) = (&recorded, request.transaction.waives_binding) {
+            self.host.metrics().idempotency.count_binding(match outcome {
+                None => Binding::New,
+                Some(Outcome::KeyReused) => Binding::Reused,
+                Some(_) => Binding::Repeated,
             });
         }
         let result = match recorded {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use krita_engine::INLINE_DATA_BYTES_MAX;
 use krita_node_machine::Outcome;
-use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
+use krita_node_machine::command::fingerprint::{Fingerprint, FingerprintId, TokenTag};
 use krita_node_machine::command::step::{Decision, Step, TransactionId};
 use krita_node_machine::command::{Action, Condition, Operation};
 use krita_node_machine::versions::version_at;
@@ -100,9 +100,12 @@ fn prepare_sees_the_sum_that_a_finish_of_its_entry_has_released() {
 #[test]
 fn copies_of_a_request_with_an_idempotency_key_take_separate_entries() {
     run(async |shard| {
-        let receipt = Receipt { id: ReceiptId([1; 16]), digest: 7, retain_ms: 60_000, token: TokenTag(1) };
-        let request =
-            ClientRequest { receipt: Some(receipt), ..ClientRequest::default().within(HashRange::at(0)) };
+        let fingerprint =
+            Fingerprint { id: FingerprintId([1; 16]), digest: 7, retain_ms: 60_000, token: TokenTag(1) };
+        let request = ClientRequest {
+            fingerprint: Some(fingerprint),
+            ..ClientRequest::default().within(HashRange::at(0))
+        };
         let copies =
             [1, 2].map(|number| decide(&shard, number, add(1))).map(|(_, add, step)| (request, add, step));
         let (_, entries) = in_one_round(&shard, copies.into()).await;

@@ -1,6 +1,6 @@
 //! Adapts the operations on jobs to one attempt, on the coordinator. It stores the jobs that are sent on its own shard
 //! ([`krita_node_request::queue::placement`]), and finds out how the receipts of leased jobs are valid
-//! ([`krita_node_request::queue::leased`]). The request id, digest and receipt remain those of the client's request.
+//! ([`krita_node_request::queue::leased`]). The request id, digest and fingerprint remain the client's.
 
 use std::collections::BTreeSet;
 

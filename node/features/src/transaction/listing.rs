@@ -11,7 +11,7 @@ use krita_proto::v1::{self, LockKind};
 
 use crate::transaction::host::{ResolverHost, Shard};
 use crate::transaction::lock_manager::LockManager;
-use crate::transaction::lock_queue::{Claims, Mode};
+use crate::transaction::lock_queue::{Mode, WantedLocks};
 use crate::transaction::resolver::Resolver;
 
 /// The most rows that one shard returns.
@@ -30,7 +30,7 @@ pub(super) fn list_locks<H: ResolverHost>(
         coordinator_shard: id.coordinator.0,
         ..row(number, kind, id.number, resolver.age(number, id))
     };
-    let mut rows: Vec<(v1::LockInfo, Claims)> = Vec::new();
+    let mut rows: Vec<(v1::LockInfo, WantedLocks)> = Vec::new();
     for (id, command) in known.prepared_commands() {
         let (kind, claims) = describe(command);
         rows.push((row_of(&id, kind), claims));
@@ -41,7 +41,7 @@ pub(super) fn list_locks<H: ResolverHost>(
                 participants: participants.iter().map(|shard| shard.0).collect(),
                 ..row_of(&id, LockKind::Committed)
             },
-            Claims::default(),
+            WantedLocks::default(),
         ));
     }
     locks.with_queue(number, |queue| {
@@ -51,7 +51,7 @@ pub(super) fn list_locks<H: ResolverHost>(
     });
     rows.sort_cold_by_key(|(row, _)| Reverse(row.age_ms));
     rows.truncate(limit.min(ROWS_MAX));
-    let complete = |(row, claims): (v1::LockInfo, Claims)| {
+    let complete = |(row, claims): (v1::LockInfo, WantedLocks)| {
         let written = claims.keys.iter().find(|(_, mode)| matches!(mode, Mode::Write | Mode::Exclusive));
         let key = written.or(claims.keys.first()).map(|(key, _)| key.clone());
         let waiters = locks.with_queue(number, |queue| queue.waiters_for(&claims)).unwrap_or(0);
@@ -71,7 +71,7 @@ fn row(shard: ShardNumber, kind: LockKind, transaction: u64, age: Duration) -> v
 }
 
 /// Returns the strongest kind of lock that a prepare command holds, and the keys and ranges that it has locked.
-fn describe(command: &WriteCommand) -> (LockKind, Claims) {
+fn describe(command: &WriteCommand) -> (LockKind, WantedLocks) {
     let mode = |action: &Action| if *action == Action::Check { Mode::Read } else { Mode::Write };
     let keys: Vec<_> = command
         .operations()
@@ -86,10 +86,10 @@ fn describe(command: &WriteCommand) -> (LockKind, Claims) {
     let kind = if keys.iter().any(|(_, mode)| *mode == Mode::Write) { LockKind::Write } else { kind };
     (
         kind,
-        Claims {
+        WantedLocks {
             keys,
             ranges: ranges.into_iter().map(|range| (range, Mode::Read)).collect(),
-            ..Claims::default()
+            ..WantedLocks::default()
         },
     )
 }

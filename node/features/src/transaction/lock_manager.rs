@@ -32,7 +32,7 @@ use krita_proto::v1::CostKind;
 use krita_runtime::{Instant, Notify, timeout};
 
 use crate::transaction::host::{ResolverHost, Shard};
-use crate::transaction::lock_queue::{Claims, LockQueue, Mode, Priority, State, Ticket};
+use crate::transaction::lock_queue::{LockQueue, Mode, Priority, State, Ticket, WantedLocks};
 use crate::transaction::resolver::{ASK_AFTER, IN_DOUBT_AFTER, Resolver};
 use crate::transaction::seniority::{Retried, Seniority};
 use crate::transaction::unique_values::await_fences;
@@ -63,7 +63,7 @@ const PREDICATE_WAIT_MAX: Duration = Duration::from_millis(400);
 pub(super) struct Request<'a> {
     pub(super) shard: ShardNumber,
     pub(super) priority: Priority,
-    pub(super) claims: Claims,
+    pub(super) claims: WantedLocks,
     /// The operations, in the order of `claims`. The wait ends early if one of their version conditions is stale.
     pub(super) conditions: &'a [KeyOperation],
     /// The transaction, if it holds or is taking replicated locks on other shards.
@@ -342,7 +342,7 @@ impl<H: ResolverHost> LockManager<H> {
         self: &Rc<Self>,
         shard: ShardNumber,
         priority: Priority,
-        claims: Rc<Claims>,
+        claims: Rc<WantedLocks>,
     ) -> Result<Guard<H>, Failure> {
         if self.with_queue(shard, |queue| queue.has_capacity_for(&claims)) == Some(false) {
             return Err(queue_full());
@@ -354,7 +354,7 @@ impl<H: ResolverHost> LockManager<H> {
     }
 
     /// Moves the entry ahead if its keys are idle. A prepared transaction has no entry, and must not be wounded.
-    fn backfill(&self, guard: &mut Guard<H>, claims: &Claims) {
+    fn backfill(&self, guard: &mut Guard<H>, claims: &WantedLocks) {
         let shard = guard.shard;
         let is_unlocked = |replica: &dyn Shard| {
             lock_obstacle(replica, claims, &[], Lane::any_of(shard), self.host.now()).is_none()
@@ -372,7 +372,7 @@ impl<H: ResolverHost> LockManager<H> {
         &self,
         shard: &dyn Shard,
         guard: &Guard<H>,
-        claims: &Claims,
+        claims: &WantedLocks,
         conditions: &[KeyOperation],
         holding: Option<TransactionId>,
     ) -> Result<Option<Obstacle>, WaitError> {
@@ -510,7 +510,7 @@ impl<H: ResolverHost> Drop for WaitTimer<'_, H> {
 /// The key, or the start of the range, for which the claim with this index waits, and what the wait suggests about its
 /// use. `by_lease`: a read for update holds it.
 fn cause_of_wait(
-    claims: &Claims,
+    claims: &WantedLocks,
     operations: &[KeyOperation],
     index: usize,
     by_lease: bool,
@@ -562,8 +562,8 @@ pub(super) fn claims_of(
     operations: &[KeyOperation],
     ranges: impl IntoIterator<Item = KeyRange>,
     adds: Adds,
-) -> Claims {
-    Claims {
+) -> WantedLocks {
+    WantedLocks {
         keys: operations.iter().map(|operation| (operation.key.clone(), mode_of(operation, adds))).collect(),
         ranges: ranges.into_iter().map(|range| (range, Mode::Read)).collect(),
         actions: operations.iter().map(|operation| operation.action.clone()).collect(),
@@ -627,7 +627,7 @@ fn passes_reservations(machine: &Machine, add: &KeyOperation, lane: Lane) -> boo
 /// needs a current value.
 fn lock_obstacle(
     shard: &dyn Shard,
-    claims: &Claims,
+    claims: &WantedLocks,
     operations: &[KeyOperation],
     lane: Lane,
     now: Instant,

@@ -102,7 +102,7 @@ impl Mode {
 /// The keys and ranges of one request. An *index* counts the keys first and then the ranges. Either all modes are
 /// advisory, or none is.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Claims {
+pub(super) struct WantedLocks {
     /// The keys, without duplicates, each with its mode.
     pub(super) keys: Vec<(Bytes, Mode)>,
     pub(super) ranges: Vec<(KeyRange, Mode)>,
@@ -112,7 +112,7 @@ pub(super) struct Claims {
     pub(super) predicates: Vec<Option<Predicate>>,
 }
 
-impl Claims {
+impl WantedLocks {
     pub(super) fn predicate(&self, range_index: usize) -> Option<&Predicate> {
         self.predicates.get(range_index)?.as_ref()
     }
@@ -158,7 +158,7 @@ impl State {
 }
 
 struct Entry {
-    claims: Rc<Claims>,
+    claims: Rc<WantedLocks>,
     state: State,
     wake: Notify,
     /// How often the entry may still be overtaken. `None` if it takes no part in backfilling.
@@ -171,19 +171,19 @@ struct KeyIndex(BTreeMap<(Bytes, Ticket), Mode>);
 
 impl KeyIndex {
     /// Adds the claims of a waiting entry.
-    fn insert(&mut self, ticket: Ticket, claims: &Claims) {
+    fn insert(&mut self, ticket: Ticket, claims: &WantedLocks) {
         let while_waiting = |mode| if mode == Mode::Add { Mode::Write } else { mode };
         self.0.extend(claims.keys.iter().map(|(key, mode)| ((key.clone(), ticket), while_waiting(*mode))));
     }
 
     /// Lets other adds share the keys of a running entry's adds. Returns whether it has any.
-    fn share_adds(&mut self, ticket: Ticket, claims: &Claims) -> bool {
+    fn share_adds(&mut self, ticket: Ticket, claims: &WantedLocks) -> bool {
         let adds = claims.keys.iter().filter(|(_, mode)| *mode == Mode::Add);
         self.0.extend(adds.clone().map(|(key, mode)| ((key.clone(), ticket), *mode)));
         adds.count() > 0
     }
 
-    fn remove(&mut self, ticket: Ticket, claims: &Claims) {
+    fn remove(&mut self, ticket: Ticket, claims: &WantedLocks) {
         for (key, _) in &claims.keys {
             self.0.remove(&(key.clone(), ticket));
         }
@@ -231,7 +231,7 @@ impl LockQueue {
     }
 
     /// Whether the queue has capacity for an entry with these claims.
-    pub(super) fn has_capacity_for(&self, claims: &Claims) -> bool {
+    pub(super) fn has_capacity_for(&self, claims: &WantedLocks) -> bool {
         let is_advisory = claims.is_advisory();
         let ranges = || {
             let others = self.with_ranges.iter().map(|ticket| &self.entries[ticket].claims);
@@ -250,7 +250,7 @@ impl LockQueue {
     }
 
     /// Whether a key that `owner` has not claimed yet has too many waiters for a further one.
-    pub(super) fn has_full_key(&self, owner: u64, claims: &Claims) -> bool {
+    pub(super) fn has_full_key(&self, owner: u64, claims: &WantedLocks) -> bool {
         if self.waiting < KEY_WAITERS_MAX {
             return false;
         }
@@ -262,7 +262,7 @@ impl LockQueue {
     }
 
     /// Adds a queued entry. `wake` is notified when it may be able to proceed.
-    pub(super) fn insert(&mut self, priority: Priority, claims: Rc<Claims>, wake: Notify) -> Ticket {
+    pub(super) fn insert(&mut self, priority: Priority, claims: Rc<WantedLocks>, wake: Notify) -> Ticket {
         self.arrivals += 1;
         let ticket = Ticket { priority, arrival: self.arrivals };
         self.by_key.insert(ticket, &claims);
@@ -352,7 +352,7 @@ impl LockQueue {
     }
 
     /// Wakes the entries that can backfill the released keys, oldest first.
-    fn wake_for_backfill(&self, released: &Claims) {
+    fn wake_for_backfill(&self, released: &WantedLocks) {
         if self.waiting < 2 || !released.is_advisory() {
             return;
         }
@@ -412,13 +412,13 @@ impl LockQueue {
     }
 
     /// The start time of the youngest granted entry that conflicts with these claims.
-    pub(super) fn youngest_holder_ms(&self, claims: &Claims) -> Option<u64> {
+    pub(super) fn youngest_holder_ms(&self, claims: &WantedLocks) -> Option<u64> {
         let holders = self.conflicts(claims).filter(|(_, other)| self.granted.contains(other));
         holders.map(|(_, holder)| holder.priority.began_ms).max()
     }
 
     /// Whether a request with this priority would take a key from a holder other than `except`.
-    pub(super) fn would_wound(&self, priority: Priority, claims: &Claims, except: Priority) -> bool {
+    pub(super) fn would_wound(&self, priority: Priority, claims: &WantedLocks, except: Priority) -> bool {
         let mut holders = self.conflicts(claims).filter(|(_, other)| self.granted.contains(other));
         holders.any(|(_, holder)| holder.priority > priority && holder.priority != except)
     }
@@ -468,7 +468,7 @@ impl LockQueue {
     }
 
     /// The granted advisory locks, each with the time of its grant.
-    pub(super) fn leases(&self) -> impl Iterator<Item = (Priority, Instant, &Claims)> {
+    pub(super) fn leases(&self) -> impl Iterator<Item = (Priority, Instant, &WantedLocks)> {
         self.entries.iter().filter_map(|(ticket, entry)| match entry.state {
             State::Leased { since, .. } => Some((ticket.priority, since, &*entry.claims)),
             State::Queued | State::AwaitingUnlock | State::Parked | State::Running => None,
@@ -476,7 +476,7 @@ impl LockQueue {
     }
 
     /// The number of waiting entries that conflict with these claims.
-    pub(super) fn waiters_for(&self, claims: &Claims) -> usize {
+    pub(super) fn waiters_for(&self, claims: &WantedLocks) -> usize {
         let mut tickets: BTreeSet<Ticket> = self.conflicts(claims).map(|(_, ticket)| ticket).collect_tree();
         tickets
             .extend(claims.keys.iter().flat_map(|(key, mode)| self.parked_by_key.conflicts_on(key, *mode)));
@@ -486,7 +486,7 @@ impl LockQueue {
         tickets.iter().filter(|ticket| self.entries[ticket].state.is_waiting()).count()
     }
 
-    fn wake_unblocked(&self, released: &Claims) {
+    fn wake_unblocked(&self, released: &WantedLocks) {
         if self.waiting == 0 {
             return;
         }
@@ -522,7 +522,7 @@ impl LockQueue {
     }
 
     /// The entries that conflict with each claim, with the claim's index. Two ranges never conflict.
-    fn conflicts(&self, claims: &Claims) -> impl Iterator<Item = (usize, Ticket)> {
+    fn conflicts(&self, claims: &WantedLocks) -> impl Iterator<Item = (usize, Ticket)> {
         let of_keys = claims.keys.iter().enumerate().flat_map(move |(index, (key, mode))| {
             let with_ranges = self.with_ranges.iter().copied().filter(move |ticket| {
                 let other = &self.entries[ticket].claims;
@@ -574,7 +574,7 @@ mod tests {
         }
     }
 
-    fn enqueue(queue: &mut LockQueue, priority: Priority, claims: Claims) -> Waiter {
+    fn enqueue(queue: &mut LockQueue, priority: Priority, claims: WantedLocks) -> Waiter {
         let wake = Notify::new();
         Waiter { ticket: queue.insert(priority, Rc::new(claims), wake.clone()), wake }
     }
@@ -583,8 +583,11 @@ mod tests {
         Priority { began_ms, id: 1 }
     }
 
-    fn keys(keys: &[&'static str], mode: Mode) -> Claims {
-        Claims { keys: keys.iter().map(|key| (Bytes::from(*key), mode)).collect(), ..Claims::default() }
+    fn keys(keys: &[&'static str], mode: Mode) -> WantedLocks {
+        WantedLocks {
+            keys: keys.iter().map(|key| (Bytes::from(*key), mode)).collect(),
+            ..WantedLocks::default()
+        }
     }
 
     fn leased() -> State {
@@ -738,7 +741,7 @@ mod tests {
         let scanner = enqueue(
             &mut queue,
             began(2),
-            Claims { ranges: vec![(range, Mode::Shared)], ..keys(&["x"], Mode::Shared) },
+            WantedLocks { ranges: vec![(range, Mode::Shared)], ..keys(&["x"], Mode::Shared) },
         );
         let [inside, outside] =
             ["a", "c"].map(|key| enqueue(&mut queue, began(3), keys(&[key], Mode::Write)));
@@ -793,8 +796,10 @@ mod tests {
     #[test]
     fn advisory_locks_do_not_use_the_capacity_of_prepares() {
         let mut queue = LockQueue::default();
-        let ranges =
-            |count, mode| Claims { ranges: vec![(KeyRange::default(), mode); count], ..Claims::default() };
+        let ranges = |count, mode| WantedLocks {
+            ranges: vec![(KeyRange::default(), mode); count],
+            ..WantedLocks::default()
+        };
         enqueue(&mut queue, began(1), ranges(RANGES_MAX, Mode::Shared));
         assert!(
             !queue.has_capacity_for(&ranges(1, Mode::Shared))

@@ -19,7 +19,7 @@ use krita_node_request::validated::transaction::{
     IfUndecided, ScannedRange, StepAction, StepRequest, step_from_wire,
 };
 use krita_node_request::validated::{ClientRequest, KeyOperation, KeyOperationExt as _};
-use krita_node_shard::admission::Origin;
+use krita_node_shard::write_rules::Origin;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -40,7 +40,7 @@ use crate::transaction::unique_values::{await_fences, has_values_per_tag};
 use crate::transaction::wire::{STEP_TIMEOUT, StepResult, step_reply};
 
 /// A transaction's operations and ranges on one shard.
-struct Part {
+struct PrepareRequest {
     transaction: TransactionId,
     priority: Priority,
     operations: Vec<KeyOperation>,
@@ -219,8 +219,15 @@ impl<H: ParticipantHost> Participant<H> {
         match request.action {
             StepAction::Prepare { operations, ranges, clearance, narrows_queries } => {
                 let scope = (!ranges.is_empty()).then(scope).transpose()?;
-                let part =
-                    Part { transaction, priority, operations, ranges, scope, clearance, narrows_queries };
+                let part = PrepareRequest {
+                    transaction,
+                    priority,
+                    operations,
+                    ranges,
+                    scope,
+                    clearance,
+                    narrows_queries,
+                };
                 let reply = self.prepare(shard, part, deadline).await;
                 // Replicated locks have replaced the advisory ones, or the attempt has failed.
                 self.locks.release(shard, priority);
@@ -273,9 +280,16 @@ impl<H: ParticipantHost> Participant<H> {
     }
 
     /// Waits for the part's keys and ranges, and locks them.
-    async fn prepare(&self, shard: ShardNumber, part: Part, deadline: Instant) -> StepResult {
-        let Part { transaction, priority, operations, ranges: scanned, scope, clearance, narrows_queries } =
-            part;
+    async fn prepare(&self, shard: ShardNumber, part: PrepareRequest, deadline: Instant) -> StepResult {
+        let PrepareRequest {
+            transaction,
+            priority,
+            operations,
+            ranges: scanned,
+            scope,
+            clearance,
+            narrows_queries,
+        } = part;
         let ranges: Vec<KeyRange> = scanned.iter().map(|scanned| scanned.range.clone()).collect();
         if let Some(vote) = self.screen(shard, &transaction, scope, &operations, &ranges)? {
             return Ok(vote);

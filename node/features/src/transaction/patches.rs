@@ -2,7 +2,7 @@
 //!
 //! The coordinator reads the patched keys for update, and replaces each patch with a put of its result on
 //! [`Condition::Unchanged`]. Participants and the log therefore never see a patch. If a key has changed, nothing is
-//! recorded, and the next attempt reads it again. The request id, digest and receipt remain those of the client's
+//! recorded, and the next attempt reads it again. The request id, digest and fingerprint remain those of the client's
 //! request.
 //!
 //! The advisory locks have the transaction's priority, which all its attempts share. Transactions that patch one key

@@ -35,7 +35,7 @@ use crate::transaction::wire::{
 };
 
 /// A transaction's operations on one shard, each with its position in the client's request.
-pub(super) type Part = Vec<(usize, KeyOperation)>;
+pub(super) type ShardOperations = Vec<(usize, KeyOperation)>;
 
 /// An attempt that does not lock all its keys exclusively can lose a race: an add near a bound to the adds in flight,
 /// and a put to a fence. After this many losses a transaction locks them, so that it cannot starve.
@@ -98,7 +98,7 @@ impl Request {
 
     /// Records that the claim with this index in a part has waited. Returns the claim's position in the request, and
     /// its key or the start of its range.
-    pub(super) fn record_wait<'a>(&'a self, part: &'a Part, index: usize) -> (usize, &'a [u8]) {
+    pub(super) fn record_wait<'a>(&'a self, part: &'a ShardOperations, index: usize) -> (usize, &'a [u8]) {
         let of_range = || {
             self.transaction
                 .ranges
@@ -115,7 +115,7 @@ impl Request {
     /// The error of an attempt that did not get the claim with this index in time.
     pub(super) fn blocked(
         &self,
-        part: &Part,
+        part: &ShardOperations,
         index: usize,
         holder_coordinator: Option<ShardNumber>,
     ) -> AttemptError {
@@ -208,7 +208,7 @@ pub(super) async fn prepare_all<'a, H: CoordinatorHost>(
     request: &Request,
     id: TransactionId,
     ring: &ShardRing,
-    parts: &'a BTreeMap<ShardNumber, Part>,
+    parts: &'a BTreeMap<ShardNumber, ShardOperations>,
     clearance: Option<Clearance>,
 ) -> Result<u64, AttemptError> {
     let checked_index = clearance.map_or(0, |clearance| clearance.checked.0);
@@ -221,7 +221,7 @@ pub(super) async fn prepare_all<'a, H: CoordinatorHost>(
         && request.may_race()
         && !request.has_met_violation.get()
         && host.reader().is_some();
-    let vote_of = |(shard, part): (&'a ShardNumber, &'a Part)| {
+    let vote_of = |(shard, part): (&'a ShardNumber, &'a ShardOperations)| {
         let operations = part.iter().map(|(_, operation)| operation_to_wire(operation)).collect();
         let ranges = ranges.iter().map(|(_, range)| range_to_wire(range)).collect();
         let copies_leases = part.iter().any(|(_, operation)| is_lease(operation));
@@ -310,7 +310,7 @@ pub(super) async fn prepare_all<'a, H: CoordinatorHost>(
 }
 
 /// The violation of an index per hash tag that a vote reports.
-fn violation_in(part: &Part, reply: &v1::TransactionStepReply) -> Option<AttemptError> {
+fn violation_in(part: &ShardOperations, reply: &v1::TransactionStepReply) -> Option<AttemptError> {
     let index = reply.stale.filter(|_| reply.state() == TransactionState::Prepared)?;
     Some(AttemptError::Violation {
         position: position_of(part, index as usize),
@@ -318,7 +318,7 @@ fn violation_in(part: &Part, reply: &v1::TransactionStepReply) -> Option<Attempt
     })
 }
 
-fn conflict_of(request: &Request, part: &Part, reply: &v1::TransactionStepReply) -> AttemptError {
+fn conflict_of(request: &Request, part: &ShardOperations, reply: &v1::TransactionStepReply) -> AttemptError {
     request.lost_races.update(|count| count + u32::from(reply.lost_race));
     match (reply.stale, reply.contended) {
         (Some(index), _) => AttemptError::Stale { position: position_of(part, index as usize) },
@@ -339,7 +339,7 @@ pub(super) fn is_rejection(failure: &Failure) -> bool {
 }
 
 /// Turns a rejection's index in a part into a position in the request.
-pub(super) fn rejection_in(part: &Part, failure: Failure) -> AttemptError {
+pub(super) fn rejection_in(part: &ShardOperations, failure: Failure) -> AttemptError {
     AttemptError::Rejected(Failure {
         operation: position_of(part, failure.operation as usize) as u32,
         ..failure
@@ -349,8 +349,8 @@ pub(super) fn rejection_in(part: &Part, failure: Failure) -> AttemptError {
 pub(super) fn split_by_shard(
     operations: impl Iterator<Item = (usize, KeyOperation)>,
     ring: &ShardRing,
-) -> BTreeMap<ShardNumber, Part> {
-    let mut parts: BTreeMap<ShardNumber, Part> = BTreeMap::new();
+) -> BTreeMap<ShardNumber, ShardOperations> {
+    let mut parts: BTreeMap<ShardNumber, ShardOperations> = BTreeMap::new();
     for (position, operation) in operations {
         parts.entry(ring.shard_of(&operation.key)).or_default().push((position, operation));
     }

@@ -30,7 +30,7 @@ use crate::transaction::cancellations::Cancellations;
 use crate::transaction::gets::get_all;
 use crate::transaction::host::{RangeReads, RequestSender, ResolverHost, timeout_ms};
 use crate::transaction::lock_manager::{Guard, LockManager, Order, Request, WaitError};
-use crate::transaction::lock_queue::{Claims, Mode, Priority};
+use crate::transaction::lock_queue::{Mode, Priority, WantedLocks};
 use crate::transaction::query_locks::{KEYS_MAX, list_matches};
 use crate::transaction::resolver::ASK_AFTER;
 use crate::transaction::seniority::Retried;
@@ -139,7 +139,7 @@ impl<H: ResolverHost + RangeReads + RequestSender> ReadForUpdate<H> {
         &self,
         shard: ShardNumber,
         request: LockRequest,
-        claims: &Claims,
+        claims: &WantedLocks,
         deadline: Instant,
         responder: &Responder,
     ) -> Result<(Guard<H>, v1::BatchReply), Failure> {
@@ -207,7 +207,7 @@ impl<H: ResolverHost + RangeReads + RequestSender> ReadForUpdate<H> {
         &self,
         shard: ShardNumber,
         request: &LockRequest,
-        claims: &Claims,
+        claims: &WantedLocks,
         deadline: Instant,
         responder: &Responder,
     ) -> Result<(Guard<H>, bool), Failure> {
@@ -315,13 +315,13 @@ impl<H: ResolverHost + RangeReads + RequestSender> ReadForUpdate<H> {
 
     /// The earliest start time with which a request takes no lock from its holder. A transaction without locks cannot
     /// be part of a deadlock, so that would only waste the holder's work.
-    fn after_holders_ms(&self, shard: ShardNumber, claims: &Claims, now_ms: u64) -> u64 {
+    fn after_holders_ms(&self, shard: ShardNumber, claims: &WantedLocks, now_ms: u64) -> u64 {
         let youngest = self.locks.with_queue(shard, |queue| queue.youngest_holder_ms(claims)).flatten();
         youngest.map_or(0, |began_ms| began_ms.min(now_ms) + 1)
     }
 
     /// The index of the first key that the request needs exclusively, and that another request has claimed.
-    fn busy_claim(&self, shard: ShardNumber, claims: &Claims) -> Option<usize> {
+    fn busy_claim(&self, shard: ShardNumber, claims: &WantedLocks) -> Option<usize> {
         self.locks.with_queue(shard, |queue| {
             claims
                 .keys
@@ -367,7 +367,7 @@ fn canceled() -> Failure {
 
 /// Copies the request's keys and ranges into claims, so that a lock does not retain the buffer in which its request
 /// arrived.
-fn claims_of(request: &LockRequest) -> Claims {
+fn claims_of(request: &LockRequest) -> WantedLocks {
     let keys = request.keys.iter().map(|(key, mode)| {
         let mode = match mode {
             KeyLockMode::Shared => Mode::Shared,
@@ -379,7 +379,7 @@ fn claims_of(request: &LockRequest) -> Claims {
         (KeyRange { start: Bytes::copy_from_slice(start), end: Bytes::copy_from_slice(end) }, Mode::Shared)
     });
     let predicates = scanned_ranges(request).map(|scanned| scanned.predicate()).collect();
-    Claims { keys: keys.collect(), ranges: ranges.collect(), actions: Vec::new(), predicates }
+    WantedLocks { keys: keys.collect(), ranges: ranges.collect(), actions: Vec::new(), predicates }
 }
 
 fn scanned_ranges(request: &LockRequest) -> impl Iterator<Item = ScannedRange> {

@@ -1,4 +1,4 @@
-//! Resolves a write whose outcome the client does not know. An entry with the write's request id or receipt returns
+//! Resolves a write whose outcome the client does not know. An entry with the write's request id or fingerprint returns
 //! the recorded outcome or, if there is none, ensures that the write is never applied.
 //!
 //! An unknown session that can no longer register proves nothing by itself: the write may have been applied and its
@@ -65,7 +65,7 @@ async fn outcome(
         id: request_id(&settle.request_id),
         digest: 0,
         scope: Some(HashRange::at(settle.position)),
-        receipt: settle.receipt,
+        fingerprint: settle.fingerprint,
         counter_note: None,
         clearance: None,
     };

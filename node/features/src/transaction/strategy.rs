@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 use krita_node_request::validated::transaction::Transaction;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 
-use crate::transaction::prepare::{Part, split_by_shard};
+use crate::transaction::prepare::{ShardOperations, split_by_shard};
 
 /// A transaction's operations by shard.
 pub(super) struct Plan {
     /// The operations on the coordinator's shard.
-    pub(super) own: Part,
+    pub(super) own: ShardOperations,
     /// The other shards that have an operation or a part of a range. The coordinator's shard is never among them.
-    pub(super) others: BTreeMap<ShardNumber, Part>,
+    pub(super) others: BTreeMap<ShardNumber, ShardOperations>,
 }
 
 /// How an attempt reaches its result, from the cheapest to the most expensive.

@@ -23,7 +23,7 @@ use krita_node_machine::versions::version_at;
 use krita_node_request::validated::counters::Total;
 use krita_node_request::validated::transaction::{ScannedRange, Transaction};
 use krita_node_request::validated::{Action, KeyOperation, KeyOperationExt as _};
-use krita_node_shard::admission::Origin;
+use krita_node_shard::write_rules::Origin;
 use krita_node_time::clock::AGREEMENT_MS;
 use krita_proto::cells::{self, CELLS_MAX, Cells};
 use krita_proto::counter::{self, AddError, Addition};
@@ -246,7 +246,7 @@ pub(super) async fn read_cells<H: CoordinatorHost>(
     Ok(Found { items, total, range: ScannedRange { range, seen, query: Bytes::new() } })
 }
 
-/// Builds the transaction that moves what was found. Its request id, digest and receipt remain those of the client.
+/// Builds the transaction that moves what was found. Its request id, digest and fingerprint remain those of the client.
 fn with_cells(request: &Transaction, to: &Bytes, found: Found) -> Result<Transaction, AttemptError> {
     let add =
         Action::Add { addition: Addition::new(found.total, None, None), return_value: false, ttl_ms: None };

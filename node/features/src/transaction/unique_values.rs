@@ -30,7 +30,7 @@ use krita_runtime::Instant;
 use crate::transaction::claimant::{Claiming, Verdict, claim};
 use crate::transaction::gets::get_all;
 use crate::transaction::host::{LocalShards, UniqueChecks, timeout_ms};
-use crate::transaction::prepare::{AttemptError, Part, Request, position_of};
+use crate::transaction::prepare::{AttemptError, Request, ShardOperations, position_of};
 use crate::transaction::wire::STEP_TIMEOUT;
 
 /// With more keys than this, the coordinator locks them. A commit fences its keys, and a shard remembers few fences,
@@ -127,7 +127,7 @@ impl UniqueValues {
     }
 
     /// Whether the coordinator must lock its `own` keys before the claims.
-    pub(super) fn needs_locks(&self, request: &Request, own: &Part) -> bool {
+    pub(super) fn needs_locks(&self, request: &Request, own: &ShardOperations) -> bool {
         (self.needs_claims() || self.is_per_tag)
             && !self.is_oversized
             && (!request.may_race() || request.has_met_violation.get() || own.len() > UNLOCKED_KEYS_MAX)
@@ -152,7 +152,7 @@ impl UniqueValues {
         &self,
         host: &impl UniqueChecks,
         request: &Request,
-        own: &Part,
+        own: &ShardOperations,
         mut clearance: Clearance,
     ) -> Result<(Clearance, u64), AttemptError> {
         let operations = || own.iter().map(|(_, operation)| operation);

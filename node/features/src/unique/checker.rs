@@ -1,7 +1,7 @@
 //! Checks the plain writes that put a key under a unique index, on the core of the shard's leader.
 //!
-//! Such a write stays one entry of its own shard, with its session or receipt. Like a patch, it holds its keys in the
-//! lock queue, and is attempted again if it loses a race. Its clearance names the version at which its check began.
+//! Such a write stays one entry of its own shard, with its session or fingerprint. Like a patch, it holds its keys in
+//! the lock queue, and is attempted again if it loses a race. Its clearance names the version at which its check began.
 //!
 //! The first half of that check also serves each shard of a transaction, for the indexes that are unique per hash tag.
 

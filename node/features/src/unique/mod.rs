@@ -28,25 +28,25 @@ mod verifier;
 mod view;
 
 pub(crate) use checker::{Setback, UniqueChecker, needs_check};
-use service::ClaimService;
-use sweeper::ClaimSweeper;
+use service::UniqueClaimService;
+use sweeper::UniqueClaimSweeper;
 use verifier::Verifier;
 pub use view::read_claims;
 
 /// The components of one core that enforce unique indexes.
 pub struct Unique {
-    pub service: ClaimService,
+    pub service: UniqueClaimService,
     verifier: Rc<Verifier>,
-    pub sweeper: Rc<ClaimSweeper>,
+    pub sweeper: Rc<UniqueClaimSweeper>,
 }
 
 impl Unique {
     pub fn new(handles: &Handles<'_>, disk_space: Rc<DiskSpaceMonitor>, checker: &UniqueChecker) -> Self {
         let reading = checker.reading.clone();
         Self {
-            service: ClaimService::new(handles, disk_space, reading.clone()),
+            service: UniqueClaimService::new(handles, disk_space, reading.clone()),
             verifier: Rc::new(Verifier::new(handles, reading)),
-            sweeper: Rc::new(ClaimSweeper::new(handles)),
+            sweeper: Rc::new(UniqueClaimSweeper::new(handles)),
         }
     }
 

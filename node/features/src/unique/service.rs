@@ -17,7 +17,7 @@ use krita_node_machine::unique::Claim;
 use krita_node_request::MetaView;
 use krita_node_request::metrics::CoreMetrics;
 use krita_node_request::metrics::table::Id;
-use krita_node_request::validated::claims::ClaimRequest;
+use krita_node_request::validated::claims::UniqueClaimRequest;
 use krita_node_request::validated::{Action, KeyOperation, Write};
 use krita_node_shard::handles::leader_handle::LeaderTerm;
 use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet};
@@ -45,7 +45,7 @@ const LOCK_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// How often a challenge reads its keys again after one of them has changed.
 const RACES_MAX: u32 = 3;
 
-pub struct ClaimService {
+pub struct UniqueClaimService {
     runtime: Runtime,
     replicas: Rc<ReplicaSet>,
     leader: LeaderHandle,
@@ -55,7 +55,7 @@ pub struct ClaimService {
     reading: Pool,
 }
 
-impl ClaimService {
+impl UniqueClaimService {
     pub(super) fn new(handles: &Handles<'_>, disk_space: Rc<DiskSpaceMonitor>, reading: Pool) -> Self {
         Self {
             runtime: handles.runtime.clone(),
@@ -73,21 +73,21 @@ impl ClaimService {
     pub async fn serve<Guard>(
         &self,
         shard: ShardNumber,
-        request: ClaimRequest,
+        request: UniqueClaimRequest,
         deadline: Instant,
         hold: impl AsyncFn(&Write, Instant) -> Result<Guard, Failure>,
     ) -> Result<v1::ClaimStepReply, Failure> {
         let leader = self.replicas.inspect(shard, |replica| self.leader.term_of(replica));
         let leader = leader.ok_or_else(shard_left)?;
         match request {
-            ClaimRequest::Register(claims) => self.register(&leader, claims, deadline).await,
-            ClaimRequest::Challenge(claims) => {
+            UniqueClaimRequest::Register(claims) => self.register(&leader, claims, deadline).await,
+            UniqueClaimRequest::Challenge(claims) => {
                 let standings = self.challenge(&leader, &claims, deadline, hold).await?;
                 let standings = standings.into_iter().map(|standing| standing as i32).collect();
                 let version = leader.inspect(|replica| replica.machine().version())?;
                 Ok(v1::ClaimStepReply { standings, version, ..Default::default() })
             }
-            ClaimRequest::Release(claims, above) => {
+            UniqueClaimRequest::Release(claims, above) => {
                 // A claimant that no longer finds these claims must still commit after their fences.
                 leader.change(|replica| replica.proposer().commit_above(above))?;
                 let count = claims.len();
@@ -234,6 +234,6 @@ fn write_of(keys: &BTreeSet<&Bytes>) -> Write {
         request_id: v1::RequestId::default(),
         is_batch: true,
         transaction: 0,
-        receipt: None,
+        fingerprint: None,
     }
 }

@@ -48,7 +48,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const UNDECIDED_MAX: Duration = Duration::from_secs(15);
 const CHALLENGE_PAUSE: Duration = Duration::from_millis(100);
 
-pub struct ClaimSweeper {
+pub struct UniqueClaimSweeper {
     runtime: Runtime,
     lifecycle: Rc<Lifecycle>,
     replicas: Rc<ReplicaSet>,
@@ -63,7 +63,7 @@ pub struct ClaimSweeper {
     page_began: Cell<Option<Instant>>,
 }
 
-impl ClaimSweeper {
+impl UniqueClaimSweeper {
     pub(super) fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
-use krita_node_machine::command::receipt::Receipt;
+use krita_node_machine::command::fingerprint::Fingerprint;
 use krita_node_request::validated::long_poll::Round;
 use krita_node_request::validated::{
     ClientRequest, Identity, ShardOperation, ShardRequest, Write, request_id,
@@ -69,7 +69,7 @@ pub(super) fn is_throttled_retry(replica: &Replica, write: &Write) -> bool {
     let Some(identity) = write.identity(machine.placement()) else { return false };
     // The digest 0 matches any request, and saves the checksum. The lookup of the outcome compares the real one.
     let remembered = machine.remembered(write.anchor(machine.placement()), request_id(&write.request_id), 0);
-    (write.receipt.is_none() && remembered.is_some()) || replica.holds_copy(identity)
+    (write.fingerprint.is_none() && remembered.is_some()) || replica.holds_copy(identity)
 }
 
 /// Whether [`is_throttled_retry`] holds for all writes of a request, so that it will add nothing to the log.
@@ -116,12 +116,18 @@ impl Deduplicator {
                 self.register(request.shard, it.request.identity(it.position))
             }
             (ShardOperation::Round(round), _) => match &**round {
-                Round::Grant(acquire, receipt) => register(&Write::of_grant(acquire.clone(), *receipt)),
+                Round::Grant(acquire, fingerprint) => {
+                    register(&Write::of_grant(acquire.clone(), *fingerprint))
+                }
                 Round::Wait(_) | Round::Queue(_) => None,
             },
-            (ShardOperation::Claim(receipts), _) => {
-                let identity = |it: &Receipt| Identity::of(Some(it), Default::default(), it.claim_position());
-                return receipts.iter().filter_map(|it| self.register(request.shard, identity(it))).collect();
+            (ShardOperation::Binding(fingerprints), _) => {
+                let identity =
+                    |it: &Fingerprint| Identity::of(Some(it), Default::default(), it.binding_position());
+                return fingerprints
+                    .iter()
+                    .filter_map(|it| self.register(request.shard, identity(it)))
+                    .collect();
             }
             // No other request is refused through this component.
             _ => None,
@@ -137,8 +143,8 @@ impl Deduplicator {
         request: ClientRequest,
         anchor: u64,
     ) -> Result<Option<Outcome>, Failure> {
-        if let Some(receipt) = &request.receipt {
-            return self.records.outcome(shard, receipt, anchor).await;
+        if let Some(fingerprint) = &request.fingerprint {
+            return self.records.outcome(shard, fingerprint, anchor).await;
         }
         // The state of a stopped replica may be corrupt.
         let remembered = |replica: &Replica| {
@@ -204,19 +210,21 @@ impl Deduplicator {
         verdict.ok_or_else(closed)?
     }
 
-    /// Serves a request that claims idempotency keys. A claim is not refused for lack of space while an earlier copy
-    /// of it is in flight, because that copy's write would follow.
-    pub async fn claim(
+    /// Serves a request that binds idempotency keys. A binding is not refused for lack of space while an earlier
+    /// copy of it is in flight, because that copy's write would follow.
+    pub async fn bind(
         &self,
         shard: ShardNumber,
-        receipts: &[Receipt],
+        fingerprints: &[Fingerprint],
         deadline: Instant,
     ) -> Result<v1::BatchReply, Failure> {
-        let serve = || self.records.serve_claims(shard, receipts, deadline);
-        // Claims share a request only if their writes are registered. A key that fails there is claimed alone.
-        let [receipt] = receipts else { return serve().await };
-        let (request, anchor) =
-            (ClientRequest { receipt: Some(*receipt), ..Default::default() }, receipt.claim_position());
+        let serve = || self.records.serve_bindings(shard, fingerprints, deadline);
+        // Bindings share a request only if their writes are registered. A key that fails there is bound alone.
+        let [fingerprint] = fingerprints else { return serve().await };
+        let (request, anchor) = (
+            ClientRequest { fingerprint: Some(*fingerprint), ..Default::default() },
+            fingerprint.binding_position(),
+        );
         let registration = self.register(shard, request.identity(anchor));
         match serve().await {
             Err(failure) if failure.code == ErrorCode::ResourceExhausted => {

@@ -5,7 +5,7 @@
 //! | `pipeline` | Takes a write through its stages: deduplicate, lock, resolve, admit, propose |
 //! | `log_pressure` | Tells the governor when a large write may start, and why writes are slow |
 //! | `deduplicator` | Finds the other copies of a request, so that no response contradicts them |
-//! | `idempotency` | Commits the claims of idempotency keys, reads their records, and deletes old ones |
+//! | `idempotency` | Commits the bindings of idempotency keys, reads their records, and deletes old ones |
 //! | `conditions` | Resolves conditions on values to conditions on versions |
 //! | `patch` | Resolves JSON merge patches to puts |
 //! | `batch_parts` | Takes the independent parts of a batch through the stages, and proposes them as one entry |
@@ -16,9 +16,9 @@
 use std::rc::Rc;
 
 use krita_node_failure::Failure;
-use krita_node_shard::admission::Admission;
 use krita_node_shard::handles::Handles;
 use krita_node_shard::replication::disk_space::DiskSpaceMonitor;
+use krita_node_shard::write_rules::WriteRules;
 
 use crate::unique::UniqueChecker;
 
@@ -42,20 +42,20 @@ pub struct Stages {
     pub records: Rc<idempotency::IdempotencyRecords>,
     pub(crate) patcher: patch::Patcher,
     pub unique: UniqueChecker,
-    pub admission: Rc<Admission>,
+    pub write_rules: Rc<WriteRules>,
 }
 
 impl Stages {
     pub fn new(handles: &Handles<'_>, disk_space: Rc<DiskSpaceMonitor>) -> Rc<Self> {
-        let admission = Rc::new(Admission::new(handles, disk_space));
-        let records = Rc::new(idempotency::IdempotencyRecords::new(handles, admission.clone()));
+        let write_rules = Rc::new(WriteRules::new(handles, disk_space));
+        let records = Rc::new(idempotency::IdempotencyRecords::new(handles, write_rules.clone()));
         let deduplicator = deduplicator::Deduplicator::new(handles, records.clone());
         Rc::new(Self {
             deduplicator,
             records,
             patcher: patch::Patcher::new(handles),
             unique: UniqueChecker::new(handles),
-            admission,
+            write_rules,
         })
     }
 }

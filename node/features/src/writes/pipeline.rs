@@ -3,7 +3,7 @@
 //! | Stage | Job | Returns |
 //! |---|---|---|
 //! | 0. Queue | Waits for the core's governor, in `routing::admission`. The router asserts this. | A permit |
-//! | 1. Deduplicate | Answers a retry from its session or record, and claims a new idempotency key | [`New`] |
+//! | 1. Deduplicate | Answers a retry from its session or record, and binds a new idempotency key | [`New`] |
 //! | 2. Lock | Waits for older requests and transactions that have the keys | [`Locked`] |
 //! | 3. Resolve | Reads what the entry depends on: compared values, patched values, unique values | [`Resolved`] |
 //! | 4. Admit | Checks ownership, disk space, quotas and other limits | [`Admitted`] |
@@ -29,16 +29,16 @@ use krita_net::Reservation;
 use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::step::Step;
-use krita_node_request::metrics::idempotency::Claim;
+use krita_node_request::metrics::idempotency::Binding;
 use krita_node_request::metrics::table::Id;
 use krita_node_request::responder::{Interest, Responder, check_time_to_commit};
 use krita_node_request::validated::{KeyOperation, KeyOperationExt as _, Write};
-use krita_node_shard::admission::Origin;
 use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_shard::replica::Replica;
 use krita_node_shard::replica::parts::ResolvedPart;
 use krita_node_shard::replica::patch::{Attempt, Retry};
 use krita_node_shard::replica::proposer::Admitted;
+use krita_node_shard::write_rules::Origin;
 use krita_node_telemetry::events;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1::IdempotencyClaim;
@@ -76,7 +76,7 @@ pub struct Pipeline<H: ResolverHost + UniqueChecks> {
 pub(crate) struct Request {
     shard: ShardNumber,
     write: Write,
-    claim: IdempotencyClaim,
+    binding: IdempotencyClaim,
     deadline: Instant,
     registration: Option<Registration>,
     /// Whether the write is known to only free space under the exceeded quotas.
@@ -133,11 +133,11 @@ impl<H: ResolverHost + UniqueChecks> Pipeline<H> {
         self: &Rc<Self>,
         replica: &mut Replica,
         write: Write,
-        claim: IdempotencyClaim,
+        binding: IdempotencyClaim,
         deadline: Instant,
         responder: Responder,
     ) {
-        let is_ready = match claim {
+        let is_ready = match binding {
             IdempotencyClaim::Waived => {
                 self.stages.records.accepts_at_once(replica, &write) && !self.needs_lock(replica, &write)
             }
@@ -148,16 +148,16 @@ impl<H: ResolverHost + UniqueChecks> Pipeline<H> {
             && !may_be_span
             && !is_throttled_retry(replica, &write)
             && let Ok(admitted) =
-                self.stages.admission.admit(replica, Origin::Write(&write), write.operations.iter())
+                self.stages.write_rules.admit(replica, Origin::Write(&write), write.operations.iter())
         {
-            if claim == IdempotencyClaim::Waived {
-                self.host.metrics().idempotency.count_claim(Claim::New);
+            if binding == IdempotencyClaim::Waived {
+                self.host.metrics().idempotency.count_binding(Binding::New);
             }
-            replica.proposer().propose(admitted, self.leader.stamp(), write, claim, deadline, responder);
+            replica.proposer().propose(admitted, self.leader.stamp(), write, binding, deadline, responder);
             return self.replicas.mark_dirty(replica);
         }
         let registration = self.stages.deduplicator.register_write(replica, &write);
-        let request = Request::new(replica.shard(), write, claim, deadline, registration);
+        let request = Request::new(replica.shard(), write, binding, deadline, registration);
         self.spawn(Request { may_be_span, ..request }, responder);
     }
 
@@ -243,11 +243,11 @@ impl<H: ResolverHost + UniqueChecks> Pipeline<H> {
                 }
                 let new = self.deduplicate(request).await?;
                 // This precedes the lock, because a write that a quota rejects must not wait for one.
-                let (admission, write) = (&self.stages.admission, &request.write);
-                if admission.exceeds_quota(write) {
+                let (write_rules, write) = (&self.stages.write_rules, &request.write);
+                if write_rules.exceeds_quota(write) {
                     let source = self.inspect(request, |replica| replica.source().clone())?;
                     request.is_shrinking =
-                        Box::pin(admission.only_shrinks(&source.store, source.shard, write)).await;
+                        Box::pin(write_rules.only_shrinks(&source.store, source.shard, write)).await;
                 }
                 self.lock(request, new).await?
             }
@@ -269,42 +269,44 @@ impl<H: ResolverHost + UniqueChecks> Pipeline<H> {
 
     /// Stage 1. A retry gets its outcome before it waits for a lock, or is replicated again.
     pub(super) async fn deduplicate(&self, request: &mut Request) -> Result<New, Stop> {
-        let Request { shard, ref write, claim, deadline, .. } = *request;
+        let Request { shard, ref write, binding, deadline, .. } = *request;
         let (placement, records) = (self.replicas.placement(shard), &self.stages.records);
-        if write.receipt.is_some() {
+        if write.fingerprint.is_some() {
             // A new leader could otherwise mistake a retry for a new key, and count it against a limit.
             self.replicas.await_current(shard, self.runtime.now(), deadline).await?;
         }
         let outcome =
             self.stages.deduplicator.outcome(shard, write.request(placement), write.anchor(placement));
         if let Some(outcome) = outcome.await? {
-            if claim != IdempotencyClaim::Claimed {
-                let claim = if outcome == Outcome::KeyReused { Claim::Reused } else { Claim::Repeated };
-                self.host.metrics().idempotency.count_claim(claim);
+            if binding != IdempotencyClaim::Claimed {
+                let binding = if outcome == Outcome::KeyReused { Binding::Reused } else { Binding::Repeated };
+                self.host.metrics().idempotency.count_binding(binding);
             }
             return Err(Stop::Repeat(outcome));
         }
-        if let (IdempotencyClaim::Waived, Some(receipt)) = (claim, write.receipt.as_deref()) {
+        if let (IdempotencyClaim::Waived, Some(fingerprint)) = (binding, write.fingerprint.as_deref()) {
             let checked =
-                self.inspect(request, |it| self.stages.admission.check_waived_key(it, receipt.token))?;
-            self.host.metrics().idempotency.count_claim(if checked.is_ok() {
-                Claim::New
+                self.inspect(request, |it| self.stages.write_rules.check_waived_key(it, fingerprint.token))?;
+            self.host.metrics().idempotency.count_binding(if checked.is_ok() {
+                Binding::New
             } else {
-                Claim::Full
+                Binding::Full
             });
             checked?;
-            request.claim = IdempotencyClaim::Claimed;
+            request.binding = IdempotencyClaim::Claimed;
         }
-        if let (IdempotencyClaim::Unclaimed, Some(receipt)) = (claim, write.receipt.as_deref()) {
-            // The write's own entry can claim the key only if no later stage waits: the token's capacity could change.
-            let carries_claim = write.operations.len() == 1
-                && records.may_claim_with_write(shard, receipt).await
+        if let (IdempotencyClaim::Unclaimed, Some(fingerprint)) = (binding, write.fingerprint.as_deref()) {
+            // The write's own entry can bind the key only if no later stage waits: the token's capacity could change.
+            let carries_binding = write.operations.len() == 1
+                && records.may_bind_with_write(shard, fingerprint).await
                 && self.inspect(request, |replica| !self.needs_lock(replica, write))?;
-            if !carries_claim {
-                // A token without capacity here must not fill other shards with claims.
-                self.inspect(request, |it| self.stages.admission.check_capacity(it, Origin::Write(write)))??;
-                records.claim_anywhere(&self.host, *receipt, deadline).await?;
-                request.claim = IdempotencyClaim::Claimed;
+            if !carries_binding {
+                // A token without capacity here must not fill other shards with bindings.
+                self.inspect(request, |it| {
+                    self.stages.write_rules.check_capacity(it, Origin::Write(write))
+                })??;
+                records.bind_anywhere(&self.host, *fingerprint, deadline).await?;
+                request.binding = IdempotencyClaim::Claimed;
             }
         }
         Ok(New(()))
@@ -315,9 +317,9 @@ impl<H: ResolverHost + UniqueChecks> Pipeline<H> {
         let Request { shard, ref write, deadline, .. } = *request;
         let mut guard = None;
         if self.inspect(request, |replica| self.needs_lock(replica, write))? {
-            // A write that stage 4 would refuse now must not wait, abort a transaction, or store a claim.
-            let (admission, operations) = (&self.stages.admission, write.operations.iter());
-            self.inspect(request, |replica| admission.check(replica, request.origin(), operations))??;
+            // A write that stage 4 would refuse now must not wait, abort a transaction, or store a binding.
+            let (write_rules, operations) = (&self.stages.write_rules, write.operations.iter());
+            self.inspect(request, |replica| write_rules.check(replica, request.origin(), operations))??;
             let acquire = self.locks.acquire_for_write(shard, write, deadline);
             guard = Some(Box::pin(request.interest.bound(&self.runtime, acquire)).await?);
         }
@@ -379,27 +381,27 @@ impl<H: ResolverHost + UniqueChecks> Pipeline<H> {
     /// Stage 4. It comes last and does not wait, so every rule still holds when the entry is appended.
     pub(super) fn admit(&self, request: &Request, resolved: &Resolved<H>) -> Result<Admitted, Failure> {
         let (origin, operations) = (request.origin(), resolved.operations().iter());
-        self.inspect(request, |replica| self.stages.admission.admit(replica, origin, operations))?
+        self.inspect(request, |replica| self.stages.write_rules.admit(replica, origin, operations))?
     }
 
     /// Stage 5. Returns the keys and a receiver if the entry can lose a race. Later writes of those keys then wait for
     /// its outcome. Otherwise the keys are released at once: the log orders the writes, and they can share a flush.
     fn propose(
         &self,
-        &Request { shard, claim, deadline, .. }: &Request,
+        &Request { shard, binding, deadline, .. }: &Request,
         Resolved { locked, attempt }: Resolved<H>,
         admitted: Admitted,
         responder: Responder,
     ) -> Option<(Locked<H>, oneshot::Receiver<Retry>)> {
-        if claim == IdempotencyClaim::Unclaimed {
-            assert!(locked.guard.is_none() && attempt.is_none(), "a write that waits claims its key first");
-            tracing::trace!(name: events::CLAIMED_WITH_WRITE, "proposing a write with its claim");
-            self.host.metrics().idempotency.count_claim(Claim::New);
+        if binding == IdempotencyClaim::Unclaimed {
+            assert!(locked.guard.is_none() && attempt.is_none(), "a write that waits binds its key first");
+            tracing::trace!(name: events::BOUND_WITH_WRITE, "proposing a write with its binding");
+            self.host.metrics().idempotency.count_binding(Binding::New);
         }
         let proposed = self.leader.with_stamp(shard, |replica, stamp| {
             let mut proposer = replica.proposer();
             let Some(attempt) = attempt else {
-                proposer.propose(admitted, stamp, locked.write, claim, deadline, responder);
+                proposer.propose(admitted, stamp, locked.write, binding, deadline, responder);
                 return None;
             };
             let retry =
@@ -454,7 +456,7 @@ impl<H: ResolverHost + UniqueChecks> Pipeline<H> {
             let placement = replica.machine().placement();
             replica.state().remembered(write.anchor(placement), write.request(placement)).is_some()
         };
-        write.receipt.is_none() && !(write.is_large() && is_retry()) && !self.needs_lock(replica, write)
+        write.fingerprint.is_none() && !(write.is_large() && is_retry()) && !self.needs_lock(replica, write)
     }
 
     #[inline]
@@ -483,21 +485,21 @@ impl Request {
     pub(super) fn new(
         shard: ShardNumber,
         write: Write,
-        claim: IdempotencyClaim,
+        binding: IdempotencyClaim,
         deadline: Instant,
         registration: Option<Registration>,
     ) -> Self {
         assert!(write.changes_data(), "a batch of gets is a read");
         assert!(
-            claim == IdempotencyClaim::Claimed || write.receipt.is_some(),
-            "only an idempotency key is claimed"
+            binding == IdempotencyClaim::Claimed || write.fingerprint.is_some(),
+            "only an idempotency key is bound"
         );
-        let has_identity = write.receipt.is_some() || write.request_id.session != 0;
+        let has_identity = write.fingerprint.is_some() || write.request_id.session != 0;
         assert!(registration.is_some() == has_identity, "a write that can have copies is registered");
         Self {
             shard,
             write,
-            claim,
+            binding,
             deadline,
             registration,
             is_shrinking: false,

@@ -18,7 +18,7 @@ const PAGES_MAX: usize = 40;
 pub(super) fn is_candidate(write: &Write) -> bool {
     (KEYS_MIN..=SPAN_KEYS_MAX).contains(&write.operations.len())
         && write.request_id.session == 0
-        && write.receipt.is_none()
+        && write.fingerprint.is_none()
         && write.operations.iter().all(|operation| deleted_version(operation).is_some())
 }
 

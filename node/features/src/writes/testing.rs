@@ -38,8 +38,8 @@ type Host = TransactionHost;
 pub struct Leader {
     pub shard: Rc<Fixture>,
     pub stages: Rc<Stages>,
-    /// The number of receipts in each request for claims.
-    pub claims_sent: RefCell<Vec<usize>>,
+    /// The number of fingerprints in each request for bindings.
+    pub bindings_sent: RefCell<Vec<usize>>,
     pub transactions: TransactionService<Host>,
     unique: Unique,
     pipeline: Rc<Pipeline<Host>>,
@@ -78,7 +78,13 @@ pub fn key_in(slice: u32, number: usize) -> Bytes {
 }
 
 pub fn batch_of(operations: Vec<KeyOperation>) -> Write {
-    Write { operations, request_id: v1::RequestId::default(), is_batch: true, transaction: 0, receipt: None }
+    Write {
+        operations,
+        request_id: v1::RequestId::default(),
+        is_batch: true,
+        transaction: 0,
+        fingerprint: None,
+    }
 }
 
 impl Leader {
@@ -113,8 +119,8 @@ impl Leader {
             Pipeline::new(&handles, stages.clone(), transactions.host.clone(), transactions.locks.clone());
         let snapshot_reads = transactions.snapshot_reads.clone();
         let parts = PartExecutor::new(&handles, memory, stages.clone(), pipeline.clone(), snapshot_reads);
-        let claims_sent = RefCell::default();
-        let leader = Rc::new(Self { shard, stages, claims_sent, transactions, unique, pipeline, parts });
+        let bindings_sent = RefCell::default();
+        let leader = Rc::new(Self { shard, stages, bindings_sent, transactions, unique, pipeline, parts });
         let weak = Rc::downgrade(&leader);
         let end_round = move || weak.upgrade().iter().for_each(|leader| leader.transactions.end_round());
         leader.shard.end_round.get_or_init(|| Box::new(end_round));
@@ -122,9 +128,9 @@ impl Leader {
         leader
     }
 
-    pub fn submit(&self, write: Write, claim: IdempotencyClaim) -> Pending {
+    pub fn submit(&self, write: Write, binding: IdempotencyClaim) -> Pending {
         let ((responder, pending), deadline) = (self.shard.responder(), self.shard.stamp().now + TIMEOUT);
-        self.shard.replica(|replica| self.pipeline.submit(replica, write, claim, deadline, responder));
+        self.shard.replica(|replica| self.pipeline.submit(replica, write, binding, deadline, responder));
         pending
     }
 
@@ -161,7 +167,7 @@ impl Leader {
     async fn serve(self: Rc<Self>, request: ShardRequest, responder: Responder) {
         let deadline = self.shard.stamp().now + request.timeout;
         let TransactionService { coordinator, participant, read_for_update, locks, .. } = &self.transactions;
-        let (responder, claim) = (responder.until(deadline), request.claim());
+        let (responder, binding) = (responder.until(deadline), request.binding());
         match request.operation {
             ShardOperation::Write(batch) if request.parts.is_some() || !batch.changes_data() => {
                 self.shard
@@ -169,11 +175,11 @@ impl Leader {
             }
             ShardOperation::Write(write) => {
                 self.shard
-                    .replica(|replica| self.pipeline.submit(replica, write, claim, deadline, responder));
+                    .replica(|replica| self.pipeline.submit(replica, write, binding, deadline, responder));
             }
-            ShardOperation::Claim(receipts) => {
-                self.claims_sent.borrow_mut().push(receipts.len());
-                responder.result(self.stages.deduplicator.claim(SHARD, &receipts, deadline).await);
+            ShardOperation::Binding(fingerprints) => {
+                self.bindings_sent.borrow_mut().push(fingerprints.len());
+                responder.result(self.stages.deduplicator.bind(SHARD, &fingerprints, deadline).await);
             }
             ShardOperation::UniqueClaims(claims) => {
                 let hold = async |write: &Write, until| locks.acquire_for_write(SHARD, write, until).await;
@@ -188,7 +194,7 @@ impl Leader {
             ShardOperation::Step(step) if request.shard == SHARD => {
                 participant.clone().execute(SHARD, *step, deadline, responder).await;
             }
-            // This replica also serves the other shard's claims, so it answers the probe after one has timed out.
+            // This replica also serves the other shard's bindings, so it answers the probe after one has timed out.
             ShardOperation::Scan(_) => responder.message(&v1::ScanReply::default()),
             _ => responder.fail(&Failure::unavailable("the test has only one shard")),
         }

@@ -13,7 +13,7 @@ use krita_node_machine::command::unique::UniqueStep;
 use krita_node_machine::indexes::{Definition, IndexId};
 use krita_node_metadata::QuotaCommand;
 use krita_node_request::access::Caller;
-use krita_node_request::header::{Receipts, Request};
+use krita_node_request::header::{Fingerprints, Request};
 use krita_node_request::validated::{Action, Identity, Write, request_id};
 use krita_node_shard::peers::free_space::FreeSpace;
 use krita_node_shard::replica::reads::Read;
@@ -25,7 +25,7 @@ use krita_proto::v1::operation::Operation;
 
 use crate::expiry::testing::{HOUR_MS, Log, Pending, SHARD, TIMEOUT, operation};
 use crate::writes::deduplicator::{Registration, has_only_throttled_retries};
-use crate::writes::idempotency::tests::receipt;
+use crate::writes::idempotency::tests::fingerprint;
 use crate::writes::testing::{Leader, batch_of, key_in, run, throttle_log};
 
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -47,8 +47,8 @@ enum Kind {
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Id {
     Session,
-    ClaimedKey,
-    UnclaimedKey,
+    BoundKey,
+    UnboundKey,
     WaivedKey,
 }
 
@@ -90,9 +90,9 @@ const SHORT: Duration = Duration::from_millis(300);
 fn refusal_agrees_with_every_earlier_copy() {
     for envelope in [Envelope::Single, Envelope::Part, Envelope::Transaction] {
         for kind in [Kind::Put, Kind::Add, Kind::IfValue, Kind::Patch, Kind::Unique] {
-            for id in [Id::Session, Id::ClaimedKey, Id::UnclaimedKey, Id::WaivedKey] {
-                // The front end claims the key of a batch or a transaction.
-                if !matches!(id, Id::UnclaimedKey | Id::WaivedKey) || envelope == Envelope::Single {
+            for id in [Id::Session, Id::BoundKey, Id::UnboundKey, Id::WaivedKey] {
+                // The front end binds the key of a batch or a transaction.
+                if !matches!(id, Id::UnboundKey | Id::WaivedKey) || envelope == Envelope::Single {
                     run(async move |leader| check_all(&leader, envelope, kind, id).await);
                 }
             }
@@ -181,11 +181,14 @@ fn refusal_is_unknown_if_the_outcome_may_have_been_dropped() {
 }
 
 #[test]
-fn refusal_waits_neither_for_another_part_nor_for_another_claim() {
+fn refusal_waits_neither_for_another_part_nor_for_another_binding() {
     run(async |leader| {
-        let send = |key: &'static str, number, claim| {
-            let receipt = Some(Box::new(receipt(number, 1, 60_000)));
-            leader.submit(Write { receipt, ..batch_of(vec![operation(key, Action::Put("1".into()))]) }, claim)
+        let send = |key: &'static str, number, binding| {
+            let fingerprint = Some(Box::new(fingerprint(number, 1, 60_000)));
+            leader.submit(
+                Write { fingerprint, ..batch_of(vec![operation(key, Action::Put("1".into()))]) },
+                binding,
+            )
         };
         leader.shard.log.set(Log::Stalled);
         let mut stalled = send("a", 1, IdempotencyClaim::Claimed);
@@ -232,7 +235,7 @@ async fn check_all(leader: &Rc<Leader>, envelope: Envelope, kind: Kind, id: Id) 
     use {Earlier::*, Refusal::*};
     // The token needs a record to be over its capacity.
     let (records, now) = (&leader.stages.records, leader.shard.stamp().now);
-    records.claim(SHARD, receipt(1_000, 1, 3_600_000), now + TIMEOUT).await.unwrap();
+    records.bind(SHARD, fingerprint(1_000, 1, 3_600_000), now + TIMEOUT).await.unwrap();
     records.tick(now);
     if kind == Kind::Unique {
         enforce_unique_index(leader).await;
@@ -343,13 +346,13 @@ impl Case {
                 Operation::PutExpiring(v1::OperationPutExpiring { key, value, condition, expiry })
             }
         });
-        let (session, receipt) = (leader.id(number as u64), receipt(number, 1, 3_600_000));
+        let (session, fingerprint) = (leader.id(number as u64), fingerprint(number, 1, 3_600_000));
         // A transaction's anchor is the start of its slice.
         let placement = leader.shard.context.replicas.placement(SHARD);
         let anchor =
             if envelope == Envelope::Transaction { 0 } else { placement.position(&key_in(1, number)) };
         let identity =
-            Identity::of((id != Id::Session).then_some(&receipt), request_id(&session), anchor).unwrap();
+            Identity::of((id != Id::Session).then_some(&fingerprint), request_id(&session), anchor).unwrap();
         let (operations, request_id) =
             (vec![v1::Operation { operation }], (id == Id::Session).then_some(session));
         let mut request = match envelope {
@@ -368,9 +371,9 @@ impl Case {
         };
         request.header.identity = match id {
             Id::Session => None,
-            Id::ClaimedKey => Some(Receipts::one(receipt, v1::IdempotencyClaim::Claimed)),
-            Id::WaivedKey => Some(Receipts::one(receipt, v1::IdempotencyClaim::Waived)),
-            Id::UnclaimedKey => Some(Receipts::one(receipt, v1::IdempotencyClaim::Unclaimed)),
+            Id::BoundKey => Some(Fingerprints::one(fingerprint, v1::IdempotencyClaim::Claimed)),
+            Id::WaivedKey => Some(Fingerprints::one(fingerprint, v1::IdempotencyClaim::Waived)),
+            Id::UnboundKey => Some(Fingerprints::one(fingerprint, v1::IdempotencyClaim::Unclaimed)),
         };
         Self { envelope, key: key_in(1, number), request, identity }
     }

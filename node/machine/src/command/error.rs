@@ -54,15 +54,15 @@ pub enum CommandError {
     /// A patch step has positions that are out of range or unsorted, or an unknown reason.
     #[error("the description of a batch's patches is invalid")]
     InvalidPatchStep,
-    /// The parts of a batch exceed a limit, do not match the command's operations, or repeat a receipt.
+    /// The parts of a batch exceed a limit, do not match the command's operations, or repeat a fingerprint.
     #[error("the description of a batch's parts is invalid")]
     InvalidParts,
     /// A transfer step exceeds a limit, or does not match its command's operations.
     #[error("the transfer step is invalid")]
     InvalidTransferStep,
-    /// A step has a receipt although its kind allows none, or the step's list of records is too long or unsorted.
-    #[error("the receipt or the list of idempotency records is invalid")]
-    InvalidReceipt,
+    /// A step has a fingerprint although its kind allows none, or the step's list of records is too long or unsorted.
+    #[error("the fingerprint or the list of idempotency records is invalid")]
+    InvalidFingerprint,
     /// A step that turns on hash tags names shard 0, or no slices.
     #[error("the step that turns on hash tags is invalid")]
     InvalidTagStep,
@@ -141,7 +141,7 @@ impl CommandError {
             | Self::InvalidPatchStep
             | Self::InvalidParts
             | Self::InvalidTransferStep
-            | Self::InvalidReceipt
+            | Self::InvalidFingerprint
             | Self::InvalidTagStep
             | Self::InvalidUniqueStep
             | Self::InvalidSharedEntry

@@ -28,7 +28,7 @@ use crate::versions::VERSION_MAX;
 pub const RECORD_RANGES_MAX: usize = 64;
 
 /// The step numbers of [`HistoryStep`].
-pub(super) const STEPS: RangeInclusive<u8> = RECORD..=ARCHIVE_RECEIPTS;
+pub(super) const STEPS: RangeInclusive<u8> = RECORD..=ARCHIVE_RECORDS;
 
 const RECORD: u8 = 30;
 const STOP_IDLE: u8 = 31;
@@ -39,7 +39,7 @@ const STOP_ENDED_BEFORE: u8 = 35;
 const START_ARCHIVING: u8 = 36;
 const STOP_ARCHIVING: u8 = 37;
 const RECORD_PREVIOUS: u8 = 38;
-const ARCHIVE_RECEIPTS: u8 = 39;
+const ARCHIVE_RECORDS: u8 = 39;
 
 /// A command that concerns the history, and changes no key.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -61,8 +61,9 @@ pub enum HistoryStep {
     Trim(u64),
     /// Sets [`History::is_archived`](crate::history::History::is_archived).
     SetArchived(bool),
-    /// Starts archiving, and sets [`History::has_receipts`](crate::history::History::has_receipts) until that stops.
-    ArchiveReceipts,
+    /// Starts archiving, and sets
+    /// [`History::has_idempotency_records`](crate::history::History::has_idempotency_records) until that stops.
+    ArchiveRecords,
 }
 
 impl HistoryStep {
@@ -79,7 +80,7 @@ impl HistoryStep {
             Self::Record(_)
             | Self::RecordPrevious(_)
             | Self::StopIdle
-            | Self::ArchiveReceipts
+            | Self::ArchiveRecords
             | Self::SetArchived(_)
             | Self::StopEndedBefore(_)
             | Self::Reserve(_)
@@ -94,7 +95,7 @@ impl HistoryStep {
             Self::Record(ranges) | Self::RecordPrevious(ranges) => {
                 2 + ranges.iter().map(KeyRange::encoded_bytes).sum::<usize>()
             }
-            Self::StopIdle | Self::ArchiveReceipts | Self::SetArchived(_) => 0,
+            Self::StopIdle | Self::ArchiveRecords | Self::SetArchived(_) => 0,
             Self::StopEndedBefore(_) | Self::Reserve(_) | Self::Advance(_) | Self::Trim(_) => {
                 size_of::<u64>()
             }
@@ -111,7 +112,7 @@ impl HistoryStep {
             Self::StopIdle => return out.put_u8(STOP_IDLE),
             Self::SetArchived(true) => return out.put_u8(START_ARCHIVING),
             Self::SetArchived(false) => return out.put_u8(STOP_ARCHIVING),
-            Self::ArchiveReceipts => return out.put_u8(ARCHIVE_RECEIPTS),
+            Self::ArchiveRecords => return out.put_u8(ARCHIVE_RECORDS),
             Self::StopEndedBefore(time_ms) => (STOP_ENDED_BEFORE, time_ms),
             Self::Reserve(version) => (RESERVE, version),
             Self::Advance(version) => (ADVANCE, version),
@@ -130,7 +131,7 @@ impl HistoryStep {
                 if step == RECORD { Self::Record(ranges) } else { Self::RecordPrevious(ranges) }
             }
             STOP_IDLE => Self::StopIdle,
-            ARCHIVE_RECEIPTS => Self::ArchiveReceipts,
+            ARCHIVE_RECORDS => Self::ArchiveRecords,
             START_ARCHIVING | STOP_ARCHIVING => Self::SetArchived(step == START_ARCHIVING),
             STOP_ENDED_BEFORE => Self::StopEndedBefore(reader.u64("end time")?),
             RESERVE => Self::Reserve(reader.u64("version")?),

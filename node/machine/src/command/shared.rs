@@ -117,7 +117,7 @@ fn is_shared(payload: &[u8]) -> bool {
 mod tests {
 
     use super::*;
-    use crate::command::receipt::{Receipt, ReceiptId, TokenTag};
+    use crate::command::fingerprint::{Fingerprint, FingerprintId, TokenTag};
     use crate::command::step::TransactionId;
     use crate::command::{Action, Condition, RequestId, has_operations, regions_of, stores_values};
 
@@ -160,8 +160,9 @@ mod tests {
     #[test]
     fn commands_whose_keys_cannot_be_read_ahead_together_are_rejected() {
         let touch = Operation { action: Action::Touch { ttl_ms: None }, ..put(0) };
-        let receipt = Receipt { id: ReceiptId([1; 16]), digest: 1, retain_ms: 1, token: TokenTag(1) };
-        let recorded = decide(5, put(1)).with_receipt(receipt, 9);
+        let fingerprint =
+            Fingerprint { id: FingerprintId([1; 16]), digest: 1, retain_ms: 1, token: TokenTag(1) };
+        let recorded = decide(5, put(1)).with_fingerprint(fingerprint, 9);
         for commands in [[decide(5, put(1)), decide(5, touch)], [recorded.clone(), recorded]] {
             assert_eq!(decode_commands(&entry_of(&commands)), Err(CommandError::InvalidSharedEntry));
         }

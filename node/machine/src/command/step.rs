@@ -8,7 +8,7 @@
 //!               11 = decide above a version, 12 = advance the clock; since feature version 11:
 //!               13 = refuse an add; since feature version 12: 20 = expire (see `sweep`); 30 to 35: see `history`;
 //!               40 to 48: see `index`; 60 and 61: see `patch`; since feature version 15: 70 to 80: see `transfer`;
-//!               90 and 91: see `receipt`; since feature version 16: 21 = checkpoint leases; 82: see `transfer`;
+//!               90 and 91: see `fingerprint`; since feature version 16: 21 = checkpoint leases; 82: see `transfer`;
 //!               since feature version 17: 50 to 53: see `tags`; 62: see `parts`;
 //!               since feature version 18: 140 to 148: see `unique`; 150 and 151: see `transfer`; 110 = move jobs;
 //!               since feature version 22: 29: see `span`; 14 = like 9, followed by a `predicate` for each range;
@@ -51,12 +51,12 @@ use krita_proto::counter::AddError;
 use krita_proto::routing::TRANSACTION_RANGES_MAX;
 use krita_proto::sharding::ShardNumber;
 
+use super::fingerprint::{self, IdempotencyStep};
 use super::history::{self, HistoryStep};
 use super::index::{self, IndexStep};
 use super::parts::{self, Parts};
 use super::patch::{self, PatchStep};
 use super::predicate::{self, Predicate};
-use super::receipt::{self, ReceiptStep};
 use super::span::{self, Span};
 use super::tags::{self, TagStep};
 use super::transfer::{self, TransferStep};
@@ -316,7 +316,7 @@ pub enum Step {
     /// Moves a hash range between shards. Belongs to no transaction.
     Transfer(TransferStep),
     /// Claims an idempotency key, or deletes idempotency records. Belongs to no transaction.
-    Receipt(ReceiptStep),
+    Fingerprint(IdempotencyStep),
     /// Turns on hash tags. Belongs to no transaction.
     Tags(TagStep),
     /// Applies the command's operations like a plain write. The step marks them as those of a queue's leader, which
@@ -354,7 +354,7 @@ impl Step {
             | Self::Patch(_)
             | Self::Parts(_)
             | Self::Transfer(_)
-            | Self::Receipt(_)
+            | Self::Fingerprint(_)
             | Self::Tags(_)
             | Self::Fence(_)
             | Self::DeleteSpan(_)
@@ -371,7 +371,7 @@ impl Step {
             Self::Expire(sweep) => sweep.check(),
             Self::Patch(step) => step.check(),
             Self::Parts(parts) => parts.check(operations),
-            Self::Receipt(step) => step.check(),
+            Self::Fingerprint(step) => step.check(),
             Self::Tags(step) => step.check(),
             Self::Transfer(step) => step.check(operations),
             Self::AdvanceClock(0) => Err(CommandError::StepVersion(0)),
@@ -403,7 +403,7 @@ impl Step {
             Self::AdvanceClock(_) | Self::Queue => 0,
             Self::Patch(step) => step.fields_bytes(),
             Self::Parts(parts) => parts.fields_bytes(),
-            Self::Receipt(step) => step.fields_bytes(),
+            Self::Fingerprint(step) => step.fields_bytes(),
             Self::Tags(_) => tags::FIELDS_BYTES,
             Self::DeleteSpan(span) => span.fields_bytes(),
             Self::Fence(_) | Self::Skip(_) | Self::Adopt(_) => size_of::<u64>(),
@@ -445,7 +445,7 @@ impl Step {
             }
             Self::Patch(step) => step.encode(out),
             Self::Parts(parts) => parts.encode(out),
-            Self::Receipt(step) => step.encode(out),
+            Self::Fingerprint(step) => step.encode(out),
             Self::Tags(step) => step.encode(out),
             Self::DeleteSpan(span) => span.encode(out),
             Self::Queue => out.put_u8(QUEUE),
@@ -536,7 +536,9 @@ impl Step {
             _ if transfer::STEPS.contains(&step) || transfer::UNIQUE_STEPS.contains(&step) => {
                 Self::Transfer(TransferStep::decode(step, reader)?)
             }
-            _ if receipt::STEPS.contains(&step) => Self::Receipt(ReceiptStep::decode(step, reader)?),
+            _ if fingerprint::STEPS.contains(&step) => {
+                Self::Fingerprint(IdempotencyStep::decode(step, reader)?)
+            }
             _ if tags::STEPS.contains(&step) => Self::Tags(TagStep::decode(step, reader)?),
             PREPARE => Self::Prepare(TransactionId::decode(reader)?),
             COMMIT | COMMIT_AT | ABORT => {

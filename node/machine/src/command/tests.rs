@@ -251,7 +251,7 @@ fn command_with_a_duplicate_key_is_rejected() {
         request_digest: 0,
         counter_note: None,
         scope: None,
-        receipt: None,
+        fingerprint: None,
         clearance: None,
     }
     .encode();

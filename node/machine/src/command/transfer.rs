@@ -36,16 +36,16 @@ use krita_proto::ring::HashRange;
 use krita_proto::routing::KEY_BYTES_MAX;
 use krita_proto::sharding::ShardNumber;
 
-use super::receipt::{idempotency_bytes, put_records, take_records};
+use super::fingerprint::{idempotency_bytes, put_records, take_records};
 use super::step::Step;
 use super::unique::{claims_bytes, put_claims, take_claims};
 use super::{
     Action, CommandError, Condition, OPERATIONS_MAX, Operation, PutValue, Reader, RequestId, WriteCommand,
 };
 use crate::history::{Handover, HistoryRecord};
+use crate::idempotency_records::Record;
 use crate::indexes::{IndexId, put_string, take_string};
 use crate::ownership::journal::JournalPosition;
-use crate::receipts::Record;
 use crate::sessions::SessionChunk;
 use crate::unique::{Claim, ENFORCED_MAX};
 use crate::versions::VERSION_MAX;

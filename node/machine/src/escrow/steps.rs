@@ -9,7 +9,7 @@ use super::{Escrow, Held, Lane, Reservation, Stored, Sum, Verdict};
 use crate::command::step::{Decision, Step, TransactionId};
 use crate::command::{Action, Condition, Operation, WriteCommand};
 use crate::evaluate::{FoundKey, failed_at};
-use crate::sessions::Admission;
+use crate::sessions::SessionCheck;
 use crate::steps::adds_as_puts;
 use crate::{Applied, Changes, KeyVersions, Machine, OperationOutcome, Outcome, ranks};
 
@@ -87,7 +87,7 @@ impl Machine {
             return locked.alone();
         }
         let incoming = self.session_request(command);
-        if let Admission::Respond(outcome) =
+        if let SessionCheck::Respond(outcome) =
             self.sessions.admit(incoming, self.log_time_ms, command.may_evict_sessions())
         {
             return outcome.alone();

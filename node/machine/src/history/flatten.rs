@@ -33,7 +33,7 @@ pub(super) fn flatten<'a>(
     version: u64,
     placement: KeyPlacement,
 ) -> Periods {
-    let mut parts: Vec<Part> = sides.flat_map(|side| parts_of(side, placement)).collect();
+    let mut parts: Vec<CoveredRange> = sides.flat_map(|side| parts_of(side, placement)).collect();
     parts.sort_cold_by_key(|part| part.hash_range);
     parts.dedup_by(|next, previous| {
         let is_same = (next.newest, &next.spans) == (previous.newest, &previous.spans);
@@ -46,7 +46,7 @@ pub(super) fn flatten<'a>(
 }
 
 /// A hash range, with the version after which the history of each of its keys is complete.
-struct Part {
+struct CoveredRange {
     hash_range: HashRange,
     placement: KeyPlacement,
     /// Spans that together cover all keys, in order; at most [`RECORDINGS_MAX`].
@@ -67,7 +67,7 @@ struct Span {
 }
 
 /// Divides the source's or the target's hash range into parts at the boundaries of its periods.
-fn parts_of(side: &Periods, placement: KeyPlacement) -> Vec<Part> {
+fn parts_of(side: &Periods, placement: KeyPlacement) -> Vec<CoveredRange> {
     let Some(whole) = side.iter().find(|period| period.until == OPEN).map(|period| period.hash_range) else {
         return Vec::new();
     };
@@ -77,19 +77,23 @@ fn parts_of(side: &Periods, placement: KeyPlacement) -> Vec<Part> {
     let firsts: BTreeSet<u64> = boundaries.filter(|position| whole.contains(*position)).collect_tree();
     let lasts = firsts.iter().skip(1).map(|next| next - 1).chain([whole.last()]);
     let ranges = firsts.iter().zip(lasts).filter_map(|(first, last)| HashRange::new(*first, last));
-    ranges.map(|range| Part::of_chain(range, placement, &Periods::new(side.within(range, 0)))).collect()
+    ranges
+        .map(|range| CoveredRange::of_chain(range, placement, &Periods::new(side.within(range, 0))))
+        .collect()
 }
 
 /// Merges neighboring parts until the parts are within the limits. Prefers the merges that invalidate only the oldest
 /// reader positions.
-fn merge_until_bounded(parts: &mut Vec<Part>) {
-    let is_bounded = |parts: &[Part]| {
-        parts.len() <= PARTS_MAX && parts.iter().map(Part::encoded_bytes_max).sum::<usize>() <= BYTES_MAX
+fn merge_until_bounded(parts: &mut Vec<CoveredRange>) {
+    let is_bounded = |parts: &[CoveredRange]| {
+        parts.len() <= PARTS_MAX
+            && parts.iter().map(CoveredRange::encoded_bytes_max).sum::<usize>() <= BYTES_MAX
     };
     if is_bounded(parts) {
         return;
     }
-    let mut merged: Vec<Option<Part>> = parts.windows(2).map(|pair| pair[0].merge(&pair[1])).collect();
+    let mut merged: Vec<Option<CoveredRange>> =
+        parts.windows(2).map(|pair| pair[0].merge(&pair[1])).collect();
     while !is_bounded(parts) {
         let losses = merged.iter().enumerate().filter_map(|(at, part)| Some((part.as_ref()?.loss, at)));
         let Some((_, at)) = losses.min() else { return };
@@ -100,7 +104,7 @@ fn merge_until_bounded(parts: &mut Vec<Part>) {
     }
 }
 
-impl Part {
+impl CoveredRange {
     /// Builds a part from a chain of periods that all have this hash range.
     fn of_chain(hash_range: HashRange, placement: KeyPlacement, chain: &Periods) -> Self {
         let ranges = chain.iter().flat_map(|period| period.recordings.ranges());

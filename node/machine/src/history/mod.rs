@@ -34,9 +34,9 @@ use crate::{Applied, Cause, Changes, KeyVersions, Machine, MachineError, Outcome
 
 mod buckets;
 mod flatten;
+mod idempotency_records;
 mod periods;
 mod pieces;
-mod receipts;
 mod record;
 mod recordings;
 #[cfg(test)]
@@ -44,9 +44,9 @@ mod tests;
 mod transfer;
 
 pub use buckets::{Buckets, Retention};
+pub use idempotency_records::{is_idempotency_record, ring_position_of};
 use periods::Periods;
 pub use pieces::{LargeValue, is_piece};
-pub use receipts::{is_receipt, ring_position_of};
 use record::Event;
 pub use record::{
     Assembler, COPIED_VALUE_BYTES_MAX, HistoryRecord, Position, Previous, STORED_RECORD_BYTES_MAX, records_in,
@@ -72,8 +72,8 @@ const ARCHIVED: u64 = 1 << 63;
 
 /// The bit of the encoded ceiling that announces the recordings of previous values. No version has it.
 const HAS_PREVIOUS: u64 = 1 << 62;
-/// The bit of the encoded ceiling that stores [`History::has_receipts`]. No version has it.
-const HAS_RECEIPTS: u64 = 1 << 61;
+/// The bit of the encoded ceiling that stores [`History::has_idempotency_records`]. No version has it.
+const HAS_IDEMPOTENCY_RECORDS: u64 = 1 << 61;
 
 /// What a shard knows about its history, apart from the records.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -88,7 +88,7 @@ pub struct History {
     changes_total: u64,
     is_archived: bool,
     /// Implies `is_archived`.
-    has_receipts: bool,
+    has_idempotency_records: bool,
 }
 
 impl History {
@@ -163,8 +163,8 @@ impl History {
     }
 
     /// Whether the history also gets each new idempotency record.
-    pub fn has_receipts(&self) -> bool {
-        self.has_receipts
+    pub fn has_idempotency_records(&self) -> bool {
+        self.has_idempotency_records
     }
 
     /// The length of the longest value of which the history keeps a copy.
@@ -175,7 +175,7 @@ impl History {
     /// Encodes the history's section of the machine state: floor, ceiling, latest version and number of changes (u64
     /// each, little-endian), then the recordings, the buckets, and if there are any, the recordings of previous
     /// values and the periods. `None` if the shard has never been watched. The ceiling includes [`ARCHIVED`],
-    /// [`HAS_RECEIPTS`] and [`HAS_PREVIOUS`].
+    /// [`HAS_IDEMPOTENCY_RECORDS`] and [`HAS_PREVIOUS`].
     pub(super) fn encode(&self) -> Option<Bytes> {
         if *self == Self::default() {
             return None;
@@ -183,7 +183,7 @@ impl History {
         let mut out = BytesMut::new();
         let ceiling = if self.is_archived { self.ceiling | ARCHIVED } else { self.ceiling };
         let ceiling = if self.previous_recordings.is_empty() { ceiling } else { ceiling | HAS_PREVIOUS };
-        let ceiling = if self.has_receipts { ceiling | HAS_RECEIPTS } else { ceiling };
+        let ceiling = if self.has_idempotency_records { ceiling | HAS_IDEMPOTENCY_RECORDS } else { ceiling };
         for field in [self.floor, ceiling, self.latest, self.changes_total] {
             out.put_u64_le(field);
         }
@@ -230,8 +230,8 @@ impl History {
         let (floor, ceiling) = (reader.u64("floor")?, reader.u64("ceiling")?);
         Ok(Self {
             floor,
-            ceiling: ceiling & !(ARCHIVED | HAS_PREVIOUS | HAS_RECEIPTS),
-            has_receipts: ceiling & HAS_RECEIPTS != 0,
+            ceiling: ceiling & !(ARCHIVED | HAS_PREVIOUS | HAS_IDEMPOTENCY_RECORDS),
+            has_idempotency_records: ceiling & HAS_IDEMPOTENCY_RECORDS != 0,
             is_archived: ceiling & ARCHIVED != 0,
             latest: reader.u64("latest version")?,
             changes_total: reader.u64("number of changes")?,
@@ -288,9 +288,11 @@ impl Machine {
             HistoryStep::Advance(promised) => self.clock.advance_to(promised),
             HistoryStep::SetArchived(is_archived) => {
                 history.is_archived = is_archived;
-                history.has_receipts &= is_archived;
+                history.has_idempotency_records &= is_archived;
             }
-            HistoryStep::ArchiveReceipts => (history.is_archived, history.has_receipts) = (true, true),
+            HistoryStep::ArchiveRecords => {
+                (history.is_archived, history.has_idempotency_records) = (true, true)
+            }
             HistoryStep::Trim(through) => {
                 history.floor = history.floor.max(through.min(history.buckets.newest()));
                 history.buckets.trim(history.floor);

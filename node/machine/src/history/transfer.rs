@@ -23,7 +23,7 @@ const FLATTENS_ARCHIVED: u8 = 3;
 /// The bit of that byte that announces the recordings of previous values. Since feature version 18.
 const HAS_PREVIOUS: u8 = 4;
 /// The bit of that byte that says that the history has idempotency records. Since feature version 21.
-const HAS_RECEIPTS: u8 = 8;
+const HAS_IDEMPOTENCY_RECORDS: u8 = 8;
 
 /// What the source of a transfer knows about the history of the range.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -34,7 +34,7 @@ pub struct Handover {
     flattens: bool,
     /// The target must keep large values from the take-over on, even if its leader has not learned that yet.
     is_archived: bool,
-    has_receipts: bool,
+    has_idempotency_records: bool,
     previous_recordings: Recordings,
 }
 
@@ -47,7 +47,7 @@ impl Handover {
         self.periods.encode(&mut out);
         if self.flattens {
             let form = if self.is_archived { FLATTENS_ARCHIVED } else { FLATTENS };
-            let form = if self.has_receipts { form | HAS_RECEIPTS } else { form };
+            let form = if self.has_idempotency_records { form | HAS_IDEMPOTENCY_RECORDS } else { form };
             if self.previous_recordings.is_empty() {
                 out.put_u8(form);
             } else {
@@ -72,15 +72,15 @@ impl Handover {
             _ => Recordings::decode(&mut reader).ok().filter(|it| it.is_valid() && !it.is_empty())?,
         };
         let form = form & !HAS_PREVIOUS;
-        let has_receipts = form == FLATTENS_ARCHIVED | HAS_RECEIPTS;
-        let is_archived = form == FLATTENS_ARCHIVED || has_receipts;
+        let has_idempotency_records = form == FLATTENS_ARCHIVED | HAS_IDEMPOTENCY_RECORDS;
+        let is_archived = form == FLATTENS_ARCHIVED || has_idempotency_records;
         let is_known = form == FLATTENS || is_archived;
         (is_known && reader.is_at_end()).then_some(Self {
             ceiling,
             periods,
             flattens,
             is_archived,
-            has_receipts,
+            has_idempotency_records,
             previous_recordings,
         })
     }
@@ -140,14 +140,14 @@ impl Machine {
     /// Builds the handover of a sealed range for the target. This replica's floor must be at least as high as the floor
     /// of every view from which records were exported.
     pub fn history_handover(&self, range: HashRange) -> Handover {
-        let History { ceiling, is_archived, has_receipts, .. } = self.history;
+        let History { ceiling, is_archived, has_idempotency_records, .. } = self.history;
         let previous_recordings = self.history.previous_recordings.clone();
         Handover {
             ceiling,
             periods: self.history.periods_of(range),
             flattens: true,
             is_archived,
-            has_receipts,
+            has_idempotency_records,
             previous_recordings,
         }
     }
@@ -160,7 +160,7 @@ impl Machine {
         history.periods = history.periods_with(handover, owned_before, version, placement);
         history.recordings.restart(version);
         history.is_archived |= handover.is_archived;
-        history.has_receipts |= handover.has_receipts;
+        history.has_idempotency_records |= handover.has_idempotency_records;
         for period in handover.periods.iter().filter(|period| period.until == OPEN) {
             period
                 .recordings

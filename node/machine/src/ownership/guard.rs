@@ -89,7 +89,7 @@ impl Machine {
                 | Step::Index(_)
                 | Step::Expire(_)
                 | Step::CheckpointLeases { .. }
-                | Step::Receipt(_)
+                | Step::Fingerprint(_)
                 | Step::Fence(_)
                 | Step::DeleteSpan(_)
                 | Step::Skip(_)

@@ -15,8 +15,8 @@ use krita_proto::placement::PlacedRange;
 
 use crate::Changes;
 use crate::history::records_in;
-use crate::receipts::RecordKey;
-use crate::spaces::{CLAIMS, HISTORY, JOURNAL, RECEIPTS};
+use crate::idempotency_records::RecordKey;
+use crate::spaces::{CLAIMS, HISTORY, IDEMPOTENCY_RECORDS, JOURNAL};
 use crate::unique::Claim;
 
 const POSITION_BYTES: usize = 8 + 4;
@@ -70,7 +70,7 @@ pub fn parse_item(item: &Bytes) -> Option<(JournalPosition, Journaled)> {
     match space {
         Space::DATA => Some((position, Journaled::Key(key))),
         HISTORY => Some((position, Journaled::HistoryRecord(key))),
-        RECEIPTS => Some((position, Journaled::IdempotencyRecord(RecordKey::of_item(&key)?))),
+        IDEMPOTENCY_RECORDS => Some((position, Journaled::IdempotencyRecord(RecordKey::of_item(&key)?))),
         CLAIMS => Some((position, Journaled::Claim(Claim::decode(&key)?))),
         _ => None,
     }
@@ -89,7 +89,7 @@ pub(crate) fn append(changes: &mut Changes, next: &mut JournalPosition, range: P
     let mut records: Vec<RecordKey> = changes.iter().filter_map(stored_record).collect();
     records.dedup();
     records.retain(|key| range.range.contains(key.position()));
-    named.extend(records.iter().map(|key| (RECEIPTS, Bytes::copy_from_slice(key.as_bytes()))));
+    named.extend(records.iter().map(|key| (IDEMPOTENCY_RECORDS, Bytes::copy_from_slice(key.as_bytes()))));
     let claims =
         changes.iter().filter_map(stored_claim).filter(|claim| range.range.contains(claim.value.position));
     named.extend(claims.map(|claim| (CLAIMS, claim.encode())));
@@ -113,7 +113,11 @@ pub(super) fn trim(below: JournalPosition) -> Change {
 }
 
 fn stored_record(change: &Change) -> Option<RecordKey> {
-    if let Change::Insert { space: RECEIPTS, key, .. } = change { RecordKey::of_item(key) } else { None }
+    if let Change::Insert { space: IDEMPOTENCY_RECORDS, key, .. } = change {
+        RecordKey::of_item(key)
+    } else {
+        None
+    }
 }
 
 fn stored_claim(change: &Change) -> Option<Claim> {

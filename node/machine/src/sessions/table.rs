@@ -10,8 +10,8 @@ use krita_engine::ByteReader;
 use crate::command::RequestId;
 use crate::sessions::remembered::Remembered;
 use crate::sessions::{
-    Admission, EXPIRED_PER_COMMAND, IDLE_MS, REGISTER_WINDOW_MAX_MS, RESULT_BYTES_MAX, SEQUENCE_WINDOW,
-    SESSION_TTL_MS, SESSIONS_MAX, SessionRequest,
+    EXPIRED_PER_COMMAND, IDLE_MS, REGISTER_WINDOW_MAX_MS, RESULT_BYTES_MAX, SEQUENCE_WINDOW, SESSION_TTL_MS,
+    SESSIONS_MAX, SessionCheck, SessionRequest,
 };
 use crate::{MachineError, Outcome, TRUNCATED};
 
@@ -91,24 +91,24 @@ impl Table {
         now_ms: u64,
         may_evict: bool,
         bytes_max: usize,
-    ) -> Admission {
+    ) -> SessionCheck {
         let request = incoming.request;
         self.expire(request.session, now_ms);
         if request.session == 0 {
-            return Admission::Apply;
+            return SessionCheck::Apply;
         }
-        let mut admission = self.decide(incoming, now_ms, bytes_max);
+        let mut session_check = self.decide(incoming, now_ms, bytes_max);
         for _ in 0..EXPIRED_PER_COMMAND {
-            if !may_evict || admission != Admission::Respond(Outcome::SessionsFull) {
+            if !may_evict || session_check != SessionCheck::Respond(Outcome::SessionsFull) {
                 break;
             }
             if !self.forget_idle(now_ms) {
                 break;
             }
-            admission = self.decide(incoming, now_ms, bytes_max);
+            session_check = self.decide(incoming, now_ms, bytes_max);
         }
-        match admission {
-            Admission::Apply => {
+        match session_check {
+            SessionCheck::Apply => {
                 let session = Session {
                     last_used_ms: now_ms,
                     listed_ms: now_ms,
@@ -120,9 +120,9 @@ impl Table {
                     entry.insert(session);
                     self.by_use.insert((now_ms, request.session));
                 }
-                Admission::Apply
+                SessionCheck::Apply
             }
-            Admission::Respond(outcome) => Admission::Respond(outcome),
+            SessionCheck::Respond(outcome) => SessionCheck::Respond(outcome),
         }
     }
 
@@ -140,20 +140,20 @@ impl Table {
     }
 
     /// Decides whether to apply a command, without evicting or registering a session.
-    fn decide(&mut self, incoming: SessionRequest, now_ms: u64, bytes_max: usize) -> Admission {
-        let admission = self
+    fn decide(&mut self, incoming: SessionRequest, now_ms: u64, bytes_max: usize) -> SessionCheck {
+        let session_check = self
             .admit_known(incoming, now_ms)
             .unwrap_or_else(|| self.admit_unknown(incoming.request, now_ms));
         let fits = self.result_bytes + incoming.result_bytes <= RESULT_BYTES_MAX
             && self.bytes() + SESSION_BYTES + incoming.result_bytes <= bytes_max;
-        match admission {
-            Admission::Apply if !fits => Admission::Respond(Outcome::SessionsFull),
-            admission => admission,
+        match session_check {
+            SessionCheck::Apply if !fits => SessionCheck::Respond(Outcome::SessionsFull),
+            session_check => session_check,
         }
     }
 
     /// Returns `None` if the session is unknown.
-    fn admit_known(&mut self, incoming: SessionRequest, now_ms: u64) -> Option<Admission> {
+    fn admit_known(&mut self, incoming: SessionRequest, now_ms: u64) -> Option<SessionCheck> {
         let request = incoming.request;
         let session = self.by_id.get_mut(&request.session)?;
         session.last_used_ms = now_ms;
@@ -166,34 +166,34 @@ impl Table {
             }
         }
         if request.sequence < session.watermark {
-            return Some(Admission::Respond(Outcome::SessionUnknown));
+            return Some(SessionCheck::Respond(Outcome::SessionUnknown));
         }
         if let Some(remembered) = session.results.get(&request.sequence) {
-            return Some(Admission::Respond(remembered.outcome_for(incoming.digest)));
+            return Some(SessionCheck::Respond(remembered.outcome_for(incoming.digest)));
         }
         if session.is_closed {
-            return Some(Admission::Respond(Outcome::SessionUnknown));
+            return Some(SessionCheck::Respond(Outcome::SessionUnknown));
         }
         if request.sequence - session.watermark >= SEQUENCE_WINDOW {
-            return Some(Admission::Respond(Outcome::SequenceOutOfWindow));
+            return Some(SessionCheck::Respond(Outcome::SequenceOutOfWindow));
         }
-        Some(Admission::Apply)
+        Some(SessionCheck::Apply)
     }
 
-    fn admit_unknown(&self, request: RequestId, now_ms: u64) -> Admission {
+    fn admit_unknown(&self, request: RequestId, now_ms: u64) -> SessionCheck {
         let until = request.register_until_ms;
         let may_register = until != 0 && now_ms <= until && until - now_ms <= REGISTER_WINDOW_MAX_MS;
         let watermark = request.lowest_unacknowledged.max(1);
         if !may_register || request.sequence < watermark {
-            return Admission::Respond(Outcome::SessionUnknown);
+            return SessionCheck::Respond(Outcome::SessionUnknown);
         }
         if request.sequence - watermark >= SEQUENCE_WINDOW {
-            return Admission::Respond(Outcome::SequenceOutOfWindow);
+            return SessionCheck::Respond(Outcome::SequenceOutOfWindow);
         }
         if self.by_id.len() >= SESSIONS_MAX {
-            return Admission::Respond(Outcome::SessionsFull);
+            return SessionCheck::Respond(Outcome::SessionsFull);
         }
-        Admission::Apply
+        SessionCheck::Apply
     }
 
     /// Forgets a few expired sessions. The session `requested` is always among them if it has expired.

@@ -24,11 +24,11 @@ fn write_with(sessions: &mut Sessions, slice: u32, request: RequestId, now_ms: u
         digest: 0,
     };
     match sessions.admit(incoming, now_ms, true) {
-        Admission::Apply => {
+        SessionCheck::Apply => {
             sessions.remember(incoming, results[0].version, &new);
             new
         }
-        Admission::Respond(outcome) => outcome,
+        SessionCheck::Respond(outcome) => outcome,
     }
 }
 

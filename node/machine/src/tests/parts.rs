@@ -4,9 +4,9 @@ use krita_proto::ring::{HashRange, Ring};
 
 use super::*;
 use crate::command::CommandError;
-use crate::command::parts::{Part, Parts};
+use crate::command::fingerprint::{Fingerprint, FingerprintId, TokenTag};
+use crate::command::parts::{PartHeader, Parts};
 use crate::command::patch::PatchStep;
-use crate::command::receipt::{Receipt, ReceiptId, TokenTag};
 
 const SLICES: u32 = 4;
 
@@ -25,12 +25,12 @@ fn put_in(slice: u32, condition: Condition) -> Operation {
 }
 
 /// Describes a part with one operation. All parts have the same request id, as in a REST batch.
-fn part(operation: &Operation) -> Part {
+fn part(operation: &Operation) -> PartHeader {
     let anchor = Ring::plain(SLICES).position(&operation.key);
-    Part { operations: 1, anchor, request: request(7, 1), receipt: None, patches: None }
+    PartHeader { operations: 1, anchor, request: request(7, 1), fingerprint: None, patches: None }
 }
 
-fn command(operations: Vec<Operation>, parts: Vec<Part>) -> Result<WriteCommand, CommandError> {
+fn command(operations: Vec<Operation>, parts: Vec<PartHeader>) -> Result<WriteCommand, CommandError> {
     let command = WriteCommand::of_step(NOW, RequestId::default(), operations, Step::Parts(Parts(parts)))?;
     Ok(command.clocked())
 }
@@ -77,7 +77,7 @@ fn patch_that_loses_a_race_does_not_affect_other_parts() {
     let mut shard = shard();
     let operations = vec![put_in(1, Condition::IfVersion(9)), put_in(2, Condition::None)];
     let parts = vec![
-        Part { patches: Some((5, PatchStep::Apply(vec![0]))), ..part(&operations[0]) },
+        PartHeader { patches: Some((5, PatchStep::Apply(vec![0]))), ..part(&operations[0]) },
         part(&operations[1]),
     ];
     let outcome = shard.replicate(command(operations, parts).unwrap());
@@ -88,12 +88,13 @@ fn patch_that_loses_a_race_does_not_affect_other_parts() {
 fn parts_must_match_the_operations_and_have_distinct_records() {
     let operations = vec![put_in(1, Condition::None), put_in(2, Condition::None)];
     let one = part(&operations[0]);
-    let receipt = Some(Receipt { id: ReceiptId([1; 16]), digest: 1, retain_ms: 1, token: TokenTag(1) });
+    let fingerprint =
+        Some(Fingerprint { id: FingerprintId([1; 16]), digest: 1, retain_ms: 1, token: TokenTag(1) });
     for parts in [
         vec![],
         vec![one.clone()],
-        vec![Part { operations: 2, ..one.clone() }, Part { operations: 0, ..one.clone() }],
-        vec![Part { receipt, ..one.clone() }; 2],
+        vec![PartHeader { operations: 2, ..one.clone() }, PartHeader { operations: 0, ..one.clone() }],
+        vec![PartHeader { fingerprint, ..one.clone() }; 2],
     ] {
         assert_eq!(command(operations.clone(), parts), Err(CommandError::InvalidParts));
     }

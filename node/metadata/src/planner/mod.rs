@@ -34,7 +34,6 @@
 //! CockroachDB and TiKV also start from the current placement. Computing it from scratch, as Ceph's CRUSH does, needs
 //! no map but moves more data.
 
-pub mod admission;
 mod balance;
 mod byte_sample;
 mod core_leaders;
@@ -47,6 +46,7 @@ mod leader_sites;
 mod leaders;
 mod meta_group;
 pub mod pins;
+pub mod preconditions;
 mod quota;
 mod repair;
 mod score;

@@ -10,7 +10,7 @@ use krita_proto::ordering::CollectTree as _;
 
 use crate::driver::Waiting;
 use crate::planner::table::{Node, Table, replicas_wanted, until_lost_ms};
-use crate::planner::{Step, admission, balance, factor};
+use crate::planner::{Step, balance, factor, preconditions};
 use crate::{
     JobKind, JobNumber, META_SHARD, MemberState, MetaState, NodeNumber, Setting, ShardNumber, node_of,
 };
@@ -112,7 +112,7 @@ impl Waits {
             extent.jobs.extend(change.leaves.and_then(|replica| emptying_job(state, node_of(replica))));
         }
         for (number, transfer) in state.transfers() {
-            if admission::job_without_voters(state, transfer.source) == Some(number) {
+            if preconditions::job_without_voters(state, transfer.source) == Some(number) {
                 waits.add(Wait::TargetVoters(number), transfer.target).jobs.insert(number);
             }
         }
@@ -296,7 +296,7 @@ fn missing_replicas(table: &mut Table<'_>) -> bool {
         ..Extent::default()
     };
     // A split copies nothing until its new shard has enough replicas.
-    let waiting = admission::jobs_without_voters(table.state);
+    let waiting = preconditions::jobs_without_voters(table.state);
     let targets = short.iter().map(|row| table.shard(*row)).filter(|shard| shard.arc_start.is_none());
     extent.jobs.extend(targets.filter_map(|shard| shard.transfer).filter(|job| waiting.contains(&job.0)));
     let wait = if let Some((wanted, at_ms)) = rise {

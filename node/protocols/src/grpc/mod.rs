@@ -40,7 +40,7 @@ use krita_runtime::{Instant, timeout};
 use self::data::decode;
 use self::framing::Encoding;
 use self::status::Status;
-use crate::admission::too_many_connections;
+use crate::connection_gate::too_many_connections;
 use crate::headers::{self, DEADLINE_HEADER};
 use crate::http_auth::{Authenticator, origin};
 use crate::routing::Routing;

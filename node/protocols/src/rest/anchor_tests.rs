@@ -52,7 +52,7 @@ fn batch_and_its_settle_reach_only_the_position_of_the_anchor() {
 }
 
 #[test]
-fn job_goes_to_the_partition_of_its_anchor_without_a_claim() {
+fn job_goes_to_the_partition_of_its_anchor_without_a_binding() {
     run("", async |server| {
         prepare(&server);
         for partition in 0..PARTITIONS {
@@ -91,7 +91,7 @@ fn request_id_must_say_whether_its_batch_has_an_anchor() {
 }
 
 #[test]
-fn reused_key_without_a_claim_gives_a_different_job_another_id() {
+fn reused_key_without_a_binding_gives_a_different_job_another_id() {
     run("", async |server| {
         prepare(&server);
         let mut ids = std::collections::BTreeSet::new();

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use hex::FromHex as _;
 use krita_net::http::StatusCode;
 use krita_node_failure::Failure;
-use krita_node_metadata::planner::admission;
+use krita_node_metadata::planner::preconditions;
 use krita_node_metadata::{Member, NodeNumber};
 use krita_node_security::audit::AuditEvent;
 use krita_node_service::gateway::Gateway;
@@ -184,7 +184,7 @@ async fn overview_if_active(gateway: &Rc<Gateway>, jobs: &[v1::MetaJob]) -> Opti
 /// map.
 fn waiting_jobs(gateway: &Gateway) -> Vec<u64> {
     let cluster = gateway.management().cluster();
-    cluster.map(|cluster| admission::jobs_without_voters(&cluster.state)).unwrap_or_default()
+    cluster.map(|cluster| preconditions::jobs_without_voters(&cluster.state)).unwrap_or_default()
 }
 
 /// `DELETE /v1/jobs/{job}`.

@@ -36,7 +36,7 @@ use self::error::RestError;
 use self::query::{Plus, Query, decimal, percent_decode};
 use self::route_table::Matched;
 use self::routes::{Access, Class, Operation};
-use crate::admission::too_many_connections;
+use crate::connection_gate::too_many_connections;
 use crate::headers::{
     DEADLINE_HEADER, TOKEN_HEADER, attach_key, report_floor, report_time, time_left, token, version_floor,
 };

@@ -3,14 +3,14 @@
 use bytes::Bytes;
 use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
-use krita_node_machine::command::receipt::{Receipt, TokenTag};
+use krita_node_machine::command::fingerprint::{Fingerprint, TokenTag};
 use krita_node_metadata::TagPhase;
 use krita_node_request::access::{Idempotency, IdempotencyScope};
 use krita_node_request::message::Message;
 use krita_node_request::rejection::{condition_failed, refusal_of};
 use krita_node_service::batches::batch;
 use krita_node_service::idempotency::{
-    digest_of, for_one_write, for_round, id_of, placed_digest, summarize, tag_phase, waives_claim,
+    digest_of, for_one_write, for_round, id_of, placed_digest, summarize, tag_phase, waives_binding,
 };
 use krita_node_service::testing::{ADMIN_TOKEN, READER_TOKEN, TestServer, key_on};
 use krita_proto::error::ErrorCode;
@@ -35,7 +35,7 @@ fn put_on(slice: u32) -> v1::Operation {
 }
 
 #[test]
-fn only_a_single_operation_leaves_its_claim_to_the_leader() {
+fn only_a_single_operation_leaves_its_binding_to_the_leader() {
     run("", async |server| {
         server.load_newest_metadata();
         let caller = server.admin().with_idempotency(Idempotency::Key(
@@ -56,12 +56,12 @@ fn only_a_single_operation_leaves_its_claim_to_the_leader() {
         for message in requests {
             server.gateway().execute_encoded(&caller, message, None).await.unwrap();
         }
-        assert_eq!(server.backend.unclaimed(), [true, true, false, false, false, false]);
+        assert_eq!(server.backend.unbound(), [true, true, false, false, false, false]);
     });
 }
 
 #[test]
-fn retry_of_a_write_carries_the_same_receipt() {
+fn retry_of_a_write_carries_the_same_fingerprint() {
     run("", async |server| {
         server.load_newest_metadata();
         for request in ["PUT /v1/kv/a", "PUT /v1/kv/a?timeout_ms=900", "PUT /v1/kv/b"] {
@@ -69,10 +69,11 @@ fn retry_of_a_write_carries_the_same_receipt() {
             assert_eq!(status(&server, request, ADMIN_TOKEN, "").await, 200);
         }
         assert_eq!(server.backend.executed(), [FrameKind::Put; 3]);
-        let receipts: Vec<Receipt> = server.backend.receipts().into_iter().map(Option::unwrap).collect();
-        assert_eq!(receipts[1], receipts[0], "a retry may change its timeout");
-        assert!(receipts[2].id == receipts[0].id && receipts[2].digest != receipts[0].digest);
-        assert_eq!(receipts[0].token, TokenTag::of("admin"));
+        let fingerprints: Vec<Fingerprint> =
+            server.backend.fingerprints().into_iter().map(Option::unwrap).collect();
+        assert_eq!(fingerprints[1], fingerprints[0], "a retry may change its timeout");
+        assert!(fingerprints[2].id == fingerprints[0].id && fingerprints[2].digest != fingerprints[0].digest);
+        assert_eq!(fingerprints[0].token, TokenTag::of("admin"));
     });
 }
 
@@ -85,12 +86,12 @@ fn request_can_choose_the_retention_of_its_key() {
             let header = format!("krita-idempotency-ttl: {ttl}\r\n");
             assert_eq!(status(&server, "PUT /v1/kv/a", ADMIN_TOKEN, &header).await, expected, "{ttl}");
         }
-        assert_eq!(server.backend.receipts()[0].unwrap().retain_ms, 600_000);
+        assert_eq!(server.backend.fingerprints()[0].unwrap().retain_ms, 600_000);
     });
 }
 
 #[test]
-fn cancel_settles_the_receipt_at_the_anchor_before_the_write_is_sent() {
+fn cancel_settles_the_fingerprint_at_the_anchor_before_the_write_is_sent() {
     run("", async |server| {
         server.load_newest_metadata();
         let cancel = "krita-idempotency-cancel: true\r\nkrita-idempotency-scope: unique\r\n";
@@ -113,13 +114,13 @@ fn cancel_settles_the_receipt_at_the_anchor_before_the_write_is_sent() {
         let response = server.http_with_headers("PUT /v1/kv/a", &headers).await;
         assert!(response.contains(r#""outcome":"never_applied""#), "{response}");
         assert_eq!(server.backend.executed(), [FrameKind::Settle, FrameKind::Settle, FrameKind::Put]);
-        let receipts = server.backend.receipts();
-        assert!(receipts[1].is_some() && receipts[1] == receipts[2]);
+        let fingerprints = server.backend.fingerprints();
+        assert!(fingerprints[1].is_some() && fingerprints[1] == fingerprints[2]);
     });
 }
 
 #[test]
-fn write_is_not_sent_if_claiming_its_idempotency_key_fails() {
+fn write_is_not_sent_if_binding_its_idempotency_key_fails() {
     run("", async |server| {
         server.load_newest_metadata();
         server.backend.respond(&refusal_of(&Outcome::KeyReused, 0).to_wire());
@@ -128,7 +129,7 @@ fn write_is_not_sent_if_claiming_its_idempotency_key_fails() {
         let caller = server.admin().with_idempotency(key);
         let result = server.gateway().execute(&caller, &batch).await;
         assert_eq!(result.unwrap_err().code, ErrorCode::InvalidArgument);
-        assert_eq!(server.backend.executed(), [FrameKind::Batch], "only the claim");
+        assert_eq!(server.backend.executed(), [FrameKind::Batch], "only the binding");
     });
 }
 
@@ -146,7 +147,7 @@ fn reused_idempotency_key_has_its_own_status() {
 }
 
 #[test]
-fn rejected_request_does_not_claim_its_idempotency_key() {
+fn rejected_request_does_not_bind_its_idempotency_key() {
     run("", async |server| {
         server.load_newest_metadata();
         assert_eq!(status(&server, "PUT /v1/kv/shop/a", READER_TOKEN, "").await, 403);
@@ -167,7 +168,7 @@ fn rejected_request_does_not_claim_its_idempotency_key() {
 }
 
 #[test]
-fn batch_claims_its_idempotency_key_once_for_all_parts() {
+fn batch_binds_its_idempotency_key_once_for_all_parts() {
     run("", async |server| {
         server.load_newest_metadata();
         (0..3).for_each(|_| server.backend.respond(&v1::BatchReply::default()));
@@ -179,9 +180,9 @@ fn batch_claims_its_idempotency_key_once_for_all_parts() {
         ));
         let request = v1::KeyBatch { operations: vec![put_on(1), put_on(2)], ..Default::default() };
         batch(&server.gateway(), &caller, request, None).await.unwrap();
-        let receipts = server.backend.receipts();
-        let claim = receipts[0].unwrap();
-        assert_eq!(receipts[1..], [Some(Receipt { digest: claim.digest ^ 1, ..claim }); 2]);
+        let fingerprints = server.backend.fingerprints();
+        let binding = fingerprints[0].unwrap();
+        assert_eq!(fingerprints[1..], [Some(Fingerprint { digest: binding.digest ^ 1, ..binding }); 2]);
     });
 }
 
@@ -221,7 +222,7 @@ fn replay_of_a_failed_batch_returns_its_first_outcome_at_any_feature_version() {
             let mut modes = vec![is_upgraded];
             modes.extend((was_separate != is_upgraded).then_some(was_separate));
             modes.extend(was_separate.then_some(true));
-            let sent: Vec<u64> = server.backend.receipts().iter().map(|it| it.unwrap().digest).collect();
+            let sent: Vec<u64> = server.backend.fingerprints().iter().map(|it| it.unwrap().digest).collect();
             assert_eq!(sent, Vec::from_iter(modes.into_iter().map(|mode| stored ^ u64::from(mode))));
         });
     }
@@ -282,16 +283,16 @@ fn stored_ids_and_digests_never_change() {
             None,
         ));
         server.backend.respond(&v1::BatchReply::default());
-        let batch = gateway.claim_batch(&caller, &operations, None, gateway.deadline(0, None)).await.unwrap();
+        let batch = gateway.bind_batch(&caller, &operations, None, gateway.deadline(0, None)).await.unwrap();
         let [batch, write] =
             [batch.clone(), for_one_write(&batch, b"key")].map(|caller| match caller.idempotency() {
-                Some(Idempotency::Claimed(receipt)) => *receipt,
+                Some(Idempotency::Bound(fingerprint)) => *fingerprint,
                 other => panic!("{other:?}"),
             });
         assert_eq!(u128::from_be_bytes(batch.id.0), 0xa453_d0cb_3596_2712_939f_9e8f_cf87_6cb8);
         assert_eq!(u128::from_be_bytes(write.id.0), 0x4a1a_a3df_47d9_98fb_8036_de78_4e8b_0272);
         assert_eq!(batch.digest, 0x0431_ba7e_3434_161c);
-        assert_eq!(batch.claim_position(), 0x1227_9635_cbd0_53a4);
+        assert_eq!(batch.binding_position(), 0x1227_9635_cbd0_53a4);
         assert_eq!(batch.token, TokenTag(0x1810_a009));
     });
 }
@@ -324,14 +325,14 @@ fn every_kind_of_write_has_the_digest_that_the_last_release_stored() {
         server.load_newest_metadata();
         server.backend.set_ring(Some(ShardRing::plain(4).with_placement(KeyPlacement::HashTag)));
         for (number, (request, body, digest)) in writes.into_iter().enumerate() {
-            // The first message has the receipt, whether it is the claim or the write.
+            // The first message has the fingerprint, whether it is the binding or the write.
             server.backend.respond(&Failure::invalid("enough").to_wire());
             let json = if body.is_empty() { "" } else { "content-type: application/json\r\n" };
             let key = format!("token: {ADMIN_TOKEN}\r\nidempotency-key: k{number}\r\n");
             let headers = format!("{key}{json}content-length: {}\r\n", body.len());
             let response = server.http_with_body(request, &headers, body).await;
-            let sent = server.backend.receipts().get(number).copied().flatten();
-            assert_eq!(sent.map(|receipt| receipt.digest), Some(digest), "{request}: {response}");
+            let sent = server.backend.fingerprints().get(number).copied().flatten();
+            assert_eq!(sent.map(|fingerprint| fingerprint.digest), Some(digest), "{request}: {response}");
         }
     });
 }
@@ -349,7 +350,7 @@ fn retry_of_a_write_to_a_tagged_key_has_another_digest_once_hash_tags_are_on() {
 }
 
 #[test]
-fn narrow_scope_keeps_the_receipt_and_needs_no_claim() {
+fn narrow_scope_keeps_the_fingerprint_and_needs_no_binding() {
     run("", async |server| {
         let put = async |scope: &str| {
             status(&server, "PUT /v1/kv/a", ADMIN_TOKEN, &format!("krita-idempotency-scope: {scope}\r\n"))
@@ -361,13 +362,13 @@ fn narrow_scope_keeps_the_receipt_and_needs_no_claim() {
         let without_key = format!("token: {ADMIN_TOKEN}\r\nkrita-idempotency-scope: keys\r\n");
         assert!(server.http_with_headers("DELETE /v1/kv/a", &without_key).await.starts_with("HTTP/1.1 400"));
         assert_eq!(server.backend.executed(), [FrameKind::Put; 2]);
-        assert_eq!(server.backend.unclaimed(), [false, true]);
-        assert!(server.backend.receipts().windows(2).all(|pair| pair[0] == pair[1]));
+        assert_eq!(server.backend.unbound(), [false, true]);
+        assert!(server.backend.fingerprints().windows(2).all(|pair| pair[0] == pair[1]));
     });
 }
 
 #[test]
-fn plain_batch_needs_no_claim_only_in_the_scope_unique() {
+fn plain_batch_needs_no_binding_only_in_the_scope_unique() {
     run("", async |server| {
         server.load_newest_metadata();
         for (scope, requests) in
@@ -382,15 +383,15 @@ fn plain_batch_needs_no_claim_only_in_the_scope_unique() {
             batch(&server.gateway(), &server.admin().with_idempotency(key), request, None).await.unwrap();
             assert_eq!(server.backend.executed().len(), requests, "{scope:?}");
         }
-        let receipts = server.backend.receipts();
-        let (part, claim) = (receipts[0], receipts[1]);
-        assert_eq!(receipts, [part, claim, part, claim, part]);
-        assert_eq!(part.unwrap().id, claim.unwrap().id);
+        let fingerprints = server.backend.fingerprints();
+        let (part, binding) = (fingerprints[0], fingerprints[1]);
+        assert_eq!(fingerprints, [part, binding, part, binding, part]);
+        assert_eq!(part.unwrap().id, binding.unwrap().id);
     });
 }
 
 #[test]
-fn scope_key_claims_for_batches_jobs_and_leases_even_with_braces() {
+fn scope_key_binds_for_batches_jobs_and_leases_even_with_braces() {
     run("", async |server| {
         server.load_newest_metadata();
         let (gateway, key) = (server.gateway(), Bytes::from_static(b"{a}"));
@@ -404,8 +405,8 @@ fn scope_key_claims_for_batches_jobs_and_leases_even_with_braces() {
         let acquire = v1::Acquire { key, ..Default::default() };
         for message in [Message::from(transact), acquire.into()] {
             let summary = summarize(&message, None).unwrap().unwrap();
-            assert!(!waives_claim(gateway.meta(), IdempotencyScope::Key, &summary).unwrap());
-            assert!(waives_claim(gateway.meta(), IdempotencyScope::Unique, &summary).is_err());
+            assert!(!waives_binding(gateway.meta(), IdempotencyScope::Key, &summary).unwrap());
+            assert!(waives_binding(gateway.meta(), IdempotencyScope::Unique, &summary).is_err());
         }
 
         let key = Idempotency::Key(id_of("admin", "k"), TokenTag(1), IdempotencyScope::Key, None);
@@ -413,7 +414,7 @@ fn scope_key_claims_for_batches_jobs_and_leases_even_with_braces() {
         let round = for_round(&caller, 0);
         assert!(matches!(round.idempotency(), Some(Idempotency::Key(_, _, IdempotencyScope::Token, _))));
         server.backend.respond(&v1::BatchReply::default());
-        gateway.claim_batch(&caller, &[put], None, gateway.deadline(0, None)).await.unwrap();
+        gateway.bind_batch(&caller, &[put], None, gateway.deadline(0, None)).await.unwrap();
         assert_eq!(server.backend.executed(), [FrameKind::Batch]);
     });
 }

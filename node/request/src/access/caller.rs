@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 
 use krita_node_limits::tenant::Tenant;
-use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
+use krita_node_machine::command::fingerprint::{Fingerprint, FingerprintId, TokenTag};
 use krita_node_security::auth::TokenDigest;
 use krita_proto::v1::ServedBy;
 
@@ -53,17 +53,17 @@ pub struct RemoteCaller {
 /// The idempotency key of a REST or gRPC request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Idempotency {
-    /// The key that the client sent, which has not been claimed yet, and its retention in milliseconds if the client
+    /// The key that the client sent, which has not been bound yet, and its retention in milliseconds if the client
     /// has chosen one.
-    Key(ReceiptId, TokenTag, IdempotencyScope, Option<u32>),
-    /// The request's writes carry this receipt. The key has been claimed, unless that is waived or left to a leader.
-    Claimed(Receipt),
+    Key(FingerprintId, TokenTag, IdempotencyScope, Option<u32>),
+    /// The request's writes carry this fingerprint. The key has been bound, unless that is waived or left to a leader.
+    Claimed(Fingerprint),
 }
 
 /// Among which requests the server must detect the reuse of an idempotency key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum IdempotencyScope {
-    /// All requests of the token, which takes a claim.
+    /// All requests of the token, which takes a binding.
     Token,
     /// Only the requests that are recorded at the same position, such as the writes of one key.
     Key,

@@ -128,7 +128,7 @@ impl Rules<'_> {
             | ShardOperation::UniqueClaims(_)
             | ShardOperation::Queue(_)
             | ShardOperation::QuotaUsage
-            | ShardOperation::Claim(_) => check_everywhere(permissions, Rights::ADMINISTER),
+            | ShardOperation::Binding(_) => check_everywhere(permissions, Rights::ADMINISTER),
         }
     }
 

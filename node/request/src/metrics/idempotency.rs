@@ -6,9 +6,9 @@ use crate::metrics::count;
 use crate::metrics::sample::CoreSample;
 use crate::metrics::table::Id;
 
-/// The outcome of claiming an idempotency key.
+/// The outcome of binding an idempotency key.
 #[derive(Clone, Copy)]
-pub enum Claim {
+pub enum Binding {
     New,
     /// The key was already used for the same request.
     Repeated,
@@ -18,8 +18,12 @@ pub enum Claim {
     Full,
 }
 
-const CLAIMS: [(Claim, &str); 4] =
-    [(Claim::New, "new"), (Claim::Repeated, "repeated"), (Claim::Reused, "reused"), (Claim::Full, "full")];
+const BINDINGS: [(Binding, &str); 4] = [
+    (Binding::New, "new"),
+    (Binding::Repeated, "repeated"),
+    (Binding::Reused, "reused"),
+    (Binding::Full, "full"),
+];
 
 /// A measurement of the idempotency records on one core.
 #[derive(Clone, Copy, Default)]
@@ -36,18 +40,18 @@ pub struct Stored {
 
 #[derive(Default)]
 pub struct IdempotencyMetrics {
-    /// The number of claims, by [`Claim`].
-    claims: [Cell<u64>; CLAIMS.len()],
+    /// The number of bindings, by [`Binding`].
+    bindings: [Cell<u64>; BINDINGS.len()],
     stored: Cell<Stored>,
 }
 
 impl IdempotencyMetrics {
-    pub fn count_claim(&self, claim: Claim) {
-        count(&self.claims[claim as usize]);
+    pub fn count_binding(&self, binding: Binding) {
+        count(&self.bindings[binding as usize]);
     }
 
-    pub fn claims(&self, claim: Claim) -> u64 {
-        self.claims[claim as usize].get()
+    pub fn bindings(&self, binding: Binding) -> u64 {
+        self.bindings[binding as usize].get()
     }
 
     pub fn set_stored(&self, stored: Stored) {
@@ -55,8 +59,8 @@ impl IdempotencyMetrics {
     }
 
     pub fn sample(&self, core: &str, sample: &mut CoreSample) {
-        for (claim, name) in CLAIMS {
-            sample.add(Id::IdempotencyKeys, &[name], self.claims[claim as usize].get());
+        for (binding, name) in BINDINGS {
+            sample.add(Id::IdempotencyKeys, &[name], self.bindings[binding as usize].get());
         }
         let stored = self.stored.get();
         sample.add(Id::IdempotencyRecords, &[], stored.led_records);

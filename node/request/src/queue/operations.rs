@@ -320,7 +320,7 @@ mod tests {
             position: 0,
             lock_owner: None,
             standby_epoch: 0,
-            waives_claim: false,
+            waives_binding: false,
             from_snapshot: false,
             counters: Default::default(),
             once: None,

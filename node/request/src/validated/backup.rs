@@ -1,7 +1,7 @@
 //! Validates the requests of backups, restores and standby clusters.
 
 use krita_node_failure::Failure;
-use krita_node_machine::receipts::{RECORD_KEY_BYTES, Record, RecordKey};
+use krita_node_machine::idempotency_records::{RECORD_KEY_BYTES, Record, RecordKey};
 use krita_node_metadata::change::MetaChange;
 use krita_proto::restore::{STEP_RECORD_BYTES_MAX, STEP_RECORDS_MAX};
 use krita_proto::sharding::ShardRing;

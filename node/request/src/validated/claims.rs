@@ -11,7 +11,7 @@ use crate::validated::{Decoded, Route, ShardOperation, ShardRequest};
 
 /// A request to a shard's leader about 1 to [`STEP_CLAIMS_MAX`] claims on unique values.
 #[derive(Clone, Debug)]
-pub enum ClaimRequest {
+pub enum UniqueClaimRequest {
     /// Store the claims, and return the earlier ones on their values.
     Register(Vec<Claim>),
     /// Report whether each claim's key has the value, and fence the key if not.
@@ -28,9 +28,9 @@ pub(super) fn check(message: &v1::ClaimStep) -> Decoded {
         Failure::invalid(format!("the request must have 1 to {STEP_CLAIMS_MAX} valid claims"))
     })?;
     let request = match message.action() {
-        ClaimAction::Register => ClaimRequest::Register(claims),
-        ClaimAction::Challenge => ClaimRequest::Challenge(claims),
-        ClaimAction::Release => ClaimRequest::Release(claims, message.above_version.min(CLOCK_MAX)),
+        ClaimAction::Register => UniqueClaimRequest::Register(claims),
+        ClaimAction::Challenge => UniqueClaimRequest::Challenge(claims),
+        ClaimAction::Release => UniqueClaimRequest::Release(claims, message.above_version.min(CLOCK_MAX)),
         ClaimAction::Unspecified => return Err(Failure::invalid("the action is not supported by this node")),
     };
     Ok(ShardRequest::new(route, ShardOperation::UniqueClaims(Box::new(request)), message.timeout_ms))

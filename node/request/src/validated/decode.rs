@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use krita_node_failure::Failure;
 use krita_node_limits::tenant::Tenant;
-use krita_node_machine::command::receipt::Receipt;
+use krita_node_machine::command::fingerprint::Fingerprint;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_metadata::change::ChangeRequest;
 use krita_node_metadata::order::Order;
@@ -26,7 +26,7 @@ use super::{
     Source, Write,
 };
 use crate::access::Caller;
-use crate::header::{MESSAGE_BYTES_MAX, Receipts, Request};
+use crate::header::{Fingerprints, MESSAGE_BYTES_MAX, Request};
 use crate::message::Message;
 use crate::rejection::shown;
 use crate::validated::index::{self, IndexRequest};
@@ -127,30 +127,30 @@ pub fn timeout_of(timeout_ms: u32, default: Duration) -> Duration {
 /// Returns `None` if no single shard serves the message.
 pub(super) fn check(
     message: &Message,
-    identity: Option<&Receipts>,
+    identity: Option<&Fingerprints>,
     ring: &ShardRing,
     timeout_default: Duration,
 ) -> Option<Decoded> {
-    let receipts = identity.map_or(&[][..], |identity| &identity.receipts[..]);
-    let receipt = receipts.first();
+    let fingerprints = identity.map_or(&[][..], |identity| &identity.fingerprints[..]);
+    let fingerprint = fingerprints.first();
     let to_shard = |shard, operation, timeout_ms| {
         Route::to_shard(ShardNumber(shard)).map(|route| ShardRequest::new(route, operation, timeout_ms))
     };
     Some(match message {
-        Message::Put(put) => check_put(put, receipt, ring),
-        Message::Delete(delete) => check_delete(delete, receipt, ring),
+        Message::Put(put) => check_put(put, fingerprint, ring),
+        Message::Delete(delete) => check_delete(delete, fingerprint, ring),
         Message::Get(get) => check_get(get, ring),
-        Message::Batch(batch) => check_batch(batch, receipts, ring),
+        Message::Batch(batch) => check_batch(batch, fingerprints, ring),
         Message::Scan(scan) => check_scan(scan, ring),
         Message::Transact(transact) => transaction::check(v1::Transact::clone(transact), identity, ring),
         Message::TransactionStep(step) => transaction::step_from_wire(v1::TransactionStep::clone(step))
             .and_then(|request| {
                 to_shard(step.shard, ShardOperation::Step(Box::new(request)), step.timeout_ms)
             }),
-        Message::Settle(settle) => check_settle(settle, receipt.copied(), ring),
+        Message::Settle(settle) => check_settle(settle, fingerprint.copied(), ring),
         Message::Moment(snapshot) => check_snapshot(snapshot, ring),
         Message::Wait(_) | Message::Acquire(_) => {
-            long_poll::check_round(message, receipt.copied(), ring, timeout_default)
+            long_poll::check_round(message, fingerprint.copied(), ring, timeout_default)
         }
         Message::QueuePartition(request) => crate::queue::request::check_for_partition(request.clone(), ring),
         Message::BackupStep(step) => super::backup::check(v1::BackupStep::clone(step), ring),
@@ -198,23 +198,23 @@ pub fn consistency(number: i32) -> Result<v1::Consistency, Failure> {
         .map_err(|_| Failure::invalid(format!("consistency level {number} is not supported by this node")))
 }
 
-fn check_put(put: &v1::Put, receipt: Option<&Receipt>, ring: &ShardRing) -> Decoded {
+fn check_put(put: &v1::Put, fingerprint: Option<&Fingerprint>, ring: &ShardRing) -> Decoded {
     check_key(&put.key)?;
     check_value(&put.value)?;
     let condition = condition(put.condition.clone())?;
     let operation = KeyOperation { key: put.key.clone(), action: Action::Put(put.value.clone()), condition };
-    let operation = single(operation, put.request_id, receipt);
+    let operation = single(operation, put.request_id, fingerprint);
     Ok(ShardRequest {
         is_traced: put.trace,
         ..ShardRequest::new(Route::of_key(ring, &put.key), operation, put.timeout_ms)
     })
 }
 
-fn check_delete(delete: &v1::Delete, receipt: Option<&Receipt>, ring: &ShardRing) -> Decoded {
+fn check_delete(delete: &v1::Delete, fingerprint: Option<&Fingerprint>, ring: &ShardRing) -> Decoded {
     check_key(&delete.key)?;
     let condition = condition(delete.condition.clone())?;
     let operation = KeyOperation { key: delete.key.clone(), action: Action::Delete, condition };
-    let operation = single(operation, delete.request_id, receipt);
+    let operation = single(operation, delete.request_id, fingerprint);
     Ok(ShardRequest {
         is_traced: delete.trace,
         ..ShardRequest::new(Route::of_key(ring, &delete.key), operation, delete.timeout_ms)
@@ -232,9 +232,9 @@ fn check_get(get: &v1::Get, ring: &ShardRing) -> Decoded {
     })
 }
 
-fn check_batch(batch: &v1::Batch, receipts: &[Receipt], ring: &ShardRing) -> Decoded {
-    let receipt = receipts.first().copied();
-    let parts = Parts::of(batch, receipt.as_ref())?;
+fn check_batch(batch: &v1::Batch, fingerprints: &[Fingerprint], ring: &ShardRing) -> Decoded {
+    let fingerprint = fingerprints.first().copied();
+    let parts = Parts::of(batch, fingerprint.as_ref())?;
     if batch.prove {
         let is_get = |it: &v1::Operation| {
             matches!(
@@ -252,10 +252,10 @@ fn check_batch(batch: &v1::Batch, receipts: &[Receipt], ring: &ShardRing) -> Dec
     if let Some(lock) = &batch.lock {
         return lock::check(batch, lock, ring);
     }
-    // Such a batch claims the idempotency keys, on the shard that owns the first claim.
-    if let Some(first) = receipt.filter(|_| batch.operations.is_empty()) {
-        let route = Route::at(ring, first.claim_position());
-        return Ok(ShardRequest::new(route, ShardOperation::Claim(receipts.into()), batch.timeout_ms));
+    // Such a batch binds the idempotency keys, on the shard that owns the first binding.
+    if let Some(first) = fingerprint.filter(|_| batch.operations.is_empty()) {
+        let route = Route::at(ring, first.binding_position());
+        return Ok(ShardRequest::new(route, ShardOperation::Binding(fingerprints.into()), batch.timeout_ms));
     }
     if batch.operations.is_empty() || batch.operations.len() > BATCH_OPERATIONS_MAX {
         return Err(Failure::invalid(format!(
@@ -284,7 +284,7 @@ fn check_batch(batch: &v1::Batch, receipts: &[Receipt], ring: &ShardRing) -> Dec
     }
     check_distinct(operations.iter().map(|operation| &operation.key))?;
     let write = Write {
-        receipt: receipt.filter(|_| operations.iter().any(KeyOperation::is_write)).map(Box::new),
+        fingerprint: fingerprint.filter(|_| operations.iter().any(KeyOperation::is_write)).map(Box::new),
         operations,
         request_id: batch.request_id.unwrap_or_default(),
         is_batch: true,
@@ -433,20 +433,20 @@ pub fn check_range(start: &[u8], end: &[u8]) -> Result<(), Failure> {
     }
 }
 
-fn check_settle(settle: &v1::Settle, receipt: Option<Receipt>, ring: &ShardRing) -> Decoded {
+fn check_settle(settle: &v1::Settle, fingerprint: Option<Fingerprint>, ring: &ShardRing) -> Decoded {
     if settle.shard == 0 {
         check_key(&settle.key)?;
     }
     let position = settle_position(settle, ring)?;
     let route = Route::at(ring, position);
     let request_id = settle.request_id.unwrap_or_default();
-    if request_id.session == 0 && receipt.is_none() {
+    if request_id.session == 0 && fingerprint.is_none() {
         return Err(Failure::invalid("only a write with a request id can be settled"));
     }
     let age = (settle.age_ms != 0).then(|| Duration::from_millis(settle.age_ms));
     let operation = ShardOperation::Settle(Settle {
         request_id,
-        receipt,
+        fingerprint,
         key: settle.key.clone(),
         position,
         age,
@@ -483,15 +483,15 @@ fn check_order(order: &v1::ShardOrder) -> Decoded {
 fn single(
     operation: KeyOperation,
     request_id: Option<v1::RequestId>,
-    receipt: Option<&Receipt>,
+    fingerprint: Option<&Fingerprint>,
 ) -> ShardOperation {
-    let (request_id, receipt) = (request_id.unwrap_or_default(), receipt.copied().map(Box::new));
+    let (request_id, fingerprint) = (request_id.unwrap_or_default(), fingerprint.copied().map(Box::new));
     ShardOperation::Write(Write {
         operations: vec![operation],
         request_id,
         is_batch: false,
         transaction: 0,
-        receipt,
+        fingerprint,
     })
 }
 

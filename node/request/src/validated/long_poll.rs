@@ -8,7 +8,7 @@ use krita_json::FILTER_BYTES_MAX;
 use krita_node_failure::Failure;
 use krita_node_limits::quota::{QuotaExceeded, QuotaLimits};
 use krita_node_machine::command::Expiry;
-use krita_node_machine::command::receipt::Receipt;
+use krita_node_machine::command::fingerprint::Fingerprint;
 use krita_node_security::cursor_key::CursorKey;
 use krita_proto::expiry::{LEASE_VALUE_BYTES_MAX, check_lease_ttl};
 use krita_proto::frame::FrameKind;
@@ -43,15 +43,15 @@ pub const WATCH_CURSOR_TEXT_MAX: usize =
 #[derive(Clone, Debug)]
 pub enum LongPoll {
     Wait(v1::Wait),
-    Acquire(v1::Acquire, Option<Receipt>),
-    Watch(v1::Watch, Receipts),
+    Acquire(v1::Acquire, Option<Fingerprint>),
+    Watch(v1::Watch, RecordDelivery),
     /// The request with its defaults filled in, and the prefix of its queue.
     Receive(v1::ReceiveJobs, Bytes),
 }
 
 /// Whether a watch delivers the idempotency records in the history.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Receipts {
+pub enum RecordDelivery {
     Omit,
     Deliver,
 }
@@ -65,10 +65,14 @@ impl LongPoll {
 
     /// The result shares no memory with `request`, which may be part of a large receive buffer.
     pub fn validate(request: &Request, timeout_default: Duration) -> Result<Self, Failure> {
-        Self::of(&request.message, request.header.receipt(), timeout_default)
+        Self::of(&request.message, request.header.fingerprint(), timeout_default)
     }
 
-    fn of(message: &Message, receipt: Option<Receipt>, timeout_default: Duration) -> Result<Self, Failure> {
+    fn of(
+        message: &Message,
+        fingerprint: Option<Fingerprint>,
+        timeout_default: Duration,
+    ) -> Result<Self, Failure> {
         let (kind, bytes) = (message.kind(), message.encoded_len());
         let bytes_max = BODY_BYTES_MAX + if kind == FrameKind::Watch { FILTER_BYTES_MAX } else { 0 };
         if bytes > bytes_max {
@@ -81,14 +85,14 @@ impl LongPoll {
             Message::Wait(wait) => Self::Wait(v1::Wait { key: copy(&wait.key), ..**wait }),
             Message::Acquire(acquire) => Self::Acquire(
                 v1::Acquire { key: copy(&acquire.key), value: copy(&acquire.value), ..**acquire },
-                receipt,
+                fingerprint,
             ),
             Message::Watch(watch) => {
                 // The records are those of every token, so the watcher must be allowed to read all keys.
                 let is_archiver = watch.start.is_empty() && watch.end.is_empty() && watch.idempotency_records;
                 let watch =
                     v1::Watch { start: copy(&watch.start), end: copy(&watch.end), ..v1::Watch::clone(watch) };
-                Self::Watch(watch, if is_archiver { Receipts::Deliver } else { Receipts::Omit })
+                Self::Watch(watch, if is_archiver { RecordDelivery::Deliver } else { RecordDelivery::Omit })
             }
             Message::ReceiveJobs(receive) => {
                 let (receive, prefix) =
@@ -186,20 +190,20 @@ impl LongPoll {
 pub enum Round {
     Wait(v1::Wait),
     Queue(v1::Acquire),
-    Grant(v1::Acquire, Option<Receipt>),
+    Grant(v1::Acquire, Option<Fingerprint>),
 }
 
 pub(super) fn check_round(
     message: &Message,
-    receipt: Option<Receipt>,
+    fingerprint: Option<Fingerprint>,
     ring: &ShardRing,
     timeout_default: Duration,
 ) -> Decoded {
-    let poll = LongPoll::of(message, receipt, timeout_default)?;
+    let poll = LongPoll::of(message, fingerprint, timeout_default)?;
     let (route, timeout_ms) = (Route::of_key(ring, poll.access().key), to_milliseconds(poll.duration_max()));
     let round = match poll {
         LongPoll::Wait(wait) => Round::Wait(wait),
-        LongPoll::Acquire(acquire, receipt) if acquire.wait_ms == 0 => Round::Grant(acquire, receipt),
+        LongPoll::Acquire(acquire, fingerprint) if acquire.wait_ms == 0 => Round::Grant(acquire, fingerprint),
         LongPoll::Acquire(acquire, _) => Round::Queue(acquire),
         LongPoll::Watch(..) | LongPoll::Receive(..) => unreachable!("it is not a request to one shard"),
     };
@@ -215,7 +219,7 @@ impl ShardRequest {
 
 impl Write {
     /// Returns the put-if-absent that grants the lease. `acquire` must have been validated.
-    pub fn of_grant(acquire: v1::Acquire, receipt: Option<Receipt>) -> Self {
+    pub fn of_grant(acquire: v1::Acquire, fingerprint: Option<Fingerprint>) -> Self {
         let ttl_ms = check_lease_ttl(acquire.ttl_ms).expect("the request has been validated");
         let action = Action::PutExpiring(acquire.value, Expiry::Lease { ttl_ms });
         let operation = KeyOperation { key: acquire.key, condition: Some(Condition::Version(0)), action };
@@ -224,7 +228,7 @@ impl Write {
             request_id: acquire.request_id.unwrap_or_default(),
             is_batch: false,
             transaction: 0,
-            receipt: receipt.map(Box::new),
+            fingerprint: fingerprint.map(Box::new),
         }
     }
 

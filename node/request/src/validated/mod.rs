@@ -35,8 +35,8 @@ pub use self::decode::{check_key, check_range, consistency, malformed, timeout_o
 pub use self::key_operation::KeyOperationExt;
 pub use self::route::Route;
 pub use self::source::Source;
-use crate::header::Receipts;
-use crate::validated::claims::ClaimRequest;
+use crate::header::Fingerprints;
+use crate::validated::claims::UniqueClaimRequest;
 pub use crate::validated::condition::Condition;
 use crate::validated::index::IndexRequest;
 use crate::validated::lock::LockRequest;
@@ -48,7 +48,7 @@ use krita_node_failure::Failure;
 use krita_node_limits::tenant::Tenant;
 use krita_node_machine::command;
 use krita_node_machine::command::digest;
-use krita_node_machine::command::receipt::Receipt;
+use krita_node_machine::command::fingerprint::Fingerprint;
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::command::unique::Clearance;
 use krita_node_metadata::change::ChangeRequest;
@@ -70,7 +70,7 @@ pub struct ShardRequest {
     pub source: Source,
     /// The size of the native frame's body, or else the encoded size of the message.
     pub bytes: usize,
-    pub identity: Option<Box<Receipts>>,
+    pub identity: Option<Box<Fingerprints>>,
     pub trace: Option<Box<TraceContext>>,
     /// True if another node forwarded the request. It is then not forwarded again.
     pub forwarded: bool,
@@ -104,7 +104,7 @@ pub enum ShardOperation {
     /// Report or verify the secondary indexes.
     Index(Box<IndexRequest>),
     /// Register, challenge or release claims on the values of unique indexes.
-    UniqueClaims(Box<ClaimRequest>),
+    UniqueClaims(Box<UniqueClaimRequest>),
     /// Execute a step of a split or a merge.
     Transfer(Box<TransferRequest>),
     /// Change or report the members of the shard's Raft group.
@@ -130,7 +130,7 @@ pub enum ShardOperation {
     /// Execute a round of a `Wait` or an `Acquire`.
     Round(Box<Round>),
     /// Bind one or more idempotency keys to their requests.
-    Claim(Box<[Receipt]>),
+    Binding(Box<[Fingerprint]>),
     /// Watch, claim from or change a partition of a queue.
     Queue(Box<v1::QueuePartition>),
     /// Execute a step of a backup, a restore or a standby cluster.
@@ -149,7 +149,7 @@ pub struct Write {
     /// For a batch of gets: the number of the atomic read that has locked its keys; 0 = none.
     pub transaction: u64,
     /// Set if the write has an idempotency key.
-    pub receipt: Option<Box<Receipt>>,
+    pub fingerprint: Option<Box<Fingerprint>>,
 }
 
 /// What all copies of a request share. The parts of one batch can have the same ID or idempotency key, and differ only
@@ -171,9 +171,9 @@ impl Identity {
 
     /// `None` for a request whose copies cannot be recognized.
     #[inline]
-    pub fn of(receipt: Option<&Receipt>, id: command::RequestId, anchor: u64) -> Option<Self> {
-        let hash = match receipt {
-            Some(receipt) => u128::from_le_bytes(receipt.id.0) as u64,
+    pub fn of(fingerprint: Option<&Fingerprint>, id: command::RequestId, anchor: u64) -> Option<Self> {
+        let hash = match fingerprint {
+            Some(fingerprint) => u128::from_le_bytes(fingerprint.id.0) as u64,
             None if id.session == 0 => return None,
             None => id.session ^ id.sequence.rotate_left(32),
         };
@@ -195,7 +195,7 @@ impl Write {
 
     #[inline]
     pub fn identity(&self, placement: KeyPlacement) -> Option<Identity> {
-        Identity::of(self.receipt.as_deref(), request_id(&self.request_id), self.anchor(placement))
+        Identity::of(self.fingerprint.as_deref(), request_id(&self.request_id), self.anchor(placement))
     }
 
     /// Whether the leader must read a key before it can propose the write.
@@ -221,8 +221,8 @@ impl Write {
 
     pub fn request(&self, placement: KeyPlacement) -> ClientRequest {
         let request = ClientRequest::new(&self.request_id, self.operations.iter());
-        match self.receipt.as_deref() {
-            Some(receipt) => ClientRequest { receipt: Some(*receipt), ..request }
+        match self.fingerprint.as_deref() {
+            Some(fingerprint) => ClientRequest { fingerprint: Some(*fingerprint), ..request }
                 .within(HashRange::at(self.anchor(placement))),
             None => request,
         }
@@ -236,7 +236,7 @@ pub type KeyOperation = command::Operation<Bytes, Option<Condition>>;
 /// What a [`KeyOperation`] does.
 pub type Action = command::Action<Bytes>;
 
-/// The fields by which a shard deduplicates a client's request: its id, digest, scope and receipt.
+/// The fields by which a shard deduplicates a client's request: its id, digest, scope and fingerprint.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct ClientRequest {
     pub id: command::RequestId,
@@ -245,8 +245,8 @@ pub struct ClientRequest {
     /// For a transaction step: the hash range that the shard must own. The session is stored in the slice that contains
     /// the range's first position.
     pub scope: Option<HashRange>,
-    /// The receipt of the idempotency key. It is recorded at the first position of `scope`, which must then be set.
-    pub receipt: Option<Receipt>,
+    /// The fingerprint of the idempotency key. It is recorded at the first position of `scope`, which must then be set.
+    pub fingerprint: Option<Fingerprint>,
     /// Set if the step decides a transaction that uses spread counters.
     pub counter_note: Option<command::CounterNote>,
     /// Set if the step's puts have been checked against the unique indexes.
@@ -264,11 +264,11 @@ impl ClientRequest {
 
     /// Whether a session or an idempotency record stores the outcome.
     pub fn is_recorded(&self) -> bool {
-        self.id.session != 0 || self.receipt.is_some()
+        self.id.session != 0 || self.fingerprint.is_some()
     }
 
     pub fn identity(&self, anchor: u64) -> Option<Identity> {
-        Identity::of(self.receipt.as_ref(), self.id, anchor)
+        Identity::of(self.fingerprint.as_ref(), self.id, anchor)
     }
 
     pub fn within(self, scope: HashRange) -> Self {
@@ -295,7 +295,7 @@ pub fn request_id(id: &v1::RequestId) -> command::RequestId {
 pub struct Settle {
     pub request_id: v1::RequestId,
     /// Identifies a write that has an idempotency key instead of a request id.
-    pub receipt: Option<Receipt>,
+    pub fingerprint: Option<Fingerprint>,
     /// One of the write's keys; empty if the client did not send one.
     pub key: Bytes,
     /// The anchor of the write.
@@ -378,10 +378,10 @@ impl ShardRequest {
         self.consistency = wanted;
     }
 
-    /// Who claims the request's idempotency key, if it has one.
+    /// Who binds the request's idempotency key, if it has one.
     #[inline]
-    pub fn claim(&self) -> v1::IdempotencyClaim {
-        self.identity.as_ref().map_or(v1::IdempotencyClaim::Claimed, |identity| identity.claim)
+    pub fn binding(&self) -> v1::IdempotencyClaim {
+        self.identity.as_ref().map_or(v1::IdempotencyClaim::Claimed, |identity| identity.binding)
     }
 
     /// If the request reads or releases a snapshot, returns the node that holds the snapshot's view.
@@ -401,7 +401,7 @@ impl ShardRequest {
             | ShardOperation::UniqueClaims(_)
             | ShardOperation::Queue(_)
             | ShardOperation::QuotaUsage
-            | ShardOperation::Claim(_) => true,
+            | ShardOperation::Binding(_) => true,
             ShardOperation::Index(request) => matches!(**request, IndexRequest::Progress),
             ShardOperation::Transact(_)
             | ShardOperation::Settle(_)
@@ -444,7 +444,7 @@ impl ShardRequest {
             | ShardOperation::Lock(_)
             | ShardOperation::Snapshot(_)
             | ShardOperation::Round(_)
-            | ShardOperation::Claim(_)
+            | ShardOperation::Binding(_)
             | ShardOperation::Step(_) => false,
         }
     }
@@ -467,7 +467,7 @@ impl ShardRequest {
             | ShardOperation::Settle(_)
             | ShardOperation::Lock(_)
             | ShardOperation::Snapshot(_)
-            | ShardOperation::Claim(_)
+            | ShardOperation::Binding(_)
             | ShardOperation::Step(_) => false,
             ShardOperation::MetaChange(_) => true,
             ShardOperation::Round(round) => matches!(**round, Round::Grant(..)),

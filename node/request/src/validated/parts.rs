@@ -4,7 +4,7 @@
 //! leader splits it, and only if it cannot serve it as a whole.
 
 use krita_node_failure::Failure;
-use krita_node_machine::command::receipt::{ID_BYTES, Receipt, ReceiptId};
+use krita_node_machine::command::fingerprint::{Fingerprint, FingerprintId, ID_BYTES};
 use krita_proto::batch::ANY_SLICE;
 use krita_proto::routing::BATCH_PARTS_MAX;
 use krita_proto::v1;
@@ -19,8 +19,11 @@ pub struct Parts {
 }
 
 impl Parts {
-    /// Validates the parts of a batch. `receipt` is that of the request.
-    pub(super) fn of(batch: &v1::Batch, receipt: Option<&Receipt>) -> Result<Option<Box<Self>>, Failure> {
+    /// Validates the parts of a batch. `fingerprint` is that of the request.
+    pub(super) fn of(
+        batch: &v1::Batch,
+        fingerprint: Option<&Fingerprint>,
+    ) -> Result<Option<Box<Self>>, Failure> {
         if batch.parts.is_empty() {
             return Ok(None);
         }
@@ -46,7 +49,7 @@ impl Parts {
                 "the parts of a batch must not be empty, and must add up to its operations",
             ));
         }
-        let is_allowed = |id: &[u8]| id.is_empty() || (receipt.is_some() && id.len() == ID_BYTES);
+        let is_allowed = |id: &[u8]| id.is_empty() || (fingerprint.is_some() && id.len() == ID_BYTES);
         if !parts.iter().all(|part| is_allowed(&part.receipt_id)) {
             return Err(Failure::invalid("receipt_id is reserved for nodes: remove it"));
         }
@@ -60,15 +63,15 @@ impl Parts {
 
     /// Returns each part of `whole` as the write that it would be in a batch of its own.
     pub fn split(&self, whole: Write) -> Vec<Write> {
-        let (receipt, mut rest) = (whole.receipt.as_deref().copied(), whole.operations.into_iter());
+        let (fingerprint, mut rest) = (whole.fingerprint.as_deref().copied(), whole.operations.into_iter());
         let write = |part: &v1::BatchPart| {
             let operations: Vec<KeyOperation> = rest.by_ref().take(part.operations as usize).collect();
-            let id = part.receipt_id.first_chunk().copied().map(ReceiptId);
-            let receipt = receipt
+            let id = part.receipt_id.first_chunk().copied().map(FingerprintId);
+            let fingerprint = fingerprint
                 .filter(|_| operations.iter().any(KeyOperation::is_write))
-                .map(|receipt| Box::new(Receipt { id: id.unwrap_or(receipt.id), ..receipt }));
+                .map(|fingerprint| Box::new(Fingerprint { id: id.unwrap_or(fingerprint.id), ..fingerprint }));
             let request_id = part.request_id.unwrap_or_default();
-            Write { operations, request_id, is_batch: true, transaction: 0, receipt }
+            Write { operations, request_id, is_batch: true, transaction: 0, fingerprint }
         };
         self.parts.iter().map(write).collect()
     }
@@ -78,7 +81,7 @@ impl Parts {
 mod tests {
     use std::time::Duration;
 
-    use krita_node_machine::command::receipt::TokenTag;
+    use krita_node_machine::command::fingerprint::TokenTag;
     use krita_proto::error::ErrorCode;
     use krita_proto::sharding::ShardRing;
     use krita_proto::v1::operation::Operation as Kind;
@@ -88,8 +91,8 @@ mod tests {
     use crate::header::Request;
     use crate::validated::{ShardOperation, ShardRequest};
 
-    const RECEIPT: Receipt =
-        Receipt { id: ReceiptId([1; ID_BYTES]), digest: 2, retain_ms: 3, token: TokenTag(4) };
+    const FINGERPRINT: Fingerprint =
+        Fingerprint { id: FingerprintId([1; ID_BYTES]), digest: 2, retain_ms: 3, token: TokenTag(4) };
 
     /// A batch with three parts: a put and a get, a get, and a put.
     fn batch() -> v1::Batch {
@@ -102,8 +105,8 @@ mod tests {
         batch
     }
 
-    fn split(batch: &v1::Batch, receipt: Option<Receipt>) -> Result<Vec<Write>, ErrorCode> {
-        let request = Request::new(Caller::Node, batch.clone()).with_receipt(receipt);
+    fn split(batch: &v1::Batch, fingerprint: Option<Fingerprint>) -> Result<Vec<Write>, ErrorCode> {
+        let request = Request::new(Caller::Node, batch.clone()).with_fingerprint(fingerprint);
         let request = ShardRequest::validate(&request, &ShardRing::plain(4), Duration::ZERO);
         let request = request.unwrap().map_err(|failure| failure.code)?;
         let ShardOperation::Write(whole) = request.operation else { panic!("not a batch") };
@@ -121,14 +124,14 @@ mod tests {
     }
 
     #[test]
-    fn only_parts_with_writes_get_a_receipt() {
+    fn only_parts_with_writes_get_a_fingerprint() {
         let mut batch = batch();
         batch.parts[2].receipt_id = vec![9; ID_BYTES].into();
-        let parts = split(&batch, Some(RECEIPT)).unwrap();
-        let receipts: Vec<_> = parts.iter().map(|part| part.receipt.as_deref().copied()).collect();
+        let parts = split(&batch, Some(FINGERPRINT)).unwrap();
+        let fingerprints: Vec<_> = parts.iter().map(|part| part.fingerprint.as_deref().copied()).collect();
         assert_eq!(
-            receipts,
-            [Some(RECEIPT), None, Some(Receipt { id: ReceiptId([9; ID_BYTES]), ..RECEIPT })]
+            fingerprints,
+            [Some(FINGERPRINT), None, Some(Fingerprint { id: FingerprintId([9; ID_BYTES]), ..FINGERPRINT })]
         );
     }
 

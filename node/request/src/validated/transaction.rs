@@ -17,7 +17,7 @@ use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 use prost::Message as _;
 
-use crate::header::Receipts;
+use crate::header::Fingerprints;
 use crate::queue::operations::{EXISTS, translate};
 use crate::validated::counters::{Counters, check_cell_write};
 use crate::validated::decode::key_operation;
@@ -43,8 +43,8 @@ pub struct Transaction {
     pub lock_owner: Option<v1::LockOwner>,
     /// The epoch of the standby's follower that has sent the transaction; 0 for any other client.
     pub standby_epoch: u64,
-    /// The transaction has an idempotency key that was not claimed.
-    pub waives_claim: bool,
+    /// The transaction has an idempotency key that was not bound.
+    pub waives_binding: bool,
     /// The client has failed to prove its own read of these gets.
     pub from_snapshot: bool,
     /// The spread counters that some of `operations` stand for.
@@ -145,7 +145,7 @@ pub enum IfUndecided {
     Abort,
 }
 
-pub(super) fn check(mut message: v1::Transact, identity: Option<&Receipts>, ring: &ShardRing) -> Decoded {
+pub(super) fn check(mut message: v1::Transact, identity: Option<&Fingerprints>, ring: &ShardRing) -> Decoded {
     // The digest must not depend on the cells, and the remaining empty operations are the spread adds.
     let once = Once::take(&mut message)?;
     let counters = Counters::take(&mut message, ring.placement())?;
@@ -211,9 +211,9 @@ pub(super) fn check(mut message: v1::Transact, identity: Option<&Receipts>, ring
     }
     let request = ClientRequest::new(&message.request_id.unwrap_or_default(), operations.iter())
         .within(HashRange::at(position));
-    let receipt = identity.and_then(|identity| identity.receipts.first().copied());
-    let receipt = receipt.filter(|_| operations.iter().any(KeyOperation::is_write));
-    let request = ClientRequest { receipt, ..request };
+    let fingerprint = identity.and_then(|identity| identity.fingerprints.first().copied());
+    let fingerprint = fingerprint.filter(|_| operations.iter().any(KeyOperation::is_write));
+    let request = ClientRequest { fingerprint, ..request };
     let operations = indexes.into_iter().zip(operations).collect();
     let lock_owner = message.lock_owner.filter(|owner| owner.began_ms != 0 && owner.id != 0);
     let mut transaction = Transaction {
@@ -223,7 +223,7 @@ pub(super) fn check(mut message: v1::Transact, identity: Option<&Receipts>, ring
         position,
         lock_owner,
         standby_epoch: message.standby_epoch,
-        waives_claim: identity.is_some_and(|identity| identity.claim == v1::IdempotencyClaim::Waived),
+        waives_binding: identity.is_some_and(|identity| identity.binding == v1::IdempotencyClaim::Waived),
         from_snapshot: message.from_snapshot,
         counters,
         once,

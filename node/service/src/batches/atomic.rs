@@ -59,7 +59,7 @@ pub(super) async fn transact(
     Ok(v1::KeyBatchReply { outcomes, lock_owner: None })
 }
 
-/// Returns what the ids of a batch's jobs depend on besides its idempotency key. Without a claim, a different batch
+/// Returns what the ids of a batch's jobs depend on besides its idempotency key. Without a binding, a different batch
 /// with the same key may be applied, and a job with the same id would replace the earlier one. A retry must get the
 /// same ids, so this function must never change.
 fn id_salt(caller: &Caller, batch: &v1::KeyBatch, anchor: Option<&Anchor>) -> Vec<u8> {
@@ -95,7 +95,7 @@ fn assign_ids(
     };
     let (high, low) = match (caller.idempotency(), request_id) {
         (Some(Idempotency::Key(id, ..)), _) => derived(&[&id.0[..], salt].concat()),
-        (Some(Idempotency::Claimed(receipt)), _) => derived(&receipt.id.0),
+        (Some(Idempotency::Bound(fingerprint)), _) => derived(&fingerprint.id.0),
         (None, Some(id)) => derived(&[id.session.to_le_bytes(), id.sequence.to_le_bytes()].concat()),
         (None, None) => (gateway.management().log_time_ms(), gateway.runtime().random_u64()),
     };

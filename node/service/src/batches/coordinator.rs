@@ -7,7 +7,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use krita_node_failure::Failure;
-use krita_node_machine::command::receipt::ReceiptId;
+use krita_node_machine::command::fingerprint::FingerprintId;
 use krita_node_request::access::{Caller, Idempotency};
 use krita_node_request::queue;
 use krita_proto::placement::{KeyPlacement, hash_tag};
@@ -31,7 +31,7 @@ pub(crate) struct Circumstances {
     pub(crate) anchor: Option<u64>,
     /// The request's `coordinator_key`; empty if it has none.
     pub(crate) named_key: Bytes,
-    pub(crate) retry_key: Option<ReceiptId>,
+    pub(crate) retry_key: Option<FingerprintId>,
     /// With a retry key: the number of slices of the cluster from which this one was restored, if it differs.
     pub(crate) restored_slices: Option<u32>,
 }
@@ -41,7 +41,7 @@ impl Circumstances {
     pub(crate) fn of(gateway: &Gateway, caller: &Caller) -> Self {
         let retry_key = caller.idempotency().map(|idempotency| match idempotency {
             Idempotency::Key(id, ..) => *id,
-            Idempotency::Claimed(receipt) => receipt.id,
+            Idempotency::Bound(fingerprint) => fingerprint.id,
         });
         let restored_slices = idempotency::restored_slices(gateway.meta(), caller).map(|slices| slices.count);
         Self { retry_key, restored_slices, ..Self::default() }
@@ -158,7 +158,7 @@ mod tests {
 
     const SLICES: u32 = 64;
     const RANDOM: u64 = 5 << 60;
-    const RETRY_KEY: ReceiptId = ReceiptId([3; 16]);
+    const RETRY_KEY: FingerprintId = FingerprintId([3; 16]);
 
     fn batch(kinds: impl IntoIterator<Item = Kind>) -> v1::Transact {
         let operations = kinds.into_iter().map(|kind| v1::Operation { operation: Some(kind) }).collect();

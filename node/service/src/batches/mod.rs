@@ -195,9 +195,9 @@ async fn execute_plain(
     let deadline = gateway.deadline(timeout_ms, limit);
     let mut audited = AuditedBatch::new(gateway.chain(), caller, &*gateway.ring()?, operations);
     let outcomes = &mut audited.outcomes;
-    let claimed = gateway.claim_batch(caller, operations, request_id, deadline).await;
-    let caller = &claimed
-        .inspect_err(|failure| outcomes.insert_error(&Vec::from_iter(0..operations.len()), failure))?;
+    let bound = gateway.bind_batch(caller, operations, request_id, deadline).await;
+    let caller =
+        &bound.inspect_err(|failure| outcomes.insert_error(&Vec::from_iter(0..operations.len()), failure))?;
     match needs_one_instant {
         true => Box::pin(gets::read(gateway, caller, &request, deadline, outcomes)).await?,
         false => send_parts(gateway, caller, &request, deadline, outcomes, &Answers::default()).await?,

@@ -8,7 +8,7 @@ use krita_proto::v1;
 use krita_proto::v1::key_outcome::Outcome;
 use prost::Message as _;
 
-use crate::batches::plan::Part;
+use crate::batches::plan::PlannedPart;
 use crate::batches::sender::PartReply;
 
 /// The bytes that a response reserves for each outcome: enough for a result without a value, a counter, or an error.
@@ -54,7 +54,7 @@ impl Outcomes {
     }
 
     /// Stores the results of a part, and an error for each value that the shard has omitted.
-    pub(super) fn insert_part(&mut self, part: &Part, PartReply { reply, omitted }: PartReply) {
+    pub(super) fn insert_part(&mut self, part: &PlannedPart, PartReply { reply, omitted }: PartReply) {
         self.insert_results(
             &part.positions,
             reply.results,
@@ -75,7 +75,7 @@ impl Outcomes {
     }
 
     /// Stores a part's error. The operation index in the error is translated from the part to the whole request.
-    pub(super) fn fail_part(&mut self, part: &Part, failure: Failure) {
+    pub(super) fn fail_part(&mut self, part: &PlannedPart, failure: Failure) {
         let position = part.positions.get(failure.operation as usize).copied().unwrap_or(0);
         let operation = u32::try_from(position).unwrap_or(u32::MAX);
         self.insert_error(&part.positions, &Failure { operation, ..failure });

@@ -1,10 +1,10 @@
 //! Divides a non-atomic REST or gRPC batch into parts, each of which succeeds or fails alone. This module does no
 //! I/O; `sender` sends the parts.
 //!
-//! A shard records a request id or a receipt once per slice, so the writes of a slice stay in one part, even if a
+//! A shard records a request id or a fingerprint once per slice, so the writes of a slice stay in one part, even if a
 //! shard boundary divides them. Gets record nothing, so they can be sent separately. If one of the writes fails, or the
 //! shard that owns the anchor cannot execute them together, that shard records that they are never applied together.
-//! Each write is then sent alone, with its own receipt.
+//! Each write is then sent alone, with its own fingerprint.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ pub(super) enum Identity {
     IdempotencyKey,
 }
 
-/// What follows a recorded failure of a slice's writes. A receipt stores this, so that every retry does the same.
+/// What follows a recorded failure of a slice's writes. A fingerprint stores this, so that every retry does the same.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Failures {
     /// All of them have failed. Below feature version 24, a node reports that none will ever be applied.
@@ -41,7 +41,7 @@ pub(super) enum Failures {
 
 /// Operations that one shard executes atomically.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) struct Part {
+pub(super) struct PlannedPart {
     /// [`SliceNumber::NONE`] if the part was grouped by the slices of another cluster.
     pub(super) slice: SliceNumber,
     /// The positions of the part's operations in the batch, in ascending order.
@@ -54,9 +54,9 @@ pub(super) struct Part {
 pub(super) enum Record {
     /// Nothing is recorded, because the batch has no request id or idempotency key, or the part has only gets.
     None,
-    /// The outcome is recorded under the batch's request id or receipt. The part has all writes of its slice.
+    /// The outcome is recorded under the batch's request id or fingerprint. The part has all writes of its slice.
     OfBatch,
-    /// The part has a single write, whose outcome is recorded under that write's own receipt.
+    /// The part has a single write, whose outcome is recorded under that write's own fingerprint.
     OfWrite,
 }
 
@@ -64,7 +64,7 @@ pub(super) enum Record {
 #[derive(Debug)]
 pub(super) enum Next {
     /// Send these parts instead.
-    Send(Vec<Part>),
+    Send(Vec<PlannedPart>),
     /// Wait for a newer ring, and then divide the part again with [`Plan::fit`].
     Refit,
     /// Apply the part through `batches::divided`.
@@ -77,7 +77,7 @@ impl<'a> Plan<'a> {
     }
 
     /// The parts of the whole batch.
-    pub(super) fn parts(&self, ring: &ShardRing) -> Vec<Part> {
+    pub(super) fn parts(&self, ring: &ShardRing) -> Vec<PlannedPart> {
         let by_slice = self.group(0..self.operations.len(), |key| ring.slice_of(key));
         let parts = by_slice.into_iter().map(|(slice, positions)| self.part(slice, positions));
         match ring.divides_a_slice() {
@@ -87,28 +87,32 @@ impl<'a> Plan<'a> {
     }
 
     /// Like [`Self::parts`], but groups by the slices of the cluster from which this one was restored.
-    pub(super) fn parts_by(&self, ring: &ShardRing, slice_of: impl Fn(&[u8]) -> SliceNumber) -> Vec<Part> {
+    pub(super) fn parts_by(
+        &self,
+        ring: &ShardRing,
+        slice_of: impl Fn(&[u8]) -> SliceNumber,
+    ) -> Vec<PlannedPart> {
         let groups = self.group(0..self.operations.len(), slice_of).into_values();
         groups.flat_map(|positions| self.fit(ring, self.part(SliceNumber::NONE, positions))).collect()
     }
 
     /// Divides a part by shard. Writes that share a [`Record`] stay together.
-    pub(super) fn fit(&self, ring: &ShardRing, part: Part) -> Vec<Part> {
+    pub(super) fn fit(&self, ring: &ShardRing, part: PlannedPart) -> Vec<PlannedPart> {
         let by_shard = self.group(part.positions.iter().copied(), |key| ring.shard_of(key));
         if by_shard.len() == 1 {
             return vec![part];
         }
         if part.record == Record::None {
-            return by_shard.into_values().map(|positions| Part { positions, ..part }).collect();
+            return by_shard.into_values().map(|positions| PlannedPart { positions, ..part }).collect();
         }
         let (gets, writes) = self.separate_gets(&part);
         let mut parts = gets.map_or_else(Vec::new, |gets| self.fit(ring, gets));
-        parts.push(Part { positions: writes, ..part });
+        parts.push(PlannedPart { positions: writes, ..part });
         parts
     }
 
     /// Decides how to continue after a part has failed with `RANGE_MOVED`.
-    pub(super) fn after_move(&self, part: &Part, failure: &Failure, failures: Failures) -> Next {
+    pub(super) fn after_move(&self, part: &PlannedPart, failure: &Failure, failures: Failures) -> Next {
         let (gets, writes) = self.separate_gets(part);
         match (part.record, self.identity) {
             // Send the writes separately only after the shard has recorded the batch as divided. Otherwise a concurrent
@@ -120,7 +124,9 @@ impl<'a> Plan<'a> {
             (Record::OfBatch, Identity::RequestId)
                 if is_divided(failure) || (gets.is_none() && failures == Failures::Together) =>
             {
-                gets.map_or(Next::Divide, |gets| Next::Send(vec![Part { positions: writes, ..*part }, gets]))
+                gets.map_or(Next::Divide, |gets| {
+                    Next::Send(vec![PlannedPart { positions: writes, ..*part }, gets])
+                })
             }
             (Record::None | Record::OfBatch | Record::OfWrite, _) => Next::Refit,
         }
@@ -131,7 +137,12 @@ impl<'a> Plan<'a> {
     ///
     /// If the batch has an identity, the shard has recorded the failure, so no copy of the part is ever applied, and
     /// every retry continues here.
-    pub(super) fn after_failure(&self, part: &Part, failure: &Failure, failures: Failures) -> Vec<Part> {
+    pub(super) fn after_failure(
+        &self,
+        part: &PlannedPart,
+        failure: &Failure,
+        failures: Failures,
+    ) -> Vec<PlannedPart> {
         let is_recorded = failure.lock_held
             || matches!(
                 failure.code,
@@ -146,7 +157,7 @@ impl<'a> Plan<'a> {
         let is_refused = matches!(failure.code, ErrorCode::InvalidArgument | ErrorCode::QuotaExceeded);
         let record = match part.record {
             Record::None if is_recorded || is_refused => Some(Record::None),
-            // Another node may have separated the writes, which only their own receipts show.
+            // Another node may have separated the writes, which only their own fingerprints show.
             Record::OfBatch if is_recorded && self.identity == Identity::RequestId => Some(Record::OfWrite),
             Record::OfBatch if is_recorded => (failures == Failures::Separate).then_some(Record::OfWrite),
             Record::None | Record::OfBatch | Record::OfWrite => return Vec::new(),
@@ -161,17 +172,20 @@ impl<'a> Plan<'a> {
     }
 
     /// Splits a part into a new part with its gets, and the positions of its writes.
-    fn separate_gets(&self, part: &Part) -> (Option<Part>, Vec<usize>) {
+    fn separate_gets(&self, part: &PlannedPart) -> (Option<PlannedPart>, Vec<usize>) {
         let (positions, writes): (Vec<usize>, Vec<usize>) =
             part.positions.iter().partition(|position| is_get(&self.operations[**position]));
-        let gets =
-            (!positions.is_empty()).then_some(Part { slice: part.slice, positions, record: Record::None });
+        let gets = (!positions.is_empty()).then_some(PlannedPart {
+            slice: part.slice,
+            positions,
+            record: Record::None,
+        });
         (gets, writes)
     }
 
-    fn part(&self, slice: SliceNumber, positions: Vec<usize>) -> Part {
+    fn part(&self, slice: SliceNumber, positions: Vec<usize>) -> PlannedPart {
         let is_recorded = self.identity != Identity::None && !self.are_gets(&positions);
-        Part { slice, positions, record: if is_recorded { Record::OfBatch } else { Record::None } }
+        PlannedPart { slice, positions, record: if is_recorded { Record::OfBatch } else { Record::None } }
     }
 
     fn are_gets(&self, positions: &[usize]) -> bool {
@@ -192,8 +206,12 @@ impl<'a> Plan<'a> {
 }
 
 /// Returns a part for each of these writes of `part`.
-fn alone(part: &Part, writes: Vec<usize>, record: Record) -> impl Iterator<Item = Part> {
-    writes.into_iter().map(move |position| Part { slice: part.slice, positions: vec![position], record })
+fn alone(part: &PlannedPart, writes: Vec<usize>, record: Record) -> impl Iterator<Item = PlannedPart> {
+    writes.into_iter().map(move |position| PlannedPart {
+        slice: part.slice,
+        positions: vec![position],
+        record,
+    })
 }
 
 #[cfg(test)]
@@ -226,8 +244,8 @@ mod tests {
         (1..=4).map(operation).collect()
     }
 
-    fn part(positions: &[usize], record: Record) -> Part {
-        Part { slice: SliceNumber(1), positions: positions.to_vec(), record }
+    fn part(positions: &[usize], record: Record) -> PlannedPart {
+        PlannedPart { slice: SliceNumber(1), positions: positions.to_vec(), record }
     }
 
     #[test]

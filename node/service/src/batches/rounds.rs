@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use krita_node_failure::Failure;
-use krita_node_machine::command::receipt::{Receipt, ReceiptId};
+use krita_node_machine::command::fingerprint::{Fingerprint, FingerprintId};
 use krita_node_request::access::{Caller, Idempotency};
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
@@ -13,7 +13,7 @@ use krita_proto::v1;
 
 use crate::batches::divided;
 use crate::batches::outcomes::Outcomes;
-use crate::batches::plan::{Failures, Identity, Next, Part, Plan, Record};
+use crate::batches::plan::{Failures, Identity, Next, Plan, PlannedPart, Record};
 use crate::batches::sender::{PartReply, Sender};
 use crate::chain::Scope;
 use crate::deadline::Deadline;
@@ -58,8 +58,9 @@ pub(super) async fn send_parts(
         !part.positions.is_empty()
     });
     // A slice's record decides how its writes fail, because this node may know another feature version than the node of
-    // the first attempt. A shard rejects a receipt of the other mode as a reused key, and applies nothing. A session
-    // stores no mode, so the receipt of each write decides: this node cancels the writes that it may not separate.
+    // the first attempt. A shard rejects a fingerprint of the other mode as a reused key, and applies nothing. A
+    // session stores no mode, so the fingerprint of each write decides: this node cancels the writes that it may not
+    // separate.
     let modes = match gateway.meta().feature() >= Feature::SeparateFailures.version() {
         true => [Failures::Separate, Failures::Together],
         false => [Failures::Together, Failures::Separate],
@@ -68,14 +69,14 @@ pub(super) async fn send_parts(
         let (separable, mut of_other_mode) = (failures == Failures::Separate, Vec::new());
         let caller = if separable { idempotency::for_separable_parts(caller) } else { caller.clone() };
         while !parts.is_empty() {
-            // A request's receipt applies to all of its parts, so separated writes wait until no part has the ID.
+            // A request's fingerprint applies to all of its parts, so separated writes wait until no part has the ID.
             let has_id = request_id.is_some() && parts.iter().any(|part| part.record == Record::OfBatch);
-            let round: Vec<Part> =
+            let round: Vec<PlannedPart> =
                 parts.extract_if(.., |part| !has_id || part.record != Record::OfWrite).collect();
             let separated = request_id.filter(|_| round.iter().any(|part| part.record == Record::OfWrite));
             let cancels = separated.is_some() && !separable;
             let caller = match separated {
-                Some(id) => caller.with_key(receipt_of_id(gateway, &caller, id), cancels),
+                Some(id) => caller.with_key(fingerprint_of_id(gateway, &caller, id), cancels),
                 None => caller.clone(),
             };
             let sender = Sender {
@@ -95,7 +96,7 @@ pub(super) async fn send_parts(
                 },
             };
             let (mut moved, mut divided) = (Vec::new(), Vec::new());
-            let finish = |part: Part, result: Result<PartReply, Failure>| match result {
+            let finish = |part: PlannedPart, result: Result<PartReply, Failure>| match result {
                 Ok(reply) => outcomes.insert_part(&part, reply),
                 Err(failure) if failure.code == ErrorCode::RangeMoved => {
                     match plan.after_move(&part, &failure, failures) {
@@ -139,12 +140,13 @@ pub(super) async fn send_parts(
     Ok(())
 }
 
-/// Returns the receipt from which each write that was separated from a batch with a request ID derives its own. A
+/// Returns the fingerprint from which each write that was separated from a batch with a request ID derives its own. A
 /// session has only one outcome per ID, and new sessions could not register after the client's limit. The batch's
-/// outcome has already rejected a reused ID, so the digest is constant. Receipts are stored, so this must never change.
-pub(crate) fn receipt_of_id(gateway: &Gateway, caller: &Caller, id: v1::RequestId) -> Idempotency {
-    Idempotency::Claimed(Receipt {
-        id: ReceiptId(((u128::from(id.session) << 64) | u128::from(id.sequence)).to_le_bytes()),
+/// outcome has already rejected a reused ID, so the digest is constant. Fingerprints are stored, so this must never
+/// change.
+pub(crate) fn fingerprint_of_id(gateway: &Gateway, caller: &Caller, id: v1::RequestId) -> Idempotency {
+    Idempotency::Bound(Fingerprint {
+        id: FingerprintId(((u128::from(id.session) << 64) | u128::from(id.sequence)).to_le_bytes()),
         digest: 1,
         retain_ms: SEPARATED_RETAIN_MS,
         token: gateway.chain().tag_of(caller),

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_node_failure::Failure;
 use krita_node_limits::rates::Rejection;
-use krita_node_machine::command::receipt::TokenTag;
+use krita_node_machine::command::fingerprint::TokenTag;
 use krita_node_metadata::Rights;
 use krita_node_request::access::events::{Described, describe_batch, of_batch};
 use krita_node_request::access::{Caller, Idempotency, IdempotencyScope, Origin, Principal};

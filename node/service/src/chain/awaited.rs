@@ -1,5 +1,5 @@
 //! Runs the chain for a task of this core: for REST, gRPC and the node itself. It adds only the waiting: for the rate,
-//! for the claim of an idempotency key, and between retries.
+//! for the binding of an idempotency key, and between retries.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -109,17 +109,17 @@ impl Chain {
         {
             Box::pin(self.await_cursor_key(request.header.limit)).await;
         }
-        let Admitted { mut work, charge, claim_timeout_ms } = match self.admit(backend, &mut request, audited)
-        {
-            Ok(admitted) => admitted,
-            Err(Refusal::Rate(rejection)) => {
-                Box::pin(self.pace(backend, &mut request, audited, rejection)).await?
-            }
-            Err(Refusal::Failed(failure)) => return Err(failure),
-        };
-        if (claim_timeout_ms.is_some() || request.header.caller.cancels())
+        let Admitted { mut work, charge, binding_timeout_ms } =
+            match self.admit(backend, &mut request, audited) {
+                Ok(admitted) => admitted,
+                Err(Refusal::Rate(rejection)) => {
+                    Box::pin(self.pace(backend, &mut request, audited, rejection)).await?
+                }
+                Err(Refusal::Failed(failure)) => return Err(failure),
+            };
+        if (binding_timeout_ms.is_some() || request.header.caller.cancels())
             && let Err(failure) =
-                Box::pin(self.deduplicate(backend, &request, &mut work, claim_timeout_ms)).await
+                Box::pin(self.deduplicate(backend, &request, &mut work, binding_timeout_ms)).await
         {
             self.on_failed_check(&request, audited, charge, &failure);
             return Err(failure);
@@ -142,7 +142,7 @@ impl Chain {
         result
     }
 
-    /// Like [`Self::execute`], for a request that the chain itself sends. It has no rate, claim or audit record.
+    /// Like [`Self::execute`], for a request that the chain itself sends. It has no rate, binding or audit record.
     pub(super) async fn execute_for_node(
         self: &Rc<Self>,
         backend: &dyn Backend,

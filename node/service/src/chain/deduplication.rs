@@ -1,10 +1,10 @@
-//! Step 6 of the chain: claims or cancels the idempotency key of an authorized write. An invalid or denied request
+//! Step 6 of the chain: binds or cancels the idempotency key of an authorized write. An invalid or denied request
 //! therefore neither consumes its key nor counts against the limit on keys.
 
 use std::rc::Rc;
 
 use krita_node_failure::Failure;
-use krita_node_machine::command::receipt::Receipt;
+use krita_node_machine::command::fingerprint::Fingerprint;
 use krita_node_request::access::Caller;
 use krita_node_request::header::Request;
 use krita_node_request::validated::ShardOperation;
@@ -18,32 +18,32 @@ use crate::backend::Backend;
 use crate::deadline::Deadline;
 
 impl Chain {
-    /// Claims the key of a receipt for its request.
-    pub(crate) async fn claim(
+    /// Binds the key of a fingerprint for its request.
+    pub(crate) async fn bind(
         self: &Rc<Self>,
         backend: &dyn Backend,
-        receipt: Receipt,
+        fingerprint: Fingerprint,
         deadline: Deadline,
     ) -> Result<(), Failure> {
         let batch =
             v1::Batch { timeout_ms: to_milliseconds(deadline.left(&self.runtime)?), ..Default::default() };
-        let request = Request::new(Caller::Node, batch).with_receipt(Some(receipt));
+        let request = Request::new(Caller::Node, batch).with_fingerprint(Some(fingerprint));
         self.execute_for_node(backend, &request, Scope::Part).await.map(drop)
     }
 
-    /// Claims the request's key if that is this node's task, and cancels the write if the caller asks for that.
+    /// Binds the request's key if that is this node's task, and cancels the write if the caller asks for that.
     pub(super) async fn deduplicate(
         self: &Rc<Self>,
         backend: &dyn Backend,
         request: &Request,
         work: &mut Work,
-        claim_timeout_ms: Option<u32>,
+        binding_timeout_ms: Option<u32>,
     ) -> Result<(), Failure> {
-        let Some(receipt) = request.header.receipt() else { return Ok(()) };
+        let Some(fingerprint) = request.header.fingerprint() else { return Ok(()) };
         let mut limit = request.header.limit;
-        if let Some(timeout_ms) = claim_timeout_ms {
+        if let Some(timeout_ms) = binding_timeout_ms {
             let (began, deadline) = (self.runtime.now(), self.deadline(timeout_ms, limit));
-            self.claim(backend, receipt, deadline).await?;
+            self.bind(backend, fingerprint, deadline).await?;
             match work {
                 // The time that a long poll waits does not count against its timeout.
                 Work::LongPoll(_, of_poll) => {
@@ -54,7 +54,7 @@ impl Chain {
                     validated.timeout = deadline.left(&self.runtime)?;
                     limit = Some(validated.timeout);
                 }
-                Work::Range(..) | Work::Node => unreachable!("only a write to one shard has a receipt"),
+                Work::Range(..) | Work::Node => unreachable!("only a write to one shard has a fingerprint"),
             }
         }
         // A standby must not decide, because its follower may still copy the write.
@@ -73,7 +73,7 @@ impl Chain {
             timeout_ms: to_milliseconds(self.deadline(0, limit).left(&self.runtime)?),
             ..Default::default()
         };
-        let request = Request::new(Caller::Node, settle).with_receipt(Some(receipt));
+        let request = Request::new(Caller::Node, settle).with_fingerprint(Some(fingerprint));
         self.execute_for_node(backend, &request, Scope::Part).await.map(drop)
     }
 }

@@ -6,14 +6,14 @@
 //! | 1 | Audit gate: reject what a failing audit log could not record | `Chain::admit` |
 //! | 2 | Charge the token's rate | `Chain::admit` |
 //! | 3 | Reject an attempt that is past its deadline | `Chain::check` |
-//! | 4 | Validate, with the receipt of an idempotency key | `Chain::check` |
+//! | 4 | Validate, with the fingerprint of an idempotency key | `Chain::check` |
 //! | 5 | Authorize, and refuse what only an operator's tool may do | `Chain::check`, `Authorizer::guard` |
-//! | 6 | Deduplicate: claim or cancel the idempotency key | `deduplication` |
+//! | 6 | Deduplicate: bind or cancel the idempotency key | `deduplication` |
 //! | 7 | Dispatch | `Chain::dispatch` |
 //! | 8 | Audit and count the outcome | `Chain::audit`, and the response's sink or meter |
 //!
 //! Only this module creates `Work`, and only `Work` is dispatched. `submit` runs the steps at once, for a connection
-//! that has a sink. `awaited` runs them for a task, and adds the waiting: pacing, claims and retries. `access` has
+//! that has a sink. `awaited` runs them for a task, and adds the waiting: pacing, bindings and retries. `access` has
 //! the same rules for a request that is planned as several messages, or as none.
 
 mod access;
@@ -107,8 +107,8 @@ struct Admitted {
     work: Work,
     /// Its response must finish the charge.
     charge: Option<Charge>,
-    /// Set if this node must claim the idempotency key first. It is the `timeout_ms` of the message.
-    claim_timeout_ms: Option<u32>,
+    /// Set if this node must bind the idempotency key first. It is the `timeout_ms` of the message.
+    binding_timeout_ms: Option<u32>,
 }
 
 /// Why a request is not dispatched.
@@ -185,14 +185,15 @@ impl Chain {
             self.auditor.admit(&request.message).map_err(Refusal::Failed)?;
         }
         let charge = self.throttle.charge(request, || backend.ring()).map_err(Refusal::Rate)?;
-        // Validation builds the write with its receipt, so the receipt comes first. Nothing is claimed until step 6.
-        let checked = idempotency::identify(&self.meta, request).and_then(|claim_timeout_ms| {
+        // Validation builds the write with its fingerprint, so the fingerprint comes first. Nothing is bound until step
+        // 6.
+        let checked = idempotency::identify(&self.meta, request).and_then(|binding_timeout_ms| {
             let work = self.check(backend, request)?;
             self.authorizer.guard(request.header.guard, &request.message)?;
-            Ok((work, claim_timeout_ms))
+            Ok((work, binding_timeout_ms))
         });
         match checked {
-            Ok((work, claim_timeout_ms)) => Ok(Admitted { work, charge, claim_timeout_ms }),
+            Ok((work, binding_timeout_ms)) => Ok(Admitted { work, charge, binding_timeout_ms }),
             Err(failure) => {
                 self.on_failed_check(request, audited, charge, &failure);
                 Err(Refusal::Failed(failure))

@@ -1,15 +1,15 @@
-//! Derives the receipts of an idempotency key, on the core that receives a REST or gRPC request, and decides who claims
-//! the key. `krita_node_machine::receipts` describes the design.
+//! Derives the fingerprints of an idempotency key, on the core that receives a REST or gRPC request, and decides who
+//! binds the key. `krita_node_machine::idempotency_records` describes the design.
 
 use std::mem::take;
 
 use krita_node_failure::Failure;
-use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
+use krita_node_machine::command::fingerprint::{Fingerprint, FingerprintId, TokenTag};
 use krita_node_metadata::Setting;
 use krita_node_metadata::TagPhase;
 use krita_node_request::MetaView;
 use krita_node_request::access::{Caller, Idempotency, IdempotencyScope};
-use krita_node_request::header::{Receipts, Request};
+use krita_node_request::header::{Fingerprints, Request};
 use krita_node_request::message::Message;
 use krita_proto::frame::FrameKind;
 use krita_proto::placement::KeyPlacement;
@@ -20,16 +20,16 @@ use krita_proto::v1::operation::Operation as Kind;
 use ring::digest::{SHA256, digest};
 use twox_hash::XxHash3_64;
 
-/// The fields of a write that its receipt and its claim depend on.
+/// The fields of a write that its fingerprint and its binding depend on.
 pub struct Summary {
     /// A digest of all fields that must be identical in a retry.
     pub digest: u64,
     /// Whether the write names a key with a hash tag.
     has_tagged_key: bool,
-    /// Whether the write is one operation, which no split can divide, so that its leader can claim the key.
+    /// Whether the write is one operation, which no split can divide, so that its leader can bind the key.
     is_single: bool,
-    /// Whether the scope `key` applies. Released clients rely on the claim of every other request.
-    may_waive_claim: bool,
+    /// Whether the scope `key` applies. Released clients rely on the binding of every other request.
+    may_waive_binding: bool,
     /// Whether the scope `unique` applies. A part of a batch follows its batch instead.
     is_whole: bool,
     request_id: Option<v1::RequestId>,
@@ -58,51 +58,51 @@ pub(super) fn restored_slices(meta: &MetaView, caller: &Caller) -> Option<Restor
     (count != ring.slice_count()).then(|| RestoredSlices { count, placement: ring.placement() })
 }
 
-/// Attaches the receipt of the caller's idempotency key to a write. If this node must claim the key, returns the
+/// Attaches the fingerprint of the caller's idempotency key to a write. If this node must bind the key, returns the
 /// write's `timeout_ms`.
 #[inline]
 pub(super) fn identify(meta: &MetaView, request: &mut Request) -> Result<Option<u32>, Failure> {
     match request.header.caller.idempotency() {
         None => Ok(None),
-        Some(&idempotency) => attach_receipt(meta, request, idempotency),
+        Some(&idempotency) => attach_fingerprint(meta, request, idempotency),
     }
 }
 
-fn attach_receipt(
+fn attach_fingerprint(
     meta: &MetaView,
     request: &mut Request,
     idempotency: Idempotency,
 ) -> Result<Option<u32>, Failure> {
     use v1::IdempotencyClaim::{Claimed, Unclaimed, Waived};
     let Request { header, message } = request;
-    let (receipt, claim, claim_timeout_ms) = match idempotency {
-        Idempotency::Claimed(receipt) => (receipt, Claimed, None),
+    let (fingerprint, binding, binding_timeout_ms) = match idempotency {
+        Idempotency::Bound(fingerprint) => (fingerprint, Claimed, None),
         Idempotency::Key(id, token, scope, retain_ms) => {
             let Some(summary) = summarize(message, restored_slices(meta, &header.caller))? else {
                 return Ok(None);
             };
-            let receipt = receipt_for(meta, id, token, retain_ms, &summary)?;
-            if waives_claim(meta, scope, &summary)? {
-                (receipt, Waived, None)
+            let fingerprint = fingerprint_for(meta, id, token, retain_ms, &summary)?;
+            if waives_binding(meta, scope, &summary)? {
+                (fingerprint, Waived, None)
             } else if summary.is_single && !header.caller.cancels() {
-                // Only the claim reveals that hash tags have moved the anchor, so it must precede a cancel.
-                (receipt, Unclaimed, None)
+                // Only the binding reveals that hash tags have moved the anchor, so it must precede a cancel.
+                (fingerprint, Unclaimed, None)
             } else {
-                (receipt, Claimed, Some(summary.timeout_ms))
+                (fingerprint, Claimed, Some(summary.timeout_ms))
             }
         }
     };
-    header.identity = Some(Receipts::one(receipt, claim));
-    Ok(claim_timeout_ms)
+    header.identity = Some(Fingerprints::one(fingerprint, binding));
+    Ok(binding_timeout_ms)
 }
 
-/// Returns the receipt of a non-atomic batch with an idempotency key, and whether the key must be claimed.
+/// Returns the fingerprint of a non-atomic batch with an idempotency key, and whether the key must be bound.
 pub(super) fn identify_batch(
     meta: &MetaView,
     caller: &Caller,
     operations: &[v1::Operation],
     request_id: Option<v1::RequestId>,
-) -> Result<Option<(Receipt, bool)>, Failure> {
+) -> Result<Option<(Fingerprint, bool)>, Failure> {
     let Some(Idempotency::Key(id, token, scope, retain_ms)) =
         caller.idempotency().filter(|_| has_writes(operations))
     else {
@@ -115,42 +115,45 @@ pub(super) fn identify_batch(
         digest,
         has_tagged_key: has_tagged_key(operations),
         is_single: false,
-        may_waive_claim: false,
+        may_waive_binding: false,
         is_whole: true,
         request_id,
         timeout_ms: 0,
     };
-    let receipt = receipt_for(meta, *id, *token, *retain_ms, &summary)?;
-    let is_waived = waives_claim(meta, *scope, &summary)?;
-    // The leader of a part checks the disk space for its record, but only a claim checks a limit on their number.
+    let fingerprint = fingerprint_for(meta, *id, *token, *retain_ms, &summary)?;
+    let is_waived = waives_binding(meta, *scope, &summary)?;
+    // The leader of a part checks the disk space for its record, but only a binding checks a limit on their number.
     let limit = Setting::IdempotencyRecordsMax;
     let is_limited = limit.allows(meta.setting(limit).saturating_add(1));
-    Ok(Some((receipt, !is_waived || is_limited)))
+    Ok(Some((fingerprint, !is_waived || is_limited)))
 }
 
-/// Returns the caller for the parts of a claimed batch whose writes may be separated. The digest of their receipt shows
-/// that, and the digest of the claim does not. Digests are stored, so the derivation must never change.
+/// Returns the caller for the parts of a bound batch whose writes may be separated. The digest of their fingerprint
+/// shows that, and the digest of the binding does not. Digests are stored, so the derivation must never change.
 pub(super) fn for_separable_parts(caller: &Caller) -> Caller {
-    let Some(Idempotency::Claimed(receipt)) = caller.idempotency() else { return caller.clone() };
-    caller.with_idempotency(Idempotency::Claimed(Receipt { digest: receipt.digest ^ 1, ..*receipt }))
+    let Some(Idempotency::Bound(fingerprint)) = caller.idempotency() else { return caller.clone() };
+    caller.with_idempotency(Idempotency::Bound(Fingerprint {
+        digest: fingerprint.digest ^ 1,
+        ..*fingerprint
+    }))
 }
 
-/// Returns the caller for one write of a claimed batch whose writes are applied separately.
+/// Returns the caller for one write of a bound batch whose writes are applied separately.
 pub fn for_one_write(caller: &Caller, key: &[u8]) -> Caller {
-    caller.with_idempotency(Idempotency::Claimed(receipt_of_write(caller, key)))
+    caller.with_idempotency(Idempotency::Bound(fingerprint_of_write(caller, key)))
 }
 
-/// Derives the receipt of such a write from its key. Receipts are stored, so the derivation must never change.
-pub(super) fn receipt_of_write(caller: &Caller, key: &[u8]) -> Receipt {
-    let Some(Idempotency::Claimed(receipt)) = caller.idempotency() else {
-        unreachable!("a batch is claimed before its parts are sent")
+/// Derives the fingerprint of such a write from its key. Fingerprints are stored, so the derivation must never change.
+pub(super) fn fingerprint_of_write(caller: &Caller, key: &[u8]) -> Fingerprint {
+    let Some(Idempotency::Bound(fingerprint)) = caller.idempotency() else {
+        unreachable!("a batch is bound before its parts are sent")
     };
-    let id = hash_to_id(&[&receipt.id.0[..], &receipt.digest.to_le_bytes(), key].concat());
-    Receipt { id, ..*receipt }
+    let id = hash_to_id(&[&fingerprint.id.0[..], &fingerprint.digest.to_le_bytes(), key].concat());
+    Fingerprint { id, ..*fingerprint }
 }
 
 /// Returns the caller for one of the transactions of a request that has several. Each has its own key, derived from the
-/// client's. Receipts are stored, so the derivation must never change.
+/// client's. Fingerprints are stored, so the derivation must never change.
 pub fn for_round(caller: &Caller, round: u32) -> Caller {
     let Some(Idempotency::Key(id, token, scope, retain_ms)) = caller.idempotency() else {
         return caller.clone();
@@ -168,14 +171,14 @@ pub fn not_for_range_deletes() -> Failure {
     )
 }
 
-/// Whether a write in this scope goes without a claim. Its receipt is the same either way.
-pub fn waives_claim(meta: &MetaView, scope: IdempotencyScope, summary: &Summary) -> Result<bool, Failure> {
+/// Whether a write in this scope goes without a binding. Its fingerprint is the same either way.
+pub fn waives_binding(meta: &MetaView, scope: IdempotencyScope, summary: &Summary) -> Result<bool, Failure> {
     let name = match scope {
-        IdempotencyScope::Key if summary.may_waive_claim => "key",
+        IdempotencyScope::Key if summary.may_waive_binding => "key",
         IdempotencyScope::Unique if summary.is_whole => "unique",
         IdempotencyScope::Token | IdempotencyScope::Key | IdempotencyScope::Unique => return Ok(false),
     };
-    // Turning on hash tags would separate the write from its record, which only a claim could reveal to a retry.
+    // Turning on hash tags would separate the write from its record, which only a binding could reveal to a retry.
     if summary.has_tagged_key && tag_phase(meta) != TagPhase::On {
         return Err(Failure::invalid(format!(
             "Krita-Idempotency-Scope: {name} cannot be used for a key with braces while hash tags are off; if this is \
@@ -189,15 +192,15 @@ pub fn tag_phase(meta: &MetaView) -> TagPhase {
     meta.state().as_ref().map_or(TagPhase::Off, |state| state.tag_phase())
 }
 
-/// Derives the receipt id of a token's key. The hash is cryptographic, so that no client can choose a key that collides
-/// with another token's key.
-pub fn id_of(token_name: &str, key: &str) -> ReceiptId {
+/// Derives the fingerprint id of a token's key. The hash is cryptographic, so that no client can choose a key that
+/// collides with another token's key.
+pub fn id_of(token_name: &str, key: &str) -> FingerprintId {
     hash_to_id(format!("{token_name}\n{key}").as_bytes())
 }
 
-fn hash_to_id(bytes: &[u8]) -> ReceiptId {
+fn hash_to_id(bytes: &[u8]) -> FingerprintId {
     let hash = digest(&SHA256, bytes);
-    ReceiptId(*hash.as_ref().first_chunk().expect("SHA-256 is longer than an id"))
+    FingerprintId(*hash.as_ref().first_chunk().expect("SHA-256 is longer than an id"))
 }
 
 /// Returns the summary of a write, or `None` if the request is not a write.
@@ -267,9 +270,17 @@ pub fn summarize(message: &Message, slices: Option<RestoredSlices>) -> Result<Op
         Message::DeleteRange(_) => return Err(not_for_range_deletes()),
         _ => return Ok(None),
     };
-    let may_waive_claim = is_single || is_atomic_without_jobs;
+    let may_waive_binding = is_single || is_atomic_without_jobs;
     let is_whole = is_single || matches!(kind, FrameKind::Transact | FrameKind::Acquire);
-    Ok(Some(Summary { digest, has_tagged_key, is_single, may_waive_claim, is_whole, request_id, timeout_ms }))
+    Ok(Some(Summary {
+        digest,
+        has_tagged_key,
+        is_single,
+        may_waive_binding,
+        is_whole,
+        request_id,
+        timeout_ms,
+    }))
 }
 
 fn is_tagged(key: &[u8]) -> bool {
@@ -290,13 +301,13 @@ pub fn digest_of(kind: FrameKind, message: &impl prost::Message) -> u64 {
     XxHash3_64::oneshot_with_seed(kind as u64, &message.encode_to_vec())
 }
 
-fn receipt_for(
+fn fingerprint_for(
     meta: &MetaView,
-    id: ReceiptId,
+    id: FingerprintId,
     token: TokenTag,
     retain_ms: Option<u32>,
     summary: &Summary,
-) -> Result<Receipt, Failure> {
+) -> Result<Fingerprint, Failure> {
     if summary.request_id.is_some_and(|id| id.session != 0) {
         return Err(Failure::invalid(
             "a write must not have both an idempotency key and a request id: remove one",
@@ -304,12 +315,12 @@ fn receipt_for(
     }
     let retain_ms = retain_ms
         .unwrap_or_else(|| meta.setting(Setting::IdempotencyRetainMs).try_into().unwrap_or(u32::MAX));
-    Ok(Receipt { id, digest: placed_digest(summary, tag_phase(meta))?, retain_ms, token })
+    Ok(Fingerprint { id, digest: placed_digest(summary, tag_phase(meta))?, retain_ms, token })
 }
 
-/// Returns the digest that a write's receipt stores. Turning on hash tags moves the anchor of a write with a tagged key
-/// away from its record. The digest therefore changes too, so that a retry fails at its claim instead of being applied
-/// again. Digests are stored, so this function must never change.
+/// Returns the digest that a write's fingerprint stores. Turning on hash tags moves the anchor of a write with a tagged
+/// key away from its record. The digest therefore changes too, so that a retry fails at its binding instead of being
+/// applied again. Digests are stored, so this function must never change.
 pub fn placed_digest(summary: &Summary, phase: TagPhase) -> Result<u64, Failure> {
     match (summary.has_tagged_key, phase) {
         (false, _) | (true, TagPhase::Off | TagPhase::Checking) => Ok(summary.digest),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use krita_node_metadata::planner::admission;
+use krita_node_metadata::planner::preconditions;
 use krita_node_metadata::{META_SHARD, MemberState, MetaState};
 use krita_node_request::topology::cluster::Cluster;
 use krita_proto::protection::Protection;
@@ -99,7 +99,7 @@ impl Overview {
         let metadata = Metadata {
             feature_version: state.feature().0,
             summary: state.to_summary(),
-            waiting_jobs: admission::jobs_without_voters(state),
+            waiting_jobs: preconditions::jobs_without_voters(state),
             age_ms: own_status.map(|status| status.metadata_age_ms).filter(|age_ms| *age_ms != u64::MAX),
             has_quorum: placement.has_meta_quorum,
         };

@@ -2,7 +2,7 @@
 //!
 //! | Entries | Limit | At the limit |
 //! |---|---|---|
-//! | Proposed, not yet written | The budget for requests, which they replace | Admission rejects writes |
+//! | Proposed, not yet written | The budget for requests, which they replace | `WriteRules` rejects writes |
 //! | Received, not yet written | Half of the replication window | The follower pauses |
 //! | Written, and cached | A quarter | They are evicted, and read again when needed |
 //! | Sent or loading, not yet acknowledged | A quarter, divided among the other nodes | The shards take turns |

@@ -4,7 +4,7 @@
 //! it. Every step is thus in the log from its proposal on, where all code that inspects unapplied entries finds it.
 
 use krita_node_machine::command::{WriteCommand, share_entry};
-use krita_node_machine::receipts::RecordKey;
+use krita_node_machine::idempotency_records::RecordKey;
 use krita_node_request::raft_wire::Payload;
 use krita_raft::{Index, Raft, Term};
 

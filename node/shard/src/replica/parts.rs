@@ -8,7 +8,7 @@ use futures_channel::oneshot;
 use krita_node_failure::Failure;
 use krita_node_machine::Outcome;
 use krita_node_machine::command::Operation;
-use krita_node_machine::command::parts::{Part, Parts};
+use krita_node_machine::command::parts::{PartHeader, Parts};
 use krita_node_machine::command::step::Step;
 use krita_node_request::metrics::Milestones;
 use krita_node_request::part_replies::PartReplies;
@@ -24,7 +24,7 @@ use crate::replica::proposer::{Admitted, Proposer};
 /// A part as the log entry carries it.
 pub struct ResolvedPart {
     operations: Vec<Operation>,
-    part: Part,
+    part: PartHeader,
     shape: ReplyShape,
 }
 
@@ -51,11 +51,11 @@ impl ResolvedPart {
             }
             Some(_) => unreachable!("a part with unique values is executed alone"),
         };
-        let part = Part {
+        let part = PartHeader {
             operations: u16::try_from(operations.len()).expect("a batch has fewer operations"),
             anchor,
             request: request_id(&write.request_id),
-            receipt: write.receipt.as_deref().copied(),
+            fingerprint: write.fingerprint.as_deref().copied(),
             patches,
         };
         Self { operations, part, shape }
@@ -81,8 +81,10 @@ impl Proposer<'_> {
             waiting.push((responder, shape));
         }
         let (unapplied, receiver) = oneshot::channel();
-        let identities =
-            parts.iter().filter_map(|it| Identity::of(it.receipt.as_ref(), it.request, it.anchor)).collect();
+        let identities = parts
+            .iter()
+            .filter_map(|it| Identity::of(it.fingerprint.as_ref(), it.request, it.anchor))
+            .collect();
         let waiter = Waiter::Parts(Box::new(PartsWaiter { parts: waiting, identities, replies, unapplied }));
         let step = Step::Parts(Parts(parts));
         self.propose_step_for(waiter, stamp, ClientRequest::default(), all_operations, step, deadline);

@@ -40,7 +40,7 @@ use crate::replica::shard_machine::ShardMachine;
 /// Yields the outcome of a step once its entry is applied.
 pub type PendingOutcome = oneshot::Receiver<Result<Outcome, Failure>>;
 
-/// Proof that a client's operations have just passed [`crate::admission`], which alone creates it. Without it, they
+/// Proof that a client's operations have just passed [`crate::write_rules`], which alone creates it. Without it, they
 /// can be neither proposed nor converted for the log. Clippy rejects code that holds it across an await.
 #[must_use]
 pub struct Admitted(pub(crate) ());
@@ -90,7 +90,7 @@ impl Proposer<'_> {
         admitted: Admitted,
         stamp: Stamp,
         write: Write,
-        claim: IdempotencyClaim,
+        binding: IdempotencyClaim,
         deadline: Instant,
         responder: Responder,
     ) {
@@ -101,15 +101,17 @@ impl Proposer<'_> {
         let identity = match write.is_batch {
             true => write.identity(self.machine.placement()),
             // This spares every put a hash of its key.
-            false => {
-                Identity::of(write.receipt.as_deref(), request_id(&write.request_id), Identity::ANY_ANCHOR)
-            }
+            false => Identity::of(
+                write.fingerprint.as_deref(),
+                request_id(&write.request_id),
+                Identity::ANY_ANCHOR,
+            ),
         };
         let log_time_ms = self.next_log_time_ms(stamp);
         let gets = write.operations.iter().filter(|operation| matches!(operation.action, Action::Get));
         gets.for_each(|get| self.load.count_key(&get.key));
         let (command, shape) = match build_command(admitted, write, log_time_ms, self.machine) {
-            Ok((command, shape)) if claim == IdempotencyClaim::Unclaimed => (command.with_claim(), shape),
+            Ok((command, shape)) if binding == IdempotencyClaim::Unclaimed => (command.with_binding(), shape),
             Ok(built) => built,
             Err(failure) => return responder.fail(&failure),
         };
@@ -177,8 +179,8 @@ impl Proposer<'_> {
         }
         let command = WriteCommand::of_step(log_time_ms, request.id, operations, step).and_then(|command| {
             let command = command.clocked().with_request_digest(request.digest);
-            let command = match (request.scope, request.receipt) {
-                (Some(scope), Some(receipt)) => command.with_receipt(receipt, scope.first()),
+            let command = match (request.scope, request.fingerprint) {
+                (Some(scope), Some(fingerprint)) => command.with_fingerprint(fingerprint, scope.first()),
                 (Some(scope), None) => command.with_scope(scope),
                 (None, _) => command,
             };
@@ -322,12 +324,13 @@ fn build_command(
 ) -> Result<(WriteCommand, ReplyShape), Failure> {
     let shape = ReplyShape::of(&write);
     let request = request_id(&write.request_id);
-    let receipt = write.receipt.as_deref().map(|receipt| (*receipt, write.anchor(machine.placement())));
+    let fingerprint =
+        write.fingerprint.as_deref().map(|fingerprint| (*fingerprint, write.anchor(machine.placement())));
     let operations = admitted.convert(write.operations);
     let invalid = |error: command::CommandError| Failure::invalid(error.to_string());
     let mut command = WriteCommand::new(log_time_ms, request, operations).map_err(invalid)?;
-    if let Some((receipt, anchor)) = receipt {
-        command = command.with_receipt(receipt, anchor).for_one_entry().map_err(invalid)?;
+    if let Some((fingerprint, anchor)) = fingerprint {
+        command = command.with_fingerprint(fingerprint, anchor).for_one_entry().map_err(invalid)?;
     }
     Ok((command.clocked(), shape))
 }

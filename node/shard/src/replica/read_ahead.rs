@@ -4,7 +4,7 @@
 //! Usually that is inline and in memory. Otherwise it is read here, and tagged with its version: an earlier entry of
 //! the same window may overwrite the key, and the tag then no longer matches.
 //!
-//! The idempotency record of a receipt is read here unless it is in memory. The records for sweeps and imports are
+//! The idempotency record of a fingerprint is read here unless it is in memory. The records for sweeps and imports are
 //! always read here, which bounds the work between two pauses. Applying an entry drops the records that it names,
 //! because it may change them.
 //!
@@ -22,11 +22,11 @@ use krita_engine::{Deadline, ReadError, ShardId, Slot, StateNow, Store};
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::{Commands, WriteCommand};
 use krita_node_machine::history::Previous;
-use krita_node_machine::receipts::{Record, RecordKey};
+use krita_node_machine::idempotency_records::{Record, RecordKey};
 use krita_node_machine::{KeyVersions, needs_version};
 use krita_proto::counter::{self, COUNTER_BYTES_MAX};
 
-use crate::replica::receipts::{read_record, record_in_memory};
+use crate::replica::idempotency_records::{read_record, record_in_memory};
 
 mod leases;
 mod previous;
@@ -177,8 +177,9 @@ impl ReadAhead {
         }
         let mut records = Vec::new();
         for key in command.record_keys() {
-            let in_memory =
-                || if command.reads_receipts() { record_in_memory(store, shard, key) } else { None };
+            let in_memory = || {
+                if command.reads_idempotency_records() { record_in_memory(store, shard, key) } else { None }
+            };
             records.extend(self.records.get(&key).cloned().or_else(in_memory)?);
         }
         Some(KeyState {
@@ -224,7 +225,10 @@ impl ReadAhead {
                 }
             }
             for key in command.record_keys() {
-                if is_alone || !command.reads_receipts() || record_in_memory(store, shard, key).is_none() {
+                if is_alone
+                    || !command.reads_idempotency_records()
+                    || record_in_memory(store, shard, key).is_none()
+                {
                     bytes += SLOT_BYTES;
                     records.insert(key);
                 }

@@ -17,8 +17,8 @@ use krita_runtime::Instant;
 
 use crate::replica::expiry::{Deadlines, LeaseTracker};
 use crate::replica::hashes::Hashes;
+use crate::replica::idempotency_records::record_bytes;
 use crate::replica::key_count::KeyCount;
-use crate::replica::receipts::record_bytes;
 use crate::replica::shard_machine::ShardMachine;
 use crate::replica::source::ReadSource;
 

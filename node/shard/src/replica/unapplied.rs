@@ -115,7 +115,7 @@ fn names_its_keys(command: &WriteCommand) -> bool {
                 | Step::Unique(_)
                 | Step::Patch(_)
                 | Step::Parts(_)
-                | Step::Receipt(_)
+                | Step::Fingerprint(_)
                 | Step::Queue
                 | Step::Fence(_)
                 | Step::DeleteSpan(_)

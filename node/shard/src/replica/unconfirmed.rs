@@ -134,7 +134,7 @@ impl UnconfirmedReads<'_> {
             | ShardOperation::Transact(_)
             | ShardOperation::Settle(_)
             | ShardOperation::Snapshot(_)
-            | ShardOperation::Claim(_)
+            | ShardOperation::Binding(_)
             | ShardOperation::Lock(_)
             | ShardOperation::Round(_)
             | ShardOperation::Step(_) => unreachable!("only reads of keys are answered by any replica"),

@@ -42,7 +42,7 @@ const EXTENSION_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A hash range that a scan reads from a shard. The parts of one scan and shard do not overlap.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Part {
+struct ScanRange {
     scan_id: u64,
     shard: ShardNumber,
     range: HashRange,
@@ -57,7 +57,7 @@ enum Memory {
     Overlay(u64, ShardNumber),
 }
 
-type PinnedParts = BTreeMap<Part, PinnedPart>;
+type PinnedParts = BTreeMap<ScanRange, PinnedPart>;
 
 #[derive(Clone)]
 struct PinnedPart {
@@ -121,7 +121,7 @@ impl Views {
     /// The core is at its limit of views, and the token has used up its share.
     pub fn hold(&self, source: &ReadSource, scan: &Scan, view: Rc<ShardView>) -> Result<(), Failure> {
         let now = source.runtime.now();
-        let part = Part { scan_id: scan.scan_id, shard: ShardNumber(source.shard.0), range: scan.part };
+        let part = ScanRange { scan_id: scan.scan_id, shard: ShardNumber(source.shard.0), range: scan.part };
         let mut pinned = self.pinned.borrow_mut();
         if covering(&pinned, part.shard, scan).is_some_and(|(_, other)| other.view.version > view.version) {
             // This request is a delayed attempt, and its retry has already pinned a newer view.
@@ -129,12 +129,12 @@ impl Views {
         }
         subtract(&mut pinned, part);
         if pinned.len() >= VIEWS_MAX {
-            let usage = |(part, entry): (&Part, &PinnedPart)| Usage {
+            let usage = |(part, entry): (&ScanRange, &PinnedPart)| Usage {
                 key: *part,
                 tenant: entry.tenant,
                 used_at: entry.used_at.get(),
             };
-            let usages: Vec<Usage<Part>> = pinned.iter().map(usage).collect();
+            let usages: Vec<Usage<ScanRange>> = pinned.iter().map(usage).collect();
             pinned.remove(&view_shares::to_replace(&usages, scan.tenant).ok_or_else(too_many_snapshots)?);
             self.evicted.set(self.evicted.get() + 1);
         }
@@ -145,7 +145,7 @@ impl Views {
 
     /// Releases a part that the scan has finished. A view is dropped once all of its hash range is released.
     pub fn release(&self, shard: ShardNumber, scan: &Scan) {
-        subtract(&mut self.pinned.borrow_mut(), Part { scan_id: scan.scan_id, shard, range: scan.part });
+        subtract(&mut self.pinned.borrow_mut(), ScanRange { scan_id: scan.scan_id, shard, range: scan.part });
     }
 
     /// Drops all views of a shard whose replica is removed, or whose views read a bad block.
@@ -214,8 +214,8 @@ impl Views {
 }
 
 /// The parts of a scan on all shards of the core.
-fn parts_of(pinned: &PinnedParts, scan_id: u64) -> impl Iterator<Item = (&Part, &PinnedPart)> {
-    let first = Part { scan_id, shard: ShardNumber(0), range: HashRange::at(0) };
+fn parts_of(pinned: &PinnedParts, scan_id: u64) -> impl Iterator<Item = (&ScanRange, &PinnedPart)> {
+    let first = ScanRange { scan_id, shard: ShardNumber(0), range: HashRange::at(0) };
     pinned.range(first..).take_while(move |(part, _)| part.scan_id == scan_id)
 }
 
@@ -224,8 +224,8 @@ fn parts_on(
     pinned: &PinnedParts,
     scan_id: u64,
     shard: ShardNumber,
-) -> impl Iterator<Item = (&Part, &PinnedPart)> {
-    let first = Part { scan_id, shard, range: HashRange::at(0) };
+) -> impl Iterator<Item = (&ScanRange, &PinnedPart)> {
+    let first = ScanRange { scan_id, shard, range: HashRange::at(0) };
     pinned.range(first..).take_while(move |(part, _)| (part.scan_id, part.shard) == (scan_id, shard))
 }
 
@@ -241,15 +241,15 @@ fn covering<'a>(
     pinned: &'a PinnedParts,
     shard: ShardNumber,
     scan: &Scan,
-) -> Option<(&'a Part, &'a PinnedPart)> {
+) -> Option<(&'a ScanRange, &'a PinnedPart)> {
     parts_on(pinned, scan.scan_id, shard).find(|(part, _)| part.range.covers(scan.part))
 }
 
 /// Removes a hash range from the parts of its scan and shard. If that splits a part while the core is at its limit of
 /// views, only one side is kept.
-fn subtract(pinned: &mut PinnedParts, removed: Part) {
-    let overlaps = |part: &Part| part.range.intersection(removed.range).is_some();
-    let parts: Vec<Part> =
+fn subtract(pinned: &mut PinnedParts, removed: ScanRange) {
+    let overlaps = |part: &ScanRange| part.range.intersection(removed.range).is_some();
+    let parts: Vec<ScanRange> =
         parts_on(pinned, removed.scan_id, removed.shard).map(|(part, _)| *part).filter(overlaps).collect();
     for part in parts {
         let view = pinned.remove(&part).expect("it was just found");
@@ -257,7 +257,7 @@ fn subtract(pinned: &mut PinnedParts, removed: Part) {
         let after = removed.range.last().checked_add(1).and_then(|next| part.range.split_at(next));
         for range in before.into_iter().chain(after.map(|(_, after)| after)) {
             if pinned.len() < VIEWS_MAX {
-                pinned.insert(Part { range, ..part }, view.clone());
+                pinned.insert(ScanRange { range, ..part }, view.clone());
             }
         }
     }

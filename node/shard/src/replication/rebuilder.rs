@@ -29,7 +29,7 @@ use krita_runtime::{OwnedFuture, Runtime, join_all};
 use crate::handles::{Handles, ReplicaSet, Serving};
 use crate::peers::Peers;
 use crate::replica::Replica;
-use crate::replica::receipts::record_bytes;
+use crate::replica::idempotency_records::record_bytes;
 use crate::replication::disk_space::DiskSpaceMonitor;
 use crate::replication::snapshot_receiver::SnapshotReceiver;
 use crate::replication::suspects::SuspectTracker;

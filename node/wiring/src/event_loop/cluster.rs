@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use krita_engine::{LogError, ShardId, Store};
 use krita_net::MemoryBudget;
-use krita_node_cluster::admission::Admission;
 use krita_node_cluster::bootstrap::Bootstrap;
 use krita_node_cluster::compaction::Compactor;
 use krita_node_cluster::duplicates::DuplicateDetector;
@@ -17,6 +16,7 @@ use krita_node_cluster::gossip::GossipService;
 use krita_node_cluster::host::{
     AuditTrail, Checkpoints, MembershipFollower, MetaGroup, ShardRequests, Splits,
 };
+use krita_node_cluster::join_service::JoinService;
 use krita_node_cluster::meta_service::MetaService;
 use krita_node_cluster::metrics_copies::MetricsCopies;
 use krita_node_cluster::promise::Promises;
@@ -50,7 +50,7 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct ClusterServices {
     pub(crate) bootstrap: Rc<Bootstrap>,
     pub(crate) duplicates: Rc<DuplicateDetector>,
-    pub(crate) admission: Rc<Admission>,
+    pub(crate) join_service: Rc<JoinService>,
     pub(crate) gossip: Rc<GossipService>,
     pub(crate) promises: Rc<Promises>,
     pub(crate) metadata: Rc<MetaService>,
@@ -74,7 +74,7 @@ impl ClusterServices {
         let status = Rc::new(StatusReporter::new(handles, readiness.clone()));
         Self {
             bootstrap: Rc::new(Bootstrap::new(handles, duplicates.clone(), gossip.clone(), promises.clone())),
-            admission: Rc::new(Admission::new(handles)),
+            join_service: Rc::new(JoinService::new(handles)),
             recovery: ShardRecovery::new(handles, metadata.clone()),
             recent_metrics: Rc::new(RecentMetrics::new(handles, status.clone())),
             metrics_copies: Rc::new(MetricsCopies::new(handles)),
@@ -97,7 +97,7 @@ impl MetaGroup for CoreHost {
     }
 
     fn least_free_bytes(&self, state: &MetaState) -> Option<u64> {
-        krita_node_metadata::planner::admission::least_free_bytes(state, &self.meta.observed().free_bytes)
+        krita_node_metadata::planner::preconditions::least_free_bytes(state, &self.meta.observed().free_bytes)
     }
 
     fn local_state(&self) -> Option<(Arc<MetaState>, v1::ServedBy)> {

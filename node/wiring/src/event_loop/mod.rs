@@ -258,7 +258,7 @@ impl Core {
         let leader_links = LeaderLinks::new(&handles, replication.node_removal.clone());
         let stages = Stages::new(&handles, replication.disk_space.clone());
         let queue_host = QueueHost { replicas: replicas.clone(), router: router.clone() };
-        let queues = Queues::new(&handles, stages.admission.clone(), queue_host);
+        let queues = Queues::new(&handles, stages.write_rules.clone(), queue_host);
         let jobs = Some(queues.service.clone());
         let host = TransactionHost::new(&handles, stages.clone(), router.clone(), leader_links.clone(), jobs);
         let lock_relay = LockRelay::new(host.clone(), router.clone());
@@ -279,7 +279,7 @@ impl Core {
             ),
             divided_batches: DividedBatches::new(&handles, stages.clone()),
             view_finder: ViewFinder::new(&handles),
-            backup: BackupService::new(&handles, stages.admission.clone()),
+            backup: BackupService::new(&handles, stages.write_rules.clone()),
             indexer: Rc::new(Indexer::new(&handles, replication.disk_space.clone())),
             transfers: Rc::new(Transfers::new(&handles, &replication)),
             transfer_driver: Rc::new(TransferDriver::new(&handles)),

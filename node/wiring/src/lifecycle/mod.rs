@@ -37,7 +37,7 @@ const LOCK_INTERVAL: Duration = Duration::from_millis(100);
 /// A data directory that belongs to this process until it ends, and the node identity and the master key that
 /// it has.
 #[derive(Debug)]
-pub struct Claimed(Identity, Option<MasterState>);
+pub struct LockedDirectory(Identity, Option<MasterState>);
 
 /// Runs one core of a node until it is stopped or fails. Every core of the node calls this with the same
 /// input.
@@ -63,8 +63,8 @@ async fn run_any_core(
 ) -> Result<(), NodeFailure> {
     match runtime.core() {
         CoreId(0) => {
-            let claimed = claim_directory(&runtime, &input).await?;
-            run_first_core(runtime, mesh, input, claimed, Box::pin(stream::pending()), || ()).await
+            let locked_directory = take_directory(&runtime, &input).await?;
+            run_first_core(runtime, mesh, input, locked_directory, Box::pin(stream::pending()), || ()).await
         }
         CoreId(_) => loop {
             if let CoreMessage::Identity(identity) = mesh.receive().await {
@@ -74,7 +74,7 @@ async fn run_any_core(
     }
 }
 
-/// Runs core 0 with a directory that [`claim_directory`] has taken. `reloads` yields configuration changes.
+/// Runs core 0 with a directory that [`take_directory`] has locked. `reloads` yields configuration changes.
 /// `on_started` is called once the node listens and has accepted its data directory; it may still lack a quorum.
 ///
 /// # Errors
@@ -84,18 +84,18 @@ pub fn run_first_core(
     runtime: Runtime,
     mesh: Mesh<CoreMessage>,
     input: Arc<NodeInput>,
-    claimed: Claimed,
+    locked_directory: LockedDirectory,
     reloads: LocalBoxStream<'static, Reload>,
     on_started: fn(),
 ) -> OwnedFuture<Result<(), NodeFailure>> {
-    Box::pin(start_and_run_first_core(runtime, mesh, input, claimed, reloads, on_started))
+    Box::pin(start_and_run_first_core(runtime, mesh, input, locked_directory, reloads, on_started))
 }
 
 async fn start_and_run_first_core(
     runtime: Runtime,
     mesh: Mesh<CoreMessage>,
     input: Arc<NodeInput>,
-    Claimed(identity, master): Claimed,
+    LockedDirectory(identity, master): LockedDirectory,
     reloads: LocalBoxStream<'static, Reload>,
     on_started: fn(),
 ) -> Result<(), NodeFailure> {
@@ -149,7 +149,7 @@ async fn run_other_core(
 ///
 /// # Errors
 /// The directory belongs to another node or program, needs another encryption key, or cannot be used.
-pub async fn claim_directory(runtime: &Runtime, input: &NodeInput) -> Result<Claimed, NodeFailure> {
+pub async fn take_directory(runtime: &Runtime, input: &NodeInput) -> Result<LockedDirectory, NodeFailure> {
     let directory = &input.config.data_directory;
     let bad = |what: String| NodeFailure(format!("data directory {}: {what}", directory.display()));
     runtime.create_directory(directory).await.map_err(|error| {
@@ -181,7 +181,7 @@ pub async fn claim_directory(runtime: &Runtime, input: &NodeInput) -> Result<Cla
     let manager = KeyManager::new(runtime, directory, &input.encryption);
     let (identity, master) = manager.open(node_id, &logs, config.encryption.data_key).await?;
     requirements::check_start(runtime, input).await?;
-    Ok(Claimed(identity, master))
+    Ok(LockedDirectory(identity, master))
 }
 
 /// Locks the data directory. A killed process holds its lock until its pending disk I/O completes, so this waits for

@@ -250,7 +250,7 @@ fn describe(replicas: &ReplicaSet, request: &ShardRequest) -> Option<Work> {
             work(read, SHARD_UNITS, false),
         ),
         ShardOperation::Step(_)
-        | ShardOperation::Claim(_)
+        | ShardOperation::Binding(_)
         | ShardOperation::UniqueClaims(_)
         | ShardOperation::Queue(_)
         | ShardOperation::QuotaUsage

@@ -97,14 +97,16 @@ impl Backend for CoreBackend {
             return responder.fail(&held);
         }
         match poll {
-            LongPoll::Watch(watch, receipts) => super::watches::serve(self, watch, receipts, responder),
+            LongPoll::Watch(watch, record_delivery) => {
+                super::watches::serve(self, watch, record_delivery, responder)
+            }
             LongPoll::Receive(request, _) => admission::admit_receive(self, request, tenant, responder),
             LongPoll::Wait(wait) => {
                 let serve = self.waiters.relay.clone().wait(wait, tenant, responder);
                 self.runtime.spawn(TaskClass::Foreground, "wait", serve);
             }
-            LongPoll::Acquire(acquire, receipt) => {
-                let serve = self.waiters.relay.clone().acquire(acquire, receipt, tenant, responder);
+            LongPoll::Acquire(acquire, fingerprint) => {
+                let serve = self.waiters.relay.clone().acquire(acquire, fingerprint, tenant, responder);
                 self.runtime.spawn(TaskClass::Foreground, "acquire", serve);
             }
         }

@@ -76,7 +76,7 @@ fn serve(core: &Rc<Core>, request: NodeRequest, responder: Responder) {
     match request {
         NodeRequest::Identify => responder.result(cluster.bootstrap.identify()),
         NodeRequest::Form { from, form } => cluster.bootstrap.answer_form(*from, *form, responder),
-        NodeRequest::Join { from, join } => cluster.admission.answer(core.host(), &from, *join, responder),
+        NodeRequest::Join { from, join } => cluster.join_service.answer(core.host(), &from, *join, responder),
         NodeRequest::Order(order) => {
             if let Some(v1::node_order::Order::Erasure(step)) = &order.order {
                 return answer_erasure(core, step.clone(), responder);

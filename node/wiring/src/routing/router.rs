@@ -24,10 +24,10 @@ use krita_node_request::topology::cluster::Cluster;
 use krita_node_request::topology::view::View;
 use krita_node_request::validated::backup::BackupRequest;
 use krita_node_request::validated::{ShardOperation, ShardRequest, Write};
-use krita_node_shard::admission::check_cancel;
 use krita_node_shard::replica::Replica;
 use krita_node_shard::replica::reads::{self, PendingRead, Read};
 use krita_node_shard::replica::unconfirmed::Unconfirmed;
+use krita_node_shard::write_rules::check_cancel;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::FrameKind;
 use krita_proto::sharding::SliceNumber;
@@ -228,7 +228,7 @@ impl Core {
         if request.spans_shards && (request.parts.is_none() || request.proves) {
             return super::writes::serve_divided(self.clone(), replica, request, deadline, responder);
         }
-        let claim = request.claim();
+        let binding = request.binding();
         match request.operation {
             ShardOperation::Get { key } if self.transactions.snapshot_reads.is_hot(replica, &key) => {
                 super::snapshots::serve_hot_get(self.clone(), replica, key, deadline, responder);
@@ -252,14 +252,14 @@ impl Core {
                 self.part_executor.spawn(replica, batch, request.parts, deadline, responder);
             }
             ShardOperation::Write(mut write) => {
-                // A delayed release is routed again without its header, which says whether its key is claimed.
-                if !replica.subscriptions.is_empty() && write.receipt.is_none() {
+                // A delayed release is routed again without its header, which says whether its key is bound.
+                if !replica.subscriptions().is_empty() && write.fingerprint.is_none() {
                     match self.waiters.parking.intercept_release(shard, write, request.timeout, responder) {
                         Some(returned) => (write, responder) = returned,
                         None => return,
                     }
                 }
-                self.pipeline.submit(replica, write, claim, deadline, responder);
+                self.pipeline.submit(replica, write, binding, deadline, responder);
             }
             ShardOperation::Round(_) => {
                 super::writes::serve_round(self.clone(), replica, request, deadline, responder)
@@ -267,8 +267,8 @@ impl Core {
             ShardOperation::QuotaUsage => responder.result(replica.report_usage()),
             ShardOperation::Settle(settle) => {
                 match settle
-                    .receipt
-                    .map_or(Ok(()), |receipt| check_cancel(replica, receipt.token, &self.meta))
+                    .fingerprint
+                    .map_or(Ok(()), |fingerprint| check_cancel(replica, fingerprint.token, &self.meta))
                 {
                     Ok(()) => self.begin_task(
                         request.tenant,
@@ -396,11 +396,11 @@ impl Core {
                 let respond = async move { responder.result(serve.await) };
                 self.runtime.spawn(TaskClass::Foreground, "queue-partition-request", respond);
             }
-            ShardOperation::Claim(receipts) => {
-                let claim = async move {
-                    responder.result(core.stages.deduplicator.claim(shard, &receipts, deadline).await);
+            ShardOperation::Binding(fingerprints) => {
+                let binding = async move {
+                    responder.result(core.stages.deduplicator.bind(shard, &fingerprints, deadline).await);
                 };
-                self.runtime.spawn(TaskClass::Foreground, "claim", claim);
+                self.runtime.spawn(TaskClass::Foreground, "bind", binding);
             }
             ShardOperation::Step(step) => {
                 let take = self.transactions.participant.clone().execute(shard, *step, deadline, responder);

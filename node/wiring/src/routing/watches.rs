@@ -8,7 +8,7 @@ use futures_util::future::{Either, select};
 use krita_node_failure::Failure;
 use krita_node_features::changes::watch::{ClusterInfo, ShardScanner};
 use krita_node_request::responder::Responder;
-use krita_node_request::validated::long_poll::Receipts;
+use krita_node_request::validated::long_poll::RecordDelivery;
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardRing;
@@ -19,7 +19,12 @@ use crate::event_loop::{Core, CoreHost};
 use crate::routing::backend::CoreBackend;
 
 /// Serves an authorized request in a task of its own, until the front end abandons it.
-pub(super) fn serve(core: &Rc<Core>, request: v1::Watch, receipts: Receipts, responder: Responder) {
+pub(super) fn serve(
+    core: &Rc<Core>,
+    request: v1::Watch,
+    record_delivery: RecordDelivery,
+    responder: Responder,
+) {
     let Some(cluster) = core.replicas.cluster() else { return responder.fail(&core.replicas.not_serving()) };
     let cursor_key = match core.authorizer.cursor_key() {
         Ok(key) => key,
@@ -35,7 +40,7 @@ pub(super) fn serve(core: &Rc<Core>, request: v1::Watch, receipts: Receipts, res
     core.runtime.spawn(TaskClass::Foreground, "watch", async move {
         let stages = responder.stage_recorder();
         let result = match select(
-            pin!(owned.history.hub.poll(&owned, cluster, request, receipts, &stages)),
+            pin!(owned.history.hub.poll(&owned, cluster, request, record_delivery, &stages)),
             pin!(responder.abandoned()),
         )
         .await

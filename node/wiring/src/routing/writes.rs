@@ -64,11 +64,11 @@ async fn recorded_grant(
     round: &Round,
     deadline: Instant,
 ) -> Result<Option<v1::AcquireReply>, Failure> {
-    let Round::Grant(acquire, Some(receipt)) = round else { return Ok(None) };
+    let Round::Grant(acquire, Some(fingerprint)) = round else { return Ok(None) };
     // A busy lease is reported without a log entry, so the lookup must see the grants of earlier leaders.
     core.replicas.barrier(shard, core.runtime.now(), deadline).await?;
     let anchor = core.replicas.placement(shard).position(&acquire.key);
-    match core.stages.records.outcome(shard, receipt, anchor).await? {
+    match core.stages.records.outcome(shard, fingerprint, anchor).await? {
         Some(Outcome::Applied(results)) => {
             let version = results.first().map_or(0, |result| result.version);
             check_restored_grant(core, shard, &acquire.key, version).await?;
@@ -76,8 +76,9 @@ async fn recorded_grant(
         }
         Some(refused) => Err(refusal_of(&refused, 0)),
         None => {
-            // The key may have no claim, which would have enforced the token's limits.
-            let check = |replica: &Replica| core.stages.admission.check_waived_key(replica, receipt.token);
+            // The key may have no binding, which would have enforced the token's limits.
+            let check =
+                |replica: &Replica| core.stages.write_rules.check_waived_key(replica, fingerprint.token);
             core.replicas.inspect(shard, |replica| check(replica)).transpose()?;
             Ok(None)
         }

@@ -1,12 +1,12 @@
 //! What a transfer copies and purges.
 
 use krita_node_features::changes::history::export;
+use krita_node_machine::command::fingerprint::{Fingerprint, FingerprintId, TokenTag};
 use krita_node_machine::command::history::HistoryStep;
-use krita_node_machine::command::receipt::{Receipt, ReceiptId, TokenTag};
 use krita_node_machine::command::step::KeyRange;
 use krita_node_machine::command::{Action, Expiry, PutValue, RequestId};
 use krita_node_machine::spaces::JOURNAL;
-use krita_node_shard::replica::receipts::record_bytes;
+use krita_node_shard::replica::idempotency_records::record_bytes;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::routing::VALUE_BYTES_MAX;
 
@@ -122,9 +122,9 @@ fn a_retry_on_the_target_returns_the_first_outcome() {
 fn transfer_moves_idempotency_records_written_before_and_during_the_copy() {
     run(async |fixture| {
         let write = async |number: u128, key: Bytes| {
-            let id = ReceiptId(number.to_le_bytes());
-            let receipt = Receipt { id, digest: 1, retain_ms: 3_600_000, token: TokenTag(1) };
-            let request = ClientRequest { receipt: Some(receipt), ..Default::default() };
+            let id = FingerprintId(number.to_le_bytes());
+            let fingerprint = Fingerprint { id, digest: 1, retain_ms: 3_600_000, token: TokenTag(1) };
+            let request = ClientRequest { fingerprint: Some(fingerprint), ..Default::default() };
             fixture.write_as(request.within(HashRange::of_key(&key)), put(key, "once")).await
         };
         // Write more records than fit into one page.
@@ -156,15 +156,16 @@ fn transfer_moves_idempotency_records_written_before_and_during_the_copy() {
 #[test]
 fn transfer_moves_the_archived_record_of_a_write_outside_its_range() {
     run(async |fixture| {
-        for step in [HistoryStep::ArchiveReceipts, HistoryStep::Record(vec![KeyRange::default()])] {
+        for step in [HistoryStep::ArchiveRecords, HistoryStep::Record(vec![KeyRange::default()])] {
             fixture.step(1, ClientRequest::default(), Vec::new(), Step::History(step)).await.unwrap();
         }
         let transaction = fixture.lock(1, moving_key()).await;
         let job = fixture.shift(1, QUARTER);
         fixture.wait_until(|| fixture.phase(1) == "waiting for locks").await;
-        let receipt = Receipt { id: ReceiptId([1; 16]), digest: 1, retain_ms: 3_600_000, token: TokenTag(1) };
+        let fingerprint =
+            Fingerprint { id: FingerprintId([1; 16]), digest: 1, retain_ms: 3_600_000, token: TokenTag(1) };
         let anchor = HashRange::at(QUARTER);
-        let request = ClientRequest { receipt: Some(receipt), ..Default::default() }.within(anchor);
+        let request = ClientRequest { fingerprint: Some(fingerprint), ..Default::default() }.within(anchor);
         let staying_key = (0..100).map(key).find(|key| HashRange::of_key(key).first() < QUARTER).unwrap();
         let version = fixture.write_as(request, put(staying_key, "once")).await;
         fixture.unlock(1, transaction).await;

@@ -2,7 +2,7 @@
 
 use krita_engine::Headroom;
 use krita_node_machine::command::transfer::{ImportBatch, TransferAction, TransferId, TransferStep};
-use krita_node_metadata::planner::admission::NO_SPACE;
+use krita_node_metadata::planner::preconditions::NO_SPACE;
 use krita_node_shard::peers::free_space::FreeSpace;
 use krita_proto::error::ErrorCode;
 use krita_raft::Index;

@@ -18,12 +18,12 @@ use crate::changes::history::page::size_of_change;
 
 /// The state of a merge. Parts are identified by their index.
 pub(super) struct Merge {
-    parts: Vec<Part>,
+    parts: Vec<RangeStream>,
     /// Each part's [`Front`] and index, in ascending order.
     fronts: BTreeSet<(Front, usize)>,
 }
 
-struct Part {
+struct RangeStream {
     hash_range: HashRange,
     /// Every change before this position has been received.
     next: Position,
@@ -48,7 +48,7 @@ fn transaction_of(change: &v1::Change) -> Position {
     Position { version: change.version, transaction: change.transaction, imported: None, ordinal: 0 }
 }
 
-impl Part {
+impl RangeStream {
     fn new(hash_range: HashRange, next: Position) -> Self {
         Self { hash_range, next, complete: VecDeque::new(), bytes: 0, incomplete: Vec::new() }
     }
@@ -72,7 +72,7 @@ impl Part {
 impl Merge {
     /// Creates a merge of the changes after version `after`. `hash_ranges` must not be empty.
     pub(super) fn new(hash_ranges: impl Iterator<Item = HashRange>, after: u64) -> Self {
-        Self::of(hash_ranges.map(|hash_range| Part::new(hash_range, Position::after(after))).collect())
+        Self::of(hash_ranges.map(|hash_range| RangeStream::new(hash_range, Position::after(after))).collect())
     }
 
     /// Replaces the parts with a new division of the same ring positions. Each new part comes with its old index if the
@@ -86,12 +86,12 @@ impl Merge {
         let mut old = std::mem::take(&mut self.parts);
         let parts = parts.map(|(hash_range, kept)| {
             if let Some(index) = kept {
-                let emptied = Part::new(hash_range, old[index].next);
+                let emptied = RangeStream::new(hash_range, old[index].next);
                 return std::mem::replace(&mut old[index], emptied);
             }
             let sources = old.iter().filter(|part| part.hash_range.intersection(hash_range).is_some());
             let next = sources.clone().map(|part| part.next.transaction_start()).min();
-            let mut part = Part::new(hash_range, next.expect("the old parts cover the new ones"));
+            let mut part = RangeStream::new(hash_range, next.expect("the old parts cover the new ones"));
             let is_kept = |change: &&v1::Change| {
                 transaction_of(change) < part.next && hash_range.contains(ring_position_of(change, placement))
             };
@@ -147,15 +147,15 @@ impl Merge {
         Some((part, change))
     }
 
-    fn of(parts: Vec<Part>) -> Self {
-        Self { fronts: parts.iter().map(Part::front).zip(0..).collect_tree(), parts }
+    fn of(parts: Vec<RangeStream>) -> Self {
+        Self { fronts: parts.iter().map(RangeStream::front).zip(0..).collect_tree(), parts }
     }
 
     fn first(&self) -> &(Front, usize) {
         self.fronts.first().expect("a merge has a part")
     }
 
-    fn update<T>(&mut self, part: usize, change: impl FnOnce(&mut Part) -> T) -> T {
+    fn update<T>(&mut self, part: usize, change: impl FnOnce(&mut RangeStream) -> T) -> T {
         self.fronts.remove(&(self.parts[part].front(), part));
         let result = change(&mut self.parts[part]);
         self.fronts.insert((self.parts[part].front(), part));

@@ -471,11 +471,11 @@ fn an_expiry_is_not_recorded_as_a_delete() {
 #[test]
 fn archiving_stops_only_after_shard_0_confirms_it() {
     run(async |fixture| {
-        fixture.step(1, Vec::new(), Step::History(HistoryStep::ArchiveReceipts)).await;
+        fixture.step(1, Vec::new(), Step::History(HistoryStep::ArchiveRecords)).await;
         for (reported, expected) in [(None, true), (Some(true), true), (Some(false), false)] {
             fixture.is_archived.set(reported);
             fixture.sleep(MINUTE).await;
-            assert_eq!(fixture.history(1).has_receipts(), expected, "{reported:?}");
+            assert_eq!(fixture.history(1).has_idempotency_records(), expected, "{reported:?}");
         }
     });
 }

@@ -170,8 +170,8 @@ impl Policy {
         // that the target has imported.
         let is_transferring = ownership.stage().moving_range().is_some();
         let has_keys = ownership.is_plain() || ownership.range().is_some() || is_transferring;
-        if has_keys && self.is_archived && !history.has_receipts() {
-            return Some(HistoryStep::ArchiveReceipts);
+        if has_keys && self.is_archived && !history.has_idempotency_records() {
+            return Some(HistoryStep::ArchiveRecords);
         }
         if has_keys && self.is_archived && !history.is_archived() {
             return Some(HistoryStep::SetArchived(true));

@@ -12,7 +12,7 @@ use futures_util::future::{Either, select};
 use krita_node_failure::Failure;
 use krita_node_limits::quota::{Quota, QuotaSlot};
 use krita_node_limits::tenant::Tenant;
-use krita_node_machine::command::receipt::Receipt;
+use krita_node_machine::command::fingerprint::Fingerprint;
 use krita_node_request::responder::Responder;
 use krita_node_request::validated::long_poll::{LONG_POLL_LIMITS, Round, reject};
 use krita_node_request::validated::{Route, Scan, ShardOperation, ShardRequest, Write};
@@ -119,8 +119,8 @@ impl<H: Host> Parking<H> {
                 respond(waiter.responder, result);
             }
             Round::Queue(acquire) => self.queue(waiter, acquire.ticket).await,
-            Round::Grant(acquire, receipt) => {
-                let result = self.grant(&waiter, acquire, receipt, registration).await;
+            Round::Grant(acquire, fingerprint) => {
+                let result = self.grant(&waiter, acquire, fingerprint, registration).await;
                 respond(waiter.responder, result);
             }
         }
@@ -184,12 +184,12 @@ impl<H: Host> Parking<H> {
         &self,
         waiter: &Waiter,
         acquire: v1::Acquire,
-        receipt: Option<Receipt>,
+        fingerprint: Option<Fingerprint>,
         registration: impl Sized,
     ) -> Result<v1::AcquireReply, Failure> {
         // Keep the queue entry until the outcome is known, so that later tickets do not propose as well.
         let place = self.enter(waiter, acquire.ticket);
-        let (write, mut registration) = (Write::of_grant(acquire, receipt), Some(registration));
+        let (write, mut registration) = (Write::of_grant(acquire, fingerprint), Some(registration));
         if !place.has_turn() {
             let KeyState { version, served_by, .. } = self.read(waiter).await?;
             if version != 0 || !place.is_first() {

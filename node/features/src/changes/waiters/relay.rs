@@ -8,7 +8,7 @@ use futures_util::future::{Either, select};
 use krita_node_failure::Failure;
 use krita_node_limits::quota::{Quota, QuotaSlot};
 use krita_node_limits::tenant::Tenant;
-use krita_node_machine::command::receipt::Receipt;
+use krita_node_machine::command::fingerprint::Fingerprint;
 use krita_node_request::access::Caller;
 use krita_node_request::header::Request;
 use krita_node_request::message::Message;
@@ -43,8 +43,8 @@ struct Poll {
     /// When the poll stops waiting.
     until: Instant,
     client: Rc<Responder>,
-    /// The receipt of an `Acquire` with an idempotency key.
-    receipt: Option<Receipt>,
+    /// The fingerprint of an `Acquire` with an idempotency key.
+    fingerprint: Option<Fingerprint>,
 }
 
 impl<H: Host> Relay<H> {
@@ -63,11 +63,11 @@ impl<H: Host> Relay<H> {
     pub async fn acquire(
         self: Rc<Self>,
         acquire: v1::Acquire,
-        receipt: Option<Receipt>,
+        fingerprint: Option<Fingerprint>,
         tenant: Tenant,
         responder: Responder,
     ) {
-        let poll = Poll { receipt, ..self.begin(acquire.wait_ms, tenant, responder) };
+        let poll = Poll { fingerprint, ..self.begin(acquire.wait_ms, tenant, responder) };
         let result = self.acquire_in_turn(&poll, acquire).await;
         respond(poll.client, result);
     }
@@ -82,7 +82,7 @@ impl<H: Host> Relay<H> {
 
     fn begin(&self, wait_ms: u32, tenant: Tenant, responder: Responder) -> Poll {
         let until = self.host.runtime().now() + Duration::from_millis(wait_ms.into());
-        Poll { tenant, until, client: Rc::new(responder), receipt: None }
+        Poll { tenant, until, client: Rc::new(responder), fingerprint: None }
     }
 
     async fn read_when_changed(&self, poll: &Poll, wait: v1::Wait) -> Result<v1::GetReply, Failure> {
@@ -170,7 +170,7 @@ impl<H: Host> Relay<H> {
         if !poll.client.is_wanted() {
             return Err(abandoned());
         }
-        let round = Request::new(Caller::Node, message).with_receipt(poll.receipt);
+        let round = Request::new(Caller::Node, message).with_fingerprint(poll.fingerprint);
         let request = ShardRequest { tenant: poll.tenant, ..self.host.validate(&round)? };
         let slot = (request.may_park() && self.host.is_on_other_core(request.shard))
             .then(|| self.on_other_cores.take_within(poll.tenant, self.host.relayed_rounds_max()))

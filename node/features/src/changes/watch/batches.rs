@@ -1,7 +1,7 @@
 //! Reads the history of one range in batches that contain only complete versions, as a buffer requires.
 
 use bytes::Bytes;
-use krita_node_machine::history::{COPIED_VALUE_BYTES_MAX, is_receipt};
+use krita_node_machine::history::{COPIED_VALUE_BYTES_MAX, is_idempotency_record};
 use krita_proto::routing::PAGE_BYTES_MAX;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -72,7 +72,7 @@ impl<C: ChangeReader> BatchReader<C> {
 fn omit_excess_values(earlier: &[v1::Change], changes: &mut [v1::Change]) {
     let mut bytes: usize = earlier.iter().map(|change| change.value.len()).sum();
     for change in changes {
-        let can_reread = change.value.len() > COPIED_VALUE_BYTES_MAX && !is_receipt(change);
+        let can_reread = change.value.len() > COPIED_VALUE_BYTES_MAX && !is_idempotency_record(change);
         if can_reread && bytes + change.value.len() > VALUE_BYTES_MAX {
             (change.value, change.value_omitted) = (Bytes::new(), true);
         }

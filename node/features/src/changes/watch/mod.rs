@@ -48,7 +48,7 @@ use krita_node_limits::budget::{Budget, Share};
 use krita_node_metadata::identity::ClusterId;
 use krita_node_request::metrics::CoreMetrics;
 use krita_node_request::tracer::StageRecorder;
-use krita_node_request::validated::long_poll::Receipts;
+use krita_node_request::validated::long_poll::RecordDelivery;
 
 use self::tail::{Tail, VERSION_TIMEOUT};
 use self::tails::Tails;
@@ -130,10 +130,10 @@ impl<H: History + 'static> Hub<H> {
         scanner: &impl ShardScanner,
         cluster: ClusterInfo,
         request: v1::Watch,
-        receipts: Receipts,
+        record_delivery: RecordDelivery,
         stages: &StageRecorder,
     ) -> Result<Bytes, Failure> {
-        let reply = poll::poll(self, scanner, cluster, request, receipts, stages).await?;
+        let reply = poll::poll(self, scanner, cluster, request, record_delivery, stages).await?;
         self.metrics.add(Id::WatchChanges, reply.changes.len() as u64);
         Ok(reply.encode())
     }

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use krita_node_failure::Failure;
-use krita_node_machine::history::is_receipt;
+use krita_node_machine::history::is_idempotency_record;
 use krita_node_machine::versions::{VERSION_MAX, VERSIONS_PER_MS, version_at};
 use krita_node_request::metrics::table::Id;
 use krita_node_request::tracer::StageRecorder;
-use krita_node_request::validated::long_poll::Receipts;
+use krita_node_request::validated::long_poll::RecordDelivery;
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::successor;
 use krita_proto::routing::WAIT_MS_MAX;
@@ -62,7 +62,7 @@ pub(super) struct Poll<'a, H: History, S> {
     codec: CursorCodec,
     limit: PageLimit,
     selection: Selection,
-    receipts: Receipts,
+    record_delivery: RecordDelivery,
     began: Instant,
     /// The log time at `began`, as a version. A lower version is not in the future, even if no shard has issued it.
     present: u64,
@@ -102,7 +102,7 @@ pub(super) async fn poll<H: History + 'static>(
     scanner: &impl ShardScanner,
     cluster: ClusterInfo,
     request: v1::Watch,
-    receipts: Receipts,
+    record_delivery: RecordDelivery,
     stages: &StageRecorder,
 ) -> Result<Reply, Failure> {
     use v1::watch::From;
@@ -125,7 +125,7 @@ pub(super) async fn poll<H: History + 'static>(
         range,
         limit: PageLimit { changes_max, bytes_max: REPLY_BYTES_MAX },
         selection: Selection::of(&request)?,
-        receipts,
+        record_delivery,
         began: now,
         present: version_at(cluster.log_time_ms),
         wait_until: now + Duration::from_millis(wait_ms.min(WAIT_MS_MAX).into()),
@@ -541,8 +541,8 @@ impl<H: History + 'static, S: ShardScanner> Poll<'_, H, S> {
                 Box::pin(self.hub.catch_up(tail, Wanted { range: &self.range, from, until, limit })).await?
             }
         };
-        if self.receipts == Receipts::Omit {
-            page.items.retain(|item| !is_receipt(item.change()));
+        if self.record_delivery == RecordDelivery::Omit {
+            page.items.retain(|item| !is_idempotency_record(item.change()));
         }
         Ok(page)
     }

@@ -14,7 +14,7 @@ use krita_node_machine::command::step::KeyRange;
 use krita_node_metadata::identity::ClusterId;
 use krita_node_request::metrics::CoreMetrics;
 use krita_node_request::metrics::table::Id;
-use krita_node_request::validated::long_poll::Receipts;
+use krita_node_request::validated::long_poll::RecordDelivery;
 use krita_node_shard::handles::testing::run_with_config;
 use krita_proto::error::ErrorCode;
 use krita_proto::keys::{prefix_end, successor};
@@ -308,8 +308,9 @@ fn run(test: impl AsyncFnOnce(World) + 'static) {
 
 impl World {
     async fn poll_on(&self, node: usize, request: v1::Watch) -> Result<v1::WatchReply, ErrorCode> {
-        let reply =
-            self.hubs[node].poll(&self.fake, CLUSTER, request, Receipts::Omit, &Default::default()).await;
+        let reply = self.hubs[node]
+            .poll(&self.fake, CLUSTER, request, RecordDelivery::Omit, &Default::default())
+            .await;
         Ok(v1::WatchReply::decode(reply.map_err(|failure| failure.code)?).unwrap())
     }
 

@@ -75,7 +75,7 @@ fn batch_combines_a_committed_put_with_an_aborted_one_and_a_stored_key() {
         let (responder, gets) = shard.responder();
         let operations = ["a", "b", "c"].map(|key| operation(key, Action::Get)).to_vec();
         let request_id = v1::RequestId::default();
-        let write = Write { operations, request_id, is_batch: true, transaction: 0, receipt: None };
+        let write = Write { operations, request_id, is_batch: true, transaction: 0, fingerprint: None };
         shard.replica(|it| it.replier().reply_to_gets(write, responder));
         let results = gets.result::<v1::BatchReply>().await.unwrap().results;
         assert_eq!(results.iter().map(|it| it.version).collect::<Vec<_>>(), [0, version, stored]);

@@ -87,7 +87,7 @@ fn range_check_and_atomic_read_evaluate_expiry_at_lock_time() {
             request_id: v1::RequestId::default(),
             is_batch: true,
             transaction: 1,
-            receipt: None,
+            fingerprint: None,
         };
         shard.replica(|replica| replica.replier().reply_to_gets(write, responder));
         assert!(gets.result::<v1::BatchReply>().await.unwrap().results[0].existed);

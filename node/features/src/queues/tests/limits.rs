@@ -2,8 +2,8 @@
 
 use krita_engine::Headroom;
 use krita_node_request::validated::{Condition, KeyOperation};
-use krita_node_shard::admission::Origin;
 use krita_node_shard::peers::free_space::FreeSpace;
+use krita_node_shard::write_rules::Origin;
 
 use super::*;
 
@@ -39,11 +39,11 @@ fn participant_admits_the_extension_of_a_leased_job_on_a_full_disk() {
         };
         let mut operations: Vec<_> = transaction.operations.into_iter().map(as_prepared).collect();
         set_headroom(&test, Headroom::Full);
-        let admission =
-            Admission::new(&test.shard.context.handles(), test.shard.replication.disk_space.clone());
+        let write_rules =
+            WriteRules::new(&test.shard.context.handles(), test.shard.replication.disk_space.clone());
         let check = |operations: &[KeyOperation]| {
             let checked =
-                test.shard.replica(|it| admission.check(it, Origin::Participant, operations.iter()));
+                test.shard.replica(|it| write_rules.check(it, Origin::Participant, operations.iter()));
             checked.map_err(|failure| failure.code)
         };
         assert_eq!(check(&operations), Ok(()));

@@ -2,7 +2,7 @@
 
 use krita_node_config::CoreCounts;
 use krita_node_request::validated::KeyOperation;
-use krita_node_shard::admission::Origin;
+use krita_node_shard::write_rules::Origin;
 
 use super::by_id::id;
 use super::*;
@@ -69,7 +69,7 @@ fn burst_of_new_queues_is_registered_counted_and_found_by_a_new_leader() {
         let put = operation(Layout::new(QUEUE, 0).key(Area::New, &id(0)), Action::Put(Bytes::new()));
         let admit = |put: &KeyOperation| {
             let admitted =
-                test.shard.replica(|it| test.admission.admit(it, Origin::Participant, [put].into_iter()));
+                test.shard.replica(|it| test.write_rules.admit(it, Origin::Participant, [put].into_iter()));
             admitted.err().map(|failure| failure.code)
         };
         assert_eq!(

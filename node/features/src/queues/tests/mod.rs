@@ -34,10 +34,10 @@ use krita_node_request::rejection::refusal_of;
 use krita_node_request::responder::{ReplySink, Responder};
 use krita_node_request::validated::transaction::Transaction;
 use krita_node_request::validated::{Action, ClientRequest, ShardOperation, ShardRequest};
-use krita_node_shard::admission::Admission;
 use krita_node_shard::handles::LeaderHandle;
 use krita_node_shard::handles::testing::ADMITTED;
 use krita_node_shard::replica::reads::Read;
+use krita_node_shard::write_rules::WriteRules;
 use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, RequestMessage};
 use krita_proto::placement::KeyPlacement;
@@ -180,7 +180,7 @@ impl ReplySink for Connection {
 struct Test {
     shard: Rc<Fixture>,
     queues: Queues<Router>,
-    admission: Rc<Admission>,
+    write_rules: Rc<WriteRules>,
     /// A partition that does not respond.
     frozen: Rc<Cell<Option<u32>>>,
     requests: Rc<Cell<u32>>,
@@ -247,12 +247,12 @@ impl Test {
             frozen: frozen.clone(),
             requests: requests.clone(),
         };
-        let admission =
-            Rc::new(Admission::new(&shard.context.handles(), shard.replication.disk_space.clone()));
-        let queues = Queues::new(&shard.context.handles(), admission.clone(), router);
+        let write_rules =
+            Rc::new(WriteRules::new(&shard.context.handles(), shard.replication.disk_space.clone()));
+        let queues = Queues::new(&shard.context.handles(), write_rules.clone(), router);
         service.replace(Rc::downgrade(&queues.service));
         queues.service.tick(shard.context.runtime.now());
-        Self { shard, queues, admission, frozen, requests, local, on_claim }
+        Self { shard, queues, write_rules, frozen, requests, local, on_claim }
     }
 
     fn deadline(&self) -> Instant {

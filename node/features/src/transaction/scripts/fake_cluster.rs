@@ -27,10 +27,10 @@ use krita_node_request::validated::transaction::Transaction;
 use krita_node_request::validated::{
     ClientRequest, KeyOperation, KeyOperationExt as _, ShardOperation, ShardRequest,
 };
-use krita_node_shard::admission::{Operations, Origin};
 use krita_node_shard::handles::testing::ADMITTED;
 use krita_node_shard::peers::PeerCore;
 use krita_node_shard::replica::proposer::Admitted;
+use krita_node_shard::write_rules::{Operations, Origin};
 use krita_proto::frame::FrameKind;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::RangeDigest;

@@ -17,10 +17,10 @@ use krita_node_request::part_replies::PartReplies;
 use krita_node_request::responder::Responder;
 use krita_node_request::validated::parts::Parts;
 use krita_node_request::validated::{KeyOperation, KeyOperationExt as _, Write};
-use krita_node_shard::admission::check_index_entries;
 use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_shard::replica::Replica;
 use krita_node_shard::replica::reads::AsOf;
+use krita_node_shard::write_rules::check_index_entries;
 use krita_proto::batch::Size;
 use krita_proto::sharding::ShardNumber;
 use krita_proto::v1;
@@ -57,14 +57,14 @@ pub struct PartExecutor<H: ResolverHost + UniqueChecks> {
 }
 
 /// A part with writes that has not been answered.
-struct Part {
+struct PendingPart {
     request: Request,
     responder: Responder,
 }
 
 /// The parts that will share an entry.
 struct Shared<H: ResolverHost + UniqueChecks> {
-    parts: Vec<(Part, Resolved<H>)>,
+    parts: Vec<(PendingPart, Resolved<H>)>,
     /// Their size in the entry; at most `Size::MAX.bytes`.
     bytes: usize,
 }
@@ -192,7 +192,7 @@ impl<H: ResolverHost + UniqueChecks> PartExecutor<H> {
                 if !write.changes_data() {
                     return self.spawn(replica, write, None, deadline, responder);
                 }
-                let part = Part {
+                let part = PendingPart {
                     request: Request::new(shard, write, IdempotencyClaim::Claimed, deadline, registration),
                     responder,
                 };
@@ -240,7 +240,7 @@ impl<H: ResolverHost + UniqueChecks> PartExecutor<H> {
             unapplied.expect("the replica has just admitted the parts").await.unwrap_or_default()
         {
             let (request, _) = proposed[index].take().expect("a part is returned at most once");
-            self.execute_alone(Part { request, responder });
+            self.execute_alone(PendingPart { request, responder });
         }
     }
 
@@ -272,7 +272,7 @@ impl<H: ResolverHost + UniqueChecks> PartExecutor<H> {
     async fn resolve(
         &self,
         shard: ShardNumber,
-        parts: Vec<Part>,
+        parts: Vec<PendingPart>,
         shared: &mut Shared<H>,
         deadline: Instant,
     ) -> Option<Reservation> {
@@ -326,7 +326,7 @@ impl<H: ResolverHost + UniqueChecks> PartExecutor<H> {
     }
 
     /// Adds a part to the entry, if it fits.
-    fn add(&self, shared: &mut Shared<H>, part: Part, resolved: Resolved<H>) {
+    fn add(&self, shared: &mut Shared<H>, part: PendingPart, resolved: Resolved<H>) {
         let bytes =
             PART_BYTES_MAX + resolved.operations().iter().map(KeyOperation::entry_bytes).sum::<usize>();
         if shared.bytes + bytes > Size::MAX.bytes {
@@ -337,7 +337,7 @@ impl<H: ResolverHost + UniqueChecks> PartExecutor<H> {
     }
 
     /// The caller releases the part's keys before it awaits anything, or the part would wait for itself.
-    fn execute_alone(&self, Part { request, responder }: Part) {
+    fn execute_alone(&self, PendingPart { request, responder }: PendingPart) {
         self.pipeline.spawn(request, responder);
     }
 }

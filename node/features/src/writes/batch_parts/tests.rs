@@ -1,7 +1,7 @@
 //! Batches with parts on a real replica of shard 1, a plain shard that owns the first of two slices.
 
 use bytes::Bytes;
-use krita_node_machine::command::receipt::Receipt;
+use krita_node_machine::command::fingerprint::Fingerprint;
 use krita_node_request::access::Caller;
 use krita_node_request::header::Request;
 use krita_node_request::validated::Action;
@@ -11,7 +11,7 @@ use krita_proto::v1::operation::Operation as Kind;
 
 use super::*;
 use crate::expiry::testing::{TIMEOUT, operation};
-use crate::writes::idempotency::tests::receipt;
+use crate::writes::idempotency::tests::fingerprint;
 use crate::writes::testing::{Leader, key_in, run};
 
 const TIMED_OUT: Option<ErrorCode> = Some(ErrorCode::DeadlineExceeded);
@@ -41,14 +41,14 @@ fn delete_at(key: Bytes, version: u64) -> Kind {
 async fn execute(
     leader: &Rc<Leader>,
     parts: Vec<Vec<Kind>>,
-    receipt: Option<Receipt>,
+    fingerprint: Option<Fingerprint>,
     timeout: std::time::Duration,
 ) -> (v1::BatchReply, u64) {
     let mut batch = v1::Batch::default();
     for kinds in parts {
         batch.push_part(kinds.into_iter().map(|kind| v1::Operation { operation: Some(kind) }));
     }
-    let request = Request::new(Caller::Node, batch).with_receipt(receipt);
+    let request = Request::new(Caller::Node, batch).with_fingerprint(fingerprint);
     let applied = || leader.shard.replica(|replica| replica.applied().0);
     let (before, pending) = (applied(), leader.request(&request, timeout));
     let reply = pending.result().await.expect("a batch with parts does not fail as a whole");
@@ -98,15 +98,15 @@ fn contended_and_locked_parts_are_executed_alone() {
 }
 
 #[test]
-fn retry_with_a_receipt_applies_only_the_parts_that_have_no_record() {
+fn retry_with_a_fingerprint_applies_only_the_parts_that_have_no_record() {
     run(async |leader| {
-        let (held, receipt) =
-            (leader.hold(operation(key(1), Action::Delete)).await, Some(receipt(1, 1, 60_000)));
+        let (held, fingerprint) =
+            (leader.hold(operation(key(1), Action::Delete)).await, Some(fingerprint(1, 1, 60_000)));
         let parts = || vec![vec![add(key(0))], vec![add(key(1))]];
-        assert_eq!(errors(&execute(&leader, parts(), receipt, TIMEOUT).await.0), [None, TIMED_OUT]);
+        assert_eq!(errors(&execute(&leader, parts(), fingerprint, TIMEOUT).await.0), [None, TIMED_OUT]);
         drop(held);
         for expected_entries in [1, 0] {
-            let (reply, entries) = execute(&leader, parts(), receipt, TIMEOUT).await;
+            let (reply, entries) = execute(&leader, parts(), fingerprint, TIMEOUT).await;
             assert!(reply.parts.iter().all(|part| part.results[0].value == "1"), "{reply:?}");
             assert_eq!(entries, expected_entries);
         }

@@ -3,9 +3,9 @@
 //! has one [`DividedBatches`].
 //!
 //! A retry gets the outcome of its earlier copy. A new batch of puts and adds runs as a transaction with the same
-//! request id or receipt, because its sender may have no other ids with which to send the parts separately. Any other
-//! batch fails with `RANGE_MOVED`: a transaction's outcome does not record whether deleted keys existed. With a
-//! receipt or a separable request id, a failure is recorded, so that its sender can apply the writes one by one: no
+//! request id or fingerprint, because its sender may have no other ids with which to send the parts separately. Any
+//! other batch fails with `RANGE_MOVED`: a transaction's outcome does not record whether deleted keys existed. With a
+//! fingerprint or a separable request id, a failure is recorded, so that its sender can apply the writes one by one: no
 //! copy of the batch is applied later, even after a merge.
 
 use std::rc::Rc;
@@ -105,7 +105,7 @@ impl DividedBatches {
         }
         // Do not record the failure of a batch with gets: its sender retries without the gets, and the writes may then
         // still run as a transaction.
-        let is_separable = write.receipt.is_some() || write.request_id.separable;
+        let is_separable = write.fingerprint.is_some() || write.request_id.separable;
         if is_separable && write.operations.iter().all(KeyOperation::is_write) {
             return self.stages.records.record_divided(shard, write, deadline).await.map(Some);
         }
@@ -129,7 +129,9 @@ impl DividedBatches {
             ..Default::default()
         };
         router
-            .transact(Request::new(Caller::Node, transact).with_receipt(write.receipt.as_deref().copied()))
+            .transact(
+                Request::new(Caller::Node, transact).with_fingerprint(write.fingerprint.as_deref().copied()),
+            )
             .await?;
         let lost =
             || Failure::unknown_outcome("the batch was applied, but its results are on another node: retry");
@@ -137,7 +139,7 @@ impl DividedBatches {
     }
 
     fn owns(&self, shard: ShardNumber, range: HashRange) -> bool {
-        // A plain shard must not claim the keys of other slices, because its state machine would accept them.
+        // A plain shard must not bind the keys of other slices, because its state machine would accept them.
         self.replicas.inspect(shard, |replica| replica.source().owned.current().owns(range)) == Some(true)
     }
 
@@ -157,7 +159,7 @@ fn can_transact(write: &Write) -> bool {
             Action::Put(_) | Action::PutExpiring(..) | Action::Add { return_value: false, .. }
         ) && !operation.has_extended_condition()
     };
-    (write.request_id.session != 0 || write.receipt.is_some())
+    (write.request_id.session != 0 || write.fingerprint.is_some())
         && write.operations.iter().all(returns_only_version)
         && write.operations.iter().map(KeyOperation::entry_bytes).sum::<usize>() <= TRANSACTION_BYTES_MAX
 }

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 
 use bytes::Bytes;
-use krita_node_machine::command::receipt::Receipt;
+use krita_node_machine::command::fingerprint::Fingerprint;
 use krita_node_machine::command::step::Step;
 use krita_node_machine::command::transfer::{TransferAction, TransferId, TransferStep};
 use krita_node_request::message::Message;
@@ -15,7 +15,7 @@ use krita_proto::v1::operation::Operation as Kind;
 
 use super::*;
 use crate::expiry::testing::{Fixture, SHARD, TIMEOUT, operation};
-use crate::writes::idempotency::tests::receipt;
+use crate::writes::idempotency::tests::fingerprint;
 use crate::writes::testing::stages;
 
 /// Records each request, and fails it.
@@ -51,10 +51,11 @@ fn delete(quarter: u32) -> Kind {
     Kind::Delete(v1::OperationDelete { key: key_in(quarter), condition: None })
 }
 
-fn batch(kinds: [Kind; 2], receipt: Option<Receipt>) -> ShardRequest {
+fn batch(kinds: [Kind; 2], fingerprint: Option<Fingerprint>) -> ShardRequest {
     let operations = kinds.map(|kind| v1::Operation { operation: Some(kind) }).to_vec();
     let request = Request::new(Caller::Node, v1::Batch { shard: 1, operations, ..Default::default() });
-    let request = ShardRequest::validate(&request.with_receipt(receipt), &ShardRing::plain(1), TIMEOUT);
+    let request =
+        ShardRequest::validate(&request.with_fingerprint(fingerprint), &ShardRing::plain(1), TIMEOUT);
     ShardRequest { spans_shards: true, ..request.unwrap().unwrap() }
 }
 
@@ -83,13 +84,13 @@ async fn execute(
 }
 
 #[test]
-fn puts_run_as_a_transaction_with_the_same_receipt_and_anchor() {
+fn puts_run_as_a_transaction_with_the_same_fingerprint_and_anchor() {
     run(async |fixture| {
-        let (router, receipt) = (FakeRouter::default(), Some(receipt(1, 1, 60_000)));
-        execute(&fixture, &router, batch([put(2), put(3)], receipt)).await.unwrap_err();
+        let (router, fingerprint) = (FakeRouter::default(), Some(fingerprint(1, 1, 60_000)));
+        execute(&fixture, &router, batch([put(2), put(3)], fingerprint)).await.unwrap_err();
         let Request { header, message } = router.transactions.take().remove(0);
         let Message::Transact(transact) = message else { panic!("not a transaction") };
-        assert_eq!(header.receipt(), receipt);
+        assert_eq!(header.fingerprint(), fingerprint);
         assert_eq!(transact.position, Some(HashRange::of_key(&key_in(2)).first()));
     });
 }
@@ -105,7 +106,7 @@ fn cross_shard_batch_without_an_id_fails_with_range_moved() {
 }
 
 #[test]
-fn plain_shard_does_not_claim_the_keys_of_another_slice() {
+fn plain_shard_does_not_bind_the_keys_of_another_slice() {
     crate::expiry::testing::run(async |fixture| {
         let router = FakeRouter::default();
         let failure = execute(&fixture, &router, batch([delete(1), delete(3)], None)).await.unwrap_err();
@@ -127,7 +128,7 @@ fn shard_ownership_takes_precedence_over_the_map() {
 #[test]
 fn batch_recorded_as_divided_is_not_applied_even_after_a_merge() {
     run(async |fixture| {
-        let request = batch([put(1), delete(3)], Some(receipt(1, 1, 60_000)));
+        let request = batch([put(1), delete(3)], Some(fingerprint(1, 1, 60_000)));
         assert!(is_divided(&execute(&fixture, &FakeRouter::default(), request.clone()).await.unwrap_err()));
         own(&fixture, 2, HashRange::ALL).await;
         let ShardOperation::Write(write) = request.operation else { panic!("not a batch") };
@@ -162,7 +163,7 @@ fn batch_with_a_separable_id_fails_for_good_even_after_a_merge() {
 fn batch_with_a_get_on_another_shard_is_not_recorded_as_divided() {
     run(async |fixture| {
         let get = Kind::Get(v1::OperationGet { key: key_in(3), shared: false });
-        let request = batch([put(1), get], Some(receipt(1, 1, 60_000)));
+        let request = batch([put(1), get], Some(fingerprint(1, 1, 60_000)));
         let failure = execute(&fixture, &FakeRouter::default(), request).await.unwrap_err();
         assert!(failure.code == ErrorCode::RangeMoved && !is_divided(&failure));
     });

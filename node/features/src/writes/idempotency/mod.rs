@@ -1,28 +1,28 @@
-//! The leader's work for idempotency keys, on the shards that this core leads: it claims the keys of single-key writes,
-//! commits claims, looks up the outcome of a retry, and deletes obsolete records. `krita_node_machine::receipts`
-//! describes the design.
+//! The leader's work for idempotency keys, on the shards that this core leads: it binds the keys of single-key writes,
+//! commits bindings, looks up the outcome of a retry, and deletes obsolete records.
+//! `krita_node_machine::idempotency_records` describes the design.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_failure::Failure;
-use krita_node_machine::command::receipt::{Receipt, ReceiptStep, TokenTag};
+use krita_node_machine::command::fingerprint::{Fingerprint, IdempotencyStep, TokenTag};
 use krita_node_machine::command::step::Step;
-use krita_node_machine::receipts::{Ledger, RecordKey};
+use krita_node_machine::idempotency_records::{Ledger, RecordKey};
 use krita_node_machine::{FailedOperation, Machine, Outcome};
 use krita_node_metadata::Setting;
 use krita_node_request::metrics::CoreMetrics;
-use krita_node_request::metrics::idempotency::{Claim, Stored};
+use krita_node_request::metrics::idempotency::{Binding, Stored};
 use krita_node_request::rejection::refusal_of;
 use krita_node_request::validated::{ClientRequest, Write};
 use krita_node_request::{Lifecycle, MetaView};
-use krita_node_shard::admission::Admission;
-use krita_node_shard::admission::capacity::{Fullest, at_capacity};
 use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_shard::replica::Replica;
+use krita_node_shard::replica::idempotency_records::{read_record, record_in_memory};
 use krita_node_shard::replica::reads::read_failure;
-use krita_node_shard::replica::receipts::{read_record, record_in_memory};
+use krita_node_shard::write_rules::WriteRules;
+use krita_node_shard::write_rules::capacity::{Fullest, at_capacity};
 use krita_proto::error::ErrorCode;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::ShardNumber;
@@ -30,14 +30,14 @@ use krita_runtime::{Instant, Runtime};
 
 use crate::writes::closed;
 
-mod claim_sender;
-mod claims;
+mod binding_sender;
+mod bindings;
 mod schedule;
 mod sweeper;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use claim_sender::ClaimSender;
+use binding_sender::BindingSender;
 use schedule::Schedule;
 
 /// How often the records are measured, and the shards are checked for a sweep that is due.
@@ -51,8 +51,8 @@ pub struct IdempotencyRecords {
     leader: LeaderHandle,
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
-    admission: Rc<Admission>,
-    sender: Rc<ClaimSender>,
+    write_rules: Rc<WriteRules>,
+    sender: Rc<BindingSender>,
     schedule: RefCell<Schedule>,
     is_sweeping: Cell<bool>,
     backlog: Cell<f64>,
@@ -60,7 +60,7 @@ pub struct IdempotencyRecords {
 }
 
 impl IdempotencyRecords {
-    pub(crate) fn new(handles: &Handles<'_>, admission: Rc<Admission>) -> Self {
+    pub(crate) fn new(handles: &Handles<'_>, write_rules: Rc<WriteRules>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
             lifecycle: handles.lifecycle.clone(),
@@ -68,8 +68,8 @@ impl IdempotencyRecords {
             leader: LeaderHandle::new(handles),
             meta: handles.meta.clone(),
             metrics: handles.metrics.clone(),
-            admission,
-            sender: Rc::new(ClaimSender::new(handles.runtime.clone())),
+            write_rules,
+            sender: Rc::new(BindingSender::new(handles.runtime.clone())),
             schedule: RefCell::default(),
             is_sweeping: Cell::new(false),
             backlog: Cell::default(),
@@ -91,7 +91,7 @@ impl IdempotencyRecords {
     pub async fn outcome(
         &self,
         shard: ShardNumber,
-        receipt: &Receipt,
+        fingerprint: &Fingerprint,
         anchor: u64,
     ) -> Result<Option<Outcome>, Failure> {
         let now = self.runtime.now();
@@ -99,7 +99,7 @@ impl IdempotencyRecords {
             .replicas
             .inspect(shard, |replica| (replica.source().clone(), replica.state().log_time_now(now)));
         let (source, log_time_ms) = state.ok_or_else(closed)?;
-        let key = RecordKey::new(anchor, receipt.id);
+        let key = RecordKey::new(anchor, fingerprint.id);
         let record = match record_in_memory(&source.store, source.shard, key) {
             Some(record) => record,
             // Boxed, so that the task of every write does not carry this large future.
@@ -107,16 +107,16 @@ impl IdempotencyRecords {
                 .await
                 .map_err(|error| read_failure(&error))?,
         };
-        Ok(record.and_then(|record| record.outcome_for(receipt, log_time_ms)))
+        Ok(record.and_then(|record| record.outcome_for(fingerprint, log_time_ms)))
     }
 
-    /// Whether the key of a write without a claim is known to be new without a disk read, and its token may store it.
+    /// Whether the key of a write without a binding is known to be new without a disk read, and its token may store it.
     pub(crate) fn accepts_at_once(&self, replica: &Replica, write: &Write) -> bool {
-        write.receipt.as_deref().is_some_and(|receipt| {
-            let key = RecordKey::new(write.anchor(replica.machine().placement()), receipt.id);
+        write.fingerprint.as_deref().is_some_and(|fingerprint| {
+            let key = RecordKey::new(write.anchor(replica.machine().placement()), fingerprint.id);
             record_in_memory(replica.store(), replica.engine_shard(), key) == Some(None)
                 && replica.is_current()
-                && self.admission.check_waived_key(replica, receipt.token).is_ok()
+                && self.write_rules.check_waived_key(replica, fingerprint.token).is_ok()
         })
     }
 
@@ -124,28 +124,29 @@ impl IdempotencyRecords {
     ///
     /// # Errors
     /// The key is bound to another request, or it is new and its token has no capacity for it.
-    pub async fn claim(
+    pub async fn bind(
         &self,
         shard: ShardNumber,
-        receipt: Receipt,
+        fingerprint: Fingerprint,
         deadline: Instant,
     ) -> Result<(), Failure> {
         // A new leader could otherwise mistake a retry for a new key.
         self.replicas.await_current(shard, self.runtime.now(), deadline).await?;
-        let (outcome, success) = match self.outcome(shard, &receipt, receipt.claim_position()).await? {
-            Some(outcome) => (outcome, Claim::Repeated),
-            None => (self.commit_claim(shard, receipt, deadline).await?, Claim::New),
-        };
-        let (claim, result) = if let Outcome::Applied(_) = outcome {
+        let (outcome, success) =
+            match self.outcome(shard, &fingerprint, fingerprint.binding_position()).await? {
+                Some(outcome) => (outcome, Binding::Repeated),
+                None => (self.commit_binding(shard, fingerprint, deadline).await?, Binding::New),
+            };
+        let (binding, result) = if let Outcome::Applied(_) = outcome {
             (success, Ok(()))
         } else if outcome == Outcome::NoRoom {
-            (Claim::Full, Err(at_capacity(shard)))
+            (Binding::Full, Err(at_capacity(shard)))
         } else if outcome == Outcome::KeyReused {
-            (Claim::Reused, Err(refusal_of(&outcome, 0)))
+            (Binding::Reused, Err(refusal_of(&outcome, 0)))
         } else {
             return Err(refusal_of(&outcome, 0));
         };
-        self.metrics.idempotency.count_claim(claim);
+        self.metrics.idempotency.count_binding(binding);
         result
     }
 
@@ -172,7 +173,7 @@ impl IdempotencyRecords {
         let serving = self.replicas.serving();
         let replicas = || serving.iter().flat_map(|serving| serving.replicas.values());
         let ledgers = || replicas().filter_map(|replica| replica.machine().data()).map(Machine::ledger);
-        self.admission.capacity().measure(ledgers());
+        self.write_rules.capacity().measure(ledgers());
         let records_max = self.meta.setting(Setting::IdempotencyRecordsMax);
         let (mut led_records, mut by_records, mut spare_bytes) = (0, Fullest::default(), None);
         for replica in replicas() {
@@ -181,10 +182,10 @@ impl IdempotencyRecords {
             led_records += ledger.records();
             by_records = by_records.max(Fullest::by_records(ledger, records_max));
             spare_bytes =
-                Some(self.admission.disk_space().spare_bytes(replica).min(spare_bytes.unwrap_or(u64::MAX)));
+                Some(self.write_rules.disk_space().spare_bytes(replica).min(spare_bytes.unwrap_or(u64::MAX)));
         }
         let by_disk = spare_bytes
-            .map_or_else(Fullest::default, |bytes| self.admission.capacity().fullest_by_disk(bytes));
+            .map_or_else(Fullest::default, |bytes| self.write_rules.capacity().fullest_by_disk(bytes));
         self.metrics.idempotency.set_stored(Stored {
             led_records,
             bytes: ledgers().map(Ledger::bytes).sum(),
@@ -194,33 +195,34 @@ impl IdempotencyRecords {
         let fullest = by_records.max(by_disk);
         if let Some(state) = self.meta.state().as_ref() {
             let limit = if by_disk.fraction > by_records.fraction { "disk" } else { "setting" };
-            self.admission.capacity().warn(now, fullest, limit, state);
+            self.write_rules.capacity().warn(now, fullest, limit, state);
         }
         fullest.fraction
     }
 
-    async fn commit_claim(
+    async fn commit_binding(
         &self,
         shard: ShardNumber,
-        receipt: Receipt,
+        fingerprint: Fingerprint,
         deadline: Instant,
     ) -> Result<Outcome, Failure> {
-        let admitted = self.replicas.inspect(shard, |replica| self.admit_claim(replica, receipt.token));
+        let admitted = self.replicas.inspect(shard, |replica| self.admit_binding(replica, fingerprint.token));
         admitted.ok_or_else(closed)?.inspect_err(|failure| {
             if failure.code != ErrorCode::PermissionDenied {
-                self.metrics.idempotency.count_claim(Claim::Full);
+                self.metrics.idempotency.count_binding(Binding::Full);
             }
         })?;
-        let request = ClientRequest { receipt: Some(receipt), ..ClientRequest::default() };
-        let request = request.within(HashRange::at(receipt.claim_position()));
-        let step = ReceiptStep::Claim { records_max: self.meta.setting(Setting::IdempotencyRecordsMax) };
-        self.commit(shard, request, Step::Receipt(step), deadline).await.map_err(not_recorded)
+        let request = ClientRequest { fingerprint: Some(fingerprint), ..ClientRequest::default() };
+        let request = request.within(HashRange::at(fingerprint.binding_position()));
+        let step =
+            IdempotencyStep::Binding { records_max: self.meta.setting(Setting::IdempotencyRecordsMax) };
+        self.commit(shard, request, Step::Fingerprint(step), deadline).await.map_err(not_recorded)
     }
 
-    /// Fails if the cluster is read-only, or if the disks have no space for a new claim of this token.
-    fn admit_claim(&self, replica: &Replica, token: TokenTag) -> Result<(), Failure> {
-        self.admission.check_writable(replica, 0)?;
-        self.admission.check_space_for_key(replica, token)
+    /// Fails if the cluster is read-only, or if the disks have no space for a new binding of this token.
+    fn admit_binding(&self, replica: &Replica, token: TokenTag) -> Result<(), Failure> {
+        self.write_rules.check_writable(replica, 0)?;
+        self.write_rules.check_space_for_key(replica, token)
     }
 
     async fn commit(

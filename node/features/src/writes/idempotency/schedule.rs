@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use krita_node_machine::command::transfer::TransferId;
-use krita_node_machine::receipts::RecordKey;
+use krita_node_machine::idempotency_records::RecordKey;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::Instant;
 

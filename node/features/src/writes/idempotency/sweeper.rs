@@ -9,14 +9,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use krita_node_failure::Failure;
-use krita_node_machine::command::receipt::{ReceiptStep, SWEEP_RECORDS_MAX};
+use krita_node_machine::command::fingerprint::{IdempotencyStep, SWEEP_RECORDS_MAX};
 use krita_node_machine::command::step::Step;
-use krita_node_machine::receipts::{RECORD_PAGE_ITEMS_MAX, Record, RecordKey};
+use krita_node_machine::idempotency_records::{RECORD_PAGE_ITEMS_MAX, Record, RecordKey};
 use krita_node_metadata::Setting;
 use krita_node_request::metrics::table::Id;
 use krita_node_request::validated::ClientRequest;
+use krita_node_shard::replica::idempotency_records::read_page;
 use krita_node_shard::replica::reads::read_failure;
-use krita_node_shard::replica::receipts::read_page;
 use krita_proto::sharding::ShardNumber;
 use krita_runtime::{Instant, TaskClass};
 
@@ -120,7 +120,7 @@ impl IdempotencyRecords {
         }
         if !keys.is_empty() {
             let (count, deadline) = (keys.len(), self.runtime.now() + SWEEP_TIMEOUT);
-            let sweep = Step::Receipt(ReceiptStep::Sweep(keys));
+            let sweep = Step::Fingerprint(IdempotencyStep::Sweep(keys));
             self.commit(shard, ClientRequest::default(), sweep, deadline).await?;
             self.metrics.add(Id::IdempotencySwept, count as u64);
         }

@@ -3,7 +3,7 @@
 use krita_proto::placement::KeyPlacement;
 
 use super::*;
-use crate::command::parts::{Part, Parts};
+use crate::command::parts::{PartHeader, Parts};
 use crate::command::step::TransactionId;
 use crate::command::tags::{TagAction, TagStep};
 
@@ -75,7 +75,7 @@ fn fence_rejects_only_the_part_of_a_batch_that_has_a_tagged_key() {
     let keys = [moved_key(), plain];
     let part = |key: &Bytes| {
         let anchor = KeyPlacement::HashTag.position(key);
-        Part { operations: 1, anchor, request: RequestId::default(), receipt: None, patches: None }
+        PartHeader { operations: 1, anchor, request: RequestId::default(), fingerprint: None, patches: None }
     };
     let parts = Step::Parts(Parts(keys.iter().map(part).collect()));
     let outcome = shard.apply(&step(keys.iter().map(put).collect(), parts));

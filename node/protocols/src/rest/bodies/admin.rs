@@ -3,7 +3,7 @@
 use std::num::{NonZeroU32, NonZeroU64};
 
 use krita_node_metadata as meta;
-use krita_node_metadata::planner::admission::WAITING_FOR_REPLICAS;
+use krita_node_metadata::planner::preconditions::WAITING_FOR_REPLICAS;
 use krita_proto::admin::{JobAim, SETTINGS, TransferAim, job_state};
 use krita_proto::v1;
 use krita_proto::v1::MetaSnapshot;

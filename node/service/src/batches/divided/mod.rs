@@ -29,7 +29,7 @@ use krita_proto::error::ErrorCode;
 use krita_proto::sharding::{ShardRing, SliceNumber};
 use krita_proto::v1;
 
-use self::plan::Part;
+use self::plan::WriteGroup;
 use self::sessions::PartSession;
 use crate::batches::operations::{PARTS_AT_ONCE, key_of};
 use crate::chain::Scope;
@@ -98,9 +98,9 @@ pub(crate) async fn apply(
 
 impl Attempt<'_> {
     /// Applies several parts, and returns the results of each.
-    async fn write(&self, parts: &[Part]) -> Result<Vec<Vec<v1::OperationResult>>, Failure> {
+    async fn write(&self, parts: &[WriteGroup]) -> Result<Vec<Vec<v1::OperationResult>>, Failure> {
         let marker_slice = SliceNumber::at(self.anchor, self.ring.slice_count());
-        let send = async |part: &Part, session: PartSession| {
+        let send = async |part: &WriteGroup, session: PartSession| {
             self.send(&part.indexes, session.request_id(self.id, marker_slice)).await
         };
         let [first, middle @ .., last] = parts else { unreachable!("a single part is not divided") };
@@ -149,7 +149,7 @@ impl Attempt<'_> {
     }
 
     /// The slice of a part's anchor, which has its session.
-    fn slice_of(&self, part: &Part) -> SliceNumber {
+    fn slice_of(&self, part: &WriteGroup) -> SliceNumber {
         self.ring.slice_of(key_of(&self.operations[part.indexes[0]]))
     }
 }

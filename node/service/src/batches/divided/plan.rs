@@ -22,7 +22,7 @@ const OPERATION_OVERHEAD_BYTES: usize = 64;
 
 /// Writes that are applied together.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) struct Part {
+pub(super) struct WriteGroup {
     /// The indexes of the writes in the batch.
     pub(super) indexes: Vec<usize>,
     /// Whether the current values can make the part fail.
@@ -30,19 +30,19 @@ pub(super) struct Part {
 }
 
 /// Returns the parts, the conditional ones first.
-pub(super) fn parts(placement: KeyPlacement, operations: &[v1::Operation]) -> Vec<Part> {
+pub(super) fn parts(placement: KeyPlacement, operations: &[v1::Operation]) -> Vec<WriteGroup> {
     let mut by_position: BTreeMap<u64, Vec<usize>> = BTreeMap::new();
     for (index, operation) in operations.iter().enumerate() {
         by_position.entry(placement.position(key_of(operation))).or_default().push(index);
     }
-    let part = |indexes: Vec<usize>| Part {
+    let part = |indexes: Vec<usize>| WriteGroup {
         is_conditional: indexes.iter().any(|index| is_conditional(&operations[*index])),
         indexes,
     };
-    let mut of_one_position: Vec<Part> = by_position.into_values().map(part).collect();
+    let mut of_one_position: Vec<WriteGroup> = by_position.into_values().map(part).collect();
     of_one_position.sort_by_key(|part| !part.is_conditional);
 
-    let mut parts: Vec<Part> = Vec::new();
+    let mut parts: Vec<WriteGroup> = Vec::new();
     // The part that still grows, and its size.
     let mut open: Option<(usize, usize)> = None;
     for part in of_one_position {

@@ -24,7 +24,7 @@ use krita_runtime::Runtime;
 use prost::Message as _;
 
 use crate::batches::operations::{PARTS_AT_ONCE, is_get, key_of};
-use crate::batches::plan::{Part, Record};
+use crate::batches::plan::{PlannedPart, Record};
 use crate::deadline::Deadline;
 use crate::idempotency;
 
@@ -44,7 +44,7 @@ pub(super) struct Sender<'a, S> {
     pub(super) batch: &'a v1::KeyBatch,
     /// The ID of the parts that are recorded as the batch.
     pub(super) request_id: Option<v1::RequestId>,
-    /// The client, with the receipt if the parts have one.
+    /// The client, with the fingerprint if the parts have one.
     pub(super) caller: &'a Caller,
     /// The cluster's setting `read_fallback`.
     pub(super) falls_back: bool,
@@ -63,7 +63,7 @@ pub(super) struct PartReply {
 /// One request to a shard.
 struct Request {
     /// At least one part.
-    parts: Vec<Part>,
+    parts: Vec<PlannedPart>,
     /// The most bytes of values in the response: 0 without gets, [`ENTRY_BYTES_MAX`] without a limit, or else a share
     /// of [`VALUE_BYTES_AT_ONCE`].
     value_bytes: usize,
@@ -90,8 +90,8 @@ where
     pub(super) async fn send_all(
         &self,
         ring: &ShardRing,
-        parts: Vec<Part>,
-        mut finish: impl FnMut(Part, Result<PartReply, Failure>),
+        parts: Vec<PlannedPart>,
+        mut finish: impl FnMut(PlannedPart, Result<PartReply, Failure>),
     ) {
         let (mut waiting, mut running, mut reserved) =
             (self.requests(ring, parts), FuturesUnordered::new(), 0);
@@ -115,12 +115,12 @@ where
         }
     }
 
-    fn requests(&self, ring: &ShardRing, parts: Vec<Part>) -> VecDeque<Request> {
+    fn requests(&self, ring: &ShardRing, parts: Vec<PlannedPart>) -> VecDeque<Request> {
         // Each part has its own record, and one request cancels only one.
         if self.caller.cancels() {
             return parts.into_iter().map(|part| self.request(vec![part])).collect();
         }
-        let describe = |part: &Part| {
+        let describe = |part: &PlannedPart| {
             let bytes =
                 self.operations(part).map(|operation| operation.encoded_len() + OPERATION_OVERHEAD_BYTES);
             let size = Size { operations: part.positions.len(), bytes: bytes.sum() };
@@ -131,7 +131,7 @@ where
         let with_gets = requests.iter().filter(|request| request.value_bytes > 0).count();
         let share = VALUE_BYTES_AT_ONCE / with_gets.clamp(1, PARTS_AT_ONCE);
         // A part with gets and writes cannot be sent again for its values, so its request keeps the whole limit.
-        let is_mixed = |part: &Part| self.operations(part).any(is_get) && !self.is_read(part);
+        let is_mixed = |part: &PlannedPart| self.operations(part).any(is_get) && !self.is_read(part);
         for request in requests.iter_mut().filter(|request| !request.parts.iter().any(is_mixed)) {
             request.value_bytes = request.value_bytes.min(share);
         }
@@ -139,13 +139,13 @@ where
     }
 
     /// Returns a request without a limit on its values.
-    fn request(&self, parts: Vec<Part>) -> Request {
+    fn request(&self, parts: Vec<PlannedPart>) -> Request {
         let has_gets = parts.iter().any(|part| self.operations(part).any(is_get));
         Request { parts, value_bytes: if has_gets { ENTRY_BYTES_MAX } else { 0 } }
     }
 
     /// The shard that owns all keys of the part; `None` if a shard boundary divides them.
-    fn owner(&self, ring: &ShardRing, part: &Part) -> Option<ShardNumber> {
+    fn owner(&self, ring: &ShardRing, part: &PlannedPart) -> Option<ShardNumber> {
         let range = part.slice.exists(ring.slice_count()).then(|| part.slice.range(ring.slice_count()));
         range.and_then(|range| ring.owner_of(range)).or_else(|| {
             let mut owners = self.operations(part).map(|operation| ring.shard_of(key_of(operation)));
@@ -169,7 +169,7 @@ where
         (request, response)
     }
 
-    fn single_message(&self, part: &Part) -> (Caller, v1::Batch) {
+    fn single_message(&self, part: &PlannedPart) -> (Caller, v1::Batch) {
         let operations: Vec<v1::Operation> = self.operations(part).cloned().collect();
         let caller = match part.record {
             Record::None | Record::OfBatch => self.caller.clone(),
@@ -188,7 +188,7 @@ where
             if part.record == Record::OfWrite {
                 let key = key_of(&self.batch.operations[part.positions[0]]);
                 added.receipt_id =
-                    Bytes::copy_from_slice(&idempotency::receipt_of_write(self.caller, key).id.0);
+                    Bytes::copy_from_slice(&idempotency::fingerprint_of_write(self.caller, key).id.0);
             }
         }
         message
@@ -202,7 +202,7 @@ where
         }
     }
 
-    fn request_id(&self, part: &Part) -> Option<v1::RequestId> {
+    fn request_id(&self, part: &PlannedPart) -> Option<v1::RequestId> {
         self.request_id.filter(|_| part.record == Record::OfBatch)
     }
 
@@ -226,37 +226,39 @@ where
         let (replies, stale, applied_index) = match divided {
             Ok(divided) => divided,
             Err(failure) => {
-                let result =
-                    |part: &Part| (!self.may_succeed_alone(part, &failure)).then(|| Err(failure.clone()));
+                let result = |part: &PlannedPart| {
+                    (!self.may_succeed_alone(part, &failure)).then(|| Err(failure.clone()))
+                };
                 return request.parts.iter().map(result).collect();
             }
         };
-        let result = |(part, v1::BatchPartReply { results, error, omitted }): (&Part, v1::BatchPartReply)| {
-            match error.map(Failure::from_wire) {
-                // Alone, the part is routed again, and retried while its shard elects a leader.
-                Some(failure) if failure.is_transient() => None,
-                Some(failure) => Some(Err(failure)),
-                None if !omitted.is_empty() && self.is_read(part) => None,
-                None => {
-                    let reply = v1::BatchReply { results, stale, applied_index, ..Default::default() };
-                    Some(Ok(PartReply { reply, omitted }))
+        let result =
+            |(part, v1::BatchPartReply { results, error, omitted }): (&PlannedPart, v1::BatchPartReply)| {
+                match error.map(Failure::from_wire) {
+                    // Alone, the part is routed again, and retried while its shard elects a leader.
+                    Some(failure) if failure.is_transient() => None,
+                    Some(failure) => Some(Err(failure)),
+                    None if !omitted.is_empty() && self.is_read(part) => None,
+                    None => {
+                        let reply = v1::BatchReply { results, stale, applied_index, ..Default::default() };
+                        Some(Ok(PartReply { reply, omitted }))
+                    }
                 }
-            }
-        };
+            };
         request.parts.iter().zip(replies).map(result).collect()
     }
 
     /// Whether the failure of a whole bundle may be the fault of another part.
-    fn may_succeed_alone(&self, part: &Part, failure: &Failure) -> bool {
+    fn may_succeed_alone(&self, part: &PlannedPart, failure: &Failure) -> bool {
         matches!(failure.code, ErrorCode::InvalidArgument | ErrorCode::Corruption)
             || (matches!(failure.code, ErrorCode::UnknownOutcome | ErrorCode::Internal) && self.is_read(part))
     }
 
-    fn is_read(&self, part: &Part) -> bool {
+    fn is_read(&self, part: &PlannedPart) -> bool {
         self.operations(part).all(is_get)
     }
 
-    fn operations<'p>(&'p self, part: &'p Part) -> impl Iterator<Item = &'p v1::Operation> {
+    fn operations<'p>(&'p self, part: &'p PlannedPart) -> impl Iterator<Item = &'p v1::Operation> {
         let operations = &self.batch.operations;
         part.positions.iter().map(move |position| &operations[*position])
     }

@@ -335,7 +335,7 @@ fn may_fail(command: &WriteCommand) -> bool {
                 | Step::Queue
                 | Step::DeleteSpan(_)
                 | Step::Expire(_)
-                | Step::Receipt(_)
+                | Step::Fingerprint(_)
         )
     )
 }

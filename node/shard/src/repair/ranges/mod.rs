@@ -122,7 +122,7 @@ struct Members {
 }
 
 /// What became of the first part of a damaged range.
-enum Part {
+enum RepairOutcome {
     Repaired,
     Waiting,
     Lost,
@@ -293,13 +293,13 @@ impl Target {
                 };
                 let keys = KeyRange { start: damaged.keys.start.clone(), end: end.clone() };
                 match part {
-                    Part::Lost => lost.push(DamagedRange { keys, ..damaged.clone() }),
+                    RepairOutcome::Lost => lost.push(DamagedRange { keys, ..damaged.clone() }),
                     // A leader must not keep its shard waiting for a long repair.
-                    Part::Repaired if self.repairer.runtime.now().since(began) > COPY_TIMEOUT => {
+                    RepairOutcome::Repaired if self.repairer.runtime.now().since(began) > COPY_TIMEOUT => {
                         return result.map(|()| false);
                     }
-                    Part::Repaired => {}
-                    Part::Waiting => {
+                    RepairOutcome::Repaired => {}
+                    RepairOutcome::Waiting => {
                         is_confirmed = false;
                         lost.extend(still_lost(damaged.file, &keys));
                     }
@@ -326,7 +326,7 @@ impl Target {
         &self,
         damaged: &DamagedRange,
         members: &Members,
-    ) -> Result<(Part, Option<Bytes>), Failure> {
+    ) -> Result<(RepairOutcome, Option<Bytes>), Failure> {
         let log_start = self.inspect(|it| it.raft().status().first)?;
         let mut unreadable = damaged.keys.clone();
         let mut is_lost = members.is_complete;
@@ -350,7 +350,7 @@ impl Target {
                 Some(keys) if self.has_applied(Index(reply.index)).await => {
                     let items = reply.items.into_iter().map(item_from_wire).collect();
                     let copy = RangeCopy { index: krita_engine::Index(reply.index), keys, items };
-                    return Ok((Part::Repaired, self.install(damaged, copy).await?));
+                    return Ok((RepairOutcome::Repaired, self.install(damaged, copy).await?));
                 }
                 Some(_) => is_lost = false,
                 // A member that is too far behind could catch up only with a snapshot, which needs the bad block.
@@ -360,7 +360,7 @@ impl Target {
                 }
             }
         }
-        Ok((if is_lost { Part::Lost } else { Part::Waiting }, unreadable.end))
+        Ok((if is_lost { RepairOutcome::Lost } else { RepairOutcome::Waiting }, unreadable.end))
     }
 
     fn copy_request(&self, damaged: &DamagedRange, keys: &KeyRange) -> Result<v1::RepairRequest, Failure> {

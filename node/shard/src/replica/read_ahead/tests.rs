@@ -1,8 +1,8 @@
 //! Applies commands to a real store on the simulated disk, as a replica does.
 
 use krita_engine::{CheckpointMeta, EntryRecord, Index, LogId, Options, ReplicaId, Term};
+use krita_node_machine::command::fingerprint::{FingerprintId, IdempotencyStep};
 use krita_node_machine::command::history::HistoryStep;
-use krita_node_machine::command::receipt::{ReceiptId, ReceiptStep};
 use krita_node_machine::command::step::{KeyRange, Step};
 use krita_node_machine::command::{
     Action, Condition, Expiry, Operation, PutValue, RequestId, decode_commands,
@@ -268,7 +268,8 @@ fn record_is_read_again_after_a_command_that_names_it() {
     testing::run(async |context| {
         let Shard { store, mut read_ahead, .. } = Shard::open(&context).await;
         let [first, other] = [1, 2].map(|id| {
-            let step = Step::Receipt(ReceiptStep::Sweep(vec![RecordKey::new(0, ReceiptId([id; 16]))]));
+            let step =
+                Step::Fingerprint(IdempotencyStep::Sweep(vec![RecordKey::new(0, FingerprintId([id; 16]))]));
             let sweep = WriteCommand::of_step(0, RequestId::default(), Vec::new(), step).unwrap();
             sweep.clocked()
         });

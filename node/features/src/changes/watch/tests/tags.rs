@@ -80,7 +80,7 @@ fn version_from_before_tags_reads_all_shards() {
         let (cluster, request) =
             (ClusterInfo { tags_since_ms: 5, ..CLUSTER }, watch_from(TAG, From::AfterVersion(version)));
         let reply = world.hubs[0]
-            .poll(&world.fake, cluster, request, Receipts::Omit, &Default::default())
+            .poll(&world.fake, cluster, request, RecordDelivery::Omit, &Default::default())
             .await
             .unwrap();
         assert_eq!(keys(&v1::WatchReply::decode(reply).unwrap()), names);

@@ -1,5 +1,5 @@
-//! Tests of receipts on a state machine with a model of its storage. `transfer/tests` covers records that move between
-//! shards.
+//! Tests of fingerprints on a state machine with a model of its storage. `transfer/tests` covers records that move
+//! between shards.
 
 use std::collections::BTreeMap;
 
@@ -10,13 +10,13 @@ use krita_proto::sharding::ShardNumber;
 
 use super::*;
 use crate::FailedOperation;
-use crate::command::parts::{Part, Parts};
-use crate::command::receipt::ReceiptId;
+use crate::command::fingerprint::FingerprintId;
+use crate::command::parts::{PartHeader, Parts};
 use crate::command::step::{Step, TransactionId};
 use crate::command::transfer::{Outgoing, TransferId};
 use crate::command::{CommandError, Condition, PutValue, RequestId};
 use crate::ownership::journal::{Journaled, parse_item};
-use crate::spaces::{JOURNAL, RECEIPTS};
+use crate::spaces::{IDEMPOTENCY_RECORDS, JOURNAL};
 
 const START_MS: u64 = 1_800_000_000_000;
 const RETAIN_MS: u64 = 1_000;
@@ -65,9 +65,9 @@ impl Shard {
         for change in applied.changes {
             if let Change::Put { key, value, .. } | Change::Computed { key, value, .. } = change {
                 self.stored.keys.insert(key, (applied.version, value));
-            } else if let Change::Insert { space: RECEIPTS, key, value } = change {
+            } else if let Change::Insert { space: IDEMPOTENCY_RECORDS, key, value } = change {
                 self.stored.items.insert(key, value);
-            } else if let Change::Remove { space: RECEIPTS, key } = change {
+            } else if let Change::Remove { space: IDEMPOTENCY_RECORDS, key } = change {
                 self.stored.items.remove(&key);
             }
         }
@@ -77,27 +77,34 @@ impl Shard {
         applied.outcome
     }
 
-    fn write(&mut self, receipt: Receipt, operations: Vec<Operation>) -> Outcome {
+    fn write(&mut self, fingerprint: Fingerprint, operations: Vec<Operation>) -> Outcome {
         let command =
             WriteCommand::new(START_MS + self.elapsed_ms, RequestId::default(), operations).unwrap();
-        self.apply(command.with_receipt(receipt, ANCHOR))
+        self.apply(command.with_fingerprint(fingerprint, ANCHOR))
     }
 
-    /// Applies a write that claims its key, and is recorded at `anchor`.
-    fn claiming_write(&mut self, receipt: Receipt, anchor: u64, operations: Vec<Operation>) -> Outcome {
+    /// Applies a write that binds its key, and is recorded at `anchor`.
+    fn binding_write(
+        &mut self,
+        fingerprint: Fingerprint,
+        anchor: u64,
+        operations: Vec<Operation>,
+    ) -> Outcome {
         let command =
             WriteCommand::new(START_MS + self.elapsed_ms, RequestId::default(), operations).unwrap();
-        self.apply(command.with_receipt(receipt, anchor).with_claim())
+        self.apply(command.with_fingerprint(fingerprint, anchor).with_binding())
     }
 
-    fn claim(&mut self, receipt: Receipt) -> Outcome {
-        let command = self.command(Vec::new(), Step::Receipt(ReceiptStep::Claim { records_max: u64::MAX }));
-        self.apply(command.with_receipt(receipt, receipt.claim_position()))
+    fn bind(&mut self, fingerprint: Fingerprint) -> Outcome {
+        let command =
+            self.command(Vec::new(), Step::Fingerprint(IdempotencyStep::Binding { records_max: u64::MAX }));
+        self.apply(command.with_fingerprint(fingerprint, fingerprint.binding_position()))
     }
 
-    /// Returns whether each claim was stored.
-    fn claim_all(&mut self, receipts: &[Receipt], records_max: u64) -> Vec<bool> {
-        let step = Step::Receipt(ReceiptStep::Claims { records_max, receipts: receipts.to_vec() });
+    /// Returns whether each binding was stored.
+    fn bind_all(&mut self, fingerprints: &[Fingerprint], records_max: u64) -> Vec<bool> {
+        let step =
+            Step::Fingerprint(IdempotencyStep::Bindings { records_max, fingerprints: fingerprints.to_vec() });
         let Outcome::Parts(outcomes) = self.apply(self.command(Vec::new(), step)) else { panic!("no parts") };
         outcomes.iter().map(|outcome| *outcome == Outcome::Finished).collect()
     }
@@ -108,13 +115,13 @@ impl Shard {
         command.unwrap().clocked()
     }
 
-    fn step(&mut self, receipt: Receipt, operations: Vec<Operation>, step: Step) -> Outcome {
-        self.apply(self.command(operations, step).with_receipt(receipt, ANCHOR))
+    fn step(&mut self, fingerprint: Fingerprint, operations: Vec<Operation>, step: Step) -> Outcome {
+        self.apply(self.command(operations, step).with_fingerprint(fingerprint, ANCHOR))
     }
 
-    fn sweep(&mut self, receipt: Receipt) {
-        let sweep = ReceiptStep::Sweep(vec![RecordKey::new(ANCHOR, receipt.id)]);
-        assert_eq!(self.apply(self.command(Vec::new(), Step::Receipt(sweep))), Outcome::Finished);
+    fn sweep(&mut self, fingerprint: Fingerprint) {
+        let sweep = IdempotencyStep::Sweep(vec![RecordKey::new(ANCHOR, fingerprint.id)]);
+        assert_eq!(self.apply(self.command(Vec::new(), Step::Fingerprint(sweep))), Outcome::Finished);
     }
 
     fn transfer(&mut self, action: TransferAction) {
@@ -123,8 +130,8 @@ impl Shard {
     }
 }
 
-fn receipt(id: u8, digest: u64) -> Receipt {
-    Receipt { id: ReceiptId([id; 16]), digest, retain_ms: RETAIN_MS as u32, token: TokenTag(1) }
+fn fingerprint(id: u8, digest: u64) -> Fingerprint {
+    Fingerprint { id: FingerprintId([id; 16]), digest, retain_ms: RETAIN_MS as u32, token: TokenTag(1) }
 }
 
 fn add(key: impl Into<Bytes>, delta: i64) -> Vec<Operation> {
@@ -144,34 +151,34 @@ fn is_applied(outcome: &Outcome) -> bool {
 #[test]
 fn a_retry_gets_the_first_outcome_until_its_record_expires() {
     let mut shard = Shard::default();
-    let first = shard.write(receipt(1, 1), add("a", 1));
+    let first = shard.write(fingerprint(1, 1), add("a", 1));
     shard.elapsed_ms = RETAIN_MS - 1;
-    assert_eq!(shard.write(receipt(1, 1), add("a", 1)), first);
-    assert_eq!(shard.write(receipt(1, 2), add("a", 9)), Outcome::KeyReused);
+    assert_eq!(shard.write(fingerprint(1, 1), add("a", 1)), first);
+    assert_eq!(shard.write(fingerprint(1, 2), add("a", 9)), Outcome::KeyReused);
     assert_eq!(shard.stored.counter(b"a"), Some(1));
     shard.elapsed_ms = RETAIN_MS;
-    assert!(is_applied(&shard.write(receipt(1, 2), add("a", 9))));
+    assert!(is_applied(&shard.write(fingerprint(1, 2), add("a", 9))));
     assert_eq!(shard.stored.counter(b"a"), Some(10));
 }
 
 #[test]
 fn retry_gets_the_recorded_rejection() {
     let mut shard = Shard::default();
-    let rejected = shard.write(receipt(1, 1), add("a", -1));
+    let rejected = shard.write(fingerprint(1, 1), add("a", -1));
     assert!(matches!(rejected, Outcome::AddFailed { .. }));
-    shard.write(receipt(2, 1), add("a", 5));
-    assert_eq!(shard.write(receipt(1, 1), add("a", -1)), rejected);
+    shard.write(fingerprint(2, 1), add("a", 5));
+    assert_eq!(shard.write(fingerprint(1, 1), add("a", -1)), rejected);
 }
 
 #[test]
 fn write_blocked_by_a_lock_or_a_held_lease_leaves_no_idempotency_record() {
     let mut shard = Shard::default();
-    shard.write(receipt(9, 1), add("lease", 1));
+    shard.write(fingerprint(9, 1), add("lease", 1));
     shard.apply(shard.command(add("a", 1), Step::Prepare(transaction(1))));
-    assert_eq!(shard.write(receipt(1, 1), add("a", 1)), Outcome::Locked(transaction(1)));
+    assert_eq!(shard.write(fingerprint(1, 1), add("a", 1)), Outcome::Locked(transaction(1)));
     let action = Action::PutExpiring(PutValue::new(b"lease", Bytes::new()), Expiry::Lease { ttl_ms: 1_000 });
     let grant = Operation { key: "lease".into(), condition: Condition::IfVersion(0), action };
-    assert!(matches!(shard.write(receipt(2, 1), vec![grant]), Outcome::ConditionFailed { .. }));
+    assert!(matches!(shard.write(fingerprint(2, 1), vec![grant]), Outcome::ConditionFailed { .. }));
     assert_eq!(shard.machine.ledger().records(), 1);
 }
 
@@ -180,13 +187,13 @@ fn second_attempt_of_a_transaction_returns_the_first_outcome_without_committing(
     let mut shard = Shard::default();
     let decide =
         |number| Step::Decide { transaction: transaction(number), others: vec![ShardNumber(2)], above: 0 };
-    let first = shard.step(receipt(1, 1), add("a", 1), decide(1));
-    assert_eq!(shard.step(receipt(1, 1), add("a", 1), decide(2)), first);
+    let first = shard.step(fingerprint(1, 1), add("a", 1), decide(1));
+    assert_eq!(shard.step(fingerprint(1, 1), add("a", 1), decide(2)), first);
     let commits = |number| shard.machine.transactions().commit_of(&transaction(number)).is_some();
     assert_eq!([commits(1), commits(2)], [true, false]);
     assert_eq!(
         shard.step(
-            receipt(1, 1),
+            fingerprint(1, 1),
             Vec::new(),
             Step::Refuse { operation: FailedOperation::Index(1), current_version: 3 }
         ),
@@ -195,122 +202,142 @@ fn second_attempt_of_a_transaction_returns_the_first_outcome_without_committing(
 }
 
 #[test]
-fn shard_at_its_record_limit_rejects_only_new_claims() {
+fn shard_at_its_record_limit_rejects_only_new_bindings() {
     let mut shard = Shard::default();
-    let mut claim =
-        |receipt| shard.step(receipt, Vec::new(), Step::Receipt(ReceiptStep::Claim { records_max: 1 }));
-    assert!(is_applied(&claim(receipt(1, 1))));
-    assert_eq!([claim(receipt(2, 1)), claim(receipt(1, 2))], [Outcome::NoRoom, Outcome::KeyReused]);
-    assert!(is_applied(&claim(receipt(1, 1))));
-    assert!(is_applied(&shard.write(receipt(3, 1), add("a", 1))), "a claimed key's write needs no capacity");
+    let mut binding = |fingerprint| {
+        shard.step(fingerprint, Vec::new(), Step::Fingerprint(IdempotencyStep::Binding { records_max: 1 }))
+    };
+    assert!(is_applied(&binding(fingerprint(1, 1))));
+    assert_eq!(
+        [binding(fingerprint(2, 1)), binding(fingerprint(1, 2))],
+        [Outcome::NoRoom, Outcome::KeyReused]
+    );
+    assert!(is_applied(&binding(fingerprint(1, 1))));
+    assert!(
+        is_applied(&shard.write(fingerprint(3, 1), add("a", 1))),
+        "a bound key's write needs no capacity"
+    );
 }
 
 #[test]
-fn write_that_claims_its_key_excludes_a_request_with_another_anchor() {
+fn write_that_binds_its_key_excludes_a_request_with_another_anchor() {
     let mut shard = Shard::default();
-    let first = shard.claiming_write(receipt(1, 1), ANCHOR, add("a", 1));
+    let first = shard.binding_write(fingerprint(1, 1), ANCHOR, add("a", 1));
     assert!(is_applied(&first));
-    assert_eq!(shard.claiming_write(receipt(1, 1), ANCHOR, add("a", 1)), first);
-    assert_eq!(shard.claiming_write(receipt(1, 2), ANCHOR + 1, add("b", 1)), Outcome::KeyReused);
-    assert_eq!(shard.claim(receipt(1, 2)), Outcome::KeyReused);
+    assert_eq!(shard.binding_write(fingerprint(1, 1), ANCHOR, add("a", 1)), first);
+    assert_eq!(shard.binding_write(fingerprint(1, 2), ANCHOR + 1, add("b", 1)), Outcome::KeyReused);
+    assert_eq!(shard.bind(fingerprint(1, 2)), Outcome::KeyReused);
     assert_eq!((shard.stored.counter(b"a"), shard.stored.keys.len()), (Some(1), 1));
     shard.elapsed_ms = RETAIN_MS;
-    assert!(is_applied(&shard.claiming_write(receipt(1, 2), ANCHOR + 1, add("b", 1))));
-    assert_eq!(shard.claim(receipt(1, 1)), Outcome::KeyReused);
+    assert!(is_applied(&shard.binding_write(fingerprint(1, 2), ANCHOR + 1, add("b", 1))));
+    assert_eq!(shard.bind(fingerprint(1, 1)), Outcome::KeyReused);
 }
 
 /// A retry can take another path than the first attempt, after an upgrade, a split or a merge.
 #[test]
-fn every_way_to_claim_a_key_stores_the_same_record() {
-    let (receipt, mut shards) = (receipt(1, 1), [(); 3].map(|()| Shard::default()));
-    shards[0].claim(receipt);
-    shards[1].claim_all(&[receipt], u64::MAX);
-    let claims = shards.map(|mut shard| {
-        let first = shard.claiming_write(receipt, ANCHOR, add("a", 1));
-        assert!(is_applied(&first) && is_applied(&shard.claim(receipt)));
-        assert_eq!((shard.write(receipt, add("a", 1)), shard.machine.ledger().records()), (first, 2));
-        shard.stored.record(receipt.claim_key()).unwrap()
+fn every_way_to_bind_a_key_stores_the_same_record() {
+    let (fingerprint, mut shards) = (fingerprint(1, 1), [(); 3].map(|()| Shard::default()));
+    shards[0].bind(fingerprint);
+    shards[1].bind_all(&[fingerprint], u64::MAX);
+    let bindings = shards.map(|mut shard| {
+        let first = shard.binding_write(fingerprint, ANCHOR, add("a", 1));
+        assert!(is_applied(&first) && is_applied(&shard.bind(fingerprint)));
+        assert_eq!((shard.write(fingerprint, add("a", 1)), shard.machine.ledger().records()), (first, 2));
+        shard.stored.record(fingerprint.binding_key()).unwrap()
     });
-    assert_eq!([&claims[1], &claims[2]], [&claims[0]; 2]);
+    assert_eq!([&bindings[1], &bindings[2]], [&bindings[0]; 2]);
 }
 
 #[test]
-fn write_that_is_blocked_by_a_lock_still_claims_its_key() {
+fn write_that_is_blocked_by_a_lock_still_binds_its_key() {
     let mut shard = Shard::default();
     shard.apply(shard.command(add("a", 1), Step::Prepare(transaction(1))));
-    assert_eq!(shard.claiming_write(receipt(1, 1), ANCHOR, add("a", 1)), Outcome::Locked(transaction(1)));
-    assert_eq!((shard.claim(receipt(1, 2)), shard.machine.ledger().records()), (Outcome::KeyReused, 1));
+    assert_eq!(shard.binding_write(fingerprint(1, 1), ANCHOR, add("a", 1)), Outcome::Locked(transaction(1)));
+    assert_eq!((shard.bind(fingerprint(1, 2)), shard.machine.ledger().records()), (Outcome::KeyReused, 1));
 }
 
 #[test]
-fn write_whose_anchor_is_the_position_of_its_claim_has_one_record() {
-    let (mut shard, anchor) = (Shard::default(), receipt(1, 1).claim_position());
-    let first = shard.claiming_write(receipt(1, 1), anchor, add("a", 1));
-    assert_eq!(shard.claiming_write(receipt(1, 1), anchor, add("a", 1)), first);
-    assert_eq!((shard.claim(receipt(1, 2)), shard.machine.ledger().records()), (Outcome::KeyReused, 1));
+fn write_whose_anchor_is_the_position_of_its_binding_has_one_record() {
+    let (mut shard, anchor) = (Shard::default(), fingerprint(1, 1).binding_position());
+    let first = shard.binding_write(fingerprint(1, 1), anchor, add("a", 1));
+    assert_eq!(shard.binding_write(fingerprint(1, 1), anchor, add("a", 1)), first);
+    assert_eq!((shard.bind(fingerprint(1, 2)), shard.machine.ledger().records()), (Outcome::KeyReused, 1));
 }
 
 #[test]
-fn key_is_not_claimed_once_the_position_of_its_claim_has_moved() {
-    let (mut shard, moved, kept) = (Shard::default(), receipt(0, 1), receipt(1, 1));
+fn key_is_not_bound_once_the_position_of_its_binding_has_moved() {
+    let (mut shard, moved, kept) = (Shard::default(), fingerprint(0, 1), fingerprint(1, 1));
     let range = HashRange::new(0, ANCHOR - 1).unwrap();
     shard.transfer(TransferAction::Offer(Outgoing { range, target: ShardNumber(2) }));
     shard.transfer(TransferAction::Seal);
-    assert_eq!(shard.claiming_write(moved, ANCHOR, add("a", 1)), Outcome::NotOwner);
-    assert_eq!(shard.claim_all(&[moved, kept], u64::MAX), [false, true]);
-    assert!(is_applied(&shard.claiming_write(kept, ANCHOR, add("a", 1))));
+    assert_eq!(shard.binding_write(moved, ANCHOR, add("a", 1)), Outcome::NotOwner);
+    assert_eq!(shard.bind_all(&[moved, kept], u64::MAX), [false, true]);
+    assert!(is_applied(&shard.binding_write(kept, ANCHOR, add("a", 1))));
 }
 
 #[test]
-fn shared_claims_store_only_new_keys_within_the_limit() {
+fn shared_bindings_store_only_new_keys_within_the_limit() {
     let mut shard = Shard::default();
-    assert_eq!(shard.claim_all(&[receipt(1, 1), receipt(2, 1)], 3), [true, true]);
-    let receipts = [receipt(1, 1), receipt(2, 2), receipt(3, 1), receipt(4, 1)];
-    assert_eq!(shard.claim_all(&receipts, 3), [false, false, true, false]);
-    assert!(is_applied(&shard.claim(receipt(2, 1))));
-    let twice = ReceiptStep::Claims { records_max: 9, receipts: vec![receipt(5, 1), receipt(5, 2)] };
-    let command = WriteCommand::of_step(START_MS, RequestId::default(), Vec::new(), Step::Receipt(twice));
-    assert_eq!(command, Err(CommandError::InvalidReceipt));
+    assert_eq!(shard.bind_all(&[fingerprint(1, 1), fingerprint(2, 1)], 3), [true, true]);
+    let fingerprints = [fingerprint(1, 1), fingerprint(2, 2), fingerprint(3, 1), fingerprint(4, 1)];
+    assert_eq!(shard.bind_all(&fingerprints, 3), [false, false, true, false]);
+    assert!(is_applied(&shard.bind(fingerprint(2, 1))));
+    let twice = IdempotencyStep::Bindings {
+        records_max: 9,
+        fingerprints: vec![fingerprint(5, 1), fingerprint(5, 2)],
+    };
+    let command = WriteCommand::of_step(START_MS, RequestId::default(), Vec::new(), Step::Fingerprint(twice));
+    assert_eq!(command, Err(CommandError::InvalidFingerprint));
 }
 
 #[test]
-fn compaction_finds_the_value_of_a_write_that_claims_its_key() {
+fn compaction_finds_the_value_of_a_write_that_binds_its_key() {
     let put = Action::Put(PutValue::new(b"a", "1".into()));
     let put = Operation { key: "a".into(), condition: Condition::None, action: put };
     let command = WriteCommand::new(START_MS, RequestId::default(), vec![put]).unwrap();
-    let payload = command.with_receipt(receipt(1, 1), ANCHOR).with_claim().encode();
+    let payload = command.with_fingerprint(fingerprint(1, 1), ANCHOR).with_binding().encode();
     assert!(crate::command::stores_values(&payload) && crate::command::regions_of(&payload).len() == 1);
 }
 
 #[test]
 fn token_at_its_limit_does_not_block_other_tokens() {
     let mut shard = Shard::default();
-    let claim = |shard: &mut Shard, id, token| {
-        let receipt = Receipt { token, ..receipt(id, 1) };
-        is_applied(&shard.step(receipt, Vec::new(), Step::Receipt(ReceiptStep::Claim { records_max: 2 })))
+    let binding = |shard: &mut Shard, id, token| {
+        let fingerprint = Fingerprint { token, ..fingerprint(id, 1) };
+        is_applied(&shard.step(
+            fingerprint,
+            Vec::new(),
+            Step::Fingerprint(IdempotencyStep::Binding { records_max: 2 }),
+        ))
     };
-    assert_eq!([1, 2, 3].map(|id| claim(&mut shard, id, TokenTag(1))), [true, true, false]);
-    assert_eq!([4, 5, 6].map(|id| claim(&mut shard, id, TokenTag(2))), [true, true, false]);
-    assert!(!claim(&mut shard, 7, TokenTag::NONE), "before the upgrade, all records count");
+    assert_eq!([1, 2, 3].map(|id| binding(&mut shard, id, TokenTag(1))), [true, true, false]);
+    assert_eq!([4, 5, 6].map(|id| binding(&mut shard, id, TokenTag(2))), [true, true, false]);
+    assert!(!binding(&mut shard, 7, TokenTag::NONE), "before the upgrade, all records count");
     shard.elapsed_ms = RETAIN_MS;
-    shard.sweep(receipt(1, 1));
-    assert_eq!(shard.machine.ledger().swept_to(), RecordKey::new(ANCHOR, receipt(1, 1).id));
-    assert_eq!([claim(&mut shard, 3, TokenTag(1)), claim(&mut shard, 6, TokenTag(2))], [true, false]);
+    shard.sweep(fingerprint(1, 1));
+    assert_eq!(shard.machine.ledger().swept_to(), RecordKey::new(ANCHOR, fingerprint(1, 1).id));
+    assert_eq!([binding(&mut shard, 3, TokenTag(1)), binding(&mut shard, 6, TokenTag(2))], [true, false]);
 }
 
 #[test]
-fn receipts_and_records_without_a_tag_have_their_released_encoding() {
-    let receipt =
-        Receipt { id: ReceiptId([1; 16]), digest: 2, retain_ms: 2_592_000_000, token: TokenTag::NONE };
+fn fingerprints_and_records_without_a_tag_have_their_released_encoding() {
+    let fingerprint = Fingerprint {
+        id: FingerprintId([1; 16]),
+        digest: 2,
+        retain_ms: 2_592_000_000,
+        token: TokenTag::NONE,
+    };
     let mut encoded = BytesMut::new();
-    receipt.encode(&mut encoded);
+    fingerprint.encode(&mut encoded);
     assert_eq!(encoded[16..], [2, 2_592_000_000].map(u64::to_le_bytes).concat());
     let outcome = Outcome::Applied(Vec::new());
-    let record = |token| Record::new(RecordKey::default(), &Receipt { token, ..receipt }, 5, 9, &outcome);
+    let record =
+        |token| Record::new(RecordKey::default(), &Fingerprint { token, ..fingerprint }, 5, 9, &outcome);
     let header = [2_592_000_005, 2].map(u64::to_le_bytes).concat();
     assert_eq!(record(TokenTag::NONE).value()[..], [&header[..], b"\x01\x09\0\0\0\0\0\0\0\0\0"].concat());
     for token in [TokenTag::NONE, TokenTag(7)] {
-        let found = [2_592_000_004, 2_592_000_005].map(|now_ms| record(token).outcome_for(&receipt, now_ms));
+        let found =
+            [2_592_000_004, 2_592_000_005].map(|now_ms| record(token).outcome_for(&fingerprint, now_ms));
         assert_eq!((record(token).token(), found), (token, [Some(outcome.clone()), None]));
     }
 }
@@ -318,38 +345,43 @@ fn receipts_and_records_without_a_tag_have_their_released_encoding() {
 #[test]
 fn sweep_does_not_delete_a_record_whose_idempotency_key_was_reused() {
     let mut shard = Shard::default();
-    shard.write(receipt(1, 1), add("a", 1));
+    shard.write(fingerprint(1, 1), add("a", 1));
     shard.elapsed_ms = RETAIN_MS;
-    shard.write(receipt(1, 1), add("a", 1));
-    shard.sweep(receipt(1, 1));
+    shard.write(fingerprint(1, 1), add("a", 1));
+    shard.sweep(fingerprint(1, 1));
     assert_eq!(shard.machine.ledger().records(), 1);
     shard.elapsed_ms = 2 * RETAIN_MS;
-    shard.sweep(receipt(1, 1));
+    shard.sweep(fingerprint(1, 1));
     assert!(shard.stored.items.is_empty());
 }
 
 #[test]
 fn record_in_a_transferred_range_is_swept_only_after_the_source_releases_it() {
     let mut shard = Shard::default();
-    shard.write(receipt(1, 1), add("a", 1));
+    shard.write(fingerprint(1, 1), add("a", 1));
     shard.transfer(TransferAction::Offer(Outgoing {
         range: HashRange::new(0, ANCHOR).unwrap(),
         target: ShardNumber(2),
     }));
     shard.transfer(TransferAction::Seal);
-    shard.sweep(receipt(1, 1));
+    shard.sweep(fingerprint(1, 1));
     assert_eq!(shard.machine.ledger().records(), 1);
-    assert_eq!(shard.write(receipt(2, 1), add("a", 1)), Outcome::NotOwner);
+    assert_eq!(shard.write(fingerprint(2, 1), add("a", 1)), Outcome::NotOwner);
     shard.transfer(TransferAction::Release);
-    shard.sweep(receipt(1, 1));
+    shard.sweep(fingerprint(1, 1));
     assert_eq!(shard.machine.ledger().records(), 0);
 }
 
-/// A command with one add on each of the keys "a" and "b". The parts have the same receipt at different anchors.
+/// A command with one add on each of the keys "a" and "b". The parts have the same fingerprint at different anchors.
 fn two_parts(shard: &Shard) -> WriteCommand {
-    let (request, receipt) = (RequestId::default(), Some(receipt(1, 1)));
-    let parts =
-        [ANCHOR, ANCHOR - 1].map(|anchor| Part { operations: 1, anchor, request, receipt, patches: None });
+    let (request, fingerprint) = (RequestId::default(), Some(fingerprint(1, 1)));
+    let parts = [ANCHOR, ANCHOR - 1].map(|anchor| PartHeader {
+        operations: 1,
+        anchor,
+        request,
+        fingerprint,
+        patches: None,
+    });
     shard.command([add("a", 1), add("b", 2)].concat(), Step::Parts(Parts(parts.to_vec())))
 }
 
@@ -359,7 +391,7 @@ fn each_part_of_a_batch_has_the_record_that_it_would_have_alone() {
     let first = shard.apply(two_parts(&shard));
     assert_eq!((shard.apply(two_parts(&shard)), shard.machine.ledger().records()), (first.clone(), 2));
     let Outcome::Parts(outcomes) = first else { panic!("{first:?}") };
-    assert_eq!(shard.write(receipt(1, 1), add("a", 1)), outcomes[0]);
+    assert_eq!(shard.write(fingerprint(1, 1), add("a", 1)), outcomes[0]);
     assert_eq!(shard.stored.keys[&b"a"[..]].1, "1");
 }
 
@@ -374,7 +406,7 @@ fn journal_names_the_record_of_every_part() {
         let Change::Insert { space: JOURNAL, key, .. } = change else { return None };
         Some(parse_item(key)?.1)
     });
-    let record = |anchor| Journaled::IdempotencyRecord(RecordKey::new(anchor, receipt(1, 1).id));
+    let record = |anchor| Journaled::IdempotencyRecord(RecordKey::new(anchor, fingerprint(1, 1).id));
     assert_eq!(named.collect::<Vec<_>>(), [record(ANCHOR), record(ANCHOR - 1)]);
 }
 
@@ -382,11 +414,11 @@ fn journal_names_the_record_of_every_part() {
 fn a_large_outcome_is_stored_in_chunks_and_replaced_completely() {
     let mut shard = Shard::default();
     let adds = || (0..1_000).flat_map(|number| add(format!("k{number}"), number)).collect();
-    let first = shard.write(receipt(1, 1), adds());
-    assert_eq!((shard.write(receipt(1, 1), adds()), shard.stored.items.len()), (first, 3));
+    let first = shard.write(fingerprint(1, 1), adds());
+    assert_eq!((shard.write(fingerprint(1, 1), adds()), shard.stored.items.len()), (first, 3));
     shard.elapsed_ms = RETAIN_MS;
-    let small = shard.write(receipt(1, 2), add("a", 1));
-    assert_eq!((shard.write(receipt(1, 2), add("a", 1)), shard.stored.items.len()), (small, 1));
+    let small = shard.write(fingerprint(1, 2), add("a", 1));
+    assert_eq!((shard.write(fingerprint(1, 2), add("a", 1)), shard.stored.items.len()), (small, 1));
 }
 
 #[test]
@@ -400,18 +432,18 @@ fn full_page_defers_its_last_record_to_the_next_page() {
 }
 
 #[test]
-fn only_a_step_that_completes_a_request_can_have_a_receipt() {
+fn only_a_step_that_completes_a_request_can_have_a_fingerprint() {
     let command = Shard::default().command(Vec::new(), Step::Prepare(transaction(1)));
-    let encoded = command.with_receipt(receipt(1, 1), ANCHOR).encode();
-    assert_eq!(WriteCommand::decode(&encoded), Err(CommandError::InvalidReceipt));
+    let encoded = command.with_fingerprint(fingerprint(1, 1), ANCHOR).encode();
+    assert_eq!(WriteCommand::decode(&encoded), Err(CommandError::InvalidFingerprint));
 }
 
 #[test]
 fn archived_history_has_each_record_beside_its_writes() {
     use crate::command::history::HistoryStep;
-    use crate::history::{Assembler, is_receipt, ring_position_of};
+    use crate::history::{Assembler, is_idempotency_record, ring_position_of};
     for (step, anchors) in
-        [(HistoryStep::SetArchived(true), vec![]), (HistoryStep::ArchiveReceipts, vec![ANCHOR - 1, ANCHOR])]
+        [(HistoryStep::SetArchived(true), vec![]), (HistoryStep::ArchiveRecords, vec![ANCHOR - 1, ANCHOR])]
     {
         let mut shard = Shard::default();
         for step in [step, HistoryStep::Record(vec![Default::default()])] {
@@ -427,7 +459,7 @@ fn archived_history_has_each_record_beside_its_writes() {
         let changes =
             items.into_iter().map(|(key, value)| Assembler::default().push(&key, value).unwrap().unwrap().0);
         let (records, writes): (Vec<_>, Vec<_>) =
-            changes.inspect(|it| assert_eq!(it.version, applied.version)).partition(is_receipt);
+            changes.inspect(|it| assert_eq!(it.version, applied.version)).partition(is_idempotency_record);
         let mut found =
             Vec::from_iter(records.iter().map(|it| ring_position_of(it, shard.machine.placement())));
         found.sort_unstable();
@@ -438,16 +470,18 @@ fn archived_history_has_each_record_beside_its_writes() {
 #[test]
 fn restored_record_answers_a_retry_until_it_is_deleted() {
     let (mut source, mut target, key) =
-        (Shard::default(), Shard::default(), RecordKey::new(ANCHOR, receipt(1, 1).id));
-    let outcome = source.write(receipt(1, 1), add("a", 1));
+        (Shard::default(), Shard::default(), RecordKey::new(ANCHOR, fingerprint(1, 1).id));
+    let outcome = source.write(fingerprint(1, 1), add("a", 1));
     let record = source.stored.record(key).unwrap();
     assert_eq!(record.version(), source.stored.keys[&b"a"[..]].0);
     for _ in 0..2 {
-        target.apply(target.command(Vec::new(), Step::Receipt(ReceiptStep::Restore(vec![record.clone()]))));
+        target.apply(
+            target.command(Vec::new(), Step::Fingerprint(IdempotencyStep::Restore(vec![record.clone()]))),
+        );
     }
-    assert_eq!((target.write(receipt(1, 1), add("a", 1)), target.stored.keys.len()), (outcome, 0));
-    target.apply(target.command(Vec::new(), Step::Receipt(ReceiptStep::Delete(vec![key]))));
-    target.write(receipt(1, 1), add("a", 1));
+    assert_eq!((target.write(fingerprint(1, 1), add("a", 1)), target.stored.keys.len()), (outcome, 0));
+    target.apply(target.command(Vec::new(), Step::Fingerprint(IdempotencyStep::Delete(vec![key]))));
+    target.write(fingerprint(1, 1), add("a", 1));
     assert_eq!(target.stored.keys.len(), 1);
 }
 

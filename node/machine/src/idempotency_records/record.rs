@@ -1,10 +1,10 @@
-//! An idempotency record, and its items in the space [`RECEIPTS`]. A record that exceeds the size of an item is stored
-//! in consecutive chunks.
+//! An idempotency record, and its items in the space [`IDEMPOTENCY_RECORDS`]. A record that exceeds the size of an item
+//! is stored in consecutive chunks.
 //!
 //! ```text
 //! size  an item's key
 //!    8  ring position, big-endian
-//!   16  the receipt's id
+//!   16  the fingerprint's id
 //!    1  number of the chunk, from 0
 //!
 //! size  the chunks together, little-endian
@@ -18,9 +18,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::{Change, INLINE_VALUE_BYTES_MAX};
 
 use crate::Outcome;
-use crate::command::receipt::{ID_BYTES, Receipt, ReceiptId, TokenTag};
+use crate::command::fingerprint::{Fingerprint, FingerprintId, ID_BYTES, TokenTag};
 use crate::sessions::{OUTCOME_BYTES_MAX, decode_outcome, decode_version, encode_outcome};
-use crate::spaces::RECEIPTS;
+use crate::spaces::IDEMPOTENCY_RECORDS;
 
 /// The length of a [`RecordKey`].
 pub const RECORD_KEY_BYTES: usize = 8 + ID_BYTES;
@@ -32,7 +32,7 @@ pub const RECORD_PAGE_BYTES_MAX: usize = 128 << 10;
 
 const HEADER_BYTES: usize = 8 + 8;
 const TAG_BYTES: usize = 4;
-/// A capacity that is enough for a claim, and for the outcome of one operation.
+/// A capacity that is enough for a binding, and for the outcome of one operation.
 const SMALL_RECORD_BYTES: usize = 64;
 const HAS_TAG: u64 = 1 << 63;
 
@@ -57,7 +57,7 @@ const _: () = {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct RecordKey([u8; RECORD_KEY_BYTES]);
 
-/// The stored outcome of a command with a receipt.
+/// The stored outcome of a command with a fingerprint.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Record {
     key: RecordKey,
@@ -76,11 +76,11 @@ pub struct RecordPage {
 impl RecordKey {
     /// The lowest key at a ring position.
     pub fn first_at(position: u64) -> Self {
-        Self::new(position, ReceiptId([0; ID_BYTES]))
+        Self::new(position, FingerprintId([0; ID_BYTES]))
     }
 
-    /// The key of a receipt at a ring position.
-    pub fn new(position: u64, id: ReceiptId) -> Self {
+    /// The key of a fingerprint at a ring position.
+    pub fn new(position: u64, id: FingerprintId) -> Self {
         let mut key = [0; RECORD_KEY_BYTES];
         key[..8].copy_from_slice(&position.to_be_bytes());
         key[8..].copy_from_slice(&id.0);
@@ -123,18 +123,18 @@ impl Record {
     /// Builds a record. `outcome` must be final, and `version` is the version of its changes.
     pub(super) fn new(
         key: RecordKey,
-        receipt: &Receipt,
+        fingerprint: &Fingerprint,
         now_ms: u64,
         version: u64,
         outcome: &Outcome,
     ) -> Self {
         let mut value = BytesMut::with_capacity(SMALL_RECORD_BYTES);
-        let expires_ms = now_ms.saturating_add(receipt.retain_ms.into()).min(HAS_TAG - 1);
-        let has_tag = receipt.token != TokenTag::NONE;
+        let expires_ms = now_ms.saturating_add(fingerprint.retain_ms.into()).min(HAS_TAG - 1);
+        let has_tag = fingerprint.token != TokenTag::NONE;
         value.put_u64_le(if has_tag { expires_ms | HAS_TAG } else { expires_ms });
-        value.put_u64_le(receipt.digest);
+        value.put_u64_le(fingerprint.digest);
         if has_tag {
-            value.put_u32_le(receipt.token.0);
+            value.put_u32_le(fingerprint.token.0);
         }
         encode_outcome(version, outcome, &mut value);
         Self { key, value: value.freeze() }
@@ -161,20 +161,20 @@ impl Record {
         &self.value
     }
 
-    /// The response to a request with this receipt at a log time; `None` if the record has expired.
-    pub fn outcome_for(&self, receipt: &Receipt, now_ms: u64) -> Option<Outcome> {
+    /// The response to a request with this fingerprint at a log time; `None` if the record has expired.
+    pub fn outcome_for(&self, fingerprint: &Fingerprint, now_ms: u64) -> Option<Outcome> {
         if self.has_expired(now_ms) {
             return None;
         }
         Some(match self.outcome() {
-            Some(outcome) if self.field(8) == Some(receipt.digest) => outcome,
+            Some(outcome) if self.field(8) == Some(fingerprint.digest) => outcome,
             Some(_) => Outcome::KeyReused,
             // The request must not be applied again, even if its outcome is unreadable.
             None => Outcome::SessionUnknown,
         })
     }
 
-    /// The version of the write whose outcome this is; 0 for a claim or a failure.
+    /// The version of the write whose outcome this is; 0 for a binding or a failure.
     pub fn version(&self) -> u64 {
         self.value.get(self.outcome_offset()..).and_then(decode_version).unwrap_or(0)
     }
@@ -200,7 +200,7 @@ impl Record {
 
     pub(super) fn inserts(&self) -> impl Iterator<Item = Change> {
         self.value.chunks(INLINE_VALUE_BYTES_MAX).enumerate().map(|(number, chunk)| Change::Insert {
-            space: RECEIPTS,
+            space: IDEMPOTENCY_RECORDS,
             key: self.key.item(number),
             value: self.value.slice_ref(chunk),
         })
@@ -208,7 +208,8 @@ impl Record {
 
     /// The changes that remove the record's chunks, starting with chunk number `first`.
     pub(super) fn removals(&self, first: usize) -> impl Iterator<Item = Change> {
-        (first..self.chunks()).map(|number| Change::Remove { space: RECEIPTS, key: self.key.item(number) })
+        (first..self.chunks())
+            .map(|number| Change::Remove { space: IDEMPOTENCY_RECORDS, key: self.key.item(number) })
     }
 
     fn field(&self, offset: usize) -> Option<u64> {

@@ -1,6 +1,6 @@
-//! Sends the claims of the writes that this core leads to the shards that store them.
+//! Sends the bindings of the writes that this core leads to the shards that store them.
 //!
-//! One request is in flight to each shard, as in a group commit. The claims that arrive meanwhile share the next
+//! One request is in flight to each shard, as in a group commit. The bindings that arrive meanwhile share the next
 //! request and one log entry, and their writes then continue together.
 
 use std::cell::RefCell;
@@ -12,9 +12,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use krita_node_failure::Failure;
-use krita_node_machine::command::receipt::{CLAIMS_MAX, Receipt};
+use krita_node_machine::command::fingerprint::{BINDINGS_MAX, Fingerprint};
 use krita_node_request::access::Caller;
-use krita_node_request::header::{Receipts, Request};
+use krita_node_request::header::{Fingerprints, Request};
 use krita_node_request::validated::long_poll::to_milliseconds;
 use krita_node_telemetry::events;
 use krita_proto::sharding::ShardNumber;
@@ -27,58 +27,58 @@ use crate::transaction::RequestSender;
 /// The longest time for which a slow request delays the next one.
 const DELAY_MAX: Duration = Duration::from_millis(50);
 
-/// The request router, as [`ClaimSender`] sees it.
-pub(crate) trait ClaimRouter: Clone + 'static {
-    /// The shard that owns a ring position; `None` if claims cannot share a request now.
-    fn shard_for_shared_claim(&self, position: u64) -> Option<ShardNumber>;
+/// The request router, as [`BindingSender`] sees it.
+pub(crate) trait BindingRouter: Clone + 'static {
+    /// The shard that owns a ring position; `None` if bindings cannot share a request now.
+    fn shard_for_shared_binding(&self, position: u64) -> Option<ShardNumber>;
 
-    /// Executes a batch that claims the keys of its receipts once, and returns the encoded reply.
+    /// Executes a batch that binds the keys of its fingerprints once, and returns the encoded reply.
     ///
-    /// For one receipt, the response is a success or the reason why the key cannot be claimed. For several, the reply
-    /// has a result for each, with `existed` set if its key is now claimed. The sender must claim any other key alone.
-    async fn send_claims(&self, request: Request) -> Result<Bytes, Failure>;
+    /// For one fingerprint, the response is a success or the reason why the key cannot be bound. For several, the reply
+    /// has a result for each, with `existed` set if its key is now bound. The sender must bind any other key alone.
+    async fn send_bindings(&self, request: Request) -> Result<Bytes, Failure>;
 }
 
-impl<H: RequestSender> ClaimRouter for H {
-    fn shard_for_shared_claim(&self, position: u64) -> Option<ShardNumber> {
+impl<H: RequestSender> BindingRouter for H {
+    fn shard_for_shared_binding(&self, position: u64) -> Option<ShardNumber> {
         Some(self.ring().ok()?.shard_at(position))
     }
 
-    async fn send_claims(&self, request: Request) -> Result<Bytes, Failure> {
+    async fn send_bindings(&self, request: Request) -> Result<Bytes, Failure> {
         self.send(request).await
     }
 }
 
-pub(super) struct ClaimSender {
+pub(super) struct BindingSender {
     runtime: Runtime,
-    /// The claims that wait for the task of their shard. A shard has a list exactly while it has such a task.
+    /// The bindings that wait for the task of their shard. A shard has a list exactly while it has such a task.
     queued: RefCell<BTreeMap<ShardNumber, Vec<Queued>>>,
 }
 
 struct Queued {
-    receipt: Receipt,
+    fingerprint: Fingerprint,
     deadline: Instant,
-    /// If this is dropped, the write's task claims the key alone.
+    /// If this is dropped, the write's task binds the key alone.
     result: oneshot::Sender<Result<(), Failure>>,
 }
 
-impl ClaimSender {
+impl BindingSender {
     pub(super) fn new(runtime: Runtime) -> Self {
         Self { runtime, queued: RefCell::default() }
     }
 
-    /// Claims a key before the deadline. An error is fit to be the write's response; the node that serves the write
+    /// Binds a key before the deadline. An error is fit to be the write's response; the node that serves the write
     /// retries after a transient one.
-    pub(super) async fn claim(
+    pub(super) async fn bind(
         self: &Rc<Self>,
-        router: &impl ClaimRouter,
-        receipt: Receipt,
+        router: &impl BindingRouter,
+        fingerprint: Fingerprint,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        let result = match self.enqueue(router, receipt, deadline).await {
+        let result = match self.enqueue(router, fingerprint, deadline).await {
             Ok(result) => result,
             // Boxed, so that the task of every write does not carry this large future.
-            Err(_) => Box::pin(self.send(router, &[receipt], deadline)).await.map(drop),
+            Err(_) => Box::pin(self.send(router, &[fingerprint], deadline)).await.map(drop),
         };
         result.map_err(without_hint)?;
         if self.runtime.now() < deadline { Ok(()) } else { Err(Failure::deadline()) }
@@ -86,22 +86,24 @@ impl ClaimSender {
 
     fn enqueue(
         self: &Rc<Self>,
-        router: &impl ClaimRouter,
-        receipt: Receipt,
+        router: &impl BindingRouter,
+        fingerprint: Fingerprint,
         deadline: Instant,
     ) -> oneshot::Receiver<Result<(), Failure>> {
         let (result, receiver) = oneshot::channel();
-        let Some(shard) = router.shard_for_shared_claim(receipt.claim_position()) else { return receiver };
+        let Some(shard) = router.shard_for_shared_binding(fingerprint.binding_position()) else {
+            return receiver;
+        };
         let mut queued = self.queued.borrow_mut();
         let has_task = queued.contains_key(&shard);
         let queue = queued.entry(shard).or_default();
-        queue.push(Queued { receipt, deadline, result });
-        let full = (queue.len() == CLAIMS_MAX).then(|| take(queue));
+        queue.push(Queued { fingerprint, deadline, result });
+        let full = (queue.len() == BINDINGS_MAX).then(|| take(queue));
         drop(queued);
         if let Some(full) = full {
             let (sender, router) = (self.clone(), router.clone());
             let send = async move { sender.send_together(&router, full).await };
-            self.runtime.spawn(TaskClass::Foreground, "send-claims", send);
+            self.runtime.spawn(TaskClass::Foreground, "send-bindings", send);
         }
         if !has_task {
             self.spawn_flush(router.clone(), shard);
@@ -109,12 +111,12 @@ impl ClaimSender {
         receiver
     }
 
-    fn spawn_flush(self: &Rc<Self>, router: impl ClaimRouter, shard: ShardNumber) {
-        self.runtime.spawn(TaskClass::Foreground, "send-claims", self.clone().flush(router, shard));
+    fn spawn_flush(self: &Rc<Self>, router: impl BindingRouter, shard: ShardNumber) {
+        self.runtime.spawn(TaskClass::Foreground, "send-bindings", self.clone().flush(router, shard));
     }
 
-    /// Sends a shard's queue, and then leaves the claims that have arrived meanwhile to a new task.
-    async fn flush(self: Rc<Self>, router: impl ClaimRouter, shard: ShardNumber) {
+    /// Sends a shard's queue, and then leaves the bindings that have arrived meanwhile to a new task.
+    async fn flush(self: Rc<Self>, router: impl BindingRouter, shard: ShardNumber) {
         let queued = self.queued.borrow_mut().get_mut(&shard).map(take).unwrap_or_default();
         let mut sent = Box::pin(self.send_together(&router, queued));
         let is_slow = timeout(&self.runtime, DELAY_MAX, &mut sent).await.is_err();
@@ -129,26 +131,26 @@ impl ClaimSender {
         }
     }
 
-    async fn send_together(&self, router: &impl ClaimRouter, queued: Vec<Queued>) {
+    async fn send_together(&self, router: &impl BindingRouter, queued: Vec<Queued>) {
         // If the request times out, the writes that have more time try again alone.
-        let Some(deadline) = queued.iter().map(|claim| claim.deadline).min() else { return };
-        let receipts: Vec<Receipt> = queued.iter().map(|claim| claim.receipt).collect();
-        let reply = self.send(router, &receipts, deadline).await;
+        let Some(deadline) = queued.iter().map(|binding| binding.deadline).min() else { return };
+        let fingerprints: Vec<Fingerprint> = queued.iter().map(|binding| binding.fingerprint).collect();
+        let reply = self.send(router, &fingerprints, deadline).await;
         let queued = match <[Queued; 1]>::try_from(queued) {
             Ok([only]) => return drop(only.result.send(reply.map(drop))),
             Err(queued) => queued,
         };
-        tracing::trace!(name: events::CLAIMS_SHARED, claims = queued.len(), "sent claims together");
+        tracing::trace!(name: events::BINDINGS_SHARED, bindings = queued.len(), "sent bindings together");
         let reply = reply.ok().and_then(|body| v1::BatchReply::decode(body).ok()).unwrap_or_default();
-        for (claim, _) in queued.into_iter().zip(reply.results).filter(|(_, result)| result.existed) {
-            drop(claim.result.send(Ok(())));
+        for (binding, _) in queued.into_iter().zip(reply.results).filter(|(_, result)| result.existed) {
+            drop(binding.result.send(Ok(())));
         }
     }
 
     async fn send(
         &self,
-        router: &impl ClaimRouter,
-        receipts: &[Receipt],
+        router: &impl BindingRouter,
+        fingerprints: &[Fingerprint],
         deadline: Instant,
     ) -> Result<Bytes, Failure> {
         let left = deadline.since(self.runtime.now());
@@ -157,13 +159,14 @@ impl ClaimSender {
         }
         let mut request =
             Request::new(Caller::Node, v1::Batch { timeout_ms: to_milliseconds(left), ..Default::default() });
-        let claim = v1::IdempotencyClaim::Claimed;
-        request.header.identity = Some(Box::new(Receipts { receipts: receipts.to_vec(), claim }));
-        router.send_claims(request).await
+        let binding = v1::IdempotencyClaim::Claimed;
+        request.header.identity =
+            Some(Box::new(Fingerprints { fingerprints: fingerprints.to_vec(), binding }));
+        router.send_bindings(request).await
     }
 }
 
-/// Drops a hint, which names the leader of the claim's shard and would misdirect the write.
+/// Drops a hint, which names the leader of the binding's shard and would misdirect the write.
 fn without_hint(failure: Failure) -> Failure {
     match failure.hint {
         Some(_) => Failure::unavailable("cannot record the idempotency key now: retry"),
@@ -178,19 +181,19 @@ mod tests {
     use krita_runtime::join_all;
 
     use super::*;
-    use crate::writes::idempotency::tests::receipt;
+    use crate::writes::idempotency::tests::fingerprint;
 
-    /// Accepts every claim after a delay.
+    /// Accepts every binding after a delay.
     #[derive(Clone)]
     struct SlowShard(Runtime, Duration, Rc<RefCell<Vec<usize>>>);
 
-    impl ClaimRouter for SlowShard {
-        fn shard_for_shared_claim(&self, _: u64) -> Option<ShardNumber> {
+    impl BindingRouter for SlowShard {
+        fn shard_for_shared_binding(&self, _: u64) -> Option<ShardNumber> {
             Some(ShardNumber(1))
         }
 
-        async fn send_claims(&self, request: Request) -> Result<Bytes, Failure> {
-            let count = request.header.identity.unwrap().receipts.len();
+        async fn send_bindings(&self, request: Request) -> Result<Bytes, Failure> {
+            let count = request.header.identity.unwrap().fingerprints.len();
             self.2.borrow_mut().push(count);
             self.0.sleep(self.1).await;
             let results = vec![v1::OperationResult { existed: true, ..Default::default() }; count];
@@ -198,25 +201,25 @@ mod tests {
         }
     }
 
-    /// Starts a claim at each of these times, in milliseconds, and checks how many each request has.
+    /// Starts a binding at each of these times, in milliseconds, and checks how many each request has.
     fn check(response_ms: u64, starts_ms: Vec<u64>, expected: &'static [usize]) {
         run(async move |context| {
             let runtime = &context.runtime;
             let shard = &SlowShard(runtime.clone(), Duration::from_millis(response_ms), Rc::default());
-            let sender = &Rc::new(ClaimSender::new(runtime.clone()));
+            let sender = &Rc::new(BindingSender::new(runtime.clone()));
             let deadline = runtime.now() + Duration::from_secs(60);
-            let claims = starts_ms.into_iter().enumerate().map(|(number, start_ms)| async move {
+            let bindings = starts_ms.into_iter().enumerate().map(|(number, start_ms)| async move {
                 runtime.sleep(Duration::from_millis(start_ms)).await;
-                sender.claim(shard, receipt(number, 1, 1), deadline).await.unwrap();
+                sender.bind(shard, fingerprint(number, 1, 1), deadline).await.unwrap();
             });
-            join_all(claims).await;
+            join_all(bindings).await;
             assert_eq!(shard.2.take(), expected);
             assert!(sender.queued.borrow().is_empty());
         });
     }
 
     #[test]
-    fn claims_that_arrive_during_a_request_share_the_next() {
+    fn bindings_that_arrive_during_a_request_share_the_next() {
         check(40, vec![0, 10, 20, 30, 200], &[1, 3, 1]);
     }
 
@@ -227,6 +230,6 @@ mod tests {
 
     #[test]
     fn full_queue_is_sent_at_once() {
-        check(40, [vec![0], vec![15; CLAIMS_MAX + 2]].concat(), &[1, CLAIMS_MAX, 2]);
+        check(40, [vec![0], vec![15; BINDINGS_MAX + 2]].concat(), &[1, BINDINGS_MAX, 2]);
     }
 }

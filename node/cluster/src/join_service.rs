@@ -1,8 +1,9 @@
 //! The server side of `Join`. Runs on core 0 of any member.
 //!
 //! The member validates the request and forwards it to the leader of shard 0, whose state machine decides
-//! (`node/metadata/src/apply_members.rs`). If the node was wiped, the same command retires its old identity, whose votes it
-//! has forgotten. A node that is or was a member receives this member's copy of the metadata instead; see `refresh`.
+//! (`node/metadata/src/apply_members.rs`). If the node was wiped, the same command retires its old identity, whose
+//! votes it has forgotten. A node that is or was a member receives this member's copy of the metadata instead; see
+//! `refresh`.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -34,14 +35,14 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-pub struct Admission {
+pub struct JoinService {
     runtime: Runtime,
     node: Rc<LocalNode>,
     replicas: Rc<ReplicaSet>,
     peers: Rc<Peers>,
 }
 
-impl Admission {
+impl JoinService {
     pub fn new(handles: &Handles<'_>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
@@ -79,9 +80,9 @@ impl Admission {
                 "a joining node lacks a safeguard of this one"
             );
         }
-        let (admission, name) = (self.clone(), sender.node_id.clone());
+        let (join_service, name) = (self.clone(), sender.node_id.clone());
         self.runtime.spawn(TaskClass::Foreground, "join", async move {
-            match admission.admit(&shards, join).await {
+            match join_service.admit(&shards, join).await {
                 Ok(reply) => responder.message(&reply),
                 Err(failure) if failure.code == ErrorCode::InvalidArgument => {
                     responder.message(&reject(&name, failure.message));

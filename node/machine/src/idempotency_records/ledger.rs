@@ -15,7 +15,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use krita_engine::ByteReader;
 
 use super::{RECORD_KEY_BYTES, Record, RecordKey};
-use crate::command::receipt::TokenTag;
+use crate::command::fingerprint::TokenTag;
 use crate::{MachineError, TRUNCATED};
 
 /// The maximum size of the encoded section, in bytes.
@@ -159,11 +159,12 @@ impl Ledger {
 mod tests {
     use super::*;
     use crate::Outcome;
-    use crate::command::receipt::{Receipt, ReceiptId};
+    use crate::command::fingerprint::{Fingerprint, FingerprintId};
 
     fn record(token: u32) -> Record {
-        let receipt = Receipt { id: ReceiptId([1; 16]), digest: 1, retain_ms: 1, token: TokenTag(token) };
-        Record::new(RecordKey::first_at(1), &receipt, 1, 1, &Outcome::Applied(Vec::new()))
+        let fingerprint =
+            Fingerprint { id: FingerprintId([1; 16]), digest: 1, retain_ms: 1, token: TokenTag(token) };
+        Record::new(RecordKey::first_at(1), &fingerprint, 1, 1, &Outcome::Applied(Vec::new()))
     }
 
     #[test]

@@ -1,27 +1,27 @@
 //! Idempotency records: what makes a write with an idempotency key apply once.
 //!
-//! A command can carry a [`Receipt`](crate::command::receipt::Receipt). If the shard has a live record for it
-//! at the command's anchor, the command returns the recorded outcome and changes nothing. Otherwise it is applied, and
-//! the same log entry stores its outcome, unless a retry could end differently. All copies of a request have the same
-//! anchor, only the anchor's owner applies them, and records move with their hash range. So at most one copy is applied
-//! until the record expires.
+//! A command can carry a [`Fingerprint`](crate::command::fingerprint::Fingerprint). If the shard has a live record for
+//! it at the command's anchor, the command returns the recorded outcome and changes nothing. Otherwise it is applied,
+//! and the same log entry stores its outcome, unless a retry could end differently. All copies of a request have the
+//! same anchor, only the anchor's owner applies them, and records move with their hash range. So at most one copy is
+//! applied until the record expires.
 //!
-//! A *claim* is a record at a position that only the idempotency key determines. It binds the key to one request. A
-//! step stores it before the write, or the write itself does; see [`WriteCommand::with_claim`].
+//! A *binding* is a record at a position that only the idempotency key determines. It ties the key to one request. A
+//! step stores it before the write, or the write itself does; see [`WriteCommand::with_binding`].
 //!
 //! The records are in a secondary key space. The machine only counts them in its [`Ledger`], and reads those that
 //! [`WriteCommand::record_keys`] names.
 //!
-//! The receipt's id is the first 16 bytes of the SHA-256 of the token's name and the key. Two different requests with
-//! one key share only that id, so only the shard that it selects can decide between them. Unless the write goes to that
-//! shard, it needs two commits in sequence. If they ran in parallel, a new leader could lose the claim of an applied
-//! write. If the write's shard stored the claim, every write would have to check all shards. A claim stays after a
-//! retryable error, because another copy of the write may still be applied. A client that needs no such check can waive
-//! the claim, and its write then takes one commit on its own shard.
+//! The fingerprint's id is the first 16 bytes of the SHA-256 of the token's name and the key. Two different requests
+//! with one key share only that id, so only the shard that it selects can decide between them. Unless the write goes to
+//! that shard, it needs two commits in sequence. If they ran in parallel, a new leader could lose the binding of an
+//! applied write. If the write's shard stored the binding, every write would have to check all shards. A binding stays
+//! after a retryable error, because another copy of the write may still be applied. A client that needs no such check
+//! can waive the binding, and its write then takes one commit on its own shard.
 
 use krita_proto::ring::HashRange;
 
-use crate::command::receipt::{Receipt, ReceiptStep, TokenTag};
+use crate::command::fingerprint::{Fingerprint, IdempotencyStep, TokenTag};
 use crate::command::transfer::{TransferAction, TransferStep};
 use crate::command::{Action, Expiry, Operation, WriteCommand};
 use crate::{Applied, Changes, KeyVersions, Machine, Outcome};
@@ -50,28 +50,28 @@ impl Machine {
         record.has_expired(now_ms) || !(is_moving || self.ownership.owns(HashRange::at(position)))
     }
 
-    /// The outcome of an earlier command with the same receipt, or the reason why a write cannot claim its key.
+    /// The outcome of an earlier command with the same fingerprint, or the reason why a write cannot bind its key.
     #[inline]
     pub(super) fn recorded_outcome(
         &self,
         command: &WriteCommand,
         stored: &impl KeyVersions,
     ) -> Option<Outcome> {
-        let (receipt, key) = command.receipt()?;
-        if let Some(claim) = command.claim_key() {
-            if !self.ownership.owns(HashRange::at(claim.position())) {
+        let (fingerprint, key) = command.fingerprint()?;
+        if let Some(binding) = command.binding_key() {
+            if !self.ownership.owns(HashRange::at(binding.position())) {
                 return Some(Outcome::NotOwner);
             }
             let rejection =
-                self.claim_outcome(receipt, stored).filter(|it| !matches!(it, Outcome::Applied(_)));
+                self.binding_outcome(fingerprint, stored).filter(|it| !matches!(it, Outcome::Applied(_)));
             if rejection.is_some() {
                 return rejection;
             }
         }
-        stored.record(key)?.outcome_for(receipt, self.log_time_ms)
+        stored.record(key)?.outcome_for(fingerprint, self.log_time_ms)
     }
 
-    /// Records the outcome of a command with a receipt, if it is final. A write's claim is stored in any case.
+    /// Records the outcome of a command with a fingerprint, if it is final. A write's binding is stored in any case.
     #[inline]
     pub(super) fn record_outcome(
         &mut self,
@@ -79,44 +79,48 @@ impl Machine {
         stored: &impl KeyVersions,
         applied: &mut Applied,
     ) {
-        let Some((receipt, key)) = command.receipt() else { return };
-        if command.claim_key().is_some() && self.claim_outcome(receipt, stored).is_none() {
-            self.store_claim(receipt, stored, &mut applied.changes);
+        let Some((fingerprint, key)) = command.fingerprint() else { return };
+        if command.binding_key().is_some() && self.binding_outcome(fingerprint, stored).is_none() {
+            self.store_binding(fingerprint, stored, &mut applied.changes);
         }
         if is_final(command, &applied.outcome) {
-            let record = Record::new(key, receipt, self.log_time_ms, applied.version, &applied.outcome);
+            let record = Record::new(key, fingerprint, self.log_time_ms, applied.version, &applied.outcome);
             self.store_record(&record, stored, &mut applied.changes);
-            self.add_receipt_to_history(&record, &mut applied.changes);
+            self.add_idempotency_record_to_history(&record, &mut applied.changes);
         }
     }
 
-    pub(super) fn apply_receipt_step(
+    pub(super) fn apply_idempotency_step(
         &mut self,
-        step: &ReceiptStep,
+        step: &IdempotencyStep,
         command: &WriteCommand,
         stored: &impl KeyVersions,
     ) -> Applied {
-        let token = command.receipt().map_or(TokenTag::NONE, |(receipt, _)| receipt.token);
+        let token = command.fingerprint().map_or(TokenTag::NONE, |(fingerprint, _)| fingerprint.token);
         match step {
-            ReceiptStep::Claim { records_max } if self.ledger.records_of(token) >= *records_max => {
+            IdempotencyStep::Binding { records_max } if self.ledger.records_of(token) >= *records_max => {
                 Outcome::NoRoom.alone()
             }
-            ReceiptStep::Claim { .. } => Outcome::Applied(Vec::new()).alone(),
-            ReceiptStep::Claims { records_max, receipts } => self.claim_all(receipts, *records_max, stored),
-            ReceiptStep::Restore(records) => {
+            IdempotencyStep::Binding { .. } => Outcome::Applied(Vec::new()).alone(),
+            IdempotencyStep::Bindings { records_max, fingerprints } => {
+                self.bind_all(fingerprints, *records_max, stored)
+            }
+            IdempotencyStep::Restore(records) => {
                 let mut applied = Outcome::Finished.alone();
                 for record in records {
                     self.store_record(record, stored, &mut applied.changes);
-                    self.add_receipt_to_history(record, &mut applied.changes);
+                    self.add_idempotency_record_to_history(record, &mut applied.changes);
                 }
                 applied
             }
-            ReceiptStep::Sweep(keys) | ReceiptStep::Delete(keys) => {
+            IdempotencyStep::Sweep(keys) | IdempotencyStep::Delete(keys) => {
                 let mut applied = Outcome::Finished.alone();
                 // Check each record again, because its idempotency key may have been reused since the leader read the
                 // record.
                 for record in keys.iter().filter_map(|key| stored.record(*key)) {
-                    if matches!(step, ReceiptStep::Delete(_)) || self.is_obsolete(&record, self.log_time_ms) {
+                    if matches!(step, IdempotencyStep::Delete(_))
+                        || self.is_obsolete(&record, self.log_time_ms)
+                    {
                         self.ledger.remove(&record);
                         self.mix(0, 9 << 32, record.key().as_bytes());
                         applied.changes.extend(record.removals(0));
@@ -140,32 +144,42 @@ impl Machine {
         }
     }
 
-    fn claim_all(&mut self, receipts: &[Receipt], records_max: u64, stored: &impl KeyVersions) -> Applied {
+    fn bind_all(
+        &mut self,
+        fingerprints: &[Fingerprint],
+        records_max: u64,
+        stored: &impl KeyVersions,
+    ) -> Applied {
         let (mut changes, mut outcomes) =
-            (Changes::with_capacity(receipts.len()), Vec::with_capacity(receipts.len()));
-        for receipt in receipts {
-            let is_new = self.ownership.owns(HashRange::at(receipt.claim_position()))
-                && self.claim_outcome(receipt, stored).is_none()
-                && self.ledger.records_of(receipt.token) < records_max;
+            (Changes::with_capacity(fingerprints.len()), Vec::with_capacity(fingerprints.len()));
+        for fingerprint in fingerprints {
+            let is_new = self.ownership.owns(HashRange::at(fingerprint.binding_position()))
+                && self.binding_outcome(fingerprint, stored).is_none()
+                && self.ledger.records_of(fingerprint.token) < records_max;
             if is_new {
-                self.store_claim(receipt, stored, &mut changes);
+                self.store_binding(fingerprint, stored, &mut changes);
             }
             outcomes.push(if is_new { Outcome::Finished } else { Outcome::Over });
         }
         Applied { changes, ..Outcome::Parts(outcomes).alone() }
     }
 
-    /// The outcome of claiming a receipt's key again; `None` if the key has no live claim.
-    fn claim_outcome(&self, receipt: &Receipt, stored: &impl KeyVersions) -> Option<Outcome> {
-        stored.record(receipt.claim_key())?.outcome_for(receipt, self.log_time_ms)
+    /// The outcome of binding a fingerprint's key again; `None` if the key has no live binding.
+    fn binding_outcome(&self, fingerprint: &Fingerprint, stored: &impl KeyVersions) -> Option<Outcome> {
+        stored.record(fingerprint.binding_key())?.outcome_for(fingerprint, self.log_time_ms)
     }
 
-    /// Stores the same record as [`ReceiptStep::Claim`] does.
-    fn store_claim(&mut self, receipt: &Receipt, stored: &impl KeyVersions, changes: &mut Changes) {
-        let claim =
-            Record::new(receipt.claim_key(), receipt, self.log_time_ms, 0, &Outcome::Applied(Vec::new()));
-        self.store_record(&claim, stored, changes);
-        self.add_receipt_to_history(&claim, changes);
+    /// Stores the same record as [`IdempotencyStep::Binding`] does.
+    fn store_binding(&mut self, fingerprint: &Fingerprint, stored: &impl KeyVersions, changes: &mut Changes) {
+        let binding = Record::new(
+            fingerprint.binding_key(),
+            fingerprint,
+            self.log_time_ms,
+            0,
+            &Outcome::Applied(Vec::new()),
+        );
+        self.store_record(&binding, stored, changes);
+        self.add_idempotency_record_to_history(&binding, changes);
     }
 
     fn store_record(&mut self, record: &Record, stored: &impl KeyVersions, changes: &mut Changes) {

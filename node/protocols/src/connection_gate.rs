@@ -1,5 +1,5 @@
 //! Admission control for connections. It limits the number and the memory of all connections, and each address's
-//! connections, handshakes and invalid tokens. Each core has an [`Admission`]; the counts are shared by the node
+//! connections, handshakes and invalid tokens. Each core has an [`ConnectionGate`]; the counts are shared by the node
 //! (`krita_node_limits::addresses`).
 //!
 //! Other nodes are exempt from the connection limits, so that clients cannot make a shard lose its quorum. Only the
@@ -52,7 +52,7 @@ const METADATA_TIMEOUT: Duration = Duration::from_millis(500);
 const DESCRIPTORS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Decides which connections and credentials one core accepts.
-pub(super) struct Admission {
+pub(super) struct ConnectionGate {
     runtime: Runtime,
     node: Rc<LocalNode>,
     running: Rc<RunningConfig>,
@@ -67,7 +67,7 @@ pub(super) struct Admission {
     log_throttle: LogThrottle,
 }
 
-impl Admission {
+impl ConnectionGate {
     pub(super) fn new(handles: &Handles<'_>, gateway: Rc<Gateway>) -> Self {
         Self {
             runtime: handles.runtime.clone(),
@@ -364,11 +364,11 @@ mod tests {
     #[test]
     fn nodes_can_still_connect_when_the_client_limit_is_reached() {
         run("connections_max: 16", async |server| {
-            let admission = crate::testing::admission(&server);
-            let client = || admission.admit_client(admission.admit_connection(None)?, None);
+            let connection_gate = crate::testing::connection_gate(&server);
+            let client = || connection_gate.admit_client(connection_gate.admit_connection(None)?, None);
             let clients: Vec<ConnectionSlot> = std::iter::from_fn(client).take(100).collect();
             assert_eq!((clients.len(), server.metrics.connections_refused.get()), (16, 1));
-            assert!(admission.admit_connection(None).is_some());
+            assert!(connection_gate.admit_connection(None).is_some());
         });
     }
 
@@ -378,10 +378,15 @@ mod tests {
             [("", [4096, 819, 4096]), ("connections_max: 10000", [10_000, 2000, 10_000])]
         {
             run(&format!("memory_bytes: 512MiB\n{setting}"), async move |server| {
-                let admission = crate::testing::admission(&server);
+                let connection_gate = crate::testing::connection_gate(&server);
                 let admitted = [HttpVersion::One, HttpVersion::Two, HttpVersion::One].map(|version| {
-                    let client =
-                        || admission.admit_http_client(admission.admit_connection(None)?, None, version);
+                    let client = || {
+                        connection_gate.admit_http_client(
+                            connection_gate.admit_connection(None)?,
+                            None,
+                            version,
+                        )
+                    };
                     Vec::from_iter(std::iter::from_fn(client).take(20_000)).len()
                 });
                 assert_eq!(admitted, expected);
@@ -392,21 +397,21 @@ mod tests {
     #[test]
     fn connections_are_limited_per_address() {
         run("connections_per_address_max: 1", async |server| {
-            let admission = crate::testing::admission(&server);
-            let first = admission.admit_address(address(1)).unwrap();
-            assert_eq!(admission.admit_address(address(1)).err().unwrap().code, ErrorCode::Overloaded);
-            assert!(admission.admit_address(address(2)).is_ok());
+            let connection_gate = crate::testing::connection_gate(&server);
+            let first = connection_gate.admit_address(address(1)).unwrap();
+            assert_eq!(connection_gate.admit_address(address(1)).err().unwrap().code, ErrorCode::Overloaded);
+            assert!(connection_gate.admit_address(address(2)).is_ok());
             drop(first);
-            assert!(admission.admit_address(address(1)).is_ok());
+            assert!(connection_gate.admit_address(address(1)).is_ok());
         });
     }
 
     #[test]
     fn handshakes_are_limited_per_address() {
         run("handshakes_per_address_max: 2", async |server| {
-            let admission = crate::testing::admission(&server);
+            let connection_gate = crate::testing::connection_gate(&server);
             assert_eq!(
-                [1, 1, 1, 2].map(|host| admission.admit_handshake(address(host))),
+                [1, 1, 1, 2].map(|host| connection_gate.admit_handshake(address(host))),
                 [true, true, false, true]
             );
         });
@@ -415,10 +420,10 @@ mod tests {
     #[test]
     fn repeated_invalid_tokens_delay_rejections_but_not_valid_logins() {
         run("", async |server| {
-            let admission = crate::testing::admission(&server);
+            let connection_gate = crate::testing::connection_gate(&server);
             let is_delayed = async |token| {
                 let began = server.runtime().now();
-                let _result = admission.authenticate(token, address(1)).await;
+                let _result = connection_gate.authenticate(token, address(1)).await;
                 server.runtime().now().since(began) >= DELAY_STEP
             };
             for _ in 0..FREE_FAILURES {
@@ -434,12 +439,13 @@ mod tests {
     #[test]
     fn authentication_waits_for_a_newly_created_token() {
         run("", async |server| {
-            let (admission, token) = (crate::testing::admission(&server), Token::generate(&[7; 32]));
+            let (connection_gate, token) =
+                (crate::testing::connection_gate(&server), Token::generate(&[7; 32]));
             let create = async {
                 server.runtime().sleep(NEW_TOKEN_WAIT_MAX / 2).await;
                 server.authorizer.replace_admin(Some(token.digest()));
             };
-            let (caller, ()) = join(admission.authenticate(token.reveal(), None), create).await;
+            let (caller, ()) = join(connection_gate.authenticate(token.reveal(), None), create).await;
             assert!(caller.is_ok());
         });
     }
@@ -447,7 +453,7 @@ mod tests {
     #[test]
     fn jwt_without_a_token_is_denied_only_by_current_metadata() {
         run("", async |server| {
-            let admission = crate::testing::admission(&server);
+            let connection_gate = crate::testing::connection_gate(&server);
             FakeVerifier::install(&server.authorizer);
             server.load_newest_metadata();
             let own = server.handles().meta.applied_index();
@@ -457,7 +463,7 @@ mod tests {
                 (Some(own + 1), ErrorCode::NotReady),
             ] {
                 index.into_iter().for_each(|index| server.backend.respond(&metadata(index)));
-                let failure = admission.authenticate(JWT, None).await.unwrap_err();
+                let failure = connection_gate.authenticate(JWT, None).await.unwrap_err();
                 assert_eq!(failure.code, expected, "{index:?}");
             }
         });
@@ -466,14 +472,14 @@ mod tests {
     #[test]
     fn jwts_that_wait_for_their_token_share_one_read() {
         run("", async |server| {
-            let admission = crate::testing::admission(&server);
+            let connection_gate = crate::testing::connection_gate(&server);
             FakeVerifier::install(&server.authorizer);
             server.backend.respond(&metadata(1));
             let create = async {
                 server.runtime().sleep(NEW_TOKEN_WAIT_MAX / 2).await;
                 server.authorizer.follow(&state_with_jwt_tokens(&[("pay", "sub", "pay")]));
             };
-            let logins = join_all((0..20).map(|_| admission.authenticate(JWT, None)));
+            let logins = join_all((0..20).map(|_| connection_gate.authenticate(JWT, None)));
             assert!(join(logins, create).await.0.iter().all(Result::is_ok));
             assert_eq!(server.backend.executed().len(), 1);
         });

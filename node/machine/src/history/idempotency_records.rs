@@ -9,17 +9,17 @@ use krita_proto::placement::KeyPlacement;
 use krita_proto::v1;
 
 use super::record::{self, Event, Position, Previous};
-use crate::receipts::{Record, RecordKey};
+use crate::idempotency_records::{Record, RecordKey};
 use crate::{Changes, Machine};
 
 /// Whether a change that the history has returned is an idempotency record.
-pub fn is_receipt(change: &v1::Change) -> bool {
+pub fn is_idempotency_record(change: &v1::Change) -> bool {
     change.key.is_empty()
 }
 
 /// The ring position with which a change of the history moves between shards.
 pub fn ring_position_of(change: &v1::Change, placement: KeyPlacement) -> u64 {
-    match is_receipt(change) {
+    match is_idempotency_record(change) {
         true => RecordKey::of_item(&change.value).unwrap_or_default().position(),
         false => placement.position(&change.key),
     }
@@ -27,8 +27,8 @@ pub fn ring_position_of(change: &v1::Change, placement: KeyPlacement) -> u64 {
 
 impl Machine {
     /// Appends the history's inserts for a record that has just been stored.
-    pub(crate) fn add_receipt_to_history(&mut self, record: &Record, changes: &mut Changes) {
-        if !self.history.has_receipts || !self.history.recordings.contains(&[]) {
+    pub(crate) fn add_idempotency_record_to_history(&mut self, record: &Record, changes: &mut Changes) {
+        if !self.history.has_idempotency_records || !self.history.recordings.contains(&[]) {
             return;
         }
         // Storing the record has changed the state hash. The writes of a batch's parts are recorded later, under that

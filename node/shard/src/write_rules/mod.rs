@@ -1,5 +1,5 @@
 //! The rules that a client's operations must pass to enter a shard's log: stage 4 of the write pipeline. Each core has
-//! one [`Admission`], and a new rule is one more line in its list.
+//! one [`WriteRules`], and a new rule is one more line in its list.
 //!
 //! A rule depends on what only the leader knows, such as its free disk space. The log does not record a refusal, so
 //! the same request can succeed later, and an earlier copy of it may be applied. The caller must account for that copy
@@ -14,11 +14,11 @@ use krita_node_failure::Failure;
 use krita_node_limits::governor::{Governor, Resource};
 use krita_node_limits::tenant::Tenant;
 use krita_node_machine::command::Expiry;
-use krita_node_machine::command::receipt::TokenTag;
+use krita_node_machine::command::fingerprint::TokenTag;
 use krita_node_metadata::Setting;
 use krita_node_request::MetaView;
 use krita_node_request::metrics::CoreMetrics;
-use krita_node_request::metrics::idempotency::Claim;
+use krita_node_request::metrics::idempotency::Binding;
 use krita_node_request::queue::layout::{Area, parse};
 use krita_node_request::queue::leased::is_extension;
 use krita_node_request::storage_quotas::{self, Credit};
@@ -40,7 +40,7 @@ use capacity::Capacity;
 pub enum Origin<'a> {
     /// A write to one shard, or a part of a batch.
     Write(&'a Write),
-    /// A write that an exceeded quota admits: see [`Admission::only_shrinks`].
+    /// A write that an exceeded quota admits: see [`WriteRules::only_shrinks`].
     Shrinking(&'a Write),
     /// A transaction's operations on its coordinator, which also checks the rules for the transaction as a whole.
     Coordinator(&'a Transaction, &'a [Credit]),
@@ -56,7 +56,7 @@ pub trait Operations<'a>: Iterator<Item = &'a KeyOperation> + Clone {}
 
 impl<'a, I: Iterator<Item = &'a KeyOperation> + Clone> Operations<'a> for I {}
 
-pub struct Admission {
+pub struct WriteRules {
     meta: Rc<MetaView>,
     metrics: Rc<CoreMetrics>,
     disk_space: Rc<DiskSpaceMonitor>,
@@ -67,7 +67,7 @@ pub struct Admission {
     has_queue_backlog: Cell<bool>,
 }
 
-impl Admission {
+impl WriteRules {
     pub fn new(handles: &Handles<'_>, disk_space: Rc<DiskSpaceMonitor>) -> Self {
         let (meta, metrics) = (handles.meta.clone(), handles.metrics.clone());
         Self {
@@ -240,10 +240,10 @@ impl Admission {
     /// Fails if the disks have no space for a new idempotency key of this token.
     pub fn check_space_for_key(&self, replica: &Replica, token: TokenTag) -> Result<(), Failure> {
         self.disk_space.rejection_of_values(replica).map_or(Ok(()), Err)?;
-        self.capacity.check_claim(token, self.disk_space.spare_bytes(replica))
+        self.capacity.check_binding(token, self.disk_space.spare_bytes(replica))
     }
 
-    /// Applies the limits of a claim to a key that has none. The writes in flight can exceed the number of records.
+    /// Applies the limits of a binding to a key that has none. The writes in flight can exceed the number of records.
     pub fn check_waived_key(&self, replica: &Replica, token: TokenTag) -> Result<(), Failure> {
         let records = replica.machine().data().map_or(0, |machine| machine.ledger().records_of(token));
         match records < self.meta.setting(Setting::IdempotencyRecordsMax) {
@@ -255,18 +255,18 @@ impl Admission {
     /// Fails if the request has an idempotency key, and its token may not store another outcome.
     #[inline]
     pub fn check_capacity(&self, replica: &Replica, origin: Origin<'_>) -> Result<(), Failure> {
-        let receipt = match origin {
-            Origin::Write(write) | Origin::Shrinking(write) => write.receipt.as_deref(),
-            Origin::Coordinator(transaction, _) => transaction.request.receipt.as_ref(),
+        let fingerprint = match origin {
+            Origin::Write(write) | Origin::Shrinking(write) => write.fingerprint.as_deref(),
+            Origin::Coordinator(transaction, _) => transaction.request.fingerprint.as_ref(),
             Origin::Participant | Origin::QueueWorker => None,
         };
-        let Some(receipt) = receipt else { return Ok(()) };
-        let checked = match matches!(origin, Origin::Coordinator(transaction, _) if transaction.waives_claim)
+        let Some(fingerprint) = fingerprint else { return Ok(()) };
+        let checked = match matches!(origin, Origin::Coordinator(transaction, _) if transaction.waives_binding)
         {
-            true => self.check_waived_key(replica, receipt.token),
-            false => self.capacity.check_outcome(receipt.token, self.disk_space.spare_bytes(replica)),
+            true => self.check_waived_key(replica, fingerprint.token),
+            false => self.capacity.check_outcome(fingerprint.token, self.disk_space.spare_bytes(replica)),
         };
-        checked.inspect_err(|_| self.metrics.idempotency.count_claim(Claim::Full))
+        checked.inspect_err(|_| self.metrics.idempotency.count_binding(Binding::Full))
     }
 }
 

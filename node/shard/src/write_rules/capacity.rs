@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use krita_node_failure::Failure;
-use krita_node_machine::command::receipt::TokenTag;
-use krita_node_machine::receipts::Ledger;
+use krita_node_machine::command::fingerprint::TokenTag;
+use krita_node_machine::idempotency_records::Ledger;
 use krita_node_metadata::MetaState;
 use krita_proto::error::ErrorCode;
 use krita_runtime::Instant;
@@ -49,8 +49,8 @@ impl Capacity {
         self.bytes.replace(bytes);
     }
 
-    /// Fails if a token may not claim a new key on a shard whose disks have this much spare space.
-    pub fn check_claim(&self, token: TokenTag, spare_bytes: u64) -> Result<(), Failure> {
+    /// Fails if a token may not bind a new key on a shard whose disks have this much spare space.
+    pub fn check_binding(&self, token: TokenTag, spare_bytes: u64) -> Result<(), Failure> {
         if self.bytes.borrow().get(&token).is_none_or(|bytes| *bytes <= spare_bytes) {
             return Ok(());
         }
@@ -61,12 +61,12 @@ impl Capacity {
         ))
     }
 
-    /// Fails if a token may not store the first outcome of a claimed key. Checking claims is not enough: outcomes can
-    /// be large and can all go to one shard, while their claims are on other cores. The threshold is higher than for
-    /// claims, so that claims are normally rejected first. Without any spare space, the rules for a full disk apply
+    /// Fails if a token may not store the first outcome of a bound key. Checking bindings is not enough: outcomes can
+    /// be large and can all go to one shard, while their bindings are on other cores. The threshold is higher than for
+    /// bindings, so that bindings are normally rejected first. Without any spare space, the rules for a full disk apply
     /// instead.
     pub(super) fn check_outcome(&self, token: TokenTag, spare_bytes: u64) -> Result<(), Failure> {
-        if spare_bytes == 0 { Ok(()) } else { self.check_claim(token, spare_bytes.saturating_mul(2)) }
+        if spare_bytes == 0 { Ok(()) } else { self.check_binding(token, spare_bytes.saturating_mul(2)) }
     }
 
     /// Returns the token that uses the most disk space. A token reaches its limit when its records are as large as the
@@ -127,14 +127,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn claims_are_rejected_before_outcomes_and_after_the_warning() {
+    fn bindings_are_rejected_before_outcomes_and_after_the_warning() {
         let (capacity, token) = (Capacity::default(), TokenTag(1));
         capacity.bytes.replace(BTreeMap::from([(token, 1_000), (TokenTag(2), 10)]));
         let at = |spare| {
             let is_near = capacity.fullest_by_disk(spare).fraction >= WARNING_FRACTION;
             [
                 is_near,
-                capacity.check_claim(token, spare).is_err(),
+                capacity.check_binding(token, spare).is_err(),
                 capacity.check_outcome(token, spare).is_err(),
             ]
         };
@@ -143,6 +143,6 @@ mod tests {
         assert_eq!(at(999), [true, true, false]);
         assert_eq!(at(499), [true, true, true]);
         assert_eq!(at(0), [true, true, false]);
-        assert!(capacity.check_claim(TokenTag(2), 499).is_ok());
+        assert!(capacity.check_binding(TokenTag(2), 499).is_ok());
     }
 }
