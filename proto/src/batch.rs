@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::ring::slice_of;
 use crate::routing::{BATCH_OPERATIONS_MAX, BATCH_PARTS_MAX, ENTRY_BYTES_MAX};
 use crate::v1;
 
@@ -47,15 +46,6 @@ pub struct Part<T> {
     pub positions: Vec<usize>,
     /// The operations, one per entry of `positions`.
     pub operations: Vec<T>,
-}
-
-/// Groups `operations` by the slice of the key that `key` returns for each. It ignores hash tags: use [`split_by`].
-pub fn split_by_shard<T>(
-    operations: impl IntoIterator<Item = T>,
-    shard_count: u32,
-    key: impl Fn(&T) -> &[u8],
-) -> BTreeMap<u32, Part<T>> {
-    split_by(operations, |operation| slice_of(key(operation), shard_count))
 }
 
 /// Groups `operations` by the number that `group_of` returns for each.
@@ -162,6 +152,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::ring::slice_of;
 
     #[test]
     fn parts_of_one_shard_share_a_bundle_up_to_the_limit() {
@@ -202,7 +193,7 @@ mod tests {
         #[test]
         fn each_operation_goes_to_its_shard_in_order(keys: Vec<Vec<u8>>, shard_count in 1u32..9) {
             let mut positions = Vec::new();
-            for (shard, part) in split_by_shard(&keys, shard_count, |key| key) {
+            for (shard, part) in split_by(&keys, |key| slice_of(key, shard_count)) {
                 prop_assert!(part.positions.is_sorted());
                 prop_assert!(part.operations.iter().all(|key| slice_of(key, shard_count) == shard));
                 prop_assert!(part.positions.iter().map(|position| &keys[*position]).eq(part.operations));

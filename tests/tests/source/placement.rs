@@ -4,10 +4,9 @@
 use krita_tests::source::files;
 
 /// The names by which the functions are imported or called. Methods of the same name know the placement.
-const IGNORE_TAGS: [&str; 7] = [
+const IGNORE_TAGS: [&str; 6] = [
     "ring_position(",
     "HashRange::of_key(",
-    "batch::split_by_shard",
     "ring::slice_of",
     " slice_of(",
     "= plan_atomic(",
