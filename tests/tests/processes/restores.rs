@@ -206,9 +206,14 @@ fn resume_completes_only_the_interrupted_state_and_replaces_no_value() {
     let resume = |backup: &str| target.control(1, &["backup", "restore", backup, "--resume"]);
     assert!(resume(&older).expect(FAILED).stderr.contains("another state"));
 
-    target.client(1, &["put", "app/balance", "7"]).expect(OK);
+    // A client of release 0.4.0 can write while the restore is unfinished.
+    let mut options = target.client_options();
+    options.unguarded = true;
+    let old_client = kritaclient::blocking::Client::connect(options).unwrap();
+    old_client.put("app/balance", "7").unwrap();
     assert!(resume(&source.path).expect(FAILED).stderr.contains("app/balance"));
-    target.client(1, &["delete", "app/balance", "--if-value", "7"]).expect(OK);
+    assert_eq!(old_client.get("app/balance").unwrap().unwrap().value, "7");
+    old_client.delete("app/balance").unwrap();
     resume(&source.path).expect(OK);
     assert_eq!(source.app_reads(&target).expect(OK).text().trim(), "5");
     assert_eq!(target.client(1, &["list-keys"]).expect(OK).text().trim(), "app/balance");
