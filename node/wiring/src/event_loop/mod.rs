@@ -148,13 +148,14 @@ pub(crate) struct Core {
     pub(crate) fell_back_at: Cell<Option<krita_runtime::Instant>>,
 }
 
-/// A core as its features and its cluster components see it. It implements their traits.
+/// A core as its front ends, its features and its cluster components see it. It implements their traits.
 #[derive(Clone)]
 pub(crate) struct CoreHost(Rc<Core>);
 
 impl Deref for CoreHost {
     type Target = Rc<Core>;
 
+    #[inline]
     fn deref(&self) -> &Self::Target {
         &self.0
     }

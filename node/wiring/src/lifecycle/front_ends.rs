@@ -16,15 +16,14 @@ use krita_node_service::handles::Handles;
 use krita_proto::v1;
 use krita_runtime::TaskClass;
 
-use crate::event_loop::Core;
-use crate::routing::backend::CoreBackend;
+use crate::event_loop::{Core, CoreHost};
 
 /// The file descriptors that one core needs regardless of its data: for its I/O backend, its manifests, and the
 /// files being written.
 const DESCRIPTORS_PER_CORE: u64 = 16;
 
 /// The front ends with a core as their backend.
-pub(super) type FrontEnds = Rc<Listener<CoreBackend, CoreBackend>>;
+pub(super) type FrontEnds = Rc<Listener<CoreHost, CoreHost>>;
 
 /// Builds the front ends, and starts the task that reserves file descriptors so that clients cannot use them up.
 pub(super) fn start(core: &Rc<Core>) -> FrontEnds {
@@ -41,10 +40,9 @@ pub(super) fn start(core: &Rc<Core>) -> FrontEnds {
         memory: &core.memory,
         tls: core.tls.as_ref(),
     };
-    let backend = || CoreBackend(core.clone());
-    let gateway = Gateway::new(core.chain.clone(), backend());
+    let gateway = Gateway::new(core.chain.clone(), core.host());
     let front_ends =
-        Listener::new(&handles, gateway, Submitter::new(core.chain.clone(), backend()), backend());
+        Listener::new(&handles, gateway, Submitter::new(core.chain.clone(), core.host()), core.host());
     core.http.replace(Rc::downgrade(front_ends.http()));
     let counted = core.clone();
     let reserve = front_ends.clone().reserve_descriptors(move || descriptors_needed(&counted));
@@ -61,7 +59,7 @@ fn descriptors_needed(core: &Core) -> u64 {
     DESCRIPTORS_PER_CORE + files + core.peers.descriptors_needed()
 }
 
-impl Management for CoreBackend {
+impl Management for CoreHost {
     fn cluster(&self) -> Option<Arc<Cluster>> {
         self.replicas.serving().as_ref().map(|serving| serving.cluster.clone())
     }

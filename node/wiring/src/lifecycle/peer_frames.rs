@@ -21,12 +21,11 @@ use krita_raft::Body;
 use krita_runtime::CoreId;
 use prost::Message as _;
 
-use crate::event_loop::Core;
-use crate::routing::backend::CoreBackend;
+use crate::event_loop::{Core, CoreHost};
 use crate::routing::queries;
 use crate::routing::router::MeshSink;
 
-impl PeerHandler for CoreBackend {
+impl PeerHandler for CoreHost {
     fn on_peer_hello(&self, peer: &v1::NodeIdentity) {
         if self.node.is_first_core() {
             self.cluster.duplicates.check_peer(peer);
@@ -114,7 +113,7 @@ impl PeerHandler for CoreBackend {
 
     fn on_step_batch(&self, node_number: u32, frame: Frame) {
         match frame.decode() {
-            Ok(batch) => receive_steps(&self.0, Some(node_number), batch),
+            Ok(batch) => receive_steps(self, Some(node_number), batch),
             Err(error) => {
                 tracing::warn!(node_number, %error, "dropped a malformed batch of transaction steps")
             }
@@ -142,7 +141,7 @@ impl PeerHandler for CoreBackend {
             && to != self.runtime.core()
             && to.0 < self.mesh.cores()
         {
-            return relay_to_core(&self.0, to, peer, node_number, frame, responder);
+            return relay_to_core(self, to, peer, node_number, frame, responder);
         }
         let from = || Box::new(peer.clone());
         match (frame.kind, node_number) {
@@ -191,9 +190,7 @@ impl PeerHandler for CoreBackend {
                 });
             }
             (FrameKind::QueryNode, Some(_)) => {
-                decode_then(frame, responder, |query, responder| {
-                    queries::serve_node(&self.0, query, responder)
-                });
+                decode_then(frame, responder, |query, responder| queries::serve_node(self, query, responder));
             }
             (FrameKind::CutShards, Some(_)) => {
                 decode_then(frame, responder, |cut, responder| self.cut_service.on_request(cut, responder));
@@ -262,7 +259,7 @@ pub(super) fn receive_steps(core: &Core, node_number: Option<u32>, batch: v1::St
 pub(super) fn serve_relayed(core: &Rc<Core>, request: RequestFromPeer) {
     let RequestFromPeer { from, ticket, peer, node_number, frame } = request;
     let responder = Responder::new(Rc::new(MeshSink { core: core.clone(), to: from, ticket }), ticket, false);
-    CoreBackend(core.clone()).on_peer_request(&peer, Some(node_number), frame, responder);
+    core.host().on_peer_request(&peer, Some(node_number), frame, responder);
 }
 
 /// Passes a member's request to the core that it names.

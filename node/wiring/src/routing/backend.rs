@@ -1,6 +1,5 @@
 //! Connects the front ends to this core's router, and lets the node send requests of its own along the same path.
 
-use std::ops::Deref;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,21 +21,8 @@ use krita_proto::v1;
 use krita_proto::v1::node_order::Order;
 use krita_runtime::{CoreId, TaskClass};
 
-use crate::event_loop::Core;
+use crate::event_loop::{Core, CoreHost};
 use crate::routing::admission::{self, Arrival};
-
-/// A core as its front ends see it. It implements the traits of [`krita_node_service::backend`].
-#[derive(Clone)]
-pub(crate) struct CoreBackend(pub(crate) Rc<Core>);
-
-impl Deref for CoreBackend {
-    type Target = Rc<Core>;
-
-    #[inline]
-    fn deref(&self) -> &Self::Target {
-        &self.0
-    }
-}
 
 impl Router for Core {
     fn send_to_shard(self: Rc<Self>, request: ShardRequest, responder: Responder) {
@@ -52,11 +38,11 @@ impl Router for Core {
     }
 
     fn backend(self: Rc<Self>) -> Box<dyn Backend> {
-        Box::new(CoreBackend(self))
+        Box::new(self.host())
     }
 }
 
-impl Backend for CoreBackend {
+impl Backend for CoreHost {
     fn now_ms(&self) -> u64 {
         self.clock.now_ms()
     }

@@ -16,7 +16,6 @@ use krita_proto::v1;
 use krita_runtime::TaskClass;
 
 use crate::event_loop::{Core, CoreHost};
-use crate::routing::backend::CoreBackend;
 
 /// Serves an authorized request in a task of its own, until the front end abandons it.
 pub(super) fn serve(
@@ -65,7 +64,7 @@ impl ShardScanner for CoreHost {
         let part = request.hash_range.as_ref().and_then(HashRange::from_wire);
         match part.is_some_and(|part| part.first() == part.last()) {
             true => self.router.ask(&request).await,
-            false => self.chain.fan_out(&CoreBackend(Rc::clone(self)), request).await,
+            false => self.chain.fan_out(self, request).await,
         }
     }
 }
