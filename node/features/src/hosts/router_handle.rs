@@ -3,6 +3,7 @@
 
 use std::cell::{OnceCell, RefCell};
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,11 +13,15 @@ use krita_node_request::core_messages::NodeRequest;
 use krita_node_request::message::Message;
 use krita_node_request::responder::{ReplySink, Responder};
 use krita_node_request::validated::ShardRequest;
-use krita_node_service::backend::{Backend, decode_failure};
+use krita_node_service::backend::Backend;
 use krita_node_service::chain::Chain;
-use krita_proto::error::ErrorCode;
+use krita_node_shard::handles::{Handles, ReplicaSet};
 use krita_proto::frame::{FrameKind, RequestMessage};
+use krita_proto::sharding::ShardRing;
 use krita_runtime::{CoreId, Runtime, timeout};
+
+use crate::queues::Requests;
+use crate::transaction::{body_of, decode_reply};
 
 pub trait Router {
     /// Passes the request to the core that owns its shard, or to another node.
@@ -31,6 +36,7 @@ pub trait Router {
 
 pub struct RouterHandle {
     runtime: Runtime,
+    replicas: Rc<ReplicaSet>,
     chain: Rc<Chain>,
     /// Weak, because the router owns the components that hold this handle.
     router: OnceCell<Weak<dyn Router>>,
@@ -40,8 +46,9 @@ pub struct RouterHandle {
 struct LocalSink(RefCell<Option<oneshot::Sender<(FrameKind, Bytes)>>>);
 
 impl RouterHandle {
-    pub fn new(runtime: Runtime, chain: Rc<Chain>) -> Rc<Self> {
-        Rc::new(Self { runtime, chain, router: OnceCell::new() })
+    pub fn new(handles: &Handles<'_>, chain: Rc<Chain>) -> Rc<Self> {
+        let (runtime, replicas) = (handles.runtime.clone(), handles.replicas.clone());
+        Rc::new(Self { runtime, replicas, chain, router: OnceCell::new() })
     }
 
     pub fn connect(&self, router: &Rc<impl Router + 'static>) {
@@ -81,10 +88,7 @@ impl RouterHandle {
         let sink = Rc::new(LocalSink(RefCell::new(Some(sender))));
         self.router()?.send_to_core(core, request, Responder::new(sink, 0, false));
         match timeout(&self.runtime, limit, receiver).await {
-            Ok(Ok((FrameKind::Error, body))) => Err(decode_failure(&body)),
-            Ok(Ok((_, body))) => {
-                M::decode(body).map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))
-            }
+            Ok(Ok(response)) => decode_reply(body_of(response)?),
             Ok(Err(_)) | Err(_) => Err(Failure::unavailable(format!("{core} did not respond"))),
         }
     }
@@ -92,6 +96,19 @@ impl RouterHandle {
     fn router(&self) -> Result<Rc<dyn Router>, Failure> {
         let router = self.router.get().expect("the router is connected before any task starts");
         router.upgrade().ok_or_else(|| Failure::not_ready("the node is shutting down"))
+    }
+}
+
+impl Requests for Rc<RouterHandle> {
+    fn ring(&self) -> Result<Arc<ShardRing>, Failure> {
+        Ok(self.replicas.cluster().ok_or_else(|| self.replicas.not_serving())?.ring().clone())
+    }
+
+    async fn execute<M: RequestMessage + Clone + Into<Message>>(
+        &self,
+        request: M,
+    ) -> Result<M::Reply, Failure> {
+        self.ask(&request).await
     }
 }
 

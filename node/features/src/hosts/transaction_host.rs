@@ -23,7 +23,6 @@ use krita_node_request::queue::placement::Destination;
 use krita_node_request::validated::transaction::{ScannedRange, Transaction};
 use krita_node_request::validated::{ClientRequest, KeyOperation, KeyOperationExt as _, ShardRequest};
 use krita_node_request::{CoreMesh, Lifecycle, MetaView};
-use krita_node_service::backend::decode_failure;
 use krita_node_shard::handles::leader_table::Reported;
 use krita_node_shard::handles::{Handles, LeaderHandle, LogClock, ReplicaSet};
 use krita_node_shard::peers::{PeerCore, Peers};
@@ -43,13 +42,12 @@ use krita_runtime::{Instant, Runtime};
 use prost::Message as _;
 
 use crate::hosts::leader_links::{Envelope, LeaderLinks, Start};
-use crate::hosts::queue_host::QueueHost;
 use crate::hosts::router_handle::RouterHandle;
 use crate::queues::QueueService;
 use crate::transaction::claimant::Claiming;
 use crate::transaction::{
     Address, CoordinatorHost, Environment, LocalShards, ParticipantHost, Proposal, RangeReads, RequestSender,
-    ResolverHost, Shard, ShardReader, StepTransport, UniqueChecks, part_moved, shard_left,
+    ResolverHost, Shard, ShardReader, StepTransport, UniqueChecks, body_of, part_moved, shard_left,
 };
 use crate::writes::Stages;
 use crate::writes::conditions::{self, Mismatch};
@@ -74,7 +72,7 @@ pub struct TransactionHost {
     links: Rc<LeaderLinks>,
     mesh: Rc<CoreMesh>,
     peers: Rc<Peers>,
-    queues: Option<Rc<QueueService<QueueHost>>>,
+    queues: Option<Rc<QueueService<Rc<RouterHandle>>>>,
 }
 
 impl TransactionHost {
@@ -83,7 +81,7 @@ impl TransactionHost {
         stages: Rc<Stages>,
         router: Rc<RouterHandle>,
         links: Rc<LeaderLinks>,
-        queues: Option<Rc<QueueService<QueueHost>>>,
+        queues: Option<Rc<QueueService<Rc<RouterHandle>>>>,
     ) -> Self {
         Self {
             runtime: handles.runtime.clone(),
@@ -107,10 +105,7 @@ impl TransactionHost {
         let valid =
             self.replicas.validate(&request, TIMEOUT_DEFAULT).expect("it is a request for a shard")?;
         drop(request);
-        match self.router.answer_to(ShardRequest { fans_out, ..valid }).await? {
-            (FrameKind::Error, body) => Err(decode_failure(&body)),
-            (_, body) => Ok(body),
-        }
+        body_of(self.router.answer_to(ShardRequest { fans_out, ..valid }).await?)
     }
 
     fn check_owns_keys(&self, shard: ShardNumber, operations: &[KeyOperation]) -> Result<(), Failure> {
@@ -205,11 +200,7 @@ impl StepTransport for TransactionHost {
             let envelope = Envelope { shard, kind, timeout, changes_data: false };
             let reply =
                 self.links.forward(Start::Leader(node), envelope, |_| step.encode_to_vec().into()).await?;
-            return if reply.kind == FrameKind::Error {
-                Err(decode_failure(&reply.body))
-            } else {
-                Ok(reply.body)
-            };
+            return body_of((reply.kind, reply.body));
         }
         // Boxed, so that it does not enlarge the future of the common case.
         Box::pin(self.send(Request::new(Caller::Node, step))).await
@@ -473,15 +464,15 @@ impl Shard for DataShard<'_> {
     }
 
     fn has_waiters(&self) -> bool {
-        !self.replica.blocked.is_empty()
+        !self.replica.blocked().is_empty()
     }
 
     fn has_waiter_for(&self, key: &[u8], now: Instant) -> bool {
-        self.replica.blocked.is_waiting_for(key, now)
+        self.replica.blocked().is_waiting_for(key, now)
     }
 
     fn has_starving_scan(&self, operations: &[KeyOperation], now: Instant) -> bool {
-        self.replica.blocked.has_starving_scan(operations, now)
+        self.replica.blocked().has_starving_scan(operations, now)
     }
 
     fn refuses_locks(&self, operations: &[KeyOperation], ranges: &[KeyRange], now: Instant) -> bool {

@@ -33,10 +33,11 @@ use crate::query::explain::Reports;
 use crate::query::merge::{EXAMINED_MAX, Level, Merge, Round};
 use crate::query::node_reader::PARTS_MAX;
 use crate::query::plan::{self, PlannedRead};
-use crate::query::rounds::{Host, Reads, failure_of_request, timeout_ms};
+use crate::query::rounds::{Host, Reads, failure_of_request};
 use crate::query::select::refuse_paging;
 use crate::query::service::Prepared;
 use crate::query::shapes::{Length, SHORT_EXAMINED_MAX, SHORT_TIME_MAX, Shapes};
+use crate::transaction::timeout_ms;
 
 /// A read that may restart stops waiting for an unreachable view after so many rounds, which take about 60 ms.
 const RESTART_AFTER_ROUNDS: u32 = 6;

@@ -22,8 +22,9 @@ use krita_runtime::{Instant, Runtime};
 use crate::query::aggregates::PageGroups;
 use crate::query::explain::Reports;
 use crate::query::merge::{Level, Merge, NODE_EXAMINED_MAX, Round};
-use crate::query::rounds::{Host, PeerRequests, Reads, ShardPart, timeout_ms};
+use crate::query::rounds::{Host, PeerRequests, Reads, ShardPart};
 use crate::query::service::Prepared;
+use crate::transaction::timeout_ms;
 
 /// The most hash ranges in one request.
 pub(super) const PARTS_MAX: usize = 1_024;

@@ -143,8 +143,3 @@ impl Reads<'_> {
 pub(super) fn failure_of_request(failure: Failure) -> Failure {
     if failure.is_transient() { Failure::unavailable(failure.message) } else { failure }
 }
-
-/// A duration as the `timeout_ms` of a request. Never 0.
-pub(super) fn timeout_ms(timeout: Duration) -> u32 {
-    (timeout.as_millis() as u32).max(1)
-}

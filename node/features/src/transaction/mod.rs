@@ -79,7 +79,8 @@ pub use settle::settle_write;
 pub(crate) use shard_reader::ShardReader;
 pub use snapshot_reads::Snapshot;
 pub(crate) use snapshot_reads::SnapshotReads;
-pub use wire::{close_snapshot, fan_out_step, release_locks, send, step_message_for_part};
+pub(crate) use wire::{body_of, decode_reply};
+pub use wire::{close_snapshot, fan_out_to_part, release_locks, send};
 
 /// The transaction components of one core, connected to each other.
 pub struct TransactionService<H: CoordinatorHost> {

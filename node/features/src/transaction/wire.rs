@@ -12,16 +12,16 @@ use krita_node_request::header::{Header, Request};
 use krita_node_request::message::Message;
 use krita_node_request::validated::transaction::{ScannedRange, id_to_wire};
 use krita_node_request::validated::{Action, Condition, KeyOperation};
+use krita_node_service::backend::decode_failure;
 use krita_node_telemetry::events;
 use krita_proto::error::ErrorCode;
-use krita_proto::frame::RequestMessage;
+use krita_proto::frame::{FrameKind, RequestMessage};
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
 use krita_proto::v1;
 use krita_proto::v1::TransactionState;
 use krita_proto::v1::transaction_step::Step;
 use krita_runtime::{TaskClass, join_all};
-use prost::Message as _;
 
 use crate::transaction::host::{RequestSender, StepTransport, timeout_ms};
 
@@ -46,7 +46,7 @@ pub(super) fn step_message(
 }
 
 /// Builds a step that the shard executes only if it owns all of `part`.
-pub fn step_message_for_part(
+pub(super) fn step_message_for_part(
     (shard, part): (ShardNumber, HashRange),
     transaction: &TransactionId,
     step: Step,
@@ -59,25 +59,33 @@ pub fn step_message_for_part(
 }
 
 /// Sends a step to its shard's leader, on any node, as a request of its own.
-pub(crate) async fn send_step(
-    host: &impl StepTransport,
-    step: v1::TransactionStep,
-) -> Result<v1::TransactionStepReply, Failure> {
+pub(crate) async fn send_step(host: &impl StepTransport, step: v1::TransactionStep) -> StepResult {
     tracing::trace!(name: events::TRANSACTION_STEP_SENT, shard = step.shard, "sending a transaction step");
     let timeout = Duration::from_millis(step.timeout_ms.into());
     decode_reply(host.send_step(step, timeout).await?)
 }
 
-pub(super) fn decode_reply(body: Bytes) -> StepResult {
-    v1::TransactionStepReply::decode(body)
-        .map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))
+/// The body of a response, or the failure that it reports.
+pub(crate) fn body_of((kind, body): (FrameKind, Bytes)) -> Result<Bytes, Failure> {
+    if kind == FrameKind::Error { Err(decode_failure(&body)) } else { Ok(body) }
+}
+
+pub(crate) fn decode_reply<M: prost::Message + Default>(body: Bytes) -> Result<M, Failure> {
+    M::decode(body).map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))
+}
+
+/// Sends a step that belongs to no transaction, such as one that advances a version clock, to one of many shards.
+pub async fn fan_out_to_part(
+    host: &impl RequestSender,
+    part: (ShardNumber, HashRange),
+    step: Step,
+    timeout: Duration,
+) -> Result<(), Failure> {
+    fan_out_step(host, step_message_for_part(part, &TransactionId::default(), step, timeout)).await.map(drop)
 }
 
 /// Like [`send_step`], for one of the steps that a task sends to many shards at once.
-pub async fn fan_out_step(
-    host: &impl RequestSender,
-    step: v1::TransactionStep,
-) -> Result<v1::TransactionStepReply, Failure> {
+pub(super) async fn fan_out_step(host: &impl RequestSender, step: v1::TransactionStep) -> StepResult {
     tracing::trace!(name: events::TRANSACTION_STEP_SENT, shard = step.shard, "sending a transaction step");
     fan_out(host, step, Tenant::default()).await
 }
@@ -88,8 +96,7 @@ pub(super) async fn fan_out<M: RequestMessage + Into<Message>>(
     request: M,
     tenant: Tenant,
 ) -> Result<M::Reply, Failure> {
-    let response = host.fan_out(on_behalf(tenant, request)).await?;
-    M::Reply::decode(response).map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))
+    decode_reply(host.fan_out(on_behalf(tenant, request)).await?)
 }
 
 /// Sends a request to its shard's leader on behalf of a tenant.
@@ -98,8 +105,7 @@ pub async fn send<M: RequestMessage + Into<Message>>(
     request: M,
     tenant: Tenant,
 ) -> Result<M::Reply, Failure> {
-    let response = host.send(on_behalf(tenant, request)).await?;
-    M::Reply::decode(response).map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))
+    decode_reply(host.send(on_behalf(tenant, request)).await?)
 }
 
 fn on_behalf(tenant: Tenant, message: impl Into<Message>) -> Request {

@@ -108,7 +108,7 @@ impl Leader {
             metrics: handles.metrics,
             memory: &memory,
         });
-        let router = RouterHandle::new(handles.runtime.clone(), chain);
+        let router = RouterHandle::new(&handles, chain);
         let links = LeaderLinks::new(&handles, shard.replication.node_removal.clone());
         let transactions = TransactionService::new(
             Host::new(&handles, stages.clone(), router.clone(), links, None),

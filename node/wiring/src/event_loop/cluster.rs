@@ -26,8 +26,7 @@ use krita_node_cluster::recovery::ShardRecovery;
 use krita_node_cluster::scrape::Scraper;
 use krita_node_cluster::status::StatusReporter;
 use krita_node_failure::Failure;
-use krita_node_features::transaction::{fan_out_step, step_message_for_part};
-use krita_node_machine::command::step::TransactionId;
+use krita_node_features::transaction::fan_out_to_part;
 use krita_node_metadata::{Command, META_SHARD, MetaState, Outcome};
 use krita_node_request::message::Message;
 use krita_node_security::audit::AuditEvent;
@@ -156,8 +155,7 @@ impl ShardRequests for CoreHost {
         timeout: Duration,
     ) -> Result<(), Failure> {
         let step = v1::transaction_step::Step::AdvanceClock(floor);
-        let message = step_message_for_part(part, &TransactionId::default(), step, timeout);
-        fan_out_step(&self.transactions.host, message).await.map(drop)
+        fan_out_to_part(&self.transactions.host, part, step, timeout).await
     }
 }
 

@@ -27,7 +27,6 @@ use krita_node_failure::NodeFailure;
 use krita_node_features::changes::waiters::Waiters;
 use krita_node_features::expiry::Sweeper;
 use krita_node_features::hosts::leader_links::LeaderLinks;
-use krita_node_features::hosts::queue_host::QueueHost;
 use krita_node_features::hosts::router_handle::RouterHandle;
 use krita_node_features::hosts::transaction_host::TransactionHost;
 use krita_node_features::indexing::Indexer;
@@ -112,7 +111,7 @@ pub(crate) struct Core {
     pub(crate) cut_service: Rc<CutService>,
     pub(crate) range_deleter: RangeDeleter,
     pub(crate) sweeper: Rc<Sweeper>,
-    pub(crate) queues: Queues<QueueHost>,
+    pub(crate) queues: Queues<Rc<RouterHandle>>,
     pub(crate) stages: Rc<Stages>,
     pub(crate) pipeline: Rc<Pipeline<TransactionHost>>,
     pub(crate) divided_batches: DividedBatches,
@@ -252,14 +251,13 @@ impl Core {
             counters: &counters,
             memory: &memory,
         };
-        let router = RouterHandle::new(runtime.clone(), chain.clone());
+        let router = RouterHandle::new(&handles, chain.clone());
         let replication = Replication::new(&handles, opener.clone());
         let repair = Repair::new(&handles, &replication);
         let sweeper = Rc::new(Sweeper::new(&handles));
         let leader_links = LeaderLinks::new(&handles, replication.node_removal.clone());
         let stages = Stages::new(&handles, replication.disk_space.clone());
-        let queue_host = QueueHost { replicas: replicas.clone(), router: router.clone() };
-        let queues = Queues::new(&handles, stages.write_rules.clone(), queue_host);
+        let queues = Queues::new(&handles, stages.write_rules.clone(), router.clone());
         let jobs = Some(queues.service.clone());
         let host = TransactionHost::new(&handles, stages.clone(), router.clone(), leader_links.clone(), jobs);
         let lock_relay = LockRelay::new(host.clone(), router.clone());

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use krita_node_failure::Failure;
-use krita_node_features::transaction::{fan_out_step, step_message_for_part};
+use krita_node_features::transaction::fan_out_to_part;
 use krita_node_features::writes::range_delete::Requests;
-use krita_node_machine::command::step::TransactionId;
 use krita_node_request::range::delete::{RangeDelete, VersionBound};
 use krita_node_request::responder::Responder;
 use krita_proto::events::format_time_ms;
@@ -68,8 +67,7 @@ impl Requests for CoreHost {
         timeout: Duration,
     ) -> Result<(), Failure> {
         let step = v1::transaction_step::Step::PassVersion(version);
-        let message = step_message_for_part(part, &TransactionId::default(), step, timeout);
-        fan_out_step(&self.transactions.host, message).await.map(drop)
+        fan_out_to_part(&self.transactions.host, part, step, timeout).await
     }
 
     async fn query(&self, request: v1::Query) -> Result<v1::QueryReply, Failure> {

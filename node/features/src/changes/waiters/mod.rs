@@ -36,11 +36,11 @@ use krita_node_request::metrics::CoreMetrics;
 use krita_node_request::responder::{ReplySink, Responder};
 use krita_node_request::validated::{ShardRequest, Write};
 use krita_node_shard::replica::subscriptions::Subscription;
-use krita_proto::error::ErrorCode;
 use krita_proto::frame::{FrameKind, FrameMessage};
 use krita_proto::sharding::ShardNumber;
-use krita_proto::v1;
 use krita_runtime::{Instant, Notify, Runtime};
+
+use crate::transaction::{body_of, decode_reply};
 
 mod parking;
 mod queue;
@@ -139,13 +139,8 @@ impl Exchange {
     }
 
     async fn response<M: FrameMessage>(mut self) -> Result<M, Failure> {
-        let (kind, body) = (&mut self.receiver).await.expect("a responder responds even when it is dropped");
-        let malformed =
-            |error| Failure::new(ErrorCode::Internal, format!("cannot decode a response: {error}"));
-        match kind == FrameKind::Error {
-            true => Err(Failure::from_wire(<v1::Error as prost::Message>::decode(body).map_err(malformed)?)),
-            false => M::decode(body).map_err(malformed),
-        }
+        let response = (&mut self.receiver).await.expect("a responder responds even when it is dropped");
+        decode_reply(body_of(response)?)
     }
 }
 

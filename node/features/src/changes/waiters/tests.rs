@@ -10,8 +10,10 @@ use krita_node_request::access::testing::shard_request;
 use krita_node_request::header::Request;
 use krita_node_request::validated::{ShardOperation, Write};
 use krita_node_shard::replica::subscriptions::Subscriptions;
+use krita_proto::error::ErrorCode;
 use krita_proto::placement::KeyPlacement;
 use krita_proto::sharding::ShardRing;
+use krita_proto::v1;
 use krita_runtime::sim::{Simulation, SimulationOptions};
 use krita_runtime::{Instant, Runtime, TaskClass};
 
