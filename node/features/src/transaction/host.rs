@@ -180,9 +180,7 @@ pub trait RequestSender: Environment {
     async fn send(&self, request: Request) -> Result<Bytes, Failure>;
 
     /// Like [`Self::send`], for one of many requests that a task starts together. Those for one node share a bundle.
-    async fn fan_out(&self, request: Request) -> Result<Bytes, Failure> {
-        self.send(request).await
-    }
+    async fn fan_out(&self, request: Request) -> Result<Bytes, Failure>;
 
     /// Reads keys as a client would.
     async fn get(&self, batch: &v1::Batch) -> Result<v1::BatchReply, Failure>;
@@ -313,14 +311,7 @@ pub trait CoordinatorHost: ParticipantHost {
     fn try_reserve_patched(&self, bytes: usize) -> Option<Reservation>;
 
     /// Where a shard that this core leads can store a number of jobs that an attempt sends to a fixed partition.
-    fn job_destination(
-        &self,
-        _attempt: &TransactionId,
-        _fixed: &Layout,
-        _jobs: usize,
-    ) -> Option<Destination> {
-        None
-    }
+    fn job_destination(&self, attempt: &TransactionId, fixed: &Layout, jobs: usize) -> Option<Destination>;
 }
 
 /// Waits for the outcome of [`LocalShards::propose`].

@@ -7,9 +7,11 @@ use std::time::Duration;
 use krita_node_failure::Failure;
 use krita_node_features::transaction::fan_out_to_part;
 use krita_node_features::writes::range_delete::Requests;
+use krita_node_request::message::Message;
 use krita_node_request::range::delete::{RangeDelete, VersionBound};
 use krita_node_request::responder::Responder;
 use krita_proto::events::format_time_ms;
+use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
 use krita_proto::sharding::{ShardNumber, ShardRing};
 use krita_proto::v1;
@@ -70,20 +72,8 @@ impl Requests for CoreHost {
         fan_out_to_part(&self.transactions.host, part, step, timeout).await
     }
 
-    async fn query(&self, request: v1::Query) -> Result<v1::QueryReply, Failure> {
-        self.router.ask(&request).await
-    }
-
-    async fn scan(&self, request: v1::Scan) -> Result<v1::ScanReply, Failure> {
-        self.router.ask(&request).await
-    }
-
-    async fn batch(&self, request: v1::Batch) -> Result<v1::BatchReply, Failure> {
-        self.router.ask(&request).await
-    }
-
-    async fn transact(&self, request: v1::Transact) -> Result<v1::TransactReply, Failure> {
-        self.router.ask(&request).await
+    async fn ask<M: RequestMessage + Clone + Into<Message>>(&self, request: &M) -> Result<M::Reply, Failure> {
+        self.router.ask(request).await
     }
 
     async fn delete_queue(

@@ -21,6 +21,8 @@ use krita_node_metadata::FEATURE_MAX;
 use krita_node_request::access::Caller;
 use krita_node_request::header::Request;
 use krita_node_request::metrics::CoreMetrics;
+use krita_node_request::queue::layout::Layout;
+use krita_node_request::queue::placement::Destination;
 use krita_node_request::responder::{ReplySink, Responder};
 use krita_node_request::validated::transaction::ScannedRange;
 use krita_node_request::validated::transaction::Transaction;
@@ -417,6 +419,10 @@ impl RequestSender for FakeHost {
         }
     }
 
+    async fn fan_out(&self, request: Request) -> Result<Bytes, Failure> {
+        self.send(request).await
+    }
+
     async fn get(&self, batch: &v1::Batch) -> Result<v1::BatchReply, Failure> {
         send(self, batch.clone(), Tenant::default()).await
     }
@@ -555,6 +561,10 @@ impl CoordinatorHost for FakeHost {
         _: Instant,
     ) -> Result<Outcome, Failure> {
         Err(failure)
+    }
+
+    fn job_destination(&self, _: &TransactionId, _: &Layout, _: usize) -> Option<Destination> {
+        None
     }
 
     fn try_reserve_patched(&self, bytes: usize) -> Option<Reservation> {

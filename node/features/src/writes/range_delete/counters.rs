@@ -100,7 +100,7 @@ impl RangeDeleter {
                 return Ok(Some(0));
             }
             let transaction = deletion(cells, &items, &requests.ring(), self.timeout_ms(deadline)?);
-            match requests.transact(transaction).await {
+            match requests.ask(&transaction).await {
                 Ok(_) => return Ok(Some(items.len() as u64)),
                 Err(failure) if failure.code == ErrorCode::ConditionFailed => {}
                 Err(failure) => return Err(failure),
@@ -130,7 +130,7 @@ impl RangeDeleter {
                 timeout_ms: self.timeout_ms(deadline)?,
                 ..Default::default()
             };
-            let page = requests.query(query).await?;
+            let page = requests.ask(&query).await?;
             if page.stale {
                 return Err(stale_listing());
             }

@@ -36,12 +36,14 @@ use futures_util::stream::{self, StreamExt as _};
 use krita_node_failure::Failure;
 use krita_node_limits::quota::{Quota, QuotaExceeded, QuotaLimits};
 use krita_node_machine::command::span::SPAN_KEYS_MAX;
+use krita_node_request::message::Message;
 use krita_node_request::metrics::CoreMetrics;
 use krita_node_request::metrics::table::Id;
 use krita_node_request::range::delete::{Queues, RangeDelete, VersionBound};
 use krita_node_request::responder::Interest;
 use krita_proto::error::ErrorCode;
 use krita_proto::feature::Feature;
+use krita_proto::frame::RequestMessage;
 use krita_proto::ring::HashRange;
 use krita_proto::routing::SCAN_ITEMS_MAX;
 use krita_proto::sharding::{ShardNumber, ShardRing, SliceNumber};
@@ -86,13 +88,8 @@ pub trait Requests {
         timeout: Duration,
     ) -> Result<(), Failure>;
 
-    async fn query(&self, request: v1::Query) -> Result<v1::QueryReply, Failure>;
-
-    async fn scan(&self, request: v1::Scan) -> Result<v1::ScanReply, Failure>;
-
-    async fn batch(&self, request: v1::Batch) -> Result<v1::BatchReply, Failure>;
-
-    async fn transact(&self, request: v1::Transact) -> Result<v1::TransactReply, Failure>;
+    /// Executes a request once.
+    async fn ask<M: RequestMessage + Clone + Into<Message>>(&self, request: &M) -> Result<M::Reply, Failure>;
 
     /// Deletes what a queue had at the version `bound`, or as much of that as there is time for.
     async fn delete_queue(
@@ -255,7 +252,7 @@ impl RangeDeleter {
             timeout_ms: self.timeout_ms(deadline)?,
             ..Default::default()
         };
-        let listing = requests.query(query).await?;
+        let listing = requests.ask(&query).await?;
         if listing.stale { Err(stale_listing()) } else { Ok(Page::new(request, listing)) }
     }
 
@@ -285,7 +282,7 @@ impl RangeDeleter {
         deadline: Instant,
     ) -> Result<u64, Failure> {
         while !batch.keys.is_empty() {
-            match requests.batch(batch.to_wire(self.timeout_ms(deadline)?)).await {
+            match requests.ask(&batch.to_wire(self.timeout_ms(deadline)?)).await {
                 Ok(_) => return Ok(batch.keys.len() as u64),
                 Err(failure)
                     if failure.code == ErrorCode::ConditionFailed
@@ -319,7 +316,7 @@ impl RangeDeleter {
             timeout_ms: self.timeout_ms(deadline)?,
             ..Default::default()
         };
-        let page = requests.scan(scan).await?;
+        let page = requests.ask(&scan).await?;
         if page.stale {
             return Err(stale_listing());
         }

@@ -15,6 +15,7 @@ use krita_proto::queue_keys::QueueKey;
 use krita_proto::ring::slice_of;
 use krita_proto::routing::RangeDigest;
 use krita_runtime::Runtime;
+use prost::Message as _;
 
 use super::*;
 
@@ -193,30 +194,7 @@ impl FakeCluster {
     }
 }
 
-impl Requests for FakeCluster {
-    fn ring(&self) -> Arc<ShardRing> {
-        Arc::new(ShardRing::plain(SHARDS))
-    }
-
-    fn feature(&self) -> u32 {
-        self.feature.get()
-    }
-
-    fn latest_version(&self) -> u64 {
-        self.keys.borrow().values().copied().max().unwrap_or(0)
-    }
-
-    async fn pass_version(
-        &self,
-        (shard, _): (ShardNumber, HashRange),
-        version: u64,
-        _: Duration,
-    ) -> Result<(), Failure> {
-        self.failures.borrow().get(&shard.0).cloned().map_or(Ok(()), Err)?;
-        self.passed.borrow_mut().insert(shard.0, version);
-        Ok(())
-    }
-
+impl FakeCluster {
     async fn query(&self, query: v1::Query) -> Result<v1::QueryReply, Failure> {
         let cursors = listing_cursors(&KeyRange { start: query.start.clone(), end: query.end.clone() });
         let from = cursors.decode(&query.cursor)?.to_wire();
@@ -274,6 +252,43 @@ impl Requests for FakeCluster {
         }
         self.change(deletes);
         Ok(v1::TransactReply::default())
+    }
+}
+
+impl Requests for FakeCluster {
+    fn ring(&self) -> Arc<ShardRing> {
+        Arc::new(ShardRing::plain(SHARDS))
+    }
+
+    fn feature(&self) -> u32 {
+        self.feature.get()
+    }
+
+    fn latest_version(&self) -> u64 {
+        self.keys.borrow().values().copied().max().unwrap_or(0)
+    }
+
+    async fn pass_version(
+        &self,
+        (shard, _): (ShardNumber, HashRange),
+        version: u64,
+        _: Duration,
+    ) -> Result<(), Failure> {
+        self.failures.borrow().get(&shard.0).cloned().map_or(Ok(()), Err)?;
+        self.passed.borrow_mut().insert(shard.0, version);
+        Ok(())
+    }
+
+    async fn ask<M: RequestMessage + Clone + Into<Message>>(&self, request: &M) -> Result<M::Reply, Failure> {
+        let message: Message = request.clone().into();
+        let reply = match message {
+            Message::Query(query) => self.query(*query).await?.encode_to_vec(),
+            Message::Scan(scan) => self.scan(*scan).await?.encode_to_vec(),
+            Message::Batch(batch) => self.batch(*batch).await?.encode_to_vec(),
+            Message::Transact(transaction) => self.transact(*transaction).await?.encode_to_vec(),
+            other => panic!("{other:?}"),
+        };
+        crate::transaction::decode_reply(reply.into())
     }
 
     /// Deletes at most 100 jobs.
