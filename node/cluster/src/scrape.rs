@@ -144,7 +144,7 @@ impl Scraper {
         sample.add_fraction(Id::CoreBusy, &[&core], usage.busy.as_secs_f64());
         self.metrics.transactions.sample(&core, sample);
         self.metrics.idempotency.sample(&core, sample);
-        self.metrics.expiry.sample(&core, sample);
+        sample.add_fraction(Id::ExpiryLag, &[&core], self.metrics.expiry_lag.get().as_secs_f64());
         self.metrics.maintenance.sample(&core, sample);
         self.metrics.queues.sample(&core, sample);
         overload::sample(&self.governor.statistics(), self.meta.state().as_deref(), &core, sample);

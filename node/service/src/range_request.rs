@@ -20,40 +20,32 @@ pub enum RangeRequest {
 }
 
 impl RangeRequest {
-    /// Validates and authorizes a request. `None`: requests of this kind are not for a range.
+    /// Validates and authorizes a request, with a `default` timeout. `None`: requests of this kind are not for a range.
     pub(super) fn authorize(
         authorizer: &Authorizer,
         caller: &Caller,
         message: &Message,
-        timeout_default: Duration,
+        default: Duration,
     ) -> Option<Result<Self, Failure>> {
-        match message {
-            Message::Query(query) => Some(
-                ClientQuery::authorize(authorizer, caller, query, timeout_default)
-                    .map(Rc::new)
-                    .map(Self::Query),
-            ),
-            Message::DeleteRange(delete) => Some(
-                RangeDelete::authorize(authorizer, caller, delete, timeout_default)
-                    .map(Rc::new)
-                    .map(Self::Delete),
-            ),
-            Message::ListQueues(_) | Message::PeekJobs(_) | Message::GetJob(_) | Message::ChangeQueue(_) => {
-                Some(
-                    QueueRequest::authorize(authorizer, caller, message, timeout_default)
-                        .map(Rc::new)
-                        .map(Self::Queue),
-                )
+        Some(match message {
+            Message::Query(query) => {
+                ClientQuery::authorize(authorizer, caller, query, default).map(Rc::new).map(Self::Query)
             }
-            _ => None,
-        }
+            Message::DeleteRange(delete) => {
+                RangeDelete::authorize(authorizer, caller, delete, default).map(Rc::new).map(Self::Delete)
+            }
+            Message::ListQueues(_) | Message::PeekJobs(_) | Message::GetJob(_) | Message::ChangeQueue(_) => {
+                QueueRequest::authorize(authorizer, caller, message, default).map(Rc::new).map(Self::Queue)
+            }
+            _ => return None,
+        })
     }
 
     /// The request's own timeout, or the default if it has none.
     pub(super) fn timeout(&self) -> Duration {
         match self {
             Self::Query(query) => query.timeout(),
-            Self::Delete(delete) => delete.timeout(),
+            Self::Delete(delete) => delete.timeout,
             Self::Queue(request) => request.timeout,
         }
     }

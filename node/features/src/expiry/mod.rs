@@ -6,6 +6,7 @@
 use std::rc::Rc;
 
 use krita_node_failure::Failure;
+use krita_node_request::metrics::table::Id;
 use krita_node_shard::handles::{Handles, LeaderHandle};
 use krita_node_shard::replica::expiry::PostponedReads;
 
@@ -23,7 +24,7 @@ pub fn return_postponed_reads(
     async move {
         while !lifecycle.is_ending() {
             for (shard, read, postponed) in reads.take().await {
-                metrics.expiry.count_postponed_read();
+                metrics.add(Id::ExpiryReadWaits, 1);
                 // Check the replica again: since the read was confirmed, a snapshot may have replaced a corrupt state
                 // with an older one.
                 if replicas.inspect(shard, |replica| replica.is_leader() && replica.lifecycle().may_serve())

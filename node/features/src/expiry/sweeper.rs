@@ -16,6 +16,7 @@ use krita_node_machine::Outcome;
 use krita_node_machine::command::{DueKey, SWEEP_KEYS_MAX, Sweep};
 use krita_node_machine::expiry::{Queue, parse_queue_item, queue_item};
 use krita_node_request::metrics::CoreMetrics;
+use krita_node_request::metrics::table::Id;
 use krita_node_request::{Lifecycle, MetaView};
 use krita_node_shard::handles::{Handles, LeaderHandle, ReplicaSet};
 use krita_node_shard::replica::Replica;
@@ -136,7 +137,7 @@ impl Sweeper {
             }
         }
         self.lag.set(Duration::from_millis(lag_ms));
-        self.metrics.expiry.set_lag(self.lag.get());
+        self.metrics.expiry_lag.set(self.lag.get());
     }
 
     /// The level of the sweeps' backlog.
@@ -238,10 +239,11 @@ impl Sweeper {
             };
             sweeper.bypasses.borrow_mut().extend(bypass.map(|it| ((shard, queue), it)));
             sweeper.record_attempt(shard, None);
-            sweeper
-                .metrics
-                .expiry
-                .count_expired(queue, results.iter().filter(|result| result.existed).count());
+            let metric = match queue {
+                Queue::Ttls => Id::ExpiredKeys,
+                Queue::Leases => Id::ExpiredLeases,
+            };
+            sweeper.metrics.add(metric, results.iter().filter(|result| result.existed).count() as u64);
             sweeper.rest(shard, queue, rest);
             sweeper.wake[queue as usize].notify();
         });

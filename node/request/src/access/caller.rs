@@ -31,7 +31,7 @@ pub enum Caller {
 }
 
 /// A caller and its origin.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct RemoteCaller {
     pub(super) caller: Caller,
     pub(super) origin: Origin,
@@ -57,7 +57,7 @@ pub enum Idempotency {
     /// has chosen one.
     Key(FingerprintId, TokenTag, IdempotencyScope, Option<u32>),
     /// The request's writes carry this fingerprint. The key has been bound, unless that is waived or left to a leader.
-    Claimed(Fingerprint),
+    Bound(Fingerprint),
 }
 
 /// Among which requests the server must detect the reuse of an idempotency key.
@@ -106,18 +106,8 @@ impl Caller {
     /// Like [`Self::with_idempotency`], and sets [`Self::cancels`].
     pub fn with_key(&self, idempotency: Idempotency, cancels: bool) -> Self {
         let Self::Remote(remote) = self else { unreachable!("only a client sends an idempotency key") };
-        let (caller, idempotency) = (remote.caller.clone(), Some(Box::new(idempotency)));
-        Self::Remote(Rc::new(RemoteCaller {
-            caller,
-            origin: remote.origin,
-            batch_began_ms: remote.batch_began_ms.clone(),
-            units_spent: remote.units_spent.clone(),
-            is_scan: remote.is_scan.clone(),
-            idempotency,
-            cancels,
-            span: remote.span.clone(),
-            leader_slot: remote.leader_slot.clone(),
-        }))
+        let idempotency = Some(Box::new(idempotency));
+        Self::Remote(Rc::new(RemoteCaller { idempotency, cancels, ..RemoteCaller::clone(remote) }))
     }
 
     /// Attaches the span of the caller's request. The caller must have an origin, and must not have been cloned.

@@ -37,7 +37,6 @@ use crate::operation::{Audit, OperationKind};
 use crate::timeline::explanation_in;
 
 mod costs;
-pub(crate) mod expiry;
 pub mod history;
 mod hot_keys;
 pub mod idempotency;
@@ -235,7 +234,8 @@ pub struct CoreMetrics {
     pub transfers_paused: Cell<Duration>,
     pub transactions: transactions::TransactionMetrics,
     pub costs: costs::Costs,
-    pub expiry: expiry::ExpiryMetrics,
+    /// How far the expiry of keys is behind.
+    pub expiry_lag: Cell<Duration>,
     pub maintenance: maintenance::MaintenanceMetrics,
     pub queues: queues::QueueMetrics,
     pub idempotency: idempotency::IdempotencyMetrics,
@@ -273,7 +273,7 @@ impl CoreMetrics {
             transfers_paused: Cell::default(),
             transactions: Default::default(),
             costs: Default::default(),
-            expiry: Default::default(),
+            expiry_lag: Cell::default(),
             maintenance: Default::default(),
             queues: Default::default(),
             idempotency: Default::default(),

@@ -105,11 +105,6 @@ impl RangeDelete {
         })
     }
 
-    /// The request's own timeout, or the default if it has none.
-    pub fn timeout(&self) -> Duration {
-        self.timeout
-    }
-
     /// The cursor with which the delete continues at a query's cursor.
     pub fn cursor_at(&self, position: &str, bound: VersionBound) -> String {
         let tag = match self.queues {
