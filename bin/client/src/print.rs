@@ -9,7 +9,7 @@ use krita_proto::lease_status::LeaseStatus;
 use kritaclient::{Added, Deadline, Deleted, Error, MemberHealth, Record, Written, v1};
 use serde_json::{Map, Value, json};
 
-use crate::output::{Document, Output, Printer, Style, insert_bytes, shown};
+use crate::output::{Document, Output, Printer, Style, insert_bytes, shown, with_bytes};
 
 /// How JSON and YAML show a stored value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -101,11 +101,7 @@ pub fn entry(print: &mut Printer<'_>, entry: &Record, form: ValueForm) -> io::Re
         bytes(out, &entry.value, style)?;
         end_line(out, entry.deadline, style)
     };
-    print.result(text, || {
-        let mut object = record_fields(entry, output);
-        insert_bytes(&mut object, "value", &entry.value);
-        Value::Object(object)
-    })
+    print.result(text, || with_bytes(record_fields(entry, output).into(), "value", &entry.value))
 }
 
 /// Prints one key of a list, with its value unless `form` is `None`.
@@ -120,9 +116,7 @@ pub fn scanned(
 ) -> io::Result<()> {
     let has_value = form.is_some();
     if print.output() == Output::Raw {
-        print.bytes(key)?;
-        print.bytes(b"\0")?;
-        return if has_value { print.bytes(&item.value).and_then(|()| print.bytes(b"\0")) } else { Ok(()) };
+        return print.raw_fields(std::iter::once(key).chain(has_value.then_some(&item.value[..])));
     }
     let (style, output) = (print.style(), print.output());
     let fields = || {
@@ -151,14 +145,14 @@ pub fn scanned(
 }
 
 /// A record's version and deadline.
-fn record_fields(record: &Record, output: Output) -> Map<String, Value> {
+pub(crate) fn record_fields(record: &Record, output: Output) -> Map<String, Value> {
     let mut object = Map::from_iter([("version".to_owned(), record.version.into())]);
     insert_deadline(&mut object, record.deadline, output);
     object
 }
 
 /// Adds a key's deadline to its result. JSON and YAML get the fields of the REST API.
-pub(crate) fn insert_deadline(object: &mut Map<String, Value>, deadline: Option<Deadline>, output: Output) {
+fn insert_deadline(object: &mut Map<String, Value>, deadline: Option<Deadline>, output: Output) {
     object.extend(deadline.and_then(|deadline| match output {
         Output::Json | Output::Yaml => {
             let remaining_ms = deadline.expires_in.as_millis() as u64;

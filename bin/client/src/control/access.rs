@@ -11,14 +11,14 @@ use krita_proto::v1::MetaToken;
 use kritaclient::admin::{right_named, rights_names};
 use kritaclient::v1::cluster_change::Change;
 use kritaclient::{JwtBinding, TokenOptions, TokenPermissions, v1};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::changes::{submit_change, submit_removal};
 use super::{rates, secrets};
 use crate::confirm::{Consent, parse_prefix};
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
-use crate::output::{Output, Printer, insert_bytes, shown};
+use crate::output::{Output, Printer, shown, with_bytes};
 
 const GRANT_HELP: &str = "\
 A permission applies to the keys with a given prefix; the prefix :all: means all keys. admin includes read and
@@ -245,15 +245,14 @@ pub(super) fn role(target: &Target, command: &Role, print: &mut Printer<'_>) -> 
             let role = role.to_wire();
             let (name, permissions) = (role.name.clone(), granted(&role.grants));
             let reply = client.change_cluster(Change::Revoke(role))?;
-            Ok(print.result(
-                |out| match reply.changed {
-                    true => writeln!(out, "change role {name}: done"),
-                    false => {
-                        writeln!(out, "change role {name}: nothing revoked; it does not grant {permissions}")
-                    }
-                },
-                || json!({ "changed": reply.changed, "job": null }),
-            )?)
+            let outcome = match reply.changed {
+                true => "done".to_owned(),
+                false => format!("nothing revoked; it does not grant {permissions}"),
+            };
+            print.line(
+                format_args!("change role {name}: {outcome}"),
+                json!({ "changed": reply.changed, "job": null }),
+            )
         }
         Role::List => {
             let state = client.read_cluster(true)?;
@@ -276,10 +275,10 @@ pub(super) fn role(target: &Target, command: &Role, print: &mut Printer<'_>) -> 
             let tokens: Vec<&str> =
                 state.tokens.iter().filter(has_it).map(|token| token.name.as_str()).collect();
             let holders = if tokens.is_empty() { "none".to_owned() } else { tokens.join(", ") };
-            Ok(print.result(
-                |out| writeln!(out, "{name}  {}\ntokens: {holders}", granted(&role.grants)),
-                || json!({ "role": role.name, "grants": grants_value(&role.grants), "tokens": tokens }),
-            )?)
+            print.line(
+                format_args!("{name}  {}\ntokens: {holders}", granted(&role.grants)),
+                json!({ "role": role.name, "grants": grants_value(&role.grants), "tokens": tokens }),
+            )
         }
         Role::Delete { name, consent } => submit_removal(
             client,
@@ -344,11 +343,8 @@ fn granted(grants: &[v1::MetaGrant]) -> String {
 }
 
 fn grants_value(grants: &[v1::MetaGrant]) -> Value {
-    let grant = |grant: &v1::MetaGrant| {
-        let mut value = Map::new();
-        insert_bytes(&mut value, "prefix", &grant.key_prefix);
-        value.insert("rights".to_owned(), json!(rights_names(grant.rights)));
-        Value::Object(value)
+    let grant = |it: &v1::MetaGrant| {
+        with_bytes(json!({ "rights": rights_names(it.rights) }), "prefix", &it.key_prefix)
     };
     grants.iter().map(grant).collect()
 }

@@ -50,10 +50,10 @@ pub(super) fn create(target: &Target, founders: &[String], print: &mut Printer<'
         ));
     }
     let (count, listed) = (nodes.len(), nodes.join(", "));
-    Ok(print.result(
-        |out| writeln!(out, "a cluster of {count} nodes serves: {listed}"),
-        || json!({ "nodes": nodes, "serving": true }),
-    )?)
+    print.line(
+        format_args!("a cluster of {count} nodes serves: {listed}"),
+        json!({ "nodes": nodes, "serving": true }),
+    )
 }
 
 /// Adds the node at `--host` to a cluster, and waits until it serves.
@@ -61,10 +61,10 @@ pub(super) fn join(target: &Target, members: &[String], print: &mut Printer<'_>)
     let (client, node) = (target.client()?, target.address());
     client.send_node_command(&node, Order::Join(addresses(members)))?;
     await_service(client, std::slice::from_ref(&node))?;
-    Ok(print.result(
-        |out| writeln!(out, "{node} is a member and takes its share"),
-        || json!({ "node": node, "serving": true }),
-    )?)
+    print.line(
+        format_args!("{node} is a member and takes its share"),
+        json!({ "node": node, "serving": true }),
+    )
 }
 
 fn await_service(client: &Client, nodes: &[String]) -> Result {

@@ -83,10 +83,10 @@ pub(super) fn empty(
     let (name, replicas, verb) = (member_name(&state, number), replicas_on(&state, number), how.name());
     if arguments.consent.dry_run {
         dry_run_change(client, how.trial(number))?;
-        return Ok(print.result(
-            |out| writeln!(out, "would {verb} {name} (number {number}), which holds {replicas} replicas"),
-            || json!({ "dry_run": true, "would": verb, "node_number": number, "replicas": replicas }),
-        )?);
+        return print.line(
+            format_args!("would {verb} {name} (number {number}), which holds {replicas} replicas"),
+            json!({ "dry_run": true, "would": verb, "node_number": number, "replicas": replicas }),
+        );
     }
     arguments.consent.ask(&format!("{verb} {name} (number {number}), which holds {replicas} replicas"))?;
     let change = match how {
@@ -131,10 +131,10 @@ pub(super) fn retire(
     }
     if arguments.consent.dry_run {
         dry_run_change(client, Trial::Retire(number))?;
-        return Ok(print.result(
-            |out| writeln!(out, "would retire {name} (number {number}), which held {replicas} replicas"),
-            || json!({ "dry_run": true, "would": "retire", "node_number": number, "replicas": replicas }),
-        )?);
+        return print.line(
+            format_args!("would retire {name} (number {number}), which held {replicas} replicas"),
+            json!({ "dry_run": true, "would": "retire", "node_number": number, "replicas": replicas }),
+        );
     }
     let what = format!("permanently remove {name} (number {number}), which held {replicas} replicas");
     arguments.consent.ask(&what)?;
@@ -146,12 +146,8 @@ pub(super) fn recommission(target: &Target, node: &str, print: &mut Printer<'_>)
     let client = target.client()?;
     let state = client.read_cluster(true)?;
     let number = number_of(&state, node)?;
-    submit_change(
-        client,
-        Change::CallBack(number),
-        &format!("call back {}", member_name(&state, number)),
-        print,
-    )
+    let what = format!("call back {}", member_name(&state, number));
+    submit_change(client, Change::CallBack(number), &what, print)
 }
 
 /// Moves a replica, or adds or removes one.
@@ -174,20 +170,14 @@ pub(super) fn move_replica(
     };
     if consent.dry_run {
         dry_run_change(client, Trial::Move(change))?;
-        return Ok(print
-            .result(|out| writeln!(out, "would {what}"), || json!({ "dry_run": true, "would": what }))?);
+        return print.would(&what);
     }
     if to.is_none() {
         consent.ask(&what)?;
     }
     let is_ours = |kind: &Kind| matches!(kind, Kind::Change(it) if it.shard == *shard);
-    submit_job(
-        client,
-        Change::Move(change),
-        &what,
-        (!waiting.no_wait).then_some::<IsOurs<'_>>(&is_ours),
-        print,
-    )
+    let awaited = (!waiting.no_wait).then_some::<IsOurs<'_>>(&is_ours);
+    submit_job(client, Change::Move(change), &what, awaited, print)
 }
 
 /// Transfers a shard's leadership to a node.
@@ -217,16 +207,13 @@ fn submit_job(
     if let Some(is_ours) = awaited {
         jobs::follow(client, reply.job, is_ours)?;
     }
-    Ok(print.result(
-        |out| match (reply.changed, if awaited.is_none() { reply.job } else { 0 }) {
-            (false, _) => writeln!(out, "{what}: it is so already"),
-            (true, 0) => writeln!(out, "{what}: done"),
-            (true, job) => {
-                writeln!(out, "{what}: job {job} has begun; follow it with `kritactl job show {job}`")
-            }
-        },
-        || json!({ "changed": reply.changed, "job": (reply.job != 0).then_some(reply.job) }),
-    )?)
+    let outcome = match (reply.changed, if awaited.is_none() { reply.job } else { 0 }) {
+        (false, _) => "it is so already".to_owned(),
+        (true, 0) => "done".to_owned(),
+        (true, job) => format!("job {job} has begun; follow it with `kritactl job show {job}`"),
+    };
+    let job = (reply.job != 0).then_some(reply.job);
+    print.line(format_args!("{what}: {outcome}"), json!({ "changed": reply.changed, "job": job }))
 }
 
 /// Submits a change that removes something, once the user has confirmed it. A dry run checks that it exists.
@@ -254,7 +241,7 @@ pub(super) fn submit_removal(
     if !exists {
         return Err(Failure::Refused(format!("cannot {what}: it does not exist")));
     }
-    Ok(print.result(|out| writeln!(out, "would {what}"), || json!({ "dry_run": true, "would": what }))?)
+    print.would(what)
 }
 
 /// Prints the warnings that the cluster has returned.
@@ -380,10 +367,10 @@ pub(super) fn set(
         check_value(row, value)?;
         warn(row, value, &state);
         warn_of_nodes()?;
-        return Ok(print.result(
-            |out| writeln!(out, "would {what}; it is {present}"),
-            || json!({ "dry_run": true, "name": name, "value": present, "would_be": value }),
-        )?);
+        return print.line(
+            format_args!("would {what}; it is {present}"),
+            json!({ "dry_run": true, "name": name, "value": present, "would_be": value }),
+        );
     }
     match client.read_cluster(true) {
         // Submit the change anyway. It will be denied too, and the audit log must record that attempt.

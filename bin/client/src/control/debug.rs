@@ -4,8 +4,8 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use krita_engine::inspect::{
-    BatchInfo, Directory, LogContext, RecordInfo, SegmentItem, inspect_checkpoint, inspect_log,
-    inspect_manifest, inspect_run, inspect_segment,
+    Directory, LogContext, SegmentItem, inspect_checkpoint, inspect_log, inspect_manifest, inspect_run,
+    inspect_segment,
 };
 use krita_runtime::encryption::parse_name;
 use serde_json::json;
@@ -96,19 +96,16 @@ impl Lister<'_, '_> {
             SegmentItem::Batch(batch) => {
                 self.listing = self.which == Which::All || self.which == Which::One(batch.sequence);
                 self.has_listed |= self.listing;
-                if self.listing { self.batch(batch) } else { Ok(()) }
+                if !self.listing {
+                    return Ok(());
+                }
+                self.print.item(|out| text::batch(out, batch), || json!(batch))
             }
-            SegmentItem::Record(record, _) if self.listing => self.record(record),
+            SegmentItem::Record(record, _) if self.listing => {
+                self.print.item(|out| text::record(out, record), || json!(record))
+            }
             SegmentItem::Record(..) => Ok(()),
         }
-    }
-
-    fn batch(&mut self, batch: &BatchInfo) -> io::Result<()> {
-        self.print.item(|out| text::batch(out, batch), || json!(batch))
-    }
-
-    fn record(&mut self, record: &RecordInfo) -> io::Result<()> {
-        self.print.item(|out| text::record(out, record), || json!(record))
     }
 }
 

@@ -4,11 +4,11 @@ use std::io::Write as _;
 
 use clap::Args;
 use krita_proto::lost_range::{describe, space_name};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
-use crate::output::{Output, Printer, insert_bytes};
+use crate::output::{Output, Printer, with_bytes};
 
 /// A drop is deliberately not a gap in the history: a reload would delete the keys from a standby too.
 const NOT_PROPAGATED: &str = "watches, the archive and a standby do not see a drop: make watchers read these ranges \
@@ -68,24 +68,14 @@ pub(super) fn run(target: &Target, arguments: &Arguments, print: &mut Printer<'_
         )
     };
     let to_json = |range: &krita_proto::v1::SpaceRange| {
-        let mut object = Map::from_iter([("space".to_owned(), space_name(range.space).into())]);
-        insert_bytes(&mut object, "start", &range.start);
-        insert_bytes(&mut object, "end", &range.end);
-        Value::Object(object)
+        let value = with_bytes(json!({ "space": space_name(range.space) }), "start", &range.start);
+        with_bytes(value, "end", &range.end)
     };
-    print.result(
-        |out| writeln!(out, "{summary}"),
-        || {
-            let ranges: Vec<_> = listed.lost_ranges.iter().map(to_json).collect();
-            json!({
-                "shard": shard,
-                "ranges": ranges,
-                "side_effects": side_effects,
-                "code": code,
-                "dropped": is_dropped,
-            })
-        },
-    )?;
+    let ranges: Vec<Value> = listed.lost_ranges.iter().map(to_json).collect();
+    let value = json!({
+        "shard": shard, "ranges": ranges, "side_effects": side_effects, "code": code, "dropped": is_dropped,
+    });
+    print.line(summary, value)?;
     if wants_drop && !may_drop {
         print.flush()?;
         return Err(Failure::Damaged);

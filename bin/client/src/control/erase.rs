@@ -14,6 +14,7 @@ use kritaclient::{Error, ScanOptions, v1};
 use serde_json::json;
 
 use super::compact::{CompactArguments, POLL_INTERVAL, choose};
+use super::transactions::shards;
 use crate::failure::{Failure, Result};
 use crate::output::Printer;
 use crate::progress::Progress;
@@ -101,7 +102,7 @@ fn purge(client: &Client, mut step: ErasureStep) -> Result<(Vec<PurgedShard>, BT
         if missing.is_empty() {
             return Ok((step.purged, watched));
         }
-        problems.push(format!("no leader has purged {}", shard_list(missing)));
+        problems.push(format!("no leader has purged {}", shards(&Vec::from_iter(missing))));
         if problems.len() > 1 && problems == earlier {
             break;
         }
@@ -142,7 +143,7 @@ fn erased_up_to_ms(purged: &[PurgedShard], older_than: Duration) -> Result<u64> 
     Err(Failure::Refused(format!(
         "cannot erase: the change history of {} holds keys and values since {}, for watches, feeds or a \
          continuous backup; add --drop-history, or --older-than with more than the history's retention",
-        shard_list(held),
+        shards(&Vec::from_iter(held)),
         format_time_ms(up_to_ms)
     )))
 }
@@ -228,11 +229,6 @@ fn new_id() -> u64 {
 
 fn unsettled(member: &v1::Member) -> Failure {
     Failure::Refused(format!("{} keeps restarting or receiving replicas", member.node_id))
-}
-
-fn shard_list(shards: BTreeSet<u32>) -> String {
-    let numbers: Vec<String> = shards.into_iter().map(|shard| shard.to_string()).collect();
-    format!("{} {}", if numbers.len() == 1 { "shard" } else { "shards" }, numbers.join(", "))
 }
 
 #[cfg(test)]

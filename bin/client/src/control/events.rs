@@ -15,7 +15,7 @@ use crate::connection::Target;
 use crate::failure::{Failure, Result};
 use crate::hangup::until_hangup;
 use crate::note;
-use crate::output::{Output, Printer, Style, insert_bytes, shown};
+use crate::output::{Output, Printer, Style, shown, with_bytes};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -181,17 +181,14 @@ fn text(out: &mut dyn Write, event: &v1::ClusterEvent, style: Style) -> io::Resu
 
 /// An event with the fields that the REST API gives it.
 pub(super) fn json(event: &v1::ClusterEvent) -> Value {
-    let mut value = json!({
+    let value = json!({
         "id": event.id, "at_ms": event.at_ms, "category": event.category, "kind": event.kind,
         "severity": event.severity(), "message": event.message,
         "reason": Some(&event.reason).filter(|reason| !reason.is_empty()),
         "nodes": event.nodes, "shards": event.shards, "job": (event.job != 0).then_some(event.job),
         "duration_ms": event.duration_ms,
     });
-    if let (Some(prefix), Some(fields)) = (&event.prefix, value.as_object_mut()) {
-        insert_bytes(fields, "prefix", prefix);
-    }
-    value
+    event.prefix.iter().fold(value, |value, prefix| with_bytes(value, "prefix", prefix))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use krita_proto::settings::shorter_history_warning;
 use kritaclient::v1::cluster_change::Change;
 use kritaclient::{Error, v1};
-use serde_json::{Map, Value};
+use serde_json::{Value, json};
 
 use super::access::end_list;
 use super::changes::{submit_change, submit_removal};
@@ -14,7 +14,7 @@ use crate::confirm::{Consent, parse_prefix};
 use crate::connection::Target;
 use crate::failure::Result;
 use crate::note;
-use crate::output::{Printer, insert_bytes, shown};
+use crate::output::{Printer, shown, with_bytes};
 
 /// Manage feeds.
 #[derive(Subcommand, Debug)]
@@ -107,8 +107,5 @@ pub(super) fn label(prefix: &[u8]) -> String {
 }
 
 fn to_json(feed: &v1::MetaFeed) -> Value {
-    let mut object = Map::new();
-    insert_bytes(&mut object, "prefix", &feed.prefix);
-    object.insert("retain_ms".to_owned(), feed.retain_ms.into());
-    object.into()
+    with_bytes(json!({ "retain_ms": feed.retain_ms }), "prefix", &feed.prefix)
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use kritaclient::blocking::Client;
 use kritaclient::{Error, Index, IndexDefinition, Path};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::access::end_list;
 use super::feeds::label;
@@ -14,7 +14,7 @@ use crate::confirm::{Consent, parse_prefix};
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
 use crate::hangup::until_hangup;
-use crate::output::{Printer, insert_bytes};
+use crate::output::{Printer, with_bytes};
 use crate::progress::Progress;
 
 /// Manage indexes.
@@ -100,7 +100,7 @@ pub(super) fn run(target: &Target, command: &IndexCommand, print: &mut Printer<'
                 client.drop_index(name)?;
             }
             let line = if dry_run { format!("would {what}") } else { format!("{what}: done") };
-            Ok(print.result(|out| writeln!(out, "{line}"), || json!({ "name": name, "dry_run": dry_run }))?)
+            print.line(line, json!({ "name": name, "dry_run": dry_run }))
         }
     }
 }
@@ -214,31 +214,19 @@ fn write_details(out: &mut dyn Write, index: &Index) -> io::Result<()> {
 }
 
 fn to_json(index: &Index) -> Value {
-    let mut object = Map::from_iter(
-        [
-            ("name", json!(index.name)),
-            ("field", json!(index.field.to_string())),
-            ("fields", json!(fields(index))),
-            ("unique", json!(index.is_unique)),
-            ("per_tag", json!(index.is_per_tag)),
-            ("state", json!(state(index))),
-            ("shards_total", json!(index.shards_total)),
-            ("shards_ready", json!(index.shards_ready)),
-            ("unreachable_shards", json!(index.unreachable_shards)),
-            ("keys_built", json!(index.keys_built)),
-            ("progress_per_mille", json!(index.progress_per_mille)),
-        ]
-        .map(|(name, value)| (name.to_owned(), value)),
-    );
-    insert_bytes(&mut object, "prefix", &index.prefix);
+    let mut value = json!({
+        "name": index.name, "field": index.field.to_string(), "fields": fields(index),
+        "unique": index.is_unique, "per_tag": index.is_per_tag, "state": state(index),
+        "shards_total": index.shards_total, "shards_ready": index.shards_ready,
+        "unreachable_shards": index.unreachable_shards,
+        "keys_built": index.keys_built, "progress_per_mille": index.progress_per_mille,
+    });
     if index.has_failed {
-        let pairs = index.duplicates.iter().map(|(key, other)| {
-            let mut pair = Map::new();
-            insert_bytes(&mut pair, "key", key);
-            insert_bytes(&mut pair, "other_key", other);
-            Value::from(pair)
-        });
-        object.insert("duplicates".to_owned(), pairs.collect());
+        let pairs = index
+            .duplicates
+            .iter()
+            .map(|(key, other)| with_bytes(with_bytes(json!({}), "key", key), "other_key", other));
+        value["duplicates"] = pairs.collect();
     }
-    object.into()
+    with_bytes(value, "prefix", &index.prefix)
 }

@@ -5,9 +5,9 @@ use krita_engine::inspect::{
     Findings, LogReport, ManifestReport, RunItem, RunReport, Severity, ShardSummary,
 };
 use krita_engine::{Slot, SlotContent};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use crate::output::insert_bytes;
+use crate::output::with_bytes;
 
 /// Adds the findings to a report, with a flag that is true if no corruption was found.
 pub(super) fn verdict(mut report: Value, findings: &Findings) -> Value {
@@ -46,11 +46,8 @@ pub(super) fn manifest(report: &ManifestReport) -> Value {
 }
 
 fn shard(shard: &ShardSummary) -> Value {
-    let floors = shard.floors.iter().map(|(space, floor)| {
-        let mut object = Map::from_iter([("space".to_owned(), space.0.into())]);
-        insert_bytes(&mut object, "floor", floor);
-        Value::Object(object)
-    });
+    let floors =
+        shard.floors.iter().map(|(space, floor)| with_bytes(json!({ "space": space.0 }), "floor", floor));
     let mut value = json!(shard);
     if !shard.floors.is_empty() {
         value["floors"] = floors.collect();
@@ -67,27 +64,21 @@ pub(super) fn run(report: &RunReport) -> Value {
         .map(|(segment, bytes)| json!({ "segment": segment, "bytes": bytes }))
         .collect();
     if let Some((first, last)) = &report.keys {
-        let object = value.as_object_mut().expect("a struct serializes to an object");
-        insert_bytes(object, "first_key", first);
-        insert_bytes(object, "last_key", last);
+        value = with_bytes(with_bytes(value, "first_key", first), "last_key", last);
     }
     value
 }
 
 /// Formats one key of a run file.
 pub(super) fn run_item(item: &RunItem<'_>) -> Value {
-    let mut object = Map::new();
-    insert_bytes(&mut object, "key", item.key);
-    object.insert("version".to_owned(), item.version.0.into());
-    object.insert("deleted".to_owned(), item.slot.is_none().into());
     let extents = item.slot.into_iter().flat_map(Slot::extents).collect::<Vec<_>>();
-    object.insert("extents".to_owned(), json!(extents));
+    let mut object = json!({ "version": item.version.0, "deleted": item.slot.is_none(), "extents": extents });
     if let Some(Slot { content: SlotContent::Inline(value), .. }) = item.slot {
-        object.insert("value_bytes".to_owned(), value.len().into());
+        object["value_bytes"] = value.len().into();
     }
     if let Some(deadline) = item.slot.map(|slot| slot.deadline).filter(|deadline| !deadline.is_none()) {
-        object.insert("deadline_ms".to_owned(), deadline.at_ms.into());
-        object.insert("lease_ms".to_owned(), deadline.lease_ms.into());
+        object["deadline_ms"] = deadline.at_ms.into();
+        object["lease_ms"] = deadline.lease_ms.into();
     }
-    Value::Object(object)
+    with_bytes(object, "key", item.key)
 }

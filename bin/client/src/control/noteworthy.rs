@@ -22,9 +22,7 @@ pub(super) fn slow(target: &Target, print: &mut Printer<'_>) -> Result {
     requests.sort_cold_by_key(|(_, (request, _))| std::cmp::Reverse(request.ago_ms));
     if requests.is_empty() {
         let nothing = "no recent request took 100 ms or longer";
-        return Ok(
-            print.result(|out| writeln!(out, "{nothing}"), || json!({ "slow": 0, "reason": nothing }))?
-        );
+        return print.line(nothing, json!({ "slow": 0, "reason": nothing }));
     }
     for (node, (request, explanation)) in &requests {
         let krita_proto::v1::Explanation { stages, shards, waited_for, token } = explanation;
@@ -45,8 +43,7 @@ pub(super) fn slow(target: &Target, print: &mut Printer<'_>) -> Result {
                     write!(out, "; waited for {}", if key.is_empty() { "a lock" } else { &key })?;
                 }
                 if !shards.is_empty() {
-                    let numbers = Vec::from_iter(shards.iter().map(u32::to_string)).join(", ");
-                    write!(out, "; {} {numbers}", if shards.len() == 1 { "shard" } else { "shards" })?;
+                    write!(out, "; {}", super::transactions::shards(shards))?;
                 }
                 if token.is_empty() { writeln!(out) } else { writeln!(out, "; token {token}") }
             },
@@ -115,9 +112,7 @@ pub(super) fn top(target: &Target, print: &mut Printer<'_>) -> Result {
     }
     if rows.is_empty() {
         let nothing = "no hot keys: no key stands out in the sample of recent requests";
-        return Ok(
-            print.result(|out| writeln!(out, "{nothing}"), || json!({ "keys": 0, "reason": nothing }))?
-        );
+        return print.line(nothing, json!({ "keys": 0, "reason": nothing }));
     }
     for (key, text, fields) in rows {
         let mut row = json!({ "key": key.escape_ascii().to_string(), "per_second": 0, "shard": null });

@@ -4,7 +4,7 @@ use clap::Subcommand;
 use krita_proto::settings::parse_bytes;
 use kritaclient::v1;
 use kritaclient::v1::cluster_change::Change;
-use serde_json::{Map, Value};
+use serde_json::{Value, json};
 
 use super::access::end_list;
 use super::changes::{submit_change, submit_removal};
@@ -12,7 +12,7 @@ use super::feeds::label;
 use crate::confirm::{Consent, parse_prefix};
 use crate::connection::Target;
 use crate::failure::Result;
-use crate::output::{Printer, insert_bytes};
+use crate::output::{Printer, with_bytes};
 
 /// Manage storage quotas.
 #[derive(Subcommand, Debug)]
@@ -90,13 +90,11 @@ fn size(bytes: u64) -> String {
 }
 
 fn to_json(quota: &v1::MetaQuota) -> Value {
-    let mut object = Map::new();
-    insert_bytes(&mut object, "prefix", &quota.prefix);
-    object.insert("limit_bytes".to_owned(), quota.limit_bytes.into());
-    object.insert("used_bytes".to_owned(), quota.used_bytes.into());
-    object.insert("exceeded".to_owned(), quota.is_exceeded().into());
-    object.insert("measured".to_owned(), quota.measured.into());
-    object.into()
+    let value = json!({
+        "limit_bytes": quota.limit_bytes, "used_bytes": quota.used_bytes,
+        "exceeded": quota.is_exceeded(), "measured": quota.measured,
+    });
+    with_bytes(value, "prefix", &quota.prefix)
 }
 
 #[cfg(test)]

@@ -101,8 +101,7 @@ pub(super) fn recover(target: &Target, arguments: &RecoverArguments, print: &mut
                 true => "nothing is to be recovered: the nodes that are left are a majority of each shard",
                 false => "nothing is to be recovered: the nodes that are left are a majority of this shard",
             };
-            Ok(print
-                .result(|out| writeln!(out, "{reason}"), || json!({ "done": false, "reason": reason }))?)
+            print.line(reason, json!({ "done": false, "reason": reason }))
         }
         Tally { unrecoverable: 0, .. } => {
             print.end_list()?;

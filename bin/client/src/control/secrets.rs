@@ -83,10 +83,10 @@ pub(super) fn rotate(
 /// Prints only the secret to stdout, so that it can be redirected to a file.
 pub(super) fn show(name: &str, secret: &str, print: &mut Printer<'_>) -> Result {
     if secret.is_empty() {
-        return Ok(print.result(
-            |out| writeln!(out, "token {name} accepts JWTs, and has no secret"),
-            || json!({ "token": name, "secret": null }),
-        )?);
+        return print.line(
+            format_args!("token {name} accepts JWTs, and has no secret"),
+            json!({ "token": name, "secret": null }),
+        );
     }
     print.result(|out| writeln!(out, "{secret}"), || json!({ "token": name, "secret": secret }))?;
     print.flush()?;

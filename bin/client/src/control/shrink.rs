@@ -61,14 +61,12 @@ pub(super) fn shrink(
             names = remove_surplus(client, keep)?;
         }
     }
-    Ok(print.result(
-        |out| match (names.is_empty(), consent.dry_run) {
-            (true, _) => writeln!(out, "the cluster has no other nodes"),
-            (false, true) => writeln!(out, "would remove {}", names.join(", ")),
-            (false, false) => writeln!(out, "removed {}", names.join(", ")),
-        },
-        || json!({ "dry_run": consent.dry_run, "nodes": names }),
-    )?)
+    let text = match (names.is_empty(), consent.dry_run) {
+        (true, _) => "the cluster has no other nodes".to_owned(),
+        (false, true) => format!("would remove {}", names.join(", ")),
+        (false, false) => format!("removed {}", names.join(", ")),
+    };
+    print.line(text, json!({ "dry_run": consent.dry_run, "nodes": names }))
 }
 
 /// Whether a node responds, and knows of no members but these.

@@ -3,12 +3,12 @@
 use clap::Args;
 use kritaclient::blocking::Client;
 use kritaclient::v1::{ListLocksReply, LockInfo, LockKind};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
 use crate::note;
-use crate::output::{Printer, insert_bytes, shown};
+use crate::output::{Printer, shown, with_bytes};
 
 /// The maximum number of locks that `shard recover` examines.
 const RECOVERY_LOCKS_MAX: u32 = 1_000;
@@ -38,9 +38,7 @@ pub(super) fn locks(target: &Target, arguments: &LocksArguments, print: &mut Pri
         target.client()?.list_locks(arguments.limit, None)?;
     if locks.is_empty() && unreachable_shards.is_empty() {
         let nothing = "no transaction holds a lock";
-        return Ok(
-            print.result(|out| writeln!(out, "{nothing}"), || json!({ "locks": 0, "reason": nothing }))?
-        );
+        return print.line(nothing, json!({ "locks": 0, "reason": nothing }));
     }
     for lock in &locks {
         print.item(|out| writeln!(out, "{}", line(lock)), || value(lock))?;
@@ -123,7 +121,7 @@ fn coordinator(lock: &LockInfo) -> Option<u32> {
     Some(lock.coordinator_shard).filter(|shard| *shard != 0)
 }
 
-fn shards(numbers: &[u32]) -> String {
+pub(super) fn shards(numbers: &[u32]) -> String {
     let numbers: Vec<String> = numbers.iter().map(u32::to_string).collect();
     format!("{} {}", if numbers.len() == 1 { "shard" } else { "shards" }, numbers.join(", "))
 }
@@ -146,22 +144,12 @@ fn line(lock: &LockInfo) -> String {
 }
 
 fn value(lock: &LockInfo) -> Value {
-    let fields = [
-        ("age_ms", json!(lock.age_ms)),
-        ("kind", json!(kind_name(lock))),
-        ("shard", json!(lock.shard)),
-        ("transaction", json!(format!("{:016x}", lock.transaction))),
-        ("coordinator_shard", json!(coordinator(lock))),
-        ("keys", json!(lock.keys)),
-        ("waiters", json!(lock.waiters)),
-        ("participants", json!(lock.participants)),
-    ];
-    let mut object: Map<String, Value> =
-        fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-    if let Some(key) = &lock.key {
-        insert_bytes(&mut object, "key", key);
-    }
-    Value::Object(object)
+    let value = json!({
+        "age_ms": lock.age_ms, "kind": kind_name(lock), "shard": lock.shard,
+        "transaction": format!("{:016x}", lock.transaction), "coordinator_shard": coordinator(lock),
+        "keys": lock.keys, "waiters": lock.waiters, "participants": lock.participants,
+    });
+    lock.key.iter().fold(value, |value, key| with_bytes(value, "key", key))
 }
 
 #[cfg(test)]

@@ -75,13 +75,13 @@ pub(super) fn set(client: &Client, value: &str, dry_run: bool, print: &mut Print
     if dry_run {
         let present = report?.unwrap_or_default().leader_zones;
         let would_be = wanted.zones.join(",");
-        return Ok(print.result(
-            |out| writeln!(out, "would {what}; it is {}", zones::format(&present)),
-            || json!({ "dry_run": true, "name": LEADER_ZONES, "value": present.join(","), "would_be": would_be }),
-        )?);
+        let value = json!({
+            "dry_run": true, "name": LEADER_ZONES, "value": present.join(","), "would_be": would_be,
+        });
+        return print.line(format_args!("would {what}; it is {}", zones::format(&present)), value);
     }
-    Ok(print.result(
-        |out| writeln!(out, "{what}: {}", if changed { "done" } else { "it is so already" }),
-        || json!({ "changed": changed, "job": null }),
-    )?)
+    print.line(
+        format_args!("{what}: {}", if changed { "done" } else { "it is so already" }),
+        json!({ "changed": changed, "job": null }),
+    )
 }

@@ -117,11 +117,7 @@ fn print_groups(aggregation: &Aggregation, rows: &[Vec<String>], print: &mut Pri
                     format!("{{{}}}", names.iter().zip(row).map(member).collect::<Vec<_>>().join(","));
                 print.document_item(Document::new(object.as_bytes()).expect("every result is JSON"))?;
             }
-            Output::Raw => {
-                cells
-                    .iter()
-                    .try_for_each(|cell| print.bytes(cell.as_bytes()).and_then(|()| print.bytes(b"\0")))?;
-            }
+            Output::Raw => print.raw_fields(cells.iter().map(String::as_bytes))?,
             Output::Text | Output::Table => {
                 let line: Vec<String> = cells.iter().map(|cell| shown(cell.as_bytes()).to_string()).collect();
                 let text = |out: &mut dyn Write| writeln!(out, "{}", line.join("\t"));

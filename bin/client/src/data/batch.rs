@@ -26,8 +26,8 @@ use super::write::{check_cell, open, settled};
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
 use crate::note;
-use crate::output::{Output, Printer, insert_bytes, shown};
-use crate::print::insert_deadline;
+use crate::output::{Output, Printer, shown, with_bytes};
+use crate::print::record_fields;
 
 /// Limits on a batch's operations and input size, because it is held in memory.
 const OPERATIONS_MAX: usize = 100_000;
@@ -102,10 +102,10 @@ pub(super) fn run(
         if atomicity == Atomicity::Transaction && gets > 0 {
             return Err(Failure::Refused(NO_GETS.to_owned()));
         }
-        return Ok(print.result(
-            |out| writeln!(out, "would do {writes} writes and {gets} gets"),
-            || json!({ "dry_run": true, "writes": writes, "gets": gets }),
-        )?);
+        return print.line(
+            format_args!("would do {writes} writes and {gets} gets"),
+            json!({ "dry_run": true, "writes": writes, "gets": gets }),
+        );
     }
     match atomicity {
         Atomicity::PerSlice => {}
@@ -121,10 +121,10 @@ pub(super) fn run(
                 Err(error @ Error::UnknownOutcome(_)) => drop(settled(client, error)?),
                 ended => ended.map_err(|error| with_failed_key(error, operations, checks))?,
             }
-            return Ok(print.result(
-                |out| writeln!(out, "OK applied {changed} operations at one moment"),
-                || json!({ "applied": changed, "checked": checked }),
-            )?);
+            return print.line(
+                format_args!("OK applied {changed} operations at one moment"),
+                json!({ "applied": changed, "checked": checked }),
+            );
         }
         Atomicity::Transaction => return Err(Failure::Refused(NO_GETS.to_owned())),
     }
@@ -307,13 +307,9 @@ fn parse(line: &[u8]) -> Result<Line, String> {
         Some(op @ ("cancel" | "reschedule" | "check_job")) => {
             return batch_jobs::edit(op, &object).map(Line::Update);
         }
+        Some("add") => return add(&object).map(|add| Line::Operation(add.into())),
+        Some("patch") => return patch(&object).map(|patch| Line::Operation(patch.into())),
         Some(_) | None => {}
-    }
-    if object.get("op").is_some_and(|op| op == "add") {
-        return add(&object).map(|add| Line::Operation(add.into()));
-    }
-    if object.get("op").is_some_and(|op| op == "patch") {
-        return patch(&object).map(|patch| Line::Operation(patch.into()));
     }
     check_fields(&object, &FIELDS)?;
     let key = key(&object)?;
@@ -530,38 +526,25 @@ fn show(
 }
 
 fn value(op: &str, key: &Bytes, result: &Result<Outcome, Error>, output: Output) -> Value {
-    let mut object = Map::new();
-    object.insert("op".to_owned(), op.into());
-    insert_bytes(&mut object, "key", key);
-    match result {
-        Ok(Outcome::Applied(version)) => {
-            object.insert("version".to_owned(), (*version).into());
+    let mut object = match result {
+        Ok(Outcome::Added(Added { value: Some(sum), version })) => {
+            json!({ "value": sum, "version": version })
         }
-        Ok(Outcome::Added(added)) => {
-            object.extend(added.value.map(|sum| ("value".to_owned(), sum.into())));
-            object.insert("version".to_owned(), added.version.into());
+        Ok(Outcome::Applied(version) | Outcome::Added(Added { version, .. })) => {
+            json!({ "version": version })
         }
-        Ok(Outcome::Touched(written)) => {
-            object.insert("existed".to_owned(), written.is_some().into());
-            object.extend(written.map(|written| ("version".to_owned(), written.version.into())));
+        Ok(Outcome::Touched(Some(written))) => json!({ "existed": true, "version": written.version }),
+        Ok(Outcome::Touched(None) | Outcome::Got(None)) => json!({ "existed": false }),
+        Ok(Outcome::Deleted { existed }) => json!({ "existed": existed }),
+        Ok(Outcome::Got(Some(record))) => {
+            let mut fields = record_fields(record, output);
+            fields.insert("existed".to_owned(), true.into());
+            with_bytes(fields.into(), "value", &record.value)
         }
-        Ok(Outcome::Deleted { existed }) => {
-            object.insert("existed".to_owned(), (*existed).into());
-        }
-        Ok(Outcome::Got(entry)) => {
-            object.insert("existed".to_owned(), entry.is_some().into());
-            if let Some(entry) = entry {
-                insert_bytes(&mut object, "value", &entry.value);
-                object.insert("version".to_owned(), entry.version.into());
-                insert_deadline(&mut object, entry.deadline, output);
-            }
-        }
-        Err(error) => {
-            object.insert("error".to_owned(), error.code().name().into());
-            object.insert("message".to_owned(), error.detail().message.clone().into());
-        }
-    }
-    Value::Object(object)
+        Err(error) => json!({ "error": error.code().name(), "message": error.detail().message }),
+    };
+    object["op"] = op.into();
+    with_bytes(object, "key", key)
 }
 
 #[cfg(test)]

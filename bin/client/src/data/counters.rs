@@ -72,7 +72,7 @@ pub(super) fn add(arguments: &AddSpreadArguments, target: &Target, print: &mut P
     let mut add = AddSpread::new(key_bytes(&counter.key, counter.base64)?, *delta);
     add.ttl = arguments.ttl;
     if arguments.dry_run {
-        return would(&format!("add {delta} to counter {}", counter.key), print);
+        return print.would(&format!("add {delta} to counter {}", counter.key));
     }
     if let Some(once) = arguments.idempotency.key() {
         return idempotency::write(once, add.into(), target, print);
@@ -82,14 +82,14 @@ pub(super) fn add(arguments: &AddSpreadArguments, target: &Target, print: &mut P
         Err(error @ Error::UnknownOutcome(_)) => drop(settled(client, error)?),
         ended => ended?,
     }
-    Ok(print.result(|out| writeln!(out, "OK"), || json!({ "added": delta }))?)
+    print.line("OK", json!({ "added": delta }))
 }
 
 /// Prints a counter's total.
 pub(super) fn get_total(counter: &CounterArguments, target: &Target, print: &mut Printer<'_>) -> Result {
     let key = key_bytes(&counter.key, counter.base64)?;
     let total = target.client()?.get_total(key)?;
-    Ok(print.result(|out| writeln!(out, "{total}"), || json!({ "total": total }))?)
+    print.line(total, json!({ "total": total }))
 }
 
 /// Moves a counter's total, and prints the amount.
@@ -98,7 +98,7 @@ pub(super) fn move_total(arguments: &MoveTotalArguments, target: &Target, print:
     let (key, account) = (key_bytes(&counter.key, counter.base64)?, key_bytes(to, counter.base64)?);
     let client = target.client()?;
     if *dry_run {
-        return would(&format!("move {} to {to}", client.get_total(key)?), print);
+        return print.would(&format!("move {} to {to}", client.get_total(key)?));
     }
     let moved = match client.move_total(key, account) {
         Err(error @ Error::UnknownOutcome(_)) => {
@@ -109,9 +109,5 @@ pub(super) fn move_total(arguments: &MoveTotalArguments, target: &Target, print:
         ended => Some(ended?),
     };
     let text = moved.map_or_else(|| "OK".to_owned(), |moved| moved.to_string());
-    Ok(print.result(|out| writeln!(out, "{text}"), || json!({ "moved": moved }))?)
-}
-
-fn would(what: &str, print: &mut Printer<'_>) -> Result {
-    Ok(print.result(|out| writeln!(out, "would {what}"), || json!({ "dry_run": true, "would": what }))?)
+    print.line(text, json!({ "moved": moved }))
 }

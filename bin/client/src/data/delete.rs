@@ -11,14 +11,14 @@ use krita_proto::range_delete::{MARKER_PREFIX, covers_queue, spares_markers};
 use krita_toolkit::chunks::OnTimeout;
 use kritaclient::blocking::Client;
 use kritaclient::{Error, Query, RangeDelete, ScanOptions};
-use serde_json::{Map, Value};
+use serde_json::json;
 
 use super::arguments::{DeleteArguments, key_bytes};
 use super::keys::{narrowed, note_if_empty};
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
 use crate::note;
-use crate::output::{Printer, insert_bytes, shown};
+use crate::output::{Printer, shown, with_bytes};
 use crate::progress::Progress;
 
 /// How many consecutive requests may find the cluster unavailable. Each gets the full timeout.
@@ -55,16 +55,9 @@ pub(super) fn range(delete: &DeleteArguments, target: &Target, print: &mut Print
         };
         ("deleted", remove(client, &selection, target.on_timeout(), &progress, noted)?)
     };
-    Ok(print.result(
-        |out| writeln!(out, "{verb} {keys} keys"),
-        || {
-            let mut object = Map::new();
-            selection.flags.iter().for_each(|(name, bytes)| insert_bytes(&mut object, name, bytes));
-            object.insert("keys".to_owned(), keys.into());
-            object.insert("dry_run".to_owned(), delete.consent.dry_run.into());
-            Value::Object(object)
-        },
-    )?)
+    let value = json!({ "keys": keys, "dry_run": delete.consent.dry_run });
+    let value = selection.flags.iter().fold(value, |value, (name, bytes)| with_bytes(value, name, bytes));
+    print.line(format_args!("{verb} {keys} keys"), value)
 }
 
 /// The keys to delete.

@@ -90,10 +90,10 @@ pub(super) fn run(
     drop(progress);
     destination.complete(&out).map_err(named)?;
     let name = file.display().to_string();
-    Ok(print.result(
-        |out| writeln!(out, "exported {} keys to {name} ({} bytes)", done.keys, done.bytes),
-        || json!({ "file": name, "keys": done.keys, "bytes": done.bytes }),
-    )?)
+    print.line(
+        format_args!("exported {} keys to {name} ({} bytes)", done.keys, done.bytes),
+        json!({ "file": name, "keys": done.keys, "bytes": done.bytes }),
+    )
 }
 
 /// Returns the keys to export that have a prefix and sort after `after`.

@@ -53,8 +53,8 @@ pub(super) fn write(
 /// Both results are a success, so that a script can run again after a crash.
 pub(super) fn show(once: Once<()>, print: &mut Printer<'_>) -> Result {
     let is_repeated = once == Once::AlreadyApplied;
-    Ok(print.result(
-        |out| writeln!(out, "{}", if is_repeated { "OK already applied" } else { "OK applied" }),
-        || json!({ "already_applied": is_repeated }),
-    )?)
+    print.line(
+        if is_repeated { "OK already applied" } else { "OK applied" },
+        json!({ "already_applied": is_repeated }),
+    )
 }

@@ -198,10 +198,10 @@ fn report(print: &mut Printer<'_>, file: &Path, found: &SequenceCheck, dry_run: 
         )),
     }
     let verb = if dry_run { "would import" } else { "imported" };
-    Ok(print.result(
-        |out| writeln!(out, "{verb} {keys} keys from {name}"),
-        || json!({ "file": name, "keys": keys, "dry_run": dry_run }),
-    )?)
+    print.line(
+        format_args!("{verb} {keys} keys from {name}"),
+        json!({ "file": name, "keys": keys, "dry_run": dry_run }),
+    )
 }
 
 fn length(file: &Path) -> Result<u64> {

@@ -204,8 +204,7 @@ impl Columns {
         let cell = |path| document?.field(path).map(Document::cell);
         let cells: Vec<String> = self.0.iter().map(|(_, path)| cell(path).unwrap_or_default()).collect();
         if print.output() == Output::Raw {
-            let mut fields = std::iter::once(key).chain(cells.iter().map(String::as_bytes));
-            return fields.try_for_each(|field| print.bytes(field).and_then(|()| print.bytes(b"\0")));
+            return print.raw_fields(std::iter::once(key).chain(cells.iter().map(String::as_bytes)));
         }
         let style = print.style();
         let text = |out: &mut dyn Write| {

@@ -72,10 +72,7 @@ pub(super) fn export(
         }
     };
     destination.complete(&out).map_err(named)?;
-    Ok(print.result(
-        |out| writeln!(out, "exported {keys} keys to {name}"),
-        || json!({ "file": name, "keys": keys }),
-    )?)
+    print.line(format_args!("exported {keys} keys to {name}"), json!({ "file": name, "keys": keys }))
 }
 
 /// Whether an interrupted export can be resumed. A JSON Lines export can be, but a table cannot.

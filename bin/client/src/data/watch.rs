@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use kritaclient::blocking::Watch;
 use kritaclient::{Change, Error, ErrorCode, Filter, Pause, WatchFrom, WatchOptions, WatchPage};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::arguments::key_bytes;
 use super::expiry::parse_duration;
@@ -16,7 +16,7 @@ use crate::connection::Target;
 use crate::failure::{Failure, Result};
 use crate::hangup::until_hangup;
 use crate::note;
-use crate::output::{Output, Printer, insert_bytes};
+use crate::output::{Output, Printer, with_bytes};
 use crate::print;
 
 pub(super) const WATCH_HELP: &str = "\
@@ -241,30 +241,26 @@ fn print_change(print: &mut Printer<'_>, change: &Change, arguments: &WatchArgum
 }
 
 fn change_value(change: &Change, arguments: &WatchArguments) -> Value {
-    let mut object = Map::new();
-    insert_bytes(&mut object, "key", &change.key);
+    // The transaction's ID is a string, because JavaScript would round a number.
+    let mut object = json!({
+        "kind": change.kind_name(), "version": change.version, "cursor": change.cursor.as_str(),
+        "transaction": format!("{:016x}", change.transaction), "ends_transaction": change.ends_transaction,
+        "initial": change.initial,
+    });
     match change.value() {
-        Ok(Some(value)) => insert_bytes(&mut object, "value", value),
+        Ok(Some(value)) => object = with_bytes(object, "value", value),
         Ok(None) => {}
-        Err(_) => drop(object.insert("value_omitted".to_owned(), true.into())),
+        Err(_) => object["value_omitted"] = true.into(),
     }
     match change.previous() {
-        Ok(Some(previous)) => insert_bytes(&mut object, "previous", previous),
-        Err(_) if arguments.previous => drop(object.insert("previous_omitted".to_owned(), true.into())),
+        Ok(Some(previous)) => object = with_bytes(object, "previous", previous),
+        Err(_) if arguments.previous => object["previous_omitted"] = true.into(),
         Ok(None) | Err(_) => {}
     }
-    let mut value = Value::Object(object);
-    value["kind"] = change.kind_name().into();
-    value["version"] = change.version.into();
-    // Print the ID as a string, because JavaScript would round it if it were a number.
-    value["transaction"] = format!("{:016x}", change.transaction).into();
-    value["ends_transaction"] = change.ends_transaction.into();
-    value["initial"] = change.initial.into();
     if let Some(deadline) = change.deadline {
-        value["expires_at_ms"] = deadline.at_ms().into();
+        object["expires_at_ms"] = deadline.at_ms().into();
     }
-    value["cursor"] = change.cursor.as_str().into();
-    value
+    with_bytes(object, "key", &change.key)
 }
 
 fn print_progress(print: &mut Printer<'_>, page: &WatchPage, arguments: &WatchArguments) -> io::Result<()> {
@@ -282,10 +278,7 @@ fn print_progress(print: &mut Printer<'_>, page: &WatchPage, arguments: &WatchAr
 }
 
 fn print_raw(print: &mut Printer<'_>, fields: [&[u8]; 3], previous: Option<&[u8]>) -> io::Result<()> {
-    fields
-        .into_iter()
-        .chain(previous)
-        .try_for_each(|field| print.bytes(field).and_then(|()| print.bytes(b"\0")))
+    print.raw_fields(fields.into_iter().chain(previous))
 }
 
 #[cfg(test)]

@@ -13,6 +13,15 @@ pub fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     };
 }
 
+/// Returns a JSON object with one more field, which [`insert_bytes`] names and encodes.
+///
+/// # Panics
+/// The value is not an object.
+pub fn with_bytes(mut object: Value, name: &str, bytes: &[u8]) -> Value {
+    insert_bytes(object.as_object_mut().expect("only an object has fields"), name, bytes);
+    object
+}
+
 /// Decodes base64 (RFC 4648, section 4, with padding).
 ///
 /// # Errors

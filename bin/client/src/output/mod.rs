@@ -8,16 +8,19 @@ mod document;
 mod style;
 mod table;
 
+use std::fmt::Display;
 use std::io::{self, Write};
 
 use clap::ValueEnum;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
-pub use bytes::{base64_decoded, insert_bytes};
+pub use bytes::{base64_decoded, insert_bytes, with_bytes};
 pub use document::Document;
 pub use krita_toolkit::shown;
 pub use style::Style;
 use table::Table;
+
+use crate::failure::Failure;
 
 /// How results are printed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -85,6 +88,21 @@ impl<'w> Printer<'w> {
             Output::Table => table::whole(self.out, &value(), self.style),
             Output::Raw => table::raw(self.out, &value()),
         }
+    }
+
+    /// Prints a command's result whose text is one line.
+    pub(crate) fn line(&mut self, text: impl Display, value: Value) -> Result<(), Failure> {
+        Ok(self.result(|out| writeln!(out, "{text}"), || value)?)
+    }
+
+    /// Prints the result of a dry run.
+    pub(crate) fn would(&mut self, what: &str) -> Result<(), Failure> {
+        self.line(format_args!("would {what}"), json!({ "dry_run": true, "would": what }))
+    }
+
+    /// Prints each field as raw bytes, followed by a NUL.
+    pub(crate) fn raw_fields<'f>(&mut self, fields: impl IntoIterator<Item = &'f [u8]>) -> io::Result<()> {
+        fields.into_iter().try_for_each(|field| self.bytes(field).and_then(|()| self.bytes(b"\0")))
     }
 
     /// Prints one item of a list. Call [`Printer::end_list`] after the last item.

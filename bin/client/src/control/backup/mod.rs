@@ -200,10 +200,10 @@ pub(super) fn run(command: &Backup, target: impl Fn() -> Result<Target>, print: 
         Backup::Continuous { location: None, .. } => {
             let changed = krita_backup::disable_archiving(target()?.client()?)?;
             let state = if changed { "is now" } else { "was already" };
-            Ok(print.result(
-                |out| writeln!(out, "continuous backup {state} disabled"),
-                || serde_json::json!({ "continuous_backup": false, "changed": changed }),
-            )?)
+            print.line(
+                format_args!("continuous backup {state} disabled"),
+                serde_json::json!({ "continuous_backup": false, "changed": changed }),
+            )
         }
         Backup::Continuous {
             location: Some(location),

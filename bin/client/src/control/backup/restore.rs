@@ -13,7 +13,7 @@ use crate::connection::Target;
 use crate::data::arguments::key_bytes;
 use crate::failure::{Failure, Result};
 use crate::note;
-use crate::output::{Printer, insert_bytes, shown};
+use crate::output::{Printer, shown, with_bytes};
 
 /// The arguments of `backup restore`.
 #[derive(Args, Debug)]
@@ -89,10 +89,10 @@ pub(super) fn run(given: &RestoreArguments, target: &Target, print: &mut Printer
 
     let Some((prefixes, from)) = prefixes.zip(from) else {
         let done = krita_backup::restore_all(choice, options, &client, |risk| accept(risk, consent))?;
-        return Ok(print.result(
-            |out| writeln!(out, "{verb} {} keys as of {}", done.keys, done.taken_at),
-            || to_json(&done, options, "metadata", json!(done.counts)),
-        )?);
+        return print.line(
+            format_args!("{verb} {} keys as of {}", done.keys, done.taken_at),
+            to_json(&done, options, "metadata", json!(done.counts)),
+        );
     };
     let keys = if from.is_empty() { "EVERY key".to_owned() } else { format!("prefix \"{}\"", shown(&from)) };
     let place = into.as_ref().map_or("in place".to_owned(), |into| format!("into \"{}\"", shown(into)));
@@ -102,11 +102,9 @@ pub(super) fn run(given: &RestoreArguments, target: &Target, print: &mut Printer
         consent.ask(&format!("restore {keys} {place}"))?;
     }
     let done = plan.apply()?;
-    let mut object = to_json(&done, options, "changes", json!(done.counts));
-    let fields = object.as_object_mut().expect("it is an object");
-    insert_bytes(fields, "prefix", &from);
-    insert_bytes(fields, "into", &into.unwrap_or(from));
-    Ok(print.result(|out| writeln!(out, "{verb} {keys} {place} {}", changes(&done)), || object)?)
+    let object = with_bytes(to_json(&done, options, "changes", json!(done.counts)), "prefix", &from);
+    let object = with_bytes(object, "into", &into.unwrap_or(from));
+    print.line(format_args!("{verb} {keys} {place} {}", changes(&done)), object)
 }
 
 fn accept(risk: Risk<'_>, consent: Consent) -> Result<(), BackupError> {
@@ -134,8 +132,7 @@ pub(super) fn abandon(given: Consent, target: &Target, print: &mut Printer<'_>) 
             format!("abandoned the restore of {state}")
         }
     };
-    Ok(print
-        .result(|out| writeln!(out, "{text}"), || json!({ "restore": state, "dry_run": given.dry_run }))?)
+    print.line(text, json!({ "restore": state, "dry_run": given.dry_run }))
 }
 
 fn to_json<C>(done: &Restored<C>, options: RestoreOptions, counted: &str, counts: Value) -> Value {

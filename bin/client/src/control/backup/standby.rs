@@ -188,8 +188,7 @@ fn promote(given: &PromoteArguments, target: &Target, print: &mut Printer<'_>) -
         given.consent.ask(what)?;
     }
     if given.consent.dry_run {
-        return Ok(print
-            .result(|out| writeln!(out, "would {what}"), || json!({ "dry_run": true, "would": what }))?);
+        return print.would(what);
     }
     let promotion = Promotion { switch, allow_incomplete: given.allow_incomplete, observer: &Terminal };
     let (time, is_lossless) = (format_time(standby::promote(&standby, promotion)?), primary.is_some());
@@ -197,10 +196,10 @@ fn promote(given: &PromoteArguments, target: &Target, print: &mut Printer<'_>) -
         true => "no write is lost, and the old primary is read-only",
         false => "later writes are lost; keep applications away from the old primary",
     };
-    Ok(print.result(
-        |out| writeln!(out, "promoted with the data up to {time}; {outcome}"),
-        || json!({ "mode": "primary", "as_of": time, "lossless": is_lossless }),
-    )?)
+    print.line(
+        format_args!("promoted with the data up to {time}; {outcome}"),
+        json!({ "mode": "primary", "as_of": time, "lossless": is_lossless }),
+    )
 }
 
 fn open_for_promotion(location: &Location, given: &PromoteArguments) -> Result<Folder> {

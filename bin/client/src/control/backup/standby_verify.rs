@@ -6,13 +6,13 @@ use clap::{Args, ValueHint};
 use krita_backup::standby::{self, DifferingRange, Reference, Verification};
 use krita_backup::{Folder, Location};
 use kritaclient::blocking::Client;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::{DecryptionOptions, Terminal, client, location_parser};
 use crate::connection::Target;
 use crate::failure::{Failure, Result};
 use crate::note;
-use crate::output::{Printer, insert_bytes, shown};
+use crate::output::{Printer, shown, with_bytes};
 
 /// The arguments of `standby verify`.
 #[derive(Args, Debug)]
@@ -65,7 +65,7 @@ pub(super) fn verify(given: &Arguments, standby: &Client, print: &mut Printer<'_
 pub(super) fn repair(standby: &Client, print: &mut Printer<'_>) -> Result {
     standby::repair(standby)?;
     let text = "the follower will repair the standby from the archive; check the result with `kritactl standby verify`";
-    Ok(print.result(|out| writeln!(out, "{text}"), || json!({ "repair": "requested" }))?)
+    print.line(text, json!({ "repair": "requested" }))
 }
 
 fn write_text(out: &mut dyn Write, reference: &str, result: &Verification) -> io::Result<()> {
@@ -91,14 +91,8 @@ fn write_text(out: &mut dyn Write, reference: &str, result: &Verification) -> io
 
 fn to_json(reference: &str, result: &Verification) -> Value {
     let range = |range: &DifferingRange| {
-        let mut object = Map::new();
-        insert_bytes(&mut object, "first", &range.first);
-        insert_bytes(&mut object, "last", &range.last);
-        for (name, count) in [("missing", range.missing), ("extra", range.extra), ("changed", range.changed)]
-        {
-            object.insert(name.to_owned(), count.into());
-        }
-        object
+        let counts = json!({ "missing": range.missing, "extra": range.extra, "changed": range.changed });
+        with_bytes(with_bytes(counts, "first", &range.first), "last", &range.last)
     };
     json!({
         "equal": result.is_equal(),

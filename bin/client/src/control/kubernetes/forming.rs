@@ -28,10 +28,10 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// Forms the cluster, unless `secret` records that the release has had one.
 pub(in crate::control) fn form(target: &Target, secret: &str, print: &mut Printer<'_>) -> Result {
     form_once(&mut Api::of_pod().map_err(Failure::Refused)?, secret, || await_cluster(target))?;
-    Ok(print.result(
-        |out| writeln!(out, "the secret {secret} records that the cluster has formed"),
-        || json!({ "formed": true }),
-    )?)
+    print.line(
+        format_args!("the secret {secret} records that the cluster has formed"),
+        json!({ "formed": true }),
+    )
 }
 
 fn form_once(secrets: &mut dyn Secrets, name: &str, form: impl FnOnce() -> Result) -> Result {

@@ -7,7 +7,6 @@ mod report;
 #[cfg(unix)]
 mod worker;
 
-use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::time::Duration;
 
@@ -20,7 +19,7 @@ use self::arguments::{JobName, ReceiveArguments, SendArguments};
 pub(super) use self::arguments::{QUEUE_HELP, QueueCommand};
 use crate::confirm::Consent;
 use crate::connection::Target;
-use crate::failure::{Failure, Result};
+use crate::failure::{Failure, Result, refused};
 use crate::hangup::until_hangup;
 use crate::output::Printer;
 
@@ -114,10 +113,7 @@ fn send(arguments: &SendArguments, queue: &Queue, print: &mut Printer<'_>) -> Re
         if let Some(time) = arguments.at { job.at(time) } else { job }
     };
     let source: Box<dyn Read + '_> = match (&arguments.file, arguments.body.as_deref()) {
-        (Some(path), _) => Box::new(
-            File::open(path)
-                .map_err(|error| Failure::Refused(format!("cannot read {}: {error}", path.display())))?,
-        ),
+        (Some(path), _) => Box::new(super::write::open(path)?),
         (None, None | Some("-")) => Box::new(io::stdin().lock()),
         (None, Some(body)) => Box::new(body.as_bytes()),
     };
@@ -127,7 +123,7 @@ fn send(arguments: &SendArguments, queue: &Queue, print: &mut Printer<'_>) -> Re
         source.take(JOB_BYTES_MAX as u64 + 1).read_to_end(&mut body)?;
         check_size(&body, "the body")?;
         let id = queue.send(new_job(body))?;
-        return Ok(print.result(|out| writeln!(out, "{id}"), || json!({ "id": id }))?);
+        return print.line(format_args!("{id}"), json!({ "id": id }));
     }
     let mut sent = 0;
     loop {
@@ -165,9 +161,9 @@ fn next_lines(source: &mut BufReader<impl Read>, sent: u64) -> Result<Vec<Vec<u8
 fn check_size(body: &[u8], what: &str) -> Result {
     match body.len() <= JOB_BYTES_MAX {
         true => Ok(()),
-        false => Err(Failure::Refused(format!(
+        false => Err(refused!(
             "{what} must be at most {JOB_BYTES_MAX} bytes: store large data under a key, and send the key"
-        ))),
+        )),
     }
 }
 

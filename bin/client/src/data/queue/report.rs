@@ -5,10 +5,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use humantime::format_duration;
 use kritaclient::{Job, JobStatus, v1};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::note;
-use crate::output::{Output, Printer, insert_bytes, shown};
+use crate::output::{Output, Printer, shown, with_bytes};
 
 /// Prints one item of a list of jobs. As text, a received job has its receipt where a peeked one has its id.
 pub(super) fn job(print: &mut Printer<'_>, job: &Job) -> io::Result<()> {
@@ -39,18 +39,12 @@ fn job_line(out: &mut dyn Write, first: &str, job: &Job) -> io::Result<()> {
 
 fn job_value(job: &Job) -> Value {
     let ms = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
-    let mut fields = Map::new();
-    insert_bytes(&mut fields, "value", &job.body);
-    let mut value = Value::Object(fields);
-    value["id"] = json!(job.id);
-    value["receipt"] = json!((!job.receipt.is_empty()).then_some(&job.receipt));
-    value["attempts"] = json!(job.attempts);
-    value["group"] = json!(job.group);
-    value["deduplication_id"] = json!(job.deduplication_id);
-    value["last_error"] = json!(job.last_error);
-    value["sent_at_ms"] = json!(ms(job.sent_at));
-    value["ready_at_ms"] = json!(ms(job.ready_at));
-    value
+    let value = json!({
+        "id": job.id, "receipt": (!job.receipt.is_empty()).then_some(&job.receipt), "attempts": job.attempts,
+        "group": job.group, "deduplication_id": job.deduplication_id, "last_error": job.last_error,
+        "sent_at_ms": ms(job.sent_at), "ready_at_ms": ms(job.ready_at),
+    });
+    with_bytes(value, "value", &job.body)
 }
 
 pub(super) fn queues(print: &mut Printer<'_>, queues: &[v1::QueueInfo]) -> io::Result<()> {
