@@ -352,9 +352,7 @@ impl<Q: Requests> Worker<Q> {
         if partition.is_paused {
             let is_receiver =
                 |request: &Request| matches!(request.action, Action::Claim(_) | Action::WatchMs(_));
-            for request in self.mailbox.take_requests(is_receiver) {
-                request.respond(Ok(partition.report()));
-            }
+            self.answer(is_receiver, &partition.report());
         }
         self.fail(
             |request| !matches!(request.action, Action::Report(_) | Action::Peek(_) | Action::Purge(_)),
@@ -535,10 +533,13 @@ impl<Q: Requests> Worker<Q> {
                 None => kind == v1::QueueReport::Estimate as i32 || request.stepped_ms.is_some() || !is_due,
             }
         };
-        self.mailbox
-            .take_requests(is_ready)
-            .into_iter()
-            .for_each(|request| request.respond(Ok(report.clone())));
+        self.answer(is_ready, report);
+    }
+
+    fn answer(&self, is_answered: impl FnMut(&Request) -> bool, report: &v1::QueuePartitionReply) {
+        for request in self.mailbox.take_requests(is_answered) {
+            request.respond(Ok(report.clone()));
+        }
     }
 
     /// Notifies one watcher of each claimable job, so that the cores do not all race for it. Returns how soon the
@@ -547,10 +548,7 @@ impl<Q: Requests> Worker<Q> {
         let (now, digest) = (self.store.runtime().now(), members::digest(&report.active_members));
         let is_outdated =
             |it: &Request| matches!(it.action, Action::WatchMs(_)) && it.members_digest != digest;
-        self.mailbox
-            .take_requests(is_outdated)
-            .into_iter()
-            .for_each(|request| request.respond(Ok(report.clone())));
+        self.answer(is_outdated, report);
         let (mut open, until, limit) = match self.offers.take().filter(|(open, _)| *open > 0) {
             _ if report.claimable == 0 => return None,
             Some((_, until)) if now >= until => (0, now + OFFER, u64::MAX),
@@ -562,10 +560,7 @@ impl<Q: Requests> Worker<Q> {
             open += u64::from(is_notified);
             is_notified
         };
-        self.mailbox
-            .take_requests(is_notified)
-            .into_iter()
-            .for_each(|request| request.respond(Ok(report.clone())));
+        self.answer(is_notified, report);
         self.offers.set(Some((open, until)));
         (open > 0).then(|| until.since(now))
     }

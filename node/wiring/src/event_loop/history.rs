@@ -57,7 +57,7 @@ impl RelayLink for ShardCores {
         request: v1::RelayHistory,
         limit: Duration,
     ) -> Result<v1::RelayHistoryReply, Failure> {
-        self.request_core(node, core, request, limit).await
+        self.request_core(node, Some(core), &request, limit).await
     }
 }
 

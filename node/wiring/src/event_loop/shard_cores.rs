@@ -77,8 +77,7 @@ impl ShardCores {
             let (core, to) = (self.core()?, CoreId(self.core_of(node, shard)));
             return core.router.ask_core(to, local(Box::new(request)), limit).await;
         }
-        let reply = self.unless_silent(node, self.peers.request(node, shard, &request, limit)).await;
-        reply.map_err(|error| failure_of(node, error))
+        self.request_core(node, self.peers.core_of_shard(node, shard), &request, limit).await
     }
 
     /// The core of another node that relays this core's requests. `None` unless that node has several cores.
@@ -87,27 +86,15 @@ impl ShardCores {
         Some(self.runtime.core().0 % cores)
     }
 
-    /// Sends a request to a core of another node.
-    pub(super) async fn request_core<Q: RequestMessage>(
+    /// Sends a request to a core of another node. `None` means any core.
+    pub(crate) async fn request_core<Q: RequestMessage>(
         &self,
         node: u32,
-        core: u16,
-        request: Q,
-        limit: Duration,
-    ) -> Result<Q::Reply, Failure> {
-        let reply =
-            self.unless_silent(node, self.peers.request_core(node, Some(core), &request, limit)).await;
-        reply.map_err(|error| failure_of(node, error))
-    }
-
-    /// Sends a request that any core of another node can serve.
-    pub(crate) async fn request_any_core<Q: RequestMessage>(
-        &self,
-        node: u32,
+        core: Option<u16>,
         request: &Q,
         limit: Duration,
     ) -> Result<Q::Reply, Failure> {
-        let reply = self.unless_silent(node, self.peers.request_any_core(node, request, limit)).await;
+        let reply = self.unless_silent(node, self.peers.request_core(node, core, request, limit)).await;
         reply.map_err(|error| failure_of(node, error))
     }
 

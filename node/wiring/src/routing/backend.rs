@@ -118,11 +118,14 @@ impl Backend for CoreHost {
         {
             return self.answer_compaction(compact, responder);
         }
-        self.answer_node_request(request, responder);
+        super::node_requests::send(self, CoreId(0), request, responder);
     }
 
     fn cluster_status(&self, responder: Responder) {
-        self.answer_cluster_status(responder);
+        let core = self.clone();
+        self.runtime.spawn(TaskClass::Foreground, "cluster-status", async move {
+            responder.result(core.cluster.status.cluster_status(&core).await);
+        });
     }
 
     fn trace_place(&self) -> Option<TracedCore> {

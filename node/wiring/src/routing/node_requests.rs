@@ -21,11 +21,6 @@ use crate::routing::router::MeshSink;
 const CORE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Core {
-    /// Sends a request to core 0, which responds to it.
-    pub(crate) fn answer_node_request(self: &Rc<Self>, request: NodeRequest, responder: Responder) {
-        send(self, CoreId(0), request, responder);
-    }
-
     /// Serves a request from another core.
     pub(crate) fn on_node_request_from_core(
         self: &Rc<Self>,
@@ -35,14 +30,6 @@ impl Core {
     ) {
         let sink = Rc::new(MeshSink { core: self.clone(), to: from, ticket });
         serve(self, request, Responder::new(sink, ticket, false));
-    }
-
-    /// Answers `ClusterStatus`, which any core can serve.
-    pub(crate) fn answer_cluster_status(self: &Rc<Self>, responder: Responder) {
-        let core = self.clone();
-        self.runtime.spawn(TaskClass::Foreground, "cluster-status", async move {
-            responder.result(core.cluster.status.cluster_status(&core.host()).await);
-        });
     }
 
     /// Starts or polls a manual compaction, which any core can serve.

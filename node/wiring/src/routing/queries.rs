@@ -115,7 +115,7 @@ impl Host for ShardCores {
                 // Boxed, because it is large and most requests go to other nodes.
                 Box::pin(core.node_reader.read(node, request, prepared)).await
             }
-            false => self.request_any_core(node, &request, limit).await,
+            false => self.request_core(node, None, &request, limit).await,
         }
     }
 
