@@ -210,7 +210,7 @@ impl BackupService {
                 .is_some_and(|state| state.standby.mode() == v1::ClusterMode::Demoted)
             {
                 self.replicas
-                    .with_replica(span.shard, |replica| replica.blocked.refuse_writes(span.deadline));
+                    .with_replica(span.shard, |replica| replica.refuse_blocked_writes(span.deadline));
             }
             self.commit(span, Step::Fence(epoch)).await?;
         }

@@ -448,7 +448,7 @@ impl QueryService {
         match timeout(&self.runtime, deadline.since(self.runtime.now()), view).await {
             Ok(Ok(view)) => view.map(Rc::new),
             Ok(Err(_)) => Err(Failure::unavailable(format!("the replica of shard {shard} was removed"))),
-            Err(_) => Err(match self.replicas.inspect(shard, |replica| !replica.blocked.is_empty()) {
+            Err(_) => Err(match self.replicas.inspect(shard, |replica| !replica.blocked().is_empty()) {
                 Some(true) => Failure::deadline(),
                 Some(false) | None => Failure::unavailable(format!(
                     "no quorum confirmed the read of shard {shard} within its deadline"

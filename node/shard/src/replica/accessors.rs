@@ -7,8 +7,10 @@ use krita_engine::{ShardId, Store};
 use krita_node_request::raft_wire::Payload;
 use krita_proto::sharding::ShardNumber;
 use krita_raft::{Index, Raft, ReplicaId};
+use krita_runtime::Instant;
 
 use crate::replica::Replica;
+use crate::replica::blocked::BlockedRequests;
 use crate::replica::expiry::Deadlines;
 use crate::replica::group::Group;
 use crate::replica::leader::LeaderRole;
@@ -16,6 +18,7 @@ use crate::replica::lifecycle::ReplicaLifecycle;
 use crate::replica::shard_machine::ShardMachine;
 use crate::replica::source::ReadSource;
 use crate::replica::state::ShardState;
+use crate::replica::subscriptions::Subscriptions;
 
 impl Replica {
     pub fn shard(&self) -> ShardNumber {
@@ -88,6 +91,29 @@ impl Replica {
     /// `None` unless this replica leads.
     pub fn role_mut(&mut self) -> Option<&mut LeaderRole> {
         self.role.as_mut()
+    }
+
+    /// Whether a proposal is waiting for its outcome.
+    pub fn has_proposals(&self) -> bool {
+        !self.proposals.is_empty()
+    }
+
+    pub fn blocked(&self) -> &BlockedRequests {
+        &self.blocked
+    }
+
+    /// Fails the writes that are blocked, and those that would be proposed again before `until`.
+    pub fn refuse_blocked_writes(&mut self, until: Instant) {
+        self.blocked.refuse_writes(until);
+    }
+
+    pub fn subscriptions(&self) -> &Subscriptions {
+        &self.subscriptions
+    }
+
+    /// Records that the core has taken the replica off its list of dirty replicas.
+    pub fn clear_dirty(&mut self) {
+        self.is_dirty = false;
     }
 
     /// Lets a test simulate a diverged state.

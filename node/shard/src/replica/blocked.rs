@@ -126,7 +126,7 @@ impl BlockedRequests {
 
     /// Fails the writes that are blocked, and those that would be proposed again before `until`. They were admitted
     /// earlier, so they could otherwise commit after the cluster has become read-only.
-    pub fn refuse_writes(&mut self, until: Instant) {
+    pub(super) fn refuse_writes(&mut self, until: Instant) {
         self.refuses_writes_until = until.max(self.refuses_writes_until);
         let writes = self.requests.extract_if(.., |blocked| matches!(blocked, Blocked::Write { .. }));
         writes.for_each(|blocked| blocked.fail(fenced()));

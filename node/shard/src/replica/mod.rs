@@ -109,19 +109,19 @@ pub struct Replica {
     pub(crate) applier: Applier,
     pub(crate) damage: Damage,
     pub progress: Progress,
-    pub proposals: Proposals,
+    pub(crate) proposals: Proposals,
     open_entry: Option<OpenEntry>,
     /// `Some` exactly while `group` names this replica as the leader.
     role: Option<LeaderRole>,
     pub transfer: TransferState,
     reads: PendingReads,
-    pub blocked: BlockedRequests,
+    pub(crate) blocked: BlockedRequests,
     decisions: Decisions,
-    pub subscriptions: Subscriptions,
+    pub(crate) subscriptions: Subscriptions,
     pub log: LogWrites,
     startup: Startup,
     /// The replica is on the core's list of replicas that may have output.
-    pub is_dirty: bool,
+    pub(crate) is_dirty: bool,
 }
 
 /// The parts of a new replica.

@@ -42,7 +42,7 @@ impl Core {
         // Use two loops, so that the code of each stays in the CPU's instruction cache.
         for shard in &dirty {
             if let Some(replica) = serving.replicas.get_mut(*shard) {
-                replica.is_dirty = false;
+                replica.clear_dirty();
             }
             if let Some((replica, log)) = emitting(serving, *shard) {
                 self.take_readies(now, replica, log);
@@ -93,7 +93,7 @@ impl Core {
     fn apply_committed(&self, now: Instant, replica: &mut Replica, log: &mut LogWriter) {
         for _ in 0..APPLY_SLICES_MAX {
             let applied = replica.apply();
-            if replica.blocked.is_retry_due() {
+            if replica.blocked().is_retry_due() {
                 self.transactions.locks.on_unlock(replica.shard());
             }
             match applied {

@@ -67,7 +67,7 @@ impl Host for WaiterHost {
     }
 
     fn subscribe(&self, shard: ShardNumber, key: &Bytes, wake: &Notify) -> Option<Subscription> {
-        self.replicas.inspect(shard, |replica| replica.subscriptions.subscribe(key.clone(), wake.clone()))
+        self.replicas.inspect(shard, |replica| replica.subscriptions().subscribe(key.clone(), wake.clone()))
     }
 
     async fn await_outcome(

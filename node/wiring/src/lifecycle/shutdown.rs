@@ -90,7 +90,7 @@ impl Core {
         let mut unfinished = 0;
         for replica in serving.replicas.values_mut() {
             if !replica.is_leader() {
-                unfinished += usize::from(!replica.proposals.is_empty());
+                unfinished += usize::from(replica.has_proposals());
                 continue;
             }
             let status = replica.raft().status();

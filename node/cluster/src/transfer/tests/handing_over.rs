@@ -86,7 +86,7 @@ fn the_seal_wakes_waiting_requests() {
     run(async |fixture| {
         let wake = Notify::new();
         let _subscription =
-            fixture.replica(1, |replica| replica.subscriptions.subscribe(moving_key(), wake.clone()));
+            fixture.replica(1, |replica| replica.subscriptions().subscribe(moving_key(), wake.clone()));
         fixture.shift(1, QUARTER);
         fixture.wait_until(|| fixture.owner(&moving_key()) == Some(2)).await;
         assert!(wake.notified().now_or_never().is_some());

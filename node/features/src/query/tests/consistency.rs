@@ -70,7 +70,7 @@ fn query_waits_for_a_prepared_write_in_its_range() {
         };
         let now = fixture.context.runtime.now();
         assert!(
-            fixture.replica(2, |replica| replica.blocked.has_starving_scan(&[next], now)),
+            fixture.replica(2, |replica| replica.blocked().has_starving_scan(&[next], now)),
             "new transactions wait"
         );
         fixture.commit(2, transaction).await;
