@@ -13,21 +13,21 @@ use crate::types::{JobNumber, NodeNumber, ShardNumber, Version};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Reason {
     /// A replica is lost, or its node has been down for too long.
-    Repair,
+    Repair = 1,
     /// The replica's node is being drained or decommissioned.
-    Leaving,
+    Leaving = 2,
     /// The shard has too few or too many replicas.
-    ReplicationFactor,
+    ReplicationFactor = 3,
     /// Two replicas share a zone although they could be in different zones.
-    Zones,
+    Zones = 4,
     /// Replicas are distributed unevenly over the nodes.
-    Balance,
+    Balance = 5,
     /// The meta group needs a replica on every node and a few voters.
-    MetaGroup,
+    MetaGroup = 6,
     /// A learner was left behind, and no job needs it.
-    Leftover,
+    Leftover = 7,
     /// An operator requested it.
-    Operator,
+    Operator = 8,
 }
 
 impl Reason {
@@ -44,16 +44,7 @@ impl Reason {
 
     /// The reason's number in commands and snapshots.
     pub fn number(self) -> u32 {
-        match self {
-            Self::Repair => 1,
-            Self::Leaving => 2,
-            Self::ReplicationFactor => 3,
-            Self::Zones => 4,
-            Self::Balance => 5,
-            Self::MetaGroup => 6,
-            Self::Leftover => 7,
-            Self::Operator => 8,
-        }
+        self as u32
     }
 
     /// The reason with this number, if this version knows it.
@@ -139,15 +130,15 @@ pub enum JobKind {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum JobState {
     /// In progress.
-    Running,
+    Running = 1,
     /// Being rolled back, or completed if it is too late for a rollback.
-    Cancelling,
+    Cancelling = 2,
     /// Completed.
-    Done,
+    Done = 3,
     /// Rolled back after a cancellation.
-    Cancelled,
+    Cancelled = 4,
     /// Rolled back because it could not complete.
-    Failed,
+    Failed = 5,
 }
 
 impl JobState {
@@ -155,13 +146,7 @@ impl JobState {
 
     /// The state's number in commands and snapshots.
     pub fn number(self) -> u32 {
-        match self {
-            Self::Running => 1,
-            Self::Cancelling => 2,
-            Self::Done => 3,
-            Self::Cancelled => 4,
-            Self::Failed => 5,
-        }
+        self as u32
     }
 
     /// The state with this number, if this version knows it.

@@ -28,24 +28,19 @@ pub(crate) const META_REPLICAS_MAX: usize = MEMBERS_MAX + REPLICAS_MAX;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Role {
     /// Counts for every quorum.
-    Voter,
+    Voter = 1,
     /// Receives the log but does not vote.
-    Learner,
+    Learner = 2,
     /// In a joint configuration: counts in the new half only.
-    Incoming,
+    Incoming = 3,
     /// In a joint configuration: counts in the old half only.
-    Outgoing,
+    Outgoing = 4,
 }
 
 impl Role {
     /// The role's number in commands and snapshots.
     pub fn number(self) -> u8 {
-        match self {
-            Self::Voter => 1,
-            Self::Learner => 2,
-            Self::Incoming => 3,
-            Self::Outgoing => 4,
-        }
+        self as u8
     }
 
     /// The role with this number, if this version knows it.

@@ -37,27 +37,21 @@ pub struct NodeDescription {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum MemberState {
     /// Admitted, but not yet caught up with the meta group. It holds no data.
-    Joining,
+    Joining = 1,
     /// In service: it holds its share of the replicas.
-    Active,
+    Active = 2,
     /// Its leaderships and replicas move to other nodes, but it stays a member. It can be recommissioned.
-    Draining,
+    Draining = 3,
     /// Its leaderships and replicas move to other nodes, and then it is removed. Until then it can be recommissioned.
-    Decommissioning,
+    Decommissioning = 4,
     /// Its data directory is permanently lost. It is removed once its replicas have been replaced, and cannot return.
-    Retired,
+    Retired = 5,
 }
 
 impl MemberState {
     /// The state's number in commands and snapshots.
     pub fn number(self) -> u32 {
-        match self {
-            Self::Joining => 1,
-            Self::Active => 2,
-            Self::Draining => 3,
-            Self::Decommissioning => 4,
-            Self::Retired => 5,
-        }
+        self as u32
     }
 
     /// The state with this number, if this version knows it.

@@ -16,49 +16,49 @@ const RECORDS_MAX_BEFORE_TOKEN_TAGS: u64 = 1_000_000_000;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Setting {
     /// Replicas of each data shard; a smaller cluster has fewer.
-    ReplicationFactor,
+    ReplicationFactor = 1,
     /// A node that has been down for this long has its replicas rebuilt elsewhere, in milliseconds.
-    ReplaceAfterMs,
+    ReplaceAfterMs = 2,
     /// A meta group voter that has been down for this long is replaced, in milliseconds.
-    MetaReplaceAfterMs,
+    MetaReplaceAfterMs = 3,
     /// Voters of the meta group; odd.
-    MetaVoters,
+    MetaVoters = 4,
     /// The maximum number of concurrent replica changes in the cluster.
-    MovesMax,
+    MovesMax = 5,
     /// The maximum number of concurrent replica changes on one node, as source or target.
-    MovesPerNodeMax,
+    MovesPerNodeMax = 6,
     /// The rate at which a node sends data for moves, in bytes per second; 0 = no limit.
-    MoveBytesPerSecondMax,
+    MoveBytesPerSecondMax = 7,
     /// What a read does without a quorum. 0: it fails; 1: it may return a stale value, marked as stale.
-    ReadFallback,
+    ReadFallback = 8,
     /// Whether replicas move to balance the nodes. At 0, they move only for repair and on request.
-    Balance,
+    Balance = 9,
     /// How long changes are retained for watches, in milliseconds, unless a feed asks for longer.
-    HistoryRetainMs,
+    HistoryRetainMs = 10,
     /// The size limit of a node's change history, as a percentage of its free disk space.
-    HistoryDiskPercent,
+    HistoryDiskPercent = 11,
     /// 0: shards split and merge only on request; 1: also automatically.
-    AutoShard,
+    AutoShard = 12,
     /// The lowest client level that may connect. At level 2, a shard boundary may be inside a slice.
-    ClientLevelMin,
+    ClientLevelMin = 13,
     /// The size at which a shard is split, in bytes.
-    ShardBytesMax,
+    ShardBytesMax = 14,
     /// The load at which a shard is split, in requests per second.
-    ShardLoadMax,
+    ShardLoadMax = 15,
     /// The lower bound of a floating replication factor; 0 = the factor does not float.
-    ReplicationFactorMin,
+    ReplicationFactorMin = 16,
     /// How long an idempotency key is remembered, in milliseconds.
-    IdempotencyRetainMs,
+    IdempotencyRetainMs = 17,
     /// A shard rejects a token's new idempotency keys once the token has this many records on it.
-    IdempotencyRecordsMax,
+    IdempotencyRecordsMax = 18,
     /// 1: a shard boundary may be anywhere, and automatic sharding gives all cores an equal share. It stays 1.
-    BalanceCores,
+    BalanceCores = 19,
     /// 1: keys are placed by their hash tags. Only [`crate::Command::SetTagPhase`] changes it.
-    HashTags,
+    HashTags = HASH_TAGS as isize,
     /// 1: a node without encryption at rest gets no data, and backups must be encrypted.
-    RequireEncryption,
+    RequireEncryption = REQUIRE_ENCRYPTION as isize,
     /// 1: a node without an audit log gets no data.
-    RequireAudit,
+    RequireAudit = REQUIRE_AUDIT as isize,
 }
 
 impl Setting {
@@ -90,30 +90,7 @@ impl Setting {
 
     /// The setting's number in commands and snapshots. It never changes.
     pub fn number(self) -> u32 {
-        match self {
-            Self::ReplicationFactor => 1,
-            Self::ReplaceAfterMs => 2,
-            Self::MetaReplaceAfterMs => 3,
-            Self::MetaVoters => 4,
-            Self::MovesMax => 5,
-            Self::MovesPerNodeMax => 6,
-            Self::MoveBytesPerSecondMax => 7,
-            Self::ReadFallback => 8,
-            Self::Balance => 9,
-            Self::HistoryRetainMs => 10,
-            Self::HistoryDiskPercent => 11,
-            Self::AutoShard => 12,
-            Self::ClientLevelMin => 13,
-            Self::ShardBytesMax => 14,
-            Self::ShardLoadMax => 15,
-            Self::ReplicationFactorMin => 16,
-            Self::IdempotencyRetainMs => 17,
-            Self::IdempotencyRecordsMax => 18,
-            Self::BalanceCores => 19,
-            Self::HashTags => HASH_TAGS,
-            Self::RequireEncryption => REQUIRE_ENCRYPTION,
-            Self::RequireAudit => REQUIRE_AUDIT,
-        }
+        self as u32
     }
 
     /// The settings that require a safeguard of every node.
