@@ -11,7 +11,7 @@ use krita_raft::ReplicaId;
 
 use crate::access::TokenTerms;
 use crate::change_access::AccessChange;
-use crate::feeds::{Feed, FeedChange};
+use crate::feeds::FeedChange;
 use crate::indexes::IndexChange;
 use crate::quotas::QuotaCommand;
 use crate::resharding::Resharding;
@@ -172,8 +172,8 @@ impl MetaChange {
             Wire::RecordRestore(report) => Ok(Self::RecordRestore(report)),
             Wire::SetArchive(retain_ms) => Ok(Self::SetArchive(retain_ms)),
             Wire::ReportArchive(progress) => Ok(Self::ReportArchive(progress)),
-            Wire::CreateFeed(feed) => Ok(Self::Feed(FeedChange::Create(Feed::from_wire(feed)))),
-            Wire::UpdateFeed(feed) => Ok(Self::Feed(FeedChange::Update(Feed::from_wire(feed)))),
+            Wire::CreateFeed(feed) => Ok(Self::Feed(FeedChange::Create(feed))),
+            Wire::UpdateFeed(feed) => Ok(Self::Feed(FeedChange::Update(feed))),
             Wire::DeleteFeed(prefix) => Ok(Self::Feed(FeedChange::Delete(prefix))),
             Wire::SetQuota(v1::MetaSetQuota { prefix, limit_bytes }) => {
                 Ok(Self::Quota(QuotaCommand::Set { prefix, limit_bytes }))
@@ -182,8 +182,8 @@ impl MetaChange {
             Wire::RangeDeleted(deletion) => Ok(Self::RangeDeleted(deletion)),
             Wire::CreateIndex(index) => IndexChange::create(index).map(Self::Index),
             Wire::DropIndex(index) => Ok(Self::Index(IndexChange::drop(index))),
-            Wire::Split(split) => Ok(Self::Reshard(split.into())),
-            Wire::Merge(merge) => Ok(Self::Reshard(merge.into())),
+            Wire::Split(split) => Ok(Self::Reshard(Resharding::Split(split))),
+            Wire::Merge(merge) => Ok(Self::Reshard(Resharding::Merge(merge))),
         }
     }
 

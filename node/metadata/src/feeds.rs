@@ -17,36 +17,17 @@ pub const FEEDS_MAX: usize = 64;
 const RETAIN_MS_MIN: u64 = 60_000;
 const RETAIN_MS_MAX: u64 = 365 * 24 * 3_600_000;
 
-/// One feed.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Feed {
-    /// The key prefix, which identifies the feed. The empty prefix covers all keys.
-    pub prefix: Bytes,
-    /// How long its changes are retained, disk space permitting, in milliseconds.
-    pub retain_ms: u64,
-}
+/// One feed: a key prefix, which identifies it, and how long its changes are retained, disk space permitting.
+pub type Feed = v1::MetaFeed;
 
-impl Feed {
-    /// Decodes a feed. Its limits are checked when it is stored.
-    pub fn from_wire(wire: v1::MetaFeed) -> Self {
-        // Copy the prefix, so that the state pins no frame in memory.
-        Self { prefix: Bytes::copy_from_slice(&wire.prefix), retain_ms: wire.retain_ms }
+fn check_limits(feed: &Feed) -> Result<(), Refusal> {
+    if feed.prefix.len() > KEY_BYTES_MAX {
+        return Err(Refusal::Invalid("the prefix of a feed must be at most 4,096 bytes"));
     }
-
-    /// The wire form.
-    pub fn to_wire(&self) -> v1::MetaFeed {
-        v1::MetaFeed { prefix: self.prefix.clone(), retain_ms: self.retain_ms }
+    if !(RETAIN_MS_MIN..=RETAIN_MS_MAX).contains(&feed.retain_ms) {
+        return Err(Refusal::Invalid("the retention of a feed must be between 1 minute and 365 days"));
     }
-
-    fn check(&self) -> Result<(), Refusal> {
-        if self.prefix.len() > KEY_BYTES_MAX {
-            return Err(Refusal::Invalid("the prefix of a feed must be at most 4,096 bytes"));
-        }
-        if !(RETAIN_MS_MIN..=RETAIN_MS_MAX).contains(&self.retain_ms) {
-            return Err(Refusal::Invalid("the retention of a feed must be between 1 minute and 365 days"));
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 /// All feeds: at most [`FEEDS_MAX`], sorted by prefix, each prefix once.
@@ -60,12 +41,14 @@ impl Feeds {
 
     /// Creates a feed, or changes its retention.
     pub fn put(&mut self, feed: &Feed) -> Outcome {
-        feed.check()?;
+        check_limits(feed)?;
+        // Copy the prefix, so that the state pins no frame in memory.
+        let feed = Feed { prefix: Bytes::copy_from_slice(&feed.prefix), retain_ms: feed.retain_ms };
         match self.position(&feed.prefix) {
-            Ok(position) if self.0[position] == *feed => return Ok(Effect::Unchanged),
-            Ok(position) => self.0[position] = feed.clone(),
+            Ok(position) if self.0[position] == feed => return Ok(Effect::Unchanged),
+            Ok(position) => self.0[position] = feed,
             Err(_) if self.0.len() >= FEEDS_MAX => return Err(Refusal::Full("feeds")),
-            Err(position) => self.0.insert(position, feed.clone()),
+            Err(position) => self.0.insert(position, feed),
         }
         Ok(Effect::Changed)
     }
@@ -106,7 +89,7 @@ impl FeedChange {
         match (self, current) {
             (Self::Create(feed) | Self::Update(feed), Some(current)) if current == feed => Ok(None),
             (Self::Create(feed), None) | (Self::Update(feed), Some(_)) => {
-                feed.check().map_err(|refusal| Failure::invalid(refusal.to_string()))?;
+                check_limits(feed).map_err(|refusal| Failure::invalid(refusal.to_string()))?;
                 Ok(Some(Command::PutFeed(feed.clone())))
             }
             (Self::Create(_), Some(_)) => Err(Failure::new(

@@ -13,33 +13,10 @@ use crate::{
 /// A request to split or merge a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Resharding {
-    /// Moves the upper part of a shard's range to a new shard.
-    Split {
-        /// The shard to split.
-        shard: ShardNumber,
-        /// The first ring position of the new shard; `None` = use [`split_position`].
-        position: Option<u64>,
-    },
-    /// Moves a shard's whole range to an adjacent shard.
-    Merge {
-        /// The shard to empty.
-        shard: ShardNumber,
-        /// The shard that receives the range; `None` = the narrower neighbour.
-        neighbour: Option<ShardNumber>,
-    },
-}
-
-impl From<v1::ClusterSplit> for Resharding {
-    fn from(split: v1::ClusterSplit) -> Self {
-        Self::Split { shard: ShardNumber(split.shard), position: split.position }
-    }
-}
-
-impl From<v1::ClusterMerge> for Resharding {
-    fn from(merge: v1::ClusterMerge) -> Self {
-        let neighbour = (merge.neighbour != 0).then_some(ShardNumber(merge.neighbour));
-        Self::Merge { shard: ShardNumber(merge.shard), neighbour }
-    }
+    /// Moves the upper part of a shard's range to a new shard, by default from about the middle on.
+    Split(v1::ClusterSplit),
+    /// Moves a shard's whole range to an adjacent shard, by default the narrower one.
+    Merge(v1::ClusterMerge),
 }
 
 impl Resharding {
@@ -50,16 +27,20 @@ impl Resharding {
             Some(shard) => Ok(shard.version),
             None => Err(Failure::invalid(Refusal::UnknownShard(number).to_string())),
         };
-        let (Self::Split { shard: source, .. } | Self::Merge { shard: source, .. }) = self;
+        let source = match self {
+            Self::Split(split) => ShardNumber(split.shard),
+            Self::Merge(merge) => ShardNumber(merge.shard),
+        };
         let expected = version(source)?;
         let cannot = |why: &str| Failure::invalid(format!("cannot split or merge shard {source}: {why}"));
         let range = map.range_of(source).ok_or_else(|| cannot("it has no hash range"))?;
         let plan = match self {
-            Self::Split { position, .. } => TransferPlan::Split {
+            Self::Split(v1::ClusterSplit { position, .. }) => TransferPlan::Split {
                 position: position.unwrap_or_else(|| split_position(range, map.ring().slice_count())),
                 node: emptiest_node(state, |_| true).ok_or_else(|| cannot("no active node is up"))?,
             },
-            Self::Merge { neighbour, .. } => {
+            Self::Merge(merge) => {
+                let neighbour = (merge.neighbour != 0).then_some(ShardNumber(merge.neighbour));
                 let target = neighbour.or_else(|| narrower_neighbour(state, source));
                 let target = target.ok_or_else(|| cannot("it is the only shard"))?;
                 TransferPlan::Merge { target, expected: version(target)? }

@@ -18,7 +18,7 @@ use crate::access::{AccessRole, Token};
 use crate::archive::Archive;
 use crate::change_ids::ChangeIds;
 use crate::events::EventLog;
-use crate::feeds::{Feed, Feeds};
+use crate::feeds::Feeds;
 use crate::hash_tags::TagSwitch;
 use crate::identity::{ClusterId, NodeUuid};
 use crate::indexes::{IndexCatalog, NamedIndex};
@@ -131,7 +131,7 @@ fn to_wire(state: &MetaState) -> v1::MetaSnapshot {
         jobs_numbered: state.jobs_numbered,
         last_backup_ms: state.last_backup_ms,
         archive: state.archive.state(),
-        feeds: state.feeds().iter().map(Feed::to_wire).collect(),
+        feeds: state.feeds().to_vec(),
         quotas: state.quotas.all().to_vec(),
         indexes: state.indexes.all().iter().map(NamedIndex::to_wire).collect(),
         hidden_indexes: state.indexes.hidden().iter().map(NamedIndex::to_wire).collect(),
@@ -225,7 +225,7 @@ fn from_wire(m: v1::MetaSnapshot) -> Result<MetaState, SnapshotError> {
     }
     let mut feeds = Feeds::default();
     for feed in m.feeds {
-        feeds.put(&Feed::from_wire(feed)).map_err(|_| SnapshotError("a feed exceeds a limit"))?;
+        feeds.put(&feed).map_err(|_| SnapshotError("a feed exceeds a limit"))?;
     }
     Ok(MetaState {
         cluster_name: m.cluster_name,

@@ -15,7 +15,6 @@ use prost::Message;
 
 use crate::access::{Grant, PreviousSecret, Rights, TokenTerms};
 use crate::command::{Command, Enters, Join, StartChange};
-use crate::feeds::Feed;
 use crate::hash_tags::TagPhase;
 use crate::identity::{ClusterId, NodeUuid};
 use crate::indexes::{NamedIndex, RebuildStep};
@@ -157,38 +156,26 @@ fn to_wire(command: &Command) -> Wire {
             Wire::DeleteRole(v1::MetaDeleteRole { name, expected: expected.0 })
         }
         Command::PutToken { name, expected, terms } => {
-            let v1::MetaToken {
-                digest,
-                roles,
-                grants,
-                expires_ms,
-                created_ms,
-                previous_digest,
-                previous_until_ms,
-                earlier,
-                rate,
-                jwt,
-                ..
-            } = terms_to_wire(&terms);
+            let token = terms_to_wire(&terms);
             Wire::PutToken(v1::MetaPutToken {
                 name,
                 expected: expected.0,
-                digest,
-                roles,
-                grants,
-                expires_ms,
-                created_ms,
-                previous_digest,
-                previous_until_ms,
-                earlier,
-                rate,
-                jwt,
+                digest: token.digest,
+                roles: token.roles,
+                grants: token.grants,
+                expires_ms: token.expires_ms,
+                created_ms: token.created_ms,
+                previous_digest: token.previous_digest,
+                previous_until_ms: token.previous_until_ms,
+                earlier: token.earlier,
+                rate: token.rate,
+                jwt: token.jwt,
             })
         }
         Command::DeleteToken { name, expected } => {
             Wire::DeleteToken(v1::MetaDeleteToken { name, expected: expected.0 })
         }
-        Command::PutFeed(feed) => Wire::PutFeed(feed.to_wire()),
+        Command::PutFeed(feed) => Wire::PutFeed(feed),
         Command::DeleteFeed { prefix } => Wire::DeleteFeed(prefix),
         Command::Quota(QuotaCommand::Set { prefix, limit_bytes }) => {
             Wire::SetQuota(v1::MetaSetQuota { prefix, limit_bytes })
@@ -236,11 +223,7 @@ fn from_wire(wire: Wire) -> Result<Command, CommandError> {
         Wire::RecordSlices(count) => Command::SetRecordSlices(count),
         Wire::RangeDeleted(deletion) => Command::RangeDeleted(deletion),
         Wire::ResetArchive(progress) => Command::ResetArchive(progress),
-        Wire::Join(m) => Command::Join(Join {
-            cluster_name: m.cluster_name,
-            cluster_id: cluster_id_from_wire(&m.cluster_id)?,
-            node: node_from_wire(m.node)?,
-        }),
+        Wire::Join(m) => Command::Join(join_from_wire(m)?),
         Wire::UpdateMember(m) => Command::UpdateMember {
             number: number(m.node_number),
             expected: version(m.expected),
@@ -315,7 +298,7 @@ fn from_wire(wire: Wire) -> Result<Command, CommandError> {
             })?,
         },
         Wire::DeleteToken(m) => Command::DeleteToken { name: m.name, expected: version(m.expected) },
-        Wire::PutFeed(feed) => Command::PutFeed(Feed::from_wire(feed)),
+        Wire::PutFeed(feed) => Command::PutFeed(feed),
         Wire::DeleteFeed(prefix) => Command::DeleteFeed { prefix },
         Wire::SetQuota(v1::MetaSetQuota { prefix, limit_bytes }) => {
             Command::Quota(QuotaCommand::Set { prefix, limit_bytes })
@@ -406,10 +389,11 @@ pub fn node_to_wire(node: &NodeDescription) -> v1::MetaNode {
 
 /// Decodes a join request.
 pub fn join_from_wire(join: v1::MetaJoin) -> Result<Join, CommandError> {
-    match from_wire(Wire::Join(join))? {
-        Command::Join(join) => Ok(join),
-        _ => Err(Unknown("it is not a join command")),
-    }
+    let cluster_id = match &join.cluster_id[..] {
+        [] => None,
+        bytes => Some(ClusterId::from_bytes(bytes).ok_or(Unknown("the cluster id is not 16 bytes"))?),
+    };
+    Ok(Join { cluster_name: join.cluster_name, cluster_id, node: node_from_wire(join.node)? })
 }
 
 pub(crate) fn node_from_wire(node: Option<v1::MetaNode>) -> Result<NodeDescription, CommandError> {
@@ -424,13 +408,6 @@ pub(crate) fn node_from_wire(node: Option<v1::MetaNode>) -> Result<NodeDescripti
         feature_min: node.feature_min,
         feature_max: node.feature_max,
     })
-}
-
-fn cluster_id_from_wire(bytes: &[u8]) -> Result<Option<ClusterId>, CommandError> {
-    match bytes {
-        [] => Ok(None),
-        bytes => ClusterId::from_bytes(bytes).map(Some).ok_or(Unknown("the cluster id is not 16 bytes")),
-    }
 }
 
 fn replica_to_wire(replica: &Replica) -> v1::MetaReplica {

@@ -212,7 +212,7 @@ fn default_split_position_is_the_slice_boundary_nearest_to_the_middle() {
 #[test]
 fn merge_targets_the_narrower_neighbour_by_default() {
     let plan = |state: &MetaState, shard| {
-        Resharding::Merge { shard: ShardNumber(shard), neighbour: None }.plan(state)
+        Resharding::Merge(krita_proto::v1::ClusterMerge { shard, neighbour: 0 }).plan(state)
     };
     let into_first = TransferPlan::Merge { target: ShardNumber(1), expected: Version(0) };
     assert_eq!(plan(&automatic(3), 2).unwrap().plan, into_first);

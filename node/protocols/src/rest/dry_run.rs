@@ -57,8 +57,8 @@ fn steps(state: &MetaState, action: Action) -> Vec<String> {
         }
         Action::CreateIndex(index) => vec![format!("Build the index {} on every shard.", index.name)],
         Action::DropIndex(index) => vec![format!("Drop the index {}, and delete its entries.", index.name)],
-        Action::Split(split) => resharding_steps(state, split.into()),
-        Action::Merge(merge) => resharding_steps(state, merge.into()),
+        Action::Split(split) => resharding_steps(state, Resharding::Split(split)),
+        Action::Merge(merge) => resharding_steps(state, Resharding::Merge(merge)),
         Action::CancelJob(number) => cancel_steps(state, JobNumber(number)),
         Action::Move(v1::ClusterMove { shard, from_node, to_node }) => {
             let named = |number| (number != 0).then(|| name(state, NodeNumber(number)));

@@ -8,7 +8,7 @@ use crate::planner::Step;
 use crate::planner::factor::{Outages, describe_change, expected, present, target};
 use crate::resharding::Resharding;
 use crate::testing::{apply, raise_feature, set_state};
-use crate::{Command, META_SHARD, MemberState, NodeNumber, Setting, ShardNumber};
+use crate::{Command, META_SHARD, MemberState, NodeNumber, Setting};
 
 const SHARDS: u32 = 12;
 
@@ -303,7 +303,7 @@ fn new_shard_of_a_split_gets_as_many_replicas_as_its_source() {
     set_state(&mut floating.cluster.state, 5, MemberState::Draining).unwrap();
     floating.cluster.set(Setting::ClientLevelMin, 2);
     floating.pass_minutes(1);
-    let split = Resharding::Split { shard: ShardNumber(1), position: None };
+    let split = Resharding::Split(krita_proto::v1::ClusterSplit { shard: 1, position: None });
     let start = split.plan(&floating.cluster.state).unwrap();
     apply(&mut floating.cluster.state, &Command::StartTransfer(start)).unwrap();
     floating.pass_minutes(1);

@@ -7,7 +7,7 @@ use crate::planner::explain::{Source, WaitBoard, without_quorum};
 use crate::planner::waits::Waits;
 use crate::resharding::Resharding;
 use crate::testing::{apply, description, raise_feature, set_state};
-use crate::{Command, JobKind, MemberState, NodeDescription, NodeNumber, Setting, ShardNumber};
+use crate::{Command, JobKind, MemberState, NodeDescription, NodeNumber, Setting};
 
 fn settled(nodes: u32) -> Cluster {
     let mut cluster = Cluster::new(nodes, 7, 3);
@@ -130,7 +130,9 @@ fn split_names_the_drained_node_that_its_new_shard_lacks() {
     raise_feature(&mut cluster.state);
     cluster.set(Setting::ClientLevelMin, 2);
     drain(&mut cluster, 3);
-    let start = Resharding::Split { shard: ShardNumber(1), position: None }.plan(&cluster.state).unwrap();
+    let start = Resharding::Split(krita_proto::v1::ClusterSplit { shard: 1, position: None })
+        .plan(&cluster.state)
+        .unwrap();
     apply(&mut cluster.state, &Command::StartTransfer(start)).unwrap();
     cluster.settle();
     let (job, _) = cluster.state.transfers().next().unwrap();
