@@ -76,7 +76,10 @@ impl Archive {
                     last_gap_ms: gap_ms.max(valid.last_gap_ms),
                 })
             }
-            Some(_) | None => Command::ReportArchive { recovery_point_ms: point_ms, last_gap_ms: gap_ms },
+            Some(_) | None => Command::ReportArchive(v1::MetaArchiveProgress {
+                recovery_point_ms: point_ms,
+                last_gap_ms: gap_ms,
+            }),
         }
     }
 
@@ -152,8 +155,10 @@ mod tests {
     fn archive_survives_a_snapshot() {
         let mut state = formed(3, 8, 3);
         crate::testing::raise_feature(&mut state);
-        let enable = Command::SetArchive { retain_ms: HOUR_MS, at_ms: 7 };
-        for command in [enable, Command::ReportArchive { recovery_point_ms: 9, last_gap_ms: 8 }] {
+        let enable = Command::SetArchive(v1::MetaSetArchive { retain_ms: HOUR_MS, at_ms: 7 });
+        for command in
+            [enable, Command::ReportArchive(v1::MetaArchiveProgress { recovery_point_ms: 9, last_gap_ms: 8 })]
+        {
             assert_eq!(Command::decode(&command.encode()).as_ref(), Ok(&command));
             assert_eq!(apply(&mut state, &command), Ok(Effect::Changed));
         }

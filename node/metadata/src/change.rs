@@ -45,14 +45,7 @@ pub enum MetaChange {
     /// Sets `leader_zones`.
     LeaderZones(Vec<String>),
     /// Moves, adds or removes a replica.
-    Move {
-        /// The shard.
-        shard: ShardNumber,
-        /// The node that loses a replica.
-        from: Option<NodeNumber>,
-        /// The node that gains a replica.
-        to: Option<NodeNumber>,
-    },
+    Move(v1::ClusterMove),
     /// Drains, decommissions, recommissions or retires a member.
     Member(NodeNumber, MemberState),
     /// A dry run: fails as the change would, and changes nothing.
@@ -115,7 +108,6 @@ pub enum MetaChange {
 impl MetaChange {
     /// Decodes and validates a request.
     pub fn from_wire(wire: v1::ClusterChange) -> Result<Self, Failure> {
-        let node = |number: u32| (number != 0).then_some(NodeNumber(number));
         let unknown = |_| Failure::invalid("the node description is not supported by this version");
         // Released clients compare this message: do not reword it.
         match wire.change.ok_or_else(|| Failure::invalid("the change is empty or not known to this node"))? {
@@ -125,15 +117,10 @@ impl MetaChange {
                 Ok(Self::Setting(setting, set.value))
             }
             Wire::LeaderZones(set) => Ok(Self::LeaderZones(set.zones)),
-            Wire::Move(of) => {
-                let (from, to) = (node(of.from_node), node(of.to_node));
-                if from == to {
-                    return Err(Failure::invalid(
-                        "a move must name a source node, a target node, or two different nodes",
-                    ));
-                }
-                Ok(Self::Move { shard: ShardNumber(of.shard), from, to })
+            Wire::Move(of) if of.from_node == of.to_node => {
+                Err(Failure::invalid("a move must name a source node, a target node, or two different nodes"))
             }
+            Wire::Move(of) => Ok(Self::Move(of)),
             Wire::Drain(number) => Ok(Self::Member(NodeNumber(number), MemberState::Draining)),
             Wire::Decommission(number) => Ok(Self::Member(NodeNumber(number), MemberState::Decommissioning)),
             Wire::CallBack(number) => Ok(Self::Member(NodeNumber(number), MemberState::Active)),
@@ -148,9 +135,9 @@ impl MetaChange {
             Wire::Rebalance(rebalance) => Ok(Self::Rebalance { dry_run: rebalance.dry_run }),
             Wire::Describe(node) => node_from_wire(Some(node)).map(Self::Describe).map_err(unknown),
             Wire::Join(join) => join_from_wire(join).map(Self::Join).map_err(unknown),
-            Wire::CreateRole(role) => AccessChange::create_role(role).map(Self::Access),
-            Wire::Grant(role) => AccessChange::grant(role).map(Self::Access),
-            Wire::Revoke(role) => AccessChange::revoke(role).map(Self::Access),
+            Wire::CreateRole(role) => AccessChange::of_role(AccessChange::CreateRole, role).map(Self::Access),
+            Wire::Grant(role) => AccessChange::of_role(AccessChange::Grant, role).map(Self::Access),
+            Wire::Revoke(role) => AccessChange::of_role(AccessChange::Revoke, role).map(Self::Access),
             Wire::DeleteRole(name) => Ok(Self::Access(AccessChange::DeleteRole(name))),
             Wire::CreateToken(token) => AccessChange::create_token(token).map(Self::Access),
             Wire::RotateToken(rotation) => AccessChange::rotate(rotation).map(Self::Access),
@@ -194,7 +181,7 @@ impl MetaChange {
             Self::Access(change) => change.is_between_nodes(),
             Self::Setting(..)
             | Self::LeaderZones(_)
-            | Self::Move { .. }
+            | Self::Move(_)
             | Self::Member(..)
             | Self::Trial(..)
             | Self::Cancel(_)
@@ -265,10 +252,10 @@ impl MetaChange {
             Self::RecordSlices(count) => Ok(Some(Command::SetRecordSlices(*count))),
             Self::RangeDeleted(deletion) => Ok(Some(Command::RangeDeleted(deletion.clone()))),
             Self::SetArchive(retain_ms) => {
-                Ok(Some(Command::SetArchive { retain_ms: *retain_ms, at_ms: now_ms }))
+                Ok(Some(Command::SetArchive(v1::MetaSetArchive { retain_ms: *retain_ms, at_ms: now_ms })))
             }
             Self::ReportArchive(progress) => Ok(Some(state.archive.command(*progress, now_ms))),
-            Self::Move { shard, from, to } => move_command(state, *shard, *from, *to),
+            Self::Move(of) => move_command(state, of),
             Self::Trial(change) => change.command(state, now_ms),
             Self::Member(number, to) => {
                 let member = state.member(*number).ok_or_else(|| no_member(number))?;
@@ -341,15 +328,12 @@ fn replica_on(shard: &Shard, number: ShardNumber, node: NodeNumber) -> Result<Re
     replica.ok_or_else(|| Failure::invalid(format!("node {node} has no replica of shard {number}")))
 }
 
-fn move_command(
-    state: &MetaState,
-    number: ShardNumber,
-    from: Option<NodeNumber>,
-    to: Option<NodeNumber>,
-) -> Result<Option<Command>, Failure> {
+fn move_command(state: &MetaState, of: &v1::ClusterMove) -> Result<Option<Command>, Failure> {
+    let node = |number: u32| (number != 0).then_some(NodeNumber(number));
+    let number = ShardNumber(of.shard);
     let shard = shard_of(state, number)?;
-    let leaves = from.map(|from| replica_on(shard, number, from)).transpose()?;
-    let enters = match to {
+    let leaves = node(of.from_node).map(|from| replica_on(shard, number, from)).transpose()?;
+    let enters = match node(of.to_node) {
         None => Enters::Nobody,
         Some(to) => match shard.replica_on(to) {
             None => Enters::NewOn(to),

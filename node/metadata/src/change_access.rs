@@ -46,18 +46,12 @@ pub enum AccessChange {
 }
 
 impl AccessChange {
-    /// Decodes a request to create a role.
-    pub fn create_role(wire: v1::ClusterRole) -> Result<Self, Failure> {
-        Ok(Self::CreateRole(wire.name, grants_from_wire(wire.grants)?))
-    }
-
-    /// Decodes a request to add grants to a role.
-    pub fn grant(wire: v1::ClusterRole) -> Result<Self, Failure> {
-        Ok(Self::Grant(wire.name, grants_from_wire(wire.grants)?))
-    }
-
-    pub(crate) fn revoke(wire: v1::ClusterRole) -> Result<Self, Failure> {
-        Ok(Self::Revoke(wire.name, grants_from_wire(wire.grants)?))
+    /// Decodes a request that names a role and grants into the given variant.
+    pub(crate) fn of_role(
+        variant: fn(String, Vec<Grant>) -> Self,
+        wire: v1::ClusterRole,
+    ) -> Result<Self, Failure> {
+        Ok(variant(wire.name, grants_from_wire(wire.grants)?))
     }
 
     /// Decodes a request to create a token, and sorts and deduplicates its roles.

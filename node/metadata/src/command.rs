@@ -217,20 +217,10 @@ pub enum Command {
     SetCursorKey(CursorKey),
     /// Records the processes in which members run, so that the leader notices the next restart.
     RecordProcesses(Vec<v1::MetaProcess>),
-    /// Enables or disables continuous backup.
-    SetArchive {
-        /// The longest time for which changes are retained for the archiver; 0 disables continuous backup.
-        retain_ms: u64,
-        /// The log time of the change.
-        at_ms: u64,
-    },
+    /// Enables continuous backup, or disables it with a retention of 0.
+    SetArchive(v1::MetaSetArchive),
     /// Records the progress of continuous backup.
-    ReportArchive {
-        /// The latest time that can be restored; 0 if there is none.
-        recovery_point_ms: u64,
-        /// When the archiver last lost changes; 0 if it has not.
-        last_gap_ms: u64,
-    },
+    ReportArchive(v1::MetaArchiveProgress),
     /// Replaces the progress of continuous backup, even with earlier times.
     ResetArchive(v1::MetaArchiveProgress),
     /// Records a range delete. It changes nothing but the events.
@@ -372,7 +362,7 @@ impl Command {
             Self::RangeDeleted(deletion) if deletion.erase_prefixes => old_logs::ERASURE,
             Self::RangeDeleted(_) => old_logs::RANGE_DELETE_EVENTS,
             Self::SetTagPhase { .. } => old_logs::HASH_TAGS,
-            Self::SetArchive { .. } | Self::ReportArchive { .. } => old_logs::CONTINUOUS_BACKUP,
+            Self::SetArchive(_) | Self::ReportArchive(_) => old_logs::CONTINUOUS_BACKUP,
             Self::FailTransfer { .. } => old_logs::TRANSFER_FAILURES,
             Self::Quota(_) => old_logs::STORAGE_QUOTAS,
             Self::PutFeed(_) | Self::DeleteFeed { .. } => old_logs::WATCH,

@@ -38,8 +38,8 @@ mod tests {
 
     const START_MS: u64 = 1_000_000;
     const LATE_MS: u64 = START_MS + 60_001;
-    const ENABLE: Command = Command::SetArchive { retain_ms: 60_000, at_ms: START_MS };
-    const DISABLE: Command = Command::SetArchive { retain_ms: 0, at_ms: START_MS };
+    const ENABLE: Command = Command::SetArchive(v1::MetaSetArchive { retain_ms: 60_000, at_ms: START_MS });
+    const DISABLE: Command = Command::SetArchive(v1::MetaSetArchive { retain_ms: 0, at_ms: START_MS });
 
     fn enter(mode: ClusterMode, revision: u64) -> Command {
         let record = v1::MetaStandby { revision, epoch: revision, as_of_ms: START_MS, ..Default::default() };
@@ -57,7 +57,8 @@ mod tests {
         use State::{Current, Lost, Off, Starting};
         let mut state = primary();
         assert_eq!(state.protection(LATE_MS).state, Off);
-        let report = Command::ReportArchive { recovery_point_ms: START_MS, last_gap_ms: 0 };
+        let report =
+            Command::ReportArchive(v1::MetaArchiveProgress { recovery_point_ms: START_MS, last_gap_ms: 0 });
         for (command, role, states) in [
             (ENABLE, Role::Primary, [Starting, Lost(Loss::NoRecoveryPoint)]),
             (report, Role::Primary, [Current, Lost(Loss::ArchiverBehind)]),

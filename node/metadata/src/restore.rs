@@ -170,7 +170,10 @@ mod tests {
             state.restore = RestoreRecord(Some(step(Phase::Finished, 1)));
             assert_eq!(state.restore.wait(0).unwrap().kind, "archiver");
             assert!(!state.protection(0).fails_checks());
-            assert_eq!(apply(&mut state, &Command::SetArchive { retain_ms, at_ms: 1 }), Ok(Effect::Changed));
+            assert_eq!(
+                apply(&mut state, &Command::SetArchive(v1::MetaSetArchive { retain_ms, at_ms: 1 })),
+                Ok(Effect::Changed)
+            );
             assert_eq!(state.restore.wait(0), None);
         }
     }

@@ -245,11 +245,11 @@ impl MetaState {
             Command::PutToken { name, expected, terms } => self.put_token(at, name, *expected, terms),
             Command::DeleteToken { name, expected } => self.delete_token(name, *expected),
             Command::UseToken { name, expected, at_ms } => self.use_token(at, name, *expected, *at_ms),
-            Command::SetArchive { retain_ms: 1.., .. } if self.standby.is_standby() => {
+            Command::SetArchive(set) if set.retain_ms != 0 && self.standby.is_standby() => {
                 Err(Refusal::Invalid("a standby cannot be archived until it is promoted"))
             }
-            Command::SetArchive { retain_ms, at_ms } => {
-                let effect = self.archive.set(*retain_ms, *at_ms)?;
+            Command::SetArchive(set) => {
+                let effect = self.archive.set(set.retain_ms, set.at_ms)?;
                 Ok(if self.restore.stop_awaiting_archiver() { Effect::Changed } else { effect })
             }
             Command::Standby(next) => self.set_standby(next),
@@ -265,8 +265,8 @@ impl MetaState {
                 let needs_archiver = next.needs_archiver && self.archive.state().is_none();
                 self.restore.apply(krita_proto::v1::MetaRestore { needs_archiver, ..*next })
             }
-            Command::ReportArchive { recovery_point_ms, last_gap_ms } => {
-                Ok(self.archive.report(*recovery_point_ms, *last_gap_ms))
+            Command::ReportArchive(progress) => {
+                Ok(self.archive.report(progress.recovery_point_ms, progress.last_gap_ms))
             }
             Command::ResetArchive(progress) => Ok(self.archive.reset(*progress)),
             Command::PutFeed(feed) => self.feeds.put(feed),

@@ -198,10 +198,8 @@ fn to_wire(command: &Command) -> Wire {
         Command::SetTagPhase { phase, attempt, at_ms } => {
             Wire::SetTagPhase(v1::MetaSetTagPhase { phase: phase as u32, attempt, at_ms })
         }
-        Command::SetArchive { retain_ms, at_ms } => Wire::SetArchive(v1::MetaSetArchive { retain_ms, at_ms }),
-        Command::ReportArchive { recovery_point_ms, last_gap_ms } => {
-            Wire::ReportArchive(v1::MetaArchiveProgress { recovery_point_ms, last_gap_ms })
-        }
+        Command::SetArchive(set) => Wire::SetArchive(set),
+        Command::ReportArchive(progress) => Wire::ReportArchive(progress),
         Command::RecordRestore(restore) => Wire::RecordRestore(restore),
         Command::RecordProcesses(processes) => Wire::RecordProcesses(v1::MetaProcesses { processes }),
         Command::RecordBackup { at_ms } => Wire::RecordBackup(v1::MetaRecordBackup { at_ms }),
@@ -328,10 +326,8 @@ fn from_wire(wire: Wire) -> Result<Command, CommandError> {
             let phase = TagPhase::from_number(m.phase).ok_or(Unknown("invalid phase of hash tags"))?;
             Command::SetTagPhase { phase, attempt: m.attempt, at_ms: m.at_ms }
         }
-        Wire::SetArchive(m) => Command::SetArchive { retain_ms: m.retain_ms, at_ms: m.at_ms },
-        Wire::ReportArchive(m) => {
-            Command::ReportArchive { recovery_point_ms: m.recovery_point_ms, last_gap_ms: m.last_gap_ms }
-        }
+        Wire::SetArchive(set) => Command::SetArchive(set),
+        Wire::ReportArchive(progress) => Command::ReportArchive(progress),
         Wire::RecordRestore(restore) => Command::RecordRestore(restore),
         Wire::RecordProcesses(m) => Command::RecordProcesses(m.processes),
         Wire::RecordBackup(m) => Command::RecordBackup { at_ms: m.at_ms },

@@ -95,14 +95,14 @@ pub fn describe(state: &MetaState, command: &Command, now_ms: u64) -> Option<v1:
         Command::Restore(next) if next.phase == Phase::Abandoned as u32 => {
             Event::new(Kind::RestoreAbandoned, "an unfinished restore was abandoned").warning()
         }
-        Command::SetArchive { retain_ms: 0, .. } => {
+        Command::SetArchive(v1::MetaSetArchive { retain_ms: 0, .. }) => {
             Event::new(Kind::ContinuousBackupChanged, "continuous backup was disabled")
         }
-        Command::SetArchive { retain_ms, .. } => Event::new(
+        Command::SetArchive(v1::MetaSetArchive { retain_ms, .. }) => Event::new(
             Kind::ContinuousBackupChanged,
             format!("continuous backup was enabled, for outages of up to {}", format_duration(*retain_ms)),
         ),
-        Command::ReportArchive { last_gap_ms, .. }
+        Command::ReportArchive(v1::MetaArchiveProgress { last_gap_ms, .. })
         | Command::ResetArchive(v1::MetaArchiveProgress { last_gap_ms, .. })
             if *last_gap_ms > state.archive.state()?.last_gap_ms =>
         {
@@ -151,7 +151,7 @@ pub fn describe(state: &MetaState, command: &Command, now_ms: u64) -> Option<v1:
         | Command::SwitchRing { .. }
         | Command::RemoveShard { .. }
         | Command::SetTagPhase { .. }
-        | Command::ReportArchive { .. }
+        | Command::ReportArchive(_)
         | Command::Restore(_)
         | Command::SetRecordSlices(_)
         | Command::SetCursorKey(_)
