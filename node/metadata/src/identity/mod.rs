@@ -439,8 +439,7 @@ pub async fn exclude_older_releases(
     if found.is_ok_and(|found| (mark as u32..=FORMAT_MAX).any(|format| found == sealed(format))) {
         return Ok(());
     }
-    let content = sealed(mark as u32);
-    twin_files::replace(runtime, &path, &content).await.map_err(|source| IdentityError::Io { path, source })
+    write_checked(runtime, &path, &sealed(mark as u32)).await
 }
 
 /// Reads the cluster file; `None` if the node has neither accepted a record nor joined. The caller holds the
@@ -464,12 +463,8 @@ pub async fn store_cluster(
     directory: &Path,
     state: &ClusterState,
 ) -> Result<(), IdentityError> {
-    write_checked(
-        runtime,
-        &directory.join(CLUSTER_FILE),
-        &seal_cluster(&state.record, &encode_cluster(state)),
-    )
-    .await
+    let content = seal_cluster(&state.record, &encode_cluster(state));
+    write_checked(runtime, &directory.join(CLUSTER_FILE), &content).await
 }
 
 /// Records that this node has joined a cluster; durable on return. The directory must not belong to another cluster.
@@ -477,12 +472,8 @@ pub async fn store_cluster(
 /// # Errors
 /// The disk failed. The record may or may not have been stored.
 pub async fn store_joined(runtime: &Runtime, directory: &Path, joined: &Joined) -> Result<(), IdentityError> {
-    write_checked(
-        runtime,
-        &directory.join(CLUSTER_FILE),
-        &seal_cluster(&joined.record, &encode_joined(joined)),
-    )
-    .await
+    let content = seal_cluster(&joined.record, &encode_joined(joined));
+    write_checked(runtime, &directory.join(CLUSTER_FILE), &content).await
 }
 
 /// Fails unless the directory is new. A new identity in a directory with data would give old logs a new owner.
